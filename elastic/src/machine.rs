@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path};
 
+use transport::collective::{Gpu, Libraries};
+
 /// Bytes of memory and swap, or of memory alone where a control group has a limit; none where
 /// the system does not say.
 #[must_use]
@@ -41,34 +43,15 @@ fn value(table: &str, key: &str) -> Option<u64> {
     Some(1024 * kibibytes)
 }
 
-/// Whether NVIDIA's driver shows a device: `nvidia0` and so on.
+/// Whether the CUDA driver shows this process a GPU.
 #[must_use]
 pub fn has_gpu() -> bool {
-    shows_gpu(Path::new("/dev"))
-}
-
-fn shows_gpu(devices: &Path) -> bool {
-    let is_gpu = |name: &str| {
-        let number = name.strip_prefix("nvidia");
-        number.is_some_and(|number| number.parse::<u32>().is_ok())
-    };
-    let devices = fs::read_dir(devices).into_iter().flatten().flatten();
-    devices.into_iter().any(|device| device.file_name().to_str().is_some_and(is_gpu))
+    Gpu::count(&Libraries::default()).is_ok_and(|count| count > 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_gpu_is_a_numbered_device() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let add = |name: &str| fs::write(folder.path().join(name), "").expect("a file");
-        ["null", "nvidiactl", "nvidia-uvm"].into_iter().for_each(add);
-        assert!(!shows_gpu(folder.path()) && !shows_gpu(Path::new("/nowhere")));
-        add("nvidia3");
-        assert!(shows_gpu(folder.path()));
-    }
 
     #[test]
     fn a_process_has_less_than_its_machine() {

@@ -58,6 +58,12 @@ impl Config {
         )
     }
 
+    /// The timeout for creating NCCL communicators.
+    #[must_use]
+    pub fn init_timeout(&self) -> Duration {
+        Duration::from_secs_f64(self.comm.init_timeout_seconds)
+    }
+
     /// Micro-batches of a step; `None` takes one for each stage of the pipelines that found
     /// the job (DATA-2).
     #[must_use]

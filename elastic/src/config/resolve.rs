@@ -64,7 +64,14 @@ pub(super) fn resolve(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigErro
 
 fn assign(resolved: &mut Resolved, name: &str, given: &Assignment) -> Result<(), ConfigError> {
     let Some(key) = Key::find(name) else { return elsewhere(resolved, given) };
-    set(&mut resolved.config, key, &given.value, &given.origin)?;
+    if let Err(error) = set(&mut resolved.config, key, &given.value, &given.origin) {
+        // The first release accepted any value for this key, and such files must still load.
+        if name != "comm.init_timeout_seconds" {
+            return Err(error);
+        }
+        resolved.notes.push(format!("{error}; this setting has no effect"));
+        return Ok(());
+    }
     resolved.origins.insert(name.to_owned(), given.origin.clone());
     Ok(())
 }

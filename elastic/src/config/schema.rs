@@ -206,6 +206,9 @@ schema! {
         dtype: Precision = Precision::Float32, Anything, Identity;
         /// Type of forward and backward; gradients are summed in float32.
         mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
+        /// On GPUs, keep master weights and optimizer state in host memory and run the
+        /// optimizer on the CPU.
+        enable_cpu_offload: bool = false, Anything, Node;
         /// Seed of initial weights and data order.
         seed: u64 = 42, Integers(0, MAX), Identity;
     }
@@ -325,6 +328,12 @@ schema! {
         /// Steps of a trace.
         profiler_active: u64 = 1, Integers(1, 1 << 20), Node;
     }
+    /// Collective communication.
+    comm: Comm {
+        /// Timeout for creating the NCCL communicators, at start-up and after each
+        /// membership change.
+        init_timeout_seconds: f64 = 600.0, Above(0.0, 1e9), Node;
+    }
     /// Membership, failures and time limits.
     elastic: Elastic {
         /// Fewest nodes that train; below it the job waits.
@@ -343,8 +352,9 @@ schema! {
         failure_budget_ms: u64 = 1200, Integers(1, 3_600_000), Job;
         /// Time in which a step must finish; a rank that does not is hung.
         step_timeout_s: f64 = 60.0, Above(0.0, 86_400.0), Job;
-        /// tree: the same bits on any mesh (TRAJ-1).
-        reduction: Reduction = Reduction::Tree, Anything, Identity;
+        /// ordered gives bit-identical results on any mesh. fast uses NCCL's own reductions
+        /// and the fastest attention kernels instead.
+        reduction: Reduction = Reduction::Ordered, Anything, Identity;
         /// How this node's tensors reach the ranks of the same machine: auto takes
         /// shared memory where there is some, tcp never.
         tensor_transport: TensorTransport = TensorTransport::Auto, Anything, Node;

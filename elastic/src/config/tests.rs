@@ -143,8 +143,8 @@ fn every_problem_names_place_key_value_and_remedy() {
     );
     refuse(
         "",
-        &["--training.enable_cpu_offload"],
-        "command line (--training.enable_cpu_offload): training.enable_cpu_offload = true: only \
+        &["--activation_checkpoint.debug"],
+        "command line (--activation_checkpoint.debug): activation_checkpoint.debug = true: only \
          false is supported by this version",
     );
     refuse(
@@ -353,6 +353,11 @@ fn the_digest_covers_the_trajectory() {
         "--elastic.failure_budget_ms=5000",
         "--elastic.tensor_transport=tcp",
         "--metrics.log_freq=1",
+        "--elastic.reduction=tree",
+        "--elastic.reduction=ordered",
+        "--training.enable_cpu_offload",
+        "--checkpoint.async_mode=async_with_pinned_mem",
+        "--comm.init_timeout_seconds=30",
         "--checkpoint.interval=3",
         "--training.dataset_path=elsewhere",
         "--parallelism.sharding=zero1",
@@ -362,6 +367,7 @@ fn the_digest_covers_the_trajectory() {
     }
     for other in [
         "--training.seed=1",
+        "--elastic.reduction=fast",
         "--training.steps=20000",
         "--training.global_batch_size=64",
         "--optimizer.lr=1e-3",
@@ -373,6 +379,18 @@ fn the_digest_covers_the_trajectory() {
     }
     // Pinned: a job that was founded before an upgrade goes on after it.
     assert_eq!(hex::encode(base.digest()), PINNED);
+}
+
+#[test]
+fn values_of_the_first_release_are_still_read_and_written() {
+    check("elastic.reduction = 'tree'", &[], "elastic.reduction", "\"ordered\"");
+    let json = serde_json::to_value(Config::default()).expect("plain data");
+    assert_eq!(json["elastic"]["reduction"], "tree");
+    for (value, seconds, notes) in [("300", 300, 0), ("0", 600, 1), ("'long'", 600, 1)] {
+        let resolved = from(&format!("comm.init_timeout_seconds = {value}"), &[]).expect("valid");
+        assert_eq!(resolved.config.init_timeout().as_secs(), seconds);
+        assert_eq!(resolved.notes.len(), notes);
+    }
 }
 
 const PINNED: &str = "ff857efa9e886e2459b0be4003e388de0a015b52a6ee77cc84df552cc3ff6cdc";

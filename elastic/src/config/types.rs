@@ -277,16 +277,31 @@ pub enum AsyncMode {
     Async,
     /// Until it is on disk.
     Disabled,
+    /// Like [`Self::Async`], with the staging buffers of a GPU in pinned memory.
+    AsyncWithPinnedMem,
 }
-choices!(AsyncMode { AsyncMode::Async = "async", AsyncMode::Disabled = "disabled" });
+choices!(AsyncMode {
+    AsyncMode::Async = "async",
+    AsyncMode::AsyncWithPinnedMem = "async_with_pinned_mem",
+    AsyncMode::Disabled = "disabled",
+});
 
 /// Orders in which gradients are summed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reduction {
     /// A fixed tree over micro-batches.
-    Tree,
+    Ordered,
+    /// NCCL's own order, which depends on the mesh.
+    Fast,
 }
-choices!(Reduction { Reduction::Tree = "tree" });
+choices!(Reduction { Reduction::Ordered = "ordered" | "tree", Reduction::Fast = "fast" });
+
+impl Reduction {
+    /// The former name of [`Self::Ordered`].
+    #[deprecated(note = "use `Reduction::Ordered`")]
+    #[expect(non_upper_case_globals, reason = "it replaces a variant")]
+    pub const Tree: Self = Self::Ordered;
+}
 
 /// Ways of tensors between ranks of one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -308,7 +308,7 @@ fn proposal(config: &Config) -> Result<Proposal, String> {
         parallel: config.parallel(),
         max_failures: config.elastic.max_failures,
         max_preemptions: config.elastic.max_preemptions,
-        exact: matches!(config.elastic.reduction, Reduction::Tree),
+        exact: matches!(config.elastic.reduction, Reduction::Ordered),
         checkpoints: config.checkpoint.enable,
         keep_latest_k: config.checkpoint.keep_latest_k,
         encrypt_tensors: config.elastic.encrypt_tensors,
