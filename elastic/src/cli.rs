@@ -25,10 +25,9 @@ Start here:
 #[command(
     name = "elastic",
     version,
-    long_about = "Fault-tolerant, elastic pretraining.\n\n\
-        The same command runs on every node. When a node dies, hangs, is preempted or joins, \
-        the others go on with the same global batch, and the result is bit for bit the one of \
-        an undisturbed run.",
+    long_about = "Fault-tolerant, elastic pretraining.\n\nRun the same command on every node. \
+         When a node dies, hangs, is preempted or joins, training continues with the same global \
+         batch. By default the result is bit-identical to that of an uninterrupted run.",
     after_help = START_HERE,
     after_long_help = format!("{START_HERE}\n\n{EXIT_CODES}"),
     subcommand_required = true,
@@ -44,19 +43,19 @@ pub struct Cli {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Train: run this node, or a whole group of them on this machine.
+    /// Train as one node of a job, or run several nodes on this machine.
     Run(Box<RunArgs>),
     /// Show members, generation, step and lost time of a running job.
     Status(StatusArgs),
-    /// Show what happened: failures, generations, checkpoints.
+    /// Show the job's history of failures and membership changes.
     Events(EventsArgs),
-    /// Let a node leave at the next step boundary; nothing is lost.
+    /// Remove a node at the next step boundary, without losing a step.
     Drain(DrainArgs),
-    /// Save a checkpoint and end the job.
+    /// Save a checkpoint and stop the job.
     Stop(StopArgs),
-    /// Show what a mesh of so many nodes costs: memory, traffic, bubble, goodput.
+    /// Estimate memory, communication, pipeline bubble and goodput before training.
     Plan(PlanArgs),
-    /// Make, list and revoke the tokens that let nodes join.
+    /// Create, list and revoke join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
     /// Inspect and convert checkpoints.
@@ -65,9 +64,9 @@ pub enum Command {
     /// Prepare datasets.
     #[command(subcommand)]
     Data(DataCommand),
-    /// Continue a text with a trained model (runs elastic-worker).
+    /// Generate text from a checkpoint (runs elastic-worker).
     Generate(WorkerArgs),
-    /// Measure recovery and steps.
+    /// Benchmark recovery, training steps, checkpoints and collectives.
     #[command(subcommand)]
     Bench(BenchCommand),
 }
@@ -75,28 +74,29 @@ pub enum Command {
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
 pub struct PlanArgs {
-    /// TOML file; without one, every key has its default.
+    /// TOML configuration file. Without one, every key has its default.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
-    /// Nodes.
+    /// Number of nodes.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1 << 16))]
     pub nodes: u32,
-    /// Devices of a node.
+    /// Number of ranks per node. Add --elastic.device=cuda to plan for GPUs on a machine that has
+    /// none.
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub gpus_per_node: u32,
     /// Keys of the configuration, as arguments.
     #[arg(skip)]
     pub overrides: Vec<String>,
-    /// Time of a step; with it, the goodput is estimated.
+    /// Step time. Setting it adds a goodput estimate.
     #[arg(long, value_name = "SECONDS")]
     pub step_seconds: Option<f64>,
-    /// Failures of a node in an hour.
+    /// Expected failures per node and hour.
     #[arg(long, value_name = "RATE", default_value_t = 0.001)]
     pub failures_per_node_hour: f64,
     /// Time from a failure to the next step; by default elastic.failure_budget_ms.
     #[arg(long, value_name = "SECONDS")]
     pub recovery_seconds: Option<f64>,
-    /// Time for which training waits when a checkpoint is saved.
+    /// Time that saving a checkpoint blocks training.
     #[arg(long, value_name = "SECONDS", default_value_t = 0.0)]
     pub save_seconds: f64,
     /// Draw the pipeline's schedule as SVG instead.
@@ -107,28 +107,28 @@ pub struct PlanArgs {
 /// Arguments of `elastic run`.
 #[derive(Clone, Debug, Default, Args)]
 #[command(
-    after_help = "Any key of the configuration is an argument too: --training.steps 100, \
-        --optimizer.lr=3e-3, --checkpoint.no_enable. `elastic run --help` lists them.",
+    after_help = "Every configuration key is also a flag: --training.steps 100, \
+         --optimizer.lr=3e-3, --checkpoint.no_enable. `elastic run --help` lists them.",
     after_long_help = run_help(),
 )]
 pub struct RunArgs {
-    /// TOML file; without one, every key has its default.
+    /// TOML configuration file. Without one, every key has its default.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
 
-    /// Folder for everything that the run writes (job.dump_folder).
+    /// Output folder for logs, metrics, node state and checkpoints (job.dump_folder).
     #[arg(long, value_name = "FOLDER")]
     pub dump_folder: Option<String>,
 
-    /// Fewest nodes that train; below it the job waits (elastic.min_nodes).
+    /// Minimum number of nodes. With fewer, the job waits (elastic.min_nodes).
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub min_nodes: Option<u32>,
 
-    /// Most nodes that train; further ones stand by (elastic.max_nodes).
+    /// Maximum number of training nodes. Others stand by as spares (elastic.max_nodes).
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub max_nodes: Option<u32>,
 
-    /// Both at once; one number sets both.
+    /// Set --min-nodes and --max-nodes, like torchrun's --nnodes. One number sets both.
     #[arg(
         long,
         value_name = "MIN:MAX",
@@ -138,21 +138,22 @@ pub struct RunArgs {
     )]
     pub nodes: Option<(u32, u32)>,
 
-    /// Workers of this node (elastic.nproc_per_node).
+    /// Number of worker processes on this node, one per GPU (elastic.nproc_per_node).
     #[arg(long, value_name = "K", help_heading = "Membership")]
     pub nproc_per_node: Option<u32>,
 
-    /// Failures without a committed step between them after which the job gives
-    /// up (elastic.max_failures).
+    /// Fail the job after this many failures without a committed step between them
+    /// (elastic.max_failures).
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub max_failures: Option<u32>,
 
-    /// Nodes that leave without a committed step between them after which the job
-    /// gives up (elastic.max_preemptions).
+    /// Fail the job after this many preemptions or drains without a committed step between them
+    /// (elastic.max_preemptions).
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub max_preemptions: Option<u32>,
 
-    /// Run N nodes on this machine, and restart those that die.
+    /// Run N nodes on this machine and restart those that die. On GPUs, each node gets its own
+    /// share of CUDA_VISIBLE_DEVICES.
     #[arg(
         long,
         value_name = "N",
@@ -162,8 +163,8 @@ pub struct RunArgs {
     )]
     pub standalone: Option<u32>,
 
-    /// Nodes that are already there; without one, this node founds the job, or does as
-    /// Slurm's variables say: within srun, a task on each node, of which the first founds.
+    /// Addresses of the job's nodes; the first one creates the job. Without this flag, this node
+    /// creates the job, or takes the node list from Slurm when run by srun.
     #[arg(
         long,
         value_name = "HOST:PORT,…",
@@ -173,9 +174,9 @@ pub struct RunArgs {
     )]
     pub join: Vec<String>,
 
-    /// A program that prints the nodes, a line each: HOST, HOST:SLOTS or HOST:PORT.
-    /// As with --join the first founds; it is asked again while nobody is reached. SLOTS
-    /// is how many workers the node has, unless --nproc-per-node says so.
+    /// Program that prints one node per line: HOST, HOST:SLOTS or HOST:PORT. The first node
+    /// creates the job. The program runs again while no node is reachable. SLOTS is the node's
+    /// default for --nproc-per-node.
     #[arg(
         long,
         value_name = "PATH",
@@ -185,7 +186,8 @@ pub struct RunArgs {
     )]
     pub host_discovery_script: Option<PathBuf>,
 
-    /// What a joiner has to know; the founder prints one if none is given.
+    /// Join token, the secret that admits a node. If omitted, the first node generates and prints
+    /// one.
     #[arg(
         long,
         value_name = "TOKEN",
@@ -195,20 +197,20 @@ pub struct RunArgs {
     )]
     pub token: Option<String>,
 
-    /// Where to accept connections.
+    /// Address for control connections; 0.0.0.0:29400 by default.
     #[arg(long, value_name = "ADDR:PORT", help_heading = "Network")]
     pub listen: Option<String>,
 
-    /// Where others reach this node, if not where it listens.
+    /// Address at which other nodes reach this one, if it differs from --listen.
     #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
     pub advertise: Option<String>,
 
-    /// Where the first worker accepts tensor connections, the others on the ports
-    /// after it; any free one if not given.
+    /// Port of the first worker's host backend; further workers use the following ports. Free
+    /// ports are chosen by default.
     #[arg(long, value_name = "PORT", conflicts_with = "standalone", help_heading = "Network")]
     pub tensor_port: Option<u16>,
 
-    /// Name of this node, stable over restarts; the host name if not given.
+    /// Name of this node, which must be stable across restarts; the host name by default.
     #[arg(
         long,
         value_name = "ID",
@@ -222,15 +224,16 @@ pub struct RunArgs {
     #[arg(long, value_name = "FILE")]
     pub summary: Option<PathBuf>,
 
-    /// Found a new job even if there are checkpoints of one.
+    /// Start a new job and move existing checkpoints aside. Without this flag, an existing job
+    /// resumes.
     #[arg(long)]
     pub fresh: bool,
 
-    /// Go on from the newest checkpoint when all nodes of its job are gone for good.
+    /// Resume from the latest checkpoint when all of the job's nodes are permanently gone.
     #[arg(long, conflicts_with = "fresh")]
     pub reform: bool,
 
-    /// Print every key with value, range, default and origin, and end.
+    /// Print every key with its value, range, default and origin, then exit.
     #[arg(long)]
     pub print_config: bool,
 
@@ -245,10 +248,11 @@ pub struct StatusArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
-    /// Show it again whenever it changes.
+    /// Refresh the status twice a second.
     #[arg(long)]
     pub watch: bool,
-    /// One JSON object (one per line with --watch).
+    /// Print a JSON object (one per line with --watch). The fields job, step, mesh, nodes and
+    /// workers summarize the job; status and agents hold its internal state.
     #[arg(long)]
     pub json: bool,
 }
@@ -259,7 +263,7 @@ pub struct EventsArgs {
     /// The job.
     #[command(flatten)]
     pub target: Target,
-    /// One JSON object per line.
+    /// Print one JSON object per event and line.
     #[arg(long)]
     pub json: bool,
 }
@@ -267,7 +271,7 @@ pub struct EventsArgs {
 /// Arguments of `elastic drain`.
 #[derive(Clone, Debug, Args)]
 pub struct DrainArgs {
-    /// The node that is to leave.
+    /// Name of the node to remove.
     #[arg(value_parser = |name: &str| NodeId::new(name))]
     pub node: NodeId,
     /// The job.
@@ -286,7 +290,7 @@ pub struct StopArgs {
 /// Which job a command means.
 #[derive(Clone, Debug, Args)]
 pub struct Target {
-    /// job.dump_folder of a node of the job on this machine.
+    /// The job.dump_folder of one of the job's nodes on this machine.
     #[arg(long, value_name = "DIR", default_value = "./outputs", env = "ELASTIC_DUMP_FOLDER")]
     pub dump_folder: PathBuf,
 }
@@ -294,24 +298,24 @@ pub struct Target {
 /// Join tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Make one more and print it.
+    /// Create a join token and print it.
     Create {
-        /// How long it lets nodes in, such as 30m or 12h; for ever if not given.
+        /// Lifetime of the token, such as 30m or 12h. By default it never expires.
         #[arg(long, value_name = "TIME", value_parser = seconds)]
         ttl: Option<u64>,
         /// The job.
         #[command(flatten)]
         target: Target,
     },
-    /// List them, without their secrets.
+    /// List the join tokens, without their secrets.
     List {
         /// The job.
         #[command(flatten)]
         target: Target,
     },
-    /// Let nobody in with one any more; nodes that came in with it stay.
+    /// Revoke a join token. Nodes that joined with it stay in the job.
     Revoke {
-        /// Its id, as `elastic token list` shows it.
+        /// Token id, as shown by `elastic token list`.
         id: String,
         /// The job.
         #[command(flatten)]
@@ -322,35 +326,35 @@ pub enum TokenCommand {
 /// Datasets.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
-    /// Turn texts into token files for training and validation.
-    #[command(after_help = "Examples:\n  elastic data prepare books/*.txt --out data\n  \
-            elastic data prepare c4/*.json.gz --tokenizer Llama-3.1-8B --out data\n\n\
-            Files named .json, .jsonl or .ndjson (also .gz) have a document in each line, .npy, .bin \
-            and .tok hold tokens, others are text. The end of each text, and documents evenly dealt, \
-            become validation data. The same texts in the same order give the same files.")]
+    /// Tokenize text into training and validation files.
+    #[command(after_help = "Examples:\n  elastic data prepare books/*.txt --out data\n  elastic \
+         data prepare c4/*.json.gz --tokenizer Llama-3.1-8B --out data\n\nFiles named .json, \
+         .jsonl or .ndjson (optionally .gz) hold one document per line; .npy, .bin and .tok \
+         files hold tokens; all others are plain text. The validation set takes the end of each \
+         text file and evenly spaced JSONL documents. The output is deterministic.")]
     Prepare(PrepareArgs),
 }
 
 /// Arguments of `elastic data prepare`.
 #[derive(Clone, Debug, Args)]
 pub struct PrepareArgs {
-    /// Texts, JSON lines or files of tokens, read in this order.
+    /// Text, JSON Lines or token files, read in this order.
     #[arg(value_name = "TEXT", required = true)]
     pub texts: Vec<PathBuf>,
     /// Folder for train.tok, validation.tok and dataset.json.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
-    /// Share of each text that is held out, from 0 to below 1.
+    /// Fraction of each input that is held out for validation, from 0 to below 1.
     #[arg(long, value_name = "SHARE", default_value_t = 0.05, value_parser = share)]
     pub validation_fraction: f64,
     /// A tokenizer.json, a folder with one (model.hf_assets_path), or byte: one token per
     /// byte, which is the default.
     #[arg(long, value_name = "FILE")]
     pub tokenizer: Option<PathBuf>,
-    /// Where a line of JSON has its text.
+    /// Field that holds the text in JSON Lines input.
     #[arg(long, value_name = "KEY", default_value = "text")]
     pub text_key: String,
-    /// Of files of tokens whose tokenizer is not at hand: every token is below it.
+    /// Vocabulary size of pre-tokenized input, if its tokenizer is not available.
     #[arg(long, value_name = "N", conflicts_with = "tokenizer")]
     pub vocab_size: Option<u64>,
 }
@@ -358,29 +362,28 @@ pub struct PrepareArgs {
 /// Benchmarks.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
-    /// Kill workers and nodes of a group on this machine, and time how it goes on.
-    #[command(after_help = "Example:\n  elastic bench recovery --dataset data --rounds 5\n\n\
-            Any key of the configuration is an argument too, as with `elastic run`.")]
+    /// Kill workers and nodes on this machine and measure the recovery time.
+    #[command(after_help = "Example:\n  elastic bench recovery --dataset data --rounds \
+         5\n\nEvery configuration key is also a flag, as with `elastic run`.")]
     Recovery(RecoveryArgs),
-    /// A training step, beside PyTorch's (runs elastic-worker).
+    /// Compare the time of a training step with PyTorch (runs elastic-worker).
     Step(WorkerArgs),
-    /// Memory of a rank, beside what `elastic plan` expects (runs elastic-worker).
+    /// Compare a rank's memory with the estimate of `elastic plan` (runs elastic-worker).
     Memory(WorkerArgs),
-    /// What fault tolerance costs in processor time (runs elastic-worker).
+    /// Measure the CPU overhead of fault tolerance (runs elastic-worker).
     Overhead(WorkerArgs),
-    /// Save, load and reshard a checkpoint beside PyTorch and the disk's own speed.
+    /// Compare checkpoint saving, loading and resharding with PyTorch and raw disk I/O.
     #[command(
         after_help = "Example:\n  elastic bench checkpoint --python .venv/bin/python --dir /dev/shm\n\n\
             Every figure is the median of the rounds; PyTorch, elastic and the raw copies take turns."
     )]
     Checkpoint(CheckpointArgs),
-    /// Sums and moves tensors between processes of this machine, in the columns of
-    /// nccl-tests, beside the limits of its memory and sockets.
+    /// Measure all-reduce and other collectives on this machine, in the format of nccl-tests.
     #[command(after_help = "Example:\n  elastic bench collectives -b 8 -e 128M -n 2,4 \
             --python .venv/bin/python --json rows.json")]
     Collectives(CollectivesArgs),
-    /// Simulate the loss of one node, of a rack of 64 and of a third, in jobs of up to
-    /// 16,384 nodes: time to the sealed plan, traffic, and what planning costs.
+    /// Simulate losing one node, a rack of 64, or a third of up to 16,384 nodes, and report the
+    /// control plane's latency, traffic and CPU time.
     #[command(after_help = "Example:\n  elastic bench control --nodes 64,1024 --json rows.json")]
     Control(ControlArgs),
 }
@@ -388,7 +391,7 @@ pub enum BenchCommand {
 /// Arguments of `elastic bench control`.
 #[derive(Clone, Debug, Args)]
 pub struct ControlArgs {
-    /// Sizes of the job.
+    /// Job sizes in nodes.
     #[arg(
         long,
         value_name = "N,…",
@@ -397,7 +400,7 @@ pub struct ControlArgs {
         value_parser = clap::value_parser!(u32).range(8..=16384)
     )]
     pub nodes: Vec<u32>,
-    /// Write the figures here, one row a loss.
+    /// Write the results to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
 }
@@ -405,19 +408,19 @@ pub struct ControlArgs {
 /// Arguments of `elastic bench recovery`.
 #[derive(Clone, Debug, Args)]
 pub struct RecoveryArgs {
-    /// TOML file; without one, a small model on short steps.
+    /// TOML configuration file. The default is a small model with short steps.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
-    /// Kills of each kind: a worker, a node, the node that leads.
+    /// Number of kills of each kind: a worker, a node and the leader.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
-    /// Nodes of the group.
+    /// Number of nodes.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(3..=64))]
     pub nodes: u32,
-    /// Folder that `elastic data prepare` made (training.dataset_path).
+    /// Dataset folder written by `elastic data prepare` (training.dataset_path).
     #[arg(long, value_name = "DIR")]
     pub dataset: Option<PathBuf>,
-    /// Write the figures here, one row a kind.
+    /// Write the results to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
     /// Arguments `--section.key value`, taken out before the others are parsed.
@@ -428,19 +431,19 @@ pub struct RecoveryArgs {
 /// Arguments of `elastic bench checkpoint`.
 #[derive(Clone, Debug, Args)]
 pub struct CheckpointArgs {
-    /// Folders to write in; each is measured: a RAM disk, and a disk.
+    /// Folders to benchmark, such as a RAM disk and a disk.
     #[arg(long, value_name = "DIR", default_values = ["/dev/shm", "."])]
     pub dir: Vec<PathBuf>,
-    /// MiB of fp32 in the state.
+    /// Size of the float32 state in MiB.
     #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u64).range(16..=1 << 20))]
     pub size: u64,
-    /// Rounds; the medians are shown.
+    /// Number of rounds. Medians are reported.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
-    /// A Python with torch to compare with; without one, PyTorch is left out.
+    /// Python interpreter with torch. Without it, PyTorch is not measured.
     #[arg(long, value_name = "FILE", env = "ELASTIC_TEST_PYTHON")]
     pub python: Option<PathBuf>,
-    /// Write the figures here.
+    /// Write the results to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
 }
@@ -497,7 +500,7 @@ fn run_help() -> String {
 }
 
 fn nodes(text: &str) -> Result<(u32, u32), String> {
-    let number = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is no number"));
+    let number = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not a number"));
     let (min, max) = text.split_once(':').unwrap_or((text, text));
     Ok((number(min)?, number(max)?))
 }

@@ -38,7 +38,7 @@ pub struct FileTokenizer {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file does not open or read.
-    #[error("cannot read the tokenizer {}: {error}: name a tokenizer.json, a folder with one, or byte", .path.display())]
+    #[error("cannot read the tokenizer {}: {error}: pass a tokenizer.json, a folder with one, or byte", .path.display())]
     Read {
         /// The file.
         path: PathBuf,
@@ -46,7 +46,7 @@ pub enum Error {
         error: io::Error,
     },
     /// The file is no tokenizer.
-    #[error("{} is no tokenizer: {why}", .path.display())]
+    #[error("{} is not a usable tokenizer: {why}", .path.display())]
     Format {
         /// The file.
         path: PathBuf,
@@ -54,7 +54,7 @@ pub enum Error {
         why: String,
     },
     /// Text that has no tokens, or the reverse.
-    #[error("the tokenizer refuses: {0}")]
+    #[error("the tokenizer failed: {0}")]
     Refused(String),
 }
 
@@ -101,7 +101,7 @@ impl Tokenizer {
                 let path = folder.join(TOKENIZER_FILE);
                 let file = FileTokenizer { bos, eos, ..FileTokenizer::read(&path)? };
                 if file.sha256() != sha256 {
-                    let why = "another one than the tokens were made with".into();
+                    let why = "it differs from the one that the dataset was tokenized with".into();
                     return Err(Error::Format { path, why });
                 }
                 Ok(Some(Self::File(Box::new(file))))

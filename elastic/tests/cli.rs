@@ -43,7 +43,7 @@ fn help_teaches() {
 fn a_wrong_command_line_starts_nothing() {
     check(&[], 2, "Usage: elastic");
     check(&["fly"], 2, "unrecognized subcommand 'fly'");
-    check(&["run", "--nodes", "two"], 2, "\"two\" is no number");
+    check(&["run", "--nodes", "two"], 2, "\"two\" is not a number");
     check(&["run", "--standalone", "0"], 2, "0 is not in 1..=256");
     check(&["run", "--standalone", "2", "--join", "a:1"], 2, "cannot be used with");
     check(&["run", "--node-id", "a b"], 2, "must be 1 to 63 characters");

@@ -131,7 +131,7 @@ pub enum AdminError {
         error: io::Error,
     },
     /// The answer is none.
-    #[error("the agent in {0} answered with something else")]
+    #[error("the agent in {0} sent an unexpected response")]
     Malformed(String),
 }
 
@@ -186,10 +186,10 @@ async fn answer(
         Ok(request) => {
             let (reply, response) = oneshot::channel();
             match ask(request, reply) {
-                true => {
-                    response.await.unwrap_or_else(|_| Response::Refused("the agent ends".into()))
-                }
-                false => Response::Refused("the agent ends".into()),
+                true => response
+                    .await
+                    .unwrap_or_else(|_| Response::Refused("the agent is shutting down".into())),
+                false => Response::Refused("the agent is shutting down".into()),
             }
         }
         Err(error) => Response::Refused(format!("not a request: {error}")),

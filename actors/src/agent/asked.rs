@@ -66,7 +66,9 @@ impl State {
     ) {
         if self.asked.len() >= MOST {
             // A person who went away needs no answer.
-            return drop(reply.send(Response::Refused("too many wait already".into())));
+            return drop(
+                reply.send(Response::Refused("too many requests are pending: try again".into())),
+            );
         }
         self.take_up(myself, wanted.clone());
         let until = clock::now() + self.options.timeouts.reform.min(LONGEST_ANSWER);
@@ -110,7 +112,7 @@ impl State {
             let response = if asked.wanted.is_fact(self.job()) {
                 Response::Accepted(asked.answer)
             } else if now > asked.until {
-                Response::Refused("no leader with a quorum took it up: try again".into())
+                Response::Refused("no leader with a quorum accepted the request: try again".into())
             } else {
                 self.asked.push(asked);
                 continue;

@@ -155,7 +155,7 @@ impl State {
                 self.offload(myself, move || {
                     let result = match record {
                         Some(record) => checkpoints::verify(&folder, step, &record),
-                        None => Err(Doubt::Damaged("the group has no record of it".into())),
+                        None => Err(Doubt::Damaged("the control group has no record of it".into())),
                     };
                     if matches!(result, Err(Doubt::Unread(_))) {
                         // It is tried again at once when this is told.
@@ -220,7 +220,7 @@ impl State {
                         Some(Err(why))
                     }
                     Err(Doubt::Unread(why)) => {
-                        let line = format!("checkpoint of step {step} is read again: {why}");
+                        let line = format!("checkpoint of step {step} will be read again: {why}");
                         self.notice(Notice::Warning(line));
                         None
                     }

@@ -81,8 +81,8 @@ pub(super) async fn enter(
         && *other != options.node
     {
         return Err(Error::Refused(format!(
-            "{} is a copy of the folder of node {other}, whose vote it holds: remove it, and node \
-             {} joins with a store of its own",
+            "{} is a copy of the folder of node {other} and contains its Raft store: remove it, \
+             so that node {} can join with a new store",
             folder.display(),
             options.node
         )));
@@ -146,7 +146,7 @@ pub(super) async fn enter(
     check_configuration(options, &state.state)?;
     meeting::leave(&checkpoints, &options.node, address).map_err(|error| {
         Error::Checkpoints(format!(
-            "cannot write into the ledger of {}: {error}",
+            "cannot write to the ledger (commit log) of {}: {error}",
             checkpoints.root().display()
         ))
     })?;
@@ -262,8 +262,8 @@ async fn nobody_leads(options: &Options, folder: &dcp::Folder) -> Result<(), Err
         tokio::time::sleep(options.timeouts.beat).await;
         if pulse::read(folder) != Some(first) {
             return Err(Error::Refused(format!(
-                "checkpoint folder {} belongs to a job that is running: a leading node wrote into \
-                 it just now; join it with --join and --token",
+                "checkpoint folder {} belongs to a job that is running (its leader has just \
+                 written a heartbeat there): join it with --join and --token",
                 folder.root().display()
             )));
         }
@@ -314,13 +314,14 @@ fn found(
         Claim::Resumes { job: theirs, era, checkpoints } if theirs == job => (era, checkpoints),
         Claim::Resumes { job: theirs, .. } => {
             return Err(Error::Refused(format!(
-                "job {theirs} was founded in {} at this very moment: start this node again",
+                "job {theirs} was created in {} at the same time: restart this node",
                 folder.root().display()
             )));
         }
         Claim::Begun(begun) => {
             return Err(Error::Refused(format!(
-                "era {} of the job in {} was begun by the node at {} meanwhile: join it",
+                "era {} of the job in {} has already been started by the node at {}: join that \
+                 node",
                 begun.era,
                 folder.root().display(),
                 begun.address
@@ -328,9 +329,9 @@ fn found(
         }
         Claim::Owned(owner) => {
             return Err(Error::Refused(format!(
-                "checkpoint folder {} belongs to job {}, and this node has no part in it: join it \
-                 with --join and --token, go on from its newest checkpoint with --reform if all of \
-                 its nodes are gone for good, or start anew with --fresh",
+                "checkpoint folder {} belongs to job {}, and this node is not a member: join it \
+                 with --join and --token, resume from its latest checkpoint with --reform if all \
+                 of its nodes are permanently gone, or start a new job with --fresh",
                 folder.root().display(),
                 owner.job
             )));
@@ -339,7 +340,7 @@ fn found(
             let theirs = owner.config.to_string();
             return Err(Error::Refused(format!(
                 "checkpoint folder {} belongs to job {} with another configuration: {}; choose \
-                 another folder, or start anew with --fresh",
+                 another folder, or start a new job with --fresh",
                 folder.root().display(),
                 owner.job,
                 (options.difference)(&options.proposal.config, &theirs)
@@ -383,7 +384,8 @@ async fn join(
 ) -> Result<(Identity, Founding, Vec<SocketAddr>), Error> {
     let token = options.token.as_deref().ok_or_else(|| {
         Error::Refused(
-            "joining needs the join token that the founder printed: --token or ELASTIC_TOKEN"
+            "joining needs the join token that the first node printed: pass --token or set \
+             ELASTIC_TOKEN"
                 .into(),
         )
     })?;
@@ -407,7 +409,7 @@ async fn join(
         for name in names(options, folder).into_iter().chain(discovered.iter().cloned()) {
             let found = resolve(&name).await;
             if found.is_empty() {
-                knocking.not_yet(format!("{name} has no address now"));
+                knocking.not_yet(format!("{name} does not resolve to an address"));
             }
             addresses.extend(found.into_iter().filter(|address| Some(*address) != own));
         }

@@ -26,15 +26,15 @@ impl Knocking {
         let addresses: Vec<String> = options.join.iter().map(ToString::to_string).collect();
         let addresses = addresses.join(", ");
         let seconds = patience.saturating_sub(SOON * 2).as_secs();
-        let then = if options.founds { "founds the job" } else { "gives up" };
+        let then = if options.founds { "creating the job" } else { "giving up" };
         let mut telling = JoinSet::new();
         telling.spawn(async move {
             time::sleep(SOON).await;
             let _ = time::timeout(SOON, newest.wait_for(Option::is_some)).await;
             let answer = text(&newest.borrow());
             let line = format!(
-                "asking {addresses} to let this node in ({answer}): it asks again for {seconds} s, \
-                 then it {then}"
+                "trying to join through {addresses} ({answer}): retrying for {seconds} s before \
+                 {then}"
             );
             let _ = notices.try_send(Notice::Warning(line));
         });

@@ -31,7 +31,7 @@ pub fn owner(folder: &Folder) -> Result<Option<JobId>, String> {
 
 fn named(folder: &Folder, genesis: &Genesis) -> Result<JobId, String> {
     let job = genesis.job.parse().map(JobId);
-    job.map_err(|_| format!("ledger of {} names no valid job", folder.root().display()))
+    job.map_err(|_| format!("the ledger of {} has no valid job id", folder.root().display()))
 }
 
 /// What a founder finds or makes in the folder (LG-1).
@@ -80,7 +80,7 @@ pub fn claim(
         }
         let Some((_, Record::Genesis(owner))) = records.first() else {
             return Err(format!(
-                "ledger of {} does not begin with a genesis",
+                "the ledger of {} does not begin with a genesis record",
                 folder.root().display()
             ));
         };
@@ -144,7 +144,7 @@ pub fn reform(folder: &Folder, era: Era, founder: &Founder) -> Result<Contest, S
             return Ok(Contest::Lost(begun));
         }
         let Some((last, _)) = records.last() else {
-            return Err(format!("ledger of {} is empty", folder.root().display()));
+            return Err(format!("the ledger of {} is empty", folder.root().display()));
         };
         let record = Record::Reform {
             era: era.0,
@@ -268,8 +268,8 @@ pub fn begun(records: &[(u64, Record)]) -> Option<Begun> {
 
 pub(super) fn overtaken(era: u32) -> String {
     format!(
-        "era {era} of this job was begun elsewhere from the same checkpoint folder (LG-3): this \
-         group stops"
+        "other nodes started era {era} of this job from the same checkpoint folder, so this \
+         group is stopping"
     )
 }
 

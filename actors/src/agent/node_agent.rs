@@ -369,13 +369,13 @@ impl State {
     pub(super) fn status(&mut self, myself: &ActorRef<Message>) {
         let status = self.group.status().borrow().clone();
         if let Some(failure) = &status.failure {
-            let why = format!("the control group's member on this node failed: {failure}");
+            let why = format!("the Raft member on this node failed: {failure}");
             self.leader = None;
             // What is wrong with this node is no failure of the job while others live.
             let others = self.job().live_nodes().any(|(name, _)| *name != self.options.node);
             let outcome = if others {
                 self.notice(Notice::Warning(why));
-                Outcome::Fenced("its member of the control group failed".into())
+                Outcome::Fenced("its Raft member failed".into())
             } else {
                 Outcome::Failed(why, false)
             };
@@ -463,7 +463,7 @@ impl State {
                         me.fenced().map(|(cause, refused)| (cause.to_owned(), refused))
                     }
                     Some(other) if self.was_admitted(other) => {
-                        Some(("another process took this node's name".into(), false))
+                        Some(("another process joined with this node's id".into(), false))
                     }
                     _ => None,
                 };

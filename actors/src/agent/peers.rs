@@ -47,7 +47,7 @@ impl State {
                 }
                 if self.other_releases.insert(addr) {
                     self.notice(Notice::Warning(format!(
-                        "no link to the node at {addr}: {reason}"
+                        "cannot connect to the node at {addr}: {reason}"
                     )));
                 }
             }

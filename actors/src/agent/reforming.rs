@@ -83,7 +83,10 @@ impl State {
         };
         let (own, timeouts) = (self.job().era, self.options.timeouts);
         if let Some(begun) = self.witness.looked(own, sight, &timeouts, clock::now()) {
-            let line = format!("era {} of the job was begun: this node leaves its own", begun.era);
+            let line = format!(
+                "the job has moved on to era {}: this node is leaving the previous era",
+                begun.era
+            );
             self.notice(Notice::Warning(line));
             for worker in self.slots.workers() {
                 worker.handle.kill();
@@ -101,7 +104,10 @@ impl State {
         let folder = Arc::clone(&self.checkpoints);
         self.offload(myself, move || {
             Done::Pulsed(pulse::write(&folder, pulse).map(|()| pulse).map_err(|error| {
-                format!("cannot write into the ledger of {}: {error}", folder.root().display())
+                format!(
+                    "cannot write to the ledger (commit log) of {}: {error}",
+                    folder.root().display()
+                )
             }))
         });
     }
@@ -128,9 +134,10 @@ impl State {
         }
         let (line, outcome) = match (self.witness.is_finished(), self.leaving) {
             (true, _) => ("the ledger says that the job is finished", Outcome::Finished),
-            (_, true) => {
-                ("no quorum answers: this node leaves and hands nothing over", Outcome::Left)
-            }
+            (_, true) => (
+                "no quorum is reachable: this node is leaving without handing over its state",
+                Outcome::Left,
+            ),
             _ => return,
         };
         self.notice(Notice::Warning(line.into()));
@@ -160,7 +167,7 @@ impl State {
 
     fn begin_era(&mut self, myself: &ActorRef<Message>, era: Era, members: BTreeSet<NodeId>) {
         let names: Vec<&str> = members.iter().map(NodeId::as_str).collect();
-        let line = format!("no quorum: beginning era {era} with {}", names.join(", "));
+        let line = format!("quorum lost: starting era {era} with {}", names.join(", "));
         self.notice(Notice::Warning(line));
         let state = self.job().clone();
         let (node, address) = (self.options.node.clone(), self.address.to_string());
@@ -169,14 +176,15 @@ impl State {
         self.offload(myself, move || {
             let newest = pulse::read(&folder).filter(|pulse| pulse.era.0 + 1 >= era.0);
             if newest != seen {
-                let why = "a leader with a quorum wrote into the checkpoint folder just now";
+                let why =
+                    "a leader with a quorum has just written a heartbeat to the checkpoint folder";
                 return Done::Moved(Moved::Not(why.into()));
             }
             let members = members.iter().map(NodeId::to_string).collect();
             let begun = begin(&folder, era, &state, (node, address, members), home);
             Done::Moved(match begun {
                 Ok(Some(())) => Moved::In,
-                Ok(None) => Moved::Not("another node was faster".into()),
+                Ok(None) => Moved::Not("another node started the new era first".into()),
                 Err(why) => Moved::Not(why),
             })
         });
@@ -271,7 +279,8 @@ impl Ask {
         let mut addresses = enter::resolve(address).await;
         addresses.extend(&self.met);
         let mut store = Store::open(&self.home).map_err(text)?;
-        let mut last = format!("founder of era {era} at {address:?} has no address");
+        let mut last =
+            format!("the bootstrap node of era {era} has the invalid address {address:?}");
         let of = |address| self.tokens.iter().map(move |token| (address, token.clone()));
         let tries: Vec<(SocketAddr, String)> = addresses.into_iter().flat_map(of).collect();
         for (address, token) in tries {
@@ -292,7 +301,7 @@ impl Ask {
             let founding: Founding = codec::decode(&welcome.founding).map_err(text)?;
             let state = JobState::restore(&founding.state)?;
             if state.spec.config_digest != self.digest || state.era != *era {
-                return Err(format!("at {address} is another job, or another era of it"));
+                return Err(format!("the node at {address} belongs to another job or era"));
             }
             store.found(founding).map_err(text)?;
             home::note_founder(&self.home, &self.begun.address).map_err(text)?;

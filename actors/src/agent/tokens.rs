@@ -58,13 +58,15 @@ impl State {
             TokenRequest::Create { ttl_s } => self.new_token(ttl_s),
             TokenRequest::Revoke { id } if self.job().tokens.contains_key(&id) => {
                 let answer =
-                    format!("token {id} opens the gate no more; who came in with it stays");
+                    format!("token {id} is revoked; nodes that joined with it stay in the job");
                 Ok((TokenChange::Revoke { id }, answer))
             }
             TokenRequest::Revoke { id } => {
                 let known: Vec<&str> = self.job().tokens.keys().map(String::as_str).collect();
                 let known = known.join(", ");
-                Err(Response::Refused(format!("there is no token {id}; there are: {known}")))
+                Err(Response::Refused(format!(
+                    "there is no token {id}; the existing tokens are: {known}"
+                )))
             }
         };
         match asked {

@@ -29,7 +29,7 @@ impl State {
                     return self.ask_group(myself, wanted, answer, reply);
                 }
                 _ => Response::Refused(format!(
-                    "node {node} is not a live member; live are: {}",
+                    "node {node} is not a live member; the live members are: {}",
                     self.job()
                         .live_nodes()
                         .map(|(name, _)| name.as_str())

@@ -240,8 +240,8 @@ fn describe(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => nix::sys::signal::Signal::try_from(signal)
             .map_or_else(|_| format!("signal {signal}"), |signal| signal.as_str().to_owned()),
-        (None, Some(crate::worker::FENCED)) => "ended itself: its lease was gone".to_owned(),
-        (None, Some(crate::worker::STUCK)) => "ended itself: its GPU hangs".to_owned(),
+        (None, Some(crate::worker::FENCED)) => "exited because its lease expired".to_owned(),
+        (None, Some(crate::worker::STUCK)) => "exited because its GPU hangs".to_owned(),
         (None, Some(code)) => format!("exit code {code}"),
         (None, None) => "ended".to_owned(),
     }

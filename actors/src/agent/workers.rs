@@ -116,8 +116,8 @@ impl State {
         match why {
             NOT_STARTED => Some(self.not_started(slot)),
             _ if failed >= MOST_FAILED_STARTS => Some(format!(
-                "its process ended {failed} times in a row before it was ready, the last time \
-                 with {why}: {} says more",
+                "its process exited {failed} times in a row before it was ready, the last time \
+                 with {why}: see {}",
                 self.worker_log(slot).display()
             )),
             _ => None,
@@ -130,7 +130,9 @@ impl State {
         let text = std::fs::read(self.worker_log(slot)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let line = text.lines().next_back().unwrap_or("its log is empty");
-        format!("{line}; LIBTORCH at build time, or LD_LIBRARY_PATH now, names libtorch's folder")
+        format!(
+            "{line}; add libtorch's lib folder to LD_LIBRARY_PATH, or rebuild with LIBTORCH set"
+        )
     }
 
     fn worker_log(&self, slot: u32) -> std::path::PathBuf {

@@ -225,7 +225,7 @@ fn a_join_to_nobody_says_that_it_waits() {
     drop(child);
     eprintln!("join to nobody: after {} ms: {line}", after.as_millis());
     said.expect("it says something");
-    let again = line.split_once("asks again for ").expect("until when").1;
+    let again = line.split_once("retrying for ").expect("until when").1;
     assert!(again.starts_with(|c: char| c.is_ascii_digit()) && line.contains(&nobody), "{line}");
     assert!(after < Duration::from_secs(2), "after {after:?}");
 }
@@ -272,7 +272,12 @@ fn traj_1_a_refused_node_does_not_show() {
     let case = join("other", STRANGE, "--max-failures=9");
     check("another job's token", &case, REFUSED, &[&address, "does not answer to this join token"]);
     let case = join("other", &token, "--optimizer.lr=0.5");
-    check("another configuration", &case, REFUSED, &["optimizer.lr is 0.5 here and 0.0008 there"]);
+    check(
+        "another configuration",
+        &case,
+        REFUSED,
+        &["optimizer.lr is 0.5 on this node but 0.0008 in the job"],
+    );
     let second = run.history().of("node_admitted").find_map(|line| {
         (line["node"] == "n2").then(|| fs::read_to_string(own.join("nodes/n2/address")))
     });
@@ -303,8 +308,11 @@ fn traj_1_a_refused_node_does_not_show() {
     assert_eq!(failures, 0, "none of it reached the group");
     run.kill_all();
     for (key, words) in [
-        ("--optimizer.lr=0.5", "optimizer.lr is 0.5 here and 0.0008 there"),
-        ("--model.flavor=debugmodel", "model.flavor is \"debugmodel\" here and \"byte-1M\" there"),
+        ("--optimizer.lr=0.5", "optimizer.lr is 0.5 on this node but 0.0008 in the job"),
+        (
+            "--model.flavor=debugmodel",
+            "model.flavor is \"debugmodel\" on this node but \"byte-1M\" in the job",
+        ),
     ] {
         let case = command(&own, &[&node[..], &[key]].concat());
         check("another configuration in its folder", &case, REFUSED, &[words]);
@@ -315,8 +323,8 @@ fn traj_1_a_refused_node_does_not_show() {
     let keys = ["--optimizer.lr=0.5", "--optimizer.beta2=0.9"];
     let case = command(&other, &[&node[..], &[&checkpoints], &keys[..]].concat());
     let words = [
-        "optimizer.lr is 0.5 here and 0.0008 there",
-        "optimizer.beta2 is 0.9 here and 0.95 there",
+        "optimizer.lr is 0.5 on this node but 0.0008 in the job",
+        "optimizer.beta2 is 0.9 on this node but 0.95 in the job",
         "--fresh",
     ];
     check("another configuration in another job's checkpoints", &case, REFUSED, &words);

@@ -78,7 +78,7 @@ fn lg_3_of_parts_without_a_quorum_exactly_one_goes_on() {
         assert_eq!(training, winner, "round {round}\n{}", run.report());
         assert!(self::founders(&run, next + 1).is_empty(), "round {round}: nobody goes further");
         let log = fs::read_to_string(run.folder().join("run.log")).unwrap_or_default();
-        tried += log.matches(&format!("beginning era {next} ")).count();
+        tried += log.matches(&format!("starting era {next} ")).count();
         network.heal();
     }
     run.settle();

@@ -56,7 +56,7 @@ fn obs_1_every_line_says_where_its_process_stands() {
         }
         let agent = lines(&folder.join("agent.log"));
         let said =
-            |line: &&Value| line["message"].as_str().is_some_and(|m| m.contains("goes on after"));
+            |line: &&Value| line["message"].as_str().is_some_and(|m| m.contains("resumed after"));
         let told = agent.iter().find(said).unwrap_or_else(|| panic!("{node} tells no incident"));
         eprintln!("{node}: {}", told["message"]);
     }

@@ -40,7 +40,7 @@ fn a_program_that_does_not_know_the_model_is_named() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     let why = refused(&["--model.name=perpendicular".into()]);
-    assert!(why.contains("known are llama3, qwen3, gpt2"), "{why}");
+    assert!(why.contains("models are llama3, qwen3, gpt2"), "{why}");
     let worker = format!("--elastic.worker_bin={}", program.display());
     let why = refused(&[worker.clone(), "--model.name=perpendicular".into()]);
     assert!(why.contains("own-model does not describe") && why.contains("unknown model"), "{why}");

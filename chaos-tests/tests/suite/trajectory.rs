@@ -189,7 +189,7 @@ fn traj_1_neither_losses_nor_resizes_of_any_mesh_show_in_the_engine() {
         let history = run.history();
         eprintln!("{name}: tiers {:?}, {} steps redone", history.tiers(), history.redone());
         let split = history.of("planned").any(|plan| {
-            plan["reason"].as_str().is_some_and(|why| why.contains("make no pipeline of 4 stages"))
+            plan["reason"].as_str().is_some_and(|why| why.contains("too few for 4 pipeline stages"))
         });
         assert_eq!(split, name == "real-four-stages-kill", "{name}");
     }

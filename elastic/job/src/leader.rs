@@ -391,7 +391,7 @@ fn fenced(node: &Node, report: &NodeReport) -> Option<(String, bool)> {
     }
     // It may never hear from the log that it is a member no more.
     let older = report.incarnation.is_some_and(|own| own < node.incarnation);
-    older.then(|| ("another process took this node's name".into(), false))
+    older.then(|| ("another process joined with this node's id".into(), false))
 }
 
 /// The ready workers of a process start.

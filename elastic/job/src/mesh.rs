@@ -159,15 +159,16 @@ impl Parallel {
         let parts = u64::from(stages) * u64::from(chunks);
         if parts > u64::from(layers.max(1)) && parts > 1 {
             return Err(format!(
-                "{stages} pipeline stages of {chunks} chunks need {parts} blocks, the model has \
-                 {layers}: at most {} stages are possible",
+                "{stages} pipeline stages with {chunks} chunks each need {parts} layers, but the \
+                 model has {layers}: at most {} stages are possible",
                 (layers / chunks).max(1)
             ));
         }
         if !sharding.cuts_gradients() && (self.shards > 1 || self.replicas > 1) {
             return Err(
-                "replicated groups of shards need parallelism.sharding = zero2 or zero3, which \
-                 cut gradients within a group"
+                "data_parallel_replicate_degree and data_parallel_shard_degree above 1 need \
+                 parallelism.sharding = zero2 or zero3 (FSDP, HSDP); for DDP or ZeRO-1 leave \
+                 both unset, and the degree follows the number of ranks"
                     .into(),
             );
         }
@@ -490,8 +491,8 @@ mod tests {
         let too_deep = Parallel { stages: 4, chunks: 2, layers: 6, ..Default::default() };
         assert_eq!(
             too_deep.check(Sharding::Replicated).unwrap_err(),
-            "4 pipeline stages of 2 chunks need 8 blocks, the model has 6: at most 3 stages are \
-             possible"
+            "4 pipeline stages with 2 chunks each need 8 layers, but the model has 6: at most 3 \
+             stages are possible"
         );
         let groups = Parallel { shards: 2, ..Default::default() };
         assert!(groups.check(Sharding::Replicated).is_err());

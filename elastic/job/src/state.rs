@@ -480,7 +480,7 @@ impl JobState {
                 events.push(Event::NodeEvicted {
                     node: node.clone(),
                     incarnation: known.incarnation,
-                    cause: "its agent started again".into(),
+                    cause: "its agent restarted".into(),
                     at,
                 });
             }

@@ -54,7 +54,7 @@ pub struct Rule {
 
 /// Two limits that contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{} does not hold ({:?} against {:?}): {}", .0.rule, .0.left, .0.right, .0.remedy)]
+#[error("the timeouts must satisfy {}, but are {:?} and {:?}: {}", .0.rule, .0.left, .0.right, .0.remedy)]
 pub struct Inconsistent(pub Rule);
 
 /// Below this a beat says more about the scheduler than about the node: a
@@ -104,19 +104,19 @@ impl Timeouts {
     #[must_use]
     pub fn table(&self) -> [(&'static str, Duration, &'static str); 13] {
         [
-            ("tick", self.tick, "Raft's clock"),
-            ("beat", self.beat, "between two signs of life"),
-            ("lease", self.lease, "a node without an answer stops (LS-1)"),
-            ("suspect", self.suspect, "a silent node is evicted (LS-2)"),
-            ("election min", self.tick * self.election_ticks.0, "no leader: soonest election"),
-            ("election max", self.longest_election(), "no leader: latest election"),
-            ("seal", self.seal, "a member that has not stopped is evicted (GN-3)"),
-            ("connect", self.connect, "a new mesh stands"),
-            ("step", self.step, "a step has finished, or its rank is hung"),
-            ("join", self.join, "a joiner has its answer"),
-            ("reform", self.reform, "no quorum: re-forming may begin (LG-3)"),
-            ("reap", self.reap, "a worker that was told to end is killed (LIVE-2)"),
-            ("fence", self.fence, "a worker without a lease ends by itself (LIVE-2)"),
+            ("tick", self.tick, "Raft tick interval"),
+            ("beat", self.beat, "heartbeat interval"),
+            ("lease", self.lease, "a node stops training without a heartbeat response"),
+            ("suspect", self.suspect, "a node without heartbeats is evicted"),
+            ("election min", self.tick * self.election_ticks.0, "shortest election timeout"),
+            ("election max", self.longest_election(), "longest election timeout"),
+            ("seal", self.seal, "a rank that has not stopped for a new plan is evicted"),
+            ("connect", self.connect, "timeout for connecting a new mesh"),
+            ("step", self.step, "a rank that has not finished its step counts as hung"),
+            ("join", self.join, "timeout of a join request"),
+            ("reform", self.reform, "wait before recovering from quorum loss"),
+            ("reap", self.reap, "a worker that was asked to exit is killed"),
+            ("fence", self.fence, "a worker without a lease exits"),
         ]
     }
 
@@ -130,7 +130,8 @@ impl Timeouts {
                 "shortest beat ≤ beat",
                 SHORTEST_BEAT,
                 self.beat,
-                "raise the failure budget: beats this short accuse healthy nodes",
+                "raise the failure budget, because such short heartbeat intervals evict healthy \
+                 nodes",
             ),
             // Two lost beats and a quorum round must not cost the lease.
             rule("4 × beat ≤ lease", self.beat * 4, self.lease, RAISE),
@@ -160,7 +161,7 @@ impl Timeouts {
                 "seal ≤ step",
                 self.seal,
                 self.step,
-                "raise the step limit to at least twice the failure budget",
+                "raise the step timeout to at least twice the failure budget",
             ),
         ]
     }

@@ -128,14 +128,17 @@ pub enum HeaderError {
     #[error("this is not a token file: make one with `elastic data prepare`")]
     Magic,
     /// Another version of the format.
-    #[error("token file version {0}, this program reads {VERSION}: prepare the data again")]
+    #[error(
+        "the token file has version {0}, but this program reads version {VERSION}: prepare \
+         the data again"
+    )]
     Version(u32),
     /// A width that no token has.
     #[error("token width {0} in the header, expected 1, 2 or 4 bytes: prepare the data again")]
     Width(u32),
     /// A vocabulary that the width cannot hold, or an empty one.
     #[error(
-        "vocabulary size {vocab_size} in the header does not go with tokens of {width} bytes: \
+        "vocabulary size {vocab_size} in the header does not match tokens of {width} bytes: \
          prepare the data again"
     )]
     Vocabulary {

@@ -19,28 +19,28 @@ pub enum CkptCommand {
         /// A checkpoint folder, or one step-N in it; a path or a URL.
         dir: PathBuf,
     },
-    /// Show the tree of one checkpoint: types, shapes, bytes, values, digests.
+    /// Show a checkpoint's contents: dtypes, shapes, sizes, values and digests.
     Show(ShowArgs),
-    /// Say which tensors of two checkpoints differ, and by how much.
+    /// Report which tensors of two checkpoints differ, and by how much.
     ///
-    /// Ends with 1 when they differ.
+    /// Exits with code 1 if they differ.
     Diff {
         /// A checkpoint: DCP, safetensors (a folder or a file), or a file of torch.save.
         first: PathBuf,
-        /// The other.
+        /// The checkpoint to compare it with.
         second: PathBuf,
     },
-    /// Write a checkpoint again, as another number of ranks would have.
+    /// Reshard a checkpoint for a different number of ranks.
     Reshard {
         /// A checkpoint: DCP or safetensors.
         source: PathBuf,
         /// The new checkpoint.
         target: PathBuf,
-        /// Ranks, each with a file of its own.
+        /// Number of ranks to shard for, with one file per rank.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
         ranks: u32,
     },
-    /// Write a checkpoint as a single file, which torch.load reads.
+    /// Convert a DCP checkpoint to a single file for torch.load.
     #[command(visible_alias = "dcp_to_torch")]
     DcpToTorch {
         /// A checkpoint.
@@ -48,21 +48,21 @@ pub enum CkptCommand {
         /// The new file.
         target: PathBuf,
     },
-    /// Write a file of torch.save as a checkpoint.
+    /// Convert a torch.save file to a DCP checkpoint.
     #[command(visible_alias = "torch_to_dcp")]
     TorchToDcp {
         /// A file that torch.save wrote.
         source: PathBuf,
         /// The new checkpoint.
         target: PathBuf,
-        /// Ranks, each with a file of its own.
+        /// Number of ranks to shard for, with one file per rank.
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
         ranks: u32,
     },
-    /// Write the model of a checkpoint as Hugging Face safetensors.
+    /// Export a checkpoint's model in Hugging Face format.
     #[command(aliases = ["convert_to_hf", "convert_to_hf.py"])]
     ToHf(ToHfArgs),
-    /// Write a Hugging Face model as a checkpoint that training starts from.
+    /// Convert a Hugging Face model to a DCP checkpoint to start training from.
     #[command(aliases = ["convert_from_hf", "convert_from_hf.py"])]
     FromHf(FromHfArgs),
     /// Write all tensors of a checkpoint into one safetensors file.
@@ -72,7 +72,7 @@ pub enum CkptCommand {
         source: PathBuf,
         /// The new file.
         target: PathBuf,
-        /// Convert floating-point tensors.
+        /// Cast floating-point tensors to this dtype.
         #[arg(long, alias = "export_dtype", value_name = "TYPE")]
         export_dtype: Option<ExportDtype>,
     },
@@ -81,12 +81,12 @@ pub enum CkptCommand {
 /// Arguments of `elastic ckpt show`.
 #[derive(Clone, Debug, Args)]
 pub struct ShowArgs {
-    /// A checkpoint, or a folder of them: then the newest.
+    /// A checkpoint, or a folder of checkpoints to take the latest from.
     pub dir: PathBuf,
-    /// One JSON object.
+    /// Print a JSON object.
     #[arg(long)]
     pub json: bool,
-    /// Read all tensors, and give the XXH128 of the elements of each.
+    /// Read every tensor and print the XXH128 hash of its data.
     #[arg(long)]
     pub hash: bool,
 }
@@ -94,17 +94,17 @@ pub struct ShowArgs {
 /// Arguments of `elastic ckpt to-hf`.
 #[derive(Clone, Debug, Args)]
 pub struct ToHfArgs {
-    /// A checkpoint, or a folder of them: then the newest.
+    /// A checkpoint, or a folder of checkpoints to take the latest from.
     pub source: PathBuf,
     /// The new folder.
     pub target: PathBuf,
     /// The model.
     #[command(flatten)]
     pub model: HfModel,
-    /// Convert floating-point tensors.
+    /// Cast floating-point tensors to this dtype.
     #[arg(long, alias = "export_dtype", value_name = "TYPE")]
     pub export_dtype: Option<ExportDtype>,
-    /// Bytes of a file of weights, at most.
+    /// Maximum size of a safetensors file.
     #[arg(long, alias = "max_shard_size", value_name = "BYTES", default_value_t = 5_000_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub max_shard_size: u64,
 }
@@ -119,10 +119,10 @@ pub struct FromHfArgs {
     /// The model.
     #[command(flatten)]
     pub model: HfModel,
-    /// Convert floating-point tensors.
+    /// Cast floating-point tensors to this dtype.
     #[arg(long, alias = "export_dtype", value_name = "TYPE")]
     pub export_dtype: Option<ExportDtype>,
-    /// Ranks, each with a file of its own.
+    /// Number of ranks to shard for, with one file per rank.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub ranks: u32,
 }
@@ -131,18 +131,18 @@ pub struct FromHfArgs {
 /// Hugging Face's models, head by head.
 #[derive(Clone, Debug, Args)]
 pub struct HfModel {
-    /// Query heads (num_attention_heads); without it, from the job that saved the
-    /// checkpoint, the config.json of --hf-assets-path or of the source, or --model-flavor.
+    /// Number of attention heads. By default it comes from the job that saved the checkpoint,
+    /// from config.json, or from --model-flavor.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=65_536))]
     pub heads: Option<u64>,
     /// Folder with the model's config.json and tokenizer, which to-hf copies; a checkpoint
     /// in its job's folder needs none.
     #[arg(long, alias = "hf_assets_path", value_name = "DIR")]
     pub hf_assets_path: Option<PathBuf>,
-    /// The architecture, where neither a job nor a config.json tells; llama3 without it.
+    /// Model architecture, if neither the job nor a config.json gives it; llama3 by default.
     #[arg(long, alias = "model_name", value_name = "NAME", value_parser = NAMES)]
     pub model_name: Option<String>,
-    /// Its flavor, as in model.flavor.
+    /// Model flavor, as in model.flavor.
     #[arg(long, alias = "model_flavor", value_name = "NAME")]
     pub model_flavor: Option<String>,
 }

@@ -15,17 +15,17 @@ pub struct CollectivesArgs {
     /// Largest buffer.
     #[arg(short, long, value_name = "BYTES", default_value = "128M", value_parser = size)]
     pub end: usize,
-    /// From one size to the next.
+    /// Multiplication factor between buffer sizes.
     #[arg(short, long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..=1024))]
     pub factor: u32,
-    /// Numbers of ranks, each a process.
+    /// World sizes to measure, with one process per rank.
     #[arg(short = 'n', visible_short_alias = 'g', long, value_name = "N,...", default_value = "2,4",
         value_delimiter = ',', value_parser = ranks)]
     pub ranks: Vec<usize>,
-    /// Rounds for each size, of which the median counts; fewer where they take long.
+    /// Iterations per size (fewer for slow ones). The median is reported.
     #[arg(short, long, value_name = "N", default_value_t = 50)]
     pub iterations: usize,
-    /// What carries the bytes.
+    /// Backends to measure.
     #[arg(
         long,
         value_name = "NAME,...",
@@ -34,7 +34,7 @@ pub struct CollectivesArgs {
         value_enum
     )]
     pub backends: Vec<Backend>,
-    /// Operations.
+    /// Collectives to measure.
     #[arg(
         long,
         value_name = "NAME,...",
@@ -43,10 +43,10 @@ pub struct CollectivesArgs {
         value_enum
     )]
     pub ops: Vec<Op>,
-    /// A Python with torch, to measure Gloo in the same run.
+    /// Python interpreter with torch, to measure Gloo in the same run.
     #[arg(long, value_name = "FILE")]
     pub python: Option<PathBuf>,
-    /// Write the figures here, one row a measurement.
+    /// Write the results to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
     /// Which rank this process is; addresses come on its input.
@@ -66,16 +66,16 @@ fn size(text: &str) -> Result<usize, String> {
         b'G' => 30,
         _ => 0,
     };
-    let number: usize = digits.parse().map_err(|_| format!("{text} is no number of bytes"))?;
+    let number: usize = digits.parse().map_err(|_| format!("{text} is not a size in bytes"))?;
     match number.checked_mul(1 << shift) {
         Some(bytes @ 4..) if bytes <= 1 << 34 => Ok(bytes),
-        _ => Err(format!("{text} is not within 4 .. 16G")),
+        _ => Err(format!("{text} is not between 4 and 16G")),
     }
 }
 
 fn ranks(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(ranks @ 1..=64) => Ok(ranks),
-        _ => Err(format!("{text} ranks; from 1 to 64")),
+        _ => Err(format!("{text} is not a number of ranks from 1 to 64")),
     }
 }

@@ -76,9 +76,9 @@ fn no_job(dump: &Path) -> String {
     jobs.sort();
     match jobs.is_empty() {
         true => {
-            format!("no job in {}: name its job.dump_folder with --dump-folder", dump.display())
+            format!("no job in {}: pass its job.dump_folder with --dump-folder", dump.display())
         }
-        false => format!("no job in {}, but with {}", dump.display(), jobs.join(" or ")),
+        false => format!("no job in {}; try {}", dump.display(), jobs.join(" or ")),
     }
 }
 
@@ -89,9 +89,9 @@ fn outcome(dump: &Path) -> String {
             Some(format!("the job finished at step {}", report.step))
         }
         Event::JobFailed { why, .. } => Some(format!("the job failed: {why}")),
-        Event::JobStopped { .. } => Some("the job was stopped; the same command goes on".into()),
+        Event::JobStopped { .. } => Some("the job was stopped; the same command resumes it".into()),
         Event::Planned { .. } | Event::JobStarted { .. } => {
-            Some("they ended before the job did; the same command goes on".into())
+            Some("the nodes exited before the job finished; the same command resumes it".into())
         }
         _ => None,
     };
@@ -127,7 +127,7 @@ pub(super) fn status(args: &StatusArgs) -> Exit {
                 }
                 print_line(&text);
             }
-            Ok(_) => return fail(Exit::Failed, &"the agent answered with something else"),
+            Ok(_) => return fail(Exit::Failed, &"the agent sent an unexpected response"),
             Err(why) => return fail(Exit::NoJob, &why),
         }
         if !args.watch {
@@ -196,7 +196,7 @@ fn table(status: &Status, agents: &[Status]) -> String {
         list(job.checkpoints.keys().map(ToString::to_string).collect()),
     );
     let automatic = if job.reforming.automatic { "on" } else { "off" };
-    text += &format!("automatic re-forming {automatic}: {}\n", job.reforming.why);
+    text += &format!("automatic recovery from quorum loss is {automatic}: {}\n", job.reforming.why);
     let accounting = job.incidents.accounting_at(clock::timestamp());
     text += &format!("{}\n", timeline::wall_time(&accounting));
     if let Some(waiting) = &status.waiting {
@@ -249,7 +249,7 @@ pub(super) fn events(args: &EventsArgs) -> Exit {
     let dump = &args.target.dump_folder;
     let incidents = match ask_any(dump, &Request::Status) {
         Ok(Response::Status(status)) => status.job.incidents().to_vec(),
-        Ok(_) => return fail(Exit::Failed, &"the agent answered with something else"),
+        Ok(_) => return fail(Exit::Failed, &"the agent sent an unexpected response"),
         Err(why) => {
             let records = records(dump);
             if records.is_empty() {
@@ -335,7 +335,7 @@ fn tell(dump: &Path, what: &Request) -> Exit {
             Exit::Finished
         }
         Ok(Response::Refused(why)) => fail(Exit::Failed, &why),
-        Ok(_) => fail(Exit::Failed, &"the agent answered with something else"),
+        Ok(_) => fail(Exit::Failed, &"the agent sent an unexpected response"),
         Err(why) => fail(Exit::NoJob, &why),
     }
 }

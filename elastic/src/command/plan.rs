@@ -248,7 +248,7 @@ mod tests {
     fn the_impossible_is_refused_with_numbers() {
         let why = plan_of(&["--nodes=1", "--parallelism.pipeline_parallel_degree=9"]);
         let why = why.expect_err("four blocks");
-        assert!(why.contains("9 blocks, the model has 4: at most 4 stages"), "{why}");
+        assert!(why.contains("9 layers, but the model has 4: at most 4 stages"), "{why}");
         let why = plan_of(&["--nodes=1", "--parallelism.data_parallel_shard_degree=2"]);
         assert!(why.expect_err("no sharding").contains("zero2 or zero3"));
     }

@@ -47,11 +47,12 @@ pub(super) fn sentence(incident: &Incident) -> String {
     let phases = Phases::of(incident);
     let redone = match incident.steps_redone {
         0 => String::new(),
-        1 => ", 1 step is computed again".into(),
-        steps => format!(", {steps} steps are computed again"),
+        1 => ", 1 step is redone".into(),
+        steps => format!(", {steps} steps are redone"),
     };
     format!(
-        "goes on after {:.0} ms and a step of {:.0} ms, from step {} of {} state{redone} (agree {:.0}, stop {:.0}, rebuild {:.0}, restore {:.0})",
+        "resumed after {:.0} ms and a step of {:.0} ms, from step {} of {} state{redone} (agree \
+         {:.0}, stop {:.0}, rebuild {:.0}, restore {:.0})",
         phases.pause(),
         phases.first_step,
         incident.restore.map_or(0, |step| step.0),
@@ -159,8 +160,8 @@ mod tests {
         };
         assert_eq!(
             sentence(&incident),
-            "goes on after 49 ms and a step of 612 ms, from step 21 of live state, 1 step is \
-             computed again (agree 1, stop 20, rebuild 12, restore 16)"
+            "resumed after 49 ms and a step of 612 ms, from step 21 of live state, 1 step is \
+             redone (agree 1, stop 20, rebuild 12, restore 16)"
         );
         let table = table(std::iter::once(&incident));
         let row: Vec<&str> = table.lines().nth(1).expect("a row").split_whitespace().collect();

@@ -21,7 +21,7 @@ pub(super) fn run(command: &TokenCommand) -> Exit {
             Exit::Finished
         }
         Ok(Response::Refused(why)) => fail(Exit::Failed, &why),
-        Ok(Response::Status(_)) => fail(Exit::Failed, &"the agent answered with something else"),
+        Ok(Response::Status(_)) => fail(Exit::Failed, &"the agent sent an unexpected response"),
         Err(why) => fail(Exit::NoJob, &why),
     }
 }
@@ -29,8 +29,8 @@ pub(super) fn run(command: &TokenCommand) -> Exit {
 fn line(token: &TokenLine) -> String {
     let expires = match (token.expires, token.valid) {
         (None, _) => "never expires".to_owned(),
-        (Some(at), true) => format!("expires {} s after it was made", life(token, at.0)),
-        (Some(at), false) => format!("expired {} s after it was made", life(token, at.0)),
+        (Some(at), true) => format!("expires {} s after its creation", life(token, at.0)),
+        (Some(at), false) => format!("expired {} s after its creation", life(token, at.0)),
     };
     format!("{:<10}  {expires}", token.id)
 }

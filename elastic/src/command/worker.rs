@@ -28,7 +28,7 @@ pub(super) fn exec(command: &[&str], arguments: &[String]) -> Exit {
     // On success this does not return.
     let error = Command::new(&worker).args(command).args(arguments).exec();
     let text = format!(
-        "cannot start {}: {error}: build it with `make build`, it belongs beside `elastic`",
+        "cannot start {}: {error}: build it with `make build` and keep it next to `elastic`",
         worker.display()
     );
     fail(Exit::Failed, &text)

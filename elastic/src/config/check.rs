@@ -15,8 +15,8 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
     rule(
         !checkpoint.folder.contains("://"),
         format!(
-            "checkpoint.folder = {:?} is a URL: a running job saves into a folder that all nodes \
-             see (a path); copy its checkpoints to an object store from there",
+            "checkpoint.folder = {:?} is a URL: it must be a path on a file system that all \
+             nodes share; copy checkpoints to an object store from there",
             checkpoint.folder
         ),
     );
@@ -58,16 +58,16 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
     }
     rule(
         checkpoint.initial_load_model_only || !checkpoint.initial_load_in_hf,
-        "checkpoint.initial_load_in_hf: a Hugging Face model has weights alone, leave \
-         checkpoint.initial_load_model_only = true"
+        "checkpoint.initial_load_in_hf needs checkpoint.initial_load_model_only = true, because \
+         a Hugging Face model has no optimizer state"
             .into(),
     );
     rule(
         !checkpoint.initial_load_in_hf
             || checkpoint.initial_load_path.is_some()
             || config.model.hf_assets_path.is_some(),
-        "checkpoint.initial_load_in_hf: name the folder of the model by \
-         checkpoint.initial_load_path or model.hf_assets_path"
+        "checkpoint.initial_load_in_hf needs the model's folder in checkpoint.initial_load_path \
+         or model.hf_assets_path"
             .into(),
     );
     let saves = [
@@ -101,13 +101,15 @@ fn of_model(config: &Config) -> Vec<String> {
     let Config { training, checkpoint, parallelism, .. } = config;
     if !config.is_foreign() && config.model.footprint.is_some() {
         let name = &config.model.name.0;
-        return vec![format!("model.footprint: {name} is known here, leave it unset")];
+        return vec![format!(
+            "model.footprint is only for custom models: leave it unset for {name}"
+        )];
     }
     if config.is_foreign() && (checkpoint.initial_load_in_hf || checkpoint.last_save_in_hf) {
         let name = &config.model.name.0;
         return vec![format!(
-            "checkpoint.initial_load_in_hf and last_save_in_hf: Hugging Face's names for the \
-             model {name} are not known"
+            "checkpoint.initial_load_in_hf and last_save_in_hf: the model {name} has no mapping \
+             to Hugging Face parameter names"
         )];
     }
     let model = match config.footprint() {

@@ -25,8 +25,8 @@ impl Config {
         let name = &self.model.name.0;
         if self.is_foreign() {
             return Err(format!(
-                "model.name = {name:?}: known are {}; a model of your own needs \
-                 elastic.worker_bin, the program that knows it",
+                "model.name = {name:?}: the built-in models are {}; for a custom model, set \
+                 elastic.worker_bin to the program that implements it",
                 NAMES.join(", ")
             ));
         }
@@ -42,7 +42,7 @@ impl Config {
         let keys = &self.model;
         let refuse = |key: &str, why: &str| Err(format!("model.{key}: {} {why}", keys.name.0));
         if shape.rope_theta.is_none() {
-            let rotary = "has no rotary positions, leave it unset";
+            let rotary = "does not use RoPE; leave it unset";
             if keys.rope_theta.is_some() {
                 return refuse("rope_theta", rotary);
             }
@@ -51,7 +51,10 @@ impl Config {
             }
         }
         if shape.max_seq_len.is_none() && keys.max_seq_len.is_some() {
-            return refuse("max_seq_len", "learns no positions, training.seq_len is what counts");
+            return refuse(
+                "max_seq_len",
+                "has no learned position embedding; set training.seq_len instead",
+            );
         }
         let set =
             |size: &mut usize, key: Option<u32>| *size = key.map_or(*size, |key| key as usize);

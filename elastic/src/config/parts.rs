@@ -36,8 +36,8 @@ impl Config {
             sizes(parts, &self.modules()?)
         } else {
             Err(format!(
-                "{count} parts for pipeline_parallel_degree = {stages}: name one for each stage, \
-                 or with Interleaved1F1B several"
+                "{count} parts for pipeline_parallel_degree = {stages}: list one per stage, or a \
+                 multiple of that with Interleaved1F1B"
             ))
         };
         sizes.map_err(|why| format!("module_fqns_per_model_part: {why}"))
@@ -146,8 +146,8 @@ mod tests {
         check(
             3,
             &format!("[{FIRST}, {LAST}]"),
-            "2 parts for pipeline_parallel_degree = 3: name one for each stage, or with \
-             Interleaved1F1B several",
+            "2 parts for pipeline_parallel_degree = 3: list one per stage, or a multiple of that \
+             with Interleaved1F1B",
         );
         check(2, &format!("[{LAST}, {FIRST}]"), "part 1 has layers.1 before tok_embeddings");
         check(2, &format!("[{FIRST}, [\"layers.1\"]]"), "layers.2 is in no part");

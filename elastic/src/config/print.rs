@@ -28,13 +28,15 @@ impl Resolved {
                 let _ = writeln!(text, "{value:<34}  # {}; {origin}", facts(key));
             }
         }
-        text.push_str("\n# Time limits that follow from elastic.failure_budget_ms and elastic.step_timeout_s:\n");
+        text.push_str(
+            "\n# Timeouts derived from elastic.failure_budget_ms and elastic.step_timeout_s:\n",
+        );
         match self.config.timeouts() {
             Ok(timeouts) => {
                 timeouts.table().iter().for_each(|(name, limit, why)| {
                     let _ = writeln!(text, "# {name:<14} {:>8} ms  {why}", limit.as_millis());
                 });
-                text.push_str("# They keep:\n");
+                text.push_str("# Constraints between them:\n");
                 for Rule { rule, left, right, .. } in timeouts.rules() {
                     let (left, right) = (left.as_millis(), right.as_millis());
                     let _ = writeln!(text, "# {rule:<34}  {left} ≤ {right} ms");

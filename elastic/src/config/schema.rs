@@ -110,190 +110,204 @@ pub use super::types::*;
 const MAX: i64 = i64::MAX;
 
 schema! {
-    /// What the run is called and where it writes.
+    /// The job's description and output folder.
     job: Job {
-        /// Folder for everything that the run writes.
+        /// Output folder for logs, metrics, node state and checkpoints.
         dump_folder: String = "./outputs".into(), NonEmpty, Node;
-        /// A line for people, shown by `elastic status`.
+        /// Free-form description, stored with the job's configuration.
         description: String = "default job".into(), Anything, Node;
     }
-    /// The model.
+    /// Model architecture and size. Unset sizes come from the flavor.
     model: Model {
-        /// The architecture: llama3, qwen3, gpt2, or one that elastic.worker_bin knows.
+        /// Architecture: llama3, qwen3, gpt2, or a custom model that elastic.worker_bin
+        /// implements.
         name: Name = Name("llama3".into()), NonEmpty, Identity;
-        /// Its shape: torchtitan's flavors, those of OpenAI for gpt2, and byte-1M.
+        /// Model size: a torchtitan flavor such as 8B, an OpenAI size for gpt2, or byte-1M.
         flavor: Name = Name("byte-1M".into()), NonEmpty, Identity;
-        /// Width of the residual stream; unset, as all that follow: the flavor's.
+        /// Hidden size.
         dim: Option<u32> = None, Integers(1, 1 << 20), Identity later;
-        /// Blocks.
+        /// Number of transformer layers.
         n_layers: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Query heads.
+        /// Number of attention (query) heads.
         n_heads: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Key and value heads.
+        /// Number of key/value heads, for grouped-query attention.
         n_kv_heads: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Width of a head; unset and without one in the flavor: dim / n_heads.
+        /// Size of an attention head. It is dim / n_heads if the flavor has none.
         head_dim: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Width within the feed-forward layers.
+        /// Intermediate size of the feed-forward layers.
         hidden_dim: Option<u32> = None, Integers(1, 1 << 24), Identity later;
-        /// Tokens that the model knows.
+        /// Vocabulary size.
         vocab_size: Option<u32> = None, Integers(1, 1 << 31), Identity later;
-        /// Added to the mean square in norms.
+        /// Epsilon of the normalization layers.
         norm_eps: Option<f64> = None, Above(0.0, 1.0), Identity later;
-        /// Base of the rotary frequencies.
+        /// Base frequency of RoPE.
         rope_theta: Option<f64> = None, Above(1.0, f64::MAX), Identity later;
-        /// How far Llama 3.1 stretches long wavelengths of positions; 1: not at all.
+        /// Factor of Llama 3.1 RoPE scaling; 1 disables it.
         rope_scaling_factor: Option<f64> = None, Reals(1.0, 1e6), Identity later;
-        /// Positions of a model that learns them.
+        /// Size of the learned position embedding (gpt2).
         max_seq_len: Option<u32> = None, Integers(1, 1 << 24), Identity later;
-        /// Whether the output projection is the embedding's matrix.
+        /// Tie the output projection to the token embedding.
         enable_weight_tying: Option<bool> = None, Anything, Identity later;
-        /// block_causal: tokens see those of their own document alone, as the dataset's
-        /// tokenizer ends or begins one.
+        /// Attention mask. block_causal keeps attention within each document, as delimited by the
+        /// tokenizer's EOS or BOS token.
         attn_mask_type: MaskType = MaskType::Causal, Anything, Identity later;
-        /// What elastic.worker_bin says of a model that only it knows; filled in at start.
+        /// Sizes of a custom model. elastic.worker_bin reports them at start-up, so leave this
+        /// unset.
         footprint: Option<String> = None, NonEmpty, Identity later;
-        /// Folder with tokenizer.json and config.json, and weights for
+        /// Hugging Face folder with tokenizer.json and config.json, and the weights for
         /// checkpoint.initial_load_in_hf.
         hf_assets_path: Option<String> = None, NonEmpty, Node;
     }
     /// The optimizer.
     optimizer: Optimizer {
-        /// AdamW decays the weights, Adam and SGD add the decay to the gradient.
+        /// AdamW uses decoupled weight decay. Adam and SGD add it to the gradient.
         name: OptimizerName = OptimizerName::AdamW, Anything, Identity;
         /// Peak learning rate.
         lr: f64 = 8e-4, Reals(0.0, f64::MAX), Identity;
-        /// Decay of the first moment.
+        /// Decay rate of Adam's first moment.
         beta1: f64 = 0.9, Below(0.0, 1.0), Identity;
-        /// Decay of the second moment.
+        /// Decay rate of Adam's second moment.
         beta2: f64 = 0.95, Below(0.0, 1.0), Identity;
-        /// Added to the denominator.
+        /// Epsilon in Adam's denominator.
         eps: f64 = 1e-8, Above(0.0, f64::MAX), Identity;
         /// Weight decay.
         weight_decay: f64 = 0.1, Reals(0.0, f64::MAX), Identity;
-        /// Of SGD: the part of the last update that goes on.
+        /// Momentum of SGD.
         momentum: f64 = 0.0, Below(0.0, 1.0), Identity later;
     }
-    /// Warm-up, stable, decay.
+    /// Warmup-stable-decay learning rate schedule.
     lr_scheduler: LrScheduler {
-        /// Steps from 0 up to the peak learning rate.
+        /// Number of linear warmup steps.
         warmup_steps: u64 = 200, Integers(0, MAX), Identity;
-        /// Length of the schedule in steps; unset: training.steps.
+        /// Length of the schedule; training.steps if unset. Set it if you may want to change
+        /// training.steps later.
         total_steps: Option<u64> = None, Integers(1, MAX), Identity;
-        /// Share of the schedule that decays; unset: everything after the warm-up.
+        /// Fraction of the schedule spent decaying. If unset, the decay starts right after the
+        /// warmup.
         decay_ratio: Option<f64> = None, Reals(0.0, 1.0), Identity;
         /// Shape of the decay.
         decay_type: DecayType = DecayType::Linear, Anything, Identity;
-        /// Learning rate at the end, as a share of the peak.
+        /// Final learning rate, as a fraction of the peak.
         min_lr_factor: f64 = 0.0, Reals(0.0, 1.0), Identity;
     }
-    /// Data, batches and length.
+    /// Dataset, batch sizes, precision and number of steps.
     training: Training {
-        /// Folder that `elastic data prepare` made.
+        /// Dataset folder written by `elastic data prepare`.
         dataset_path: String = "./data".into(), NonEmpty, Node;
-        /// Sequences of one micro-batch, the unit that is never split (DATA-2), also of a
-        /// pipeline.
+        /// Sequences per micro-batch. It is also the micro-batch size of pipeline parallelism.
         local_batch_size: u32 = 8, Integers(1, 1 << 20), Identity;
-        /// Sequences of a step (DATA-2); -1: local × founding data-parallel degree × stages
-        /// of a pipeline.
+        /// Sequences per step, kept by gradient accumulation. -1 means local_batch_size × initial
+        /// data-parallel degree × pipeline stages.
         global_batch_size: i64 = -1, AutoOr(1, 1 << 31), Identity;
-        /// Tokens of a sequence.
+        /// Sequence length in tokens.
         seq_len: u32 = 2048, Integers(1, 1 << 24), Identity;
-        /// Gradients are clipped to this norm; inf: not at all.
+        /// Maximum gradient norm; inf disables gradient clipping.
         max_norm: f64 = 1.0, Above(0.0, f64::INFINITY), Identity;
-        /// Optimizer steps after which the job is finished.
+        /// Number of optimizer steps to train for.
         steps: u64 = 10_000, Integers(1, MAX), Job;
-        /// Type of master weights, moments and summed gradients.
+        /// Dtype of master weights, optimizer state and reduced gradients.
         dtype: Precision = Precision::Float32, Anything, Identity;
-        /// Type of forward and backward; gradients are summed in float32.
+        /// Compute dtype of the forward and backward passes. Gradients accumulate in float32.
         mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
         /// On GPUs, keep master weights and optimizer state in host memory and run the
         /// optimizer on the CPU.
         enable_cpu_offload: bool = false, Anything, Node;
-        /// Seed of initial weights and data order.
+        /// Seed for weight initialization and data order.
         seed: u64 = 42, Integers(0, MAX), Identity;
     }
-    /// How the model is spread. The data-parallel degree follows the live nodes.
+    /// Data, tensor, context and pipeline parallelism. The data-parallel degree follows the
+    /// number of live nodes.
     parallelism: Parallelism {
-        /// none; zero1 cuts the optimizer's state, zero2 gradients too, zero3 weights
-        /// too; hybrid is zero3 within groups of ranks.
+        /// none is DDP. zero1 shards optimizer state, zero2 also gradients, zero3 (FSDP,
+        /// FULL_SHARD) also weights. hybrid is HSDP.
         sharding: ShardingMode = ShardingMode::None, Anything, Job;
-        /// Groups that each hold the whole state (zero2, zero3); -1: from the other.
+        /// Number of HSDP replicas, with zero2 or zero3. -1 derives it from the shard degree.
         data_parallel_replicate_degree: i64 = 1, AutoOr(1, 1 << 20), Job;
-        /// Ranks over which state is cut; -1: all of a group.
+        /// Number of ranks that FSDP shards over. -1 uses all ranks of a replica. Sharding is
+        /// enabled by parallelism.sharding.
         data_parallel_shard_degree: i64 = -1, AutoOr(1, 1 << 20), Job;
-        /// Whether zero3 gives weights up between forward and backward; default:
-        /// unless there is a pipeline.
+        /// Whether FSDP frees gathered weights after the forward pass. default does so unless
+        /// pipeline parallelism is on.
         fsdp_reshard_after_forward: Reshard = Reshard::Default, Anything, Job;
-        /// Where each rank has all gradients (none, zero1): MiB at which those of
-        /// neighbouring blocks are summed, while others are computed.
+        /// Gradient bucket size in MiB for DDP and ZeRO-1. Buckets are reduced while the backward
+        /// pass continues.
         bucket_cap_mb: u32 = 25, Integers(0, 1 << 20), Job;
-        /// Ranks that share each matrix, with its heads and tokens; inside a node where
-        /// they fit. Fixed, as another degree computes other bits.
+        /// Tensor-parallel (TP) degree, including sequence parallelism. A TP group is placed on
+        /// one node when it fits.
         tensor_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
-        /// Each of them sees the logits of the whole vocabulary, not only its part.
+        /// With TP, all-gather the logits instead of computing the loss on vocabulary shards.
         disable_loss_parallel: bool = false, Anything, Identity later;
-        /// Ranks that share each sequence. Fixed like the tensor-parallel degree.
+        /// Context-parallel (CP) degree: the number of ranks that each sequence is split over.
         context_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
-        /// allgather: keys and values of all ranks at once; alltoall: one rank's at a
-        /// time, handed round, for less memory. No bit depends on it.
+        /// allgather collects all keys and values at once. alltoall (ring attention) needs less
+        /// memory. The results are identical.
         context_parallel_rotate_method: RotateMethod = RotateMethod::AllGather, Anything, Job;
-        /// Ranks of a pipeline; fewer when not one can be formed.
+        /// Number of pipeline-parallel (PP) stages. It shrinks while there are too few ranks for
+        /// one pipeline.
         pipeline_parallel_degree: u32 = 1, Integers(1, 1 << 12), Job;
-        /// The order of a pipeline's passes; no bit depends on it.
+        /// Pipeline schedule. It does not affect the results.
         pipeline_parallel_schedule: PipelineSchedule = PipelineSchedule::OneForwardOneBackward,
             Anything, Job;
-        /// Blocks of each chunk of Interleaved1F1B; unset: two chunks for each rank.
+        /// Layers per virtual stage of Interleaved1F1B. If unset, each rank has two virtual
+        /// stages.
         pipeline_parallel_layers_per_stage: Option<u32> = None, Integers(1, 1 << 16), Job;
-        /// Modules of each part of the model, such as [["tok_embeddings", "layers.0"], …];
-        /// empty: even parts.
+        /// Modules of each pipeline stage, such as `[["tok_embeddings", "layers.0"], …]`. If
+        /// empty, layers are split evenly.
         module_fqns_per_model_part: Modules = Modules(Vec::new()), Anything, Job;
-        /// What the embedding weighs when blocks are dealt to stages, in blocks.
+        /// Number of layers that the embedding counts as when stages are balanced.
         pipeline_parallel_first_stage_less_layers: u32 = 1, Integers(0, 1 << 16), Job;
-        /// What the head weighs.
+        /// Number of layers that the output head counts as when stages are balanced.
         pipeline_parallel_last_stage_less_layers: u32 = 1, Integers(0, 1 << 16), Job;
     }
-    /// Memory for time: the same bits, activations computed again.
+    /// Activation checkpointing saves memory by recomputing activations. It does not affect the
+    /// results.
     activation_checkpoint: ActivationCheckpoint {
-        /// none keeps them; selective recomputes as its option says, full every block,
-        /// memory_budget as much as it takes.
+        /// full recomputes every layer, selective follows selective_ac_option, and memory_budget
+        /// recomputes enough to meet the budget.
         mode: RecomputeMode = RecomputeMode::None, Anything, Job;
-        /// n: every n-th block; op: of every block norms and gates, at little cost.
+        /// A number n recomputes every n-th layer. op recomputes the norms and gating of every
+        /// layer, but no matmuls.
         selective_ac_option: Selective = Selective::Every(2), Anything, Job;
-        /// Share of the activations that memory_budget keeps.
+        /// Fraction of the activations to keep in memory_budget mode.
         memory_budget: f64 = 0.5, Reals(0.0, 1.0), Job;
     }
-    /// Checkpoints in PyTorch's DCP format (CKPT-1).
+    /// Checkpoints in the PyTorch Distributed Checkpoint (DCP) format.
     checkpoint: Checkpoint {
-        /// Save and resume.
+        /// Save checkpoints and resume from them.
         enable: bool = true, Anything, Job;
-        /// Folder below job.dump_folder, or absolute; the nodes share it. No URL.
+        /// Checkpoint folder that all nodes share, absolute or relative to job.dump_folder. URLs
+        /// are not supported.
         folder: String = "checkpoint".into(), NonEmpty, Node;
         /// Steps between checkpoints.
         interval: u64 = 500, Integers(1, MAX), Job;
-        /// async: the step pays only for the copy to memory; disabled: it waits.
+        /// async stages state in host memory and writes in the background. async_with_pinned_mem
+        /// pins that memory on GPU nodes. disabled blocks.
         async_mode: AsyncMode = AsyncMode::Async, Anything, Job;
-        /// Checkpoints to keep; 0 keeps all.
+        /// Number of checkpoints to keep; 0 keeps all.
         keep_latest_k: u32 = 10, Integers(0, 1 << 20), Job;
-        /// Save after the first step too, to see that it works.
+        /// Also save after the first step, to find storage problems early.
         enable_first_step_checkpoint: bool = false, Anything, Job;
-        /// Save the initial weights as step-0, and end.
+        /// Save the initial weights as step-0 and exit.
         create_seed_checkpoint: bool = false, Anything, Job;
-        /// What a new job starts from: a checkpoint, or a folder of them. It is copied into
+        /// Checkpoint, or folder of checkpoints, to initialize a new job from. It is copied into
         /// checkpoint.folder.
         initial_load_path: Option<String> = None, NonEmpty, Job;
-        /// Of it, take the weights alone and begin at step 0.
+        /// Load only the weights of the initial checkpoint, and start at step 0.
         initial_load_model_only: bool = true, Anything, Job;
-        /// It is a Hugging Face model; without a path, the one in model.hf_assets_path.
+        /// The initial checkpoint is a Hugging Face model. Its path defaults to
+        /// model.hf_assets_path.
         initial_load_in_hf: bool = false, Anything, Job;
-        /// Which step of it, -1: the newest. Without a path, with --fresh: of this job's own.
+        /// Step to load from initial_load_path; -1 is the latest. With --fresh and no path, it
+        /// selects one of this job's checkpoints.
         load_step: i64 = -1, AutoOr(0, MAX), Job;
-        /// Parts to leave out. Learning rate and data follow the step, which is in train_state.
+        /// Parts of the initial checkpoint to skip. Learning rate and data position follow the
+        /// step, which is in train_state.
         exclude_from_loading: Parts = Parts(Vec::new()), Anything, Job;
-        /// At the end, write the weights alone too, into export-N.
+        /// After the last step, also export the weights to export-N.
         last_save_model_only: bool = false, Anything, Job;
-        /// The same as a Hugging Face model.
+        /// After the last step, also export the weights in Hugging Face format.
         last_save_in_hf: bool = false, Anything, Job;
-        /// Element type of either.
+        /// Dtype of the exported weights.
         export_dtype: ExportDtype = ExportDtype::Float32, Anything, Job;
     }
     /// Loss on held-out data.
@@ -302,30 +316,30 @@ schema! {
         enable: bool = false, Anything, Job;
         /// Steps between validations; the last step always validates.
         freq: u64 = 10, Integers(1, MAX), Job;
-        /// Batches of a validation; -1: the whole validation set.
+        /// Batches per validation; -1 uses the whole validation set.
         steps: i64 = -1, AutoOr(1, MAX), Job;
     }
-    /// What is logged.
+    /// Logging, TensorBoard and Prometheus.
     metrics: Metrics {
         /// Steps between log lines; the first step always logs.
         log_freq: u64 = 10, Integers(1, MAX), Node;
-        /// HOST:PORT where Prometheus scrapes /metrics; unset: nowhere. Of the nodes
-        /// of --standalone, the first answers.
+        /// HOST:PORT on which to serve /metrics for Prometheus. With --standalone, only the first
+        /// node serves it.
         prometheus_listen: Option<String> = None, NonEmpty, Node;
         /// Write event files for TensorBoard.
         enable_tensorboard: bool = false, Anything, Node;
-        /// Folder for them, below job.dump_folder.
+        /// TensorBoard folder, relative to job.dump_folder.
         save_tb_folder: String = "tb".into(), NonEmpty, Node;
     }
-    /// Where the time of a step goes.
+    /// Profiler traces.
     profiling: Profiling {
-        /// Write traces of compute and communication in Chrome's format.
+        /// Write Chrome traces of compute and communication.
         enable_profiling: bool = false, Anything, Node;
-        /// Folder for them, below job.dump_folder: iteration_N/rankR_trace.json.
+        /// Trace folder, relative to job.dump_folder. The files are iteration_N/rankR_trace.json.
         save_traces_folder: String = "profile_traces".into(), NonEmpty, Node;
         /// Steps between traces.
         profile_freq: u64 = 10, Integers(1, MAX), Node;
-        /// Steps of a trace.
+        /// Number of steps in each trace.
         profiler_active: u64 = 1, Integers(1, 1 << 20), Node;
     }
     /// Collective communication.
@@ -334,36 +348,37 @@ schema! {
         /// membership change.
         init_timeout_seconds: f64 = 600.0, Above(0.0, 1e9), Node;
     }
-    /// Membership, failures and time limits.
+    /// Membership, fault tolerance and devices.
     elastic: Elastic {
-        /// Fewest nodes that train; below it the job waits.
+        /// Minimum number of nodes. With fewer, the job waits.
         min_nodes: u32 = 1, Integers(1, 1 << 16), Job;
-        /// Most nodes that train; further ones stand by.
+        /// Maximum number of training nodes. Additional nodes stand by as spares.
         max_nodes: u32 = 1024, Integers(1, 1 << 16), Job;
-        /// Workers, and devices, of this node.
+        /// Number of worker processes on this node, one per GPU.
         nproc_per_node: u32 = 1, Integers(1, 1024), Node;
-        /// Failures without a committed step between them after which the job gives up.
+        /// The job fails after this many failures without a committed step between them.
         max_failures: u32 = 10, Integers(1, 1 << 20), Job;
-        /// Nodes that leave, preempted or drained, without a committed step between them
-        /// after which the job gives up; counted apart from failures.
+        /// The job fails after this many preemptions or drains without a committed step between
+        /// them. They do not count as failures.
         max_preemptions: u32 = 1000, Integers(1, 1 << 20), Job;
-        /// Time from a silent node to its replacement in ms; every other limit
-        /// of the control group derives from it.
+        /// Time allowed for detecting and replacing an unresponsive node. Heartbeat, lease and
+        /// election timeouts derive from it.
         failure_budget_ms: u64 = 1200, Integers(1, 3_600_000), Job;
-        /// Time in which a step must finish; a rank that does not is hung.
+        /// Timeout of a training step. A rank that exceeds it counts as hung.
         step_timeout_s: f64 = 60.0, Above(0.0, 86_400.0), Job;
         /// ordered gives bit-identical results on any mesh. fast uses NCCL's own reductions
         /// and the fastest attention kernels instead.
         reduction: Reduction = Reduction::Ordered, Anything, Identity;
-        /// How this node's tensors reach the ranks of the same machine: auto takes
-        /// shared memory where there is some, tcp never.
+        /// Transport of the host backend within a machine. auto uses shared memory when
+        /// available. It does not affect NCCL.
         tensor_transport: TensorTransport = TensorTransport::Auto, Anything, Node;
-        /// Encrypt tensors on their way between machines, with AES-256-GCM.
+        /// Encrypt tensor traffic between machines with AES-256-GCM. CPU training only: NCCL
+        /// traffic cannot be encrypted.
         encrypt_tensors: bool = false, Anything, Job;
-        /// What this node's workers compute with: auto takes a GPU for each where there
-        /// are some, cuda refuses to do without.
+        /// Training device. auto uses GPUs if the driver and libtorch support them, and the CPU
+        /// otherwise. cuda fails without GPUs.
         device: Device = Device::Auto, Anything, Node;
-        /// The worker program; unset: elastic-worker beside elastic.
+        /// Path of the worker program. It defaults to elastic-worker next to elastic.
         worker_bin: Option<String> = None, NonEmpty, Node;
     }
 }

@@ -62,7 +62,7 @@ fn flatten(
         let value = plain(value.get_ref()).ok_or_else(|| Problem::Syntax {
             origin: origin.clone(),
             detail: format!(
-                "{key}: dates, tables in lists and numbers beyond 64 bits have no use here"
+                "{key}: dates, arrays of tables and numbers beyond 64 bits are not supported"
             ),
         })?;
         found.push((offset, Assignment { key, value, origin }));
@@ -146,7 +146,7 @@ pub(super) fn arguments(overrides: &[String]) -> Result<Vec<Assignment>, ConfigE
             _ if written.negated => {
                 return Err(ConfigError::from(Problem::Argument {
                     argument: argument.clone(),
-                    detail: "takes no value but true or false".into(),
+                    detail: "accepts only true or false".into(),
                 }));
             }
             value => value,

@@ -68,10 +68,10 @@ fn a_model_is_known_here_or_to_its_program() {
     refuse(
         "",
         &["--model.name=bert"],
-        "model.name = \"bert\": known are llama3, qwen3, gpt2; a model of your own needs \
-         elastic.worker_bin, the program that knows it",
+        "model.name = \"bert\": the built-in models are llama3, qwen3, gpt2; for a custom model, \
+         set elastic.worker_bin to the program that implements it",
     );
-    let theta = "model.rope_theta: gpt2 has no rotary positions, leave it unset";
+    let theta = "model.rope_theta: gpt2 does not use RoPE; leave it unset";
     refuse("", &["--model.name=gpt2", "--training.seq_len=64", "--model.rope_theta=1e4"], theta);
     refuse(
         "",
@@ -200,8 +200,8 @@ fn keys_have_to_fit_together() {
     refuse(
         "[checkpoint]\nfolder = \"s3://bucket/run\"",
         &[],
-        "checkpoint.folder = \"s3://bucket/run\" is a URL: a running job saves into a folder that \
-         all nodes see (a path); copy its checkpoints to an object store from there",
+        "checkpoint.folder = \"s3://bucket/run\" is a URL: it must be a path on a file system \
+         that all nodes share; copy checkpoints to an object store from there",
     );
     refuse(
         "[lr_scheduler]\ntotal_steps = 5",
@@ -212,8 +212,9 @@ fn keys_have_to_fit_together() {
     refuse(
         "[elastic]\nstep_timeout_s = 1",
         &[],
-        "elastic.failure_budget_ms = 1200 with elastic.step_timeout_s = 1: seal ≤ step does not \
-         hold (2.4s against 1s): raise the step limit to at least twice the failure budget",
+        "elastic.failure_budget_ms = 1200 with elastic.step_timeout_s = 1: the timeouts must \
+         satisfy seal ≤ step, but are 2.4s and 1s: raise the step timeout to at least twice the \
+         failure budget",
     );
 }
 
@@ -230,10 +231,10 @@ fn a_torchtitan_file_is_taken_as_far_as_it_asks_for_nothing_else() {
     assert_eq!(
         resolved.notes,
         [
-            "job.toml:9: training.dataloader.num_workers has no effect: the trainer itself reads \
-             the tokens of a step, there is no loader process",
-            "command line (--compile.enable): compile.enable has no effect: kernels are compiled \
-             with the programs",
+            "job.toml:9: training.dataloader.num_workers has no effect: workers read token files \
+             directly, without data loader processes",
+            "command line (--compile.enable): compile.enable has no effect: elastic does not use \
+             torch.compile",
         ]
     );
 }

@@ -28,16 +28,17 @@ const UNSET: &[&str] = &["unset", "\"\""];
 const EMPTY: &[&str] = &["[]", "unset", "\"\""];
 const ANY: &[&str] = &[];
 
-const TOKENS: &str =
-    "elastic reads token files: run `elastic data prepare`, set training.dataset_path";
-const LOADER: &str = "the trainer itself reads the tokens of a step, there is no loader process";
-const BUDGET: &str = "all limits derive from elastic.failure_budget_ms and elastic.step_timeout_s";
-const ALWAYS: &str = "elastic is always fault tolerant: see the section elastic";
-const SAME_LENGTH: &str = "validation uses the batches of the section training";
-const BLOCKS: &str = "what is recomputed is a whole block, or its norms and gates";
+const TOKENS: &str = "elastic does not load datasets by name: run `elastic data prepare` and set \
+     training.dataset_path";
+const LOADER: &str = "workers read token files directly, without data loader processes";
+const BUDGET: &str = "set elastic.failure_budget_ms and elastic.step_timeout_s instead";
+const ALWAYS: &str = "elastic is always fault tolerant: see the [elastic] section";
+const SAME_LENGTH: &str = "validation uses the batch size and sequence length of [training]";
+const BLOCKS: &str =
+    "activation checkpointing is configured by mode, selective_ac_option and memory_budget only";
 
 static ROWS: &[Row] = &[
-    ("job.config_file", UNSET, "name the file after `elastic run`"),
+    ("job.config_file", UNSET, "pass the file as the argument of `elastic run`"),
     ("job.print_config", FALSE, "use --print-config"),
     ("job.save_config_file", UNSET, "use --print-config > FILE"),
     ("job.custom_config_module", UNSET, ""),
@@ -47,14 +48,14 @@ static ROWS: &[Row] = &[
     ("metrics.disable_color_printing", ANY, "elastic prints no colours"),
     ("metrics.save_for_all_ranks", FALSE, "the loss is the same on every rank"),
     ("metrics.enable_wandb", FALSE, "metrics.jsonl of each node has every step"),
-    ("model.tokenizer_path", ANY, "the tokens are made by `elastic data prepare`"),
+    ("model.tokenizer_path", ANY, "pass the tokenizer to `elastic data prepare`"),
     ("model.converters", EMPTY, ""),
     ("model.print_after_conversion", FALSE, ""),
-    ("optimizer.implementation", ANY, "one implementation gives the same bits everywhere"),
+    ("optimizer.implementation", ANY, "there is a single optimizer implementation"),
     (
         "optimizer.early_step_in_backward",
         FALSE,
-        "a step that began before the vote cannot be undone",
+        "the optimizer must wait until all ranks have finished the backward pass",
     ),
     ("training.dataset", &["unset", "\"c4_test\""], TOKENS),
     ("training.mixed_precision_reduce", &["\"float32\""], ""),
@@ -71,11 +72,15 @@ static ROWS: &[Row] = &[
         ANY,
         "a pipeline's micro-batch is training.local_batch_size",
     ),
-    ("parallelism.pipeline_parallel_expert_parallel_overlap", ANY, "there are no experts"),
+    (
+        "parallelism.pipeline_parallel_expert_parallel_overlap",
+        ANY,
+        "mixture-of-experts models are not supported",
+    ),
     (
         "parallelism.context_parallel_load_balancer",
         &["\"headtail\""],
-        "each rank has a chunk from the front and one from the back",
+        "context parallelism always uses head-tail load balancing",
     ),
     ("parallelism.expert_parallel_degree", ONE, ""),
     ("parallelism.expert_tensor_parallel_degree", ONE, ""),
@@ -89,7 +94,7 @@ static ROWS: &[Row] = &[
     (
         "checkpoint.load_only",
         FALSE,
-        "set checkpoint.enable = false: what a job starts from is loaded",
+        "set checkpoint.enable = false; checkpoint.initial_load_path is still loaded",
     ),
     ("activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns", ANY, BLOCKS),
     ("activation_checkpoint.early_stop", ANY, BLOCKS),
@@ -97,9 +102,9 @@ static ROWS: &[Row] = &[
     ("activation_checkpoint.preserve_rng_state", ANY, "randomness is a function of the step"),
     ("activation_checkpoint.determinism_check", ANY, BLOCKS),
     ("activation_checkpoint.debug", FALSE, ""),
-    ("compile.enable", SWITCH, "kernels are compiled with the programs"),
-    ("compile.components", ANY, "kernels are compiled with the programs"),
-    ("compile.backend", ANY, "kernels are compiled with the programs"),
+    ("compile.enable", SWITCH, "elastic does not use torch.compile"),
+    ("compile.components", ANY, "elastic does not use torch.compile"),
+    ("compile.backend", ANY, "elastic does not use torch.compile"),
     ("quantize.linear.float8.enable_fsdp_float8_all_gather", FALSE, ""),
     ("quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp", FALSE, ""),
     ("quantize.linear.float8.recipe_name", UNSET, ""),
@@ -121,7 +126,7 @@ static ROWS: &[Row] = &[
     ("fault_tolerance.enable", &["true", "false"], ALWAYS),
     ("fault_tolerance.process_group", ANY, ALWAYS),
     ("fault_tolerance.process_group_timeout_ms", ANY, BUDGET),
-    ("fault_tolerance.replica_id", ANY, "a node is known by --node-id"),
+    ("fault_tolerance.replica_id", ANY, "nodes are identified by --node-id"),
     ("fault_tolerance.group_size", ANY, "set elastic.max_nodes"),
     ("fault_tolerance.min_replica_size", ONE, "set elastic.min_nodes"),
     ("fault_tolerance.semi_sync_method", UNSET, ""),
@@ -134,16 +139,20 @@ static ROWS: &[Row] = &[
     ("experimental.custom_import", UNSET, ""),
     ("experimental.custom_args_module", UNSET, ""),
     ("validation.dataset", &["unset", "\"c4_validation\""], TOKENS),
-    ("validation.dataset_path", UNSET, "it is in the folder of training.dataset_path"),
+    ("validation.dataset_path", UNSET, "the validation set is read from training.dataset_path"),
     ("validation.local_batch_size", ANY, SAME_LENGTH),
     ("validation.seq_len", ANY, SAME_LENGTH),
     ("validation.dataloader.num_workers", ANY, LOADER),
     ("validation.dataloader.persistent_workers", FALSE, LOADER),
     ("validation.dataloader.pin_memory", FALSE, LOADER),
     ("validation.dataloader.prefetch_factor", ANY, LOADER),
-    ("debug.deterministic", ANY, "training is always deterministic"),
-    ("debug.deterministic_warn_only", ANY, "training is always deterministic"),
-    ("debug.moe_force_load_balance", FALSE, "there are no experts"),
+    ("debug.deterministic", ANY, "training is deterministic unless elastic.reduction is fast"),
+    (
+        "debug.deterministic_warn_only",
+        ANY,
+        "training is deterministic unless elastic.reduction is fast",
+    ),
+    ("debug.moe_force_load_balance", FALSE, "mixture-of-experts models are not supported"),
 ];
 
 /// `None` when torchtitan has no such key either.

@@ -24,13 +24,13 @@ pub(crate) fn step() -> Result<Option<Step>, String> {
 fn of(variable: impl Fn(&str) -> Result<String, VarError>) -> Result<Option<Step>, String> {
     let Ok(list) = variable("SLURM_STEP_NODELIST") else { return Ok(None) };
     let nodes = expand(&list).filter(|nodes| nodes.len() <= MOST).ok_or_else(|| {
-        format!("SLURM_STEP_NODELIST = {list}: it is no list of nodes; use --join")
+        format!("SLURM_STEP_NODELIST = {list} is not a valid node list; use --join")
     })?;
     let tasks = variable("SLURM_STEP_NUM_TASKS").ok().and_then(|tasks| tasks.parse().ok());
     if tasks.is_some_and(|tasks: usize| tasks != nodes.len()) {
         return Err(format!(
-            "Slurm started {} tasks on {} nodes: one on each runs its workers \
-             (srun --ntasks-per-node=1, elastic.nproc_per_node)",
+            "Slurm started {} tasks on {} nodes, but elastic needs one task per node: use srun \
+             --ntasks-per-node=1 and set elastic.nproc_per_node",
             tasks.unwrap_or_default(),
             nodes.len()
         ));

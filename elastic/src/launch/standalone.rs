@@ -231,7 +231,7 @@ impl Group<'_> {
 
     /// Asks any agent to save and stop the job.
     fn stop_job(&self) {
-        eprintln!("elastic: saving a checkpoint and stopping; once more to end now");
+        eprintln!("elastic: saving a checkpoint and stopping; interrupt again to exit immediately");
         for node in self.nodes.iter().filter(|node| node.child.is_some()) {
             let folder = self.folder.join("nodes").join(&node.name);
             if crate::command::ask(&folder, &actors::agent::Request::Stop).is_ok() {
@@ -285,11 +285,11 @@ impl Node {
         };
         self.start_at = Instant::now() + self.pause;
         let how = match (status.signal(), status.code()) {
-            (Some(signal), _) => format!("was ended by signal {signal}"),
-            (None, Some(code)) => format!("ended with code {code}"),
+            (Some(signal), _) => format!("was killed by signal {signal}"),
+            (None, Some(code)) => format!("exited with code {code}"),
             (None, None) => "ended".into(),
         };
-        eprintln!("elastic: agent of {} {how}; it is started again", self.name);
+        eprintln!("elastic: agent of {} {how}; restarting it", self.name);
     }
 
     fn kill(&mut self) {

@@ -24,7 +24,7 @@ pub enum Error {
     #[error("{0} has no .metadata: it is not a checkpoint, or its save was interrupted")]
     NoIndex(PathBuf),
     /// A file that is too large to be what its name says.
-    #[error("{path} has {bytes} bytes, more than any such file ({limit})")]
+    #[error("{path} has {bytes} bytes, more than the limit of {limit}")]
     TooLarge {
         /// The file.
         path: PathBuf,
@@ -96,7 +96,9 @@ pub enum Error {
         source: SliceError,
     },
     /// A file whose size is not the recorded one.
-    #[error("{path} has {found} bytes, {stored} were written: it is cut short or torn")]
+    #[error(
+        "{path} has {found} bytes, but {stored} were written: it is truncated or partly written"
+    )]
     FileSize {
         /// The file.
         path: PathBuf,
@@ -140,7 +142,7 @@ pub enum Error {
         source: pickle::Error,
     },
     /// A writer that already failed; its file is not complete.
-    #[error("{0} is incomplete after an earlier error: save again into a new stage")]
+    #[error("{0} is incomplete after an earlier error: save again into a new staging folder")]
     Incomplete(PathBuf),
 }
 
@@ -154,7 +156,7 @@ pub enum SliceError {
     #[error(transparent)]
     Pickle(#[from] pickle::Error),
     /// The file ends before the slice does.
-    #[error("the file has only {0} bytes: it is cut short")]
+    #[error("the file has only {0} bytes: it is truncated")]
     Short(u64),
     /// The archive holds something else than the index says.
     #[error("it holds {found}, the index says {expected}")]

@@ -183,7 +183,7 @@ pub(crate) fn overlap(regions: &[&Region]) -> Result<Option<(usize, usize)>, Str
             }
             pairs += 1;
             if pairs > MOST_PAIRS * regions.len() {
-                return Err(format!("its {} shards are no grid of any kind", regions.len()));
+                return Err(format!("its {} shards do not form a grid", regions.len()));
             }
         }
     }

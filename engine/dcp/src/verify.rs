@@ -107,7 +107,8 @@ impl Checkpoint {
             return Ok(Digests::new());
         }
         let listed = str::from_utf8(text.as_deref().unwrap_or_default()).ok().and_then(from_sums);
-        let listed = listed.ok_or_else(|| bad("all of it", "is no list of digests and names"))?;
+        let listed =
+            listed.ok_or_else(|| bad("all of it", "is not a list of digests and file names"))?;
         // Other names are not ours to open.
         let names = self.files().chain([METADATA]).map(|name| (name.to_owned(), Vec::new()));
         let mut known: Digests = names.collect();

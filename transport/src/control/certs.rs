@@ -98,7 +98,9 @@ pub enum CertError {
         found: JobId,
     },
     /// A certificate that does not belong to the key or the node it came for.
-    #[error("the certificate of node {0} does not fit the key of this node: ask for a new one")]
+    #[error(
+        "the certificate of node {0} does not match this node's private key: request a new one"
+    )]
     OtherKey(NodeId),
     /// The authority did not sign this certificate.
     #[error("the certificate is not signed by this job's authority: {0}")]

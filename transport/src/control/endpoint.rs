@@ -99,7 +99,7 @@ pub enum BindError {
         error: io::Error,
     },
     /// A hello part over the limit.
-    #[error("the hello's own part has {0} bytes, the limit is {MAX_OPAQUE}")]
+    #[error("the handshake payload has {0} bytes, the limit is {MAX_OPAQUE}")]
     Opaque(usize),
     /// The identity cannot be used.
     #[error(transparent)]
@@ -110,7 +110,7 @@ pub enum BindError {
 #[derive(thiserror::Error)]
 pub enum SendError {
     /// The lane's queue is full: the peer or the network is slower than this.
-    #[error("the {} lane to store {peer} is full: {} bytes not sent", lane.name(), bytes.len())]
+    #[error("the {} stream to store {peer} is full: {} bytes not sent", lane.name(), bytes.len())]
     Full {
         /// The destination.
         peer: StoreId,
@@ -128,7 +128,7 @@ pub enum SendError {
         bytes: Bytes,
     },
     /// The frame is over the lane's limit: cut it up.
-    #[error("a frame of {} bytes is over the {} lane's limit of {}", bytes.len(), lane.name(), lane.frame_limit())]
+    #[error("a frame of {} bytes is over the {} stream's limit of {}", bytes.len(), lane.name(), lane.frame_limit())]
     TooLarge {
         /// The lane.
         lane: Lane,
@@ -447,7 +447,7 @@ impl Inner {
 
     fn shut(&self) {
         self.shut.send_replace(true);
-        self.endpoint.close(VarInt::from_u32(Code::Done as u32), b"it leaves");
+        self.endpoint.close(VarInt::from_u32(Code::Done as u32), b"it is shutting down");
         self.liveness.stop();
     }
 }
@@ -511,7 +511,7 @@ async fn serve(inner: &Arc<Inner>, incoming: Incoming, place: Place) {
         Some(tls::ALPN_JOIN) => join::answer(inner, &connection, place).await,
         _ => {
             inner.turned.count(Reason::Handshake);
-            Code::Refused.close(&connection, "no protocol of elastic");
+            Code::Refused.close(&connection, "the peer does not speak elastic's protocol");
         }
     }
 }

@@ -121,13 +121,13 @@ impl fmt::Display for DownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Closed(why) => write!(f, "closed by the peer: {why}"),
-            Self::Silent => f.write_str("silent beyond the idle limit"),
+            Self::Silent => f.write_str("idle timeout"),
             Self::Died => f.write_str("its process died"),
             Self::Restarted => f.write_str("its process was restarted"),
             Self::Replaced => f.write_str("replaced by a newer connection of the same process"),
-            Self::Protocol(why) => write!(f, "broke the protocol: {why}"),
+            Self::Protocol(why) => write!(f, "protocol violation: {why}"),
             Self::Lost(why) => write!(f, "lost: {why}"),
-            Self::Shutdown => f.write_str("closed here"),
+            Self::Shutdown => f.write_str("closed by this node"),
         }
     }
 }

@@ -126,13 +126,17 @@ pub enum JoinError {
     /// A member is there and does not answer: whoever knows no secret of its job costs
     /// it nothing (SEC-1).
     #[error(
-        "{0} does not answer to this join token: it is wrong, has expired or was revoked (there, \
-         `elastic token list` shows which are valid), or a firewall drops UDP to port {port}",
+        "{0} does not answer to this join token: it is wrong, has expired or was revoked \
+         (`elastic token list` on that node shows the valid ones), or a firewall drops UDP to \
+         port {port}",
         port = .0.port()
     )]
     Unanswered(SocketAddr),
     /// The server does not know the secret.
-    #[error("{0} could not prove that it knows the join token: somebody else answers there")]
+    #[error(
+        "{0} could not prove that it knows the join token: check that the address belongs to \
+         this job"
+    )]
     Unproven(SocketAddr),
     /// A member that may not let anybody in, or not now: try again or elsewhere.
     #[error("{addr} cannot admit nodes now: {reason}")]
@@ -154,7 +158,7 @@ pub enum JoinError {
     #[error("a join request of {0} bytes is over the limit of {MAX_REQUEST}")]
     RequestTooLarge(usize),
     /// No answer in time.
-    #[error("{addr} did not let this node in within {limit:?}")]
+    #[error("{addr} did not admit this node within {limit:?}")]
     Timeout {
         /// The dialled address.
         addr: SocketAddr,
@@ -162,7 +166,7 @@ pub enum JoinError {
         limit: Duration,
     },
     /// The answer breaks the protocol.
-    #[error("{addr} answered against the protocol: {reason}")]
+    #[error("{addr} violated the protocol: {reason}")]
     Protocol {
         /// The dialled address.
         addr: SocketAddr,
@@ -366,12 +370,12 @@ pub(super) async fn answer(inner: &Inner, connection: &Connection, place: Place)
     }
     let limit = REQUEST_LIMIT.min(inner.options.handshake);
     let asked = timeout(limit, receive(inner.options.protocol, connection, &gate, addr)).await;
-    let asked = asked.unwrap_or_else(|_| Err((Reason::Slow, "no request in time".into())));
+    let asked = asked.unwrap_or_else(|_| Err((Reason::Slow, "the request timed out".into())));
     let (mut send, exporter, csr, request, token) = match asked {
         Ok(asked) => asked,
         Err((kind, reason)) => {
             inner.turned.count(kind);
-            debug!(%addr, reason, "refused to let a node in");
+            debug!(%addr, reason, "rejected a join request");
             let code = if kind == Reason::Slow { Code::Busy } else { Code::Refused };
             return code.close(connection, &reason);
         }
@@ -401,8 +405,8 @@ pub(super) async fn answer(inner: &Inner, connection: &Connection, place: Place)
     // The newcomer closes when it has everything.
     match timeout(WELCOME_LIMIT, deliver).await {
         Ok(Ok(_)) => {}
-        Ok(Err(error)) => debug!(%addr, %error, "a newcomer left before its answer"),
-        Err(_) => Code::Busy.close(connection, "the welcome was not taken in time"),
+        Ok(Err(error)) => debug!(%addr, %error, "a joining node disconnected before the response"),
+        Err(_) => Code::Busy.close(connection, "the join response was not read in time"),
     }
 }
 

@@ -33,7 +33,7 @@ use super::{
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     /// There is no certificate yet.
-    #[error("this node has no identity yet: it has to join a job or found one first")]
+    #[error("this node has no identity yet: it has to join a job or create one first")]
     NoIdentity,
     /// The endpoint was closed.
     #[error("the control endpoint is closed")]
@@ -47,7 +47,7 @@ pub enum LinkError {
         reason: String,
     },
     /// The other side turned this node away.
-    #[error("{addr} refused the link: {reason}")]
+    #[error("{addr} refused the connection: {reason}")]
     Refused {
         /// The dialled address.
         addr: SocketAddr,
@@ -55,7 +55,7 @@ pub enum LinkError {
         reason: String,
     },
     /// This side turned the other away.
-    #[error("{addr} does not fit: {reason}")]
+    #[error("{addr} is incompatible: {reason}")]
     Mismatch {
         /// The dialled address.
         addr: SocketAddr,
@@ -99,7 +99,8 @@ pub(super) async fn dial(
         dialled(inner, &local, &connection, addr, expect).await
     };
     let outcome = inner.while_open(timeout(limit, work)).await.ok_or(LinkError::Closed)?;
-    let outcome = outcome.unwrap_or_else(|_| Err(unreachable(format!("no link within {limit:?}"))));
+    let outcome = outcome
+        .unwrap_or_else(|_| Err(unreachable(format!("the connection timed out after {limit:?}"))));
     if let Err(LinkError::OtherRelease { addr, reason }) = &outcome {
         let (addr, reason) = (*addr, reason.clone());
         inner.outbox.post(LinkEvent::OtherRelease { addr, reason }, 0, None);
@@ -179,7 +180,7 @@ pub(super) async fn answer(inner: &Arc<Inner>, connection: &Connection, place: P
         // Worth no event, since anybody can do it.
         Err(reason) => {
             inner.turned.count(Reason::Certificate);
-            debug!(%addr, reason, "turned a stranger away");
+            debug!(%addr, reason, "rejected an unauthenticated peer");
             return Code::Refused.close(connection, &reason);
         }
     };
@@ -187,7 +188,8 @@ pub(super) async fn answer(inner: &Arc<Inner>, connection: &Connection, place: P
     let permit = Arc::clone(&inner.hellos).try_acquire_owned();
     let (true, Ok(permit)) = (place.leave(), permit) else {
         inner.turned.count(Reason::Crowded);
-        return Code::Busy.close(connection, "too many links begin: try again in a second");
+        return Code::Busy
+            .close(connection, "too many handshakes are in progress: try again in a second");
     };
     // Open until the connection is closed, as the dialler's are.
     let mut streams = None;
@@ -213,8 +215,8 @@ pub(super) async fn answer(inner: &Arc<Inner>, connection: &Connection, place: P
             refuse(Reason::Hello, Code::OtherRelease, reason);
         }
         Ok(Err(Turned::Duplicate)) => Code::Duplicate.close(connection, "there is a link already"),
-        Ok(Err(Turned::Gone(error))) => debug!(%addr, %error, "a dialler left"),
-        Err(_) => refuse(Reason::Slow, Code::Refused, "no hello in time".into()),
+        Ok(Err(Turned::Gone(error))) => debug!(%addr, %error, "a connecting peer disconnected"),
+        Err(_) => refuse(Reason::Slow, Code::Refused, "the handshake timed out".into()),
     }
 }
 
@@ -259,7 +261,7 @@ async fn answered(
         let installed = install()?;
         // Should this fail, the link's own task sees the connection's end.
         if let Err(error) = hello::send(send, inner.options.protocol, &own).await {
-            debug!(?error, "a dialler left before its answer");
+            debug!(?error, "a connecting peer disconnected before the response");
         }
         return Ok(installed);
     }

@@ -155,7 +155,7 @@ pub(super) async fn knock(addr: SocketAddr) -> Result<Presence, String> {
     let mut stream = match timeout(PATIENCE, TcpStream::connect(addr)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            return Err("nobody listens there".into());
+            return Err("connection refused".into());
         }
         Ok(Err(error)) => return Err(error.to_string()),
         Err(_) => return Err("no answer".into()),

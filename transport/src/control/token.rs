@@ -44,8 +44,8 @@ impl Eq for JoinToken {}
 pub enum TokenError {
     /// Too short or too long.
     #[error(
-        "the join token's secret has {0} characters; it needs {MIN_SECRET} to {MAX_TOKEN}: \
-         copy it whole, or let the founder make one"
+        "the join token's secret has {0} characters; it needs {MIN_SECRET} to {MAX_TOKEN}: copy \
+         the whole token, or let the first node generate one"
     )]
     Length(usize),
     /// Starts like a machine-made token, but is not one.

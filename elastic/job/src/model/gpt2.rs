@@ -36,9 +36,14 @@ pub(super) fn shape(flavor: &str) -> Option<Shape> {
 pub(super) fn outline(shape: &Shape) -> Result<Outline, Error> {
     let (dim, hidden, vocab_size) = (shape.dim, shape.hidden_dim(), shape.vocab_size);
     let (heads, positions) = (shape.n_heads, shape.max_seq_len.unwrap_or_default());
-    let rule = format!("gpt2 has as many as n_heads = {heads}");
+    let rule = format!("must equal n_heads = {heads}, because gpt2 has no grouped-query attention");
     check(shape.n_kv_heads == heads, "n_kv_heads", shape.n_kv_heads, &rule)?;
-    check(positions > 0, "max_seq_len", "unset", "gpt2 learns as many positions")?;
+    check(
+        positions > 0,
+        "max_seq_len",
+        "unset",
+        "gpt2 needs it as the size of its position embedding",
+    )?;
     let wide = heads * shape.head_dim();
     let normal = |std| Initial::Normal { std };
     // What writes into the residual stream is smaller the more of it there is.

@@ -73,7 +73,7 @@ pub struct RopeScaling {
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// No such architecture.
-    #[error("unknown model {name:?}: known are {}", NAMES.join(", "))]
+    #[error("unknown model {name:?}: the available models are {}", NAMES.join(", "))]
     Name {
         /// `model.name` of the configuration.
         name: String,
@@ -279,7 +279,7 @@ mod tests {
         let text = find("llama3", "7B").unwrap_err().to_string();
         assert!(text.contains("\"7B\"") && text.contains("byte-1M"), "{text}");
         let text = find("bert", "base").unwrap_err().to_string();
-        assert_eq!(text, "unknown model \"bert\": known are llama3, qwen3, gpt2");
+        assert_eq!(text, "unknown model \"bert\": the available models are llama3, qwen3, gpt2");
     }
 
     #[test]
@@ -295,6 +295,10 @@ mod tests {
         check(groups, "model.n_kv_heads = 3: must divide n_heads = 8");
         check(Shape { head_dim: Some(31), ..good }, "model.head_dim = 31: must be even");
         let grouped = Shape { n_kv_heads: 4, ..find("gpt2", "byte-1M").unwrap() };
-        check(grouped, "model.n_kv_heads = 4: gpt2 has as many as n_heads = 8");
+        check(
+            grouped,
+            "model.n_kv_heads = 4: must equal n_heads = 8, because gpt2 has no grouped-query \
+             attention",
+        );
     }
 }

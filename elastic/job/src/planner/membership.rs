@@ -38,7 +38,7 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
             "its process is gone: connection reset, reconnect refused".to_owned()
         } else if suspected {
             format!(
-                "silent for {} ms (limit {} ms)",
+                "no heartbeat for {} ms (timeout {} ms)",
                 silent.as_millis(),
                 limits.suspect.as_millis()
             )

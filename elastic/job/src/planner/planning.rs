@@ -97,7 +97,8 @@ fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) ->
     };
     if mesh.stages < parallel.stages() {
         let (ranks, stages, wanted) = (mesh.ranks(), mesh.stages, parallel.stages());
-        text += &format!("; {ranks} ranks make no pipeline of {wanted} stages, but of {stages}");
+        text +=
+            &format!("; {ranks} ranks are too few for {wanted} pipeline stages, using {stages}");
     }
     let train: BTreeSet<&WorkerRef> = members.iter().map(|member| &member.worker).collect();
     let mut spare = ready(state, view);
@@ -117,9 +118,7 @@ fn missing(state: &JobState, view: &View, nodes: usize) -> String {
     let (team, ready) = (state.spec.parallel.team() as usize, ready(state, view).len());
     if (1..team).contains(&ready) {
         let are = if ready == 1 { "is" } else { "are" };
-        return format!(
-            "waiting for ranks: {ready} {are} ready, {team} compute together (cp × tp)"
-        );
+        return format!("waiting for ranks: {ready} {are} ready, but cp × tp needs {team}");
     }
     format!("waiting for nodes: {nodes} of at least {} are ready", state.spec.min_nodes)
 }
@@ -142,7 +141,7 @@ fn cause(state: &JobState, view: &View, limits: &Limits, wanted: &[Member], enou
     let Some(plan) = &state.plan else {
         return match enough {
             true if settled(state, view, limits) => {
-                because(Stop::Now, false, format!("founded with {} ranks", wanted.len()))
+                because(Stop::Now, false, format!("started with {} ranks", wanted.len()))
             }
             true => Cause::Settling,
             false => Cause::None,
@@ -157,7 +156,7 @@ fn cause(state: &JobState, view: &View, limits: &Limits, wanted: &[Member], enou
     if plan.members.is_empty() {
         return match enough {
             true if state.phase == Phase::Stopping => {
-                because(Stop::Now, false, "the job was told to stop".into())
+                because(Stop::Now, false, "a stop was requested".into())
             }
             true if settled(state, view, limits) => {
                 because(Stop::Now, false, format!("{} ranks are ready", wanted.len()))
@@ -199,7 +198,7 @@ fn cause(state: &JobState, view: &View, limits: &Limits, wanted: &[Member], enou
         );
     }
     if state.phase == Phase::Stopping && plan.purpose != Purpose::SaveAndStop {
-        return because(Stop::AtStepBoundary, false, "the job was told to stop".into());
+        return because(Stop::AtStepBoundary, false, "a stop was requested".into());
     }
     if *wanted == plan.members {
         return Cause::None;
@@ -267,7 +266,7 @@ fn why_lost(state: &JobState, view: &View, worker: &WorkerRef) -> String {
     let name = &worker.node;
     match state.nodes.get(name) {
         Some(node) if node.incarnation != worker.incarnation => {
-            format!("node {name} (its agent started again)")
+            format!("node {name} (its agent restarted)")
         }
         Some(node) => match (&node.standing, view.worker(state, worker)) {
             (Standing::Gone(cause) | Standing::Refused(cause), _) => {

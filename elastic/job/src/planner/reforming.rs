@@ -18,8 +18,8 @@ fn wanted(state: &JobState, view: &View) -> Option<Reforming> {
             Some(true) => {}
             Some(false) => {
                 return Some(Reforming::off(format!(
-                    "node {name} does not see in its checkpoint folder what the leading node \
-                     writes there: mount the same one on all nodes (checkpoint.folder)"
+                    "node {name} does not see the leader's files in its checkpoint folder: mount \
+                     the same folder on all nodes (checkpoint.folder)"
                 )));
             }
             None => known = false,

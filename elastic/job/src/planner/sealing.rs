@@ -57,7 +57,8 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
         return decision;
     }
     let Some(proof) = proof_of_end(state, view, limits, plan) else {
-        decision.waiting = Some("waiting for the leases of the generation before to end".into());
+        decision.waiting =
+            Some("waiting for the leases of the previous generation to expire".into());
         return decision;
     };
     match restore(state, view, &answers) {
@@ -80,7 +81,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
 /// depends on every rank (ST-2), so one rank that never votes again is enough.
 fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> Option<String> {
     let Some(last) = state.chain.last() else {
-        return Some("no generation came before".into());
+        return Some("this is the first generation".into());
     };
     let before: BTreeSet<&WorkerRef> = state.sealed_members.iter().collect();
     if plan.members.iter().any(|member| before.contains(&member.worker)) {
@@ -91,7 +92,7 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
     }
     let since = view.leader_since.max(view.evicted_at);
     (view.now.saturating_sub(since) > limits.lease)
-        .then(|| format!("all leases of generation {} ended", last.generation))
+        .then(|| format!("all leases of generation {} expired", last.generation))
 }
 
 /// Whether the agent itself says that its worker's process is gone: by name, or
@@ -145,7 +146,7 @@ fn restore(state: &JobState, view: &View, answers: &[&Sealed]) -> Choice {
         None => Choice::Restore(
             Restore::Initial,
             match state.chain.is_empty() {
-                true => "nothing was ever trained".into(),
+                true => "no step has been trained yet".into(),
                 false => "neither memory nor a checkpoint holds a later state".into(),
             },
         ),

@@ -86,9 +86,9 @@ impl Row {
 
 fn text(rows: &[Row]) -> String {
     let mut text = format!(
-        "From the kill of nodes to the seal that goes on without them: simulated time on links of \
-         {} Gbit/s,\nmessages and bytes until the last node has heard of it, and the planner's real \
-         time on one core.\n\n",
+        "Time from killing nodes to the sealed plan without them, simulated on links of {} \
+         Gbit/s;\nmessages and bytes until every node has that plan; and the planner's real time \
+         on one core.\n\n",
         LINK * 8 / 1_000_000_000
     );
     let _ = writeln!(

@@ -83,7 +83,7 @@ impl Group {
     /// Waits until all nodes train quietly; returns the generation.
     pub(super) fn settle(&mut self) -> Result<u64, String> {
         let full = self.nodes.len();
-        self.wait_for("quiet steps of all nodes", |record| {
+        self.wait_for("uninterrupted steps on all nodes", |record| {
             let (generation, plan) = record.newest_plan()?;
             let quiet = plan.ranks == full && record.steps_in(generation) >= QUIET;
             quiet.then_some(generation)
@@ -94,7 +94,7 @@ impl Group {
     pub(super) fn statuses(&self) -> Result<Vec<Status>, String> {
         let status = |node: &PathBuf| match ask(node, &Request::Status) {
             Ok(Response::Status(status)) => Ok(*status),
-            Ok(_) => Err(format!("the agent in {} answered with something else", node.display())),
+            Ok(_) => Err(format!("the agent in {} sent an unexpected response", node.display())),
             Err(error) => Err(error.to_string()),
         };
         self.nodes.iter().map(status).collect()

@@ -114,7 +114,7 @@ pub(super) fn run(
 ) -> Result<Sample, String> {
     let before = group.settle()?;
     let statuses = group.statuses()?;
-    let victim = kind.victim(&statuses, round).ok_or("nobody leads the group")?;
+    let victim = kind.victim(&statuses, round).ok_or("the group has no leader")?;
     let step = quiet_step(group.record(), before).unwrap_or_default();
     let newest = group.record().newest_step();
     group.wait_for("next step", |record| (record.newest_step() > newest).then_some(()))?;
@@ -140,7 +140,7 @@ pub(super) fn run(
     group.settle()?;
     let victim = victim.node.to_string();
     sample(group.record(), kind, victim, before, killed)
-        .ok_or_else(|| "the nodes' events do not tell how it went on".into())
+        .ok_or_else(|| "the nodes' events do not record the recovery".into())
 }
 
 fn sample(
@@ -168,7 +168,7 @@ fn sample(
 }
 
 fn send_kill(pid: u32) -> Result<(), String> {
-    let target = i32::try_from(pid).map_err(|_| format!("{pid} is no process id"))?;
+    let target = i32::try_from(pid).map_err(|_| format!("{pid} is not a process id"))?;
     kill(Pid::from_raw(target), Signal::SIGKILL)
         .map_err(|error| format!("cannot kill process {pid}: {error}"))
 }

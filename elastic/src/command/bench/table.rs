@@ -9,14 +9,15 @@ use super::{figures::Figures, record::Micros};
 /// The table.
 pub(super) fn text(nodes: u32, quiet: &BTreeMap<usize, Micros>, figures: &[Figures]) -> String {
     let mut text = format!(
-        "From kill to the next committed step, less a quiet step; {nodes} nodes on this machine.\n"
+        "Time from the kill to the next committed step, minus a normal step; {nodes} nodes on \
+         this machine.\n"
     );
     let steps: Vec<String> = quiet
         .iter()
         .filter(|(ranks, _)| **ranks > 0)
         .map(|(ranks, step)| format!("{} ms on {ranks}", millis(*step)))
         .collect();
-    let _ = writeln!(text, "A quiet step by number of ranks: {}.\n", steps.join(", "));
+    let _ = writeln!(text, "Normal step time by number of ranks: {}.\n", steps.join(", "));
     let _ = writeln!(
         text,
         "{:<8}{:>7}{:>10}{:>9}{:>9}{:>9}   target median",

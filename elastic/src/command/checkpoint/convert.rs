@@ -265,7 +265,7 @@ fn told(difference: &Difference) -> String {
         Difference::OnlyFirst(fqn) => format!("{}: only in the first", shown(fqn)),
         Difference::OnlySecond(fqn) => format!("{}: only in the second", shown(fqn)),
         Difference::Kind { fqn, first, second } => format!("{}: {first} and {second}", shown(fqn)),
-        Difference::Value(fqn) => format!("{}: other values", shown(fqn)),
+        Difference::Value(fqn) => format!("{}: the values differ", shown(fqn)),
         Difference::Elements { fqn, differing, elements, largest } => {
             let (differing, elements) = (grouped(*differing), grouped(*elements));
             let by = largest.map_or_else(String::new, |by| format!(", by {by:e} at most"));

@@ -51,5 +51,5 @@ pub(crate) fn export(config: &Config) -> Result<Option<PathBuf>, String> {
         }
         Ok(target)
     };
-    work().map(Some).map_err(|error| format!("the weights alone could not be written: {error}"))
+    work().map(Some).map_err(|error| format!("cannot export the model weights: {error}"))
 }

@@ -40,8 +40,8 @@ pub(super) enum Error {
     #[error(transparent)]
     Convert(#[from] dcp::convert::Error),
     #[error(
-        "which model is this? Give --hf-assets-path DIR with its config.json, or --model-name \
-         and --model-flavor; of a Llama, --heads N (its num_attention_heads) is enough"
+        "the model architecture is unknown: pass --hf-assets-path DIR with its config.json, or \
+         --model-name and --model-flavor; for Llama, --heads N (num_attention_heads) is enough"
     )]
     Model,
     #[error(transparent)]

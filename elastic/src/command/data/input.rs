@@ -58,10 +58,10 @@ impl Input {
         let facts = file.metadata().map_err(read)?;
         let no_text = |what| Err(Error::NoText { path: path.clone(), what });
         if facts.is_dir() {
-            return no_text("a folder: name the files in it");
+            return no_text("a folder: pass the files in it");
         }
         if !facts.is_file() {
-            return no_text("no regular file: save it to one first");
+            return no_text("not a regular file: save it to one first");
         }
         if facts.len() == 0 {
             return no_text("empty: leave it out");

@@ -56,17 +56,23 @@ fn document(line: &[u8], key: &str) -> Result<Option<String>, String> {
     if line.trim_ascii().is_empty() {
         return Ok(None);
     }
-    let object: serde_json::Value =
-        serde_json::from_slice(line).map_err(|error| format!("is no JSON: {error}"))?;
+    let object: serde_json::Value = serde_json::from_slice(line).map_err(|error| {
+        format!(
+            "is not a complete JSON value ({error}): the file must be JSON Lines, with one \
+             object per line; convert a JSON array with jq -c '.[]'"
+        )
+    })?;
     match object.get(key) {
         Some(serde_json::Value::String(text)) => Ok((!text.is_empty()).then(|| text.clone())),
         Some(_) => Err(format!("has no text under {key:?}")),
         None => match object.as_object() {
             Some(object) => {
                 let keys: Vec<_> = object.keys().take(10).map(String::as_str).collect();
-                Err(format!("has no {key:?}, but {}: name one by --text-key", keys.join(", ")))
+                Err(format!("has no {key:?}, only {}: select one with --text-key", keys.join(", ")))
             }
-            None => Err("is no object: each line is one, such as {\"text\": \"…\"}".into()),
+            None => {
+                Err("is not a JSON object: each line must be one, such as {\"text\": \"…\"}".into())
+            }
         },
     }
 }

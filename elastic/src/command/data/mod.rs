@@ -231,7 +231,7 @@ mod tests {
         let mut folder = case(&[], 0.05);
         fs::create_dir(folder.folder.path().join("books")).expect("a folder");
         folder.args.texts.push(folder.folder.path().join("books"));
-        refuse(&folder, "the text books is a folder: name the files in it");
+        refuse(&folder, "the text books is a folder: pass the files in it");
 
         let mut file = case(&[("good", b"text")], 0.05);
         file.args.out = file.args.texts[0].join("out");
@@ -277,7 +277,7 @@ mod tests {
         );
         refuse(
             &with(&[("a.json", b"{\"body\": 1}")], 0.0),
-            "line 1 of a.json has no \"text\", but body: name one by --text-key",
+            "line 1 of a.json has no \"text\", only body: select one with --text-key",
         );
     }
 

@@ -48,7 +48,7 @@ pub(super) fn add(input: &mut Input, vocab_size: u64, output: &mut Output) -> Re
             let (id, place) = (ids[n], at + n as u64);
             return Err(wrong(format!(
                 "token {id} at position {place} is not below the vocabulary size {vocab_size}: \
-                 name the tokenizer that made it, or --vocab-size"
+                 pass the --tokenizer that produced it, or --vocab-size"
             )));
         }
         let ids: Vec<u32> = ids.iter().map(|id| *id as u32).collect();
@@ -97,7 +97,7 @@ fn numpy(start: &[u8]) -> Result<Payload, String> {
         _ => (start.get(8..12), 12),
     };
     let offset = header + length.map_or(0, number) as usize;
-    let text = start.get(header..offset).ok_or("its header is cut short")?;
+    let text = start.get(header..offset).ok_or("its header is truncated")?;
     let text = String::from_utf8_lossy(text);
     let after = |key: &str| text.split_once(key).map_or("", |(_, rest)| rest);
     let descr = after("'descr':").split('\'').nth(1).unwrap_or_default();
@@ -106,7 +106,12 @@ fn numpy(start: &[u8]) -> Result<Payload, String> {
         "<u2" => 2,
         "<u4" | "<i4" => 4,
         "<u8" | "<i8" => 8,
-        other => return Err(format!("it has elements of type {other:?}, tokens are integers")),
+        other => {
+            return Err(format!(
+                "its dtype {other:?} is not supported: save the tokens as little-endian uint16 or \
+             uint32"
+            ));
+        }
     };
     let shape = after("'shape':").split(['(', ')']).nth(1).unwrap_or_default();
     let sizes = shape.split(',').map(str::trim).filter(|size| !size.is_empty());
@@ -114,7 +119,7 @@ fn numpy(start: &[u8]) -> Result<Payload, String> {
         sizes.map(str::parse::<u64>).try_fold(1u64, |count, size| count.checked_mul(size.ok()?));
     let count = count.ok_or_else(|| format!("it has the shape ({shape})"))?;
     if after("'fortran_order':").trim_start().starts_with("True") {
-        return Err("its columns follow each other, not its rows: save it in C order".into());
+        return Err("it is in Fortran order: save it in C order".into());
     }
     Ok(Payload { width, offset: offset as u64, count })
 }

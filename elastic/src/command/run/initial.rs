@@ -33,7 +33,7 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
     let Some(path) = source(&config, folder.root())? else { return Ok(None) };
     let commit = copy(&config, &path, folder)
         .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
-    eprintln!("elastic: starts from {} at step {}", path.display(), commit.step);
+    eprintln!("elastic: starting from {} at step {}", path.display(), commit.step);
     Ok(Some(commit))
 }
 
@@ -45,7 +45,10 @@ fn source(config: &Config, own: &Path) -> Result<Option<PathBuf>, String> {
         (Some(path), _) => PathBuf::from(path),
         (None, Some(assets)) if keys.initial_load_in_hf => return Ok(Some(assets.into())),
         _ if step.is_some() => set_aside(own).ok_or_else(|| {
-            format!("checkpoint.load_step: no earlier job lies beside {}", own.display())
+            format!(
+                "checkpoint.load_step: there are no checkpoints of an earlier job next to {}",
+                own.display()
+            )
         })?,
         _ => return Ok(None),
     };
@@ -71,7 +74,7 @@ fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Commit, String>
     let shape = config.shape()?;
     same_model(path, &shape)?;
     let family = Family::named(&shape.name, shape.n_heads as u64);
-    let family = family.ok_or("Hugging Face's names for the model are not known")?;
+    let family = family.ok_or("this model has no mapping to Hugging Face parameter names")?;
     let renamed = from_hf(&checkpoint, family, shape.enable_weight_tying).map_err(text)?;
     stage(config, &renamed, folder)
 }
@@ -119,7 +122,9 @@ fn check(tensors: &[Tensor], shape: &Shape) -> Result<(), String> {
             // torchtitan saves both, and they are equal.
             None if tied.is_some() => {}
             Some(shape) => {
-                return Err(format!("{name} is {shape:?} there, the model needs {needed:?}"));
+                return Err(format!(
+                    "{name} has shape {shape:?} in the checkpoint, but the model needs {needed:?}"
+                ));
             }
             None => return Err(format!("it has no {name}, which the model needs")),
         }
@@ -149,7 +154,7 @@ fn same_model(path: &Path, shape: &Shape) -> Result<(), String> {
     if other.is_empty() {
         return Ok(());
     }
-    Err(format!("it is another model; in the section model, set {}", other.join(", ")))
+    Err(format!("its model configuration differs; in the section model, set {}", other.join(", ")))
 }
 
 fn text(error: impl std::fmt::Display) -> String {
@@ -174,7 +179,7 @@ pub(super) fn check_load_step(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "checkpoint.load_step = {step} goes back in a job: add --fresh, which keeps the \
-         checkpoints that there are, or name others by checkpoint.initial_load_path"
+        "checkpoint.load_step = {step} would roll back an existing job: add --fresh, which keeps \
+         the existing checkpoints, or load others with checkpoint.initial_load_path"
     ))
 }

@@ -68,8 +68,8 @@ async fn respond(
             Ok(Answer::Status(status)) => (StatusCode::OK, text(&status)),
             _ => (StatusCode::SERVICE_UNAVAILABLE, "the agent does not answer\n".into()),
         },
-        (&Method::GET, _) => (StatusCode::NOT_FOUND, "it is /metrics\n".into()),
-        _ => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n".into()),
+        (&Method::GET, _) => (StatusCode::NOT_FOUND, "metrics are served at /metrics\n".into()),
+        _ => (StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n".into()),
     };
     let mut response = Response::new(Full::from(text));
     *response.status_mut() = status;
@@ -136,21 +136,21 @@ fn job(registry: &mut Registry, status: &Status) {
         let count = job.nodes.values().filter(of).count();
         nodes.get_or_create(&label("state", state)).set(i64::try_from(count).unwrap_or(i64::MAX));
     }
-    registry.register("nodes", "Nodes by where they stand", nodes);
+    registry.register("nodes", "Nodes by membership state", nodes);
 
     let incidents = Family::<Labels, Counter>::default();
     for (kind, failure) in [("failure", true), ("change", false)] {
         let count = job.incidents().iter().filter(|incident| incident.failure == failure).count();
         incidents.get_or_create(&label("kind", kind)).inc_by(count as u64);
     }
-    registry.register("incidents", "Interruptions of training that are remembered", incidents);
+    registry.register("incidents", "Recorded interruptions of training", incidents);
 
     // No counters: steps that are computed again leave one kind for another.
     let seconds = Family::<Labels, Real>::default();
     for (kind, micros) in job.incidents.accounting_at(clock::timestamp()).kinds() {
         seconds.get_or_create(&label("kind", kind)).set(micros as f64 / 1e6);
     }
-    registry.register("wall_seconds", "Wall time of the job by kind (OBS-1)", seconds);
+    registry.register("wall_seconds", "Wall time of the job by kind", seconds);
 }
 
 fn label(key: &'static str, value: &str) -> Labels {

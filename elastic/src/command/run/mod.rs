@@ -237,7 +237,11 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
         (None, None) => args.join.clone(),
     };
     if join.is_empty() && discovery.is_some() {
-        return Err("--host-discovery-script named no node: the first one founds the job".into());
+        return Err(
+            "--host-discovery-script printed no node: it must list at least the node that \
+             creates the job"
+                .into(),
+        );
     }
     let founds = join.first().is_none_or(|first| names_this_node(first, listen, advertise));
     // Of a group on this machine, its launcher looked.
@@ -319,14 +323,15 @@ fn proposal(config: &Config) -> Result<Proposal, String> {
 fn difference(mine: &str, theirs: &str) -> String {
     let parsed = (serde_json::from_str::<Config>(mine), serde_json::from_str::<Config>(theirs));
     let (Ok(mine), Ok(theirs)) = parsed else {
-        return "its configuration is of another version".into();
+        return "its configuration was written by an incompatible version".into();
     };
     let differences = mine.difference(&theirs);
     let identity = differences.iter().filter(|difference| {
         crate::config::Key::find(&difference.key).is_some_and(|key| key.scope == Scope::Identity)
     });
-    let lines: Vec<String> =
-        identity.map(|d| format!("{} is {} here and {} there", d.key, d.mine, d.theirs)).collect();
+    let lines: Vec<String> = identity
+        .map(|d| format!("{} is {} on this node but {} in the job", d.key, d.mine, d.theirs))
+        .collect();
     lines.join(", ")
 }
 
@@ -339,10 +344,10 @@ fn adopt(mine: &str, job: &str) -> String {
 }
 
 fn address(text: &str, flag: &str) -> Result<SocketAddr, String> {
-    let mut found = text
-        .to_socket_addrs()
-        .map_err(|error| format!("{flag} {text}: {error}; it is HOST:PORT, such as host1:29400"))?;
-    found.next().ok_or_else(|| format!("{flag} {text}: the name has no address"))
+    let mut found = text.to_socket_addrs().map_err(|error| {
+        format!("{flag} {text}: {error}; expected HOST:PORT, such as host1:29400")
+    })?;
+    found.next().ok_or_else(|| format!("{flag} {text}: the host name does not resolve"))
 }
 
 /// Whether a text is HOST:PORT; the name may come to be known later.
@@ -350,7 +355,7 @@ fn named(text: &str, flag: &str) -> Result<(), String> {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(_)) => Ok(()),
-        _ => Err(format!("{flag} {text}: it is HOST:PORT, such as host1:29400")),
+        _ => Err(format!("{flag} {text}: expected HOST:PORT, such as host1:29400")),
     }
 }
 

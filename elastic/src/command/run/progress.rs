@@ -139,17 +139,16 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         }
         Event::NodeRefused { node, cause, .. } => Some(format!("! node {node} refused: {cause}")),
         Event::NodeHeldBack { node, stays, pause_micros, .. } => Some(format!(
-            "! node {node} is held back for {}: it came and went {stays} times",
+            "! node {node} is held back for {}: it joined and dropped out {stays} times",
             clock(Duration::from_micros(*pause_micros))
         )),
         Event::NodeTolerated { node, cause, .. } => {
-            Some(format!("! node {node} computes other bits: {cause}"))
+            Some(format!("! node {node} is not bit-identical to the others: {cause}"))
         }
-        Event::ReformingSet(reforming) if !reforming.automatic => Some(format!(
-            "! re-forming after the loss of most nodes is not automatic: {}",
-            reforming.why
-        )),
-        Event::JobStopping { .. } => Some("- the job saves and stops".into()),
+        Event::ReformingSet(reforming) if !reforming.automatic => {
+            Some(format!("! recovery from quorum loss is not automatic: {}", reforming.why))
+        }
+        Event::JobStopping { .. } => Some("- the job is saving a checkpoint and stopping".into()),
         _ => None,
     }
 }
@@ -191,8 +190,9 @@ pub(super) fn farewell(ended: &Ended, config: &Config) {
         // Who knows the model also speaks with it.
         let own = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
         let program = own.unwrap_or("elastic");
-        text +=
-            &format!("; more text from it:\n  {program} generate --ckpt {folder} --prompt ROMEO:");
+        text += &format!(
+            "; to generate more text:\n  {program} generate --ckpt {folder} --prompt ROMEO:"
+        );
     }
     if !text.is_empty() {
         say(text.trim_end());
@@ -212,7 +212,7 @@ fn incidents(state: &JobState) -> String {
     let newest = &failures[failures.len().saturating_sub(LISTED)..];
     let all = match newest.len() == failures.len() {
         true => "",
-        false => ", the last of them (elastic events shows all)",
+        false => ", of which these are the latest (elastic events shows all)",
     };
     format!("{} failures{all}:\n{}", failures.len(), timeline::table(newest.iter().copied()))
 }
@@ -224,15 +224,15 @@ fn stopped(state: &JobState) -> String {
         return "stopped before the first step: there was nothing to save\n".into();
     }
     if saved.is_some_and(|saved| saved >= reached) {
-        return "stopped with a checkpoint; the same command goes on from it\n".into();
+        return "stopped with a checkpoint; the same command resumes from it\n".into();
     }
     let why = match state.spec.checkpoints {
-        true => "the nodes that were left do not hold the whole state",
+        true => "the remaining nodes do not hold all shards of the state",
         false => "checkpoints are off (checkpoint.enable = false)",
     };
     let from =
         saved.map_or("the beginning".into(), |saved| format!("the checkpoint of step {saved}"));
-    format!("stopped without saving step {reached}: {why}; the same command goes on from {from}\n")
+    format!("stopped without saving step {reached}: {why}; the same command resumes from {from}\n")
 }
 
 fn indent(text: &str) -> String {
@@ -332,13 +332,13 @@ mod tests {
     fn a_stop_says_what_it_kept() {
         check(true, &[], 0, "nothing to save");
         check(true, &[10, 20], 20, "stopped with a checkpoint");
-        check(true, &[10], 15, "without saving step 15: the nodes that were left do not hold");
-        check(true, &[10], 15, "goes on from the checkpoint of step 10");
+        check(true, &[10], 15, "without saving step 15: the remaining nodes do not hold");
+        check(true, &[10], 15, "resumes from the checkpoint of step 10");
         check(
             false,
             &[],
             15,
-            "(checkpoint.enable = false); the same command goes on from the beginning",
+            "(checkpoint.enable = false); the same command resumes from the beginning",
         );
     }
 }

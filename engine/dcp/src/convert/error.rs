@@ -13,7 +13,7 @@ pub enum Error {
     #[error(transparent)]
     Checkpoint(#[from] crate::Error),
     /// Nothing is overwritten.
-    #[error("{0} exists already: name something that does not, or remove it")]
+    #[error("{0} exists already: choose another path, or remove it")]
     Exists(PathBuf),
     /// A file that is not what `torch.save` writes.
     #[error("{path} is not a state dict of torch.save: {source}")]
@@ -40,7 +40,7 @@ pub enum Error {
         detail: String,
     },
     /// Types without a conversion.
-    #[error("{}: {from} cannot become {to}", shown(fqn))]
+    #[error("{}: {from} cannot be converted to {to}", shown(fqn))]
     Cast {
         /// The tensor.
         fqn: String,

@@ -302,7 +302,7 @@ impl Found {
         };
         if own.len() > 1 {
             if shape.is_empty() || !own.iter().all(|other| alike(&other)) {
-                return Err(odd(&own[0], "does not go with the others of its layer"));
+                return Err(odd(&own[0], "does not match the other tensors of its layer"));
             }
             shape[0] = own.iter().map(|own| own.shape[0]).sum();
         }
@@ -343,7 +343,7 @@ impl Found {
     ) -> Result<Self, Error> {
         if transposed {
             if shape.len() != 2 {
-                return Err(odd(&own[0], "is no matrix"));
+                return Err(odd(&own[0], "is not a matrix"));
             }
             shape.swap(0, 1);
         }
@@ -367,7 +367,7 @@ fn foreign(fqn: &str, family: Family) -> Error {
         Family::Qwen3 => "dense Qwen 3",
         Family::Gpt2 => "GPT-2",
     };
-    Error::Name { fqn: fqn.to_owned(), detail: format!("is no tensor of a {model} model") }
+    Error::Name { fqn: fqn.to_owned(), detail: format!("is not a tensor of a {model} model") }
 }
 
 const OUTER: [Row; 4] = [

@@ -101,7 +101,10 @@ pub trait Source {
     /// # Errors
     /// When there is no such object, or its bytes are damaged.
     fn value(&self, object: &Object) -> Result<Value, Error> {
-        Err(Error::Name { fqn: object.fqn.clone(), detail: "is no object here".to_owned() })
+        Err(Error::Name {
+            fqn: object.fqn.clone(),
+            detail: "is not an object in this checkpoint".to_owned(),
+        })
     }
 
     /// An object as PyTorch wrote it, where that is kept.

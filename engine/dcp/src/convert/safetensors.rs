@@ -182,7 +182,8 @@ fn name(tensor: &Tensor) -> Result<&'static str, Error> {
         Dtype::F8E5M2Fnuz => "F8_E5M2FNUZ",
         Dtype::F8E8M0Fnu => "F8_E8M0",
         other => {
-            let detail = format!("safetensors has no name for {other}: convert it to another type");
+            let detail =
+                format!("safetensors does not support {other}: convert it to another dtype");
             return Err(Error::Name { fqn: tensor.fqn.clone(), detail });
         }
     })

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 pub enum Error {
     /// The folder is of no use as it is.
     #[error(
-        "checkpoint folder {path} cannot be written: {source}; \
-         choose another one or give this user the right to write there"
+        "checkpoint folder {path} cannot be written: {source}; choose another one or give this \
+         user write permission"
     )]
     NotWritable {
         /// The folder.
@@ -19,13 +19,13 @@ pub enum Error {
         source: io::Error,
     },
     /// Someone appended first: read the records again and decide again.
-    #[error("ledger record {seq} exists already: someone else appended it")]
+    #[error("ledger record {seq} exists already: another process appended it")]
     Taken {
         /// The number that was to be appended.
         seq: u64,
     },
     /// A number was skipped, or a record was deleted by hand.
-    #[error("ledger record {path} is missing, though later ones are wanted")]
+    #[error("ledger record {path} is missing, but later records depend on it")]
     Hole {
         /// The missing record.
         path: PathBuf,
@@ -47,7 +47,10 @@ pub enum Error {
         stage: String,
     },
     /// A committed checkpoint that is gone.
-    #[error("the checkpoint of step {step} was committed, but neither {path} nor its stage exists")]
+    #[error(
+        "the checkpoint of step {step} was committed, but neither {path} nor its staging \
+         folder exists"
+    )]
     Vanished {
         /// Its step.
         step: u64,
@@ -55,13 +58,13 @@ pub enum Error {
         path: PathBuf,
     },
     /// The job goes on in a newer era, whose checkpoints these are.
-    #[error("era {era} of this job was begun: an older one retires nothing")]
+    #[error("era {era} of this job has started, so an older era may not delete checkpoints")]
     Overtaken {
         /// The newer era.
         era: u32,
     },
     /// A stage that another name would hide.
-    #[error("{name:?} is not a stage name: it is <era>-<generation>-<step>")]
+    #[error("{name:?} is not the name of a staging folder: expected <era>-<generation>-<step>")]
     StageName {
         /// The name.
         name: String,

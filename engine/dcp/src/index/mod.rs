@@ -122,7 +122,7 @@ pub(crate) fn check_shape(dtype: Dtype, shape: &[u64]) -> Result<(), String> {
 pub(crate) fn check_total(bytes: impl Iterator<Item = u64>) -> Result<(), String> {
     let total: u128 = bytes.map(u128::from).sum();
     if total > i64::MAX as u128 {
-        return Err(format!("{total} bytes together are more than can exist"));
+        return Err(format!("the total size of {total} bytes is too large"));
     }
     Ok(())
 }
@@ -135,6 +135,6 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     if good {
         Ok(())
     } else {
-        Err(format!("file name {name:?} leaves the checkpoint, or is no plain text"))
+        Err(format!("file name {name:?} points outside the checkpoint, or is not plain text"))
     }
 }

@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
                 return Err(self.entry(fqn, "lies beyond the end of any file"));
             }
             if places.insert((fqn, offset), place).is_some() {
-                return Err(self.entry(fqn, "has two places for one shard"));
+                return Err(self.entry(fqn, "has two storage locations for one shard"));
             }
         }
         Ok(places)

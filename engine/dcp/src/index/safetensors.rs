@@ -136,7 +136,9 @@ impl Header {
         let told = |source| Error::Io { action: "read", path: dir.path_of(name), source };
         let Some(left) = object.len().checked_sub(at).and_then(|left| left.checked_sub(8)) else {
             let bytes = object.len();
-            return Err(wrong(format!("the file has {bytes} bytes, the header's length alone 8")));
+            return Err(wrong(format!(
+                "the file has {bytes} bytes, fewer than the 8 of the header's length field"
+            )));
         };
         let mut length = [0; 8];
         object.read_at(at, &mut length).map_err(told)?;
@@ -172,7 +174,7 @@ fn shard(
     start: u64,
 ) -> Result<Shard, String> {
     let dtype =
-        dtype(info.dtype).ok_or_else(|| format!("{} is not a type of PyTorch", info.dtype))?;
+        dtype(info.dtype).ok_or_else(|| format!("{} is not a PyTorch dtype", info.dtype))?;
     let sizes: Vec<u64> = info.shape.iter().map(|&size| size as u64).collect();
     let offsets = offsets.map_or_else(|| vec![0; sizes.len()], <[u64]>::to_vec);
     if offsets.len() != sizes.len() {

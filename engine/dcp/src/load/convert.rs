@@ -76,7 +76,7 @@ fn read(dtype: Dtype, bytes: &[u8]) -> Number {
         Dtype::U64 | Dtype::U32 | Dtype::U16 | Dtype::U8 => Number::Int(bits.into()),
         other => match Small::of(other) {
             Some(small) => Number::Float(small.value(bits as u8)),
-            None => unreachable!("{other} is no real number"),
+            None => unreachable!("{other} is not a real-valued dtype"),
         },
     }
 }
@@ -113,7 +113,7 @@ fn write(dtype: Dtype, number: Number, into: &mut [u8]) {
         }
         other => match Small::of(other) {
             Some(small) => small.nearest(float).into(),
-            None => unreachable!("{other} is no real number"),
+            None => unreachable!("{other} is not a real-valued dtype"),
         },
     };
     into.copy_from_slice(&bits.to_le_bytes()[..into.len()]);

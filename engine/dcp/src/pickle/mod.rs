@@ -14,7 +14,7 @@ use crate::value::shown;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The pickle ends in the middle.
-    #[error("pickle is cut short at byte {0}")]
+    #[error("pickle is truncated at byte {0}")]
     Short(usize),
     /// Bytes follow the end.
     #[error("pickle ends at byte {0}, but bytes follow")]
@@ -42,10 +42,10 @@ pub enum Error {
     #[error("pickle text at byte {0} is not UTF-8")]
     Text(usize),
     /// A value that unfolds to far more than the input, or without end.
-    #[error("pickled value unfolds beyond {0}")]
+    #[error("pickled value expands beyond {0}")]
     Unbounded(&'static str),
     /// A well-formed pickle of another shape.
-    #[error("pickle holds {found} at byte {at}, where {expected} belongs")]
+    #[error("pickle holds {found} at byte {at}, where {expected} is expected")]
     Unexpected {
         /// Where it is.
         at: usize,
@@ -82,8 +82,8 @@ mod tests {
 
     #[test]
     fn bad_pickles_are_named() {
-        check(b"", "pickle is cut short at byte 0");
-        check(b"\x80\x02N", "pickle is cut short at byte 3");
+        check(b"", "pickle is truncated at byte 0");
+        check(b"\x80\x02N", "pickle is truncated at byte 3");
         check(b"\x80\x07N.", "pickle protocol 7 is not one of 2 to 5");
         check(b"N.N", "pickle ends at byte 2, but bytes follow");
         check(b"N\xff.", "pickle has the unknown opcode 0xff at byte 1");
@@ -91,7 +91,7 @@ mod tests {
         check(b".", "pickle opcode 0x2e at byte 0 does not fit what precedes it");
         check(b"N(s.", "pickle opcode 0x73 at byte 2 does not fit what precedes it");
         check(b"h\x05.", "pickle opcode 0x68 at byte 0 does not fit what precedes it");
-        check(b"X\xff\xff\xff\x7fab.", "pickle is cut short at byte 5");
+        check(b"X\xff\xff\xff\x7fab.", "pickle is truncated at byte 5");
         check(b"X\x01\0\0\0\xff.", "pickle text at byte 1 is not UTF-8");
         check(b"cos\nsystem\n(X\x02\0\0\0lstR.", "Opaque(\"os.system\")");
     }
@@ -104,9 +104,9 @@ mod tests {
             bomb.extend([b'h', n, 0x86, 0x94]);
         }
         bomb.push(b'.');
-        check(&bomb, "pickled value unfolds beyond 16 times its size");
+        check(&bomb, "pickled value expands beyond 16 times its size");
         // A list that holds itself.
-        check(b"]q\0h\0a.", "pickled value unfolds beyond 100 levels");
+        check(b"]q\0h\0a.", "pickled value expands beyond 100 levels");
     }
 
     fn values() -> impl Strategy<Value = Value> {

@@ -121,7 +121,7 @@ pub enum Event {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The machine has no such memory.
-    #[error("cannot take {bytes} bytes of memory for staging: {source}")]
+    #[error("cannot allocate {bytes} bytes of host memory for checkpoint staging: {source}")]
     Memory {
         /// Bytes of a buffer.
         bytes: usize,

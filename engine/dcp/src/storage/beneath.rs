@@ -20,8 +20,8 @@ pub(super) fn open_beneath(root: &Path, key: &str) -> io::Result<File> {
         let last = names.peek().is_none();
         let wanted = if last { flags } else { folder | OFlags::NOFOLLOW };
         at = openat(&at, name, wanted, Mode::empty()).map_err(|errno| match errno {
-            Errno::LOOP => leaves(format_args!("{name:?} is a link")),
-            Errno::NOTDIR => leaves(format_args!("{name:?} is a link or no folder")),
+            Errno::LOOP => leaves(format_args!("{name:?} is a symbolic link")),
+            Errno::NOTDIR => leaves(format_args!("{name:?} is a symbolic link or not a folder")),
             other => other.into(),
         })?;
     }
@@ -44,7 +44,10 @@ fn check_name(name: &str) -> io::Result<()> {
 }
 
 fn leaves(why: std::fmt::Arguments<'_>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("it may lead out of the folder: {why}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("the path may point outside the folder: {why}"),
+    )
 }
 
 fn not_a_file() -> io::Error {

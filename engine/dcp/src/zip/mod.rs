@@ -13,7 +13,7 @@ pub enum Error {
     Io(#[from] std::io::Error),
     /// The end of the archive is not where it must be: it is cut short, or is
     /// something else.
-    #[error("no zip archive ends here: cut short, torn or overwritten")]
+    #[error("the zip archive has no end record: it is truncated or overwritten")]
     NoEnd,
     /// A field that contradicts the rest of the archive.
     #[error("zip archive is damaged: {0}")]

@@ -181,10 +181,10 @@ fn find_end(tail: &[u8]) -> Option<usize> {
 
 /// One directory entry and the bytes after it.
 fn entry(bytes: &[u8]) -> Result<(Record, &[u8]), Error> {
-    const SHORT: Error = Error::Damaged("the directory is cut short");
+    const SHORT: Error = Error::Damaged("the directory is truncated");
     let fixed = bytes.get(..46).ok_or(SHORT)?;
     if fixed[..4] != *b"PK\x01\x02" {
-        return Err(Error::Damaged("the directory holds something else than entries"));
+        return Err(Error::Damaged("the directory has an invalid entry"));
     }
     let lengths = [u16_at(fixed, 28), u16_at(fixed, 30), u16_at(fixed, 32)].map(usize::from);
     let name_end = 46 + lengths[0];

@@ -8,7 +8,7 @@ pub(crate) struct Crafted {
     pub(crate) told: &'static str,
 }
 
-const UNFOLDS: &str = "unfolds beyond 16 times its size";
+const UNFOLDS: &str = "expands beyond 16 times its size";
 
 /// A text of protocol 2.
 fn text(text: &str) -> Vec<u8> {
@@ -119,7 +119,7 @@ pub(crate) fn indices() -> Vec<Crafted> {
         crafted(
             "sizes that overflow together",
             tensors(4, &tensor(1 << 62, &chunk(1 << 62)), own),
-            "more than can exist",
+            "bytes is too large",
         ),
         crafted(
             "one list of shards for many tensors",
@@ -129,7 +129,7 @@ pub(crate) fn indices() -> Vec<Crafted> {
         crafted(
             "a path of many levels",
             tensors(1, &tensor(1, &chunk(1)), |_| tuple(&often(20_000, 0, &text("a")))),
-            "unfolds beyond 100 levels",
+            "expands beyond 100 levels",
         ),
         crafted(
             "lists with a key for their last position",
@@ -197,7 +197,12 @@ pub(crate) fn files() -> Vec<Crafted> {
         file("a long key over small values", under(&long, numbered(6000, b"N")), "0", UNFOLDS),
         file("one tuple under many keys", numbered(3000, &wide), "0", UNFOLDS),
         file("a storage of a long name", numbered(5000, &expanded(&long, 1)), &long, UNFOLDS),
-        file("a byte, very often", under("a", expanded("0", LARGE)), "0", "such a file at most"),
+        file(
+            "a byte, very often",
+            under("a", expanded("0", LARGE)),
+            "0",
+            "the limit for this file",
+        ),
     ]
 }
 

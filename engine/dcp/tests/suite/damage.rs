@@ -36,13 +36,13 @@ fn damage_is_named() {
     check(|d| fs::remove_file(shard(d)).unwrap(), &["__1_0.distcp: No such file"]);
     check(
         |d| edit(&shard(d), |bytes| bytes.truncate(bytes.len() - 1)),
-        &["__1_0.distcp", "norm.weight", "cut short"],
+        &["__1_0.distcp", "norm.weight", "truncated"],
     );
     check(|d| edit(&shard(d), |bytes| bytes[..64].fill(0)), &["__1_0.distcp", "tok_embeddings"]);
     check(|d| edit(&shard(d), Vec::clear), &["__1_0.distcp", "has only 0 bytes"]);
     check(|d| drop(fs::copy(d.join("__0_0.distcp"), shard(d))), &["__1_0.distcp"]);
     check(|d| fs::remove_file(d.join(".metadata")).unwrap(), &["has no .metadata", "interrupted"]);
-    check(|d| edit(&d.join(".metadata"), Vec::clear), &[".metadata is damaged", "cut short"]);
+    check(|d| edit(&d.join(".metadata"), Vec::clear), &[".metadata is damaged", "truncated"]);
     check(|d| edit(&d.join(".metadata"), |b| b.push(0)), &[".metadata is damaged", "bytes follow"]);
     check(|d| edit(&d.join("XXH128SUMS"), |b| b.truncate(70)), &["XXH128SUMS"]);
 }

@@ -193,7 +193,7 @@ fn bad_input_is_told_in_one_line() {
         index,
         b"__0_0.distcp",
         b"/etc/passwd0",
-        &["model.", "\"/etc/passwd0\" leaves the checkpoint"],
+        &["model.", "\"/etc/passwd0\" points outside the checkpoint"],
     );
     check_told(index, b"\x8c\x06chunks", b"\xee\x06chunks", &["unknown opcode 0xee at byte"]);
     let data = "__0_0.distcp";
@@ -202,6 +202,6 @@ fn bad_input_is_told_in_one_line() {
         data,
         b"PK\x05\x06",
         b"PK\x05\x07",
-        &["bytes ", "model.", "no zip archive ends here"],
+        &["bytes ", "model.", "the zip archive has no end record"],
     );
 }

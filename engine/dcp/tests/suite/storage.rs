@@ -87,8 +87,8 @@ fn links_are_not_followed() {
     rustix::fs::mkfifoat(rustix::fs::CWD, root.join("pipe"), rustix::fs::Mode::RWXU).unwrap();
     let dir = Dir::new(Arc::new(Local::new(&root)), "");
     for (name, expected) in [
-        ("file", "\"file\" is a link"),
-        ("folder/secret", "\"folder\" is a link"),
+        ("file", "\"file\" is a symbolic link"),
+        ("folder/secret", "\"folder\" is a symbolic link"),
         ("pipe", "not a regular file"),
     ] {
         let told = dir.read(name, 10).unwrap_err().to_string();
@@ -99,7 +99,7 @@ fn links_are_not_followed() {
     symlink(&outside, &link).unwrap();
     assert_eq!(Dir::at(&link).unwrap().read("secret", 10).unwrap(), b"secret");
     let told = Dir::at(&link).unwrap().read("secret", 5).unwrap_err().to_string();
-    assert!(told.ends_with("secret has 6 bytes, more than any such file (5)"), "{told}");
+    assert!(told.ends_with("secret has 6 bytes, more than the limit of 5"), "{told}");
     // Removing a link leaves what it leads to.
     dir.remove("folder").unwrap();
     assert!(outside.join("secret").exists() && !dir.exists("folder").unwrap());

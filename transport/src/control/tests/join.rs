@@ -201,6 +201,6 @@ async fn whoever_hears_nothing_is_told_why() {
     let token = token(SECRET);
     let (nobody, starting) = tokio::join!(join(nobody, &token, ""), join(starting, &token, ""));
     let error = nobody.expect_err("nobody").to_string();
-    assert!(error.ends_with("nobody listens there"), "{error}");
+    assert!(error.ends_with("connection refused"), "{error}");
     assert!(matches!(starting, Err(JoinError::Busy { .. })), "{starting:?}");
 }

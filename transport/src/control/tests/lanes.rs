@@ -75,7 +75,7 @@ async fn a_full_queue_gives_the_frame_back() {
         }
         assert!(queued < 100, "the queue has no end");
     };
-    assert!(full.to_string().contains("raft lane to store"), "{full}");
+    assert!(full.to_string().contains("raft stream to store"), "{full}");
     assert!(full.into_bytes() == frame, "it comes back whole");
     a.control.send(b.store, Lane::Control, "beat".into()).expect("another lane");
     // It overtakes what waits at the receiver, once it is there.

@@ -41,7 +41,7 @@ async fn a_stranger_gets_no_link() {
         let options = Options { handshake: Duration::from_millis(300), ..Options::default() };
         let (mut a, mut b) = (Node::start_with(ours, 1, options), Node::start(theirs, 2));
         let error = a.dial(&b).await.expect_err("strangers").to_string();
-        assert!(error.contains("no link within 300ms"), "{error}");
+        assert!(error.contains("the connection timed out after 300ms"), "{error}");
         let turned = b.control.turned_away();
         assert!(turned.strangers > 0 && turned.total() == turned.strangers, "{turned:?}");
         // Whoever found out how to knock is no further.
@@ -255,7 +255,7 @@ async fn nobody_at_the_address() {
     let free = std::net::UdpSocket::bind(loopback()).expect("a socket");
     let addr = free.local_addr().expect("an address");
     let error = a.control.connect(addr, None).await.expect_err("nobody").to_string();
-    assert_eq!(error, format!("cannot reach {addr}: no link within 200ms"));
+    assert_eq!(error, format!("cannot reach {addr}: the connection timed out after 200ms"));
 }
 
 #[tokio::test]
@@ -269,7 +269,7 @@ async fn a_silent_connection_is_turned_away() {
     let connection = endpoint.connect_with(local.client.clone(), b.addr(), "x").expect("dialled");
     let connection = connection.await.expect("connected");
     let ended = timeout(SOON, connection.closed()).await.expect("turned away");
-    assert!(close::readable(&ended).contains("no hello in time"), "{ended}");
+    assert!(close::readable(&ended).contains("the handshake timed out"), "{ended}");
     assert!(matches!(b.next().await, LinkEvent::Refused { .. }));
     assert_eq!(b.control.turned_away().total(), 1);
     connection.close(VarInt::from_u32(0), b"");

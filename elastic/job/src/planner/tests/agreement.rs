@@ -29,7 +29,7 @@ fn what_most_have_is_recorded_and_others_are_turned_away_before_they_train() {
             "refuse n1: a canned training step gives the digest 09.. there and 03.. on the nodes \
              of this job",
             "refuse n4: its dataset has the digest 02.. the job's has 01..",
-            "plan 1 [n2 n3] now: founded with 2 ranks",
+            "plan 1 [n2 n3] now: started with 2 ranks",
         ],
     );
     assert_eq!(world.state.nodes[&id(1)].fenced().map(|(_, refused)| refused), Some(true));

@@ -245,10 +245,7 @@ fn a_worker_that_cannot_run_fails_the_job_before_training_and_its_node_after() {
 fn a_stop_saves_and_stops_and_a_start_goes_on() {
     let mut world = World::training(2, |_| ());
     world.report(2).stop_job = true;
-    check(
-        &mut world,
-        &["stop", "plan 2 [n1 n2] at the boundary to save: the job was told to stop"],
-    );
+    check(&mut world, &["stop", "plan 2 [n1 n2] at the boundary to save: a stop was requested"]);
     world.seal_members(|_| Position::Open(Step(11)));
     world.act();
     check(&mut world, &[]);
@@ -300,7 +297,7 @@ fn below_min_nodes_a_stop_saves_what_is_left() {
         verdict: None,
         shard: Shard::WHOLE,
     });
-    check(&mut world, &["stop", "plan 3 [n1] now to save: the job was told to stop"]);
+    check(&mut world, &["stop", "plan 3 [n1] now to save: a stop was requested"]);
     world.seal_members(|_| Position::Open(Step(10)));
     world.follow();
     assert_eq!(world.state.seal.as_ref().map(|seal| seal.restore.step()), Some(Step(10)));
@@ -334,7 +331,7 @@ fn the_last_nodes_that_leave_save_the_job() {
             "leave n1",
             "leave n2",
             "stop",
-            "plan 2 [n1 n2] at the boundary to save: the job was told to stop",
+            "plan 2 [n1 n2] at the boundary to save: a stop was requested",
         ],
     );
     world.seal_members(|_| Position::Open(Step(11)));

@@ -50,8 +50,8 @@ fn ls_2_silence_is_a_suspicion_that_only_a_punctual_leader_has() {
     check(
         &mut world,
         &[
-            "evict n2: silent for 801 ms (limit 800 ms)",
-            "plan 2 [n1 n3] now (failure): lost node n2 (silent for 801 ms (limit 800 ms))",
+            "evict n2: no heartbeat for 801 ms (timeout 800 ms)",
+            "plan 2 [n1 n3] now (failure): lost node n2 (no heartbeat for 801 ms (timeout 800 ms))",
         ],
     );
 }
@@ -74,8 +74,8 @@ fn a_new_leader_keeps_whom_it_has_not_heard_until_it_suspects_them() {
     check(
         &mut world,
         &[
-            "evict n3: silent for 801 ms (limit 800 ms)",
-            "plan 3 [n1 n4] now (failure): lost node n3 (silent for 801 ms (limit 800 ms))",
+            "evict n3: no heartbeat for 801 ms (timeout 800 ms)",
+            "plan 3 [n1 n4] now (failure): lost node n3 (no heartbeat for 801 ms (timeout 800 ms))",
         ],
     );
 }
@@ -86,7 +86,7 @@ fn an_agent_that_starts_again_takes_its_own_place() {
     world.start(2);
     check(
         &mut world,
-        &["admit n2", "plan 2 [n1] now (failure): lost node n2 (its agent started again)"],
+        &["admit n2", "plan 2 [n1] now (failure): lost node n2 (its agent restarted)"],
     );
     // Its first beat went with the old standing: it is not silent.
     world.view.evicted_at = world.view.now;
@@ -191,8 +191,8 @@ fn ls_2_of_halves_without_a_link_one_goes_as_a_whole_and_stays_apart() {
         world.join(node);
         world.report(node).boot += 100;
     }
-    let plan = "plan 2 [n1 n2] now (failure): lost node n3 (its agent started again); node n4 \
-                (its agent started again)";
+    let plan = "plan 2 [n1 n2] now (failure): lost node n3 (its agent restarted); node n4 (its agent \
+         restarted)";
     check(&mut world, &["admit n3", "admit n4", plan]);
     world.seal_members(|_| Position::Open(Step(10)));
     world.follow();

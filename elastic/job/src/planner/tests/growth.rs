@@ -15,10 +15,13 @@ fn founding_waits_for_enough_nodes_and_for_those_that_start() {
     world.pass(2_399);
     check(&mut world, &["... waiting for starting nodes"]);
     world.pass(1);
-    check(&mut world, &["plan 1 [n1 n2] now: founded with 2 ranks"]);
+    check(&mut world, &["plan 1 [n1 n2] now: started with 2 ranks"]);
     check(&mut world, &["... waiting for 2 of 2 ranks to stop"]);
     world.seal_members(|_| Position::Fresh);
-    check(&mut world, &["seal 1 initial 0: nothing was ever trained; no generation came before"]);
+    check(
+        &mut world,
+        &["seal 1 initial 0: no step has been trained yet; this is the first generation"],
+    );
     check(&mut world, &[]);
 }
 
@@ -28,7 +31,7 @@ fn founding_begins_soon_when_everybody_is_ready() {
     (1..=3).for_each(|number| world.join(number));
     check(&mut world, &["admit n1", "admit n2", "admit n3", "... waiting for starting nodes"]);
     world.pass(100);
-    check(&mut world, &["plan 1 [n1 n2 n3] now: founded with 3 ranks"]);
+    check(&mut world, &["plan 1 [n1 n2 n3] now: started with 3 ranks"]);
 }
 
 #[test]
@@ -174,7 +177,7 @@ fn nodes_with_several_slots_count_once() {
     check(&mut world, &["admit n1", "... waiting for nodes: 1 of at least 2 are ready"]);
     world.join(2);
     world.pass(5_000);
-    check(&mut world, &["admit n2", "plan 1 [n1 n1 n2] now: founded with 3 ranks"]);
+    check(&mut world, &["admit n2", "plan 1 [n1 n1 n2] now: started with 3 ranks"]);
 }
 
 #[test]
@@ -205,7 +208,7 @@ fn a_pipeline_that_cannot_be_formed_is_split_again() {
     world.follow();
     let plan = world.state.plan.as_ref().expect("a plan");
     assert_eq!((world.members(), plan.width()), (vec![1, 3], 2));
-    let end = "; 2 ranks make no pipeline of 3 stages, but of 2";
+    let end = "; 2 ranks are too few for 3 pipeline stages, using 2";
     assert!(plan.reason.ends_with(end), "{}", plan.reason);
 }
 
@@ -223,7 +226,7 @@ fn ranks_that_share_matrices_come_and_go_together() {
         world.kill_worker(lost);
     }
     let waiting = world.decide().waiting.unwrap_or_default();
-    assert_eq!(waiting, "waiting for ranks: 1 is ready, 2 compute together (cp × tp)");
+    assert_eq!(waiting, "waiting for ranks: 1 is ready, but cp × tp needs 2");
 }
 
 #[test]

@@ -15,8 +15,7 @@ fn lg_3_automatic_only_when_every_node_sees_the_folder() {
     world.start(3);
     check(&mut world, &["admit n3"]);
     world.report(3).shared = Some(false);
-    let off = "re-forming off: node n3 does not see in its checkpoint folder what the leading node \
-               writes there";
+    let off = "re-forming off: node n3 does not see the leader's files in its checkpoint folder";
     check(&mut world, &[off]);
     world.report(3).shared = Some(true);
     check(&mut world, &["re-forming on: all nodes share the checkpoint folder"]);

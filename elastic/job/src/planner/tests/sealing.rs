@@ -204,7 +204,7 @@ fn orphaned(gone: impl FnOnce(&mut World)) -> World {
 
 #[test]
 fn gn_4_without_a_member_of_the_generation_before_its_leases_are_waited_out() {
-    let waiting = "... waiting for the leases of the generation before to end";
+    let waiting = "... waiting for the leases of the previous generation to expire";
     let mut world = orphaned(|world| {
         world.report(3).dead_peers = vec![(id(1), 1), (id(2), 2)];
     });
@@ -238,7 +238,7 @@ fn gn_4_a_reaped_member_is_proof() {
         let line = lines(&world.act())[0].clone();
         assert!(line.ends_with(expected), "{line}");
     };
-    let waiting = "waiting for the leases of the generation before to end";
+    let waiting = "waiting for the leases of the previous generation to expire";
     let reaped = "node n1 reaped its worker 1";
     reap(|_| (), reaped);
     // The agent forgot it, and has a younger one.

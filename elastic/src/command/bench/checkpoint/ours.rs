@@ -143,7 +143,7 @@ impl Background {
     pub(super) fn save(&self, state: &State, path: &Path) -> Result<f64, String> {
         let dir = Dir::at(path).map_err(|error| error.to_string())?;
         let started = Instant::now();
-        let mut snapshot = self.stager.begin().ok_or("the last save is not over")?;
+        let mut snapshot = self.stager.begin().ok_or("the previous save has not finished")?;
         for Item { fqn, path, content } in state.items(0, 1) {
             if let Content::Tensor { dtype, shape, region, bytes } = content {
                 let copied = snapshot.tensor(fqn, path, dtype, shape, &region, bytes);
@@ -159,6 +159,6 @@ impl Background {
                 Event::Failed { error, .. } => return Err(error.to_string()),
             }
         }
-        Err("the writing thread ended".to_owned())
+        Err("the writer thread exited".to_owned())
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn measure(
         .output()
         .map_err(|error| format!("{name}: {error}"))?;
     if !output.status.success() {
-        return Err(format!("{name} ended with {}; does it have torch?", output.status));
+        return Err(format!("{name} exited with {}; is torch installed?", output.status));
     }
     let text = String::from_utf8_lossy(&output.stdout);
     let parse = |line: &str| {

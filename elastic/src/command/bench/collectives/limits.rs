@@ -37,8 +37,8 @@ impl Limits {
         let Self { processors, copy, socket } = self;
         let socket = socket.map_or("not measured".to_owned(), gbps);
         format!(
-            "# memory copy on all {processors} processors: {} read and written\n\
-             # one loopback socket: {socket}\n",
+            "# memory copy on all {processors} CPU cores: {} read and written\n# one loopback \
+             socket: {socket}\n",
             gbps(*copy)
         )
     }

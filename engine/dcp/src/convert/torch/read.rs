@@ -47,7 +47,7 @@ impl TorchFile {
     /// holds no state dict, and [`Error::Name`] when two of its keys become the
     /// same.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        let no_file = || Error::Shape { path: path.to_owned(), detail: "is no file".to_owned() };
+        let no_file = || Error::Shape { path: path.to_owned(), detail: "is not a file".to_owned() };
         let (dir, name) = Dir::above(path)?.ok_or_else(no_file)?;
         Self::open_in(&dir, name)
     }
@@ -62,7 +62,7 @@ impl TorchFile {
         let (records, bytes) = describe(&*file).map_err(wrong)?;
         let pickle = Pickle::parse(&bytes).map_err(|error| wrong(error.into()))?;
         if !matches!(pickle.node(pickle.root), Node::Dict(_)) {
-            let detail = "holds no dict at the top: save model.state_dict()".to_owned();
+            let detail = "is not a dict at the top level: save model.state_dict()".to_owned();
             return Err(Error::Shape { path, detail });
         }
         let mut reader = Reader {
@@ -117,7 +117,7 @@ impl TorchFile {
 fn describe(file: &dyn storage::Object) -> Result<(Vec<Record>, Vec<u8>), SliceError> {
     let mut magic = [0; 2];
     if file.read_at(0, &mut magic).is_ok() && magic == *b"\x80\x02" {
-        let old = "it has the form of PyTorch before 1.6: load it there and save it again";
+        let old = "it uses the format of PyTorch before 1.6: load it in PyTorch and save it again";
         return Err(SliceError::Unsupported(old.to_owned()));
     }
     let records = records(file)?;
@@ -133,7 +133,9 @@ fn check_size(tensors: &BTreeMap<String, Entry>, file: u64) -> Result<(), String
     let total: u64 = bytes().sum();
     let most = file.saturating_mul(MOST_SHARED).saturating_add(MOST_REPEATED);
     if total > most {
-        return Err(format!("its tensors have {total} bytes, those of such a file at most {most}"));
+        return Err(format!(
+            "its tensors claim {total} bytes, but the limit for this file is {most}"
+        ));
     }
     Ok(())
 }
@@ -148,7 +150,7 @@ impl Source for TorchFile {
         let Entry { view, at, .. } = entry.ok_or_else(|| Error::Missing(tensor.fqn.clone()))?;
         let item = tensor.dtype.size();
         if !region.fits(&tensor.shape) || into.len() as u64 != region.elements() * item as u64 {
-            let detail = format!("{region} of {} bytes is no part of it", into.len());
+            let detail = format!("{region} of {} bytes is not a part of it", into.len());
             return Err(crate::Error::Request { fqn: tensor.fqn.clone(), detail }.into());
         }
         if region.is_empty() {
@@ -317,7 +319,7 @@ impl Reader<'_> {
     fn free(&self, path: &[Segment]) -> Result<String, Walk> {
         let fqn = join(path);
         if self.objects.contains_key(&fqn) || self.tensors.contains_key(&fqn) {
-            return Err(Walk::Key(fqn, "two keys of the file become this one".to_owned()));
+            return Err(Walk::Key(fqn, "two keys of the file flatten to this name".to_owned()));
         }
         Ok(fqn)
     }
