@@ -154,6 +154,7 @@ pub mod state;
 pub mod supervised;
 pub mod timeouts;
 pub mod tokens;
+pub mod tree;
 pub mod trust;
 pub mod voters;
 pub mod witness;
