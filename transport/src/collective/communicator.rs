@@ -1,6 +1,6 @@
 //! The contract between the training step and whatever moves its tensors.
 
-use std::{ops::Range, time::Instant};
+use std::{ops::Range, sync::mpsc::Sender, time::Instant};
 
 use job::{Token, shares::Shares};
 
@@ -10,8 +10,8 @@ use super::{Buffer, Counter, Dtype, Error, Job, Partition, View, ViewMut, splits
 ///
 /// Integer sums wrap around. Floating-point sums of the host backends are taken in
 /// rank order; `bf16` and `f16` are summed as `f32` and rounded once; a NaN of any
-/// rank is in the result. NCCL has an order, and a way with NaNs, of its own: where
-/// bits matter there are the operations in tree order.
+/// rank is in the result. On a GPU, [`Reduction`] selects the order, and `Max` and `Min`
+/// treat NaNs as NCCL does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reduce {
     /// Their sum.
@@ -22,6 +22,18 @@ pub enum Reduce {
     Min,
     /// Their sum divided by the number of ranks, of floating-point types only.
     Mean,
+}
+
+/// How floating-point sums and means are computed on GPUs. The `*_tree` operations always
+/// add in tree order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reduction {
+    /// NCCL only moves bytes, and a kernel adds them in rank order. Results have the bits of
+    /// the host backend, except for NaN payloads.
+    #[default]
+    Ordered,
+    /// NCCL's own reductions, whose rounding depends on the topology and the rank count.
+    Fast,
 }
 
 /// The collectives of one generation, from the point of view of one rank.
@@ -40,7 +52,7 @@ pub enum Reduce {
 /// [`NcclMesh`](super::NcclMesh) takes; the buffers of one operation are in one kind
 /// of memory on all ranks. On a GPU "can be used" is meant in the order of the
 /// framework's stream: calls return when an operation is queued there, and
-/// [`Self::synchronize`] waits for it.
+/// [`Self::synchronize`] waits for it. An empty view fits either kind of memory.
 pub trait Communicator: Send {
     /// The token that every frame carries (GEN-1).
     fn token(&self) -> Token;
@@ -194,6 +206,9 @@ pub trait Communicator: Send {
     /// enter some operation, but never for its matching [`Self::receive`]: two
     /// ranks that send to each other first do not wait for each other.
     ///
+    /// NCCL cannot buffer a message, so GPU memory is staged through the host.
+    /// [`Self::send_receive`] transfers it directly.
+    ///
     /// # Errors
     /// [`Error`]; [`Error::Refused`] for this rank itself.
     fn send(&mut self, to: usize, elements: View, deadline: Instant) -> Result<(), Error>;
@@ -204,6 +219,24 @@ pub trait Communicator: Send {
     /// # Errors
     /// [`Error`]; [`Error::Refused`] for this rank itself.
     fn receive(&mut self, from: usize, buffer: ViewMut, deadline: Instant) -> Result<(), Error>;
+
+    /// Sends to one rank and receives from one, like PyTorch's `batch_isend_irecv`. Only the
+    /// named peers take part, each with a call of this method. It may wait for the matching
+    /// call, so all ranks must issue their transfers in one global order.
+    ///
+    /// # Errors
+    /// [`Error`]; [`Error::Refused`] if a peer is this rank.
+    fn send_receive(
+        &mut self,
+        send: Option<(usize, View)>,
+        receive: Option<(usize, ViewMut)>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        if let Some((to, elements)) = send {
+            self.send(to, elements, deadline)?;
+        }
+        receive.map_or(Ok(()), |(from, buffer)| self.receive(from, buffer, deadline))
+    }
 
     /// The sum over all micro-batches in tree order (TRAJ-1), scattered: this
     /// rank gets elements `splits[rank]` of the sum in `out`. `pieces[i]` is the
@@ -269,7 +302,7 @@ pub trait Communicator: Send {
     /// The sub-communicators of this rank, one for each partition, all made
     /// together; every rank passes the same partitions ([`super::groups()`]
     /// computes those of a mesh). They share the token and the abort handle and
-    /// may be used from different threads.
+    /// may be used from different threads, but one thread must issue all GPU operations.
     ///
     /// # Errors
     /// [`Error`].
@@ -294,6 +327,16 @@ pub trait Communicator: Send {
     /// Says that this rank computes while operations go on: those that wait then leave the
     /// processor to it.
     fn make_way(&mut self) {}
+
+    /// Whether started work runs on a GPU stream, and so needs no [`super::Overlapped`] thread.
+    fn is_stream_ordered(&self) -> bool {
+        false
+    }
+
+    /// Used by `start`. While the receiver lives, a stream-ordered backend sends a guard for
+    /// each operation, and compute waits for the operation only once its guard is dropped.
+    #[doc(hidden)]
+    fn defer_waits(&mut self, _guards: Sender<Box<dyn Send>>) {}
 
     /// Queues work behind all calls made so far; later calls come after it. It
     /// may run before this returns; [`super::Overlapped`] has a thread for it.

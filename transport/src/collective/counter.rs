@@ -3,10 +3,9 @@
 
 use std::ops::Range;
 
-use super::{Error, View, ViewMut, nccl::Sums, tree::add_assign};
+use job::shares::cover;
 
-/// Elements added at a time: a carry stays in the first-level cache.
-const BLOCK: usize = 4096;
+use super::{Error, View, ViewMut, nccl::Sums, tree::add_assign};
 
 /// A running sum in tree order (TRAJ-1) of the leaves `0..next()` of `total`, in
 /// the memory of the host, or of a GPU when [`Gpu::counter`](super::Gpu::counter)
@@ -19,10 +18,10 @@ pub struct Counter {
     levels: Levels,
 }
 
-/// The partial sum of 2^j leaves at j, where bit j of the number of leaves is set.
+/// The partial sums of the leaves so far, in index order.
 #[derive(Debug)]
 enum Levels {
-    Host { sums: Vec<Vec<f32>>, carry: Box<[f32; BLOCK]> },
+    Host { sums: Vec<Vec<f32>> },
     Cuda(Sums),
 }
 
@@ -30,7 +29,7 @@ impl Counter {
     /// For the sum of `total` leaves of `length` elements, in host memory.
     #[must_use]
     pub fn new(total: u32, length: usize) -> Self {
-        let levels = Levels::Host { sums: Vec::new(), carry: Box::new([0.0; BLOCK]) };
+        let levels = Levels::Host { sums: Vec::new() };
         Self { total, next: 0, length, levels }
     }
 
@@ -76,7 +75,7 @@ impl Counter {
         self.begin(1)?;
         match &mut self.levels {
             Levels::Host { .. } => self.add(0, 0..self.length, leaf.typed()?),
-            Levels::Cuda(sums) => sums.push(self.next, leaf)?,
+            Levels::Cuda(sums) => sums.push(Self::merges(self.next, self.total), leaf)?,
         }
         self.end(1);
         Ok(())
@@ -95,36 +94,23 @@ impl Counter {
             return Err(Error::refused(format!("{} elements for a sum of {length}", out.len())));
         }
         match &mut self.levels {
-            Levels::Host { sums, .. } => {
-                let out = out.typed()?;
-                let last = Self::joined(self.total, |left, right| {
-                    let (below, above) = sums.split_at_mut(left);
-                    add_assign(&mut above[0], &below[right]);
-                    Ok(())
-                })?;
-                out.copy_from_slice(&sums[last]);
-            }
-            Levels::Cuda(sums) => sums.finish(self.total, out)?,
+            Levels::Host { sums } => out.typed()?.copy_from_slice(&sums[0]),
+            Levels::Cuda(sums) => sums.finish(out)?,
         }
         self.next = 0;
         Ok(())
     }
 
-    /// Adds what the levels hold after the last leaf, and says in which the sum is.
-    /// A missing right sibling passes through, so what is on the right is added to
-    /// the next larger sum on its left.
-    pub(super) fn joined(
-        total: u32,
-        mut add: impl FnMut(usize, usize) -> Result<(), Error>,
-    ) -> Result<usize, Error> {
-        let mut sum = None;
-        for level in (0..u32::BITS as usize).filter(|level| total >> level & 1 == 1) {
-            if let Some(right) = sum {
-                add(level, right)?;
-            }
-            sum = Some(level);
+    /// The levels that a leaf is merged with, from the last to the first. The result goes
+    /// to the start of the range, also if the range is empty.
+    pub(super) fn merges(leaf: u32, total: u32) -> Range<usize> {
+        let mut counter = job::tree::Counter::new(total);
+        for node in cover(0..leaf, total) {
+            counter.push(node.range(total), (), |(), ()| ());
         }
-        Ok(sum.unwrap_or(0))
+        let before = counter.held().len();
+        counter.push(leaf..leaf + 1, (), |(), ()| ());
+        counter.held().len() - 1..before
     }
 
     /// Makes room for so many leaves that are going to be added part by part.
@@ -149,26 +135,17 @@ impl Counter {
     /// Adds a range of elements of leaf `next() + index`, of host memory. Each range
     /// gets all leaves in order; the order of ranges is free.
     pub(super) fn add(&mut self, index: u32, range: Range<usize>, leaf: &[f32]) {
-        let Levels::Host { sums, carry } = &mut self.levels else { return };
-        let number = self.next + index;
-        let to = number.trailing_ones() as usize;
-        for (block, leaf) in leaf.chunks(BLOCK).enumerate() {
-            let start = range.start + block * BLOCK;
-            let at = start..start + leaf.len();
-            if to == 0 {
-                // The first leaf is moved, not added to zeros.
-                sums[0][at].copy_from_slice(leaf);
-                continue;
-            }
-            let carry = &mut carry[..leaf.len()];
-            carry.copy_from_slice(&sums[0][at.clone()]);
-            add_assign(carry, leaf);
-            for sum in &mut sums[1..to] {
-                let left = &mut sum[at.clone()];
-                add_assign(left, carry);
-                carry.copy_from_slice(left);
-            }
-            sums[to][at].copy_from_slice(carry);
+        let Levels::Host { sums } = &mut self.levels else { return };
+        let levels = Self::merges(self.next + index, self.total);
+        if levels.is_empty() {
+            // The first leaf is moved, not added to zeros.
+            return sums[levels.start][range].copy_from_slice(leaf);
+        }
+        let mut right = leaf;
+        for sum in sums[levels].iter_mut().rev() {
+            let left = &mut sum[range.clone()];
+            add_assign(left, right);
+            right = left;
         }
     }
 
@@ -200,7 +177,7 @@ mod tests {
     #[test]
     fn the_counter_is_the_tree_for_any_number_of_leaves() {
         for total in 1..=40 {
-            for length in [0, 1, BLOCK + 3] {
+            for length in [0, 1, 4099] {
                 let leaves: Vec<_> = (0..total).map(|index| leaf(index, length)).collect();
                 let nodes: Vec<_> = leaves
                     .iter()

@@ -51,6 +51,8 @@ pub(super) struct Wire {
     pub(super) kind: u8,
     /// Whose part was missing when an exchange failed.
     pub(super) missing: Vec<usize>,
+    /// Peers with which the current operation exchanges no frame, not even an empty one.
+    pub(super) skipped: Vec<usize>,
 }
 
 /// One exchange: what each peer is still to get, and to give.
@@ -73,6 +75,9 @@ impl Wire {
     ) -> Result<(), Error> {
         let expects = |rank| if sink.expects(rank) { Incoming::Header } else { Incoming::Done };
         let mut incoming: Vec<_> = (0..self.peers.len()).map(expects).collect();
+        for &rank in &self.skipped {
+            (incoming[rank], outgoing[rank]) = (Incoming::Done, Outgoing::nothing());
+        }
         let kind = self.kind;
         for (rank, (stream, link)) in self.links() {
             link.begin(op, kind, &mut outgoing[rank]);

@@ -99,6 +99,7 @@ impl HostMesh {
                 spins: false,
                 kind: 0,
                 missing: Vec::new(),
+                skipped: Vec::new(),
             },
             track,
             root: None,
@@ -199,6 +200,31 @@ impl HostMesh {
         }
     }
 
+    fn count(&self, op: Op, bytes: u64) {
+        self.track.count(bytes);
+        if !matches!(op, Op::AllGatherBytes | Op::Connect | Op::Split | Op::Allocate) {
+            self.recorder().count_host_tensor(bytes);
+        }
+    }
+
+    /// The type of a wave's leaves. In a short wave, ranks without a leaf learn it from rank 0.
+    pub(super) fn wave_dtype(
+        &mut self,
+        leaf: Option<View>,
+        leaves: usize,
+        deadline: Instant,
+    ) -> Result<Dtype, Error> {
+        let own = leaf.map(|leaf| leaf.dtype());
+        let mut first = Dtype::F32;
+        if leaves < self.size() {
+            let is_bf16 = [u8::from(own == Some(Dtype::Bf16))];
+            if self.gather_all(Op::AllGatherBytes, &is_bf16, 1, deadline)?[0] == [1] {
+                first = Dtype::Bf16;
+            }
+        }
+        Ok(own.unwrap_or(first))
+    }
+
     pub(super) fn exchange<S: Sink>(
         &mut self,
         op: Op,
@@ -206,7 +232,7 @@ impl HostMesh {
         sink: &mut S,
         deadline: Instant,
     ) -> Result<(), Error> {
-        self.track.count(outgoing.iter().map(|out| out.bytes() as u64).sum());
+        self.count(op, outgoing.iter().map(|out| out.bytes() as u64).sum());
         self.wire.exchange(op, outgoing, sink, deadline)
     }
 
@@ -222,11 +248,6 @@ impl HostMesh {
                 false => Outgoing::frame(parts(rank)),
             })
             .collect()
-    }
-
-    /// Whether this mesh goes on.
-    pub(super) fn check(&self) -> Result<(), Error> {
-        self.root.clone().map_or_else(|| self.wire.abort.check(), Err)
     }
 
     /// Another rank than this one.
@@ -253,39 +274,35 @@ impl HostMesh {
         Ok(gathered.parts)
     }
 
-    /// Bytes to another rank, within an operation.
-    pub(super) fn send_bytes(
+    /// Sends and receives in one exchange, so that a ring works with messages of any size.
+    fn transfer(
         &mut self,
-        to: usize,
-        bytes: &[u8],
+        send: Option<(usize, View)>,
+        receive: Option<(usize, ViewMut)>,
         deadline: Instant,
     ) -> Result<(), Error> {
-        self.check_other(to)?;
-        let mut outgoing = self.nothing();
-        outgoing[to] = Outgoing::frame(vec![bytes]);
-        let size = self.size();
-        self.exchange(Op::Send, outgoing, &mut Slots::none(size), deadline)
-    }
-
-    /// The next bytes from another rank, within an operation.
-    pub(super) fn receive_bytes(
-        &mut self,
-        from: usize,
-        buffer: &mut [u8],
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        self.check_other(from)?;
-        let waiting = self.wire.peers[from].as_mut().and_then(|(_, link)| link.parcels().pop());
-        if let Some(parcel) = waiting {
-            expect(parcel.len() as u64, buffer.len())
-                .map_err(|detail| Error::Protocol { rank: self.origin.names[from], detail })?;
-            buffer.copy_from_slice(&parcel);
-            return Ok(());
+        let (mut outgoing, mut slots) = (self.nothing(), Slots::none(self.size()));
+        if let Some((to, elements)) = send {
+            self.check_other(to)?;
+            outgoing[to] = Outgoing::frame(vec![elements.host()?]);
         }
-        let mut slots = Slots::none(self.size());
-        slots.set(from, buffer);
-        let nothing = self.nothing();
-        self.exchange(Op::Send, nothing, &mut slots, deadline)
+        if let Some((from, buffer)) = receive {
+            self.check_other(from)?;
+            let buffer = buffer.host()?;
+            match self.wire.peers[from].as_mut().and_then(|(_, link)| link.parcels().pop()) {
+                None => slots.set(from, buffer),
+                Some(parcel) => {
+                    let rank = self.origin.names[from];
+                    expect(parcel.len() as u64, buffer.len())
+                        .map_err(|detail| Error::Protocol { rank, detail })?;
+                    buffer.copy_from_slice(&parcel);
+                    if send.is_none() {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        self.exchange(Op::Send, outgoing, &mut slots, deadline)
     }
 
     /// Every rank's split of the buffer, from the rank that owns it.
@@ -458,7 +475,9 @@ impl Communicator for HostMesh {
             mesh.wire.kind = kernels::code(how, dtype);
             let buffer = buffer.host()?;
             if let Some(local) = &mut mesh.local {
-                mesh.track.count(Local::sends(buffer.len(), size));
+                let bytes = Local::sends(buffer.len(), size);
+                mesh.track.count(bytes);
+                mesh.origin.family.recorder.count_host_tensor(bytes);
                 return local.reduce(&mut mesh.wire, (OP, how, dtype), buffer, deadline);
             }
             if buffer.len() <= SMALL {
@@ -515,11 +534,20 @@ impl Communicator for HostMesh {
     }
 
     fn send(&mut self, to: usize, elements: View, deadline: Instant) -> Result<(), Error> {
-        self.operate(Op::Send, |mesh| mesh.send_bytes(to, elements.host()?, deadline))
+        self.send_receive(Some((to, elements)), None, deadline)
     }
 
     fn receive(&mut self, from: usize, buffer: ViewMut, deadline: Instant) -> Result<(), Error> {
-        self.operate(Op::Send, |mesh| mesh.receive_bytes(from, buffer.host()?, deadline))
+        self.send_receive(None, Some((from, buffer)), deadline)
+    }
+
+    fn send_receive(
+        &mut self,
+        send: Option<(usize, View)>,
+        receive: Option<(usize, ViewMut)>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        self.operate(Op::Send, |mesh| mesh.transfer(send, receive, deadline))
     }
 
     fn reduce_scatter_tree(
@@ -575,7 +603,7 @@ impl Communicator for HostMesh {
         self.operate(Op::ReduceScatterWave, |mesh| {
             let (size, rank) = (mesh.size(), mesh.rank);
             let leaves = check_leaf(leaf.as_ref(), splits, sum, rank, size)?;
-            let dtype = leaf.map_or(Dtype::F32, |leaf| leaf.dtype());
+            let dtype = mesh.wave_dtype(leaf, leaves, deadline)?;
             let in_bytes: Vec<_> = splits.iter().map(|split| bytes_of(dtype, split)).collect();
             let pieces: Vec<_> = leaf.iter().map(|leaf| leaf.host()).collect::<Result<_, _>>()?;
             let counts = (0..size).map(|rank| usize::from(rank < leaves));

@@ -90,14 +90,17 @@ mod tests;
 
 pub use abort::AbortHandle;
 pub use buffer::Buffer;
-pub use communicator::{Communicator, Reduce};
+pub use communicator::{Communicator, Reduce, Reduction};
 pub use counter::Counter;
 pub use dtype::{Dtype, Element};
 pub use error::Error;
 pub use groups::{Partition, groups};
 pub use listener::{Listener, ListenerStats, ListenerWatch, MeshSpec};
 pub use mesh::HostMesh;
-pub use nccl::{Gpu, Libraries, NcclMesh};
+pub use nccl::{
+    DeviceAllocator, DeviceBlock, Gpu, GpuProperties, Libraries, Module, NCCL_ENVIRONMENT,
+    NcclMesh, Pinned,
+};
 pub use overlap::Overlapped;
 pub use pending::{Job, Pending};
 pub use recorder::{Record, Recorder, State, blocked};

@@ -34,6 +34,7 @@ pub struct Overlapped {
     token: Token,
     rank: usize,
     size: usize,
+    stream_ordered: bool,
 }
 
 impl Overlapped {
@@ -44,6 +45,7 @@ impl Overlapped {
     pub fn new(mut inner: Box<dyn Communicator>) -> Result<Self, Error> {
         inner.make_way();
         let (token, rank, size) = (inner.token(), inner.rank(), inner.size());
+        let stream_ordered = inner.is_stream_ordered();
         let inner = Arc::new(Mutex::new(inner));
         let (jobs, todo) = mpsc::sync_channel::<Job>(WAITING);
         let (done, ended) = mpsc::channel();
@@ -64,7 +66,7 @@ impl Overlapped {
             .spawn(work)
             .map_err(|why| Error::system("spawn", why))?;
         let (jobs, thread) = (Some(jobs), Some(thread));
-        Ok(Self { inner, jobs, ended, under_way: 0, thread, token, rank, size })
+        Ok(Self { inner, jobs, ended, under_way: 0, thread, token, rank, size, stream_ordered })
     }
 
     /// The communicator, once all that was started has ended.
@@ -172,6 +174,15 @@ impl Communicator for Overlapped {
         self.settled().receive(from, buffer, deadline)
     }
 
+    fn send_receive(
+        &mut self,
+        send: Option<(usize, View)>,
+        receive: Option<(usize, ViewMut)>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        self.settled().send_receive(send, receive, deadline)
+    }
+
     fn reduce_scatter_tree(
         &mut self,
         shares: &Shares,
@@ -228,7 +239,15 @@ impl Communicator for Overlapped {
         self.settled().allocate(dtype, elements, deadline)
     }
 
+    fn is_stream_ordered(&self) -> bool {
+        self.stream_ordered
+    }
+
     fn enqueue(&mut self, job: Job) {
+        if self.stream_ordered {
+            // NCCL is only safe with one launching thread per GPU.
+            return lock(&self.inner).enqueue(job);
+        }
         // The thread ends after this value only, so that it takes the job.
         if self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok()) {
             self.under_way += 1;

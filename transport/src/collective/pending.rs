@@ -14,11 +14,18 @@ pub type Job = Box<dyn FnOnce(&mut dyn Communicator) + Send>;
 /// began. Dropping it does not stop the work.
 #[derive(Debug)]
 #[must_use = "an error of the work shows only here"]
-pub struct Pending<T>(Receiver<Result<T, Error>>);
+pub struct Pending<T>(Receiver<Result<Started<T>, Error>>);
+
+struct Started<T> {
+    // Dropped first: compute must wait for the operations before their buffers are freed.
+    _guards: Vec<Box<dyn Send>>,
+    value: T,
+}
 
 impl<T> Pending<T> {
     /// Waits until the work has ended. The deadlines of its operations bound
-    /// how long that takes.
+    /// how long that takes. On a GPU only the compute stream waits, as it does when this
+    /// is dropped; a later failure shows in [`Communicator::synchronize`].
     ///
     /// # Errors
     /// What the work returned; [`Error::Refused`] when the communicator was
@@ -28,10 +35,10 @@ impl<T> Pending<T> {
         let waiting = Instant::now();
         let outcome = self.0.recv();
         add_blocked(waiting.elapsed());
-        outcome.map_err(lost)?
+        outcome.map_err(lost)?.map(|started| started.value)
     }
 
-    fn new() -> (SyncSender<Result<T, Error>>, Self) {
+    fn new() -> (SyncSender<Result<Started<T>, Error>>, Self) {
         let (sender, receiver) = mpsc::sync_channel(1);
         (sender, Self(receiver))
     }
@@ -42,6 +49,9 @@ impl dyn Communicator + '_ {
     /// closure owns what it works with and hands it back: several may be under
     /// way, and each later call on the communicator comes after them. Every rank
     /// starts the same work in the same place of its program.
+    ///
+    /// On a GPU the closure runs at once and only queues its operations. It must return every
+    /// buffer that they use, inputs too, and must not compute with their results.
     ///
     /// ```
     /// # use std::time::{Duration, Instant};
@@ -62,8 +72,11 @@ impl dyn Communicator + '_ {
     ) -> Pending<T> {
         let (done, pending) = Pending::new();
         self.enqueue(Box::new(move |comm| {
+            let (sender, guards) = mpsc::channel();
+            comm.defer_waits(sender);
+            let started = |value| Started { _guards: guards.try_iter().collect(), value };
             // Nobody waits for it any more: then nobody misses the outcome.
-            let _ = done.send(work(comm));
+            let _ = done.send(work(comm).map(started));
         }));
         pending
     }

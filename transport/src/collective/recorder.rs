@@ -5,7 +5,10 @@ use std::{
     cell::Cell,
     collections::VecDeque,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -21,7 +24,10 @@ const NAMES: usize = 8;
 /// The flight recorder of a generation on one rank: a bounded ring for each of its
 /// communicators, which any thread may read, also while an operation hangs.
 #[derive(Clone, Debug, Default)]
-pub struct Recorder(Arc<Mutex<VecDeque<Track>>>);
+pub struct Recorder {
+    tracks: Arc<Mutex<VecDeque<Track>>>,
+    host_tensor_bytes: Arc<AtomicU64>,
+}
 
 thread_local! {
     static BLOCKED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
@@ -91,7 +97,7 @@ impl Recorder {
     #[must_use]
     pub fn records(&self) -> Vec<Record> {
         let mut all = Vec::new();
-        for track in lock(&self.0).iter() {
+        for track in lock(&self.tracks).iter() {
             all.extend(lock(&track.ring).iter().map(|running| {
                 let mut record = running.record.clone();
                 if matches!(record.state, State::Running | State::Queued) {
@@ -104,6 +110,17 @@ impl Recorder {
         all.into_iter().map(|(_, record)| record).collect()
     }
 
+    /// Tensor bytes that this rank sent through the host backend in this generation. Votes,
+    /// barriers and set-up do not count.
+    #[must_use]
+    pub fn host_tensor_bytes(&self) -> u64 {
+        self.host_tensor_bytes.load(Relaxed)
+    }
+
+    pub(super) fn count_host_tensor(&self, bytes: u64) {
+        self.host_tensor_bytes.fetch_add(bytes, Relaxed);
+    }
+
     /// A ring for a communicator of these ranks, or of the whole mesh.
     pub(super) fn track(&self, ranks: Option<&[usize]>) -> Track {
         let communicator = ranks.map_or_else(String::new, |ranks| {
@@ -112,7 +129,7 @@ impl Recorder {
             format!("{}{more}", names.join(" "))
         });
         let track = Track { ring: Arc::default(), communicator: communicator.into() };
-        let mut tracks = lock(&self.0);
+        let mut tracks = lock(&self.tracks);
         if tracks.len() == TRACKS {
             // The mesh itself is the first.
             tracks.remove(1);

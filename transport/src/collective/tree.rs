@@ -2,7 +2,7 @@
 //! `[k·2^j, (k+1)·2^j) ∩ [0, M)` is its left half plus its right half, a missing
 //! right half passes through, and a leaf is moved, never added to zero
 //! (0 + −0 is +0). Who computed which node does not show in a single bit of the
-//! result, NaN payloads included.
+//! result, NaN payloads included. The order of the additions comes from [`job::tree`].
 
 use std::collections::BTreeMap;
 
@@ -90,16 +90,29 @@ impl Tree {
                 return Err(Error::refused(format!("node {node:?} of {total} comes twice")));
             }
         }
-        let mut order = Order::default();
-        let root =
-            TreeNode { level: u64::from(total).next_power_of_two().trailing_zeros(), index: 0 };
-        let sum = order.visit(root, total, &mut pieces)?;
-        if let Some((&(start, end), _)) = pieces.first_key_value() {
-            return Err(Error::refused(format!(
-                "micro-batches {start}..{end} of {total} are in two pieces"
-            )));
+        // Each value carries its depth in the counter, which is the block of its sum.
+        let mut counter = job::tree::Counter::new(total);
+        let (mut additions, mut covered) = (Vec::new(), 0);
+        for ((start, end), piece) in pieces {
+            if start < covered || start >= end {
+                return Err(Error::refused(format!(
+                    "micro-batches {start}..{end} of {total} are in two pieces"
+                )));
+            }
+            if start > covered {
+                break;
+            }
+            covered = end;
+            let value = (counter.held().len(), Operand::Piece(piece));
+            counter.push(start..end, value, |(to, left), (_, right)| {
+                additions.push(Addition { to, left, right });
+                (to, Operand::Block(to))
+            });
         }
-        let Order { additions, blocks, .. } = order;
+        let Some((_, (_, sum))) = counter.pop().filter(|_| covered == total) else {
+            return Err(Error::refused(format!("micro-batch {covered} of {total} is in no piece")));
+        };
+        let blocks = additions.iter().map(|addition| addition.to + 1).max().unwrap_or(0);
         Ok(Self { additions, sum, blocks, scratch: Vec::new() })
     }
 
@@ -149,49 +162,6 @@ impl Tree {
         if let Operand::Piece(only) = self.sum {
             out.copy_from_slice(piece(only));
         }
-    }
-}
-
-/// The additions found so far: a node's left half first, its right half, then
-/// their sum.
-#[derive(Default)]
-struct Order {
-    additions: Vec<Addition>,
-    // Values that wait for their right half.
-    waiting: usize,
-    blocks: usize,
-}
-
-impl Order {
-    fn visit(
-        &mut self,
-        node: TreeNode,
-        total: u32,
-        pieces: &mut BTreeMap<(u32, u32), usize>,
-    ) -> Result<Operand, Error> {
-        let range = node.range(total);
-        if let Some(piece) = pieces.remove(&(range.start, range.end)) {
-            return Ok(Operand::Piece(piece));
-        }
-        if node.level == 0 {
-            return Err(Error::refused(format!(
-                "micro-batch {} of {total} is in no piece",
-                node.index
-            )));
-        }
-        let left = TreeNode { level: node.level - 1, index: node.index * 2 };
-        let right = TreeNode { level: node.level - 1, index: node.index * 2 + 1 };
-        let left = self.visit(left, total, pieces)?;
-        if right.range(total).is_empty() {
-            return Ok(left);
-        }
-        self.waiting += 1;
-        let right = self.visit(right, total, pieces)?;
-        self.waiting -= 1;
-        let to = self.waiting;
-        self.blocks = self.blocks.max(to + 1);
-        self.additions.push(Addition { to, left, right });
-        Ok(Operand::Block(to))
     }
 }
 

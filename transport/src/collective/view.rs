@@ -55,6 +55,7 @@ impl<'a> View<'a> {
     /// [`Error::Refused`] when they are no whole number of elements, or not
     /// aligned for them.
     pub fn from_bytes(dtype: Dtype, bytes: &'a [u8]) -> Result<Self, Error> {
+        let bytes = if bytes.is_empty() { no_bytes() } else { bytes };
         check(dtype, bytes)?;
         Ok(Self { dtype, memory: Memory::Host(bytes) })
     }
@@ -111,6 +112,7 @@ impl<'a> View<'a> {
     pub fn host(self) -> Result<&'a [u8], Error> {
         match self.memory {
             Memory::Host(bytes) => Ok(bytes),
+            Memory::Cuda(Cuda { bytes: 0, .. }) => Ok(no_bytes()),
             Memory::Cuda(cuda) => Err(on_device(cuda)),
         }
     }
@@ -160,6 +162,7 @@ impl<'a> ViewMut<'a> {
     /// [`Error::Refused`] when they are no whole number of elements, or not
     /// aligned for them.
     pub fn from_bytes(dtype: Dtype, bytes: &'a mut [u8]) -> Result<Self, Error> {
+        let bytes = if bytes.is_empty() { no_bytes() } else { bytes };
         check(dtype, bytes)?;
         Ok(Self { dtype, memory: MemoryMut::Host(bytes) })
     }
@@ -224,6 +227,7 @@ impl<'a> ViewMut<'a> {
     pub fn host(self) -> Result<&'a mut [u8], Error> {
         match self.memory {
             MemoryMut::Host(bytes) => Ok(bytes),
+            MemoryMut::Cuda(Cuda { bytes: 0, .. }) => Ok(no_bytes()),
             MemoryMut::Cuda(cuda) => Err(on_device(cuda)),
         }
     }
@@ -314,6 +318,11 @@ impl<'a, T: Element, const N: usize> From<&'a mut [T; N]> for ViewMut<'a> {
     fn from(elements: &'a mut [T; N]) -> Self {
         Self::of(elements)
     }
+}
+
+/// An empty slice that is aligned for every type.
+fn no_bytes() -> &'static mut [u8] {
+    bytemuck::cast_slice_mut::<u64, u8>(&mut [])
 }
 
 fn in_bytes(dtype: Dtype, range: &Range<usize>) -> Range<usize> {

@@ -3,21 +3,36 @@
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex},
-    time::Instant,
+    time::{Duration, Instant},
 };
-
-use job::Token;
 
 use super::{
-    NcclMesh, call_the_roll,
-    comm::{Comm, Kind},
-    ffi::{Device, ID, Library, Nccl, Stream},
-    lock,
-    registry::{Registry, Watch},
-    resize::{self, SAID, Seat, Way},
-    sums::Sums,
+    DeviceAllocator, Module, NcclMesh, Pinned, Sums,
+    connect::{Former, connect},
+    ffi::{Device, Library, Nccl, Stream},
+    kernels::Kernels,
+    memory::Allocator,
 };
-use crate::collective::{Communicator, Counter, Error, HostMesh, frame::Op};
+use crate::collective::{Counter, Error, HostMesh, Reduction};
+
+/// An abort waits for all queued compute and then frees NCCL's buffers. Giving up costs the
+/// process its state, so this is only meant to catch a hung GPU or driver.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(300);
+
+const SCRATCH_LIMIT: usize = 256 << 20;
+
+/// What the driver reports about a GPU.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GpuProperties {
+    /// The model, such as `NVIDIA H100 80GB HBM3`.
+    pub name: String,
+    /// The number of streaming multiprocessors.
+    pub multiprocessors: u32,
+    /// The compute capability: major and minor.
+    pub capability: (u32, u32),
+    /// Total memory in bytes.
+    pub memory: u64,
+}
 
 /// Where the two libraries are found: a path, or a name that the system's loader
 /// knows. Where libtorch is loaded, it has brought its NCCL along.
@@ -38,27 +53,21 @@ impl Default for Libraries {
 /// A GPU and NCCL. Opened once; each generation's mesh is made from it.
 #[derive(Debug)]
 pub struct Gpu {
-    nccl: Arc<Nccl>,
-    device: Arc<Device>,
-    framework: Arc<Stream>,
+    context: Context,
     former: Arc<Mutex<Option<Former>>>,
 }
 
-/// What a generation that ended well leaves: the next one may be made out of it.
-#[derive(Debug)]
-pub(super) struct Former {
-    pub(super) seat: Seat,
-    pub(super) comm: Arc<Comm>,
-    pub(super) registry: Arc<Registry>,
-}
-
-impl Drop for Former {
-    fn drop(&mut self) {
-        // Nothing of it is under way, and other ranks may be gone: no farewell.
-        if let Err(error) = self.registry.end() {
-            tracing::warn!(%error, "an old communicator stays");
-        }
-    }
+/// What all generations on a GPU share.
+#[derive(Clone, Debug)]
+pub(super) struct Context {
+    pub(super) nccl: Arc<Nccl>,
+    pub(super) device: Arc<Device>,
+    /// The stream on which the framework computes.
+    pub(super) compute: Arc<Stream>,
+    pub(super) kernels: Arc<Kernels>,
+    pub(super) allocator: Allocator,
+    pub(super) abort_timeout: Duration,
+    pub(super) scratch_limit: usize,
 }
 
 impl Gpu {
@@ -78,8 +87,82 @@ impl Gpu {
         let cuda = Self::cuda(libraries)?;
         let nccl = Self::nccl(libraries)?;
         let device = Arc::new(Device::open(cuda, device)?);
-        let framework = Stream::framework(&device);
-        Ok(Self { nccl: Arc::new(nccl), device, framework, former: Arc::default() })
+        let compute = Stream::framework(&device);
+        let context = Context {
+            nccl: Arc::new(nccl),
+            kernels: Arc::new(Kernels::load(&compute)?),
+            allocator: Allocator::Driver,
+            abort_timeout: ABORT_TIMEOUT,
+            scratch_limit: SCRATCH_LIMIT,
+            device,
+            compute,
+        };
+        Ok(Self { context, former: Arc::default() })
+    }
+
+    /// Takes scratch memory from the framework's allocator instead of the driver's pool.
+    ///
+    /// # Safety
+    /// Each block is memory of this GPU, of the requested size and aligned to 8 bytes. In
+    /// default-stream order, nothing else uses it until its owner is dropped.
+    #[must_use]
+    pub unsafe fn with_allocator(mut self, allocator: Arc<dyn DeviceAllocator>) -> Self {
+        self.context.allocator = Allocator::Framework(allocator);
+        self
+    }
+
+    /// Limits the scratch memory of a reduction; larger ones take several rounds. The default
+    /// is 256 MiB, and all ranks must use the same value. Pending operations of a
+    /// communicator share their scratch, and together hold less than twice the limit.
+    #[must_use]
+    pub fn with_scratch_limit(mut self, bytes: usize) -> Self {
+        self.context.scratch_limit = bytes;
+        self
+    }
+
+    /// Sets how long an abort may take before it is [`Error::Stuck`]. The default is 5 minutes.
+    #[must_use]
+    pub fn with_abort_timeout(mut self, timeout: Duration) -> Self {
+        self.context.abort_timeout = timeout;
+        self
+    }
+
+    /// The properties of this GPU.
+    ///
+    /// # Errors
+    /// [`Error::System`] if the driver fails.
+    pub fn properties(&self) -> Result<GpuProperties, Error> {
+        self.context.device.properties()
+    }
+
+    /// The properties of all visible GPUs. Creates no context and needs no NCCL.
+    ///
+    /// # Errors
+    /// As for [`Self::count`].
+    pub fn list(libraries: &Libraries) -> Result<Vec<GpuProperties>, Error> {
+        let cuda = Self::cuda(libraries)?;
+        (0..Device::count(&cuda)?).map(|ordinal| Device::query(&cuda, ordinal)).collect()
+    }
+
+    /// Compiles PTX and loads the named kernels for the life of the process. Call it before
+    /// connecting: loading a kernel may wait for the whole GPU.
+    ///
+    /// # Errors
+    /// [`Error::System`] for invalid PTX, [`Error::Refused`] for a missing kernel.
+    pub fn load_module(&self, ptx: &str, kernels: &[&str]) -> Result<Module, Error> {
+        Module::load(&self.context.compute, ptx, kernels)
+    }
+
+    /// Page-locks host memory, so that copies to and from it can be asynchronous.
+    ///
+    /// # Errors
+    /// [`Error::System`] if the driver cannot lock it.
+    ///
+    /// # Safety
+    /// The memory outlives the guard, and the guard outlives all copies.
+    pub unsafe fn pin(&self, memory: &mut [u8]) -> Result<Pinned, Error> {
+        // SAFETY: guaranteed by the caller.
+        unsafe { Pinned::new(&self.context.device, memory) }
     }
 
     /// How many GPUs this machine has.
@@ -117,71 +200,29 @@ impl Gpu {
     ///
     /// # Errors
     /// [`Error`]: of a rank that did not come, or of NCCL.
-    pub fn connect(&self, mut host: HostMesh, deadline: Instant) -> Result<NcclMesh, Error> {
-        let abort = host.wire.abort.clone();
-        let registry = Registry::new(&self.nccl, &self.device, &self.framework, abort);
-        let registry = Arc::new(registry);
-        let watch = Watch::start(&registry)?;
-        let former = lock(&self.former).take();
-        let connected = host.operate(Op::Connect, |host| {
-            let connected = self.connect_ranks(host, &registry, former.as_ref(), deadline);
-            connected.map_err(|error| call_the_roll(host, error))
-        });
-        if let Some(former) = former {
-            // That takes a moment, for which nobody has to wait.
-            let _ = std::thread::Builder::new().name("nccl-former".into()).spawn(|| drop(former));
-        }
-        let (token, rank, size) = (host.token(), host.rank(), host.size());
-        let comm = connected.map_err(|error| registry.fail(error))?;
-        let leave = (Arc::clone(&self.former), Seat { token, rank, size });
-        Ok(NcclMesh::new(host, comm, registry, Some((watch, leave))))
-    }
-
-    fn connect_ranks(
+    pub fn connect_with(
         &self,
-        host: &mut HostMesh,
-        registry: &Registry,
-        former: Option<&Former>,
+        host: HostMesh,
+        reduction: Reduction,
         deadline: Instant,
-    ) -> Result<Arc<Comm>, Error> {
-        let (token, rank, size) = (host.token(), host.rank(), host.size());
-        let seat = former.map(|former| former.seat).filter(|seat| may_follow(seat.token, token));
-        let said = resize::say(self.nccl.shrinks(), self.nccl.grows(), seat);
-        let said = host.gather_all(Op::Connect, &said, SAID, deadline)?;
-        let way = resize::decide(token, &said);
-        let parent = former.filter(|former| way.begins_at(former.seat)).map(|former| &former.comm);
-        let id = match (&way, parent) {
-            _ if rank > 0 => Vec::new(),
-            (Way::Shrink(..), _) => Vec::new(),
-            (Way::Grow(_), Some(parent)) => {
-                self.device.enter()?;
-                parent.with(|parent| self.nccl.id_to_grow(parent))?.to_vec()
-            }
-            _ => self.nccl.unique_id()?.to_vec(),
-        };
-        // Only members of the generation are here: the id needs no other protection.
-        let ids = host.gather_all(Op::Connect, &id, ID, deadline)?;
-        let id: [u8; ID] = ids[0].as_slice().try_into().unwrap_or([0; ID]);
-        tracing::debug!(generation = %token, ?way, version = self.nccl.version_text(), "NCCL");
-        let alive = &mut || host.wire.check_alive();
-        Comm::connect(registry, Kind::Awaited, parent, deadline, alive, |nccl, parent| {
-            match (&way, parent) {
-                (Way::Shrink(_, without), Some(parent)) => nccl.shrink(parent, without),
-                (Way::Grow(_), parent) => nccl.grow(parent, &id, rank, size),
-                _ => nccl.connect(&id, rank, size),
-            }
-        })
+    ) -> Result<NcclMesh, Error> {
+        connect(&self.context, &self.former, host, reduction, true, deadline)
     }
 
-    /// A sum in tree order for [`Communicator::reduce_scatter_wave`], in the memory of
-    /// this GPU.
+    /// [`Self::connect_with`] with [`Reduction::Fast`], except that compute waits for started
+    /// work at once, so that the work may drop its buffers.
+    ///
+    /// # Errors
+    /// As there.
+    #[deprecated(note = "use `connect_with`, which overlaps communication with compute")]
+    pub fn connect(&self, host: HostMesh, deadline: Instant) -> Result<NcclMesh, Error> {
+        connect(&self.context, &self.former, host, Reduction::Fast, false, deadline)
+    }
+
+    /// A sum in tree order for `reduce_scatter_wave`, in the memory of this GPU.
+    #[deprecated(note = "use `all_to_all` and `job::tree::Counter`")]
     #[must_use]
     pub fn counter(&self, total: u32, length: usize) -> Counter {
-        Counter::on_device(total, length, Sums::new(&self.framework))
+        Counter::on_device(total, length, Sums::new(&self.context))
     }
-}
-
-/// A communicator is only passed on within an era of a job.
-fn may_follow(before: Token, token: Token) -> bool {
-    (before.job, before.era) == (token.job, token.era) && before.generation < token.generation
 }

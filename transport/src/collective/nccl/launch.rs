@@ -1,76 +1,142 @@
-//! One operation on its way into the queue of a communicator.
+//! Queuing one operation on a communicator's stream, and ordering it with compute.
 
-use std::{cell::RefCell, sync::Arc};
+use std::{sync::Arc, time::Instant};
 
 use super::{
     comm::{Comm, Flight},
-    ffi::{Calls, Stream},
+    ffi::{Calls, Event, Stream},
+    gpu::Context,
+    memory::Allocation,
     registry::Registry,
 };
-use crate::collective::{Cuda, Error, View};
+use crate::collective::{Communicator, Cuda, Error, HostMesh, View};
 
-/// Whether the other ranks are alive; an error names one that is not.
-pub(super) type Alive<'a> = &'a mut dyn FnMut() -> Result<(), Error>;
+/// NCCL's kernels are fastest on aligned addresses.
+pub(super) const ALIGNMENT: usize = 128;
 
-pub(super) struct Launch<'a> {
-    registry: &'a Registry,
-    comm: &'a Comm,
-    flight: &'a Flight,
-    alive: RefCell<Alive<'a>>,
+/// An operation that compute has not waited for. Dropping this makes the compute stream
+/// wait, and then releases the scratch.
+pub(super) struct Completion {
+    registry: Arc<Registry>,
+    done: Option<Arc<Event>>,
+    scratch: Vec<Arc<Allocation>>,
 }
 
-impl Launch<'_> {
-    /// Queues NCCL's calls as one, behind what this operation queued before.
-    pub(super) fn group(
-        &self,
-        run: impl FnOnce(&Calls<'_>) -> Result<(), Error>,
+impl Completion {
+    pub(super) fn new(registry: &Arc<Registry>) -> Self {
+        Self { registry: Arc::clone(registry), done: None, scratch: Vec::new() }
+    }
+}
+
+impl Drop for Completion {
+    fn drop(&mut self) {
+        let Some(done) = &self.done else { return };
+        let Context { device, compute, .. } = &self.registry.context;
+        if let Err(error) = device.enter().and_then(|()| compute.wait_for(done)) {
+            self.registry.finish(error);
+        }
+    }
+}
+
+/// An operation that is being queued.
+pub(super) struct Launch<'a> {
+    pub(super) context: &'a Context,
+    pub(super) host: &'a mut HostMesh,
+    pub(super) comm: &'a Comm,
+    pub(super) completion: &'a mut Completion,
+    pub(super) op: &'static str,
+    pub(super) deadline: Instant,
+}
+
+impl<'a> Launch<'a> {
+    /// Queues the operation with this number in the flight recorder, after earlier compute.
+    pub(super) fn run(
+        mut self,
+        number: u64,
+        queue: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut alive = self.alive.borrow_mut();
-        self.comm.group(self.registry, self.flight, &mut **alive, run)
+        self.context.device.enter()?;
+        self.wait_for_compute()?;
+        queue(&mut self)?;
+        let done = Arc::new(self.stream().mark()?);
+        self.completion.done = Some(Arc::clone(&done));
+        let record = (self.host.track.clone(), number);
+        self.comm.push(Flight { op: self.op, deadline: self.deadline, done, record });
+        Ok(())
     }
 
-    /// A buffer of the operation.
-    pub(super) fn place<'a>(&self, view: View<'a>) -> Result<Cuda<'a>, Error> {
-        self.registry.place(view)
+    fn wait_for_compute(&self) -> Result<(), Error> {
+        self.stream().wait_for(&self.context.compute.mark()?)
     }
 
-    /// The queue.
-    pub(super) fn stream(&self) -> &Arc<Stream> {
+    pub(super) fn rank(&self) -> usize {
+        self.host.rank()
+    }
+
+    pub(super) fn stream(&self) -> &'a Stream {
         &self.comm.stream
     }
+
+    /// Queues NCCL calls as one group, and waits until they are in the stream. NCCL starts a
+    /// thread for each non-empty group, so operations use few.
+    pub(super) fn group(
+        &mut self,
+        calls: impl FnOnce(&Calls<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (comm, nccl) = (self.comm, &self.context.nccl);
+        comm.with(|handle| nccl.group(handle, &comm.stream, calls))?;
+        self.completion.registry.wait(self.host, self.op, self.deadline, || comm.is_ready(nccl))
+    }
+
+    /// The bytes that each of `rows` rows of scratch may have; equal on all ranks.
+    pub(super) fn row_limit(&self, rows: usize) -> usize {
+        (self.context.scratch_limit / rows / ALIGNMENT).max(1) * ALIGNMENT
+    }
+
+    /// Scratch of `rows` aligned rows with at least `bytes` each. It replaces any scratch
+    /// that the operation took before.
+    pub(super) fn scratch(&mut self, rows: usize, bytes: usize) -> Result<Scratch, Error> {
+        let stride = bytes.next_multiple_of(ALIGNMENT);
+        let memory = self.comm.scratch(self.context, rows * stride)?;
+        self.completion.scratch.push(Arc::clone(&memory));
+        // The allocation is ordered on the compute stream.
+        self.wait_for_compute()?;
+        Ok(Scratch { memory, rows, stride })
+    }
+
+    pub(super) fn place<'v>(&self, view: View<'v>) -> Result<Cuda<'v>, Error> {
+        self.context.place(view)
+    }
 }
 
-impl Registry {
-    /// The memory of this GPU that a view is of. One without elements may be anywhere.
-    pub(super) fn place<'a>(&self, view: View<'a>) -> Result<Cuda<'a>, Error> {
+pub(super) struct Scratch {
+    memory: Arc<Allocation>,
+    rows: usize,
+    stride: usize,
+}
+
+impl Scratch {
+    pub(super) fn all(&self) -> Cuda<'_> {
+        self.memory.view().slice(0..self.rows * self.stride)
+    }
+
+    /// The first `bytes` of a row.
+    pub(super) fn row(&self, row: usize, bytes: usize) -> Cuda<'_> {
+        self.all().slice(row * self.stride..row * self.stride + bytes)
+    }
+}
+
+impl Context {
+    /// The memory of a view, which must be on this GPU unless it is empty.
+    pub(super) fn place<'v>(&self, view: View<'v>) -> Result<Cuda<'v>, Error> {
         let own = self.device.ordinal();
         match view.cuda() {
+            _ if view.is_empty() => Ok(Cuda::nothing(own)),
             Some(cuda) if cuda.device == own => Ok(cuda),
             Some(Cuda { device, .. }) => {
                 Err(Error::refused(format!("a buffer on GPU {device}, this rank's is {own}")))
             }
-            None if view.is_empty() => Ok(Cuda::nothing(own)),
             None => Err(Error::refused("one buffer is on a GPU and one in host memory")),
         }
-    }
-
-    /// Runs an operation in stream order: it begins after what the framework queued
-    /// before this call, and what the framework queues later waits for its end.
-    pub(super) fn launch(
-        &self,
-        comm: &Comm,
-        flight: Flight,
-        alive: Alive<'_>,
-        run: impl FnOnce(&Launch<'_>) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        self.check()?;
-        let launched = (|| {
-            self.device.enter()?;
-            comm.stream.wait_for(&self.framework.mark()?)?;
-            let alive = RefCell::new(alive);
-            run(&Launch { registry: self, comm, flight: &flight, alive })?;
-            comm.take_off(flight, Some(&self.framework))
-        })();
-        launched.map_err(|error| self.fail(error))
     }
 }

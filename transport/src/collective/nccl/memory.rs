@@ -1,52 +1,130 @@
-//! Memory that NCCL knows, so that peers reach it without a buffer in between.
+//! Device memory and pinned host memory.
 
-use std::sync::Arc;
+use std::{
+    fmt,
+    sync::{Arc, Mutex},
+};
 
-use super::{comm::Comm, ffi::Registration, registry::Registry};
+use super::{ffi::Device, gpu::Context, registry::Registry};
 use crate::collective::{
     Cuda, Error,
     buffer::{Memory, Place},
 };
 
-pub(super) struct Registered {
-    registry: Arc<Registry>,
-    comm: Arc<Comm>,
-    address: u64,
-    bytes: usize,
-    registration: Option<Registration>,
+/// A source of GPU memory, such as libtorch's caching allocator.
+pub trait DeviceAllocator: Send + Sync {
+    /// Allocates in default-stream order. `bytes` is never zero.
+    ///
+    /// # Errors
+    /// A message for the user, which the operation returns as [`Error::Refused`].
+    fn allocate(&self, bytes: usize) -> Result<DeviceBlock, String>;
 }
 
-impl Registered {
-    /// Zeros, in the order of the framework's queue.
-    pub(super) fn new(
-        registry: &Arc<Registry>,
-        comm: &Arc<Comm>,
-        bytes: usize,
-    ) -> Result<Self, Error> {
-        registry.device.enter()?;
-        let mut memory = Self {
-            registry: Arc::clone(registry),
-            comm: Arc::clone(comm),
-            address: 0,
-            bytes,
-            registration: None,
-        };
-        if bytes > 0 {
-            let (address, registration) =
-                comm.with(|handle| registry.nccl.allocate(handle, bytes))?;
-            (memory.address, memory.registration) = (address, Some(registration));
-            registry.framework.clear(memory.view())?;
+/// GPU memory from a [`DeviceAllocator`].
+pub struct DeviceBlock {
+    /// The device address.
+    pub address: u64,
+    /// Frees the memory in default-stream order when dropped.
+    pub owner: Box<dyn Send>,
+}
+
+impl fmt::Debug for DeviceBlock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "DeviceBlock({:#x})", self.address)
+    }
+}
+
+/// Keeps host memory page-locked until it is dropped; see [`Gpu::pin`](super::Gpu::pin).
+#[derive(Debug)]
+pub struct Pinned {
+    device: Arc<Device>,
+    // None for an empty slice, which the driver rejects.
+    address: Option<usize>,
+}
+
+impl Pinned {
+    /// # Safety
+    /// The memory outlives the guard.
+    pub(super) unsafe fn new(device: &Arc<Device>, memory: &mut [u8]) -> Result<Self, Error> {
+        let address = (!memory.is_empty()).then_some(memory.as_ptr() as usize);
+        if address.is_some() {
+            // SAFETY: guaranteed by the caller.
+            unsafe { device.pin(memory)? };
         }
-        Ok(memory)
-    }
-
-    fn view(&self) -> Cuda<'_> {
-        // SAFETY: allocated, and borrowed from what gives it back.
-        unsafe { Cuda::new(self.address, self.bytes, self.registry.device.ordinal()) }
+        Ok(Self { device: Arc::clone(device), address })
     }
 }
 
-impl Memory for Registered {
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        if let Some(Err(error)) = self.address.map(|address| self.device.unpin(address)) {
+            tracing::warn!(%error, "cannot unpin host memory");
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(super) enum Allocator {
+    Driver,
+    Framework(Arc<dyn DeviceAllocator>),
+}
+
+// A trait object would otherwise take these away from `Gpu` and `Counter`.
+impl std::panic::UnwindSafe for Allocator {}
+impl std::panic::RefUnwindSafe for Allocator {}
+
+impl fmt::Debug for Allocator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if matches!(self, Self::Driver) { "Driver" } else { "Framework" })
+    }
+}
+
+/// Uninitialized GPU memory, allocated and freed in the order of the compute stream.
+#[derive(Debug)]
+pub(super) struct Allocation {
+    view: Cuda<'static>,
+    // The mutex only makes the owner `Sync`.
+    _block: Option<Mutex<DeviceBlock>>,
+}
+
+impl Allocation {
+    pub(super) fn new(context: &Context, bytes: usize) -> Result<Self, Error> {
+        let ordinal = context.device.ordinal();
+        context.device.enter()?;
+        if bytes == 0 {
+            return Ok(Self { view: Cuda::nothing(ordinal), _block: None });
+        }
+        let block = match &context.allocator {
+            Allocator::Driver => context.compute.allocate(bytes)?,
+            Allocator::Framework(allocator) => allocator.allocate(bytes).map_err(Error::refused)?,
+        };
+        // SAFETY: just allocated, and only lent for the lifetime of the block.
+        let view = unsafe { Cuda::new(block.address, bytes, ordinal) };
+        Ok(Self { view, _block: Some(Mutex::new(block)) })
+    }
+
+    pub(super) fn view(&self) -> Cuda<'_> {
+        self.view
+    }
+}
+
+/// The memory of a [`Buffer`](crate::collective::Buffer) on a GPU.
+pub(super) struct DeviceBuffer {
+    registry: Arc<Registry>,
+    memory: Allocation,
+}
+
+impl DeviceBuffer {
+    pub(super) fn zeroed(registry: &Arc<Registry>, bytes: usize) -> Result<Self, Error> {
+        let memory = Allocation::new(&registry.context, bytes)?;
+        if bytes > 0 {
+            registry.context.compute.clear(memory.view())?;
+        }
+        Ok(Self { registry: Arc::clone(registry), memory })
+    }
+}
+
+impl Memory for DeviceBuffer {
     fn bytes(&self) -> &[u8] {
         &[]
     }
@@ -56,39 +134,18 @@ impl Memory for Registered {
     }
 
     fn cuda(&self) -> Option<Cuda<'_>> {
-        Some(self.view())
+        Some(self.memory.view())
     }
 
     fn place(&mut self) -> Place<'_> {
-        Place::Cuda(self.view())
+        Place::Cuda(self.memory.view())
     }
 
     fn write(&mut self, from: &[u8]) -> Result<(), Error> {
-        self.registry.settle()?;
-        self.registry.framework.write(self.view(), from)
+        self.registry.idle_compute()?.write(self.memory.view(), from)
     }
 
     fn read(&self, to: &mut [u8]) -> Result<(), Error> {
-        self.registry.settle()?;
-        self.registry.framework.read(self.view(), to)
-    }
-}
-
-impl Drop for Registered {
-    fn drop(&mut self) {
-        let Some(registration) = &self.registration else { return };
-        // What was queued may still use it.
-        let freed = self.registry.settle().and_then(|()| {
-            let nccl = &self.registry.nccl;
-            let free = |handle: Option<&_>| nccl.free(handle, self.address, registration);
-            match self.comm.with(|handle| free(Some(handle))) {
-                // The communicator has ended, and its registrations with it.
-                Err(Error::Refused { .. }) => free(None),
-                freed => freed,
-            }
-        });
-        if let Err(error) = freed {
-            tracing::warn!(%error, bytes = self.bytes, "memory of a GPU stays allocated");
-        }
+        self.registry.idle_compute()?.read(self.memory.view(), to)
     }
 }

@@ -3,60 +3,48 @@
 use std::{
     fmt,
     ops::Range,
-    sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    sync::{Arc, mpsc::Sender},
+    time::Instant,
 };
 
 use job::{Token, shares::Shares};
 
 use super::{
     call_the_roll,
-    comm::{Comm, Flight, Kind},
-    ffi::{Calls, ID},
-    gpu::Former,
-    lanes::Lanes,
-    launch::Launch,
-    lock,
-    memory::Registered,
-    registry::{Registry, Watch},
-    resize::Seat,
-    sums,
+    comm::Comm,
+    connect::Generation,
+    counter::reduce_wave,
+    ffi::Stream,
+    launch::{Completion, Launch},
+    memory::DeviceBuffer,
+    ordered,
+    registry::Registry,
+    uneven,
 };
 use crate::collective::{
     Buffer, Communicator, Counter, Cuda, Dtype, Error, HostMesh, Job, Partition, Recorder, Reduce,
-    View, ViewMut,
+    Reduction, View, ViewMut,
     arguments::{check_leaf, check_output, check_pieces, check_rank, check_splits, check_tails},
     frame::Op,
     kernels,
     recorder::State,
-    splits::{bytes_of, evenly},
+    splits::bytes_of,
 };
 
-/// How long a mesh that is dropped waits for what its device still does.
-const PARTING: Duration = Duration::from_secs(1);
-
 /// The communicator of one generation for both kinds of memory, made by
-/// [`Gpu::connect`](super::Gpu::connect).
+/// [`Gpu::connect_with`](super::Gpu::connect_with). It and the meshes split off it may be
+/// dropped in any order.
 pub struct NcclMesh {
+    // Dropped first, so that peers hear of it before a slow abort.
     host: HostMesh,
     comm: Arc<Comm>,
-    registry: Arc<Registry>,
-    lanes: Lanes,
-    // Of the generation's mesh, not of those that are split off.
-    whole: Option<(Watch, Leave)>,
+    deferred: Option<Sender<Box<dyn Send>>>,
+    generation: Arc<Generation>,
 }
 
-/// Where to leave the communicator for the next generation, and what it was.
-type Leave = (Arc<Mutex<Option<Former>>>, Seat);
-
 impl NcclMesh {
-    pub(super) fn new(
-        host: HostMesh,
-        comm: Arc<Comm>,
-        registry: Arc<Registry>,
-        whole: Option<(Watch, Leave)>,
-    ) -> Self {
-        Self { host, comm, registry, lanes: Lanes::default(), whole }
+    pub(super) fn new(host: HostMesh, comm: Arc<Comm>, generation: Arc<Generation>) -> Self {
+        Self { host, comm, deferred: None, generation }
     }
 
     /// The last operations of this mesh and of those split off it, on both sides.
@@ -65,65 +53,103 @@ impl NcclMesh {
         self.host.recorder()
     }
 
-    /// An operation in host memory.
+    /// Runs a recorded operation. An error fails the generation, and is returned once the
+    /// GPU no longer uses any buffer.
+    fn operate<T>(
+        &mut self,
+        op: Op,
+        state: State,
+        run: impl FnOnce(&mut HostMesh, &Arc<Registry>, u64) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let registry = &self.generation.registry;
+        let result = self.host.conduct(op, state, |host, number| {
+            let result = registry.check().and_then(|()| run(host, registry, number));
+            result.map_err(|error| call_the_roll(host, registry.fail(error)))
+        });
+        result.map_err(|error| registry.finish(error))
+    }
+
+    /// Runs an operation in host memory.
     fn on_host<T>(
         &mut self,
         run: impl FnOnce(&mut HostMesh) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if let Err(error) = self.registry.check() {
-            return self.host.operate(Op::Synchronize, |_| Err(error));
+        if let Err(error) = self.generation.registry.check() {
+            return self.operate(Op::Synchronize, State::Done, |_, _, _| Err(error));
         }
-        run(&mut self.host).map_err(|error| self.registry.fail(error))
+        run(&mut self.host).map_err(|error| self.generation.registry.finish(error))
     }
 
-    /// An operation on the device, which moves so many bytes.
+    /// [`Self::on_host`] without some peers. A rank whose views are all empty cannot tell which
+    /// kind of memory the others use, so it takes part in neither.
+    fn on_host_without(
+        &mut self,
+        skips: impl Fn(usize) -> bool,
+        run: impl FnOnce(&mut HostMesh) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.on_host(|host| {
+            host.wire.skipped = (0..host.size()).filter(|peer| skips(*peer)).collect();
+            let result = run(host);
+            host.wire.skipped.clear();
+            result
+        })
+    }
+
+    /// Queues an operation on the GPU.
     fn on_device(
         &mut self,
         op: Op,
         bytes: usize,
         deadline: Instant,
-        run: impl FnOnce(&Launch<'_>) -> Result<(), Error>,
+        queue: impl FnOnce(&mut Launch<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (registry, comm) = (&self.registry, &self.comm);
-        self.host.conduct(op, State::Queued, |host, number| {
-            let flight = flight(host, op, number, bytes, deadline);
-            let launched = registry.launch(comm, flight, &mut || host.wire.check_alive(), run);
-            launched.map_err(|error| call_the_roll(host, error))
+        let comm = &Arc::clone(&self.comm);
+        let mut completion = Completion::new(&self.generation.registry);
+        self.operate(op, State::Queued, |host, registry, number| {
+            host.track.count(bytes as u64);
+            let (context, completion) = (&registry.context, &mut completion);
+            Launch { context, host, comm, completion, op: op.name(), deadline }.run(number, queue)
+        })?;
+        if let Some(deferred) = &self.deferred {
+            // Outside of started work this fails, which drops the completion.
+            let _ = deferred.send(Box::new(completion));
+        }
+        Ok(())
+    }
+
+    /// Runs a blocking copy between the host and a view, after all queued work.
+    fn stage(
+        &mut self,
+        view: View,
+        deadline: Instant,
+        copy: impl FnOnce(&Stream, Cuda) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.synchronize(deadline)?;
+        self.operate(Op::Synchronize, State::Done, |_, registry, _| {
+            copy(registry.idle_compute()?, registry.context.place(view)?)
         })
     }
-}
 
-/// What is known about an operation while the device does it.
-fn flight(host: &HostMesh, op: Op, number: u64, bytes: usize, deadline: Instant) -> Flight {
-    host.track.count(bytes as u64);
-    Flight { op: op.name(), deadline, record: (host.track.clone(), number), keeps: None }
-}
-
-/// Whether the splits are equal parts without gaps, for which NCCL has operations.
-fn is_even(splits: &[Range<usize>]) -> bool {
-    splits.windows(2).all(|pair| pair[0].end == pair[1].start && pair[0].len() == pair[1].len())
-}
-
-fn whole(splits: &[Range<usize>]) -> Range<usize> {
-    splits.first().map_or(0, |first| first.start)..splits.last().map_or(0, |last| last.end)
-}
-
-fn places<'a>(launch: &Launch<'_>, pieces: &[View<'a>]) -> Result<Vec<Cuda<'a>>, Error> {
-    pieces.iter().map(|piece| launch.place(*piece)).collect()
-}
-
-/// Every rank's split, in bytes, of a buffer on all ranks.
-fn spread(
-    calls: &Calls<'_>,
-    rank: usize,
-    buffer: Cuda,
-    splits: &[Range<usize>],
-) -> Result<(), Error> {
-    if is_even(splits) {
-        return calls.all_gather(buffer.slice(splits[rank].clone()), buffer.slice(whole(splits)));
+    /// Whether a reduction must avoid NCCL's arithmetic. The others do not round.
+    fn is_ordered(&self, how: Reduce, dtype: Dtype) -> bool {
+        self.generation.reduction == Reduction::Ordered
+            && dtype.is_float()
+            && matches!(how, Reduce::Sum | Reduce::Mean)
     }
-    let mut parts = splits.iter().enumerate().filter(|(_, split)| !split.is_empty());
-    parts.try_for_each(|(root, split)| calls.broadcast(buffer.slice(split.clone()), root))
+}
+
+/// Whether the views have elements, and all of them are in host memory.
+fn in_host_memory<'a>(views: impl IntoIterator<Item = View<'a>>) -> bool {
+    let mut views = views.into_iter().filter(|view| !view.is_empty()).peekable();
+    views.peek().is_some() && views.all(|view| view.cuda().is_none())
+}
+
+fn is_empty(splits: &[Range<usize>], rank: usize) -> bool {
+    splits.get(rank).is_some_and(Range::is_empty)
+}
+
+fn in_bytes(dtype: Dtype, splits: &[Range<usize>]) -> Vec<Range<usize>> {
+    splits.iter().map(|split| bytes_of(dtype, split)).collect()
 }
 
 impl Communicator for NcclMesh {
@@ -156,15 +182,13 @@ impl Communicator for NcclMesh {
         splits: &[Range<usize>],
         deadline: Instant,
     ) -> Result<(), Error> {
-        if buffer.cuda().is_none() {
+        if in_host_memory([buffer.as_view()]) {
             return self.on_host(|host| host.all_gather(buffer, splits, deadline));
         }
-        let (rank, size, buffer) = (self.rank(), self.size(), buffer.as_view());
+        let (size, dtype, buffer) = (self.size(), buffer.dtype(), buffer.as_view());
         self.on_device(Op::AllGather, buffer.size(), deadline, |launch| {
             check_splits(splits, size, buffer.len())?;
-            let (place, dtype) = (launch.place(buffer)?, buffer.dtype());
-            let splits: Vec<_> = splits.iter().map(|split| bytes_of(dtype, split)).collect();
-            launch.group(|calls| spread(calls, rank, place, &splits))
+            uneven::all_gather(launch, dtype, launch.place(buffer)?, &in_bytes(dtype, splits))
         })
     }
 
@@ -176,37 +200,40 @@ impl Communicator for NcclMesh {
         out: ViewMut,
         deadline: Instant,
     ) -> Result<(), Error> {
-        if input.cuda().or(out.cuda()).is_none() {
+        if in_host_memory([input, out.as_view()]) {
             return self.on_host(|host| host.reduce_scatter(how, input, splits, out, deadline));
         }
         let (rank, size, dtype) = (self.rank(), self.size(), input.dtype());
+        let reduce = if self.is_ordered(how, dtype) {
+            ordered::reduce_scatter
+        } else {
+            uneven::reduce_scatter
+        };
         self.on_device(Op::ReduceScatter, input.size(), deadline, |launch| {
             kernels::check(how, dtype)?;
             check_splits(splits, size, input.len())?;
             check_output(&out, dtype, splits[rank].len())?;
             let (from, to) = (launch.place(input)?, launch.place(out.as_view())?);
-            let splits: Vec<_> = splits.iter().map(|split| bytes_of(dtype, split)).collect();
-            launch.group(|calls| {
-                if is_even(&splits) {
-                    return calls.reduce_scatter(from.slice(whole(&splits)), to, how, dtype);
-                }
-                let mut parts = splits.iter().enumerate().filter(|(_, split)| !split.is_empty());
-                parts.try_for_each(|(root, split)| {
-                    calls.reduce(from.slice(split.clone()), to, how, dtype, root)
-                })
-            })
+            reduce(launch, how, dtype, from, &in_bytes(dtype, splits), to)
         })
     }
 
     fn all_reduce(&mut self, how: Reduce, buffer: ViewMut, deadline: Instant) -> Result<(), Error> {
-        if buffer.cuda().is_none() {
+        if in_host_memory([buffer.as_view()]) {
             return self.on_host(|host| host.all_reduce(how, buffer, deadline));
         }
-        let (dtype, buffer) = (buffer.dtype(), buffer.as_view());
+        let (rank, size, dtype) = (self.rank(), self.size(), buffer.dtype());
+        let (is_ordered, buffer) = (self.is_ordered(how, dtype), buffer.as_view());
         self.on_device(Op::AllReduce, buffer.size(), deadline, |launch| {
             kernels::check(how, dtype)?;
             let place = launch.place(buffer)?;
-            launch.group(|calls| calls.all_reduce(place, how, dtype))
+            if !is_ordered {
+                return launch.group(|calls| calls.all_reduce(place, how, dtype));
+            }
+            let splits = uneven::grid_splits(place.bytes, size, dtype);
+            let own = place.slice(splits[rank].clone());
+            ordered::reduce_scatter(launch, how, dtype, place, &splits, own)?;
+            uneven::all_gather(launch, dtype, place, &splits)
         })
     }
 
@@ -217,20 +244,26 @@ impl Communicator for NcclMesh {
         buffer: ViewMut,
         deadline: Instant,
     ) -> Result<(), Error> {
-        if buffer.cuda().is_none() {
+        if in_host_memory([buffer.as_view()]) {
             return self.on_host(|host| host.reduce(how, root, buffer, deadline));
         }
         let (size, dtype, buffer) = (self.size(), buffer.dtype(), buffer.as_view());
+        let is_ordered = self.is_ordered(how, dtype);
         self.on_device(Op::Reduce, buffer.size(), deadline, |launch| {
             check_rank(root, size)?;
             kernels::check(how, dtype)?;
             let place = launch.place(buffer)?;
-            launch.group(|calls| calls.reduce(place, place, how, dtype, root))
+            if !is_ordered {
+                return launch.group(|calls| calls.reduce(place, place, how, dtype, root));
+            }
+            let mut splits = vec![0..0; size];
+            splits[root] = 0..place.bytes;
+            ordered::reduce_scatter(launch, how, dtype, place, &splits, place)
         })
     }
 
     fn broadcast(&mut self, root: usize, buffer: ViewMut, deadline: Instant) -> Result<(), Error> {
-        if buffer.cuda().is_none() {
+        if in_host_memory([buffer.as_view()]) {
             return self.on_host(|host| host.broadcast(root, buffer, deadline));
         }
         let (size, buffer) = (self.size(), buffer.as_view());
@@ -249,10 +282,11 @@ impl Communicator for NcclMesh {
         receive_splits: &[Range<usize>],
         deadline: Instant,
     ) -> Result<(), Error> {
-        if send.cuda().or(receive.cuda()).is_none() {
-            return self.on_host(|host| {
-                host.all_to_all(send, send_splits, receive, receive_splits, deadline)
-            });
+        if in_host_memory([send, receive.as_view()]) {
+            return self.on_host_without(
+                |peer| is_empty(send_splits, peer) && is_empty(receive_splits, peer),
+                |host| host.all_to_all(send, send_splits, receive, receive_splits, deadline),
+            );
         }
         let (rank, size, receive) = (self.rank(), self.size(), receive.as_view());
         self.on_device(Op::AllToAll, send.size(), deadline, |launch| {
@@ -275,45 +309,45 @@ impl Communicator for NcclMesh {
     }
 
     fn send(&mut self, to: usize, elements: View, deadline: Instant) -> Result<(), Error> {
-        if elements.cuda().is_none() {
+        if elements.host().is_ok() {
             return self.on_host(|host| host.send(to, elements, deadline));
         }
-        let (registry, lanes) = (&self.registry, &mut self.lanes);
-        self.host.conduct(Op::Send, State::Queued, |host, number| {
-            host.check_other(to)?;
-            registry.check()?;
-            if !lanes.leads_to(to) {
-                let id = registry.nccl.unique_id()?;
-                host.send_bytes(to, &id, deadline)?;
-                lanes.open_to(registry, to, id)?;
-            }
-            let (place, bytes) = (registry.place(elements)?, elements.size());
-            let flight = flight(host, Op::Send, number, bytes, deadline);
-            lanes.send(registry, to, place, flight, &mut || host.wire.check_alive())
-        })
+        let mut staged = vec![0_u8; elements.size()];
+        self.stage(elements, deadline, |stream, place| stream.read(place, &mut staged))?;
+        self.on_host(|host| host.send(to, View::of(&staged), deadline))
     }
 
     fn receive(&mut self, from: usize, buffer: ViewMut, deadline: Instant) -> Result<(), Error> {
-        if buffer.cuda().is_none() {
+        if buffer.as_view().host().is_ok() {
             return self.on_host(|host| host.receive(from, buffer, deadline));
         }
-        let (registry, lanes) = (&self.registry, &mut self.lanes);
-        self.host.conduct(Op::Send, State::Queued, |host, number| {
-            host.check_other(from)?;
-            registry.check()?;
-            let lane = match lanes.comes_from(from) {
-                Some(lane) => Arc::clone(lane),
-                None => {
-                    let mut id = [0; ID];
-                    host.receive_bytes(from, &mut id, deadline)?;
-                    let alive = &mut || host.wire.check_alive();
-                    lanes.open_from(registry, from, &id, deadline, alive)?
-                }
+        let mut staged = vec![0_u8; buffer.as_view().size()];
+        self.on_host(|host| host.receive(from, ViewMut::of(&mut staged), deadline))?;
+        self.stage(buffer.as_view(), deadline, |stream, place| stream.write(place, &staged))
+    }
+
+    fn send_receive(
+        &mut self,
+        send: Option<(usize, View)>,
+        receive: Option<(usize, ViewMut)>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let incoming = receive.as_ref().map(|(from, buffer)| (*from, buffer.as_view()));
+        let views = send.into_iter().chain(incoming).map(|(_, view)| view);
+        if in_host_memory(views.clone()) {
+            let send = send.filter(|(_, elements)| !elements.is_empty());
+            let receive = receive.filter(|(_, buffer)| !buffer.is_empty());
+            return self.on_host(|host| host.send_receive(send, receive, deadline));
+        }
+        self.on_device(Op::Send, views.map(|view| view.size()).sum(), deadline, |launch| {
+            let place = |(peer, view)| {
+                launch.host.check_other(peer)?;
+                Ok::<_, Error>((peer, launch.place(view)?))
             };
-            let flight = flight(host, Op::Send, number, buffer.as_view().size(), deadline);
-            registry.launch(&lane, flight, &mut || host.wire.check_alive(), |launch| {
-                let place = launch.place(buffer.as_view())?;
-                launch.group(|calls| calls.receive(place, 0))
+            let (send, receive) = (send.map(place).transpose()?, incoming.map(place).transpose()?);
+            launch.group(|calls| {
+                send.map_or(Ok(()), |(to, part)| calls.send(part, to))?;
+                receive.map_or(Ok(()), |(from, part)| calls.receive(part, from))
             })
         })
     }
@@ -326,11 +360,17 @@ impl Communicator for NcclMesh {
         out: ViewMut,
         deadline: Instant,
     ) -> Result<(), Error> {
-        if out.cuda().is_none() {
-            return self
-                .on_host(|host| host.reduce_scatter_tree(shares, pieces, splits, out, deadline));
-        }
         let (rank, size) = (self.rank(), self.size());
+        if in_host_memory(pieces.iter().copied().chain([out.as_view()])) {
+            return self.on_host_without(
+                |peer| {
+                    is_empty(splits, peer)
+                        && peer < shares.ranks()
+                        && shares.pieces(peer).is_empty()
+                },
+                |host| host.reduce_scatter_tree(shares, pieces, splits, out, deadline),
+            );
+        }
         let bytes = pieces.iter().map(View::size).sum();
         self.on_device(Op::ReduceScatterTree, bytes, deadline, |launch| {
             let end = splits.last().map_or(0, |split| split.end);
@@ -338,8 +378,8 @@ impl Communicator for NcclMesh {
             check_splits(splits, size, length)?;
             check_pieces(shares, rank, size, pieces, length)?;
             check_output(&out, Dtype::F32, splits[rank].len())?;
-            let places = places(launch, pieces)?;
-            sums::reduce_tree(launch, rank, shares, &places, splits, launch.place(out.as_view())?)
+            let to = launch.place(out.as_view())?;
+            ordered::reduce_scatter_tree(launch, shares, pieces, &in_bytes(Dtype::F32, splits), to)
         })
     }
 
@@ -350,7 +390,7 @@ impl Communicator for NcclMesh {
         out: ViewMut,
         deadline: Instant,
     ) -> Result<(), Error> {
-        if out.cuda().is_none() {
+        if in_host_memory([out.as_view()]) {
             return self.on_host(|host| host.all_reduce_tree(shares, pieces, out, deadline));
         }
         let (rank, size, length) = (self.rank(), self.size(), out.len());
@@ -358,12 +398,11 @@ impl Communicator for NcclMesh {
         self.on_device(Op::AllReduceTree, bytes, deadline, |launch| {
             check_pieces(shares, rank, size, pieces, length)?;
             check_output(&out, Dtype::F32, length)?;
-            let (places, to) = (places(launch, pieces)?, launch.place(out.as_view())?);
-            let splits = evenly(length, size, None);
-            let in_bytes: Vec<_> = splits.iter().map(|at| bytes_of(Dtype::F32, at)).collect();
-            let own = to.slice(in_bytes[rank].clone());
-            sums::reduce_tree(launch, rank, shares, &places, &splits, own)?;
-            launch.group(|calls| spread(calls, rank, to, &in_bytes))
+            let to = launch.place(out.as_view())?;
+            let splits = uneven::grid_splits(to.bytes, size, Dtype::F32);
+            let own = to.slice(splits[rank].clone());
+            ordered::reduce_scatter_tree(launch, shares, pieces, &splits, own)?;
+            uneven::all_gather(launch, Dtype::F32, to, &splits)
         })
     }
 
@@ -379,17 +418,12 @@ impl Communicator for NcclMesh {
         }
         let (rank, size) = (self.rank(), self.size());
         let bytes = leaf.map_or(0, |leaf| leaf.size());
-        let mut leaves = 0;
         self.on_device(Op::ReduceScatterWave, bytes, deadline, |launch| {
-            leaves = check_leaf(leaf.as_ref(), splits, sum, rank, size)?;
-            sum.begin(leaves as u32)?;
-            let place = leaf.map(|leaf| Ok((launch.place(leaf)?, leaf.dtype()))).transpose()?;
-            let next = sum.next();
-            let Some(sums) = sum.device() else { return Ok(()) };
-            sums::reduce_wave(launch, rank, leaves, place, splits, next, sums)
-        })?;
-        sum.end(leaves as u32);
-        Ok(())
+            let leaves = check_leaf(leaf.as_ref(), splits, sum, rank, size)?;
+            let dtype = launch.host.wave_dtype(leaf, leaves, deadline)?;
+            let leaf = leaf.map(|leaf| launch.place(leaf)).transpose()?;
+            reduce_wave(launch, leaves, dtype, leaf, &in_bytes(dtype, splits), sum)
+        })
     }
 
     fn barrier(&mut self, deadline: Instant) -> Result<(), Error> {
@@ -398,19 +432,13 @@ impl Communicator for NcclMesh {
     }
 
     fn synchronize(&mut self, deadline: Instant) -> Result<(), Error> {
-        let registry = &self.registry;
-        if registry.check().is_ok() && registry.pending() == Ok(None) {
-            return Ok(());
-        }
-        self.host.operate(Op::Synchronize, |host| {
-            let mut op = Op::Synchronize.name();
-            let alive = &mut || host.wire.check_alive();
-            let waited = registry.wait(op, deadline, alive, || {
-                let pending = registry.pending()?;
-                op = pending.unwrap_or(op);
-                Ok(pending.is_none())
+        let Some(pending) = self.generation.registry.pending().transpose() else { return Ok(()) };
+        self.operate(Op::Synchronize, State::Done, |host, registry, _| {
+            let mut op = pending?;
+            let waited = registry.wait(host, op, deadline, || {
+                Ok(registry.pending()?.inspect(|oldest| op = oldest).is_none())
             });
-            waited.map_err(|error| match call_the_roll(host, error) {
+            waited.map_err(|error| match error {
                 Error::Deadline { waiting_for, .. } => Error::Deadline { op, waiting_for },
                 error => error,
             })
@@ -423,64 +451,47 @@ impl Communicator for NcclMesh {
         deadline: Instant,
     ) -> Result<Vec<Box<dyn Communicator>>, Error> {
         self.synchronize(deadline)?;
-        let (rank, registry, comm) = (self.rank(), &self.registry, &self.comm);
-        self.host.operate(Op::Split, |host| {
-            let meshes = host.split_off(partitions, deadline)?;
-            let mut children: Vec<Box<dyn Communicator>> = Vec::with_capacity(meshes.len());
-            for (partition, mesh) in partitions.iter().zip(meshes) {
-                let group = partition.iter().position(|group| group.contains(&rank));
-                let (color, key) = (group.unwrap_or(0), mesh.rank());
-                let alive = &mut || host.wire.check_alive();
-                let child = Comm::connect(
-                    registry,
-                    Kind::Awaited,
-                    Some(comm),
-                    deadline,
-                    alive,
-                    |nccl, parent| match parent {
-                        Some(parent) => nccl.split(parent, color, key),
-                        None => Err(Error::refused("nothing to split")),
-                    },
-                )?;
-                children.push(Box::new(Self::new(mesh, child, Arc::clone(registry), None)));
+        let (rank, parent) = (self.rank(), Arc::clone(&self.comm));
+        let generation = Arc::clone(&self.generation);
+        // Outlives an error, so that the peers of these meshes learn its cause.
+        let mut meshes = Vec::new();
+        let comms = self.operate(Op::Split, State::Done, |host, registry, _| {
+            meshes = host.split_off(partitions, deadline)?;
+            if host.size() == host.origin.family.ranks {
+                // Every rank of the generation has just synchronized.
+                registry.free_unused()?;
             }
-            Ok(children)
-        })
+            let mut comms = Vec::with_capacity(meshes.len());
+            for (partition, mesh) in partitions.iter().zip(&meshes) {
+                let color = partition.iter().position(|group| group.contains(&rank)).unwrap_or(0);
+                comms.push(registry.create(host, Some(&parent), deadline, |nccl| {
+                    parent.with(|parent| nccl.split(parent, color, mesh.rank()))
+                })?);
+            }
+            // A slow rank uses up this deadline, and not that of the first operation.
+            host.gather_all(Op::Split, &[], 0, deadline)?;
+            Ok(comms)
+        })?;
+        let child = |(mesh, comm)| Box::new(Self::new(mesh, comm, Arc::clone(&generation))) as _;
+        Ok(meshes.into_iter().zip(comms).map(child).collect())
     }
 
     fn allocate(&mut self, dtype: Dtype, elements: usize, _: Instant) -> Result<Buffer, Error> {
-        let (registry, comm) = (&self.registry, &self.comm);
-        self.host.operate(Op::Allocate, |_| {
-            let memory = Registered::new(registry, comm, elements * dtype.size());
-            Ok(Buffer::new(dtype, memory.map_err(|error| registry.fail(error))?))
+        self.operate(Op::Allocate, State::Done, |_, registry, _| {
+            Ok(Buffer::new(dtype, DeviceBuffer::zeroed(registry, elements * dtype.size())?))
         })
+    }
+
+    fn is_stream_ordered(&self) -> bool {
+        true
+    }
+
+    fn defer_waits(&mut self, guards: Sender<Box<dyn Send>>) {
+        self.deferred = self.generation.overlaps.then_some(guards);
     }
 
     fn enqueue(&mut self, job: Job) {
         job(self);
-    }
-}
-
-impl Drop for NcclMesh {
-    fn drop(&mut self) {
-        let Some((watch, (former, seat))) = self.whole.take() else { return };
-        // Other ranks may still need what is under way here.
-        let until = Instant::now() + PARTING;
-        let idle = |lanes: &mut Lanes| lanes.close() && self.registry.pending() == Ok(None);
-        while self.registry.check().is_ok() && self.host.check().is_ok() {
-            if idle(&mut self.lanes) {
-                let (comm, registry) = (Arc::clone(&self.comm), Arc::clone(&self.registry));
-                drop(watch);
-                *lock(&former) = Some(Former { seat, comm, registry });
-                return;
-            }
-            if Instant::now() >= until {
-                break;
-            }
-            std::thread::sleep(Duration::from_micros(100));
-        }
-        let why = "the mesh was dropped with work under way";
-        self.registry.fail(self.host.check().err().unwrap_or_else(|| Error::refused(why)));
     }
 }
 

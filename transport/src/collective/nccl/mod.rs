@@ -7,11 +7,11 @@
 //!
 //! ```no_run
 //! # use std::time::{Duration, Instant};
-//! # use transport::collective::{Communicator, Dtype, Error, Gpu, HostMesh, Reduce, ViewMut};
+//! # use transport::collective::{Communicator, Dtype, Error, Gpu, HostMesh, Reduce, Reduction, ViewMut};
 //! # fn example(host: HostMesh, address: u64, elements: usize) -> Result<(), Error> {
 //! let gpu = Gpu::open(0)?;
 //! let deadline = Instant::now() + Duration::from_secs(60);
-//! let mut mesh = gpu.connect(host, deadline)?;
+//! let mut mesh = gpu.connect_with(host, Reduction::Ordered, deadline)?;
 //! // SAFETY: of a tensor that lives until the framework's stream has passed this.
 //! let gradient = unsafe { ViewMut::from_cuda(Dtype::F32, address, elements, 0) };
 //! mesh.all_reduce(Reduce::Sum, gradient, deadline)?;
@@ -20,27 +20,33 @@
 //! # }
 //! ```
 //!
-//! - Operations run in a queue of their own. They begin after what the framework
-//!   queued before the call, and what it queues later comes after them: calls return
-//!   at once, and compute that needs no result goes on meanwhile.
-//! - A vote, or a barrier, waits until the device has done all of it (ST-2).
-//! - Nothing of NCCL blocks. A thread watches for an abort, a deadline and NCCL's
-//!   own errors, and ends all communicators of the generation together (GN-2).
-//!   Where the device does not let go within seconds the error is
-//!   [`Error::Stuck`](super::Error::Stuck), and only the end of the process helps.
+//! - Each communicator has a stream. An operation begins after the compute that was queued
+//!   before it. Later compute waits for it at once after a direct call, and only from
+//!   [`Pending::wait`](super::Pending::wait) on after `start` (`launch`).
+//! - One thread launches, and all ranks launch in the same order.
+//! - A vote or a barrier first waits for all operations of the generation (ST-2).
+//! - No NCCL call blocks, except the abort. A watchdog looks for aborts, deadlines and
+//!   asynchronous errors, and any failure aborts all communicators together (GN-2,
+//!   `registry`). The process can then connect again. Only an abort that never ends gives
+//!   [`Error::Stuck`](super::Error::Stuck).
 //!
-//! Absent on purpose: retries, and communicators that outlive a failure.
+//! Absent on purpose: retries, communicators that outlive a failure, and registered buffers,
+//! which NCCL requires of all ranks or none.
 
 mod comm;
+mod connect;
+mod counter;
 mod ffi;
 mod gpu;
-mod lanes;
+mod kernels;
 mod launch;
 mod memory;
 mod mesh;
+mod ordered;
 mod registry;
 mod resize;
-mod sums;
+mod uneven;
+mod watchdog;
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -49,9 +55,18 @@ use std::{
 
 use super::{Error, HostMesh, frame::Op};
 
-pub use gpu::{Gpu, Libraries};
+pub(super) use counter::Sums;
+pub use gpu::{Gpu, GpuProperties, Libraries};
+pub use kernels::Module;
+pub use memory::{DeviceAllocator, DeviceBlock, Pinned};
 pub use mesh::NcclMesh;
-pub(super) use sums::Sums;
+
+/// Variables that a process must set, overriding the user's, before it starts threads.
+///
+/// A blocking communicator cannot be aborted during start-up. Without the implicit launch
+/// order, kernels of different communicators on one GPU can deadlock.
+pub const NCCL_ENVIRONMENT: &[(&str, &str)] =
+    &[("NCCL_COMM_BLOCKING", "0"), ("NCCL_LAUNCH_ORDER_IMPLICIT", "1")];
 
 /// How long the others have to say that they are there, when a device did not finish
 /// in time: they wait for the same, and notice it at about the same moment.

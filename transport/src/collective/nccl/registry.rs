@@ -1,233 +1,198 @@
-//! All communicators of a generation on this rank, those split off included. They
-//! fail together: NCCL's abort waits for the device, and the device may be busy
-//! with what another communicator waits for.
+//! All communicators of a generation on this rank. They fail together.
+//!
+//! A failure has two phases. [`Registry::fail`] publishes the cause and starts the abort, and
+//! [`Registry::finish`] waits for it. In between the rank still answers its peers, so that a
+//! slow abort does not make it look dead.
 
 use std::{
-    sync::{Arc, Mutex, OnceLock, mpsc},
-    thread::JoinHandle,
+    sync::{
+        Arc, Mutex, OnceLock,
+        mpsc::{self, Receiver},
+    },
     time::{Duration, Instant},
 };
 
-use rustix::event::{PollFd, PollFlags, poll};
-
 use super::{
     comm::Comm,
-    ffi::{Device, Nccl, Stream},
+    ffi::{Handle, Nccl, Stream},
+    gpu::Context,
     lock,
 };
-use crate::collective::{AbortHandle, Error, dial::Wake, exchange::timespec};
-
-/// How long an abort may take. What it ends is a kernel that polls a flag; beyond
-/// this the device or the driver hangs.
-const ABORT: Duration = Duration::from_secs(5);
-
-/// How often the device is asked, while it has something to do and otherwise.
-const BUSY: Duration = Duration::from_millis(2);
-const IDLE: Duration = Duration::from_millis(50);
-
-/// Looks for a result before a thread sleeps, and how long it sleeps: kernels
-/// are in their queue after microseconds.
-const EAGER: u32 = 100;
-const NAP: Duration = Duration::from_micros(50);
+use crate::collective::{AbortHandle, Error, HostMesh};
 
 #[derive(Debug)]
 pub(super) struct Registry {
-    pub(super) nccl: Arc<Nccl>,
-    pub(super) device: Arc<Device>,
-    /// The queue of whoever computes.
-    pub(super) framework: Arc<Stream>,
-    abort: AbortHandle,
+    pub(super) context: Context,
+    pub(super) abort: AbortHandle,
     comms: Mutex<Vec<Arc<Comm>>>,
-    // Known once nothing of this generation runs any more (GN-2).
-    failure: OnceLock<Error>,
+    // Set under the lock of `comms`: whoever holds that and sees no failure knows that no
+    // abort has begun (ST-2).
+    failure: OnceLock<(Error, Aborting)>,
 }
 
 impl Registry {
-    pub(super) fn new(
-        nccl: &Arc<Nccl>,
-        device: &Arc<Device>,
-        framework: &Arc<Stream>,
-        abort: AbortHandle,
-    ) -> Self {
-        Self {
-            nccl: Arc::clone(nccl),
-            device: Arc::clone(device),
-            framework: Arc::clone(framework),
-            abort,
-            comms: Mutex::default(),
-            failure: OnceLock::new(),
-        }
+    pub(super) fn new(context: &Context, abort: AbortHandle) -> Self {
+        Self { context: context.clone(), abort, comms: Mutex::default(), failure: OnceLock::new() }
     }
 
-    pub(super) fn add(&self, comm: &Arc<Comm>) {
-        lock(&self.comms).push(Arc::clone(comm));
+    /// Takes over the idle communicators of an earlier generation.
+    pub(super) fn adopt(&self, earlier: &Self) {
+        lock(&self.comms).append(&mut lock(&earlier.comms));
     }
 
-    /// Whether this generation goes on.
+    /// Creates a communicator and waits until it and its parent are ready.
+    pub(super) fn create(
+        &self,
+        host: &mut HostMesh,
+        parent: Option<&Comm>,
+        deadline: Instant,
+        begin: impl FnOnce(&Nccl) -> Result<Handle, Error>,
+    ) -> Result<Arc<Comm>, Error> {
+        let nccl = &self.context.nccl;
+        let stream = Stream::new(&self.context.device)?;
+        let mut comms = lock(&self.comms);
+        self.check()?;
+        let comm = Arc::new(Comm::new(begin(nccl)?, stream));
+        comms.push(Arc::clone(&comm));
+        drop(comms);
+        self.wait(host, "connect", deadline, || {
+            Ok(parent.map_or(Ok(true), |parent| parent.is_ready(nccl))? && comm.is_ready(nccl)?)
+        })?;
+        Ok(comm)
+    }
+
+    /// Frees the communicators that no mesh uses. All ranks must be idle: this waits for the
+    /// GPU, and discards data that a peer has not received yet.
+    pub(super) fn free_unused(&self) -> Result<(), Error> {
+        let unused =
+            lock(&self.comms).extract_if(.., |comm| Arc::strong_count(comm) == 1).collect();
+        Aborting::start(&self.context, unused).wait()
+    }
+
+    /// Fails if the generation has failed or was asked to abort.
     pub(super) fn check(&self) -> Result<(), Error> {
-        match self.failure.get() {
-            Some(error) => Err(error.clone()),
-            None => self.abort.check().map_err(|error| self.fail(error)),
-        }
+        self.failure.get().map_or_else(|| self.abort.check(), |(cause, _)| Err(cause.clone()))
     }
 
-    /// Ends all communicators. The first error is the answer to everything later;
-    /// it is returned when no kernel runs any more.
+    /// Starts aborting all communicators, and returns the generation's first error.
     pub(super) fn fail(&self, error: Error) -> Error {
-        let ended = || match self.end() {
-            Ok(()) => error,
-            Err(stuck) => {
-                tracing::error!(error = %stuck, after = %error, "a GPU hangs");
-                stuck
-            }
-        };
-        self.failure.get_or_init(ended).clone()
+        let comms = lock(&self.comms);
+        let start = || (error, Aborting::start(&self.context, comms.clone()));
+        self.failure.get_or_init(start).0.clone()
     }
 
-    /// Aborts each communicator on a thread of its own, all at once.
-    pub(super) fn end(&self) -> Result<(), Error> {
-        let comms = std::mem::take(&mut *lock(&self.comms));
-        let (ended, ends) = mpsc::channel();
-        for comm in &comms {
-            let (comm, ended, device) = (Arc::clone(comm), ended.clone(), Arc::clone(&self.device));
-            let abort = move || {
-                let _ = ended.send(device.enter().and_then(|()| comm.abort()));
-            };
-            let named = std::thread::Builder::new().name("nccl-abort".into());
-            if let Err(error) = named.spawn(abort) {
-                return Err(Error::Stuck { why: format!("no thread to abort NCCL: {error}") });
-            }
+    /// Fails, and waits until nothing of the generation runs on the GPU (GN-2). Returns the
+    /// error, or [`Error::Stuck`].
+    pub(super) fn finish(&self, error: Error) -> Error {
+        self.fail(error.clone());
+        if let Err(stuck) = self.wait_for_abort() {
+            return stuck;
         }
-        let deadline = Instant::now() + ABORT;
-        for left in (1..=comms.len()).rev() {
-            match ends.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(Ok(())) => {}
-                // It is over all the same, and what it had may be lost.
-                Ok(Err(error)) => tracing::warn!(%error, "while a communicator was aborted"),
-                Err(_) => {
-                    let (of, limit) = (comms.len(), ABORT.as_secs());
-                    return Err(Error::Stuck {
-                        why: format!("{left} of {of} NCCL aborts did not end within {limit} s"),
-                    });
-                }
-            }
-        }
-        comms.iter().for_each(|comm| comm.forget());
-        Ok(())
+        // This thread may have queued copies and kernels while the abort ran.
+        drain(&lock(&self.comms));
+        error
     }
 
-    /// Waits until something is done. `alive` says whether the other ranks are.
+    fn wait_for_abort(&self) -> Result<(), Error> {
+        self.failure.get().map_or(Ok(()), |(_, aborting)| aborting.wait())
+    }
+
+    /// Polls `done` while the generation and the peers of `host` are healthy.
     pub(super) fn wait(
         &self,
+        host: &mut HostMesh,
         op: &'static str,
         deadline: Instant,
-        alive: &mut dyn FnMut() -> Result<(), Error>,
         mut done: impl FnMut() -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        for round in 0_u32.. {
+        let began = Instant::now();
+        while !done()? {
             self.check()?;
-            if done().map_err(|error| self.fail(error))? {
-                break;
-            }
-            if round < EAGER {
-                std::thread::yield_now();
-                continue;
-            }
-            alive().map_err(|error| self.fail(error))?;
+            host.wire.check_alive()?;
             if Instant::now() >= deadline {
-                return Err(self.fail(Error::Deadline { op, waiting_for: Vec::new() }));
+                return Err(Error::Deadline { op, waiting_for: Vec::new() });
             }
-            std::thread::sleep(NAP);
+            back_off(began);
         }
         Ok(())
     }
 
-    /// Waits until the framework's queue is empty. Operations that it waits for have
-    /// their deadlines; a device that hangs never gets there.
-    pub(super) fn settle(&self) -> Result<(), Error> {
-        self.device.enter()?;
-        let end = self.framework.mark()?;
+    /// The compute stream, once it is empty. Unlike the driver's wait, this ends if the GPU
+    /// is stuck.
+    pub(super) fn idle_compute(&self) -> Result<&Stream, Error> {
+        self.context.device.enter()?;
+        let (end, began) = (self.context.compute.mark()?, Instant::now());
         while !end.is_past()? {
-            if let Some(stuck @ Error::Stuck { .. }) = self.failure.get() {
-                return Err(stuck.clone());
-            }
-            std::thread::sleep(NAP);
+            self.wait_for_abort()?;
+            back_off(began);
         }
-        Ok(())
+        Ok(&self.context.compute)
     }
 
-    /// The oldest operation that the framework waits for, if there is one.
+    /// An operation in flight. `None` means that all operations so far have succeeded.
     pub(super) fn pending(&self) -> Result<Option<&'static str>, Error> {
-        let comms = lock(&self.comms).clone();
-        for comm in comms.iter().filter(|comm| !comm.sends()) {
-            if let Some(op) = comm.land()? {
-                return Ok(Some(op));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Looks after everything once; whether the device has something to do.
-    fn look(&self) -> Result<bool, Error> {
+        self.context.device.enter()?;
+        let comms = lock(&self.comms);
         self.check()?;
-        let comms = lock(&self.comms).clone();
-        let mut busy = false;
-        for comm in &comms {
-            busy |= comm.land()?.is_some();
-            comm.check(Instant::now())?;
-        }
-        Ok(busy)
+        comms.iter().try_fold(None, |first, comm| Ok(first.or(comm.poll(&self.context.nccl)?)))
     }
 }
 
-/// The thread that sees what the calling thread cannot see while it computes: an
-/// abort, a deadline, an error of NCCL's.
+/// Sleeps between two polls. A launch takes microseconds, and start-up may take minutes.
+pub(super) fn back_off(began: Instant) {
+    let pause = began.elapsed() / 4;
+    std::thread::sleep(pause.clamp(Duration::from_micros(10), Duration::from_millis(2)));
+}
+
+fn drain(comms: &[Arc<Comm>]) {
+    for comm in comms {
+        if let Err(error) = comm.stream.drain() {
+            tracing::warn!(%error, "the stream of an aborted communicator failed");
+        }
+    }
+}
+
+/// An abort, which runs on its own thread because it may never return.
 #[derive(Debug)]
-pub(super) struct Watch {
-    closing: Arc<Wake>,
-    thread: Option<JoinHandle<()>>,
+struct Aborting {
+    done: Mutex<Receiver<()>>,
+    timeout: Duration,
+    outcome: OnceLock<Result<(), Error>>,
 }
 
-impl Watch {
-    pub(super) fn start(registry: &Arc<Registry>) -> Result<Self, Error> {
-        let (registry, closing) = (Arc::clone(registry), Arc::new(Wake::new()?));
-        let wake = Arc::clone(&closing);
-        let watch = move || {
-            if let Err(error) = registry.device.enter() {
-                registry.fail(error);
-                return;
+impl Aborting {
+    fn start(context: &Context, comms: Vec<Arc<Comm>>) -> Self {
+        let (nccl, device) = (Arc::clone(&context.nccl), Arc::clone(&context.device));
+        let ((sender, done), is_empty) = (mpsc::channel(), comms.is_empty());
+        let abort = move || {
+            let handles = comms.iter().filter_map(|comm| comm.close()).collect();
+            if let Err(error) = device.enter().and(nccl.abort(handles)) {
+                tracing::warn!(%error, "NCCL reported an error during an abort");
             }
-            loop {
-                let pause = match registry.look() {
-                    Ok(true) => BUSY,
-                    Ok(false) => IDLE,
-                    Err(error) => {
-                        registry.fail(error);
-                        return;
-                    }
-                };
-                let mut set = [
-                    PollFd::new(&*wake, PollFlags::IN),
-                    PollFd::new(&registry.abort, PollFlags::IN),
-                ];
-                // An interruption is as good as a tick.
-                let _ = poll(&mut set, Some(&timespec(pause)));
-                if !set[0].revents().is_empty() {
-                    return;
-                }
-            }
+            drain(&comms);
+            drop((comms, nccl, device));
+            let _ = sender.send(());
         };
-        let named = std::thread::Builder::new().name("nccl-watch".into());
-        let thread = named.spawn(watch).map_err(|error| Error::system("spawn", error))?;
-        Ok(Self { closing, thread: Some(thread) })
+        let outcome = if is_empty {
+            OnceLock::from(Ok(()))
+        } else if let Err(error) =
+            std::thread::Builder::new().name("nccl-abort".into()).spawn(abort)
+        {
+            OnceLock::from(Err(Error::Stuck { why: format!("no thread to abort NCCL: {error}") }))
+        } else {
+            OnceLock::new()
+        };
+        Self { done: Mutex::new(done), timeout: context.abort_timeout, outcome }
     }
-}
 
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.closing.wake();
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+    fn wait(&self) -> Result<(), Error> {
+        let stuck = |_| {
+            let why = format!("NCCL aborts did not end within {} s", self.timeout.as_secs_f64());
+            tracing::error!(why, "a GPU hangs");
+            Error::Stuck { why }
+        };
+        self.outcome
+            .get_or_init(|| lock(&self.done).recv_timeout(self.timeout).map_err(stuck))
+            .clone()
     }
 }

@@ -84,6 +84,7 @@ fn check_stream(bytes: usize, portion: usize, keys: Option<[[u8; 32]; 2]>) {
         spins: false,
         kind: 0,
         missing: Vec::new(),
+        skipped: Vec::new(),
     };
     let mut sink = Portions { bytes: Vec::new(), filled: 0, opened: 0, portion };
     let outgoing = vec![Outgoing::nothing(), Outgoing::nothing()];

@@ -1,7 +1,7 @@
 //! The little of the CUDA driver that ordering and ordered sums need.
 
 use std::{
-    ffi::{CStr, c_void},
+    ffi::{CStr, CString, c_void},
     ptr::null_mut,
     sync::Arc,
 };
@@ -9,7 +9,7 @@ use std::{
 use cudarc::driver::sys::{self as cuda, CUcontext, CUevent, CUfunction, CUstream};
 
 use super::library::{Library, call};
-use crate::collective::{Cuda, Error};
+use crate::collective::{Cuda, DeviceBlock, Error, GpuProperties};
 
 const SUCCESS: u32 = cuda::CUresult::CUDA_SUCCESS as u32;
 const NOT_READY: u32 = cuda::CUresult::CUDA_ERROR_NOT_READY as u32;
@@ -17,8 +17,14 @@ const NOT_READY: u32 = cuda::CUresult::CUDA_ERROR_NOT_READY as u32;
 /// Threads of a block; one thread an element.
 const BLOCK: usize = 256;
 
-/// Compiled by the driver for whatever GPU there is.
-const KERNELS: &str = concat!(include_str!("kernels.ptx"), "\0");
+/// A loaded kernel.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct Function(CUfunction);
+
+// SAFETY: a handle that any thread may use; its module is never unloaded.
+unsafe impl Send for Function {}
+// SAFETY: as above.
+unsafe impl Sync for Function {}
 
 /// A GPU, in the context that frameworks share.
 #[derive(Debug)]
@@ -26,8 +32,6 @@ pub(in super::super) struct Device {
     library: Library,
     ordinal: u32,
     context: CUcontext,
-    add: CUfunction,
-    widen: CUfunction,
 }
 
 // SAFETY: the driver's functions may be called from any thread; the pointers are
@@ -82,18 +86,87 @@ impl Device {
         if ordinal >= count {
             return Err(Error::refused(format!("GPU {ordinal} of a machine that has {count}")));
         }
-        let (mut handle, mut context, mut module) = (0, null_mut(), null_mut());
-        let (mut add, mut widen) = (null_mut(), null_mut());
+        let (mut handle, mut context) = (0, null_mut());
         // SAFETY: each call writes the one value that it is given room for.
         unsafe {
             driver!(&library, cuDeviceGet(&mut handle, ordinal as i32))?;
             driver!(&library, cuDevicePrimaryCtxRetain(&mut context, handle))?;
-            driver!(&library, cuCtxSetCurrent(context))?;
-            driver!(&library, cuModuleLoadData(&mut module, KERNELS.as_ptr().cast()))?;
-            driver!(&library, cuModuleGetFunction(&mut add, module, c"elastic_add".as_ptr()))?;
-            driver!(&library, cuModuleGetFunction(&mut widen, module, c"elastic_widen".as_ptr()))?;
         }
-        Ok(Self { library, ordinal, context, add, widen })
+        Ok(Self { library, ordinal, context })
+    }
+
+    /// Queries a GPU without creating a context on it.
+    pub(in super::super) fn query(library: &Library, ordinal: u32) -> Result<GpuProperties, Error> {
+        use cuda::CUdevice_attribute::{
+            CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR,
+            CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,
+            CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT as MULTIPROCESSORS,
+        };
+        let (mut handle, mut name, mut memory) = (0, [0_u8; 256], 0_usize);
+        // SAFETY: each call writes the one value that it is given room for.
+        unsafe {
+            driver!(library, cuDeviceGet(&mut handle, ordinal as i32))?;
+            driver!(library, cuDeviceGetName(name.as_mut_ptr().cast(), name.len() as i32, handle))?;
+            driver!(library, cuDeviceTotalMem_v2(&mut memory, handle))?;
+        }
+        let attribute = |attribute| {
+            let mut value = 0_i32;
+            // SAFETY: it writes the number.
+            unsafe { driver!(library, cuDeviceGetAttribute(&mut value, attribute, handle))? };
+            Ok::<_, Error>(value.unsigned_abs())
+        };
+        Ok(GpuProperties {
+            name: CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy().into(),
+            multiprocessors: attribute(MULTIPROCESSORS)?,
+            capability: (attribute(MAJOR)?, attribute(MINOR)?),
+            memory: memory as u64,
+        })
+    }
+
+    pub(in super::super) fn properties(&self) -> Result<GpuProperties, Error> {
+        Self::query(&self.library, self.ordinal)
+    }
+
+    /// Compiles PTX and looks up kernels, which loads them even under lazy loading.
+    pub(in super::super) fn load(
+        &self,
+        ptx: &str,
+        kernels: &[&str],
+    ) -> Result<Vec<Function>, Error> {
+        let terminated = |text: &str| {
+            CString::new(text).map_err(|_| Error::refused("a NUL byte in PTX or a kernel name"))
+        };
+        let (ptx, mut module) = (terminated(ptx)?, null_mut());
+        self.enter()?;
+        // SAFETY: it reads a C string and writes the handle.
+        unsafe { driver!(&self.library, cuModuleLoadData(&mut module, ptx.as_ptr().cast()))? };
+        let find = |kernel: &&str| {
+            let (name, mut function) = (terminated(kernel)?, null_mut());
+            // SAFETY: as above.
+            unsafe {
+                driver!(&self.library, cuModuleGetFunction(&mut function, module, name.as_ptr()))
+            }
+            .map_err(|error| Error::refused(format!("cannot load kernel {kernel}: {error}")))?;
+            Ok(Function(function))
+        };
+        kernels.iter().map(find).collect()
+    }
+
+    /// Page-locks host memory.
+    ///
+    /// # Safety
+    /// The memory stays mapped until [`Self::unpin`].
+    pub(in super::super) unsafe fn pin(&self, memory: &mut [u8]) -> Result<(), Error> {
+        self.enter()?;
+        let start = memory.as_mut_ptr().cast();
+        // SAFETY: guaranteed by the caller.
+        unsafe { driver!(&self.library, cuMemHostRegister_v2(start, memory.len(), 0)) }
+    }
+
+    pub(in super::super) fn unpin(&self, address: usize) -> Result<(), Error> {
+        self.enter()?;
+        // SAFETY: the driver only looks the address up.
+        unsafe { driver!(&self.library, cuMemHostUnregister(address as *mut c_void)) }
     }
 
     /// Its number.
@@ -174,15 +247,11 @@ impl Stream {
 
     /// Memory that belongs to this queue: it is there for what is queued from now
     /// on, and given back behind what was queued until it is dropped.
-    pub(in super::super) fn allocate(self: &Arc<Self>, bytes: usize) -> Result<Memory, Error> {
-        let mut memory = Memory { stream: Arc::clone(self), address: 0, bytes };
-        if bytes > 0 {
-            // SAFETY: it writes the address.
-            unsafe {
-                driver!(self.library(), cuMemAllocAsync(&mut memory.address, bytes, self.raw))?;
-            }
-        }
-        Ok(memory)
+    pub(in super::super) fn allocate(self: &Arc<Self>, bytes: usize) -> Result<DeviceBlock, Error> {
+        let mut address = 0;
+        // SAFETY: it writes the address.
+        unsafe { driver!(self.library(), cuMemAllocAsync(&mut address, bytes, self.raw))? };
+        Ok(DeviceBlock { address, owner: Box::new(Pooled { stream: Arc::clone(self), address }) })
     }
 
     /// Queues zeros.
@@ -239,33 +308,27 @@ impl Stream {
         self.drain()
     }
 
-    /// Queues `to = left + right` in tree order, of `f32`. `to` may be one of them.
-    pub(in super::super) fn add(&self, to: Cuda, left: Cuda, right: Cuda) -> Result<(), Error> {
-        assert!(to.bytes == left.bytes && to.bytes == right.bytes, "a sum has one length");
-        let addresses = [to.address, left.address, right.address];
-        self.launch(self.device.add, &addresses, to.bytes / 4)
-    }
-
-    /// Queues `to = from`, of `f32` and of `bf16`.
-    pub(in super::super) fn widen(&self, to: Cuda, from: Cuda) -> Result<(), Error> {
-        assert_eq!(to.bytes, 2 * from.bytes, "as many elements");
-        self.launch(self.device.widen, &[to.address, from.address], to.bytes / 4)
-    }
-
-    /// A kernel whose parameters are addresses and a number of elements.
-    fn launch(&self, kernel: CUfunction, addresses: &[u64], count: usize) -> Result<(), Error> {
-        if count == 0 {
+    /// Queues a kernel on a 1-D grid of at least `threads` threads.
+    ///
+    /// # Safety
+    /// The kernel takes exactly these 64-bit arguments, and accesses only valid memory.
+    pub(in super::super) unsafe fn launch(
+        &self,
+        Function(kernel): Function,
+        threads: usize,
+        arguments: &[u64],
+    ) -> Result<(), Error> {
+        if threads == 0 {
             return Ok(());
         }
-        let Ok(blocks) = u32::try_from(count.div_ceil(BLOCK)) else {
-            return Err(Error::refused(format!("a sum of {count} elements at once")));
+        let Ok(blocks) = u32::try_from(threads.div_ceil(BLOCK)) else {
+            return Err(Error::refused(format!("{threads} threads are too many for one launch")));
         };
-        let mut values: Vec<u64> = addresses.iter().copied().chain([count as u64]).collect();
+        let mut values = arguments.to_vec();
         let mut parameters: Vec<*mut c_void> =
             values.iter_mut().map(|value| std::ptr::from_mut(value).cast()).collect();
         let parameters = parameters.as_mut_ptr();
-        // SAFETY: the kernel takes these parameters, copied by the call, and touches
-        // `count` elements at each address, which who made them vouched for.
+        // SAFETY: guaranteed by the caller; the call copies the arguments.
         unsafe {
             driver!(
                 self.library(),
@@ -330,27 +393,14 @@ impl Drop for Event {
     }
 }
 
-/// Memory of a GPU.
-#[derive(Debug)]
-pub(in super::super) struct Memory {
+/// An allocation from the driver's pool.
+struct Pooled {
     stream: Arc<Stream>,
     address: u64,
-    bytes: usize,
 }
 
-impl Memory {
-    /// All of it.
-    pub(in super::super) fn view(&self) -> Cuda<'_> {
-        // SAFETY: allocated, and borrowed from what gives it back.
-        unsafe { Cuda::new(self.address, self.bytes, self.stream.device.ordinal) }
-    }
-}
-
-impl Drop for Memory {
+impl Drop for Pooled {
     fn drop(&mut self) {
-        if self.bytes == 0 {
-            return;
-        }
         let _ = self.stream.device.enter();
         // SAFETY: allocated on this queue, and given back once.
         let _ = (|| unsafe {

@@ -5,13 +5,13 @@
 //! cudarc's own loader does not know the name under which PyTorch ships NCCL, and
 //! panics when a library or a function is absent.
 //!
-//! Addresses on a device come from a [`Cuda`](super::super::Cuda) or a [`Memory`],
-//! and who made those vouched for them.
+//! Addresses on a device come from a [`Cuda`](super::super::Cuda),
+//! and who made that vouched for them.
 
 mod cuda;
 mod library;
 mod nccl;
 
-pub(super) use cuda::{Device, Event, Memory, Stream};
+pub(super) use cuda::{Device, Event, Function, Stream};
 pub(super) use library::Library;
-pub(super) use nccl::{Calls, Handle, ID, Nccl, Registration};
+pub(super) use nccl::{Calls, Handle, ID, Nccl};

@@ -20,8 +20,8 @@ use crate::collective::{Cuda, Dtype, Error, Reduce};
 /// Bytes of a unique id.
 pub(in super::super) const ID: usize = 128;
 
-/// The first with memory that is registered (`ncclMemAlloc`).
-const OLDEST: u32 = 21900;
+/// The first with `NCCL_LAUNCH_ORDER_IMPLICIT`.
+const OLDEST: u32 = 22600;
 
 /// From which version on a communicator is made out of an older one.
 const SHRINKS: u32 = 22700;
@@ -37,15 +37,13 @@ const MAGIC: u32 = 0xcafe_beef;
 const HEADER: u32 = 23000;
 
 /// What is called in every version.
-const NEEDED: [&str; 21] = [
+const NEEDED: [&str; 17] = [
     "ncclAllGather",
     "ncclAllReduce",
     "ncclBroadcast",
     "ncclCommAbort",
-    "ncclCommDeregister",
     "ncclCommGetAsyncError",
     "ncclCommInitRankConfig",
-    "ncclCommRegister",
     "ncclCommSplit",
     "ncclGetErrorString",
     "ncclGetLastError",
@@ -53,8 +51,6 @@ const NEEDED: [&str; 21] = [
     "ncclGetVersion",
     "ncclGroupEnd",
     "ncclGroupStart",
-    "ncclMemAlloc",
-    "ncclMemFree",
     "ncclRecv",
     "ncclReduce",
     "ncclReduceScatter",
@@ -279,65 +275,40 @@ impl Nccl {
         stream: &Stream,
         run: impl FnOnce(&Calls<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        self.grouped(|| run(&Calls { nccl: self, comm: handle.get(), stream }))
+    }
+
+    fn grouped(&self, run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
         // SAFETY: no arguments; each start has its end.
         unsafe { nccl!(self, ncclGroupStart())? };
-        let ran = run(&Calls { nccl: self, comm: handle.get(), stream });
+        let ran = run();
         // SAFETY: as above.
         let ended = unsafe { nccl!(self, ncclGroupEnd()) };
         ran.and(ended)
     }
 
-    /// Ends what is under way on the device and gives the communicator back. Blocks
-    /// for as long as that takes.
-    pub(in super::super) fn abort(&self, handle: &Handle) -> Result<(), Error> {
-        let comm = handle.0.swap(null_mut(), Acquire);
-        if comm.is_null() {
-            return Ok(());
-        }
-        // SAFETY: nobody has it any more.
-        unsafe { nccl!(self, ncclCommAbort(comm)) }
-    }
-
-    /// Memory for which this communicator's peers need no buffers in between: its
-    /// address and the registration.
-    pub(in super::super) fn allocate(
-        &self,
-        handle: &Handle,
-        bytes: usize,
-    ) -> Result<(u64, Registration), Error> {
-        let (mut address, mut registration) = (null_mut::<c_void>(), null_mut());
-        // SAFETY: both write the one value that they are given room for.
-        unsafe {
-            nccl!(self, ncclMemAlloc(&mut address, bytes))?;
-            nccl!(self, ncclCommRegister(handle.get(), address, bytes, &mut registration))?;
-        }
-        Ok((address as u64, Registration(registration)))
-    }
-
-    /// Gives memory back that nobody uses any more; without the communicator once
-    /// that has ended.
-    pub(in super::super) fn free(
-        &self,
-        handle: Option<&Handle>,
-        address: u64,
-        registration: &Registration,
-    ) -> Result<(), Error> {
-        // SAFETY: made by `allocate`, and given back once.
-        unsafe {
-            if let Some(handle) = handle {
-                nccl!(self, ncclCommDeregister(handle.get(), registration.0))?;
-            }
-            nccl!(self, ncclMemFree(address as *mut c_void))
-        }
+    /// Aborts and frees communicators, and blocks until that is done.
+    ///
+    /// Freeing one waits for every kernel on the GPU, so aborting them in turn can deadlock
+    /// (NVIDIA/nccl#1013). A group raises all abort flags before it frees anything.
+    pub(in super::super) fn abort(&self, mut handles: Vec<Handle>) -> Result<(), Error> {
+        // Aborting a busy communicator joins its background thread, which may wait for the
+        // kernels of another one, or still write the handle of a child.
+        handles.sort_by_cached_key(|handle| {
+            (handle.get().is_null(), self.is_ready(handle) != Ok(true))
+        });
+        let abort = |handle: &Handle| match handle.get() {
+            comm if comm.is_null() => Ok(()),
+            // SAFETY: this function owns the handle, and does not use it again.
+            comm => unsafe { nccl!(self, ncclCommAbort(comm)) },
+        };
+        self.grouped(|| {
+            // An error must not keep the remaining ones from being aborted.
+            let results: Vec<_> = handles.iter().map(abort).collect();
+            results.into_iter().collect()
+        })
     }
 }
-
-/// NCCL's name for memory that it knows.
-#[derive(Debug)]
-pub(in super::super) struct Registration(*mut c_void);
-
-// SAFETY: a name, used with the communicator's lock held.
-unsafe impl Send for Registration {}
 
 impl Handle {
     fn empty() -> Self {
