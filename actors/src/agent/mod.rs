@@ -17,6 +17,7 @@ mod knocking;
 pub mod ledger;
 mod meeting;
 mod node_agent;
+mod oom;
 mod peers;
 mod pulse;
 mod reforming;

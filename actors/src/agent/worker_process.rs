@@ -18,9 +18,10 @@ use tokio::sync::mpsc;
 
 use super::{
     node_agent,
+    oom::OomMonitor,
     spawner::{self, Program, Started},
 };
-use crate::{lifeline::Lifeline, pipe};
+use crate::{clock, lifeline::Lifeline, pipe};
 
 pub(super) struct WorkerProcess;
 
@@ -36,7 +37,7 @@ pub(super) enum Message {
     FromWorker(FromWorker),
     PipeClosed,
     Dying,
-    Died(String),
+    Died(std::io::Result<ExitStatus>),
 }
 
 pub(super) struct State {
@@ -45,6 +46,7 @@ pub(super) struct State {
     pid: u32,
     pidfd: OwnedFd,
     outbox: mpsc::Sender<ToWorker>,
+    oom: OomMonitor,
 }
 
 /// What the agent hears of a worker.
@@ -84,12 +86,16 @@ impl WorkerProcess {
     ) -> Result<Handle, String> {
         let worker = arguments.worker;
         let agent = arguments.agent.clone();
-        let started = tokio::task::spawn_blocking(move || spawner::spawn(arguments.program))
+        let spawn = move || {
+            let oom = OomMonitor::new(&arguments.program.log);
+            spawner::spawn(arguments.program).map(|started| (started, oom))
+        };
+        let (started, oom) = tokio::task::spawn_blocking(spawn)
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())?;
         let pid = started.child.id();
-        let prepared = prepare(started, worker, agent).map_err(|error| error.to_string())?;
+        let prepared = prepare(started, oom, worker, agent).map_err(|error| error.to_string())?;
         let (actor, _) = Actor::spawn_linked(None, Self, prepared, supervisor)
             .await
             .map_err(|error| error.to_string())?;
@@ -106,6 +112,7 @@ pub(super) struct Prepared {
 
 fn prepare(
     Started { mut child, stream, lifeline }: Started,
+    oom: OomMonitor,
     worker: WorkerId,
     agent: ActorRef<node_agent::Message>,
 ) -> std::io::Result<Prepared> {
@@ -131,7 +138,7 @@ fn prepare(
             }
         }
     });
-    let state = State { worker, agent, pid: child.id(), pidfd, outbox };
+    let state = State { worker, agent, pid: child.id(), pidfd, outbox, oom };
     Ok(Prepared { state, receiver, child, lifeline })
 }
 
@@ -162,11 +169,7 @@ impl Actor for WorkerProcess {
         })?;
         let reaper = std::thread::Builder::new().name("reaper".into());
         reaper.spawn(move || {
-            let why = match child.wait() {
-                Ok(status) => describe(status),
-                Err(error) => format!("cannot be waited for: {error}"),
-            };
-            let _ = myself.send_message(Message::Died(why));
+            let _ = myself.send_message(Message::Died(child.wait()));
             lifeline.cut();
         })?;
         Ok(state)
@@ -187,6 +190,7 @@ impl Actor for WorkerProcess {
             }
             Message::Kill => state.kill(),
             Message::FromWorker(message) => {
+                state.oom.sample(state.pid, clock::now());
                 let _ = state.agent.send_message(node_agent::Message::Worker(
                     state.worker,
                     Heard::Message(message),
@@ -197,10 +201,14 @@ impl Actor for WorkerProcess {
             Message::Dying => {
                 // Certain by then, whoever wrote into the page.
                 state.kill();
-                let why = Heard::Dying(cause(state.pid));
+                let why = Heard::Dying(cause(state.pid, &state.oom));
                 let _ = state.agent.send_message(node_agent::Message::Worker(state.worker, why));
             }
-            Message::Died(why) => {
+            Message::Died(status) => {
+                let why = match status {
+                    Ok(status) => describe(status, &state.oom),
+                    Err(error) => format!("cannot be waited for: {error}"),
+                };
                 let exited = node_agent::Message::Worker(state.worker, Heard::Exited(why));
                 let _ = state.agent.send_message(exited);
                 myself.stop(None);
@@ -228,15 +236,18 @@ impl State {
 
 /// Why a process is dying that cannot be waited for yet: the last field of its
 /// `stat`, as `wait(2)` will give it.
-fn cause(pid: u32) -> String {
+fn cause(pid: u32, oom: &OomMonitor) -> String {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     match stat.split_whitespace().next_back().and_then(|status| status.parse().ok()) {
         None | Some(0) => "died".to_owned(),
-        Some(status) => describe(ExitStatus::from_raw(status)),
+        Some(status) => describe(ExitStatus::from_raw(status), oom),
     }
 }
 
-fn describe(status: ExitStatus) -> String {
+fn describe(status: ExitStatus, oom: &OomMonitor) -> String {
+    if let Some(why) = oom.explain(status) {
+        return why;
+    }
     match (status.signal(), status.code()) {
         (Some(signal), _) => nix::sys::signal::Signal::try_from(signal)
             .map_or_else(|_| format!("signal {signal}"), |signal| signal.as_str().to_owned()),
