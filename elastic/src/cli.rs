@@ -16,9 +16,9 @@ pub use collectives::CollectivesArgs;
 
 const START_HERE: &str = "\
 Start here:
-  elastic data prepare shakespeare.txt --out outputs/shakespeare/data
-  elastic run --standalone 4 examples/shakespeare.toml
-  elastic status --watch --dump-folder outputs/shakespeare";
+  elastic data prepare YOUR_TEXT.txt --out data
+  elastic run --standalone 2 --training.seq_len 128 --training.steps 500
+  elastic status --watch      (in another terminal)";
 
 /// Fault-tolerant, elastic pretraining.
 #[derive(Debug, Parser)]
@@ -69,6 +69,12 @@ pub enum Command {
     /// Benchmark recovery, training steps, checkpoints and collectives.
     #[command(subcommand)]
     Bench(BenchCommand),
+    /// Print a shell completion script for commands, flags and configuration keys.
+    #[command(after_help = "Example:\n  source <(elastic completions bash)")]
+    Completions {
+        /// The shell to print the script for.
+        shell: clap_complete::Shell,
+    },
 }
 
 /// Arguments of `elastic plan`.
@@ -489,9 +495,9 @@ impl RunArgs {
 fn run_help() -> String {
     format!(
         "Examples:\n  \
-        elastic run --standalone 4 examples/shakespeare.toml    four nodes on this machine\n  \
-        elastic run job.toml --nodes 2:8                        found a job\n  \
-        elastic run job.toml --join host1:29400 --token T       the same job on another node\n  \
+        elastic run job.toml --standalone 4                     run four nodes on this machine\n  \
+        elastic run job.toml --nodes 2:8                        create a job\n  \
+        elastic run job.toml --join host1:29400 --token T       join it from another node\n  \
         elastic run job.toml --training.steps 100 --print-config\n\n\
         Logs are in DUMP_FOLDER/nodes/NAME; ELASTIC_LOG=debug writes more, \
         ELASTIC_LOG_FORMAT=json writes JSON.\n\n{}\n{EXIT_CODES}",

@@ -34,12 +34,12 @@ pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
   0    finished
   1    failed; a restart may help
-  2    command line or configuration refused, nothing was started
-  3    do not requeue: the same failure would come again
-  4    no such job, or it does not answer
-  75   the node left early (drained, interrupted, preempted); start it again to rejoin
-  76   the group went on without this node; start it again to rejoin
-  130  the job was stopped (SIGINT, SIGTERM, elastic stop); start it again to go on";
+  2    invalid command line or configuration; nothing was started
+  3    do not requeue: a restart would fail in the same way
+  4    the job was not found or does not respond
+  75   the node left early (drained, interrupted, preempted); restart it to rejoin
+  76   the node was evicted and the job continued without it; restart it to rejoin
+  130  the job was stopped (SIGINT, SIGTERM, elastic stop); restart it to resume";
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {

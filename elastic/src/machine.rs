@@ -49,6 +49,12 @@ pub fn has_gpu() -> bool {
     Gpu::count(&Libraries::default()).is_ok_and(|count| count > 0)
 }
 
+/// Bytes of memory of the smallest among the first `count` visible GPUs.
+pub(crate) fn gpu_memory(count: u32) -> Option<u64> {
+    let gpus = Gpu::list(&Libraries::default()).ok()?;
+    gpus.iter().take(count as usize).map(|gpu| gpu.memory).min()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -323,10 +323,10 @@ pub(crate) mod tests {
         let folder = words(Some("{"));
         let text = |path: &Path| Tokenizer::open(path).expect_err("no tokenizer").to_string();
         let special = text(folder.path());
-        assert!(special.contains("tokenizer_config.json is no tokenizer: "), "{special}");
+        assert!(special.contains("tokenizer_config.json is not a usable tokenizer: "), "{special}");
         let missing = text(&folder.path().join("missing"));
         assert!(
-            missing.ends_with("name a tokenizer.json, a folder with one, or byte"),
+            missing.ends_with("pass a tokenizer.json, a folder with one, or byte"),
             "{missing}"
         );
     }

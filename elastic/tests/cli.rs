@@ -1,5 +1,8 @@
 //! The command as a user meets it: its own process, its output, its exit code.
 
+#[path = "cli/links.rs"]
+mod links;
+
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -31,7 +34,7 @@ fn check(arguments: &[&str], code: i32, part: &str) {
 #[test]
 fn help_teaches() {
     check(&["--help"], 0, "Exit codes:");
-    check(&["-h"], 0, "elastic run --standalone 4 examples/shakespeare.toml");
+    check(&["-h"], 0, "elastic run --standalone 2 --training.seq_len 128");
     check(&["--version"], 0, "elastic 0.");
     check(&["run", "--help"], 0, "[lr_scheduler]");
     check(&["run", "--help"], 0, "ELASTIC_JOIN");
@@ -53,6 +56,57 @@ fn a_wrong_command_line_starts_nothing() {
         2,
         "must be a number from 0 to below 1",
     );
+}
+
+#[test]
+fn errors_name_the_real_cause() {
+    check(&["run", "--resume"], 2, "has no flag --resume: a job resumes automatically");
+    check(&["run", "--devices=8"], 2, "with --nproc-per-node");
+    check(&["run", "--training.dataset=c4"], 2, "only unset is supported");
+    let moe = ["run", "--model.name=llama4", "--parallelism.expert_parallel_degree=8"];
+    check(&moe, 2, "model.name = \"llama4\": the built-in models are");
+}
+
+#[test]
+fn impossible_gpu_jobs_are_refused() {
+    let cuda = "--elastic.device=cuda";
+    check(
+        &["run", cuda, "--standalone=1", "--elastic.encrypt_tensors"],
+        2,
+        "NCCL sends tensors unencrypted",
+    );
+    check(&["run", cuda, "--standalone=256"], 3, "set elastic.device = \"cpu\"");
+}
+
+#[test]
+fn planning_for_gpus_needs_none() {
+    let plan = "plan --elastic.device=cuda --gpus-per-node=8 --model.flavor=8B \
+                --parallelism.sharding=FULL_SHARD --parallelism.context_parallel_degree=2";
+    let mut plan: Vec<_> = plan.split_whitespace().collect();
+    check(&plan, 0, "cuda, backend nccl");
+    // Eight and twelve bytes for each of a rank's 1.004 billion parameters.
+    check(&plan, 0, "  optimizer                 8.0 GB");
+    check(&plan, 0, "host memory per rank        12.0 GB");
+    plan.push("--training.enable_cpu_offload");
+    check(&plan, 0, "  optimizer                 0 B");
+}
+
+#[test]
+fn bash_completes_commands_keys_and_values() {
+    let script = r#"source <("$0" completions bash); COMP_WORDS=(elastic "$@"); COMP_CWORD=$#
+        _elastic elastic "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
+    for (typed, expected) in [
+        ("sta", "status\n"),
+        ("run --training.enable_c", "--training.enable_cpu_offload\n"),
+        ("plan --elastic.device c", "cpu cuda\n"),
+    ] {
+        let output = Command::new("bash")
+            .args(["-c", script, env!("CARGO_BIN_EXE_elastic")])
+            .args(typed.split(' '))
+            .output()
+            .expect("bash starts");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");
+    }
 }
 
 #[test]

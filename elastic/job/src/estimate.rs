@@ -6,6 +6,9 @@
 //! tensors that autograd keeps of a block (counted from its operations), per
 //! micro-batch in flight; small buffers are left out.
 
+mod gpu;
+
+pub use self::gpu::GpuOptions;
 use crate::{
     mesh::{Deal, Mesh},
     model::Footprint,
@@ -200,23 +203,37 @@ impl Run {
         let cuts = self.sharding.cuts_gradients();
         let leaves = if cuts { self.micro_batches / mesh.replicas } else { self.turns(mesh) };
         let sums = f64::from(leaves.max(1).ilog2() + 1);
-        let gathered = match self.sharding {
-            Sharding::Zero3 if self.reshards => {
-                // A unit, the next one, and those that are idle.
-                held + 2.0 * (longest - units_kept(mesh, longest)) + IDLE_WEIGHTS as f64
-            }
-            _ => all,
-        };
         let (leaf, partial) = match cuts {
             // One is made while another travels, and what arrives is as much.
             true => (3.0 * longest, held * sums * f64::from(mesh.context)),
             false => (0.0, all * sums),
         };
         Memory {
-            weights: F32 * gathered.min(all),
+            weights: self.weights(mesh, &units, false),
             optimizer: 2.0 * F32 * held,
             gradients: F32 * (held + leaf + partial),
             activations: self.activations(mesh, stage),
+        }
+    }
+
+    /// Bytes of the master weights on the device, and of their copies in the compute dtype.
+    fn weights(&self, mesh: Mesh, units: &[f64], cpu_offload: bool) -> f64 {
+        let (all, compute) = (units.iter().sum::<f64>(), f64::from(self.compute_bytes));
+        let (held, is_sharded) = (all / f64::from(mesh.cuts()), mesh.cuts() > 1);
+        let gathered = if self.sharding == Sharding::Zero3 && self.reshards {
+            // A unit, the prefetched one, and those that are idle.
+            let pair = units.windows(2).map(|pair| pair[0] + pair[1]).reduce(f64::max);
+            all.min(pair.unwrap_or(all) + IDLE_WEIGHTS as f64)
+        } else {
+            all
+        };
+        match (cpu_offload, is_sharded) {
+            // The rank's shard is uploaded once a step, in the compute dtype.
+            (true, true) => compute * (held + gathered),
+            (true, false) => compute * gathered,
+            // The model computes with the master weights themselves.
+            (false, false) if compute == F32 => F32 * all,
+            (false, _) => F32 * held + compute * gathered,
         }
     }
 
@@ -293,6 +310,8 @@ impl Run {
         let others = |ranks: u32| f64::from(ranks - 1) / f64::from(ranks);
         let turns = f64::from(self.turns(mesh));
         let (degree, cuts, replicas) = (mesh.degree(), mesh.cuts(), mesh.replicas);
+        // Weights, and the gradients of FSDP, are sent in the compute dtype.
+        let cast = all / F32 * f64::from(self.compute_bytes);
         let mut traffic = Traffic::default();
         match self.sharding {
             Sharding::Replicated => {
@@ -303,14 +322,14 @@ impl Run {
                 let pieces = 2.0 * tree_cost(self.micro_batches, degree) - 1.0;
                 let parts = others(mesh.context) / f64::from(degree);
                 traffic.reduce = all * (others(degree) * pieces + parts);
-                traffic.gather = all * others(mesh.cuts());
+                traffic.gather = cast * others(mesh.cuts());
             }
             Sharding::Zero2 | Sharding::Zero3 => {
                 let again = self.sharding == Sharding::Zero3 && self.reshards;
                 let gathers =
                     if again && all > F32 * IDLE_WEIGHTS as f64 { 2.0 * turns } else { 1.0 };
-                traffic.gather = gathers * all * others(cuts);
-                traffic.reduce = turns * all * others(cuts);
+                traffic.gather = gathers * cast * others(cuts);
+                traffic.reduce = turns * cast * others(cuts);
                 let cost = 2.0 * tree_cost(self.micro_batches, replicas) * f64::from(mesh.context);
                 traffic.replicas = all / f64::from(cuts) * others(replicas) * cost;
             }
@@ -363,11 +382,6 @@ impl Run {
         let fewest = nodes.chunk_by(|a, b| a == b).map(<[u32]>::len).min().unwrap_or(1) as u32;
         if size > 1 { f64::from(size - fewest) / f64::from(size - 1) } else { 0.0 }
     }
-}
-
-/// What the gathered unit shares with the own cut.
-fn units_kept(mesh: Mesh, unit: f64) -> f64 {
-    unit / f64::from(mesh.cuts())
 }
 
 #[cfg(test)]

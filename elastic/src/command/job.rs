@@ -15,17 +15,12 @@ use actors::{
     clock,
     observer::COLLECTIVE_BROKE,
 };
-use job::{
-    command::Event,
-    incident::Incident,
-    message::Broken,
-    plan::Member,
-    state::{Phase, Standing},
-};
+use job::{command::Event, incident::Incident, message::Broken, plan::Member, state::Phase};
 
 use super::{
     fail,
     print::{print, print_line},
+    status_json::{StatusJson, job_state, node_state},
     timeline,
 };
 use crate::{
@@ -114,11 +109,7 @@ pub(super) fn status(args: &StatusArgs) -> Exit {
                 let agents = agents(&args.target.dump_folder, &first);
                 let status = newest(&agents).unwrap_or(&*first);
                 let text = if args.json {
-                    serde_json::to_string(&serde_json::json!({
-                        "status": status,
-                        "agents": agents,
-                    }))
-                    .unwrap_or_default()
+                    serde_json::to_string(&StatusJson::new(status, &agents)).unwrap_or_default()
                 } else {
                     table(status, &agents)
                 };
@@ -166,11 +157,8 @@ fn agents(dump: &Path, first: &Status) -> Vec<Status> {
 fn table(status: &Status, agents: &[Status]) -> String {
     let job = &status.job;
     let phase = match &job.phase {
-        Phase::Running => "running".to_owned(),
-        Phase::Stopping => "stopping".to_owned(),
-        Phase::Stopped => "stopped".to_owned(),
-        Phase::Finished(_) => "finished".to_owned(),
         Phase::Failed { why, .. } => format!("failed: {why}"),
+        phase => job_state(phase).to_owned(),
     };
     let workers = agents.iter().flat_map(|agent| &agent.workers);
     let first = workers.filter(|worker| worker.step.is_some()).max_by_key(|worker| worker.step);
@@ -208,13 +196,6 @@ fn table(status: &Status, agents: &[Status]) -> String {
     );
     for (name, node) in &job.nodes {
         let agent = agents.iter().find(|agent| agent.node == *name);
-        let standing = match &node.standing {
-            Standing::Active if node.held_back => "held back".to_owned(),
-            Standing::Active => "active".to_owned(),
-            Standing::Leaving => "leaving".to_owned(),
-            Standing::Gone(_) => "gone".to_owned(),
-            Standing::Refused(_) => "refused".to_owned(),
-        };
         let ranks = || {
             let members = job.plan.iter().flat_map(|plan| plan.members.iter().enumerate());
             let here = members.filter(|(_, member)| member.worker.node == *name);
@@ -234,7 +215,7 @@ fn table(status: &Status, agents: &[Status]) -> String {
             "{:<12} {:>11} {:<10} {:<22} {:>8}  {workers}\n",
             name.as_str(),
             node.incarnation.0,
-            standing,
+            node_state(node),
             node.address.to_string(),
             if node.is_live() { node.pid.to_string() } else { "-".to_owned() },
         );

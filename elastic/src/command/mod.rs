@@ -3,11 +3,13 @@
 
 mod bench;
 mod checkpoint;
+mod completions;
 mod data;
 mod job;
 mod plan;
 mod print;
 mod run;
+mod status_json;
 mod timeline;
 mod token;
 pub mod worker;
@@ -16,13 +18,14 @@ use std::ffi::OsString;
 use std::fmt;
 
 use clap::Parser;
+use clap::error::{ContextKind, ErrorKind};
 
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs};
 use crate::config::split_arguments;
 use crate::exit::Exit;
 pub(crate) use bench::{Backend, Op};
 pub(crate) use job::ask;
-pub(crate) use print::{grouped, print, print_line};
+pub(crate) use print::{bytes, counted, grouped, print, print_line};
 pub(crate) use run::{FOUNDER, JOIN_LINE, leave_weights, uncreatable};
 
 /// Runs the command line of this process.
@@ -72,6 +75,7 @@ pub fn dispatch(cli: Cli) -> Exit {
         }
         Command::Bench(BenchCommand::Collectives(args)) => bench::collectives(&args),
         Command::Bench(BenchCommand::Control(args)) => bench::control(&args),
+        Command::Completions { shell } => completions::run(shell),
     }
 }
 
@@ -90,11 +94,15 @@ fn parse(arguments: Vec<OsString>) -> Result<Cli, Exit> {
         .map_err(|argument| fail(Exit::Usage, &format!("argument {argument:?} is not UTF-8")))?;
     // Only these take keys; other commands may have dots in their arguments.
     let command: Vec<&str> = arguments.iter().skip(1).take(2).map(String::as_str).collect();
+    let is_run = command.first() == Some(&"run");
     let (rest, overrides) = match command[..] {
         ["run" | "plan", ..] | ["bench", "recovery"] => split_arguments(arguments),
         _ => (arguments, Vec::new()),
     };
     let mut cli = Cli::try_parse_from(rest).map_err(|error| {
+        if let Some(advice) = foreign_flag(&error).filter(|_| is_run) {
+            return fail(Exit::Usage, &advice);
+        }
         // A closed pipe on the other side is no failure of ours.
         let _ = error.print();
         if error.use_stderr() { Exit::Usage } else { Exit::Finished }
@@ -106,6 +114,27 @@ fn parse(arguments: Vec<OsString>) -> Result<Cli, Exit> {
         _ => {}
     }
     Ok(cli)
+}
+
+/// Advice for a flag of another launcher. clap would suggest the closest spelling, which for
+/// `--resume` is its opposite, `--fresh`.
+fn foreign_flag(error: &clap::Error) -> Option<String> {
+    if error.kind() != ErrorKind::UnknownArgument {
+        return None;
+    }
+    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+    let advice = match flag.replace('_', "-").as_str() {
+        "--resume" => "a job resumes automatically when it is started with the same dump folder",
+        "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" | "--nproc-per-node" => {
+            "set the number of GPUs per node with --nproc-per-node"
+        }
+        "--nnodes" | "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
+        "--rdzv-endpoint" | "--master-addr" | "--master-port" => "use --join HOST:PORT",
+        "--node-rank" | "--machine-rank" => "ranks are assigned automatically",
+        "--max-restarts" => "use --max-failures",
+        _ => return None,
+    };
+    Some(format!("`elastic run` has no flag {flag}: {advice}"))
 }
 
 fn print_config(args: &RunArgs) -> Exit {

@@ -9,7 +9,11 @@ use super::{
     fail, print,
     print::{bytes, grouped},
 };
-use crate::{cli::PlanArgs, config::Config, exit::Exit};
+use crate::{
+    cli::PlanArgs,
+    config::{Config, Field, memory_parts},
+    exit::Exit,
+};
 
 /// Runs the command.
 pub(super) fn plan(args: &PlanArgs) -> Exit {
@@ -26,10 +30,14 @@ fn text(args: &PlanArgs) -> Result<String, String> {
     let loaded = Config::load(args.config.as_deref(), &args.overrides);
     let mut config = loaded.map_err(|error| error.to_string())?;
     config.elastic.nproc_per_node = args.gpus_per_node;
+    if let Some(note) = config.resolve_device() {
+        eprintln!("elastic: note: {note}");
+    }
+    config.check_encryption()?;
     let ranks = args.nodes.checked_mul(args.gpus_per_node).filter(|ranks| *ranks <= MOST);
     let Some(ranks) = ranks else {
         return Err(format!(
-            "{} nodes of {} devices: at most {MOST} ranks",
+            "{} nodes of {} devices exceed the limit of {MOST} ranks",
             args.nodes, args.gpus_per_node
         ));
     };
@@ -37,8 +45,8 @@ fn text(args: &PlanArgs) -> Result<String, String> {
     let mesh = parallel.fit(sharding, ranks, config.micro_batches()).ok_or_else(|| {
         let (context, tensor) = (parallel.context, parallel.tensor);
         format!(
-            "{ranks} ranks are fewer than the {} that compute together (cp {context} × tp \
-             {tensor}): take more devices or smaller degrees",
+            "{ranks} ranks are fewer than the {} that one model replica needs (cp {context} × tp \
+             {tensor}): use more devices or smaller degrees",
             parallel.team()
         )
     })?;
@@ -58,12 +66,14 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     let mut out = String::new();
     let mut line = |name: &str, value: String| out += &format!("{name:<28}{value}\n");
     line("model", format!("{} parameters", grouped(run.model.parameters as u64)));
+    let hint = if config.uses_gpus() { "" } else { " (--elastic.device=cuda plans for GPUs)" };
+    line("device", format!("{}, backend {}{hint}", config.elastic.device.text(), config.backend()));
     line("mesh", format!("{mesh} = {} ranks, {} stand by", mesh.ranks(), ranks - mesh.ranks()));
     let global = u64::from(run.micro_batches) * u64::from(run.local_batch);
     line(
         "global batch",
         format!(
-            "{global} sequences = {} micro-batches of {}, {} a pipeline",
+            "{global} sequences = {} micro-batches of {}, {} per pipeline",
             run.micro_batches,
             run.local_batch,
             run.turns(mesh)
@@ -71,33 +81,44 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     );
     line(
         "training state",
-        format!("{} a rank: weights, gradients and moments in f32", size(run.state_bytes(mesh))),
+        format!(
+            "{} per rank: weights, gradients and optimizer state in float32",
+            size(run.state_bytes(mesh))
+        ),
     );
-    let memory = run.memory(mesh);
-    line("memory of a device", size(memory.total()));
-    line("  weights", size(memory.weights));
-    line("  optimizer", size(memory.optimizer));
-    line("  gradients", size(memory.gradients));
-    line("  activations", size(memory.activations));
+    let mut breakdown = |title: &str, parts: &[(&str, f64)]| {
+        line(title, size(parts.iter().map(|(_, part)| part).sum()));
+        parts.iter().for_each(|(name, part)| line(&format!("  {name}"), size(*part)));
+    };
+    if config.uses_gpus() {
+        let memory = run.gpu_memory(mesh, config.gpu_options());
+        breakdown("GPU memory per rank", &memory_parts(memory));
+        breakdown("host memory per rank", &config.host_parts(run, mesh));
+    } else {
+        breakdown("host memory per rank", &memory_parts(run.memory(mesh)));
+    }
     let traffic = run.traffic(mesh);
-    line("sent in a step", format!("{} by the busiest rank", size(traffic.total())));
-    line("  within its node", size(traffic.total() - traffic.to_other_nodes));
-    line("  to other nodes", size(traffic.to_other_nodes));
-    line("  gathers of weights", size(traffic.gather));
-    line("  sums of gradients", size(traffic.reduce));
-    line("  sums between replicas", size(traffic.replicas));
-    line("  between stages", size(traffic.pipeline));
+    line("communication per step", format!("{} sent by the busiest rank", size(traffic.total())));
+    line("  intra-node", size(traffic.total() - traffic.to_other_nodes));
+    line("  inter-node", size(traffic.to_other_nodes));
+    line("  weight all-gather", size(traffic.gather));
+    line("  gradient reduction (DP)", size(traffic.reduce));
+    line("  replica all-reduce (HSDP)", size(traffic.replicas));
+    line("  pipeline parallel (PP)", size(traffic.pipeline));
     if mesh.context > 1 {
-        line("  between parts of sequences", size(traffic.context));
+        line("  context parallel (CP)", size(traffic.context));
     }
     if mesh.tensor > 1 {
-        line("  between parts of matrices", size(traffic.tensor));
+        line("  tensor parallel (TP)", size(traffic.tensor));
     }
     if !run.sharding.cuts_gradients() {
         let cost = tree_cost(run.micro_batches, mesh.degree());
-        line("  tree against a ring", format!("{cost:.2} times the bytes"));
+        line("  ordered reduction", format!("{cost:.2} times the bytes of a ring all-reduce"));
     }
-    line("bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
+    if config.gpu_options().fast_reduction {
+        line("  note", "these are the bytes of elastic.reduction = \"ordered\"".into());
+    }
+    line("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
     line("checkpoint", size(run.checkpoint_bytes()));
     if let Some(step) = args.step_seconds {
         let mtbf = 3600.0 / (args.failures_per_node_hour * f64::from(args.nodes)).max(1e-12);
@@ -113,17 +134,24 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
                 "{:.2} % with a failure every {:.0} s; a lost rank's state is {}",
                 100.0 * share,
                 mtbf,
-                if live { "held by another" } else { "read from a checkpoint" }
+                if live { "restored from a replica" } else { "read from a checkpoint" }
             ),
         );
         if !live && args.save_seconds > 0.0 {
             let best = best_interval(args.save_seconds, mtbf) / step;
-            line("best checkpoint.interval", format!("{:.0} steps (Young)", best.max(1.0)));
+            line(
+                "best checkpoint.interval",
+                format!("{:.0} steps (Young's formula)", best.max(1.0)),
+            );
         }
+    }
+    if config.uses_gpus() {
+        out += "\nGPU memory counts the tensors that are live at the peak, which may come before any \
+                gradient exists.\nLeave room for the CUDA context, NCCL buffers and fragmentation.\n";
     }
     if mesh.stages > 1 {
         let turns = run.turns(mesh).min(3 * mesh.stages);
-        out += &format!("\nthe first {turns} micro-batches of a pipeline:\n");
+        out += &format!("\nthe first {turns} micro-batches of the pipeline schedule:\n");
         out += &run.schedule.timeline(mesh.stages, run.chunks, turns).text();
     }
     out
@@ -189,7 +217,7 @@ mod tests {
         let [local, global] = &batch(2, 512);
         check(
             &["--gpus-per-node=8", local, global],
-            &["512 sequences = 256 micro-batches of 2, 32 a pipeline"],
+            &["512 sequences = 256 micro-batches of 2, 32 per pipeline"],
         );
         // 16 micro-batches · 2 · 4 = 128 sequences, and 16 / (2 · 2) = 4 pipelines.
         let [local, global] = &batch(2, 128);
@@ -197,7 +225,7 @@ mod tests {
             ["tensor", "pipeline"].map(|of| format!("--parallelism.{of}_parallel_degree=2"));
         check(
             &["--nodes=2", "--gpus-per-node=8", local, global, &degrees[0], &degrees[1]],
-            &["128 sequences = 64 micro-batches of 2, 16 a pipeline", "dp_replicate 4"],
+            &["128 sequences = 64 micro-batches of 2, 16 per pipeline", "dp_replicate 4"],
         );
     }
 
@@ -206,15 +234,23 @@ mod tests {
     #[test]
     fn large_models_fit_where_they_are_trained() {
         for (dim, layers, heads, nodes, tensor, stages, expected) in [
-            (4096, 32, 32, 1, 1, 1, ["dp_shard 8", "13.3 GB a rank", "device          33.6 GB"]),
-            (5120, 40, 40, 1, 2, 1, ["dp_shard 4", "25.7 GB a rank", "device          50.0 GB"]),
-            (6144, 44, 48, 2, 4, 1, ["dp_shard 4", "20.3 GB a rank", "device          38.9 GB"]),
-            (8192, 48, 64, 4, 4, 2, ["dp_shard 4", "19.5 GB a rank", "device          57.5 GB"]),
-            (8192, 80, 64, 8, 8, 2, ["dp_shard 4", "16.2 GB a rank", "device          46.7 GB"]),
-            (12288, 96, 96, 16, 8, 4, ["dp_shard 4", "21.8 GB a rank", "device          71.3 GB"]),
+            (4096, 32, 32, 1, 1, 1, ["dp_shard 8", "13.3 GB per rank", "per rank         16.1 GB"]),
+            (5120, 40, 40, 1, 2, 1, ["dp_shard 4", "25.7 GB per rank", "per rank         28.0 GB"]),
+            (6144, 44, 48, 2, 4, 1, ["dp_shard 4", "20.3 GB per rank", "per rank         21.9 GB"]),
+            (8192, 48, 64, 4, 4, 2, ["dp_shard 4", "19.5 GB per rank", "per rank         31.1 GB"]),
+            (8192, 80, 64, 8, 8, 2, ["dp_shard 4", "16.2 GB per rank", "per rank         25.3 GB"]),
+            (
+                12288,
+                96,
+                96,
+                16,
+                8,
+                4,
+                ["dp_shard 4", "21.8 GB per rank", "per rank         41.2 GB"],
+            ),
         ] {
             let keys = format!(
-                "--nodes={nodes} --gpus-per-node=8 --model.name=gpt2 --model.flavor=124M \
+                "--nodes={nodes} --gpus-per-node=8 --elastic.device=cuda --model.name=gpt2 --model.flavor=124M \
                  --model.dim={dim} --model.n_layers={layers} --model.n_heads={heads} \
                  --model.n_kv_heads={heads} --model.hidden_dim={} --model.vocab_size=50304 \
                  --model.max_seq_len=2048 --training.local_batch_size=1 \
@@ -235,13 +271,16 @@ mod tests {
         let text = with("--nodes=9").expect("a plan");
         for expected in [
             "pp 1 × dp_replicate 2 × dp_shard 1 × cp 2 × tp 2 = 8 ranks, 1 stand by",
-            "between parts of sequences",
-            "between parts of matrices",
+            "context parallel (CP)",
+            "tensor parallel (TP)",
         ] {
             assert!(text.contains(expected), "{expected}\n{text}");
         }
         let why = with("--nodes=3").expect_err("no group");
-        assert!(why.starts_with("3 ranks are fewer than the 4 that compute together"), "{why}");
+        assert!(
+            why.starts_with("3 ranks are fewer than the 4 that one model replica needs"),
+            "{why}"
+        );
     }
 
     #[test]

@@ -7,8 +7,12 @@
 //! name, so that a file written for it is either taken or refused with a reason.
 
 mod check;
+mod device;
 mod error;
 mod identity;
+#[cfg(test)]
+mod manual;
+mod memory;
 mod model;
 mod parallel;
 mod parts;
@@ -30,6 +34,7 @@ use job::timeouts::{Inconsistent, Timeouts};
 
 pub use error::{ConfigError, Origin, Problem};
 pub use identity::Difference;
+pub(crate) use memory::memory_parts;
 pub use print::reference;
 pub use resolve::Resolved;
 pub use schema::{Config, Key, Scope};

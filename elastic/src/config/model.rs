@@ -3,6 +3,7 @@
 //! all nodes have to have the same.
 
 use std::{
+    path::Path,
     process::{Command, Stdio},
     sync::mpsc,
     thread,
@@ -13,7 +14,7 @@ use job::model::{self, Footprint, NAMES, RopeScaling, Shape};
 
 use super::Config;
 
-/// Longest time for the worker program to describe its model.
+/// Longest time for the worker program to answer a query.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 impl Config {
@@ -104,27 +105,33 @@ impl Config {
         let failed =
             |why: String| format!("{program} does not describe model.name = {name:?}: {why}");
         let json = serde_json::to_string(self).map_err(|error| failed(error.to_string()))?;
-        let child = Command::new(&program)
-            .args(["describe", &json])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .map_err(|error| failed(error.to_string()))?;
-        let pid = rustix::process::Pid::from_child(&child);
-        let (tell, told) = mpsc::channel();
-        thread::spawn(move || tell.send(child.wait_with_output()));
-        let Ok(output) = told.recv_timeout(PATIENCE) else {
-            // Nobody has waited for it yet: it is still that process.
-            let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
-            return Err(failed(format!("no answer within {} s", PATIENCE.as_secs())));
-        };
-        let output = output.map_err(|error| failed(error.to_string()))?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        if !output.status.success() {
-            return Err(failed(format!("{}: {}", output.status, text(&output.stderr))));
-        }
-        self.model.footprint = Some(text(&output.stdout));
+        let [footprint, _] = query(Path::new(&program), &["describe", &json]).map_err(failed)?;
+        self.model.footprint = Some(footprint);
         self.footprint().map(drop).map_err(failed)
     }
+}
+
+/// Runs a command of the worker program and returns its stdout and stderr.
+pub(super) fn query(program: &Path, arguments: &[&str]) -> Result<[String; 2], String> {
+    let child = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(|error| error.to_string())?;
+    let pid = rustix::process::Pid::from_child(&child);
+    let (tell, told) = mpsc::channel();
+    thread::spawn(move || tell.send(child.wait_with_output()));
+    let Ok(output) = told.recv_timeout(PATIENCE) else {
+        // Nobody has waited for it yet: it is still that process.
+        let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+        return Err(format!("no answer within {} s", PATIENCE.as_secs()));
+    };
+    let output = output.map_err(|error| error.to_string())?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    if !output.status.success() {
+        return Err(format!("{}: {}", output.status, text(&output.stderr)));
+    }
+    Ok([text(&output.stdout), text(&output.stderr)])
 }

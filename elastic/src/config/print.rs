@@ -57,8 +57,8 @@ pub fn reference() -> String {
     for (section, about) in SECTIONS {
         let _ = writeln!(text, "\n[{section}]  {}", one_line(about));
         for key in KEYS.iter().filter(|key| key.section == *section) {
-            let _ = writeln!(text, "  {:<19} {}", key.name, key.help());
-            let _ = writeln!(text, "  {:<19} {}", "", facts(key));
+            let _ = writeln!(text, "  --{}  ({})", key.full_name(), facts(key));
+            let _ = writeln!(text, "      {}", key.help());
         }
     }
     text

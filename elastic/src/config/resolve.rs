@@ -58,6 +58,9 @@ pub(super) fn resolve(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigErro
     // Keys that are wrong by themselves would only be reported twice.
     if problems.is_empty() {
         problems.extend(check::conflicts(&resolved.config).into_iter().map(Problem::Conflict));
+    } else if resolved.config.is_foreign() && resolved.config.elastic.worker_bin.is_none() {
+        // An unsupported model comes first: fixing its other keys would not help.
+        problems.splice(..0, resolved.config.shape().err().map(Problem::Conflict));
     }
     if problems.is_empty() { Ok(resolved) } else { Err(ConfigError(problems)) }
 }

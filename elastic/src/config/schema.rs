@@ -282,7 +282,7 @@ schema! {
         interval: u64 = 500, Integers(1, MAX), Job;
         /// async stages state in host memory and writes in the background. async_with_pinned_mem
         /// pins that memory on GPU nodes. disabled blocks.
-        async_mode: AsyncMode = AsyncMode::Async, Anything, Job;
+        async_mode: AsyncMode = AsyncMode::Async, Anything, Node;
         /// Number of checkpoints to keep; 0 keeps all.
         keep_latest_k: u32 = 10, Integers(0, 1 << 20), Job;
         /// Also save after the first step, to find storage problems early.

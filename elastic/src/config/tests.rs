@@ -419,6 +419,14 @@ fn a_joiner_takes_the_jobs_keys_and_keeps_its_own() {
 }
 
 #[test]
+fn gpu_settings_can_change_on_restart() {
+    let text = "training.enable_cpu_offload = true\ncomm.init_timeout_seconds = 5\n\
+                checkpoint.async_mode = 'async_with_pinned_mem'";
+    let restarted = from(text, &[]).expect("valid").config;
+    assert_eq!(restarted.adopt(&Config::default()), restarted);
+}
+
+#[test]
 fn overrides_are_taken_out_of_a_command_line() {
     let arguments = |list: &[&str]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (rest, overrides) = split_arguments(arguments(&[

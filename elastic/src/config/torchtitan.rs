@@ -19,7 +19,7 @@ pub(super) enum Verdict {
 /// has no effect.
 type Row = (&'static str, &'static [&'static str], &'static str);
 
-const REST: &str = "…";
+pub(super) const REST: &str = "…";
 
 const FALSE: &[&str] = &["false"];
 const SWITCH: &[&str] = &["false", REST];
@@ -37,7 +37,7 @@ const SAME_LENGTH: &str = "validation uses the batch size and sequence length of
 const BLOCKS: &str =
     "activation checkpointing is configured by mode, selective_ac_option and memory_budget only";
 
-static ROWS: &[Row] = &[
+pub(super) static ROWS: &[Row] = &[
     ("job.config_file", UNSET, "pass the file as the argument of `elastic run`"),
     ("job.print_config", FALSE, "use --print-config"),
     ("job.save_config_file", UNSET, "use --print-config > FILE"),
@@ -163,7 +163,9 @@ pub(super) fn judge(key: &str, value: &Value) -> Option<Verdict> {
     } else if accepted.is_empty() || accepted.ends_with(&[REST]) {
         Verdict::NoEffect(hint)
     } else {
-        let only: Vec<_> = accepted.iter().copied().filter(|text| *text != "\"\"").collect();
+        // torchtitan's default dataset names are tolerated, but load nothing: never suggest them.
+        let suggested = if *hint == TOKENS { UNSET } else { accepted };
+        let only: Vec<_> = suggested.iter().copied().filter(|text| *text != "\"\"").collect();
         Verdict::Unsupported { only: only.join(" or "), hint }
     })
 }

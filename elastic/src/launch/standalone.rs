@@ -18,10 +18,10 @@ use rustix::{
     process::{Pid, PidfdFlags, pidfd_open},
 };
 
-use super::{STANDALONE, start_anew, voices::Voices};
+use super::{STANDALONE, STANDALONE_CUDA, gpus::VISIBLE_DEVICES, start_anew, voices::Voices};
 use crate::{
     cli::RunArgs,
-    command::{FOUNDER, JOIN_LINE, fail, grouped, leave_weights, print_line, uncreatable},
+    command::{FOUNDER, JOIN_LINE, counted, fail, grouped, leave_weights, print_line, uncreatable},
     config::Config,
     exit::Exit,
 };
@@ -55,10 +55,12 @@ struct Group<'a> {
     token: String,
     voices: Voices,
     nodes: Vec<Node>,
+    /// The GPUs of each node; empty on the CPU.
+    gpus: Vec<String>,
 }
 
 /// Runs a group of nodes to its end.
-pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32) -> Exit {
+pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<String>) -> Exit {
     let folder = PathBuf::from(&config.job.dump_folder);
     if let Err(error) = fs::create_dir_all(&folder) {
         return fail(Exit::Usage, &uncreatable(&folder, &error));
@@ -92,7 +94,7 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32) -> Exit {
         ended: None,
     };
     let (voices, nodes) = (Voices::default(), (1..=nodes).map(node).collect());
-    let mut group = Group { args, folder, token, voices, nodes };
+    let mut group = Group { args, folder, token, voices, nodes, gpus };
     let exit = group.run();
     for node in &mut group.nodes {
         node.kill();
@@ -105,9 +107,12 @@ fn greeting(config: &Config, nodes: u32) -> String {
     let (name, flavor) = (&config.model.name.0, &config.model.flavor.0);
     let size = config.footprint().map(|model| grouped(model.parameters as u64)).unwrap_or_default();
     format!(
-        "{nodes} nodes on this machine train {name} {flavor}, {size} parameters, for {} steps; \
-         watch them from another terminal:\n  elastic status --watch --dump-folder {}",
-        config.training.steps, config.job.dump_folder
+        "training {name} {flavor} ({size} parameters) for {} steps with {} on this machine, \
+         backend {}; watch from another terminal:\n  elastic status --watch --dump-folder {}",
+        config.training.steps,
+        counted(nodes as usize, "node"),
+        config.backend(),
+        config.job.dump_folder
     )
 }
 
@@ -195,6 +200,9 @@ impl Group<'_> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("elastic");
         command.arg("run").env(STANDALONE, "1");
+        if let Some(gpus) = self.gpus.get(index) {
+            command.env(STANDALONE_CUDA, "1").env(VISIBLE_DEVICES, gpus);
+        }
         if let Some(config) = &args.config {
             command.arg(config);
         }

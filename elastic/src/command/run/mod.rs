@@ -20,25 +20,35 @@ use job::{NodeId, Step};
 
 pub(crate) use progress::JOIN_LINE;
 
-use super::{checkpoint::export, fail, print, worker};
+use super::{checkpoint::export, fail, print};
 use crate::{
     cli::RunArgs,
     config::{
         Config, Resolved,
-        schema::{Reduction, Scope, TensorTransport},
+        schema::{Device, Reduction, Scope, TensorTransport},
     },
     exit::Exit,
-    launch::{self, STANDALONE},
+    launch::{self, STANDALONE, STANDALONE_CUDA},
 };
 
 /// Runs this node, or a group of nodes.
 pub(super) fn run(args: RunArgs) -> Exit {
-    let resolved = match args.resolve() {
+    let mut resolved = match args.resolve() {
         Ok(resolved) => resolved,
         Err(error) => return fail(Exit::Usage, &error),
     };
     if std::env::var_os(STANDALONE).is_none() {
+        resolved.notes.extend(resolved.config.resolve_device());
+        if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
+            resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());
+        }
         resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
+    } else {
+        let cuda = std::env::var_os(STANDALONE_CUDA).is_some();
+        resolved.config.elastic.device = if cuda { Device::Cuda } else { Device::Cpu };
+    }
+    if let Err(why) = resolved.config.check_encryption() {
+        return fail(Exit::Usage, &why);
     }
     // Of a group on this machine, its launcher looked.
     if std::env::var_os(STANDALONE).is_none()
@@ -48,12 +58,43 @@ pub(super) fn run(args: RunArgs) -> Exit {
         return fail(Exit::Usage, &why);
     }
     match args.standalone {
-        Some(nodes) => match resolved.config.check_start(nodes, nodes) {
-            Ok(()) => launch::standalone(&args, &resolved.config, nodes),
-            Err(why) => fail(Exit::Usage, &why),
-        },
+        Some(nodes) => standalone(&args, &resolved.config, nodes),
         None => node(&args, &resolved),
     }
+}
+
+fn standalone(args: &RunArgs, config: &Config, nodes: u32) -> Exit {
+    let first = NodeId::new("n1").expect("a valid name");
+    let gpus = match assign_gpus(args, config, &first, nodes, config.elastic.nproc_per_node) {
+        Ok(gpus) => gpus,
+        Err(exit) => return exit,
+    };
+    match config.check_start(nodes, nodes) {
+        Ok(()) => launch::standalone(args, config, nodes, gpus),
+        Err(why) => fail(Exit::Usage, &why),
+    }
+}
+
+/// The GPUs of each node on this machine; none on the CPU. A lack of GPUs ends the run like a
+/// worker that cannot run: with a summary, written as `node`, and without a requeue.
+fn assign_gpus(
+    args: &RunArgs,
+    config: &Config,
+    node: &NodeId,
+    nodes: u32,
+    workers: u32,
+) -> Result<Vec<String>, Exit> {
+    if !config.uses_gpus() {
+        return Ok(Vec::new());
+    }
+    launch::gpus::assign(nodes, workers).map_err(|why| {
+        let exit = fail(Exit::DoNotRequeue, &why);
+        let Some(path) = &args.summary else { return exit };
+        match summary::write(path, node, &Err(why), config, std::time::Duration::ZERO) {
+            Ok(()) => exit,
+            Err(why) => fail(exit, &why),
+        }
+    })
 }
 
 fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
@@ -67,6 +108,9 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
         Ok(options) => options,
         Err(why) => return fail(Exit::Usage, &why),
     };
+    if let Err(exit) = assign_gpus(args, config, &options.node, 1, options.slots) {
+        return exit;
+    }
     if let Err(why) = log_to_file(&options) {
         return fail(Exit::Usage, &why);
     }
@@ -248,10 +292,7 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
     if founds && std::env::var_os(STANDALONE).is_none() {
         config.check_start(config.elastic.min_nodes, 1)?;
     }
-    let worker = match &config.elastic.worker_bin {
-        Some(path) => PathBuf::from(path),
-        None => worker::beside().map_err(|error| format!("cannot find this program: {error}"))?,
-    };
+    let worker = config.worker_program()?;
     if !worker.exists() {
         return Err(format!(
             "worker program {} does not exist: build it with `make build`, or set elastic.worker_bin",
@@ -332,7 +373,11 @@ fn difference(mine: &str, theirs: &str) -> String {
     let lines: Vec<String> = identity
         .map(|d| format!("{} is {} on this node but {} in the job", d.key, d.mine, d.theirs))
         .collect();
-    lines.join(", ")
+    let mut text = lines.join(", ");
+    if mine.schedule_steps() != theirs.schedule_steps() && mine.lr_scheduler.total_steps.is_none() {
+        text += " (lr_scheduler.total_steps is unset, so it follows training.steps)";
+    }
+    text
 }
 
 /// This node's own keys under the job's.

@@ -48,14 +48,16 @@ pub(super) async fn print(
                 keep_join_line(&door.folder, &line);
                 if !standalone {
                     say(&format!(
-                        "job {} founded, listening on {address}; on every other node:\n  {line}",
-                        short(&state)
+                        "job {} created, backend {}, listening on {address}; run this on every \
+                         other node:\n  {line}",
+                        short(&state),
+                        config.backend()
                     ));
                 }
             }
             Notice::Joined { state } => {
                 if !standalone {
-                    say(&format!("joined job {}", short(&state)));
+                    say(&format!("joined job {}, backend {}", short(&state), config.backend()));
                 }
             }
             Notice::Stepped { progress, state } => {

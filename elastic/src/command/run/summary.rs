@@ -15,6 +15,8 @@ struct Summary<'a> {
     reason: Option<&'a str>,
     node: &'a NodeId,
     job: Option<String>,
+    /// What carries this node's tensors: `nccl` or `host`.
+    backend: &'static str,
     weights_sha256: Option<&'a str>,
     state_sha256: Option<&'a str>,
     loss_sha256: Option<&'a str>,
@@ -97,6 +99,7 @@ fn summarize<'a>(
         reason,
         node,
         job: state.map(|state| state.spec.job.to_string()),
+        backend: config.backend(),
         weights_sha256: report.map(|report| report.weights_sha256.as_str()),
         state_sha256: report.map(|report| report.state_sha256.as_str()),
         loss_sha256: report.map(|report| report.loss_sha256.as_str()),

@@ -10,17 +10,17 @@ use transport::collective::{Buffer, Communicator, Error, Reduce, View};
 #[value(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum Op {
-    /// Sums over all ranks, on all ranks.
+    /// Every rank receives the sum over all ranks.
     AllReduce,
-    /// Sums over all ranks, a part on each.
+    /// Every rank receives one shard of the sum.
     ReduceScatter,
-    /// Every rank's part on all ranks.
+    /// Every rank receives all shards.
     AllGather,
-    /// One rank's buffer on all ranks.
+    /// Every rank receives one rank's buffer.
     Broadcast,
-    /// A part from each rank to each.
+    /// Every rank sends one shard to every rank.
     AllToAll,
-    /// Every rank to the next one, and from the one before.
+    /// Point-to-point transfers around a ring.
     SendReceive,
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use job::{Era, Generation, JobId, Token};
 use transport::collective::{
-    AbortHandle, Buffer, Communicator, Dtype, Error, Gpu, Listener, MeshSpec, View,
+    AbortHandle, Buffer, Communicator, Dtype, Error, Gpu, Listener, MeshSpec, Reduction, View,
 };
 use uuid::Uuid;
 
@@ -53,7 +53,8 @@ fn connect(backend: Backend, rank: usize) -> Result<Box<dyn Communicator>, Error
     let spec = MeshSpec { token, key: [7; 32], rank, addresses };
     let mesh = listener.connect(spec, Instant::now() + LIMIT, &AbortHandle::new()?)?;
     if backend == Backend::Nccl {
-        return Ok(Box::new(Gpu::open(rank as u32)?.connect(mesh, Instant::now() + LIMIT)?));
+        let gpu = Gpu::open(rank as u32)?;
+        return Ok(Box::new(gpu.connect_with(mesh, Reduction::Fast, Instant::now() + LIMIT)?));
     }
     Ok(Box::new(mesh))
 }
