@@ -47,7 +47,8 @@ pub enum Command {
         /// When.
         at: Timestamp,
     },
-    /// What all nodes have to agree in: that of the first mesh.
+    /// What all nodes have to agree in: that of the first mesh. A later one replaces the
+    /// canary digest of a job whose nodes have all restarted.
     RecordDigests {
         /// What most of its members have.
         digests: Digests,

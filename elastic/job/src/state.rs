@@ -311,6 +311,22 @@ impl JobState {
         self.committed > Step(0) || !self.checkpoints.is_empty()
     }
 
+    /// Whether a mesh was ever planned, in this era or an earlier one.
+    pub(crate) fn has_run(&self) -> bool {
+        self.plan.is_some() || self.has_trained()
+    }
+
+    /// The workers of the newest plan and of the newest sealed one.
+    pub(crate) fn latest_workers(&self) -> impl Iterator<Item = &WorkerRef> {
+        let planned = self.plan.iter().flat_map(|plan| &plan.members);
+        planned.map(|member| &member.worker).chain(&self.sealed_members)
+    }
+
+    /// Whether the job has run, and none of the agents that last ran it is left.
+    pub(crate) fn is_restarted(&self) -> bool {
+        self.has_run() && !self.latest_workers().any(|worker| self.is_current(worker))
+    }
+
     /// Applies one command. Returns what became a fact, in order; empty when
     /// the command does not fit the state.
     pub fn apply(&mut self, command: Command) -> Vec<Event> {
@@ -337,7 +353,10 @@ impl JobState {
             }
             Command::Leave { node, incarnation, at } => self.leave(node, incarnation, at),
             Command::RecordDigests { digests, at } => {
-                if self.digests.is_some() {
+                let replaces = |old: Digests| {
+                    old != digests && old.dataset == digests.dataset && self.is_restarted()
+                };
+                if !self.digests.is_none_or(replaces) {
                     return Vec::new();
                 }
                 self.digests = Some(digests);

@@ -2,13 +2,16 @@
 //! DATA-1 is lost, and the arithmetic, or TRAJ-1 is, without a word. The group
 //! records what most members of its first mesh have; whoever has another one is
 //! turned away before it takes part.
+//!
+//! When a job is restarted and no node computes the recorded canary digest any more (a new
+//! release, other hardware), the digest is chosen again. The dataset never changes.
 
-use std::collections::BTreeMap;
+use std::{cell::LazyCell, collections::BTreeMap};
 
 use crate::{
     command::Command,
     plan::Member,
-    planner::View,
+    planner::{Limits, View},
     report::{Digests, WorkerReport, WorkerState},
     state::{JobState, hex},
 };
@@ -16,10 +19,76 @@ use crate::{
 /// Nodes that do not fit.
 pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
     let Some(common) = &state.digests else { return Vec::new() };
+    misfits(state, view, common, || is_binding(state, view))
+}
+
+/// What has to happen before a mesh can be planned.
+pub(super) enum Canary {
+    /// Nothing: the recorded digest holds.
+    Unchanged,
+    /// A node that has not reported yet may still compute the recorded digest.
+    Undecided,
+    /// The nodes disagree on the new digest; the minority is refused.
+    Split(Vec<Command>),
+    /// All nodes compute this new digest; the text tells the user.
+    Changed(Digests, String),
+}
+
+/// Compares the canary digests of a mesh with the recorded one.
+pub(super) fn canary(state: &JobState, view: &View, limits: &Limits, members: &[Member]) -> Canary {
+    let Some(old) = state.digests.filter(|_| !is_binding(state, view)) else {
+        return Canary::Unchanged;
+    };
+    let Some(new) = majority(state, view, members) else { return Canary::Unchanged };
+    let starting = view.live(state).any(|(_, _, heard)| {
+        heard.is_none_or(|heard| ready_digests(&heard.report.workers).next().is_none())
+    });
+    let patient = view.now.saturating_sub(view.quiet_since) < limits.step;
+    if (starting && patient) || !state.is_restarted() {
+        return Canary::Undecided;
+    }
+    let refusals = misfits(state, view, &new, || true);
+    if !refusals.is_empty() {
+        return Canary::Split(refusals);
+    }
+    let note = format!(
+        "note: all nodes now compute the canary digest {:.12} instead of {:.12} (another release \
+         or other hardware), so results may differ in rounding from an uninterrupted run",
+        hex(&new.arithmetic),
+        hex(&old.arithmetic)
+    );
+    Canary::Changed(new, note)
+}
+
+/// Whether nodes are held to the recorded canary digest: a worker still computes it, or an
+/// agent that trained with it still runs.
+fn is_binding(state: &JobState, view: &View) -> bool {
+    let heard = view.live(state).filter_map(|(_, _, heard)| heard);
+    let mut workers = heard.flat_map(|heard| &heard.report.workers);
+    !state.spec.exact
+        || !state.has_run()
+        || workers.any(|worker| worker.digests == state.digests)
+        || state.latest_workers().any(|worker| {
+            let boot = view.heard.get(&worker.node).map(|heard| heard.report.boot);
+            state.current(worker).is_some_and(|node| Some(node.boot) == boot)
+        })
+}
+
+/// Refuses or tolerates the nodes that differ from `common`; for their canary digest only if
+/// that is `binding`.
+fn misfits(
+    state: &JobState,
+    view: &View,
+    common: &Digests,
+    binding: impl FnOnce() -> bool,
+) -> Vec<Command> {
+    let binding = LazyCell::new(binding);
     let mut commands = Vec::new();
     for (name, node, heard) in view.live(state) {
         let digests = heard.into_iter().flat_map(|heard| ready_digests(&heard.report.workers));
-        let Some((what, mine, theirs)) = digests.filter_map(|own| difference(&own, common)).next()
+        let mut differences = digests.filter_map(|own| difference(&own, common));
+        let Some((what, mine, theirs)) =
+            differences.find(|(what, ..)| *what == What::Dataset || *binding)
         else {
             continue;
         };
@@ -31,9 +100,9 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
                  token files (training.dataset_path)"
             ),
             What::Arithmetic => format!(
-                "a canned training step gives the digest {mine} there and {theirs} on the nodes \
-                 of this job: its processor or its libtorch is of another kind, and \
-                 elastic.reduction = tree needs the same bits everywhere"
+                "the canary step gives the digest {mine} there and {theirs} on the nodes \
+                 of this job: its CPU, GPU or libtorch is of another kind, and \
+                 elastic.reduction = \"ordered\" needs bitwise equal results on all nodes"
             ),
         };
         if what == What::Arithmetic && !state.spec.exact {
@@ -51,6 +120,10 @@ pub(super) fn common(state: &JobState, view: &View, members: &[Member]) -> Optio
     if state.digests.is_some() {
         return None;
     }
+    majority(state, view, members)
+}
+
+fn majority(state: &JobState, view: &View, members: &[Member]) -> Option<Digests> {
     let mut counts: BTreeMap<Digests, usize> = BTreeMap::new();
     let of = |member: &Member| view.worker(state, &member.worker)?.digests;
     let all: Vec<Digests> = members.iter().filter_map(of).collect();

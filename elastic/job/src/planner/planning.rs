@@ -9,7 +9,8 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Decision, Limits, View, agreement,
+        Decision, Limits, View,
+        agreement::{self, Canary},
         growth::{settled, worth},
         mesh::{can_save, distinct_nodes, is_leaving, mesh, ready, wanted, workers_of_plan},
     },
@@ -33,7 +34,7 @@ pub(super) fn decide(
     if !enough {
         decision.waiting = Some(missing(state, view, nodes));
     }
-    let cause = match cause(state, view, limits, &wanted, enough) {
+    let mut cause = match cause(state, view, limits, &wanted, enough) {
         Cause::None => return decision,
         Cause::Settling => {
             decision.waiting.get_or_insert_with(|| "waiting for starting nodes".into());
@@ -56,6 +57,18 @@ pub(super) fn decide(
         return decision;
     }
     let members = if enough { wanted } else { Vec::new() };
+    match agreement::canary(state, view, limits, &members) {
+        Canary::Unchanged => {}
+        Canary::Undecided => {
+            decision.waiting = Some("waiting for the canary digests of all nodes".into());
+            return decision;
+        }
+        Canary::Split(refusals) => return refusals.into(),
+        Canary::Changed(digests, note) => {
+            decision.commands.push(Command::RecordDigests { digests, at: view.clock });
+            cause.reason += &format!("; {note}");
+        }
+    }
     let purpose = match state.phase {
         Phase::Stopping => Purpose::SaveAndStop,
         _ => Purpose::Train,

@@ -26,7 +26,7 @@ fn what_most_have_is_recorded_and_others_are_turned_away_before_they_train() {
     check(
         &mut world,
         &[
-            "refuse n1: a canned training step gives the digest 09.. there and 03.. on the nodes \
+            "refuse n1: the canary step gives the digest 09.. there and 03.. on the nodes \
              of this job",
             "refuse n4: its dataset has the digest 02.. the job's has 01..",
             "plan 1 [n2 n3] now: started with 2 ranks",
@@ -74,4 +74,67 @@ fn a_joiner_of_another_kind_is_refused_or_in_a_job_that_is_not_exact_recorded() 
     assert!(said[0] == "admit n3" && said[1].starts_with("tolerate n3"), "{said:?}");
     world.pass(100);
     check(&mut world, &["plan 2 [n1 n2 n3] at the boundary: n3 joins"]);
+}
+
+/// A job that trained on three nodes with the digests (1, 3).
+fn trained() -> World {
+    let mut world = founded(true, &[(1, 3); 3]);
+    world.follow();
+    world.seal_members(|_| Position::Fresh);
+    world.follow();
+    world.step(10);
+    world.follow();
+    world.checkpoint(10);
+    world
+}
+
+/// That job after a restart of all agents, whose workers get ready one after another.
+fn restarted(nodes: &[(u8, u8)]) -> World {
+    let mut world = trained();
+    (1..=3).for_each(|number| world.start(number));
+    world.follow();
+    for (number, (dataset, arithmetic)) in (1..).zip(nodes) {
+        world.worker(number).state = WorkerState::Ready;
+        world.worker(number).digests = Some(digests(*dataset, *arithmetic));
+        world.pass(1_000);
+        world.follow();
+    }
+    world
+}
+
+#[test]
+fn a_restarted_job_takes_a_new_canary_digest_only_if_no_node_has_the_old_one() {
+    #[track_caller]
+    fn check(nodes: [(u8, u8); 3], canary: u8, members: &[u64]) {
+        let world = restarted(&nodes);
+        assert_eq!(world.state.digests, Some(digests(1, canary)));
+        assert_eq!(world.members(), members);
+        assert_eq!(world.state.live_nodes().count(), members.len(), "the others are refused");
+        let reason = &world.state.plan.as_ref().expect("a plan").reason;
+        assert_eq!(reason.contains("canary digest"), canary != 3, "{reason}");
+    }
+    check([(1, 9), (1, 9), (1, 9)], 9, &[1, 2, 3]);
+    check([(1, 8), (1, 9), (1, 9)], 9, &[2, 3]);
+    check([(1, 9), (1, 9), (1, 3)], 3, &[3]);
+    check([(2, 9), (2, 9), (2, 9)], 3, &[]);
+}
+
+#[test]
+fn a_worker_that_never_gets_ready_delays_a_new_canary_digest_by_one_step_timeout() {
+    let mut world = restarted(&[(1, 9), (1, 9)]);
+    world.pass(30_000);
+    check(&mut world, &["... waiting for the canary digests of all nodes"]);
+    world.pass(30_000);
+    world.follow();
+    assert_eq!((world.state.digests, world.members()), (Some(digests(1, 9)), vec![1, 2]));
+}
+
+#[test]
+fn a_running_job_keeps_its_canary_digest() {
+    let mut world = trained();
+    let replace = Command::RecordDigests { digests: digests(1, 9), at: world.view.clock };
+    assert_eq!(world.state.apply(replace), []);
+    (1..=3).for_each(|number| world.worker(number).digests = Some(digests(1, 9)));
+    world.follow();
+    assert_eq!((world.state.digests, world.members()), (Some(digests(1, 3)), vec![]));
 }

@@ -215,7 +215,7 @@ fn gn_4_without_a_member_of_the_generation_before_its_leases_are_waited_out() {
     check(
         &mut world,
         &["seal 2 initial 0: neither memory nor a checkpoint holds a later state; \
-         all leases of generation 1 ended"],
+         all leases of generation 1 expired"],
     );
     // A leader that has just begun knows of no lease that the old one gave.
     let mut world = orphaned(|world| {
@@ -249,4 +249,25 @@ fn gn_4_a_reaped_member_is_proof() {
     reap(|world| world.report(1).workers.clear(), waiting);
     // It hangs but exists.
     reap(|world| world.report(1).workers[0].state = WorkerState::Ready, waiting);
+}
+
+/// NCCL start-up runs between the seal and the first step.
+#[test]
+fn ranks_may_take_minutes_after_the_seal_and_a_loss_still_interrupts_them() {
+    let mut world = World::training(3, |_| ());
+    world.kill_worker(3);
+    world.follow();
+    world.seal_members(|_| Position::Open(Step(10)));
+    world.follow();
+    assert!(world.state.is_sealed());
+    // A plan for this joiner would wait for a step boundary, and evict ranks that miss it.
+    world.worker(3).state = WorkerState::Ready;
+    for _ in 0..20 {
+        world.pass(30_000);
+        check(&mut world, &[]);
+    }
+    world.kill_worker(2);
+    world.follow();
+    assert_eq!(world.members(), [1, 3]);
+    assert_eq!(world.state.plan.as_ref().map(|plan| plan.stop), Some(Stop::Now));
 }
