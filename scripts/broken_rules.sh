@@ -16,12 +16,12 @@ cd "$copy"
 # broken crates would pass for them.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$OLDPWD/target}/broken-rules
 patch --quiet --strip 1 --no-backup-if-mismatch <"$RULES"
-cargo test --release --package chaos-tests --test worlds --no-run
+cargo test --package chaos-tests --test worlds --no-run
 
 missed=0
 for rule in $(sed -n 's/^+.*is_broken("\([^"]*\)").*/\1/p' "$RULES"); do
     if told=$(ELASTIC_BROKEN_RULE=$rule ELASTIC_WORLDS=0..$SEEDS \
-        cargo test --quiet --release --package chaos-tests --test worlds -- --exact worlds 2>&1); then
+        cargo test --quiet --package chaos-tests --test worlds -- --exact worlds 2>&1); then
         echo "$rule: broken, and $SEEDS worlds did not notice"
         missed=1
     else

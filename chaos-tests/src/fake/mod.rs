@@ -68,7 +68,7 @@ impl Factory for FakeFactory {
             digests: digests(&config.training.dataset_path),
             checkpoint_interval: config.checkpoint.interval,
             checkpoint_first: config.checkpoint.enable_first_step_checkpoint,
-            checkpoint_async: config.checkpoint.async_mode == AsyncMode::Async,
+            checkpoint_async: config.checkpoint.async_mode != AsyncMode::Disabled,
             validation_freq: 0,
             step: timeouts.step,
             connect: timeouts.connect,

@@ -4,6 +4,7 @@
 //! Everything here panics with what it saw: it is used by tests only. A run's
 //! folder stays when its test fails, and its processes never do.
 
+mod cache;
 mod fault;
 mod nodes;
 mod process;
@@ -26,13 +27,15 @@ use std::{
 };
 
 use nix::{sys::signal::Signal, unistd::Pid};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use fault::Fault;
 pub use nodes::Place;
 pub use process::{Process, Role, processes, send};
-pub use programs::{dataset, elastic, release};
+#[expect(deprecated, reason = "kept for existing callers")]
+pub use programs::release;
+pub use programs::{dataset, elastic, program, programs};
 pub use random::{Random, SEED};
 pub use record::{Event, History, Line, wall_clock};
 pub use resources::{Resources, Sockets, shared_memory};
@@ -59,7 +62,8 @@ pub struct Setup {
     /// The fake worker's program and the time that its micro-batches take; `None`
     /// is the real engine.
     pub fake: Option<(PathBuf, Duration)>,
-    /// Further arguments.
+    /// Further arguments. The real engine trains a model of width 32 unless they name a config
+    /// file or set a `model` key other than `name`.
     pub arguments: Vec<String>,
     /// Further environment variables.
     pub environment: Vec<(&'static str, String)>,
@@ -74,8 +78,8 @@ pub struct Run {
     launcher: Option<Launcher>,
     places: Vec<Place>,
     began: Instant,
-    // One at a time: the limits below are for a quiet machine.
-    _alone: MutexGuard<'static, ()>,
+    // One at a time under `cargo test`; nextest schedules by `.config/nextest.toml`.
+    _alone: Option<MutexGuard<'static, ()>>,
 }
 
 /// What runs the nodes.
@@ -99,7 +103,7 @@ pub struct Summary {
 }
 
 /// The three digests that must not depend on placement or faults (TRAJ-1).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digests {
     /// Of the weights.
     pub weights: String,
@@ -142,7 +146,28 @@ impl Run {
     /// A run whose programs the caller starts.
     #[must_use]
     pub fn prepare(setup: Setup) -> Self {
-        let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        Self::new(setup, Some(ALONE.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    /// The digests of a run without faults. All tests share one such run for each setup.
+    ///
+    /// # Panics
+    /// When it does not finish within `limit`.
+    #[must_use]
+    pub fn reference(setup: Setup, limit: Duration) -> Digests {
+        const FILE: &str = "digests.json";
+        let folder = cache::cached(&format!("{setup:?}"), |folder| {
+            // The caller may hold a run of its own.
+            let mut run = Self::new(setup, None);
+            run.launch();
+            let digests = serde_json::to_vec(&run.finish(limit)).expect("plain data");
+            fs::write(folder.join(FILE), digests).expect("the cache can be written");
+        });
+        let digests = fs::read(folder.join(FILE)).expect("the cached digests");
+        serde_json::from_slice(&digests).expect("the cached digests are JSON")
+    }
+
+    fn new(setup: Setup, alone: Option<MutexGuard<'static, ()>>) -> Self {
         let number = RUNS.fetch_add(1, Ordering::Relaxed);
         let folder = std::env::temp_dir()
             .join(format!("elastic-chaos-{}", std::process::id()))
@@ -492,8 +517,15 @@ fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
         command
             .arg(format!("--elastic.worker_bin={}", program.display()))
             .env(crate::fake::PACE, folder.join(PACE));
+    } else if !setup.arguments.iter().any(|argument| chooses_model(argument)) {
+        command.args(["--model.dim=32", "--model.hidden_dim=64"]);
     }
     command
+}
+
+fn chooses_model(argument: &str) -> bool {
+    argument.ends_with(".toml")
+        || argument.strip_prefix("--model.").is_some_and(|key| !key.starts_with("name"))
 }
 
 /// Where a node writes its summary, as the launcher names it.

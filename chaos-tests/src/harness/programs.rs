@@ -8,30 +8,66 @@ use std::{
     sync::OnceLock,
 };
 
-/// The folder of the release programs.
+use super::cache::cached;
+
+/// Environment variable with a folder of programs to test instead of this build's.
+const PROGRAMS: &str = "ELASTIC_TEST_PROGRAMS";
+
+/// The folder of the programs under test: those built with the profile of this test binary.
+///
+/// # Panics
+/// When the test binary is not in cargo's `deps` folder.
 #[must_use]
+pub fn programs() -> PathBuf {
+    std::env::var_os(PROGRAMS).map(PathBuf::from).unwrap_or_else(|| {
+        let tests = std::env::current_exe().expect("the path of this test binary");
+        tests.ancestors().nth(2).expect("a test binary in PROFILE/deps").to_owned()
+    })
+}
+
+/// The former name of [`programs`].
+#[must_use]
+#[deprecated = "use `program` or `programs`"]
 pub fn release() -> PathBuf {
-    let target = std::env::var_os("CARGO_TARGET_DIR")
-        .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"), PathBuf::from);
-    target.join("release")
+    programs()
+}
+
+/// A program of the workspace. `cargo test` does not rebuild those of other packages.
+///
+/// # Panics
+/// When it is missing or older than one of its sources.
+#[must_use]
+pub fn program(name: &str) -> PathBuf {
+    const REMEDY: &str = "use `make check`, or run `cargo build --workspace --bins` first";
+    let path = programs().join(name);
+    assert!(path.exists(), "{} is missing: {REMEDY}", path.display());
+    if let Some(source) = changed_source(&path) {
+        panic!("{} is older than {}: {REMEDY}", path.display(), source.display());
+    }
+    path
+}
+
+/// A source in cargo's dep-info file that has changed since the program was built.
+fn changed_source(program: &Path) -> Option<PathBuf> {
+    let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
+    let built = modified(program);
+    let rule = fs::read_to_string(program.with_extension("d")).ok()?.replace("\\ ", "\0");
+    let sources = rule.split_whitespace().skip(1);
+    let mut sources = sources.map(|source| PathBuf::from(source.replace('\0', " ")));
+    sources.find(|source| modified(source) > built)
 }
 
 /// The `elastic` program.
 ///
 /// # Panics
-/// When it is not built.
+/// When it or the `elastic-worker` beside it is missing or stale.
 #[must_use]
 pub fn elastic() -> PathBuf {
-    let program = release().join("elastic");
-    assert!(
-        program.exists() && release().join("elastic-worker").exists(),
-        "{} or elastic-worker beside it is missing: run cargo build --release first",
-        program.display()
-    );
-    program
+    static CHECKED: OnceLock<[PathBuf; 2]> = OnceLock::new();
+    CHECKED.get_or_init(|| ["elastic", "elastic-worker"].map(program))[0].clone()
 }
 
-/// A small dataset, prepared once per process: 300 KiB of text that repeats
+/// A small dataset, prepared once: 300 KiB of text that repeats
 /// nowhere and is the same on every machine.
 ///
 /// # Panics
@@ -39,10 +75,8 @@ pub fn elastic() -> PathBuf {
 #[must_use]
 pub fn dataset() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    FOLDER.get_or_init(|| {
-        let folder = std::env::temp_dir().join(format!("elastic-chaos-{}", std::process::id()));
+    let prepare = |folder: &Path| {
         let (text, data) = (folder.join("text.txt"), folder.join("data"));
-        fs::create_dir_all(&folder).expect("a folder for the dataset");
         fs::write(&text, sentences()).expect("the text is written");
         let output = Command::new(elastic())
             .args(["data", "prepare"])
@@ -52,8 +86,8 @@ pub fn dataset() -> &'static Path {
             .output()
             .expect("elastic data prepare starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        data
-    })
+    };
+    FOLDER.get_or_init(|| cached("dataset", prepare).join("data"))
 }
 
 fn sentences() -> String {
@@ -69,4 +103,28 @@ fn sentences() -> String {
         }
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::*;
+
+    #[test]
+    fn a_program_older_than_a_source_is_stale() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, seconds| {
+            let path = folder.path().join(name);
+            let time = UNIX_EPOCH + Duration::from_secs(seconds);
+            fs::File::create(&path).unwrap().set_modified(time).unwrap();
+            path
+        };
+        let (source, program) = (write("a b.rs", 1), write("program", 2));
+        let rule = format!("program: {}\n", source.to_string_lossy().replace(' ', "\\ "));
+        fs::write(program.with_extension("d"), rule).unwrap();
+        assert_eq!(changed_source(&program), None);
+        write("a b.rs", 3);
+        assert_eq!(changed_source(&program), Some(source));
+    }
 }

@@ -17,7 +17,7 @@ use nix::{
 };
 use transport::control::{Control, Identity, Options, PROTOCOL};
 
-use crate::{LIMIT, fake, quiet, quiet_real, real};
+use crate::{LIMIT, fake, large, quiet, quiet_large, real};
 
 const FINISHED: i32 = 0;
 const FAILED: i32 = 1;
@@ -126,7 +126,7 @@ fn bad_arguments_are_one_line() {
     refused(
         "model that does not fit",
         &["--model.flavor=405B"],
-        &["this machine has", "where 1 node trains"],
+        &["this machine has", "in a job of 1 node"],
     );
     refused(
         "checkpoint folder not writable",
@@ -539,8 +539,8 @@ fn lg_2_a_save_that_fails_on_one_rank_leaves_nothing_behind() {
 
 #[test]
 fn ckpt_1_a_full_disk_loses_no_checkpoint() {
-    let expected = quiet_real();
-    let setup = real("full-disk", 1);
+    let expected = quiet_large();
+    let setup = large("full-disk", 1);
     let mut run = Run::start(setup.clone());
     run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
     run.kill_all();

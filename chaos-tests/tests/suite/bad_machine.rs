@@ -3,9 +3,9 @@
 
 use std::{fs, io::Write, path::Path, process::Command, time::Instant};
 
-use chaos_tests::harness::{Place, Run, dataset, elastic, release};
+use chaos_tests::harness::{Place, Run, dataset, elastic, program};
 
-use crate::{LIMIT, bad_input, fake, membership::addresses, quiet, quiet_real, real};
+use crate::{LIMIT, bad_input, fake, large, membership::addresses, quiet, quiet_large, real};
 
 /// `unshare` with what a mount of one's own needs: root, or a user namespace.
 fn own_mounts() -> Option<Vec<&'static str>> {
@@ -19,14 +19,12 @@ fn own_mounts() -> Option<Vec<&'static str>> {
 
 /// The disk holds one checkpoint of 12.6 MB, and not two.
 #[test]
+#[ignore = "needs mount namespaces; `make test` probes for that"]
 fn ckpt_1_a_full_disk_loses_no_checkpoint_on_a_real_disk() {
-    let Some(own_mounts) = own_mounts() else {
-        eprintln!("full-tmpfs: this machine lets nobody mount; the file size limit stands in");
-        return;
-    };
-    let expected = quiet_real();
+    let own_mounts = own_mounts().expect("mount namespaces");
+    let expected = quiet_large();
     // What the run holds beside its checkpoints is on the usual disk.
-    let run = Run::prepare(real("full-tmpfs", 1));
+    let run = Run::prepare(large("full-tmpfs", 1));
     let further = ["--standalone=1", "--min-nodes=1"];
     let summary = run.folder().join("summary.json");
     let mut arguments = bad_input::command(&run.setup, run.folder(), dataset(), &further);
@@ -73,21 +71,11 @@ fn own_disk(folder: &Path) -> Vec<Place> {
     addresses(3).into_iter().enumerate().map(place).collect()
 }
 
-/// Whether this machine lets its disks be played.
-fn has_loop_devices() -> bool {
-    let script = "f=$(mktemp) && truncate -s 1M $f && mkfs.ext4 -q -F $f && mount -o loop $f /mnt";
-    let tried = Command::new("unshare").args(["--mount", "sh", "-c", script]).output();
-    tried.is_ok_and(|output| output.status.success())
-}
-
 /// Where the log of the control group cannot be written, the node says so and goes,
 /// also when it leads, and comes back with another disk.
 #[test]
+#[ignore = "needs root and loop devices; `make test` probes for that"]
 fn live_1_a_node_whose_disk_breaks_or_is_full_is_replaced() {
-    if !has_loop_devices() {
-        eprintln!("broken-disk: only root may have disks of its own");
-        return;
-    }
     let expected = quiet();
     let mut run = Run::start_each(fake("broken-disk", 3, 40), own_disk);
     let disk = run.folder().join("nodes/n1").display().to_string();
@@ -134,7 +122,7 @@ fn live_1_a_node_whose_disk_breaks_or_is_full_is_replaced() {
 fn programs_with_libtorch_at(folder: &Path, libtorch: &str) {
     fs::create_dir_all(folder).expect("a folder for the programs");
     fs::copy(elastic(), folder.join("elastic")).expect("a copy");
-    let worker = release().join("elastic-worker");
+    let worker = program("elastic-worker");
     let mut bytes = fs::read(&worker).expect("the worker");
     let said = Command::new("readelf").arg("-d").arg(&worker).output().expect("readelf starts");
     let said = String::from_utf8_lossy(&said.stdout).into_owned();

@@ -8,7 +8,7 @@ use std::{
 
 use chaos_tests::harness::{Fault, Random, Run};
 
-use crate::{LIMIT, quiet_real, real};
+use crate::{LIMIT, large, quiet_large};
 
 /// Replays the ledgers along the official history, also with another seed.
 fn replay(run: &Run, further: &[&str]) -> Output {
@@ -35,11 +35,11 @@ fn check(run: &Run) {
 
 #[test]
 fn data_1_kills_skip_and_repeat_no_sample() {
-    let expected = quiet_real();
+    let expected = quiet_large();
     let mut random = Random::seeded();
     let mut faults = [Fault::Worker, Fault::Agent, Fault::Both, Fault::Leader];
     random.shuffle(&mut faults);
-    let mut run = Run::start(real("real-kills", 4));
+    let mut run = Run::start(large("real-kills", 4));
     run.wait_step(1, LIMIT);
     for fault in faults {
         std::thread::sleep(random.pause(0, 200));
@@ -53,8 +53,8 @@ fn data_1_kills_skip_and_repeat_no_sample() {
 
 #[test]
 fn data_1_the_death_of_everything_skips_and_repeats_no_sample() {
-    let expected = quiet_real();
-    let mut run = Run::start(real("real-all", 4));
+    let expected = quiet_large();
+    let mut run = Run::start(large("real-all", 4));
     let saved = run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
     run.wait_step(saved + 2, LIMIT);
     run.kill_all();

@@ -5,11 +5,13 @@ use std::{fs, path::Path, process::Command};
 use chaos_tests::harness::{Run, Setup, elastic};
 use job::model::Shape;
 
-use crate::{LIMIT, real};
+use crate::{LIMIT, large};
 
 /// A job's weights after a few steps, or those that it begins with.
 fn trained(name: &'static str, arguments: &[String]) -> (Run, String) {
-    let mut run = Run::start(Setup { steps: 3, arguments: arguments.to_vec(), ..real(name, 1) });
+    let mut setup = Setup { steps: 3, ..large(name, 1) };
+    setup.arguments.extend_from_slice(arguments);
+    let mut run = Run::start(setup);
     assert!(run.end(LIMIT).success(), "{}", run.report());
     let weights = run.summary().weights_sha256.expect("a finished run has digests");
     (run, weights)
@@ -66,6 +68,7 @@ fn a_model_goes_to_hugging_face_and_comes_back() {
 
 /// A language model that others trained and published knows here what it knew there.
 #[test]
+#[ignore = "needs the Hugging Face hub; `make test` probes for that"]
 fn a_published_model_goes_on_here() {
     let scratch = tempfile::tempdir().expect("a folder");
     let [published, again] = ["published", "again"].map(|name| scratch.path().join(name));

@@ -6,7 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use chaos_tests::harness::{Run, Setup, elastic, send};
+use chaos_tests::{
+    fake::{LOAD_MICROS, PROCESSOR},
+    harness::{Run, Setup, elastic, send},
+};
 use nix::sys::signal::{
     Signal::{SIGINT, SIGKILL, SIGTERM},
     kill,
@@ -170,4 +173,41 @@ fn live_2_a_worker_ends_with_its_agent() {
         (agents.len() == 2 && agents.iter().all(agree)).then_some(agents.len())
     });
     eprintln!("orphan: status and /proc agree on {agreed} agents");
+}
+
+/// Stops a job after a few steps and starts it again with an environment variable.
+fn restarted_with(setup: Setup, variable: &'static str, value: &str) -> Run {
+    let mut run = Run::start(setup);
+    run.settle();
+    run.wait_step(5, LIMIT);
+    ask(&run, &["stop"]);
+    assert_eq!(run.end(LIMIT).code(), Some(130), "{}", run.report());
+    run.setup.environment.push((variable, value.into()));
+    run.launch();
+    run.hurry();
+    run
+}
+
+#[test]
+fn cg_a_stopped_job_resumes_with_a_note_on_other_hardware() {
+    let mut run = restarted_with(fake("other-hardware", 3, 20), PROCESSOR, "another");
+    assert_eq!(&run.finish(LIMIT), quiet());
+    let history = run.history();
+    assert_eq!(history.of("node_refused").count(), 0);
+    assert_eq!(history.of("digests_recorded").count(), 2);
+    let log = std::fs::read_to_string(run.folder().join("run.log")).expect("a log");
+    assert_eq!(log.matches("now compute the canary digest").count(), 1, "{log}");
+}
+
+/// As in NCCL start-up, the device thread is busy after the seal for longer than the step, seal
+/// and fence timeouts.
+#[test]
+fn live_1_ranks_that_are_slow_to_start_a_generation_are_not_evicted() {
+    let arguments = vec!["--elastic.step_timeout_s=3".into()];
+    let setup = Setup { arguments, min_nodes: 2, ..fake("slow-start", 2, 20) };
+    let mut run = restarted_with(setup, LOAD_MICROS, "9000000");
+    assert_eq!(&run.finish(LIMIT), quiet());
+    let history = run.history();
+    let load = history.of("sealed").find(|seal| seal["tier"] == "checkpoint").expect("a load");
+    assert_eq!(load["generation"], history.generation(), "{}", run.report());
 }

@@ -1,5 +1,4 @@
-//! The promises under real faults. Runs take turns: see
-//! [`chaos_tests::harness::Run`].
+//! The promises under real faults. `.config/nextest.toml` says which tests may run together.
 //!
 //! The long ones use the fake trainer, whose run costs no compute; the engine's
 //! own are few and short.
@@ -21,8 +20,10 @@ mod phases;
 mod pytorch;
 mod real_kills;
 mod recovery;
+mod released;
 mod scrape;
 mod sleepers;
+mod status;
 mod strangers;
 mod tidy;
 mod trajectory;
@@ -30,7 +31,7 @@ mod weights;
 
 use std::{sync::OnceLock, time::Duration};
 
-use chaos_tests::harness::{Digests, Run, Setup, release};
+use chaos_tests::harness::{Digests, Run, Setup, program};
 
 /// Longest time for a run of this suite, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -39,12 +40,12 @@ const LIMIT: Duration = Duration::from_secs(120);
 const STEPS: u64 = 400;
 
 /// Steps of a run of the real engine.
-const REAL_STEPS: u64 = 30;
+const REAL_STEPS: u64 = 60;
 
 /// The fake trainer, with micro-batches of this many milliseconds.
 fn fake(name: &'static str, nodes: u32, millis: u64) -> Setup {
     // Beside the programs that speak its protocol; cargo builds it for this suite.
-    let program = release().join("fake-worker");
+    let program = program("fake-worker");
     Setup {
         name,
         nodes,
@@ -60,9 +61,15 @@ fn fake(name: &'static str, nodes: u32, millis: u64) -> Setup {
     }
 }
 
-/// The real engine.
+/// The real engine with a tiny model.
 fn real(name: &'static str, nodes: u32) -> Setup {
     Setup { steps: REAL_STEPS, checkpoint_interval: 10, fake: None, ..fake(name, nodes, 0) }
+}
+
+/// The real engine with a million parameters, where the size of files or the length of a step
+/// matters.
+fn large(name: &'static str, nodes: u32) -> Setup {
+    Setup { steps: 30, arguments: vec!["--model.flavor=byte-1M".into()], ..real(name, nodes) }
 }
 
 /// A run without faults.
@@ -77,11 +84,17 @@ fn quietly(setup: Setup) -> Digests {
 /// What one undisturbed node computes with the fake trainer.
 fn quiet() -> &'static Digests {
     static QUIET: OnceLock<Digests> = OnceLock::new();
-    QUIET.get_or_init(|| quietly(fake("quiet-1", 1, 0)))
+    QUIET.get_or_init(|| Run::reference(fake("quiet-1", 1, 0), LIMIT))
 }
 
 /// What one undisturbed node computes with the real engine.
 fn quiet_real() -> &'static Digests {
     static QUIET: OnceLock<Digests> = OnceLock::new();
-    QUIET.get_or_init(|| quietly(real("real-quiet-1", 1)))
+    QUIET.get_or_init(|| Run::reference(real("real-quiet-1", 1), LIMIT))
+}
+
+/// What one undisturbed node computes with the [`large`] model.
+fn quiet_large() -> &'static Digests {
+    static QUIET: OnceLock<Digests> = OnceLock::new();
+    QUIET.get_or_init(|| Run::reference(large("large-quiet-1", 1), LIMIT))
 }

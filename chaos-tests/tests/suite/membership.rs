@@ -310,7 +310,7 @@ fn cg_a_node_that_computes_other_bits_is_refused() {
     let (code, said) = nodes.ended("n3");
     eprintln!("processor: exit {code:?}: {}", said.trim());
     assert_eq!(code, Some(3), "do not requeue: {said}");
-    for word in ["refused", "canned training step", "processor"] {
+    for word in ["refused", "canary step", "CPU"] {
         assert!(said.contains(word), "no {word:?} in {said}");
     }
     let history = nodes.history();

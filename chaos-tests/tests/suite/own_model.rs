@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use chaos_tests::harness::{Fault, Random, Run, Setup, elastic, release};
+use chaos_tests::harness::{Fault, Random, Run, Setup, elastic, program};
 
 use crate::{LIMIT, quietly, real};
 
 fn own(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup {
-    let program = release().join("own-model");
+    let program = program("own-model");
     let mut all = vec![
         format!("--elastic.worker_bin={}", program.display()),
         "--model.name=parallel".to_owned(),
@@ -32,7 +32,7 @@ fn traj_1_a_users_own_model_ends_with_the_bits_of_a_quiet_run() {
 
 #[test]
 fn a_program_that_does_not_know_the_model_is_named() {
-    let program = release().join("own-model");
+    let program = program("own-model");
     let refused = |arguments: &[String]| {
         let output = Command::new(elastic()).arg("plan").args(arguments).output();
         let output = output.expect("elastic plan starts");

@@ -213,11 +213,9 @@ fn gen_2_of_two_and_two_the_majority_of_voters_goes_on() {
 }
 
 #[test]
+#[ignore = "needs root and network namespaces; `make test` probes for that"]
 fn gen_2_unplugged_nodes_come_back() {
-    let Some(wires) = Wires::start(NODES) else {
-        eprintln!("unplug: only root may have network namespaces; the proxy stands in");
-        return;
-    };
+    let wires = Wires::start(NODES).expect("network namespaces");
     let cuts = [
         Cut("unplugged leader", Who::Leader, &BOTH, Way::Each),
         Cut("unplugged half", Who::Minority, &BOTH, Way::Each),

@@ -7,14 +7,14 @@ use std::{collections::BTreeMap, sync::OnceLock};
 use chaos_tests::harness::{Digests, Fault, Random, Run, Setup, send};
 use nix::sys::signal::Signal::SIGTERM;
 
-use crate::{LIMIT, pytorch, quietly, real, recovery::Frozen};
+use crate::{LIMIT, large, pytorch, quietly, recovery::Frozen};
 
 /// How long the steps should take in all: enough for every fault, on any machine.
 const TRAINING_SECONDS: f64 = 20.0;
 
 /// The smallest steps that still split unevenly over three nodes.
 fn small(name: &'static str, nodes: u32, steps: u64) -> Setup {
-    Setup { steps, micro_batches: 4, seq_len: 16, checkpoint_interval: 25, ..real(name, nodes) }
+    Setup { steps, micro_batches: 4, seq_len: 16, checkpoint_interval: 25, ..large(name, nodes) }
 }
 
 /// As many steps as fill the time at this machine's present pace, and what one
@@ -74,7 +74,8 @@ fn traj_1_a_dozen_kills_do_not_show_in_the_engine() {
 }
 
 #[test]
-fn traj_1_neither_silence_nor_leaving_shows_in_the_engine() {
+#[ignore = "long: `make test-all` runs it"]
+fn campaign_traj_1_neither_silence_nor_leaving_shows_in_the_engine() {
     let (steps, expected) = long();
     let mut run = Run::start(small("real-silence", 4, *steps));
     run.settle_mesh(4);

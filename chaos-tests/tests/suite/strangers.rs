@@ -13,7 +13,7 @@ use std::{
 };
 
 use chaos_tests::{
-    harness::{Line, Random, Run, Setup, dataset, elastic, release, send, wall_clock},
+    harness::{Line, Random, Run, Setup, dataset, elastic, program, send, wall_clock},
     hostile::{Door, Kind, Recorded, Stranger, knock, record},
 };
 use nix::sys::signal::Signal::SIGKILL;
@@ -253,7 +253,7 @@ const FORGOTTEN: Duration = Duration::from_secs(6);
 /// What a stranger's connection holds, and that of somebody who only knows how to knock.
 #[test]
 fn sec_1_a_stranger_is_given_little_memory() {
-    let mut door = Command::new(release().join("door"))
+    let mut door = Command::new(program("door"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()

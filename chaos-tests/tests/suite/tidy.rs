@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-use chaos_tests::harness::release;
+use chaos_tests::harness::program;
 use serde_json::Value;
 
 /// Crate and what it may use of the workspace.
@@ -26,19 +26,43 @@ const ARROWS: [(&str, &[&str]); 11] = [
     ("examples", &["elastic", "worker", "engine", "transport", "dcp", "job"]),
 ];
 
+/// Test crates, which may use everything.
+const UNRESTRICTED: [&str; 3] = ["chaos-tests", "gpu-tests", "workspace-features"];
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the workspace")
 }
 
-#[test]
-fn arrows_between_crates() {
+/// The output of a cargo command in the workspace.
+fn cargo(arguments: &str) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
-        .args(["metadata", "--no-deps", "--offline", "--format-version", "1"])
+        .args(arguments.split(' '))
+        .arg("--offline")
         .current_dir(root())
         .output()
         .expect("cargo starts");
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo metadata is JSON");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Otherwise `make check` and `make test` would each build their own copy of a dependency.
+#[test]
+fn workspace_features_resolves_the_features_of_the_whole_workspace() {
+    let resolved = |selection: &str| -> BTreeSet<String> {
+        let tree = cargo(&format!("tree --prefix=none --format={{p}}:{{f}} {selection}"));
+        tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    };
+    let whole = resolved("--workspace");
+    let alone = resolved("--package=workspace-features --edges=no-dev");
+    let differing: Vec<_> = alone.difference(&whole).collect();
+    assert!(differing.is_empty(), "workspace-features lacks features of {differing:#?}");
+}
+
+#[test]
+fn arrows_between_crates() {
+    let metadata = cargo("metadata --no-deps --format-version=1");
+    let metadata: Value = serde_json::from_str(&metadata).expect("cargo metadata is JSON");
     let allowed: BTreeMap<&str, BTreeSet<&str>> =
         ARROWS.iter().map(|(name, uses)| (*name, uses.iter().copied().collect())).collect();
     let packages = metadata["packages"].as_array().expect("packages");
@@ -46,9 +70,8 @@ fn arrows_between_crates() {
     let mut arrows = 0;
     for package in packages {
         let name = package["name"].as_str().unwrap_or_default();
-        // It may use everything.
         let Some(allowed) = allowed.get(name) else {
-            assert_eq!(name, "chaos-tests", "a crate without a place in the table");
+            assert!(UNRESTRICTED.contains(&name), "{name} has no place in the table");
             continue;
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
@@ -67,10 +90,10 @@ fn arrows_between_crates() {
 }
 
 /// Libraries that the dynamic linker loads for a program.
-fn needed(program: &str) -> Vec<String> {
+fn needed(name: &str) -> Vec<String> {
     let output = Command::new("readelf")
         .arg("-d")
-        .arg(release().join(program))
+        .arg(program(name))
         .output()
         .expect("readelf (binutils) starts");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -98,7 +121,8 @@ const WORDS: [(&str, &str); 7] = [
     ("TO", "DO:"),
     ("todo", "!("),
     ("unimplemented", "!("),
-    ("#[ign", "ore"),
+    // Without a reason.
+    ("#[ign", "ore]"),
 ];
 
 #[test]

@@ -42,7 +42,7 @@ fn a_job_starts_from_the_checkpoint_of_another_one() {
     let arguments = ["--checkpoint.last_save_model_only", "--checkpoint.export_dtype=bfloat16"];
     let mut whole = with("from-seed", 2, &arguments, Some(&first));
     assert_eq!(&whole.finish(LIMIT), expected, "weights alone, at step 0");
-    let export = dcp::Checkpoint::open(&whole.folder().join("checkpoint/export-30"));
+    let export = dcp::Checkpoint::open(&whole.folder().join("checkpoint/export-60"));
     let export = export.expect("the weights alone");
     assert!(export.tensors().all(|tensor| tensor.dtype == dcp::Dtype::BF16));
     assert_eq!(export.objects().count(), 0);

@@ -12,6 +12,8 @@ use serde_json::{Value as Json, json};
 
 #[path = "pytorch/converted.rs"]
 mod converted;
+#[path = "pytorch/random.rs"]
+mod random;
 #[path = "suite/support.rs"]
 #[allow(dead_code, reason = "shared with the other tests")]
 mod support;

@@ -12,7 +12,7 @@ use std::{
 
 use chaos_tests::{
     fake,
-    harness::{Digests, History, dataset, elastic, release},
+    harness::{Digests, History, dataset, elastic, program},
 };
 use serde_json::Value;
 
@@ -119,7 +119,7 @@ impl Nodes {
             .arg("--summary")
             .arg(self.folder.join(format!("summary.{node}.json")))
             .arg(format!("--job.dump_folder={}", self.folder.display()))
-            .arg(format!("--elastic.worker_bin={}", release().join("fake-worker").display()))
+            .arg(format!("--elastic.worker_bin={}", program("fake-worker").display()))
             .arg("--training.local_batch_size=1")
             .arg(format!("--training.global_batch_size={}", self.batch))
             .args(["--training.seq_len=64", "--training.seed=42", "--checkpoint.interval=20"])

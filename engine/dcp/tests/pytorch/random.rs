@@ -2,8 +2,6 @@
 //! shapes, element types, meshes, placements, layouts and writers of all kinds.
 //! Needs `ELASTIC_TEST_PYTHON`, as `make test` arranges.
 
-#![allow(clippy::unwrap_used, reason = "tests")]
-
 use std::path::Path;
 use std::process::Command;
 
@@ -11,20 +9,28 @@ use dcp::{Checkpoint, Region};
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 
-/// Cases of 1, 2, 3 and 4 processes each.
-const CASES: usize = 60;
-
 #[test]
 fn random_checkpoints_of_pytorch_read_back() {
+    read_back(12);
+}
+
+#[test]
+#[ignore = "long: `make test-all` runs it"]
+fn campaign_random_checkpoints_of_pytorch_read_back() {
+    read_back(60);
+}
+
+/// `count` cases each of 1, 2, 3 and 4 processes.
+fn read_back(count: usize) {
     let scratch = tempfile::tempdir().unwrap();
     let seed = std::env::var("ELASTIC_TEST_SEED").unwrap_or_else(|_| "1".into());
-    save(scratch.path(), &seed);
+    save(scratch.path(), count, &seed);
     let mut cases = 0;
     for entry in std::fs::read_dir(scratch.path()).unwrap() {
         check(&entry.unwrap().path(), &seed);
         cases += 1;
     }
-    assert_eq!(cases, 4 * CASES);
+    assert_eq!(cases, 4 * count);
 }
 
 #[track_caller]
@@ -57,7 +63,7 @@ fn check(case: &Path, seed: &str) {
     }
 }
 
-fn save(root: &Path, seed: &str) {
+fn save(root: &Path, count: usize, seed: &str) {
     let python = std::env::var_os("ELASTIC_TEST_PYTHON").unwrap_or_else(|| {
         panic!(
             "ELASTIC_TEST_PYTHON names no Python with torch 2.11: run `make venv`, then `make test`"
@@ -68,7 +74,7 @@ fn save(root: &Path, seed: &str) {
     let output = Command::new(python)
         .arg(script)
         .arg(root)
-        .args([&CASES.to_string(), seed])
+        .args([&count.to_string(), seed])
         // Ours is the libtorch without Python; the referee brings its own.
         .env_remove("LD_LIBRARY_PATH")
         .env("OMP_NUM_THREADS", "1")

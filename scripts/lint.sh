@@ -1,0 +1,16 @@
+#!/usr/bin/env bash
+# rustfmt, clippy, ruff and mypy. Start it through make, which sets the environment.
+# ruff.toml lists the Python files that are exempt from ruff and mypy.
+set -uo pipefail
+cd "$(dirname "$0")/.." || exit
+
+failed=0
+cargo fmt --all --check || failed=1
+cargo clippy --workspace --all-targets --keep-going -- --deny warnings || failed=1
+export RUFF_NO_CACHE=true
+"$VENV/bin/ruff" check || failed=1
+"$VENV/bin/ruff" format --check || failed=1
+"$VENV/bin/ruff" check --show-files | grep '\.py$' |
+    xargs -d '\n' "$VENV/bin/mypy" --strict --ignore-missing-imports --follow-imports=silent \
+        --cache-dir "$CARGO_TARGET_DIR/mypy" || failed=1
+exit "$failed"
