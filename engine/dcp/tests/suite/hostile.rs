@@ -187,7 +187,7 @@ fn bad_input_is_told_in_one_line() {
         index,
         b"offsets",
         b"offsetz",
-        &["is damaged at model.", "at byte", "where offsets belongs"],
+        &["is damaged at model.", "at byte", "where offsets is expected"],
     );
     check_told(
         index,
