@@ -110,6 +110,12 @@ fn bash_completes_commands_keys_and_values() {
 }
 
 #[test]
+fn the_gradient_all_reduce_is_benchmarked_without_wrong_elements() {
+    let line = "bench collectives -b 4K -e 4K -n 3 -i 1 --backends tcp --ops all_reduce_tree";
+    check(&line.split(' ').collect::<Vec<_>>(), 0, " all_reduce_tree ");
+}
+
+#[test]
 fn a_benchmark_says_what_it_needs() {
     check(&["bench", "recovery", "--help"], 0, "elastic bench recovery --dataset data");
     check(&["bench", "recovery"], 2, "/data: make one with `elastic data prepare");

@@ -216,15 +216,15 @@ fn row(op: Op, backend: &str, ranks: usize, bytes: usize, median_us: f64, wrong:
 
 fn table(backend: Backend, ranks: usize, rows: &[Row]) -> String {
     let mut text = format!("# {} over {ranks} ranks\n", backend.name());
-    text += "#       size         count    type            op      time     algbw     busbw  \
+    text += "#       size         count    type              op      time     algbw     busbw  \
              #wrong     limit  reached\n";
-    text += "#        (B)    (elements)                           (us)    (GB/s)    (GB/s)  \
+    text += "#        (B)    (elements)                             (us)    (GB/s)    (GB/s)  \
              \x20           (us)\n";
     for row in rows {
         let Row { op, bytes, median_us, algbw_gbps, busbw_gbps, wrong, .. } = row;
         let (count, op) = (bytes / 4, op.name());
         text += &format!(
-            "{bytes:>12}  {count:>12}     f32  {op:>14}  {median_us:>8.1}  {algbw_gbps:>8.3}  \
+            "{bytes:>12}  {count:>12}     f32  {op:>16}  {median_us:>8.1}  {algbw_gbps:>8.3}  \
              {busbw_gbps:>8.3}  {wrong:>6}"
         );
         if let (Some(limit), Some(share)) = (row.limit_us, row.limit_share) {

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use job::shares::Shares;
 use serde::{Deserialize, Serialize};
 use transport::collective::{Buffer, Communicator, Error, Reduce, View};
 
@@ -22,6 +23,8 @@ pub enum Op {
     AllToAll,
     /// Point-to-point transfers around a ring.
     SendReceive,
+    /// The all-reduce in fixed tree order that DDP and HSDP use for gradients.
+    AllReduceTree,
 }
 
 impl Op {
@@ -33,6 +36,7 @@ impl Op {
             Self::Broadcast => "broadcast",
             Self::AllToAll => "all_to_all",
             Self::SendReceive => "send_receive",
+            Self::AllReduceTree => "all_reduce_tree",
         }
     }
 
@@ -40,7 +44,7 @@ impl Op {
     pub(super) fn bus_factor(self, ranks: usize) -> f64 {
         let others = (ranks - 1) as f64 / ranks as f64;
         match self {
-            Self::AllReduce => 2.0 * others,
+            Self::AllReduce | Self::AllReduceTree => 2.0 * others,
             Self::ReduceScatter | Self::AllGather | Self::AllToAll => others,
             Self::Broadcast | Self::SendReceive => 1.0,
         }
@@ -51,7 +55,9 @@ impl Op {
     pub(super) fn touches(self, ranks: usize) -> f64 {
         let ranks = ranks as f64;
         match self {
-            Self::AllReduce | Self::AllToAll | Self::SendReceive => 2.0 * ranks,
+            Self::AllReduce | Self::AllReduceTree | Self::AllToAll | Self::SendReceive => {
+                2.0 * ranks
+            }
             Self::ReduceScatter => ranks + 1.0,
             Self::AllGather | Self::Broadcast => ranks,
         }
@@ -75,6 +81,10 @@ impl Op {
         let splits = comm.even_splits(buffer.view().len());
         match self {
             Self::AllReduce => comm.all_reduce(Reduce::Sum, buffer.view_mut(), deadline),
+            Self::AllReduceTree => {
+                let shares = Shares::even(size as u32, size as u32);
+                comm.all_reduce_tree(&shares, &[buffer.view()], other.view_mut(), deadline)
+            }
             Self::ReduceScatter => {
                 let out = other.view_mut().slice(splits[rank].clone());
                 comm.reduce_scatter(Reduce::Sum, buffer.view(), &splits, out, deadline)
@@ -105,6 +115,7 @@ impl Op {
         let differ = |part: &[f32], value: f32| part.iter().filter(|at| **at != value).count();
         match self {
             Self::AllReduce => differ(buffer, sum),
+            Self::AllReduceTree => differ(other, sum),
             Self::ReduceScatter => differ(&other[splits[rank].clone()], sum),
             Self::AllGather => {
                 let parts = splits.into_iter().enumerate();

@@ -61,6 +61,7 @@ fn connect(backend: Backend, rank: usize) -> Result<Box<dyn Communicator>, Error
 
 /// The median over rounds of the slowest rank's time, and the wrong elements of
 /// all ranks after one round.
+#[allow(deprecated, reason = "the shm and nccl backends measure buffers from `allocate`")]
 fn measure(
     comm: &mut dyn Communicator,
     backend: Backend,
