@@ -39,7 +39,7 @@ pub(super) enum Outcome<E> {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Client {
+pub(super) struct Client {
     /// Whether a number up to this one was applied is forgotten.
     forgotten: u64,
     /// All numbers from `forgotten` to this one were applied.

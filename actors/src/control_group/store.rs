@@ -20,16 +20,21 @@ use super::Founding;
 use super::replica;
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 
-const IDENTITY: &str = "identity";
-const FOUNDING: &str = "founding";
+pub(super) const IDENTITY: &str = "identity";
+pub(super) const FOUNDING: &str = "founding";
 const HARD_STATE: &str = "hard_state";
 const SNAPSHOT: &str = "snapshot";
 const TRUNCATED: &str = "truncated";
 
-/// Grows when the layout of the tables changes.
-const FORMAT: u32 = 1;
+/// The version of the tables and of every bincode type in them; the first four bytes of the
+/// identity record.
+///
+/// bincode has no field tags, so any change to a stored type needs a new version. Keep the old
+/// type, convert older stores in `Store::identify`, and add `tests/format-N.txt`. Nodes also
+/// send these types to each other, so raise `transport::control::PROTOCOL` too.
+pub(super) const FORMAT: u32 = 1;
 
 /// A log of some hundred entries needs no more; the default is 1 GiB.
 const CACHE_BYTES: usize = 8 << 20;
@@ -65,7 +70,10 @@ pub enum StoreError {
         detail: String,
     },
     /// Written by another version.
-    #[error("node store {path} has format {found}, this version reads {expected}")]
+    #[error(
+        "node store {path} has format {found}, this version reads {expected}: use the release that \
+         wrote it"
+    )]
     Format {
         /// The database file.
         path: PathBuf,
@@ -156,7 +164,7 @@ impl Loaded {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Identity {
+pub(super) struct Identity {
     format: u32,
     store: Uuid,
 }
@@ -286,6 +294,12 @@ impl Store {
             let mut meta = tx.open_table(META).map_err(|e| self.failed(e))?;
             let stored = meta.get(IDENTITY).map_err(|e| self.failed(e))?;
             let stored = stored.map(|v| v.value().to_vec());
+            // Before decoding anything: a store of another version is not damaged.
+            let format = stored.as_deref().and_then(<[u8]>::first_chunk).copied();
+            if let Some(found) = format.map(u32::from_le_bytes).filter(|found| *found != FORMAT) {
+                let path = self.path.clone();
+                return Err(StoreError::Format { path, found, expected: FORMAT });
+            }
             identity = match stored {
                 Some(bytes) => codec::decode(&bytes).map_err(|e| self.damaged(e))?,
                 None => {
@@ -299,10 +313,6 @@ impl Store {
                 .map(|v| codec::decode(v.value()))
                 .transpose()
                 .map_err(|e| self.damaged(e))?;
-        }
-        if identity.format != FORMAT {
-            let path = self.path.clone();
-            return Err(StoreError::Format { path, found: identity.format, expected: FORMAT });
         }
         tx.commit().map_err(|e| self.failed(e))?;
         self.id = StoreId(identity.store);

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod failures;
+mod format;
 mod growth;
 mod store;
 mod storm;

@@ -16,6 +16,7 @@ use crate::{
 
 /// What [`JobState`] takes from the log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Entry(Vec<Packed>);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
