@@ -330,6 +330,7 @@ fn traj_1_a_refused_node_does_not_show() {
     check("another configuration in another job's checkpoints", &case, REFUSED, &words);
 
     run.launch();
+    run.hurry();
     assert_eq!(&run.finish(LIMIT), expected);
 }
 
@@ -472,6 +473,7 @@ fn check_damage(name: &'static str, damage: fn(&mut Vec<u8>)) {
     damage(&mut bytes);
     fs::write(&shard, bytes).expect("a damaged shard");
     run.launch();
+    run.hurry();
     let digests = run.finish(LIMIT);
 
     let history = run.history();
@@ -529,6 +531,7 @@ fn lg_2_a_save_that_fails_on_one_rank_leaves_nothing_behind() {
         (!stage.exists()).then_some(())
     });
     assert!(run.step() < 2 * BAD, "before the next save could clean up");
+    run.hurry();
     let digests = run.finish(LIMIT);
     assert!(!run.history().checkpoints().contains(&BAD));
     assert_eq!(&digests, expected);

@@ -96,7 +96,7 @@ fn a_published_model_goes_on_here() {
     let checkpoint = run.folder().join("checkpoint/step-0");
     compare(&checkpoint, &shape, &published, &again);
     let output = Command::new(elastic())
-        .args(["generate", "--temperature=0", "--tokens=2", "--prompt=The capital of France is"])
+        .args(["generate", "--temperature=0", "--tokens=4", "--prompt=The capital of France is"])
         .arg("--tokenizer")
         .arg(&published)
         .arg("--ckpt")

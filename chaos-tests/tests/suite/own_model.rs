@@ -11,6 +11,7 @@ fn own(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup {
     let mut all = vec![
         format!("--elastic.worker_bin={}", program.display()),
         "--model.name=parallel".to_owned(),
+        "--model.dim=48".to_owned(),
     ];
     all.extend(arguments.iter().map(ToString::to_string));
     Setup { arguments: all, ..real(name, nodes) }

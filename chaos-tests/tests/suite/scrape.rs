@@ -76,5 +76,6 @@ fn obs_1_a_scrape_is_what_the_job_does() {
     // All of the time since the founding is accounted for, up to the scrape.
     assert!(seconds > 0.5 * run.age() && seconds < run.age(), "{seconds} of {}", run.age());
     assert!(get(address, "/").expect("an answer").0.contains("404"));
+    run.hurry();
     assert_eq!(&run.finish(LIMIT), expected);
 }

@@ -104,6 +104,9 @@ fn traj_1_a_lost_replica_of_a_shard_or_stage_is_made_good_live() {
     }
 }
 
+/// Steps with tensor or context parallelism, whose many collectives make each step slow.
+const SPLIT_STEPS: u64 = 30;
+
 /// A run whose ranks share matrices or sequences, and lose one of them twice: its
 /// partners have to find another.
 #[track_caller]
@@ -127,10 +130,15 @@ fn traj_1_lost_parts_of_matrices_do_not_show() {
     let with = |name, nodes, keys: &[&str]| {
         let pairs = ["--parallelism.tensor_parallel_degree=2".to_owned()];
         let others = keys.iter().map(|key| format!("--parallelism.{key}"));
-        Setup { arguments: pairs.into_iter().chain(others).collect(), ..real(name, nodes) }
+        Setup {
+            arguments: pairs.into_iter().chain(others).collect(),
+            steps: SPLIT_STEPS,
+            ..real(name, nodes)
+        }
     };
     let expected = quietly(with("real-tp-quiet", 2, &[]));
-    assert_ne!(&expected, quiet_real(), "another order of additions");
+    let unsplit = quietly(Setup { steps: SPLIT_STEPS, ..real("real-unsplit", 1) });
+    assert_ne!(expected, unsplit, "another order of additions");
     for setup in [
         with("real-tp-kill", 4, &[]),
         with("real-tp-shard-kill", 5, &["sharding=FULL_SHARD"]),
@@ -146,7 +154,7 @@ fn traj_1_lost_parts_of_sequences_do_not_show() {
     let with = |name, nodes| {
         let degrees = ["context_parallel_degree=2", "tensor_parallel_degree=2"];
         let arguments = degrees.iter().map(|key| format!("--parallelism.{key}")).collect();
-        Setup { arguments, ..real(name, nodes) }
+        Setup { arguments, steps: SPLIT_STEPS, ..real(name, nodes) }
     };
     let expected = quietly(with("real-cp-quiet", 4));
     assert_eq!(with_lost_partners(with("real-cp-kill", 8)), expected);
