@@ -148,23 +148,33 @@ impl Device {
             }
         };
         // Without a mesh the accusation is under way, and a new plan follows.
-        let Some(mut mesh) = mesh else { return Ok(None) };
+        let Some(host) = mesh else { return Ok(None) };
+        let (recorder, entering) = (host.recorder().clone(), Instant::now());
+        let entered = self.enter(&plan, rank, &shares, &seal);
+        let mut mesh = match entered.and_then(|()| self.trainer.connect(host)) {
+            Ok(mesh) => mesh,
+            Err(error) => {
+                self.trainer.leave();
+                return self.interrupted(&plan, rank, error, &recorder).map(|()| None);
+            }
+        };
+        timing.rebuild_micros += micros(entering.elapsed());
         let restoring = Instant::now();
-        if let Err(error) = self.restore(&plan, rank, &shares, &seal, &mut mesh) {
+        if let Err(error) = self.restore(&plan, rank, &seal, &mut *mesh) {
             self.trainer.leave();
-            return self.interrupted(&plan, rank, error, mesh.recorder()).map(|()| None);
+            return self.interrupted(&plan, rank, error, &recorder).map(|()| None);
         }
         timing.restore_micros = micros(restoring.elapsed());
         self.thread.tell(FromWorker::Restored(timing));
         let steps = Steps { plan: &plan, rank, timing };
         let done = match plan.purpose {
-            Purpose::Train => self.train(&steps, &mut mesh),
+            Purpose::Train => self.train(&steps, &mut *mesh),
             Purpose::SaveAndStop => self.save(&steps).map(|_| ()),
         };
         self.trainer.leave();
         match done {
             Ok(()) => Ok(None),
-            Err(error) => self.interrupted(&plan, rank, error, mesh.recorder()).map(|()| None),
+            Err(error) => self.interrupted(&plan, rank, error, &recorder).map(|()| None),
         }
     }
 
@@ -205,16 +215,14 @@ impl Device {
         }
     }
 
-    /// From where the seal says (GN-3).
-    fn restore(
+    /// Applies or drops what is prepared, as the seal says (GN-3), and takes the new rank.
+    fn enter(
         &mut self,
         plan: &Plan,
         rank: u32,
         shares: &Shares,
         seal: &Seal,
-        mesh: &mut dyn Communicator,
     ) -> Result<(), TrainerError> {
-        let deadline = Instant::now() + self.settings.step;
         let step = seal.restore.step();
         // What was prepared is applied in the generation that prepared it.
         match &seal.restore {
@@ -227,7 +235,19 @@ impl Device {
             }
             _ => self.drop_prepared(),
         }
-        self.trainer.enter(self.token(plan), rank, plan.width(), shares)?;
+        self.trainer.enter(self.token(plan), rank, plan.width(), shares)
+    }
+
+    /// From where the seal says (GN-3).
+    fn restore(
+        &mut self,
+        plan: &Plan,
+        rank: u32,
+        seal: &Seal,
+        mesh: &mut dyn Communicator,
+    ) -> Result<(), TrainerError> {
+        let deadline = Instant::now() + self.settings.step;
+        let step = seal.restore.step();
         match &seal.restore {
             Restore::Initial => {
                 self.trainer.initialize()?;

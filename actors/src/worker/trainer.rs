@@ -10,7 +10,7 @@ use job::{
     report::{FinalReport, Usage},
     shares::Shares,
 };
-use transport::collective::{self, Communicator};
+use transport::collective::{self, Communicator, HostMesh};
 
 /// Why a trainer could not do what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +92,16 @@ pub trait Trainer {
         width: u32,
         shares: &Shares,
     ) -> Result<(), TrainerError>;
+
+    /// Turns the generation's host mesh into the communicator for this trainer's tensors, after
+    /// [`Self::enter`]. Every rank calls it. With NCCL it may take minutes; the mesh's abort
+    /// handle ends it.
+    ///
+    /// # Errors
+    /// [`TrainerError`].
+    fn connect(&mut self, host: HostMesh) -> Result<Box<dyn Communicator>, TrainerError> {
+        Ok(Box::new(host))
+    }
 
     /// Computes this rank's micro-batches and exchanges gradients: from
     /// `Open(s)` to `Prepared(s)`. Returns the ballot for the vote on `s`. On an
