@@ -1,4 +1,4 @@
-//! Compiles `ffi/gradient.cpp` as torch-sys compiles its own part, and `ffi/kernels` for each
+//! Compiles `ffi/*.cpp` as torch-sys compiles its own part, and `ffi/kernels` for each
 //! instruction set; puts libtorch's folder into the run path of this crate's tests: torch-sys
 //! sets it for itself only, and a dependant's binaries would not find it.
 
@@ -6,6 +6,7 @@ use std::{env, path::PathBuf};
 
 fn main() {
     println!("cargo::rerun-if-changed=src/ffi/gradient.cpp");
+    println!("cargo::rerun-if-changed=src/ffi/cuda.cpp");
     println!("cargo::rerun-if-changed=src/ffi/kernels");
     kernels("elastic_kernels", &[]);
     if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
@@ -31,7 +32,7 @@ fn main() {
         .define("_GLIBCXX_USE_CXX11_ABI", &*abi)
         .include(include.join("torch/csrc/api/include"))
         .include(include)
-        .file("src/ffi/gradient.cpp")
+        .files(["src/ffi/gradient.cpp", "src/ffi/cuda.cpp"])
         .compile("elastic_gradient");
 }
 

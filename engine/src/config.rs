@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use job::{estimate::IDLE_WEIGHTS, model::Footprint};
 use serde::{Deserialize, Serialize};
+pub use transport::collective::Reduction;
 
 use crate::{
     Device,
@@ -45,6 +46,19 @@ pub struct Config {
     pub device: Device,
     /// Folder of a prepared dataset (`dataset.json`, `train.tok`, `validation.tok`).
     pub dataset: PathBuf,
+}
+
+/// How an [`Engine`](crate::Engine) uses its device.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Options {
+    /// [`Reduction::Fast`] gives up TRAJ-1 for the backend's own reductions and the fastest
+    /// kernels.
+    pub reduction: Reduction,
+    /// Keeps master weights and moments in host memory, and runs the optimizer there.
+    pub cpu_offload: bool,
+    /// Pins the staging memory of checkpoints, so that a GPU copies into it directly.
+    pub pinned_staging: bool,
 }
 
 /// AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980) or SGD.
@@ -266,9 +280,6 @@ impl Config {
         let (stages, possible) = (asked.stages(), asked.check(self.sharding));
         possible.or_else(|why| rule(false, "parallelism", stages, why))?;
         let (tensor, context) = (asked.tensor.max(1), asked.context.max(1));
-        let on_host = context == 1 || !matches!(self.device, Device::Gpu(_));
-        let why = "needs the processor in this version (elastic.device = \"cpu\")";
-        rule(on_host, "parallelism.context_parallel_degree", context, why)?;
         let divided = model.check(tensor, context, self.training.seq_len as u32);
         divided.or_else(|why| rule(false, "parallelism", tensor * context, why))
     }

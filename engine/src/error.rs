@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use job::{Step, Token, plan::Shard};
 
-use crate::{ballot, config, data, layout, model};
+use crate::{config, data, layout, model, train::vote};
 
 /// Why an operation of the engine failed. The state is what it was before,
 /// unless the variant says otherwise.
@@ -21,7 +21,7 @@ pub enum Error {
     Model(model::Error),
     /// The vote of a step.
     #[error(transparent)]
-    Vote(#[from] ballot::Error),
+    Vote(#[from] vote::Error),
     /// A collective: the generation is over for this rank.
     #[error(transparent)]
     Collective(#[from] transport::collective::Error),
@@ -119,8 +119,8 @@ pub enum Error {
     },
     /// The rank does not hold what its place in the mesh needs.
     #[error(
-        "this rank holds shard {}/{} of the state, cut into {} stages first, its place needs {}/{} and {}: \
-         sync or load first",
+        "this rank holds shard {}/{} of the state in {} pipeline stages, but needs shard {}/{} in \
+         {}: sync or load first",
         held.index, held.of, held.stages, needed.index, needed.of, needed.stages
     )]
     Shard {
@@ -144,7 +144,7 @@ pub enum Error {
         expected: u64,
     },
     /// Bytes that arrived are not those that the donor sent: the rank is fresh now.
-    #[error("the state received from rank {donor} has another digest than the donor's")]
+    #[error("the state received from rank {donor} does not match its checksum")]
     Corrupt {
         /// The rank that sent it.
         donor: usize,
@@ -168,6 +168,22 @@ impl Error {
             Self::Collective(error) => error.peer(),
             Self::Corrupt { donor } => Some(*donor),
             _ => None,
+        }
+    }
+
+    /// Whether an allocation failed, on the GPU or on the host.
+    #[must_use]
+    pub fn is_out_of_memory(&self) -> bool {
+        use transport::collective::Error as Collective;
+        // tch passes on the text of an exception, not its type.
+        let phrases = ["out of memory", "can't allocate memory", "std::bad_alloc"];
+        match self {
+            Self::Staging(dcp::staging::Error::Memory { .. }) => true,
+            Self::Model(model::Error::Torch(text))
+            | Self::Collective(
+                Collective::Refused { what: text } | Collective::System { why: text, .. },
+            ) => phrases.iter().any(|phrase| text.contains(phrase)),
+            _ => false,
         }
     }
 

@@ -6,43 +6,33 @@
 //!
 //! Nothing here knows actors, QUIC or Raft; `tch` types stay inside.
 
-mod aligned;
-mod ballot;
-mod canary;
+mod autograd;
 pub mod config;
 pub mod data;
 mod device;
-pub mod digest;
-mod drive;
 mod error;
-mod evaluate;
-mod exchange;
 mod ffi;
-mod generate;
-pub mod gradient;
-pub mod layout;
-mod load;
 pub mod model;
 pub mod optimizer;
-mod peak;
-mod placement;
+mod parallel;
+mod params;
 pub mod random;
-mod seat;
-mod snapshot;
 mod state;
-mod step;
-mod summed;
-mod sync;
-mod ties;
+mod train;
 pub mod tree;
 
-pub use ballot::Verdict;
-pub use canary::arithmetic_digest;
-pub use config::Config;
-pub use device::{Device, gpus};
+pub use config::{Config, Options};
+pub use device::{
+    Device, GpuMemory,
+    canary::{arithmetic_digest, canary_digest},
+    connect, gpus,
+    peak_flops::peak_flops,
+};
 pub use error::Error;
-pub use evaluate::Digests;
-pub use ffi::keep_memory;
-pub use peak::peak_flops;
-pub use state::Progress;
-pub use step::{Engine, StepReport};
+pub use ffi::{cuda::load_cuda, keep_memory};
+pub use params::{gradient, layout};
+pub use state::{Progress, digest, gather::Digests};
+pub use train::{
+    step::{Engine, StepReport},
+    vote::Verdict,
+};

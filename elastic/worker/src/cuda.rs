@@ -1,38 +1,55 @@
 //! Which device a worker computes with.
-//!
-//! The linker drops `libtorch_cuda` from a program that names none of its symbols, and CUDA
-//! is then absent without a word. Loading it at start, where there is a GPU, lets one
-//! program serve both kinds of machine.
+
+use std::process::ExitCode;
 
 use elastic::{config::schema, machine};
 use engine::Device;
-use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
+use transport::collective::NCCL_ENVIRONMENT;
 
-/// Looked for where libtorch is. It brings NCCL along, under the name by which the
-/// collectives ask for it.
-const LIBRARY: &str = "libtorch_cuda.so";
-
-/// What makes sums of cuBLAS repeatable; read when it is first used.
+/// Makes cuBLAS deterministic; it is read when cuBLAS is first used.
 const REPEATABLE: (&str, &str) = ("CUBLAS_WORKSPACE_CONFIG", ":4096:8");
 
 /// The device for the worker in this slot of its node.
 pub(crate) fn device(wanted: schema::Device, slot: u32) -> Result<Device, String> {
-    let has_gpu = machine::has_gpu();
-    let missing = match wanted {
-        schema::Device::Cpu => return Ok(Device::Host),
-        _ if !has_gpu => "this machine has no NVIDIA GPU".to_owned(),
-        _ => match load() {
-            Ok(()) => return choose(slot, engine::gpus()),
-            Err(why) => format!("this machine has a GPU, and its libtorch cannot use it: {why}"),
-        },
-    };
-    if wanted == schema::Device::Cuda {
-        return Err(format!("elastic.device = \"cuda\": {missing}"));
+    if wanted == schema::Device::Cpu {
+        return Ok(Device::Host);
     }
-    if has_gpu {
-        tracing::warn!("{missing}; everything is computed with the processor");
+    match usable_gpus() {
+        Ok(gpus) => choose(slot, gpus),
+        Err(why) if wanted == schema::Device::Cuda => {
+            Err(format!("elastic.device = \"cuda\": {why}"))
+        }
+        Err(why) => {
+            if machine::has_gpu() {
+                tracing::warn!("training on the CPU: {why}");
+            }
+            Ok(Device::Host)
+        }
     }
-    Ok(Device::Host)
+}
+
+/// Prints what `elastic.device = "auto"` chooses, and on stderr why it is not a GPU.
+pub(crate) fn print_device() -> ExitCode {
+    let gpus = usable_gpus().inspect_err(|why| eprintln!("{why}"));
+    println!("{}", if gpus.is_ok() { "cuda" } else { "cpu" });
+    ExitCode::SUCCESS
+}
+
+fn usable_gpus() -> Result<usize, String> {
+    if !machine::has_gpu() {
+        return Err("this machine has no NVIDIA GPU".into());
+    }
+    engine::load_cuda().map_err(|why| {
+        format!("this machine has a GPU, but libtorch cannot load CUDA ({why}); build with CUDA=1")
+    })?;
+    match engine::gpus() {
+        0 => Err(
+            "the NVIDIA driver sees a GPU, but libtorch does not; check that the driver supports \
+                  the CUDA version of libtorch"
+                .into(),
+        ),
+        gpus => Ok(gpus),
+    }
 }
 
 fn choose(slot: u32, gpus: usize) -> Result<Device, String> {
@@ -48,18 +65,10 @@ fn choose(slot: u32, gpus: usize) -> Result<Device, String> {
     ))
 }
 
-fn load() -> Result<(), String> {
-    // SAFETY: it registers itself with the libtorch that this program is linked to,
-    // as it does when Python loads it; no other thread uses libtorch yet.
-    let library = unsafe { Library::open(Some(LIBRARY), RTLD_NOW | RTLD_GLOBAL) };
-    // Never unloaded: libtorch keeps pointers into it.
-    library.map(std::mem::forget).map_err(|error| error.to_string())
-}
-
 /// To be called before there are threads.
 pub(crate) fn prepare() {
-    let (name, value) = REPEATABLE;
-    if std::env::var_os(name).is_none() {
+    let cublas = std::env::var_os(REPEATABLE.0).is_none().then_some(&REPEATABLE);
+    for (name, value) in NCCL_ENVIRONMENT.iter().chain(cublas) {
         // SAFETY: nobody reads the environment meanwhile, for there is one thread.
         unsafe { std::env::set_var(name, value) };
     }

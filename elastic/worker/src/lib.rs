@@ -9,6 +9,7 @@ mod cuda;
 mod dataset;
 mod describe;
 mod generate;
+mod out_of_memory;
 mod profile;
 mod settings;
 mod trainer;
@@ -32,6 +33,8 @@ struct Cli {
 enum Command {
     /// Print what a mesh has to know of the model of a configuration; `elastic run` asks.
     Describe(describe::Arguments),
+    /// Print the device that elastic.device = "auto" chooses: cuda or cpu.
+    Device,
     /// Continue a text with a trained model.
     Generate(generate::Arguments),
     /// Measure.
@@ -51,6 +54,7 @@ pub fn main(models: impl IntoIterator<Item = Family>) -> ExitCode {
     match Cli::parse_from(arguments).command {
         None => run(),
         Some(Command::Describe(arguments)) => describe::run(&arguments),
+        Some(Command::Device) => cuda::print_device(),
         Some(Command::Generate(arguments)) => generate::run(&arguments),
         Some(Command::Bench(command)) => bench::run(&command, &overrides),
     }

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use actors::worker::Settings;
 use elastic::config::{Config, schema};
 use engine::config::{
-    Config as EngineConfig, Decay, Dtype, LrScheduler, Optimizer, OptimizerName, Parallelism,
-    Reshard, Training,
+    Config as EngineConfig, Decay, Dtype, LrScheduler, Optimizer, OptimizerName, Options,
+    Parallelism, Reduction, Reshard, Training,
 };
 use engine::{
     Device,
@@ -92,6 +92,18 @@ pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<Engin
     })
 }
 
+/// How the engine uses its device.
+pub(crate) fn options(config: &Config) -> Options {
+    let mut options = Options::default();
+    options.reduction = match config.elastic.reduction {
+        schema::Reduction::Ordered => Reduction::Ordered,
+        schema::Reduction::Fast => Reduction::Fast,
+    };
+    options.cpu_offload = config.training.enable_cpu_offload;
+    options.pinned_staging = config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem;
+    options
+}
+
 /// The type that is computed in.
 pub(crate) fn dtype(config: &Config) -> Dtype {
     match config.training.mixed_precision_param {
@@ -109,7 +121,7 @@ pub(crate) fn pace(config: &Config, digests: Digests) -> Result<Settings, String
         digests,
         checkpoint_interval: config.checkpoint.interval,
         checkpoint_first: config.checkpoint.enable_first_step_checkpoint,
-        checkpoint_async: config.checkpoint.async_mode == schema::AsyncMode::Async,
+        checkpoint_async: config.checkpoint.async_mode != schema::AsyncMode::Disabled,
         validation_freq: if validation.enable { validation.freq } else { 0 },
         step: timeouts.step,
         connect: timeouts.connect,

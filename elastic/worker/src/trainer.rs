@@ -16,13 +16,14 @@ use job::{
     report::{Digests, FinalReport, Usage},
     shares::Shares,
 };
-use transport::collective::Communicator;
+use transport::collective::{self, Communicator, HostMesh};
 
 use crate::{
     cuda, dataset,
     generate::speak,
+    out_of_memory,
     profile::Profiler,
-    settings::{dtype, engine_config, pace},
+    settings::{dtype, engine_config, options, pace},
 };
 
 /// What the sample at the end looks like.
@@ -30,6 +31,9 @@ const SAMPLE_TOKENS: usize = 240;
 /// Larger models take too long over it, and may not fit one rank.
 const SAMPLE_PARAMETERS: usize = 10_000_000;
 const SAMPLE_TEMPERATURE: f64 = 0.8;
+
+/// So many NCCL start-ups in a row may fail without a lost peer before the cause counts as local.
+const START_ATTEMPTS: u32 = 3;
 
 /// An engine, once the global batch is known.
 pub(crate) struct EngineTrainer {
@@ -49,6 +53,7 @@ pub(crate) struct EngineTrainer {
     peak_flops: f64,
     profiler: Option<Profiler>,
     rank: usize,
+    failed_starts: u32,
 }
 
 /// Builds the trainer, and the engine as far as the global batch is known.
@@ -58,7 +63,8 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     config.check_memory(start.spec.min_nodes, 1)?;
     let dataset = dataset::check(&config)?;
     let device = cuda::device(config.elastic.device, start.slot)?;
-    let arithmetic = engine::arithmetic_digest(device).map_err(|error| error.to_string())?;
+    let arithmetic =
+        engine::canary_digest(device, dtype(&config)).map_err(|error| error.to_string())?;
     let settings = pace(&config, Digests { dataset, arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     std::fs::create_dir_all(&folder)
@@ -80,6 +86,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         peak_flops,
         profiler,
         rank: 0,
+        failed_starts: 0,
     };
     if let Some(micro_batches) = start.spec.micro_batches {
         trainer.engine = Some(trainer.new_engine(micro_batches)?);
@@ -92,13 +99,41 @@ impl EngineTrainer {
         let mut config = engine_config(&self.config, micro_batches)?;
         config.parallelism.mesh = self.parallel;
         config.device = self.device;
-        let mut engine = Engine::new(config).map_err(|error| error.to_string())?;
+        let mut engine = Engine::with_options(config, options(&self.config))
+            .map_err(|error| error.to_string())?;
         engine.keep_ledger(&unused(&self.ledger)).map_err(|error| error.to_string())?;
         Ok(engine)
     }
 
     fn engine(&mut self) -> Result<&mut Engine, TrainerError> {
         self.engine.as_mut().ok_or_else(|| TrainerError::Fatal("no generation was entered".into()))
+    }
+
+    /// Calls the engine, and classifies its error.
+    fn call<T>(
+        &mut self,
+        call: impl FnOnce(&mut Engine) -> Result<T, engine::Error>,
+    ) -> Result<T, TrainerError> {
+        call(self.engine()?).map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: engine::Error) -> TrainerError {
+        match error {
+            error if error.is_out_of_memory() => {
+                let parameters = self.engine.as_ref().map_or(0, Engine::shard_elements);
+                TrainerError::Fatal(out_of_memory::explain(
+                    &error.to_string(),
+                    parameters,
+                    &self.config,
+                ))
+            }
+            engine::Error::Collective(error) => TrainerError::Collective(error),
+            engine::Error::Model(engine::model::Error::Aborted) => TrainerError::Aborted,
+            engine::Error::Checkpoint(error) if error.is_damage() => {
+                TrainerError::Damaged(error.to_string())
+            }
+            error => TrainerError::Fatal(error.to_string()),
+        }
     }
 
     fn validation_batches(&self) -> Option<u64> {
@@ -115,17 +150,6 @@ fn unused(path: &Path) -> PathBuf {
         })
         .find(|path| !path.exists())
         .unwrap_or_else(|| path.to_path_buf())
-}
-
-fn failed(error: engine::Error) -> TrainerError {
-    match error {
-        engine::Error::Collective(error) => TrainerError::Collective(error),
-        engine::Error::Model(engine::model::Error::Aborted) => TrainerError::Aborted,
-        engine::Error::Checkpoint(error) if error.is_damage() => {
-            TrainerError::Damaged(error.to_string())
-        }
-        error => TrainerError::Fatal(error.to_string()),
-    }
 }
 
 impl Trainer for EngineTrainer {
@@ -146,8 +170,7 @@ impl Trainer for EngineTrainer {
                        anew with --fresh";
             return Err(TrainerError::Fatal(why.into()));
         }
-        self.engine()?.initialize();
-        Ok(())
+        self.call(Engine::try_initialize)
     }
 
     fn enter(
@@ -162,7 +185,36 @@ impl Trainer for EngineTrainer {
             self.engine = Some(engine);
         }
         self.rank = rank as usize;
-        self.engine()?.enter(token, rank as usize, width, shares).map_err(failed)
+        self.call(|engine| engine.enter(token, rank as usize, width, shares))
+    }
+
+    fn connect(&mut self, host: HostMesh) -> Result<Box<dyn Communicator>, TrainerError> {
+        let (device, reduction) = (self.device, options(&self.config).reduction);
+        let deadline = Instant::now() + self.config.init_timeout();
+        let connected = self.call(|engine| {
+            let mut mesh = engine::connect(device, reduction, host, deadline)?;
+            if mesh.is_stream_ordered() {
+                engine.connect_groups(&mut *mesh, deadline)?;
+            }
+            Ok(mesh)
+        });
+        match &connected {
+            Ok(_) => self.failed_starts = 0,
+            Err(TrainerError::Collective(
+                collective::Error::Aborted { .. } | collective::Error::Stuck { .. },
+            )) => {}
+            Err(TrainerError::Collective(error)) if error.peer().is_none() => {
+                self.failed_starts += 1;
+                if self.failed_starts >= START_ATTEMPTS {
+                    return Err(TrainerError::Fatal(format!(
+                        "NCCL failed to start {START_ATTEMPTS} times in a row: {error}. Run with \
+                         NCCL_DEBUG=INFO to see why, or raise comm.init_timeout_seconds if it is slow"
+                    )));
+                }
+            }
+            Err(_) => {}
+        }
+        connected
     }
 
     fn prepare(
@@ -174,17 +226,17 @@ impl Trainer for EngineTrainer {
         if let (Some(profiler), Some(step)) = (&self.profiler, self.position()) {
             profiler.begin(step.next().0);
         }
-        self.engine()?.prepare(mesh, abort, deadline).map_err(failed)
+        self.call(|engine| engine.prepare(mesh, abort, deadline))
     }
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>, TrainerError> {
         let engine = self.engine.as_ref();
         let engine = engine.ok_or_else(|| TrainerError::Fatal("nothing is prepared".into()))?;
-        engine.tally(ballots).map_err(failed)
+        engine.tally(ballots).map_err(|error| self.failed(error))
     }
 
     fn apply(&mut self, verdict: &[u8]) -> Result<Applied, TrainerError> {
-        let report = self.engine()?.apply(verdict).map_err(failed)?;
+        let report = self.call(|engine| engine.apply(verdict))?;
         if let Some(profiler) = &self.profiler {
             profiler.end(report.step.0, self.rank);
         }
@@ -202,6 +254,7 @@ impl Trainer for EngineTrainer {
                 "no update: nothing finite to apply"
             );
         }
+        let gpu = self.device.gpu_memory().map_err(|error| self.failed(error.into()))?;
         let applied = Applied {
             step: report.step,
             loss: report.loss,
@@ -211,8 +264,8 @@ impl Trainer for EngineTrainer {
             tokens: report.tokens,
             usage: Usage {
                 data_micros: u64::try_from(report.reading.as_micros()).unwrap_or(u64::MAX),
-                memory: machine::most_used(),
-                memory_total: self.memory,
+                memory: gpu.map_or_else(machine::most_used, |gpu| gpu.peak),
+                memory_total: gpu.map_or(self.memory, |gpu| gpu.total),
                 peak_flops: self.peak_flops,
             },
         };
@@ -241,18 +294,18 @@ impl Trainer for EngineTrainer {
         receivers: &[u32],
         deadline: Instant,
     ) -> Result<(), TrainerError> {
-        self.engine()?.sync(mesh, sources, receivers, deadline).map_err(failed)
+        self.call(|engine| engine.sync(mesh, sources, receivers, deadline))
     }
 
     fn load(&mut self, checkpoint: &Path) -> Result<Step, TrainerError> {
-        self.engine()?.load(checkpoint).map_err(failed)
+        self.call(|engine| engine.load(checkpoint))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, TrainerError> {
         let engine = self.engine.as_ref();
         let engine =
             engine.ok_or_else(|| TrainerError::Fatal("there is nothing to save".into()))?;
-        Ok(Box::new(engine.snapshot(&mut self.staging).map_err(failed)?))
+        Ok(Box::new(engine.snapshot(&mut self.staging).map_err(|error| self.failed(error))?))
     }
 
     fn validate(
@@ -263,7 +316,7 @@ impl Trainer for EngineTrainer {
     ) -> Result<Option<f64>, TrainerError> {
         let batches = self.validation_batches();
         let rank = mesh.rank();
-        let loss = self.engine()?.evaluate(mesh, batches, abort, deadline).map_err(failed)?;
+        let loss = self.call(|engine| engine.evaluate(mesh, batches, abort, deadline))?;
         Ok((rank == 0).then_some(loss))
     }
 
@@ -279,13 +332,13 @@ impl Trainer for EngineTrainer {
         };
         let (first, last) = (mesh.rank() == 0, self.last);
         let seed = self.config.training.seed;
-        let engine = self.engine()?;
-        let digests = engine.digests(mesh, deadline).map_err(failed)?;
-        let speaks = engine.layout().parameter_count() <= SAMPLE_PARAMETERS;
+        let digests = self.call(|engine| engine.digests(mesh, deadline))?;
+        let speaks = self.engine()?.layout().parameter_count() <= SAMPLE_PARAMETERS;
         if speaks {
             // Text needs the whole model.
-            engine.gather(mesh, deadline).map_err(failed)?;
+            self.call(|engine| engine.gather(mesh, deadline))?;
         }
+        let engine = self.engine()?;
         let mut report = FinalReport {
             step: engine.position().unwrap_or_default(),
             loss: last.map_or(f32::NAN, |last| last.loss),

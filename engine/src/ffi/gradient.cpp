@@ -1,6 +1,5 @@
 // What tch does not bind of libtorch: a function whose backward pass is the caller's, a
-// backward pass that starts from a given gradient, tensors that give their memory up, and
-// repeatable kernels.
+// backward pass that starts from a given gradient, and tensors that give their memory up.
 
 #include <c10/core/AutogradState.h>
 #include <torch/csrc/autograd/autograd.h>
@@ -96,20 +95,6 @@ void elastic_exchange(const Tensor *one, const Tensor *other) {
 // Whether anybody but the caller has a tensor, or another one over its memory.
 bool elastic_is_shared(const Tensor *tensor) {
   return tensor->use_count() > 1 || tensor->storage().use_count() > 1;
-}
-
-// Kernels of GPUs that add up in one order, where there are such. Null, or what went wrong.
-char *elastic_repeatable() {
-  try {
-    at::Context &context = at::globalContext();
-    context.setDeterministicCuDNN(true);
-    context.setBenchmarkCuDNN(false);
-    context.setDeterministicFillUninitializedMemory(false);
-    context.setDeterministicAlgorithms(true, /*warn_only=*/true);
-    return nullptr;
-  } catch (const std::exception &error) {
-    return text(error);
-  }
 }
 
 // The gradients of `output` with respect to the inputs, each a new tensor, from the

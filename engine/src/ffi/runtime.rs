@@ -1,15 +1,9 @@
 //! Process-wide settings that make libtorch's bits repeatable (TRAJ-1).
 
 use std::{
-    ffi::{c_char, c_int, c_void},
+    ffi::{c_int, c_void},
     sync::Once,
 };
-
-use super::gradient::outcome_of;
-
-unsafe extern "C" {
-    fn elastic_repeatable() -> *mut c_char;
-}
 
 /// `MKL_CBWR_AUTO` of mkl_types.h: the fastest instruction set, with fixed
 /// cache sizes, deterministic reductions and static scheduling.
@@ -17,8 +11,8 @@ const MKL_CBWR_AUTO: c_int = 2;
 
 /// The tensors of a step take the memory that those of the last one left: it stays with the
 /// process, in one place for all threads. Given back to the system, it would come again in
-/// page faults, zeroed, in every step. State has pages of its own, which are given back
-/// (`ffi::pages`). Call before there are threads.
+/// page faults, zeroed, in every step. The engine returns free memory when its shard
+/// changes. Call before there are threads.
 pub fn keep_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: mallopt(3) takes plain integers; what it refuses stays as it was.
@@ -41,15 +35,13 @@ pub(crate) fn prepare_libtorch() {
     });
 }
 
-/// Asks for kernels that add up in one order on GPUs, where there are such.
-pub(crate) fn prepare_gpu() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        // SAFETY: it takes nothing, and its answer goes to the function that frees it.
-        if let Err(error) = unsafe { outcome_of(elastic_repeatable()) } {
-            tracing::warn!(%error, "results of GPUs may differ from run to run");
-        }
-    });
+/// Returns the heap's free pages to the system, which [`keep_memory`] otherwise prevents.
+pub(crate) fn trim_heap() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: malloc_trim(3) touches only free memory.
+    unsafe {
+        libc::malloc_trim(0);
+    }
 }
 
 /// MKL is inside libtorch on x86 and absent elsewhere. `MKL_CBWR` in the

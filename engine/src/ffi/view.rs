@@ -1,36 +1,47 @@
-//! Tensors over memory that Rust owns, and the memory of tensors.
+//! The memory behind tensors.
 
 use tch::{Device, Kind, Tensor};
+use transport::collective::{Dtype, Error, View, ViewMut};
 
-/// An f32 tensor over `memory[offset..]`, without a copy.
-///
-/// # Errors
-/// When libtorch refuses the shape.
-///
-/// # Panics
-/// When the tensor would reach beyond the memory.
-///
-/// # Safety
-/// The memory stays allocated at its place while the tensor or anything that
-/// shares its storage lives, and nobody writes to it while libtorch computes.
-pub(crate) unsafe fn view(
-    memory: &[f32],
-    offset: usize,
-    shape: &[usize],
-) -> Result<Tensor, tch::TchError> {
-    let elements: usize = shape.iter().product();
-    let data = memory[offset..offset + elements].as_ptr().cast();
-    let shape: Vec<i64> = shape.iter().map(|&d| d as i64).collect();
-    let contiguous = &[];
-    // SAFETY: the slice above is in bounds and initialised; the caller keeps it alive.
-    unsafe { Tensor::f_from_blob(data, &shape, contiguous, Kind::Float, Device::Cpu) }
+/// A contiguous tensor on any device, as the input of a collective.
+pub(crate) fn view(tensor: &Tensor) -> Result<View<'_>, Error> {
+    let dtype = dtype(tensor)?;
+    let Device::Cuda(index) = tensor.device() else {
+        return View::from_bytes(dtype, bytes(tensor));
+    };
+    // SAFETY: the tensor's memory, which libtorch uses and frees in default-stream order.
+    Ok(unsafe { View::from_cuda(dtype, tensor.data_ptr() as u64, tensor.numel(), index as u32) })
+}
+
+/// The same as its output.
+pub(crate) fn view_mut(tensor: &mut Tensor) -> Result<ViewMut<'_>, Error> {
+    let dtype = dtype(tensor)?;
+    let Device::Cuda(index) = tensor.device() else {
+        return ViewMut::from_bytes(dtype, bytes_mut(tensor));
+    };
+    // SAFETY: as in `view`.
+    Ok(unsafe { ViewMut::from_cuda(dtype, tensor.data_ptr() as u64, tensor.numel(), index as u32) })
+}
+
+fn dtype(tensor: &Tensor) -> Result<Dtype, Error> {
+    assert!(tensor.is_contiguous(), "collectives take contiguous tensors");
+    Ok(match tensor.kind() {
+        Kind::Float => Dtype::F32,
+        Kind::BFloat16 => Dtype::Bf16,
+        Kind::Half => Dtype::F16,
+        Kind::Double => Dtype::F64,
+        Kind::Int64 => Dtype::I64,
+        other => {
+            return Err(Error::Refused { what: format!("collectives do not support {other:?}") });
+        }
+    })
 }
 
 /// The bytes of a tensor in host memory, in C order.
 ///
 /// # Panics
 /// When it is elsewhere, or not contiguous.
-pub(crate) fn bytes(tensor: &Tensor) -> &[u8] {
+fn bytes(tensor: &Tensor) -> &[u8] {
     let (start, length) = memory(tensor);
     // SAFETY: the tensor's own memory, which lives as long as it and is written
     // through `bytes_mut` of an unshared one alone.
@@ -54,6 +65,10 @@ pub(crate) trait Value: Copy {
 
 impl Value for f32 {
     const KIND: Kind = Kind::Float;
+}
+
+impl Value for f64 {
+    const KIND: Kind = Kind::Double;
 }
 
 impl Value for i64 {

@@ -3,14 +3,17 @@
 use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
 
-use super::{Error, Group, IGNORED, peers::TIME};
+use super::{Error, Group, IGNORED};
+use crate::{ffi, parallel::tensor::TIME};
 
 /// Token ids of one micro-batch, `[batch, time]` each, i64.
 #[derive(Debug)]
 pub struct MicroBatch {
-    pub(super) inputs: Tensor,
-    pub(super) targets: Tensor,
-    pub(super) sequences: Sequences,
+    pub(crate) inputs: Tensor,
+    pub(crate) targets: Tensor,
+    pub(crate) sequences: Sequences,
+    /// `targets` in host memory, where counting them does not wait for the device.
+    host_targets: Tensor,
     counted: u64,
 }
 
@@ -26,7 +29,7 @@ pub enum Boundary {
 
 /// The sequences of a micro-batch, whole, whatever part of them a rank has.
 #[derive(Debug)]
-pub(super) struct Sequences {
+pub(crate) struct Sequences {
     time: i64,
     documents: Option<Documents>,
     device: Device,
@@ -34,13 +37,13 @@ pub(super) struct Sequences {
 
 /// Sequences that are several documents in a row.
 #[derive(Debug)]
-pub(super) struct Documents {
+pub(crate) struct Documents {
     /// Tokens of each, sample after sample.
-    pub(super) lengths: Vec<i64>,
+    pub(crate) lengths: Vec<i64>,
     /// Of each token its place in its document, `[batch, time]`.
     places: Tensor,
     /// Of each token the number of its document, `[batch, time]`.
-    pub(super) numbers: Tensor,
+    pub(crate) numbers: Tensor,
 }
 
 impl MicroBatch {
@@ -72,7 +75,8 @@ impl MicroBatch {
         let samples = Tensor::from_slice(ids).f_view([-1, time as i64 + 1])?;
         let part = |start| samples.f_narrow(1, start, time as i64)?.f_contiguous();
         let sequences = Sequences::whole(time as i64);
-        Ok(Self { inputs: part(0)?, targets: part(1)?, sequences, counted })
+        let (inputs, targets) = (part(0)?, part(1)?);
+        Ok(Self { inputs, host_targets: targets.shallow_clone(), targets, sequences, counted })
     }
 
     /// The same tokens, of which those of one document do not see those of another.
@@ -87,7 +91,7 @@ impl MicroBatch {
 
     /// The same where it is computed with.
     pub(crate) fn on(self, device: Device) -> Result<Self, Error> {
-        let there = |ids: &Tensor| Ok::<_, Error>(ids.f_to_device(device)?);
+        let there = |ids: &Tensor| upload(ids, device);
         let documents = self.sequences.documents.map(|documents| {
             let (places, numbers) = (there(&documents.places)?, there(&documents.numbers)?);
             Ok::<_, Error>(Documents { places, numbers, ..documents })
@@ -105,46 +109,58 @@ impl MicroBatch {
 
     /// This rank's part of each sequence: one chunk from the front, and its counterpart
     /// from the back. What counts is said of the whole.
-    pub(super) fn part_of(self, group: &Group) -> Result<Self, Error> {
+    pub(crate) fn part_of(self, group: &Group) -> Result<Self, Error> {
         let part = |ids: &Tensor| group.own_chunks(ids, TIME);
-        Ok(Self { inputs: part(&self.inputs)?, targets: part(&self.targets)?, ..self })
+        let (inputs, targets) = (part(&self.inputs)?, part(&self.targets)?);
+        Ok(Self { inputs, targets, host_targets: part(&self.host_targets)?, ..self })
     }
 
     /// Targets that count among those that are here.
-    pub(super) fn counted_here(&self) -> Result<i64, Error> {
-        Ok(self.targets.f_ne(IGNORED)?.f_sum(Kind::Int64)?.f_int64_value(&[])?)
+    pub(crate) fn counted_here(&self) -> Result<i64, Error> {
+        Ok(self.host_targets.f_ne(IGNORED)?.f_sum(Kind::Int64)?.f_int64_value(&[])?)
     }
+}
+
+/// Queues the upload of int64 ids, which travel as int32, without waiting for the device.
+fn upload(ids: &Tensor, device: Device) -> Result<Tensor, Error> {
+    if ids.device() == device {
+        return Ok(ids.shallow_clone());
+    }
+    let mut staged = ffi::cuda::pinned(ids.numel(), Kind::Int)?.f_view(&*ids.size())?;
+    staged.f_copy_(ids)?;
+    let (non_blocking, copy) = (true, false);
+    Ok(staged.f_to_device_(device, Kind::Int, non_blocking, copy)?.f_to_kind(Kind::Int64)?)
 }
 
 impl Sequences {
     /// One document each.
-    pub(super) fn whole(time: i64) -> Self {
+    pub(crate) fn whole(time: i64) -> Self {
         Self { time, documents: None, device: Device::Cpu }
     }
 
     /// The same for tokens that are elsewhere.
-    pub(super) fn on(self, device: Device) -> Self {
+    pub(crate) fn on(self, device: Device) -> Self {
         Self { device, ..self }
     }
 
     /// Tokens of a sequence.
-    pub(super) fn time(&self) -> i64 {
+    pub(crate) fn time(&self) -> i64 {
         self.time
     }
 
-    pub(super) fn documents(&self) -> Option<&Documents> {
+    pub(crate) fn documents(&self) -> Option<&Documents> {
         self.documents.as_ref()
     }
 
     /// Places in their documents of the tokens that this rank of a group has; none where
     /// they are those in the sequence.
-    pub(super) fn own_positions(&self, group: &Group) -> Result<Option<Tensor>, Error> {
+    pub(crate) fn own_positions(&self, group: &Group) -> Result<Option<Tensor>, Error> {
         let places = self.documents.as_ref().map(|documents| &documents.places);
         places.map(|places| group.own_chunks(places, TIME)).transpose()
     }
 
     /// The same, `[batch or 1, time]`, in any case.
-    pub(super) fn positions(&self, group: &Group) -> Result<Tensor, Error> {
+    pub(crate) fn positions(&self, group: &Group) -> Result<Tensor, Error> {
         if let Some(places) = self.own_positions(group)? {
             return Ok(places);
         }

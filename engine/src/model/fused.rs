@@ -20,11 +20,16 @@ pub(super) fn attention(
 ) -> Result<Tensor, Error> {
     let (size, groups) = (query.size(), key.size()[2]);
     if !suits(query) {
-        let [query, key, value] = [query, key, value].map(|x| x.f_transpose(1, 2));
+        // On a GPU only the 16-bit kernels take grouped heads. Float32 would fall back to unfused
+        // attention, which keeps time² scores for each head.
+        let repeats = query.device().is_cuda() && query.kind() == Kind::Float;
+        let heads = if repeats { size[2] } else { groups };
+        let [key, value] = [key, value].map(|x| repeat_heads(&x.f_transpose(1, 2)?, heads));
+        let query = query.f_transpose(1, 2)?;
         let (mask, dropout, causal) = (None::<&Tensor>, 0.0, true);
-        let (scale, grouped) = (None, groups != size[2]);
+        let (scale, grouped) = (None, heads != size[2]);
         let mixed = Tensor::f_scaled_dot_product_attention(
-            &query?, &key?, &value?, mask, dropout, causal, scale, grouped,
+            &query, &key?, &value?, mask, dropout, causal, scale, grouped,
         )?;
         return Ok(mixed.f_transpose(1, 2)?);
     }
@@ -47,6 +52,14 @@ pub(super) fn attention(
         Ok(vec![a, b, c])
     })?;
     Ok(out)
+}
+
+/// Repeats each head of `[batch, groups, time, head_dim]` until there are `heads`.
+fn repeat_heads(x: &Tensor, heads: i64) -> Result<Tensor, Error> {
+    match heads / x.size()[1] {
+        1 => Ok(x.shallow_clone()),
+        each => Ok(x.f_repeat_interleave_self_int(each, 1, None)?),
+    }
 }
 
 /// `silu(gate) · value` (SwiGLU, arXiv 2002.05202).
@@ -72,6 +85,7 @@ pub(super) fn rms_norm(x: &Tensor, weight: &Tensor, eps: f64) -> Result<Tensor, 
     if !suits(x) {
         return Ok(x.f_rms_norm(weight.size(), Some(&weight.f_to_kind(x.kind())?), eps)?);
     }
+    let weight = &weight.f_to_kind(x.kind())?;
     let kept = keep([x, weight])?;
     let mut out = like(&kept[0])?;
     let mut roots = room(&x.size()[..x.dim() - 1])?;

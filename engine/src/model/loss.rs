@@ -11,7 +11,7 @@ pub const IGNORED: i64 = -100;
 
 /// Sum of the cross entropies of logits `[batch, time, vocab]` over all targets
 /// `[batch, time]` that count, divided by `divisor`: a scalar of at least f32.
-pub(super) fn sum(
+pub(crate) fn sum(
     logits: &Tensor,
     targets: &Tensor,
     divisor: f64,

@@ -10,23 +10,16 @@
 //! There is one backward implementation for every placement (TRAJ-1): libtorch never
 //! accumulates into `.grad`; the caller receives each gradient once.
 
-mod batch;
-mod chain;
-mod cheap;
+pub(crate) mod batch;
 mod fused;
 mod gpt2;
 mod llama3;
-mod loss;
-mod pass;
-mod peers;
-mod products;
+pub(crate) mod loss;
 mod qwen3;
 pub mod registry;
-mod ring;
-mod rope;
-mod segment;
-mod unit;
-mod weights;
+pub(crate) mod rope;
+pub(crate) mod unit;
+pub(crate) mod weights;
 
 use std::fmt::Debug;
 
@@ -34,13 +27,17 @@ use tch::Tensor;
 
 pub use self::{
     batch::{Boundary, MicroBatch},
-    chain::Chain,
     loss::IGNORED,
-    pass::{Part, Pass},
-    peers::{Group, Peers},
     registry::{Family, Shape},
     rope::{Pairs, Rotary},
     unit::Unit,
+};
+pub use crate::{
+    autograd::{
+        chain::Chain,
+        pass::{Part, Pass},
+    },
+    parallel::tensor::{Group, Peers},
 };
 pub use job::{
     model::{Declaration, Facts, Initial, Outline, Split},
@@ -145,7 +142,7 @@ pub enum Error {
 }
 
 impl Error {
-    fn order(unit: usize, what: &'static str) -> Self {
+    pub(crate) fn order(unit: usize, what: &'static str) -> Self {
         Self::Order { unit, what }
     }
 

@@ -31,7 +31,7 @@ pub enum Pairs {
 
 /// The rotations of every position of a context, made when they are first needed.
 #[derive(Debug)]
-pub(super) struct Rotations {
+pub(crate) struct Rotations {
     context: usize,
     /// Angles are computed in f32 as PyTorch does, in f64 for references.
     kind: Kind,
@@ -63,19 +63,19 @@ impl Rotary {
 }
 
 impl Rotations {
-    pub(super) fn new(context: usize, compute: Kind, device: Device) -> Self {
+    pub(crate) fn new(context: usize, compute: Kind, device: Device) -> Self {
         let kind = if compute == Kind::Double { Kind::Double } else { Kind::Float };
         Self { context, kind, device, tables: RefCell::default() }
     }
 
     /// Number of positions.
-    pub(super) fn context(&self) -> usize {
+    pub(crate) fn context(&self) -> usize {
         self.context
     }
 
     /// Turns `[batch, time, heads, head_dim]` by `positions` `[batch, time]`; without any,
     /// a sequence from its first position on, or this rank's part of one that a group shares.
-    pub(super) fn turn(
+    pub(crate) fn turn(
         &self,
         x: &Tensor,
         rotary: &Rotary,
@@ -113,7 +113,7 @@ impl Rotations {
 
     /// What [`Self::turn`] multiplies a sequence of its own with, for kernels that do so:
     /// `[context, head_dim]`.
-    pub(super) fn angles(&self, rotary: &Rotary) -> Result<(Pairs, Tensor), Error> {
+    pub(crate) fn angles(&self, rotary: &Rotary) -> Result<(Pairs, Tensor), Error> {
         let [_, angles] = self.table(rotary)?;
         Ok((rotary.pairs, angles))
     }

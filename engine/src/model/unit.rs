@@ -1,32 +1,37 @@
 //! What the forward pass of a unit is written with: its weights by name, and what depends
 //! on other tokens or ranks.
 
-use tch::{Kind, Tensor};
+use std::cell::OnceCell;
 
-use super::{
-    Error, Peers, Rotary, batch::Sequences, cheap::Cheap, fused, peers::TIME, products::Products,
-    ring::attend, rope::Rotations, weights::Weights,
+use tch::{Device, Kind, Tensor};
+
+use super::{Error, Peers, Rotary, batch::Sequences, fused, rope::Rotations, weights::Weights};
+use crate::{
+    autograd::{deferred_wgrad::Products, selective_ac::Cheap},
+    parallel::{context::attend, tensor::TIME},
 };
 
 /// A unit at work on one micro-batch. Parameters are named by their module: `wq` has
 /// `wq.weight` and, if it is declared, `wq.bias`.
 #[derive(Debug)]
 pub struct Unit<'a> {
-    pub(super) weights: &'a Weights,
-    pub(super) peers: &'a Peers,
-    pub(super) sequences: &'a Sequences,
-    pub(super) rotations: &'a Rotations,
-    pub(super) kind: Kind,
-    pub(super) notes: Notes<'a>,
+    pub(crate) weights: &'a Weights,
+    pub(crate) peers: &'a Peers,
+    pub(crate) sequences: &'a Sequences,
+    pub(crate) rotations: &'a Rotations,
+    pub(crate) kind: Kind,
+    pub(crate) notes: Notes<'a>,
+    /// For each parameter, the float32 copy that [`Self::weight`] made of it.
+    pub(crate) widened: Vec<OnceCell<Tensor>>,
 }
 
 /// What the forward pass of a unit notes for its backward pass.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Notes<'a> {
+pub(crate) struct Notes<'a> {
     /// Where cheap results are computed again.
-    pub(super) cheap: Option<&'a Cheap>,
+    pub(crate) cheap: Option<&'a Cheap>,
     /// Where gradients of matrices come later than that of the input.
-    pub(super) products: Option<&'a Products>,
+    pub(crate) products: Option<&'a Products>,
 }
 
 impl Unit<'_> {
@@ -36,16 +41,27 @@ impl Unit<'_> {
         self.weights.unit().saturating_sub(1)
     }
 
-    /// A parameter as it is, `MODULE.weight`.
+    /// The parameter `MODULE.weight`, in at least float32. Under mixed precision its values are
+    /// rounded to the compute dtype.
     ///
     /// # Errors
     /// [`Error::Undeclared`], here and below; and what libtorch refuses.
     pub fn weight(&self, module: &str) -> Result<&Tensor, Error> {
+        let (place, weight) = self.parameter(module)?;
+        if !matches!(weight.kind(), Kind::BFloat16 | Kind::Half) {
+            return Ok(weight);
+        }
+        let widened = weight.f_to_kind(Kind::Float)?;
+        Ok(self.widened[place].get_or_init(|| widened))
+    }
+
+    /// A parameter in its own dtype, for any use but a matmul.
+    fn parameter(&self, module: &str) -> Result<(usize, &Tensor), Error> {
         let (place, weight) = self.weights.weight(module)?;
         if let Some(products) = self.notes.products {
             products.note_other(place);
         }
-        Ok(weight)
+        Ok((place, weight))
     }
 
     fn bias(&self, module: &str, kind: Kind) -> Result<Option<Tensor>, Error> {
@@ -133,7 +149,7 @@ impl Unit<'_> {
         if group.size() == 1 {
             return self.rows(module, ids);
         }
-        let count = self.weight(module)?.size()[0];
+        let count = self.parameter(module)?.1.size()[0];
         let row = ids.f_sub_scalar(group.rank() as i64 * count)?;
         let elsewhere = row.f_lt(0)?.f_logical_or(&row.f_ge(count)?)?.f_unsqueeze(-1)?;
         let own = self.rows(module, &row.f_clamp(0, count - 1)?)?;
@@ -146,7 +162,11 @@ impl Unit<'_> {
     /// As [`Self::weight`].
     pub fn rows(&self, module: &str, ids: &Tensor) -> Result<Tensor, Error> {
         let (no_padding, by_frequency, sparse) = (-1, false, false);
-        let weight = self.weight(module)?;
+        // The CPU kernel accumulates repeated ids in the table's dtype, CUDA's in float32.
+        let weight = match ids.device() {
+            Device::Cpu => self.weight(module)?,
+            _ => self.parameter(module)?.1,
+        };
         let rows = Tensor::f_embedding(weight, ids, no_padding, by_frequency, sparse)?;
         Ok(rows.f_to_kind(self.kind)?)
     }
@@ -156,7 +176,7 @@ impl Unit<'_> {
     /// # Errors
     /// As [`Self::weight`].
     pub fn rms_norm(&self, module: &str, x: &Tensor, eps: f64) -> Result<Tensor, Error> {
-        let weight = self.weight(module)?;
+        let weight = self.parameter(module)?.1;
         self.cheap(&[x, weight], move |of| fused::rms_norm(&of[0], &of[1], eps))
     }
 
@@ -165,7 +185,7 @@ impl Unit<'_> {
     /// # Errors
     /// As [`Self::weight`].
     pub fn layer_norm(&self, module: &str, x: &Tensor, eps: f64) -> Result<Tensor, Error> {
-        let weight = self.weight(module)?;
+        let weight = self.parameter(module)?.1;
         let bias = self.weights.find(module, "bias").map(|(_, bias)| bias);
         let of: Vec<_> = [x, weight].into_iter().chain(bias).collect();
         self.cheap(&of, move |of| {

@@ -73,6 +73,24 @@ impl AdamW {
         }
     }
 
+    /// The scalar parameters of the GPU kernel, in its order.
+    pub(super) fn kernel_arguments(&self, update: Update) -> (bool, [f32; 10]) {
+        let c = self.constants(update);
+        let constants = [
+            c.scale,
+            c.clip,
+            c.keep,
+            c.decay,
+            c.weight1,
+            c.beta2,
+            c.weight2,
+            c.root_correction2,
+            c.eps,
+            c.minus_step,
+        ];
+        (self.decoupled || c.decay == 0.0, constants)
+    }
+
     /// Scalars are computed in f64 and rounded once, as Python's are.
     fn constants<F: Float>(&self, update: Update<F>) -> Constants<F> {
         let round = |scalar: f64| F::from(scalar).unwrap_or_else(F::nan);

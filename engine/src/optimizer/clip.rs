@@ -1,5 +1,4 @@
-//! The global gradient norm and what it clips to (TRAJ-1, rule 7 of the
-//! arithmetic).
+//! The global gradient norm and what it clips to (TRAJ-1).
 //!
 //! The norm is a sum of squares over the fixed blocks of a [`Layout`], each
 //! summed in f64 in a fixed order, joined by the reduction [`tree`] over block

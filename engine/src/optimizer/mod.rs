@@ -1,5 +1,5 @@
-//! The optimizer: element-wise over flat f32 slices (TRAJ-1, rule 9 of the
-//! arithmetic), so that any shard of any cut gets the bits of the whole.
+//! The optimizer: element-wise over flat f32 slices (TRAJ-1),
+//! so that any shard of any cut gets the bits of the whole.
 //!
 //! [`schedule`] gives the learning rate of a step, [`clip`] the global gradient
 //! norm and the clipping coefficient, [`scaling`] the scale of losses in half precision,
@@ -15,6 +15,11 @@ pub use adamw::{AdamW, Update};
 pub use scaling::LossScale;
 pub use schedule::Schedule;
 pub use sgd::Sgd;
+
+use crate::{
+    device::{Flat, cuda},
+    model,
+};
 
 /// An optimizer.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,6 +43,28 @@ impl Rule {
         match self {
             Self::Adam(adam) => adam.apply(update, weights, exp_avg, exp_avg_sq, gradient),
             Self::Sgd(sgd) => sgd.apply(update, weights, exp_avg, gradient),
+        }
+    }
+
+    /// [`Self::apply`] wherever the buffers are. A GPU gives the CPU's bits.
+    pub(crate) fn apply_on_device(
+        &self,
+        update: Update,
+        [weights, exp_avg, exp_avg_sq]: &mut [Flat; 3],
+        gradient: &Flat,
+    ) -> Result<(), model::Error> {
+        let tch::Device::Cuda(index) = weights.device() else {
+            let (exp_avg, exp_avg_sq) = (exp_avg.values_mut(), exp_avg_sq.values_mut());
+            self.apply(update, weights.values_mut(), exp_avg, exp_avg_sq, gradient.values());
+            return Ok(());
+        };
+        let gpu = cuda::context(index)?;
+        match self {
+            Self::Adam(adam) => {
+                let (decoupled, constants) = adam.kernel_arguments(update);
+                gpu.adam([weights, exp_avg, exp_avg_sq, gradient], decoupled, constants)
+            }
+            Self::Sgd(sgd) => gpu.sgd([weights, exp_avg, gradient], sgd.constants(update)),
         }
     }
 }

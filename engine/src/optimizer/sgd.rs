@@ -31,13 +31,18 @@ impl Sgd {
             momentum.len() == weights.len() && gradient.len() == weights.len(),
             "weights, momentum and gradient are the same elements"
         );
-        let decay = if update.decay { self.weight_decay as f32 } else { 0.0 };
-        let (kept, step) = (self.momentum as f32, -update.lr as f32);
+        let [scale, clip, decay, kept, step] = self.constants(update);
         for ((w, m), g) in weights.iter_mut().zip(momentum).zip(gradient) {
-            let g = (g * update.scale) * update.clip + decay * *w;
+            let g = (g * scale) * clip + decay * *w;
             *m = *m * kept + g;
             *w += step * *m;
         }
+    }
+
+    /// The scalars of an update, in the order of the GPU kernel's parameters.
+    pub(super) fn constants(&self, update: Update) -> [f32; 5] {
+        let decay = if update.decay { self.weight_decay as f32 } else { 0.0 };
+        [update.scale, update.clip, decay, self.momentum as f32, -update.lr as f32]
     }
 }
 

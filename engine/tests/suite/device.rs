@@ -1,32 +1,65 @@
-//! What a GPU does to a model, shown on the processor: weights are copied for a step, and
-//! gradients handed back. Every sharding and pipeline ends with the bits of a run without
-//! copies (TRAJ-1).
+//! The engine's device options on the CPU. `chaos-tests/gpu` tests them on GPUs.
 
 use engine::{
-    Config, Device,
-    config::{Parallel, Parallelism, Recompute, Sharding},
+    Config, Device, Engine, Options,
+    config::{Parallel, Reduction, Sharding},
 };
 
 use crate::{
-    support::{config, dataset},
+    loopback::mesh,
+    support::{config, dataset, place, step, token},
     trajectory::quiet,
 };
 
 #[test]
-fn copies_of_weights_are_those_of_the_step() {
+#[expect(deprecated, reason = "released programs may name it")]
+fn apart_is_the_host() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let plain = config(folder.path());
-    let expected = quiet(&plain, 1);
-    let check = |sharding, stages, recompute, ranks| {
-        let mut config = Config { sharding, device: Device::Apart, ..plain.clone() };
-        let mesh = Parallel { stages, layers: 2, ..Parallel::default() };
-        config.parallelism = Parallelism { mesh, ..Parallelism::default() };
-        config.training.activation_checkpoint = recompute;
-        assert_eq!(quiet(&config, ranks), expected, "{sharding:?}, {stages} stages, {ranks} ranks");
+    assert_eq!(quiet(&Config { device: Device::Apart, ..plain.clone() }, 1), quiet(&plain, 1));
+}
+
+#[test]
+fn fast_reduction_gives_the_same_gradient_up_to_rounding() {
+    let folder = tempfile::tempdir().unwrap();
+    dataset(folder.path(), 20_000);
+    let norms = |reduction, sharding, shards, context, ranks| {
+        let mut config = Config { sharding, ..config(folder.path()) };
+        config.parallelism.mesh = Parallel { layers: 2, shards, context, ..Parallel::default() };
+        let mut options = Options::default();
+        options.reduction = reduction;
+        mesh(token(1), ranks, |comm| {
+            let mut engine = Engine::with_options(config.clone(), options).unwrap();
+            place(&mut engine, comm);
+            engine.initialize();
+            [(); 3].map(|()| step(&mut engine, comm).grad_norm)
+        })[0]
     };
-    check(Sharding::Replicated, 1, Recompute::Never, 1);
-    check(Sharding::Zero1, 1, Recompute::Every(1), 2);
-    check(Sharding::Zero3, 1, Recompute::Every(2), 3);
-    check(Sharding::Zero2, 2, Recompute::Never, 4);
+    let expected = norms(Reduction::Ordered, Sharding::Replicated, 0, 1, 1);
+    // Five micro-batches: unequal shares, short waves, and ranks without any.
+    for case @ (sharding, shards, context, ranks) in [
+        (Sharding::Replicated, 0, 1, 2),
+        (Sharding::Replicated, 0, 1, 6),
+        (Sharding::Zero1, 0, 2, 4),
+        (Sharding::Zero2, 0, 2, 4),
+        (Sharding::Zero3, 0, 1, 3),
+        (Sharding::Zero3, 2, 1, 4),
+    ] {
+        let fast = norms(Reduction::Fast, sharding, shards, context, ranks);
+        assert_ne!(fast, expected, "{case:?} adds in tree order");
+        let close =
+            fast.iter().zip(expected).all(|(fast, exact)| (fast / exact - 1.0).abs() < 1e-4);
+        assert!(close, "{case:?}: {fast:?} instead of {expected:?}");
+    }
+}
+
+#[test]
+fn a_state_beyond_the_address_space_is_an_error() {
+    let mut config = config(std::path::Path::new("unused"));
+    (config.model.dim, config.model.vocab_size) = (1 << 16, 1 << 30);
+    let mut engine = Engine::new(config).unwrap();
+    let error = engine.try_initialize().unwrap_err();
+    assert!(error.is_out_of_memory(), "{error}");
+    assert_eq!(engine.position(), None);
 }

@@ -26,7 +26,7 @@ pub(crate) struct Loopback {
     meeting: Arc<Meeting>,
     /// Meshes split off so far.
     children: usize,
-    /// The broadcast of this number from now on arrives with a bit flipped.
+    /// The non-empty all-to-all of this number from now on arrives with a bit flipped.
     pub(crate) flip: Option<usize>,
     /// What ended, in meshes split off too.
     pub(crate) ended: Arc<Ended>,
@@ -37,6 +37,8 @@ pub(crate) struct Loopback {
 pub(crate) struct Ended {
     pub(crate) gathers: AtomicUsize,
     pub(crate) sums: AtomicUsize,
+    /// Bytes that arrived by all-to-all.
+    pub(crate) received: AtomicUsize,
 }
 
 /// Where ranks meet: all bring bytes, all take everybody's.
@@ -218,6 +220,11 @@ impl Communicator for Loopback {
                 rest = after;
             }
         }
+        self.ended.received.fetch_add(receive.len(), Ordering::Relaxed);
+        if let Some(byte) = receive.get_mut(receive.len() / 2) {
+            *byte ^= u8::from(self.flip == Some(0));
+            self.flip = self.flip.and_then(|left| left.checked_sub(1));
+        }
         Ok(())
     }
 
@@ -298,13 +305,6 @@ impl Communicator for Loopback {
         let buffer = buffer.host()?;
         let own = if self.rank == root { buffer.to_vec() } else { Vec::new() };
         buffer.copy_from_slice(&self.meet(own, deadline)?[root]);
-        self.flip = match (self.flip, buffer.first_mut()) {
-            (Some(0), Some(byte)) => {
-                *byte ^= 1;
-                None
-            }
-            (left, _) => left.map(|left| left.saturating_sub(1)),
-        };
         Ok(())
     }
 

@@ -269,20 +269,50 @@ fn state_that_arrives_damaged_is_nobodys() {
     // HEAL-1
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
-    let config = config(folder.path());
-    // Progress, weights, first moments, second moments, digest.
-    for broadcast in 1..5 {
+    let mut config = config(folder.path());
+    // Large enough for three rounds.
+    config.model.vocab_size = 12_000;
+    for round in 0..3 {
         let outcomes = mesh(token(1), 2, |comm| {
             let mut engine = enter(&config, comm);
             if comm.rank() == 0 {
                 engine.initialize();
             } else {
-                comm.flip = Some(broadcast);
+                comm.flip = Some(round);
             }
             let sources = [Source { rank: 0, shard: Shard::WHOLE }];
             let synced = engine.sync(comm, &sources, &[1], deadline());
             (synced.map_err(|error| error.peer()), engine.position())
         });
-        assert_eq!(outcomes, [(Ok(()), Some(Step(0))), (Err(Some(0)), None)], "{broadcast}");
+        assert_eq!(outcomes, [(Ok(()), Some(Step(0))), (Err(Some(0)), None)], "{round}");
     }
+}
+
+#[test]
+fn a_rank_receives_only_what_it_lacks() {
+    let folder = tempfile::tempdir().unwrap();
+    dataset(folder.path(), 20_000);
+    let mut config = Config { sharding: Sharding::Zero3, ..config(folder.path()) };
+    // Large enough for several rounds.
+    config.model.vocab_size = 24_000;
+    let mut solo = Solo::new(token(1));
+    let mut whole = enter(&config, &solo);
+    whole.initialize();
+    let expected = whole.digests(&mut solo, deadline()).unwrap();
+    let source = |index| Source { rank: index, shard: Shard { index, of: 2, stages: 1 } };
+    let shares = mesh(token(2), 3, |comm| {
+        let mut engine = Engine::new(config.clone()).unwrap();
+        if comm.rank() < 2 {
+            engine.enter(token(1), comm.rank(), 1, &Shares::even(5, 2)).unwrap();
+            engine.initialize();
+        }
+        place(&mut engine, comm);
+        engine.sync(comm, &[source(0), source(1)], &[2], deadline()).unwrap();
+        let received = comm.ended.received.load(std::sync::atomic::Ordering::Relaxed);
+        assert_eq!(engine.digests(comm, deadline()).unwrap(), expected);
+        received as f64 / (12 * engine.shard_elements()) as f64
+    });
+    // From halves to thirds: the first rank has all of its third, the second half of it.
+    assert_eq!((shares[0], shares[2]), (0.0, 1.0));
+    assert!((shares[1] - 0.5).abs() < 0.02, "{shares:?}");
 }

@@ -17,7 +17,7 @@ use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Solo}
 use uuid::Uuid;
 
 use super::group::Seen;
-use crate::settings::engine_config;
+use crate::settings::{engine_config, options};
 
 /// Arguments of a rank.
 #[derive(Clone, Debug, Args)]
@@ -51,11 +51,12 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
     let mut comm = connect(token, rank)?;
     // libtorch is awake after this, and has what it needs without any state.
     engine::arithmetic_digest(Device::Host).map_err(|error| error.to_string())?;
-    let mut engine = Engine::new(engine_config(&config, micro_batches)?).map_err(text)?;
+    let mut engine = Engine::with_options(engine_config(&config, micro_batches)?, options(&config))
+        .map_err(text)?;
     let shares = Shares::even(micro_batches, mesh.degree());
     let watch = watch.then(Watch::start);
     engine.enter(token, rank, mesh.width(), &shares).map_err(text)?;
-    engine.initialize();
+    engine.try_initialize().map_err(text)?;
     for line in std::io::stdin().lines() {
         let line = line.map_err(|error| error.to_string())?;
         let count: u64 = line.trim().parse().map_err(|error| format!("{line}: {error}"))?;

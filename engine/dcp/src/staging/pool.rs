@@ -23,6 +23,23 @@ impl Buffers {
         Ok(Self(Arc::new(Pool::new(count, bytes, lock)?)))
     }
 
+    /// Like [`Self::new`], and calls `pin` on each buffer, for example to register it with a GPU.
+    /// What `pin` returns is dropped before the memory is unmapped.
+    ///
+    /// # Errors
+    /// When memory cannot be allocated or pinned.
+    pub fn pinned<Guard: Send + 'static>(
+        count: usize,
+        bytes: usize,
+        mut pin: impl FnMut(&mut [u8]) -> std::io::Result<Guard>,
+    ) -> Result<Self, Error> {
+        let mut pool = Pool::new(count, bytes, false)?;
+        let guards: Result<Vec<_>, _> = pool.free().iter_mut().map(|buffer| pin(buffer)).collect();
+        let guards = guards.map_err(|source| Error::Memory { bytes, source })?;
+        pool._pins = Some(Mutex::new(Box::new(guards)));
+        Ok(Self(Arc::new(pool)))
+    }
+
     /// Bytes of a buffer.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -45,6 +62,8 @@ impl Buffers {
 
 /// The buffers, some of which are taken.
 pub(super) struct Pool {
+    // Declared first, so that it is dropped before the buffers.
+    _pins: Option<Mutex<Box<dyn Send>>>,
     free: Mutex<Vec<MmapMut>>,
     returned: Condvar,
     count: usize,
@@ -66,7 +85,7 @@ impl Pool {
             Ok(buffer)
         };
         let free = std::iter::repeat_with(buffer).take(count).collect::<Result<_, _>>()?;
-        Ok(Self { free: Mutex::new(free), returned: Condvar::new(), count, bytes })
+        Ok(Self { _pins: None, free: Mutex::new(free), returned: Condvar::new(), count, bytes })
     }
 
     /// A free buffer, when there is one or `wait` says to wait for it.

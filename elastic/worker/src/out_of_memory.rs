@@ -1,0 +1,39 @@
+//! The one message for a failed allocation: what was asked for, and which keys reduce it.
+
+use elastic::config::{Config, schema::ComputePrecision};
+use engine::config::{Recompute, Sharding};
+
+/// Bytes of one parameter: master weight, two moments and gradient, all float32.
+const STATE_BYTES: f64 = 16.0;
+
+/// Explains the allocator's `cause` for a rank that owns `parameters` parameters.
+pub(crate) fn explain(cause: &str, parameters: usize, config: &Config) -> String {
+    let on_gpu = cause.contains("CUDA");
+    // libtorch goes on with advice for Python programs.
+    let cause = cause.split(" If reserved but").next().unwrap_or(cause);
+    let start = ["CUDA out of memory", "can't allocate"].iter().find_map(|text| cause.find(text));
+    let cause = cause[start.unwrap_or(0)..].trim_end_matches(['.', ' ']);
+
+    let training = &config.training;
+    let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
+    let remedies = [
+        (config.sharding() != Sharding::Zero3, "set parallelism.sharding = \"FULL_SHARD\""),
+        (config.sharding() != Sharding::Replicated, "shard over more nodes (--min-nodes)"),
+        (config.recompute() != Recompute::Every(1), "set activation_checkpoint.mode = \"full\""),
+        (on_gpu && is_float32, "set training.mixed_precision_param = \"bfloat16\""),
+        (on_gpu && !training.enable_cpu_offload, "set training.enable_cpu_offload = true"),
+        (!on_gpu && training.enable_cpu_offload, "set training.enable_cpu_offload = false"),
+        (training.local_batch_size > 1, "lower training.local_batch_size"),
+    ];
+    let remedies = remedies.iter().filter(|(helps, _)| *helps).map(|(_, remedy)| *remedy);
+    format!(
+        "out of {} memory: {cause}. This rank owns {parameters} parameters ({:.1} MiB with their \
+         gradients and optimizer state) and computes micro-batches of {} × {} tokens. To need less, \
+         {}, or lower training.seq_len; `elastic plan` predicts the memory of each choice",
+        if on_gpu { "GPU" } else { "host" },
+        parameters as f64 * STATE_BYTES / f64::from(1 << 20),
+        training.local_batch_size,
+        training.seq_len,
+        remedies.collect::<Vec<_>>().join(", "),
+    )
+}

@@ -1,0 +1,280 @@
+//! The units of a model, one behind the other, over weights of the caller.
+
+use std::cell::OnceCell;
+
+use job::{model::Footprint, recompute::Keeps};
+use tch::{Kind, Tensor};
+
+use crate::{
+    Config, Device,
+    config::Reduction,
+    layout::Layout,
+    model::{
+        Error, MicroBatch, Model, Part, Pass, Peers, Recompute, Shape, Unit, batch::Sequences,
+        loss, registry, rope::Rotations, unit::Notes, weights::Weights,
+    },
+};
+
+/// A model with its weights, which are views into memory of the caller.
+#[derive(Debug)]
+pub struct Chain {
+    model: Box<dyn Model>,
+    /// Of each unit.
+    weights: Vec<Weights>,
+    device: Device,
+    /// Why [`Self::on`] failed, for the first pass to report.
+    failure: Option<String>,
+    pub(super) dim: usize,
+    vocab_size: usize,
+    pub(super) compute: Kind,
+    /// What each block keeps between its passes.
+    pub(super) keeps: Vec<Keeps>,
+    rotations: Rotations,
+}
+
+impl Chain {
+    /// The model of a shape over `tensors`, one for each parameter that it declares, for
+    /// sequences of at most `context` tokens. Forward and backward compute in
+    /// `compute`; gradients have the kind of the parameters.
+    ///
+    /// # Errors
+    /// When there is no such model, or the tensors do not fit it.
+    pub fn new(
+        shape: &Shape,
+        tensors: Vec<Tensor>,
+        context: usize,
+        compute: Kind,
+        recompute: Recompute,
+    ) -> Result<Self, Error> {
+        let model = registry::build(shape)?;
+        let whole = Layout::new(model.outline().parameters());
+        let whole = whole.map_err(|error| Error::torch(&error.to_string()))?;
+        let keeps = recompute.blocks(&Footprint::of(&model.outline()), 1);
+        let params = whole.params();
+        if params.len() != tensors.len() {
+            return Err(Error::Count { declared: params.len(), given: tensors.len() });
+        }
+        for (param, tensor) in params.iter().zip(&tensors) {
+            let given: Vec<usize> = tensor.size().iter().map(|&d| d as usize).collect();
+            if given != param.shape {
+                let (name, declared) = (param.name.clone(), param.shape.clone());
+                return Err(Error::ShapeMismatch { name, declared, given });
+            }
+        }
+        Self::unbound(model, Device::Host, context, compute, keeps).with_weights(tensors)
+    }
+
+    /// The model of a configuration. A unit runs only after [`Self::bind`].
+    pub(crate) fn of(config: &Config) -> Result<Self, Error> {
+        let (model, training) = (registry::build(&config.model)?, &config.training);
+        let footprint = Footprint::of(&model.outline());
+        let keeps =
+            training.activation_checkpoint.blocks(&footprint, config.parallelism.mesh.tensor);
+        Ok(Self::unbound(model, config.device, training.seq_len, training.dtype.kind(), keeps))
+    }
+
+    fn unbound(
+        model: Box<dyn Model>,
+        device: Device,
+        context: usize,
+        compute: Kind,
+        keeps: Vec<Keeps>,
+    ) -> Self {
+        let outline = model.outline();
+        let units = (0..).zip(outline.units());
+        Self {
+            weights: units.map(|(unit, declared)| Weights::unbound(unit, declared)).collect(),
+            device,
+            failure: None,
+            dim: outline.facts.dim,
+            vocab_size: outline.facts.vocab_size,
+            compute,
+            keeps,
+            rotations: Rotations::new(context, compute, device.torch()),
+            model,
+        }
+    }
+
+    /// Binds all units: one tensor for each parameter, in declared order.
+    pub(crate) fn with_weights(mut self, tensors: Vec<Tensor>) -> Result<Self, Error> {
+        let mut tensors = tensors.into_iter();
+        for weights in &mut self.weights {
+            weights.bind(tensors.by_ref().take(weights.count()).collect())?;
+        }
+        Ok(self)
+    }
+
+    /// Gives a unit its parameters, or their tensor-parallel shards.
+    pub(crate) fn bind(&mut self, unit: usize, tensors: Vec<Tensor>) -> Result<(), Error> {
+        self.weights[unit].bind(tensors)
+    }
+
+    pub(crate) fn unbind(&mut self) {
+        self.weights.iter_mut().for_each(Weights::unbind);
+    }
+
+    /// The same model on `device`, with a copy of the weights that are elsewhere.
+    #[must_use]
+    pub fn on(mut self, device: Device) -> Self {
+        let copy = |tensor: &Tensor| tensor.f_detach()?.f_to_device(device.torch());
+        let copied = device.select(Reduction::Ordered).and_then(|()| {
+            self.weights.iter_mut().try_for_each(|weights| {
+                weights.bind(weights.all().into_iter().map(copy).collect::<Result<_, _>>()?)
+            })
+        });
+        let rotations = Rotations::new(self.context(), self.compute, device.torch());
+        Self { device, failure: copied.err().map(|error| error.to_string()), rotations, ..self }
+    }
+
+    /// Forward and backward of one micro-batch. Returns the sum of the losses
+    /// over its targets, divided by `divisor`; `take(p, gradient)` receives the
+    /// gradient of that for each parameter `p` once, in declared order, contiguous, the
+    /// last unit first.
+    ///
+    /// # Errors
+    /// [`Error::Aborted`] as soon as `abort` says so at a block boundary.
+    pub fn forward_backward(
+        &self,
+        batch: MicroBatch,
+        divisor: f64,
+        abort: &dyn Fn() -> bool,
+        take: &mut dyn FnMut(usize, &Tensor) -> Result<(), Error>,
+    ) -> Result<f64, Error> {
+        let mut pass = Pass::new(batch.on(self.device.torch())?, divisor, Peers::default())?;
+        for unit in 0..self.units() {
+            poll(abort)?;
+            self.forward(unit, &mut pass)?;
+        }
+        for unit in (0..self.units()).rev() {
+            poll(abort)?;
+            self.backward(unit, &mut pass, Part::Both, take)?;
+        }
+        Ok(pass.read_loss()?.unwrap_or_default())
+    }
+
+    /// The loss of [`Self::forward_backward`] alone, without a graph.
+    ///
+    /// # Errors
+    /// [`Error::Aborted`] as soon as `abort` says so at a block boundary.
+    pub fn loss(
+        &self,
+        batch: MicroBatch,
+        divisor: f64,
+        abort: &dyn Fn() -> bool,
+    ) -> Result<f64, Error> {
+        let mut pass = Pass::new(batch.on(self.device.torch())?, divisor, Peers::default())?;
+        for unit in 0..self.units() {
+            poll(abort)?;
+            self.evaluate(unit, &mut pass)?;
+        }
+        Ok(pass.read_loss()?.unwrap_or_default())
+    }
+
+    /// Logits after each of `ids`, `[time, vocab_size]`, without a graph.
+    ///
+    /// # Errors
+    /// When the sequence exceeds the context or has an unknown token.
+    pub fn logits(&self, ids: &[i64]) -> Result<Tensor, Error> {
+        let _no_graph = tch::no_grad_guard();
+        let vocab_size = self.vocab_size;
+        if let Some(&id) = ids.iter().find(|&&id| !(0..vocab_size as i64).contains(&id)) {
+            return Err(Error::Token { id, vocab_size });
+        }
+        let device = self.device.torch();
+        let (sequences, alone) = (Sequences::whole(ids.len() as i64).on(device), Peers::default());
+        self.check_context(&sequences)?;
+        let last = self.units() - 1;
+        let unit = |index| self.unit(index, &sequences, &alone, Notes::default());
+        let ids = Tensor::from_slice(ids).f_unsqueeze(0)?.f_to_device(device)?;
+        let first = self.model.embed(&unit(0)?, &ids)?;
+        let hidden = (1..last).try_fold(first, |x, block| self.model.block(&unit(block)?, &x))?;
+        let logits = self.model.head(&unit(last)?, &hidden)?.f_squeeze_dim(0)?;
+        Ok(logits.f_to_device(tch::Device::Cpu)?)
+    }
+
+    /// Longest sequence, in tokens.
+    #[must_use]
+    pub fn context(&self) -> usize {
+        self.rotations.context()
+    }
+
+    /// Number of units.
+    #[must_use]
+    pub fn units(&self) -> usize {
+        self.weights.len()
+    }
+
+    /// The parameters of a unit, by their numbers in declared order.
+    #[must_use]
+    pub fn unit_parameters(&self, unit: usize) -> std::ops::Range<usize> {
+        let start = self.weights[..unit].iter().map(Weights::count).sum();
+        start..start + self.weights[unit].count()
+    }
+
+    /// The weights of a unit, in declared order.
+    pub(crate) fn unit_weights(&self, unit: usize) -> Result<Vec<&Tensor>, Error> {
+        Ok(self.bound(unit)?.all())
+    }
+
+    fn bound(&self, unit: usize) -> Result<&Weights, Error> {
+        match (&self.failure, &self.weights[unit]) {
+            (Some(failure), _) => Err(Error::torch(failure)),
+            (None, weights) if weights.is_bound() => Ok(weights),
+            (None, _) => Err(Error::order(unit, "before its weights are gathered")),
+        }
+    }
+
+    pub(crate) fn embed(&self, batch: &MicroBatch, peers: &Peers) -> Result<Tensor, Error> {
+        self.check_context(&batch.sequences)?;
+        let unit = self.unit(0, &batch.sequences, peers, Notes::default())?;
+        self.model.embed(&unit, &batch.inputs)
+    }
+
+    /// Unit `unit`, which is a block.
+    pub(crate) fn block(
+        &self,
+        unit: usize,
+        x: &Tensor,
+        batch: &MicroBatch,
+        peers: &Peers,
+        notes: Notes<'_>,
+    ) -> Result<Tensor, Error> {
+        self.model.block(&self.unit(unit, &batch.sequences, peers, notes)?, x)
+    }
+
+    /// The head, and the sum of the cross entropies over all targets that count, divided by
+    /// `divisor`: a scalar of at least f32.
+    pub(crate) fn head_loss(
+        &self,
+        x: &Tensor,
+        batch: &MicroBatch,
+        divisor: f64,
+        peers: &Peers,
+        notes: Notes<'_>,
+    ) -> Result<Tensor, Error> {
+        let unit = self.unit(self.units() - 1, &batch.sequences, peers, notes)?;
+        let logits = self.model.head(&unit, x)?;
+        loss::sum(&logits, &batch.targets, divisor, peers)
+    }
+
+    fn unit<'a>(
+        &'a self,
+        index: usize,
+        sequences: &'a Sequences,
+        peers: &'a Peers,
+        notes: Notes<'a>,
+    ) -> Result<Unit<'a>, Error> {
+        let (weights, rotations, kind) = (self.bound(index)?, &self.rotations, self.compute);
+        let widened = (0..weights.count()).map(|_| OnceCell::new()).collect();
+        Ok(Unit { weights, peers, sequences, rotations, kind, notes, widened })
+    }
+
+    fn check_context(&self, sequences: &Sequences) -> Result<(), Error> {
+        let (given, context) = (sequences.time() as usize, self.context());
+        if given > context { Err(Error::Context { context, given }) } else { Ok(()) }
+    }
+}
+
+fn poll(abort: &dyn Fn() -> bool) -> Result<(), Error> {
+    if abort() { Err(Error::Aborted) } else { Ok(()) }
+}

@@ -1,0 +1,106 @@
+//! The canary: a fixed training step whose digest nodes compare before they train together (CG).
+//! Mixed CPU or GPU models would otherwise break TRAJ-1 silently. It also loads the GPU kernels
+//! before any collective can block that.
+
+use sha2::{Digest, Sha256};
+use tch::{Kind, Tensor};
+
+use super::{Flat, cuda};
+use crate::{
+    Device,
+    config::{Dtype, Reduction},
+    ffi,
+    layout::Declaration,
+    model::{Chain, Error, MicroBatch, Recompute, Shape},
+    optimizer::{AdamW, Rule, Update},
+    random::Stream,
+};
+
+/// Long enough for vector bodies and tails of every kernel of a block.
+const TIME: usize = 67;
+
+/// [`canary_digest`] for a float32 job.
+///
+/// # Errors
+/// When libtorch refuses.
+pub fn arithmetic_digest(device: Device) -> Result<[u8; 32], Error> {
+    canary_digest(device, Dtype::Float32)
+}
+
+/// SHA-256 of the loss and the updated weights after one forward, backward and optimizer step of
+/// a small model in `dtype`. It costs tens of milliseconds.
+///
+/// A GPU's digest also covers its model, its number of SMs and the cuBLAS version, by which
+/// kernels for larger matrices are chosen. Call it before creating an engine: it switches the
+/// process to deterministic kernels.
+///
+/// # Errors
+/// When libtorch or the driver fails.
+pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
+    device.select(Reduction::Ordered)?;
+    let (n_heads, n_kv_heads, multiple_of) = (4, 2, 32);
+    let shape =
+        Shape { dim: 96, n_layers: 1, n_heads, n_kv_heads, multiple_of, ..Shape::default() };
+    let parameters = shape.outline()?.parameters();
+    let model = |kind| {
+        let tensors = parameters.iter().map(|param| initial(param)?.shaped(&param.shape));
+        let tensors = tensors.collect::<Result<_, _>>()?;
+        Ok::<_, Error>(Chain::new(&shape, tensors, TIME, kind, Recompute::Never)?.on(device))
+    };
+    let draws = Stream::generate(0);
+    let ids: Vec<i64> = (0..2 * (TIME as u64 + 1)).map(|i| (draws.bits(i) % 256) as i64).collect();
+    let batch = || MicroBatch::new(&ids, TIME, shape.vocab_size);
+    let never = || false;
+
+    let mut updated = vec![Vec::new(); parameters.len()];
+    let mut take = |param: usize, gradient: &Tensor| {
+        updated[param] = update(&initial(&parameters[param])?, &Flat::of(gradient)?)?;
+        Ok(())
+    };
+    let loss = model(dtype.kind())?.forward_backward(batch()?, 1.0, &never, &mut take)?;
+    let mut hash = Sha256::new().chain_update(loss.to_le_bytes());
+    updated.iter().flatten().for_each(|weight| hash.update(weight.to_le_bytes()));
+    if let Device::Gpu(index) = device {
+        let gpu = &cuda::context(index)?.properties;
+        let cublas = ffi::cuda::cublas_version();
+        hash.update(job::codec::encode(&(&gpu.name, gpu.multiprocessors, gpu.capability, cublas)));
+    } else {
+        // Stored jobs have this in their digest.
+        hash.update(model(Kind::BFloat16)?.loss(batch()?, 1.0, &never)?.to_le_bytes());
+    }
+    Ok(hash.finalize().into())
+}
+
+fn initial(param: &Declaration) -> Result<Flat, Error> {
+    let mut values = Flat::empty(param.shape.iter().product(), Kind::Float, tch::Device::Cpu)?;
+    Stream::parameter(0, &param.name).fill_normal(0, 0.0, 0.1, values.values_mut());
+    Ok(values)
+}
+
+/// The weights after a first AdamW step on the gradient's device.
+fn update(weights: &Flat, gradient: &Flat) -> Result<Vec<f32>, Error> {
+    let adamw = AdamW { beta1: 0.9, beta2: 0.95, eps: 1e-8, weight_decay: 0.1, decoupled: true };
+    let update = Update { lr: 1e-3, number: 1, scale: 0.5, clip: 0.25, decay: true };
+    let zeros = || Flat::empty(weights.len(), Kind::Float, gradient.device())?.filled(0.0);
+    let mut state = [weights.to_device(gradient.device())?, zeros()?, zeros()?];
+    Rule::Adam(adamw).apply_on_device(update, &mut state, gradient)?;
+    Ok(state[0].to_device(tch::Device::Cpu)?.values().to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_agrees_with_itself_on_any_thread() {
+        let digest = || arithmetic_digest(Device::Host).expect("libtorch computes");
+        assert_eq!(digest(), std::thread::spawn(digest).join().expect("no panic"));
+    }
+
+    #[test]
+    fn the_canary_trains_in_the_dtype_of_the_job() {
+        let [single, brain, half] = [Dtype::Float32, Dtype::Bfloat16, Dtype::Float16]
+            .map(|dtype| canary_digest(Device::Host, dtype).expect("libtorch computes"));
+        assert!(single != brain && brain != half && half != single);
+    }
+}

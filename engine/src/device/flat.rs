@@ -1,0 +1,174 @@
+//! One-dimensional buffers on any device.
+
+use std::ops::Range;
+
+use tch::{Device, Kind, Tensor};
+use transport::collective::{self, View, ViewMut};
+
+use crate::{ffi, model::Error};
+
+/// cuBLASLt chooses kernels by the alignment of their operands, up to this many bytes.
+const ALIGNMENT: usize = 256;
+
+/// Elements that cross between host and GPU at a time, which bounds pinned memory.
+const STAGED: usize = 16 << 20;
+
+/// A contiguous 1-D tensor outside any autograd graph.
+///
+/// [`Self::slice`] shares memory, as a tensor view does. Callers never write through one handle
+/// while they borrow the same elements from another, or while a collective uses them.
+#[derive(Debug)]
+pub(crate) struct Flat(Tensor);
+
+impl Flat {
+    /// Uninitialized memory.
+    pub(crate) fn empty(length: usize, kind: Kind, device: Device) -> Result<Self, Error> {
+        Ok(Self(Tensor::f_empty([length as i64], (kind, device))?))
+    }
+
+    /// Uninitialized memory for a range of the layout. Each element is aligned as it would be in
+    /// a buffer of the whole layout, so no matmul depends on the bucketing (TRAJ-1).
+    pub(crate) fn for_range(
+        range: &Range<usize>,
+        kind: Kind,
+        device: Device,
+    ) -> Result<Self, Error> {
+        let lead = range.start % (ALIGNMENT / kind.elt_size_in_bytes());
+        Self::empty(lead + range.len(), kind, device)?.slice(lead..lead + range.len())
+    }
+
+    /// The elements of a tensor, without a copy if it is contiguous.
+    pub(crate) fn of(tensor: &Tensor) -> Result<Self, Error> {
+        Ok(Self(tensor.f_detach()?.f_contiguous()?.f_view([-1])?))
+    }
+
+    /// A copy of `parts`, end to end.
+    pub(crate) fn concat(parts: &[Self], kind: Kind, device: Device) -> Result<Self, Error> {
+        if parts.is_empty() {
+            return Self::empty(0, kind, device);
+        }
+        let tensors: Vec<_> = parts.iter().map(Self::tensor).collect();
+        Ok(Self(Tensor::f_cat(&tensors, 0)?.f_to_kind(kind)?))
+    }
+
+    pub(crate) fn filled(mut self, value: f64) -> Result<Self, Error> {
+        Ok(Self(self.0.f_fill_(value)?))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.numel()
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        self.0.kind()
+    }
+
+    pub(crate) fn device(&self) -> Device {
+        self.0.device()
+    }
+
+    pub(crate) fn address(&self) -> u64 {
+        self.0.data_ptr() as u64
+    }
+
+    pub(crate) fn tensor(&self) -> &Tensor {
+        &self.0
+    }
+
+    /// The same memory as a tensor of `shape` that is not a view for autograd.
+    pub(crate) fn shaped(&self, shape: &[usize]) -> Result<Tensor, Error> {
+        let shape: Vec<i64> = shape.iter().map(|&size| size as i64).collect();
+        Ok(self.0.f_view(&*shape)?.f_detach()?)
+    }
+
+    pub(crate) fn slice(&self, range: Range<usize>) -> Result<Self, Error> {
+        Ok(Self(self.0.f_narrow(0, range.start as i64, range.len() as i64)?))
+    }
+
+    /// Consecutive slices, as long as each of `like`.
+    pub(crate) fn split_like(&self, like: &[Self]) -> Result<Vec<Self>, Error> {
+        let mut end = 0;
+        let next = |part: &Self| {
+            end += part.len();
+            self.slice(end - part.len()..end)
+        };
+        like.iter().map(next).collect()
+    }
+
+    /// Adds `other`, which may have a narrower dtype, with one rounding for each element.
+    pub(crate) fn add(&mut self, other: &Self) -> Result<(), Error> {
+        _ = self.0.f_add_(&other.0)?;
+        Ok(())
+    }
+
+    /// Copies and casts. A copy between host and GPU goes through pinned memory and blocks.
+    pub(crate) fn copy_from(&mut self, other: &Self) -> Result<(), Error> {
+        assert_eq!(self.len(), other.len(), "a copy does not broadcast");
+        if self.device() == other.device() {
+            return Ok(self.0.f_copy_(&other.0)?);
+        }
+        for start in (0..self.len()).step_by(STAGED) {
+            let range = start..self.len().min(start + STAGED);
+            let mut staged = ffi::cuda::pinned(range.len(), self.kind())?;
+            staged.f_copy_(&other.slice(range.clone())?.0)?;
+            self.slice(range)?.0.f_copy_(&staged)?;
+        }
+        Ok(())
+    }
+
+    /// The same elements on `device`, copied only if they are elsewhere.
+    pub(crate) fn to_device(&self, device: Device) -> Result<Self, Error> {
+        if self.device() == device {
+            return Ok(Self(self.0.shallow_clone()));
+        }
+        let mut copy = Self::empty(self.len(), self.kind(), device)?;
+        copy.copy_from(self)?;
+        Ok(copy)
+    }
+
+    /// Overwrites the elements with what `write` puts into a host buffer of the same length.
+    pub(crate) fn write_on_host<E: From<Error>>(
+        &mut self,
+        write: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if self.device() == Device::Cpu {
+            return write(self);
+        }
+        let mut staged = Self(ffi::cuda::pinned(self.len(), self.kind())?);
+        write(&mut staged)?;
+        Ok(self.0.f_copy_(&staged.0).map_err(Error::from)?)
+    }
+
+    /// Copies the elements into host memory. If that is `pinned`, a GPU writes it directly.
+    pub(crate) fn read_into(&self, out: &mut [u8], pinned: bool) -> Result<(), Error> {
+        assert_eq!(out.len(), self.len() * self.kind().elt_size_in_bytes());
+        let (start, size) = (out.as_mut_ptr(), [self.len() as i64]);
+        // SAFETY: `out` has this size, and both copies end before this function returns.
+        let mut out =
+            Self(unsafe { Tensor::f_from_blob(start, &size, &[], self.kind(), Device::Cpu) }?);
+        if pinned { Ok(out.0.f_copy_(&self.0)?) } else { out.copy_from(self) }
+    }
+
+    /// The elements of a host buffer.
+    pub(crate) fn values<T: ffi::Value>(&self) -> &[T] {
+        ffi::values(&self.0)
+    }
+
+    pub(crate) fn values_mut<T: ffi::Value>(&mut self) -> &mut [T] {
+        ffi::values_mut(&mut self.0)
+    }
+
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
+        ffi::bytes_mut(&mut self.0)
+    }
+
+    /// The input of a collective.
+    pub(crate) fn view(&self) -> Result<View<'_>, collective::Error> {
+        ffi::view(&self.0)
+    }
+
+    /// The output of a collective.
+    pub(crate) fn view_mut(&mut self) -> Result<ViewMut<'_>, collective::Error> {
+        ffi::view_mut(&mut self.0)
+    }
+}

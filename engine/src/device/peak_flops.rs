@@ -1,0 +1,40 @@
+//! What a core, or a GPU, can do at best, which a model's use of it is compared with (MFU).
+
+use std::time::Instant;
+
+use tch::Tensor;
+
+use crate::{Device, config::Dtype, ffi::prepare_libtorch, model};
+
+/// Matrix sizes: the first saturates a CPU core, the last any GPU.
+const SIZES: [i64; 5] = [512, 1024, 2048, 4096, 8192];
+/// A matmul that takes this many seconds hides its launch, so no larger one is tried.
+const LONG_ENOUGH: f64 = 1e-3;
+/// The fastest of this many matmuls counts.
+const TRIES: usize = 8;
+
+/// Floating-point operations in a second of a matrix product in a type.
+///
+/// # Errors
+/// When libtorch refuses.
+pub fn peak_flops(device: Device, dtype: Dtype) -> Result<f64, model::Error> {
+    prepare_libtorch();
+    let sizes = if device.torch().is_cuda() { &SIZES[..] } else { &SIZES[..1] };
+    let mut flops = 0.0;
+    for &size in sizes {
+        let matrix = Tensor::f_ones([size, size], (dtype.kind(), device.torch()))?;
+        let mut best = f64::INFINITY;
+        for _ in 0..TRIES {
+            device.synchronize()?;
+            let started = Instant::now();
+            let _ = matrix.f_matmul(&matrix)?;
+            device.synchronize()?;
+            best = best.min(started.elapsed().as_secs_f64());
+        }
+        flops = 2.0 * (size as f64).powi(3) / best;
+        if best >= LONG_ENOUGH {
+            break;
+        }
+    }
+    Ok(flops)
+}

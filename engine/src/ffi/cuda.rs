@@ -1,0 +1,137 @@
+//! The CUDA features of libtorch that tch does not bind; the other half is `cuda.cpp`.
+
+use std::{
+    ffi::{CStr, c_char, c_int, c_void},
+    ptr,
+};
+
+use tch::{Kind, Tensor};
+use torch_sys::C_tensor;
+
+use super::gradient::outcome_of;
+use crate::model::Error;
+
+type Inputs = *const *const C_tensor;
+type Outputs = *mut *mut C_tensor;
+
+unsafe extern "C" {
+    fn elastic_cuda_select(index: c_int, deterministic: bool) -> *mut c_char;
+    fn elastic_cuda_synchronize(index: c_int) -> *mut c_char;
+    fn elastic_cuda_empty_cache() -> *mut c_char;
+    fn elastic_cuda_peak_memory(index: c_int, bytes: *mut u64) -> *mut c_char;
+    fn elastic_cuda_pinned(bytes: i64, out: Outputs) -> *mut c_char;
+    fn elastic_cuda_attention(
+        inputs: Inputs,
+        mask: *const C_tensor,
+        causal: bool,
+        out: Outputs,
+    ) -> *mut c_char;
+    fn elastic_cuda_attention_backward(
+        inputs: Inputs,
+        mask: *const C_tensor,
+        causal: bool,
+        out: Outputs,
+    ) -> *mut c_char;
+}
+
+/// Loads libtorch's CUDA backend, and NCCL with it. Call it before anything else uses libtorch.
+///
+/// Programs do not link to that library, so one binary serves machines with and without GPUs.
+///
+/// # Errors
+/// The dynamic loader's message, which names the missing library.
+pub fn load_cuda() -> Result<(), String> {
+    // SAFETY: the library registers itself with the linked libtorch, as it does when Python
+    // loads it, and is never unloaded. After a failure `dlerror` returns this thread's message.
+    unsafe {
+        if libc::dlopen(c"libtorch_cuda.so".as_ptr(), libc::RTLD_NOW | libc::RTLD_GLOBAL).is_null()
+        {
+            return Err(CStr::from_ptr(libc::dlerror()).to_string_lossy().into_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Major, minor and patch version of the loaded cuBLAS; `None` if it is linked statically.
+pub(crate) fn cublas_version() -> Option<[c_int; 3]> {
+    type GetProperty = Option<unsafe extern "C" fn(c_int, *mut c_int) -> c_int>;
+    // SAFETY: null, or `cublasStatus_t cublasGetProperty(libraryPropertyType, int *)`.
+    let get = unsafe {
+        let symbol = libc::dlsym(libc::RTLD_DEFAULT, c"cublasGetProperty".as_ptr());
+        std::mem::transmute::<*mut c_void, GetProperty>(symbol)
+    }?;
+    Some([0, 1, 2].map(|property| {
+        let mut value = 0;
+        // SAFETY: it writes one integer.
+        unsafe { get(property, &raw mut value) };
+        value
+    }))
+}
+
+/// Sets the thread's current GPU and the process's choice of kernels.
+pub(crate) fn select(index: usize, deterministic: bool) -> Result<(), Error> {
+    // SAFETY: plain arguments, and a message allocated by C.
+    unsafe { outcome_of(elastic_cuda_select(index as c_int, deterministic)) }
+}
+
+pub(crate) fn synchronize(index: usize) -> Result<(), Error> {
+    // SAFETY: as in `select`.
+    unsafe { outcome_of(elastic_cuda_synchronize(index as c_int)) }
+}
+
+pub(crate) fn empty_cache() -> Result<(), Error> {
+    // SAFETY: as in `select`.
+    unsafe { outcome_of(elastic_cuda_empty_cache()) }
+}
+
+/// The most bytes that the caching allocator has reserved.
+pub(crate) fn peak_memory(index: usize) -> Result<u64, Error> {
+    let mut bytes = 0;
+    // SAFETY: it writes one integer.
+    unsafe { outcome_of(elastic_cuda_peak_memory(index as c_int, &raw mut bytes)) }?;
+    Ok(bytes)
+}
+
+/// An uninitialized 1-D tensor in pinned host memory. libtorch does not reuse the memory before
+/// the copies that were queued on it have run.
+pub(crate) fn pinned(length: usize, kind: Kind) -> Result<Tensor, Error> {
+    let bytes = (length * kind.elt_size_in_bytes()) as i64;
+    // SAFETY: it returns one tensor.
+    let [tensor] = unsafe { tensors(|out| elastic_cuda_pinned(bytes, out)) }?;
+    Ok(tensor.f_view_dtype(kind)?)
+}
+
+/// Fused attention of query, key and value: the output and its logsumexp.
+pub(crate) fn attention(
+    inputs: [&Tensor; 3],
+    mask: Option<&Tensor>,
+    causal: bool,
+) -> Result<[Tensor; 2], Error> {
+    let (inputs, mask) = (inputs.map(Tensor::as_ptr), mask.map_or(ptr::null(), Tensor::as_ptr));
+    // SAFETY: it takes three live tensors and returns two.
+    unsafe { tensors(|out| elastic_cuda_attention(inputs.as_ptr(), mask, causal, out)) }
+}
+
+/// The gradients of [`attention`]'s inputs, from its output's gradient, inputs and results.
+pub(crate) fn attention_backward(
+    inputs: [&Tensor; 6],
+    mask: Option<&Tensor>,
+    causal: bool,
+) -> Result<[Tensor; 3], Error> {
+    let (inputs, mask) = (inputs.map(Tensor::as_ptr), mask.map_or(ptr::null(), Tensor::as_ptr));
+    // SAFETY: it takes six live tensors and returns three.
+    unsafe { tensors(|out| elastic_cuda_attention_backward(inputs.as_ptr(), mask, causal, out)) }
+}
+
+/// # Safety
+/// `call` returns a message allocated by C, or null after it has written `N` new tensors.
+unsafe fn tensors<const N: usize>(
+    call: impl FnOnce(Outputs) -> *mut c_char,
+) -> Result<[Tensor; N], Error> {
+    let mut out = [ptr::null_mut(); N];
+    // SAFETY: as the caller promises.
+    unsafe {
+        outcome_of(call(out.as_mut_ptr()))?;
+        Ok(out.map(|tensor| Tensor::from_ptr(tensor)))
+    }
+}

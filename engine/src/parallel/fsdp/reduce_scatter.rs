@@ -1,0 +1,77 @@
+//! The reduce-scatter of one unit's gradient, which overlaps with the next unit's backward pass.
+
+use std::ops::Range;
+
+use tch::Kind;
+use transport::collective::{Pending, Reduce, Reduction};
+
+use crate::{
+    Error,
+    device::Flat,
+    parallel::groups::Comms,
+    params::accumulator::{Accumulator, BufferSpec},
+};
+
+/// A reduce-scatter under way.
+///
+/// With [`Reduction::Ordered`] it is an all-to-all in the compute dtype, and each owner adds what
+/// arrives in micro-batch order (TRAJ-1). With [`Reduction::Fast`] the backend adds, in float32.
+#[derive(Debug)]
+pub(crate) struct ReduceScatter {
+    /// What is sent and what arrives.
+    pending: Pending<(Flat, Flat)>,
+    /// The addends within what arrives.
+    addends: Vec<Range<usize>>,
+}
+
+impl ReduceScatter {
+    /// Starts to send shard `splits[r]` of `gradient` to each rank r. Only the first `senders`
+    /// ranks had a micro-batch; the others have no gradient.
+    pub(crate) fn start(
+        gradient: Option<Flat>,
+        (buffer, kind): (BufferSpec, Kind),
+        splits: Vec<Range<usize>>,
+        senders: usize,
+        reduction: Reduction,
+        comms: &mut Comms,
+    ) -> Result<Self, Error> {
+        let (deadline, comm) = (comms.deadline, comms.reduce_scatter());
+        let (size, length) = (comm.size(), splits[comm.rank()].len());
+        let count = if reduction == Reduction::Fast { 1 } else { senders };
+        let slot = |rank: usize| rank.min(count) * length..(rank + 1).min(count) * length;
+        let slots: Vec<_> = (0..size).map(slot).collect();
+        let addends = slots[..count].to_vec();
+        let (sent, splits) = match (gradient, reduction) {
+            (Some(gradient), _) => (gradient, splits),
+            (None, Reduction::Fast) => (buffer.allocate(kind)?.filled(0.0)?, splits),
+            (None, Reduction::Ordered) => (Flat::empty(0, kind, buffer.device)?, vec![0..0; size]),
+        };
+        let mut received = Flat::empty(count * length, kind, buffer.device)?;
+        let pending = comm.start(move |comm| {
+            let (from, to) = (sent.view()?, received.view_mut()?);
+            match reduction {
+                Reduction::Ordered => comm.all_to_all(from, &splits, to, &slots, deadline)?,
+                Reduction::Fast => comm.reduce_scatter(Reduce::Sum, from, &splits, to, deadline)?,
+            }
+            Ok((sent, received))
+        });
+        Ok(Self { pending, addends })
+    }
+
+    /// Waits, and accumulates what arrived. Senders take turns among the `accumulators`, of which
+    /// there is one for each context-parallel rank.
+    pub(crate) fn finish(self, accumulators: &mut [Accumulator]) -> Result<(), Error> {
+        let (_, received) = self.pending.wait()?;
+        for (sender, addend) in self.addends.into_iter().enumerate() {
+            let accumulator = &mut accumulators[sender % accumulators.len()];
+            accumulator.put(0, &received.slice(addend)?)?;
+            accumulator.close()?;
+        }
+        Ok(())
+    }
+
+    /// Waits, and drops the result.
+    pub(crate) fn abandon(self) {
+        _ = self.pending.wait();
+    }
+}

@@ -1,0 +1,283 @@
+//! A rank's place in a generation: which micro-batches it computes with which
+//! part of the model, and with whom it exchanges what.
+
+use std::{ops::Range, time::Instant};
+
+use job::{
+    Token,
+    mesh::{Mesh, Place},
+    pipeline::{Schedule, Timeline},
+    shares::Shares,
+    spec::Sharding,
+};
+use transport::collective::{self, Communicator, Overlapped, groups};
+
+use crate::{
+    config::Parallelism,
+    model::{Group, Peers},
+    parallel::{sharding::Placement, tied_weights::Ties},
+};
+
+/// Dimensions of [`Mesh::shape`].
+const STAGE: usize = 0;
+const REPLICA: usize = 1;
+const SHARD: usize = 2;
+const CONTEXT: usize = 3;
+const TENSOR: usize = 4;
+
+pub(crate) struct ParallelContext {
+    pub(crate) token: Token,
+    pub(crate) rank: usize,
+    pub(crate) mesh: Mesh,
+    pub(crate) place: Place,
+    /// Contiguous micro-batches of each data-parallel rank, or of each replica
+    /// where a replica's ranks take turns.
+    pub(crate) shares: Shares,
+    /// Whether the ranks of a replica take turns.
+    pub(crate) strided: bool,
+    /// Whether ranks exchange weights and gradients while they compute.
+    overlaps: bool,
+    /// Whether each rank sees the logits of the whole vocabulary.
+    whole_logits: bool,
+    /// Whether keys and values are handed round.
+    rotates: bool,
+    /// Units of each of this rank's chunks.
+    pub(crate) chunks: Vec<Range<usize>>,
+    pub(crate) timeline: Timeline,
+    /// With whom it adds up the gradients of tied parameters.
+    pub(crate) ties: Ties,
+    /// Made by the first collective of the generation.
+    groups: Option<Groups>,
+}
+
+/// The process groups. One that is `None` has the ranks of `data`, or else of the world.
+struct Groups {
+    /// The ranks over which a stage is sharded, or replicated if it is not sharded.
+    data: Option<Box<dyn Communicator>>,
+    /// The ranks of `data`, so that gradients and weights travel at the same time.
+    reduce_scatter: Option<Box<dyn Communicator>>,
+    /// The ranks whose accumulated gradients make up the tree.
+    all_reduce: Option<Box<dyn Communicator>>,
+    /// The stages of this rank's pipeline.
+    pipeline: Option<Box<dyn Communicator>>,
+    context: Group,
+    tensor: Group,
+}
+
+/// A rank's connected process groups, during one call of the engine.
+pub(crate) struct Comms<'a> {
+    pub(crate) parallel: &'a mut ParallelContext,
+    pub(crate) world: &'a mut dyn Communicator,
+    pub(crate) deadline: Instant,
+}
+
+impl std::fmt::Debug for ParallelContext {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ParallelContext(rank {} of {}, {:?})", self.rank, self.mesh, self.place)
+    }
+}
+
+impl ParallelContext {
+    pub(crate) fn new(
+        token: Token,
+        rank: usize,
+        mesh: Mesh,
+        micro_batches: u32,
+        placement: &Placement,
+        sharding: Sharding,
+        parallelism: &Parallelism,
+    ) -> Self {
+        let place = mesh.place(rank as u32);
+        let strided = sharding.cuts_gradients();
+        let shares =
+            Shares::even(micro_batches, if strided { mesh.replicas } else { mesh.degree() });
+        let chunks: Vec<_> = (0..placement.chunks(mesh.stages))
+            .map(|chunk| placement.part(mesh.stages, place.stage, chunk))
+            .collect();
+        // A pipeline of one stage keeps the activations of one micro-batch.
+        let schedule = match mesh.stages {
+            1 => Schedule::OneForwardOneBackward,
+            _ => parallelism.schedule,
+        };
+        let mut context = Self {
+            token,
+            rank,
+            mesh,
+            place,
+            shares,
+            strided,
+            overlaps: strided || placement.has_several(mesh.stages),
+            whole_logits: parallelism.disable_loss_parallel,
+            rotates: parallelism.rotates_context,
+            chunks,
+            timeline: schedule.timeline(1, 1, 0),
+            ties: Ties::new(placement, &mesh, rank as u32),
+            groups: None,
+        };
+        let turns = context.turns().len() as u32;
+        context.timeline = schedule.timeline(mesh.stages, context.chunks.len() as u32, turns);
+        context
+    }
+
+    /// The micro-batches of this rank's pipeline, in order. A turn without one is
+    /// where other ranks of the replica have one.
+    pub(crate) fn turns(&self) -> Vec<Option<u32>> {
+        let own = self.own();
+        if !self.strided {
+            return own.map(Some).collect();
+        }
+        let count = own.len().div_ceil(self.mesh.shards as usize) as u32;
+        let index = |turn| {
+            let wave = self.wave(turn);
+            let at = wave.start + self.place.shard;
+            wave.contains(&at).then_some(at)
+        };
+        (0..count).map(index).collect()
+    }
+
+    /// The micro-batches of a turn of all ranks of the replica that take turns.
+    pub(crate) fn wave(&self, turn: u32) -> Range<u32> {
+        let own = self.own();
+        let start = own.start + turn * self.mesh.shards;
+        start..own.end.min(start + self.mesh.shards)
+    }
+
+    /// The contiguous micro-batches that end up in this rank's partial sums.
+    pub(crate) fn own(&self) -> Range<u32> {
+        let pipeline = self.mesh.pipeline_of(self.rank as u32);
+        let index = if self.strided { self.place.replica } else { pipeline };
+        self.shares.of(index as usize)
+    }
+
+    /// Whether this rank speaks for what all that share its matrices know.
+    pub(crate) fn speaks(&self) -> bool {
+        self.place.tensor == 0
+    }
+
+    /// Whether this rank answers for the data of its pipeline (DATA-1).
+    pub(crate) fn answers(&self) -> bool {
+        (self.place.stage, self.place.context, self.place.tensor) == (0, 0, 0)
+    }
+
+    /// Part of the model of a chunk, and the number of parts.
+    pub(crate) fn part(&self, chunk: u32) -> (u32, u32) {
+        let Mesh { stages, .. } = self.mesh;
+        (chunk * stages + self.place.stage, stages * self.chunks.len() as u32)
+    }
+
+    /// Makes the groups, once in a generation: all ranks call it together.
+    pub(crate) fn connect<'a>(
+        &'a mut self,
+        world: &'a mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<Comms<'a>, collective::Error> {
+        if self.groups.is_none() {
+            self.groups = Some(self.split(world, deadline)?);
+        }
+        Ok(Comms { parallel: self, world, deadline })
+    }
+
+    fn split(
+        &self,
+        world: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<Groups, collective::Error> {
+        let shape = self.mesh.shape();
+        let [stages, replicas, _, context, tensor] = shape;
+        let data = if self.mesh.sharded { [SHARD, CONTEXT] } else { [REPLICA, SHARD] };
+        let (sums, others) = match (self.strided, self.mesh.sharded) {
+            (true, _) => (REPLICA, replicas > 1),
+            (false, sharded) => (SHARD, sharded && context > 1),
+        };
+        let data = groups(&shape, &data);
+        let overlaps = self.overlaps && data[0].len() > 1;
+        // Each, and whether it is needed.
+        let wanted = [
+            (data.clone(), overlaps || data.len() > 1),
+            (data, overlaps && self.strided),
+            (groups(&shape, &[sums]), others),
+            (groups(&shape, &[STAGE]), stages > 1),
+            (groups(&shape, &[CONTEXT]), context > 1),
+            (groups(&shape, &[TENSOR]), tensor > 1),
+        ];
+        let needed = wanted.iter().filter(|(_, needed)| *needed);
+        let partitions: Vec<_> = needed.map(|(partition, _)| partition.clone()).collect();
+        let made = match partitions.is_empty() {
+            true => Vec::new(),
+            false => world.split(&partitions, deadline)?,
+        };
+        let mut made = made.into_iter();
+        let [data, reduce_scatter, all_reduce, pipeline, context, tensor] =
+            wanted.map(|(_, needed)| if needed { made.next() } else { None });
+        let [context, tensor] = [context, tensor]
+            .map(|comm| comm.map(|comm| Group::new(comm, deadline)).unwrap_or_default());
+        Ok(Groups {
+            data: overlapped(data, self.overlaps)?,
+            reduce_scatter: overlapped(reduce_scatter, self.overlaps)?,
+            all_reduce: overlapped(all_reduce, self.overlaps)?,
+            pipeline: overlapped(pipeline, true)?,
+            context,
+            tensor,
+        })
+    }
+
+    /// Leaves the groups.
+    pub(crate) fn disconnect(&mut self) {
+        self.groups = None;
+    }
+}
+
+impl Comms<'_> {
+    /// The tensor- and context-parallel groups.
+    pub(crate) fn peers(&self) -> Peers {
+        let ParallelContext { groups: Some(groups), rotates, whole_logits, .. } = &*self.parallel
+        else {
+            return Peers::default();
+        };
+        let [tensor, context] = [&groups.tensor, &groups.context].map(|g| g.until(self.deadline));
+        Peers { tensor, context, rotates: *rotates, whole_logits: *whole_logits }
+    }
+
+    /// For FSDP's weights.
+    pub(crate) fn all_gather(&mut self) -> &mut dyn Communicator {
+        self.group(|groups| groups.data.as_mut())
+    }
+
+    /// For FSDP's gradients.
+    pub(crate) fn reduce_scatter(&mut self) -> &mut dyn Communicator {
+        self.group(|groups| groups.reduce_scatter.as_mut().or(groups.data.as_mut()))
+    }
+
+    /// For accumulated gradients.
+    pub(crate) fn all_reduce(&mut self) -> &mut dyn Communicator {
+        self.group(|groups| groups.all_reduce.as_mut().or(groups.data.as_mut()))
+    }
+
+    /// For activations; its ranks are the stages.
+    pub(crate) fn pipeline(&mut self) -> &mut dyn Communicator {
+        self.group(|groups| groups.pipeline.as_mut())
+    }
+
+    fn group(
+        &mut self,
+        choose: fn(&mut Groups) -> Option<&mut Box<dyn Communicator>>,
+    ) -> &mut dyn Communicator {
+        match self.parallel.groups.as_mut().and_then(choose) {
+            Some(group) => group.as_mut(),
+            None => self.world,
+        }
+    }
+}
+
+/// Gives a host communicator a thread for work that overlaps with compute. NCCL has a stream.
+fn overlapped(
+    comm: Option<Box<dyn Communicator>>,
+    wanted: bool,
+) -> Result<Option<Box<dyn Communicator>>, collective::Error> {
+    match comm {
+        Some(comm) if wanted && comm.size() > 1 && !comm.is_stream_ordered() => {
+            Ok(Some(Box::new(Overlapped::new(comm)?)))
+        }
+        comm => Ok(comm),
+    }
+}

@@ -1,0 +1,13 @@
+//! The kinds of parallelism, and the process groups that they communicate in.
+//!
+//! One thread launches every collective, in an order that would not deadlock even if each
+//! operation blocked. NCCL requires that of a process with several communicators.
+
+pub(crate) mod context;
+pub(crate) mod ddp;
+pub(crate) mod fsdp;
+pub(crate) mod groups;
+pub(crate) mod pipeline;
+pub(crate) mod sharding;
+pub(crate) mod tensor;
+pub(crate) mod tied_weights;

@@ -1,0 +1,164 @@
+//! Pipeline parallelism: activations and their gradients between stages.
+//!
+//! An NCCL send occupies its stream until the receive is posted. So all stages post their
+//! transfers in one order: by the time at which the schedule produces them. A receive is posted
+//! before the pass that runs meanwhile, and overlaps with it.
+
+use std::collections::{HashMap, VecDeque};
+
+use job::pipeline::{Pass, Slot, Timeline};
+use tch::Tensor;
+use transport::collective::Pending;
+
+use super::groups::Comms;
+use crate::{Config, Error, ffi, model};
+
+/// Sends that may be under way, each with its tensor.
+const SENDS_IN_FLIGHT: usize = 4;
+
+/// What a pass hands to another stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Message {
+    forward: bool,
+    /// The virtual stage that consumes it.
+    part: u32,
+    turn: u32,
+}
+
+/// A transfer's place in the common order: when its pass ends, and on which stage.
+type Order = (u32, u32);
+
+/// One stage's transfers in one step.
+#[derive(Debug)]
+pub(crate) struct Transfers {
+    stage: u32,
+    stages: u32,
+    parts: u32,
+    expected: VecDeque<(Order, Message)>,
+    receiving: HashMap<Message, Pending<Tensor>>,
+    sending: VecDeque<Pending<Tensor>>,
+}
+
+impl Transfers {
+    /// `turns` has `None` where this pipeline has no micro-batch.
+    pub(crate) fn new(timeline: &Timeline, stage: u32, turns: &[Option<u32>]) -> Self {
+        let (stages, parts) = (timeline.stages, timeline.stages * timeline.chunks);
+        let mut expected = Vec::new();
+        for (from, slots) in (0..).zip(&timeline.ranks) {
+            for slot in
+                slots.iter().filter(|slot| turns[slot.action.micro_batch as usize].is_some())
+            {
+                let message = output(slot, slot.action.chunk * stages + from, parts);
+                let message = message.filter(|message| message.part % stages == stage);
+                expected.extend(message.map(|message| (order(slot, from), message)));
+            }
+        }
+        expected.sort_by_key(|(order, _)| *order);
+        let (receiving, sending) = Default::default();
+        Self { stage, stages, parts, expected: expected.into(), receiving, sending }
+    }
+
+    /// Posts the receives that precede the output of `slot`, and returns its input, if another
+    /// stage computes one.
+    pub(crate) fn before(
+        &mut self,
+        slot: &Slot,
+        boundary: &Boundary,
+        comms: &mut Comms,
+    ) -> Result<Option<Tensor>, Error> {
+        while let Some(&(next, message)) = self.expected.front()
+            && next < order(slot, self.stage)
+        {
+            self.expected.pop_front();
+            self.receiving.insert(message, receive(next.1, boundary, comms)?);
+        }
+        let (forward, turn) = (slot.action.pass == Pass::Forward, slot.action.micro_batch);
+        let input = self.receiving.remove(&Message { forward, part: self.part(slot), turn });
+        Ok(input.map(Pending::wait).transpose()?)
+    }
+
+    /// Sends the output of `slot`, if another stage needs it.
+    pub(crate) fn after(
+        &mut self,
+        slot: &Slot,
+        pass: &mut model::Pass,
+        comms: &mut Comms,
+    ) -> Result<(), Error> {
+        let Some(message) = output(slot, self.part(slot), self.parts) else { return Ok(()) };
+        let tensor = if message.forward { pass.take_hidden() } else { pass.take_gradient() };
+        self.sending.push_back(send(message.part % self.stages, tensor, comms)?);
+        if self.sending.len() > SENDS_IN_FLIGHT {
+            self.sending.pop_front().map(Pending::wait).transpose()?;
+        }
+        Ok(())
+    }
+
+    /// Waits for every transfer under way, even after one has failed (GN-2).
+    pub(crate) fn drain(&mut self) -> Result<(), Error> {
+        let pending =
+            self.receiving.drain().map(|(_, pending)| pending).chain(self.sending.drain(..));
+        let outcomes: Vec<_> = pending.map(|pending| pending.wait().map(drop)).collect();
+        Ok(outcomes.into_iter().collect::<Result<(), _>>()?)
+    }
+
+    fn part(&self, slot: &Slot) -> u32 {
+        slot.action.chunk * self.stages + self.stage
+    }
+}
+
+/// The shape, dtype and device of the tensors between stages.
+#[derive(Debug)]
+pub(crate) struct Boundary {
+    shape: [i64; 3],
+    options: (tch::Kind, tch::Device),
+}
+
+impl Boundary {
+    pub(crate) fn new(config: &Config, model: &model::Chain, comms: &Comms) -> Self {
+        let time = config.training.seq_len / comms.parallel.mesh.team();
+        let (shape, kind) = model.boundary(config.training.local_batch_size, time);
+        Self { shape, options: (kind, config.device.torch()) }
+    }
+}
+
+/// Starts a send to stage `to`.
+pub(crate) fn send(
+    to: u32,
+    tensor: Option<Tensor>,
+    comms: &mut Comms,
+) -> Result<Pending<Tensor>, model::Error> {
+    let tensor = tensor.ok_or_else(|| model::Error::torch("a stage has no output to send"))?;
+    let (tensor, deadline) = (tensor.f_contiguous()?, comms.deadline);
+    Ok(comms.pipeline().start(move |comm| {
+        comm.send_receive(Some((to as usize, ffi::view(&tensor)?)), None, deadline)?;
+        Ok(tensor)
+    }))
+}
+
+/// Starts a receive from stage `from`.
+pub(crate) fn receive(
+    from: u32,
+    boundary: &Boundary,
+    comms: &mut Comms,
+) -> Result<Pending<Tensor>, model::Error> {
+    let (mut tensor, deadline) =
+        (Tensor::f_empty(boundary.shape, boundary.options)?, comms.deadline);
+    Ok(comms.pipeline().start(move |comm| {
+        comm.send_receive(None, Some((from as usize, ffi::view_mut(&mut tensor)?)), deadline)?;
+        Ok(tensor)
+    }))
+}
+
+fn order(slot: &Slot, stage: u32) -> Order {
+    (slot.start + slot.action.pass.length(), stage)
+}
+
+/// What a pass of virtual stage `part` produces for another.
+fn output(slot: &Slot, part: u32, parts: u32) -> Option<Message> {
+    let (forward, part) = match slot.action.pass {
+        Pass::Forward if part + 1 < parts => (true, part + 1),
+        Pass::Backward | Pass::Input if part > 0 => (false, part - 1),
+        _ => return None,
+    };
+    Some(Message { forward, part, turn: slot.action.micro_batch })
+}

@@ -1,0 +1,292 @@
+//! Which elements of the flat buffer a rank holds, gathers and sums.
+//!
+//! The model is cut by pipeline stages into runs of units, and those into
+//! *buckets*, which are gathered and reduced in one go: a single unit where weights or
+//! gradients are cut as they are used, elsewhere as many as make up a size that is worth an
+//! exchange. A shard is one cut of every bucket of its stage, so
+//! that it is a list of ranges: a [`Portion`]. With tensor parallelism all of this
+//! is within one lane of the layout.
+
+use std::{ops::Range, sync::Arc};
+
+use job::{mesh::Deal, plan::Shard, spec::Sharding};
+
+use crate::{
+    config::Parallelism,
+    layout::{Layout, Param, Slice},
+};
+
+/// The rules by which the flat buffer is cut; they depend on no rank.
+#[derive(Clone, Debug)]
+pub(crate) struct Placement {
+    layout: Arc<Layout>,
+    /// Elements of each unit in the first lane: embedding, blocks, head.
+    units: Vec<Range<usize>>,
+    /// Elements from which on a bucket is closed.
+    enough: usize,
+    chunks: u32,
+    deal: Deal,
+}
+
+/// Disjoint ranges of the flat buffer in order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Portion {
+    ranges: Vec<Range<usize>>,
+}
+
+impl Placement {
+    pub(crate) fn new(
+        layout: Arc<Layout>,
+        units: Vec<Range<usize>>,
+        sharding: Sharding,
+        parallelism: &Parallelism,
+    ) -> Self {
+        let enough = if sharding.cuts_gradients() { 0 } else { parallelism.bucket_elements };
+        let (chunks, deal) = (parallelism.mesh.chunks(), parallelism.deal.clone());
+        Self { layout, units, enough, chunks, deal }
+    }
+
+    /// Chunks of the model on a rank of a pipeline of so many stages.
+    pub(crate) fn chunks(&self, stages: u32) -> u32 {
+        if stages == 1 { 1 } else { self.chunks }
+    }
+
+    /// The units of part `chunk · stages + stage`.
+    pub(crate) fn part(&self, stages: u32, stage: u32, chunk: u32) -> Range<usize> {
+        let parts = stages * self.chunks(stages);
+        let part = (chunk * stages + stage) as usize;
+        let blocks = (self.units.len() - 2) as u32;
+        let split = self.deal.blocks(blocks, parts);
+        let own = &split[part];
+        let start = if part == 0 { 0 } else { own.start as usize + 1 };
+        let end = if part + 1 == split.len() { self.units.len() } else { own.end as usize + 1 };
+        start..end
+    }
+
+    /// What the holder of a shard gathers and reduces in one go.
+    ///
+    /// # Panics
+    /// When there is no such shard.
+    pub(crate) fn buckets(&self, shard: Shard) -> Vec<Range<usize>> {
+        if shard == Shard::WHOLE {
+            return (0..self.layout.lanes()).flat_map(|lane| self.stage(1, 0, lane)).collect();
+        }
+        let (stage, _, lane) = self.locate(shard);
+        self.stage(shard.stages, stage, lane)
+    }
+
+    /// Whether the ranks of some stage have several buckets.
+    pub(crate) fn has_several(&self, stages: u32) -> bool {
+        (0..stages).any(|stage| self.stage(stages, stage, 0).len() > 1)
+    }
+
+    /// The buckets of a stage in a lane.
+    fn stage(&self, stages: u32, stage: u32, lane: usize) -> Vec<Range<usize>> {
+        let parts = (0..self.chunks(stages)).map(|chunk| self.part(stages, stage, chunk));
+        parts.flat_map(|part| self.cluster(part)).map(|bucket| self.shift(bucket, lane)).collect()
+    }
+
+    /// Units in buckets, from the last one on: in that order their gradients come.
+    fn cluster(&self, units: Range<usize>) -> Vec<Range<usize>> {
+        let mut buckets: Vec<Range<usize>> = Vec::new();
+        for unit in self.units[units].iter().rev() {
+            match buckets.last_mut() {
+                Some(bucket) if bucket.len() < self.enough => bucket.start = unit.start,
+                _ => buckets.push(unit.clone()),
+            }
+        }
+        buckets.reverse();
+        buckets
+    }
+
+    /// Stage, cut and lane of a shard.
+    fn locate(&self, shard: Shard) -> (u32, usize, usize) {
+        let (lanes, each) = (self.layout.lanes(), shard.of / shard.stages);
+        let within = (shard.index % each) as usize;
+        (shard.index / each, within / lanes, within % lanes)
+    }
+
+    fn shift(&self, range: Range<usize>, lane: usize) -> Range<usize> {
+        let start = lane * self.layout.lane_elements();
+        range.start + start..range.end + start
+    }
+
+    /// Ranks over which each bucket of a shard's stage is cut.
+    pub(crate) fn cuts(&self, shard: Shard) -> usize {
+        match shard {
+            Shard::WHOLE => 1,
+            Shard { of, stages, .. } => (of / stages) as usize / self.layout.lanes(),
+        }
+    }
+
+    /// Whether a state can be cut so.
+    pub(crate) fn divides(&self, of: u32, stages: u32) -> bool {
+        let parts = stages.checked_mul(self.layout.lanes() as u32).filter(|parts| *parts > 0);
+        (of, stages) == (1, 1) || parts.is_some_and(|parts| of > 0 && of.is_multiple_of(parts))
+    }
+
+    /// The elements of a shard: its cut of each bucket of its stage.
+    ///
+    /// # Panics
+    /// When there is no such shard.
+    pub(crate) fn portion(&self, shard: Shard) -> Portion {
+        let cuts = self.cuts(shard);
+        let cut = if cuts == 1 { 0 } else { self.locate(shard).1 };
+        let buckets = self.buckets(shard);
+        Portion::new(buckets.iter().map(|bucket| self.layout.cut(bucket, cuts)[cut].clone()))
+    }
+
+    /// The `index`-th of `of` cuts of every range of a portion: the part for which
+    /// one of its holders speaks.
+    pub(crate) fn cut(&self, portion: &Portion, index: u32, of: u32) -> Portion {
+        let cut =
+            |range: &Range<usize>| self.layout.cut(range, of as usize)[index as usize].clone();
+        Portion::new(portion.ranges.iter().map(cut))
+    }
+
+    /// The elements of a unit in a lane.
+    pub(crate) fn unit(&self, unit: usize, lane: usize) -> Range<usize> {
+        self.shift(self.units[unit].clone(), lane)
+    }
+
+    /// The places of a lane that are tied to each other.
+    pub(crate) fn ties(&self, lane: usize) -> Vec<(Range<usize>, Range<usize>)> {
+        self.layout.ties(lane)
+    }
+}
+
+impl Portion {
+    pub(crate) fn new(ranges: impl IntoIterator<Item = Range<usize>>) -> Self {
+        Self { ranges: ranges.into_iter().collect() }
+    }
+
+    /// Number of elements.
+    pub(crate) fn len(&self) -> usize {
+        self.ranges.iter().map(Range::len).sum()
+    }
+
+    /// The ranges in order; some may be empty.
+    pub(crate) fn ranges(&self) -> &[Range<usize>] {
+        &self.ranges
+    }
+
+    /// The parameters that the portion overlaps, each with the rows that it has of them.
+    pub(crate) fn slices<'a>(
+        &'a self,
+        layout: &'a Layout,
+    ) -> impl Iterator<Item = (&'a Param, Slice)> {
+        let slices = self.ranges.iter().flat_map(|range| layout.slices(range));
+        slices.map(|slice| (&layout.params()[slice.param], slice))
+    }
+
+    /// The non-empty overlaps with `range`.
+    pub(crate) fn within(&self, range: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+        let Range { start, end } = range;
+        let first = self.ranges.partition_point(|own| own.end <= start);
+        let touched = self.ranges[first..].iter().take_while(move |own| own.start < end);
+        touched
+            .map(move |own| own.start.max(start)..own.end.min(end))
+            .filter(|both| !both.is_empty())
+    }
+
+    /// The common elements. Each range lies within one range of either portion.
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
+        Self::new(self.ranges.iter().flat_map(|range| other.within(range.clone())))
+    }
+
+    /// The elements that `other` does not have.
+    pub(crate) fn without(&self, other: &Self) -> Self {
+        let starts = [0].into_iter().chain(other.ranges.iter().map(|range| range.end));
+        let ends = other.ranges.iter().map(|range| range.start).chain([usize::MAX]);
+        self.intersection(&Self::new(starts.zip(ends).map(|(start, end)| start..end)))
+    }
+}
+
+/// The cuts of a bucket, counted from its start.
+pub(crate) fn cuts_within(
+    layout: &Layout,
+    bucket: &Range<usize>,
+    ranks: usize,
+) -> Vec<Range<usize>> {
+    let from_start = |cut: Range<usize>| cut.start - bucket.start..cut.end - bucket.start;
+    layout.cut(bucket, ranks).into_iter().map(from_start).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        config::Parallel,
+        layout::{Declaration, Initial, Split},
+    };
+
+    fn placement(sharding: Sharding, chunks: u32, lanes: usize) -> Placement {
+        let sizes = [900, 70, 70, 70, 70, 70, 70, 500];
+        let declare = |(i, size): (usize, &usize)| {
+            Declaration::new(&format!("p{i}"), &[*size, 16], Split::Rows, Initial::Zeros)
+        };
+        let all = sizes.iter().enumerate().map(declare);
+        let layout = Layout::in_lanes(all, lanes).expect("distinct names");
+        let units = layout.lane(0).iter().map(|param| param.range()).collect();
+        let mesh = Parallel { chunks, layers: 6, ..Default::default() };
+        let parallelism = Parallelism { mesh, bucket_elements: 2_000, ..Default::default() };
+        Placement::new(Arc::new(layout), units, sharding, &parallelism)
+    }
+
+    /// The shards of every layout are the whole, once.
+    #[track_caller]
+    fn check(sharding: Sharding, chunks: u32, stages: u32, cuts: u32, lanes: u32) {
+        let placement = placement(sharding, chunks, lanes as usize);
+        let of = stages * cuts * lanes;
+        assert!(placement.divides(of, stages) && !placement.divides(of + 1, of + 2));
+        let mut ranges: Vec<_> = (0..of)
+            .flat_map(|index| placement.portion(Shard { index, of, stages }).ranges().to_vec())
+            .filter(|range| !range.is_empty())
+            .collect();
+        ranges.sort_by_key(|range| range.start);
+        assert_eq!(ranges.first().map(|range| range.start), Some(0));
+        assert!(ranges.windows(2).all(|pair| pair[0].end == pair[1].start), "{ranges:?}");
+        assert_eq!(ranges.last().map(|range| range.end), Some(placement.layout.elements()));
+        for index in 0..of {
+            let portion = placement.portion(Shard { index, of, stages });
+            for range in portion.ranges() {
+                assert!(placement.layout.blocks_of(range).len() <= range.len());
+            }
+            let thirds = (0..3).map(|cut| placement.cut(&portion, cut, 3).len()).sum::<usize>();
+            assert_eq!(thirds, portion.len());
+        }
+    }
+
+    #[test]
+    fn the_shards_of_every_mesh_are_the_whole_once() {
+        let all = [Sharding::Replicated, Sharding::Zero1, Sharding::Zero2, Sharding::Zero3];
+        for sharding in all {
+            for (stages, chunks) in [(1, 1), (1, 2), (2, 1), (2, 2), (3, 2), (4, 1), (6, 1)] {
+                for (cuts, lanes) in [(1, 1), (2, 1), (3, 1), (7, 1), (1, 2), (3, 2)] {
+                    check(sharding, chunks, stages, cuts, lanes);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn neighbouring_units_share_a_bucket_until_it_is_large_enough() {
+        let buckets = |sharding| {
+            let buckets = placement(sharding, 1, 1).buckets(Shard::WHOLE);
+            buckets.iter().map(|bucket| bucket.len() / 16).collect::<Vec<_>>()
+        };
+        assert_eq!(buckets(Sharding::Zero1), [900, 140, 140, 140, 500]);
+        assert_eq!(buckets(Sharding::Zero2), [900, 70, 70, 70, 70, 70, 70, 500]);
+    }
+
+    #[test]
+    fn portions_intersect_and_subtract() {
+        let (portion, other) =
+            (Portion::new([10..20, 30..30, 40..45]), Portion::new([12..15, 15..42]));
+        assert_eq!(portion.len(), 15);
+        assert_eq!(portion.intersection(&other).ranges(), [12..15, 15..20, 40..42]);
+        assert_eq!(portion.without(&other).ranges(), [10..12, 42..45]);
+        assert_eq!(portion.without(&Portion::default()).ranges(), [10..20, 40..45]);
+        assert_eq!(portion.without(&portion).len(), 0);
+    }
+}

@@ -1,0 +1,119 @@
+//! Gradient accumulation over micro-batches, in float32 on the device.
+
+use std::ops::Range;
+
+use tch::{Device, Kind};
+use transport::collective::Reduction;
+
+use crate::{device::Flat, model::Error, tree::Counter};
+
+/// Accumulates the gradients of consecutive micro-batches.
+///
+/// [`Reduction::Ordered`] adds them in tree order (TRAJ-1) and ends with one partial sum for each
+/// node that covers the range, so it holds a logarithmic number of buffers. [`Reduction::Fast`]
+/// keeps one running sum.
+#[derive(Debug)]
+pub(crate) struct Accumulator {
+    remaining: Range<u32>,
+    buffer: BufferSpec,
+    reduction: Reduction,
+    counter: Counter<Flat>,
+    open: Option<Open>,
+}
+
+/// How to allocate a gradient buffer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BufferSpec {
+    pub(crate) length: usize,
+    pub(crate) device: Device,
+    /// Whether it has elements that no gradient is written to.
+    pub(crate) padded: bool,
+}
+
+/// Where the current micro-batch's gradient goes.
+#[derive(Debug)]
+struct Open {
+    first: u32,
+    sum: Flat,
+}
+
+impl BufferSpec {
+    pub(crate) fn allocate(self, kind: Kind) -> Result<Flat, Error> {
+        let buffer = Flat::empty(self.length, kind, self.device)?;
+        if self.padded { buffer.filled(0.0) } else { Ok(buffer) }
+    }
+}
+
+impl Accumulator {
+    /// For the micro-batches `range` of `0..total`.
+    pub(crate) fn new(
+        range: Range<u32>,
+        total: u32,
+        buffer: BufferSpec,
+        reduction: Reduction,
+    ) -> Self {
+        assert!(range.start <= range.end && range.end <= total, "{range:?} is within 0..{total}");
+        Self { remaining: range, buffer, reduction, counter: Counter::new(total), open: None }
+    }
+
+    pub(crate) fn buffer(&self) -> BufferSpec {
+        self.buffer
+    }
+
+    /// The current micro-batch; `None` after the last.
+    pub(crate) fn due(&self) -> Option<u32> {
+        self.remaining.clone().next()
+    }
+
+    /// Takes the current micro-batch's gradient from element `at` on, each element once.
+    pub(crate) fn put(&mut self, at: usize, part: &Flat) -> Result<(), Error> {
+        let open = self.take_open()?;
+        let open = self.open.insert(open);
+        let mut sum = open.sum.slice(at..at + part.len())?;
+        // A first gradient is copied, because 0 + −0 would be +0.
+        if open.first == self.remaining.start { sum.copy_from(part) } else { sum.add(part) }
+    }
+
+    /// Moves on to the next micro-batch.
+    pub(crate) fn close(&mut self) -> Result<(), Error> {
+        let Open { first, sum } = self.take_open()?;
+        self.remaining.start += 1;
+        let mut failure = None;
+        self.counter.push(first..self.remaining.start, sum, |mut left, right| {
+            failure = failure.take().or(left.add(&right).err());
+            left
+        });
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// The partial sums, in micro-batch order.
+    pub(crate) fn partials(&self) -> impl Iterator<Item = &Flat> {
+        self.counter.held().iter().map(|(_, sum)| sum)
+    }
+
+    pub(crate) fn into_partials(mut self) -> Vec<Flat> {
+        self.counter.drain().map(|(_, sum)| sum).collect()
+    }
+
+    /// The only partial sum, or zeros if there was no micro-batch.
+    pub(crate) fn into_sum(mut self) -> Result<Flat, Error> {
+        assert!(self.due().is_none() && self.counter.held().len() <= 1, "one complete sum");
+        match self.counter.pop() {
+            Some((_, sum)) => Ok(sum),
+            None => self.buffer.allocate(Kind::Float)?.filled(0.0),
+        }
+    }
+
+    fn take_open(&mut self) -> Result<Open, Error> {
+        if let Some(open) = self.open.take() {
+            return Ok(open);
+        }
+        assert!(self.due().is_some(), "every micro-batch is already accumulated");
+        let current = self.remaining.start;
+        let adds = self.reduction == Reduction::Fast || self.counter.joins(&(current..current + 1));
+        Ok(match adds.then(|| self.counter.pop()).flatten() {
+            Some((left, sum)) => Open { first: left.start, sum },
+            None => Open { first: current, sum: self.buffer.allocate(Kind::Float)? },
+        })
+    }
+}

@@ -1,0 +1,7 @@
+//! The flat parameter layout, and buffers that are addressed by it.
+
+pub(crate) mod accumulator;
+mod aligned;
+pub mod gradient;
+pub mod layout;
+pub(crate) mod sharded;

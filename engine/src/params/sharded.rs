@@ -1,0 +1,58 @@
+//! A rank's shard of a buffer of the layout: master weights, a moment or the gradient.
+
+use std::ops::Range;
+
+use tch::{Device, Kind};
+
+use crate::{device::Flat, model::Error, parallel::sharding::Portion};
+
+/// One float32 buffer for each range of a portion, addressed by positions in the layout.
+#[derive(Debug, Default)]
+pub(crate) struct Sharded {
+    portion: Portion,
+    buffers: Vec<Flat>,
+}
+
+impl Sharded {
+    pub(crate) fn new(portion: Portion, buffers: Vec<Flat>) -> Self {
+        assert!(portion.ranges().iter().map(Range::len).eq(buffers.iter().map(Flat::len)));
+        Self { portion, buffers }
+    }
+
+    pub(crate) fn zeros(portion: &Portion, device: Device) -> Result<Self, Error> {
+        let zeros = |range| Flat::for_range(range, Kind::Float, device)?.filled(0.0);
+        let buffers = portion.ranges().iter().map(zeros).collect::<Result<_, _>>()?;
+        Ok(Self { portion: portion.clone(), buffers })
+    }
+
+    pub(crate) fn portion(&self) -> &Portion {
+        &self.portion
+    }
+
+    /// The buffer of the portion's range `index`.
+    pub(crate) fn buffer(&self, index: usize) -> &Flat {
+        &self.buffers[index]
+    }
+
+    /// The elements of `range`, without a copy.
+    ///
+    /// # Panics
+    /// When `range` is not within one range of the portion.
+    pub(crate) fn at(&self, range: &Range<usize>) -> Result<Flat, Error> {
+        let ranges = self.portion.ranges();
+        let index = ranges.partition_point(|held| held.end < range.end);
+        let start = ranges[index].start;
+        self.buffers[index].slice(range.start - start..range.end - start)
+    }
+
+    /// [`Self::at`] for each range.
+    pub(crate) fn select(&self, ranges: &[Range<usize>]) -> Result<Vec<Flat>, Error> {
+        ranges.iter().map(|range| self.at(range)).collect()
+    }
+
+    /// Copies the elements that both hold.
+    pub(crate) fn copy_from(&mut self, other: &Self) -> Result<(), Error> {
+        let common = self.portion.intersection(&other.portion);
+        common.ranges().iter().try_for_each(|range| self.at(range)?.copy_from(&other.at(range)?))
+    }
+}

@@ -1,0 +1,202 @@
+//! The training state of one rank: its shard of the float32 master weights and of both moments,
+//! on the device. No collective writes to it, so a failed generation cannot damage it.
+
+pub mod digest;
+pub(crate) mod gather;
+mod initial;
+mod load;
+mod reshard;
+mod save;
+mod transfer;
+
+use job::{Step, plan::Shard};
+use serde::{Deserialize, Serialize};
+use tch::Device;
+
+use self::digest::LossChain;
+use crate::{
+    Error, ffi,
+    layout::{Layout, Param, Slice},
+    model,
+    optimizer::LossScale,
+    parallel::{
+        fsdp::ComputeWeights,
+        groups::Comms,
+        sharding::{Placement, Portion},
+    },
+    params::sharded::Sharded,
+};
+
+/// Elements that the host draws or reads at a time, which bounds pinned memory.
+const CHUNK: usize = 16 << 20;
+
+/// How far the state is; part of the state, and saved with it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Steps applied.
+    pub step: Step,
+    /// Optimizer updates applied: steps without those that were skipped.
+    pub updates: u64,
+    /// Target tokens of all steps applied.
+    pub tokens: u64,
+    /// Chained digest of the losses of all steps applied.
+    pub loss_chain: LossChain,
+    /// The scale of losses in half precision.
+    pub loss_scale: LossScale,
+}
+
+#[derive(Debug)]
+pub(crate) struct State {
+    placement: Placement,
+    /// Where `tensors` are: the rank's device, or the host with CPU offload.
+    device: Device,
+    shard: Shard,
+    /// `None` while the state is incomplete (HEAL-1).
+    progress: Option<Progress>,
+    pub(crate) tensors: Tensors,
+    pub(crate) compute: ComputeWeights,
+    /// All master weights, from [`crate::Engine::gather`] until they change.
+    pub(crate) unsharded: Option<Sharded>,
+}
+
+/// Master weights and moments of one portion.
+#[derive(Debug, Default)]
+pub(crate) struct Tensors {
+    pub(crate) weights: Sharded,
+    exp_avg: Sharded,
+    exp_avg_sq: Sharded,
+}
+
+impl Tensors {
+    fn zeros(portion: &Portion, device: Device) -> Result<Self, model::Error> {
+        let zeros = || Sharded::zeros(portion, device);
+        Ok(Self { weights: zeros()?, exp_avg: zeros()?, exp_avg_sq: zeros()? })
+    }
+
+    /// Weights, first moments and second moments.
+    pub(crate) fn all(&self) -> [&Sharded; 3] {
+        [&self.weights, &self.exp_avg, &self.exp_avg_sq]
+    }
+
+    /// Copies the elements that both hold.
+    fn copy_from(&mut self, other: &Self) -> Result<(), model::Error> {
+        self.weights.copy_from(&other.weights)?;
+        self.exp_avg.copy_from(&other.exp_avg)?;
+        self.exp_avg_sq.copy_from(&other.exp_avg_sq)
+    }
+}
+
+impl State {
+    /// No state yet (HEAL-1).
+    pub(crate) fn fresh(compute: ComputeWeights, placement: Placement, device: Device) -> Self {
+        let (shard, tensors) = (Shard::WHOLE, Tensors::default());
+        Self { placement, device, shard, progress: None, tensors, compute, unsharded: None }
+    }
+
+    /// None while fresh.
+    pub(crate) fn progress(&self) -> Option<Progress> {
+        self.progress
+    }
+
+    /// The shard held; of no meaning while fresh.
+    pub(crate) fn shard(&self) -> Shard {
+        self.shard
+    }
+
+    /// The elements of [`Self::shard`], one range for each bucket.
+    pub(crate) fn held(&self) -> &Portion {
+        self.tensors.weights.portion()
+    }
+
+    /// Makes `shard` of the state of step 0.
+    pub(crate) fn initialize(
+        &mut self,
+        layout: &Layout,
+        seed: u64,
+        shard: Shard,
+    ) -> Result<(), Error> {
+        self.rebuild(shard, Progress::default(), |tensors| {
+            Ok(initial::write(layout, seed, &mut tensors.weights)?)
+        })
+    }
+
+    /// Changes the state in place. If that fails the rank is fresh (HEAL-1).
+    pub(crate) fn advance(
+        &mut self,
+        progress: Progress,
+        update: impl FnOnce(&mut Tensors) -> Result<(), model::Error>,
+    ) -> Result<(), Error> {
+        self.compute.invalidate()?;
+        (self.progress, self.unsharded) = (None, None);
+        update(&mut self.tensors)?;
+        self.progress = Some(progress);
+        Ok(())
+    }
+
+    /// Starts the all-gather of a bucket's weights.
+    pub(crate) fn prefetch(&mut self, bucket: usize, comms: &mut Comms) -> Result<(), Error> {
+        self.compute.prefetch(bucket, &self.tensors.weights, comms)
+    }
+
+    /// Makes a bucket's weights ready for compute.
+    pub(crate) fn gather(&mut self, bucket: usize, comms: &mut Comms) -> Result<(), Error> {
+        self.compute.gather(bucket, &self.tensors.weights, comms)
+    }
+
+    /// Frees the gathered weights, which a failed collective may have left incomplete.
+    pub(crate) fn forget_gathered(&mut self) {
+        self.compute.reset(&self.placement, self.shard);
+    }
+
+    /// Drops the elements outside `needed`, all of which it must hold.
+    pub(crate) fn narrow(&mut self, needed: Shard) -> Result<(), Error> {
+        if needed == self.shard {
+            return Ok(());
+        }
+        let portion = self.placement.portion(needed);
+        if portion.without(self.held()).len() > 0 {
+            return Err(Error::Shard { held: self.shard, needed });
+        }
+        let mut tensors = Tensors::zeros(&portion, self.device)?;
+        tensors.copy_from(&self.tensors)?;
+        self.replace(needed, tensors, self.progress);
+        Ok(())
+    }
+
+    /// Frees the state, then lets `write` fill a zeroed one. If that fails the rank is fresh.
+    fn rebuild(
+        &mut self,
+        shard: Shard,
+        progress: Progress,
+        write: impl FnOnce(&mut Tensors) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.replace(shard, Tensors::default(), None);
+        let mut tensors = Tensors::zeros(&self.placement.portion(shard), self.device)?;
+        write(&mut tensors)?;
+        self.replace(shard, tensors, Some(progress));
+        Ok(())
+    }
+
+    fn replace(&mut self, shard: Shard, tensors: Tensors, progress: Option<Progress>) {
+        (self.shard, self.tensors, self.progress, self.unsharded) =
+            (shard, tensors, progress, None);
+        self.forget_gathered();
+        ffi::trim_heap();
+    }
+}
+
+/// The parameters of a portion in runs of whole rows, of about [`CHUNK`] elements at most.
+fn row_chunks<'a>(
+    layout: &'a Layout,
+    portion: &'a Portion,
+) -> impl Iterator<Item = (&'a Param, Slice)> {
+    portion.slices(layout).flat_map(|(param, slice)| {
+        let row = param.row_elements();
+        let at_once = (CHUNK / row).max(1);
+        slice.rows.clone().step_by(at_once).map(move |first| {
+            let rows = first..slice.rows.end.min(first + at_once);
+            let elements = param.offset + rows.start * row..param.offset + rows.end * row;
+            (param, Slice { param: slice.param, rows, elements })
+        })
+    })
+}

@@ -1,0 +1,207 @@
+//! A copy of what one rank saves, in memory that the next copy uses again.
+//!
+//! Copying is all that the training step waits for; writing needs neither the
+//! engine nor libtorch and belongs on another thread. Ranks that hold the same
+//! elements save a cut of them each, so that a checkpoint holds everything once
+//! and is written by all (CKPT-1, CKPT-2).
+//!
+//! Keys, types and paths are torchtitan's: the model at top level,
+//! `optimizer.state.*` and `optimizer.param_groups.*` flattened by parameter,
+//! `lr_scheduler.*`, `train_state.*`. `train_state.loss_chain` and `loss_scale` are ours.
+
+use std::{io, ops::Range};
+
+use dcp::{
+    Dtype, Region, Segment, Value,
+    staging::{Buffers, Policy, Snapshot},
+};
+
+use crate::{
+    Engine, Error, Progress,
+    config::{Config, OptimizerName},
+    device::cuda,
+    layout::{Param, Slice},
+    optimizer::LossScale,
+};
+
+/// What torchtitan saves besides tensors.
+struct Scalars<'a> {
+    config: &'a Config,
+    lr: f64,
+}
+
+impl Engine {
+    /// Copies this rank's share of a checkpoint: its cut by its place in the
+    /// generation entered. No other rank is needed. `staging` is the memory for such
+    /// copies; it is taken anew when the share has another size, or when a copy that
+    /// is still there has it.
+    ///
+    /// # Errors
+    /// [`Error::Fresh`], [`Error::NotEntered`], [`Error::Shard`] when the rank does not
+    /// hold its cut, or [`Error::Staging`] without memory.
+    pub fn snapshot(&self, staging: &mut Option<Buffers>) -> Result<Snapshot, Error> {
+        let progress = self.progress().ok_or(Error::Fresh)?;
+        let (rank, needed) = (self.place()?.rank, self.target());
+        if self.state.shard() != needed {
+            return Err(Error::Shard { held: self.state.shard(), needed });
+        }
+        let portion = self.spoken_for()?;
+        let param = |slice: &Slice| &self.layout.params()[slice.param];
+        let slices = portion.ranges().iter().flat_map(|range| self.layout.slices(range));
+        let slices: Vec<Slice> = slices.filter(|slice| !param(slice).is_copy()).collect();
+        // What every rank has is written once.
+        let whole = if rank == 0 { self.layout.lane(0) } else { &[] };
+        let whole: Vec<&Param> = whole.iter().filter(|param| !param.is_copy()).collect();
+
+        let tensors = slices.iter().flat_map(|slice| [slice.elements.len(); 3]);
+        let bytes = tensors.chain(whole.iter().map(|_| 1)).map(room).sum();
+        let pinned_for = match self.state.device {
+            tch::Device::Cuda(index) if self.options.pinned_staging => Some(index),
+            _ => None,
+        };
+        let mut copy = begin(staging, bytes, pinned_for)?;
+        if rank == 0 {
+            let scalars = Scalars { config: &self.config, lr: self.lr(progress.step) };
+            scalars.write(&whole, &progress, &mut copy)?;
+        }
+        for slice in &slices {
+            let (param, elements) = (param(slice), &slice.elements);
+            let (shape, region) = (shape(param), region(param, &slice.rows));
+            let moments = [EXP_AVG, EXP_AVG_SQ].map(|moment| state_key(&param.name, moment));
+            let own_path = [param.name.as_str().into()];
+            let moments = moments.iter().map(|(fqn, path)| (fqn, &path[..]));
+            let keys = [(&param.name, &own_path[..])].into_iter().chain(moments);
+            for ((fqn, path), tensor) in keys.zip(self.state.tensors.all()) {
+                let room = copy.room(fqn, path, Dtype::F32, &shape, &region)?;
+                tensor.at(elements)?.read_into(room, pinned_for.is_some())?;
+            }
+        }
+        Ok(copy)
+    }
+}
+
+/// Bytes that so many elements take in a staging buffer.
+fn room(elements: usize) -> usize {
+    (4 * elements).next_multiple_of(64)
+}
+
+/// A free buffer of this size, pinned if a GPU is named.
+fn begin(
+    staging: &mut Option<Buffers>,
+    bytes: usize,
+    pinned_for: Option<usize>,
+) -> Result<Snapshot, Error> {
+    let fitting = staging.take().filter(|buffers| buffers.bytes() == bytes);
+    if let Some(copy) = fitting.as_ref().and_then(|buffers| buffers.begin(Policy::Skip)) {
+        *staging = fitting;
+        return Ok(copy);
+    }
+    drop(fitting);
+    let buffers = staging.insert(match pinned_for.map(cuda::context).transpose()? {
+        None => Buffers::new(1, bytes, false)?,
+        Some(context) => Buffers::pinned(1, bytes, |memory| {
+            // SAFETY: the pool drops the guard before it unmaps the memory.
+            unsafe { context.gpu.pin(memory) }.map_err(io::Error::other)
+        })?,
+    });
+    // PANIC: nobody else has it yet.
+    Ok(buffers.begin(Policy::Skip).expect("a new buffer is free"))
+}
+
+impl Scalars<'_> {
+    fn write(
+        &self,
+        params: &[&Param],
+        progress: &Progress,
+        copy: &mut Snapshot,
+    ) -> Result<(), Error> {
+        let mut object = |group: &str, key: &str, value: Value| {
+            copy.object(&format!("{group}.{key}"), &[group.into(), key.into()], value);
+        };
+        let int = |value: u64| Value::Int(i64::try_from(value).unwrap_or(i64::MAX));
+        object("train_state", "step", int(progress.step.0));
+        object("train_state", "ntokens_seen", int(progress.tokens));
+        object("train_state", LOSS_CHAIN, Value::Str(progress.loss_chain.to_string()));
+        let LossScale { exponent, steps, overflows } = progress.loss_scale;
+        let scale = [exponent.into(), steps.into(), overflows].map(int);
+        object("train_state", LOSS_SCALE, Value::List(scale.into()));
+
+        let floats = |value: f64| Value::List(vec![Value::Float(value)]);
+        object("lr_scheduler", "base_lrs", floats(self.config.optimizer.lr));
+        object("lr_scheduler", "last_epoch", int(progress.step.0));
+        object("lr_scheduler", "_step_count", int(progress.step.0 + 1));
+        object("lr_scheduler", "_last_lr", floats(self.lr));
+        object("lr_scheduler", "_is_initial", Value::Bool(false));
+        object("lr_scheduler", "_get_lr_called_within_step", Value::Bool(false));
+
+        for param in params {
+            for (key, value) in self.param_group(param) {
+                object("optimizer", &format!("param_groups.{}.{key}", param.name), value);
+            }
+        }
+        let number = (progress.updates as f32).to_le_bytes();
+        for param in params {
+            let (fqn, path) = state_key(&param.name, "step");
+            copy.tensor(&fqn, &path, Dtype::F32, &[], &Region::whole(&[]), &number)?;
+        }
+        Ok(())
+    }
+
+    /// The options of `torch.optim.AdamW`, `Adam` or `SGD`, as torchtitan sets them.
+    fn param_group(&self, param: &Param) -> Vec<(&'static str, Value)> {
+        let optimizer = &self.config.optimizer;
+        let decay = if param.decay { optimizer.weight_decay } else { 0.0 };
+        if optimizer.name == OptimizerName::Sgd {
+            return vec![
+                ("lr", Value::Float(self.lr)),
+                ("momentum", Value::Float(optimizer.momentum)),
+                ("dampening", Value::Float(0.0)),
+                ("weight_decay", Value::Float(decay)),
+                ("nesterov", Value::Bool(false)),
+                ("initial_lr", Value::Float(optimizer.lr)),
+            ];
+        }
+        let betas = [optimizer.beta1, optimizer.beta2].map(Value::Float);
+        vec![
+            ("lr", Value::Float(self.lr)),
+            ("betas", Value::Tuple(betas.into())),
+            ("eps", Value::Float(optimizer.eps)),
+            ("weight_decay", Value::Float(decay)),
+            ("amsgrad", Value::Bool(false)),
+            ("maximize", Value::Bool(false)),
+            ("foreach", Value::Bool(false)),
+            ("capturable", Value::Bool(false)),
+            ("differentiable", Value::Bool(false)),
+            ("fused", Value::Bool(true)),
+            ("decoupled_weight_decay", Value::Bool(optimizer.name == OptimizerName::AdamW)),
+            ("initial_lr", Value::Float(optimizer.lr)),
+        ]
+    }
+}
+
+pub(crate) const EXP_AVG: &str = "exp_avg";
+pub(crate) const EXP_AVG_SQ: &str = "exp_avg_sq";
+pub(crate) const LOSS_CHAIN: &str = "loss_chain";
+pub(crate) const LOSS_SCALE: &str = "loss_scale";
+
+/// Key and path of an optimizer state tensor.
+pub(crate) fn state_key(param: &str, what: &str) -> (String, [Segment; 2]) {
+    let inner = format!("state.{param}.{what}");
+    (format!("optimizer.{inner}"), ["optimizer".into(), Segment::Key(inner)])
+}
+
+/// Sizes of the whole parameter.
+pub(crate) fn shape(param: &Param) -> Vec<u64> {
+    param.whole.iter().map(|&size| size as u64).collect()
+}
+
+/// The box of the whole parameter that some rows of a lane's part are.
+pub(crate) fn region(param: &Param, rows: &Range<usize>) -> Region {
+    let count = |sizes: &[usize]| sizes.iter().map(|&size| size as u64).collect();
+    let mut region = Region { offsets: count(&param.origin), sizes: count(&param.shape) };
+    if let (Some(offset), Some(size)) = (region.offsets.first_mut(), region.sizes.first_mut()) {
+        *offset += rows.start as u64;
+        *size = rows.len() as u64;
+    }
+    region
+}

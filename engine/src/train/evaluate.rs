@@ -1,0 +1,131 @@
+//! The validation loss.
+
+use std::time::Instant;
+
+use job::{codec, spec::Sharding, tokens::VALIDATION_FILE};
+use tch::{Device, Kind};
+use transport::collective::Communicator;
+
+use super::step::{open_tokens, sizes};
+use crate::{
+    Engine, Error,
+    data::batch::Validation,
+    device::Flat,
+    model::{self, Pass},
+    parallel::pipeline::{self, Boundary},
+};
+
+/// Bytes of one rank's losses: far more than a validation file has batches.
+const LIMIT: usize = 64 << 20;
+
+impl Engine {
+    /// Mean loss over the targets of the first `batches` micro-batches of the
+    /// validation file, or of all. All ranks call it together, each of R pipelines
+    /// computes every R-th micro-batch, and the sum is in their order: the bits do not
+    /// depend on the mesh (TRAJ-1). `abort` is polled at block boundaries.
+    ///
+    /// # Errors
+    /// [`Error::Data`] and [`Error::Tokens`] when there is no validation data,
+    /// [`Error::Collective`], or an abort. The state stays as it is.
+    pub fn evaluate(
+        &mut self,
+        comm: &mut dyn Communicator,
+        batches: Option<u64>,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<f64, Error> {
+        self.check_mesh(comm)?;
+        self.progress().ok_or(Error::Fresh)?;
+        self.settle()?;
+        let config = self.config.clone();
+        let validation = Validation::new(open_tokens(&config, VALIDATION_FILE)?, sizes(&config))?;
+        let count = validation.batches().min(batches.unwrap_or(u64::MAX)).max(1);
+        let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
+        let peers = parallel.connect(comm, deadline)?.peers();
+        let degree = u64::from(parallel.mesh.degree());
+        let own_index = u64::from(parallel.mesh.pipeline_of(parallel.rank as u32));
+        let (speaks, parts) = (parallel.speaks(), u64::from(parallel.mesh.context));
+        let part = u64::from(parallel.place.context);
+        let (mut own, mut losses) = (Vec::new(), Vec::new());
+        // Ranks that gather weights together do as many rounds, with or without
+        // a batch of their own.
+        for round in 0..count.div_ceil(degree) {
+            let index = round * degree + own_index;
+            let mut pass = match index < count {
+                true => {
+                    let ids = validation.batch(index)?.ids;
+                    Some(Pass::new(config.tokens(&ids)?, 1.0, peers.clone())?)
+                }
+                false => None,
+            };
+            let ran = self.run_forward(comm, pass.as_mut(), abort, deadline);
+            ran.and(self.state.compute.drain())?;
+            if let Some(pass) = &mut pass
+                && let Some(loss) = pass.take_loss()
+                && speaks
+            {
+                let counted = if part == 0 { pass.batch().counted() } else { 0 };
+                own.push((index * parts + part, counted));
+                losses.push(loss);
+            }
+        }
+        let losses = Flat::concat(&losses, Kind::Double, config.device.torch())?;
+        comm.synchronize(deadline)?;
+        let losses = losses.to_device(Device::Cpu)?;
+        let own = own.into_iter().zip(losses.values::<f64>());
+        let own: Vec<_> = own.map(|((index, counted), loss)| (index, *loss, counted)).collect();
+        let all = comm.all_gather_bytes(&codec::encode(&own), LIMIT, deadline)?;
+        let decode = |bytes: &Vec<u8>| codec::decode::<Vec<(u64, f64, u64)>>(bytes);
+        let all = all.iter().map(decode).collect::<Result<Vec<_>, _>>();
+        let all = all.map_err(|error| Error::Vote(error.into()))?;
+        let mut losses: Vec<_> = all.into_iter().flatten().collect();
+        losses.sort_by_key(|(index, ..)| *index);
+        if !losses.iter().map(|(index, ..)| *index).eq(0..count * parts) {
+            return Err(Error::Validation { given: losses.len(), expected: count * parts });
+        }
+        let sum = losses.iter().fold(0.0, |sum, (_, loss, _)| sum + loss);
+        let targets: u64 = losses.iter().map(|(.., counted)| counted).sum();
+        Ok(sum / targets.max(1) as f64)
+    }
+
+    /// One batch through all parts of the model that are here, without a graph.
+    fn run_forward(
+        &mut self,
+        comm: &mut dyn Communicator,
+        mut pass: Option<&mut Pass>,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
+        let (stages, lane) = (parallel.mesh.stages, parallel.place.tensor as usize);
+        let mut comms = parallel.connect(comm, deadline)?;
+        let boundary = Boundary::new(&self.config, self.state.compute.model(), &comms);
+        for (chunk, units) in (0..).zip(comms.parallel.chunks.clone()) {
+            let (part, parts) = comms.parallel.part(chunk);
+            if let Some(pass) = pass.as_deref_mut().filter(|_| part > 0) {
+                pass.set_hidden(
+                    pipeline::receive((part - 1) % stages, &boundary, &mut comms)?.wait()?,
+                );
+            }
+            for unit in units.clone() {
+                if abort() {
+                    return Err(model::Error::Aborted.into());
+                }
+                let [bucket, next] = [unit, (unit + 1).min(units.end - 1)]
+                    .map(|unit| self.state.compute.bucket_of(&self.placement.unit(unit, lane)));
+                self.state.gather(bucket, &mut comms)?;
+                self.state.prefetch(next, &mut comms)?;
+                if let Some(pass) = pass.as_deref_mut() {
+                    self.state.compute.model().evaluate(unit, pass)?;
+                }
+                if self.config.sharding == Sharding::Zero3 {
+                    self.state.compute.release(bucket, self.config.idle_weights())?;
+                }
+            }
+            if let Some(pass) = pass.as_deref_mut().filter(|_| part + 1 < parts) {
+                _ = pipeline::send((part + 1) % stages, pass.take_hidden(), &mut comms)?.wait()?;
+            }
+        }
+        Ok(())
+    }
+}

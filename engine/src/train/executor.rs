@@ -1,0 +1,223 @@
+//! Runs a step's micro-batches through this rank's part of the model, in schedule order.
+//!
+//! The host never waits for a GPU here: losses stay on the device until the step's end.
+
+use std::{collections::VecDeque, ops::Range};
+
+use job::{
+    Step,
+    pipeline::{Action, Pass as Kind, Slot},
+    spec::Sharding,
+};
+
+use super::grad_reduce::Reducer;
+use crate::{
+    Error,
+    config::Config,
+    data::{Ledger, batch::Batches},
+    device::Flat,
+    layout::Layout,
+    model::{self, Part, Pass},
+    parallel::{
+        groups::Comms,
+        pipeline::{Boundary, Transfers},
+        sharding::Placement,
+    },
+    params::sharded::Sharded,
+    state::State,
+};
+
+/// One step in progress.
+pub(super) struct Executor<'a> {
+    pub(super) step: Step,
+    /// What losses are divided by.
+    pub(super) divisor: f64,
+    pub(super) config: &'a Config,
+    pub(super) layout: &'a Layout,
+    pub(super) placement: &'a Placement,
+    pub(super) state: &'a mut State,
+    pub(super) batches: &'a Batches,
+    pub(super) ledger: Option<&'a mut Ledger>,
+    pub(super) comms: Comms<'a>,
+    pub(super) abort: &'a dyn Fn() -> bool,
+    pub(super) reducer: Reducer<'a>,
+    /// The units whose weights are still needed, in order.
+    pub(super) upcoming: VecDeque<usize>,
+}
+
+/// What the passes yield besides gradients.
+#[derive(Default)]
+pub(super) struct Outputs {
+    /// One float32 element on the device for each micro-batch that this rank reports.
+    pub(super) losses: Vec<Flat>,
+    /// For each loss, its micro-batch and its number of target tokens.
+    pub(super) targets: Vec<(u32, i64)>,
+    pub(super) consumed: Vec<(u32, [u8; 32])>,
+    pub(super) tokens: u64,
+}
+
+impl Executor<'_> {
+    /// Computes this rank's micro-batches and returns its shard of the step's gradient.
+    pub(super) fn run(mut self) -> Result<(Sharded, Outputs), Error> {
+        let parallel = &self.comms.parallel;
+        let turns = parallel.turns();
+        let mut transfers = Transfers::new(&parallel.timeline, parallel.place.stage, &turns);
+        let computed = self.compute(&turns, &mut transfers);
+        // GN-2: however the step ended, nothing of it goes on.
+        let drained = transfers.drain().and(self.state.compute.drain());
+        self.reducer.abandon();
+        computed.and_then(|computed| drained.map(|()| computed))
+    }
+
+    fn compute(
+        &mut self,
+        turns: &[Option<u32>],
+        transfers: &mut Transfers,
+    ) -> Result<(Sharded, Outputs), Error> {
+        if self.config.sharding == Sharding::Zero1 {
+            // The ranks may have different schedules, or none, so they agree only on this order.
+            for bucket in 0..self.state.held().ranges().len() {
+                self.state.prefetch(bucket, &mut self.comms)?;
+            }
+        }
+        let parallel = &self.comms.parallel;
+        let slots = parallel.timeline.ranks[parallel.place.stage as usize].clone();
+        let in_parts = slots.iter().any(|slot| slot.action.pass == Kind::Input);
+        self.upcoming = slots.iter().flat_map(|slot| self.weights_used(slot)).collect();
+        let boundary = Boundary::new(self.config, self.state.compute.model(), &self.comms);
+        let mut passes: Vec<Option<Pass>> = turns.iter().map(|_| None).collect();
+        let mut outputs = Outputs::default();
+        for slot in &slots {
+            let Action { pass: kind, chunk, micro_batch: turn } = slot.action;
+            let (pass, index) = (&mut passes[turn as usize], turns[turn as usize]);
+            if let (Kind::Forward, 0, Some(index)) = (kind, chunk, index) {
+                *pass = Some(self.read(index, &mut outputs)?.in_parts(in_parts));
+            }
+            let input = transfers.before(slot, &boundary, &mut self.comms)?;
+            match (pass.as_mut().zip(input), kind) {
+                (Some((pass, hidden)), Kind::Forward) => pass.set_hidden(hidden),
+                (Some((pass, gradient)), _) => pass.set_gradient(gradient),
+                (None, _) => {}
+            }
+            match kind {
+                Kind::Forward => self.forward(chunk, turn, pass.as_mut()),
+                Kind::Backward => self.backward(chunk, turn, pass.as_mut(), Part::Both),
+                Kind::Input => self.backward(chunk, turn, pass.as_mut(), Part::Input),
+                Kind::Weight => self.backward(chunk, turn, pass.as_mut(), Part::Weights),
+            }?;
+            if let Some((pass, index)) = pass.as_mut().zip(index) {
+                transfers.after(slot, pass, &mut self.comms)?;
+                if let Some(loss) = pass.take_loss().filter(|_| self.comms.parallel.speaks()) {
+                    outputs.losses.push(loss);
+                    outputs.targets.push((index, pass.batch().counted_here()?));
+                }
+            }
+            if chunk == 0 && matches!(kind, Kind::Backward | Kind::Weight) {
+                *pass = None;
+            }
+        }
+        Ok((self.reducer.finish(&mut self.comms)?, outputs))
+    }
+
+    /// Reads a micro-batch. One rank of the first stage records it (DATA-1).
+    fn read(&mut self, index: u32, outputs: &mut Outputs) -> Result<Pass, Error> {
+        let records = self.comms.parallel.answers();
+        let ledger = self.ledger.as_deref_mut().filter(|_| records);
+        let batch = self.batches.micro_batch(self.step, index, ledger)?;
+        let ids = self.config.tokens(&batch.ids)?;
+        if records {
+            outputs.tokens += ids.counted();
+            outputs.consumed.push((index, batch.sha256));
+        }
+        Ok(Pass::new(ids, self.divisor, self.comms.peers())?)
+    }
+
+    /// Without a `pass` the rank only takes part in the collectives.
+    fn forward(&mut self, chunk: u32, turn: u32, mut pass: Option<&mut Pass>) -> Result<(), Error> {
+        for unit in self.units(chunk) {
+            self.poll()?;
+            self.unshard(unit)?;
+            if let Some(pass) = pass.as_deref_mut() {
+                let span = tracing::trace_span!(target: "profile", "compute", name = "forward", unit, turn);
+                span.in_scope(|| self.state.compute.model().forward(unit, pass))?;
+            }
+            self.reshard(unit)?;
+        }
+        Ok(())
+    }
+
+    fn backward(
+        &mut self,
+        chunk: u32,
+        turn: u32,
+        mut pass: Option<&mut Pass>,
+        part: Part,
+    ) -> Result<(), Error> {
+        // Weight gradients do not depend on the weights.
+        let uses_weights = part != Part::Weights;
+        let params = self.layout.lane(self.comms.parallel.place.tensor as usize);
+        for unit in self.units(chunk).rev() {
+            self.poll()?;
+            let (bucket, elements) = (self.bucket(unit), self.elements(unit));
+            if uses_weights {
+                self.unshard(unit)?;
+            }
+            if let Some(pass) = pass.as_deref_mut() {
+                let span = tracing::trace_span!(target: "profile", "compute", name = "backward", unit, turn);
+                let mut take =
+                    |param: usize, gradient: &_| self.reducer.put(bucket, &params[param], gradient);
+                span.in_scope(|| self.state.compute.model().backward(unit, pass, part, &mut take))?;
+            }
+            if uses_weights {
+                self.reshard(unit)?;
+            }
+            if part != Part::Input {
+                self.reducer.end_unit(bucket, &elements, turn, &mut self.comms)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a unit's weights ready, and prefetches the next unit's.
+    fn unshard(&mut self, unit: usize) -> Result<(), Error> {
+        self.state.gather(self.bucket(unit), &mut self.comms)?;
+        self.upcoming.pop_front();
+        let Some(&next) = self.upcoming.front() else { return Ok(()) };
+        self.state.prefetch(self.bucket(next), &mut self.comms)
+    }
+
+    /// Under FULL_SHARD, releases a unit's weights unless they are needed next.
+    fn reshard(&mut self, unit: usize) -> Result<(), Error> {
+        let reshards = self.config.sharding == Sharding::Zero3
+            && self.config.reshards_after_forward(self.comms.parallel.mesh.stages);
+        if !reshards || self.upcoming.front() == Some(&unit) {
+            return Ok(());
+        }
+        self.state.compute.release(self.bucket(unit), self.config.idle_weights())
+    }
+
+    fn weights_used(&self, slot: &Slot) -> Vec<usize> {
+        let units = self.units(slot.action.chunk);
+        match slot.action.pass {
+            Kind::Forward => units.collect(),
+            Kind::Backward | Kind::Input => units.rev().collect(),
+            Kind::Weight => Vec::new(),
+        }
+    }
+
+    fn units(&self, chunk: u32) -> Range<usize> {
+        self.comms.parallel.chunks[chunk as usize].clone()
+    }
+
+    fn elements(&self, unit: usize) -> Range<usize> {
+        self.placement.unit(unit, self.comms.parallel.place.tensor as usize)
+    }
+
+    fn bucket(&self, unit: usize) -> usize {
+        self.state.compute.bucket_of(&self.elements(unit))
+    }
+
+    fn poll(&self) -> Result<(), Error> {
+        if (self.abort)() { Err(model::Error::Aborted.into()) } else { Ok(()) }
+    }
+}

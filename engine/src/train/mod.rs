@@ -1,0 +1,10 @@
+//! The training step, validation and generation.
+
+mod evaluate;
+mod executor;
+mod generate;
+mod grad_norm;
+mod grad_reduce;
+pub(crate) mod step;
+mod update;
+pub(crate) mod vote;

@@ -1,0 +1,532 @@
+//! The training step, from the point of view of one rank (ST-1 to ST-3).
+//!
+//! ```text
+//!            prepare            tally, apply
+//! Open(s) ------------> Prepared(s) ------------> Open(s+1)
+//!    ^                      |
+//!    +------ discard -------+
+//! ```
+//!
+//! Only `prepare` talks to other ranks and only `prepare` can be aborted; the
+//! caller holds the vote: it gathers the ballots of all ranks, and no rank
+//! applies before its vote succeeded. `apply` has no collective and always
+//! finishes.
+//!
+//! TRAJ-1: what a rank computes depends on its place, what comes out does not.
+//! Micro-batches are numbered over the global batch and summed in one tree; how
+//! they are driven through the model is in `executor`.
+
+use std::{
+    collections::VecDeque,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use job::{
+    Step, Token, codec,
+    plan::Shard,
+    shares::{Shares, TreeNode},
+    tokens::TRAIN_FILE,
+};
+use tch::Kind;
+use transport::collective::Communicator;
+
+use super::{
+    executor::{Executor, Outputs},
+    grad_norm,
+    grad_reduce::Reducer,
+    update,
+    vote::{Ballot, Verdict},
+};
+use crate::{
+    Error,
+    config::{Config, Dtype, Options},
+    data::{
+        Ledger, TokenFile,
+        batch::{Batches, Sizes},
+    },
+    device::Flat,
+    layout::Layout,
+    model::Chain,
+    optimizer::{LossScale, Rule, Schedule, Update, clip},
+    parallel::{
+        fsdp::ComputeWeights,
+        groups::ParallelContext,
+        sharding::{Placement, Portion},
+    },
+    params::sharded::Sharded,
+    state::{Progress, State},
+    tree,
+};
+
+/// One rank's training engine: its state, and its place in the generation that
+/// it has entered.
+#[derive(Debug)]
+pub struct Engine {
+    pub(crate) config: Config,
+    pub(crate) options: Options,
+    pub(crate) layout: Arc<Layout>,
+    pub(crate) placement: Placement,
+    pub(crate) state: State,
+    /// Opened by the first [`Self::enter`]: text is generated without data.
+    batches: Option<Batches>,
+    ledger: Option<Ledger>,
+    optimizer: Rule,
+    schedule: Schedule,
+    pub(crate) parallel: Option<ParallelContext>,
+    /// This rank's shard of the prepared gradient.
+    gradient: Option<Sharded>,
+}
+
+/// What applying a step did.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct StepReport {
+    /// Steps applied now.
+    pub step: Step,
+    /// Mean loss over the target tokens.
+    pub loss: f32,
+    /// The largest mean loss of a micro-batch.
+    pub max_loss: f32,
+    /// Global gradient norm before clipping.
+    pub grad_norm: f64,
+    /// Learning rate of the step.
+    pub lr: f64,
+    /// Target tokens of the step, over all ranks.
+    pub tokens: u64,
+    /// Time in which this rank read its data.
+    pub reading: Duration,
+    /// No target tokens, or a loss or gradient that is not finite: weights and
+    /// moments stayed as they were.
+    pub update_skipped: bool,
+    /// In half precision, the scale of the next step and how many overflowed so far.
+    pub loss_scale: Option<LossScale>,
+}
+
+impl Engine {
+    /// An engine without state (HEAL-1).
+    ///
+    /// # Errors
+    /// [`Error::Config`].
+    pub fn new(config: Config) -> Result<Self, Error> {
+        Self::with_options(config, Options::default())
+    }
+
+    /// [`Self::new`] with other options than the default ones.
+    ///
+    /// # Errors
+    /// [`Error::Config`].
+    pub fn with_options(config: Config, options: Options) -> Result<Self, Error> {
+        config.validate()?;
+        config.device.select(options.reduction)?;
+        let lanes = config.parallelism.mesh.tensor.max(1) as usize;
+        let layout = Arc::new(Layout::in_lanes(config.parameters()?, lanes)?);
+        let model = Chain::of(&config)?;
+        let units = units(&layout, &model);
+        let (sharding, parallel) = (config.sharding, &config.parallelism);
+        let placement = Placement::new(Arc::clone(&layout), units, sharding, parallel);
+        let compute = ComputeWeights::new(&config, Arc::clone(&layout), model);
+        let state_device =
+            if options.cpu_offload { tch::Device::Cpu } else { config.device.torch() };
+        Ok(Self {
+            state: State::fresh(compute, placement.clone(), state_device),
+            optimizer: config.optimizer.rule(),
+            schedule: config.schedule(),
+            batches: None,
+            ledger: None,
+            parallel: None,
+            gradient: None,
+            options,
+            placement,
+            layout,
+            config,
+        })
+    }
+
+    /// The configuration.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Where the parameters lie, and how their buffer is cut.
+    #[must_use]
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// Steps applied; none while the rank is fresh.
+    #[must_use]
+    pub fn position(&self) -> Option<Step> {
+        self.state.progress().map(|progress| progress.step)
+    }
+
+    /// Whether a complete gradient for the step after [`Self::position`] is
+    /// ready to be applied (ST-1).
+    #[must_use]
+    pub fn is_prepared(&self) -> bool {
+        self.gradient.is_some()
+    }
+
+    /// How far the state is; none while the rank is fresh.
+    #[must_use]
+    pub fn progress(&self) -> Option<Progress> {
+        self.state.progress()
+    }
+
+    /// The part of the training state that this rank holds; none while fresh.
+    #[must_use]
+    pub fn shard(&self) -> Option<Shard> {
+        self.state.progress().map(|_| self.state.shard())
+    }
+
+    /// Whether this rank could continue the job alone.
+    #[must_use]
+    pub fn is_complete_replica(&self) -> bool {
+        self.shard() == Some(Shard::WHOLE)
+    }
+
+    /// Writes down from now on which samples this rank reads (DATA-1), in a
+    /// file of this process that must not exist yet.
+    ///
+    /// # Errors
+    /// [`Error::Data`] when the file cannot be made.
+    pub fn keep_ledger(&mut self, path: &Path) -> Result<(), Error> {
+        let mut ledger = Ledger::create(path)?;
+        if let Some(parallel) = &self.parallel {
+            ledger.enter(parallel.token, parallel.rank);
+        }
+        self.ledger = Some(ledger);
+        Ok(())
+    }
+
+    /// Makes the state of step 0: a function of the configuration (TRAJ-1).
+    ///
+    /// # Panics
+    /// When [`Self::try_initialize`] would fail.
+    pub fn initialize(&mut self) {
+        self.try_initialize().expect("memory for the state");
+    }
+
+    /// Makes the state of step 0: a function of the configuration (TRAJ-1).
+    ///
+    /// # Errors
+    /// [`Error::Model`] when it does not fit in memory. The rank is fresh then.
+    pub fn try_initialize(&mut self) -> Result<(), Error> {
+        self.discard();
+        self.state.initialize(&self.layout, self.config.training.seed, self.target())
+    }
+
+    /// The number of parameters that this rank's place in the mesh owns.
+    #[must_use]
+    pub fn shard_elements(&self) -> usize {
+        self.placement.portion(self.target()).len()
+    }
+
+    /// Takes a place in a new generation: rank `rank` of a mesh in which `width` ranks
+    /// compute each micro-batch together, and over whose pipelines they are shared. What
+    /// was prepared in the one before is dropped (GN-3: apply it first where the
+    /// seal says so).
+    ///
+    /// The first time, opens and checks the training data.
+    ///
+    /// # Errors
+    /// [`Error::Place`] when the shares are not of this configuration's global
+    /// batch or the rank is not in the mesh; [`Error::Tokens`], [`Error::Data`] or
+    /// [`Error::Vocabulary`] when the data does not suit.
+    pub fn enter(
+        &mut self,
+        token: Token,
+        rank: usize,
+        width: u32,
+        shares: &Shares,
+    ) -> Result<(), Error> {
+        let (expected, given) = (self.config.micro_batches(), shares.total());
+        let (sharding, parallel) = (self.config.sharding, &self.config.parallelism);
+        let degree = shares.ranks() as u32;
+        let mesh = parallel.mesh.over(sharding, width, degree);
+        let ranks = mesh.ranks() as usize;
+        let fits = mesh.width() == width && mesh.degree() == degree;
+        if given != expected || rank >= ranks || !fits {
+            return Err(Error::Place { rank, ranks, given, expected });
+        }
+        if self.batches.is_none() {
+            let tokens = open_tokens(&self.config, TRAIN_FILE)?;
+            let seed = self.config.training.seed;
+            self.batches = Some(Batches::new(tokens, sizes(&self.config), seed)?);
+        }
+        self.gradient = None;
+        // A gather that broke off ended at some ranks and not at others: in a
+        // new generation either all gather or none does.
+        self.state.forget_gathered();
+        if let Some(ledger) = &mut self.ledger {
+            ledger.enter(token, rank);
+        }
+        let parallel =
+            ParallelContext::new(token, rank, mesh, given, &self.placement, sharding, parallel);
+        self.parallel = Some(parallel);
+        Ok(())
+    }
+
+    /// Creates the generation's process groups, which the first step does otherwise. All ranks
+    /// call it together. With NCCL it can take longer than a step may.
+    ///
+    /// # Errors
+    /// [`Error::Collective`].
+    pub fn connect_groups(
+        &mut self,
+        comm: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        self.check_mesh(comm)?;
+        self.parallel.as_mut().ok_or(Error::NotEntered)?.connect(comm, deadline)?;
+        Ok(())
+    }
+
+    /// Open(s) to Prepared(s): computes this rank's micro-batches, sums the
+    /// gradients of all, and returns this rank's ballot for the vote. `abort`
+    /// is polled at block boundaries.
+    ///
+    /// # Errors
+    /// Any error leaves the rank Open(s) (a dropped gradient is recomputed).
+    /// [`Error::Collective`] ends the generation for this rank.
+    pub fn prepare(
+        &mut self,
+        comm: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<Vec<u8>, Error> {
+        let _span = tracing::trace_span!(target: "profile", "compute", name = "prepare").entered();
+        let step = self.open("prepare")?;
+        self.check_mesh(comm)?;
+        self.settle()?;
+        let divisor = self.divisor();
+        let (Some(parallel), Some(batches)) = (&mut self.parallel, &self.batches) else {
+            return Err(Error::NotEntered);
+        };
+        let executor = Executor {
+            reducer: Reducer::new(
+                &self.config,
+                self.options.reduction,
+                &self.layout,
+                &self.state,
+                parallel,
+            ),
+            comms: parallel.connect(comm, deadline)?,
+            step,
+            divisor,
+            config: &self.config,
+            layout: &self.layout,
+            placement: &self.placement,
+            state: &mut self.state,
+            batches,
+            ledger: self.ledger.as_mut(),
+            abort,
+            upcoming: VecDeque::new(),
+        };
+        let (gradient, outputs) = executor.run()?;
+        let ballot = self.ballot(step, &gradient, outputs, comm, deadline)?;
+        self.gradient = Some(gradient);
+        Ok(codec::encode(&ballot))
+    }
+
+    /// The verdict on the step that is prepared here: a pure function of the
+    /// ballots of all ranks, in rank order.
+    ///
+    /// # Errors
+    /// [`Error::Vote`] when the ballots contradict each other.
+    pub fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>, Error> {
+        let step = self.prepared("tally")?.step;
+        let leaves = (self.config.micro_batches(), self.place()?.mesh.context);
+        let verdict = Verdict::of(ballots, step, leaves, self.divisor(), &self.layout)?;
+        Ok(codec::encode(&verdict))
+    }
+
+    /// Prepared(s) to Open(s+1), by the verdict of [`Self::tally`].
+    ///
+    /// # Errors
+    /// When nothing is prepared or the verdict is on another step. If the device fails
+    /// halfway, the rank is fresh.
+    pub fn apply(&mut self, verdict: &[u8]) -> Result<StepReport, Error> {
+        let _span = tracing::trace_span!(target: "profile", "compute", name = "apply").entered();
+        let progress = self.prepared("apply")?;
+        let Progress { step, updates, tokens, mut loss_chain, mut loss_scale } = progress;
+        let verdict = Verdict::decode(verdict)?;
+        if verdict.step != step {
+            return Err(Error::OtherStep { prepared: step, given: verdict.step });
+        }
+        let lr = self.schedule.lr(step);
+        let scale = verdict.scale(self.divisor()).filter(|_| verdict.updates());
+        let clip = clip::coefficient(verdict.grad_norm, self.config.training.max_norm);
+        let update =
+            scale.map(|scale| Update { lr, number: updates + 1, scale, clip, decay: true });
+        if self.config.training.dtype == Dtype::Float16 {
+            loss_scale = loss_scale.after(verdict.is_finite());
+        }
+        loss_chain.append(verdict.loss);
+        let progress = Progress {
+            step: step.next(),
+            updates: updates + u64::from(scale.is_some()),
+            tokens: tokens.saturating_add(verdict.tokens),
+            loss_chain,
+            loss_scale,
+        };
+        let gradient = self.gradient.take();
+        self.state.advance(progress, |tensors| {
+            let Some((update, gradient)) = update.zip(gradient) else { return Ok(()) };
+            update::apply(&self.optimizer, update, &self.layout, tensors, &gradient)
+        })?;
+        Ok(StepReport {
+            step: step.next(),
+            loss: verdict.loss,
+            max_loss: verdict.max_loss,
+            grad_norm: verdict.grad_norm,
+            lr,
+            tokens: verdict.tokens,
+            reading: self.batches.as_ref().map(Batches::take_reading).unwrap_or_default(),
+            update_skipped: scale.is_none(),
+            loss_scale: (self.config.training.dtype == Dtype::Float16).then_some(loss_scale),
+        })
+    }
+
+    /// Prepared(s) to Open(s): drops the gradient.
+    pub fn discard(&mut self) {
+        self.gradient = None;
+    }
+
+    /// Gives up the communicators made of the generation's mesh: whoever waits in one
+    /// of them learns that this rank is gone.
+    pub fn leave(&mut self) {
+        if let Some(parallel) = &mut self.parallel {
+            parallel.disconnect();
+        }
+        self.state.forget_gathered();
+    }
+
+    /// What losses are divided by in the step after [`Self::position`].
+    fn divisor(&self) -> f64 {
+        self.config.divisor(self.progress().unwrap_or_default().loss_scale)
+    }
+
+    /// The shard that this rank's place asks for: all of it before it has one.
+    pub(crate) fn target(&self) -> Shard {
+        match &self.parallel {
+            Some(parallel) => parallel.mesh.shard(parallel.rank as u32),
+            None => Shard::WHOLE,
+        }
+    }
+
+    pub(crate) fn check_mesh(&self, comm: &dyn Communicator) -> Result<(), Error> {
+        let parallel = self.parallel.as_ref().ok_or(Error::NotEntered)?;
+        let (rank, ranks) = (parallel.rank, parallel.mesh.ranks() as usize);
+        if (comm.token(), comm.rank(), comm.size()) == (parallel.token, rank, ranks) {
+            return Ok(());
+        }
+        let given = format!("{}, rank {} of {}", comm.token(), comm.rank(), comm.size());
+        Err(Error::OtherMesh { entered: parallel.token, rank, ranks, given })
+    }
+
+    /// The learning rate with which the step after `step` steps is applied.
+    pub(crate) fn lr(&self, step: Step) -> f64 {
+        self.schedule.lr(step)
+    }
+
+    /// This rank's place in the generation entered.
+    pub(crate) fn place(&self) -> Result<&ParallelContext, Error> {
+        self.parallel.as_ref().ok_or(Error::NotEntered)
+    }
+
+    /// The part of the elements held for which this rank speaks, of all that hold
+    /// them: with all ranks' parts everything is said once.
+    pub(crate) fn spoken_for(&self) -> Result<Portion, Error> {
+        let ParallelContext { mesh, rank, .. } = self.place()?;
+        Ok(self.placement.cut(self.state.held(), mesh.copy(*rank as u32), mesh.copies()))
+    }
+
+    /// The step of an open rank.
+    fn open(&self, call: &'static str) -> Result<Step, Error> {
+        let step = self.position().ok_or(Error::Fresh)?;
+        if self.gradient.is_some() {
+            return Err(Error::Position { call, needed: "open", step });
+        }
+        Ok(step)
+    }
+
+    fn prepared(&self, call: &'static str) -> Result<Progress, Error> {
+        let progress = self.progress().ok_or(Error::Fresh)?;
+        if self.gradient.is_none() {
+            return Err(Error::Position { call, needed: "prepared", step: progress.step });
+        }
+        Ok(progress)
+    }
+
+    /// Gives up what the rank's place no longer asks for.
+    pub(crate) fn settle(&mut self) -> Result<(), Error> {
+        self.state.narrow(self.target())
+    }
+
+    /// Waits for the device and downloads the losses and norms, in one copy.
+    fn ballot(
+        &self,
+        step: Step,
+        gradient: &Sharded,
+        outputs: Outputs,
+        comm: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<Ballot, Error> {
+        let Outputs { losses, targets, consumed, tokens } = outputs;
+        let device = self.config.device.torch();
+        let (nodes, norms) =
+            grad_norm::partials(&self.layout, gradient, &self.spoken_for()?, device)?;
+        let losses = Flat::concat(&losses, Kind::Double, device)?;
+        let scalars = Flat::concat(&[norms, losses], Kind::Double, device)?;
+        // ST-2: the gradient is complete only if every queued collective has succeeded.
+        comm.synchronize(deadline)?;
+        let scalars = scalars.to_device(tch::Device::Cpu)?;
+        let (norms, losses) = scalars.values::<f64>().split_at(nodes.len());
+        let norms = nodes.into_iter().zip(norms.iter().copied()).collect();
+
+        let counted = losses.iter().zip(&targets).filter(|(_, (_, count))| *count > 0);
+        let means =
+            counted.map(|(loss, (_, count))| (loss * self.divisor() / *count as f64) as f32);
+        let max_loss = means.fold(0.0, f32::max);
+        let (parallel, losses) = (self.place()?, losses.iter().map(|loss| *loss as f32));
+        let losses = if parallel.strided {
+            targets.iter().map(|&(index, _)| TreeNode { level: 0, index }).zip(losses).collect()
+        } else {
+            tree::partials(parallel.own().start, self.config.micro_batches(), losses, |a, b| a + b)
+        };
+        Ok(Ballot { step, norms, part: parallel.place.context, losses, max_loss, tokens, consumed })
+    }
+}
+
+/// The elements of each unit of the model in the first lane.
+fn units(layout: &Layout, model: &Chain) -> Vec<std::ops::Range<usize>> {
+    let start = |unit: usize| match model.unit_parameters(unit).start {
+        first if unit < model.units() => layout.params()[first].offset,
+        _ => layout.lane_elements(),
+    };
+    let end = |unit: usize| {
+        if unit + 1 < model.units() { start(unit + 1) } else { layout.lane_elements() }
+    };
+    (0..model.units()).map(|unit| start(unit)..end(unit)).collect()
+}
+
+/// Opens a token file of the dataset whose tokens the model knows.
+pub(crate) fn open_tokens(config: &Config, name: &str) -> Result<TokenFile, Error> {
+    let file = TokenFile::open(&config.dataset.join(name))?;
+    let (given, vocab_size) = (file.header().vocab_size, config.model.vocab_size as u64);
+    if given > vocab_size {
+        return Err(Error::Vocabulary { file: file.path().to_owned(), given, vocab_size });
+    }
+    Ok(file)
+}
+
+pub(crate) fn sizes(config: &Config) -> Sizes {
+    let training = &config.training;
+    Sizes {
+        seq_len: training.seq_len,
+        local_batch: training.local_batch_size,
+        global_batch: training.global_batch_size,
+    }
+}
