@@ -93,7 +93,7 @@ impl ComputeWeights {
         if !matches!(bucket.status, Status::Freed) {
             return Ok(());
         }
-        let mut own = master.buffer(index);
+        let own = master.buffer(index);
         if self.shards == 1 && (own.kind(), own.device()) == (self.kind, self.device) {
             self.bind(index, own)?;
             self.buckets[index].status = Status::Master;
@@ -109,7 +109,7 @@ impl ComputeWeights {
             uploaded.copy_from(own)?;
             bucket.uploaded = Some(uploaded);
         }
-        own = bucket.uploaded.as_ref().unwrap_or(own);
+        let own = bucket.uploaded.as_ref().unwrap_or(own);
         let (deadline, comm) = (comms.deadline, comms.all_gather());
         let splits = cuts_within(&self.layout, &bucket.range, self.shards);
         whole.slice(splits[comm.rank()].clone())?.copy_from(own)?;
