@@ -3,27 +3,40 @@
 use std::{
     cell::Cell,
     ffi::{CStr, c_char, c_int, c_uint, c_void},
-    sync::{Arc, Mutex},
+    sync::{LazyLock, Mutex},
 };
 
 use crate::{
+    counters::Counter,
     lock,
     memory::{self, Range},
-    ptx::{Kernel, Module},
-    stream::{Flag, Stream},
+    ptx::{Kernel, Launch, Module},
+    stream::{Recording, Stream, synchronize, synchronize_device},
+    transfer,
 };
 
 const SUCCESS: u32 = 0;
 const INVALID_VALUE: u32 = 1;
 const OUT_OF_MEMORY: u32 = 2;
+const NO_DEVICE: u32 = 100;
+const INVALID_DEVICE: u32 = 101;
 const INVALID_CONTEXT: u32 = 201;
 const INVALID_PTX: u32 = 218;
 const NOT_FOUND: u32 = 500;
 const NOT_READY: u32 = 600;
 const ILLEGAL_ADDRESS: u32 = 700;
+const ALREADY_REGISTERED: u32 = 712;
+const NOT_REGISTERED: u32 = 713;
 
 /// GPUs that this machine seems to have.
 const DEVICES: c_int = 8;
+
+/// GPUs that this process sees: `CUDA_VISIBLE_DEVICES` counts up to its first invalid entry.
+static VISIBLE: LazyLock<c_int> = LazyLock::new(|| {
+    let Ok(list) = std::env::var("CUDA_VISIBLE_DEVICES") else { return DEVICES };
+    let exists = |entry: &&str| entry.trim().parse().is_ok_and(|gpu| (0..DEVICES).contains(&gpu));
+    list.split(',').take_while(exists).count() as c_int
+});
 
 thread_local! {
     static CONTEXT: Cell<usize> = const { Cell::new(0) };
@@ -44,10 +57,22 @@ pub fn stream(name: *mut c_void) -> Option<Stream> {
 }
 
 /// The newest recording of an event.
-type Event = Mutex<Arc<Flag>>;
+type Event = Mutex<Option<Recording>>;
+
+/// An event that was never recorded is past.
+fn recording(event: *const Event) -> Option<Recording> {
+    // SAFETY: made by `cuEventCreate`, and not destroyed yet.
+    lock(unsafe { &*event }).clone()
+}
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuInit(_: c_uint) -> u32 {
+    if *VISIBLE == 0 { NO_DEVICE } else { SUCCESS }
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuDriverGetVersion(version: &mut c_int) -> u32 {
+    *version = 13_000;
     SUCCESS
 }
 
@@ -55,6 +80,8 @@ pub extern "C" fn cuInit(_: c_uint) -> u32 {
 pub unsafe extern "C" fn cuGetErrorString(code: u32, text: *mut *const c_char) -> u32 {
     let said = match code {
         SUCCESS => c"no error",
+        OUT_OF_MEMORY => c"out of memory",
+        NO_DEVICE => c"no CUDA-capable device is detected",
         INVALID_CONTEXT => c"invalid device context",
         ILLEGAL_ADDRESS => c"an illegal memory access was encountered",
         _ => c"an error of the double",
@@ -67,14 +94,55 @@ pub unsafe extern "C" fn cuGetErrorString(code: u32, text: *mut *const c_char) -
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGetCount(count: *mut c_int) -> u32 {
     // SAFETY: as above.
-    unsafe { count.write(DEVICES) };
+    unsafe { count.write(*VISIBLE) };
     SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGet(device: *mut c_int, ordinal: c_int) -> u32 {
+    if !(0..*VISIBLE).contains(&ordinal) {
+        return INVALID_DEVICE;
+    }
     // SAFETY: as above.
     unsafe { device.write(ordinal) };
+    SUCCESS
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn cuDeviceGetName(name: *mut u8, capacity: c_int, _: c_int) -> u32 {
+    let own = c"Stand-in GPU".to_bytes_with_nul();
+    if capacity < own.len() as c_int {
+        return INVALID_VALUE;
+    }
+    // SAFETY: the caller's buffer is large enough.
+    unsafe { name.copy_from(own.as_ptr(), own.len()) };
+    SUCCESS
+}
+
+/// The attributes of an H100.
+#[unsafe(no_mangle)]
+pub extern "C" fn cuDeviceGetAttribute(value: &mut c_int, attribute: c_uint, _: c_int) -> u32 {
+    const MULTIPROCESSORS: c_uint = 16;
+    const CAPABILITY_MAJOR: c_uint = 75;
+    const CAPABILITY_MINOR: c_uint = 76;
+    *value = match attribute {
+        MULTIPROCESSORS => 132,
+        CAPABILITY_MAJOR => 9,
+        CAPABILITY_MINOR => 0,
+        _ => return INVALID_VALUE,
+    };
+    SUCCESS
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuDeviceTotalMem_v2(bytes: &mut u64, _: c_int) -> u32 {
+    *bytes = memory::capacity();
+    SUCCESS
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuMemGetInfo_v2(free: &mut u64, total: &mut u64) -> u32 {
+    (*free, *total) = (memory::available(), memory::capacity());
     SUCCESS
 }
 
@@ -92,10 +160,35 @@ pub extern "C" fn cuCtxSetCurrent(context: usize) -> u32 {
 }
 
 #[unsafe(no_mangle)]
+pub extern "C" fn cuCtxGetCurrent(context: &mut usize) -> u32 {
+    *context = CONTEXT.get();
+    SUCCESS
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuCtxSynchronize() -> u32 {
+    let Some(device) = device() else { return INVALID_CONTEXT };
+    synchronize_device(device);
+    SUCCESS
+}
+
+/// The module stays in memory: its kernels may still be queued.
+#[unsafe(no_mangle)]
+pub extern "C" fn cuModuleUnload(module: *const Module) -> u32 {
+    if module.is_null() { INVALID_VALUE } else { SUCCESS }
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuFuncLoad(kernel: *const Kernel) -> u32 {
+    if kernel.is_null() { INVALID_VALUE } else { SUCCESS }
+}
+
+#[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuModuleLoadData(module: *mut *mut Module, text: *const c_char) -> u32 {
     // SAFETY: the text ends with a zero.
     let text = unsafe { CStr::from_ptr(text) }.to_string_lossy();
-    let Some(parsed) = Module::parse(&text) else { return INVALID_PTX };
+    let report = |unknown| eprintln!("nccl-double: unsupported PTX: {unknown}");
+    let Ok(parsed) = Module::parse(&text).map_err(report) else { return INVALID_PTX };
     // SAFETY: as above.
     unsafe { module.write(Box::into_raw(Box::new(parsed))) };
     SUCCESS
@@ -134,23 +227,28 @@ pub unsafe extern "C" fn cuLaunchKernel(
     _: *mut *mut c_void,
 ) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
+    if blocks == 0 || !(1..=1024).contains(&threads) {
+        return INVALID_VALUE;
+    }
     // SAFETY: a kernel of a module, and as many parameters as it has, of 8 bytes each.
     let (kernel, values) = unsafe {
         let kernel: &'static Kernel = &*kernel;
         let values = (0..kernel.parameters()).map(|at| **parameters.add(at));
         (kernel, values.collect::<Vec<u64>>())
     };
-    stream.push(move || kernel.run(blocks, threads, &values));
+    Counter::Launches.add(1);
+    if !memory::is_dry() {
+        let (launch, stamp) = (Launch::new(kernel, blocks, threads, &values), stream.stamp());
+        stream.run(move || launch.run(&stamp));
+    }
     SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuStreamCreate(stream: *mut *mut Stream, _: c_uint) -> u32 {
-    if device().is_none() {
-        return INVALID_CONTEXT;
-    }
+    let Some(device) = device() else { return INVALID_CONTEXT };
     // SAFETY: as above.
-    unsafe { stream.write(Box::into_raw(Box::new(Stream::start()))) };
+    unsafe { stream.write(Box::into_raw(Box::new(Stream::start(device)))) };
     SUCCESS
 }
 
@@ -164,26 +262,29 @@ pub unsafe extern "C" fn cuStreamDestroy_v2(stream: *mut Stream) -> u32 {
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamSynchronize(on: *mut c_void) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
-    stream.mark().wait();
+    synchronize([stream.record()]);
     SUCCESS
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuStreamQuery(on: *mut c_void) -> u32 {
+    let Some(stream) = stream(on) else { return INVALID_CONTEXT };
+    if stream.record().query() { SUCCESS } else { NOT_READY }
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamWaitEvent(on: *mut c_void, event: *const Event, _: c_uint) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
-    // SAFETY: made by `cuEventCreate`, and not destroyed yet.
-    let flag = Arc::clone(&lock(unsafe { &*event }));
-    stream.push(move || flag.wait());
+    if let Some(event) = recording(event) {
+        stream.wait_for(event);
+    }
     SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuEventCreate(event: *mut *mut Event, _: c_uint) -> u32 {
-    let flag = Arc::new(Flag::default());
-    // An event that was never recorded is past.
-    flag.set();
     // SAFETY: as above.
-    unsafe { event.write(Box::into_raw(Box::new(Mutex::new(flag)))) };
+    unsafe { event.write(Box::into_raw(Box::default())) };
     SUCCESS
 }
 
@@ -191,14 +292,19 @@ pub unsafe extern "C" fn cuEventCreate(event: *mut *mut Event, _: c_uint) -> u32
 pub extern "C" fn cuEventRecord(event: *const Event, on: *mut c_void) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     // SAFETY: as above.
-    *lock(unsafe { &*event }) = stream.mark();
+    *lock(unsafe { &*event }) = Some(stream.record());
     SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuEventQuery(event: *const Event) -> u32 {
-    // SAFETY: as above.
-    if lock(unsafe { &*event }).is_set() { SUCCESS } else { NOT_READY }
+    if recording(event).is_none_or(|event| event.query()) { SUCCESS } else { NOT_READY }
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuEventSynchronize(event: *const Event) -> u32 {
+    synchronize(recording(event));
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -210,10 +316,9 @@ pub unsafe extern "C" fn cuEventDestroy_v2(event: *mut Event) -> u32 {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemAllocAsync(to: *mut u64, bytes: usize, on: *mut c_void) -> u32 {
-    if stream(on).is_none() {
-        return INVALID_CONTEXT;
-    }
+    let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(address) = memory::allocate(bytes) else { return OUT_OF_MEMORY };
+    stream.declare("allocation", &[], &[Range { address, bytes }]);
     // SAFETY: as above.
     unsafe { to.write(address) };
     SUCCESS
@@ -222,18 +327,35 @@ pub unsafe extern "C" fn cuMemAllocAsync(to: *mut u64, bytes: usize, on: *mut c_
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemFreeAsync(address: u64, on: *mut c_void) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
-    if memory::range(address, 0).is_none() {
-        return INVALID_VALUE;
+    if memory::free_on(&stream, address) { SUCCESS } else { INVALID_VALUE }
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuMemHostRegister_v2(address: u64, bytes: usize, _: c_uint) -> u32 {
+    match device() {
+        None => INVALID_CONTEXT,
+        Some(_) if address == 0 || bytes == 0 => INVALID_VALUE,
+        Some(_) if transfer::pin(Range { address, bytes }) => SUCCESS,
+        Some(_) => ALREADY_REGISTERED,
     }
-    stream.push(move || assert!(memory::free(address), "freed twice: {address:#x}"));
-    SUCCESS
+}
+
+#[unsafe(no_mangle)]
+pub extern "C" fn cuMemHostUnregister(address: u64) -> u32 {
+    match device() {
+        None => INVALID_CONTEXT,
+        Some(_) if transfer::unpin(address) => SUCCESS,
+        Some(_) => NOT_REGISTERED,
+    }
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemsetD8Async(to: u64, value: u8, bytes: usize, on: *mut c_void) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(to) = memory::range(to, bytes) else { return ILLEGAL_ADDRESS };
-    stream.push(move || to.write(&vec![value; bytes]));
+    Counter::Launches.add(1);
+    stream.declare("memset", &[], &[to]);
+    stream.run(move || to.fill(value));
     SUCCESS
 }
 
@@ -243,7 +365,9 @@ pub extern "C" fn cuMemcpyDtoDAsync_v2(to: u64, from: u64, bytes: usize, on: *mu
     let (Some(to), Some(from)) = (memory::range(to, bytes), memory::range(from, bytes)) else {
         return ILLEGAL_ADDRESS;
     };
-    stream.push(move || to.write(&from.read()));
+    Counter::Launches.add(1);
+    stream.declare("copy", &[from], &[to]);
+    stream.run(move || to.copy_from(from));
     SUCCESS
 }
 
@@ -256,9 +380,7 @@ pub unsafe extern "C" fn cuMemcpyHtoDAsync_v2(
 ) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(to) = memory::range(to, bytes) else { return ILLEGAL_ADDRESS };
-    // SAFETY: host memory of this size. It is staged before the call returns.
-    let staged = unsafe { std::slice::from_raw_parts(from, bytes) }.to_vec();
-    stream.push(move || to.write(&staged));
+    transfer::upload(&stream, to, Range { address: from as u64, bytes }, false);
     SUCCESS
 }
 
@@ -271,11 +393,6 @@ pub unsafe extern "C" fn cuMemcpyDtoHAsync_v2(
 ) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(from) = memory::range(from, bytes) else { return ILLEGAL_ADDRESS };
-    // Ordinary host memory: the call returns when the copy is done.
-    let (done, read) = std::sync::mpsc::channel();
-    stream.push(move || drop(done.send(Range::read(from))));
-    let Ok(read) = read.recv() else { return INVALID_VALUE };
-    // SAFETY: host memory of this size.
-    unsafe { std::ptr::copy_nonoverlapping(read.as_ptr(), to, bytes) };
+    transfer::download(&stream, Range { address: to as u64, bytes }, from, false);
     SUCCESS
 }

@@ -13,6 +13,15 @@
 //!
 //! `NCCL_DOUBLE_FAULT` breaks a process: see [`fault`]. `NCCL_DOUBLE_VERSION` is what
 //! it says its version is.
+//!
+//! It also finds missing stream waits ([`races`]) and counts what a process does ([`counters`]).
+//!
+//! | Variable | Meaning |
+//! |---|---|
+//! | `NCCL_DOUBLE_COUNTERS` | a folder in which each process keeps `PID.counters` |
+//! | `NCCL_DOUBLE_MEMORY` | bytes of a GPU; 80 GiB by default |
+//! | `NCCL_DOUBLE_MEMORY_TAKEN` | bytes of that which other programs use |
+//! | `NCCL_DOUBLE_DRY` | if set, nothing is stored or computed, and downloads give zeros |
 
 #![allow(non_snake_case, reason = "names are those of the C interfaces")]
 #![allow(clippy::missing_safety_doc, reason = "callers keep to NVIDIA's documentation")]
@@ -20,14 +29,18 @@
 #![allow(missing_docs, reason = "as above")]
 
 pub mod comm;
+pub mod counters;
 pub mod driver;
 pub mod fault;
 pub mod links;
 pub mod memory;
 pub mod nccl;
 pub mod ptx;
+pub mod races;
 pub mod reduce;
+pub mod standin;
 pub mod stream;
+pub mod transfer;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
