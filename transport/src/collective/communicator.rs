@@ -275,6 +275,7 @@ pub trait Communicator: Send {
     ///
     /// # Errors
     /// [`Error`].
+    #[deprecated(note = "use `all_to_all` and `job::tree::Counter`")]
     fn reduce_scatter_wave(
         &mut self,
         leaf: Option<View>,
@@ -317,6 +318,7 @@ pub trait Communicator: Send {
     ///
     /// # Errors
     /// [`Error`].
+    #[deprecated(note = "pass views of your own memory")]
     fn allocate(
         &mut self,
         dtype: Dtype,

@@ -204,6 +204,7 @@ impl Communicator for Overlapped {
         self.settled().all_reduce_tree(shares, pieces, out, deadline)
     }
 
+    #[allow(deprecated, reason = "forwards the call")]
     fn reduce_scatter_wave(
         &mut self,
         leaf: Option<View>,
@@ -230,6 +231,7 @@ impl Communicator for Overlapped {
         self.settled().split(partitions, deadline)
     }
 
+    #[allow(deprecated, reason = "forwards the call")]
     fn allocate(
         &mut self,
         dtype: Dtype,

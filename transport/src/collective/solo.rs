@@ -182,6 +182,7 @@ impl Communicator for Solo {
 }
 
 #[cfg(test)]
+#[allow(deprecated, reason = "deprecated operations are still tested")]
 mod tests {
     use job::{Era, Generation, JobId};
     use std::time::Duration;

@@ -73,6 +73,7 @@ pub(super) fn connect(
     overlaps: bool,
     deadline: Instant,
 ) -> Result<NcclMesh, Error> {
+    context.device.enter()?;
     let registry = Arc::new(Registry::new(context, host.wire.abort.clone()));
     // A shrink or a grow reads its parent, so a failure must abort both in one group.
     let earlier = lock(former).take().and_then(|former| {
@@ -124,7 +125,6 @@ fn create_root(
 ) -> Result<Arc<Comm>, Error> {
     let (token, rank, size) = (host.token(), host.rank(), host.size());
     let nccl = &registry.context.nccl;
-    registry.context.device.enter()?;
     let earlier = earlier.filter(|(seat, _)| may_follow(seat.token, token));
     let said = resize::say(nccl.shrinks(), nccl.grows(), earlier.as_ref().map(|(seat, _)| *seat));
     let way = resize::decide(token, &host.gather_all(Op::Connect, &said, SAID, deadline)?);

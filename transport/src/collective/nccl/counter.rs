@@ -83,19 +83,26 @@ pub(super) fn reduce_wave(
     let (next, total) = (sum.next(), sum.total());
     let sums = sum.device().ok_or_else(|| Error::refused("the counter is in host memory"))?;
     let counts: Vec<_> = (0..splits.len()).map(|rank| usize::from(rank < leaves)).collect();
-    let (stream, growth) = (launch.stream(), size_of::<f32>() / dtype.size());
+    let growth = size_of::<f32>() / dtype.size();
     // The spare rows together hold one leaf as f32.
-    exchange(launch, leaf.as_slice(), &counts, splits, growth, |range, inputs, scratch| {
-        for (number, mut leaf) in (next..).zip(inputs.iter().copied()) {
-            if dtype == Dtype::Bf16 {
-                let wide = scratch.row(leaves, leaf.bytes * growth);
-                sums.context.kernels.widen(stream, wide, leaf)?;
-                leaf = wide;
+    exchange(
+        launch,
+        leaf.as_slice(),
+        &counts,
+        splits,
+        growth,
+        |stream, range, inputs, scratch| {
+            for (number, mut leaf) in (next..).zip(inputs.iter().copied()) {
+                if dtype == Dtype::Bf16 {
+                    let wide = scratch.row(leaves, leaf.bytes * growth);
+                    sums.context.kernels.widen(stream, wide, leaf)?;
+                    leaf = wide;
+                }
+                sums.add(stream, Counter::merges(number, total), range.start * growth, leaf)?;
             }
-            sums.add(stream, Counter::merges(number, total), range.start * growth, leaf)?;
-        }
-        Ok(())
-    })?;
+            Ok(())
+        },
+    )?;
     sum.end(leaves as u32);
     Ok(())
 }

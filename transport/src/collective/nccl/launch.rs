@@ -46,6 +46,8 @@ pub(super) struct Launch<'a> {
     pub(super) completion: &'a mut Completion,
     pub(super) op: &'static str,
     pub(super) deadline: Instant,
+    /// Whether the stream waits for earlier compute yet.
+    pub(super) follows_compute: bool,
 }
 
 impl<'a> Launch<'a> {
@@ -56,25 +58,24 @@ impl<'a> Launch<'a> {
         queue: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(), Error> {
         self.context.device.enter()?;
-        self.wait_for_compute()?;
         queue(&mut self)?;
-        let done = Arc::new(self.stream().mark()?);
+        let done = Arc::new(self.stream()?.mark()?);
         self.completion.done = Some(Arc::clone(&done));
         let record = (self.host.track.clone(), number);
         self.comm.push(Flight { op: self.op, deadline: self.deadline, done, record });
         Ok(())
     }
 
-    fn wait_for_compute(&self) -> Result<(), Error> {
-        self.stream().wait_for(&self.context.compute.mark()?)
+    /// The communicator's stream, ordered after earlier compute.
+    pub(super) fn stream(&mut self) -> Result<&'a Stream, Error> {
+        if !std::mem::replace(&mut self.follows_compute, true) {
+            self.comm.stream.wait_for(&self.context.compute.mark()?)?;
+        }
+        Ok(&self.comm.stream)
     }
 
     pub(super) fn rank(&self) -> usize {
         self.host.rank()
-    }
-
-    pub(super) fn stream(&self) -> &'a Stream {
-        &self.comm.stream
     }
 
     /// Queues NCCL calls as one group, and waits until they are in the stream. NCCL starts a
@@ -83,8 +84,8 @@ impl<'a> Launch<'a> {
         &mut self,
         calls: impl FnOnce(&Calls<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (comm, nccl) = (self.comm, &self.context.nccl);
-        comm.with(|handle| nccl.group(handle, &comm.stream, calls))?;
+        let (stream, comm, nccl) = (self.stream()?, self.comm, &self.context.nccl);
+        comm.with(|handle| nccl.group(handle, stream, calls))?;
         self.completion.registry.wait(self.host, self.op, self.deadline, || comm.is_ready(nccl))
     }
 
@@ -100,7 +101,7 @@ impl<'a> Launch<'a> {
         let memory = self.comm.scratch(self.context, rows * stride)?;
         self.completion.scratch.push(Arc::clone(&memory));
         // The allocation is ordered on the compute stream.
-        self.wait_for_compute()?;
+        self.follows_compute = false;
         Ok(Scratch { memory, rows, stride })
     }
 

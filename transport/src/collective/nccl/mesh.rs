@@ -108,7 +108,16 @@ impl NcclMesh {
         self.operate(op, State::Queued, |host, registry, number| {
             host.track.count(bytes as u64);
             let (context, completion) = (&registry.context, &mut completion);
-            Launch { context, host, comm, completion, op: op.name(), deadline }.run(number, queue)
+            Launch {
+                context,
+                host,
+                comm,
+                completion,
+                op: op.name(),
+                deadline,
+                follows_compute: false,
+            }
+            .run(number, queue)
         })?;
         if let Some(deferred) = &self.deferred {
             // Outside of started work this fails, which drops the completion.
@@ -298,7 +307,7 @@ impl Communicator for NcclMesh {
             if part(rank).bytes != place(rank).bytes {
                 return Err(Error::refused("the part for this rank itself has two sizes"));
             }
-            launch.stream().copy(place(rank), part(rank))?;
+            launch.stream()?.copy(place(rank), part(rank))?;
             launch.group(|calls| {
                 (0..size).filter(|of| *of != rank).try_for_each(|of| {
                     calls.send(part(of), of)?;
@@ -406,6 +415,7 @@ impl Communicator for NcclMesh {
         })
     }
 
+    #[allow(deprecated, reason = "forwards the call")]
     fn reduce_scatter_wave(
         &mut self,
         leaf: Option<View>,

@@ -7,6 +7,7 @@ use std::ops::Range;
 use job::shares::Shares;
 
 use super::{
+    ffi::Stream,
     kernels::Inputs,
     launch::{Launch, Scratch},
 };
@@ -25,9 +26,9 @@ pub(super) fn reduce_scatter(
     out: Cuda,
 ) -> Result<(), Error> {
     let (rank, ranks) = (launch.rank(), splits.len());
-    let (kernels, stream) = (&launch.context.kernels, launch.stream());
+    let kernels = &launch.context.kernels;
     let divisor = if how == Reduce::Mean { ranks } else { 1 };
-    exchange(launch, &[input], &vec![1; ranks], splits, 0, |range, inputs, scratch| {
+    exchange(launch, &[input], &vec![1; ranks], splits, 0, |stream, range, inputs, scratch| {
         let inputs = Inputs { dtype, rows: scratch.all(), own: inputs[rank], rank, ranks };
         kernels.sum(stream, out.slice(range), &inputs, divisor)
     })
@@ -46,9 +47,9 @@ pub(super) fn reduce_scatter_tree(
     let counts: Vec<_> = (0..splits.len()).map(|rank| shares.pieces(rank).len()).collect();
     let nodes: Vec<_> = (0..splits.len()).flat_map(|rank| shares.pieces(rank)).collect();
     let tree = Tree::new(shares.total(), &nodes)?;
-    let (kernels, stream) = (&launch.context.kernels, launch.stream());
+    let kernels = &launch.context.kernels;
     let spare = tree.blocks().saturating_sub(1);
-    exchange(launch, &pieces, &counts, splits, spare, |range, inputs, scratch| {
+    exchange(launch, &pieces, &counts, splits, spare, |stream, range, inputs, scratch| {
         let out = out.slice(range);
         let value = |operand| match operand {
             Operand::Piece(piece) => inputs[piece],
@@ -75,7 +76,7 @@ pub(super) fn exchange(
     counts: &[usize],
     splits: &[Range<usize>],
     spare: usize,
-    combine: impl Fn(Range<usize>, &[Cuda], &Scratch) -> Result<(), Error>,
+    combine: impl Fn(&Stream, Range<usize>, &[Cuda], &Scratch) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let (rank, rows) = (launch.rank(), counts.iter().sum::<usize>() + spare);
     let step = launch.row_limit(rows);
@@ -101,7 +102,7 @@ pub(super) fn exchange(
             Ok(())
         })?;
         if bytes > 0 {
-            combine(offset..offset + bytes, &inputs, &scratch)?;
+            combine(launch.stream()?, offset..offset + bytes, &inputs, &scratch)?;
         }
     }
     Ok(())

@@ -118,7 +118,7 @@ pub(super) fn reduce_scatter(
         let row = |row: usize| scratch.all().slice(row * bytes..(row + 1) * bytes);
         let (from, reduced) = if packs {
             (0..ranks)
-                .try_for_each(|rank| launch.stream().copy(row(rank), input.slice(part(rank))))?;
+                .try_for_each(|rank| launch.stream()?.copy(row(rank), input.slice(part(rank))))?;
             (scratch.all().slice(0..ranks * bytes), row(rank))
         } else {
             (body, row(0))
@@ -134,7 +134,7 @@ pub(super) fn reduce_scatter(
         })?;
         let result = |range| reduced.slice(relative(range, &part(rank)));
         if let Some(own) = overlap(&splits[rank], &part(rank)) {
-            launch.stream().copy(output(own.clone()), result(own))?;
+            launch.stream()?.copy(output(own.clone()), result(own))?;
         }
         launch.group(|calls| {
             for peer in (0..ranks).filter(|peer| *peer != rank) {

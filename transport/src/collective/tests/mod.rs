@@ -1,5 +1,7 @@
 //! Meshes of threads over loopback.
 
+#![allow(deprecated, reason = "deprecated operations are still tested")]
+
 use std::{
     net::SocketAddr,
     time::{Duration, Instant},
@@ -21,7 +23,6 @@ mod operations;
 mod path;
 mod port;
 mod process;
-mod speed;
 
 pub(super) fn token(generation: u64) -> Token {
     Token { job: JobId(uuid::Uuid::from_u128(7)), era: Era(1), generation: Generation(generation) }
