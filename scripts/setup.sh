@@ -3,6 +3,7 @@
 #
 #   DEPS      where to (default .deps)
 #   LIBTORCH  a libtorch 2.11.0 of your own: then none is fetched
+#   CUDA      1: also fetch the CUDA libraries and NCCL, which GPUs need
 #   TEXT      texts of your own: then none is fetched
 #
 # Every file is fixed by its SHA-256. A folder has its final name only when it is
@@ -28,7 +29,7 @@ download() {
     grep -v '^#' "$list" | while read -r requirement; do
         python3 -m pip download --quiet --no-deps --require-hashes --dest "$downloads" \
             --requirement <(echo "$requirement") "$@" </dev/null ||
-            fail "the download failed: repeat 'make setup', finished files are kept"
+            fail "the download failed: repeat the command, finished files are kept"
     done
 }
 
@@ -55,6 +56,23 @@ libtorch() {
     rm -f "$downloads"/*.whl
 }
 
+# Unpacks next to libtorch, where its run path looks, so nothing has to be built again.
+cuda() {
+    local at=$deps/libtorch list=scripts/libtorch-cuda.txt downloads=$downloads/cuda wheel
+    if cmp --silent "$list" "$at/cuda.txt"; then
+        return
+    fi
+    echo "setup: fetching the CUDA 13 libraries and NCCL (2 GB, 2.7 GB unpacked) into $at"
+    download "$list" --only-binary=:all: \
+        --platform manylinux_2_27_x86_64 --platform manylinux_2_18_x86_64 \
+        --platform manylinux2014_x86_64
+    for wheel in "$downloads"/*.whl; do
+        python3 -m zipfile --extract "$wheel" "$at"
+    done
+    cp "$list" "$at/cuda.txt"
+    rm -r "$downloads"
+}
+
 text() {
     local at=$deps/shakespeare
     if [ -d "$at" ]; then
@@ -73,8 +91,11 @@ text() {
 if [ -n "${LIBTORCH:-}" ] && [ "$LIBTORCH" != "$(realpath -ms "$deps")/libtorch/torch" ]; then
     [ -e "$LIBTORCH/lib/libtorch_cpu.so" ] ||
         fail "LIBTORCH=$LIBTORCH has no lib/libtorch_cpu.so: correct it or leave it unset"
+    [ "${CUDA:-}" != 1 ] || [ -e "$LIBTORCH/lib/libtorch_cuda.so" ] ||
+        fail "LIBTORCH=$LIBTORCH has no lib/libtorch_cuda.so: use a CUDA build or leave it unset"
 else
     libtorch
+    [ "${CUDA:-}" != 1 ] || cuda
 fi
 if [ -z "${TEXT:-}" ]; then
     text

@@ -1,0 +1,55 @@
+# The GPU targets of the Makefile: train CUDA=1, train-standin and test-gpu.
+
+.PHONY: train-standin test-gpu
+
+# $(call default,KEY,VALUE) is an argument of `elastic run`, unless RUN sets that key.
+default = $(if $(filter --$(1) --$(1)=%,$(RUN)),,--$(1)=$(2))
+
+ifeq ($(origin CUDA),command line)
+ifneq ($(filter-out 0 1,$(CUDA)),)
+$(error CUDA=$(CUDA): write CUDA=1 to use GPUs)
+endif
+endif
+
+ifneq ($(filter test-gpu,$(MAKECMDGOALS)),)
+override CUDA := 1
+endif
+
+ifeq ($(CUDA),1)
+export CUDA
+ifneq ($(filter train test-gpu,$(MAKECMDGOALS)),)
+# Checked before anything is fetched or built.
+gpus := $(shell python3 scripts/gpus.py 2>&1)
+ifneq ($(.SHELLSTATUS),0)
+$(error no usable GPU, so nothing was run: $(gpus). Without a GPU, `make train-standin` and \
+	`make check P=gpu-tests` run the GPU code on test doubles, and `make setup CUDA=1` only \
+	fetches the libraries)
+endif
+# Each node needs a GPU of its own.
+ifeq ($(origin NODES),file)
+NODES := $(or $(filter 1 2 3,$(gpus)),$(NODES))
+endif
+override RUN := $(call default,elastic.device,cuda) \
+	$(call default,job.dump_folder,outputs/shakespeare-cuda) $(RUN)
+endif
+endif
+
+standin = $(abspath $(CARGO_TARGET_DIR))/release/standin
+
+train-standin: data
+	cargo build --release --package nccl-double
+	$(MAKE) --no-print-directory -C chaos-tests/gpu/standin LIBTORCH=$(abspath $(LIBTORCH)) \
+		OUT=$(standin) DOUBLE=$(dir $(standin))libnccl_double.so
+	env -u CUDA_VISIBLE_DEVICES LD_LIBRARY_PATH=$(standin)$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH} \
+		$(elastic) run --standalone $(NODES) --min-nodes 1 examples/shakespeare.toml \
+		--training.dataset_path=$(DATA) $(call default,elastic.device,cuda) \
+		$(call default,parallelism.sharding,FULL_SHARD) \
+		$(call default,job.dump_folder,outputs/shakespeare-standin) $(RUN)
+
+# One test at a time, because each uses the first GPUs.
+test-gpu: setup
+	@echo "test-gpu: $(gpus) GPU(s). Skipped: what needs more, or the counters of the test doubles"
+	@ELASTIC_TEST_GPUS=$(gpus) NEXTEST_TEST_THREADS=1 \
+		LD_LIBRARY_PATH=$${LD_LIBRARY_PATH:+$$LD_LIBRARY_PATH:}$(LIBTORCH)/lib \
+		scripts/test.sh --package gpu-tests \
+		$(or $(T),$(if $(filter 1,$(gpus)),::one_gpu_ ::ptx_,portable::))
