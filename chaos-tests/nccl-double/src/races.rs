@@ -108,3 +108,53 @@ pub fn report(race: Arguments<'_>) {
         eprintln!("nccl-double: race: {race}");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        memory,
+        stream::{Stream, synchronize},
+        transfer,
+    };
+
+    /// The races of a scenario with a compute stream, a second stream and a new buffer, which is
+    /// freed afterwards.
+    fn races(scenario: impl FnOnce(&Stream, &Stream, Range)) -> u64 {
+        let (compute, other) = (Stream::of_device(0), Stream::start(0));
+        let (address, before) = (memory::allocate_cached(0, 8).unwrap(), Counter::Races.get());
+        scenario(&compute, &other, Range { address, bytes: 8 });
+        memory::free_cached(0, address);
+        Counter::Races.get() - before
+    }
+
+    #[test]
+    fn unordered_uses_of_device_and_pinned_memory_are_races() {
+        for (before, after, expected) in [(true, true, 0), (false, true, 1), (true, false, 1)] {
+            let found = races(|compute, other, buffer| {
+                if before {
+                    other.wait_for(compute.record());
+                }
+                other.declare("send", &[buffer], &[]);
+                if after {
+                    compute.wait_for(other.record());
+                }
+            });
+            assert_eq!(found, expected, "waits before the send: {before}, after it: {after}");
+        }
+
+        let mut bytes = [1_u8; 8];
+        let host = Range { address: bytes.as_mut_ptr() as u64, bytes: 8 };
+        assert!(transfer::pin(host));
+        let found = races(|compute, _, buffer| {
+            transfer::upload(compute, buffer, host, false);
+            host.fill(2);
+            transfer::download(compute, host, buffer, false);
+            assert_eq!(host.read(), [2; 8], "a download is invisible until the host waits");
+            synchronize([compute.record()]);
+            assert_eq!(host.read(), [1; 8]);
+        });
+        assert!(transfer::unpin(host.address));
+        assert_eq!(found, 1);
+    }
+}

@@ -1,0 +1,152 @@
+//! `gpu-rank N`: rank N of a test, on GPU N. It executes the requests on its standard input.
+
+mod double;
+mod kernels;
+mod zero_llama;
+
+use std::{
+    net::SocketAddr,
+    sync::{Mutex, mpsc::channel},
+    time::{Duration, Instant},
+};
+
+use dcp::staging::Buffers;
+use engine::{Config, Device, Engine};
+use gpu_tests::protocol::{Options, Reply, Request, mesh};
+use job::{Era, Generation, JobId, Token, shares::Shares};
+use serde_json::{Value, json};
+use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Recorder, Reduction};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const BALLOT_LIMIT: usize = 1 << 20;
+
+/// The abort handle of the current generation.
+static ABORT: Mutex<Option<AbortHandle>> = Mutex::new(None);
+
+fn main() -> Result<()> {
+    let index = std::env::args().nth(1).ok_or("usage: gpu-rank N")?.parse()?;
+    engine::keep_memory();
+    engine::load_cuda()?;
+    zero_llama::register();
+    if gpu_tests::machine::is_simulated() {
+        // Creates the counter file.
+        double::reset_peak()?;
+    }
+    let listener = Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
+    reply(&Ok(json!(listener.local_addr())));
+
+    let (sender, requests) = channel();
+    std::thread::spawn(move || {
+        for line in std::io::stdin().lines().map_while(std::io::Result::ok) {
+            match serde_json::from_str(&line).expect("a request") {
+                Request::Abort => abort(),
+                request => sender.send(request).expect("the main thread is running"),
+            }
+        }
+        abort();
+    });
+    let mut rank = Rank { index, ..Rank::default() };
+    for request in requests {
+        reply(&rank.execute(request, &listener).map_err(|error| error.to_string()));
+    }
+    Ok(())
+}
+
+fn reply(reply: &Reply) {
+    println!("{}", json!(reply));
+}
+
+fn abort() {
+    if let Some(handle) = &*ABORT.lock().expect("no thread has panicked") {
+        handle.abort("another rank failed");
+    }
+}
+
+/// Later than the test's own timeout, so that no deadline rescues a stuck rank.
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(600)
+}
+
+#[derive(Default)]
+struct Rank {
+    index: usize,
+    engine: Option<Engine>,
+    comm: Option<Box<dyn Communicator>>,
+    reduction: Reduction,
+    recorder: Recorder,
+    verdict: Vec<u8>,
+    staging: Option<Buffers>,
+}
+
+impl Rank {
+    fn execute(&mut self, request: Request, listener: &Listener) -> Result<Value> {
+        let engine = self.engine.as_mut().ok_or("no engine was created");
+        let comm = self.comm.as_deref_mut().ok_or("no generation was joined");
+        match request {
+            Request::Create(config, options) => self.create(*config, options)?,
+            Request::Join(generation, addresses) => self.join(listener, generation, addresses)?,
+            Request::Initialize => engine?.initialize(),
+            Request::Sync(from, to) => engine?.sync(comm?, &from, &to, deadline())?,
+            Request::Vote => {
+                let (engine, comm) = (engine?, comm?);
+                let ballot = engine.prepare(comm, &|| false, deadline())?;
+                let ballots = comm.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline())?;
+                self.verdict = engine.tally(&ballots)?;
+            }
+            Request::Apply => return Ok(json!(engine?.apply(&self.verdict)?.loss)),
+            Request::Snapshot => drop(engine?.snapshot(&mut self.staging)?),
+            Request::Digests => return Ok(json!(engine?.digests(comm?, deadline())?)),
+            Request::HostTensorBytes => return Ok(json!(self.recorder.host_tensor_bytes())),
+            Request::Abort => abort(),
+            Request::Leave => self.leave(),
+            Request::Destroy => self.destroy(),
+            Request::CompareKernels(length) => return kernels::compare(self.index, length),
+            Request::Inject(fault) => double::inject(&fault)?,
+            Request::IgnoreWait(nth) => double::ignore_wait(nth)?,
+            Request::ResetPeak => double::reset_peak()?,
+        }
+        Ok(Value::Null)
+    }
+
+    fn create(&mut self, mut config: Config, wanted: Options) -> Result<()> {
+        self.destroy();
+        if let Device::Gpu(gpu) = &mut config.device {
+            *gpu = self.index;
+        }
+        self.reduction = if wanted.fast { Reduction::Fast } else { Reduction::Ordered };
+        let mut options = engine::Options::default();
+        options.reduction = self.reduction;
+        options.cpu_offload = wanted.cpu_offload;
+        options.pinned_staging = wanted.pinned_staging;
+        self.engine = Some(Engine::with_options(config, options)?);
+        Ok(())
+    }
+
+    fn join(&mut self, listener: &Listener, number: u64, addresses: Vec<SocketAddr>) -> Result<()> {
+        let engine = self.engine.as_mut().ok_or("no engine was created")?;
+        let (config, generation) = (engine.config(), Generation(number));
+        let mesh = mesh(config, addresses.len());
+        let token = Token { job: JobId(Default::default()), era: Era(1), generation };
+        let spec = MeshSpec { token, key: [1; 32], rank: self.index, addresses };
+        let abort = AbortHandle::new()?;
+        *ABORT.lock()? = Some(abort.clone());
+        let host = listener.connect(spec, deadline(), &abort)?;
+        self.recorder = host.recorder().clone();
+        self.comm = Some(engine::connect(config.device, self.reduction, host, deadline())?);
+        let shares = Shares::even(config.micro_batches(), mesh.degree());
+        Ok(engine.enter(token, self.index, mesh.width(), &shares)?)
+    }
+
+    fn leave(&mut self) {
+        if let Some(engine) = &mut self.engine {
+            engine.leave();
+        }
+        (self.staging, self.comm) = (None, None);
+    }
+
+    fn destroy(&mut self) {
+        self.leave();
+        self.engine = None;
+    }
+}

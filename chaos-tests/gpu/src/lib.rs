@@ -1,0 +1,17 @@
+//! The harness for tests of GPU training. Start with [`Ranks`], which drives the engine in one
+//! process per GPU.
+//!
+//! By default the GPUs are simulated: `standin/` replaces `libtorch_cuda.so`, and `nccl-double`
+//! replaces the CUDA driver and NCCL. With `ELASTIC_TEST_GPUS=N`, as `make test-gpu` sets it, the
+//! processes use N real GPUs and have no [`Counters`].
+//!
+//! Everything here panics on failure: only tests use it.
+
+mod counters;
+pub mod machine;
+pub mod protocol;
+mod ranks;
+
+pub use counters::Counters;
+pub use nccl_double::counters::Counter;
+pub use ranks::{Outcome, Ranks};

@@ -1,0 +1,69 @@
+//! What a test and a `gpu-rank` process exchange: one line of JSON per message. The process
+//! begins by replying with the address of its listener.
+
+use std::net::SocketAddr;
+
+use engine::Config;
+use job::{mesh::Mesh, plan::Source};
+use serde::{Deserialize, Serialize};
+
+/// The name of a Llama 3 whose weights start as zeros, which spares a dry run from drawing them.
+pub const ZERO_LLAMA: &str = "zero-llama3";
+
+/// The result of a request, or its error message.
+pub type Reply = Result<serde_json::Value, String>;
+
+/// The fields of [`engine::Options`].
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Options {
+    /// `elastic.reduction = "fast"`.
+    pub fast: bool,
+    /// `training.enable_cpu_offload`.
+    pub cpu_offload: bool,
+    /// `checkpoint.async_mode = "async_with_pinned_mem"`.
+    pub pinned_staging: bool,
+}
+
+/// What a rank does next.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Replaces the engine with one that has no state.
+    Create(Box<Config>, Options),
+    /// Connects to a generation, given its number and its members' addresses, and enters it.
+    Join(u64, Vec<SocketAddr>),
+    /// Makes the state of step 0.
+    Initialize,
+    /// Transfers state from these sources to these receivers.
+    Sync(Vec<Source>, Vec<u32>),
+    /// Prepares a step and votes on it.
+    Vote,
+    /// Applies the step. Replies with its loss.
+    Apply,
+    /// Stages a checkpoint in host memory.
+    Snapshot,
+    /// Replies with the [`engine::Digests`].
+    Digests,
+    /// Replies with the tensor bytes that the generation's host meshes have carried.
+    HostTensorBytes,
+    /// Aborts the generation, even during another request. Has no reply.
+    Abort,
+    /// Leaves the generation and keeps the state.
+    Leave,
+    /// Drops the engine.
+    Destroy,
+    /// Runs each PTX kernel on this many values. Replies with how many results differ from the
+    /// CPU's, by kernel.
+    CompareKernels(usize),
+    /// Arms a fault of the NCCL double.
+    Inject(String),
+    /// Hides the Nth stream wait from now from the race checker.
+    IgnoreWait(u64),
+    /// Lowers the peak of device memory to what is allocated now.
+    ResetPeak,
+}
+
+/// The mesh of a configuration on exactly this many ranks.
+pub fn mesh(config: &Config, ranks: usize) -> Mesh {
+    let mesh = config.parallelism.mesh.fit(config.sharding, ranks as u32, None);
+    mesh.filter(|mesh| mesh.ranks() as usize == ranks).expect("a mesh of all ranks")
+}

@@ -1,0 +1,219 @@
+//! A pool of `gpu-rank` processes, one per GPU. Loading libtorch takes longer than training a
+//! tiny model, so one pool runs many configurations.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::SocketAddr,
+    process::{Child, Command, Stdio},
+    sync::mpsc::{Receiver, channel},
+    time::Duration,
+};
+
+use engine::{Config, Digests};
+use job::plan::Source;
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+use transport::collective::NCCL_ENVIRONMENT;
+
+use crate::{
+    Counters, machine,
+    protocol::{Options, Reply, Request, mesh},
+};
+
+/// A rank that does not reply within this time is stuck.
+const TIMEOUT: Duration = Duration::from_secs(240);
+
+/// The processes. Requests go to the members of the current generation: the first few of them.
+#[derive(Debug)]
+pub struct Ranks {
+    processes: Vec<Child>,
+    addresses: Vec<SocketAddr>,
+    /// `None` when a process has exited.
+    replies: Receiver<(usize, Option<Reply>)>,
+    counters: TempDir,
+    generation: u64,
+    members: usize,
+}
+
+/// The result of a training run.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Outcome {
+    /// The loss of each step.
+    pub losses: Vec<f32>,
+    /// The digests after the last step.
+    pub digests: Digests,
+}
+
+impl Ranks {
+    /// Starts `count` processes.
+    pub fn spawn(count: usize) -> Self {
+        Self::spawn_with(count, &[])
+    }
+
+    /// Starts `count` processes with further environment variables.
+    pub fn spawn_with(count: usize, variables: &[(&str, &str)]) -> Self {
+        assert!(count <= machine::gpus(), "this test needs {count} GPUs");
+        let counters = TempDir::new().expect("a temporary folder");
+        let environment = machine::environment(counters.path());
+        let (sender, replies) = channel();
+        let spawn = |rank: usize| {
+            let mut process = Command::new(machine::programs().join("gpu-rank"))
+                .arg(rank.to_string())
+                .envs([("OMP_NUM_THREADS", "1"), ("CUBLAS_WORKSPACE_CONFIG", ":4096:8")])
+                .envs(environment.clone())
+                .envs(NCCL_ENVIRONMENT.iter().chain(variables).copied())
+                .env("NCCL_DEBUG_FILE", "/dev/stderr")
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .expect("gpu-rank starts");
+            let (output, sender) = (process.stdout.take().expect("a pipe"), sender.clone());
+            std::thread::spawn(move || {
+                let lines = BufReader::new(output).lines().map_while(Result::ok);
+                let replies = lines.map(|line| Some(serde_json::from_str(&line).expect(&line)));
+                replies.chain([None]).try_for_each(|reply| sender.send((rank, reply)))
+            });
+            process
+        };
+        let (processes, addresses) = ((0..count).map(spawn).collect(), Vec::new());
+        let mut ranks =
+            Self { processes, addresses, replies, counters, generation: 0, members: count };
+        ranks.addresses = values(ranks.receive(count));
+        ranks
+    }
+
+    /// Trains a configuration from start to end on `members` ranks.
+    #[track_caller]
+    pub fn train(&mut self, config: &Config, options: Options, members: usize) -> Outcome {
+        self.begin(config, options, members);
+        let losses = (0..config.training.steps).map(|_| self.step()).collect();
+        Outcome { losses, digests: self.digests() }
+    }
+
+    /// Gives every process a new engine, and brings `members` of them to step 0.
+    #[track_caller]
+    pub fn begin(&mut self, config: &Config, options: Options, members: usize) {
+        self.members = self.processes.len();
+        self.run(&Request::Create(Box::new(config.clone()), options));
+        self.join(members);
+        self.run(&Request::Initialize);
+    }
+
+    /// Forms a new generation.
+    #[track_caller]
+    pub fn join(&mut self, members: usize) {
+        self.run(&Request::Leave);
+        (self.generation, self.members) = (self.generation + 1, members);
+        self.run(&Request::Join(self.generation, self.addresses[..members].to_vec()));
+    }
+
+    /// Forms a larger generation and transfers the state to its new shards.
+    #[track_caller]
+    pub fn grow(&mut self, config: &Config, members: usize) {
+        let old = mesh(config, self.members);
+        let source = |rank| Source { rank, shard: old.shard(rank) };
+        let mut sources: Vec<_> = (0..old.ranks()).map(source).collect();
+        sources.sort_by_key(|source| source.shard);
+        sources.dedup_by_key(|source| source.shard);
+        self.join(members);
+        self.run(&Request::Sync(sources, (old.ranks()..members as u32).collect()));
+    }
+
+    /// Trains one step and returns its loss.
+    #[track_caller]
+    pub fn step(&mut self) -> f32 {
+        self.run(&Request::Vote);
+        self.ask(&Request::Apply)[0]
+    }
+
+    /// The digests of the state. On the doubles, also asserts that nothing was misused so far.
+    #[track_caller]
+    pub fn digests(&mut self) -> Digests {
+        let digests = self.ask(&Request::Digests)[0];
+        if machine::is_simulated() {
+            self.counters().iter().for_each(Counters::assert_no_misuse);
+        }
+        digests
+    }
+
+    /// The counters of every process.
+    pub fn counters(&self) -> Vec<Counters> {
+        let file =
+            |process: &Child| self.counters.path().join(format!("{}.counters", process.id()));
+        self.processes.iter().map(|process| Counters::read(&file(process))).collect()
+    }
+
+    /// How `work` changes the counters of each member.
+    pub fn count<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Vec<Counters> {
+        let before = self.counters();
+        work(self);
+        let pairs = self.counters().into_iter().zip(before).take(self.members);
+        pairs.map(|(now, then)| now.since(&then)).collect()
+    }
+
+    /// Sends a request that must succeed to one rank.
+    #[track_caller]
+    pub fn run_on(&mut self, rank: usize, request: &Request) {
+        self.send(rank, request);
+        values::<()>(self.receive(1));
+    }
+
+    /// Sends a request that must succeed to all members.
+    #[track_caller]
+    pub fn run(&mut self, request: &Request) {
+        self.ask::<serde_json::Value>(request);
+    }
+
+    /// Like [`Self::run`], and returns each member's result.
+    #[track_caller]
+    pub fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> Vec<T> {
+        values(self.attempt(request))
+    }
+
+    /// Sends a request to all members. If one fails, the others are aborted, as their agents
+    /// would do.
+    #[track_caller]
+    pub fn attempt(&mut self, request: &Request) -> Vec<Reply> {
+        (0..self.members).for_each(|rank| self.send(rank, request));
+        self.receive(self.members)
+    }
+
+    fn send(&self, rank: usize, request: &Request) {
+        let line = serde_json::to_string(request).expect("a request is JSON");
+        let mut input = self.processes[rank].stdin.as_ref().expect("a pipe");
+        writeln!(input, "{line}").expect("the rank is running");
+    }
+
+    #[track_caller]
+    fn receive(&mut self, count: usize) -> Vec<Reply> {
+        let mut replies = std::collections::BTreeMap::new();
+        while replies.len() < count {
+            let (rank, reply) = match self.replies.recv_timeout(TIMEOUT) {
+                Ok((rank, Some(reply))) => (rank, reply),
+                Ok((rank, None)) => panic!("rank {rank} exited: {:?}", self.processes[rank].wait()),
+                Err(_) => panic!("a rank is stuck; the others replied {replies:?}"),
+            };
+            if reply.is_err() {
+                (0..self.members).for_each(|rank| self.send(rank, &Request::Abort));
+            }
+            replies.insert(rank, reply);
+        }
+        replies.into_values().collect()
+    }
+}
+
+#[track_caller]
+fn values<T: DeserializeOwned>(replies: Vec<Reply>) -> Vec<T> {
+    assert!(replies.iter().all(Result::is_ok), "{replies:#?}");
+    let values = replies.into_iter().flatten().collect();
+    serde_json::from_value(values).expect("replies of the request's type")
+}
+
+impl Drop for Ranks {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+}
