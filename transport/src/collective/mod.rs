@@ -43,69 +43,39 @@
 //! Absent on purpose: retries within a generation (a broken mesh stays broken;
 //! the group plans the next one), and any idea of what a tensor means.
 
-mod abort;
-mod accept;
-mod allocate;
-mod arguments;
-mod broadcast;
-mod buffer;
-mod communicator;
-mod counter;
-mod dial;
-mod direct;
-mod dtype;
-mod error;
-mod exchange;
-mod family;
-mod frame;
-mod groups;
-mod handshake;
-mod inbox;
-mod kernels;
-mod link;
-mod listener;
-mod meeting;
-mod mesh;
+mod api;
+mod flight_recorder;
+mod host;
 mod nccl;
-mod neighbours;
-mod outgoing;
 mod overlap;
-mod parcels;
-mod path;
-mod pending;
-mod recorder;
 mod reduce;
-mod shm;
-mod sink;
 mod solo;
-mod split;
-mod splits;
-mod staged;
-mod stream;
-pub mod tree;
-mod view;
 
 #[cfg(test)]
 mod tests;
 
-pub use abort::AbortHandle;
-pub use buffer::Buffer;
-pub use communicator::{Communicator, Reduce, Reduction};
-pub use counter::Counter;
-pub use dtype::{Dtype, Element};
-pub use error::Error;
-pub use groups::{Partition, groups};
-pub use listener::{Listener, ListenerStats, ListenerWatch, MeshSpec};
-pub use mesh::HostMesh;
+pub use api::{
+    abort::AbortHandle,
+    buffer::Buffer,
+    communicator::{Communicator, Reduce, Reduction},
+    dtype::{Dtype, Element},
+    error::Error,
+    groups::{Partition, groups},
+    pending::{Job, Pending},
+    view::{Cuda, View, ViewMut},
+};
+pub use flight_recorder::{Record, Recorder, State, blocked};
+pub use host::{
+    bootstrap::listener::{Listener, ListenerStats, ListenerWatch, MeshSpec},
+    mesh::HostMesh,
+};
 pub use nccl::{
     DeviceAllocator, DeviceBlock, Gpu, GpuProperties, Libraries, Module, NCCL_ENVIRONMENT,
     NcclMesh, Pinned,
 };
 pub use overlap::Overlapped;
-pub use pending::{Job, Pending};
-pub use recorder::{Record, Recorder, State, blocked};
+pub use reduce::{counter::Counter, tree};
 pub use solo::Solo;
-pub use view::{Cuda, View, ViewMut};
 
 #[cfg(target_endian = "big")]
 compile_error!("tensors travel as they lie in memory, in little-endian order");

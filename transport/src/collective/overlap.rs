@@ -14,7 +14,7 @@ use job::{Token, shares::Shares};
 
 use super::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
-    recorder::add_blocked,
+    flight_recorder::add_blocked,
 };
 
 /// Jobs that wait behind the one under way; whoever gives one more waits too.

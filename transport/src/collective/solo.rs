@@ -6,14 +6,16 @@ use job::{Token, shares::Shares};
 
 use super::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
-    arguments::{
-        check_leaf, check_limit, check_output, check_pieces, check_rank, check_splits, check_tails,
+    api::{
+        arguments::{
+            check_leaf, check_limit, check_output, check_pieces, check_rank, check_splits,
+            check_tails,
+        },
+        groups::place,
+        splits::bytes_of,
     },
-    groups::place,
-    kernels,
-    reduce::{Combine, Wave},
-    splits::bytes_of,
-    tree::Tree,
+    host::reduce::{Combine, Wave},
+    reduce::{kernels, tree::Tree},
 };
 
 /// The communicator of a mesh of one rank: every operation is local.

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::collective::{
     Error,
-    recorder::{State, Track},
+    flight_recorder::{State, Track},
 };
 
 #[derive(Debug)]

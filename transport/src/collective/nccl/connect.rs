@@ -17,7 +17,7 @@ use super::{
     resize::{self, SAID, Seat, Way},
     watchdog::Watchdog,
 };
-use crate::collective::{Communicator, Error, HostMesh, Reduction, frame::Op};
+use crate::collective::{Communicator, Error, HostMesh, Reduction, host::wire::frame::Op};
 
 /// How long dropping the last mesh waits for operations in flight before it aborts them.
 const LINGER: Duration = Duration::from_secs(1);

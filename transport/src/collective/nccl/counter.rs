@@ -6,7 +6,7 @@ use super::{ffi::Stream, gpu::Context, launch::Launch, memory::Allocation, order
 use crate::collective::{Counter, Cuda, Dtype, Error, View, ViewMut};
 
 #[derive(Debug)]
-pub(in crate::collective) struct Sums {
+pub(crate) struct Sums {
     context: Context,
     levels: Vec<Allocation>,
 }
@@ -16,11 +16,7 @@ impl Sums {
         Self { context: context.clone(), levels: Vec::new() }
     }
 
-    pub(in crate::collective) fn reserve(
-        &mut self,
-        levels: usize,
-        length: usize,
-    ) -> Result<(), Error> {
+    pub(crate) fn reserve(&mut self, levels: usize, length: usize) -> Result<(), Error> {
         while self.levels.len() < levels {
             self.levels.push(Allocation::new(&self.context, length * size_of::<f32>())?);
         }
@@ -28,16 +24,12 @@ impl Sums {
     }
 
     /// Merges a whole leaf with these levels, on the compute stream.
-    pub(in crate::collective) fn push(
-        &self,
-        levels: Range<usize>,
-        leaf: View,
-    ) -> Result<(), Error> {
+    pub(crate) fn push(&self, levels: Range<usize>, leaf: View) -> Result<(), Error> {
         self.add(&self.context.compute, levels, 0, self.place(leaf)?)
     }
 
     /// Copies the sum of all leaves, on the compute stream.
-    pub(in crate::collective) fn finish(&self, out: ViewMut) -> Result<(), Error> {
+    pub(crate) fn finish(&self, out: ViewMut) -> Result<(), Error> {
         self.context.compute.copy(self.place(out.as_view())?, self.levels[0].view())
     }
 

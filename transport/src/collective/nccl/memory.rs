@@ -8,7 +8,7 @@ use std::{
 use super::{ffi::Device, gpu::Context, registry::Registry};
 use crate::collective::{
     Cuda, Error,
-    buffer::{Memory, Place},
+    api::buffer::{Memory, Place},
 };
 
 /// A source of GPU memory, such as libtorch's caching allocator.

@@ -24,11 +24,15 @@ use super::{
 use crate::collective::{
     Buffer, Communicator, Counter, Cuda, Dtype, Error, HostMesh, Job, Partition, Recorder, Reduce,
     Reduction, View, ViewMut,
-    arguments::{check_leaf, check_output, check_pieces, check_rank, check_splits, check_tails},
-    frame::Op,
-    kernels,
-    recorder::State,
-    splits::bytes_of,
+    api::{
+        arguments::{
+            check_leaf, check_output, check_pieces, check_rank, check_splits, check_tails,
+        },
+        splits::bytes_of,
+    },
+    flight_recorder::State,
+    host::wire::frame::Op,
+    reduce::kernels,
 };
 
 /// The communicator of one generation for both kinds of memory, made by

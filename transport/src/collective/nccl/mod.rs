@@ -53,7 +53,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Error, HostMesh, frame::Op};
+use super::{Error, HostMesh, host::wire::frame::Op};
 
 pub(super) use counter::Sums;
 pub use gpu::{Gpu, GpuProperties, Libraries};

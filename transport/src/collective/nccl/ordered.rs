@@ -13,7 +13,7 @@ use super::{
 };
 use crate::collective::{
     Cuda, Dtype, Error, Reduce, View,
-    tree::{Addition, Operand, Tree},
+    reduce::tree::{Addition, Operand, Tree},
 };
 
 /// A sum or a mean in rank order: one group and one kernel per round.

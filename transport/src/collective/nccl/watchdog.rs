@@ -6,7 +6,10 @@ use std::{sync::Arc, thread::JoinHandle, time::Duration};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::registry::Registry;
-use crate::collective::{Error, dial::Wake, exchange::timespec};
+use crate::collective::{
+    Error,
+    host::{bootstrap::dial::Wake, wire::exchange::timespec},
+};
 
 /// An abort request wakes the thread at once.
 const INTERVAL: Duration = Duration::from_millis(20);

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Elements of a segment.
-const SEGMENT: usize = reduce::SEGMENT / size_of::<f32>();
+const SEGMENT: usize = host::reduce::SEGMENT / size_of::<f32>();
 
 /// The sum of leaves `range`, one addition after the other, from the definition.
 fn reference(node: TreeNode, leaves: &[Vec<f32>], element: usize) -> f32 {

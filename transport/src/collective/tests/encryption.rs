@@ -8,7 +8,7 @@ use std::{
 use rustix::io::Errno;
 
 use super::*;
-use crate::collective::stream::Stream;
+use crate::collective::host::wire::stream::Stream;
 
 const KEYS: [[u8; 32]; 2] = [[1; 32], [2; 32]];
 

@@ -6,18 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{
-    super::{
-        exchange::Wire,
-        frame::{Header, Op},
-        link::{Link, Party},
-        outgoing::Outgoing,
-        sink::Sink,
-        stream::Stream,
-    },
-    token,
-};
+use super::token;
 use crate::collective::AbortHandle;
+use crate::collective::host::wire::{
+    exchange::Wire,
+    frame::{Header, Op},
+    link::{Link, Party},
+    outgoing::Outgoing,
+    sink::Sink,
+    stream::Stream,
+};
 
 /// Takes a frame portion by portion: there is room for the next one only after
 /// it has computed with the one before.

@@ -3,7 +3,7 @@
 use std::sync::Barrier;
 
 use super::*;
-use crate::collective::frame::Op;
+use crate::collective::host::wire::frame::Op;
 
 fn split_off(mesh: &mut HostMesh, partitions: &[Partition], limit: Duration) -> Split {
     mesh.operate(Op::Split, |mesh| mesh.split_off(partitions, Instant::now() + limit))

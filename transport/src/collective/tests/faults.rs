@@ -9,6 +9,11 @@ use job::shares::Shares;
 use proptest::prelude::*;
 
 use super::*;
+use crate::collective::host::{
+    bootstrap::{handshake, listener},
+    family, mesh,
+    wire::{frame, stream},
+};
 
 #[test]
 fn a_rank_that_nobody_waits_for_is_missed_all_the_same() {

@@ -1,7 +1,7 @@
 //! All-reduce among ranks of one machine, which send each other no frames.
 
 use super::*;
-use crate::collective::{frame::Op, mesh::SMALL};
+use crate::collective::host::{mesh::SMALL, wire::frame::Op};
 
 /// Where buffers lie, and how their elements travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ fn alone(limit: Duration, dies: bool) -> (Error, bool) {
         }
         let bytes = buffer.view_mut().host().unwrap();
         mesh.operate(Op::AllReduce, |mesh| {
-            mesh.wire.kind = kernels::code(Reduce::Sum, Dtype::F32);
+            mesh.wire.kind = reduce::kernels::code(Reduce::Sum, Dtype::F32);
             let local = mesh.local.as_mut().unwrap();
             let errand = local.find(bytes);
             local.meet(&mut mesh.wire, Op::AllReduce, errand, soon())

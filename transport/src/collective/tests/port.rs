@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::*;
-use crate::collective::handshake::{ANSWER, HELLO, Hello, Key, nonce};
+use crate::collective::host::bootstrap::handshake::{ANSWER, HELLO, Hello, Key, nonce};
 
 /// A mesh forms while all this is going on, and not slowly.
 #[track_caller]

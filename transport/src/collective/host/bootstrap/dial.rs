@@ -1,0 +1,315 @@
+//! The dialling side: this rank calls every higher one, all at once, again and
+//! again until each has answered, while the lower ones arrive at the listener.
+
+use std::{
+    io::{self, Read},
+    net::{SocketAddr, TcpStream},
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use job::Token;
+use rustix::{
+    event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
+    io::Errno,
+    net::{AddressFamily, SendFlags, SocketFlags, SocketType, sockopt},
+};
+
+use super::handshake::{ANSWER, Answer, HELLO, Hello, Key, nonce};
+use crate::collective::{
+    AbortHandle, Error, Listener,
+    host::wire::{exchange::Wire, path, stream::Stream},
+};
+
+/// Pauses between attempts grow from the first to the last, doubling.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+
+/// The kernel's long stop for bytes that nobody takes. A vanished host is found
+/// by the agents' beats, a cut by [`path`] and a hang by the deadline of a call, all
+/// sooner. It must be longer than any stall that is none: Linux counts a receiver that
+/// is alive but busy (a closed window) as well.
+const USER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Bytes on their way within a machine: what the sender writes is still in the caches when
+/// the receiver reads it.
+const LOOPBACK: usize = 256 << 10;
+
+/// A rank and the mesh that it joins. Errors have the names of ranks.
+pub(crate) struct Party {
+    pub(crate) token: Token,
+    pub(crate) key: Key,
+    pub(crate) rank: usize,
+    pub(crate) addresses: Vec<SocketAddr>,
+    pub(crate) names: Vec<usize>,
+    pub(crate) encrypted: bool,
+}
+
+/// Wakes a poll loop of another thread.
+#[derive(Debug)]
+pub(crate) struct Wake(OwnedFd);
+
+/// One peer to call.
+struct Call {
+    rank: usize,
+    address: SocketAddr,
+    pause: Duration,
+    stage: Stage,
+    /// Why this machine opened no socket for it.
+    refused: Option<Errno>,
+}
+
+enum Stage {
+    Pause { until: Instant },
+    Connecting(TcpStream),
+    Answering { stream: TcpStream, hello: Box<[u8; HELLO]>, answer: [u8; ANSWER], filled: usize },
+    Connected,
+}
+
+/// Fills in a connection to every other rank. `parent` is the mesh that this one is
+/// split off: whoever is lost there does not come here.
+pub(crate) fn connect(
+    party: &Party,
+    arrivals: &Arc<Wake>,
+    listener: &Listener,
+    streams: &mut [Option<Stream>],
+    mut parent: Option<&mut Wire>,
+    deadline: Instant,
+    abort: &AbortHandle,
+) -> Result<(), Error> {
+    let size = party.addresses.len();
+    let mut calls: Vec<_> = (party.rank + 1..size)
+        .map(|rank| Call {
+            rank,
+            address: party.addresses[rank],
+            pause: PAUSES.0,
+            stage: Stage::Pause { until: Instant::now() },
+            refused: None,
+        })
+        .collect();
+    loop {
+        abort.check()?;
+        parent.as_deref_mut().map_or(Ok(()), Wire::check_alive)?;
+        arrivals.clear();
+        for (rank, stream) in listener.arrived(party.token)? {
+            streams[rank] = Some(stream);
+        }
+        let mut next = deadline;
+        for call in &mut calls {
+            if let Some(stream) = call.proceed(party)? {
+                streams[call.rank] = Some(stream);
+            }
+            if let Stage::Pause { until } = call.stage {
+                next = next.min(until);
+            }
+        }
+        let missing = |&rank: &usize| rank != party.rank && streams[rank].is_none();
+        let mut waiting_for = (0..size).filter(missing).peekable();
+        if waiting_for.peek().is_none() {
+            break;
+        }
+        let now = Instant::now();
+        if now >= deadline {
+            // Whoever is out of sockets accuses nobody.
+            let refused = calls.iter().find_map(|call| call.refused).or_else(|| listener.refused());
+            let waiting_for = waiting_for.map(|rank| party.names[rank]).collect();
+            let late = || Error::Deadline { op: "connect", waiting_for };
+            return Err(refused.and_then(Error::exhausted).unwrap_or_else(late));
+        }
+        let timeout = next.saturating_duration_since(now);
+        wait(&calls, arrivals, parent.as_deref(), abort, timeout)?;
+    }
+    for stream in streams.iter().flatten() {
+        configure(stream.socket()).map_err(|errno| Error::system("setsockopt", errno))?;
+    }
+    Ok(())
+}
+
+/// Writes a message that a fresh connection's buffer holds whole.
+pub(crate) fn write_at_once(stream: &TcpStream, message: &[u8]) -> bool {
+    rustix::net::send(stream, message, SendFlags::NOSIGNAL) == Ok(message.len())
+}
+
+fn wait(
+    calls: &[Call],
+    arrivals: &Wake,
+    parent: Option<&Wire>,
+    abort: &AbortHandle,
+    timeout: Duration,
+) -> Result<(), Error> {
+    let mut set = Vec::with_capacity(calls.len() + 2);
+    set.push(PollFd::new(abort, PollFlags::IN));
+    set.push(PollFd::new(arrivals, PollFlags::IN));
+    set.extend(parent.into_iter().flat_map(Wire::ends));
+    for call in calls {
+        match &call.stage {
+            Stage::Connecting(stream) => set.push(PollFd::new(stream, PollFlags::OUT)),
+            Stage::Answering { stream, .. } => set.push(PollFd::new(stream, PollFlags::IN)),
+            Stage::Pause { .. } | Stage::Connected => {}
+        }
+    }
+    let timeout =
+        Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
+    match poll(&mut set, Some(&timeout)) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(errno) => Err(Error::system("poll", errno)),
+    }
+}
+
+fn configure(stream: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_nodelay(stream, true)?;
+    sockopt::set_tcp_user_timeout(stream, USER_TIMEOUT.as_millis() as u32)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, path::QUESTION)?;
+    sockopt::set_tcp_keepintvl(stream, path::QUESTION)?;
+    let ends = [stream.local_addr(), stream.peer_addr()];
+    if let [Ok(own), Ok(peer)] = ends.map(|end| end.map(|end| end.ip()))
+        && own == peer
+    {
+        sockopt::set_socket_send_buffer_size(stream, LOOPBACK)?;
+    }
+    Ok(())
+}
+
+impl Call {
+    /// Goes on as far as possible without waiting; the stream, once proven.
+    fn proceed(&mut self, party: &Party) -> Result<Option<Stream>, Error> {
+        loop {
+            match std::mem::replace(&mut self.stage, Stage::Connected) {
+                Stage::Pause { until } if until > Instant::now() => {
+                    self.stage = Stage::Pause { until };
+                }
+                Stage::Pause { .. } => match start(self.address) {
+                    Ok(stream) => {
+                        self.refused = None;
+                        self.stage = Stage::Connecting(stream);
+                    }
+                    Err(errno) => {
+                        self.refused = Some(errno);
+                        self.pause(&errno);
+                    }
+                },
+                Stage::Connecting(stream) => match is_connected(&stream) {
+                    Ok(false) => self.stage = Stage::Connecting(stream),
+                    Ok(true) => {
+                        self.greet(stream, party)?;
+                        continue;
+                    }
+                    Err(errno) => self.pause(&errno),
+                },
+                Stage::Answering { stream, hello, mut answer, mut filled } => {
+                    match (&stream).read(&mut answer[filled..]) {
+                        Ok(0) => self.pause(&"it closed the connection"),
+                        Ok(bytes) => {
+                            filled += bytes;
+                            if filled == ANSWER {
+                                return self.judge(stream, &hello, &answer, party);
+                            }
+                            self.stage = Stage::Answering { stream, hello, answer, filled };
+                            continue;
+                        }
+                        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                            self.stage = Stage::Answering { stream, hello, answer, filled };
+                        }
+                        Err(error) => self.pause(&error),
+                    }
+                }
+                Stage::Connected => {}
+            }
+            return Ok(None);
+        }
+    }
+
+    fn greet(&mut self, stream: TcpStream, party: &Party) -> Result<(), Error> {
+        let hello = Hello {
+            token: party.token,
+            from: party.rank as u32,
+            to: self.rank as u32,
+            size: party.addresses.len() as u32,
+            encrypted: party.encrypted,
+        };
+        let hello = Box::new(hello.encode(nonce()?, &party.key));
+        if write_at_once(&stream, &hello[..]) {
+            self.stage = Stage::Answering { stream, hello, answer: [0; ANSWER], filled: 0 };
+        } else {
+            self.pause(&"it takes no hello");
+        }
+        Ok(())
+    }
+
+    fn judge(
+        &mut self,
+        stream: TcpStream,
+        hello: &[u8; HELLO],
+        answer: &[u8; ANSWER],
+        party: &Party,
+    ) -> Result<Option<Stream>, Error> {
+        match party.key.read(hello, answer) {
+            Answer::Genuine(confirm) if write_at_once(&stream, &confirm) => {
+                let keys = party.encrypted.then(|| party.key.streams(hello, answer));
+                Stream::new(stream, keys).map(Some)
+            }
+            Answer::Genuine(_) => {
+                self.pause(&"it takes no confirmation");
+                Ok(None)
+            }
+            Answer::Foreign => {
+                self.pause(&"it does not hold the key of this generation");
+                Ok(None)
+            }
+            Answer::Stale => Err(Error::refused(format!(
+                "generation {} is over, rank {} at {} is in a newer one",
+                party.token, party.names[self.rank], self.address
+            ))),
+        }
+    }
+
+    fn pause(&mut self, why: &dyn std::fmt::Display) {
+        tracing::trace!(rank = self.rank, address = %self.address, %why, "calling again");
+        self.stage = Stage::Pause { until: Instant::now() + self.pause };
+        self.pause = (self.pause * 2).min(PAUSES.1);
+    }
+}
+
+fn start(address: SocketAddr) -> rustix::io::Result<TcpStream> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+    match rustix::net::connect(&socket, &address) {
+        Ok(()) | Err(Errno::INPROGRESS) => Ok(socket.into()),
+        Err(errno) => Err(errno),
+    }
+}
+
+fn is_connected(stream: &TcpStream) -> rustix::io::Result<bool> {
+    sockopt::socket_error(stream)??;
+    match rustix::net::getpeername(stream) {
+        Ok(_) => Ok(true),
+        Err(Errno::NOTCONN) => Ok(false),
+        Err(errno) => Err(errno),
+    }
+}
+
+impl Wake {
+    pub(crate) fn new() -> Result<Self, Error> {
+        eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
+            .map(Self)
+            .map_err(|errno| Error::system("eventfd", errno))
+    }
+
+    pub(crate) fn wake(&self) {
+        // Fails only when the counter is full, and then the loop is awake.
+        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
+    }
+
+    pub(crate) fn clear(&self) {
+        // Fails when there is nothing to clear.
+        let _ = rustix::io::read(&self.0, &mut [0; 8]);
+    }
+}
+
+impl AsFd for Wake {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}

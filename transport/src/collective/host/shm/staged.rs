@@ -1,0 +1,161 @@
+//! All-reduce of ordinary memory among the ranks of one machine, through the stage
+//! that each shares.
+//!
+//! A buffer is reduced in rounds, and of a round every rank owns a part. Each puts
+//! the others' parts on its stage, each reduces its own from all stages into its
+//! buffer and onto its stage, and from there the others take it. Rounds overlap, so
+//! that ranks meet once for each, and what is on a stage stays in the caches. Copies are
+//! reductions of one operand: those ask for memory ahead of time.
+
+use std::{ops::Range, time::Instant};
+
+use super::{
+    HALF, STAGE,
+    barrier::{Errand, Local},
+};
+use crate::collective::{
+    Dtype, Error, Reduce,
+    host::{
+        mesh::SMALL,
+        wire::{exchange::Wire, frame::Op},
+    },
+    reduce::kernels::{Operands, Part},
+};
+
+/// Parts begin at cache lines.
+const LINE: usize = 64;
+
+/// Of a buffer that is reduced in rounds: which bytes are whose, and when.
+struct Rounds {
+    length: usize,
+    ranks: usize,
+    part: usize,
+    /// The rounds of earlier operations: two halves of the stage take turns.
+    before: u64,
+}
+
+impl Rounds {
+    fn new(length: usize, ranks: usize, before: u64) -> Self {
+        let most = HALF / ranks / LINE * LINE;
+        let count = length.div_ceil(most * ranks);
+        let part = length.div_ceil(count * ranks).next_multiple_of(LINE);
+        Self { length, ranks, part, before }
+    }
+
+    fn count(&self) -> usize {
+        self.length.div_ceil(self.part * self.ranks)
+    }
+
+    /// The part that a rank owns of a round, in a buffer and on a stage.
+    fn part(&self, round: usize, rank: usize) -> (Range<usize>, Range<usize>) {
+        let start = (round * self.ranks + rank) * self.part;
+        let of = start.min(self.length)..(start + self.part).min(self.length);
+        let at = half(self.before + round as u64) + rank * self.part;
+        (of.clone(), at..at + of.len())
+    }
+}
+
+fn half(round: u64) -> usize {
+    STAGE + round as usize % 2 * HALF
+}
+
+impl Local {
+    /// Bytes that a rank gives the others in an all-reduce, as it would in frames.
+    pub(crate) fn sends(bytes: usize, ranks: usize) -> u64 {
+        let times = if bytes <= SMALL { ranks } else { 2 };
+        (bytes * times * (ranks - 1) / ranks) as u64
+    }
+
+    /// All-reduce of a buffer, wherever it lies.
+    pub(crate) fn reduce(
+        &mut self,
+        wire: &mut Wire,
+        what: (Op, Reduce, Dtype),
+        buffer: &mut [u8],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let errand = self.find(buffer);
+        if buffer.len() <= SMALL {
+            return self.reduce_at_once(wire, what, buffer, errand, deadline);
+        }
+        if !self.regions.is_empty() {
+            self.meet(wire, what.0, errand, deadline)?;
+            if let Some(places) = self.found() {
+                return self.reduce_directly(wire, what, &places, buffer.len(), deadline);
+            }
+        }
+        self.reduce_in_rounds(wire, what, buffer, errand, deadline)
+    }
+
+    /// Every rank reduces everything.
+    fn reduce_at_once(
+        &mut self,
+        wire: &mut Wire,
+        (op, how, dtype): (Op, Reduce, Dtype),
+        buffer: &mut [u8],
+        errand: Errand,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let at = half(self.rounds)..half(self.rounds) + buffer.len();
+        self.rounds += 1;
+        self.segments[self.rank].write(at.start, buffer);
+        self.meet(wire, op, errand, deadline)?;
+        self.operands(buffer, &at).reduce(how, dtype);
+        Ok(())
+    }
+
+    fn reduce_in_rounds(
+        &mut self,
+        wire: &mut Wire,
+        (op, how, dtype): (Op, Reduce, Dtype),
+        buffer: &mut [u8],
+        errand: Errand,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let rounds = Rounds::new(buffer.len(), self.segments.len(), self.rounds);
+        let count = rounds.count();
+        let others = |rank| (0..rounds.ranks).filter(move |other| *other != rank);
+        for step in 0..count + 2 {
+            if step > 0 {
+                self.meet(wire, op, errand, deadline)?;
+            }
+            if let Some(round) = step.checked_sub(2) {
+                for other in others(self.rank) {
+                    let (of, at) = rounds.part(round, other);
+                    let mut copy = Operands::default();
+                    copy.share(Part::Input, &self.segments[other], at);
+                    copy.lend(Part::Output, &mut buffer[of]);
+                    copy.reduce(how, dtype);
+                }
+            }
+            if let Some(round) = step.checked_sub(1).filter(|round| *round < count) {
+                let (of, at) = rounds.part(round, self.rank);
+                let mut operands = self.operands(&mut buffer[of], &at);
+                // Nobody else has written on this rank's own part of its stage.
+                operands.share(Part::Output, &self.segments[self.rank], at);
+                operands.reduce(how, dtype);
+            }
+            if step < count {
+                for other in others(self.rank) {
+                    let (of, at) = rounds.part(step, other);
+                    let mut copy = Operands::default();
+                    copy.read(&buffer[of]);
+                    copy.share(Part::Output, &self.segments[self.rank], at);
+                    copy.reduce(how, dtype);
+                }
+            }
+        }
+        self.rounds += count as u64;
+        Ok(())
+    }
+
+    /// In rank order what lies on the others' stages, and this rank's own memory.
+    fn operands<'a>(&'a self, own: &'a mut [u8], at: &Range<usize>) -> Operands<'a> {
+        let mut operands = Operands::default();
+        let (before, after) = self.segments.split_at(self.rank);
+        before.iter().for_each(|stage| operands.share(Part::Input, stage, at.clone()));
+        operands.lend(Part::Both, own);
+        after[1..].iter().for_each(|stage| operands.share(Part::Input, stage, at.clone()));
+        operands
+    }
+}
