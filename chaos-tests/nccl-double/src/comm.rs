@@ -1,19 +1,27 @@
-//! Communicators and their operations.
+//! Communicators: how they connect, launch and abort.
+//!
+//! The double takes the strictest reading of NCCL's rules. One thread launches on a GPU. The
+//! groups of all its communicators run one at a time, in launch order. Freeing a communicator
+//! waits for all of them.
 
 use std::{
+    collections::BTreeMap,
+    ffi::CString,
     sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::SeqCst},
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst},
     },
+    thread::{JoinHandle, ThreadId},
     time::Duration,
 };
 
 use crate::{
+    calls::{self, Call},
+    counters::Counter,
     fault::{self, Fault},
-    links::{Abort, Aborted, Id, Links},
-    memory::Range,
-    reduce::reduce,
-    stream::Stream,
+    links::{Abort, Failure, Id, Links, Message},
+    lock,
+    stream::{Flag, Stream},
 };
 
 pub const SUCCESS: u32 = 0;
@@ -22,156 +30,230 @@ pub const INVALID_USAGE: u32 = 5;
 pub const REMOTE_ERROR: u32 = 6;
 pub const IN_PROGRESS: u32 = 7;
 
-/// The real ones take as long at least until a kernel is in its stream.
-const LAUNCH: Duration = Duration::from_micros(100);
+const ABORT: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+struct Gpu {
+    launcher: Option<ThreadId>,
+    /// Set when the last launched group has ended.
+    last: Option<Arc<Flag>>,
+}
+
+static GPUS: Mutex<BTreeMap<u32, Gpu>> = Mutex::new(BTreeMap::new());
+
+/// The text of `ncclGetLastError`.
+pub static LAST_ERROR: Mutex<&std::ffi::CStr> = Mutex::new(c"this is a test double");
+
+/// Reports a use with which the real NCCL may hang or crash.
+pub fn misuse(what: &str) -> u32 {
+    eprintln!("nccl-double: {what}");
+    Counter::NcclMisuses.add(1);
+    *lock(&LAST_ERROR) = Box::leak(CString::new(what).unwrap_or_default().into_boxed_c_str());
+    INVALID_USAGE
+}
 
 #[derive(Debug)]
 pub struct Comm {
     pub id: Id,
     pub rank: usize,
     pub size: usize,
+    pub device: u32,
     pub abort: Abort,
     pub state: AtomicU32,
     /// Communicators made out of it.
     pub children: AtomicU64,
-    /// What an abort has to wait for.
-    running: AtomicUsize,
-    links: OnceLock<Links>,
-}
-
-/// An operation of a group.
-#[derive(Clone, Copy, Debug)]
-pub enum Call {
-    AllReduce { from: Range, to: Range, dtype: i32, how: i32 },
-    Reduce { from: Range, to: Option<Range>, dtype: i32, how: i32, root: usize },
-    ReduceScatter { from: Range, to: Range, dtype: i32, how: i32 },
-    AllGather { from: Range, to: Range },
-    Broadcast { buffer: Range, root: usize },
-    Send { part: Range, to: usize },
-    Receive { part: Range, from: usize },
+    /// Whether a grow under way reads it.
+    pub growing: AtomicBool,
+    background: Mutex<Option<JoinHandle<()>>>,
+    /// A group that is not in its stream yet.
+    launching: Mutex<Option<(Vec<Call>, Stream)>>,
+    /// The links, and each rank's number on them.
+    links: OnceLock<(Arc<Links>, Vec<usize>)>,
 }
 
 impl Comm {
-    pub fn new(id: Id, rank: usize, size: usize) -> Arc<Self> {
+    pub fn new(id: Id, rank: usize, size: usize, device: u32) -> Arc<Self> {
         Arc::new(Self {
             id,
             rank,
             size,
+            device,
             abort: Abort::default(),
             state: AtomicU32::new(IN_PROGRESS),
             children: AtomicU64::new(0),
-            running: AtomicUsize::new(0),
+            growing: AtomicBool::new(false),
+            background: Mutex::default(),
+            launching: Mutex::default(),
             links: OnceLock::new(),
         })
     }
 
-    /// Goes on in the background; an abort waits for it.
-    pub fn spawn(self: &Arc<Self>, run: impl FnOnce(&Arc<Self>) + Send + 'static) {
-        self.running.fetch_add(1, SeqCst);
+    /// Runs start-up work in the background; an abort joins it. The communicator is ready
+    /// once the work has succeeded.
+    pub fn spawn(
+        self: &Arc<Self>,
+        run: impl FnOnce(&Self) -> Result<(), Failure> + Send + 'static,
+    ) {
         let comm = Arc::clone(self);
-        std::thread::spawn(move || {
-            run(&comm);
-            comm.running.fetch_sub(1, SeqCst);
-        });
+        *lock(&self.background) = Some(std::thread::spawn(move || match run(&comm) {
+            Ok(()) => comm.state.store(SUCCESS, SeqCst),
+            Err(failure) => comm.fail(failure),
+        }));
     }
 
-    /// Connects it; whoever aborts `abort` ends that.
-    pub fn connect(&self, abort: &Abort) -> Result<(), Aborted> {
-        if fault::is(Fault::InitHangs) {
-            while !abort.load(SeqCst) {
-                std::thread::sleep(LAUNCH);
-            }
-            return Err(Aborted);
-        }
-        let mut links = Links::connect(self.id, self.rank, self.size, Arc::clone(abort))?;
-        links.abort = Arc::clone(&self.abort);
-        let _ = self.links.set(links);
-        self.state.store(SUCCESS, SeqCst);
+    /// Connects it with new links; `abort` ends that.
+    pub fn connect(&self, abort: &Abort) -> Result<(), Failure> {
+        start_up(abort)?;
+        let links = Links::connect(self.id, self.rank, self.size, abort)?;
+        self.links.get_or_init(|| (Arc::new(links), (0..self.size).collect()));
+        // Another thread may take the GPU over with a new generation.
+        lock(&GPUS).entry(self.device).or_default().launcher = None;
         Ok(())
     }
 
-    pub fn links(&self) -> Option<&Links> {
-        self.links.get()
+    /// Connects it with the links of a parent, of which it has these ranks.
+    pub fn inherit(&self, parent: &Self, members: impl Iterator<Item = usize>) {
+        let (links, names) = parent.links();
+        self.links.get_or_init(|| (Arc::clone(links), members.map(|rank| names[rank]).collect()));
     }
 
-    /// Puts a group into a stream, a little later.
-    pub fn launch(self: &Arc<Self>, calls: Vec<Call>, stream: Stream) -> u32 {
-        if self.state.swap(IN_PROGRESS, SeqCst) != SUCCESS {
-            return INVALID_USAGE;
+    fn links(&self) -> &(Arc<Links>, Vec<usize>) {
+        self.links.get().expect("a ready communicator is connected")
+    }
+
+    /// Begins a non-blocking call, or returns the error code.
+    pub fn begin(&self) -> Result<(), u32> {
+        match self.state.compare_exchange(SUCCESS, IN_PROGRESS, SeqCst, SeqCst) {
+            Ok(_) => Ok(()),
+            Err(IN_PROGRESS) => Err(misuse("a call before the last one has completed")),
+            Err(error) => Err(error),
         }
-        self.spawn(move |comm| {
-            std::thread::sleep(LAUNCH);
-            comm.running.fetch_add(1, SeqCst);
-            let kernel = Arc::clone(comm);
-            stream.push(move || {
-                // Aborted: the buffers are as they are.
-                let _ = kernel.perform(&calls);
-                kernel.running.fetch_sub(1, SeqCst);
-            });
-            // Unless the kernel has met an error by now.
-            let _ = comm.state.compare_exchange(IN_PROGRESS, SUCCESS, SeqCst, SeqCst);
-        });
+    }
+
+    /// Accepts a group. It only enters its stream when the state is polled.
+    pub fn launch(&self, calls: Vec<Call>, stream: Stream) -> u32 {
+        let thread = std::thread::current().id();
+        if *lock(&GPUS).entry(self.device).or_default().launcher.get_or_insert(thread) != thread {
+            return misuse("a second thread launches on this GPU");
+        }
+        if let Err(code) = self.begin() {
+            return code;
+        }
+        calls::account(self, &calls, &stream);
+        *lock(&self.launching) = Some((calls, stream));
         IN_PROGRESS
     }
 
-    fn perform(&self, calls: &[Call]) -> Result<(), Aborted> {
-        let Some(links) = self.links() else { return Err(Aborted) };
-        match fault::strikes() {
-            Some(Fault::Dies) => {
-                let _ = links.write((self.rank + 1) % self.size, &[0; 3]);
-                fault::die();
-            }
-            Some(Fault::AsyncError) => {
-                self.state.store(REMOTE_ERROR, SeqCst);
-                while !self.abort.load(SeqCst) {
-                    std::thread::sleep(LAUNCH);
-                }
-                return Err(Aborted);
-            }
-            _ => {}
+    /// The answer of `ncclCommGetAsyncError`.
+    pub fn poll(self: &Arc<Self>) -> u32 {
+        let mut launching = lock(&self.launching);
+        let Some((calls, stream)) = launching.take() else { return self.state.load(SeqCst) };
+        if let Err(error) = self.state.compare_exchange(IN_PROGRESS, SUCCESS, SeqCst, SeqCst) {
+            return error;
         }
-        let sends = calls.iter().filter_map(|call| match call {
-            Call::Send { part, to } => Some((*to, *part)),
-            _ => None,
+        let (comm, done, fault) = (Arc::clone(self), Arc::new(Flag::default()), fault::strikes());
+        let before = lock(&GPUS).entry(self.device).or_default().last.replace(Arc::clone(&done));
+        stream.push(move || {
+            before.iter().for_each(|before| before.wait());
+            if let Err(failure) = comm.perform(&calls, fault) {
+                comm.fail(failure);
+            }
+            drop(comm);
+            done.set();
         });
-        let receives = calls.iter().filter_map(|call| match call {
-            Call::Receive { part, from } => Some((*from, *part)),
-            _ => None,
-        });
-        links.exchange(&sends.collect::<Vec<_>>(), &receives.collect::<Vec<_>>())?;
-        calls.iter().try_for_each(|call| self.collect(links, *call))
+        SUCCESS
     }
 
-    fn collect(&self, links: &Links, call: Call) -> Result<(), Aborted> {
-        match call {
-            Call::AllReduce { from, to, dtype, how } => {
-                to.write(&reduce(dtype, how, &links.all(&from.read())?));
-            }
-            Call::Reduce { from, to, dtype, how, root } => {
-                let all = links.all(&from.read())?;
-                if let Some(to) = to.filter(|_| root == self.rank) {
-                    to.write(&reduce(dtype, how, &all));
-                }
-            }
-            Call::ReduceScatter { from, to, dtype, how } => {
-                let sum = reduce(dtype, how, &links.all(&from.read())?);
-                to.write(&sum[self.rank * to.bytes..][..to.bytes]);
-            }
-            Call::AllGather { from, to } => to.write(&links.all(&from.read())?.concat()),
-            Call::Broadcast { buffer, root } => buffer.write(&links.all(&buffer.read())?[root]),
-            Call::Send { .. } | Call::Receive { .. } => {}
+    fn perform(&self, calls: &[Call], fault: Option<Fault>) -> Result<(), Failure> {
+        if matches!(fault, Some(Fault::AsyncError | Fault::Exits)) {
+            self.state.store(REMOTE_ERROR, SeqCst);
         }
-        Ok(())
+        match fault {
+            None => calls::perform(self, calls),
+            Some(Fault::Dies) => fault::die(),
+            Some(Fault::Exits) => Err(Failure::Aborted),
+            Some(_) => Err(self.abort.hang()),
+        }
     }
 
-    /// Returns when nothing of it runs.
-    pub fn end(&self) {
+    fn fail(&self, failure: Failure) {
+        if let Some((links, _)) = self.links.get() {
+            links.cut();
+        }
+        if let Failure::Mismatch(what) = failure {
+            self.state.store(misuse(&what), SeqCst);
+        }
+    }
+
+    pub fn peers(&self) -> impl Iterator<Item = usize> {
+        (0..self.size).filter(|peer| *peer != self.rank)
+    }
+
+    pub fn message(&self, peer: usize, label: &str, payload: Vec<u8>) -> Message {
+        let label = format!("{label} on communicator {:x}", self.id as u64);
+        Message { peer: self.links().1[peer], label, payload }
+    }
+
+    pub fn exchange(
+        &self,
+        sends: &[Message],
+        receives: &mut [Message],
+        rendezvous: bool,
+    ) -> Result<(), Failure> {
+        self.links().0.exchange(sends, receives, rendezvous, &self.abort)
+    }
+
+    /// Gives each rank its part, and returns each rank's part for this one. All are equally long.
+    pub fn all_to_all(
+        &self,
+        label: &str,
+        part: impl Fn(usize) -> Vec<u8>,
+    ) -> Result<Vec<Vec<u8>>, Failure> {
+        let own = part(self.rank);
+        let pair = |peer| {
+            (self.message(peer, label, part(peer)), self.message(peer, label, vec![0; own.len()]))
+        };
+        let (sends, mut receives): (Vec<_>, Vec<_>) = self.peers().map(pair).unzip();
+        self.exchange(&sends, &mut receives, false)?;
+        let mut parts: Vec<_> = receives.into_iter().map(|message| message.payload).collect();
+        parts.insert(self.rank, own);
+        Ok(parts)
+    }
+
+    /// Waits for the groups of all communicators on its GPU.
+    pub fn wait_for_gpu(&self) {
+        let last = lock(&GPUS).entry(self.device).or_default().last.clone();
+        last.iter().for_each(|last| last.wait());
+    }
+
+    /// The first half of an abort: tells its kernels to exit, and ends its start-up.
+    pub fn interrupt(&self) {
         if fault::is(Fault::AbortBlocks) {
             fault::hang();
         }
-        self.abort.store(true, SeqCst);
-        while self.running.load(SeqCst) > 0 {
-            std::thread::sleep(LAUNCH);
+        self.abort.raise();
+        if let Some(thread) = lock(&self.background).take() {
+            thread.join().expect("start-up does not panic");
         }
     }
+}
+
+/// The second half of an abort, for the communicators of one group.
+pub fn free(comms: Vec<Arc<Comm>>) {
+    for comm in &comms {
+        if comm.growing.load(SeqCst) {
+            misuse("a communicator is freed while a grow reads it");
+        }
+        comm.wait_for_gpu();
+    }
+    std::thread::sleep(fault::delay(Fault::SlowAbort).unwrap_or(ABORT));
+    Counter::Communicators.sub(comms.len() as u64);
+}
+
+/// Takes as long as start-up was told to.
+pub fn start_up(abort: &Abort) -> Result<(), Failure> {
+    if fault::is(Fault::InitHangs) {
+        return Err(abort.hang());
+    }
+    abort.sleep(fault::delay(Fault::SlowInit).unwrap_or_default())
 }

@@ -1,54 +1,86 @@
-//! `NCCL_DOUBLE_FAULT=KIND[@N]` in the environment of a process breaks it, at its Nth
-//! operation where that matters.
+//! Injected faults: a comma-separated list of `KIND[@N]`, from `NCCL_DOUBLE_FAULT` or
+//! [`ncclDoubleInject`]. Groups are counted from 0, over the whole process.
 
 use std::{
-    sync::{
-        OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    ffi::{CStr, c_char},
+    sync::{LazyLock, Mutex},
     time::Duration,
 };
 
 use rustix::process::{Signal, getpid, kill_process};
 
+use crate::lock;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// `init-hangs`: no communicator is ever connected, for this rank and so for all.
-    InitHangs,
-    /// `dies`: SIGKILL in the middle of what it sends.
+    /// `dies`: SIGKILL in the Nth group.
     Dies,
-    /// `async-error`: the operation hangs, and NCCL says why when it is asked.
+    /// `hangs`: the Nth group hangs without an error.
+    Hangs,
+    /// `async-error`: the Nth group hangs, and sets the asynchronous error.
     AsyncError,
+    /// `exits`: the Nth group exits without a result, and sets the asynchronous error.
+    Exits,
+    /// `init-hangs`: no init, split, shrink or grow completes, here and so on all ranks.
+    InitHangs,
+    /// `slow-init`: each of those takes N milliseconds.
+    SlowInit,
     /// `abort-blocks`: an abort never returns.
     AbortBlocks,
+    /// `slow-abort`: an abort takes N milliseconds instead of 10.
+    SlowAbort,
 }
 
-static OPERATIONS: AtomicU64 = AtomicU64::new(0);
+struct Plan {
+    faults: Vec<(Fault, u64)>,
+    groups: u64,
+}
 
-fn asked() -> Option<(Fault, u64)> {
-    static ASKED: OnceLock<Option<(Fault, u64)>> = OnceLock::new();
-    *ASKED.get_or_init(|| {
-        let text = std::env::var("NCCL_DOUBLE_FAULT").ok()?;
-        let (kind, at) = text.split_once('@').unwrap_or((&text, "0"));
+static PLAN: LazyLock<Mutex<Plan>> =
+    LazyLock::new(|| parse(&std::env::var("NCCL_DOUBLE_FAULT").unwrap_or_default()).into());
+
+fn parse(text: &str) -> Plan {
+    let one = |item: &str| {
+        let (kind, number) = item.split_once('@').unwrap_or((item, "0"));
         let fault = match kind {
-            "init-hangs" => Fault::InitHangs,
             "dies" => Fault::Dies,
+            "hangs" => Fault::Hangs,
             "async-error" => Fault::AsyncError,
+            "exits" => Fault::Exits,
+            "init-hangs" => Fault::InitHangs,
+            "slow-init" => Fault::SlowInit,
             "abort-blocks" => Fault::AbortBlocks,
-            _ => panic!("NCCL_DOUBLE_FAULT={text}"),
+            "slow-abort" => Fault::SlowAbort,
+            _ => return None,
         };
-        Some((fault, at.parse().unwrap_or(0)))
-    })
+        Some((fault, number.parse().ok()?))
+    };
+    let faults: Option<_> = text.split_terminator(',').map(one).collect();
+    Plan { faults: faults.unwrap_or_else(|| panic!("unknown fault in {text:?}")), groups: 0 }
 }
 
-/// An operation begins; whether this is the one that breaks.
+/// Replaces the faults, and restarts the group count. An empty text clears them.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ncclDoubleInject(faults: *const c_char) {
+    // SAFETY: the caller passes a C string.
+    *lock(&PLAN) = parse(&unsafe { CStr::from_ptr(faults) }.to_string_lossy());
+}
+
+/// Counts a group, and returns its fault.
 pub fn strikes() -> Option<Fault> {
-    let number = OPERATIONS.fetch_add(1, Relaxed);
-    asked().filter(|(_, at)| *at == number).map(|(fault, _)| fault)
+    let mut plan = lock(&PLAN);
+    plan.groups += 1;
+    let kinds = [Fault::Dies, Fault::Hangs, Fault::AsyncError, Fault::Exits];
+    kinds.into_iter().find(|kind| plan.faults.contains(&(*kind, plan.groups - 1)))
 }
 
 pub fn is(fault: Fault) -> bool {
-    asked().is_some_and(|(asked, _)| asked == fault)
+    delay(fault).is_some()
+}
+
+pub fn delay(fault: Fault) -> Option<Duration> {
+    let plan = lock(&PLAN);
+    plan.faults.iter().find(|(kind, _)| *kind == fault).map(|(_, ms)| Duration::from_millis(*ms))
 }
 
 pub fn die() -> ! {
@@ -58,6 +90,6 @@ pub fn die() -> ! {
 
 pub fn hang() -> ! {
     loop {
-        std::thread::sleep(Duration::from_secs(1));
+        std::thread::park();
     }
 }

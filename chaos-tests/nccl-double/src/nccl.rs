@@ -11,9 +11,12 @@ use std::{
 };
 
 use crate::{
-    comm::{Call, Comm, IN_PROGRESS, INVALID_ARGUMENT, INVALID_USAGE, SUCCESS},
+    calls::Call,
+    comm::{self, Comm, IN_PROGRESS, INVALID_ARGUMENT, INVALID_USAGE, SUCCESS},
+    counters::Counter,
     driver,
-    links::Id,
+    links::{Failure, Id},
+    lock,
     memory::{self, Range},
     reduce::size,
 };
@@ -45,6 +48,7 @@ thread_local! {
 struct Group {
     depth: usize,
     calls: Vec<(Name, *mut c_void, Call)>,
+    aborted: Vec<Arc<Comm>>,
 }
 
 /// Communicators made anew, by shrinking and by growing, for tests to ask.
@@ -59,6 +63,12 @@ pub extern "C" fn ncclDoubleMade(how: usize) -> usize {
 fn named(comm: Name) -> Option<ManuallyDrop<Arc<Comm>>> {
     // SAFETY: a name is an `Arc` that was given away, until it is aborted.
     (!comm.is_null()).then(|| ManuallyDrop::new(unsafe { Arc::from_raw(comm) }))
+}
+
+/// Hands a communicator to the caller, who must abort it.
+fn publish(comm: Arc<Comm>) -> Name {
+    Counter::Communicators.add(1);
+    Arc::into_raw(comm)
 }
 
 /// Only calls that never block are allowed here.
@@ -106,7 +116,7 @@ pub extern "C" fn ncclGetErrorString(code: u32) -> *const c_char {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn ncclGetLastError(_: Name) -> *const c_char {
-    c"this is a test double".as_ptr()
+    lock(&comm::LAST_ERROR).as_ptr()
 }
 
 #[unsafe(no_mangle)]
@@ -126,16 +136,14 @@ pub unsafe extern "C" fn ncclCommInitRankConfig(
     rank: c_int,
     config: *const Config,
 ) -> u32 {
-    if !is_valid(config) || rank >= size || driver::device().is_none() {
+    let Some(device) = driver::device().filter(|_| is_valid(config) && rank < size) else {
         return INVALID_ARGUMENT;
-    }
+    };
     MADE[0].fetch_add(1, SeqCst);
-    let comm = Comm::new(id_of(&id), rank as usize, size as usize);
-    comm.spawn(|comm| {
-        let _ = comm.connect(&comm.abort);
-    });
+    let comm = Comm::new(id_of(&id), rank as usize, size as usize, device);
+    comm.spawn(|comm| comm.connect(&comm.abort));
     // SAFETY: the caller gives room for a name.
-    unsafe { name.write(Arc::into_raw(comm)) };
+    unsafe { name.write(publish(comm)) };
     IN_PROGRESS
 }
 
@@ -144,21 +152,20 @@ pub unsafe extern "C" fn ncclCommInitRankConfig(
 fn descend(
     parent: &Arc<Comm>,
     name: *mut Name,
-    make: impl FnOnce(&Comm) -> Option<Arc<Comm>> + Send + 'static,
+    make: impl FnOnce(&Comm) -> Result<Arc<Comm>, Failure> + Send + 'static,
 ) -> u32 {
-    if parent.state.swap(IN_PROGRESS, SeqCst) != SUCCESS {
-        return INVALID_USAGE;
+    if let Err(code) = parent.begin() {
+        return code;
     }
     // SAFETY: the caller keeps the place until the parent is ready.
     unsafe { name.write(std::ptr::null()) };
     let place = name as usize;
     parent.spawn(move |parent| {
-        let Some(child) = make(parent) else { return };
-        if child.connect(&parent.abort).is_ok() {
-            // SAFETY: as above.
-            unsafe { (place as *mut Name).write(Arc::into_raw(child)) };
-            parent.state.store(SUCCESS, SeqCst);
-        }
+        let child = make(parent)?;
+        child.state.store(SUCCESS, SeqCst);
+        // SAFETY: as above.
+        unsafe { (place as *mut Name).write(publish(child)) };
+        Ok(())
     });
     IN_PROGRESS
 }
@@ -174,16 +181,20 @@ pub unsafe extern "C" fn ncclCommSplit(
     let Some(parent) = named(comm).filter(|_| is_valid(config)) else { return INVALID_ARGUMENT };
     descend(&parent, name, move |parent| {
         let own = [color.to_le_bytes(), key.to_le_bytes()].concat();
-        let all = parent.links()?.all(&own).ok()?;
+        comm::start_up(&parent.abort)?;
+        parent.wait_for_gpu();
+        let all = parent.all_to_all("split", |_| own.clone())?;
         let word = |said: &[u8], at: usize| {
             i32::from_le_bytes(said[at..at + 4].try_into().unwrap_or_default())
         };
         let members = all.iter().enumerate().filter(|(_, said)| word(said, 0) == color);
         let mut members: Vec<_> = members.map(|(rank, said)| (word(said, 4), rank)).collect();
         members.sort_unstable();
-        let rank = members.iter().position(|(_, rank)| *rank == parent.rank)?;
+        let rank = members.iter().position(|(_, rank)| *rank == parent.rank).expect("a member");
         let number = parent.children.fetch_add(1, SeqCst);
-        Some(Comm::new(derive(parent.id, number, color), rank, members.len()))
+        let child = Comm::new(derive(parent.id, number, color), rank, members.len(), parent.device);
+        child.inherit(parent, members.iter().map(|(_, rank)| *rank));
+        Ok(child)
     })
 }
 
@@ -204,9 +215,10 @@ pub unsafe extern "C" fn ncclCommShrink(
     descend(&parent, name, move |parent| {
         let stays = |rank: &usize| !without.contains(&(*rank as c_int));
         let members: Vec<_> = (0..parent.size).filter(stays).collect();
-        let rank = members.iter().position(|rank| *rank == parent.rank)?;
+        let rank = members.iter().position(|rank| *rank == parent.rank).expect("a member");
         let number = parent.children.fetch_add(1, SeqCst);
-        Some(Comm::new(derive(parent.id, number, -1), rank, members.len()))
+        let child = Comm::new(derive(parent.id, number, -1), rank, members.len(), parent.device);
+        child.connect(&parent.abort).map(|()| child)
     })
 }
 
@@ -227,8 +239,10 @@ pub unsafe extern "C" fn ncclCommGrow(
     name: *mut Name,
     config: *const Config,
 ) -> u32 {
+    let Some(device) = driver::device() else { return INVALID_ARGUMENT };
+    let parent = named(comm).map(|parent| Arc::clone(&parent));
     // Old ranks have no id and no number, new ones have both.
-    let (id, rank) = match named(comm) {
+    let (id, rank) = match &parent {
         _ if !is_valid(config) => return INVALID_ARGUMENT,
         Some(parent) if id.is_null() && rank == -1 && size as usize > parent.size => {
             (derive(parent.id, parent.children.fetch_add(1, SeqCst), -2), parent.rank)
@@ -238,12 +252,15 @@ pub unsafe extern "C" fn ncclCommGrow(
         _ => return INVALID_ARGUMENT,
     };
     MADE[2].fetch_add(1, SeqCst);
-    let comm = Comm::new(id, rank, size as usize);
-    comm.spawn(|comm| {
-        let _ = comm.connect(&comm.abort);
+    let comm = Comm::new(id, rank, size as usize, device);
+    parent.iter().for_each(|parent| parent.growing.store(true, SeqCst));
+    comm.spawn(move |comm| {
+        let connected = comm.connect(&comm.abort);
+        parent.iter().for_each(|parent| parent.growing.store(false, SeqCst));
+        connected
     });
     // SAFETY: the caller gives room for a name.
-    unsafe { name.write(Arc::into_raw(comm)) };
+    unsafe { name.write(publish(comm)) };
     IN_PROGRESS
 }
 
@@ -251,50 +268,18 @@ pub unsafe extern "C" fn ncclCommGrow(
 pub unsafe extern "C" fn ncclCommGetAsyncError(comm: Name, state: *mut u32) -> u32 {
     let Some(comm) = named(comm) else { return INVALID_ARGUMENT };
     // SAFETY: the caller gives room for a code.
-    unsafe { state.write(comm.state.load(SeqCst)) };
+    unsafe { state.write(comm.poll()) };
     SUCCESS
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn ncclCommAbort(comm: Name) -> u32 {
     let Some(comm) = named(comm) else { return INVALID_ARGUMENT };
-    comm.end();
+    ncclGroupStart();
+    comm.interrupt();
     // The name is given back.
-    drop(ManuallyDrop::into_inner(comm));
-    SUCCESS
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ncclCommRegister(
-    _: Name,
-    at: *mut c_void,
-    bytes: usize,
-    handle: *mut *mut c_void,
-) -> u32 {
-    if memory::range(at as u64, bytes).is_none() {
-        return INVALID_ARGUMENT;
-    }
-    // SAFETY: the caller gives room for a handle.
-    unsafe { handle.write(at) };
-    SUCCESS
-}
-
-#[unsafe(no_mangle)]
-pub extern "C" fn ncclCommDeregister(_: Name, handle: *mut c_void) -> u32 {
-    if memory::range(handle as u64, 0).is_some() { SUCCESS } else { INVALID_ARGUMENT }
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ncclMemAlloc(at: *mut *mut c_void, bytes: usize) -> u32 {
-    let Some(address) = memory::allocate(bytes) else { return INVALID_ARGUMENT };
-    // SAFETY: the caller gives room for an address.
-    unsafe { at.write(address as *mut c_void) };
-    SUCCESS
-}
-
-#[unsafe(no_mangle)]
-pub extern "C" fn ncclMemFree(at: *mut c_void) -> u32 {
-    if memory::free(at as u64) { SUCCESS } else { INVALID_ARGUMENT }
+    GROUP.with_borrow_mut(|group| group.aborted.push(ManuallyDrop::into_inner(comm)));
+    ncclGroupEnd()
 }
 
 #[unsafe(no_mangle)]
@@ -305,10 +290,13 @@ pub extern "C" fn ncclGroupStart() -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn ncclGroupEnd() -> u32 {
-    let calls = GROUP.with_borrow_mut(|group| {
+    let Group { calls, aborted, .. } = GROUP.with_borrow_mut(|group| {
         group.depth -= 1;
-        if group.depth == 0 { std::mem::take(&mut group.calls) } else { Vec::new() }
+        if group.depth == 0 { std::mem::take(group) } else { Group::default() }
     });
+    if !aborted.is_empty() {
+        comm::free(aborted);
+    }
     let Some(&(comm, stream, _)) = calls.first() else { return SUCCESS };
     let (Some(comm), Some(stream)) = (named(comm), driver::stream(stream)) else {
         return INVALID_ARGUMENT;

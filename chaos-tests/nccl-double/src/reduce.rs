@@ -1,4 +1,5 @@
-//! Sums and the like, in rank order.
+//! Sums and the like, from the last rank to the first and rounded at each step: NCCL's order
+//! is not the host backend's.
 
 use half::{bf16, f16};
 
@@ -21,6 +22,11 @@ pub fn size(dtype: i32) -> Option<usize> {
     })
 }
 
+/// Whether the result depends on the order: `ncclSum` or `ncclAvg` of a floating-point type.
+pub fn is_float_sum(dtype: i32, how: i32) -> bool {
+    matches!((dtype, how), (F16 | F32 | F64 | BF16, 0 | 4))
+}
+
 macro_rules! fold {
     ($type:ty, $inputs:expr, $add:expr, $how:expr, $mean:expr) => {{
         const SIZE: usize = size_of::<$type>();
@@ -30,7 +36,7 @@ macro_rules! fold {
         };
         let count = $inputs[0].len() / SIZE;
         let of = |at: usize| {
-            let values = $inputs.iter().map(|input| value(input, at));
+            let values = $inputs.iter().rev().map(|input| value(input, at));
             let folded = values.reduce(|one, two| match $how {
                 // ncclSum, ncclMax, ncclMin, ncclAvg
                 2 => {

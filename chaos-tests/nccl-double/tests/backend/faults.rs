@@ -43,7 +43,9 @@ fn a_rank_of_the_tests_below() {
     let addresses = lines.map(|line| line.unwrap().parse().unwrap()).collect();
     let abort = AbortHandle::new().unwrap();
     let host = listener.connect(spec(1, rank, addresses), soon(), &abort).unwrap();
-    let error = match gpu(rank as u32).connect(host, Instant::now() + limit) {
+    let gpu = gpu(rank as u32).with_abort_timeout(Duration::from_secs(5));
+    let connect_by = Instant::now() + limit.max(Duration::from_secs(3));
+    let error = match gpu.connect(host, connect_by) {
         Ok(mut mesh) => {
             println!("ready");
             let error = until_error(&mut mesh, limit);
@@ -151,6 +153,13 @@ fn an_abort_that_blocks_says_that_the_process_has_to_end() {
 }
 
 #[test]
+fn a_rank_with_a_slow_abort_is_not_accused() {
+    for end in ends("hangs@5,slow-abort@2500", Duration::from_secs(1)) {
+        assert!(end.as_ref().is_some_and(|end| end.contains("all ranks are there")), "{end:?}");
+    }
+}
+
+#[test]
 fn a_stopped_rank_is_named_after_the_deadline() {
     let mut ranks = start("", Duration::from_millis(500));
     for rank in &mut ranks {
@@ -168,6 +177,7 @@ fn a_stopped_rank_is_named_after_the_deadline() {
 /// queue, in which the sum of a rank that never comes is awaited.
 #[test]
 fn an_abort_frees_a_thread_that_waits_for_the_device() {
+    let _double = double::strict();
     let times = with_ranks(2, |mut mesh, abort| {
         let mut buffer = mesh.allocate(Dtype::F32, 1000, soon()).unwrap();
         if mesh.rank() == 1 {

@@ -2,7 +2,7 @@
 
 use transport::collective::{Communicator, Dtype, NcclMesh, Reduce};
 
-use super::{double, gpu, listener, soon, with_members};
+use super::{cluster::Cluster, double, double::strict, soon};
 
 /// Communicators that this process made anew, by shrinking, by growing.
 fn made() -> [usize; 3] {
@@ -25,12 +25,11 @@ fn sum(mesh: &mut NcclMesh) -> f32 {
 
 #[test]
 fn a_mesh_is_made_out_of_the_one_before_where_ranks_only_go_or_come() {
-    let members: Vec<_> = (0..4).map(|rank| (listener(), gpu(rank))).collect();
-    let of = |ranks: &[usize]| {
-        ranks.iter().map(|rank| (&members[*rank].0, &members[*rank].1)).collect::<Vec<_>>()
-    };
+    let _double = strict();
+    let cluster = Cluster::new(4);
     let run = |ranks: &[usize], generation: u64| {
-        let sums = with_members(&of(ranks), generation, |mut mesh, _| sum(&mut mesh));
+        let sums =
+            cluster.hosts(ranks, |gpu, host, _| sum(&mut gpu.connect(host, soon()).unwrap()));
         let expected = (ranks.len() * (ranks.len() + 1) / 2) as f32;
         assert!(sums.iter().all(|sum| *sum == expected), "generation {generation}: {sums:?}");
     };
@@ -42,7 +41,8 @@ fn a_mesh_is_made_out_of_the_one_before_where_ranks_only_go_or_come() {
     assert_eq!(made()[2] - before[2], 4, "all four grew it");
     // The order is another one, and after a failure nothing is passed on.
     run(&[2, 0, 1, 3], 4);
-    let failed = with_members(&of(&[2, 0, 1, 3]), 5, |mut mesh, abort| {
+    let failed = cluster.hosts(&[2, 0, 1, 3], |gpu, host, abort| {
+        let mut mesh = gpu.connect(host, soon()).unwrap();
         // Another one may be faster.
         let _ = mesh.barrier(soon());
         abort.abort("enough");

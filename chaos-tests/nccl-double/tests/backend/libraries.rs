@@ -4,7 +4,13 @@ use std::{path::PathBuf, process::Command};
 
 use transport::collective::{Gpu, Libraries};
 
-use super::double;
+use super::{
+    double, gpu,
+    operations::{tensor, values},
+    with_ranks,
+};
+
+const KERNELS: &str = "../../transport/src/collective/nccl/ffi/kernels.ptx";
 
 #[track_caller]
 fn check(libraries: &Libraries, device: u32, expected: &str) {
@@ -23,18 +29,49 @@ fn what_is_missing_is_one_clear_line() {
     check(&Libraries { cuda: double(), nccl: "libc.so.6".into() }, 0, "has no ncclGetVersion");
 }
 
-const ASKED: &str = "ELASTIC_TEST_ASKS_VERSION";
-
 #[test]
 fn an_old_nccl_is_refused_with_both_versions() {
-    if std::env::var_os(ASKED).is_some() {
-        check(&Libraries { cuda: double(), nccl: double() }, 0, "NCCL 2.18.3 is too old, 2.19.0");
-        return;
-    }
-    let name = "libraries::an_old_nccl_is_refused_with_both_versions";
-    let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", name]).env(ASKED, "1").env("NCCL_DOUBLE_VERSION", "21803");
-    assert!(child.status().unwrap().success());
+    double::with_variable("NCCL_DOUBLE_VERSION", "22501", || {
+        check(&Libraries { cuda: double(), nccl: double() }, 0, "NCCL 2.25.1 is too old, 2.26.0");
+    });
+}
+
+#[test]
+fn gpus_are_listed_without_nccl() {
+    let _double = double::strict();
+    let gpus = Gpu::list(&Libraries { cuda: double(), nccl: "/nowhere".into() }).unwrap();
+    let own = gpu(3).properties().unwrap();
+    assert_eq!((gpus.len(), &gpus[3], own.name.as_str()), (8, &own, "Stand-in GPU"));
+    assert_eq!((own.multiprocessors, own.capability, own.memory), (132, (9, 0), 80 << 30));
+}
+
+#[test]
+fn memory_is_pinned_until_any_thread_drops_the_guard() {
+    let _double = double::strict();
+    let mut memory = vec![0; 8192];
+    // SAFETY: the memory outlives the guards.
+    let guards = unsafe { [gpu(0).pin(&mut memory).unwrap(), gpu(0).pin(&mut []).unwrap()] };
+    assert_eq!(double::counter("pinned"), 8192);
+    std::thread::spawn(|| drop(guards)).join().unwrap();
+    assert_eq!(double::counter("pinned"), 0);
+}
+
+#[test]
+fn a_module_launches_the_kernels_that_were_named() {
+    let _double = double::strict();
+    let ptx = std::fs::read_to_string(KERNELS).unwrap();
+    let error = gpu(0).load_module(&ptx, &["absent"]).unwrap_err().to_string();
+    assert!(error.contains("cannot load kernel absent"), "{error}");
+    let module = gpu(0).load_module(&ptx, &["elastic_add"]).unwrap();
+    with_ranks(1, |mut mesh, _| {
+        let buffer = tensor(&mut mesh, &[1.5_f32; 300]);
+        let at = buffer.view().cuda().unwrap().address;
+        // SAFETY: the kernel takes three addresses and their length.
+        let launch = |kernel| unsafe { module.launch(kernel, 300, &[at, at, at, 300]) };
+        launch("elastic_add").unwrap();
+        assert!(launch("absent").is_err());
+        assert_eq!(values::<f32>(&buffer), [3.0; 300]);
+    });
 }
 
 /// A folder of the Python packages beside PyTorch.
@@ -60,10 +97,9 @@ fn the_real_nccl_has_all_that_is_used() {
 #[test]
 fn the_kernels_assemble() {
     let assembler = package("triton").join("backends/nvidia/bin/ptxas");
-    let kernels = "../../transport/src/collective/nccl/ffi/kernels.ptx";
-    for architecture in ["sm_75", "sm_80", "sm_90", "sm_100"] {
+    for architecture in ["sm_75", "sm_80", "sm_90", "sm_100", "sm_120"] {
         let mut command = Command::new(&assembler);
-        command.args(["-arch", architecture, kernels, "-o", "/dev/null"]);
+        command.args(["-arch", architecture, KERNELS, "-o", "/dev/null"]);
         assert!(command.status().unwrap().success(), "{architecture}");
     }
 }

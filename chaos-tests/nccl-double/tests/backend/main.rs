@@ -1,6 +1,7 @@
 //! The NCCL backend of `transport::collective`, unchanged, against the double.
 
 #![allow(clippy::unwrap_used, reason = "a test ends where something is not as it should be")]
+#![allow(deprecated, reason = "deprecated operations are still tested")]
 
 use std::{
     net::SocketAddr,
@@ -11,12 +12,17 @@ use std::{
 use job::{Era, Generation, JobId, Token};
 // Only to have the library built.
 use nccl_double as _;
-use transport::collective::{AbortHandle, Gpu, HostMesh, Libraries, Listener, MeshSpec, NcclMesh};
+use transport::collective::{AbortHandle, Gpu, Libraries, Listener, MeshSpec, NcclMesh, Reduction};
 
+mod cluster;
+mod double;
 mod faults;
 mod generations;
 mod libraries;
 mod operations;
+mod recovery;
+mod reductions;
+mod streams;
 
 fn double() -> PathBuf {
     let program = std::env::current_exe().unwrap();
@@ -42,34 +48,6 @@ fn spec(generation: u64, rank: usize, addresses: Vec<SocketAddr>) -> MeshSpec {
     MeshSpec { token, key: [generation as u8; 32], rank, addresses }
 }
 
-/// Runs a function on every rank of a generation: of some listeners, each with the
-/// GPU of its place.
-fn with_members<T: Send>(
-    members: &[(&Listener, &Gpu)],
-    generation: u64,
-    run: impl Fn(NcclMesh, AbortHandle) -> T + Sync,
-) -> Vec<T> {
-    let addresses: Vec<_> = members.iter().map(|(listener, _)| listener.local_addr()).collect();
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = members
-            .iter()
-            .enumerate()
-            .map(|(rank, (listener, gpu))| {
-                let (run, addresses) = (&run, addresses.clone());
-                scope.spawn(move || {
-                    let abort = AbortHandle::new().unwrap();
-                    let spec = spec(generation, rank, addresses);
-                    let host: HostMesh = listener.connect(spec, soon(), &abort).unwrap();
-                    run(gpu.connect(host, soon()).unwrap(), abort)
-                })
-            })
-            .collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
-    })
-}
-
 fn with_ranks<T: Send>(ranks: usize, run: impl Fn(NcclMesh, AbortHandle) -> T + Sync) -> Vec<T> {
-    let members: Vec<_> = (0..ranks).map(|rank| (listener(), gpu(rank as u32))).collect();
-    let members: Vec<_> = members.iter().map(|(listener, gpu)| (listener, gpu)).collect();
-    with_members(&members, 1, run)
+    cluster::Cluster::new(ranks).run(Reduction::Ordered, run)
 }

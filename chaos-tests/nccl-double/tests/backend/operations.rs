@@ -5,20 +5,20 @@ use std::{ops::Range, time::Instant};
 use half::{bf16, f16};
 use job::shares::Shares;
 use transport::collective::{
-    Buffer, Communicator, Counter, Element, Error, Reduce, View, ViewMut, groups,
+    Buffer, Communicator, Counter, Element, Error, Reduce, Reduction, View, ViewMut, groups,
 };
 
-use super::{gpu, soon, with_ranks};
+use super::{cluster::Cluster, double::strict, gpu, soon, with_ranks};
 
 /// Elements on the GPU of a rank.
-fn tensor<T: Element>(mesh: &mut dyn Communicator, values: &[T]) -> Buffer {
+pub(crate) fn tensor<T: Element>(mesh: &mut dyn Communicator, values: &[T]) -> Buffer {
     let mut buffer = mesh.allocate(T::DTYPE, values.len(), soon()).unwrap();
     assert!(buffer.view().cuda().is_some());
     buffer.write(values).unwrap();
     buffer
 }
 
-fn values<T: Element>(buffer: &Buffer) -> Vec<T> {
+pub(crate) fn values<T: Element>(buffer: &Buffer) -> Vec<T> {
     let mut values = vec![T::zeroed(); buffer.view().len()];
     buffer.read(&mut values).unwrap();
     values
@@ -29,7 +29,7 @@ fn bytes<T: Element>(values: &[T]) -> Vec<u8> {
 }
 
 /// Uneven, with empty ones.
-fn uneven(ranks: usize, elements: usize) -> Vec<Range<usize>> {
+pub(crate) fn uneven(ranks: usize, elements: usize) -> Vec<Range<usize>> {
     let at = |rank: usize| elements * rank * rank / (ranks * ranks);
     (0..ranks).map(|rank| at(rank)..at(rank + 1)).collect()
 }
@@ -38,7 +38,13 @@ type Run<'a> = &'a dyn Fn(&mut dyn Communicator, ViewMut, ViewMut, Instant) -> R
 
 /// Runs an operation on two buffers in either kind of memory.
 #[track_caller]
-fn check<T: Element>(mesh: &mut dyn Communicator, own: &[T], other: usize, what: &str, run: Run) {
+pub(crate) fn check<T: Element>(
+    mesh: &mut dyn Communicator,
+    own: &[T],
+    other: usize,
+    what: &str,
+    run: Run,
+) {
     let (mut first, mut second) = (own.to_vec(), vec![T::zeroed(); other]);
     run(mesh, ViewMut::of(&mut first), ViewMut::of(&mut second), soon()).unwrap();
     let (mut one, mut two) = (tensor(mesh, own), tensor(mesh, &vec![T::zeroed(); other]));
@@ -88,6 +94,10 @@ fn check_all<T: Element>(mesh: &mut dyn Communicator, elements: usize, of: impl 
         });
     }
     if size > 1 {
+        check(mesh, &own, elements, "send_receive", &|mesh, one, two, until| {
+            let (next, before) = ((rank + 1) % size, (rank + size - 1) % size);
+            mesh.send_receive(Some((next, one.as_view())), Some((before, two)), until)
+        });
         check(mesh, &own, elements, "send", &|mesh, one, mut two, until| {
             let (next, before) = ((rank + 1) % size, (rank + size - 1) % size);
             // All send first, and something else comes in between.
@@ -102,8 +112,10 @@ fn check_all<T: Element>(mesh: &mut dyn Communicator, elements: usize, of: impl 
 
 #[test]
 fn every_operation_is_that_of_the_host() {
-    for ranks in [1, 2, 3, 5] {
-        with_ranks(ranks, |mut mesh, _| {
+    let _double = strict();
+    let both = |ranks| [(ranks, Reduction::Ordered), (ranks, Reduction::Fast)];
+    for (ranks, reduction) in [1, 2, 3, 5].into_iter().flat_map(both) {
+        Cluster::new(ranks).run(reduction, |mut mesh, _| {
             for elements in [0, 1, 33, 1000] {
                 check_all(&mut mesh, elements, f32::from);
             }
@@ -142,6 +154,7 @@ fn leaves(seed: u32, length: usize) -> Vec<f32> {
 
 #[test]
 fn traj_1_sums_in_tree_order_have_the_bits_of_the_host() {
+    let _double = strict();
     for (ranks, total) in [(1, 3), (2, 2), (3, 7), (4, 4), (3, 16), (5, 3)] {
         with_ranks(ranks, |mut mesh, _| {
             let (rank, length) = (mesh.rank(), 501);
@@ -169,6 +182,7 @@ fn traj_1_sums_in_tree_order_have_the_bits_of_the_host() {
 
 #[test]
 fn traj_1_waves_have_the_bits_of_the_host() {
+    let _double = strict();
     for (ranks, total) in [(1, 3), (2, 5), (3, 8), (4, 2)] {
         with_ranks(ranks, |mut mesh, _| {
             let (rank, length) = (mesh.rank(), 301);
@@ -198,6 +212,7 @@ fn traj_1_waves_have_the_bits_of_the_host() {
 
 #[test]
 fn sub_communicators_work_on_both_kinds_of_memory() {
+    let _double = strict();
     with_ranks(4, |mut mesh, _| {
         let partitions = [groups(&[2, 2], &[0]), groups(&[2, 2], &[1]), groups(&[4], &[])];
         let rank = mesh.rank();
@@ -221,6 +236,7 @@ fn sub_communicators_work_on_both_kinds_of_memory() {
 
 #[test]
 fn buffers_of_different_kinds_are_refused() {
+    let _double = strict();
     let ends = with_ranks(2, |mut mesh, _| {
         let input = tensor(&mut mesh, &[1.0_f32; 4]);
         // Whoever is refused first tells the others, who should be connected by then.

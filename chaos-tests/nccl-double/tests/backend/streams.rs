@@ -1,0 +1,137 @@
+//! Overlap with compute, and the rules for launching.
+
+use std::{
+    sync::Barrier,
+    time::{Duration, Instant},
+};
+
+use transport::collective::{Buffer, Communicator, Error, Overlapped, Pending, Reduce};
+
+use super::{
+    cluster::{Cluster, duplicate},
+    double::{counted, exclusive, ignore_wait, strict},
+    operations::{tensor, values},
+    soon, with_ranks,
+};
+
+/// Starts an all-reduce of ones.
+pub(crate) fn start_sum(mesh: &mut dyn Communicator, length: usize) -> Pending<Buffer> {
+    let mut ones = tensor(mesh, &vec![1.0_f32; length]);
+    mesh.start(move |mesh| mesh.all_reduce(Reduce::Sum, ones.view_mut(), soon()).map(|()| ones))
+}
+
+#[test]
+fn compute_runs_until_the_wait_which_does_not_block_the_host() {
+    let _double = strict();
+    let waited = Barrier::new(2);
+    with_ranks(2, |mut mesh, _| {
+        if mesh.rank() == 1 {
+            waited.wait();
+        }
+        let pending = start_sum(&mut mesh, 8);
+        // This drains the compute stream, on rank 0 before its peer has launched.
+        assert_eq!(values::<i32>(&tensor(&mut mesh, &[7])), [7]);
+        let sum = pending.wait().unwrap();
+        if mesh.rank() == 0 {
+            waited.wait();
+        }
+        assert_eq!(values::<f32>(&sum), [2.0; 8]);
+    });
+}
+
+#[test]
+fn every_stream_wait_is_needed() {
+    let _double = exclusive();
+    with_ranks(1, |mut mesh, _| {
+        let mesh: &mut dyn Communicator = &mut mesh;
+        let mut run = || {
+            for way in ["direct", "awaited", "dropped"] {
+                let mut zeros =
+                    mesh.allocate(transport::collective::Dtype::F32, 8, soon()).unwrap();
+                let work = move |mesh: &mut dyn Communicator| {
+                    mesh.all_reduce(Reduce::Sum, zeros.view_mut(), soon()).map(|()| zeros)
+                };
+                match way {
+                    "direct" => drop(work(mesh).unwrap()),
+                    "awaited" => drop(mesh.start(work).wait().unwrap()),
+                    _ => drop(mesh.start(work)),
+                }
+            }
+        };
+        assert_eq!(counted(["stream_waits", "races"], &mut run), [6, 0]);
+        for wait in 0..6 {
+            ignore_wait(wait);
+            assert_ne!(counted(["races"], &mut run), [0], "wait {wait}");
+        }
+    });
+}
+
+#[test]
+fn after_the_deprecated_connect_started_work_may_drop_its_buffers() {
+    let _double = strict();
+    Cluster::new(2).hosts(&[0, 1], |gpu, host, _| {
+        let mesh: &mut dyn Communicator = &mut gpu.connect(host, soon()).unwrap();
+        let mut ones = tensor(mesh, &[1.0_f32]);
+        let sum = mesh.start(move |mesh| {
+            mesh.all_reduce(Reduce::Sum, ones.view_mut(), soon()).map(|()| values::<f32>(&ones))
+        });
+        assert_eq!(sum.wait().unwrap(), [2.0]);
+    });
+}
+
+#[test]
+fn overlapped_and_transfers_launch_on_the_calling_thread() {
+    let _double = strict();
+    with_ranks(3, |mesh, _| {
+        let (rank, recorder) = (mesh.rank(), mesh.recorder().clone());
+        let mut mesh = Overlapped::new(Box::new(mesh)).unwrap();
+        assert!(mesh.is_stream_ordered());
+        let sum = start_sum(&mut mesh, 8);
+        let (own, mut got) = (tensor(&mut mesh, &[rank as i32]), tensor(&mut mesh, &[-1]));
+        // Rank 1 takes no part.
+        if rank != 1 {
+            let (send, receive) = ((2 - rank, own.view()), (2 - rank, got.view_mut()));
+            mesh.send_receive(Some(send), Some(receive), soon()).unwrap();
+        }
+        assert_eq!(values::<i32>(&got)[0], [2, -1, 0][rank]);
+        assert_eq!(values::<f32>(&sum.wait().unwrap()), [3.0; 8]);
+        assert_eq!(recorder.host_tensor_bytes(), 0);
+    });
+}
+
+#[test]
+fn the_double_refuses_a_second_launching_thread() {
+    let _double = exclusive();
+    with_ranks(1, |mut mesh, _| {
+        let mut child = duplicate(&mut mesh);
+        start_sum(&mut mesh, 8).wait().unwrap();
+        let second = std::thread::spawn(move || start_sum(&mut *child, 8).wait().unwrap_err());
+        let error = second.join().unwrap().to_string();
+        assert!(error.contains("a second thread launches"), "{error}");
+    });
+}
+
+#[test]
+fn the_double_refuses_unequal_launch_orders() {
+    let _double = exclusive();
+    let errors = with_ranks(2, |mut mesh, _| {
+        let mut children = [duplicate(&mut mesh), duplicate(&mut mesh)];
+        let _sum = start_sum(&mut *children[mesh.rank()], 8);
+        mesh.synchronize(soon()).unwrap_err().to_string()
+    });
+    assert!(errors.iter().all(|error| error.contains("unequal launch orders")), "{errors:?}");
+}
+
+#[test]
+fn a_send_in_the_double_waits_for_its_receive() {
+    let _double = strict();
+    let ready = Barrier::new(2);
+    let errors = with_ranks(2, |mut mesh, _| {
+        let (own, until) =
+            (tensor(&mut mesh, &[1_u8]), Instant::now() + Duration::from_millis(200));
+        ready.wait();
+        let sent = mesh.send_receive(Some((1 - mesh.rank(), own.view())), None, until);
+        sent.and_then(|()| mesh.synchronize(soon())).unwrap_err()
+    });
+    assert!(errors.iter().any(|error| matches!(error, Error::Deadline { .. })), "{errors:?}");
+}
