@@ -4,9 +4,12 @@
 
 use std::{env, path::PathBuf};
 
+const GLUE: [&str; 3] = ["src/ffi/cuda.cpp", "src/ffi/gradient.cpp", "src/ffi/heap.cpp"];
+
 fn main() {
-    println!("cargo::rerun-if-changed=src/ffi/gradient.cpp");
-    println!("cargo::rerun-if-changed=src/ffi/cuda.cpp");
+    for file in GLUE {
+        println!("cargo::rerun-if-changed={file}");
+    }
     println!("cargo::rerun-if-changed=src/ffi/kernels");
     kernels("elastic_kernels", &[]);
     if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
@@ -32,7 +35,7 @@ fn main() {
         .define("_GLIBCXX_USE_CXX11_ABI", &*abi)
         .include(include.join("torch/csrc/api/include"))
         .include(include)
-        .files(["src/ffi/gradient.cpp", "src/ffi/cuda.cpp"])
+        .files(GLUE)
         .compile("elastic_gradient");
 }
 

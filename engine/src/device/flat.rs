@@ -23,6 +23,9 @@ pub(crate) struct Flat(Tensor);
 impl Flat {
     /// Uninitialized memory.
     pub(crate) fn empty(length: usize, kind: Kind, device: Device) -> Result<Self, Error> {
+        if device == Device::Cpu && length > 0 {
+            return ffi::host_buffer(length, kind).map(Self);
+        }
         Ok(Self(Tensor::f_empty([length as i64], (kind, device))?))
     }
 

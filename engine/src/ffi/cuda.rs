@@ -8,7 +8,7 @@ use std::{
 use tch::{Kind, Tensor};
 use torch_sys::C_tensor;
 
-use super::gradient::outcome_of;
+use super::gradient::{outcome_of, tensors};
 use crate::model::Error;
 
 type Inputs = *const *const C_tensor;
@@ -121,17 +121,4 @@ pub(crate) fn attention_backward(
     let (inputs, mask) = (inputs.map(Tensor::as_ptr), mask.map_or(ptr::null(), Tensor::as_ptr));
     // SAFETY: it takes six live tensors and returns three.
     unsafe { tensors(|out| elastic_cuda_attention_backward(inputs.as_ptr(), mask, causal, out)) }
-}
-
-/// # Safety
-/// `call` returns a message allocated by C, or null after it has written `N` new tensors.
-unsafe fn tensors<const N: usize>(
-    call: impl FnOnce(Outputs) -> *mut c_char,
-) -> Result<[Tensor; N], Error> {
-    let mut out = [ptr::null_mut(); N];
-    // SAFETY: as the caller promises.
-    unsafe {
-        outcome_of(call(out.as_mut_ptr()))?;
-        Ok(out.map(|tensor| Tensor::from_ptr(tensor)))
-    }
 }

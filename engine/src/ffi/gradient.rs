@@ -86,6 +86,19 @@ pub(crate) fn backward(
 }
 
 /// # Safety
+/// `call` returns a message allocated by C, or null after it has written `N` new tensors.
+pub(super) unsafe fn tensors<const N: usize>(
+    call: impl FnOnce(*mut *mut C_tensor) -> *mut c_char,
+) -> Result<[Tensor; N], Error> {
+    let mut out = [ptr::null_mut(); N];
+    // SAFETY: as the caller promises.
+    unsafe {
+        outcome_of(call(out.as_mut_ptr()))?;
+        Ok(out.map(|tensor| Tensor::from_ptr(tensor)))
+    }
+}
+
+/// # Safety
 /// `text` is null or allocated by C.
 pub(super) unsafe fn outcome_of(text: *mut c_char) -> Result<(), Error> {
     if text.is_null() {

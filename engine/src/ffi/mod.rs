@@ -3,6 +3,7 @@
 
 pub(crate) mod cuda;
 mod gradient;
+mod heap;
 pub(crate) mod kernels;
 mod memory;
 mod pages;
@@ -10,6 +11,7 @@ mod runtime;
 mod view;
 
 pub(crate) use gradient::{backward, link};
+pub(crate) use heap::host_buffer;
 pub(crate) use memory::{empty, fill, is_shared};
 pub(crate) use pages::Pages;
 pub use runtime::keep_memory;
