@@ -32,7 +32,7 @@ fn degrees() -> [Parallel; 5] {
     })
 }
 
-/// Losses and gradient norms of 20 steps.
+/// Losses and gradient norms of all steps.
 pub(crate) fn curve(config: &Config) -> Vec<(f64, f64)> {
     let ranks = config.parallelism.mesh.team() as usize;
     let curves = mesh(token(1), ranks, |comm| {
@@ -42,7 +42,7 @@ pub(crate) fn curve(config: &Config) -> Vec<(f64, f64)> {
             let report = step(&mut engine, comm);
             (f64::from(report.loss), report.grad_norm)
         };
-        (0..20).map(|_| next()).collect::<Vec<_>>()
+        (0..config.training.steps).map(|_| next()).collect::<Vec<_>>()
     });
     assert!(curves.windows(2).all(|pair| pair[0] == pair[1]), "ranks disagree");
     curves.into_iter().next().unwrap()

@@ -8,6 +8,7 @@ mod device;
 mod loopback;
 mod matrix;
 mod models;
+mod parity;
 mod step;
 mod support;
 mod sync;

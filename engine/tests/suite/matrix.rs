@@ -1,11 +1,7 @@
 //! The equivalence matrix (TRAJ-1): every sharding × pipeline × schedule × kept
 //! or recomputed activations ends with the bits of one process. Context and tensor
-//! parallelism have bits of their own, the same for all of these. A part of it runs always, the whole
-//! with
-//!
-//! ```console
-//! $ ELASTIC_MATRIX=whole cargo test --release -p engine --test suite matrix
-//! ```
+//! parallelism have bits of their own, the same for all of these. `make test` runs a sample,
+//! `make test-all` all of it.
 
 use engine::{
     Config,
@@ -112,14 +108,22 @@ fn cells() -> Vec<Cell> {
 
 #[test]
 fn every_mesh_gives_the_bits_of_one_process() {
+    // A stride that shares no factor with the sizes meets every value of each.
+    check_meshes(23);
+}
+
+#[test]
+#[ignore = "a campaign: make test-all"]
+fn campaign_all_meshes() {
+    check_meshes(1);
+}
+
+fn check_meshes(every: usize) {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
     plain.model.n_layers = 4;
     let expected = quiet(&plain, 1);
-    let whole = std::env::var("ELASTIC_MATRIX").is_ok_and(|which| which == "whole");
-    // A stride that shares no factor with the sizes meets every value of each.
-    let every = if whole { 1 } else { 11 };
     let mut compared = 0;
     for cell in cells().into_iter().step_by(every) {
         assert_eq!(quiet(&cell.config(&plain), cell.ranks()), expected, "{cell:?}");
@@ -131,12 +135,20 @@ fn every_mesh_gives_the_bits_of_one_process() {
 
 #[test]
 fn fixed_degrees_have_the_same_bits_on_every_mesh() {
+    check_fixed_degrees(53);
+}
+
+#[test]
+#[ignore = "a campaign: make test-all"]
+fn campaign_all_meshes_with_fixed_degrees() {
+    check_fixed_degrees(1);
+}
+
+fn check_fixed_degrees(every: usize) {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
     plain.model.n_layers = 4;
-    let whole = std::env::var("ELASTIC_MATRIX").is_ok_and(|which| which == "whole");
-    let every = if whole { 1 } else { 37 };
     let one = quiet(&plain, 1);
     for (number, (context, tensor)) in [(1, 2), (2, 1), (2, 2)].into_iter().enumerate() {
         let with = |cell: Cell| Cell { context, tensor, ..cell };

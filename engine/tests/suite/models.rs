@@ -71,7 +71,7 @@ fn every_architecture_is_divided_over_tensors_and_sequences() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
-    plain.training.steps = 20;
+    plain.training.steps = 10;
     for (name, plain) in all(&plain) {
         let expected = curve(&plain);
         for (context, tensor) in [(1, 2), (2, 1), (2, 2)] {

@@ -2,15 +2,6 @@
 //! same losses and logits. Needs a Python with torch 2.11, named by
 //! `ELASTIC_TEST_PYTHON`, as `make venv` and `make test` arrange.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
-#[path = "suite/loopback.rs"]
-#[allow(dead_code, reason = "shared with the other tests")]
-mod loopback;
-#[path = "suite/support.rs"]
-#[allow(dead_code, reason = "shared with the other tests")]
-mod support;
-
 use std::{
     ffi::OsStr,
     fs,
@@ -33,9 +24,13 @@ use engine::{
 };
 use job::{Step, tokens::TRAIN_FILE};
 use serde::Deserialize;
-use support::{dataset, deadline, enter, step, token};
 use tch::{Kind, Tensor};
 use transport::collective::{Communicator, Solo};
+
+use crate::{
+    loopback,
+    support::{self, dataset, deadline, enter, step, token},
+};
 
 const STEPS: u64 = 30;
 
