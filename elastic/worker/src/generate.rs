@@ -23,23 +23,23 @@ pub(crate) struct Arguments {
     /// A checkpoint, `…/checkpoint/step-N`.
     #[arg(long, value_name = "DIR")]
     ckpt: PathBuf,
-    /// The configuration that it was trained with, where no ledger beside it tells.
+    /// The training configuration. Needed only if the checkpoint folder has no ledger.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The text to continue; without one, a document begins.
+    /// The text to continue. By default the model starts a new document.
     #[arg(long, default_value = "", hide_default_value = true)]
     prompt: String,
-    /// A tokenizer.json, a folder with one, or byte; by default what the data in
-    /// training.dataset_path was made with.
+    /// A tokenizer.json, a folder with one, or byte; by default the tokenizer of the dataset
+    /// in training.dataset_path.
     #[arg(long, value_name = "FILE")]
     tokenizer: Option<PathBuf>,
-    /// Tokens to generate; fewer when the document ends.
+    /// The maximum number of tokens to generate.
     #[arg(long, default_value_t = 500)]
     tokens: usize,
-    /// 0 takes the likeliest token, higher is more varied.
+    /// The sampling temperature; 0 is greedy decoding.
     #[arg(long, default_value_t = 0.8)]
     temperature: f64,
-    /// The same seed draws the same text.
+    /// The random seed for sampling.
     #[arg(long, default_value_t = 42)]
     seed: u64,
 }

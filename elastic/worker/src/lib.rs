@@ -21,7 +21,7 @@ use clap::{Parser, Subcommand};
 use elastic::config::split_arguments;
 use engine::model::{Family, registry};
 
-/// What needs the model. Without a command it is a worker of `elastic run`.
+/// The commands that need libtorch. Without a command it is a worker of `elastic run`.
 #[derive(Debug, Parser)]
 #[command(name = "elastic-worker", bin_name = "elastic", version)]
 struct Cli {
@@ -31,13 +31,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Print what a mesh has to know of the model of a configuration; `elastic run` asks.
+    /// Print the sizes of a configuration's model, for `elastic run`.
     Describe(describe::Arguments),
     /// Print the device that elastic.device = "auto" chooses: cuda or cpu.
     Device,
     /// Continue a text with a trained model.
     Generate(generate::Arguments),
-    /// Measure.
+    /// Run a benchmark.
     #[command(subcommand)]
     Bench(bench::Command),
 }

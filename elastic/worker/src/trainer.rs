@@ -1,5 +1,7 @@
 //! The engine behind the actors' trait.
 
+#![allow(clippy::result_large_err, reason = "the engine's public error type")]
+
 use std::{
     path::{Path, PathBuf},
     time::Instant,
@@ -61,6 +63,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     let config: Config = serde_json::from_str(&start.config)
         .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
     config.check_memory(start.spec.min_nodes, 1)?;
+    config.check_encryption()?;
     let dataset = dataset::check(&config)?;
     let device = cuda::device(config.elastic.device, start.slot)?;
     let arithmetic =

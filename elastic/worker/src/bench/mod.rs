@@ -22,11 +22,11 @@ use crate::dataset;
 /// What to measure.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// A training step, beside PyTorch's.
+    /// Time a training step, and compare it with PyTorch's.
     Step(step::Arguments),
-    /// Memory of a rank under FULL_SHARD, beside what `elastic plan` expects.
+    /// Measure a rank's peak memory under FULL_SHARD, and compare it with `elastic plan`.
     Memory(memory::Arguments),
-    /// What fault tolerance costs: processor time of `elastic run`, beside that of the same
+    /// Measure the CPU time of fault tolerance: `elastic run` compared with the same
     /// trainer without agents, votes, leases and checkpoints.
     Overhead(overhead::Arguments),
     /// One rank of a group, told what to do.
@@ -39,7 +39,7 @@ pub(crate) enum Command {
 struct Job {
     /// The configuration; keys may follow as arguments, as with `elastic run`.
     config: PathBuf,
-    /// Write the figures here.
+    /// Write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }

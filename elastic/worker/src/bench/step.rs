@@ -24,8 +24,7 @@ pub(crate) struct Arguments {
     /// Steps to measure, after two to warm up.
     #[arg(long, value_name = "N", default_value_t = 10)]
     steps: usize,
-    /// A Python with torch, which computes the same steps in turn; without one, it is
-    /// left out.
+    /// A Python interpreter with torch, which runs the same steps for comparison.
     #[arg(long, value_name = "FILE", env = "ELASTIC_TEST_PYTHON")]
     python: Option<PathBuf>,
 }
