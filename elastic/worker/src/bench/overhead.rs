@@ -76,7 +76,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     for pair in 1..=*pairs {
         let row = measure(&config, *nodes)?;
         println!(
-            "{pair:>3}: {:.4} s of processors to compute a step with fault tolerance, {:.4} s \
+            "{pair:>3}: {:.4} s of CPU time to compute a step with fault tolerance, {:.4} s \
              without; other threads {:.2} %: {:+.1} % in all",
             row.with,
             row.without,
