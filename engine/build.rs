@@ -1,11 +1,15 @@
-//! Compiles `ffi/gradient.cpp` as torch-sys compiles its own part, and `ffi/kernels` for each
+//! Compiles `ffi/*.cpp` as torch-sys compiles its own part, and `ffi/kernels` for each
 //! instruction set; puts libtorch's folder into the run path of this crate's tests: torch-sys
 //! sets it for itself only, and a dependant's binaries would not find it.
 
 use std::{env, path::PathBuf};
 
+const GLUE: [&str; 3] = ["src/ffi/cuda.cpp", "src/ffi/gradient.cpp", "src/ffi/heap.cpp"];
+
 fn main() {
-    println!("cargo::rerun-if-changed=src/ffi/gradient.cpp");
+    for file in GLUE {
+        println!("cargo::rerun-if-changed={file}");
+    }
     println!("cargo::rerun-if-changed=src/ffi/kernels");
     kernels("elastic_kernels", &[]);
     if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
@@ -31,7 +35,7 @@ fn main() {
         .define("_GLIBCXX_USE_CXX11_ABI", &*abi)
         .include(include.join("torch/csrc/api/include"))
         .include(include)
-        .file("src/ffi/gradient.cpp")
+        .files(GLUE)
         .compile("elastic_gradient");
 }
 

@@ -9,6 +9,7 @@ mod cuda;
 mod dataset;
 mod describe;
 mod generate;
+mod out_of_memory;
 mod profile;
 mod settings;
 mod trainer;
@@ -20,7 +21,7 @@ use clap::{Parser, Subcommand};
 use elastic::config::split_arguments;
 use engine::model::{Family, registry};
 
-/// What needs the model. Without a command it is a worker of `elastic run`.
+/// The commands that need libtorch. Without a command it is a worker of `elastic run`.
 #[derive(Debug, Parser)]
 #[command(name = "elastic-worker", bin_name = "elastic", version)]
 struct Cli {
@@ -30,11 +31,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Print what a mesh has to know of the model of a configuration; `elastic run` asks.
+    /// Print the sizes of a configuration's model, for `elastic run`.
     Describe(describe::Arguments),
+    /// Print the device that elastic.device = "auto" chooses: cuda or cpu.
+    Device,
     /// Continue a text with a trained model.
     Generate(generate::Arguments),
-    /// Measure.
+    /// Run a benchmark.
     #[command(subcommand)]
     Bench(bench::Command),
 }
@@ -51,6 +54,7 @@ pub fn main(models: impl IntoIterator<Item = Family>) -> ExitCode {
     match Cli::parse_from(arguments).command {
         None => run(),
         Some(Command::Describe(arguments)) => describe::run(&arguments),
+        Some(Command::Device) => cuda::print_device(),
         Some(Command::Generate(arguments)) => generate::run(&arguments),
         Some(Command::Bench(command)) => bench::run(&command, &overrides),
     }

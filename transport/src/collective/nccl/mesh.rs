@@ -24,11 +24,15 @@ use super::{
 use crate::collective::{
     Buffer, Communicator, Counter, Cuda, Dtype, Error, HostMesh, Job, Partition, Recorder, Reduce,
     Reduction, View, ViewMut,
-    arguments::{check_leaf, check_output, check_pieces, check_rank, check_splits, check_tails},
-    frame::Op,
-    kernels,
-    recorder::State,
-    splits::bytes_of,
+    api::{
+        arguments::{
+            check_leaf, check_output, check_pieces, check_rank, check_splits, check_tails,
+        },
+        splits::bytes_of,
+    },
+    flight_recorder::State,
+    host::wire::frame::Op,
+    reduce::kernels,
 };
 
 /// The communicator of one generation for both kinds of memory, made by
@@ -108,7 +112,16 @@ impl NcclMesh {
         self.operate(op, State::Queued, |host, registry, number| {
             host.track.count(bytes as u64);
             let (context, completion) = (&registry.context, &mut completion);
-            Launch { context, host, comm, completion, op: op.name(), deadline }.run(number, queue)
+            Launch {
+                context,
+                host,
+                comm,
+                completion,
+                op: op.name(),
+                deadline,
+                follows_compute: false,
+            }
+            .run(number, queue)
         })?;
         if let Some(deferred) = &self.deferred {
             // Outside of started work this fails, which drops the completion.
@@ -298,7 +311,7 @@ impl Communicator for NcclMesh {
             if part(rank).bytes != place(rank).bytes {
                 return Err(Error::refused("the part for this rank itself has two sizes"));
             }
-            launch.stream().copy(place(rank), part(rank))?;
+            launch.stream()?.copy(place(rank), part(rank))?;
             launch.group(|calls| {
                 (0..size).filter(|of| *of != rank).try_for_each(|of| {
                     calls.send(part(of), of)?;
@@ -406,6 +419,7 @@ impl Communicator for NcclMesh {
         })
     }
 
+    #[allow(deprecated, reason = "forwards the call")]
     fn reduce_scatter_wave(
         &mut self,
         leaf: Option<View>,
