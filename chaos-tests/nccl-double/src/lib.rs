@@ -28,6 +28,7 @@
 #![allow(clippy::not_unsafe_ptr_arg_deref, reason = "as above")]
 #![allow(missing_docs, reason = "as above")]
 
+pub mod calls;
 pub mod comm;
 pub mod counters;
 pub mod driver;
