@@ -2,7 +2,7 @@
 
 use std::{fmt, fs, ops::Index, path::Path};
 
-use nccl_double::counters::{Counter, NAMES};
+use crate::names::{Counter, NAMES};
 
 /// The counters of one process, or how they changed.
 #[derive(Clone)]

@@ -9,9 +9,13 @@
 
 mod counters;
 pub mod machine;
+// Linking nccl-double would put a second copy of NCCL's symbols into each program.
+#[path = "../../nccl-double/src/counters/names.rs"]
+#[allow(missing_docs, unreachable_pub, reason = "shared with nccl-double")]
+mod names;
 pub mod protocol;
 mod ranks;
 
 pub use counters::Counters;
-pub use nccl_double::counters::Counter;
+pub use names::Counter;
 pub use ranks::{Outcome, Ranks};

@@ -1,0 +1,20 @@
+//! GPU training, checked by digests and counts.
+
+/// Tests that also run on real GPUs (`make test-gpu`).
+mod portable {
+    mod accuracy;
+    mod jobs;
+    mod kernels;
+    mod trajectory;
+}
+
+/// Tests that need the counters or the fault injection of the doubles.
+mod simulated {
+    mod dry_run;
+    mod faults;
+    mod memory;
+    mod streams;
+    mod transfers;
+}
+
+mod support;

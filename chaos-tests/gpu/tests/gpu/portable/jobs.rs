@@ -1,0 +1,99 @@
+//! `elastic run` on GPUs: the shipped programs under real signals.
+
+use std::{collections::BTreeSet, fmt::Display, fs};
+
+use chaos_tests::harness::{Fault, Random, Run, Setup};
+use gpu_tests::{Counter, Counters, machine};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::support::{LIMIT, job, read};
+
+/// Disturbs a job after its first checkpoint. Its digests must be those of one quiet node.
+/// Returns the counters of all its processes.
+fn check(
+    nodes: u32,
+    steps: u64,
+    arguments: &[&str],
+    disturb: impl FnOnce(&mut Run),
+) -> Vec<Counters> {
+    let counters = TempDir::new().expect("a temporary folder");
+    // Real GPUs would be done before they are disturbed.
+    let steps = if machine::is_simulated() { steps } else { 20 * steps };
+    let mut quiet = job("gpu-quiet", 1, steps, counters.path());
+    let mut setup = Setup { name: "gpu-disturbed", nodes, ..quiet.clone() };
+    setup.arguments.extend(arguments.iter().map(|argument| argument.to_string()));
+
+    let mut run = Run::start(setup);
+    run.wait("a checkpoint", LIMIT, |run| run.history().checkpoints().pop());
+    disturb(&mut run);
+    assert!(run.step() < steps, "the job ended before it was disturbed");
+    let digests = run.finish(LIMIT);
+
+    assert!(run.history().tiers().contains(&"checkpoint"), "{}", run.report());
+    let summary: Value = serde_json::from_str(&read(&run, "summary.json")).expect("JSON");
+    assert_eq!(summary["backend"], "nccl");
+    let log = read(&run, "run.log");
+    assert!(log.contains("backend nccl"), "{log}");
+    drop(run);
+    let counted = Counters::read_all(counters.path());
+    counted.iter().for_each(Counters::assert_no_misuse);
+
+    // The default device finds the GPU too.
+    quiet.arguments.retain(|argument| !argument.starts_with("--elastic.device"));
+    assert_eq!(digests, Run::start(quiet).finish(LIMIT));
+    counted
+}
+
+fn restart(run: &mut Run) {
+    run.kill_all();
+    run.launch();
+}
+
+fn visible_gpus(pid: impl Display) -> Option<String> {
+    let environment = fs::read_to_string(format!("/proc/{pid}/environ")).ok()?;
+    environment.split('\0').find(|pair| pair.starts_with("CUDA_VISIBLE_DEVICES=")).map(Into::into)
+}
+
+fn check_kills(kills: usize) {
+    let nodes = machine::gpus().min(3);
+    let counters = check(nodes as u32, 10 + 40 * kills as u64, &[], |run| {
+        let mut random = Random::seeded();
+        for fault in [Fault::Both, Fault::Worker, Fault::Leader].into_iter().cycle().take(kills) {
+            run.settle_mesh(nodes);
+            let workers = |run: &Run| -> Vec<_> {
+                (1..=nodes).filter_map(|n| Some(run.worker(&format!("n{n}"))?.pid)).collect()
+            };
+            let before = workers(run);
+            let gpus: BTreeSet<_> = before.iter().map(visible_gpus).collect();
+            assert_eq!(gpus.len(), nodes, "each node has its own GPU: {gpus:?}");
+            run.inject(fault, &mut random);
+            let survivors = workers(run).iter().filter(|pid| before.contains(pid)).count();
+            assert_eq!(survivors, nodes - 1, "survivors keep their process\n{}", run.report());
+        }
+    });
+    if machine::is_simulated() {
+        assert!(counters.iter().filter(|of| of[Counter::NcclSent] > 0).count() >= nodes);
+    }
+}
+
+#[test]
+fn traj_1_a_killed_node_does_not_change_the_digest() {
+    check_kills(1);
+}
+
+#[test]
+#[ignore = "a long campaign: make test-all"]
+fn campaign_forty_kills_do_not_change_the_digest() {
+    check_kills(40);
+}
+
+#[test]
+fn one_gpu_resumes_from_a_checkpoint_staged_in_pinned_memory() {
+    check(1, 30, &["--checkpoint.async_mode=async_with_pinned_mem"], restart);
+}
+
+#[test]
+fn one_gpu_resumes_with_cpu_offload() {
+    check(1, 30, &["--training.enable_cpu_offload=true"], restart);
+}

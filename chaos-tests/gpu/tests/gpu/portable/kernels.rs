@@ -1,0 +1,53 @@
+//! The committed PTX.
+
+use std::{fs, path::Path, process::Command};
+
+use gpu_tests::{Ranks, machine::LIBTORCH, protocol::Request};
+use serde_json::{Value, json};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+const FILES: [&str; 2] =
+    ["engine/src/device/kernels.ptx", "transport/src/collective/nccl/ffi/kernels.ptx"];
+
+#[track_caller]
+fn succeeds(command: &mut Command) {
+    let status = command.current_dir(ROOT).status();
+    assert!(status.as_ref().is_ok_and(|status| status.success()), "{command:?}: {status:?}");
+}
+
+#[test]
+fn ptx_assembles_for_five_architectures() {
+    let output = tempfile::NamedTempFile::new().unwrap();
+    for file in FILES {
+        for architecture in ["sm_75", "sm_80", "sm_90", "sm_100", "sm_120"] {
+            // Through the loader, because unpacking the wheel does not make ptxas executable.
+            let mut ptxas = Command::new("/lib64/ld-linux-x86-64.so.2");
+            ptxas.arg(Path::new(LIBTORCH).join("bin/ptxas"));
+            succeeds(ptxas.args(["-arch", architecture, file, "-o"]).arg(output.path()));
+        }
+    }
+}
+
+#[test]
+fn ptx_has_only_ieee_arithmetic() {
+    for file in FILES {
+        let text = fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
+        assert!(text.contains("add.rn.f32"), "{file}");
+        // The assembler may fuse operations that have no explicit rounding mode.
+        for inexact in ["fma.", "mad.rn", ".approx", ".full", ".ftz", "add.f", "sub.f", "mul.f"] {
+            assert!(!text.contains(inexact), "{file} contains {inexact}");
+        }
+    }
+}
+
+#[test]
+fn ptx_matches_its_source() {
+    let python = std::env::var_os("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
+    succeeds(Command::new(python).args(["scripts/ptx.py", "--check"]));
+}
+
+#[test]
+fn one_gpu_updates_a_million_values_with_the_bits_of_a_cpu() {
+    let differences: Vec<Value> = Ranks::spawn(1).ask(&Request::CompareKernels(1_000_003));
+    assert_eq!(differences, [json!({"adamw": 0, "adam": 0, "sgd": 0, "block_squares": 0})]);
+}

@@ -1,0 +1,110 @@
+//! TRAJ-1 on GPUs: at given tensor- and context-parallel degrees, every mesh has one digest.
+
+use std::collections::BTreeMap;
+
+use engine::config::{
+    Dtype, OptimizerName,
+    PipelineSchedule::{GPipe, Interleaved, OneForwardOneBackward, ZeroBubble},
+    Recompute,
+    Sharding::{Replicated, Zero1, Zero2, Zero3},
+};
+use gpu_tests::{Ranks, machine, protocol::Options};
+
+use crate::support::{DEFAULTS, Mesh, config};
+
+fn check(dtype: Dtype, meshes: &[Mesh]) {
+    let mut base = config();
+    base.model.n_layers = 4;
+    (base.training.dtype, base.training.global_batch_size) = (dtype, 9);
+    let (meshes, skipped): (Vec<Mesh>, _) =
+        meshes.iter().partition(|mesh| mesh.ranks() <= machine::gpus());
+    let mut ranks = Ranks::spawn(meshes.iter().map(|mesh| mesh.ranks()).max().expect("a mesh"));
+    let mut expected = BTreeMap::new();
+    let recomputes = [Recompute::Never, Recompute::Cheap, Recompute::Every(1)];
+    for (mesh, recompute) in meshes.iter().zip(recomputes.into_iter().cycle()) {
+        eprintln!("{mesh:?}, {recompute:?}");
+        let Mesh { tensor, context, .. } = *mesh;
+        let expected = expected.entry((tensor, context)).or_insert_with(|| {
+            let smallest = Mesh { tensor, context, ..Mesh::data(Replicated, 1) };
+            ranks.train(&smallest.apply(&base), DEFAULTS, smallest.ranks())
+        });
+        assert!(expected.losses[1] < expected.losses[0], "{expected:?}");
+        let mut config = mesh.apply(&base);
+        config.training.activation_checkpoint = recompute;
+        assert_eq!(&ranks.train(&config, DEFAULTS, mesh.ranks()), expected);
+    }
+    eprintln!("{} meshes agree; {} skipped for lack of GPUs", meshes.len(), skipped.len());
+}
+
+#[test]
+fn traj_1_rank_counts_shardings_and_schedules_have_one_digest() {
+    let meshes = [
+        Mesh::SOLO,
+        Mesh::data(Zero2, 2),
+        Mesh::data(Replicated, 3),
+        Mesh::data(Zero1, 3),
+        Mesh::fsdp(7),
+        Mesh::fsdp(8),
+        Mesh::HSDP,
+        Mesh { data: 2, ..Mesh::PP },
+        Mesh { pipeline: Some(GPipe), ..Mesh::data(Zero1, 2) },
+        Mesh { pipeline: Some(Interleaved), ..Mesh::SOLO },
+        Mesh { pipeline: Some(ZeroBubble), ..Mesh::data(Replicated, 1) },
+    ];
+    check(Dtype::Bfloat16, &meshes);
+}
+
+#[test]
+fn traj_1_each_tensor_and_context_degree_has_one_digest() {
+    let meshes = [
+        Mesh { data: 2, ..Mesh::TP },
+        Mesh { tensor: 2, ..Mesh::PP },
+        Mesh { data: 2, ..Mesh::CP },
+        Mesh::RING,
+        Mesh { tensor: 2, ..Mesh::RING },
+    ];
+    check(Dtype::Bfloat16, &meshes);
+}
+
+#[test]
+fn traj_1_holds_in_float32_and_float16() {
+    for dtype in [Dtype::Float32, Dtype::Float16] {
+        check(dtype, &[Mesh::fsdp(3), Mesh::data(Replicated, 2), Mesh::PP]);
+    }
+}
+
+#[test]
+fn traj_1_cpu_offload_and_growing_keep_the_digest() {
+    let mut ranks = Ranks::spawn(2);
+    let optimizers = [OptimizerName::AdamW, OptimizerName::Adam, OptimizerName::Sgd];
+    for (name, sharding) in optimizers.into_iter().zip([Zero3, Zero1, Replicated]) {
+        let mut config = config();
+        (config.optimizer.name, config.sharding) = (name, sharding);
+        config.model.enable_weight_tying = true;
+        let expected = ranks.train(&config, DEFAULTS, 1).digests;
+        for cpu_offload in [false, true] {
+            ranks.begin(&config, Options { cpu_offload, ..DEFAULTS }, 1);
+            ranks.step();
+            ranks.grow(&config, 2);
+            ranks.step();
+            assert_eq!(ranks.digests(), expected, "{name:?}, {sharding:?}, offload {cpu_offload}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "a long campaign: make test-all"]
+fn campaign_every_mesh_of_up_to_eight_ranks_has_one_digest() {
+    let schedules = [GPipe, OneForwardOneBackward, Interleaved, ZeroBubble].map(Some);
+    let mut meshes = Vec::new();
+    for (sharding, replicas) in [(Replicated, 0), (Zero1, 0), (Zero2, 0), (Zero3, 0), (Zero3, 2)] {
+        for data in [1, 2, 3, 4, 7, 8].into_iter().filter(|data| replicas == 0 || data % 2 == 0) {
+            for pipeline in [None].into_iter().chain(schedules) {
+                let degrees = [Mesh::SOLO, Mesh::TP, Mesh::CP, Mesh { tensor: 2, ..Mesh::RING }];
+                meshes.extend(degrees.map(|of| Mesh { sharding, data, replicas, pipeline, ..of }));
+            }
+        }
+    }
+    meshes.retain(|mesh| mesh.ranks() <= 8);
+    check(Dtype::Bfloat16, &meshes);
+}

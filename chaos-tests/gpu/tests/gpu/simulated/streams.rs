@@ -1,0 +1,38 @@
+//! Communication overlaps with compute, and stream waits order the two.
+
+use gpu_tests::{Counter::*, Ranks, protocol::Request};
+
+use crate::support::{DEFAULTS, Mesh, config};
+
+#[test]
+fn matmuls_overlap_with_nine_of_ten_all_gathers() {
+    let mut config = config();
+    (config.model.n_layers, config.training.global_batch_size) = (32, 3);
+    let mut ranks = Ranks::spawn(3);
+    ranks.begin(&config, DEFAULTS, 3);
+    for rank in ranks.count(Ranks::step) {
+        eprintln!("{} of {} all-gathers overlap", rank[OverlappedGathers], rank[Gathers]);
+        assert!(rank[Gathers] >= 64 && 10 * rank[OverlappedGathers] >= 9 * rank[Gathers]);
+    }
+}
+
+/// Every other test asserts that there is no race. This one shows that it would notice.
+#[test]
+fn a_missing_stream_wait_is_reported_as_a_race() {
+    let mut ranks = Ranks::spawn(2);
+    for mesh in [Mesh::fsdp(2), Mesh::TP, Mesh::PP, Mesh::RING] {
+        let mut config = config();
+        config.training.global_batch_size = mesh.data as usize;
+        ranks.begin(&mesh.apply(&config), DEFAULTS, 2);
+        ranks.step();
+        let intact = ranks.count(Ranks::step).remove(0);
+        intact.assert_no_misuse();
+        let waits = intact[StreamWaits] as u64;
+        let is_unnoticed = |wait: &u64| {
+            ranks.run(&Request::IgnoreWait(*wait));
+            ranks.count(Ranks::step).iter().all(|rank| rank[Races] == 0)
+        };
+        let unnoticed: Vec<_> = (0..waits).filter(is_unnoticed).collect();
+        assert!(waits > 0 && unnoticed.is_empty(), "{mesh:?}: {unnoticed:?} of {waits} waits");
+    }
+}

@@ -1,0 +1,99 @@
+//! Which bytes cross PCIe, the host backend and NCCL.
+
+use engine::{Config, Device, config::Sharding};
+use gpu_tests::{
+    Counter::*,
+    Ranks,
+    protocol::{Options, Request},
+};
+
+use crate::support::{DEFAULTS, Mesh, config, million, parameters};
+
+/// A float32 weight and two moments.
+const STATE_BYTES: i64 = 12;
+
+#[test]
+fn a_step_uploads_tokens_and_downloads_scalars() {
+    let mut ranks = Ranks::spawn(4);
+    let mut base = config();
+    (base.training.seq_len, base.model.hidden_dim) = (128, Some(512));
+    for mesh in Mesh::KINDS {
+        ranks.begin(&mesh.apply(&base), DEFAULTS, mesh.ranks());
+        ranks.step();
+        let step = ranks.count(|ranks| {
+            ranks.run(&Request::Vote);
+            for apply in ranks.count(|ranks| ranks.run(&Request::Apply)) {
+                assert!(apply[Launches] > 0, "the optimizer runs on the device");
+                assert_eq!((apply[Allocations], apply[NcclGroups]), (0, 0), "{mesh:?}");
+            }
+        });
+        let tokens = base.training.global_batch_size * base.training.seq_len / mesh.data as usize;
+        for rank in step {
+            eprintln!("{mesh:?}: {rank:?}");
+            rank.assert_no_misuse();
+            assert!(rank[Uploaded] <= 16 * tokens as i64 + 4096);
+            assert!((1..=64 << 10).contains(&rank[Downloaded]));
+            assert!(rank[HostWaits] <= 2);
+            assert!(rank[NcclSent] > 0);
+            for never in [Pageable, Nondeterministic, NcclFloatSums, Allocated] {
+                assert_eq!(rank[never], 0, "{never:?}");
+            }
+        }
+        ranks.digests();
+        assert_eq!(ranks.ask::<u64>(&Request::HostTensorBytes), vec![0; mesh.ranks()]);
+    }
+    // The same measurement does see the tensors of a CPU job.
+    ranks.train(&Config { device: Device::Host, ..config() }, DEFAULTS, 2);
+    assert!(ranks.ask::<u64>(&Request::HostTensorBytes)[0] > 0);
+}
+
+#[test]
+fn fast_reduction_lets_nccl_add_and_attention_use_atomics() {
+    let mut ranks = Ranks::spawn(2);
+    for mesh in [Mesh::fsdp(2), Mesh::data(Sharding::Replicated, 2), Mesh::TP] {
+        ranks.begin(&mesh.apply(&config()), Options { fast: true, ..DEFAULTS }, 2);
+        for rank in ranks.count(Ranks::step) {
+            assert!(rank[NcclFloatSums] > 0 && rank[Nondeterministic] > 0, "{mesh:?}: {rank:?}");
+        }
+    }
+}
+
+#[test]
+fn a_save_downloads_each_element_once() {
+    let mut ranks = Ranks::spawn(2);
+    for (sharding, pinned_staging) in [(Sharding::Zero3, true), (Sharding::Replicated, false)] {
+        let config = Config { sharding, ..config() };
+        ranks.begin(&config, Options { pinned_staging, ..DEFAULTS }, 2);
+        ranks.step();
+        let save = ranks.count(|ranks| ranks.run(&Request::Snapshot));
+        let total = |counter| save.iter().map(|rank| rank[counter]).sum::<i64>();
+        assert_eq!(total(Downloaded), STATE_BYTES * parameters(&config), "{save:?}");
+        assert_eq!((total(Uploaded), total(NcclSent)), (0, 0), "{save:?}");
+        if pinned_staging {
+            assert!(total(Pageable) == 0 && total(Pinned) >= total(Downloaded), "{save:?}");
+        }
+    }
+}
+
+#[test]
+fn a_joiner_receives_only_its_shard() {
+    let mut ranks = Ranks::spawn(3);
+    for sharding in [Sharding::Zero3, Sharding::Replicated] {
+        let config = Config { sharding, ..million() };
+        ranks.begin(&config, DEFAULTS, 2);
+        ranks.step();
+        let before = ranks.digests();
+        let sync = ranks.count(|ranks| ranks.grow(&config, 3));
+        eprintln!("{sharding:?}: {sync:#?}");
+        let shard = if sharding == Sharding::Replicated {
+            assert_eq!((sync[0][NcclReceived], sync[1][NcclReceived]), (0, 0));
+            STATE_BYTES * parameters(&config)
+        } else {
+            // Shards are uneven. A rank saves exactly its own.
+            ranks.count(|ranks| ranks.run(&Request::Snapshot))[2][Downloaded]
+        };
+        assert!((shard..=shard + shard / 100).contains(&sync[2][NcclReceived]), "{shard}");
+        assert_eq!(ranks.ask::<u64>(&Request::HostTensorBytes), [0; 3]);
+        assert_eq!(ranks.digests(), before);
+    }
+}
