@@ -225,6 +225,7 @@ impl Unit<'_> {
         value: &Tensor,
         rotary: Option<&Rotary>,
     ) -> Result<Tensor, Error> {
+        check_heads(query, key, value, rotary)?;
         let apart = self.peers.context.size() > 1 || !fused::suits(query);
         if let Some(rotary) = rotary.filter(|_| apart) {
             let (query, key) = (self.rotate(query, rotary)?, self.rotate(key, rotary)?);
@@ -257,5 +258,54 @@ impl Unit<'_> {
             }
         };
         Ok(mixed.f_reshape([size[0], size[1], -1])?)
+    }
+}
+
+/// Refuses shapes that the attention kernels cannot take, which a custom model may produce.
+fn check_heads(
+    query: &Tensor,
+    key: &Tensor,
+    value: &Tensor,
+    rotary: Option<&Rotary>,
+) -> Result<(), Error> {
+    let ((batch, time, heads, width), groups) = (query.size4()?, key.size4()?.2);
+    let is_grouped = groups > 0 && heads % groups == 0;
+    let fits = |x: &Tensor| x.size() == [batch, time, groups, width];
+    let rule = if !is_grouped {
+        "model.n_heads must be a multiple of model.n_kv_heads"
+    } else if !fits(key) || (fused::suits(query) && !fits(value)) {
+        "they may differ only in the number of heads"
+    } else if rotary.is_some_and(|rotary| width % 2 == 1 || rotary.head_dim as i64 != width) {
+        "RoPE needs an even head dimension equal to its own; check model.dim and model.n_heads"
+    } else {
+        return Ok(());
+    };
+    let [query, key, value] = [query, key, value].map(Tensor::size);
+    Err(Error::Torch(format!(
+        "attention of queries {query:?}, keys {key:?} and values {value:?}: {rule}"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Pairs;
+
+    #[test]
+    fn heads_that_attention_cannot_take_are_an_error() {
+        let check = |groups, width| {
+            let [query, key] =
+                [6, groups].map(|heads| Tensor::zeros([1, 3, heads, width], tch::kind::FLOAT_CPU));
+            let rotary = Rotary {
+                head_dim: width as usize,
+                theta: 1e4,
+                scaling: None,
+                pairs: Pairs::Halves,
+            };
+            check_heads(&query, &key, &key, Some(&rotary)).map_err(|error| error.to_string())
+        };
+        assert_eq!(check(2, 4), Ok(()));
+        assert!(check(2, 5).unwrap_err().contains("even head dimension"));
+        assert!(check(4, 4).unwrap_err().contains("model.n_kv_heads"));
     }
 }
