@@ -52,15 +52,16 @@ fn parts(logits: &Tensor, targets: &Tensor, group: &Group) -> Result<(Tensor, Te
     let ignored = targets.f_eq(IGNORED)?.f_unsqueeze(1)?;
 
     let largest = group.reduce(Reduce::Max, &logits.f_amax([1], true)?)?;
-    let shifted = logits.f_sub(&largest)?;
-    let exponentials = shifted.f_exp()?;
-    let total = exponentials.f_sum_dim_intlist([1].as_slice(), true, None::<Kind>)?;
+    let mut shifted = logits.f_sub(&largest)?;
     let target = shifted.f_gather(1, &column, false)?.f_masked_fill(&elsewhere, 0.0)?;
+    // In place from here on: each copy of the logits takes gigabytes.
+    let mut exponentials = shifted.f_exp_()?;
+    let total = exponentials.f_sum_dim_intlist([1].as_slice(), true, None::<Kind>)?;
     let sums = group.reduce(Reduce::Sum, &Tensor::f_cat(&[total, target], 1)?)?;
     let (total, target) = (sums.f_narrow(1, 0, 1)?, sums.f_narrow(1, 1, 1)?);
 
     let losses = total.f_log()?.f_sub(&target)?.f_masked_fill(&ignored, 0.0)?;
     let one = elsewhere.f_logical_not()?.f_to_kind(logits.kind())?.f_neg()?;
-    let gradient = exponentials.f_div(&total)?.f_scatter_add(1, &column, &one)?;
-    Ok((losses.f_sum(None::<Kind>)?, gradient.f_masked_fill(&ignored, 0.0)?))
+    let mut gradient = exponentials.f_div_(&total)?.f_scatter_add_(1, &column, &one)?;
+    Ok((losses.f_sum(None::<Kind>)?, gradient.f_masked_fill_(&ignored, 0.0)?))
 }
