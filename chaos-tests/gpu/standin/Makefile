@@ -8,7 +8,7 @@
 
 # -ltorch would load the real libtorch_cuda.so.
 $(OUT)/libtorch_cuda.so: $(wildcard *.cpp *.h) Makefile $(LIBTORCH)/lib/libtorch_cpu.so | links
-	$(CXX) -std=c++17 -Wall -shared -fPIC -fvisibility=hidden -isystem $(LIBTORCH)/include \
+	$(CXX) -std=c++17 -O1 -Wall -shared -fPIC -fvisibility=hidden -isystem $(LIBTORCH)/include \
 		standin.cpp -o $@.partial -L$(OUT) -L$(LIBTORCH)/lib -l:libcuda.so.1 -ltorch_cpu -lc10
 	mv $@.partial $@
 

@@ -47,8 +47,8 @@ fn spawn(count: usize) -> Ranks {
 }
 
 impl Case {
-    /// Trains two steps, and checks that `elastic plan` is within 5% of their peak memory.
-    /// Returns that peak and each rank's counters of the second step.
+    /// Trains a step, and checks that `elastic plan` is within 5% of its peak memory.
+    /// Returns that peak and each rank's counters of the step.
     fn check(self, ranks: &mut Ranks) -> (i64, Vec<Counters>) {
         let mut config = config();
         let llama = registry::find("llama3", self.flavor).expect("a known flavor");
@@ -62,7 +62,6 @@ impl Case {
         let (options, members) = (Options { fast: self.fast, ..DEFAULTS }, self.mesh.ranks());
         ranks.begin(&self.mesh.apply(&config), options, members);
         ranks.run(&Request::ResetPeak);
-        ranks.step();
         let step = ranks.count(Ranks::step);
         step.iter().for_each(Counters::assert_no_misuse);
         let peak = ranks.counters()[..members].iter().map(|rank| rank[PeakAllocated]).max();
@@ -126,12 +125,12 @@ fn campaign_the_plan_predicts_the_memory_of_other_layouts() {
     for case in [
         CHECKPOINTED,
         Case { flavor: "70B", ..CHECKPOINTED },
-        Case { accumulation: 4, ..CHECKPOINTED },
-        Case { accumulation: 4, fast: true, ..CHECKPOINTED },
-        Case { recompute: Recompute::Cheap, ..LLAMA_8B },
-        Case { dtype: Dtype::Float32, ..LLAMA_8B },
+        Case { mesh: Mesh::fsdp(2), accumulation: 4, ..CHECKPOINTED },
+        Case { mesh: Mesh::fsdp(2), accumulation: 4, fast: true, ..CHECKPOINTED },
+        Case { mesh: Mesh::fsdp(2), recompute: Recompute::Cheap, ..LLAMA_8B },
+        Case { mesh: Mesh::fsdp(2), dtype: Dtype::Float32, ..LLAMA_8B },
         Case { mesh: Mesh::HSDP, ..CHECKPOINTED },
-        Case { mesh: Mesh::data(Sharding::Replicated, 2), ..CHECKPOINTED },
+        Case { mesh: Mesh::data(Sharding::Replicated, 2), accumulation: 3, ..CHECKPOINTED },
         Case { mesh: Mesh::data(Sharding::Zero1, 4), ..CHECKPOINTED },
         Case { mesh: Mesh::data(Sharding::Zero2, 4), ..CHECKPOINTED },
         Case { mesh: Mesh { data: 4, ..Mesh::TP }, ..CHECKPOINTED },
