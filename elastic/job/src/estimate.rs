@@ -7,6 +7,7 @@
 //! micro-batch in flight; small buffers are left out.
 
 mod gpu;
+mod peak;
 
 pub use self::gpu::GpuOptions;
 use crate::{
@@ -178,7 +179,7 @@ impl Run {
     #[must_use]
     pub fn memory_of_ranks(&self, mesh: Mesh, ranks: u32) -> Memory {
         let mut stages: Vec<Memory> =
-            (0..mesh.stages).map(|stage| self.memory_of(mesh, stage)).collect();
+            (0..mesh.stages).map(|stage| self.peak(mesh, stage, None)).collect();
         stages.sort_by(|a, b| b.total().total_cmp(&a.total()));
         let (each, mut left) = (mesh.ranks() / mesh.stages, ranks);
         stages.into_iter().fold(Memory::default(), |sum, stage| {
@@ -192,49 +193,6 @@ impl Run {
                 activations: of(sum.activations, stage.activations),
             }
         })
-    }
-
-    fn memory_of(&self, mesh: Mesh, stage: u32) -> Memory {
-        let units = self.units(mesh, stage);
-        let all: f64 = units.iter().sum();
-        let longest = units.iter().copied().fold(0.0, f64::max);
-        let held = all / f64::from(mesh.cuts());
-        // A range of n leaves leaves at most 1 + log₂ n partial sums at once.
-        let cuts = self.sharding.cuts_gradients();
-        let leaves = if cuts { self.micro_batches / mesh.replicas } else { self.turns(mesh) };
-        let sums = f64::from(leaves.max(1).ilog2() + 1);
-        let (leaf, partial) = match cuts {
-            // One is made while another travels, and what arrives is as much.
-            true => (3.0 * longest, held * sums * f64::from(mesh.context)),
-            false => (0.0, all * sums),
-        };
-        Memory {
-            weights: self.weights(mesh, &units, false),
-            optimizer: 2.0 * F32 * held,
-            gradients: F32 * (held + leaf + partial),
-            activations: self.activations(mesh, stage),
-        }
-    }
-
-    /// Bytes of the master weights on the device, and of their copies in the compute dtype.
-    fn weights(&self, mesh: Mesh, units: &[f64], cpu_offload: bool) -> f64 {
-        let (all, compute) = (units.iter().sum::<f64>(), f64::from(self.compute_bytes));
-        let (held, is_sharded) = (all / f64::from(mesh.cuts()), mesh.cuts() > 1);
-        let gathered = if self.sharding == Sharding::Zero3 && self.reshards {
-            // A unit, the prefetched one, and those that are idle.
-            let pair = units.windows(2).map(|pair| pair[0] + pair[1]).reduce(f64::max);
-            all.min(pair.unwrap_or(all) + IDLE_WEIGHTS as f64)
-        } else {
-            all
-        };
-        match (cpu_offload, is_sharded) {
-            // The rank's shard is uploaded once a step, in the compute dtype.
-            (true, true) => compute * (held + gathered),
-            (true, false) => compute * gathered,
-            // The model computes with the master weights themselves.
-            (false, false) if compute == F32 => F32 * all,
-            (false, _) => F32 * held + compute * gathered,
-        }
     }
 
     /// Elements of each unit of a stage that a rank has a part of.
@@ -266,31 +224,6 @@ impl Run {
             (part, parts, keeps[blocks.start as usize..blocks.end as usize].to_vec())
         };
         (0..chunks).map(part).collect()
-    }
-
-    fn activations(&self, mesh: Mesh, stage: u32) -> f64 {
-        let tokens = self.tokens(mesh);
-        let each = f64::from(self.compute_bytes) * tokens;
-        let parts = self.parts(mesh, stage);
-        let kept = |keeps: &Keeps| self.model.kept(*keeps, mesh.tensor);
-        let blocks = || parts.iter().flat_map(|(.., blocks)| blocks);
-        // A block that computes again has all of its activations for a moment.
-        let working = blocks().map(|keeps| kept(&Keeps::All) - kept(keeps)).fold(0.0, f64::max);
-        let flight = match (mesh.stages, self.schedule) {
-            (1, _) => 1,
-            (_, Schedule::GPipe) => self.turns(mesh) * self.chunks,
-            // As many as there ever are, after a few rounds.
-            (stages, schedule) => {
-                let turns = self.turns(mesh).min(4 * stages);
-                schedule.timeline(stages, self.chunks, turns).kept(stage)
-            }
-        };
-        let flight = f64::from(flight) / parts.len() as f64;
-        let head = parts.iter().any(|(part, parts, _)| part + 1 == *parts);
-        let vocabulary = self.model.facts.vocab_size as f64 / f64::from(mesh.tensor);
-        // Logits, their logarithms and their gradient, in f32.
-        let logits = if head { 3.0 * F32 * tokens * vocabulary } else { 0.0 };
-        each * (flight * blocks().map(kept).sum::<f64>() + working) + logits
     }
 
     /// Tokens of a micro-batch that a rank computes with.

@@ -1,0 +1,131 @@
+//! The peak memory of a rank's tensors. CPUs and GPUs run the same engine, so they share the model.
+//!
+//! A backward pass frees activations as it allocates gradients, so the peak is at one of its ends.
+
+use super::{F32, GpuOptions, IDLE_WEIGHTS, Memory, Run};
+use crate::{
+    mesh::Mesh,
+    pipeline::Schedule,
+    recompute::Keeps,
+    shares::{Shares, cover},
+    spec::Sharding,
+};
+
+/// Bounds on the search for the rank and turn with the most partial sums.
+const SEARCHED_RANKS: usize = 16;
+const SEARCHED_TURNS: u32 = 256;
+
+impl Run {
+    /// What a rank of a stage holds at its peak; on a CPU if `gpu` is `None`.
+    pub(super) fn peak(&self, mesh: Mesh, stage: u32, gpu: Option<GpuOptions>) -> Memory {
+        let GpuOptions { cpu_offload, fast_reduction } = gpu.unwrap_or_default();
+        let units = self.units(mesh, stage);
+        let (all, largest) = (units.iter().sum::<f64>(), units.iter().copied().fold(0.0, f64::max));
+        let (held, compute) = (all / f64::from(mesh.cuts()), f64::from(self.compute_bytes));
+        let scatters = self.sharding.cuts_gradients() && mesh.cuts() > 1;
+        // Elements of one partial sum, and bytes per element of a reduction's buffers.
+        let (sum, in_flight) = match (scatters, fast_reduction) {
+            (true, false) => (held * f64::from(mesh.context), 2.0 * compute),
+            (true, true) => (held, F32 + F32 / f64::from(mesh.cuts())),
+            (false, _) if mesh.degree() > 1 => (all, F32),
+            (false, _) => (all, 0.0),
+        };
+        let state = Memory {
+            weights: self.weights(mesh, &units, cpu_offload),
+            optimizer: if cpu_offload { 0.0 } else { 2.0 * F32 * held },
+            ..Memory::default()
+        };
+        let activations = self.activations(mesh, stage, gpu.is_some());
+        let block = self.kept_bytes(Keeps::All, mesh, gpu.is_some());
+        let moments = self.partial_sums(mesh, scatters).flat_map(|(turn, sums)| {
+            let accumulated = F32 * sum * if fast_reduction { sums.min(1.0) } else { sums };
+            // The last reduce-scatter of a micro-batch is awaited in the next backward pass.
+            let pending = units.first().filter(|_| scatters && turn > 0).unwrap_or(&0.0);
+            let end = |unit: f64| accumulated.max(F32 * held) + (compute + in_flight) * unit;
+            // The pass ends with a block, and then with the embedding, which has no activations.
+            [
+                (accumulated + in_flight * pending, activations(turn)),
+                (end(self.model.block.part(mesh.tensor)), block),
+                (end(largest), 0.0),
+            ]
+        });
+        moments
+            .map(|(gradients, activations)| Memory { gradients, activations, ..state })
+            .max_by(|a, b| a.total().total_cmp(&b.total()))
+            .unwrap_or(state)
+    }
+
+    /// The turns of each rank, with the partial sums of the tree order that it holds before them.
+    fn partial_sums(&self, mesh: Mesh, scatters: bool) -> impl Iterator<Item = (u32, f64)> {
+        // Under FSDP a rank accumulates its shard of the micro-batches of its whole replica.
+        let (owners, per_turn) =
+            if scatters { (mesh.replicas, mesh.shards) } else { (mesh.degree(), 1) };
+        let total = self.micro_batches;
+        let shares = Shares::even(total, owners);
+        (0..shares.ranks()).take(SEARCHED_RANKS).flat_map(move |owner| {
+            let own = shares.of(owner);
+            let turns = (0..SEARCHED_TURNS).zip(own.clone().step_by(per_turn as usize));
+            turns.map(move |(turn, next)| (turn, cover(own.start..next, total).len() as f64))
+        })
+    }
+
+    /// Bytes of the master weights on the device, and of their copies in the compute dtype.
+    fn weights(&self, mesh: Mesh, units: &[f64], cpu_offload: bool) -> f64 {
+        let (all, compute) = (units.iter().sum::<f64>(), f64::from(self.compute_bytes));
+        let (held, is_sharded) = (all / f64::from(mesh.cuts()), mesh.cuts() > 1);
+        let gathered = if self.sharding == Sharding::Zero3 && self.reshards {
+            // A unit, the prefetched one, and those that are idle.
+            let pair = units.windows(2).map(|pair| pair[0] + pair[1]).reduce(f64::max);
+            all.min(pair.unwrap_or(all) + IDLE_WEIGHTS as f64)
+        } else {
+            all
+        };
+        match (cpu_offload, is_sharded) {
+            // The rank's shard is uploaded once a step, in the compute dtype.
+            (true, true) => compute * (held + gathered),
+            (true, false) => compute * gathered,
+            // The model computes with the master weights themselves.
+            (false, false) if compute == F32 => F32 * all,
+            (false, _) => F32 * held + compute * gathered,
+        }
+    }
+
+    /// Bytes that a block saves of one micro-batch for its backward pass.
+    fn kept_bytes(&self, keeps: Keeps, mesh: Mesh, on_gpu: bool) -> f64 {
+        let (facts, compute) = (&self.model.facts, f64::from(self.compute_bytes));
+        let mut elements = self.model.kept(keeps, mesh.tensor);
+        // CUDA's float32 attention has no grouped heads, so keys and values are repeated.
+        if on_gpu && compute == F32 && mesh.context == 1 && keeps != Keeps::Input {
+            let repeated = 2 * facts.queries.saturating_sub(facts.keys);
+            elements += repeated as f64 / f64::from(mesh.tensor);
+        }
+        compute * self.tokens(mesh) * elements
+    }
+
+    /// Bytes of activations when the backward pass of a turn starts.
+    fn activations(&self, mesh: Mesh, stage: u32, on_gpu: bool) -> impl Fn(u32) -> f64 {
+        let parts = self.parts(mesh, stage);
+        let kept = |keeps: &Keeps| self.kept_bytes(*keeps, mesh, on_gpu);
+        let blocks = || parts.iter().flat_map(|(.., blocks)| blocks);
+        let recomputed = blocks().map(|keeps| kept(&Keeps::All) - kept(keeps)).fold(0.0, f64::max);
+        let flight = match (mesh.stages, self.schedule) {
+            (1, _) => 1,
+            (_, Schedule::GPipe) => self.turns(mesh) * self.chunks,
+            // As many as there ever are, after a few rounds.
+            (stages, schedule) => {
+                let turns = self.turns(mesh).min(4 * stages);
+                schedule.timeline(stages, self.chunks, turns).kept(stage)
+            }
+        };
+        let flight = f64::from(flight) / parts.len() as f64;
+        let head = parts.iter().any(|(part, parts, _)| part + 1 == *parts);
+        let vocabulary = self.model.facts.vocab_size as f64 / f64::from(mesh.tensor);
+        // The log-probabilities, their gradient and that of the logits, in float32. The
+        // vocabulary-parallel loss has two such tensors, and one in the compute dtype.
+        let per_logit = 2.0 * F32 + if mesh.tensor > 1 { self.compute_bytes.into() } else { F32 };
+        let loss = if head { per_logit * self.tokens(mesh) * vocabulary } else { 0.0 };
+        let (each, turns) = (blocks().map(kept).sum::<f64>(), self.turns(mesh));
+        // A pipeline drains in its last turns. The loss is freed before a block is recomputed.
+        move |turn| flight.min(turns.saturating_sub(turn).into()) * each + recomputed.max(loss)
+    }
+}
