@@ -57,7 +57,7 @@ fn visible_gpus(pid: impl Display) -> Option<String> {
 
 fn check_kills(kills: usize) {
     let nodes = machine::gpus().min(3);
-    let counters = check(nodes as u32, 10 + 40 * kills as u64, &[], |run| {
+    let counters = check(nodes as u32, 26 + 14 * kills as u64, &[], |run| {
         let mut random = Random::seeded();
         for fault in [Fault::Both, Fault::Worker, Fault::Leader].into_iter().cycle().take(kills) {
             run.settle_mesh(nodes);
