@@ -68,10 +68,10 @@ fn a_model_is_known_here_or_to_its_program() {
     refuse(
         "",
         &["--model.name=bert"],
-        "model.name = \"bert\": known are llama3, qwen3, gpt2; a model of your own needs \
-         elastic.worker_bin, the program that knows it",
+        "model.name = \"bert\": the built-in models are llama3, qwen3, gpt2; for a custom model, \
+         set elastic.worker_bin to the program that implements it",
     );
-    let theta = "model.rope_theta: gpt2 has no rotary positions, leave it unset";
+    let theta = "model.rope_theta: gpt2 does not use RoPE; leave it unset";
     refuse("", &["--model.name=gpt2", "--training.seq_len=64", "--model.rope_theta=1e4"], theta);
     refuse(
         "",
@@ -143,8 +143,8 @@ fn every_problem_names_place_key_value_and_remedy() {
     );
     refuse(
         "",
-        &["--training.enable_cpu_offload"],
-        "command line (--training.enable_cpu_offload): training.enable_cpu_offload = true: only \
+        &["--activation_checkpoint.debug"],
+        "command line (--activation_checkpoint.debug): activation_checkpoint.debug = true: only \
          false is supported by this version",
     );
     refuse(
@@ -200,8 +200,8 @@ fn keys_have_to_fit_together() {
     refuse(
         "[checkpoint]\nfolder = \"s3://bucket/run\"",
         &[],
-        "checkpoint.folder = \"s3://bucket/run\" is a URL: a running job saves into a folder that \
-         all nodes see (a path); copy its checkpoints to an object store from there",
+        "checkpoint.folder = \"s3://bucket/run\" is a URL: it must be a path on a file system \
+         that all nodes share; copy checkpoints to an object store from there",
     );
     refuse(
         "[lr_scheduler]\ntotal_steps = 5",
@@ -212,8 +212,9 @@ fn keys_have_to_fit_together() {
     refuse(
         "[elastic]\nstep_timeout_s = 1",
         &[],
-        "elastic.failure_budget_ms = 1200 with elastic.step_timeout_s = 1: seal ≤ step does not \
-         hold (2.4s against 1s): raise the step limit to at least twice the failure budget",
+        "elastic.failure_budget_ms = 1200 with elastic.step_timeout_s = 1: the timeouts must \
+         satisfy seal ≤ step, but are 2.4s and 1s: raise the step timeout to at least twice the \
+         failure budget",
     );
 }
 
@@ -230,10 +231,10 @@ fn a_torchtitan_file_is_taken_as_far_as_it_asks_for_nothing_else() {
     assert_eq!(
         resolved.notes,
         [
-            "job.toml:9: training.dataloader.num_workers has no effect: the trainer itself reads \
-             the tokens of a step, there is no loader process",
-            "command line (--compile.enable): compile.enable has no effect: kernels are compiled \
-             with the programs",
+            "job.toml:9: training.dataloader.num_workers has no effect: workers read token files \
+             directly, without data loader processes",
+            "command line (--compile.enable): compile.enable has no effect: elastic does not use \
+             torch.compile",
         ]
     );
 }
@@ -353,6 +354,11 @@ fn the_digest_covers_the_trajectory() {
         "--elastic.failure_budget_ms=5000",
         "--elastic.tensor_transport=tcp",
         "--metrics.log_freq=1",
+        "--elastic.reduction=tree",
+        "--elastic.reduction=ordered",
+        "--training.enable_cpu_offload",
+        "--checkpoint.async_mode=async_with_pinned_mem",
+        "--comm.init_timeout_seconds=30",
         "--checkpoint.interval=3",
         "--training.dataset_path=elsewhere",
         "--parallelism.sharding=zero1",
@@ -362,6 +368,7 @@ fn the_digest_covers_the_trajectory() {
     }
     for other in [
         "--training.seed=1",
+        "--elastic.reduction=fast",
         "--training.steps=20000",
         "--training.global_batch_size=64",
         "--optimizer.lr=1e-3",
@@ -373,6 +380,18 @@ fn the_digest_covers_the_trajectory() {
     }
     // Pinned: a job that was founded before an upgrade goes on after it.
     assert_eq!(hex::encode(base.digest()), PINNED);
+}
+
+#[test]
+fn values_of_the_first_release_are_still_read_and_written() {
+    check("elastic.reduction = 'tree'", &[], "elastic.reduction", "\"ordered\"");
+    let json = serde_json::to_value(Config::default()).expect("plain data");
+    assert_eq!(json["elastic"]["reduction"], "tree");
+    for (value, seconds, notes) in [("300", 300, 0), ("0", 600, 1), ("'long'", 600, 1)] {
+        let resolved = from(&format!("comm.init_timeout_seconds = {value}"), &[]).expect("valid");
+        assert_eq!(resolved.config.init_timeout().as_secs(), seconds);
+        assert_eq!(resolved.notes.len(), notes);
+    }
 }
 
 const PINNED: &str = "ff857efa9e886e2459b0be4003e388de0a015b52a6ee77cc84df552cc3ff6cdc";
