@@ -1,5 +1,7 @@
 //! The ledger: numbered records, each created exclusively (LG-1).
 
+use serde::{Serialize, de::DeserializeOwned};
+
 use crate::digest::Digest;
 use crate::storage::Dir;
 
@@ -35,7 +37,7 @@ pub(crate) fn read_from(ledger: &Dir, first: u64) -> Result<Vec<(u64, Record)>, 
     Ok(records)
 }
 
-fn read_one(ledger: &Dir, seq: u64) -> Result<Record, Error> {
+pub(crate) fn read_one<T: DeserializeOwned>(ledger: &Dir, seq: u64) -> Result<T, Error> {
     let name = name_of(seq);
     let bytes = ledger.read(&name, RECORD_LIMIT)?;
     serde_json::from_slice(&bytes)
@@ -43,7 +45,7 @@ fn read_one(ledger: &Dir, seq: u64) -> Result<Record, Error> {
 }
 
 /// Creates record `seq`, durably, unless it exists.
-pub(crate) fn append(ledger: &Dir, seq: u64, record: &Record) -> Result<(), Error> {
+pub(crate) fn append(ledger: &Dir, seq: u64, record: &impl Serialize) -> Result<(), Error> {
     if let Some(before) = seq.checked_sub(1).map(name_of)
         && !ledger.exists(&before)?
     {

@@ -38,6 +38,7 @@
 //! `quarantine-<stage>` beside it.
 
 mod error;
+mod history;
 mod ledger;
 mod publish;
 mod quarantine;
@@ -49,6 +50,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use serde::{Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
 use crate::checkpoint::Checkpoint;
@@ -58,7 +60,7 @@ use crate::threads::in_parallel;
 
 pub use error::Error;
 pub use publish::Recovery;
-pub use record::{Commit, Genesis, Record, live, newest_era, stage_name};
+pub use record::{Commit, Genesis, Record, live, newest_era, next_seq, stage_name};
 
 /// A checkpoint folder.
 #[derive(Debug)]
@@ -68,6 +70,7 @@ pub struct Folder {
     path: PathBuf,
     /// Steps that this process verified in full: a checkpoint is read once.
     verified: Mutex<BTreeSet<u64>>,
+    cache: Mutex<history::Cache>,
 }
 
 /// The answer to "which checkpoint do we continue from".
@@ -111,7 +114,7 @@ impl Folder {
             folder.ledger.remove(&probe)
         });
         probed.map_err(|error| match error {
-            crate::Error::Io { source, .. } => {
+            crate::Error::Io { source, .. } if source.kind() != io::ErrorKind::Unsupported => {
                 Error::NotWritable { path: folder.path.clone(), source }
             }
             other => other.into(),
@@ -131,7 +134,7 @@ impl Folder {
     #[must_use]
     pub fn look(root: Dir) -> Self {
         let (ledger, path) = (root.join("ledger"), root.path());
-        Self { root, ledger, path, verified: Mutex::default() }
+        Self { root, ledger, path, verified: Mutex::default(), cache: Mutex::default() }
     }
 
     /// The folder's own path.
@@ -212,6 +215,57 @@ impl Folder {
         ledger::append(&self.ledger, expected_seq, record)
     }
 
+    /// Appends a record with a further field `note`, which readers of records ignore.
+    ///
+    /// # Errors
+    /// [`Error::Taken`] when someone else appended that number.
+    pub fn append_with_note(
+        &self,
+        expected_seq: u64,
+        record: &Record,
+        note: &impl Serialize,
+    ) -> Result<(), Error> {
+        #[derive(Serialize)]
+        struct Noted<'a, T> {
+            #[serde(flatten)]
+            record: &'a Record,
+            note: T,
+        }
+        ledger::append(&self.ledger, expected_seq, &Noted { record, note })
+    }
+
+    /// The note of a record, if it has one.
+    ///
+    /// # Errors
+    /// When the record cannot be read, or its note is not a `T`.
+    pub fn note<T: DeserializeOwned>(&self, seq: u64) -> Result<Option<T>, Error> {
+        #[derive(serde::Deserialize)]
+        struct Noted<T> {
+            note: Option<T>,
+        }
+        ledger::read_one(&self.ledger, seq).map(|noted: Noted<T>| noted.note)
+    }
+
+    /// Commits and publishes a checkpoint from outside the job. It may be in its stage, or in its
+    /// `step-N` directory already.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append) and [`publish`](Self::publish).
+    pub fn adopt(&self, commit: &Commit) -> Result<PathBuf, Error> {
+        ledger::append(&self.ledger, next_seq(&self.history()?), &Record::Commit(commit.clone()))?;
+        self.publish(commit)
+    }
+
+    /// Retires a checkpoint, but keeps its files in the directory `name`.
+    ///
+    /// # Errors
+    /// When the storage cannot rename, or the ledger cannot be written.
+    pub fn set_aside(&self, commit: &Commit, name: &str) -> Result<(), Error> {
+        self.rename(&step_key(commit.step), name, "move")?;
+        self.verified().remove(&commit.step);
+        self.append(next_seq(&self.history()?), &Record::Retire { step: commit.step })
+    }
+
     /// Digest of a record's file: the parent of a [`Record::Reform`].
     ///
     /// # Errors
@@ -228,7 +282,7 @@ impl Folder {
     /// When the ledger or the folder cannot be read, or permission is missing:
     /// that says nothing about the checkpoint.
     pub fn newest(&self) -> Result<Newest, Error> {
-        let records = self.records()?;
+        let records = self.history()?;
         let mut newest = Newest::default();
         for (&step, commit) in live(&records).iter().rev() {
             if self.is_marked(commit)? {

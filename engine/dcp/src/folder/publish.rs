@@ -65,13 +65,15 @@ impl Folder {
     /// # Errors
     /// When the folder or its ledger cannot be read or changed.
     pub fn recover(&self) -> Result<Recovery, Error> {
-        let records = self.records()?;
+        let records = self.history()?;
         let live = live(&records);
         let renames = self.root.storage().renames();
         let mut done = Recovery::default();
+        let mut stages = self.root.list()?;
+        stages.retain(|name| name.starts_with(".stage-"));
         for commit in live.values().filter(|_| renames) {
             // Where the checkpoint is already, the stage is another attempt at it.
-            if self.root.exists(&stage_key(&commit.stage))? && !self.is_published(commit)? {
+            if stages.contains(&stage_key(&commit.stage)) && !self.is_published(commit)? {
                 self.publish(commit)?;
                 done.published.push(commit.step);
             }

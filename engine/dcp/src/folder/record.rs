@@ -108,6 +108,12 @@ pub fn newest_era(records: &[(u64, Record)]) -> Option<u32> {
     eras.max()
 }
 
+/// The number of the record that follows these.
+#[must_use]
+pub fn next_seq(records: &[(u64, Record)]) -> u64 {
+    records.last().map_or(0, |(last, _)| last + 1)
+}
+
 /// The name of a stage: `<era>-<generation>-<step>`. It never looks like
 /// `step-<digits>`, which torchtitan takes for a checkpoint.
 #[must_use]

@@ -1,6 +1,6 @@
 //! Deletes old checkpoints, never the last good one.
 
-use super::record::{live, newest_era};
+use super::record::{live, newest_era, next_seq};
 use super::{Commit, Error, Folder, Record, step_key};
 
 /// Names of checkpoints on their way out; torchtitan takes none for a step.
@@ -46,7 +46,7 @@ impl Folder {
         era: u32,
         retired: &mut Vec<Commit>,
     ) -> Result<(), Error> {
-        let records = self.records()?;
+        let records = self.history()?;
         if let Some(era) = newest_era(&records).filter(|newest| *newest > era) {
             return Err(Error::Overtaken { era });
         }
@@ -62,7 +62,7 @@ impl Folder {
             return Ok(());
         }
         let surplus = live.values().take(surplus).copied();
-        (records.len() as u64..).zip(surplus).try_for_each(|(seq, commit)| {
+        (next_seq(&records)..).zip(surplus).try_for_each(|(seq, commit)| {
             self.append(seq, &Record::Retire { step: commit.step })?;
             retired.push(commit.clone());
             Ok(())

@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::num::NonZeroU64;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, CWD, RenameFlags, fadvise, renameat_with};
@@ -80,7 +80,7 @@ impl Storage for Local {
         let path = self.checked(key)?;
         // A hard link, unlike a rename, never replaces: the loser of a race knows.
         let draft = path.with_file_name(format!(".draft-{}", Uuid::new_v4()));
-        let claimed = write_new(&draft, bytes).and_then(|()| fs::hard_link(&draft, &path));
+        let claimed = write_new(&draft, bytes).and_then(|()| link(&draft, &path));
         // A draft left behind has no meaning; its removal may fail.
         let _ = fs::remove_file(&draft);
         claimed
@@ -129,6 +129,27 @@ impl Storage for Local {
             }
             Ok(_) => gone(fs::remove_file(&path)),
         }
+    }
+}
+
+/// Gives `draft` a second name that must not exist yet.
+fn link(draft: &Path, path: &Path) -> io::Result<()> {
+    let Err(error) = fs::hard_link(draft, path) else { return Ok(()) };
+    // NFS may retransmit a request that succeeded, and report the second outcome (link(2)).
+    // Opening revalidates cached attributes. Equal contents would not show who won a race.
+    if File::open(draft).and_then(|file| file.metadata()).is_ok_and(|file| file.nlink() == 2) {
+        return Ok(());
+    }
+    match Errno::from_io_error(&error) {
+        Some(Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM) => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!(
+                "this file system has no hard links ({error}), which a checkpoint folder needs to \
+                 commit atomically: use a POSIX file system such as NFS or Lustre instead of a \
+                 mounted bucket"
+            ),
+        )),
+        _ => Err(error),
     }
 }
 

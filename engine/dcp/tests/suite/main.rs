@@ -9,6 +9,7 @@ mod damage;
 mod faulty;
 mod folder;
 mod golden;
+mod history;
 mod hostile;
 mod load;
 mod merge;
