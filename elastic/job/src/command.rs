@@ -16,6 +16,9 @@ use crate::{
 /// Why a node that was told to leave is gone.
 pub const LEFT: &str = "it left";
 
+/// Why the agents of a job that has stopped are gone.
+pub(crate) const STOPPED: &str = "the job stopped";
+
 /// An imperative: valid or refused by [`crate::state::JobState::apply`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Command {

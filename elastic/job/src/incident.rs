@@ -172,6 +172,11 @@ impl Incidents {
         self.doing = Doing::Startup;
     }
 
+    /// Whether no step was committed since the job was created or started again.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.doing == Doing::Startup
+    }
+
     /// Stops the clock.
     pub fn end(&mut self, at: Timestamp) {
         let spent = self.advance(at);

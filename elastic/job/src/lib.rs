@@ -131,6 +131,7 @@
 pub mod admission;
 pub mod codec;
 pub mod command;
+pub mod divergence;
 pub mod entry;
 pub mod estimate;
 pub mod ids;

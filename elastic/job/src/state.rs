@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, Token,
     admission::{FOUNDING, MOST_TOKENS, TokenChange, TokenRecord},
-    command::{Command, Event},
+    command::{Command, Event, STOPPED},
     entry::Entry,
     incident::{Incident, Incidents},
     mesh::Mesh,
@@ -212,11 +212,11 @@ impl JobState {
     }
 
     /// The same job where its checkpoints are what is left of it: whoever goes on,
-    /// the batch that they were trained with stays (DATA-2).
+    /// the batch that they were trained with stays, unless the spec names one (DATA-2).
     #[must_use]
     pub fn going_on(mut self, checkpoints: BTreeMap<Step, CheckpointRecord>) -> Self {
         let frozen = checkpoints.values().next_back().and_then(|newest| newest.micro_batches);
-        self.micro_batches = frozen.or(self.micro_batches);
+        self.micro_batches = self.micro_batches.or(frozen);
         self.checkpoints = checkpoints;
         self
     }
@@ -495,7 +495,7 @@ impl JobState {
             if known.boot == new.boot {
                 return events;
             }
-            if known.is_live() {
+            if known.is_live() && self.phase != Phase::Stopped {
                 events.push(Event::NodeEvicted {
                     node: node.clone(),
                     incarnation: known.incarnation,
@@ -521,7 +521,10 @@ impl JobState {
         match self.live_incarnation(&name, incarnation) {
             Some(node) => {
                 node.standing = Standing::Gone(cause.clone());
-                vec![Event::NodeEvicted { node: name, incarnation, cause, at }]
+                vec![match cause == STOPPED {
+                    true => Event::NodeLeaving { node: name, incarnation, at },
+                    false => Event::NodeEvicted { node: name, incarnation, cause, at },
+                }]
             }
             None => Vec::new(),
         }

@@ -43,10 +43,23 @@ fn retire(state: &JobState, view: &View, decision: &mut Decision) {
             decision.commands.push(Command::Distrust { step: newest, why: why.clone() });
         }
         Some(Ok(())) => {
+            let oldest_kept = state.checkpoints.keys().nth(surplus);
+            if !oldest_kept.is_some_and(|step| is_healthy(state, view, *step)) {
+                return;
+            }
             let oldest = state.checkpoints.keys().take(surplus);
             decision.commands.extend(oldest.map(|step| Command::Retire { step: *step }));
         }
     }
+}
+
+/// DIV-1: only a finite step after a checkpoint shows that training can continue from it.
+fn is_healthy(state: &JobState, view: &View, checkpoint: Step) -> bool {
+    let members = state.plan.iter().flat_map(|plan| &plan.members);
+    let mut latest = members.filter_map(|member| view.worker(state, &member.worker)?.progress);
+    latest.any(|latest| {
+        latest.step > checkpoint && latest.loss.is_finite() && latest.grad_norm.is_finite()
+    })
 }
 
 /// What every rank has written, by save.

@@ -2,6 +2,7 @@
 
 use crate::{
     command::Command,
+    divergence::Divergence,
     plan::Purpose,
     planner::{View, checkpoints, mesh::can_save},
     report::{SaveFailed, WorkerState},
@@ -48,6 +49,17 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
         }
     }
     finished(state, view).into_iter().collect()
+}
+
+/// DIV-1: divergence is the job's failure, not that of the node that reports it.
+pub(super) fn diverged(state: &JobState, view: &View) -> Option<Command> {
+    let heard = view.live(state).filter_map(|(_, _, heard)| heard);
+    heard.flat_map(|heard| &heard.report.workers).find_map(|worker| match &worker.state {
+        WorkerState::Fatal(why) if state.is_going() && Divergence::find_in(why).is_some() => {
+            Some(Command::Fail { why: why.clone(), final_: true, at: view.clock })
+        }
+        _ => None,
+    })
 }
 
 /// ST-4: every rank applied the last step, the last checkpoint is committed,

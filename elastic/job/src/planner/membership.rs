@@ -4,7 +4,7 @@ use std::{cell::LazyCell, collections::BTreeSet};
 
 use crate::{
     NodeId,
-    command::{Command, LEFT},
+    command::{Command, LEFT, STOPPED},
     planner::{
         Heard, Limits, View, certainly_dead,
         mesh::{self, workers_of_plan},
@@ -52,6 +52,8 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         } else {
             continue;
         };
+        let exited = state.phase == Phase::Stopped && cause != LEFT;
+        let cause = if exited { STOPPED.to_owned() } else { cause };
         commands.push(Command::Evict {
             node: name.clone(),
             incarnation: node.incarnation,
@@ -142,7 +144,6 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         if report.leaving || report.incarnation.is_some() {
             continue;
         }
-        arrives = true;
         commands.push(Command::Admit {
             node: report.node.clone(),
             store: report.store,
@@ -155,6 +156,16 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         if stopped {
             commands.push(Command::Start { at });
         }
+        if state.phase == Phase::Stopped && !arrives {
+            // RES-1: they exited as they were told to, so they are not to be missed later.
+            commands.extend(state.live_nodes().map(|(name, node)| Command::Evict {
+                node: name.clone(),
+                incarnation: node.incarnation,
+                cause: STOPPED.into(),
+                at,
+            }));
+        }
+        arrives = true;
     }
     let nobody_stays =
         !leaving.is_empty() && state.live_nodes().all(|(name, _)| leaving.contains(name));

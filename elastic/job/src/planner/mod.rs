@@ -163,6 +163,9 @@ pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32])
     if !state.is_going() && !state.can_start() {
         return decision;
     }
+    if let Some(failure) = ending::diverged(state, view) {
+        return vec![failure].into();
+    }
     let mut next = state.clone();
     decision.add(&mut next, membership::deaths(state, view, limits).into());
     let arrivals = membership::arrivals(&next, view);

@@ -163,6 +163,10 @@ fn cause(state: &JobState, view: &View, limits: &Limits, wanted: &[Member], enou
     let works = |member: &&Member| is_working(state, view, &member.worker);
     let lost: Vec<&Member> = plan.members.iter().filter(|member| !works(member)).collect();
     if !lost.is_empty() {
+        let stopped = plan.purpose == Purpose::SaveAndStop && state.incidents.is_starting();
+        if stopped && state.is_restarted() {
+            return because(Stop::Now, false, "restarted after a stop".into());
+        }
         let lost = first_of(&lost, "; ", |member| why_lost(state, view, &member.worker));
         return because(Stop::Now, true, format!("lost {lost}"));
     }

@@ -127,6 +127,19 @@ fn ckpt_1_old_checkpoints_are_retired_once_the_newest_was_read_through() {
 }
 
 #[test]
+fn div_1_nothing_is_retired_until_a_finite_step_follows_a_kept_checkpoint() {
+    let mut world = World::training(1, |spec| spec.keep_latest_k = 1);
+    [8, 10].iter().for_each(|step| world.checkpoint(*step));
+    world.view.verified.insert(Step(10), Ok(()));
+    check(&mut world, &[]);
+    world.step(11);
+    world.worker(1).progress.as_mut().expect("a step").grad_norm = f32::NAN;
+    check(&mut world, &[]);
+    world.step(12);
+    check(&mut world, &["retire 8"]);
+}
+
+#[test]
 fn st_4_the_end_needs_every_rank_and_the_last_checkpoint() {
     let mut world = World::training(2, |_| ());
     world.step(LAST);
