@@ -26,15 +26,16 @@ impl Knocking {
         let addresses: Vec<String> = options.join.iter().map(ToString::to_string).collect();
         let addresses = addresses.join(", ");
         let seconds = patience.saturating_sub(SOON * 2).as_secs();
-        let then = if options.founds { "creating the job" } else { "giving up" };
         let mut telling = JoinSet::new();
+        // The first node restarts the job by then, unless the job is running.
+        let quiet = options.timeouts.reform * u32::from(options.founds);
         telling.spawn(async move {
-            time::sleep(SOON).await;
+            time::sleep(quiet + SOON).await;
             let _ = time::timeout(SOON, newest.wait_for(Option::is_some)).await;
             let answer = text(&newest.borrow());
             let line = format!(
                 "trying to join through {addresses} ({answer}): retrying for {seconds} s before \
-                 {then}"
+                 giving up"
             );
             let _ = notices.try_send(Notice::Warning(line));
         });

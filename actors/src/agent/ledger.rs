@@ -3,10 +3,10 @@
 
 use dcp::{
     Folder,
-    folder::{Commit, Error as FolderError, Genesis, Record, newest_era},
+    folder::{Commit, Error as FolderError, Genesis, Record, live, newest_era, next_seq},
 };
 use job::{
-    Era, JobId,
+    Era, JobId, Step,
     admission::{MEMBERS, TokenRecord},
     plan::Timestamp,
     reforming::Begun,
@@ -15,14 +15,14 @@ use job::{
 };
 use transport::control::JoinToken;
 
-use super::checkpoints;
+use super::{checkpoints, restart::Settings};
 
 /// The job that a folder belongs to, if there is one.
 ///
 /// # Errors
 /// When its ledger cannot be read, or names no job.
 pub fn owner(folder: &Folder) -> Result<Option<JobId>, String> {
-    let records = folder.records().map_err(|error| error.to_string())?;
+    let records = folder.history().map_err(|error| error.to_string())?;
     match records.first() {
         Some((_, Record::Genesis(genesis))) => named(folder, genesis).map(Some),
         _ => Ok(None),
@@ -70,7 +70,7 @@ pub fn claim(
 ) -> Result<Claim, String> {
     let text = |error: FolderError| error.to_string();
     loop {
-        let records = folder.records().map_err(text)?;
+        let records = folder.history().map_err(text)?;
         if records.is_empty() {
             match folder.append(0, &Record::Genesis(genesis.clone())) {
                 Ok(()) => return Ok(Claim::New),
@@ -103,8 +103,7 @@ pub fn claim(
 pub(super) fn begin(folder: &Folder, initial: Option<Commit>) -> Result<Vec<Commit>, String> {
     let text = |error: FolderError| error.to_string();
     let Some(commit) = initial else { return Ok(Vec::new()) };
-    folder.append(1, &Record::Commit(commit.clone())).map_err(text)?;
-    folder.publish(&commit).map_err(text)?;
+    folder.adopt(&commit).map_err(text)?;
     Ok(vec![commit])
 }
 
@@ -137,9 +136,19 @@ pub enum Contest {
 /// # Errors
 /// When the folder cannot be read or written.
 pub fn reform(folder: &Folder, era: Era, founder: &Founder) -> Result<Contest, String> {
+    reform_with(folder, era, founder, None)
+}
+
+/// [`reform`], recording the settings of the new era. Without any, the previous ones stay.
+pub(super) fn reform_with(
+    folder: &Folder,
+    era: Era,
+    founder: &Founder,
+    settings: Option<&Settings>,
+) -> Result<Contest, String> {
     let text = |error: FolderError| error.to_string();
     loop {
-        let records = folder.records().map_err(text)?;
+        let records = folder.history().map_err(text)?;
         if let Some(begun) = begun(&records).filter(|begun| begun.era >= era) {
             return Ok(Contest::Lost(begun));
         }
@@ -153,7 +162,7 @@ pub fn reform(folder: &Folder, era: Era, founder: &Founder) -> Result<Contest, S
             address: founder.address.clone(),
             ca_pin: founder.ca_pin.clone(),
         };
-        match folder.append(last + 1, &record) {
+        match folder.append_with_note(last + 1, &record, &settings) {
             Ok(()) => {
                 folder.recover().map_err(text)?;
                 return Ok(Contest::Won { checkpoints: committed(&records) });
@@ -165,15 +174,25 @@ pub fn reform(folder: &Folder, era: Era, founder: &Founder) -> Result<Contest, S
 }
 
 fn committed(records: &[(u64, Record)]) -> Vec<Commit> {
-    let mut commits: Vec<Commit> = Vec::new();
-    for (_, record) in records {
-        match record {
-            Record::Commit(commit) => commits.push(commit.clone()),
-            Record::Retire { step } => commits.retain(|commit| commit.step != *step),
-            _ => {}
-        }
-    }
-    commits
+    live(records).into_values().cloned().collect()
+}
+
+/// The step at which the latest era finished the job.
+pub(super) fn finished(records: &[(u64, Record)]) -> Option<Step> {
+    of_latest_era(records).iter().find_map(|(_, record)| match record {
+        Record::Finish { step } => Some(Step(*step)),
+        _ => None,
+    })
+}
+
+fn of_latest_era(records: &[(u64, Record)]) -> &[(u64, Record)] {
+    records.rsplit(|(_, record)| matches!(record, Record::Reform { .. })).next().unwrap_or_default()
+}
+
+/// The token with which the members of `old` enter the next era.
+pub(super) fn members_token(old: &JobState, made: Timestamp) -> TokenRecord {
+    let secret = JoinToken::of_members(&old.spec.authority).to_string();
+    TokenRecord { secret, made, expires: None }
 }
 
 /// The job in an era that was just begun: what its nodes had agreed in stays.
@@ -195,8 +214,7 @@ pub fn succeed(
     // Who enters the era found it in the folder that all of them share.
     state.reforming.clone_from(&old.reforming);
     state.tokens.clone_from(&old.tokens);
-    let secret = JoinToken::of_members(&old.spec.authority).to_string();
-    state.tokens.insert(MEMBERS.to_owned(), TokenRecord { secret, made: at, expires: None });
+    state.tokens.insert(MEMBERS.to_owned(), members_token(old, at));
     // A crash loop is one, whoever leads.
     state.furthest = old.furthest;
     state.failures_in_a_row = old.failures_in_a_row;
@@ -215,15 +233,18 @@ pub fn append_once(
     same: impl Fn(&Record) -> bool,
 ) -> Result<(), String> {
     loop {
-        let records = folder.records().map_err(|error| error.to_string())?;
-        if records.iter().any(|(_, known)| same(known)) {
+        let records = folder.history().map_err(|error| error.to_string())?;
+        // A job that was extended finishes once more.
+        let is_finish = matches!(record, Record::Finish { .. });
+        let relevant = if is_finish { of_latest_era(&records) } else { &records };
+        if relevant.iter().any(|(_, known)| same(known)) {
             return Ok(());
         }
         // LG-1: what is appended next to a newer era is appended by nobody.
         if let Some(newer) = newest_era(&records).filter(|newer| *newer > era.0) {
             return Err(overtaken(newer));
         }
-        match folder.append(records.len() as u64, record) {
+        match folder.append(next_seq(&records), record) {
             Ok(()) => return Ok(()),
             Err(FolderError::Taken { .. }) => {}
             Err(error) => return Err(error.to_string()),
@@ -236,7 +257,7 @@ pub fn append_once(
 /// # Errors
 /// When the ledger cannot be read.
 pub fn newer_era(folder: &Folder, own: Era) -> Result<Option<u32>, String> {
-    let records = folder.records().map_err(|error| error.to_string())?;
+    let records = folder.history().map_err(|error| error.to_string())?;
     Ok(newest_era(&records).filter(|era| *era > own.0))
 }
 
@@ -245,12 +266,16 @@ pub fn newer_era(folder: &Folder, own: Era) -> Result<Option<u32>, String> {
 /// # Errors
 /// When they cannot be read.
 pub fn look(folder: &Folder, from: u64) -> Result<Sight, String> {
-    let records = folder.records_since(from).map_err(|error| error.to_string())?;
+    let records = match from {
+        0 => folder.history(),
+        _ => folder.records_since(from).map(Into::into),
+    };
+    let records = records.map_err(|error| error.to_string())?;
     Ok(Sight {
         pulse: None,
         last: records.last().map(|(last, _)| *last),
         begun: begun(&records),
-        finished: records.iter().any(|(_, record)| matches!(record, Record::Finish { .. })),
+        finished: finished(&records).is_some(),
     })
 }
 

@@ -4,7 +4,7 @@
 //! and come back elsewhere, none can tell the others, so each process start leaves
 //! its address in the checkpoint folder, and who has no quorum looks there.
 
-use std::{fs, io, net::SocketAddr, path::PathBuf};
+use std::{cmp::Reverse, fs, io, net::SocketAddr, path::PathBuf};
 
 use dcp::Folder;
 use job::NodeId;
@@ -28,7 +28,7 @@ pub(super) fn leave(folder: &Folder, node: &NodeId, address: SocketAddr) -> io::
     fs::rename(&draft, &path)
 }
 
-/// Where the other nodes were met last, as far as it can be read.
+/// Where the other nodes were met last, as far as it can be read; the latest start first.
 pub(super) fn read(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
     let entries = fs::read_dir(place(folder)).into_iter().flatten().flatten();
     let others = entries.filter(|entry| {
@@ -38,7 +38,9 @@ pub(super) fn read(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
             .is_some_and(|name| name != me.as_str())
     });
     let address = |entry: fs::DirEntry| fs::read_to_string(entry.path()).ok()?.parse().ok();
-    others.take(MOST).filter_map(address).collect()
+    let mut others: Vec<_> = others.collect();
+    others.sort_by_cached_key(|entry| Reverse(entry.metadata().and_then(|m| m.modified()).ok()));
+    others.into_iter().take(MOST).filter_map(address).collect()
 }
 
 #[cfg(test)]

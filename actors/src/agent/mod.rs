@@ -6,13 +6,16 @@
 //! leads; what it keeps for that and decides is `job::leader`'s.
 
 mod admin;
+mod arrival;
 mod asked;
 pub mod checkpoints;
 mod discovery;
 mod duty;
 mod ending;
 mod enter;
+mod found;
 mod home;
+mod join;
 mod knocking;
 pub mod ledger;
 mod meeting;
@@ -21,6 +24,7 @@ mod oom;
 mod peers;
 mod pulse;
 mod reforming;
+pub mod restart;
 mod slots;
 mod spawner;
 mod tokens;
@@ -28,7 +32,7 @@ mod voice;
 mod worker_process;
 mod workers;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, ops::ControlFlow, path::PathBuf, sync::Arc};
 
 use job::{
     NodeId, command::Event, report::Progress, spec::JobSpec, state::JobState, timeouts::Timeouts,
@@ -274,13 +278,55 @@ pub async fn run(
     wishes: tokio::sync::mpsc::Receiver<Wish>,
     notices: tokio::sync::mpsc::Sender<Notice>,
 ) -> Result<Ended, Error> {
+    let policy = restart::SameDigest(options.clone());
+    run_with(options, &policy, wishes, notices).await
+}
+
+/// [`run`], with a policy for the settings of a job that is restarted.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(
+    options: Options,
+    policy: &dyn restart::Policy,
+    wishes: tokio::sync::mpsc::Receiver<Wish>,
+    notices: tokio::sync::mpsc::Sender<Notice>,
+) -> Result<Ended, Error> {
     Place::change(|place| place.node = Some(options.node.clone()));
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
+    let mut occasion = enter::Occasion::Start;
     loop {
-        let entered = enter::enter(&options, &notices).await?;
-        let (options, wishes, notices) = (options.clone(), Arc::clone(&wishes), notices.clone());
-        if let Some(ended) = node_agent::serve(options, entered, wishes, notices).await? {
+        let entered = tokio::select! {
+            biased;
+            entered = enter::enter(&options, policy, occasion, &notices) => entered?,
+            // A node outside the job has nothing to hand over.
+            Some(_) = async { wishes.lock().await.recv().await } => {
+                ControlFlow::Break(Outcome::Left)
+            }
+        };
+        let entered = match entered {
+            ControlFlow::Continue(entered) => entered,
+            ControlFlow::Break(outcome) => {
+                return Ok(Ended { outcome, state: None, speaks: options.founds });
+            }
+        };
+        let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
+        let served =
+            node_agent::serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
+        let Some(ended) = served.await? else {
+            occasion = enter::Occasion::NewEra;
+            continue;
+        };
+        let Some(state) = ended.state.clone() else { return Ok(ended) };
+        let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
+        if ended.speaks {
+            let record = move || restart::record_end(&folder, &state, boot);
+            let recorded = tokio::task::spawn_blocking(record);
+            let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
+        }
+        if !retries {
             return Ok(ended);
         }
+        occasion = enter::Occasion::Retry;
     }
 }

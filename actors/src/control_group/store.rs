@@ -10,8 +10,8 @@ use std::io::{Read, Seek, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use job::{StoreId, codec};
-use raft::eraftpb::{Entry, HardState, Snapshot};
+use job::{StoreId, codec, replicated::StateMachine};
+use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -226,6 +226,19 @@ impl Store {
         Ok(())
     }
 
+    /// The state after all entries that this store knows to be committed.
+    pub(crate) fn state<S: StateMachine>(&self) -> Result<S, StoreError> {
+        let Loaded { entries, hard_state, snapshot, .. } = self.load()?;
+        let mut replica = replica::Replica::restore(&snapshot.data).map_err(|e| self.damaged(e))?;
+        let committed = snapshot.get_metadata().index + 1..=hard_state.commit;
+        for entry in entries.iter().filter(|entry| committed.contains(&entry.index)) {
+            if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+                replica.apply(entry.index, &entry.data).map_err(|e| self.damaged(e))?;
+            }
+        }
+        Ok(replica.machine)
+    }
+
     /// Reads a founded store. A log with a gap, or one that ends before what was
     /// committed, is damaged: Raft would stop the process over it.
     pub(super) fn load(&self) -> Result<Loaded, StoreError> {
@@ -412,7 +425,13 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
             let pid = pid.trim().to_owned();
             return Err(StoreError::InUse { dir: dir.to_owned(), pid });
         }
-        Err(std::fs::TryLockError::Error(e)) => return Err(io(e)),
+        Err(std::fs::TryLockError::Error(e)) => {
+            let why = format!(
+                "cannot lock it ({e}): job.dump_folder needs a file system with flock. Mount it \
+                 with locks enabled, or use a local one with a shared checkpoint.folder"
+            );
+            return Err(io(std::io::Error::new(e.kind(), why)));
+        }
     }
     file.set_len(0).map_err(io)?;
     file.rewind().map_err(io)?;

@@ -2,12 +2,13 @@
 //! steps of its ranks as JSON lines, each with the node's own clock, and where
 //! the process stands, for its log.
 
+mod background;
 mod place;
 
 use std::{
     collections::BTreeMap,
     fs::{File, OpenOptions},
-    io::{self, Write},
+    io::{self, Read, Seek, SeekFrom, Write},
     path::Path,
 };
 
@@ -16,14 +17,15 @@ use serde::Serialize;
 
 use crate::clock;
 
+pub use background::BackgroundWriter;
 pub use place::Place;
 
 /// The node's record files.
 #[derive(Debug)]
 pub struct Recorder {
     node: NodeId,
-    events: File,
-    metrics: File,
+    events: BackgroundWriter,
+    metrics: BackgroundWriter,
     newest: Step,
 }
 
@@ -98,7 +100,7 @@ impl Recorder {
     pub fn event(&mut self, era: Era, index: u64, event: &Event) {
         let (log, seen_by) = (era.0, &self.node);
         let line = EventLine { log, index, seen: clock::timestamp().0, seen_by, event };
-        write(&mut self.events, &line);
+        write(&self.events, &line);
     }
 
     /// Records who was turned away at one of this node's ports so far, by reason
@@ -107,14 +109,14 @@ impl Recorder {
         let counts = counts.iter().copied().collect();
         let seen = clock::timestamp().0;
         let line = TurnedAwayLine { seen, node: &self.node, kind: TURNED_AWAY, port, counts };
-        write(&mut self.events, &line);
+        write(&self.events, &line);
     }
 
     /// Records how a rank on this node saw a generation's collectives end. Other ranks
     /// saw it in their way.
     pub fn broke(&mut self, broken: &Broken) {
         let (seen, node) = (clock::timestamp().0, &self.node);
-        write(&mut self.events, &BrokenLine { seen, node, kind: COLLECTIVE_BROKE, broken });
+        write(&self.events, &BrokenLine { seen, node, kind: COLLECTIVE_BROKE, broken });
     }
 
     /// Records a step of a rank on this node.
@@ -122,10 +124,7 @@ impl Recorder {
         self.newest = self.newest.max(progress.step);
         let tokens_per_s = tokens_per_s(progress);
         let seen = clock::timestamp().0;
-        write(
-            &mut self.metrics,
-            &StepLine { seen, node: &self.node, rank, progress, tokens_per_s },
-        );
+        write(&self.metrics, &StepLine { seen, node: &self.node, rank, progress, tokens_per_s });
     }
 }
 
@@ -139,7 +138,7 @@ const METRICS: &str = "metrics.jsonl";
 
 /// The last line that is whole holds the newest step.
 fn newest_step(metrics: &Path) -> Step {
-    let Ok(text) = std::fs::read_to_string(metrics) else { return Step(0) };
+    let Ok(text) = tail(metrics) else { return Step(0) };
     let step = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["step"].as_u64();
     Step(text.lines().rev().take(LAST_LINES).find_map(step).unwrap_or(0))
 }
@@ -147,14 +146,22 @@ fn newest_step(metrics: &Path) -> Step {
 /// A crash may have torn the very last one.
 const LAST_LINES: usize = 8;
 
-fn open(folder: &Path, name: &str) -> io::Result<File> {
-    let path = folder.join(name);
-    OpenOptions::new().create(true).append(true).open(&path).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display()))
-    })
+fn tail(path: &Path) -> io::Result<String> {
+    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(16 << 10)))?;
+    file.take(32 << 10).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn write(file: &mut File, line: &impl Serialize) {
+fn open(folder: &Path, name: &'static str) -> io::Result<BackgroundWriter> {
+    let path = folder.join(name);
+    let file = OpenOptions::new().create(true).append(true).open(&path).map_err(|error| {
+        io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display()))
+    })?;
+    BackgroundWriter::new(name, file)
+}
+
+fn write(mut file: &BackgroundWriter, line: &impl Serialize) {
     let written = serde_json::to_vec(line).map_err(io::Error::other).and_then(|mut bytes| {
         bytes.push(b'\n');
         file.write_all(&bytes)
@@ -177,6 +184,7 @@ mod tests {
         let mut recorder = Recorder::open(folder.path(), name("n1")).expect("a writable folder");
         let (incarnation, at) = (Incarnation(2), Timestamp(3));
         recorder.event(Era(0), 7, &Event::NodeLeaving { node: name("n2"), incarnation, at });
+        drop(recorder);
         let line = std::fs::read_to_string(folder.path().join("events.jsonl")).expect("a record");
         assert_eq!(line.matches("\"node\":").count(), 1, "{line}");
         let line: serde_json::Value = serde_json::from_str(&line).expect("JSON");

@@ -1,0 +1,251 @@
+//! Chooses how a node gets into its job: with its store, by joining, or by creating or
+//! restarting the job (RES-1).
+
+use std::{fs, net::SocketAddr, path::Path};
+
+use dcp::{Folder, folder::Commit};
+use job::{
+    Era, StoreId,
+    replicated::StateMachine,
+    state::{JobState, Phase},
+};
+use tokio::{sync::mpsc, time};
+use transport::control::{Control, JoinToken};
+
+use super::{
+    Error, Notice, Options, Outcome, checkpoints,
+    enter::control,
+    found::Founder,
+    home,
+    join::{Admission, Joiner},
+    knocking::Knocking,
+    restart::{self, Found, Policy},
+    tokens,
+};
+use crate::control_group::Store;
+
+pub(super) enum Route {
+    /// As the member that its store says.
+    Stored,
+    /// Admitted by a member.
+    Joined(Admission),
+    /// As the first member of an era.
+    Founded(Admission),
+    /// Not at all.
+    Ended(Outcome),
+}
+
+pub(super) struct Arrival<'a> {
+    pub(super) options: &'a Options,
+    pub(super) policy: &'a dyn Policy,
+    pub(super) notices: &'a mpsc::Sender<Notice>,
+    pub(super) endpoint: &'a Control,
+    pub(super) address: SocketAddr,
+    pub(super) folder: &'a Folder,
+    /// The job in this node's store.
+    pub(super) stored: Option<&'a JobState>,
+}
+
+impl Arrival<'_> {
+    /// The route of a node with a store. Unless it is [`Route::Stored`], `store` is replaced.
+    pub(super) async fn of_member(
+        &self,
+        stored: &JobState,
+        node_folder: &Path,
+        store: &mut Store,
+    ) -> Result<Route, Error> {
+        // The group can run without the folder for a while.
+        let Ok(Some(found)) = self.find() else { return Ok(Route::Stored) };
+        let same_settings = json(&found.job.config) == json(&stored.spec.config);
+        let resumes = match stored.phase {
+            Phase::Finished(_) => found.era == stored.era,
+            _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
+        };
+        if resumes && !self.policy.differs(&found.job) {
+            return Ok(Route::Stored);
+        }
+        let home = home::of_era(node_folder, Era(stored.era.0 + 1));
+        // Left by an interrupted start.
+        let _ = fs::remove_dir_all(&home);
+        let next = Store::open(&home).map_err(|error| Error::Group(error.into()))?;
+        let route = self.join_or_restart(next.id()).await;
+        match route {
+            Ok(Route::Joined(_) | Route::Founded(_)) => *store = next,
+            _ => drop(fs::remove_dir_all(&home)),
+        }
+        route
+    }
+
+    /// The route of a node with an empty store.
+    pub(super) async fn of_newcomer(
+        &self,
+        store: StoreId,
+        initial: Option<Commit>,
+    ) -> Result<Route, Error> {
+        if self.tokens()?.is_empty() && !self.options.founds {
+            return Err(Error::Refused(
+                "joining needs the join token that the first node printed: pass --token or set \
+                 ELASTIC_TOKEN"
+                    .into(),
+            ));
+        }
+        if self.options.founds
+            && self.find()?.is_none()
+            && let Some(admission) = self.founder(store).create(initial)?
+        {
+            return Ok(Route::Founded(admission));
+        }
+        self.join_or_restart(store).await
+    }
+
+    /// Asks to join, and meanwhile watches whether anybody runs the job at all.
+    async fn join_or_restart(&self, store: StoreId) -> Result<Route, Error> {
+        let Self { options, endpoint, folder, .. } = *self;
+        let patience = options.timeouts.join * 6;
+        let knocking = Knocking::new(options, patience, self.notices.clone());
+        let tokens = if self.may_join() { self.tokens()? } else { Vec::new() };
+        let joiner =
+            Joiner { options, endpoint, folder, knocking: &knocking, store, tokens: &tokens };
+        tokio::select! {
+            route = self.join(&joiner) => route,
+            route = self.restart_when_idle(store) => route,
+            () = time::sleep(patience) => {
+                self.tell(format!("cannot join the job: {}", knocking.answer()));
+                Ok(Route::Ended(Outcome::Left))
+            }
+        }
+    }
+
+    /// A command without `--join` never adds a node to a running job.
+    fn may_join(&self) -> bool {
+        self.stored.is_some() || !self.options.join.is_empty() && self.options.token.is_some()
+    }
+
+    async fn join(&self, joiner: &Joiner<'_>) -> Result<Route, Error> {
+        loop {
+            let admission = joiner.join().await?;
+            let job = JobState::restore(&admission.founding.state).map_err(Error::Control)?;
+            let same_job = super::ledger::owner(self.folder) == Ok(Some(job.spec.job));
+            let latest = self.find().ok().flatten().filter(|_| same_job);
+            match self.stored {
+                // Admitted by a node that is about to leave its era.
+                _ if latest.is_some_and(|latest| latest.era > job.era) => {}
+                Some(stored) if stored.era == job.era && is_resumable(stored) => {
+                    return Ok(Route::Stored);
+                }
+                Some(stored) if stored.era >= job.era => {}
+                _ => return Ok(Route::Joined(admission)),
+            }
+            time::sleep(self.options.timeouts.lease).await;
+        }
+    }
+
+    async fn restart_when_idle(&self, store: StoreId) -> Result<Route, Error> {
+        let Self { options, folder, .. } = *self;
+        let timeouts = &options.timeouts;
+        // The first node of `--join` gets a head start, because its settings are the job's.
+        let turn = time::Instant::now() + timeouts.join * u32::from(!options.founds);
+        loop {
+            let Some(Found { era, .. }) = self.find()? else {
+                time::sleep(timeouts.lease).await;
+                continue;
+            };
+            let running = restart::is_running(folder, timeouts).await;
+            if self.find()?.is_none_or(|found| found.era != era) {
+                continue;
+            }
+            let current = self.stored.filter(|stored| stored.era == era);
+            if running && current.is_some_and(is_resumable) {
+                return Ok(Route::Stored);
+            }
+            if running && !self.may_join() {
+                return Err(Error::Refused(format!(
+                    "checkpoint folder {} belongs to a job that is running (its leader has just \
+                     written a heartbeat there): join it with --join and --token",
+                    folder.root().display()
+                )));
+            }
+            if running || time::Instant::now() < turn {
+                time::sleep(timeouts.beat).await;
+                continue;
+            }
+            if let Some(current) = current {
+                self.publish_latest(current);
+            }
+            let Some(found) = self.find()?.filter(|found| found.era == era) else { continue };
+            match self.restart(store, &found) {
+                Ok(Some(route)) => return Ok(route),
+                Ok(None) => {}
+                // The first node may still come, and replace or change that job.
+                Err(Error::Refused(why)) if !options.founds && self.stored.is_none() => {
+                    self.tell(why);
+                    return std::future::pending().await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// The group may have committed a checkpoint that its leader did not live to publish.
+    fn publish_latest(&self, job: &JobState) {
+        if let Some((step, record)) = job.checkpoints.last_key_value()
+            && self.folder.stage(&record.stage).exists()
+            && let Err(why) = checkpoints::publish(self.folder, *step, record)
+        {
+            self.tell(why);
+        }
+    }
+
+    fn restart(&self, store: StoreId, found: &Found) -> Result<Option<Route>, Error> {
+        let root = self.folder.root().display();
+        if let Some(step) = found.job.finished.filter(|_| !self.policy.differs(&found.job))
+            && step >= self.options.proposal.total_steps
+        {
+            self.tell(format!(
+                "the job in {root} finished at step {step}: raise training.steps to continue it"
+            ));
+            return Ok(Some(Route::Ended(Outcome::Finished)));
+        }
+        let revision = self.policy.revise(&found.job);
+        let revision = revision
+            .map_err(|why| Error::Refused(format!("cannot resume the job in {root}: {why}")))?;
+        let Some(admission) = self.founder(store).restart(found, &revision, self.stored)? else {
+            return Ok(None);
+        };
+        let which = if found.job.divergence.is_some() { "last healthy" } else { "latest" };
+        self.tell(match found.job.checkpoint {
+            Some(step) => format!("resuming from step {step}, the {which} checkpoint"),
+            None => "starting from the beginning: the job has no checkpoint to resume from".into(),
+        });
+        revision.changes.into_iter().for_each(|change| self.tell(change));
+        Ok(Some(Route::Founded(admission)))
+    }
+
+    fn find(&self) -> Result<Option<Found>, Error> {
+        restart::find(self.folder, self.stored).map_err(Error::Checkpoints)
+    }
+
+    fn founder(&self, store: StoreId) -> Founder<'_> {
+        let Self { options, policy, folder, address, .. } = *self;
+        Founder { options, policy, folder, store, address }
+    }
+
+    fn tokens(&self) -> Result<Vec<JoinToken>, Error> {
+        let known = self.stored.into_iter().flat_map(tokens::secrets);
+        let texts = self.options.token.clone().into_iter().chain(known);
+        texts.map(|text| text.parse().map_err(control)).collect()
+    }
+
+    fn tell(&self, line: String) {
+        tracing::info!("{line}");
+        let _ = self.notices.try_send(Notice::Warning(line));
+    }
+}
+
+fn is_resumable(job: &JobState) -> bool {
+    job.is_going() || job.can_start()
+}
+
+fn json(text: &str) -> serde_json::Value {
+    serde_json::from_str(text).unwrap_or_default()
+}

@@ -1,0 +1,143 @@
+//! Creates a job, or a new era of one, with this node as its only member. Blocking.
+
+use std::net::SocketAddr;
+
+use dcp::{
+    Folder,
+    folder::{Commit, Error as FolderError, Genesis, Record},
+};
+use job::{
+    Era, JobId, Step, StoreId,
+    admission::{FOUNDING, MEMBERS},
+    replicated::StateMachine,
+    state::JobState,
+};
+use transport::control::{Authority, Identity, JoinToken};
+
+use super::{
+    Error, Options, Proposal, checkpoints,
+    enter::control,
+    join::Admission,
+    ledger::{self, Contest},
+    restart::{Found, Policy, Revision, Settings},
+};
+use crate::{clock, control_group::Founding};
+
+pub(super) struct Founder<'a> {
+    pub(super) options: &'a Options,
+    pub(super) policy: &'a dyn Policy,
+    pub(super) folder: &'a Folder,
+    pub(super) store: StoreId,
+    pub(super) address: SocketAddr,
+}
+
+impl Founder<'_> {
+    /// Creates the job in an empty folder. Returns `None` if another node was faster.
+    pub(super) fn create(&self, initial: Option<Commit>) -> Result<Option<Admission>, Error> {
+        let proposal = &self.options.proposal;
+        let job = JobId(uuid::Uuid::new_v4());
+        let authority = Authority::generate(job).map_err(control)?;
+        let state = self.state(proposal, job, Era(0), &authority)?;
+        let revision = Revision { proposal: proposal.clone(), changes: Vec::new() };
+        let step = Step(initial.as_ref().map_or(0, |commit| commit.step));
+        let settings = Settings::new(&revision, step, self.policy);
+        let genesis = Genesis {
+            job: job.to_string(),
+            config_digest: settings.config_digest.clone(),
+            seed: proposal.seed,
+            ca_pin: authority.fingerprint().to_string(),
+            config: settings.config.clone(),
+        };
+        match self.folder.append_with_note(0, &Record::Genesis(genesis), &settings) {
+            Err(FolderError::Taken { .. }) => return Ok(None),
+            appended => appended.map_err(|error| Error::Checkpoints(error.to_string()))?,
+        }
+        let commits = ledger::begin(self.folder, initial).map_err(Error::Checkpoints)?;
+        self.admit(state, commits, &authority).map(Some)
+    }
+
+    /// Begins the era after `found`. Returns `None` if another node was faster.
+    pub(super) fn restart(
+        &self,
+        found: &Found,
+        revision: &Revision,
+        stored: Option<&JobState>,
+    ) -> Result<Option<Admission>, Error> {
+        let Self { options, folder, .. } = *self;
+        let job = ledger::owner(folder).map_err(Error::Checkpoints)?;
+        let Some(job) = job else { return Ok(None) };
+        let era = Era(found.era.0 + 1);
+        let authority = Authority::generate(job).map_err(control)?;
+        let mut state = self.state(&revision.proposal, job, era, &authority)?;
+        if let Some(stored) = stored {
+            self.inherit_tokens(&mut state, stored);
+        }
+        let founder = ledger::Founder {
+            nodes: vec![options.node.to_string()],
+            address: self.address.to_string(),
+            ca_pin: authority.fingerprint().to_string(),
+        };
+        let initial = match found.job.checkpoint {
+            None if found.job.divergence.is_none() => {
+                (options.initial)(&revision.proposal.config, folder).map_err(Error::Refused)?
+            }
+            _ => None,
+        };
+        let step = found.job.checkpoint.unwrap_or_default();
+        let settings = Settings::new(revision, step, self.policy);
+        let contest = ledger::reform_with(folder, era, &founder, Some(&settings));
+        let Contest::Won { checkpoints } = contest.map_err(Error::Checkpoints)? else {
+            return Ok(None);
+        };
+        let (mut commits, diverged): (Vec<_>, Vec<_>) =
+            checkpoints.into_iter().partition(|commit| found.is_usable(commit));
+        for commit in diverged {
+            let moved = folder.set_aside(&commit, &format!("diverged-{}", commit.stage));
+            moved.map_err(|error| Error::Checkpoints(error.to_string()))?;
+        }
+        commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
+        self.admit(state, commits, &authority).map(Some)
+    }
+
+    fn state(
+        &self,
+        proposal: &Proposal,
+        job: JobId,
+        era: Era,
+        authority: &Authority,
+    ) -> Result<JobState, Error> {
+        let token = match &self.options.token {
+            Some(token) => token.clone(),
+            None => JoinToken::generate(None).map_err(control)?.to_string(),
+        };
+        Ok(JobState::found(proposal.spec(job, authority.to_pem(), token), era, clock::timestamp()))
+    }
+
+    /// Tokens stay valid, or revoked. A token that is new replaces the founding one.
+    fn inherit_tokens(&self, state: &mut JobState, stored: &JobState) {
+        let given = state.tokens.remove(FOUNDING).filter(|token| {
+            self.options.founds
+                && self.options.token.is_some()
+                && token.secret != stored.spec.join_secret
+        });
+        state.tokens.clone_from(&stored.tokens);
+        state.tokens.insert(MEMBERS.into(), ledger::members_token(stored, state.founded));
+        match given {
+            Some(token) => drop(state.tokens.insert(FOUNDING.into(), token)),
+            None => state.spec.join_secret.clone_from(&stored.spec.join_secret),
+        }
+    }
+
+    fn admit(
+        &self,
+        state: JobState,
+        commits: Vec<Commit>,
+        authority: &Authority,
+    ) -> Result<Admission, Error> {
+        let state = state.going_on(checkpoints::recorded(commits));
+        let identity = Identity::found(authority, self.options.node.clone(), self.store);
+        let (job, founder) = (state.spec.job, self.store.raft_id());
+        let founding = Founding { job, founder, state: StateMachine::snapshot(&state) };
+        Ok(Admission { identity: identity.map_err(control)?, founding, voters: Vec::new() })
+    }
+}

@@ -1,0 +1,154 @@
+//! Asks the members of a job to admit this node.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use dcp::{Folder, folder::Record};
+use job::{StoreId, codec, message::Welcome};
+use tokio::task::JoinSet;
+use transport::control::{Control, Identity, JoinError, JoinToken};
+
+use super::{
+    Error, Options, discovery,
+    enter::{control, resolve},
+    knocking::Knocking,
+    ledger, meeting,
+};
+use crate::{clock, control_group::Founding};
+
+/// Time between two requests. They overlap, so a node that is gone delays the next one by no
+/// more than this.
+const STAGGER: Duration = Duration::from_millis(100);
+
+/// What a node needs to start as a member.
+pub(super) struct Admission {
+    pub(super) identity: Identity,
+    pub(super) founding: Founding,
+    /// Where the voters listen.
+    pub(super) voters: Vec<SocketAddr>,
+}
+
+pub(super) struct Joiner<'a> {
+    pub(super) options: &'a Options,
+    pub(super) endpoint: &'a Control,
+    pub(super) folder: &'a Folder,
+    pub(super) knocking: &'a Knocking,
+    pub(super) store: StoreId,
+    pub(super) tokens: &'a [JoinToken],
+}
+
+impl Joiner<'_> {
+    /// Asks until a member admits this node, or a node that the user listed refuses it.
+    pub(super) async fn join(&self) -> Result<Admission, Error> {
+        let Self { options, knocking, store, .. } = *self;
+        let mut discover_at = clock::now() + discovery::PAUSE;
+        let mut listed = options.join.clone();
+        let (mut queue, mut pending) = (VecDeque::new(), BTreeSet::new());
+        let mut requests = JoinSet::new();
+        let mut refused_since = None;
+        let mut ticks = tokio::time::interval(STAGGER);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let answer = tokio::select! {
+                Some(answer) = requests.join_next() => Some(answer.map_err(control)?),
+                _ = ticks.tick() => None,
+            };
+            let Some((request, is_listed, sent, answer)) = answer else {
+                if clock::now() >= discover_at {
+                    self.discover(&mut listed).await;
+                    discover_at = clock::now() + discovery::PAUSE;
+                }
+                if queue.is_empty() {
+                    queue = self.round(&listed).await;
+                }
+                let mut next = std::iter::from_fn(|| queue.pop_front());
+                if let Some((request, is_listed)) = next.find(|(next, _)| pending.insert(*next)) {
+                    let (address, token) = (request.0, self.repinned(&self.tokens[request.1]));
+                    let (endpoint, node) = (self.endpoint.clone(), options.node.clone());
+                    let (limit, sent) = (options.timeouts.join, clock::now());
+                    requests.spawn(async move {
+                        let answer = endpoint.join(address, &token, node, store, Vec::new(), limit);
+                        (request, is_listed, sent, answer.await)
+                    });
+                }
+                continue;
+            };
+            pending.remove(&request);
+            let error = match answer {
+                Ok(joined) => {
+                    let Welcome { founding, voters } =
+                        codec::decode(&joined.welcome).map_err(control)?;
+                    let founding: Founding = codec::decode(&founding).map_err(control)?;
+                    // An old address may by now belong to another job with the same token.
+                    if is_listed || ledger::owner(self.folder) == Ok(Some(founding.job)) {
+                        return Ok(Admission { identity: joined.identity, founding, voters });
+                    }
+                    continue;
+                }
+                Err(error) => error,
+            };
+            let is_absent = matches!(
+                error,
+                JoinError::Unreachable { .. } | JoinError::Busy { .. } | JoinError::Timeout { .. }
+            );
+            // A refusal may pass: an earlier start of this node still holds its name, or a
+            // member that has just started knows no token yet.
+            if is_listed
+                && !is_absent
+                && clock::now() >= *refused_since.get_or_insert(sent) + options.timeouts.reform
+            {
+                return Err(Error::Refused(error.to_string()));
+            }
+            if is_listed || !is_absent {
+                knocking.not_yet(error.to_string());
+            }
+        }
+    }
+
+    async fn discover(&self, listed: &mut Vec<String>) {
+        let Some(script) = self.options.discovery.clone() else { return };
+        match tokio::task::spawn_blocking(move || script.addresses()).await {
+            Ok(Ok(hosts)) => *listed = [self.options.join.clone(), hosts].concat(),
+            Ok(Err(why)) => self.knocking.not_yet(why),
+            Err(error) => self.knocking.not_yet(error.to_string()),
+        }
+    }
+
+    /// The requests of one round as (address, index of the token), and whether the user listed
+    /// the address. The checkpoint folder supplies the others: the listed nodes may have left.
+    async fn round(&self, listed: &[String]) -> VecDeque<((SocketAddr, usize), bool)> {
+        let mut addresses = Vec::new();
+        for name in listed {
+            let found = resolve(name).await;
+            if found.is_empty() {
+                self.knocking.not_yet(format!("{name} does not resolve to an address"));
+            }
+            addresses.extend(found.into_iter().map(|address| (address, true)));
+        }
+        let latest = meeting::read(self.folder, &self.options.node).into_iter().take(LATEST);
+        addresses.extend(latest.map(|address| (address, false)));
+        let mut seen = BTreeSet::from_iter(self.endpoint.local_addr());
+        addresses.retain(|(address, _)| seen.insert(*address));
+        let with = |token| addresses.iter().map(move |&(to, listed)| ((to, token), listed));
+        (0..self.tokens.len()).flat_map(with).collect()
+    }
+
+    /// Each era has its own certificate authority. A token that pins an earlier one of this job
+    /// is good for the latest.
+    fn repinned(&self, token: &JoinToken) -> JoinToken {
+        let records = self.folder.history().unwrap_or_default();
+        let pins = records.iter().filter_map(|(_, record)| match record {
+            Record::Genesis(genesis) => genesis.ca_pin.parse().ok(),
+            Record::Reform { ca_pin, .. } => ca_pin.parse().ok(),
+            _ => None,
+        });
+        let latest = pins.skip_while(|pin| Some(*pin) != token.pin()).last();
+        latest.map_or_else(|| token.clone(), |pin| token.pinned(pin))
+    }
+}
+
+/// How many of the most recently started nodes are asked.
+const LATEST: usize = 32;

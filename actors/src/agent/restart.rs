@@ -1,0 +1,263 @@
+//! Restarts a job that is not running from its checkpoint folder (RES-1, RES-2).
+//!
+//! Nodes that return with their stores and the same settings simply form their Raft group again.
+//! Every other restart (new hosts, changed settings, a failed job) begins a new era. The ledger
+//! picks one winner among the nodes that try (LG-3), and the era's record carries the settings.
+
+use std::{fs, path::PathBuf};
+
+use dcp::{
+    Folder,
+    folder::{Commit, Genesis, Record, live},
+};
+use job::{
+    Era, Step,
+    divergence::Divergence,
+    state::{JobState, Phase, hex},
+    timeouts::Timeouts,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Proposal, ledger, pulse};
+use crate::clock;
+
+/// Decides what a node's settings mean for an existing job.
+pub trait Policy: Send + Sync {
+    /// The digest of this node's dataset, as its workers will report it for `config`.
+    fn dataset(&self, config: &str) -> Option<String>;
+
+    /// Whether this node asks for other settings than the job has.
+    fn differs(&self, job: &Previous) -> bool;
+
+    /// The settings with which the job continues.
+    ///
+    /// # Errors
+    /// Names the settings that cannot change.
+    fn revise(&self, job: &Previous) -> Result<Revision, String>;
+
+    /// Whether a job that has just ended like this restarts without a new command.
+    fn retries(&self, job: &JobState) -> bool;
+}
+
+/// What is known about the job that a node finds in its folders.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Previous {
+    /// Its configuration as JSON.
+    pub config: String,
+    /// The digest of that configuration, in hex.
+    pub config_digest: String,
+    /// The digest of its dataset, in hex.
+    pub dataset: Option<String>,
+    /// The checkpoint that a restart resumes from.
+    pub checkpoint: Option<Step>,
+    /// The step at which it finished.
+    pub finished: Option<Step>,
+    /// Set if it ended by diverging.
+    pub divergence: Option<Divergence>,
+    /// Whether this node has been one of its members.
+    pub is_member: bool,
+}
+
+/// The settings of a restarted job.
+#[derive(Clone, Debug)]
+pub struct Revision {
+    /// The job from now on.
+    pub proposal: Proposal,
+    /// One line for each change, for the user and the ledger.
+    pub changes: Vec<String>,
+}
+
+/// The policy of [`run`](super::run): it compares digests only.
+pub(super) struct SameDigest(pub(super) super::Options);
+
+impl Policy for SameDigest {
+    fn dataset(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn differs(&self, _: &Previous) -> bool {
+        false
+    }
+
+    fn revise(&self, job: &Previous) -> Result<Revision, String> {
+        let proposal = self.0.proposal.clone();
+        if job.config_digest != hex(&proposal.config_digest) {
+            return Err((self.0.difference)(&proposal.config, &job.config));
+        }
+        if !job.is_member && !self.0.reforms {
+            return Err("this node is not a member, and `Options::reforms` is not set".into());
+        }
+        Ok(Revision { proposal, changes: Vec::new() })
+    }
+
+    fn retries(&self, _: &JobState) -> bool {
+        false
+    }
+}
+
+/// The note on the ledger record that creates or restarts a job.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Settings {
+    /// They apply to the steps after this one.
+    pub(super) step: u64,
+    pub(super) changes: Vec<String>,
+    pub(super) config: serde_json::Value,
+    pub(super) config_digest: String,
+    pub(super) dataset: Option<String>,
+}
+
+impl Settings {
+    pub(super) fn new(revision: &Revision, step: Step, policy: &dyn Policy) -> Self {
+        let Revision { proposal, changes } = revision;
+        Self {
+            step: step.0,
+            changes: changes.clone(),
+            config: serde_json::from_str(&proposal.config).unwrap_or_default(),
+            config_digest: hex(&proposal.config_digest),
+            dataset: policy.dataset(&proposal.config),
+        }
+    }
+
+    fn latest(
+        folder: &Folder,
+        records: &[(u64, Record)],
+        genesis: &Genesis,
+    ) -> Result<Self, String> {
+        for (seq, record) in records.iter().rev() {
+            if matches!(record, Record::Genesis(_) | Record::Reform { .. })
+                && let Some(settings) = folder.note(*seq).map_err(|error| error.to_string())?
+            {
+                return Ok(settings);
+            }
+        }
+        let Genesis { config, config_digest, .. } = genesis.clone();
+        Ok(Self { config, config_digest, ..Self::default() })
+    }
+}
+
+/// The job in a checkpoint folder.
+pub(super) struct Found {
+    pub(super) era: Era,
+    pub(super) job: Previous,
+    /// The checkpoint at which the settings last changed.
+    changed_at: Option<u64>,
+}
+
+impl Found {
+    /// Whether a restart may resume from a checkpoint. The one that the job started from
+    /// (generation 0) is not blamed for a divergence, nor the one at which its settings changed.
+    pub(super) fn is_usable(&self, commit: &Commit) -> bool {
+        let Some(divergence) = self.job.divergence else { return true };
+        divergence.is_healthy(Step(commit.step))
+            || commit.generation == 0
+            || self.changed_at == Some(commit.step) && commit.step < divergence.first.0
+    }
+}
+
+/// Reads the ledger. `stored` is the job in this node's store, which knows more if it belongs to
+/// the latest era. Returns `None` if the folder has no job, or another one than the store.
+pub(super) fn find(folder: &Folder, stored: Option<&JobState>) -> Result<Option<Found>, String> {
+    let records = folder.history().map_err(|error| error.to_string())?;
+    let Some((_, Record::Genesis(genesis))) = records.first() else { return Ok(None) };
+    if stored.is_some_and(|stored| stored.spec.job.to_string() != genesis.job) {
+        return Ok(None);
+    }
+    let era = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
+    let settings = Settings::latest(folder, &records, genesis)?;
+    let mut job = Previous {
+        config: settings.config.to_string(),
+        config_digest: settings.config_digest,
+        dataset: settings.dataset,
+        checkpoint: None,
+        finished: ledger::finished(&records),
+        divergence: End::read(folder, era).and_then(|end| Divergence::find_in(&end.failure?)),
+        is_member: stored.is_some(),
+    };
+    let current = stored.filter(|stored| stored.era == era);
+    if let Some(state) = current {
+        job.config.clone_from(&state.spec.config);
+        job.dataset = job.dataset.or(state.digests.map(|digests| hex(&digests.dataset)));
+        match &state.phase {
+            Phase::Finished(report) => job.finished = Some(report.step),
+            Phase::Failed { why, .. } => {
+                job.divergence = job.divergence.or(Divergence::find_in(why));
+            }
+            _ => {}
+        }
+    }
+    let changed_at = (!settings.changes.is_empty()).then_some(settings.step);
+    let mut found = Found { era, job, changed_at };
+    let usable = live(&records).into_values().rfind(|commit| found.is_usable(commit));
+    found.job.checkpoint = usable.map(|commit| Step(commit.step));
+    Ok(Some(found))
+}
+
+/// Left next to the ledger when a job ends, so that a restart need not wait for a timeout.
+#[derive(Serialize, Deserialize)]
+struct End {
+    era: Era,
+    /// The agents at that time. A heartbeat of any other one means that the job runs again.
+    boots: Vec<u64>,
+    failure: Option<String>,
+}
+
+impl End {
+    fn path(folder: &Folder) -> PathBuf {
+        folder.root().join("ledger").join(".ended")
+    }
+
+    fn read(folder: &Folder, era: Era) -> Option<Self> {
+        let end: Self = serde_json::from_slice(&fs::read(Self::path(folder)).ok()?).ok()?;
+        (end.era == era).then_some(end)
+    }
+}
+
+/// Records that a job has stopped, finished or failed. `boot` is this agent's.
+pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
+    let failure = match &job.phase {
+        Phase::Running | Phase::Stopping => return,
+        Phase::Failed { why, .. } => Some(why.clone()),
+        Phase::Stopped | Phase::Finished(_) => None,
+    };
+    let boots = job.nodes.values().map(|node| node.boot).chain([boot]).collect();
+    let end = serde_json::json!(End { era: job.era, boots, failure });
+    if let Err(error) = fs::write(End::path(folder), end.to_string()) {
+        tracing::warn!(%error, "cannot record the end of the job");
+    }
+}
+
+/// Whether the job of a checkpoint folder has a leader. Unless the job recorded its end, the
+/// answer `false` takes [`Timeouts::reform`].
+pub async fn is_running(folder: &Folder, timeouts: &Timeouts) -> bool {
+    let era = || Some(ledger::begun(&folder.history().ok()?)?.era);
+    let first = (era(), pulse::read(folder));
+    let until = clock::now() + timeouts.reform;
+    while clock::now() < until {
+        let end = End::read(folder, first.0.unwrap_or(Era(0)));
+        if end.is_some_and(|end| first.1.is_none_or(|pulse| end.boots.contains(&pulse.boot))) {
+            return false;
+        }
+        tokio::time::sleep(timeouts.beat).await;
+        if (era(), pulse::read(folder)) != first {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether a running agent holds the store in this node folder.
+#[must_use]
+pub fn is_in_use(node_folder: &std::path::Path) -> bool {
+    let lock = fs::File::open(super::home::current(node_folder).join("raft.lock"));
+    lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+}
+
+/// Whether a node folder holds the store of another job than the checkpoint folder's.
+#[must_use]
+pub fn is_of_another_job(node_folder: &std::path::Path, folder: &Folder) -> bool {
+    let path = super::home::current(node_folder).join(super::home::IDENTITY);
+    transport::control::Identity::load(&path)
+        .is_ok_and(|identity| ledger::owner(folder) != Ok(Some(identity.job())))
+}
