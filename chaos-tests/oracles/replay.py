@@ -244,6 +244,8 @@ def main():
         official = official_generations(seals, final)
         attempts, files = defaultdict(list), 0
         for path in sorted(options.folder.rglob("*.jsonl")):
+            if path.relative_to(options.folder).parts[0].startswith("nodes.old-"):
+                continue
             entries = [value for value in json_lines(path) if is_entry(value)]
             files += bool(entries)
             for entry in entries:

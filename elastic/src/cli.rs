@@ -230,12 +230,12 @@ pub struct RunArgs {
     #[arg(long, value_name = "FILE")]
     pub summary: Option<PathBuf>,
 
-    /// Start a new job and move existing checkpoints aside. Without this flag, an existing job
-    /// resumes.
+    /// Start a new job and move the existing checkpoints and logs aside; safe to give to every
+    /// node. Without this flag, an existing job resumes.
     #[arg(long)]
     pub fresh: bool,
 
-    /// Resume from the latest checkpoint when all of the job's nodes are permanently gone.
+    /// Resume the job of checkpoint.folder although it ran with another dump folder.
     #[arg(long, conflicts_with = "fresh")]
     pub reform: bool,
 

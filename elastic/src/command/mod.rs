@@ -25,8 +25,8 @@ use crate::config::split_arguments;
 use crate::exit::Exit;
 pub(crate) use bench::{Backend, Op};
 pub(crate) use job::ask;
-pub(crate) use print::{bytes, counted, grouped, print, print_line};
-pub(crate) use run::{FOUNDER, JOIN_LINE, leave_weights, uncreatable};
+pub(crate) use print::{bytes, counted, grouped, print};
+pub(crate) use run::{FOUNDER, join_line, leave_weights, start_anew, uncreatable};
 
 /// Runs the command line of this process.
 #[must_use]
@@ -83,7 +83,7 @@ pub fn dispatch(cli: Cli) -> Exit {
 pub(crate) fn fail(exit: Exit, error: &dyn fmt::Display) -> Exit {
     for line in error.to_string().lines() {
         let who = if line.starts_with(' ') { "" } else { "elastic: " };
-        eprintln!("{who}{line}");
+        crate::console::err(&format!("{who}{line}"));
     }
     exit
 }

@@ -34,6 +34,12 @@ pub struct Difference {
     pub theirs: Value,
 }
 
+impl std::fmt::Display for Difference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} is {} on this node but {} in the job", self.key, self.mine, self.theirs)
+    }
+}
+
 impl Config {
     /// SHA-256 over the keys of [`Scope::Identity`], one line `section.key =
     /// value` each as TOML writes it, in byte order, after a version line. A key

@@ -4,6 +4,7 @@ use std::{env, fs, path::Path};
 
 use super::{
     Config, Key, Scope,
+    change::Rule,
     schema::{KEYS, SECTIONS, one_line},
     torchtitan::{REST, ROWS},
     value::{Kind, Value},
@@ -45,6 +46,8 @@ fn row(key: &Key) -> String {
         _ => key.range().replace(" | ", ", "),
     };
     let scope = match key.scope {
+        _ if key.rule() == Rule::Initial => "initial",
+        _ if key.rule() == Rule::Reconfigure => "reconfigure",
         Scope::Identity => "fixed",
         Scope::Job => "job",
         Scope::Node => "node",

@@ -6,6 +6,7 @@
 //! Only keys that are honoured exist. torchtitan's other keys are known by
 //! name, so that a file written for it is either taken or refused with a reason.
 
+mod change;
 mod check;
 mod device;
 mod error;
@@ -19,6 +20,7 @@ mod parts;
 mod print;
 mod resolve;
 pub mod schema;
+mod skips;
 mod source;
 mod start;
 #[cfg(test)]
@@ -32,6 +34,7 @@ use std::time::Duration;
 
 use job::timeouts::{Inconsistent, Timeouts};
 
+pub(crate) use change::RECONFIGURE;
 pub use error::{ConfigError, Origin, Problem};
 pub use identity::Difference;
 pub(crate) use memory::memory_parts;
@@ -75,6 +78,11 @@ impl Config {
     pub fn micro_batches(&self) -> Option<u32> {
         let global = u64::try_from(self.training.global_batch_size).ok()?;
         u32::try_from(global / u64::from(self.training.local_batch_size)).ok()
+    }
+
+    /// The step after which the job is finished. A seed checkpoint is a job without steps.
+    pub(crate) fn last_step(&self) -> job::Step {
+        job::Step(if self.checkpoint.create_seed_checkpoint { 0 } else { self.training.steps })
     }
 
     /// Length of the learning-rate schedule.

@@ -110,6 +110,7 @@ fn expected(key: &Key) -> String {
         return format!("{}{unset}", key.choices.join(" or "));
     }
     match (key.kind, key.allowed) {
+        _ if key.name == "skip_batches" => "STEP:COUNT pairs, such as \"500:20,900:5\"".into(),
         (Kind::Bool, _) | (_, Allowed::Anything) => format!("{}{unset}", key.kind),
         (Kind::Text, _) => format!("text that is not empty{unset}"),
         (kind, allowed) => format!("{kind}, {allowed}{unset}"),

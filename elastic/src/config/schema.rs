@@ -105,7 +105,7 @@ macro_rules! schema {
     };
 }
 
-pub use super::types::*;
+pub use super::{skips::Skips, types::*};
 
 const MAX: i64 = i64::MAX;
 
@@ -116,6 +116,9 @@ schema! {
         dump_folder: String = "./outputs".into(), NonEmpty, Node;
         /// Free-form description, stored with the job's configuration.
         description: String = "default job".into(), Anything, Node;
+        /// Let a restart change the dataset, or keys that affect the results, such as the learning
+        /// rate and the batch size.
+        reconfigure: bool = false, Anything, Node;
     }
     /// Model architecture and size. Unset sizes come from the flavor.
     model: Model {
@@ -179,8 +182,8 @@ schema! {
     lr_scheduler: LrScheduler {
         /// Number of linear warmup steps.
         warmup_steps: u64 = 200, Integers(0, MAX), Identity;
-        /// Length of the schedule; training.steps if unset. Set it if you may want to change
-        /// training.steps later.
+        /// Length of the schedule; training.steps if unset. Set it to keep the schedule when
+        /// training.steps changes later.
         total_steps: Option<u64> = None, Integers(1, MAX), Identity;
         /// Fraction of the schedule spent decaying. If unset, the decay starts right after the
         /// warmup.
@@ -214,6 +217,15 @@ schema! {
         enable_cpu_offload: bool = false, Anything, Node;
         /// Seed for weight initialization and data order.
         seed: u64 = 42, Integers(0, MAX), Identity;
+        /// A step with a non-finite loss or gradient is skipped. After this many in a row, the run
+        /// has diverged.
+        max_non_finite_steps: u32 = 10, Integers(1, 1 << 30), Job;
+        /// How often a diverged run returns to its last healthy checkpoint and skips the batches
+        /// since, before it fails. Each entry of skip_batches counts as one.
+        max_rollbacks: u32 = 0, Integers(0, 1000), Job;
+        /// Data to leave out: "500:20,900:5" skips 20 global batches after step 500 and 5 after
+        /// step 900. Rollbacks add entries.
+        skip_batches: Skips = Skips(Vec::new()), Anything, Job;
     }
     /// Data, tensor, context and pipeline parallelism. The data-parallel degree follows the
     /// number of live nodes.

@@ -18,11 +18,12 @@ use rustix::{
     process::{Pid, PidfdFlags, pidfd_open},
 };
 
-use super::{STANDALONE, STANDALONE_CUDA, gpus::VISIBLE_DEVICES, start_anew, voices::Voices};
+use super::{STANDALONE, STANDALONE_CUDA, gpus::VISIBLE_DEVICES, voices::Voices};
 use crate::{
     cli::RunArgs,
-    command::{FOUNDER, JOIN_LINE, counted, fail, grouped, leave_weights, print_line, uncreatable},
+    command::{FOUNDER, counted, fail, grouped, join_line, leave_weights, start_anew, uncreatable},
     config::Config,
+    console,
     exit::Exit,
 };
 
@@ -72,7 +73,7 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     if args.fresh
         && let Err(why) = start_anew(config)
     {
-        return fail(Exit::Failed, &why);
+        return fail(Exit::Usage, &why);
     }
     let token = match token(args, &folder) {
         Ok(token) => token,
@@ -81,7 +82,7 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     if let Err(error) = count_interrupts() {
         return fail(Exit::Failed, &format!("cannot listen for signals: {error}"));
     }
-    print_line(&greeting(config, nodes));
+    console::out(&greeting(config, nodes));
     let now = Instant::now();
     let node = |number: u32| Node {
         name: format!("n{number}"),
@@ -207,7 +208,12 @@ impl Group<'_> {
             command.arg(config);
         }
         let name = &self.nodes[index].name;
-        command.args(["--node-id", name, "--listen", "127.0.0.1:0", "--token", &self.token]);
+        command.args(["--node-id", name, "--listen", "127.0.0.1:0"]);
+        // Other users can read the arguments of a process.
+        command.env("ELASTIC_TOKEN", &self.token);
+        if args.token.is_none() {
+            command.env(join_line::GENERATED_TOKEN, "1");
+        }
         let mut join: Vec<String> = Vec::new();
         if index == 0 {
             // Whatever runs of this job runs under this launcher.
@@ -239,7 +245,9 @@ impl Group<'_> {
 
     /// Asks any agent to save and stop the job.
     fn stop_job(&self) {
-        eprintln!("elastic: saving a checkpoint and stopping; interrupt again to exit immediately");
+        console::err(
+            "elastic: saving a checkpoint and stopping; interrupt again to exit immediately",
+        );
         for node in self.nodes.iter().filter(|node| node.child.is_some()) {
             let folder = self.folder.join("nodes").join(&node.name);
             if crate::command::ask(&folder, &actors::agent::Request::Stop).is_ok() {
@@ -297,7 +305,7 @@ impl Node {
             (None, Some(code)) => format!("exited with code {code}"),
             (None, None) => "ended".into(),
         };
-        eprintln!("elastic: agent of {} {how}; restarting it", self.name);
+        console::err(&format!("elastic: agent of {} {how}; restarting it", self.name));
     }
 
     fn kill(&mut self) {
@@ -327,10 +335,22 @@ fn lock(folder: &Path) -> Result<nix::fcntl::Flock<fs::File>, String> {
     let path = folder.join("launcher.lock");
     let file = fs::File::create(&path)
         .map_err(|error| format!("cannot create {}: {error}", path.display()))?;
-    nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock).map_err(|_| {
-        let line = fs::read_to_string(folder.join("nodes/n1").join(JOIN_LINE)).unwrap_or_default();
-        format!("a job is running in {}; to add a node to it:\n  {}", folder.display(), line.trim())
-    })
+    nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock).map_err(
+        |(_, error)| {
+            if error != nix::errno::Errno::EWOULDBLOCK {
+                let path = path.display();
+                return format!(
+                    "cannot lock {path} ({error}): job.dump_folder needs a file system with flock"
+                );
+            }
+            let line = join_line::printable(&folder.join("nodes/n1")).unwrap_or_default();
+            format!(
+                "a job is running in {}; to add a node to it:\n  {}",
+                folder.display(),
+                line.trim()
+            )
+        },
+    )
 }
 
 /// The group's join secret, the same over restarts of the launcher.

@@ -27,7 +27,7 @@ impl Voices {
             for line in BufReader::new(node).split(b'\n').map_while(Result::ok) {
                 let line = String::from_utf8_lossy(&line);
                 if voices.is_news(&line, Instant::now()) {
-                    eprintln!("{line}");
+                    crate::console::err(&line);
                 }
             }
         })

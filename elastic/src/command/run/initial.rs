@@ -17,37 +17,95 @@ use dcp::{
         hugging_face::{Family, from_hf},
         to_dcp,
     },
-    folder::{Commit, Record, stage_name},
+    folder::{Commit, stage_name},
 };
 use job::model::{Declaration, Shape};
 
+use super::fresh;
 use crate::{
     command::checkpoint::{Selected, is_model, newest},
     config::Config,
-    hugging_face,
+    console, hugging_face,
 };
 
 /// Copies what the job of this configuration starts from into a stage of `folder`.
 pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, String> {
     let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
-    let Some(path) = source(&config, folder.root())? else { return Ok(None) };
+    if let Some(step) = latest_step(folder.root()).filter(|_| config.checkpoint.enable) {
+        let path = folder.step(step).display().to_string();
+        let commit = adopt(&config, step, folder).map_err(|why| {
+            format!("the job cannot resume from {path}: {why}; move it away, or add --fresh")
+        })?;
+        console::err(&format!("elastic: resuming from {path}"));
+        return Ok(Some(commit));
+    }
+    let earlier = fresh::latest_aside(folder.root()).map(|(_, path)| path);
+    let Some(path) = source(&config, earlier)? else { return Ok(None) };
     let commit = copy(&config, &path, folder)
         .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
-    eprintln!("elastic: starting from {} at step {}", path.display(), commit.step);
+    console::err(&format!("elastic: starting from {} at step {}", path.display(), commit.step));
     Ok(Some(commit))
 }
 
-/// The checkpoint that is meant; none when a job starts from initial weights.
-fn source(config: &Config, own: &Path) -> Result<Option<PathBuf>, String> {
+/// The highest N of the `step-N` folders in a checkpoint folder.
+pub(super) fn latest_step(folder: &Path) -> Option<u64> {
+    let names = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name());
+    names.filter_map(|name| name.to_str()?.strip_prefix("step-")?.parse().ok()).max()
+}
+
+/// Verifies a `step-N` folder that came without its ledger, to commit it where it is (RES-1).
+fn adopt(config: &Config, named: u64, folder: &Folder) -> Result<Commit, String> {
+    let keys = &config.checkpoint;
+    if keys.initial_load_path.is_none() && keys.load_step >= 0 {
+        let load_step = keys.load_step.cast_unsigned();
+        if load_step > named || load_step < named && folder.step(load_step).exists() {
+            return Err(format!("checkpoint.load_step asks for step {load_step}"));
+        }
+    }
+    let checkpoint = Checkpoint::open(&folder.step(named)).map_err(text)?;
+    checkpoint.verify().map_err(text)?;
+    let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
+    if config.model.footprint.is_none() {
+        check(&Source::tensors(&checkpoint), &config.shape()?)?;
+    }
+    match step(&checkpoint)? {
+        step if step != named => Err(format!(
+            "it has no training state of step {named} (checkpoint.initial_load_path loads weights \
+             alone)"
+        )),
+        step => commit(config, step, &Dir::at(&folder.step(step)).map_err(text)?),
+    }
+}
+
+fn commit(config: &Config, step: u64, dir: &Dir) -> Result<Commit, String> {
+    if step > config.training.steps {
+        return Err(format!("step {step} is past training.steps = {}", config.training.steps));
+    }
+    let names = dir.list().map_err(text)?;
+    let files = names.iter().map(|name| FileDigest::of(dir, name)).collect::<Result<_, _>>();
+    let (stage, files) = (stage_name(0, 0, step), files.map_err(text)?);
+    Ok(Commit { step, stage, era: 0, generation: 0, files, micro_batches: None })
+}
+
+/// Checks that what a new job starts from exists, before `--fresh` moves anything.
+pub(super) fn check_source(config: &Config, earlier: Option<PathBuf>) -> Result<(), String> {
+    let Some(path) = source(config, earlier)? else { return Ok(()) };
+    let opened = Checkpoint::open(&path);
+    opened.map(drop).map_err(|why| format!("the job cannot start from {}: {why}", path.display()))
+}
+
+/// The checkpoint that is meant; none when a job starts from initial weights. `earlier` is the
+/// checkpoint folder of the job before.
+fn source(config: &Config, earlier: Option<PathBuf>) -> Result<Option<PathBuf>, String> {
     let keys = &config.checkpoint;
     let step = u64::try_from(keys.load_step).ok();
     let folder = match (&keys.initial_load_path, &config.model.hf_assets_path) {
         (Some(path), _) => PathBuf::from(path),
         (None, Some(assets)) if keys.initial_load_in_hf => return Ok(Some(assets.into())),
-        _ if step.is_some() => set_aside(own).ok_or_else(|| {
+        _ if step.is_some() => earlier.ok_or_else(|| {
             format!(
                 "checkpoint.load_step: there are no checkpoints of an earlier job next to {}",
-                own.display()
+                config.checkpoint_folder().display()
             )
         })?,
         _ => return Ok(None),
@@ -56,12 +114,6 @@ fn source(config: &Config, own: &Path) -> Result<Option<PathBuf>, String> {
         Some(step) => Ok(Some(folder.join(format!("step-{step}")))),
         None => newest(&folder).map(Some).map_err(|error| error.to_string()),
     }
-}
-
-/// Where `--fresh` moved the checkpoints of the job before.
-fn set_aside(own: &Path) -> Option<PathBuf> {
-    let moved = (1..).map(|n| own.with_extension(format!("old-{n}")));
-    moved.take_while(|path| path.exists()).last()
 }
 
 fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Commit, String> {
@@ -102,11 +154,7 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
     // What an interrupted start left.
     let _ = fs::remove_dir_all(&path);
     to_dcp(&cast(&kept, Some(Dtype::F32)), &path, 1, &mut |_, _| {}).map_err(text)?;
-    let dir = folder.stage_dir(&name);
-    let names = dir.list().map_err(text)?;
-    let files = names.iter().map(|name| FileDigest::of(&dir, name)).collect::<Result<_, _>>();
-    let files = files.map_err(text)?;
-    Ok(Commit { step, stage: name, era: 0, generation: 0, files, micro_batches: None })
+    commit(config, step, &folder.stage_dir(&name))
 }
 
 /// The model's tensors are those of the shape.
@@ -159,27 +207,4 @@ fn same_model(path: &Path, shape: &Shape) -> Result<(), String> {
 
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
-}
-
-/// `checkpoint.load_step` goes back within a job only when a new one is asked for; a job
-/// that began so goes on.
-pub(super) fn check_load_step(config: &Config) -> Result<(), String> {
-    let keys = &config.checkpoint;
-    let Ok(step) = u64::try_from(keys.load_step) else { return Ok(()) };
-    if keys.initial_load_path.is_some() {
-        return Ok(());
-    }
-    let folder = config.checkpoint_folder();
-    let records = match folder.join("ledger").is_dir() {
-        true => Folder::look(Dir::at(&folder).map_err(text)?).records().map_err(text)?,
-        false => Vec::new(),
-    };
-    let began = |record: &(u64, Record)| matches!(record, (1, Record::Commit(first)) if (first.generation, first.step) == (0, step));
-    if records.is_empty() || records.iter().any(began) {
-        return Ok(());
-    }
-    Err(format!(
-        "checkpoint.load_step = {step} would roll back an existing job: add --fresh, which keeps \
-         the existing checkpoints, or load others with checkpoint.initial_load_path"
-    ))
 }

@@ -1,38 +1,48 @@
 //! `elastic run`: this node's agent, or with `--standalone` a whole group of
 //! them on this machine.
 
+mod dataset;
+mod fresh;
 mod initial;
+pub(crate) mod join_line;
+mod logs;
 mod metrics;
 mod pace;
 mod progress;
+mod restart;
 mod signals;
 mod summary;
 mod tensorboard;
 
 use std::{
+    io::Write,
     net::{SocketAddr, ToSocketAddrs, UdpSocket},
     num::NonZero,
     path::{Path, PathBuf},
 };
 
 use actors::agent::{Error as AgentError, Options, Outcome, Proposal, Script};
-use job::{NodeId, Step};
+use job::NodeId;
 
-pub(crate) use progress::JOIN_LINE;
+pub(crate) use fresh::start_anew;
 
-use super::{checkpoint::export, fail, print};
+use super::{checkpoint::export, fail};
 use crate::{
     cli::RunArgs,
     config::{
         Config, Resolved,
         schema::{Device, Reduction, Scope, TensorTransport},
     },
+    console,
     exit::Exit,
     launch::{self, STANDALONE, STANDALONE_CUDA},
 };
 
 /// Runs this node, or a group of nodes.
 pub(super) fn run(args: RunArgs) -> Exit {
+    if let Err(error) = console::detach() {
+        return fail(Exit::Failed, &format!("cannot start a thread: {error}"));
+    }
     let mut resolved = match args.resolve() {
         Ok(resolved) => resolved,
         Err(error) => return fail(Exit::Usage, &error),
@@ -42,19 +52,12 @@ pub(super) fn run(args: RunArgs) -> Exit {
         if resolved.config.training.enable_cpu_offload && !resolved.config.uses_gpus() {
             resolved.notes.push("training.enable_cpu_offload has no effect on the CPU".into());
         }
-        resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
+        resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     } else {
         let cuda = std::env::var_os(STANDALONE_CUDA).is_some();
         resolved.config.elastic.device = if cuda { Device::Cuda } else { Device::Cpu };
     }
     if let Err(why) = resolved.config.check_encryption() {
-        return fail(Exit::Usage, &why);
-    }
-    // Of a group on this machine, its launcher looked.
-    if std::env::var_os(STANDALONE).is_none()
-        && !args.fresh
-        && let Err(why) = initial::check_load_step(&resolved.config)
-    {
         return fail(Exit::Usage, &why);
     }
     match args.standalone {
@@ -69,14 +72,16 @@ fn standalone(args: &RunArgs, config: &Config, nodes: u32) -> Exit {
         Ok(gpus) => gpus,
         Err(exit) => return exit,
     };
-    match config.check_start(nodes, nodes) {
+    if let Err(why) = config.check_start(nodes, nodes) {
+        return fail(Exit::Usage, &why);
+    }
+    match dataset::check(config) {
         Ok(()) => launch::standalone(args, config, nodes, gpus),
-        Err(why) => fail(Exit::Usage, &why),
+        Err(why) => cannot_train(args, config, &first, why),
     }
 }
 
-/// The GPUs of each node on this machine; none on the CPU. A lack of GPUs ends the run like a
-/// worker that cannot run: with a summary, written as `node`, and without a requeue.
+/// The GPUs of each node on this machine; none on the CPU.
 fn assign_gpus(
     args: &RunArgs,
     config: &Config,
@@ -87,23 +92,21 @@ fn assign_gpus(
     if !config.uses_gpus() {
         return Ok(Vec::new());
     }
-    launch::gpus::assign(nodes, workers).map_err(|why| {
-        let exit = fail(Exit::DoNotRequeue, &why);
-        let Some(path) = &args.summary else { return exit };
-        match summary::write(path, node, &Err(why), config, std::time::Duration::ZERO) {
-            Ok(()) => exit,
-            Err(why) => fail(exit, &why),
-        }
-    })
+    launch::gpus::assign(nodes, workers).map_err(|why| cannot_train(args, config, node, why))
+}
+
+/// Ends the run like a worker that cannot run: with a summary, and without a requeue.
+fn cannot_train(args: &RunArgs, config: &Config, node: &NodeId, why: String) -> Exit {
+    let exit = fail(Exit::DoNotRequeue, &why);
+    let Some(path) = &args.summary else { return exit };
+    match summary::write(path, node, &Err(why), config, std::time::Duration::ZERO) {
+        Ok(()) => exit,
+        Err(why) => fail(exit, &why),
+    }
 }
 
 fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
     let config = &resolved.config;
-    if args.fresh
-        && let Err(why) = launch::start_anew(config)
-    {
-        return fail(Exit::Failed, &why);
-    }
     let options = match options(args, resolved) {
         Ok(options) => options,
         Err(why) => return fail(Exit::Usage, &why),
@@ -111,7 +114,23 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
     if let Err(exit) = assign_gpus(args, config, &options.node, 1, options.slots) {
         return exit;
     }
-    if let Err(why) = log_to_file(&options) {
+    if let Err(why) = dataset::check(config) {
+        return cannot_train(args, config, &options.node, why);
+    }
+    if args.fresh
+        && let Err(why) = fresh::prepare_node(config, &options)
+    {
+        return fail(Exit::Usage, &why);
+    }
+    let folder = node_folder(config, &options.node);
+    let log = match logs::start(&folder) {
+        Ok(log) => log,
+        Err(why) => return fail(Exit::Usage, &why),
+    };
+    if args.token.is_some()
+        && std::env::var_os(join_line::GENERATED_TOKEN).is_none()
+        && let Err(why) = join_line::mark_given(&folder)
+    {
         return fail(Exit::Usage, &why);
     }
     // On a small machine a second thread costs time that steps need: they wake each other.
@@ -125,15 +144,20 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
         Ok(runtime) => runtime,
         Err(error) => return fail(Exit::Failed, &format!("cannot start the runtime: {error}")),
     };
-    let exit = runtime.block_on(serve(args, config, options));
+    let exit = runtime.block_on(serve(args, resolved, options));
     runtime.shutdown_background();
+    let _ = (&*log).flush();
     exit
 }
 
 /// Lines for a person that may wait; further ones are dropped.
 const NOTICES: usize = 1024;
 
-async fn serve(args: &RunArgs, config: &Config, options: Options) -> Exit {
+/// How long the last of them may take to print.
+const PRINT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
+async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
+    let config = &resolved.config;
     let (notices, lines) = tokio::sync::mpsc::channel(NOTICES);
     let wishes = match signals::wishes() {
         Ok(wishes) => wishes,
@@ -143,20 +167,29 @@ async fn serve(args: &RunArgs, config: &Config, options: Options) -> Exit {
     let started = std::time::Instant::now();
     let node = options.node.clone();
     let door = progress::Door { folder: folder.clone(), command: command_line(args) };
-    let (shown, speaker) = (config.clone(), node.clone());
-    let printer = tokio::spawn(async move { progress::print(lines, &shown, &speaker, door).await });
+    let policy = restart::Restart {
+        resolved: resolved.clone(),
+        is_first: options.founds,
+        reform: args.reform,
+    };
+    let (shown, speaker, runtime) =
+        (policy.clone(), node.clone(), tokio::runtime::Handle::current());
+    // On a thread of its own: the terminal and TensorBoard's file may block.
+    let printer = tokio::task::spawn_blocking(move || {
+        runtime.block_on(progress::print(lines, &shown, &speaker, door));
+    });
     let scraped = match scraped(config) {
         Ok(listener) => {
             listener.map(|listener| tokio::spawn(metrics::serve(listener, folder.clone())))
         }
         Err(why) => return fail(Exit::Usage, &why),
     };
-    let ended = actors::agent::run(options, wishes, notices).await;
+    let ended = actors::agent::run_with(options, &policy, wishes, notices).await;
     let ended = ended.map_err(|error| explain(&error, &folder));
     if let Some(scraped) = scraped {
         scraped.abort();
     }
-    let _ = printer.await;
+    let _ = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
     if let Some(path) = &args.summary
         && let Err(why) = summary::write(path, &node, &ended, config, started.elapsed())
     {
@@ -199,7 +232,7 @@ pub(crate) fn leave_weights(config: &Config) -> Exit {
     match export(config) {
         Ok(None) => Exit::Finished,
         Ok(Some(path)) => {
-            print(&format!("weights {}\n", path.display()));
+            console::out(&format!("weights {}", path.display()));
             Exit::Finished
         }
         Err(why) => fail(Exit::Failed, &why),
@@ -232,9 +265,8 @@ fn command_line(args: &RunArgs) -> String {
 
 /// A store in use is a running job: say how to join it.
 fn explain(error: &AgentError, folder: &Path) -> String {
-    let line = std::fs::read_to_string(folder.join(progress::JOIN_LINE));
-    match (error, line) {
-        (AgentError::Group(_), Ok(line)) if error.to_string().contains("in use") => {
+    match (error, join_line::printable(folder)) {
+        (AgentError::Group(_), Some(line)) if error.to_string().contains("in use") => {
             format!("{error}; the job is running, to add a node:\n  {}", line.trim())
         }
         _ => error.to_string(),
@@ -344,11 +376,7 @@ fn proposal(config: &Config) -> Result<Proposal, String> {
         min_nodes: config.elastic.min_nodes,
         max_nodes: config.elastic.max_nodes,
         micro_batches: config.micro_batches(),
-        // A job without a step saves what it begins with.
-        total_steps: Step(match config.checkpoint.create_seed_checkpoint {
-            true => 0,
-            false => config.training.steps,
-        }),
+        total_steps: config.last_step(),
         sharding: config.sharding(),
         parallel: config.parallel(),
         max_failures: config.elastic.max_failures,
@@ -370,9 +398,7 @@ fn difference(mine: &str, theirs: &str) -> String {
     let identity = differences.iter().filter(|difference| {
         crate::config::Key::find(&difference.key).is_some_and(|key| key.scope == Scope::Identity)
     });
-    let lines: Vec<String> = identity
-        .map(|d| format!("{} is {} on this node but {} in the job", d.key, d.mine, d.theirs))
-        .collect();
+    let lines: Vec<String> = identity.map(ToString::to_string).collect();
     let mut text = lines.join(", ");
     if mine.schedule_steps() != theirs.schedule_steps() && mine.lr_scheduler.total_steps.is_none() {
         text += " (lr_scheduler.total_steps is unset, so it follows training.steps)";
@@ -450,18 +476,4 @@ fn absolute(path: &Path) -> Result<PathBuf, String> {
 /// A folder that the configuration names and nobody can have.
 pub(crate) fn uncreatable(folder: &Path, error: &std::io::Error) -> String {
     format!("cannot create {}: {error}: choose another job.dump_folder", folder.display())
-}
-
-/// The agent's log lies beside its store.
-fn log_to_file(options: &Options) -> Result<(), String> {
-    let folder = options.dump_folder.join("nodes").join(options.node.as_str());
-    let path = folder.join("agent.log");
-    std::fs::create_dir_all(&folder).map_err(|error| uncreatable(&folder, &error))?;
-    let file = std::fs::OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(&path)
-        .map_err(|error| format!("cannot open {}: {error}", path.display()))?;
-    crate::log::to(std::sync::Mutex::new(file));
-    Ok(())
 }

@@ -2,8 +2,7 @@
 //! incidents from the one that leads.
 
 use std::{
-    io::Write,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -11,16 +10,20 @@ use actors::agent::{Ended, Notice, Outcome};
 use job::{
     NodeId, Step,
     command::Event,
+    divergence::Divergence,
     incident::Incident,
+    report::Progress,
     state::{JobState, Phase},
 };
 use tokio::sync::mpsc;
 
-use super::{pace::Pace, tensorboard::Board};
-use crate::{command::timeline, config::Config, launch::STANDALONE};
-
-/// File in the node's folder that holds the line that adds a node.
-pub(crate) const JOIN_LINE: &str = "join-line";
+use super::{join_line, pace::Pace, restart::Restart, tensorboard::Board};
+use crate::{
+    command::timeline,
+    config::{Config, schema::ComputePrecision},
+    console::{self, out as say},
+    launch::STANDALONE,
+};
 
 /// How other nodes get in.
 pub(super) struct Door {
@@ -33,22 +36,29 @@ pub(super) struct Door {
 /// Prints until the agent ended.
 pub(super) async fn print(
     mut notices: mpsc::Receiver<Notice>,
-    config: &Config,
+    restart: &Restart,
     node: &NodeId,
     door: Door,
 ) {
+    let config = &restart.resolved.config;
     let mut pace = Pace::new(config);
     let mut board = Board::new(config, node.as_str());
     let mut wait = None;
     let standalone = std::env::var_os(STANDALONE).is_some();
     while let Some(notice) = next(&mut notices, &mut wait).await {
+        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
+            && let Some(line) = restart.not_applied(state)
+        {
+            console::err(&format!("elastic: {line}"));
+        }
         match notice {
             Notice::Founded { address, token, state } => {
                 let line = format!("{} --join {address} --token {token}", door.command);
-                keep_join_line(&door.folder, &line);
+                let line = join_line::keep(&door.folder, &line);
+                let how = if state.has_trained() { "resumed" } else { "created" };
                 if !standalone {
                     say(&format!(
-                        "job {} created, backend {}, listening on {address}; run this on every \
+                        "job {} {how}, backend {}, listening on {address}; run this on every \
                          other node:\n  {line}",
                         short(&state),
                         config.backend()
@@ -62,6 +72,7 @@ pub(super) async fn print(
             }
             Notice::Stepped { progress, state } => {
                 wait = None;
+                skipped(&progress, config).inspect(|line| say(line));
                 if let Some(measured) = pace.measure(&progress, &state) {
                     say(&measured.line());
                     if let Some(board) = &mut board {
@@ -91,9 +102,18 @@ pub(super) async fn print(
                     wait.take().map_or_else(|| Instant::now() + PATIENCE, |wait: Wait| wait.due);
                 wait = Some(Wait { what, due });
             }
-            Notice::Warning(what) => eprintln!("elastic: {what}"),
+            Notice::Warning(what) => console::err(&format!("elastic: {what}")),
         }
     }
+}
+
+/// Reports a step without an update. In float16, gradients overflow routinely.
+fn skipped(progress: &Progress, config: &Config) -> Option<String> {
+    let Progress { step, loss, grad_norm, .. } = progress;
+    let scaled = config.training.mixed_precision_param == ComputePrecision::Float16;
+    let ordinary = loss.is_finite() && (grad_norm.is_finite() || scaled);
+    (!ordinary)
+        .then(|| format!("! step {step} skipped as non-finite: loss {loss}, grad norm {grad_norm}"))
 }
 
 /// What the job waits for, told once that has lasted.
@@ -150,6 +170,7 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         Event::ReformingSet(reforming) if !reforming.automatic => {
             Some(format!("! recovery from quorum loss is not automatic: {}", reforming.why))
         }
+        Event::JobFailed { why, .. } => Some(format!("! {}", Divergence::find_in(why)?)),
         Event::JobStopping { .. } => Some("- the job is saving a checkpoint and stopping".into()),
         _ => None,
     }
@@ -164,7 +185,12 @@ fn trains(state: &JobState, node: &NodeId) -> bool {
 pub(super) fn farewell(ended: &Ended, config: &Config) {
     let Some(state) = &ended.state else { return };
     let mut text = String::new();
-    let newest = state.checkpoints.keys().next_back();
+    let divergence = match &ended.outcome {
+        Outcome::Failed(why, _) => Divergence::find_in(why),
+        _ => None,
+    };
+    let healthy = |step: &&Step| divergence.is_none_or(|found| found.is_healthy(**step));
+    let newest = state.checkpoints.keys().rfind(healthy);
     let newest = newest.map(|step| config.checkpoint_folder().join(format!("step-{step}")));
     let newest = newest.map(|folder| folder.display().to_string());
     let mut further = None;
@@ -263,27 +289,6 @@ pub(super) fn clock(time: Duration) -> String {
         (0, m, s) => format!("{m}m{s:02}s"),
         (h, m, _) => format!("{h}h{m:02}m"),
     }
-}
-
-fn keep_join_line(folder: &Path, line: &str) {
-    use std::os::unix::fs::OpenOptionsExt;
-    // It holds the token: for this user's eyes only.
-    let file = std::fs::OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(folder.join(JOIN_LINE));
-    let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
-    if let Err(error) = written {
-        tracing::warn!(%error, "the join line could not be kept");
-    }
-}
-
-/// A closed pipe on the other side ends the lines, not the job.
-fn say(line: &str) {
-    let mut out = std::io::stdout().lock();
-    let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
 #[cfg(test)]

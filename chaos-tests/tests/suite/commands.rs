@@ -1,0 +1,244 @@
+//! A job whose nodes are started with whole command lines, for tests of what a command does to
+//! the job that is already in its folder.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    net::SocketAddr,
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use chaos_tests::{
+    fake,
+    harness::{History, dataset, elastic, program},
+};
+use dcp::{Dir, Folder, folder::live};
+use nix::{
+    sys::signal::{Signal::SIGTERM, kill},
+    unistd::Pid,
+};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::{LIMIT, STEPS, membership::addresses};
+
+pub(crate) const TOKEN: &str = "a-token-that-the-user-chose";
+
+pub(crate) struct Job {
+    folder: TempDir,
+    nodes: BTreeMap<String, Child>,
+    addresses: BTreeMap<String, SocketAddr>,
+}
+
+impl Job {
+    /// The fake trainer, on the trajectory of [`crate::quiet`].
+    pub(crate) fn fake() -> Self {
+        let job = Self::new(&format!(
+            "training.steps = {STEPS}\ntraining.global_batch_size = 8\ncheckpoint.interval = 20\n\
+             elastic.worker_bin = {:?}",
+            program("fake-worker")
+        ));
+        job.write("pace", "10000");
+        job
+    }
+
+    /// The real engine with a tiny model.
+    pub(crate) fn real() -> Self {
+        Self::new(
+            "model = { dim = 16, n_layers = 1, n_heads = 2, n_kv_heads = 2, hidden_dim = 32 }\n\
+             training.steps = 20\ntraining.global_batch_size = 4\ncheckpoint.interval = 5\n\
+             lr_scheduler.total_steps = 1000",
+        )
+    }
+
+    fn new(keys: &str) -> Self {
+        let folder = tempfile::tempdir().expect("a folder");
+        let job = Self { folder, nodes: BTreeMap::new(), addresses: BTreeMap::new() };
+        let common = "training.local_batch_size = 1\ntraining.seq_len = 64";
+        job.write("job.toml", format!("{keys}\n{common}\ntraining.dataset_path = {:?}", dataset()));
+        job
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    pub(crate) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    pub(crate) fn write(&self, name: &str, contents: impl AsRef<[u8]>) {
+        fs::write(self.path(name), contents).expect("a writable folder");
+    }
+
+    /// Makes the dataset `name` of a text.
+    pub(crate) fn prepare(&self, name: &str, text: &str) {
+        self.write("text", text);
+        let mut command = self.elastic(&format!("data prepare text --out {name}"));
+        assert!(command.output().expect("elastic starts").status.success());
+    }
+
+    fn elastic(&self, arguments: &str) -> Command {
+        let mut command = Command::new(elastic());
+        command.args(arguments.split_whitespace()).current_dir(&self.folder).stdin(Stdio::null());
+        command
+    }
+
+    fn address(&mut self, node: &str) -> SocketAddr {
+        *self.addresses.entry(node.into()).or_insert_with(|| addresses(1)[0])
+    }
+
+    /// The command of a node that names the node `first` in `--join`.
+    pub(crate) fn command(&mut self, node: &str, first: &str, flags: &str) -> Command {
+        let (listen, join) = (self.address(node), self.address(first));
+        let mut command = self.elastic(&format!(
+            "run job.toml --node-id {node} --listen {listen} --join {join} --summary {node}.json \
+             {flags}"
+        ));
+        let log = fs::File::create(self.path(&format!("{node}.out"))).expect("a log");
+        command.env(fake::PACE, self.path("pace")).env("ELASTIC_TOKEN", TOKEN);
+        command.stdout(log.try_clone().expect("a second handle")).stderr(log);
+        command
+    }
+
+    pub(crate) fn spawn(&mut self, node: &str, command: &mut Command) {
+        self.nodes.insert(node.into(), command.spawn().expect("elastic starts"));
+    }
+
+    /// Starts nodes that join through `first`.
+    pub(crate) fn start(&mut self, nodes: &[&str], first: &str, flags: &str) {
+        for node in nodes {
+            let mut command = self.command(node, first, flags);
+            self.spawn(node, &mut command);
+        }
+    }
+
+    /// Runs nodes until they exit with `code`, and returns their output.
+    #[track_caller]
+    pub(crate) fn run(&mut self, nodes: &[&str], flags: &str, code: i32) -> String {
+        self.write("pace", "0");
+        self.start(nodes, nodes[0], flags);
+        self.exit(nodes, code)
+    }
+
+    /// Waits until nodes exit with `code`, and returns their output.
+    #[track_caller]
+    pub(crate) fn exit(&mut self, nodes: &[&str], code: i32) -> String {
+        for node in nodes {
+            let status = self.wait("exit", |job| job.nodes.get_mut(*node)?.try_wait().ok()?);
+            assert_eq!(status.code(), Some(code), "{node}\n{}", self.report());
+        }
+        nodes.iter().map(|node| self.read(&format!("{node}.out"))).collect()
+    }
+
+    pub(crate) fn terminate(&self, node: &str) {
+        kill(Pid::from_raw(self.nodes[node].id().cast_signed()), SIGTERM).expect("it runs");
+    }
+
+    pub(crate) fn kill_all(&mut self) {
+        for child in self.nodes.values_mut() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    /// Stops the job once these nodes train, and returns the step that it saved.
+    #[track_caller]
+    pub(crate) fn stop(&mut self, nodes: &[&str]) -> u64 {
+        self.trains(nodes);
+        assert!(self.elastic("stop").output().expect("elastic starts").status.success());
+        self.exit(nodes, 130);
+        self.checkpoints().pop().expect("a checkpoint")
+    }
+
+    /// Waits for further steps of each node.
+    #[track_caller]
+    pub(crate) fn trains(&mut self, nodes: &[&str]) {
+        for node in nodes {
+            let before = self.steps(node).len();
+            self.wait("step", |job| (job.steps(node).len() > before + 1).then_some(()));
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn wait<T>(&mut self, what: &str, seen: impl Fn(&mut Self) -> Option<T>) -> T {
+        let until = Instant::now() + LIMIT / 2;
+        loop {
+            if let Some(found) = seen(self) {
+                return found;
+            }
+            assert!(Instant::now() < until, "no {what}\n{}", self.report());
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// The lines of a node's `metrics.jsonl`.
+    pub(crate) fn steps(&self, node: &str) -> Vec<Value> {
+        json_lines(&self.read(&format!("outputs/nodes/{node}/metrics.jsonl")))
+    }
+
+    /// The samples that were read, by era, step and micro-batch.
+    pub(crate) fn samples(&self) -> BTreeMap<[u64; 3], u64> {
+        let ledgers =
+            self.nodes.keys().map(|node| self.path(&format!("outputs/nodes/{node}/ledger")));
+        let files = ledgers.flat_map(fs::read_dir).flatten().flatten();
+        let text: String = files.flat_map(|file| fs::read_to_string(file.path())).collect();
+        let number = |value: &Value| value.as_u64().expect("a number");
+        let entry = |line: Value| {
+            (
+                ["era", "step", "micro_batch"].map(|key| number(&line[key])),
+                number(&line["samples"][0]),
+            )
+        };
+        json_lines(&text).into_iter().map(entry).collect()
+    }
+
+    pub(crate) fn ledger(&self) -> Folder {
+        Folder::look(Dir::at(&self.path("outputs/checkpoint")).expect("a path"))
+    }
+
+    pub(crate) fn checkpoints(&self) -> Vec<u64> {
+        live(&self.ledger().records().expect("a ledger")).into_keys().collect()
+    }
+
+    pub(crate) fn history(&self) -> History {
+        History::read(&self.path("outputs"))
+    }
+
+    /// The digest of the state with which a node finished.
+    pub(crate) fn digest(&self, node: &str) -> String {
+        let summary: Value =
+            serde_json::from_str(&self.read(&format!("{node}.json"))).expect("JSON");
+        summary["state_sha256"].as_str().expect("a finished job").into()
+    }
+
+    fn report(&self) -> String {
+        let tail = |node: &String| {
+            let text = self.read(&format!("{node}.out"));
+            let lines: Vec<&str> = text.lines().collect();
+            format!("{node}:\n  {}\n", lines[lines.len().saturating_sub(12)..].join("\n  "))
+        };
+        self.nodes.keys().map(tail).collect()
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        self.kill_all();
+        if std::thread::panicking() {
+            self.folder.disable_cleanup(true);
+            eprintln!("the job's folder is kept: {}", self.folder.path().display());
+        }
+    }
+}
+
+fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().flat_map(serde_json::from_str).collect()
+}
+
+#[track_caller]
+pub(crate) fn assert_says(output: &str, words: &str) {
+    assert!(output.contains(words), "no {words:?} in:\n{output}");
+}

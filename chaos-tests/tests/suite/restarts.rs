@@ -1,0 +1,177 @@
+//! The same command resumes (RES-1), and no setting is ignored (RES-2).
+
+use std::{collections::BTreeSet, fs};
+
+use chaos_tests::fake;
+use serde_json::Value;
+
+use crate::{
+    commands::{Job, assert_says},
+    quiet,
+};
+
+const AB: &[&str] = &["a", "b"];
+
+#[test]
+fn res_1_a_stop_and_a_restart_are_no_failure() {
+    let (mut job, all) = (Job::fake(), ["a", "b", "c"]);
+    job.start(&all, "a", "--min-nodes 3");
+    job.stop(&all);
+    assert_says(&job.run(&all, "--min-nodes 3", 0), "no failures");
+    assert_eq!(job.history().of("node_evicted").count(), 0);
+    assert_eq!(job.digest("a"), quiet().state);
+}
+
+#[test]
+fn res_1_new_hosts_resume_after_a_stop_and_after_a_crash() {
+    let mut job = Job::fake();
+    job.start(AB, "a", "--min-nodes 2");
+    let saved = job.stop(AB);
+    job.start(&["d", "c"], "c", "--min-nodes 2");
+    job.trains(&["c", "d"]);
+    assert_eq!(job.steps("d")[0]["step"], saved + 1);
+    job.kill_all();
+    job.run(&["e", "f"], "--min-nodes 2", 0);
+    assert!(job.steps("f")[0]["step"].as_u64() > Some(saved));
+    assert_eq!(job.digest("e"), quiet().state);
+    assert_says(&job.run(&["g"], "--min-nodes 2", 0), "finished at step 400");
+}
+
+#[test]
+fn res_1_the_printed_join_line_outlives_its_first_node_and_its_era() {
+    let mut job = Job::fake();
+    let mut first = job.command("a", "a", "");
+    job.spawn("a", first.env_remove("ELASTIC_TOKEN"));
+    let token = job.wait("join line", |job| {
+        Some(format!("--token {}", job.read("a.out").split_once("--token ")?.1.lines().next()?))
+    });
+    job.stop(&["a"]);
+    job.spawn("a", first.arg("--checkpoint.keep_latest_k=3"));
+    job.start(&["b"], "a", &token);
+    job.trains(AB);
+    job.terminate("a");
+    job.exit(&["a"], 75);
+    job.start(&["c"], "a", &token);
+    job.trains(&["c"]);
+    assert_eq!(job.history().of("planned").last().expect("a plan")["era"], 1);
+}
+
+#[test]
+fn res_1_a_failed_job_resumes_once_the_cause_is_gone() {
+    let mut job = Job::fake();
+    let mut command = job.command("a", "a", "--max-failures 1");
+    job.spawn("a", command.env(fake::TRAPS, job.path("")));
+    job.wait("checkpoint", |job| job.checkpoints().pop());
+    job.wait("failure", |job| {
+        job.write(&fake::Point::Open.name(), "");
+        job.path("a.json").exists().then_some(())
+    });
+    job.exit(&["a"], 3);
+    assert_says(&job.run(&["a"], "--max-failures 1", 0), "resuming from step");
+    assert_eq!(job.digest("a"), quiet().state);
+}
+
+#[test]
+fn res_1_missing_data_a_seed_and_a_lone_step_folder_lead_to_the_same_weights() {
+    let mut job = Job::real();
+    assert_says(&job.run(&["a"], "--training.dataset_path nowhere", 3), "nowhere/train.tok");
+    assert!(!job.path("outputs").exists(), "no job is created");
+    job.run(&["a"], "--checkpoint.create_seed_checkpoint", 0);
+    assert_says(&job.run(&["a"], "", 0), "resuming from step 0");
+
+    let (mut moved, step) = (Job::real(), "outputs/checkpoint/step-10");
+    fs::create_dir_all(moved.path("outputs/checkpoint")).expect("a folder");
+    fs::rename(job.path(step), moved.path(step)).expect("a checkpoint");
+    assert_says(&moved.run(&["b"], "--model.dim 32", 2), "step-10");
+    moved.run(&["b"], "", 0);
+    assert_eq!(moved.steps("b")[0]["step"], 11);
+    assert_eq!(moved.digest("b"), job.digest("a"));
+}
+
+#[test]
+fn res_2_changed_keys_take_effect_or_are_named() {
+    let mut job = Job::fake();
+    job.start(&["a"], "a", "");
+    job.trains(&["a"]);
+    job.start(&["b"], "a", "--checkpoint.interval 7");
+    let saved = job.stop(AB);
+    assert_says(&job.read("b.out"), "not applied: checkpoint.interval is 7");
+    for key in ["training.seed", "optimizer.lr", "training.steps", "checkpoint.load_step"] {
+        assert_says(&job.run(&["a"], &format!("--{key} 1"), 2), key);
+    }
+    let flags = "--checkpoint.interval 70 --checkpoint.keep_latest_k 0 --min-nodes 2";
+    assert_says(&job.run(AB, flags, 0), "checkpoint.interval changes from 20 to 70");
+    let later: Vec<u64> = job.checkpoints().into_iter().filter(|step| *step > saved).collect();
+    assert!(
+        later.len() > 1 && later.iter().all(|step| step % 70 == 0 || *step == 400),
+        "{later:?}"
+    );
+    assert_eq!(job.digest("b"), quiet().state);
+}
+
+#[test]
+fn res_2_more_steps_extend_a_finished_job() {
+    let mut job = Job::fake();
+    job.run(AB, "--min-nodes 2 --training.steps 30", 0);
+    job.run(AB, "--min-nodes 2", 0);
+    assert_eq!((job.steps("b").len(), &job.digest("b")), (400, &quiet().state));
+}
+
+#[test]
+fn res_2_learning_rate_batch_and_data_change_without_repeating_a_sample() {
+    let mut job = Job::real();
+    job.run(&["a"], "", 0);
+    let flags = "--training.global_batch_size 2 --optimizer.lr 0.008 --training.steps";
+    job.run(AB, &format!("{flags} 40 --job.reconfigure --min-nodes 2"), 0);
+    let samples = job.samples();
+    assert_eq!((samples.len(), BTreeSet::from_iter(samples.values()).len()), (120, 120));
+    let lr = |step: usize| job.steps("a")[step]["learning_rate"].as_f64().expect("a rate");
+    assert!((10.0..11.0).contains(&(lr(20) / lr(19))));
+    let note = (1..20).find_map(|seq| job.ledger().note::<Value>(seq).ok()?).expect("a record");
+    assert_eq!(note["step"], 20);
+    assert_says(&note["changes"].to_string(), "optimizer.lr changes from 0.0008 to 0.008");
+
+    // A little more than the 50 samples that are read: they must come from one epoch.
+    job.prepare("other", &"other text ".repeat(340));
+    let flags = format!("{flags} 65 --training.dataset_path other");
+    assert_says(&job.run(&["c"], &flags, 2), "training.dataset_path");
+    job.run(&["c"], &format!("{flags} --job.reconfigure"), 0);
+    assert_eq!(BTreeSet::from_iter(job.samples().split_off(&[2, 0, 0]).into_values()).len(), 50);
+}
+
+#[test]
+fn res_2_a_rollback_on_every_node_happens_once_and_deletes_nothing() {
+    let mut job = Job::real();
+    job.run(AB, "--min-nodes 2", 0);
+    let (digest, metrics) = (job.digest("a"), job.read("outputs/nodes/b/metrics.jsonl"));
+    assert_says(&job.run(&["a"], "--fresh --checkpoint.load_step 11", 2), "step-11");
+    assert_eq!(job.checkpoints().pop(), Some(20));
+    let flags = "--fresh --checkpoint.load_step 10 --min-nodes 3";
+    job.start(&["b", "a"], "a", flags);
+    job.wait("new job", |job| job.read("b.out").contains("joined").then_some(()));
+    job.start(&["c"], "a", flags);
+    job.exit(&["a", "b", "c"], 0);
+    assert_eq!((job.steps("b").len(), job.digest("c")), (10, digest));
+    assert_eq!(job.read("outputs/nodes.old-1/b/metrics.jsonl"), metrics);
+    assert!(job.path("outputs/checkpoint.old-1/step-20").exists());
+    assert!(!job.path("outputs/checkpoint.old-2").exists());
+}
+
+#[test]
+fn res_2_fresh_leaves_a_running_job_alone() {
+    let mut job = Job::fake();
+    job.start(&["a"], "a", "");
+    job.trains(&["a"]);
+    job.start(&["b", "c"], "b", "--fresh");
+    assert_says(&job.exit(&["b", "c"], 2), "a job is running");
+    job.trains(&["a"]);
+}
+
+#[test]
+fn a_node_that_waits_to_join_leaves_on_sigterm() {
+    let mut job = Job::fake();
+    job.start(&["b"], "a", "");
+    job.wait("attempt", |job| job.read("b.out").contains("trying to join").then_some(()));
+    job.terminate("b");
+    job.exit(&["b"], 75);
+}

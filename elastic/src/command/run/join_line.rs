@@ -1,0 +1,40 @@
+//! The command that adds a node. Its token is printed only if elastic generated it: output often
+//! ends up in logs that others can read.
+
+use std::{fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path};
+
+/// File in the node's folder with the whole command, readable by its owner only.
+const FILE: &str = "join-line";
+/// Exists in the folder of a node that was ever given a token by the user.
+const GIVEN: &str = "token-given";
+
+/// Set by the standalone launcher when it has generated its nodes' token.
+pub(crate) const GENERATED_TOKEN: &str = "ELASTIC_STANDALONE_GENERATED_TOKEN";
+
+/// Remembers that the token is the user's, also for later starts without `--token`.
+pub(super) fn mark_given(folder: &Path) -> Result<(), String> {
+    let path = folder.join(GIVEN);
+    fs::write(&path, "").map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+/// Stores the command, and returns it as it may be printed.
+pub(super) fn keep(folder: &Path, line: &str) -> String {
+    let mut options = fs::OpenOptions::new();
+    let file = options.create(true).truncate(true).write(true).mode(0o600).open(folder.join(FILE));
+    if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes())) {
+        tracing::warn!(%error, "the join line could not be kept");
+    }
+    redact(folder, line)
+}
+
+/// The stored command of a node, as it may be printed.
+pub(crate) fn printable(folder: &Path) -> Option<String> {
+    Some(redact(folder, fs::read_to_string(folder.join(FILE)).ok()?.trim()))
+}
+
+fn redact(folder: &Path, line: &str) -> String {
+    match (line.split_once(" --token "), folder.join(GIVEN).try_exists()) {
+        (Some((start, _)), Ok(true) | Err(_)) => format!("{start} --token \"$ELASTIC_TOKEN\""),
+        _ => line.to_owned(),
+    }
+}

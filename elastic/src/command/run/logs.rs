@@ -1,0 +1,57 @@
+//! The log files in a node's folder: `agent.log` and `worker-N.log`.
+
+use std::{
+    fs::{self, OpenOptions},
+    io,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use actors::observer::BackgroundWriter;
+
+/// A log is rotated once it is larger than this.
+const MAX_BYTES: u64 = 32 << 20;
+/// Rotated files that are kept: `NAME.log.1` is the latest.
+const KEPT: u32 = 3;
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sends this process's log to `agent.log` and starts rotating. Flush the result before exiting.
+pub(super) fn start(folder: &Path) -> Result<Arc<BackgroundWriter>, String> {
+    fs::create_dir_all(folder).map_err(|error| super::uncreatable(folder, &error))?;
+    let path = folder.join("agent.log");
+    let failed = |error| format!("cannot open {}: {error}", path.display());
+    let file = OpenOptions::new().create(true).append(true).open(&path).map_err(failed)?;
+    let writer = Arc::new(BackgroundWriter::new("agent.log", file).map_err(failed)?);
+    crate::log::to(Arc::clone(&writer));
+    let folder = folder.to_owned();
+    let rotation = std::thread::Builder::new().name("log rotation".into()).spawn(move || {
+        loop {
+            for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+                let path = entry.path();
+                if path.extension().is_some_and(|extension| extension == "log")
+                    && entry.metadata().is_ok_and(|file| file.len() > MAX_BYTES)
+                    && let Err(error) = rotate(&path)
+                {
+                    tracing::warn!(%error, "cannot rotate {}", path.display());
+                }
+            }
+            std::thread::sleep(CHECK_INTERVAL);
+        }
+    });
+    rotation.map_err(|error| format!("cannot start a thread: {error}"))?;
+    Ok(writer)
+}
+
+/// Like logrotate's `copytruncate`, because workers and their libraries keep the file open. A
+/// line that is written between the copy and the truncation is lost.
+fn rotate(path: &Path) -> io::Result<()> {
+    let numbered = |number: u32| path.with_extension(format!("log.{number}"));
+    let copy = path.with_extension("log.tmp");
+    fs::copy(path, &copy)?;
+    OpenOptions::new().write(true).open(path)?.set_len(0)?;
+    for number in (1..KEPT).rev().filter(|number| numbered(*number).exists()) {
+        fs::rename(numbered(number), numbered(number + 1))?;
+    }
+    fs::rename(copy, numbered(1))
+}

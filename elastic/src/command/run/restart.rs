@@ -1,0 +1,140 @@
+//! What this node's configuration means for a job that exists (RES-2, DIV-1).
+
+use std::path::Path;
+
+use actors::agent::restart::{Policy, Previous, Revision};
+use job::{
+    divergence::Divergence,
+    state::{JobState, Phase},
+};
+
+use super::{dataset, proposal};
+use crate::config::{Config, RECONFIGURE, Resolved};
+
+#[derive(Clone)]
+pub(super) struct Restart {
+    pub(super) resolved: Resolved,
+    /// The first node's configuration counts in full. The others may leave job-scope keys out.
+    pub(super) is_first: bool,
+    /// `--reform`.
+    pub(super) reform: bool,
+}
+
+impl Restart {
+    fn wanted(&self, job: &Config) -> Config {
+        let Resolved { config, origins, .. } = &self.resolved;
+        config.over(job, |key| self.is_first || origins.contains_key(&key.full_name()))
+    }
+
+    /// Names the keys of this node that the job it has entered does not follow.
+    pub(super) fn not_applied(&self, state: &JobState) -> Option<String> {
+        let job = serde_json::from_str(&state.spec.config).ok()?;
+        let changes = self.wanted(&job).changes(&job);
+        let changes = changes.iter().filter(|change| !is_export(&change.key));
+        let lines: Vec<String> = changes.map(ToString::to_string).collect();
+        (!lines.is_empty()).then(|| {
+            format!(
+                "not applied: {}. A change takes effect when an unfinished job is stopped and all \
+                 of its nodes are started with it",
+                lines.join(", ")
+            )
+        })
+    }
+
+    fn dataset_change(&self, job: &Previous) -> Option<String> {
+        let (old, new) = (job.dataset.as_ref()?, self.dataset(&job.config)?);
+        let path = &self.resolved.config.training.dataset_path;
+        (*old != new).then(|| {
+            format!(
+                "training.dataset_path = {path:?} holds other data (digest {new:.12}) than the job \
+                 has used so far ({old:.12})"
+            )
+        })
+    }
+
+    /// Two experiments may name one checkpoint folder by mistake.
+    fn check_same_job(&self, previous: &Previous, job: &Config) -> Result<(), String> {
+        let mine = &self.resolved.config;
+        let dump = Path::new(&mine.job.dump_folder);
+        let same =
+            mine.checkpoint_folder().starts_with(dump) || dump == Path::new(&job.job.dump_folder);
+        if same || previous.is_member || self.reform {
+            return Ok(());
+        }
+        Err(format!(
+            "it ran with job.dump_folder = {:?}: add --reform to resume it from here, join it with \
+             --join and --token, or choose another checkpoint.folder",
+            job.job.dump_folder
+        ))
+    }
+}
+
+impl Policy for Restart {
+    fn dataset(&self, config: &str) -> Option<String> {
+        dataset::digest(&self.resolved.config.adopt(&serde_json::from_str(config).ok()?))
+    }
+
+    fn differs(&self, previous: &Previous) -> bool {
+        let Ok(job) = serde_json::from_str(&previous.config) else { return false };
+        let wanted = self.wanted(&job);
+        let differs = match previous.finished {
+            // Other keys have nothing left to act on.
+            Some(step) => {
+                wanted.last_step() != step
+                    || wanted.digest() != job.digest()
+                    || wanted.check_changes(&job, step.0).is_err()
+            }
+            None => !wanted.changes(&job).is_empty(),
+        };
+        differs || self.dataset_change(previous).is_some()
+    }
+
+    fn revise(&self, previous: &Previous) -> Result<Revision, String> {
+        let mine = &self.resolved.config;
+        let job = match serde_json::from_str(&previous.config) {
+            Ok(job) => job,
+            Err(_) if previous.config_digest == hex::encode(mine.digest()) => mine.clone(),
+            Err(error) => return Err(format!("its configuration cannot be read: {error}")),
+        };
+        let mut wanted = self.wanted(&job);
+        let dataset = self.dataset_change(previous);
+        // Without a checkpoint there is nothing that a change could contradict.
+        if let Some(step) = previous.checkpoint {
+            wanted.check_changes(&job, step.0)?;
+            if let Some(change) = dataset.as_ref().filter(|_| !mine.job.reconfigure) {
+                return Err(format!("{change}: {RECONFIGURE}"));
+            }
+            if previous.finished == Some(wanted.last_step()) {
+                return Err(format!(
+                    "it finished at step {step}: raise training.steps to train with the changes"
+                ));
+            }
+        }
+        self.check_same_job(previous, &job)?;
+        if let Some(divergence) = previous.divergence.filter(|_| may_roll_back(&wanted)) {
+            let from = previous.checkpoint.unwrap_or_default().0;
+            wanted.training.skip_batches.0.push((from, divergence.last.0.saturating_sub(from)));
+        }
+        let changes = wanted.changes(&job).into_iter().map(|change| {
+            format!("{} changes from {} to {}", change.key, change.theirs, change.mine)
+        });
+        let proposal = proposal(&wanted)?;
+        // Keys of this node and of the job may conflict.
+        serde_json::from_str::<Config>(&proposal.config).map_err(|error| error.to_string())?;
+        Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
+    }
+
+    fn retries(&self, job: &JobState) -> bool {
+        matches!(&job.phase, Phase::Failed { why, .. } if Divergence::find_in(why).is_some())
+            && serde_json::from_str(&job.spec.config).is_ok_and(|job| may_roll_back(&job))
+    }
+}
+
+fn may_roll_back(config: &Config) -> bool {
+    config.training.skip_batches.0.len() < config.training.max_rollbacks as usize
+}
+
+/// The node that exports follows its own configuration, also after the job has finished.
+fn is_export(key: &str) -> bool {
+    key.starts_with("checkpoint.last_save_") || key == "checkpoint.export_dtype"
+}
