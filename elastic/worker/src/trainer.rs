@@ -11,6 +11,7 @@ use elastic::{config::Config, machine, tokenizer::Tokenizer};
 use engine::{Device, Engine};
 use job::{
     Step, Token,
+    divergence::Divergence,
     mesh::Parallel,
     plan::{Shard, Source},
     report::{Digests, FinalReport, Usage},
@@ -101,6 +102,7 @@ impl EngineTrainer {
         config.device = self.device;
         let mut engine = Engine::with_options(config, options(&self.config))
             .map_err(|error| error.to_string())?;
+        engine.skip_batches(&self.config.training.skip_batches.0);
         engine.keep_ledger(&unused(&self.ledger)).map_err(|error| error.to_string())?;
         Ok(engine)
     }
@@ -139,6 +141,15 @@ impl EngineTrainer {
     fn validation_batches(&self) -> Option<u64> {
         u64::try_from(self.config.validation.steps).ok()
     }
+}
+
+/// DIV-1: the planner recognizes this error, and fails the job.
+fn check_divergence(divergence: Option<Divergence>) -> Result<(), TrainerError> {
+    let Some(divergence) = divergence else { return Ok(()) };
+    Err(TrainerError::Fatal(format!(
+        "{divergence}. A restart resumes from the last healthy checkpoint: lower optimizer.lr with \
+         --job.reconfigure, or raise training.max_rollbacks to skip those batches"
+    )))
 }
 
 /// Process ids come again.
@@ -223,6 +234,8 @@ impl Trainer for EngineTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>, TrainerError> {
+        let limit = self.config.training.max_non_finite_steps.into();
+        check_divergence(self.engine()?.divergence(limit))?;
         if let (Some(profiler), Some(step)) = (&self.profiler, self.position()) {
             profiler.begin(step.next().0);
         }
@@ -326,10 +339,15 @@ impl Trainer for EngineTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<FinalReport, TrainerError> {
+        // No later step can show that the last non-finite ones were isolated.
+        check_divergence(self.engine()?.divergence(1))?;
         let validation_loss = match self.config.validation.enable {
             true => self.validate(mesh, abort, deadline)?,
             false => None,
         };
+        let step =
+            self.position().filter(|_| validation_loss.is_some_and(|loss| !loss.is_finite()));
+        check_divergence(step.map(|step| Divergence { first: step, last: step }))?;
         let (first, last) = (mesh.rank() == 0, self.last);
         let seed = self.config.training.seed;
         let digests = self.call(|engine| engine.digests(mesh, deadline))?;

@@ -50,6 +50,8 @@ pub struct Batches {
     sizes: Sizes,
     seed: u64,
     samples: u64,
+    /// Added to every position.
+    shift: i128,
     /// Microseconds spent reading since somebody asked.
     reading: AtomicU64,
 }
@@ -113,7 +115,7 @@ impl Batches {
     pub fn new(tokens: TokenFile, sizes: Sizes, seed: u64) -> Result<Self, Error> {
         sizes.check()?;
         let samples = samples_in(&tokens, sizes.seq_len, 1)?;
-        Ok(Self { tokens, sizes, seed, samples, reading: AtomicU64::new(0) })
+        Ok(Self { tokens, sizes, seed, samples, shift: 0, reading: AtomicU64::new(0) })
     }
 
     /// N: samples of an epoch.
@@ -134,6 +136,17 @@ impl Batches {
         &self.tokens
     }
 
+    /// Makes `step` begin at `position` instead of s·B.
+    pub(crate) fn seek(&mut self, step: Step, position: u64) {
+        self.shift = i128::from(position) - i128::from(step.0) * self.sizes.global_batch as i128;
+    }
+
+    /// Identifies the tokens and their division into samples, in 56 bits.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        let digest = &self.tokens.header().payload_sha256[..7];
+        digest.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte)) ^ self.sizes.seq_len as u64
+    }
+
     /// Time spent reading since the last call.
     pub fn take_reading(&self) -> Duration {
         Duration::from_micros(self.reading.swap(0, Ordering::Relaxed))
@@ -150,6 +163,7 @@ impl Batches {
         // 128 bits: a step far beyond any run must not wrap into the past.
         let first = u128::from(step.0) * global_batch as u128
             + u128::from(micro_batch) * local_batch as u128;
+        let first = first.saturating_add_signed(self.shift);
         let n = u128::from(self.samples);
         let mut order: Option<(u64, Permutation)> = None;
         let sample = |position: u128| {

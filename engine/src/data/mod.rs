@@ -3,8 +3,8 @@
 //! The order of samples is a function, not a position: [`permutation`] gives
 //! sample *i* of epoch *e* at random access, [`batch`] turns (step, micro-batch)
 //! into token ids, [`tokens`] reads them from a token file, and [`ledger`] writes
-//! down what was read where it was read. There is no shuffle buffer, no loader
-//! state and nothing to restore: the cursor is the step.
+//! down what was read where it was read. There is no shuffle buffer: the only
+//! state is the number of samples consumed.
 
 pub mod batch;
 pub mod ledger;

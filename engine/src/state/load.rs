@@ -7,11 +7,13 @@ use dcp::{Checkpoint, Dtype, Region, Value};
 use job::Step;
 
 use super::{
+    cursor::Cursor,
     row_chunks,
-    save::{EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, region, shape, state_key},
+    save::{CURSOR, EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, region, shape, state_key},
 };
 use crate::{
     Engine, Error, Progress,
+    config::Training,
     digest::LossChain,
     layout::{Layout, Param},
     optimizer::LossScale,
@@ -31,6 +33,7 @@ impl Engine {
         let source = Source { checkpoint, folder };
         source.check_tensors(&self.layout)?;
         let progress = source.progress(&self.layout)?;
+        let cursor = source.cursor(&progress, &self.config.training)?;
         let has_moments = source.has_moments();
         self.discard();
         let layout = &self.layout;
@@ -42,6 +45,7 @@ impl Engine {
             }
             Ok(())
         })?;
+        self.cursor = cursor;
         Ok(progress.step)
     }
 }
@@ -109,6 +113,25 @@ impl Source<'_> {
         };
         let loss_scale = self.loss_scale()?;
         Ok(Progress { step: Step(step), updates, tokens, loss_chain, loss_scale })
+    }
+
+    fn cursor(&self, progress: &Progress, training: &Training) -> Result<Cursor, Error> {
+        let fqn = format!("train_state.{CURSOR}");
+        if self.checkpoint.objects().any(|known| known == fqn) {
+            let value = self.checkpoint.object(&fqn)?;
+            return Cursor::from_value(&value)
+                .ok_or_else(|| self.mismatch(format!("{fqn} is {value:?}, not three counts")));
+        }
+        // In our older checkpoints, the token count tells the batch size that they were trained
+        // with. torchtitan counts the tokens of one rank.
+        let Progress { step, tokens, loss_chain, .. } = *progress;
+        let seq_len = training.seq_len as u64;
+        let is_ours = loss_chain != LossChain::default();
+        let samples = match is_ours && tokens.is_multiple_of(step.0.saturating_mul(seq_len)) {
+            true => tokens / seq_len,
+            false => step.0.saturating_mul(training.global_batch_size as u64),
+        };
+        Ok(Cursor { samples, ..Cursor::default() })
     }
 
     /// torchtitan keeps none, nor did older versions: it begins anew.

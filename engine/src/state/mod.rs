@@ -2,6 +2,7 @@
 //! on the device. No collective writes to it, so a failed generation cannot damage it.
 
 pub mod digest;
+pub(crate) mod cursor;
 pub(crate) mod gather;
 mod initial;
 mod load;

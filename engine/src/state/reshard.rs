@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tch::{Device, Kind};
 use transport::collective::Communicator;
 
-use super::{Progress, Tensors, transfer::Transfer};
+use super::{Progress, Tensors, cursor::Cursor, transfer::Transfer};
 use crate::{Engine, Error, device::Flat, parallel::sharding::Portion};
 
 /// Device memory that a transfer needs, in rounds: two buffers, and an int64 copy for checksums.
@@ -22,6 +22,7 @@ const TRANSFER_BUFFERS: usize = 4;
 struct Holding {
     shard: Shard,
     progress: Progress,
+    cursor: Cursor,
 }
 
 /// The progress that all ranks with state agree on.
@@ -64,7 +65,11 @@ impl Engine {
         let is_valid =
             !receivers.contains(&rank) || sources.iter().any(|source| source.rank == rank);
         let progress = self.progress().filter(|_| is_valid);
-        let own = progress.map(|progress| Holding { shard: self.state.shard(), progress });
+        let own = progress.map(|progress| Holding {
+            shard: self.state.shard(),
+            progress,
+            cursor: self.cursor,
+        });
         let mut transfer = Transfer::new(comm, self.config.device.torch(), deadline);
         let holdings = transfer.all_gather(&own)?;
         let progress = common_progress(own, &holdings)?;
@@ -102,6 +107,7 @@ impl Engine {
             }
         }
         transfer.run(sends, receives)?;
+        self.cursor = holdings.iter().flatten().next().map_or(self.cursor, |held| held.cursor);
         if device == self.state.device {
             self.state.replace(target, incoming, Some(progress));
         } else {

@@ -7,7 +7,7 @@
 //!
 //! Keys, types and paths are torchtitan's: the model at top level,
 //! `optimizer.state.*` and `optimizer.param_groups.*` flattened by parameter,
-//! `lr_scheduler.*`, `train_state.*`. `train_state.loss_chain` and `loss_scale` are ours.
+//! `lr_scheduler.*`, `train_state.*`. `train_state.loss_chain`, `loss_scale` and `cursor` are ours.
 
 use std::{io, ops::Range};
 
@@ -63,6 +63,8 @@ impl Engine {
         if rank == 0 {
             let scalars = Scalars { config: &self.config, lr: self.lr(progress.step) };
             scalars.write(&whole, &progress, &mut copy)?;
+            let path = ["train_state".into(), CURSOR.into()];
+            copy.object(&format!("train_state.{CURSOR}"), &path, self.cursor.to_value());
         }
         for slice in &slices {
             let (param, elements) = (param(slice), &slice.elements);
@@ -183,6 +185,7 @@ pub(crate) const EXP_AVG: &str = "exp_avg";
 pub(crate) const EXP_AVG_SQ: &str = "exp_avg_sq";
 pub(crate) const LOSS_CHAIN: &str = "loss_chain";
 pub(crate) const LOSS_SCALE: &str = "loss_scale";
+pub(super) const CURSOR: &str = "cursor";
 
 /// Key and path of an optimizer state tensor.
 pub(crate) fn state_key(param: &str, what: &str) -> (String, [Segment; 2]) {

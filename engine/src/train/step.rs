@@ -56,7 +56,7 @@ use crate::{
         sharding::{Placement, Portion},
     },
     params::sharded::Sharded,
-    state::{Progress, State},
+    state::{Progress, State, cursor::Cursor},
     tree,
 };
 
@@ -70,7 +70,9 @@ pub struct Engine {
     pub(crate) placement: Placement,
     pub(crate) state: State,
     /// Opened by the first [`Self::enter`]: text is generated without data.
-    batches: Option<Batches>,
+    pub(crate) batches: Option<Batches>,
+    pub(crate) cursor: Cursor,
+    pub(crate) skips: Vec<(u64, u64)>,
     ledger: Option<Ledger>,
     optimizer: Rule,
     schedule: Schedule,
@@ -133,6 +135,8 @@ impl Engine {
             optimizer: config.optimizer.rule(),
             schedule: config.schedule(),
             batches: None,
+            cursor: Cursor::default(),
+            skips: Vec::new(),
             ledger: None,
             parallel: None,
             gradient: None,
@@ -214,6 +218,7 @@ impl Engine {
     /// [`Error::Model`] when it does not fit in memory. The rank is fresh then.
     pub fn try_initialize(&mut self) -> Result<(), Error> {
         self.discard();
+        self.cursor = Cursor::default();
         self.state.initialize(&self.layout, self.config.training.seed, self.target())
     }
 
@@ -301,9 +306,11 @@ impl Engine {
         self.check_mesh(comm)?;
         self.settle()?;
         let divisor = self.divisor();
-        let (Some(parallel), Some(batches)) = (&mut self.parallel, &self.batches) else {
+        let position = self.cursor_after(step).samples;
+        let (Some(parallel), Some(batches)) = (&mut self.parallel, &mut self.batches) else {
             return Err(Error::NotEntered);
         };
+        batches.seek(step, position);
         let executor = Executor {
             reducer: Reducer::new(
                 &self.config,
@@ -360,7 +367,9 @@ impl Engine {
         let clip = clip::coefficient(verdict.grad_norm, self.config.training.max_norm);
         let update =
             scale.map(|scale| Update { lr, number: updates + 1, scale, clip, decay: true });
+        let mut is_ordinary = verdict.is_finite();
         if self.config.training.dtype == Dtype::Float16 {
+            is_ordinary |= verdict.loss.is_finite() && loss_scale.exponent > 0;
             loss_scale = loss_scale.after(verdict.is_finite());
         }
         loss_chain.append(verdict.loss);
@@ -376,6 +385,12 @@ impl Engine {
             let Some((update, gradient)) = update.zip(gradient) else { return Ok(()) };
             update::apply(&self.optimizer, update, &self.layout, tensors, &gradient)
         })?;
+        let Cursor { dataset, samples, non_finite } = self.cursor_after(step);
+        self.cursor = Cursor {
+            dataset,
+            samples: samples.saturating_add(self.config.training.global_batch_size as u64),
+            non_finite: if is_ordinary { 0 } else { non_finite + 1 },
+        };
         Ok(StepReport {
             step: step.next(),
             loss: verdict.loss,
