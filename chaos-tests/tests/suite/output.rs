@@ -47,7 +47,7 @@ fn a_given_token_is_never_printed() {
     job.stop(&["a"]);
     let mut outputs = vec![job.read("a.out")];
     // The store still knows the token.
-    let mut again = job.command("a", "a", "");
+    let mut again = job.command("a", "a", "--checkpoint.interval 7");
     job.spawn("a", again.env_remove("ELASTIC_TOKEN"));
     job.trains(&["a"]);
     outputs.push(job.read("a.out"));
