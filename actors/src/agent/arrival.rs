@@ -54,11 +54,25 @@ impl Arrival<'_> {
         node_folder: &Path,
         store: &mut Store,
     ) -> Result<Route, Error> {
-        // The group can run without the folder for a while.
-        let Ok(Some(found)) = self.find() else { return Ok(Route::Stored) };
+        let needs_folder = !stored.is_going() && !stored.checkpoints.is_empty();
+        let found = match self.find() {
+            Ok(Some(found)) => found,
+            Ok(None) if needs_folder && self.options.founds => {
+                return Err(Error::Refused(format!(
+                    "{} belongs to job {}, whose ledger is not in {}: correct checkpoint.folder, \
+                     or remove the job's node folders to start from what that folder holds",
+                    node_folder.display(),
+                    stored.spec.job,
+                    self.folder.root().display()
+                )));
+            }
+            // A running group can do without the folder for a while.
+            _ => return Ok(Route::Stored),
+        };
         let same_settings = json(&found.job.config) == json(&stored.spec.config);
         let resumes = match stored.phase {
             Phase::Finished(_) => found.era == stored.era,
+            _ if found.era > stored.era && found.has_ended => false,
             _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
         };
         if resumes && !self.policy.differs(&found.job) {

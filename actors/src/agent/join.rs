@@ -15,7 +15,7 @@ use super::{
     Error, Options, discovery,
     enter::{control, resolve},
     knocking::Knocking,
-    ledger, meeting,
+    meeting, pulse,
 };
 use crate::{clock, control_group::Founding};
 
@@ -49,6 +49,7 @@ impl Joiner<'_> {
         let (mut queue, mut pending) = (VecDeque::new(), BTreeSet::new());
         let mut requests = JoinSet::new();
         let mut refused_since = None;
+        let first_pulse = pulse::read(self.folder);
         let mut ticks = tokio::time::interval(STAGGER);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -62,11 +63,11 @@ impl Joiner<'_> {
                     discover_at = clock::now() + discovery::PAUSE;
                 }
                 if queue.is_empty() {
-                    queue = self.round(&listed).await;
+                    queue = self.round(&listed, pulse::read(self.folder) != first_pulse).await;
                 }
                 let mut next = std::iter::from_fn(|| queue.pop_front());
                 if let Some((request, is_listed)) = next.find(|(next, _)| pending.insert(*next)) {
-                    let (address, token) = (request.0, self.repinned(&self.tokens[request.1]));
+                    let (address, token) = (request.0, self.token(request.1, is_listed));
                     let (endpoint, node) = (self.endpoint.clone(), options.node.clone());
                     let (limit, sent) = (options.timeouts.join, clock::now());
                     requests.spawn(async move {
@@ -82,11 +83,7 @@ impl Joiner<'_> {
                     let Welcome { founding, voters } =
                         codec::decode(&joined.welcome).map_err(control)?;
                     let founding: Founding = codec::decode(&founding).map_err(control)?;
-                    // An old address may by now belong to another job with the same token.
-                    if is_listed || ledger::owner(self.folder) == Ok(Some(founding.job)) {
-                        return Ok(Admission { identity: joined.identity, founding, voters });
-                    }
-                    continue;
+                    return Ok(Admission { identity: joined.identity, founding, voters });
                 }
                 Err(error) => error,
             };
@@ -119,7 +116,12 @@ impl Joiner<'_> {
 
     /// The requests of one round as (address, index of the token), and whether the user listed
     /// the address. The checkpoint folder supplies the others: the listed nodes may have left.
-    async fn round(&self, listed: &[String]) -> VecDeque<((SocketAddr, usize), bool)> {
+    /// That needs a leader that writes to it, because a copy of a folder names the original's nodes.
+    async fn round(
+        &self,
+        listed: &[String],
+        has_leader: bool,
+    ) -> VecDeque<((SocketAddr, usize), bool)> {
         let mut addresses = Vec::new();
         for name in listed {
             let found = resolve(name).await;
@@ -128,8 +130,10 @@ impl Joiner<'_> {
             }
             addresses.extend(found.into_iter().map(|address| (address, true)));
         }
-        let latest = meeting::read(self.folder, &self.options.node).into_iter().take(LATEST);
-        addresses.extend(latest.map(|address| (address, false)));
+        if has_leader {
+            let latest = meeting::read(self.folder, &self.options.node).into_iter().take(LATEST);
+            addresses.extend(latest.map(|address| (address, false)));
+        }
         let mut seen = BTreeSet::from_iter(self.endpoint.local_addr());
         addresses.retain(|(address, _)| seen.insert(*address));
         let with = |token| addresses.iter().map(move |&(to, listed)| ((to, token), listed));
@@ -137,15 +141,17 @@ impl Joiner<'_> {
     }
 
     /// Each era has its own certificate authority. A token that pins an earlier one of this job
-    /// is good for the latest.
-    fn repinned(&self, token: &JoinToken) -> JoinToken {
+    /// is good for the latest. An address from the folder must have the latest in any case: it may
+    /// belong to another job by now.
+    fn token(&self, index: usize, is_listed: bool) -> JoinToken {
+        let token = &self.tokens[index];
         let records = self.folder.history().unwrap_or_default();
         let pins = records.iter().filter_map(|(_, record)| match record {
             Record::Genesis(genesis) => genesis.ca_pin.parse().ok(),
             Record::Reform { ca_pin, .. } => ca_pin.parse().ok(),
             _ => None,
         });
-        let latest = pins.skip_while(|pin| Some(*pin) != token.pin()).last();
+        let latest = pins.skip_while(|pin| is_listed && Some(*pin) != token.pin()).last();
         latest.map_or_else(|| token.clone(), |pin| token.pinned(pin))
     }
 }

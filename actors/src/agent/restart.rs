@@ -137,10 +137,18 @@ impl Settings {
     }
 }
 
+/// The latest configuration of the job in a checkpoint folder, if it can be read.
+#[must_use]
+pub fn recorded_config(folder: &Folder) -> Option<serde_json::Value> {
+    serde_json::from_str(&find(folder, None).ok()??.job.config).ok()
+}
+
 /// The job in a checkpoint folder.
 pub(super) struct Found {
     pub(super) era: Era,
     pub(super) job: Previous,
+    /// Whether that era has recorded its end.
+    pub(super) has_ended: bool,
     /// The checkpoint at which the settings last changed.
     changed_at: Option<u64>,
 }
@@ -166,13 +174,15 @@ pub(super) fn find(folder: &Folder, stored: Option<&JobState>) -> Result<Option<
     }
     let era = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
     let settings = Settings::latest(folder, &records, genesis)?;
+    let end = End::read(folder, era);
+    let has_ended = end.is_some();
     let mut job = Previous {
         config: settings.config.to_string(),
         config_digest: settings.config_digest,
         dataset: settings.dataset,
         checkpoint: None,
         finished: ledger::finished(&records),
-        divergence: End::read(folder, era).and_then(|end| Divergence::find_in(&end.failure?)),
+        divergence: end.and_then(|end| Divergence::find_in(&end.failure?)),
         is_member: stored.is_some(),
     };
     let current = stored.filter(|stored| stored.era == era);
@@ -188,7 +198,7 @@ pub(super) fn find(folder: &Folder, stored: Option<&JobState>) -> Result<Option<
         }
     }
     let changed_at = (!settings.changes.is_empty()).then_some(settings.step);
-    let mut found = Found { era, job, changed_at };
+    let mut found = Found { era, job, has_ended, changed_at };
     let usable = live(&records).into_values().rfind(|commit| found.is_usable(commit));
     found.job.checkpoint = usable.map(|commit| Step(commit.step));
     Ok(Some(found))

@@ -57,6 +57,23 @@ fn res_1_the_printed_join_line_outlives_its_first_node_and_its_era() {
 }
 
 #[test]
+fn res_1_a_copied_folder_does_not_lead_into_the_original_job() {
+    let (mut original, mut copy) = (Job::fake(), Job::fake());
+    original.start(&["a"], "a", "");
+    original.stop(&["a"]);
+    let mut cp = std::process::Command::new("cp");
+    assert!(
+        cp.arg("-a").arg(original.path("outputs")).arg(copy.path("")).status().unwrap().success()
+    );
+    original.start(&["a"], "a", "");
+    original.trains(&["a"]);
+    // The first node of its join line never comes.
+    copy.start(&["b"], "gone", "");
+    copy.trains(&["b"]);
+    assert!(original.history().of("node_admitted").all(|line| line["node"] == "a"));
+}
+
+#[test]
 fn res_1_a_failed_job_resumes_once_the_cause_is_gone() {
     let mut job = Job::fake();
     let mut command = job.command("a", "a", "--max-failures 1");
@@ -75,6 +92,7 @@ fn res_1_a_failed_job_resumes_once_the_cause_is_gone() {
 fn res_1_missing_data_a_seed_and_a_lone_step_folder_lead_to_the_same_weights() {
     let mut job = Job::real();
     assert_says(&job.run(&["a"], "--training.dataset_path nowhere", 3), "nowhere/train.tok");
+    assert_says(&job.run(&["a"], "--token short", 2), "5 characters");
     assert!(!job.path("outputs").exists(), "no job is created");
     job.run(&["a"], "--checkpoint.create_seed_checkpoint", 0);
     assert_says(&job.run(&["a"], "", 0), "resuming from step 0");
@@ -96,7 +114,13 @@ fn res_2_changed_keys_take_effect_or_are_named() {
     job.start(&["b"], "a", "--checkpoint.interval 7");
     let saved = job.stop(AB);
     assert_says(&job.read("b.out"), "not applied: checkpoint.interval is 7");
-    for key in ["training.seed", "optimizer.lr", "training.steps", "checkpoint.load_step"] {
+    for key in [
+        "training.seed",
+        "optimizer.lr",
+        "training.steps",
+        "checkpoint.load_step",
+        "checkpoint.folder",
+    ] {
         assert_says(&job.run(&["a"], &format!("--{key} 1"), 2), key);
     }
     let flags = "--checkpoint.interval 70 --checkpoint.keep_latest_k 0 --min-nodes 2";
@@ -113,6 +137,7 @@ fn res_2_changed_keys_take_effect_or_are_named() {
 fn res_2_more_steps_extend_a_finished_job() {
     let mut job = Job::fake();
     job.run(AB, "--min-nodes 2 --training.steps 30", 0);
+    assert_says(&job.run(AB, "--min-nodes 2 --training.steps 30", 0), "finished: step 30");
     job.run(AB, "--min-nodes 2", 0);
     assert_eq!((job.steps("b").len(), &job.digest("b")), (400, &quiet().state));
 }

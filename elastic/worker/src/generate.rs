@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use dcp::{Dir, Folder, folder::Record};
+use dcp::{Dir, Folder};
 use elastic::{
     config::{Config, schema::MaskType},
     tokenizer::Tokenizer,
@@ -119,8 +119,5 @@ fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String
 fn recorded(checkpoint: &Path) -> Option<Config> {
     let checkpoint = checkpoint.canonicalize().ok()?;
     let folder = Folder::look(Dir::at(checkpoint.parent()?).ok()?);
-    match folder.records().ok()?.into_iter().next()? {
-        (_, Record::Genesis(genesis)) => serde_json::from_value(genesis.config).ok(),
-        _ => None,
-    }
+    serde_json::from_value(actors::agent::restart::recorded_config(&folder)?).ok()
 }

@@ -1,8 +1,8 @@
 //! The training state of one rank: its shard of the float32 master weights and of both moments,
 //! on the device. No collective writes to it, so a failed generation cannot damage it.
 
-pub mod digest;
 pub(crate) mod cursor;
+pub mod digest;
 pub(crate) mod gather;
 mod initial;
 mod load;

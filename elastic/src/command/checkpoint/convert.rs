@@ -9,7 +9,6 @@ use dcp::convert::{
     hugging_face::{self as hf, Family},
     to_dcp, to_safetensors, to_safetensors_folder, to_torch,
 };
-use dcp::folder::Record;
 use dcp::value::shown;
 use dcp::{Checkpoint, Dir, Dtype, Folder};
 
@@ -166,11 +165,8 @@ pub(super) fn to_hf(args: &ToHfArgs, progress: convert::Progress<'_>) -> Result<
 /// The job that saved a checkpoint, as its ledger tells it.
 fn job(checkpoint: &Path) -> Option<Config> {
     let root = whole(checkpoint).ok()?.parent()?.to_owned();
-    let records = Folder::look(Dir::at(&root).ok()?).records().ok()?;
-    match records.into_iter().next() {
-        Some((_, Record::Genesis(genesis))) => serde_json::from_value(genesis.config).ok(),
-        _ => None,
-    }
+    let folder = Folder::look(Dir::at(&root).ok()?);
+    serde_json::from_value(actors::agent::restart::recorded_config(&folder)?).ok()
 }
 
 fn from_hf(args: &FromHfArgs, progress: convert::Progress<'_>) -> Result<Report, Error> {

@@ -35,7 +35,7 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), Str
         return move_aside(config);
     }
     let until = Instant::now() + timeouts.join * 6;
-    while !options.founds && !is_running(config, join)? {
+    while !options.founds && !is_alive(config, join)? {
         if Instant::now() > until {
             return Err(format!(
                 "--fresh: the first node of --join {} has not started the new job: start it, then \
@@ -69,11 +69,16 @@ fn running(config: &Config) -> String {
     )
 }
 
-/// Whether an agent holds a store, listens at an address of `join`, or writes heartbeats.
+/// Only the node that moves folders probes locks: a probe could fail an agent that is starting.
 fn is_running(config: &Config, join: &[String]) -> Result<bool, String> {
-    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
     let mut stores = fs::read_dir(nodes(config)).into_iter().flatten().flatten();
-    if stores.any(|node| restart::is_in_use(&node.path())) || anybody_listens(join, &timeouts) {
+    Ok(stores.any(|node| restart::is_in_use(&node.path())) || is_alive(config, join)?)
+}
+
+/// Whether an agent listens at an address of `join`, or a leader writes heartbeats.
+fn is_alive(config: &Config, join: &[String]) -> Result<bool, String> {
+    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    if anybody_listens(join, &timeouts) {
         return Ok(true);
     }
     let folder = folder(config)?;

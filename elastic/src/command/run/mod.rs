@@ -23,6 +23,7 @@ use std::{
 
 use actors::agent::{Error as AgentError, Options, Outcome, Proposal, Script};
 use job::NodeId;
+use transport::control::JoinToken;
 
 pub(crate) use fresh::start_anew;
 
@@ -59,6 +60,9 @@ pub(super) fn run(args: RunArgs) -> Exit {
     }
     if let Err(why) = resolved.config.check_encryption() {
         return fail(Exit::Usage, &why);
+    }
+    if let Some(Err(error)) = args.token.as_deref().map(str::parse::<JoinToken>) {
+        return fail(Exit::Usage, &error);
     }
     match args.standalone {
         Some(nodes) => standalone(&args, &resolved.config, nodes),
@@ -257,8 +261,10 @@ fn scraped(config: &Config) -> Result<Option<tokio::net::TcpListener>, String> {
 /// What another node gives, up to where it joins: the same configuration.
 fn command_line(args: &RunArgs) -> String {
     let config = args.config.as_ref().map(|path| path.display().to_string());
+    // Machines may differ in their number of GPUs.
+    let keys = RunArgs { nproc_per_node: None, ..args.clone() }.keys();
     let words = ["elastic", "run"].into_iter();
-    let words = words.chain(config.as_deref()).chain(args.overrides.iter().map(String::as_str));
+    let words = words.chain(config.as_deref()).chain(keys.iter().map(String::as_str));
     // Fails only for a zero byte, which no argument has.
     shlex::try_join(words).unwrap_or_else(|_| "elastic run".into())
 }
