@@ -15,7 +15,11 @@ pub fn now() -> Duration {
 /// [`now`] in microseconds.
 #[must_use]
 pub fn now_micros() -> u64 {
-    u64::try_from(now().as_micros()).unwrap_or(u64::MAX)
+    micros(now())
+}
+
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Wall time, for records that people read and for the expiry of join tokens.

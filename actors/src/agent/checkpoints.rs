@@ -144,16 +144,35 @@ impl From<FolderError> for Doubt {
     }
 }
 
-/// Reads a committed checkpoint through; a damaged one is moved out of the way.
-///
-/// # Errors
-/// Says what is wrong with it, or that it could not be read.
-pub fn verify(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<(), Doubt> {
+pub(super) fn ensure_published(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+) -> Result<(), Doubt> {
     let commit = commit_of(step, record).map_err(Doubt::Damaged)?;
     if !folder.holds(&commit)? {
         write_record(folder, record.era, &commit).map_err(Doubt::Unread)?;
         folder.publish(&commit)?;
     }
+    Ok(())
+}
+
+/// Compares the record's files with their digests, and returns their number.
+pub(super) fn check_files(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+) -> Result<usize, String> {
+    let commit = commit_of(step, record)?;
+    folder.check_files(&commit).map(|()| commit.files.len()).map_err(|error| error.to_string())
+}
+
+/// Reads a committed checkpoint through; a damaged one is moved out of the way.
+///
+/// # Errors
+/// Says what is wrong with it, or that it could not be read.
+pub fn verify(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<(), Doubt> {
+    ensure_published(folder, step, record)?;
     // What was sound once may be damaged by now.
     folder.forget();
     let newest = folder.newest()?;

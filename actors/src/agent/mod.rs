@@ -1,32 +1,32 @@
 //! An agent: the one process of a node that is a member of the control group,
 //! supervises the node's workers, and leads the job when the group elects it.
 //!
-//! [`run`] is the whole agent. The `NodeAgent` actor holds the node's state and
-//! reconciles its workers to the committed facts; `duty` is what it does while it
-//! leads; what it keeps for that and decides is `job::leader`'s.
+//! [`run`] is the whole agent. `core` holds its state and makes its decisions, without I/O. The
+//! `NodeAgent` actor feeds the core and performs its effects, and supervises a `WorkerProcess`
+//! actor for each worker.
 
 mod admin;
-mod asked;
 pub mod checkpoints;
+#[doc(hidden)]
+pub mod core;
 mod discovery;
-mod duty;
-mod ending;
 mod enter;
 mod home;
 mod knocking;
 pub mod ledger;
+mod links;
 mod meeting;
 mod node_agent;
 mod oom;
-mod peers;
+mod processes;
 mod pulse;
 mod reforming;
-mod slots;
 mod spawner;
+#[doc(hidden)]
+pub mod storage;
 mod tokens;
 mod voice;
 mod worker_process;
-mod workers;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 

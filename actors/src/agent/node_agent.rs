@@ -1,100 +1,69 @@
-//! The actor that holds a node's state. It reconciles: workers to the committed
-//! plan, links to the known nodes, and, while it leads, the job to what it hears.
+//! The actor that drives the agent core: it feeds it inputs and performs its effects.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use job::{
-    Incarnation, StoreId, WorkerId,
-    command::Event,
-    leader::Leader,
-    plan::WorkerRef,
-    state::{JobState, Node, Phase},
-    witness::Witness,
+use job::{WorkerId, codec, command::Event, state::JobState};
+use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
+use tokio::{
+    sync::{Mutex, mpsc, oneshot, watch},
+    task::JoinHandle,
 };
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
-use tokio::sync::{Mutex, mpsc, oneshot};
-use transport::control::{Control, Lane, LinkEvent, Peer, TurnedAway};
+use transport::control::{Control, Lane, LinkEvent, TurnedAway};
 
 use super::{
     Ended, Error, Notice, Options, Outcome, Wish, admin,
-    asked::Asked,
-    discovery,
-    duty::Done,
-    ending::Ending,
+    core::{Agent, Effect, Identity, Input, Record, Setup, WorkerEvent},
     enter::Entered,
-    slots::Slots,
+    links::Links,
+    processes::{self, Processes},
+    reforming,
+    storage::TaskResult,
     tokens::Gatekeeper,
-    worker_process::{Handle as WorkerHandle, Heard},
+    voice::Replies,
+    worker_process::Handle as WorkerHandle,
 };
 use crate::{
     clock,
-    control_group::{Applied, Handle as Group, Role, Snapshot},
+    control_group::{Applied, Handle as Group, Snapshot},
     observer::{Place, Recorder},
 };
 
-pub(super) struct NodeAgent;
+struct NodeAgent;
 
 pub(super) enum Message {
+    Core(Input),
     Link(LinkEvent),
     Applied(Arc<Applied<Event>>),
     /// The Raft member's status changed.
     Status,
-    Worker(WorkerId, Heard),
-    Spawned(u32, WorkerId, Result<WorkerHandle, String>),
     Tick,
-    /// Everything that was under way is heard: decide.
-    Decide,
-    Wish(Wish),
+    /// Comes before the worker's events.
+    Spawned(WorkerId, WorkerHandle),
+    Worker(WorkerId, WorkerEvent),
+    /// A child actor stopped, or failed with this error.
+    ActorEnded(ActorId, Option<String>),
     Admin(admin::Request, oneshot::Sender<admin::Response>),
-    Done(Done),
+    Discovered(Result<Vec<String>, String>),
+    /// A background task panicked, so its result will never come.
+    Panicked(String),
 }
 
-pub(super) struct State {
-    pub(super) options: Options,
-    pub(super) store: StoreId,
-    pub(super) boot: u64,
-    pub(super) address: std::net::SocketAddr,
-    pub(super) control: Control,
-    pub(super) group: Group<JobState>,
-    pub(super) job: Arc<Snapshot<JobState>>,
-    pub(super) slots: Slots,
-    pub(super) linked: BTreeMap<StoreId, Peer>,
-    pub(super) seeds: Vec<String>,
-    /// When the discovery script is asked the next time.
-    pub(super) next_ask: Duration,
-    pub(super) gate: Gatekeeper,
-    /// What people wait for.
-    pub(super) asked: Vec<Asked>,
-    pub(super) dialled: BTreeMap<String, Duration>,
-    /// Nodes that a person was told about: they run another release.
-    pub(super) other_releases: BTreeSet<std::net::SocketAddr>,
-    /// Process starts that are certainly dead (LS-2).
-    pub(super) dead: BTreeSet<(StoreId, u64)>,
-    /// A beat is due once what is in the mailbox was heard.
-    pub(super) beating: bool,
-    pub(super) leader: Option<Leader>,
-    /// A decision is due once what is in the mailbox was heard.
-    pub(super) deciding: bool,
-    pub(super) lease_until: u64,
-    pub(super) checkpoints: Arc<dcp::Folder>,
-    pub(super) recorder: Recorder,
-    /// Who had been turned away when that was last recorded, and when that was.
-    turned: (TurnedAway, Duration),
-    pub(super) notices: mpsc::Sender<Notice>,
-    pub(super) witness: Witness,
-    /// Where others can be met, while no quorum answers: they left word, or whoever let
-    /// this node in said so.
-    pub(super) met: Vec<std::net::SocketAddr>,
-    pub(super) waiting: Option<String>,
-    pub(super) leaving: bool,
-    pub(super) stop_job: bool,
-    pub(super) next_tick: Duration,
-    pub(super) ending: Option<Ending>,
-    pub(super) ended: Option<oneshot::Sender<Option<Ended>>>,
+struct State {
+    core: Agent,
+    options: Options,
+    control: Control,
+    group: Group<JobState>,
+    committed: watch::Receiver<Arc<Snapshot<JobState>>>,
+    checkpoints: Arc<dcp::Folder>,
+    links: Links,
+    processes: Processes,
+    gate: Gatekeeper,
+    replies: Replies,
+    recorder: Recorder,
+    /// The counts of rejected peers that were recorded last, and when.
+    rejected: (TurnedAway, Duration),
+    notices: mpsc::Sender<Notice>,
+    ended: Option<oneshot::Sender<Option<Ended>>>,
 }
 
 /// Starts the actor and everything that feeds it; returns when it ended. None
@@ -127,41 +96,31 @@ pub(super) async fn serve(
     let recorder = Recorder::open(&folder, options.node.clone()).map_err(file)?;
     let (ended, end) = oneshot::channel();
     let beat = options.timeouts.beat;
-    let job = group.state().borrow().clone();
-    let admin_folder = folder.clone();
+    let mut committed = group.state();
+    let (node, slots, pid) = (options.node.clone(), options.slots, std::process::id());
+    let setup = Setup {
+        me: Identity { node, store, boot, address, slots, pid },
+        timeouts: options.timeouts,
+        job: Arc::new(committed.borrow_and_update().state.clone()),
+        raft: group.status().borrow().clone(),
+        recorded: recorder.newest(),
+        entropy,
+    };
     let state = State {
-        slots: Slots::new(options.slots),
-        store,
-        boot,
-        address,
+        core: Agent::new(setup, clock::moment()),
+        options,
         control: control.clone(),
         group: group.clone(),
-        job,
-        linked: BTreeMap::new(),
-        seeds,
-        next_ask: clock::now() + discovery::PAUSE,
-        gate,
-        asked: Vec::new(),
-        dialled: BTreeMap::new(),
-        other_releases: BTreeSet::new(),
-        dead: BTreeSet::new(),
-        beating: false,
-        leader: None,
-        deciding: false,
-        lease_until: 0,
+        committed,
         checkpoints,
+        links: Links::new(seeds, met),
+        processes: Processes::default(),
+        gate,
+        replies: Replies::default(),
         recorder,
-        turned: (TurnedAway::default(), Duration::ZERO),
+        rejected: (TurnedAway::default(), Duration::ZERO),
         notices,
-        witness: Witness::new(clock::now()),
-        met,
-        waiting: None,
-        leaving: false,
-        stop_job: false,
-        next_tick: clock::now(),
-        ending: None,
         ended: Some(ended),
-        options,
     };
     let name = format!("agent of {}", state.options.node);
     let (agent, task) = Actor::spawn(None, NodeAgent, state)
@@ -223,13 +182,13 @@ pub(super) async fn serve(
     let mailbox = agent.clone();
     feeders.spawn(async move {
         while let Some(wish) = wishes.lock().await.recv().await {
-            if mailbox.send_message(Message::Wish(wish)).is_err() {
+            if mailbox.send_message(Message::Core(Input::Wish(wish))).is_err() {
                 return;
             }
         }
     });
     let mailbox = agent.clone();
-    feeders.spawn(admin::serve(admin_folder, move |request, reply| {
+    feeders.spawn(admin::serve(folder, move |request, reply| {
         mailbox.send_message(Message::Admin(request, reply)).is_ok()
     }));
 
@@ -239,7 +198,11 @@ pub(super) async fn serve(
     feeders.shutdown().await;
     group.stop().await;
     control.close(Duration::from_millis(300)).await;
-    result.map_err(|_| Error::Control(format!("the {name} failed")))
+    // The actor failed, which killed its workers. The job recovers as from the loss of the node.
+    Ok(result.unwrap_or_else(|_| {
+        let outcome = Outcome::Fenced("its agent panicked".into());
+        Some(Ended { outcome, state: None, speaks: false })
+    }))
 }
 
 impl Actor for NodeAgent {
@@ -261,219 +224,197 @@ impl Actor for NodeAgent {
         message: Message,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        match message {
-            Message::Link(event) => state.link(&myself, event),
-            Message::Applied(entry) => state.applied(&myself, &entry),
-            Message::Status => state.status(&myself),
-            Message::Worker(worker, heard) => state.worker(&myself, worker, heard),
-            Message::Spawned(slot, worker, started) => state.spawned(slot, worker, started),
-            Message::Tick => state.tick(&myself),
-            Message::Decide => {
-                if std::mem::take(&mut state.beating) {
-                    state.beat(&myself);
-                }
-                state.deciding = false;
-                state.decide(&myself);
-            }
-            Message::Wish(wish) => state.wish(&myself, wish),
-            Message::Admin(request, reply) => state.admin(&myself, request, reply),
-            Message::Done(done) => state.done(&myself, done),
+        state.catch_up(&myself);
+        let maintains = matches!(message, Message::Tick | Message::Applied(_));
+        if let Some(input) = state.input(&myself, message)? {
+            state.feed(&myself, input);
+        }
+        if maintains && !state.core.is_exiting() {
+            state.maintain(&myself);
         }
         Ok(())
     }
 
     async fn handle_supervisor_evt(
         &self,
-        _: ActorRef<Message>,
+        myself: ActorRef<Message>,
         event: SupervisionEvent,
-        state: &mut State,
+        _: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        if let SupervisionEvent::ActorFailed(_, error) = event {
-            state.notice(Notice::Warning(format!("a worker's supervisor failed: {error}")));
-        }
+        queue_supervision(&myself, event);
         Ok(())
     }
 }
 
+/// Supervision events overtake messages, so a child's end is queued behind what it has sent.
+pub(super) fn queue_supervision(agent: &ActorRef<Message>, event: SupervisionEvent) {
+    let (child, failure) = match event {
+        SupervisionEvent::ActorFailed(child, error) => (child, Some(error.to_string())),
+        SupervisionEvent::ActorTerminated(child, ..) => (child, None),
+        _ => return,
+    };
+    let _ = agent.send_message(Message::ActorEnded(child.get_id(), failure));
+}
+
 impl State {
-    pub(super) fn job(&self) -> &JobState {
-        &self.job.state
-    }
-
-    pub(super) fn notice(&self, notice: Notice) {
-        // A watcher that does not keep up misses lines, the job goes on.
-        let _ = self.notices.try_send(notice);
-    }
-
-    pub(super) fn shared_state(&self) -> Arc<JobState> {
-        Arc::new(self.job.state.clone())
-    }
-
-    /// This process start as the group knows it.
-    pub(super) fn myself(&self) -> Option<&Node> {
-        self.job().nodes.get(&self.options.node).filter(|node| node.boot == self.boot)
-    }
-
-    pub(super) fn incarnation(&self) -> Option<Incarnation> {
-        self.myself().map(|node| node.incarnation)
-    }
-
-    /// Whether it is for this node to speak of the job's end: rank 0 of the newest
-    /// plan is its own, of whichever process start, since one node speaks also of a
-    /// job that ended before it started; or nobody has rank 0 and it leads.
-    pub(super) fn speaks(&self) -> bool {
-        let job = self.job();
-        let first = job.plan.as_ref().and_then(|plan| plan.members.first());
-        let first = first.map(|first| &first.worker.node);
-        match first.filter(|name| job.nodes.get(name).is_some_and(Node::is_live)) {
-            Some(name) => *name == self.options.node || (self.leads() && self.linked.is_empty()),
-            None => self.leads(),
+    fn catch_up(&mut self, myself: &ActorRef<Message>) {
+        if self.committed.has_changed().unwrap_or(false) {
+            let snapshot = Arc::clone(&self.committed.borrow_and_update());
+            let generation = snapshot.state.plan.as_ref().map(|plan| plan.generation);
+            Place::change(|place| place.generation = generation);
+            // Before the core answers a request for a token.
+            self.gate.keep(&self.control, &snapshot.state, clock::timestamp());
+            self.feed(myself, Input::State(Arc::new(snapshot.state.clone())));
         }
     }
 
-    pub(super) fn leads(&self) -> bool {
-        self.leader.is_some()
-    }
-
-    /// Takes up the newest committed state.
-    pub(super) fn catch_up(&mut self) {
-        self.job = self.group.state().borrow().clone();
-        let generation = self.job().plan.as_ref().map(|plan| plan.generation);
-        Place::change(|place| place.generation = generation);
-    }
-
-    pub(super) fn applied(&mut self, myself: &ActorRef<Message>, entry: &Applied<Event>) {
-        self.catch_up();
-        if let Applied::Events { index, events } = entry {
-            let (era, state) = (self.job().era, self.shared_state());
-            for event in events {
-                self.recorder.event(era, *index, event);
-                if let Some(leader) = &mut self.leader {
-                    leader.applied(event, clock::moment());
+    fn input(
+        &mut self,
+        myself: &ActorRef<Message>,
+        message: Message,
+    ) -> Result<Option<Input>, String> {
+        Ok(match message {
+            Message::Core(input) => {
+                if let Input::Storage(TaskResult::Looked { peers, .. }) = &input {
+                    self.links.hints.clone_from(peers);
                 }
-                let notice = Notice::Event {
-                    event: event.clone(),
-                    state: Arc::clone(&state),
-                    leads: self.leads(),
-                };
-                self.notice(notice);
-                self.duty_after(myself, event);
+                Some(input)
             }
-        }
-        self.keep_gate();
-        self.answer_asked();
-        self.reconcile(myself);
-        self.decide(myself);
+            Message::Link(event) => self.links.on_event(event, &self.notices),
+            Message::Applied(entry) => Some(match &*entry {
+                Applied::Events { index, events } => Input::Applied(*index, events.clone()),
+                Applied::Restored { index } => Input::Applied(*index, Vec::new()),
+            }),
+            Message::Status => Some(Input::RaftStatus(self.group.status().borrow().clone())),
+            Message::Tick => Some(Input::Tick),
+            Message::Worker(worker, event) => Some(Input::Worker(worker, event)),
+            Message::Admin(request, reply) => {
+                self.replies.on_request(&self.core, &self.gate, request, reply)
+            }
+            Message::Spawned(worker, handle) => {
+                self.processes.insert(worker, handle);
+                None
+            }
+            Message::ActorEnded(actor, failure) => {
+                self.processes.on_actor_ended(actor, failure, myself);
+                None
+            }
+            Message::Discovered(hosts) => {
+                self.links.on_discovered(hosts);
+                None
+            }
+            Message::Panicked(why) => return Err(why),
+        })
     }
 
-    pub(super) fn status(&mut self, myself: &ActorRef<Message>) {
-        let status = self.group.status().borrow().clone();
-        if let Some(failure) = &status.failure {
-            let why = format!("the Raft member on this node failed: {failure}");
-            self.leader = None;
-            // What is wrong with this node is no failure of the job while others live.
-            let others = self.job().live_nodes().any(|(name, _)| *name != self.options.node);
-            let outcome = if others {
-                self.notice(Notice::Warning(why));
-                Outcome::Fenced("its Raft member failed".into())
-            } else {
-                Outcome::Failed(why, false)
-            };
-            return self.end(myself, outcome);
-        }
-        match (status.role == Role::Leader, self.leads()) {
-            (true, false) => {
-                tracing::info!(term = status.term, "this node leads the job");
-                self.leader = Some(Leader::new(self.options.node.clone(), clock::moment()));
-                self.take_over(myself);
-                self.beat(myself);
-            }
-            (false, true) => {
-                tracing::info!(term = status.term, "this node leads the job no more");
-                self.leader = None;
-            }
-            _ => {}
-        }
-        self.finish_ending();
-    }
-
-    pub(super) fn tick(&mut self, myself: &ActorRef<Message>) {
-        let now = clock::now();
-        let late = self.options.timeouts.is_late(self.next_tick, now);
-        if now.saturating_sub(self.next_tick) > self.options.timeouts.lease {
-            self.witness.woke(now);
-        }
-        self.next_tick = now + self.options.timeouts.beat;
-        if self.ending.is_some() {
-            self.finish_ending();
-            return;
-        }
-        if let Some(leader) = &mut self.leader {
-            leader.ticked(late);
-        }
-        match late {
-            true => self.slots.excuse(),
-            false => self.reap_silent_workers(),
-        }
-        self.catch_up();
-        self.reconcile(myself);
-        self.keep_gate();
-        self.answer_asked();
-        self.ask_again(myself);
-        self.end_unheard(myself);
-        self.watch_ledger(myself);
-        self.discover(myself);
-        self.beat(myself);
-        self.decide(myself);
-        self.group_membership(myself);
-        self.record_turned_away();
-    }
-
-    /// At most once a second: a flood of strangers must not become one of records.
-    fn record_turned_away(&mut self) {
-        let (known, since) = self.turned;
-        let now = clock::now();
-        let turned = self.control.turned_away();
-        if turned != known && now.saturating_sub(since) >= Duration::from_secs(1) {
-            self.turned = (turned, now);
-            self.recorder.turned_away("control", &turned.kinds());
+    fn feed(&mut self, myself: &ActorRef<Message>, input: Input) {
+        for effect in self.core.handle(input, clock::moment()) {
+            self.perform(myself, effect);
         }
     }
 
-    pub(super) fn reconcile(&mut self, myself: &ActorRef<Message>) {
-        if self.ending.is_some() {
-            return;
-        }
-        let job = Arc::clone(&self.job);
-        let job = &job.state;
-        let incarnation = self.incarnation();
-        let node = self.options.node.clone();
-        self.slots.reconcile(job, |worker| {
-            Some(WorkerRef { node: node.clone(), incarnation: incarnation?, worker })
-        });
-        match &job.phase {
-            Phase::Finished(_) => self.end(myself, Outcome::Finished),
-            Phase::Stopped if self.myself().is_some() => self.end(myself, Outcome::Stopped),
-            Phase::Failed { why, final_ } if *final_ || self.myself().is_some() => {
-                self.end(myself, Outcome::Failed(why.clone(), *final_));
+    /// Never blocks. A full lane or notice queue drops the message.
+    fn perform(&mut self, myself: &ActorRef<Message>, effect: Effect) {
+        match effect {
+            Effect::Send(peer, message) => {
+                _ = self.control.send(peer, Lane::Control, codec::encode(&message).into())
             }
-            _ => {
-                let gone = match job.nodes.get(&node) {
-                    Some(me) if me.boot == self.boot => {
-                        me.fenced().map(|(cause, refused)| (cause.to_owned(), refused))
-                    }
-                    Some(other) if self.was_admitted(other) => {
-                        Some(("another process joined with this node's id".into(), false))
-                    }
-                    _ => None,
-                };
-                match gone {
-                    Some((cause, refused)) => self.gone(myself, cause, refused),
-                    None if self.is_overtaken() => {}
-                    None => self.fill_slots(myself),
+            Effect::Flush => _ = myself.send_message(Message::Core(Input::Flushed)),
+            Effect::Raft(call) => {
+                if let Some(pending) = call.start(&self.group) {
+                    forward(
+                        myself,
+                        tokio::spawn(async { Message::Core(Input::Raft(pending.await)) }),
+                    );
                 }
             }
+            Effect::Storage(task) => {
+                let folder = Arc::clone(&self.checkpoints);
+                offload(myself, move || Message::Core(Input::Storage(task.run(&*folder))));
+            }
+            Effect::Spawn { worker, slot } => {
+                processes::spawn(&self.options, &self.core, worker, slot, myself.clone())
+            }
+            Effect::Tell(worker, message) => {
+                if let Some(process) = self.processes.get(worker) {
+                    process.send(message);
+                }
+            }
+            Effect::Kill(worker) => {
+                self.processes.get(worker).into_iter().for_each(WorkerHandle::kill)
+            }
+            Effect::BeginEra(era) => {
+                let (folder, options) = (Arc::clone(&self.checkpoints), self.options.clone());
+                let address = self.core.me().address;
+                offload(myself, move || {
+                    Message::Core(Input::EraChanged(reforming::begin(
+                        &era, &folder, &options, address,
+                    )))
+                });
+            }
+            Effect::EnterEra(begun) => {
+                let ask = reforming::Ask::new(
+                    begun,
+                    self.links.hints.clone(),
+                    &self.options,
+                    self.core.job(),
+                );
+                let control = self.control.clone();
+                let enter =
+                    async move { Message::Core(Input::EraChanged(ask.enter(&control).await)) };
+                forward(myself, tokio::spawn(enter));
+            }
+            Effect::Reply(id, result) => self.replies.answer(id, result),
+            Effect::Notice(notice) => _ = self.notices.try_send(notice),
+            Effect::Record(Record::Event(era, index, event)) => {
+                self.recorder.event(era, index, &event)
+            }
+            Effect::Record(Record::Step(rank, progress)) => self.recorder.step(rank, &progress),
+            Effect::Record(Record::Broke(broken)) => self.recorder.broke(&broken),
+            Effect::Record(Record::Rejected(counts)) => {
+                self.recorder.turned_away("tensors", &counts)
+            }
+            Effect::Exit(ended) => _ = self.ended.take().map(|sender| sender.send(ended)),
         }
-        self.dial();
     }
+
+    /// Upkeep of the control endpoint.
+    fn maintain(&mut self, myself: &ActorRef<Message>) {
+        self.gate.keep(&self.control, self.core.job(), clock::timestamp());
+        self.links.dial(&self.core, &self.control, self.options.timeouts.beat * 2);
+        if let Some(script) =
+            self.options.discovery.clone().filter(|_| self.links.begin_discovery())
+        {
+            offload(myself, move || Message::Discovered(script.addresses()));
+        }
+        // At most once a second, so that a flood of connections is no flood of records.
+        let ((recorded, at), now) = (self.rejected, clock::now());
+        let rejected = self.control.turned_away();
+        if rejected != recorded && now.saturating_sub(at) >= Duration::from_secs(1) {
+            self.rejected = (rejected, now);
+            self.recorder.turned_away("control", &rejected.kinds());
+        }
+    }
+}
+
+fn offload(agent: &ActorRef<Message>, work: impl FnOnce() -> Message + Send + 'static) {
+    forward(agent, tokio::task::spawn_blocking(work));
+}
+
+/// Sends a task's result, or its panic, to the actor.
+fn forward(agent: &ActorRef<Message>, task: JoinHandle<Message>) {
+    let agent = agent.clone();
+    tokio::spawn(async move {
+        let message = task.await.unwrap_or_else(|error| Message::Panicked(error.to_string()));
+        let _ = agent.send_message(message);
+    });
+}
+
+/// A fresh secret from the operating system.
+fn entropy() -> [u8; 32] {
+    let (a, b) = (uuid::Uuid::new_v4(), uuid::Uuid::new_v4());
+    let mut key = [0; 32];
+    key[..16].copy_from_slice(a.as_bytes());
+    key[16..].copy_from_slice(b.as_bytes());
+    key
 }

@@ -107,6 +107,11 @@ fn prepare_child(socket: i32, memory: i32, parent: u32) -> io::Result<()> {
         if libc::getppid() as u32 != parent {
             libc::_exit(1);
         }
+        // STOP-1: schedulers and terminals signal every process of a job. The agent needs its
+        // workers to save, and ends them itself.
+        for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
+            libc::signal(signal, libc::SIG_IGN);
+        }
         // Workers compute; their agents must answer beats in time. Refusal is harmless.
         libc::nice(WORKER_NICE);
     }

@@ -8,15 +8,10 @@ use job::{
     plan::Timestamp,
     state::JobState,
 };
-use ractor::ActorRef;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use transport::control::{Authority, Control, JoinAsk, JoinGate, JoinToken};
 
-use super::{
-    admin::{Response, TokenLine, TokenRequest},
-    asked::Wanted,
-    node_agent::{Message, State},
-};
+use super::admin::{Response, TokenLine, TokenRequest};
 use crate::clock;
 
 /// Keeps an endpoint's gate to the tokens that are valid now.
@@ -44,46 +39,43 @@ impl Gatekeeper {
         control.set_gate((!tokens.is_empty()).then_some(JoinGate { tokens, authority, asks }));
         self.open = open;
     }
-}
 
-impl State {
+    /// The change that a request asks for and the answer once it is committed, or the response.
     pub(super) fn token_asked(
-        &mut self,
-        myself: &ActorRef<Message>,
+        &self,
+        job: &JobState,
         request: TokenRequest,
-        reply: oneshot::Sender<Response>,
-    ) {
-        let asked = match request {
-            TokenRequest::List => Err(Response::Tokens(self.token_lines())),
-            TokenRequest::Create { ttl_s } => self.new_token(ttl_s),
-            TokenRequest::Revoke { id } if self.job().tokens.contains_key(&id) => {
+    ) -> Result<(TokenChange, String), Response> {
+        match request {
+            TokenRequest::List => Err(Response::Tokens(Self::token_lines(job))),
+            TokenRequest::Create { ttl_s } => self.new_token(job, ttl_s),
+            TokenRequest::Revoke { id } if job.tokens.contains_key(&id) => {
                 let answer =
                     format!("token {id} is revoked; nodes that joined with it stay in the job");
                 Ok((TokenChange::Revoke { id }, answer))
             }
             TokenRequest::Revoke { id } => {
-                let known: Vec<&str> = self.job().tokens.keys().map(String::as_str).collect();
+                let known: Vec<&str> = job.tokens.keys().map(String::as_str).collect();
                 let known = known.join(", ");
                 Err(Response::Refused(format!(
                     "there is no token {id}; the existing tokens are: {known}"
                 )))
             }
-        };
-        match asked {
-            Ok((change, answer)) => self.ask_group(myself, Wanted::Tokens(change), answer, reply),
-            // A person who went away needs no answer.
-            Err(response) => drop(reply.send(response)),
         }
     }
 
-    fn new_token(&self, ttl_s: Option<u64>) -> Result<(TokenChange, String), Response> {
-        if self.job().tokens.len() >= MOST_TOKENS {
+    fn new_token(
+        &self,
+        job: &JobState,
+        ttl_s: Option<u64>,
+    ) -> Result<(TokenChange, String), Response> {
+        if job.tokens.len() >= MOST_TOKENS {
             let why = format!("there are {MOST_TOKENS} tokens already: revoke one");
             return Err(Response::Refused(why));
         }
         let made = JoinToken::generate(None);
         let token = made.map_err(|error| Response::Refused(error.to_string()))?;
-        let pinned = token.pinned(self.gate.authority.fingerprint()).to_string();
+        let pinned = token.pinned(self.authority.fingerprint()).to_string();
         let now = clock::timestamp();
         let expires =
             ttl_s.map(|ttl| Timestamp(now.0.saturating_add(ttl.saturating_mul(1_000_000))));
@@ -92,7 +84,7 @@ impl State {
         Ok((TokenChange::Add { id, token }, pinned))
     }
 
-    fn token_lines(&self) -> Vec<TokenLine> {
+    fn token_lines(job: &JobState) -> Vec<TokenLine> {
         let now = clock::timestamp();
         let line = |(id, token): (&String, &TokenRecord)| TokenLine {
             id: id.clone(),
@@ -100,13 +92,7 @@ impl State {
             expires: token.expires,
             valid: token.is_valid(now),
         };
-        self.job().tokens.iter().map(line).collect()
-    }
-
-    /// Opens and closes the gate.
-    pub(super) fn keep_gate(&mut self) {
-        let job = Arc::clone(&self.job);
-        self.gate.keep(&self.control, &job.state, clock::timestamp());
+        job.tokens.iter().map(line).collect()
     }
 }
 

@@ -1,94 +1,106 @@
-//! Answers to people who ask this node.
+//! Answers requests on the admin socket.
 
 use std::collections::BTreeMap;
 
 use job::{NodeId, state::JobState};
-use ractor::ActorRef;
 use tokio::sync::oneshot;
 
 use super::{
+    Wish,
     admin::{Request, Response, Status, WorkerStatus},
-    asked::Wanted,
-    node_agent::{Message, State},
+    core::{self, Agent, Input},
+    tokens::Gatekeeper,
 };
 use crate::{clock, observer::tokens_per_s};
 
-impl State {
-    pub(super) fn admin(
+/// Requests that wait for a commit, each with its answer. A client may be gone by then.
+#[derive(Default)]
+pub(super) struct Replies {
+    pending: BTreeMap<u64, (String, oneshot::Sender<Response>)>,
+    last_id: u64,
+}
+
+impl Replies {
+    pub(super) fn on_request(
         &mut self,
-        myself: &ActorRef<Message>,
+        agent: &Agent,
+        gate: &Gatekeeper,
         request: Request,
         reply: oneshot::Sender<Response>,
-    ) {
-        let response = match request {
-            Request::Status => Response::Status(Box::new(self.status_for_people())),
-            Request::Drain { node } => match self.job().nodes.get(&node) {
-                Some(known) if known.is_live() => {
-                    let answer = format!("node {node} will leave after the step in progress");
-                    let wanted = Wanted::Leave(node, known.incarnation);
-                    return self.ask_group(myself, wanted, answer, reply);
-                }
-                _ => Response::Refused(format!(
-                    "node {node} is not a live member; the live members are: {}",
-                    self.job()
-                        .live_nodes()
-                        .map(|(name, _)| name.as_str())
-                        .collect::<Vec<_>>()
-                        .join(", ")
-                )),
-            },
-            Request::Token(request) => return self.token_asked(myself, request, reply),
+    ) -> Option<Input> {
+        let change = match request {
+            Request::Status => Err(Response::Status(Box::new(status(agent)))),
+            Request::Drain { node } => drain(agent.job(), node),
+            Request::Token(request) => gate
+                .token_asked(agent.job(), request)
+                .map(|(change, answer)| (core::Request::Tokens(change), answer)),
             Request::Stop => {
-                self.stop_the_job(myself);
-                Response::Accepted("the job will save a checkpoint and stop".into())
+                let _ = reply
+                    .send(Response::Accepted("the job will save a checkpoint and stop".into()));
+                return Some(Input::Wish(Wish::StopJob));
             }
         };
-        // A person who went away needs no answer.
-        let _ = reply.send(response);
+        match change {
+            Ok((request, answer)) => {
+                self.last_id += 1;
+                self.pending.insert(self.last_id, (answer, reply));
+                Some(Input::Request(self.last_id, request))
+            }
+            Err(response) => {
+                let _ = reply.send(response);
+                None
+            }
+        }
     }
 
-    fn status_for_people(&self) -> Status {
-        let status = self.group.status().borrow().clone();
-        let name = |raft_id: u64| self.job().node_of_raft(raft_id).map(|(name, _)| name.clone());
-        let mut job: JobState = self.job().clone();
-        "hidden".clone_into(&mut job.spec.authority);
-        "hidden".clone_into(&mut job.spec.join_secret);
-        job.tokens.values_mut().for_each(|token| "hidden".clone_into(&mut token.secret));
-        if let Some(plan) = &mut job.plan {
-            plan.key = [0; 32];
-        }
-        let ranks: BTreeMap<u64, u32> = job
-            .plan
-            .iter()
-            .flat_map(|plan| plan.members.iter().enumerate())
-            .filter(|(_, member)| {
-                member.worker.node == self.options.node
-                    && Some(member.worker.incarnation) == self.incarnation()
-            })
-            .map(|(rank, member)| (member.worker.worker.0, rank as u32))
-            .collect();
-        let workers = self.slots.workers().map(|worker| WorkerStatus {
-            slot: worker.known.report.slot,
-            pid: worker.known.report.pid,
-            rank: ranks.get(&worker.known.report.worker.0).copied(),
-            state: worker.known.report.state.clone(),
-            step: worker.known.report.progress.map(|progress| progress.step.0),
-            loss: worker.known.report.progress.map(|progress| progress.loss),
-            tokens_per_s: worker.known.report.progress.as_ref().map(tokens_per_s),
+    pub(super) fn answer(&mut self, id: u64, result: Result<(), &str>) {
+        let Some((answer, reply)) = self.pending.remove(&id) else { return };
+        let _ = reply.send(match result {
+            Ok(()) => Response::Accepted(answer),
+            Err(why) => Response::Refused(why.into()),
         });
-        Status {
-            node: self.options.node.clone(),
-            pid: std::process::id(),
-            leader: status.leader.and_then(name),
-            voters: status
-                .voters
-                .iter()
-                .map(|id| name(*id).map_or_else(|| format!("member {id}"), NodeId::into))
-                .collect(),
-            lease_micros: (i128::from(self.lease_until) - i128::from(clock::now_micros())) as i64,
-            waiting: self.waiting.clone(),
-            workers: workers.collect(),
-            job,
-        }
+    }
+}
+
+fn drain(job: &JobState, node: NodeId) -> Result<(core::Request, String), Response> {
+    let Some(known) = job.nodes.get(&node).filter(|known| known.is_live()) else {
+        let live: Vec<&str> = job.live_nodes().map(|(name, _)| name.as_str()).collect();
+        let live = live.join(", ");
+        return Err(Response::Refused(format!(
+            "node {node} is not a live member; the live members are: {live}"
+        )));
+    };
+    let answer = format!("node {node} will leave after the step in progress");
+    Ok((core::Request::Drain(node, known.incarnation), answer))
+}
+
+fn status(agent: &Agent) -> Status {
+    let name = |raft_id: u64| agent.job().node_of_raft(raft_id).map(|(name, _)| name.clone());
+    let mut job = JobState::clone(agent.job());
+    "hidden".clone_into(&mut job.spec.authority);
+    "hidden".clone_into(&mut job.spec.join_secret);
+    job.tokens.values_mut().for_each(|token| "hidden".clone_into(&mut token.secret));
+    if let Some(plan) = &mut job.plan {
+        plan.key = [0; 32];
+    }
+    let workers = agent.workers().map(|(report, rank)| WorkerStatus {
+        slot: report.slot,
+        pid: report.pid,
+        rank,
+        state: report.state.clone(),
+        step: report.progress.map(|progress| progress.step.0),
+        loss: report.progress.map(|progress| progress.loss),
+        tokens_per_s: report.progress.as_ref().map(tokens_per_s),
+    });
+    let voter = |id: &u64| name(*id).map_or_else(|| format!("member {id}"), NodeId::into);
+    Status {
+        node: agent.me().node.clone(),
+        pid: agent.me().pid,
+        leader: agent.raft().leader.and_then(name),
+        voters: agent.raft().voters.iter().map(voter).collect(),
+        lease_micros: clock::micros(agent.lease_until()) as i64 - clock::now_micros() as i64,
+        waiting: agent.waiting(),
+        workers: workers.collect(),
+        job,
     }
 }

@@ -4,19 +4,20 @@
 
 use std::{
     os::{fd::OwnedFd, unix::process::ExitStatusExt},
+    path::{Path, PathBuf},
     process::{Child, ExitStatus},
-    time::Duration,
 };
 
 use job::{
     WorkerId,
     message::{FromWorker, ToWorker},
 };
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::{
+    core::WorkerEvent,
     node_agent,
     oom::OomMonitor,
     spawner::{self, Program, Started},
@@ -28,6 +29,8 @@ pub(super) struct WorkerProcess;
 pub(super) struct Arguments {
     pub(super) worker: WorkerId,
     pub(super) program: Program,
+    /// The first message.
+    pub(super) start: ToWorker,
     pub(super) agent: ActorRef<node_agent::Message>,
 }
 
@@ -38,6 +41,8 @@ pub(super) enum Message {
     PipeClosed,
     Dying,
     Died(std::io::Result<ExitStatus>),
+    #[cfg(test)]
+    Panic,
 }
 
 pub(super) struct State {
@@ -47,25 +52,31 @@ pub(super) struct State {
     pidfd: OwnedFd,
     outbox: mpsc::Sender<ToWorker>,
     oom: OomMonitor,
-}
-
-/// What the agent hears of a worker.
-#[derive(Debug)]
-pub(super) enum Heard {
-    Message(FromWorker),
-    /// It cannot go on, and is not gone yet.
-    Dying(String),
-    Exited(String),
+    log: PathBuf,
 }
 
 /// A running worker, as its agent holds it.
 #[derive(Clone, Debug)]
 pub(super) struct Handle {
     actor: ActorRef<Message>,
-    pub(super) pid: u32,
+    /// Closes when the process has been reaped.
+    alive: watch::Receiver<()>,
 }
 
 impl Handle {
+    pub(super) fn id(&self) -> ActorId {
+        self.actor.get_id()
+    }
+
+    pub(super) async fn reaped(mut self) {
+        let _ = self.alive.changed().await;
+    }
+
+    #[cfg(test)]
+    pub(super) fn panic(&self) {
+        let _ = self.actor.send_message(Message::Panic);
+    }
+
     pub(super) fn send(&self, message: ToWorker) {
         let _ = self.actor.send_message(Message::Send(message));
     }
@@ -81,25 +92,22 @@ const OUTBOX: usize = 256;
 impl WorkerProcess {
     /// Starts the process and the actor, linked to the agent.
     pub(super) async fn start(
-        arguments: Arguments,
-        supervisor: ActorCell,
-    ) -> Result<Handle, String> {
-        let worker = arguments.worker;
-        let agent = arguments.agent.clone();
+        Arguments { worker, program, start, agent }: Arguments,
+    ) -> Result<(), String> {
+        let (log, supervisor) = (program.log.clone(), agent.get_cell());
         let spawn = move || {
-            let oom = OomMonitor::new(&arguments.program.log);
-            spawner::spawn(arguments.program).map(|started| (started, oom))
+            let oom = OomMonitor::new(&program.log);
+            spawner::spawn(program).map(|started| (started, oom))
         };
         let (started, oom) = tokio::task::spawn_blocking(spawn)
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())?;
-        let pid = started.child.id();
-        let prepared = prepare(started, oom, worker, agent).map_err(|error| error.to_string())?;
-        let (actor, _) = Actor::spawn_linked(None, Self, prepared, supervisor)
-            .await
-            .map_err(|error| error.to_string())?;
-        Ok(Handle { actor, pid })
+        let prepared =
+            prepare(started, oom, worker, log, agent).map_err(|error| error.to_string())?;
+        prepared.state.outbox.try_send(start).map_err(|error| error.to_string())?;
+        let spawned = Actor::spawn_linked(None, Self, prepared, supervisor).await;
+        spawned.map(drop).map_err(|error| error.to_string())
     }
 }
 
@@ -114,6 +122,7 @@ fn prepare(
     Started { mut child, stream, lifeline }: Started,
     oom: OomMonitor,
     worker: WorkerId,
+    log: PathBuf,
     agent: ActorRef<node_agent::Message>,
 ) -> std::io::Result<Prepared> {
     let parts = (|| {
@@ -138,7 +147,7 @@ fn prepare(
             }
         }
     });
-    let state = State { worker, agent, pid: child.id(), pidfd, outbox, oom };
+    let state = State { worker, agent, pid: child.id(), pidfd, outbox, oom, log };
     Ok(Prepared { state, receiver, child, lifeline })
 }
 
@@ -152,6 +161,11 @@ impl Actor for WorkerProcess {
         myself: ActorRef<Message>,
         Prepared { state, mut receiver, mut child, lifeline }: Prepared,
     ) -> Result<State, ActorProcessingErr> {
+        // The agent must learn of the process before it hears from it.
+        let (reaped, alive) = watch::channel(());
+        let handle = Handle { actor: myself.clone(), alive };
+        let _ = state.agent.send_message(node_agent::Message::Spawned(state.worker, handle));
+        state.tell(WorkerEvent::Spawned { pid: state.pid, log: state.log.display().to_string() });
         let mailbox = myself.clone();
         tokio::spawn(async move {
             while let Ok(Some(message)) = receiver.receive().await {
@@ -171,6 +185,7 @@ impl Actor for WorkerProcess {
         reaper.spawn(move || {
             let _ = myself.send_message(Message::Died(child.wait()));
             lifeline.cut();
+            drop(reaped);
         })?;
         Ok(state)
     }
@@ -191,47 +206,61 @@ impl Actor for WorkerProcess {
             Message::Kill => state.kill(),
             Message::FromWorker(message) => {
                 state.oom.sample(state.pid, clock::now());
-                let _ = state.agent.send_message(node_agent::Message::Worker(
-                    state.worker,
-                    Heard::Message(message),
-                ));
+                state.tell(WorkerEvent::Message(message));
             }
             // A worker without a pipe cannot be told anything (LIVE-2).
             Message::PipeClosed => state.kill(),
             Message::Dying => {
                 // Certain by then, whoever wrote into the page.
                 state.kill();
-                let why = Heard::Dying(cause(state.pid, &state.oom));
-                let _ = state.agent.send_message(node_agent::Message::Worker(state.worker, why));
+                state.tell(WorkerEvent::Dying(cause(state.pid, &state.oom)));
             }
             Message::Died(status) => {
-                let why = match status {
-                    Ok(status) => describe(status, &state.oom),
-                    Err(error) => format!("cannot be waited for: {error}"),
-                };
-                let exited = node_agent::Message::Worker(state.worker, Heard::Exited(why));
-                let _ = state.agent.send_message(exited);
+                state.tell(match status {
+                    Ok(status) if status.code() == Some(NOT_LOADED) => {
+                        let log = state.log.clone();
+                        WorkerEvent::NotLoaded(
+                            tokio::task::spawn_blocking(move || loader_error(&log)).await?,
+                        )
+                    }
+                    Ok(status) => WorkerEvent::Exited(describe(status, &state.oom)),
+                    Err(error) => WorkerEvent::Exited(format!("cannot be waited for: {error}")),
+                });
                 myself.stop(None);
             }
+            #[cfg(test)]
+            Message::Panic => panic!("injected"),
         }
-        Ok(())
-    }
-
-    async fn post_stop(
-        &self,
-        _: ActorRef<Message>,
-        state: &mut State,
-    ) -> Result<(), ActorProcessingErr> {
-        state.kill();
         Ok(())
     }
 }
 
+/// Also runs when the actor panics or its supervisor fails.
+impl Drop for State {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
 impl State {
+    fn tell(&self, event: WorkerEvent) {
+        let _ = self.agent.send_message(node_agent::Message::Worker(self.worker, event));
+    }
+
     fn kill(&mut self) {
         // Fails only when it is dead already.
         let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
     }
+}
+
+/// The exit code of the dynamic loader when a library is missing.
+const NOT_LOADED: i32 = 127;
+
+fn loader_error(log: &Path) -> String {
+    let text = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let line = text.lines().next_back().unwrap_or("its log is empty");
+    format!("{line}; add libtorch's lib folder to LD_LIBRARY_PATH, or rebuild with LIBTORCH set")
 }
 
 /// Why a process is dying that cannot be waited for yet: the last field of its
@@ -255,46 +284,5 @@ fn describe(status: ExitStatus, oom: &OomMonitor) -> String {
         (None, Some(crate::worker::STUCK)) => "exited because its GPU hangs".to_owned(),
         (None, Some(code)) => format!("exit code {code}"),
         (None, None) => "ended".to_owned(),
-    }
-}
-
-/// Restarts of a worker: at once after a long life, later and later after short
-/// ones.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RestartPolicy {
-    short_lives: u32,
-}
-
-impl RestartPolicy {
-    const LONG_LIFE: Duration = Duration::from_secs(10);
-    const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-
-    /// How long to wait before the next start.
-    pub(super) fn pause_after(&mut self, life: Duration) -> Duration {
-        if life >= Self::LONG_LIFE {
-            self.short_lives = 0;
-            return Duration::ZERO;
-        }
-        self.short_lives = (self.short_lives + 1).min(10);
-        match self.short_lives {
-            0..=2 => Duration::ZERO,
-            more => (Duration::from_millis(250) * 2u32.pow(more - 3)).min(Self::LONGEST_PAUSE),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_worker_that_keeps_dying_is_started_more_and_more_rarely() {
-        let mut policy = RestartPolicy::default();
-        let short = Duration::from_secs(1);
-        let pauses: Vec<u64> =
-            (0..6).map(|_| policy.pause_after(short).as_millis() as u64).collect();
-        assert_eq!(pauses, [0, 0, 250, 500, 1000, 2000]);
-        assert_eq!(policy.pause_after(Duration::from_secs(60)), Duration::ZERO);
-        assert_eq!(policy.pause_after(short), Duration::ZERO);
     }
 }

@@ -1,15 +1,18 @@
 //! A worker process: one device, one rank at most.
 //!
-//! [`run`] is the whole process. The `Rank` actor talks to the agent over the
-//! inherited socket pair and owns the `CheckpointWriter`; the device thread, a
-//! plain thread, owns the tensors and is where compute and collectives block.
-//! The runtime never does.
+//! [`run`] is the whole process. `protocol` decides what happens next, without I/O. The `Rank`
+//! actor talks to the agent over the inherited socket pair and supervises the `Stage` actors and
+//! the `CheckpointWriter`. The device thread owns the tensors and is where compute and
+//! collectives block; the runtime never does.
 
 mod checkpoint_writer;
 mod device_thread;
-mod lease;
+mod driver;
+mod monitor;
+#[doc(hidden)]
+pub mod protocol;
 mod rank;
-mod steps;
+mod stage;
 mod trainer;
 
 use std::{
@@ -24,10 +27,10 @@ use std::{
 };
 
 use job::{NodeId, WorkerId, message::ToWorker, report::Digests, spec::JobSpec};
-use tokio::sync::mpsc;
 
 use crate::lifeline;
 
+pub use monitor::Monitor;
 pub use trainer::{Applied, Snapshot, Trainer, TrainerError};
 
 /// The environment variable that tells a worker which descriptor leads to its agent.
@@ -75,7 +78,7 @@ pub struct Settings {
     pub checkpoint_async: bool,
     /// Steps between validations; 0 validates only at the end.
     pub validation_freq: u64,
-    /// Longest time for a step and each collective in it.
+    /// Longest time without progress in a step. The agent enforces it, from its own timeouts.
     pub step: Duration,
     /// Longest time for building a mesh.
     pub connect: Duration,
@@ -174,12 +177,4 @@ fn start_of(message: ToWorker) -> Option<(Start, Tensors, Duration)> {
         }
         _ => None,
     }
-}
-
-/// Messages to the agent that may wait while it is busy.
-const OUT_QUEUE: usize = 256;
-
-fn out_queue() -> (mpsc::Sender<job::message::FromWorker>, mpsc::Receiver<job::message::FromWorker>)
-{
-    mpsc::channel(OUT_QUEUE)
 }

@@ -1,297 +1,226 @@
-//! The actor of a worker process: it passes plans, seals and leases from the
-//! agent to the device thread, and what that reports back to the agent.
+//! The root actor of a worker process. It feeds the protocol with the agent's messages and
+//! supervises the pipeline stages, the checkpoint writer and the device thread. If one of them
+//! fails, it reports the cause and exits, and the agent starts a new worker.
 
 use std::{
     net::SocketAddr,
     os::unix::net::UnixStream,
     process::ExitCode,
-    sync::{Arc, Mutex, PoisonError, mpsc as blocking},
+    sync::{Arc, mpsc as blocking},
     time::Duration,
 };
 
 use job::{
-    Generation,
+    activity::Activity,
     message::{FromWorker, ToWorker},
-    plan::{Plan, Seal, Stop},
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
-use tokio::sync::{mpsc, oneshot};
-use transport::collective::{AbortHandle, Listener, ListenerStats, ListenerWatch};
+use tokio::sync::mpsc;
+use transport::collective::{Listener, ListenerStats, ListenerWatch};
 
 use super::{
-    Factory, checkpoint_writer::CheckpointWriter, device_thread::DeviceThread, lease::Lease,
-    out_queue, start_of,
+    FENCED, Factory, Start,
+    checkpoint_writer::CheckpointWriter,
+    device_thread::DeviceThread,
+    driver::{Driver, REPORT_QUEUE},
+    protocol::{BEATS_PER_SAMPLE, Input, Protocol},
+    stage::{self, Schedule, Stage},
+    start_of,
 };
 use crate::{observer::Place, pipe};
 
-/// What the device thread is told, in order.
-pub(super) enum Order {
-    Plan { plan: Box<Plan>, rank: Option<u32> },
-    Seal(Box<Seal>),
-    End,
-}
+/// The exit code of a Rust program that panicked.
+const PANICKED: i32 = 101;
 
-/// What the device thread looks at while it works.
-#[derive(Debug, Default)]
-pub(super) struct Watch {
-    newest: Mutex<Newest>,
-}
+/// Time for the last report to reach the agent before the exit does.
+const LAST_REPORT: Duration = Duration::from_millis(100);
 
-#[derive(Debug, Default)]
-struct Newest {
-    planned: Generation,
-    /// The newest plan that stops work at once.
-    now: Generation,
-    /// Ends the collectives of the generation at work.
-    abort: Option<(Generation, AbortHandle)>,
-    ended: bool,
-}
-
-impl Watch {
-    fn planned(&self, generation: Generation, stop: Stop) {
-        let mut newest = self.lock();
-        newest.planned = newest.planned.max(generation);
-        if stop == Stop::Now {
-            newest.now = newest.now.max(generation);
-            if let Some((at_work, abort)) = &newest.abort
-                && *at_work < generation
-            {
-                abort.abort(format!("generation {generation} was planned"));
-            }
-        }
-    }
-
-    fn end(&self) {
-        let mut newest = self.lock();
-        newest.ended = true;
-        if let Some((_, abort)) = &newest.abort {
-            abort.abort("the worker ends");
-        }
-    }
-
-    /// Work of this generation begins; it is aborted at once when it is late.
-    pub(super) fn at_work(&self, generation: Generation, abort: AbortHandle) {
-        let mut newest = self.lock();
-        if newest.now > generation || newest.ended {
-            abort.abort("a newer generation was planned");
-        }
-        newest.abort = Some((generation, abort));
-    }
-
-    /// Whether work of this generation has to stop at once.
-    pub(super) fn must_stop(&self, generation: Generation) -> bool {
-        let newest = self.lock();
-        newest.now > generation || newest.ended
-    }
-
-    /// Whether work of this generation has to stop at the next step boundary.
-    pub(super) fn should_stop(&self, generation: Generation) -> bool {
-        let newest = self.lock();
-        newest.planned > generation || newest.ended
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Newest> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-struct Rank;
-
-struct State {
-    orders: blocking::Sender<Order>,
-    watch: Arc<Watch>,
-    lease: Lease,
-    out: mpsc::Sender<FromWorker>,
-    ended: Option<oneshot::Sender<ExitCode>>,
-}
-
-enum Message {
-    FromAgent(ToWorker),
-    AgentGone(String),
-}
-
-/// Serves until the agent says so or is gone.
-pub(super) async fn serve(stream: UnixStream, factory: impl Factory) -> ExitCode {
-    let stream = match stream
-        .set_nonblocking(true)
-        .and_then(|()| tokio::net::UnixStream::from_std(stream))
-    {
-        Ok(stream) => stream,
-        Err(error) => {
-            tracing::error!(%error, "the agent's socket cannot be used");
-            return ExitCode::FAILURE;
-        }
-    };
-    let (mut to_agent, mut from_agent) = pipe::split::<FromWorker, ToWorker>(stream);
-    let first = match from_agent.receive().await {
-        Ok(Some(first)) => first,
-        Ok(None) => return ExitCode::FAILURE,
-        Err(error) => {
-            tracing::error!(%error, "{OTHER_BUILD}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let Some((start, tensors, pause)) = start_of(first) else {
-        tracing::error!("the agent's first message is not a start");
-        return ExitCode::FAILURE;
-    };
-    Place::change(|place| place.node = Some(start.node.clone()));
-    let (out, mut outbox) = out_queue();
-    tokio::spawn(async move {
-        while let Some(message) = outbox.recv().await {
-            if to_agent.send(&message).await.is_err() {
-                return;
-            }
-        }
-    });
-    let listener = match Listener::bind(tensors.bind) {
-        Ok(listener) => listener,
-        Err(error) => {
-            let _ = out.send(FromWorker::Fatal(format!("no port for tensors: {error}"))).await;
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            return ExitCode::FAILURE;
-        }
-    };
-    let listener = if tensors.shares_memory { listener } else { listener.over_tcp_only() };
-    let listener = if start.spec.encrypt_tensors { listener.encrypted() } else { listener };
-    let (orders, inbox) = blocking::channel();
-    let (ended, end) = oneshot::channel();
-    let state = State {
-        orders,
-        watch: Arc::new(Watch::default()),
-        lease: Lease::default(),
-        out: out.clone(),
-        ended: Some(ended),
-    };
-    let (watch, lease) = (Arc::clone(&state.watch), state.lease.clone());
-    let Ok((rank, _)) = Actor::spawn(None, Rank, state).await else {
-        return ExitCode::FAILURE;
-    };
-    let Ok(writer) = CheckpointWriter::start(rank.get_cell(), out.clone()).await else {
-        return ExitCode::FAILURE;
-    };
-    let watch_port = listener.watch();
-    let address = SocketAddr::new(tensors.advertise, listener.local_addr().port());
-    let reports = out.clone();
-    let device =
-        DeviceThread { start, listener, address, inbox, watch, lease, writer, out: reports };
-    if let Err(error) = device.spawn(factory) {
-        tracing::error!(%error, "the device thread cannot be started");
-        return ExitCode::FAILURE;
-    }
-    tokio::spawn(beat(out, watch_port, pause));
-    let mailbox = rank.clone();
-    tokio::spawn(async move {
-        let why = loop {
-            match from_agent.receive().await {
-                // The agent sends a plan, a seal or a lease at a time, and this
-                // actor never waits: its mailbox stays short.
-                Ok(Some(message)) => {
-                    if mailbox.send_message(Message::FromAgent(message)).is_err() {
-                        return;
-                    }
-                }
-                Ok(None) => break "the agent is gone".to_owned(),
-                Err(error) => {
-                    tracing::error!(%error, "{OTHER_BUILD}");
-                    break format!("the agent's socket broke: {error}");
-                }
-            }
-        };
-        let _ = mailbox.send_message(Message::AgentGone(why));
-    });
-    end.await.unwrap_or(ExitCode::FAILURE)
-}
-
-/// The runtime's sign of life while no lease comes that it answers, and who was turned away
-/// at its port. A process that is stopped sends none.
-async fn beat(out: mpsc::Sender<FromWorker>, port: ListenerWatch, pause: Duration) {
-    let (mut told, mut beats) = (ListenerStats::default(), 0_u32);
-    let mut ticks = tokio::time::interval(pause * LEASES);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        if out.send(FromWorker::Beat).await.is_err() {
-            return;
-        }
-        beats += 1;
-        let now = match beats.is_multiple_of(NEWS) {
-            true => port.stats().unwrap_or(told),
-            false => told,
-        };
-        let now = ListenerStats { welcomed: 0, ..now };
-        if now == told {
-            continue;
-        }
-        told = now;
-        let ListenerStats { welcomed: _, strangers, stale, late, crowded } = now;
-        let news = FromWorker::TurnedAway { strangers, stale, late, crowded };
-        if out.send(news).await.is_err() {
-            return;
-        }
-    }
-}
+/// Samples between two reports of rejected connections, so that a flood of them is not recorded
+/// one by one.
+const SAMPLES_PER_PORT_REPORT: u64 = 3;
 
 /// The two programs share their messages' layout.
 const OTHER_BUILD: &str = "elastic and its worker program must be of one build";
 
-/// Leases that would have come between two beats: an answer costs less than waking up for a
-/// beat, and this many may be missed before an agent calls its worker silent.
-const LEASES: u32 = 3;
+struct Rank {
+    exit: mpsc::Sender<i32>,
+}
 
-/// Beats between two reports of who was turned away: a flood of strangers must
-/// not become a flood of records.
-const NEWS: u32 = 3;
+struct Arguments {
+    start: Start,
+    listener: Listener,
+    address: SocketAddr,
+    reports: mpsc::Sender<FromWorker>,
+    beat: Duration,
+    spawn: Box<dyn FnOnce(DeviceThread) -> std::io::Result<()> + Send>,
+}
+
+pub(super) enum Message {
+    Agent(ToWorker),
+    Sampled(Activity),
+    StartStages(Vec<Schedule>, blocking::SyncSender<()>),
+    /// The device thread panicked.
+    Panicked(String),
+    Exit(i32),
+}
+
+/// Serves until the agent says so or is gone.
+pub(super) async fn serve(stream: UnixStream, factory: impl Factory) -> ExitCode {
+    match run(stream, factory).await {
+        Ok(0) => ExitCode::SUCCESS,
+        Ok(code) => {
+            if code == FENCED {
+                tracing::error!(
+                    "the lease lapsed and was not renewed: this rank is fenced and ends"
+                );
+            }
+            ExitCode::from(code as u8)
+        }
+        Err(error) => {
+            tracing::error!(%error, "the worker cannot start");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(stream: UnixStream, factory: impl Factory) -> Result<i32, ActorProcessingErr> {
+    stream.set_nonblocking(true)?;
+    let stream = tokio::net::UnixStream::from_std(stream)?;
+    let (mut to_agent, mut from_agent) = pipe::split::<FromWorker, ToWorker>(stream);
+    let first = from_agent.receive().await.map_err(|error| format!("{OTHER_BUILD}: {error}"))?;
+    let (start, tensors, beat) =
+        first.and_then(start_of).ok_or("the agent's first message is not a start")?;
+    Place::change(|place| place.node = Some(start.node.clone()));
+    let listener = match Listener::bind(tensors.bind) {
+        Ok(listener) => listener,
+        Err(error) => {
+            to_agent.send(&FromWorker::Fatal(format!("no port for tensors: {error}"))).await?;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            return Ok(1);
+        }
+    };
+    let listener = if tensors.shares_memory { listener } else { listener.over_tcp_only() };
+    let listener = if start.spec.encrypt_tensors { listener.encrypted() } else { listener };
+    let address = SocketAddr::new(tensors.advertise, listener.local_addr().port());
+    let (reports, mut outbox) = mpsc::channel(REPORT_QUEUE);
+    tokio::spawn(async move {
+        while let Some(report) = outbox.recv().await {
+            if to_agent.send(&report).await.is_err() {
+                return;
+            }
+        }
+    });
+    let (exit, mut exited) = mpsc::channel(1);
+    let spawn = Box::new(|thread: DeviceThread| thread.spawn(factory));
+    let arguments = Arguments { start, listener, address, reports, beat, spawn };
+    let (rank, _) = Actor::spawn(None, Rank { exit }, arguments).await?;
+    tokio::spawn(async move {
+        loop {
+            match from_agent.receive().await {
+                // The actor never waits for the device, so its mailbox stays short.
+                Ok(Some(message)) => _ = rank.send_message(Message::Agent(message)),
+                Ok(None) => break tracing::warn!(why = "the agent is gone", "worker ends"),
+                Err(error) => break tracing::error!(%error, "{OTHER_BUILD}"),
+            }
+        }
+        // LS-3: a worker exits when its agent's socket closes.
+        let _ = rank.send_message(Message::Exit(1));
+    });
+    // The channel closes without a code if the actor itself failed.
+    Ok(exited.recv().await.unwrap_or(PANICKED))
+}
+
+/// Samples the device's progress, which also is the heartbeat while no lease arrives.
+async fn sample(driver: Arc<Driver>, port: ListenerWatch, beat: Duration) {
+    let mut reported = ListenerStats::default();
+    let mut ticks = tokio::time::interval(beat * BEATS_PER_SAMPLE);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for count in 1_u64.. {
+        ticks.tick().await;
+        driver.handle(Input::Sample(driver.sample()));
+        if !count.is_multiple_of(SAMPLES_PER_PORT_REPORT) {
+            continue;
+        }
+        let stats = ListenerStats { welcomed: 0, ..port.stats().unwrap_or(reported) };
+        if std::mem::replace(&mut reported, stats) != stats {
+            let ListenerStats { welcomed: _, strangers, stale, late, crowded } = stats;
+            driver.report(FromWorker::TurnedAway { strangers, stale, late, crowded });
+        }
+    }
+}
+
+impl Rank {
+    async fn crash(&self, driver: &Driver, why: String) {
+        tracing::error!(why, "the worker failed");
+        driver.report(FromWorker::Crashed(why));
+        tokio::time::sleep(LAST_REPORT).await;
+        let _ = self.exit.try_send(PANICKED);
+    }
+}
 
 impl Actor for Rank {
     type Msg = Message;
-    type State = State;
-    type Arguments = State;
+    type State = Arc<Driver>;
+    type Arguments = Arguments;
 
     async fn pre_start(
         &self,
-        _: ActorRef<Message>,
-        state: State,
-    ) -> Result<State, ActorProcessingErr> {
-        Ok(state)
+        myself: ActorRef<Message>,
+        Arguments { start, listener, address, reports, beat, spawn }: Arguments,
+    ) -> Result<Arc<Driver>, ActorProcessingErr> {
+        let (run, operations) = blocking::channel();
+        let protocol = Protocol::new(start.spec.clone());
+        let driver = Arc::new(Driver::new(protocol, run, reports, myself.clone()));
+        let writer = CheckpointWriter(Arc::clone(&driver));
+        let (writer, _) = Actor::spawn_linked(None, writer, (), myself.get_cell()).await?;
+        tokio::spawn(sample(Arc::clone(&driver), listener.watch(), beat));
+        spawn(DeviceThread {
+            start,
+            listener,
+            address,
+            operations,
+            driver: Arc::clone(&driver),
+            writer,
+        })?;
+        Ok(driver)
     }
 
     async fn handle(
         &self,
-        _: ActorRef<Message>,
+        myself: ActorRef<Message>,
         message: Message,
-        state: &mut State,
+        driver: &mut Arc<Driver>,
     ) -> Result<(), ActorProcessingErr> {
-        let order = match message {
-            Message::FromAgent(ToWorker::Lease { until_micros }) => {
-                state.lease.renew(until_micros);
-                // While the queue is full, what is in it is a sign of life too.
-                let _ = state.out.try_send(FromWorker::Beat);
-                return Ok(());
+        match message {
+            Message::Agent(message) => {
+                if let ToWorker::Plan { plan, rank } = &message {
+                    Place::change(|place| {
+                        (place.generation, place.rank) = (Some(plan.generation), *rank)
+                    });
+                }
+                driver.handle(Input::Agent(message));
             }
-            Message::FromAgent(ToWorker::Plan { plan, rank }) => {
-                Place::change(|place| {
-                    (place.generation, place.rank) = (Some(plan.generation), rank);
-                });
-                state.watch.planned(plan.generation, plan.stop);
-                Order::Plan { plan, rank }
+            Message::Sampled(activity) => match driver.monitor.active_stage() {
+                Some(stage) => _ = stage.send_message(stage::Message::Sampled(activity)),
+                None => driver.report(FromWorker::Activity(activity)),
+            },
+            Message::StartStages(schedules, started) => {
+                let mut stages = Vec::new();
+                for schedule in schedules {
+                    let stage = Stage(Arc::clone(driver));
+                    stages.push(
+                        Actor::spawn_linked(None, stage, schedule, myself.get_cell()).await?.0,
+                    );
+                }
+                driver.monitor.replace_stages(stages);
+                started.send(())?;
             }
-            Message::FromAgent(ToWorker::Seal { seal }) => Order::Seal(seal),
-            Message::FromAgent(ToWorker::Start { .. }) => return Ok(()),
-            Message::FromAgent(ToWorker::End) => {
-                state.watch.end();
-                state.end(ExitCode::SUCCESS);
-                Order::End
-            }
-            // LS-3: a worker ends when its agent's link closes.
-            Message::AgentGone(why) => {
-                tracing::warn!(why, "worker ends");
-                state.watch.end();
-                state.end(ExitCode::FAILURE);
-                Order::End
-            }
-        };
-        let _ = state.orders.send(order);
+            Message::Panicked(why) => match driver.monitor.active_stage() {
+                Some(stage) => _ = stage.send_message(stage::Message::Panicked(why)),
+                None => self.crash(driver, format!("panic: {why}")).await,
+            },
+            Message::Exit(code) => _ = self.exit.try_send(code),
+        }
         Ok(())
     }
 
@@ -299,20 +228,11 @@ impl Actor for Rank {
         &self,
         _: ActorRef<Message>,
         event: SupervisionEvent,
-        state: &mut State,
+        driver: &mut Arc<Driver>,
     ) -> Result<(), ActorProcessingErr> {
         if let SupervisionEvent::ActorFailed(_, error) = event {
-            tracing::error!(%error, "the checkpoint writer failed");
-            state.end(ExitCode::FAILURE);
+            self.crash(driver, error.to_string()).await;
         }
         Ok(())
-    }
-}
-
-impl State {
-    fn end(&mut self, code: ExitCode) {
-        if let Some(ended) = self.ended.take() {
-            let _ = ended.send(code);
-        }
     }
 }

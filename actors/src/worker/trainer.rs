@@ -6,11 +6,14 @@ use std::{path::Path, time::Instant};
 use dcp::{ShardIndex, staging};
 use job::{
     Step, Token,
+    pipeline::Action,
     plan::{Shard, Source},
     report::{FinalReport, Usage},
     shares::Shares,
 };
 use transport::collective::{self, Communicator, HostMesh};
+
+use super::Monitor;
 
 /// Why a trainer could not do what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -67,6 +70,16 @@ impl Snapshot for staging::Snapshot {
 /// The training state of one rank and the steps that advance it (ST-1 to ST-3).
 /// Called from the device thread only.
 pub trait Trainer {
+    /// Called once, first. Long work that neither polls `abort`, communicates nor touches a
+    /// checkpoint should report its progress there, or it may be taken for a hang.
+    fn set_monitor(&mut self, _monitor: Monitor) {}
+
+    /// This rank's pipeline actions in each step, after [`Self::enter`]. A trainer that has any
+    /// announces each with [`Monitor::begin`], so that hangs and panics name their stage.
+    fn schedule(&self) -> Vec<Action> {
+        Vec::new()
+    }
+
     /// Steps applied; none when there is no state yet (HEAL-1).
     fn position(&self) -> Option<Step>;
 

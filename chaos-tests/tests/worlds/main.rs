@@ -1,5 +1,6 @@
 //! Simulated worlds: hundreds of jobs in seconds, each out of one seed, in which
-//! everything that can go wrong does, and then nothing more.
+//! everything that can go wrong does, and then nothing more. Each seed also makes a world with
+//! [`long`] phases.
 //!
 //! The crate `world` is the world; [`faults`] is what goes wrong, [`chronicle`] the
 //! official history by the seals, and [`invariants`] what must hold, one promise a
@@ -9,6 +10,7 @@
 mod chronicle;
 mod faults;
 mod invariants;
+mod long;
 
 use std::{
     collections::VecDeque,
@@ -41,38 +43,76 @@ const WATCH: Micros = 20_000;
 /// Longest life of a world.
 const END: Micros = 240_000_000;
 
-fn settings(seed: u64, random: &mut Random) -> Settings {
+fn settings(random: &mut Random) -> Settings {
     let nodes = match random.range(0, 99) {
         0..=64 => random.range(3, 7),
         65..=91 => random.range(8, 16),
         92..=98 => random.range(17, 40),
         _ => 64,
     };
-    // In every fourth world ranks come in pairs that share matrices.
-    let tensor = 1 + u32::from(seed % 4 == 1);
+    let (sharding, parallel) = layout(random);
     Settings {
         nodes: nodes as usize,
-        min_nodes: tensor.max(random.range(1, 2) as u32),
+        min_nodes: parallel.tensor.max(random.range(1, 2) as u32),
         max_nodes: random.range(nodes.min(3), nodes) as u32,
         micro_batches: random.percent(70).then_some(64),
         steps: random.range(40, 120),
         save_every: random.range(5, 25),
         keep_latest_k: random.range(0, 3) as u32,
-        sharding: if random.percent(30) { Sharding::Zero1 } else { Sharding::Replicated },
-        parallel: Parallel { tensor, ..Parallel::default() },
+        sharding,
+        parallel,
         step_micros: random.range(40_000, 160_000),
     }
 }
 
-/// Lives through one world. Returns when it was finished, and its last history.
-fn live(seed: u64) -> Result<(Micros, String), String> {
+/// Every sharding, with and without tensor parallelism, pipelines and replicated shard groups.
+fn layout(random: &mut Random) -> (Sharding, Parallel) {
+    use Sharding::*;
+    let sharding = random
+        .pick(&[Replicated, Replicated, Replicated, Zero1, Zero2, Zero3])
+        .unwrap_or(Replicated);
+    let mut degree = |percent| 1 + u32::from(random.percent(percent));
+    let (tensor, stages) = (degree(25), degree(15));
+    let shards = if sharding.cuts_gradients() && random.percent(40) { 2 } else { 0 };
+    (sharding, Parallel { tensor, stages, shards, ..Parallel::default() })
+}
+
+/// Injects the fault that is due, and describes it.
+type Injector = Box<dyn FnMut(&mut World) -> Option<String>>;
+
+/// A world, what happens to it, and what must hold in it.
+struct Scenario {
+    world: World,
+    about: String,
+    faults: Injector,
+    invariants: Vec<Box<dyn invariants::Invariant>>,
+    /// The job must have finished by then.
+    end: Micros,
+}
+
+fn timeouts() -> Timeouts {
+    Timeouts::derive(BUDGET, Duration::from_secs(5)).expect("consistent timeouts")
+}
+
+/// Short steps, and every kind of fault.
+fn storm(seed: u64) -> Scenario {
     let mut random = Random::new(seed);
-    let settings = settings(seed, &mut random);
+    let settings = settings(&mut random);
     let quiet = random.range(6, 18) * 1_000_000;
-    let timeouts = Timeouts::derive(BUDGET, Duration::from_secs(5)).map_err(|e| e.to_string())?;
-    let mut world = World::new(seed, settings, timeouts);
-    let (mut faults, mut chronicle) = (Faults::new(seed, quiet), Chronicle::default());
-    let (mut invariants, mut next_watch) = (invariants::all(quiet), 0);
+    let mut faults = Faults::new(seed, quiet);
+    Scenario {
+        about: format!("{settings:?}"),
+        world: World::new(seed, settings, timeouts()),
+        faults: Box::new(move |world| faults.turn(world)),
+        invariants: invariants::of_storm(quiet),
+        end: END,
+    }
+}
+
+/// Lives through one world. Returns when it was finished, and its last history.
+fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), String> {
+    let Scenario { mut world, about, mut faults, mut invariants, end } = scenario(seed);
+    let (mut chronicle, mut next_watch) = (Chronicle::default(), 0);
     let mut trace: VecDeque<String> = VecDeque::new();
     let mut note = |now: Micros, what: String| {
         trace.push_back(format!("{:>7} {what}", now / 1000));
@@ -82,7 +122,7 @@ fn live(seed: u64) -> Result<(Micros, String), String> {
     };
     let broken = 'life: loop {
         world.step();
-        if let Some(fault) = faults.turn(&mut world) {
+        if let Some(fault) = faults(&mut world) {
             note(world.now(), format!("! {fault}"));
         }
         for seen in world.take_seen() {
@@ -117,26 +157,26 @@ fn live(seed: u64) -> Result<(Micros, String), String> {
         if watches {
             next_watch = world.now() + WATCH;
         }
-        if world.now() > END {
+        if world.now() > end {
             break "LIVE-1: the job does not end".into();
         }
     };
     let trace = trace.into_iter().collect::<Vec<_>>().join("\n");
     let (at, standing) = (world.now() / 1000, world.standing());
-    Err(format!("seed={seed} at {at} ms: {broken}\n{trace}\n{standing}"))
+    Err(format!("seed={seed} at {at} ms: {broken}\n{about}\n{trace}\n{standing}"))
 }
 
 /// Lines before a failure.
 const TRACE: usize = 60;
 
 /// Lives through many worlds on all cores, up to the first that breaks a promise.
-fn check(seeds: impl IntoIterator<Item = u64>) {
+fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
     let seeds: Vec<u64> = seeds.into_iter().collect();
     let (next, began) = (AtomicU64::new(0), Instant::now());
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let work = || {
         while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-            if let Err(failure) = live(*seed) {
+            if let Err(failure) = live(scenario, *seed) {
                 next.store(seeds.len() as u64, Ordering::Relaxed);
                 return Some(failure);
             }
@@ -154,7 +194,7 @@ fn check(seeds: impl IntoIterator<Item = u64>) {
 
 #[test]
 fn worlds_that_were_wrong_once() {
-    check(PINNED);
+    check(storm, PINNED);
 }
 
 #[test]
@@ -163,11 +203,50 @@ fn worlds() {
     let bounds =
         range.split_once("..").and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
     let (from, to): (u64, u64) = bounds.expect("ELASTIC_WORLDS=FROM..TO");
-    check(from..to);
+    check(long::scenario, from..to);
+    check(storm, from..to);
 }
 
 #[test]
 fn one_seed_is_one_world() {
-    assert_eq!(live(7), live(7));
-    assert_ne!(live(7), live(8));
+    assert_eq!(live(storm, 7), live(storm, 7));
+    assert_ne!(live(storm, 7), live(storm, 8));
+}
+
+#[test]
+fn long_phases_need_no_other_timeouts() {
+    check(long::with_default_timeouts, 0..4);
+}
+
+#[test]
+fn each_node_sends_its_indexes_once_and_verifies_only_its_own_shards() {
+    let settings = Settings {
+        nodes: 8,
+        min_nodes: 8,
+        max_nodes: 8,
+        micro_batches: None,
+        steps: 6,
+        save_every: 1,
+        keep_latest_k: 1,
+        sharding: Sharding::Zero3,
+        parallel: Parallel::default(),
+        step_micros: 10_000_000,
+    };
+    let mut world = World::new(1, settings, timeouts());
+    // The first shard of a save waits for the last one through dozens of heartbeats.
+    world.set_phase_length(job::activity::Phase::Saving, 4_000_000);
+    while !world.is_finished() {
+        world.step();
+        assert!(world.now() < END, "{}", world.standing());
+    }
+    for node in 0..8 {
+        let costs = world.costs(node);
+        let sent = if world.leaders() == [node] { 0 } else { 6 };
+        // The first checkpoint retires none, and the job ends with the last.
+        assert_eq!(
+            (costs.shards_written, costs.indexes_sent, costs.shards_read),
+            (6, sent, 4),
+            "node {node}"
+        );
+    }
 }

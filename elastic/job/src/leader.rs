@@ -216,6 +216,14 @@ impl Leader {
         self.view.late = late;
     }
 
+    /// A worker is on its way to answer this plan, under its agent's watchdog: the seal
+    /// timeout starts again (LIVE-3).
+    pub fn extend_seal(&mut self, generation: Generation, now: Duration) {
+        if generation == self.planned {
+            self.view.planned_since = now;
+        }
+    }
+
     /// Takes note of what became a fact.
     pub fn applied(&mut self, event: &Event, at: Moment) {
         match event {
@@ -245,6 +253,10 @@ impl Leader {
             Event::Resumed { step, .. } => self.reputation.hold(&self.mesh, *step),
             Event::CheckpointCommitted { step, .. } => {
                 self.assembled.retain(|(saved, ..)| saved > step);
+                self.view.verified.remove(step);
+            }
+            Event::CheckpointRetired { step } => {
+                self.view.verified.retain(|verified, _| verified > step);
             }
             _ => {}
         }
@@ -278,13 +290,16 @@ impl Leader {
         self.view.trust = self.reputation.trust(self.newest_step, at.now, limits.settle_max);
         let mut decision = planner::decide(state, &self.view, limits, entropy);
         self.proposing = !decision.commands.is_empty();
+        // Only saves that are still reported as failed need to be remembered.
+        let discarded = std::mem::take(&mut self.discarded);
         decision.effects.retain(|effect| match effect {
             Effect::Assemble { step, era, generation, .. } => {
                 self.assembled.insert((*step, *era, *generation))
             }
             Effect::Verify(step) => self.verifying.insert(*step),
             Effect::Discard { era, generation, step } => {
-                self.discarded.insert((*step, *era, *generation))
+                let save = (*step, *era, *generation);
+                self.discarded.insert(save) && !discarded.contains(&save)
             }
         });
         Some(decision)

@@ -128,6 +128,7 @@
 //! # Ok::<(), job::ids::InvalidNodeId>(())
 //! ```
 
+pub mod activity;
 pub mod admission;
 pub mod codec;
 pub mod command;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Generation, Incarnation, NodeId, Step, WorkerId,
+    activity::Activity,
     admission::TokenChange,
     plan::{Plan, Seal},
     reforming::Pulse,
@@ -14,6 +15,7 @@ use crate::{
         Digests, FinalReport, NodeReport, Progress, ResumeTiming, SaveFailed, Sealed, ShardSaved,
     },
     spec::JobSpec,
+    state::CheckpointRecord,
 };
 
 /// Between agents.
@@ -53,6 +55,32 @@ pub enum AgentMessage {
     Drain(NodeId, Incarnation),
     /// To the leader: other tokens are to open the gate.
     Tokens(TokenChange),
+    /// To the leader: a worker has this plan, and is still finishing what it was doing.
+    Sealing(Generation),
+    /// To the leader: a rank is at work, so ranks that wait for it are not stuck (LIVE-3).
+    Working,
+    /// To the leader: a rank of this generation has waited in a collective for the step timeout.
+    Stalled(Generation),
+    /// From the leader: no rank is at work, so this generation's collectives will never finish.
+    TimedOut(Generation),
+    /// From the leader: it lacks shard indexes that an earlier heartbeat carried.
+    ResendIndexes,
+    /// From the leader: read files of a checkpoint and compare their digests.
+    Verify {
+        /// Identifies the request, which is repeated until it is answered.
+        id: u64,
+        /// The checkpoint's step.
+        step: Step,
+        /// Its record, reduced to the files to read.
+        record: CheckpointRecord,
+    },
+    /// The answer to [`Self::Verify`].
+    Verified {
+        /// The request.
+        id: u64,
+        /// Whether every file was read and matched.
+        intact: bool,
+    },
 }
 
 /// What a joining node is told.
@@ -112,6 +140,10 @@ pub enum ToWorker {
     },
     /// The job is over: end.
     End,
+    /// A node is leaving: abandon the step in progress and answer the newest plan.
+    Hurry,
+    /// Abort this generation's collectives and report the rank that they waited for.
+    TimedOut(Generation),
 }
 
 /// The end of a generation's collectives as one rank saw it.
@@ -191,4 +223,8 @@ pub enum FromWorker {
     Finished(FinalReport),
     /// An error that another try would meet again.
     Fatal(String),
+    /// What it is doing. Sent periodically.
+    Activity(Activity),
+    /// An actor or the device thread failed, and the process is about to exit.
+    Crashed(String),
 }

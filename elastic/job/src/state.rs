@@ -450,6 +450,7 @@ impl JobState {
             }
             Command::Stopped { at } if self.phase == Phase::Stopping => {
                 self.phase = Phase::Stopped;
+                self.preemptions_in_a_row = 0;
                 self.incidents.end(at);
                 vec![Event::JobStopped { at }]
             }

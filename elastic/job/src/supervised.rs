@@ -143,7 +143,7 @@ impl Supervised {
                     return Urgency::Routine;
                 }
             }
-            FromWorker::Resumed(timing) => {
+            FromWorker::Restored(timing) | FromWorker::Resumed(timing) => {
                 report.resumed = Some(timing);
                 return Urgency::Routine;
             }
@@ -163,7 +163,8 @@ impl Supervised {
             FromWorker::Beat
             | FromWorker::TurnedAway { .. }
             | FromWorker::Broke(_)
-            | FromWorker::Restored(_)
+            | FromWorker::Activity(_)
+            | FromWorker::Crashed(_)
             | FromWorker::Validated { .. } => return Urgency::Routine,
         }
         Urgency::Now

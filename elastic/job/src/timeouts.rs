@@ -23,11 +23,11 @@ pub struct Timeouts {
     pub lease: Duration,
     /// Silence after which a node is evicted (LS-2).
     pub suspect: Duration,
-    /// From `Plan` until every member has sealed; a late one is evicted (GN-3).
+    /// From `Plan` until every member has sealed or says that it is about to (GN-3).
     pub seal: Duration,
     /// From `Seal` until the communicators stand.
     pub connect: Duration,
-    /// A step, and so each collective in it: a hang is detected by it.
+    /// The longest time without progress within a step (LIVE-3).
     pub step: Duration,
     /// From asking to join until the answer.
     pub join: Duration,
@@ -93,6 +93,13 @@ impl Timeouts {
         self.tick * self.election_ticks.1
     }
 
+    /// The longest time without progress in phases that show it only rarely, such as an fsync
+    /// of a large file.
+    #[must_use]
+    pub fn long_phase(&self) -> Duration {
+        self.step.saturating_mul(10)
+    }
+
     /// Whether a tick came so much later than planned that this process did not
     /// run, rather than others were silent: who is late accuses nobody (LS-2).
     #[must_use]
@@ -110,9 +117,9 @@ impl Timeouts {
             ("suspect", self.suspect, "a node without heartbeats is evicted"),
             ("election min", self.tick * self.election_ticks.0, "shortest election timeout"),
             ("election max", self.longest_election(), "longest election timeout"),
-            ("seal", self.seal, "a rank that has not stopped for a new plan is evicted"),
+            ("seal", self.seal, "a node that does not acknowledge a new plan is evicted"),
             ("connect", self.connect, "timeout for connecting a new mesh"),
-            ("step", self.step, "a rank that has not finished its step counts as hung"),
+            ("step", self.step, "a rank without progress in its step counts as hung"),
             ("join", self.join, "timeout of a join request"),
             ("reform", self.reform, "wait before recovering from quorum loss"),
             ("reap", self.reap, "a worker that was asked to exit is killed"),

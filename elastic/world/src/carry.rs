@@ -3,65 +3,118 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use actors::control_group::Outbound;
-use job::{StoreId, WorkerId, message::AgentMessage, reforming::Begun};
+use actors::{
+    agent::{
+        core::{Effect, Identity, Input},
+        storage::{self, TaskResult},
+    },
+    control_group::Outbound,
+};
+use job::{
+    StoreId, WorkerId, activity::Phase, message::AgentMessage, plan::WorkerRef, state::JobState,
+};
 
 use crate::{
-    agent::{Do, Done, Work},
-    worker::{PIPE, Worker},
+    agent::Do,
+    queue::Micros,
+    worker::{Happening, PIPE, Worker},
     world::{Event, Mail, Task, World},
 };
+
+/// Work on the checkpoint folder, which another thread does.
+pub(crate) type Work = Box<dyn FnOnce() -> Done + Send>;
+
+pub(crate) enum Done {
+    Task(Box<TaskResult>),
+    /// The first state of a new era.
+    Claimed(Result<Box<JobState>, String>),
+}
 
 impl World {
     pub(crate) fn carry_out(&mut self, node: usize, what: Do) {
         let Some(agent) = &self.nodes[node].agent else { return };
-        let (boot, era) = (agent.me.boot, agent.job.era);
         match what {
-            Do::Tell(to, message) => self.tell(node, to, message),
+            Do::Effect(effect) => self.perform(node, *effect),
             Do::Raft(messages) => messages.into_iter().for_each(|m| self.carry(node, m)),
             Do::Turn => self.ask_turn(node),
-            Do::Decide => {
-                let after = self.random.range(200, 8_000);
-                self.later(after, Event::Decide { node, boot });
-            }
-            Do::Work(work) => {
-                self.numbers += 1;
-                let number = self.numbers;
-                self.tasks.insert(number, (boot, Task::Open(work)));
-                let slow = self.now < self.slow_until;
-                let after = match slow || self.random.percent(10) {
-                    true => self.random.range(50_000, 700_000),
-                    false => self.random.range(500, 20_000),
-                };
-                self.later(after, Event::Work { node, boot, number });
-            }
-            Do::Start(id) => {
-                let worker = self.workers.len();
-                self.by_id.insert((era, id.clone()), worker);
-                self.workers.push(Worker::new(id, node, boot));
-                let after = self.random.range(50_000, 400_000);
-                self.later(after, Event::Device { worker, ticket: 0 });
-            }
-            Do::Order(id, order) => {
-                if let Some(worker) = self.worker_of(boot, id) {
-                    self.later(PIPE, Event::Order { worker, order });
-                }
-            }
-            Do::Kill(id) => {
-                if let Some(worker) = self.worker_of(boot, id) {
-                    self.exit(worker);
-                }
-            }
-            Do::Facts(index, facts) => self.note(era, index, facts),
-            Do::Enter(begun) => self.ask_in(node, boot, &begun),
-            Do::End(end) => self.ended(node, end),
+            Do::Facts(index, facts) => self.note(agent.core.job().era, index, facts),
         }
     }
 
-    fn ask_in(&mut self, node: usize, boot: u64, begun: &Begun) {
-        let enters = self.enter_era(node, begun.era, &begun.address);
-        let after = self.random.range(5_000, 60_000);
-        self.later(after, Event::Done { node, boot, done: Done::Moved { enters } });
+    fn perform(&mut self, node: usize, effect: Effect) {
+        let Some(agent) = &self.nodes[node].agent else { return };
+        let (&Identity { boot, address, .. }, job) =
+            (agent.core.me(), Arc::clone(agent.core.job()));
+        let mount = Arc::clone(&self.nodes[node].mount);
+        match effect {
+            Effect::Send(to, message) => {
+                if let AgentMessage::Beat { report, .. } = &message {
+                    let shards = report.workers.iter().flat_map(|worker| &worker.saved);
+                    self.nodes[node].costs.indexes_sent +=
+                        shards.filter(|shard| !shard.index.is_empty()).count() as u64;
+                }
+                if let Some(peer) = self.member(job.era, to.raft_id()) {
+                    self.send(node, (peer, to), Mail::Agent(message));
+                }
+            }
+            Effect::Flush => {
+                let after = self.random.range(200, 8_000);
+                self.input_later(after, (node, boot), Input::Flushed);
+            }
+            Effect::Storage(task) => {
+                let reads =
+                    matches!(task, storage::Task::CheckFiles(..) | storage::Task::Examine(..));
+                let reading = if reads { self.length(Phase::Loading) } else { 0 };
+                self.offload(
+                    (node, boot),
+                    reading,
+                    Box::new(move || Done::Task(Box::new(task.run(&*mount)))),
+                );
+            }
+            Effect::BeginEra(era) => {
+                let at = self.moment(node).clock;
+                let claim = move || {
+                    Done::Claimed(era.claim(&*mount, address, Default::default(), at).map(Box::new))
+                };
+                self.offload((node, boot), 0, Box::new(claim));
+            }
+            Effect::EnterEra(begun) => {
+                let entered = self.enter_era(node, begun.era, &begun.address);
+                let result = if entered { Ok(()) } else { Err("nobody answers".into()) };
+                let after = self.random.range(5_000, 60_000);
+                self.input_later(after, (node, boot), Input::EraChanged(result));
+            }
+            Effect::Spawn { worker, .. } => {
+                let Some(incarnation) = agent.core.member().map(|me| me.incarnation) else {
+                    return;
+                };
+                self.spawn(
+                    WorkerRef { node: self.name(node).clone(), incarnation, worker },
+                    node,
+                    boot,
+                    &job,
+                );
+            }
+            Effect::Tell(id, order) => {
+                if let Some(worker) = self.worker_of(boot, id) {
+                    self.later(PIPE, Event::Worker(worker, Happening::Order(order)));
+                }
+            }
+            Effect::Kill(id) => self.worker_of(boot, id).into_iter().for_each(|w| self.exit(w)),
+            Effect::Exit(ended) => self.ended(node, ended.map(|ended| ended.outcome)),
+            Effect::Raft(_) | Effect::Reply(..) | Effect::Notice(_) | Effect::Record(_) => {}
+        }
+    }
+
+    fn offload(&mut self, (node, boot): (usize, u64), at_least: Micros, work: Work) {
+        self.numbers += 1;
+        let number = self.numbers;
+        self.tasks.insert(number, (boot, Task::Open(work)));
+        let after = match self.now < self.slow_until || self.random.percent(10) {
+            true => self.random.range(50_000, 700_000),
+            false => self.random.range(500, 20_000),
+        };
+        self.later(at_least + after, Event::Work { node, boot, number });
     }
 
     fn worker_of(&self, boot: u64, id: WorkerId) -> Option<usize> {
@@ -72,48 +125,34 @@ impl World {
     /// The running node of a Raft member, in an era.
     fn member(&self, era: job::Era, raft_id: u64) -> Option<usize> {
         self.nodes.iter().position(|node| {
-            node.agent
-                .as_ref()
-                .is_some_and(|agent| agent.me.store.raft_id() == raft_id && agent.job.era == era)
+            node.agent.as_ref().is_some_and(|agent| {
+                agent.core.me().store.raft_id() == raft_id && agent.core.job().era == era
+            })
         })
-    }
-
-    fn tell(&mut self, node: usize, to: Option<u64>, message: AgentMessage) {
-        let Some(agent) = &self.nodes[node].agent else { return };
-        let era = agent.job.era;
-        let targets: Vec<usize> = match to {
-            Some(member) => self.member(era, member).into_iter().collect(),
-            None => (0..self.nodes.len()).filter(|peer| *peer != node).collect(),
-        };
-        for peer in targets {
-            let there = self.nodes[peer].agent.as_ref().filter(|agent| agent.job.era == era);
-            if let Some(store) = there.map(|agent| agent.me.store) {
-                self.send(node, (peer, store), Mail::Agent(message.clone()));
-            }
-        }
     }
 
     /// Raft's messages, as `actors::agent::enter` carries them.
     fn carry(&mut self, node: usize, Outbound { to, bytes, snapshot }: Outbound) {
         let Some(agent) = &self.nodes[node].agent else { return };
-        let peer = self.member(agent.job.era, to);
-        let store = peer.and_then(|peer| self.nodes[peer].agent.as_ref()).map(|a| a.me.store);
+        let peer = self.member(agent.core.job().era, to);
+        let store =
+            peer.and_then(|peer| self.nodes[peer].agent.as_ref()).map(|a| a.core.me().store);
         if let Some(peer) = peer.zip(store) {
             self.send(node, peer, Mail::Raft(bytes.to_vec()));
         }
         let Some(agent) = &self.nodes[node].agent else { return };
         if snapshot {
-            agent.seat.snapshot_sent(to, peer.is_some());
+            agent.group.snapshot_sent(to, peer.is_some());
             self.ask_turn(node);
         } else if peer.is_none() {
-            agent.seat.linked(to, false);
+            agent.group.peer_unreachable(to);
             self.ask_turn(node);
         }
     }
 
     fn send(&mut self, from: usize, (peer, to): (usize, StoreId), mail: Mail) {
         let Some(agent) = &self.nodes[from].agent else { return };
-        let sender = agent.me.store;
+        let sender = agent.core.me().store;
         let sent = self.links.send((from, peer), self.now, &mut self.random);
         let Some((at, again)) = sent else { return };
         if let Some(again) = again {
@@ -127,7 +166,7 @@ impl World {
         let here = self
             .nodes
             .iter()
-            .position(|node| node.agent.as_ref().is_some_and(|agent| agent.me.store == to));
+            .position(|node| node.agent.as_ref().is_some_and(|agent| agent.core.me().store == to));
         let Some(node) = here else { return };
         if let Some(until) = self.nodes[node].stopped(self.now) {
             return self.later(until - self.now, Event::Mail { to, from, sender, mail });
@@ -135,14 +174,11 @@ impl World {
         match mail {
             Mail::Raft(bytes) => {
                 if let Some(agent) = &self.nodes[node].agent {
-                    agent.seat.step(&bytes);
+                    agent.step(&bytes);
                 }
                 self.ask_turn(node);
             }
-            Mail::Agent(message) => {
-                let name = self.nodes[from].name.clone();
-                self.with(node, |agent, turn| agent.told((sender, &name), message, turn));
-            }
+            Mail::Agent(message) => self.input(node, Input::Peer(sender, message)),
         }
     }
 
@@ -154,10 +190,11 @@ impl World {
             Some((_, Task::Done(done))) => done,
             None => return,
         };
-        if let Done::Begun(Some(state)) = &done {
-            self.begin(node, state);
-        }
-        self.with(node, |agent, turn| agent.done(done, turn));
+        let input = match done {
+            Done::Task(result) => Input::Storage(*result),
+            Done::Claimed(state) => Input::EraChanged(state.map(|state| self.begin(node, &state))),
+        };
+        self.input(node, input);
     }
 
     fn beside_others(&mut self, work: Work) -> Done {
@@ -172,14 +209,14 @@ impl World {
             }
         }
         let outcomes = Arc::new(Mutex::new(Vec::new()));
-        let (memory, told) = (self.memory.clone(), Arc::clone(&outcomes));
+        let told = Arc::clone(&outcomes);
         self.memory.meanwhile(move || {
             for (number, boot, work) in others {
-                let done = (boot, Task::Done(work(&memory)));
+                let done = (boot, Task::Done(work()));
                 told.lock().unwrap_or_else(PoisonError::into_inner).push((number, done));
             }
         });
-        let done = work(&self.memory);
+        let done = work();
         self.memory.after();
         self.tasks.extend(outcomes.lock().unwrap_or_else(PoisonError::into_inner).drain(..));
         done
@@ -193,7 +230,7 @@ impl World {
             if let Some((_, Task::Open(work))) = self.tasks.remove(&number)
                 && self.random.percent(30)
             {
-                drop(work(&self.memory));
+                drop(work());
             }
         }
     }

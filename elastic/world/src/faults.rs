@@ -1,13 +1,14 @@
 //! What can go wrong in a world.
 
-use job::{NodeId, StoreId};
+use actors::agent::{Wish, core::Input};
+use job::{Incarnation, NodeId, StoreId};
 
 use crate::{
-    agent::Agent,
     links::{Cut, Nodes},
     node::Node,
     queue::Micros,
-    world::World,
+    worker::Worker,
+    world::{Event, World},
 };
 
 impl World {
@@ -32,7 +33,7 @@ impl World {
     /// Whether a node's agent knows itself to be a member of the job.
     #[must_use]
     pub fn is_member(&self, node: usize) -> bool {
-        self.nodes[node].agent.as_ref().is_some_and(Agent::is_member)
+        self.nodes[node].agent.as_ref().is_some_and(|agent| agent.core.member().is_some())
     }
 
     /// Whether a node has not left, and was not told to.
@@ -48,8 +49,9 @@ impl World {
         let line = |node: &Node| {
             let Node { name, agent, .. } = node;
             let Some(agent) = agent else { return format!("{name} has no process") };
-            let (job, leads) = (&agent.job, if agent.leads() { ", leads" } else { "" });
-            let known = job.nodes.get(name).map(|known| (known.boot == agent.me.boot, known));
+            let (job, leads) = (agent.core.job(), if agent.core.leads() { ", leads" } else { "" });
+            let known =
+                job.nodes.get(name).map(|known| (known.boot == agent.core.me().boot, known));
             let known = match known {
                 Some((true, known)) => format!("{:?}", known.standing),
                 Some((false, _)) => "known by another process".into(),
@@ -64,7 +66,7 @@ impl World {
     /// Nodes whose members lead, as they see it.
     #[must_use]
     pub fn leaders(&self) -> Vec<usize> {
-        let leads = |node: &usize| self.nodes[*node].agent.as_ref().is_some_and(|a| a.leads());
+        let leads = |node: &usize| self.nodes[*node].agent.as_ref().is_some_and(|a| a.core.leads());
         (0..self.nodes.len()).filter(leads).collect()
     }
 
@@ -78,15 +80,16 @@ impl World {
             else {
                 continue;
             };
-            let (voters, era) = (agent.seat.status().voters, agent.job.era);
+            let (voters, era) = (&agent.core.raft().voters, agent.core.job().era);
             let passes = |from, to| from == to || self.links.pass(from, to, self.now);
             let heard = |node: &usize| {
-                let same = self.nodes[*node].agent.as_ref().is_some_and(|a| a.job.era == era);
+                let same =
+                    self.nodes[*node].agent.as_ref().is_some_and(|a| a.core.job().era == era);
                 same && self.runs(*node) && passes(*node, leader)
             };
             let heard: Vec<usize> = (0..self.nodes.len()).filter(heard).collect();
             let answers = |node: &&usize| {
-                let store = self.nodes[**node].agent.as_ref().map(|agent| agent.me.store);
+                let store = self.nodes[**node].agent.as_ref().map(|agent| agent.core.me().store);
                 let votes = store.is_some_and(|store: StoreId| voters.contains(&store.raft_id()));
                 votes && passes(leader, **node)
             };
@@ -109,6 +112,7 @@ impl World {
     /// SIGKILL for the worker of a node.
     pub fn kill_worker(&mut self, node: usize) {
         if let Some(worker) = self.worker_on(node) {
+            self.workers[worker].faulty = true;
             self.exit(worker);
         }
     }
@@ -142,16 +146,12 @@ impl World {
 
     /// A node is told to leave, as by a notice of preemption.
     pub fn drain(&mut self, node: usize) {
-        if let Some(agent) = &mut self.nodes[node].agent {
-            agent.leaving = true;
-        }
+        self.wish(node, Wish::Leave);
     }
 
     /// A node is told to save and stop the job.
     pub fn stop_job(&mut self, node: usize) {
-        if let Some(agent) = &mut self.nodes[node].agent {
-            agent.stop_job = true;
-        }
+        self.wish(node, Wish::StopJob);
     }
 
     /// The wall clock of a node jumps.
@@ -177,15 +177,44 @@ impl World {
         self.link_all();
     }
 
-    /// Whether a node's worker said nothing for so long that its agent kills it.
-    pub(crate) fn is_silent(&self, node: usize) -> bool {
-        let stopped = self.worker_on(node).and_then(|worker| self.workers[worker].stopped);
-        let limit = self.timeouts.suspect.as_micros() as Micros;
-        stopped.is_some_and(|(since, until)| until > self.now && self.now - since > limit)
+    /// The device of a node's worker hangs in its current or next local work.
+    pub fn hang_worker(&mut self, node: usize) {
+        if let Some(worker) = self.worker_on(node) {
+            (self.workers[worker].faulty, self.workers[worker].device.hangs) = (true, true);
+        }
+    }
+
+    /// A node that has left starts again.
+    pub fn bring_back(&mut self, node: usize) {
+        if std::mem::take(&mut self.nodes[node].left) {
+            self.later(100_000, Event::Start(node));
+        }
+    }
+
+    /// Whether a worker was neither killed nor made to hang, and its agent still serves the job.
+    #[must_use]
+    pub fn is_healthy(&self, worker: &Worker) -> bool {
+        !worker.faulty && self.serves(&worker.id.node, worker.id.incarnation)
+    }
+
+    /// Whether this incarnation's agent exists, and is not exiting.
+    #[must_use]
+    pub fn serves(&self, name: &NodeId, incarnation: Incarnation) -> bool {
+        let node = self.nodes.iter().find(|node| node.name == *name);
+        let agent = node.and_then(|node| node.agent.as_ref()).filter(|a| !a.core.is_exiting());
+        agent.and_then(|agent| agent.core.member()).is_some_and(|me| me.incarnation == incarnation)
+    }
+
+    fn wish(&mut self, node: usize, wish: Wish) {
+        if let Some(agent) = &mut self.nodes[node].agent {
+            agent.leaving |= wish == Wish::Leave;
+            let boot = agent.core.me().boot;
+            self.input_later(0, (node, boot), Input::Wish(wish));
+        }
     }
 
     fn worker_on(&self, node: usize) -> Option<usize> {
-        let boot = self.nodes[node].agent.as_ref()?.me.boot;
+        let boot = self.nodes[node].agent.as_ref()?.core.me().boot;
         self.workers.iter().rposition(|worker| worker.boot == boot && worker.alive)
     }
 }

@@ -1,8 +1,7 @@
 //! A whole job in one thread, on a virtual clock, out of one seed.
 //!
-//! Every node has a member of the control group (the real Raft core, turned by
-//! [`actors::control_group::Stepped`]), the job's replicated state, its planner, its
-//! detector and its ledger, all of them the code that real nodes run. Around them the
+//! Every node runs the shipped agent core, worker protocol, Raft member (stepped by
+//! [`actors::control_group::Stepped`]) and ledger. This crate only performs their effects: the
 //! world plays machines, disks, links, clocks and processes; instead of tensors,
 //! workers hold a [`History`] of what they computed, which tells two states apart as
 //! well as weights would.
@@ -32,4 +31,4 @@ pub use links::{Cut, Nodes, nodes};
 pub use queue::Micros;
 pub use random::Random;
 pub use worker::{Place, Worker};
-pub use world::{Seen, Settings, World};
+pub use world::{Costs, Seen, Settings, World};

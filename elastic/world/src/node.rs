@@ -1,9 +1,13 @@
 //! Machines: their clocks and disks, and the process starts of their agents.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use actors::{
-    agent::{checkpoints, ledger},
+    agent::{
+        Outcome, checkpoints,
+        core::{Identity, Input},
+        ledger,
+    },
     control_group::{Founding, VirtualDisk},
 };
 use dcp::folder::Genesis;
@@ -13,9 +17,11 @@ use job::{
 };
 
 use crate::{
-    agent::{Agent, End, Identity},
+    agent::Agent,
     queue::Micros,
-    world::{Event, Seen, World, address},
+    storage::Mount,
+    worker::Happening,
+    world::{Costs, Event, Seen, World, address},
 };
 
 /// A clock that counts suspended time, and a wall clock, which may jump.
@@ -58,6 +64,8 @@ pub(crate) struct Node {
     pub(crate) clock: Clock,
     pub(crate) home: Option<Home>,
     pub(crate) agent: Option<Agent>,
+    pub(crate) mount: Arc<Mount>,
+    pub(crate) costs: Costs,
     /// It left for good.
     pub(crate) left: bool,
     /// Its agent does not run until then.
@@ -138,6 +146,8 @@ impl World {
             clock,
             home: None,
             agent: None,
+            mount: self.memory.mount(),
+            costs: Costs::default(),
             left: false,
             stopped_until: 0,
             turn_at: None,
@@ -159,12 +169,14 @@ impl World {
             store: home.disk.id(),
             boot: self.random.next() >> 1,
             address: address(node),
+            slots: 1,
+            pid: 1,
         };
         let (boot, store) = (me.boot, me.store);
-        let now = self.clock(node);
+        (self.nodes[node].mount, self.nodes[node].costs) = (self.memory.mount(), Costs::default());
         let Home { disk, founding } = home.clone();
         self.nodes[node].home = Some(home);
-        match Agent::start(me, &disk, founding, self.timeouts, now) {
+        match Agent::start(me, &disk, founding, self.timeouts, self.moment(node)) {
             Ok(agent) => self.nodes[node].agent = Some(agent),
             Err(error) => {
                 let what = format!("node {} does not start: {error}", self.nodes[node].name);
@@ -181,20 +193,21 @@ impl World {
 
     /// Two agents of one era get to know each other.
     fn link(&mut self, node: usize, peer: usize, (boot, store): (u64, StoreId)) {
-        let era = self.nodes[node].agent.as_ref().map(|agent| agent.job.era);
-        let other = self.nodes[peer].agent.as_ref().filter(|agent| Some(agent.job.era) == era);
+        let era = self.nodes[node].agent.as_ref().map(|agent| agent.core.job().era);
+        let other =
+            self.nodes[peer].agent.as_ref().filter(|agent| Some(agent.core.job().era) == era);
         let Some(other) = other.filter(|_| peer != node) else { return };
-        let (peer_boot, peer_store) = (other.me.boot, other.me.store);
+        let (peer_boot, peer_store) = (other.core.me().boot, other.core.me().store);
         let after = self.random.range(1_000, 200_000);
-        self.later(after, Event::Linked { node, boot, peer: peer_store });
-        self.later(after, Event::Linked { node: peer, boot: peer_boot, peer: store });
+        self.input_later(after, (node, boot), Input::LinkUp(peer_store, self.name(peer).clone()));
+        self.input_later(after, (peer, peer_boot), Input::LinkUp(store, self.name(node).clone()));
     }
 
     /// All agents link again: the network changed.
     pub(crate) fn link_all(&mut self) {
         for node in 0..self.nodes.len() {
             let Some(agent) = &self.nodes[node].agent else { continue };
-            let me = (agent.me.boot, agent.me.store);
+            let me = (agent.core.me().boot, agent.core.me().store);
             (0..node).for_each(|peer| self.link(node, peer, me));
         }
     }
@@ -211,9 +224,9 @@ impl World {
         let agent = self.nodes[peer].agent.as_ref()?;
         // Its old store is gone: it is somebody else, once the group knows that. Without a
         // leader nobody will (LG-3).
-        let free = agent.job.nodes.get(&name).is_none_or(|known| !known.is_live());
-        let free = free || agent.seat.leader().is_none();
-        let founding = agent.seat.founding().clone();
+        let free = agent.core.job().nodes.get(&name).is_none_or(|known| !known.is_live());
+        let free = free || agent.core.raft().leader.is_none();
+        let founding = agent.group.founding().clone();
         let store = self.store();
         free.then(|| Home { disk: VirtualDisk::new(store), founding: Some(founding) })
     }
@@ -248,12 +261,12 @@ impl World {
             self.links.pass(node, *peer, self.now)
                 && self.links.pass(*peer, node, self.now)
                 && self.nodes[*peer].runs(self.now)
-                && self.nodes[*peer].agent.as_ref().is_some_and(|agent| agent.job.era == era)
+                && self.nodes[*peer].agent.as_ref().is_some_and(|agent| agent.core.job().era == era)
         };
         let mut peers: Vec<usize> = (0..self.nodes.len()).filter(there).collect();
         peers.sort_by_key(|peer| address(*peer).to_string() != founder);
         let host = peers.first().and_then(|peer| self.nodes[*peer].agent.as_ref());
-        let Some(founding) = host.map(|agent| agent.seat.founding().clone()) else { return false };
+        let Some(founding) = host.map(|agent| agent.group.founding().clone()) else { return false };
         let store = self.store();
         let home = Home { disk: VirtualDisk::new(store), founding: Some(founding) };
         self.nodes[node].home = Some(home);
@@ -278,7 +291,7 @@ impl World {
             return;
         }
         let mut next = Ok(Duration::ZERO);
-        self.with(node, |agent, turn| next = agent.turn(turn));
+        self.with(node, |agent, at, todo| next = agent.turn(at, todo));
         match next {
             Ok(next) => {
                 let now = self.clock(node);
@@ -297,7 +310,9 @@ impl World {
     fn sync(&mut self, node: usize) {
         let Some(home) = &self.nodes[node].home else { return };
         let count = home.disk.queued();
-        let Some(boot) = self.nodes[node].agent.as_ref().map(|agent| agent.me.boot) else { return };
+        let Some(boot) = self.nodes[node].agent.as_ref().map(|agent| agent.core.me().boot) else {
+            return;
+        };
         if count == 0 || self.nodes[node].syncing {
             return;
         }
@@ -319,11 +334,16 @@ impl World {
     }
 
     /// An agent ends by itself; its launcher starts it again unless it is over.
-    pub(crate) fn ended(&mut self, node: usize, end: End) {
-        self.nodes[node].left |= end == End::Gone;
-        let after = match end {
-            End::Moves => 50_000,
-            End::Again | End::Gone => self.random.range(100_000, 1_000_000),
+    pub(crate) fn ended(&mut self, node: usize, outcome: Option<Outcome>) {
+        self.nodes[node].left |= matches!(
+            outcome,
+            Some(
+                Outcome::Finished | Outcome::Left | Outcome::Refused(_) | Outcome::Failed(_, true)
+            )
+        );
+        let after = match outcome {
+            None => 50_000,
+            Some(_) => self.random.range(100_000, 1_000_000),
         };
         self.end_agent(node, after);
     }
@@ -333,7 +353,7 @@ impl World {
     pub(crate) fn end_agent(&mut self, node: usize, restart_after: Micros) {
         let Some(agent) = self.nodes[node].agent.take() else { return };
         self.nodes[node].stopped_until = 0;
-        let (peer, peer_boot) = (agent.me.store, agent.me.boot);
+        let (peer, peer_boot) = (agent.core.me().store, agent.core.me().boot);
         drop(agent);
         self.abandon(peer_boot);
         if let Some(home) = &mut self.nodes[node].home {
@@ -353,17 +373,19 @@ impl World {
                 true => self.random.range(10_000, 600_000),
                 false => self.random.range(100, 5_000),
             };
-            self.later(after, Event::Order { worker, order: ToWorker::End });
+            self.later(after, Event::Worker(worker, Happening::Order(ToWorker::End)));
         }
         for other in 0..self.nodes.len() {
             // Some connections are cut silently.
             let sees = self.random.percent(85) && self.links.pass(node, other, self.now);
-            let Some(boot) = self.nodes[other].agent.as_ref().map(|agent| agent.me.boot) else {
+            let Some(boot) = self.nodes[other].agent.as_ref().map(|agent| agent.core.me().boot)
+            else {
                 continue;
             };
             if sees {
                 let after = self.random.range(1_000, 60_000);
-                self.later(after, Event::Reset { node: other, boot, peer, peer_boot });
+                self.input_later(after, (other, boot), Input::LinkDown(peer));
+                self.input_later(after, (other, boot), Input::PeerDied(peer, peer_boot));
             }
         }
         self.later(restart_after, Event::Start(node));

@@ -9,7 +9,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use actors::control_group::{Founding, VirtualDisk};
+use actors::{
+    agent::core::{Effect, Identity, Input, WorkerEvent},
+    control_group::{Founding, VirtualDisk},
+};
 use job::{
     Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec,
     command::{Command, Event},
@@ -26,10 +29,10 @@ use job::{
 };
 
 use crate::{
-    agent::{Agent, Do, Heard, Identity, Planning, Turn},
+    agent::{Agent, Do, Planning},
     queue::{Micros, Queue},
     random::Random,
-    storage::Memory,
+    storage::{Memory, Mount},
     world::address,
 };
 
@@ -93,7 +96,7 @@ struct Scale {
     random: Random,
     queue: Queue<Happens>,
     timeouts: Timeouts,
-    memory: Memory,
+    mount: Arc<Mount>,
     members: Vec<Identity>,
     agents: Vec<Agent>,
     disks: Vec<VirtualDisk>,
@@ -186,7 +189,7 @@ impl Scale {
             random,
             queue: Queue::new(),
             timeouts: timeouts.map_err(|error| error.to_string())?,
-            memory: Memory::default(),
+            mount: Memory::default().mount(),
             agents: Vec::new(),
             disks: Vec::new(),
             turns: vec![None; VOTERS],
@@ -207,8 +210,12 @@ impl Scale {
         for node in 0..VOTERS {
             let me = scale.members[node].clone();
             let disk = VirtualDisk::among(me.store, founding.clone(), &voters);
-            let agent = Agent::start(me, &disk, None, scale.timeouts, Duration::ZERO);
-            scale.agents.push(agent.map_err(|error| error.to_string())?);
+            let agent = Agent::start(me, &disk, None, scale.timeouts, scale.moment());
+            scale.agents.push(agent.map_err(|error| error.to_string())?.with_fixed_members());
+            for peer in (0..VOTERS).filter(|peer| *peer != node) {
+                let Identity { node: name, store, .. } = scale.members[peer].clone();
+                scale.input(node, Input::LinkUp(store, name));
+            }
             scale.disks.push(disk);
             scale.ask_turn(node, 0);
             scale.later(1, Happens::Tick(node));
@@ -260,25 +267,25 @@ impl Scale {
                 self.ask_turn(node, 0);
             }
             Happens::Tick(node) => {
-                self.with(node, |agent, turn| agent.tick(false, turn));
+                let beat = WorkerEvent::Message(FromWorker::Beat);
+                self.input(node, Input::Worker(WorkerId(1), beat));
+                self.input(node, Input::Tick);
                 self.later(BEAT, Happens::Tick(node));
             }
-            Happens::Decide(node) => self.with(node, Agent::heard_all),
+            Happens::Decide(node) => self.input(node, Input::Flushed),
             Happens::Raft { to, bytes } => {
-                self.agents[to].seat.step(&bytes);
+                self.agents[to].step(&bytes);
                 self.ask_turn(to, 0);
             }
             Happens::Told { to, from, message } => {
-                let Identity { node, store, .. } = self.members[from].clone();
-                self.with(to, |agent, turn| agent.told((store, &node), message, turn));
+                self.input(to, Input::Peer(self.members[from].store, message));
             }
             Happens::Worker { node, worker, message } => {
-                let heard = Heard::Message(message);
-                self.with(node, |agent, turn| agent.hear(worker, heard, turn));
+                self.input(node, Input::Worker(worker, WorkerEvent::Message(message)));
             }
             Happens::Reset { at, lost } => {
                 let Identity { store, boot, .. } = self.members[lost];
-                self.with(at, |agent, turn| agent.reset(store, boot, turn));
+                self.input(at, Input::PeerDied(store, boot));
             }
             Happens::Beat { node, again } => self.beat(node, again),
             Happens::News { node, generation, sealed } => self.news(node, generation, sealed),
@@ -290,25 +297,28 @@ impl Scale {
         if self.turns[node].take_if(|at| *at <= self.now).is_none() {
             return Ok(());
         }
-        let mut next = Ok(Duration::ZERO);
-        self.with(node, |agent, turn| next = agent.turn(turn));
+        let (at, mut todo) = (self.moment(), Vec::new());
+        let next = self.agents[node].turn(at, &mut todo);
+        todo.into_iter().for_each(|what| self.carry_out(node, what));
         let next = next?.as_micros() as Micros;
         self.ask_turn(node, next.saturating_sub(self.now) + 1);
         if self.disks[node].queued() > 0 {
             let after = self.random.range(300, 2_000);
             self.later(after, Happens::Synced(node));
         }
-        if self.agents[node].leads() {
+        if self.agents[node].core.leads() {
             self.leader = Some(node);
         }
         Ok(())
     }
 
-    fn with(&mut self, node: usize, act: impl FnOnce(&mut Agent, &mut Turn<'_>)) {
-        let at = Moment { now: Duration::from_micros(self.now), clock: Timestamp(self.now) };
-        let mut turn = Turn { at, random: &mut self.random, todo: Vec::new() };
-        act(&mut self.agents[node], &mut turn);
-        let todo = turn.todo;
+    fn moment(&self) -> Moment {
+        Moment { now: Duration::from_micros(self.now), clock: Timestamp(self.now) }
+    }
+
+    fn input(&mut self, node: usize, input: Input) {
+        let (at, mut todo) = (self.moment(), Vec::new());
+        self.agents[node].handle(input, at, &mut todo);
         todo.into_iter().for_each(|what| self.carry_out(node, what));
     }
 
@@ -322,21 +332,33 @@ impl Scale {
                     self.later(after, Happens::Raft { to, bytes: message.bytes.to_vec() });
                 }
             }
-            Do::Tell(Some(to), message) => {
-                let Some(to) = self.by_raft.get(&to).copied() else { return };
+            Do::Facts(_, facts) => {
+                for facts in facts {
+                    facts.events.iter().for_each(|event| self.fact(node, event, &facts.state));
+                }
+            }
+            Do::Turn => self.ask_turn(node, 0),
+            Do::Effect(effect) => self.perform(node, *effect),
+        }
+    }
+
+    fn perform(&mut self, node: usize, effect: Effect) {
+        match effect {
+            Effect::Send(to, message) => {
+                let Some(to) = self.by_raft.get(&to.raft_id()).copied() else { return };
                 self.count_beat(&message);
                 if to < VOTERS {
                     let after = self.latency();
                     self.later(after, Happens::Told { to, from: node, message });
                 }
             }
-            Do::Turn => self.ask_turn(node, 0),
-            Do::Decide => self.later(5_000, Happens::Decide(node)),
-            Do::Work(work) => {
-                let done = work(&self.memory);
-                self.with(node, |agent, turn| agent.done(done, turn));
-            }
-            Do::Start(WorkerRef { worker, .. }) => {
+            Effect::Flush => self.later(5_000, Happens::Decide(node)),
+            Effect::Storage(task) => self.input(node, Input::Storage(task.run(&*self.mount))),
+            Effect::Spawn { worker, .. } => {
+                self.input(
+                    node,
+                    Input::Worker(worker, WorkerEvent::Spawned { pid: 1, log: String::new() }),
+                );
                 let (address, digests) = (address(node), DIGESTS);
                 self.later(
                     1,
@@ -351,17 +373,12 @@ impl Scale {
                     Happens::Worker { node, worker, message: FromWorker::Step(progress(FIRST)) },
                 );
             }
-            Do::Order(worker, ToWorker::Plan { plan, .. }) => {
+            Effect::Tell(worker, ToWorker::Plan { plan, .. }) => {
                 let message = FromWorker::Sealed(sealed(plan.generation));
                 let after = self.random.range(100, 2_000);
                 self.later(after, Happens::Worker { node, worker, message });
             }
-            Do::Facts(_, facts) => {
-                for facts in facts {
-                    facts.events.iter().for_each(|event| self.fact(node, event, &facts.state));
-                }
-            }
-            Do::Tell(None, _) | Do::Order(..) | Do::Kill(_) | Do::Enter(_) | Do::End(_) => {}
+            _ => {}
         }
     }
 
@@ -435,7 +452,7 @@ impl Scale {
             self.later(BEAT, Happens::Beat { node, again });
         }
         let Some(to) = self.leader else { return };
-        let Identity { node: name, store, boot, address } = self.members[node].clone();
+        let Identity { node: name, store, boot, address, .. } = self.members[node].clone();
         let report = NodeReport {
             node: name,
             store,
@@ -470,6 +487,8 @@ fn identity(node: usize, random: &mut Random) -> Identity {
         store: StoreId(uuid::Uuid::from_u64_pair(random.next(), random.next())),
         boot: random.next() >> 1,
         address: address(node),
+        slots: 1,
+        pid: 1,
     }
 }
 
@@ -545,7 +564,7 @@ fn training(members: &[Identity]) -> JobState {
         at,
     };
     for (number, member) in (1..).zip(members) {
-        let Identity { node, store, boot, address } = member.clone();
+        let Identity { node, store, boot, address, .. } = member.clone();
         let incarnation = Incarnation(number);
         let worker = WorkerRef { node: node.clone(), incarnation, worker: WorkerId(1) };
         plan.members.push(Member { worker, slot: 0, pid: 1, address });

@@ -4,24 +4,61 @@
 use std::{
     collections::BTreeMap,
     fmt, io,
+    net::SocketAddr,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
+use actors::agent::storage::SharedFolder;
 use dcp::{
     Checkpoint, Dir, Folder,
     storage::{Object, Storage, Upload},
 };
-use job::reforming::Pulse;
+use job::{NodeId, reforming::Pulse};
 
 use crate::history::History;
 
 /// What another node does at the same time.
 type Meanwhile = Box<dyn FnOnce() + Send>;
 
-/// Files by key. Clones are the same storage.
+/// Files by key, and how many shard files were read through this mount. Clones share both.
 #[derive(Clone, Default)]
-pub(crate) struct Memory(Arc<Mutex<State>>);
+pub(crate) struct Memory(Arc<Mutex<State>>, Arc<AtomicU64>);
+
+/// The folder as one agent has it open.
+pub(crate) struct Mount {
+    memory: Memory,
+    folder: Folder,
+}
+
+impl Mount {
+    pub(crate) fn shards_read(&self) -> u64 {
+        self.memory.1.load(Ordering::Relaxed)
+    }
+}
+
+impl SharedFolder for Mount {
+    fn folder(&self) -> &Folder {
+        &self.folder
+    }
+
+    fn read_pulse(&self) -> Option<Pulse> {
+        self.memory.state().pulse
+    }
+
+    fn write_pulse(&self, pulse: Pulse) -> io::Result<()> {
+        self.memory.state().pulse = Some(pulse);
+        Ok(())
+    }
+
+    /// Simulated nodes link without addresses.
+    fn peers_of(&self, _: &NodeId) -> Vec<SocketAddr> {
+        Vec::new()
+    }
+}
 
 #[derive(Default)]
 struct State {
@@ -48,13 +85,9 @@ impl Memory {
         late.into_iter().for_each(|act| act());
     }
 
-    /// The leaders' sign of life in the ledger (LG-3).
-    pub(crate) fn pulse(&self) -> Option<Pulse> {
-        self.state().pulse
-    }
-
-    pub(crate) fn beat(&self, pulse: Pulse) {
-        self.state().pulse = Some(pulse);
+    pub(crate) fn mount(&self) -> Arc<Mount> {
+        let memory = Self(Arc::clone(&self.0), Arc::default());
+        Arc::new(Mount { folder: memory.open(), memory })
     }
 
     /// Flips a bit in the middle of a file whose key begins and ends so.
@@ -125,7 +158,7 @@ impl Storage for Memory {
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Object>> {
         let file = self.state().files.get(key).cloned().ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(Opened(file)))
+        Ok(Box::new(Opened(file, key.ends_with(".distcp").then(|| Arc::clone(&self.1)))))
     }
 
     fn parallelism(&self) -> usize {
@@ -211,7 +244,7 @@ impl Storage for Memory {
     }
 }
 
-struct Opened(Arc<Vec<u8>>);
+struct Opened(Arc<Vec<u8>>, Option<Arc<AtomicU64>>);
 
 impl Object for Opened {
     fn len(&self) -> u64 {
@@ -219,6 +252,9 @@ impl Object for Opened {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
+        if let Some(reads) = self.1.as_ref().filter(|_| at == 0) {
+            reads.fetch_add(1, Ordering::Relaxed);
+        }
         let bytes = self.0.get(at as usize..).and_then(|bytes| bytes.get(..into.len()));
         into.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())

@@ -7,13 +7,14 @@ use std::{
     time::Duration,
 };
 
+use actors::agent::core::Input;
 use dcp::folder::Record;
 use job::{
-    Era, Generation, Step, StoreId, WorkerId,
+    Era, Generation, Step, StoreId, activity,
     command::Event as Fact,
     leader::Moment,
     mesh::Parallel,
-    message::{AgentMessage, ToWorker},
+    message::AgentMessage,
     plan::{Timestamp, WorkerRef},
     spec::Sharding,
     state::{JobState, Phase},
@@ -21,7 +22,8 @@ use job::{
 };
 
 use crate::{
-    agent::{Agent, Done, Heard, Turn, Work},
+    agent::{Agent, Do},
+    carry::{Done, Work},
     history::History,
     links::Links,
     node::Node,
@@ -29,7 +31,7 @@ use crate::{
     random::Random,
     replica::Facts,
     storage::Memory,
-    worker::{Mesh, Place, Save, Worker},
+    worker::{Happening, Mesh, Place, Worker},
 };
 
 /// What a world is made of.
@@ -49,7 +51,7 @@ pub struct Settings {
     pub save_every: u64,
     /// See [`job::spec::JobSpec`].
     pub keep_latest_k: u32,
-    /// Replicated or ZeRO-1.
+    /// See [`job::spec::JobSpec`].
     pub sharding: Sharding,
     /// Ranks that compute together.
     pub parallel: Parallel,
@@ -102,22 +104,27 @@ pub enum Seen {
     Broken(String),
 }
 
+/// See [`World::costs`].
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Costs {
+    /// Shard files that its workers wrote.
+    pub shards_written: u64,
+    /// Shard files that its agent read.
+    pub shards_read: u64,
+    /// Shard indexes in the heartbeats that it sent to other nodes.
+    pub indexes_sent: u64,
+}
+
 pub(crate) enum Event {
     Start(usize),
     Turn(usize),
     Synced { node: usize, boot: u64, count: usize },
     Tick { node: usize, boot: u64 },
-    Decide { node: usize, boot: u64 },
+    Input { node: usize, boot: u64, input: Box<Input> },
     Mail { to: StoreId, from: usize, sender: StoreId, mail: Mail },
-    Linked { node: usize, boot: u64, peer: StoreId },
-    Reset { node: usize, boot: u64, peer: StoreId, peer_boot: u64 },
     Work { node: usize, boot: u64, number: u64 },
-    Done { node: usize, boot: u64, done: Done },
-    Heard { node: usize, boot: u64, worker: WorkerId, heard: Heard },
-    Order { worker: usize, order: ToWorker },
-    Device { worker: usize, ticket: u64 },
-    Broke { worker: usize, ticket: u64, rank: u32 },
-    Write { worker: usize, save: Save },
+    Worker(usize, Happening),
 }
 
 #[derive(Clone)]
@@ -138,6 +145,9 @@ pub struct World {
     pub(crate) random: Random,
     pub(crate) settings: Settings,
     pub(crate) timeouts: Timeouts,
+    /// The longest length of each phase that does not have its default.
+    pub(crate) phases: BTreeMap<activity::Phase, Micros>,
+    pub(crate) saves_in_background: bool,
     queue: Queue<Event>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) workers: Vec<Worker>,
@@ -169,6 +179,8 @@ impl World {
             now: 0,
             random: Random::new(seed),
             timeouts,
+            phases: BTreeMap::new(),
+            saves_in_background: !seed.is_multiple_of(3),
             queue: Queue::new(),
             nodes: Vec::new(),
             workers: Vec::new(),
@@ -187,6 +199,17 @@ impl World {
         world.found();
         (1..world.settings.nodes).for_each(|_| world.add_node());
         world
+    }
+
+    /// From now on a phase takes up to `longest`, with another length on each rank.
+    pub fn set_phase_length(&mut self, phase: activity::Phase, longest: Micros) {
+        self.phases.insert(phase, longest);
+    }
+
+    /// What checkpoints have cost a node since its agent started.
+    #[must_use]
+    pub fn costs(&self, node: usize) -> Costs {
+        Costs { shards_read: self.nodes[node].mount.shards_read(), ..self.nodes[node].costs }
     }
 
     /// Microseconds since the beginning.
@@ -253,10 +276,15 @@ impl World {
         self.queue.push(self.now + after, event);
     }
 
-    pub(crate) fn confused(&mut self, worker: usize, what: String) {
+    /// An input for one process start of an agent.
+    pub(crate) fn input_later(&mut self, after: Micros, (node, boot): (usize, u64), input: Input) {
+        self.later(after, Event::Input { node, boot, input: Box::new(input) });
+    }
+
+    pub(crate) fn confused(&mut self, worker: usize, what: &str) {
         let id = &self.workers[worker].id;
         let place = format!("worker {} of node {}", id.worker, id.node);
-        self.seen.push(Seen::Broken(format!("{place}: ranks of one mesh are at {what}")));
+        self.seen.push(Seen::Broken(format!("{place}: {what}")));
     }
 
     /// The time on a node's own clock.
@@ -276,10 +304,7 @@ impl World {
     fn happen(&mut self, event: Event) {
         match event {
             Event::Start(node) => self.start(node),
-            Event::Order { worker, order } => self.order(worker, order),
-            Event::Device { worker, ticket } => self.device(worker, ticket),
-            Event::Broke { worker, ticket, rank } => self.broke(worker, ticket, rank),
-            Event::Write { worker, save } => self.write(worker, save),
+            Event::Worker(worker, what) => self.on_worker(worker, what),
             Event::Mail { to, from, sender, mail } => self.deliver(to, (from, sender), mail),
             event => self.agents(event),
         }
@@ -291,16 +316,12 @@ impl World {
             Event::Turn(node) => (*node, None),
             Event::Synced { node, boot, .. }
             | Event::Tick { node, boot }
-            | Event::Decide { node, boot }
-            | Event::Linked { node, boot, .. }
-            | Event::Reset { node, boot, .. }
             | Event::Work { node, boot, .. }
-            | Event::Done { node, boot, .. }
-            | Event::Heard { node, boot, .. } => (*node, Some(*boot)),
+            | Event::Input { node, boot, .. } => (*node, Some(*boot)),
             _ => return,
         };
         let Some(agent) = &self.nodes[node].agent else { return };
-        if boot.is_some_and(|boot| boot != agent.me.boot) {
+        if boot.is_some_and(|boot| boot != agent.core.me().boot) {
             return;
         }
         if let Some(until) = self.nodes[node].stopped(self.now) {
@@ -310,42 +331,26 @@ impl World {
             Event::Turn(_) => self.turn(node),
             Event::Synced { count, .. } => self.synced(node, count),
             Event::Tick { boot, .. } => {
-                let silent = self.is_silent(node);
-                self.with(node, |agent, turn| {
-                    agent.tick(silent, turn);
-                    agent.group_membership(turn);
-                });
+                self.input(node, Input::Tick);
                 let beat = self.timeouts.beat.as_micros() as Micros;
                 let late = self.random.range(0, 500);
                 self.later(beat + late, Event::Tick { node, boot });
             }
-            Event::Decide { .. } => self.with(node, Agent::heard_all),
-            Event::Linked { peer, .. } => {
-                self.with(node, |agent, turn| {
-                    agent.seat.linked(peer.raft_id(), true);
-                    agent.beat(turn);
-                });
-                self.ask_turn(node);
-            }
-            Event::Reset { peer, peer_boot, .. } => {
-                self.with(node, |agent, turn| agent.reset(peer, peer_boot, turn));
-            }
             Event::Work { number, .. } => self.work(node, number),
-            Event::Done { done, .. } => self.with(node, |agent, turn| agent.done(done, turn)),
-            Event::Heard { worker, heard, .. } => {
-                self.with(node, |agent, turn| agent.hear(worker, heard, turn));
-            }
+            Event::Input { input, .. } => self.input(node, *input),
             _ => {}
         }
     }
 
+    pub(crate) fn input(&mut self, node: usize, input: Input) {
+        self.with(node, |agent, at, todo| agent.handle(input, at, todo));
+    }
+
     /// An agent's turn, and what it wants done.
-    pub(crate) fn with(&mut self, node: usize, act: impl FnOnce(&mut Agent, &mut Turn<'_>)) {
-        let at = self.moment(node);
+    pub(crate) fn with(&mut self, node: usize, act: impl FnOnce(&mut Agent, Moment, &mut Vec<Do>)) {
+        let (at, mut todo) = (self.moment(node), Vec::new());
         let Some(agent) = &mut self.nodes[node].agent else { return };
-        let mut turn = Turn { at, random: &mut self.random, todo: Vec::new() };
-        act(agent, &mut turn);
-        let todo = turn.todo;
+        act(agent, at, &mut todo);
         todo.into_iter().for_each(|what| self.carry_out(node, what));
     }
 

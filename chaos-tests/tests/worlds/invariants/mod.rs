@@ -6,9 +6,11 @@ mod gen_1;
 mod gen_2;
 mod heal_1;
 mod live_1;
+mod live_3;
 mod step_1;
+mod stop_1;
 
-use world::{Seen, World};
+use world::{Micros, Seen, World};
 
 use crate::chronicle::Chronicle;
 
@@ -31,15 +33,30 @@ pub(crate) trait Invariant {
     }
 }
 
-/// All of them, in a world whose faults end at `quiet`.
-pub(crate) fn all(quiet: world::Micros) -> Vec<Box<dyn Invariant>> {
+fn safety() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(gen_1::OneGenerationCommits),
-        Box::<gen_2::NoFork>::default(),
         Box::new(step_1::OneStateForAll),
         Box::new(heal_1::OnlyCommittedStateIsGiven),
         Box::new(data_1::EachStepOnce),
         Box::new(ckpt_1::CheckpointsAreWhatTheySay),
-        Box::new(live_1::StepsGoOn::new(quiet)),
     ]
+}
+
+/// For a world whose faults end at `quiet`.
+pub(crate) fn of_storm(quiet: Micros) -> Vec<Box<dyn Invariant>> {
+    let mut all = safety();
+    all.push(Box::<gen_2::NoFork>::default());
+    all.push(Box::new(live_1::StepsGoOn::new(quiet)));
+    all
+}
+
+/// `notice` is the time that a node has to leave, in a world without failures.
+pub(crate) fn of_long_world(notice: Option<Micros>) -> Vec<Box<dyn Invariant>> {
+    let mut all = safety();
+    all.push(Box::new(live_3::SlowIsNotDead));
+    if let Some(notice) = notice {
+        all.push(Box::new(stop_1::NoStepIsLost::new(notice)));
+    }
+    all
 }

@@ -2,8 +2,11 @@
 
 use crate::{
     command::Command,
-    plan::Purpose,
-    planner::{View, checkpoints, mesh::can_save},
+    planner::{
+        View, checkpoints,
+        handover::{self, Save},
+        mesh::can_save,
+    },
     report::{SaveFailed, WorkerState},
     state::{JobState, Phase},
 };
@@ -19,7 +22,9 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
         );
         return vec![Command::Fail { why, final_: true, at }];
     }
-    if state.preemptions_in_a_row > state.spec.max_preemptions {
+    let save = handover::save(state, view);
+    let saving = state.phase == Phase::Stopping || save == Some(Save::Pending);
+    if state.preemptions_in_a_row > state.spec.max_preemptions && !saving {
         let why = format!(
             "{} nodes left without a committed step between them (elastic.max_preemptions = {})",
             state.preemptions_in_a_row, state.spec.max_preemptions
@@ -39,10 +44,7 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
         };
     };
     if state.phase == Phase::Stopping {
-        let saved = plan.purpose == Purpose::SaveAndStop
-            && state.seal.as_ref().is_some_and(|seal| {
-                !state.spec.checkpoints || state.checkpoints.contains_key(&seal.restore.step())
-            });
+        let saved = save == Some(Save::Done);
         if saved || (plan.members.is_empty() && !can_save(state, view)) {
             return vec![Command::Stopped { at }];
         }
@@ -78,15 +80,16 @@ fn finished(state: &JobState, view: &View) -> Option<Command> {
 /// A job whose last checkpoint cannot be written has nothing to show: earlier
 /// ones stay, and the same command goes on from them.
 fn last_save_failed(state: &JobState, view: &View) -> Option<String> {
-    let plan = state.plan.as_ref()?;
-    let needed = match (&state.seal, plan.purpose) {
-        (Some(seal), Purpose::SaveAndStop) => seal.restore.step(),
-        _ => state.spec.total_steps,
+    let (step, why) = match handover::save(state, view) {
+        Some(Save::Failed(step, why)) if state.phase == Phase::Stopping => (step, why),
+        _ => {
+            checkpoints::failed(view).into_iter().find_map(|SaveFailed { step, why, .. }| {
+                let lost = *step == state.spec.total_steps && !state.checkpoints.contains_key(step);
+                lost.then_some((*step, why.as_str()))
+            })?
+        }
     };
-    checkpoints::failed(view).into_iter().find_map(|SaveFailed { step, why, .. }| {
-        let lost = *step == needed && !state.checkpoints.contains_key(step);
-        lost.then(|| format!("the last checkpoint, of step {step}, was not saved: {why}"))
-    })
+    Some(format!("the last checkpoint, of step {step}, was not saved: {why}"))
 }
 
 /// Before anything was ever trained, a worker that cannot run means that the

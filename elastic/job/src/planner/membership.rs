@@ -6,7 +6,7 @@ use crate::{
     NodeId,
     command::{Command, LEFT},
     planner::{
-        Heard, Limits, View, certainly_dead,
+        Heard, Limits, View, certainly_dead, handover,
         mesh::{self, workers_of_plan},
     },
     report::WorkerState,
@@ -45,7 +45,7 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         } else if let (Some(why), true) = (fatal, state.has_trained()) {
             format!("its worker cannot run: {why}")
         } else if node.standing == Standing::Leaving
-            && has_left(state, &training, name)
+            && has_left(state, view, &training, name)
             && !may_vote(view, node)
         {
             LEFT.to_owned()
@@ -86,10 +86,10 @@ fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
 }
 
 /// A leaving node has left once a sealed (or an empty) plan goes without it.
-fn has_left(state: &JobState, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
+fn has_left(state: &JobState, view: &View, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
     match &state.plan {
         None => true,
-        Some(plan) if plan.members.is_empty() => true,
+        Some(plan) if plan.members.is_empty() => !handover::holds_unsaved(state, view, name),
         Some(_) => state.is_sealed() && !training.contains(name),
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     plan::{Member, Shard, WorkerRef},
     planner::View,
     report::{WorkerReport, WorkerState},
-    state::{JobState, Phase, Standing},
+    state::{JobState, Standing},
     trust::Trust,
 };
 
@@ -25,6 +25,21 @@ pub(super) fn mesh(state: &JobState, ranks: u32) -> Option<Mesh> {
 /// different parts of it before the same; the rest stands by. Leaving nodes are not in it, except when nobody who stays has
 /// the state: then they hand it over before they go.
 pub(super) fn wanted(state: &JobState, view: &View) -> Vec<Member> {
+    best(state, view, false)
+}
+
+/// The ranks that save the state, leaving ones included: the current mesh if it is intact, so
+/// that no shard has to move.
+pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
+    let able: BTreeSet<Member> = able(state, view).into_iter().collect();
+    let current = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
+    match !current.is_empty() && current.iter().all(|member| able.contains(member)) {
+        true => current.to_vec(),
+        false => best(state, view, true),
+    }
+}
+
+fn best(state: &JobState, view: &View, with_leavers: bool) -> Vec<Member> {
     let ready = ready(state, view);
     let leaves = |member: &Member| is_leaving(state, &member.worker.node);
     // The best mesh of the same ranks is the same.
@@ -38,10 +53,8 @@ pub(super) fn wanted(state: &JobState, view: &View) -> Vec<Member> {
         None => sealed.contains(&member.worker),
     };
     let rank = |member: &Member| (!holds(member), !training.contains(&member.worker));
-    // When everybody leaves, they save together before they go.
-    let together = state.phase == Phase::Stopping && ready.iter().all(leaves);
     let (leaving, mut heirs): (Vec<Member>, Vec<Member>) =
-        ready.into_iter().partition(|member| !together && leaves(member));
+        ready.into_iter().partition(|member| !with_leavers && leaves(member));
     heirs.sort_by_cached_key(rank);
     let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
     heirs.retain(|member| {
@@ -51,7 +64,9 @@ pub(super) fn wanted(state: &JobState, view: &View) -> Vec<Member> {
     different_parts_first(state, view, &mut heirs);
     let mut heirs = neighbours(&state.spec.parallel, heirs);
     let mut givers: Vec<Member> = Vec::new();
-    if !heirs.iter().any(holds) {
+    // In a sharded mesh a leaver would end up with a shard of its own again.
+    let together = mesh(state, (heirs.len() + leaving.len()) as u32);
+    if together.is_some_and(|mesh| mesh.shard(0) == Shard::WHOLE) && !heirs.iter().any(holds) {
         givers.extend(leaving.into_iter().filter(holds));
     }
     let there = (heirs.len() + givers.len()) as u32;
@@ -93,9 +108,8 @@ fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Member> {
 /// Of members that hold the same part of the state, only the first keeps its
 /// place: a mesh that cannot have all of them shall have every part.
 fn different_parts_first(state: &JobState, view: &View, members: &mut Vec<Member>) {
-    let Some(plan) = state.plan.as_ref().filter(|plan| !plan.members.is_empty()) else { return };
-    let pipelines = plan.members.len() as u32 / plan.width();
-    let mesh = state.spec.parallel.over(state.spec.sharding, plan.width(), pipelines);
+    let Some(plan) = &state.plan else { return };
+    let mesh = state.mesh();
     let places: BTreeMap<&WorkerRef, u32> =
         plan.members.iter().zip(0..).map(|(member, rank)| (&member.worker, rank)).collect();
     let mut copies: BTreeMap<Shard, usize> = BTreeMap::new();
@@ -144,7 +158,7 @@ pub(super) fn can_save(state: &JobState, view: &View) -> bool {
 /// Whether a worker has training state, as far as it says.
 fn has_state(report: &WorkerReport) -> bool {
     let answer = report.sealed.as_ref().and_then(|sealed| sealed.position.step());
-    report.progress.is_some() || answer.is_some()
+    report.progress.is_some() || report.resumed.is_some() || answer.is_some()
 }
 
 /// Workers that can train now.

@@ -31,6 +31,7 @@ mod agreement;
 mod checkpoints;
 mod ending;
 mod growth;
+mod handover;
 mod membership;
 mod mesh;
 mod planning;

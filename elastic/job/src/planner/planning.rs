@@ -12,7 +12,10 @@ use crate::{
         Decision, Limits, View,
         agreement::{self, Canary},
         growth::{settled, worth},
-        mesh::{can_save, distinct_nodes, is_leaving, mesh, ready, wanted, workers_of_plan},
+        handover::{self, Save},
+        mesh::{
+            can_save, distinct_nodes, is_leaving, mesh, ready, savers, wanted, workers_of_plan,
+        },
     },
     report::{WorkerReport, WorkerState},
     shares::Shares,
@@ -27,14 +30,12 @@ pub(super) fn decide(
     entropy: [u8; 32],
 ) -> Decision {
     let mut decision = Decision::default();
-    let wanted = wanted(state, view);
+    let (purpose, wanted, enough) = next_mesh(state, view);
     let nodes = distinct_nodes(&wanted);
-    let saves = state.phase == Phase::Stopping && can_save(state, view);
-    let enough = !wanted.is_empty() && (saves || nodes >= state.spec.min_nodes as usize);
     if !enough {
         decision.waiting = Some(missing(state, view, nodes));
     }
-    let mut cause = match cause(state, view, limits, &wanted, enough) {
+    let mut cause = match cause(state, view, limits, &wanted, enough, purpose) {
         Cause::None => return decision,
         Cause::Settling => {
             decision.waiting.get_or_insert_with(|| "waiting for starting nodes".into());
@@ -69,10 +70,6 @@ pub(super) fn decide(
             cause.reason += &format!("; {note}");
         }
     }
-    let purpose = match state.phase {
-        Phase::Stopping => Purpose::SaveAndStop,
-        _ => Purpose::Train,
-    };
     let mesh = mesh(state, members.len() as u32);
     let shares = mesh.map(|mesh| {
         let micro_batches = state.micro_batches;
@@ -99,6 +96,26 @@ pub(super) fn decide(
         at: view.clock,
     }));
     decision
+}
+
+/// What the next generation would do, its ranks, and whether they are enough for that.
+fn next_mesh(state: &JobState, view: &View) -> (Purpose, Vec<Member>, bool) {
+    let can_train =
+        |ranks: &[Member]| distinct_nodes(ranks) >= state.spec.min_nodes.max(1) as usize;
+    if state.phase == Phase::Stopping {
+        let savers = savers(state, view);
+        let enough = can_train(&savers) || (!savers.is_empty() && can_save(state, view));
+        return (Purpose::SaveAndStop, savers, enough);
+    }
+    let heirs = wanted(state, view);
+    let enough = can_train(&heirs);
+    if handover::must_save(state, view, if enough { &heirs } else { &[] }) {
+        let savers = savers(state, view);
+        if !savers.is_empty() {
+            return (Purpose::SaveAndStop, savers, true);
+        }
+    }
+    (Purpose::Train, heirs, enough)
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
@@ -149,7 +166,14 @@ struct Because {
     failure: bool,
 }
 
-fn cause(state: &JobState, view: &View, limits: &Limits, wanted: &[Member], enough: bool) -> Cause {
+fn cause(
+    state: &JobState,
+    view: &View,
+    limits: &Limits,
+    wanted: &[Member],
+    enough: bool,
+    purpose: Purpose,
+) -> Cause {
     let because = |stop, failure, reason: String| Cause::Plan(Because { stop, reason, failure });
     let Some(plan) = &state.plan else {
         return match enough {
@@ -163,13 +187,18 @@ fn cause(state: &JobState, view: &View, limits: &Limits, wanted: &[Member], enou
     let works = |member: &&Member| is_working(state, view, &member.worker);
     let lost: Vec<&Member> = plan.members.iter().filter(|member| !works(member)).collect();
     if !lost.is_empty() {
-        let lost = first_of(&lost, "; ", |member| why_lost(state, view, &member.worker));
+        let lost = first_of(&lost, "; ", |member| {
+            why_lost(state, view, &member.worker) + &stage_of(state, plan, member)
+        });
         return because(Stop::Now, true, format!("lost {lost}"));
     }
     if plan.members.is_empty() {
         return match enough {
             true if state.phase == Phase::Stopping => {
                 because(Stop::Now, false, "a stop was requested".into())
+            }
+            true if purpose == Purpose::SaveAndStop => {
+                because(Stop::Now, false, "saving before a node leaves".into())
             }
             true if settled(state, view, limits) => {
                 because(Stop::Now, false, format!("{} ranks are ready", wanted.len()))
@@ -196,30 +225,33 @@ fn cause(state: &JobState, view: &View, limits: &Limits, wanted: &[Member], enou
         }
         return because(Stop::Now, true, "a tensor connection broke between live ranks".into());
     }
-    if !state.is_sealed() || !is_training(state, view) {
+    let save = handover::save(state, view);
+    if !state.is_sealed() || save == Some(Save::Pending) {
         return Cause::None;
     }
     let leaves = |member: &&Member| is_leaving(state, &member.worker.node);
     let leaving: Vec<&Member> = plan.members.iter().filter(leaves).collect();
     let name = |member: &&Member| member.worker.node.to_string();
-    // Whoever hands its state over stays until somebody has it.
-    if !leaving.is_empty() && *wanted != plan.members {
-        return because(
-            Stop::AtStepBoundary,
-            false,
-            format!("{} leaves", first_of(&leaving, ", ", name)),
-        );
+    let leavers = first_of(&leaving, ", ", name);
+    let graceful = match save {
+        _ if state.phase == Phase::Stopping => Some("a stop was requested".into()),
+        Some(Save::Failed(step, why)) => Some(format!("step {step} was not saved: {why}")),
+        Some(_) if leaving.is_empty() => Some("the state is saved".into()),
+        None if purpose == Purpose::SaveAndStop => Some(format!("saving before {leavers} leaves")),
+        // Whoever hands its state over stays until somebody has it.
+        None if leaving.is_empty() || *wanted == plan.members => None,
+        _ => Some(format!("{leavers} leaves")),
+    };
+    if let Some(reason) = graceful {
+        return because(Stop::AtStepBoundary, false, reason);
     }
-    if state.phase == Phase::Stopping && plan.purpose != Purpose::SaveAndStop {
-        return because(Stop::AtStepBoundary, false, "a stop was requested".into());
-    }
-    if *wanted == plan.members {
+    if *wanted == plan.members || !is_training(state, view) {
         return Cause::None;
     }
     let known: BTreeSet<&WorkerRef> = workers_of_plan(state).collect();
     let joiners: Vec<&Member> =
         wanted.iter().filter(|member| !known.contains(&member.worker)).collect();
-    if joiners.is_empty() || state.phase == Phase::Stopping {
+    if joiners.is_empty() {
         return Cause::None;
     }
     if !settled(state, view, limits) {
@@ -273,6 +305,14 @@ fn is_working(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
         }
         None => true,
     }
+}
+
+fn stage_of(state: &JobState, plan: &Plan, member: &Member) -> String {
+    let mesh = state.mesh();
+    let rank = plan.members.iter().position(|other| other == member).filter(|_| mesh.stages > 1);
+    rank.map_or_else(String::new, |rank| {
+        format!(" in pipeline stage {}", mesh.place(rank as u32).stage)
+    })
 }
 
 fn why_lost(state: &JobState, view: &View, worker: &WorkerRef) -> String {

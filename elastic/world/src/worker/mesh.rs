@@ -14,7 +14,8 @@ pub(crate) enum What {
     Vote {
         step: u64,
     },
-    Finish,
+    Agree(bool),
+    Barrier,
 }
 
 #[derive(Debug)]
@@ -75,9 +76,11 @@ impl World {
             // What it sends stays as it was, however late it is read.
             round.given.clone_from(&self.workers[w].state);
         }
-        if round.what != what {
-            let both = format!("{what:?} and {:?}", round.what);
-            return self.confused(w, both);
+        if let (What::Agree(all), What::Agree(own)) = (&mut round.what, what) {
+            *all &= own;
+        } else if round.what != what {
+            let both = format!("ranks of one mesh are at {what:?} and {:?}", round.what);
+            return self.confused(w, &both);
         }
         if round.entered == ranks {
             round.is_done = true;
@@ -149,19 +152,37 @@ impl World {
         }
     }
 
+    fn mesh_of(&self, w: usize) -> Option<(&Mesh, usize)> {
+        let at = self.workers[w].at?;
+        Some((self.meshes.get(&(at.era, at.generation))?, at.rank))
+    }
+
+    fn newest_round(&self, w: usize) -> Option<&Round> {
+        let (mesh, rank) = self.mesh_of(w)?;
+        mesh.rounds.get(mesh.entered[rank].checked_sub(1)?)
+    }
+
     /// The state that the newest round of a rank's mesh gave.
     pub(super) fn given(&self, w: usize) -> Option<History> {
-        let at = self.workers[w].at?;
-        let mesh = self.meshes.get(&(at.era, at.generation))?;
-        mesh.rounds[mesh.entered[at.rank].checked_sub(1)?].given.clone()
+        self.newest_round(w)?.given.clone()
+    }
+
+    pub(super) fn agreed(&self, w: usize) -> bool {
+        self.newest_round(w).is_some_and(|round| round.what == What::Agree(true))
     }
 
     /// When the first rank voted, of the vote that a rank is in.
     pub(super) fn voted_at(&self, w: usize) -> Micros {
-        let voted = self.workers[w].at.and_then(|at| {
-            let mesh = self.meshes.get(&(at.era, at.generation))?;
-            Some(mesh.rounds[mesh.entered[at.rank].checked_sub(1)?].began)
-        });
-        voted.unwrap_or(self.now)
+        self.newest_round(w).map_or(self.now, |round| round.began)
+    }
+
+    /// The first rank that has not entered a worker's newest round.
+    pub(super) fn missing(&self, w: usize) -> Option<u32> {
+        let (mesh, rank) = self.mesh_of(w)?;
+        mesh.entered.iter().position(|rounds| *rounds < mesh.entered[rank]).map(|peer| peer as u32)
+    }
+
+    pub(super) fn has_left(&self, w: usize, peer: u32) -> bool {
+        self.mesh_of(w).is_some_and(|(mesh, _)| mesh.left[peer as usize])
     }
 }

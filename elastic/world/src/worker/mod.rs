@@ -1,28 +1,29 @@
-//! A simulated worker process: its device thread answers plans by sealing (GN-2),
-//! follows seals (GN-3) and steps forward through votes (ST-1 to ST-4), in the order
-//! of `actors::worker`. Instead of tensors it has a [`History`].
+//! A simulated worker process: the real worker protocol, on a device that holds a [`History`]
+//! instead of tensors.
 
+mod device;
 mod mesh;
-mod restoring;
-mod steps;
+mod saves;
 
-use std::{collections::VecDeque, time::Duration};
-
+use actors::{
+    agent::core::{Input as AgentInput, WorkerEvent},
+    worker::{
+        Settings,
+        protocol::{BEATS_PER_SAMPLE, Effect, Input, Protocol, SaveId},
+    },
+};
 use job::{
-    Era, Generation, Step,
-    message::{FromWorker, ToWorker},
-    plan::{Plan, Purpose, Seal, Shard, Stop, WorkerRef},
-    report::{Digests, Position, Sealed},
+    Era, Generation, Step, activity::Phase, message::ToWorker, plan::WorkerRef, report::Digests,
+    state::JobState,
 };
 
 use crate::{
-    agent::Heard,
     history::History,
     queue::Micros,
     world::{Event, World, address},
 };
-pub(crate) use mesh::{Mesh, What};
-pub(crate) use steps::Save;
+use device::Device;
+pub(crate) use mesh::Mesh;
 
 /// A worker process. Fields that are public are the truth about it, which nobody in
 /// the world knows at once.
@@ -44,16 +45,10 @@ pub struct Worker {
     pub at: Option<Place>,
     pub(crate) boot: u64,
     pub(crate) stopped: Option<(Micros, Micros)>,
-    lease_until: Duration,
-    /// The newest plan, and the newest that stops work at once.
-    planned: Generation,
-    now: Generation,
-    orders: VecDeque<ToWorker>,
-    work: Work,
-    ticket: u64,
-    verdict: Option<Vec<u8>>,
-    shard: Shard,
-    resumed: bool,
+    /// A fault was injected into it.
+    pub(crate) faulty: bool,
+    pub(crate) device: Device,
+    protocol: Protocol,
 }
 
 /// A worker's place in a mesh.
@@ -65,35 +60,36 @@ pub struct Place {
     pub generation: Generation,
     /// The rank.
     pub rank: usize,
-    purpose: Purpose,
 }
 
-/// What a device thread is at.
-#[derive(Clone, Debug)]
-enum Work {
-    /// It builds its model.
-    Starting,
-    /// It waits for a plan.
-    Idle,
-    /// Its work was aborted: the next order is taken at the end of a block.
-    Stopping,
-    Connecting,
-    /// It is connected, and waits for the seal.
-    Ready,
-    Restoring(Box<Seal>),
-    Syncing(Box<Seal>),
-    Computing,
-    /// Its lease lapsed before it voted, or after (and when): it waits for a renewal.
-    Leasing(Option<Micros>),
-    Voting,
-    /// The vote passed for all at the first moment; at the second the lease was valid.
-    Applying(Micros, Micros),
-    Finishing,
+/// What happens to a worker process.
+pub(crate) enum Happening {
+    Built,
+    Order(ToWorker),
+    Sample,
+    /// The wait with this ticket is over.
+    Wake(u64),
+    /// The collective with this ticket lost a rank, or timed out.
+    Broke(u64, Option<u32>),
+    Write(SaveId, History),
 }
+
+/// From a process to another one on the same machine.
+pub(crate) const PIPE: Micros = 100;
 
 impl Worker {
-    pub(crate) fn new(id: WorkerRef, node: usize, boot: u64) -> Self {
-        Self {
+    /// Steps applied.
+    #[must_use]
+    pub fn step(&self) -> Step {
+        Step(self.state.as_ref().map_or(0, History::steps))
+    }
+}
+
+impl World {
+    pub(crate) fn spawn(&mut self, id: WorkerRef, node: usize, boot: u64, job: &JobState) {
+        let w = self.workers.len();
+        self.by_id.insert((job.era, id.clone()), w);
+        self.workers.push(Worker {
             id,
             node,
             alive: true,
@@ -103,229 +99,75 @@ impl Worker {
             at: None,
             boot,
             stopped: None,
-            lease_until: Duration::ZERO,
-            planned: Generation(0),
-            now: Generation(0),
-            orders: VecDeque::new(),
-            work: Work::Starting,
-            ticket: 0,
-            verdict: None,
-            shard: Shard::WHOLE,
-            resumed: false,
-        }
+            faulty: false,
+            device: Device::default(),
+            protocol: Protocol::new(job.spec.clone()),
+        });
+        self.tell_agent(w, WorkerEvent::Spawned { pid: w as u32, log: String::new() }, 0);
+        let after = self.length(Phase::Starting);
+        self.later(after, Event::Worker(w, Happening::Built));
+        self.later(0, Event::Worker(w, Happening::Sample));
     }
 
-    /// Steps applied.
-    #[must_use]
-    pub fn step(&self) -> Step {
-        Step(self.state.as_ref().map_or(0, History::steps))
-    }
-
-    fn must_stop(&self) -> bool {
-        self.at.is_some_and(|at| self.now > at.generation)
-    }
-
-    fn should_stop(&self) -> bool {
-        self.at.is_some_and(|at| self.planned > at.generation)
-    }
-
-    fn sealed(&self, generation: Generation) -> Sealed {
-        let position = match (&self.state, self.prepared) {
-            (None, _) => Position::Fresh,
-            (Some(_), true) => Position::Prepared(self.step()),
-            (Some(_), false) => Position::Open(self.step()),
-        };
-        let (lineage, verdict, shard) = (self.lineage, self.verdict.clone(), self.shard);
-        Sealed { generation, position, lineage, verdict, shard }
-    }
-}
-
-impl World {
-    /// From a worker to its agent.
-    fn report(&mut self, w: usize, message: FromWorker) {
-        self.heard(w, Heard::Message(message), PIPE);
-    }
-
-    fn heard(&mut self, w: usize, heard: Heard, after: Micros) {
-        let worker = &self.workers[w];
-        let (node, boot, id) = (worker.node, worker.boot, worker.id.worker);
-        self.later(after, Event::Heard { node, boot, worker: id, heard });
-    }
-
-    /// The device thread goes on after so long, whatever it waited for.
-    fn wake(&mut self, w: usize, after: Micros) {
+    pub(crate) fn on_worker(&mut self, w: usize, what: Happening) {
         let worker = &mut self.workers[w];
-        worker.ticket += 1;
-        let ticket = worker.ticket;
-        self.later(after, Event::Device { worker: w, ticket });
-    }
-
-    /// Whether the process can act now; if not, when.
-    fn may_act(&mut self, w: usize) -> Result<(), Option<Micros>> {
-        let worker = &mut self.workers[w];
-        worker.stopped.take_if(|(_, until)| *until <= self.now);
-        match worker.stopped {
-            _ if !worker.alive => Err(None),
-            Some((_, until)) => Err(Some(until - self.now)),
-            None => Ok(()),
-        }
-    }
-
-    /// An agent's word arrives.
-    pub(crate) fn order(&mut self, w: usize, order: ToWorker) {
-        match self.may_act(w) {
-            Ok(()) => {}
-            Err(None) => return,
-            Err(Some(after)) => return self.later(after, Event::Order { worker: w, order }),
-        }
-        let worker = &mut self.workers[w];
-        match order {
-            ToWorker::Lease { until_micros } => {
-                worker.lease_until = worker.lease_until.max(Duration::from_micros(until_micros));
+        if !worker.alive {
+            if let Happening::Write(save, _) = what {
+                self.tear(save);
             }
-            ToWorker::Plan { ref plan, .. } => {
-                let (generation, stop) = (plan.generation, plan.stop);
-                worker.orders.push_back(order);
-                self.planned(w, generation, stop);
-            }
-            ToWorker::Seal { .. } => {
-                worker.orders.push_back(order);
-                if matches!(worker.work, Work::Ready) {
-                    self.connected(w);
-                }
-            }
-            ToWorker::End => self.exit(w),
-            ToWorker::Start { .. } => {}
-        }
-    }
-
-    fn planned(&mut self, w: usize, generation: Generation, stop: Stop) {
-        let worker = &mut self.workers[w];
-        worker.planned = worker.planned.max(generation);
-        if stop == Stop::Now {
-            worker.now = worker.now.max(generation);
-        }
-        let aborts = worker.must_stop();
-        let block = match worker.work {
-            Work::Idle | Work::Ready => return self.serve(w),
-            Work::Computing | Work::Leasing(_) if aborts => 30_000,
-            Work::Connecting | Work::Syncing(_) | Work::Voting | Work::Finishing if aborts => 2_000,
-            // What is being applied or loaded finishes.
-            _ => return,
-        };
-        worker.work = Work::Stopping;
-        self.leave_mesh(w);
-        let after = self.random.range(0, block);
-        self.wake(w, after);
-    }
-
-    /// The device thread's next moment has come.
-    pub(crate) fn device(&mut self, w: usize, ticket: u64) {
-        if self.workers[w].ticket != ticket {
             return;
         }
-        match self.may_act(w) {
-            Ok(()) => {}
-            Err(None) => return,
-            Err(Some(after)) => {
-                let after = after + self.random.range(0, 3_000);
-                return self.wake(w, after);
-            }
+        if let Some((_, until)) = worker.stopped.filter(|(_, until)| *until > self.now) {
+            return self.later(until - self.now, Event::Worker(w, what));
         }
-        match self.workers[w].work.clone() {
-            Work::Starting => self.ready(w),
-            Work::Idle | Work::Ready => {}
-            Work::Stopping => self.serve(w),
-            Work::Connecting => {
-                self.workers[w].work = Work::Ready;
-                self.connected(w);
+        match what {
+            Happening::Built => {
+                worker.device.built = true;
+                let address = address(worker.node);
+                self.drive(w, Input::Built(self.worker_settings(), address));
             }
-            Work::Restoring(seal) | Work::Syncing(seal) => self.restored(w, &seal),
-            Work::Computing => {
-                self.workers[w].prepared = true;
-                self.with_lease(w, None);
+            Happening::Order(order) => self.drive(w, Input::Agent(order)),
+            Happening::Sample => {
+                self.drive(w, Input::Sample(self.sample(w)));
+                let interval = (self.timeouts.beat * BEATS_PER_SAMPLE).as_micros() as Micros;
+                self.later(interval, Event::Worker(w, Happening::Sample));
             }
-            Work::Leasing(voted) => self.with_lease(w, voted),
-            Work::Voting => self.with_lease(w, Some(self.voted_at(w))),
-            Work::Applying(voted, leased) => self.apply(w, voted, leased),
-            Work::Finishing => self.finished(w),
+            Happening::Wake(ticket) | Happening::Broke(ticket, _)
+                if ticket != worker.device.ticket => {}
+            Happening::Wake(_) => self.end_part(w),
+            Happening::Broke(_, peer) => self.fail(w, peer),
+            Happening::Write(save, state) => self.write(w, save, &state),
         }
     }
 
-    fn ready(&mut self, w: usize) {
-        self.workers[w].work = Work::Idle;
-        let digests = Digests { dataset: [1; 32], arithmetic: [2; 32] };
-        let address = address(self.workers[w].node);
-        self.report(w, FromWorker::Ready { address, digests });
-    }
-
-    /// Takes the next orders, up to one that keeps it busy.
-    fn serve(&mut self, w: usize) {
-        self.leave_mesh(w);
-        self.workers[w].work = Work::Idle;
-        while let Some(order) = self.workers[w].orders.pop_front() {
-            if let ToWorker::Plan { plan, rank } = order
-                && self.take_part(w, &plan, rank)
-            {
-                return;
-            }
+    fn worker_settings(&self) -> Settings {
+        Settings {
+            digests: Digests { dataset: [1; 32], arithmetic: [2; 32] },
+            checkpoint_interval: self.settings.save_every,
+            checkpoint_first: false,
+            checkpoint_async: self.saves_in_background,
+            validation_freq: if self.phases.contains_key(&Phase::Validating) { 2 } else { 0 },
+            step: self.timeouts.step,
+            connect: self.timeouts.connect,
+            fence: self.timeouts.fence,
         }
     }
 
-    /// GN-2: it stopped, and says where it stands.
-    fn take_part(&mut self, w: usize, plan: &Plan, rank: Option<u32>) -> bool {
-        let sealed = self.workers[w].sealed(plan.generation);
-        self.report(w, FromWorker::Sealed(sealed));
-        let worker = &mut self.workers[w];
-        let Some(rank) = rank.filter(|_| worker.now <= plan.generation) else { return false };
-        let (era, generation, purpose) = (plan.era, plan.generation, plan.purpose);
-        worker.at = Some(Place { era, generation, rank: rank as usize, purpose });
-        worker.work = Work::Connecting;
-        worker.resumed = false;
-        self.enter(w, What::Connect);
-        true
-    }
-
-    /// It stands in its mesh: the seal, or a newer plan, says how it goes on.
-    fn connected(&mut self, w: usize) {
-        let Some(at) = self.workers[w].at else { return };
-        while let Some(order) = self.workers[w].orders.pop_front() {
-            match order {
-                ToWorker::Seal { seal } if seal.generation == at.generation => {
-                    return self.restore(w, seal);
-                }
-                ToWorker::Plan { .. } => {
-                    self.workers[w].orders.push_front(order);
-                    return self.serve(w);
-                }
-                _ => {}
+    fn drive(&mut self, w: usize, input: Input) {
+        let now = self.clock(self.workers[w].node);
+        for effect in self.workers[w].protocol.handle(input, now) {
+            match effect {
+                Effect::Report(report) => self.tell_agent(w, WorkerEvent::Message(report), PIPE),
+                Effect::Run(operation) => self.run(w, operation),
+                Effect::Abort(_) => self.abort(w),
+                Effect::Exit(_) => self.exit(w),
             }
         }
     }
 
-    /// A peer's connection broke under it.
-    pub(crate) fn broke(&mut self, w: usize, ticket: u64, rank: u32) {
-        if self.workers[w].ticket != ticket {
-            return;
-        }
-        match self.may_act(w) {
-            Ok(()) => {}
-            Err(None) => return,
-            Err(Some(after)) => return self.breaks(w, rank, after),
-        }
-        let worker = &self.workers[w];
-        if let Some(at) = worker.at.filter(|_| !worker.must_stop()) {
-            let (generation, why) = (at.generation, String::new());
-            self.report(w, FromWorker::Accuses { generation, rank, why });
-        }
-        self.serve(w);
-    }
-
-    fn breaks(&mut self, w: usize, rank: u32, after: Micros) {
-        let worker = &mut self.workers[w];
-        worker.ticket += 1;
-        let ticket = worker.ticket;
-        self.later(after, Event::Broke { worker: w, ticket, rank });
+    fn tell_agent(&mut self, w: usize, event: WorkerEvent, after: Micros) {
+        let Worker { node, boot, ref id, .. } = self.workers[w];
+        self.input_later(after, (node, boot), AgentInput::Worker(id.worker, event));
     }
 
     /// The process ends.
@@ -336,10 +178,7 @@ impl World {
         self.leave_mesh(w);
         // The kernel frees its memory before it says that it is gone.
         let gone = self.random.range(100, 60_000);
-        self.heard(w, Heard::Dying, PIPE);
-        self.heard(w, Heard::Exited, PIPE + gone);
+        self.tell_agent(w, WorkerEvent::Dying("died".into()), PIPE);
+        self.tell_agent(w, WorkerEvent::Exited("died".into()), PIPE + gone);
     }
 }
-
-/// From a process to another one on the same machine.
-pub(crate) const PIPE: Micros = 100;

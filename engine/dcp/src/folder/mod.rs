@@ -253,6 +253,23 @@ impl Folder {
         Ok(newest)
     }
 
+    /// Reads the files that `commit` lists and compares their digests. Several processes can
+    /// share the work by listing different files.
+    ///
+    /// # Errors
+    /// Names a file that is damaged or cannot be read.
+    pub fn check_files(&self, commit: &Commit) -> Result<(), crate::Error> {
+        let dir = self.dir_of(commit);
+        let threads = dir.storage().parallelism();
+        in_parallel(threads, commit.files.iter().collect(), |file| file.check(&dir))
+    }
+
+    /// Notes that every file of a checkpoint has passed [`check_files`](Self::check_files), so
+    /// that it is not read again.
+    pub fn mark_verified(&self, step: u64) {
+        self.verified().insert(step);
+    }
+
     /// Checks a published checkpoint against its record.
     fn verify(&self, commit: &Commit) -> Result<Dir, crate::Error> {
         let dir = self.dir_of(commit);
@@ -266,9 +283,8 @@ impl Folder {
             return Err(crate::Error::Entry { path: dir.path(), fqn: name.to_owned(), detail });
         }
         if !self.verified().contains(&commit.step) {
-            let threads = dir.storage().parallelism();
-            in_parallel(threads, commit.files.iter().collect(), |file| file.check(&dir))?;
-            self.verified().insert(commit.step);
+            self.check_files(commit)?;
+            self.mark_verified(commit.step);
         }
         Ok(dir)
     }

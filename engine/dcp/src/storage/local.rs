@@ -155,7 +155,7 @@ impl Object for Opened {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(into, at)
+        self.file.read_exact_at(into, at).map(|()| super::count_transfer(into.len()))
     }
 }
 
@@ -173,6 +173,7 @@ struct Written {
 impl Upload for Written {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
+        super::count_transfer(bytes.len());
         self.at += bytes.len() as u64;
         let unsent = NonZeroU64::new(self.at - self.sent);
         if unsent.is_some_and(|unsent| unsent.get() >= SEND) {

@@ -35,12 +35,26 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::Error;
 
 pub use local::Local;
 #[cfg(feature = "object-store")]
 pub use remote::Remote;
+
+static TRANSFERRED: AtomicU64 = AtomicU64::new(0);
+
+/// Bytes that this process has read from and written to folders and buckets. A watchdog can tell
+/// a slow load or save from a hung one by it.
+#[must_use]
+pub fn bytes_transferred() -> u64 {
+    TRANSFERRED.load(Ordering::Relaxed)
+}
+
+fn count_transfer(bytes: usize) {
+    TRANSFERRED.fetch_add(bytes as u64, Ordering::Relaxed);
+}
 
 /// A tree of files. Keys are relative, with `/` between their parts and
 /// without `.` and `..`; the empty key is the root. All methods block.

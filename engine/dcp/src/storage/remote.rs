@@ -198,6 +198,7 @@ impl Object for Opened {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         into.copy_from_slice(&bytes);
+        super::count_transfer(into.len());
         Ok(())
     }
 
@@ -245,6 +246,7 @@ impl Upload for Sending {
         while !bytes.is_empty() {
             let (now, later) = bytes.split_at(bytes.len().min(PART - self.filling.len()));
             self.filling.extend_from_slice(now);
+            super::count_transfer(now.len());
             bytes = later;
             if self.filling.len() == PART {
                 self.send()?;

@@ -1,0 +1,116 @@
+//! What every part of the agent core reads, and where it puts its effects.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use job::{
+    NodeId, StoreId, WorkerId,
+    command::Command,
+    entry::Entry,
+    leader::Moment,
+    message::AgentMessage,
+    plan::WorkerRef,
+    state::{JobState, Node},
+    timeouts::Timeouts,
+};
+
+use super::{Effect, RaftCall};
+use crate::{
+    agent::{
+        Notice,
+        storage::{Task, Write},
+    },
+    control_group::Status,
+};
+
+/// One process start of a node.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    pub node: NodeId,
+    pub store: StoreId,
+    pub boot: u64,
+    pub address: SocketAddr,
+    pub slots: u32,
+    pub pid: u32,
+}
+
+pub(super) struct Context {
+    pub(super) me: Identity,
+    pub(super) timeouts: Timeouts,
+    pub(super) job: Arc<JobState>,
+    pub(super) raft: Status,
+    pub(super) links: BTreeMap<StoreId, NodeId>,
+    pub(super) at: Moment,
+    pub(super) effects: Vec<Effect>,
+    /// Messages to this agent itself, handled before the current input's effects are returned.
+    pub(super) loopback: VecDeque<AgentMessage>,
+    /// Writes to the checkpoint folder that are in flight.
+    pub(super) writes: usize,
+}
+
+impl Context {
+    pub(super) fn now(&self) -> Duration {
+        self.at.now
+    }
+
+    pub(super) fn since(&self, earlier: Duration) -> Duration {
+        self.at.now.saturating_sub(earlier)
+    }
+
+    /// This process start, once the job has admitted it.
+    pub(super) fn myself(&self) -> Option<&Node> {
+        self.job.nodes.get(&self.me.node).filter(|node| node.boot == self.me.boot)
+    }
+
+    pub(super) fn worker_ref(&self, worker: WorkerId) -> Option<WorkerRef> {
+        Some(WorkerRef {
+            node: self.me.node.clone(),
+            incarnation: self.myself()?.incarnation,
+            worker,
+        })
+    }
+
+    pub(super) fn emit(&mut self, effect: Effect) {
+        self.effects.push(effect);
+    }
+
+    pub(super) fn warn(&mut self, line: impl Into<String>) {
+        self.emit(Effect::Notice(Notice::Warning(line.into())));
+    }
+
+    pub(super) fn send(&mut self, to: StoreId, message: AgentMessage) {
+        match to == self.me.store {
+            true => self.loopback.push_back(message),
+            false => self.emit(Effect::Send(to, message)),
+        }
+    }
+
+    /// The leader, if it is this agent or linked to it.
+    pub(super) fn leader(&self) -> Option<StoreId> {
+        let mut stores = [&self.me.store].into_iter().chain(self.links.keys());
+        stores.find(|store| Some(store.raft_id()) == self.raft.leader).copied()
+    }
+
+    pub(super) fn send_to_leader(&mut self, message: AgentMessage) {
+        if let Some(leader) = self.leader() {
+            self.send(leader, message);
+        }
+    }
+
+    pub(super) fn broadcast(&mut self, message: &AgentMessage) {
+        self.effects.extend(self.links.keys().map(|peer| Effect::Send(*peer, message.clone())));
+    }
+
+    pub(super) fn propose(&mut self, command: Command) {
+        self.emit(Effect::Raft(RaftCall::Propose(Entry::new(&self.job, vec![command]))));
+    }
+
+    pub(super) fn write(&mut self, write: Write) {
+        self.writes += 1;
+        self.emit(Effect::Storage(Task::Write(write)));
+    }
+}

@@ -1,0 +1,168 @@
+//! What goes into the agent core and what comes out.
+
+use std::{collections::BTreeSet, pin::Pin, sync::Arc};
+
+use job::{
+    Era, NodeId, StoreId, WorkerId,
+    command::Event,
+    entry::Entry,
+    leader::Beat,
+    message::{AgentMessage, Broken, FromWorker, ToWorker},
+    reforming::{Begun, Pulse},
+    replicated::StateMachine,
+    report::Progress,
+    state::JobState,
+    voters::Change,
+};
+
+use super::Request;
+use crate::{
+    agent::{
+        Ended, Notice, Wish,
+        storage::{Task, TaskResult},
+    },
+    control_group::{Handle, Status},
+};
+
+pub enum Input {
+    /// Once in every heartbeat interval.
+    Tick,
+    /// Answers [`Effect::Flush`].
+    Flushed,
+    /// The newest committed state. It comes before the events that led to it.
+    State(Arc<JobState>),
+    /// The events of the log entry at this index; none after a snapshot.
+    Applied(u64, Vec<Event>),
+    RaftStatus(Status),
+    Raft(RaftResult),
+    Storage(TaskResult),
+    LinkUp(StoreId, NodeId),
+    LinkDown(StoreId),
+    /// The process with this store and boot id is certainly dead (LS-2).
+    PeerDied(StoreId, u64),
+    Peer(StoreId, AgentMessage),
+    Worker(WorkerId, WorkerEvent),
+    Wish(Wish),
+    /// Answered by [`Effect::Reply`] with the same number.
+    Request(u64, Request),
+    /// Answers [`Effect::BeginEra`] and [`Effect::EnterEra`].
+    EraChanged(Result<(), String>),
+}
+
+#[derive(Debug)]
+pub enum WorkerEvent {
+    Spawned {
+        pid: u32,
+        log: String,
+    },
+    NotSpawned(String),
+    Message(FromWorker),
+    /// The process cannot go on, but has not been reaped yet (LS-4).
+    Dying(String),
+    Exited(String),
+    /// The dynamic loader rejected the program, and will do so again.
+    NotLoaded(String),
+}
+
+pub enum Effect {
+    /// Best effort: whatever matters is repeated.
+    Send(StoreId, AgentMessage),
+    /// Asks for [`Input::Flushed`] after the inputs that are already queued.
+    Flush,
+    Raft(RaftCall),
+    Storage(Task),
+    Spawn {
+        worker: WorkerId,
+        slot: u32,
+    },
+    Tell(WorkerId, ToWorker),
+    Kill(WorkerId),
+    BeginEra(NewEra),
+    EnterEra(Begun),
+    Reply(u64, Result<(), &'static str>),
+    Notice(Notice),
+    Record(Record),
+    /// The last effect. `None` continues in a newer era.
+    Exit(Option<Ended>),
+}
+
+/// An attempt to recover from quorum loss (LG-3).
+pub struct NewEra {
+    pub era: Era,
+    pub members: BTreeSet<NodeId>,
+    /// The attempt is void if the storage heartbeat has moved on from this.
+    pub last_pulse: Option<Pulse>,
+    pub previous: Arc<JobState>,
+}
+
+/// A line for the node's event and metrics files.
+pub enum Record {
+    Event(Era, u64, Event),
+    Step(u32, Progress),
+    Broke(Broken),
+    Rejected([(&'static str, u64); 4]),
+}
+
+pub enum RaftCall {
+    /// Confirms leadership before these heartbeats are answered (LS-1).
+    ReadBarrier(Vec<Beat>),
+    /// The planner's decision.
+    Decide(Entry),
+    /// Any other entry. Its sender repeats it until it takes effect.
+    Propose(Entry),
+    Change(Change),
+    Reachable(StoreId),
+    Unreachable(StoreId),
+    LeaderDied(StoreId),
+}
+
+pub enum RaftResult {
+    ReadBarrier { beats: Vec<Beat>, passed: bool },
+    Decided { passed: bool },
+    Proposed,
+    Changed,
+}
+
+pub type RaftFuture = Pin<Box<dyn Future<Output = RaftResult> + Send>>;
+
+impl RaftCall {
+    /// For drivers: makes the call, and returns its future unless it is only a hint.
+    pub fn start<S: StateMachine<Command = Entry>>(self, group: &Handle<S>) -> Option<RaftFuture> {
+        let group = group.clone();
+        match self {
+            Self::ReadBarrier(beats) => {
+                return Some(Box::pin(async move {
+                    RaftResult::ReadBarrier { beats, passed: group.read_barrier().await.is_ok() }
+                }));
+            }
+            Self::Decide(entry) => {
+                return Some(Box::pin(async move {
+                    RaftResult::Decided { passed: propose(group, entry).await }
+                }));
+            }
+            Self::Propose(entry) => {
+                return Some(Box::pin(async move {
+                    propose(group, entry).await;
+                    RaftResult::Proposed
+                }));
+            }
+            Self::Change(change) => {
+                return Some(Box::pin(async move {
+                    if let Err(error) = group.change(change).await {
+                        tracing::debug!(%error, "membership change did not pass");
+                    }
+                    RaftResult::Changed
+                }));
+            }
+            Self::Reachable(peer) => group.peer_reachable(peer.raft_id()),
+            Self::Unreachable(peer) => group.peer_unreachable(peer.raft_id()),
+            Self::LeaderDied(peer) => group.leader_died(peer.raft_id()),
+        }
+        None
+    }
+}
+
+async fn propose<S: StateMachine<Command = Entry>>(group: Handle<S>, entry: Entry) -> bool {
+    let proposed = group.propose(entry).await;
+    proposed.inspect_err(|error| tracing::info!(%error, "a proposal did not pass")).is_ok()
+}

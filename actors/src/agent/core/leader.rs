@@ -1,0 +1,268 @@
+//! The leader's tasks: collecting heartbeats, proposing the planner's decisions, and completing
+//! checkpoints. All of this state is rebuilt from heartbeats after an election.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use job::{
+    Generation, NodeId, Step, StoreId,
+    command::{Command, Event},
+    entry::Entry,
+    leader::{Beat, Hearing, Leader, Members},
+    message::AgentMessage,
+    planner::{self, Limits},
+    report::{NodeReport, ShardSaved},
+};
+
+use super::{Context, Effect, RaftCall, RaftResult, verification::Verifications};
+use crate::agent::{
+    Notice,
+    storage::{LeaderResult, Task, Write},
+};
+
+/// A shard index by generation, step and rank.
+type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
+
+pub(super) struct Leadership {
+    planner: Leader,
+    nodes: BTreeMap<NodeId, Reported>,
+    verifications: Verifications,
+    /// The outcome of an assembly and when to propose it again, until it no longer applies.
+    proposal: Option<(Command, Duration)>,
+    /// When a rank was last reported to be at work (LIVE-3).
+    last_work: Duration,
+    waiting: Option<String>,
+    decisions: u64,
+}
+
+/// What is kept of a node's newest heartbeat.
+#[derive(Default)]
+struct Reported {
+    boot: u64,
+    sent_micros: u64,
+    indexes: Indexes,
+}
+
+impl Leadership {
+    /// Also finishes what the previous leader may have left half done.
+    pub(super) fn take_over(cx: &mut Context) -> Self {
+        cx.write(Write::RollForward(Arc::clone(&cx.job)));
+        Self {
+            planner: Leader::new(cx.me.node.clone(), cx.at),
+            nodes: BTreeMap::new(),
+            verifications: Verifications::new(cx.raft.term),
+            proposal: None,
+            last_work: cx.now(),
+            waiting: None,
+            decisions: 0,
+        }
+    }
+
+    pub(super) fn waiting(&self) -> Option<String> {
+        self.waiting.clone()
+    }
+
+    pub(super) fn decisions(&self) -> u64 {
+        self.decisions
+    }
+
+    pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
+        self.planner.ticked(late);
+        if late {
+            self.last_work = cx.now();
+        }
+        self.verifications.tick(cx, &mut self.planner);
+        if let Some((command, _)) = self.proposal.take_if(|(_, due)| cx.now() >= *due)
+            && !(*cx.job).clone().apply(command.clone()).is_empty()
+        {
+            self.propose(cx, command);
+        }
+        let members =
+            Members { voters: &cx.raft.voters, learners: &cx.raft.learners, leader: cx.raft.id };
+        if let Some((change, reason)) = self.planner.change(&cx.job, members) {
+            tracing::debug!(?change, ?reason, "changing the control group");
+            cx.emit(Effect::Raft(RaftCall::Change(change)));
+        }
+    }
+
+    /// Returns whether a decision may follow from the message.
+    pub(super) fn on_message(
+        &mut self,
+        cx: &mut Context,
+        from: StoreId,
+        message: AgentMessage,
+    ) -> bool {
+        match message {
+            AgentMessage::Beat { sent_micros, report } if report.store == from => {
+                return self.on_heartbeat(cx, sent_micros, report);
+            }
+            AgentMessage::Verified { id, intact } => {
+                return self.verifications.on_answer(cx, &mut self.planner, id, intact);
+            }
+            AgentMessage::Drain(node, incarnation) => {
+                cx.propose(Command::Leave { node, incarnation, at: cx.at.clock })
+            }
+            AgentMessage::Tokens(change) => cx.propose(Command::ChangeTokens(change)),
+            AgentMessage::Sealing(generation) => self.planner.extend_seal(generation, cx.now()),
+            AgentMessage::Working => self.last_work = cx.now(),
+            AgentMessage::Stalled(generation) if cx.since(self.last_work) > cx.timeouts.step => {
+                cx.send(from, AgentMessage::TimedOut(generation));
+            }
+            _ => {}
+        }
+        false
+    }
+
+    fn on_heartbeat(&mut self, cx: &mut Context, sent_micros: u64, mut report: NodeReport) -> bool {
+        let (store, boot, name) = (report.store, report.boot, report.node.clone());
+        let known = self.nodes.get(&name).filter(|known| known.boot == boot);
+        if known.is_some_and(|known| known.sent_micros > sent_micros) {
+            return false;
+        }
+        // A shard counts as saved once its index is here.
+        let (mut indexes, mut missing) = (Indexes::new(), false);
+        for worker in &mut report.workers {
+            worker.saved.retain_mut(|shard| {
+                let has_index = !shard.index.is_empty()
+                    || known.is_some_and(|known| known.indexes.contains_key(&key(shard)));
+                indexes.extend(has_index.then(|| (key(shard), std::mem::take(&mut shard.index))));
+                missing |= !has_index;
+                has_index
+            });
+        }
+        let beat = Beat { from: Some(store).filter(|store| *store != cx.me.store), sent_micros };
+        let hearing = self.planner.hear(&cx.job, beat, report, cx.at);
+        if let Hearing::Fenced { cause, refused } = hearing {
+            cx.send(store, AgentMessage::Fenced { boot, cause, refused });
+            return false;
+        }
+        let known = self.nodes.entry(name).or_default();
+        for (key, index) in indexes.iter_mut().filter(|(_, index)| index.is_empty()) {
+            *index = known.indexes.remove(key).unwrap_or_default();
+        }
+        *known = Reported { boot, sent_micros, indexes };
+        if missing {
+            cx.send(store, AgentMessage::ResendIndexes);
+        }
+        self.begin_round(cx);
+        hearing == Hearing::News
+    }
+
+    /// LS-1: heartbeats are answered after a quorum round that began after they arrived.
+    fn begin_round(&mut self, cx: &mut Context) {
+        if let Some(beats) = self.planner.begin_round(cx.now()) {
+            cx.emit(Effect::Raft(RaftCall::ReadBarrier(beats)));
+        }
+    }
+
+    pub(super) fn on_raft(&mut self, cx: &mut Context, result: &RaftResult) {
+        match result {
+            RaftResult::ReadBarrier { .. } => {
+                self.planner.round_ended();
+                self.begin_round(cx);
+            }
+            RaftResult::Decided { .. } => self.planner.proposal_ended(),
+            RaftResult::Changed => self.planner.change_ended(),
+            RaftResult::Proposed => {}
+        }
+    }
+
+    pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
+        self.planner.applied(event, cx.at);
+        match event {
+            Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
+                _ = self.nodes.remove(node)
+            }
+            Event::CheckpointCommitted { step, .. } => {
+                if let Some(record) = cx.job.checkpoints.get(step).cloned() {
+                    cx.write(Write::Publish(*step, record));
+                }
+            }
+            Event::CheckpointRetired { .. } => {
+                let verified =
+                    self.planner.view().verified.iter().filter(|(_, found)| found.is_ok());
+                let verified = verified.map(|(step, _)| *step).collect();
+                cx.write(Write::Retire {
+                    era: cx.job.era,
+                    keep: cx.job.spec.keep_latest_k,
+                    verified,
+                });
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn on_storage(&mut self, cx: &mut Context, result: LeaderResult) {
+        match result {
+            LeaderResult::Assembled(_, Ok(None)) => {}
+            LeaderResult::Assembled(_, Ok(Some(commit))) => self.propose(cx, commit),
+            LeaderResult::Assembled(step, Err(why)) if step == cx.job.spec.total_steps => {
+                let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
+                self.propose(cx, Command::Fail { why, final_: false, at: cx.at.clock });
+            }
+            LeaderResult::Assembled(step, Err(why)) => {
+                cx.warn(format!("checkpoint of step {step} was not completed: {why}"));
+                // A stop or a handover may be waiting for it.
+                if !cx.job.checkpoints.contains_key(&step) {
+                    self.planner.verified(step, Err(why));
+                }
+            }
+            LeaderResult::Published(step, published) => {
+                self.verifications.on_published(cx, step, published)
+            }
+            LeaderResult::Examined(step, result) => {
+                self.verifications.on_examined(cx, &mut self.planner, step, result)
+            }
+        }
+    }
+
+    fn propose(&mut self, cx: &mut Context, command: Command) {
+        cx.propose(command.clone());
+        self.proposal = Some((command, cx.now() + cx.timeouts.budget));
+    }
+
+    /// Inputs that queued up while this process was not running come before its `late` tick.
+    pub(super) fn decide(&mut self, cx: &mut Context, late: bool, entropy: [u8; 32]) {
+        if late {
+            self.planner.ticked(true);
+        }
+        self.verifications.discard_stale(cx, &mut self.planner);
+        let limits = Limits::from(&cx.timeouts);
+        let Some(decision) = self.planner.decide(&cx.job, &limits, cx.at, entropy) else { return };
+        self.decisions += 1;
+        if !decision.commands.is_empty() {
+            cx.emit(Effect::Raft(RaftCall::Decide(Entry::new(&cx.job, decision.commands))));
+        }
+        for effect in decision.effects {
+            match effect {
+                planner::Effect::Verify(step) => self.verifications.start(cx, step),
+                planner::Effect::Discard { era, generation, step } => {
+                    cx.write(Write::Discard { era, generation, step })
+                }
+                planner::Effect::Assemble { era, generation, step, mut shards } => {
+                    let indexes: BTreeMap<_, _> =
+                        self.nodes.values().flat_map(|node| &node.indexes).collect();
+                    for shard in &mut shards {
+                        shard.index =
+                            indexes.get(&key(shard)).copied().cloned().unwrap_or_default();
+                    }
+                    cx.emit(Effect::Storage(Task::Assemble {
+                        era,
+                        generation,
+                        step,
+                        shards,
+                        at: cx.at.clock,
+                    }));
+                }
+            }
+        }
+        if decision.waiting != self.waiting {
+            cx.effects
+                .extend(decision.waiting.clone().map(|line| Effect::Notice(Notice::Waiting(line))));
+            self.waiting = decision.waiting;
+        }
+    }
+}
+
+fn key(shard: &ShardSaved) -> (Generation, Step, u32) {
+    (shard.generation, shard.step, shard.rank)
+}

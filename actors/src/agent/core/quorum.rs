@@ -1,0 +1,172 @@
+//! The lease that a quorum grants (LS-1), and recovery when there is no quorum (LG-3).
+//!
+//! A node that gets no answer and sees no storage heartbeat tells the peers that it reaches.
+//! Enough of them begin a new era in the ledger. A node that finds a newer era there stops at
+//! once and enters it.
+
+use std::{sync::Arc, time::Duration};
+
+use job::{
+    NodeId, StoreId,
+    leader::Beat,
+    message::{AgentMessage, ToWorker},
+    reforming::Pulse,
+    witness::{Alone, Sight, Witness},
+};
+
+use super::{Context, Effect, NewEra};
+use crate::{
+    agent::{Outcome, storage::Task},
+    clock::micros,
+};
+
+pub(super) struct Quorum {
+    monitor: Witness,
+    lease_until: Duration,
+    /// One write at a time, or a stalled folder would collect a thread for each.
+    writing_pulse: bool,
+}
+
+impl Quorum {
+    pub(super) fn new(now: Duration) -> Self {
+        Self { monitor: Witness::new(now), lease_until: Duration::ZERO, writing_pulse: false }
+    }
+
+    /// Whether the ledger has a newer era. Nothing is trained, answered or decided then.
+    pub(super) fn is_overtaken(&self) -> bool {
+        self.monitor.is_overtaken()
+    }
+
+    pub(super) fn shares_folder(&self) -> Option<bool> {
+        self.monitor.shared()
+    }
+
+    pub(super) fn lease_until(&self) -> Duration {
+        self.lease_until
+    }
+
+    pub(super) fn lease(&self) -> ToWorker {
+        ToWorker::Lease { until_micros: micros(self.lease_until) }
+    }
+
+    pub(super) fn unanswered_for(&self, cx: &Context) -> Duration {
+        self.monitor.unheard_for(self.answered(cx), cx.now())
+    }
+
+    /// When the newest answered heartbeat was sent.
+    fn answered(&self, cx: &Context) -> Duration {
+        self.lease_until.saturating_sub(cx.timeouts.lease)
+    }
+
+    /// As the leader, after a quorum round that began after these heartbeats arrived.
+    pub(super) fn grant_leases(&mut self, cx: &mut Context, beats: &[Beat]) {
+        if self.is_overtaken() {
+            return;
+        }
+        let (era, boot) = (cx.job.era, cx.me.boot);
+        if !self.writing_pulse
+            && let Some(count) = self.monitor.pulse(&cx.timeouts, cx.now())
+        {
+            self.writing_pulse = true;
+            cx.emit(Effect::Storage(Task::Pulse(Pulse { era, boot, count })));
+        }
+        let pulse = self.monitor.own_pulse(era, boot);
+        for &Beat { from, sent_micros } in beats {
+            cx.send(from.unwrap_or(cx.me.store), AgentMessage::Answer { sent_micros, pulse });
+        }
+    }
+
+    pub(super) fn on_pulse_written(&mut self, pulse: Result<Pulse, String>) {
+        self.writing_pulse = false;
+        match pulse {
+            Ok(pulse) => self.monitor.pulsed(pulse),
+            Err(why) => tracing::warn!(why, "no storage heartbeat"),
+        }
+    }
+
+    pub(super) fn on_answer(&mut self, cx: &Context, sent_micros: u64, pulse: Option<Pulse>) {
+        pulse.into_iter().for_each(|pulse| self.monitor.told(pulse));
+        if !self.is_overtaken() {
+            // LS-1: the lease runs from when the heartbeat was sent.
+            let sent = Duration::from_micros(sent_micros);
+            self.lease_until = self.lease_until.max(sent + cx.timeouts.lease);
+        }
+    }
+
+    pub(super) fn on_orphan(&mut self, cx: &Context, from: StoreId, reaches: Vec<NodeId>) {
+        if let Some(node) = cx.links.get(&from) {
+            self.monitor.orphan(node.clone(), reaches, cx.now());
+        }
+    }
+
+    pub(super) fn woke(&mut self, cx: &Context) {
+        self.monitor.woke(cx.now());
+    }
+
+    pub(super) fn attempt_ended(&mut self, cx: &Context) {
+        self.monitor.moved(&cx.timeouts, cx.now());
+    }
+
+    /// Returns an outcome if the agent should exit without a quorum's word.
+    pub(super) fn tick(&mut self, cx: &mut Context, leaving: bool) -> Option<Outcome> {
+        let unanswered = self.unanswered_for(cx) > cx.timeouts.reform;
+        if unanswered && self.monitor.is_finished() {
+            cx.warn("the ledger says that the job is finished");
+            return Some(Outcome::Finished);
+        }
+        if unanswered && leaving {
+            cx.warn("no quorum is reachable: this node is leaving without handing over its state");
+            return Some(Outcome::Left);
+        }
+        if let Some(from) = self.monitor.look(&cx.timeouts, cx.now()) {
+            let alone = self.monitor.alone_for(self.answered(cx), cx.now()) > cx.timeouts.lease;
+            cx.emit(Effect::Storage(Task::Look {
+                from,
+                peers_of: alone.then(|| cx.me.node.clone()),
+            }));
+        }
+        if !leaving {
+            self.seek_orphans(cx);
+            self.enter_newer_era(cx);
+        }
+        None
+    }
+
+    /// Returns whether a newer era was found just now.
+    pub(super) fn on_look(
+        &mut self,
+        cx: &mut Context,
+        sight: Result<Sight, String>,
+        stays: bool,
+    ) -> bool {
+        let sight = sight.map_err(|why| cx.warn(why)).ok();
+        let newer = self.monitor.looked(cx.job.era, sight, &cx.timeouts, cx.now());
+        if let Some(era) = newer.as_ref().map(|newer| newer.era) {
+            cx.warn(format!(
+                "the job has moved on to era {era}: this node is leaving the previous era"
+            ));
+        }
+        if stays {
+            self.enter_newer_era(cx);
+        }
+        newer.is_some()
+    }
+
+    fn seek_orphans(&mut self, cx: &mut Context) {
+        let alone =
+            self.monitor.alone(&cx.me.node, &cx.job, &cx.timeouts, self.answered(cx), cx.now());
+        let Some(Alone { reaches, begins }) = alone else { return };
+        cx.broadcast(&AgentMessage::Orphan { reaches });
+        let Some((era, members)) = begins else { return };
+        let names: Vec<&str> = members.iter().map(NodeId::as_str).collect();
+        cx.warn(format!("quorum lost: starting era {era} with {}", names.join(", ")));
+        let (last_pulse, previous) = (self.monitor.last_seen(), Arc::clone(&cx.job));
+        cx.emit(Effect::BeginEra(NewEra { era, members, last_pulse, previous }));
+    }
+
+    fn enter_newer_era(&mut self, cx: &mut Context) {
+        if let Some(begun) = self.monitor.enter(cx.now()) {
+            cx.emit(Effect::EnterEra(begun));
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Users' requests to the job. Each is repeated until it is committed, and answered only then:
+//! a leader that is being replaced may accept a request and lose it.
+
+use std::time::Duration;
+
+use job::{
+    Incarnation, NodeId,
+    admission::TokenChange,
+    message::AgentMessage,
+    state::{JobState, Standing},
+};
+
+use super::{Context, Effect};
+use crate::agent::admin::LONGEST_ANSWER;
+
+const MAX_PENDING: usize = 16;
+
+#[derive(Clone, Debug)]
+pub enum Request {
+    Drain(NodeId, Incarnation),
+    Tokens(TokenChange),
+}
+
+/// Id, request and deadline.
+#[derive(Default)]
+pub(super) struct Requests(Vec<(u64, Request, Duration)>);
+
+impl Request {
+    fn is_committed(&self, job: &JobState) -> bool {
+        match self {
+            Self::Drain(node, incarnation) => !job.nodes.get(node).is_some_and(|node| {
+                node.incarnation == *incarnation && node.standing == Standing::Active
+            }),
+            Self::Tokens(TokenChange::Add { id, .. }) => job.tokens.contains_key(id),
+            Self::Tokens(TokenChange::Revoke { id }) => !job.tokens.contains_key(id),
+        }
+    }
+
+    fn send(&self, cx: &mut Context) {
+        cx.send_to_leader(match self.clone() {
+            Self::Drain(node, incarnation) => AgentMessage::Drain(node, incarnation),
+            Self::Tokens(change) => AgentMessage::Tokens(change),
+        });
+    }
+}
+
+impl Requests {
+    pub(super) fn submit(&mut self, cx: &mut Context, id: u64, request: Request) {
+        if self.0.len() >= MAX_PENDING {
+            return cx.emit(Effect::Reply(id, Err("too many requests are pending: try again")));
+        }
+        request.send(cx);
+        self.0.push((id, request, cx.now() + cx.timeouts.reform.min(LONGEST_ANSWER)));
+    }
+
+    pub(super) fn retry(&mut self, cx: &mut Context) {
+        self.answer(cx);
+        self.0.iter().for_each(|(_, request, _)| request.send(cx));
+    }
+
+    pub(super) fn answer(&mut self, cx: &mut Context) {
+        self.0.retain(|(id, request, deadline)| {
+            let result = match request.is_committed(&cx.job) {
+                true => Ok(()),
+                false if cx.now() <= *deadline => return true,
+                false => Err("no leader with a quorum accepted the request: try again"),
+            };
+            cx.emit(Effect::Reply(*id, result));
+            false
+        });
+    }
+}

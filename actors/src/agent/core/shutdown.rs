@@ -1,0 +1,163 @@
+//! How an agent exits: after its workers, its ledger writes, and the peers that need the news.
+
+use std::{sync::Arc, time::Duration};
+
+use job::{
+    command::LEFT,
+    message::ToWorker,
+    state::{Node, Phase},
+};
+
+use super::{Context, Effect, Workers};
+use crate::agent::{Ended, Outcome, storage::Write};
+
+#[derive(Default)]
+pub(super) struct Shutdown {
+    leaving: bool,
+    stop_job: bool,
+    exit: Option<Exit>,
+    exited: bool,
+}
+
+struct Exit {
+    /// `None` continues in a newer era.
+    outcome: Option<Outcome>,
+    speaks: bool,
+    began: Duration,
+    /// Workers may exit by themselves, and ledger writes are awaited.
+    graceful: bool,
+    /// The leader has yet to check that the ledger records how the job ended.
+    concludes: bool,
+}
+
+impl Shutdown {
+    pub(super) fn leave(&mut self) {
+        self.leaving = true;
+    }
+
+    pub(super) fn stop_job(&mut self) {
+        self.stop_job = true;
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.leaving
+    }
+
+    pub(super) fn stops_job(&self) -> bool {
+        self.stop_job
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        self.exit.is_some()
+    }
+
+    pub(super) fn has_exited(&self) -> bool {
+        self.exited
+    }
+
+    /// The outcome when the job goes on without this process start.
+    pub(super) fn evicted(&self, cause: &str, refused: bool) -> Outcome {
+        match (refused, self.leaving || cause == LEFT) {
+            (true, _) => Outcome::Refused(cause.into()),
+            (false, true) => Outcome::Left,
+            (false, false) => Outcome::Fenced(cause.into()),
+        }
+    }
+
+    pub(super) fn begin(
+        &mut self,
+        cx: &mut Context,
+        workers: &Workers,
+        leads: bool,
+        outcome: Option<Outcome>,
+    ) {
+        if let Some(exit) = &mut self.exit {
+            exit.graceful &= outcome != Some(Outcome::Interrupted);
+            return;
+        }
+        let graceful = !matches!(
+            outcome,
+            None | Some(Outcome::Interrupted | Outcome::Fenced(_) | Outcome::Refused(_))
+        );
+        if graceful {
+            workers.tell_all(cx, &ToWorker::End);
+        }
+        let concludes = leads && matches!(outcome, Some(Outcome::Finished | Outcome::Stopped));
+        self.exit =
+            Some(Exit { outcome, speaks: speaks(cx, leads), began: cx.now(), graceful, concludes });
+    }
+
+    /// Exits once nothing is left to wait for.
+    pub(super) fn poll(&mut self, cx: &mut Context, workers: &Workers, leads: bool) {
+        let Some(exit) = &mut self.exit else { return };
+        let waited = cx.since(exit.began);
+        let grace = if exit.graceful { cx.timeouts.reap } else { Duration::ZERO };
+        if waited >= grace {
+            workers.kill_all(cx);
+        }
+        if cx.writes == 0 && std::mem::take(&mut exit.concludes) {
+            cx.write(Write::RollForward(Arc::clone(&cx.job)));
+        }
+        // A leader that exited first would leave the others without the news. One that only
+        // leaves must go at once: it decides nothing any more (LIVE-1).
+        let informs =
+            exit.graceful && exit.outcome != Some(Outcome::Left) && leads && !cx.links.is_empty();
+        let writes = exit.graceful && cx.writes > 0;
+        if (informs || !workers.is_empty()) && waited < grace + cx.timeouts.budget
+            || writes && waited < cx.timeouts.long_phase()
+        {
+            return;
+        }
+        let mut outcome = exit.outcome.clone();
+        if writes {
+            let why = "a write to the ledger (commit log) hangs: check the checkpoint folder";
+            outcome = Some(Outcome::Failed(why.into(), false));
+        }
+        if let Some(outcome) = &mut outcome {
+            report_loss(cx, workers, outcome);
+        }
+        self.exited = true;
+        let state = (cx.raft.applied > 0).then(|| Arc::clone(&cx.job));
+        cx.emit(Effect::Exit(outcome.map(|outcome| Ended { outcome, state, speaks: exit.speaks })));
+    }
+}
+
+/// STOP-1: an exit that loses steps says how many. A stopped job's summary does so itself.
+fn report_loss(cx: &mut Context, workers: &Workers, outcome: &mut Outcome) {
+    let job = &cx.job;
+    let saved = job.checkpoints.keys().next_back().map_or(0, |step| step.0);
+    let unsaved = workers.reached().0.saturating_sub(saved);
+    let is_last =
+        job.phase == Phase::Stopping || job.live_nodes().all(|(name, _)| *name == cx.me.node);
+    let handed_over = cx.myself().and_then(Node::fenced).is_some() || cx.raft.leader.is_some();
+    let lost = format!("{unsaved} steps after step {saved} are not saved and are lost");
+    match outcome {
+        _ if unsaved == 0 => {}
+        Outcome::Failed(why, false) => *why = format!("{why}; {lost}"),
+        Outcome::Left if handed_over => {
+            let restore = job.seal.as_ref().map(|seal| seal.restore.step());
+            if restore.is_some_and(|restore| restore.0 == saved) && !trains(cx) {
+                cx.warn(lost);
+            }
+        }
+        Outcome::Interrupted if is_last => cx.warn(lost),
+        Outcome::Interrupted | Outcome::Left => {
+            cx.warn(format!("{lost}, unless the other nodes hold the whole state"))
+        }
+        _ => {}
+    }
+}
+
+fn trains(cx: &Context) -> bool {
+    cx.job.sealed_members.iter().any(|member| member.node == cx.me.node)
+}
+
+/// One node reports the job's end: the one with rank 0 of the newest plan, or else the leader.
+fn speaks(cx: &Context, leads: bool) -> bool {
+    let first = cx.job.plan.as_ref().and_then(|plan| plan.members.first());
+    let first = first.map(|first| &first.worker.node);
+    match first.filter(|name| cx.job.nodes.get(name).is_some_and(Node::is_live)) {
+        Some(name) => *name == cx.me.node || (leads && cx.links.is_empty()),
+        None => leads,
+    }
+}

@@ -1,0 +1,91 @@
+//! Tells a slow worker from a hung one (LIVE-3).
+//!
+//! Only time without progress is limited. A rank in a collective may be waiting for a slow peer,
+//! so it is never blamed here: the leader aborts collectives when no rank at all is at work.
+
+use std::time::Duration;
+
+use job::{
+    Generation,
+    activity::{Activity, Phase},
+    timeouts::Timeouts,
+};
+
+use crate::worker::protocol::BEATS_PER_SAMPLE;
+
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    last: Option<(Activity, Duration)>,
+    without_progress: Duration,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    /// Nothing is expected of it, or it is waiting for its peers.
+    Waiting,
+    /// A rank is at work, and its peers have to wait for it.
+    Working,
+    /// It has just passed the step timeout, in a phase that has a longer limit.
+    Slow,
+    /// It has waited for its peers for the step timeout.
+    Stalled(Generation),
+    /// It has passed the limit with this name.
+    Hung(&'static str),
+}
+
+impl Watchdog {
+    pub(super) fn sample(
+        &mut self,
+        activity: Activity,
+        timeouts: &Timeouts,
+        now: Duration,
+    ) -> Health {
+        let before = self.without_progress;
+        self.without_progress = match &self.last {
+            // A longer gap means that one of the two processes was not running.
+            Some((last, at)) if *last == activity => {
+                before + now.saturating_sub(*at).min(timeouts.beat * BEATS_PER_SAMPLE * 2)
+            }
+            _ => Duration::ZERO,
+        };
+        let (activity, idle) = (&self.last.insert((activity, now)).0, self.without_progress);
+        let in_step =
+            matches!(activity.phase, Phase::Computing | Phase::Voting | Phase::Validating);
+        let (limit, name) = match (in_step || activity.in_collective) && !activity.backend_busy {
+            true => (timeouts.step, "elastic.step_timeout_s"),
+            false => (timeouts.long_phase(), "10 × elastic.step_timeout_s"),
+        };
+        match (activity.phase, activity.place) {
+            (Phase::Idle, _) => Health::Waiting,
+            (Phase::Connecting, _) => Health::Working,
+            (_, Some((generation, _))) if idle > limit && activity.in_collective => {
+                Health::Stalled(generation)
+            }
+            _ if idle > limit => Health::Hung(name),
+            _ if idle > timeouts.step && before <= timeouts.step => Health::Slow,
+            (_, None) => Health::Waiting,
+            _ if activity.in_collective && !activity.backend_busy && !idle.is_zero() => {
+                Health::Waiting
+            }
+            _ => Health::Working,
+        }
+    }
+
+    /// Time without progress, unless the worker is idle.
+    pub(super) fn stuck_for(&self) -> Option<Duration> {
+        self.last
+            .as_ref()
+            .filter(|(last, _)| last.phase != Phase::Idle)
+            .map(|_| self.without_progress)
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let Some((activity, _)) = &self.last else { return "a worker has not started".into() };
+        let verb = if activity.in_collective {
+            "has waited for its peers"
+        } else {
+            "has made no progress"
+        };
+        format!("{activity} {verb} for {} s", self.without_progress.as_secs())
+    }
+}

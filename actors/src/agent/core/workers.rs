@@ -1,0 +1,404 @@
+//! The node's device slots: starting workers, relaying plans to them, and supervising them.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use job::{
+    Generation, Step, WorkerId,
+    activity::Activity,
+    message::{AgentMessage, FromWorker, ToWorker},
+    report::{SaveFailed, WorkerReport, WorkerState},
+    state::{Phase, Standing},
+    supervised::{Lost, Supervised, Urgency},
+};
+
+use super::{
+    Context, Effect, Record, WorkerEvent,
+    watchdog::{Health, Watchdog},
+};
+use crate::agent::Notice;
+
+/// Workers in a row that may exit before they are ready.
+const MAX_FAILED_STARTS: u32 = 6;
+
+#[derive(Default)]
+pub(super) struct Workers {
+    slots: Vec<Slot>,
+    running: BTreeMap<WorkerId, Worker>,
+    lost: Lost,
+    last_id: u64,
+    /// Shard indexes of uncommitted saves, and whether each was sent. They are large, so only one
+    /// heartbeat carries them, unless the leader asks again.
+    indexes: BTreeMap<(WorkerId, Generation, Step), (Vec<u8>, bool)>,
+    /// The highest step in the node's records.
+    recorded: Step,
+    /// The step that a worker applied last.
+    reached: Step,
+    /// A rank was at work since the leader was last told so.
+    worked: bool,
+    next_work_report: Duration,
+}
+
+#[derive(Default)]
+struct Slot {
+    /// From the request to spawn it until it is reaped.
+    worker: Option<WorkerId>,
+    restart_at: Duration,
+    backoff: Backoff,
+    failed_starts: u32,
+}
+
+struct Worker {
+    known: Supervised,
+    log: String,
+    born: Duration,
+    heard: Duration,
+    watchdog: Watchdog,
+    /// The plan that it has yet to answer, and when it got it.
+    unanswered: Option<(Generation, Duration)>,
+    timed_out: Generation,
+    /// Why it is ending, where the exit status does not tell.
+    cause: Option<String>,
+}
+
+impl Workers {
+    pub(super) fn new(slots: u32, recorded: Step) -> Self {
+        Self { slots: (0..slots).map(|_| Slot::default()).collect(), recorded, ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    pub(super) fn recorded(&self) -> Step {
+        self.recorded
+    }
+
+    pub(super) fn reached(&self) -> Step {
+        self.reached
+    }
+
+    pub(super) fn ranks(
+        &self,
+        generation: Generation,
+    ) -> impl Iterator<Item = (&WorkerReport, Option<u32>)> {
+        let workers = self.slots.iter().filter_map(|slot| self.running.get(&slot.worker?));
+        workers.map(move |worker| (&worker.known.report, worker.known.rank_in(generation)))
+    }
+
+    /// Describes the worker that has gone longest without progress, if that is noticeably long.
+    pub(super) fn slowest(&self, cx: &Context) -> Option<String> {
+        let watchdogs = self.running.values().map(|worker| &worker.watchdog);
+        let slowest = watchdogs.max_by_key(|watchdog| watchdog.stuck_for())?;
+        (slowest.stuck_for()? > cx.timeouts.step / 4).then(|| slowest.describe())
+    }
+
+    pub(super) fn tell_all(&self, cx: &mut Context, message: &ToWorker) {
+        self.running.keys().for_each(|id| cx.emit(Effect::Tell(*id, message.clone())));
+    }
+
+    pub(super) fn kill_all(&self, cx: &mut Context) {
+        self.running.keys().for_each(|id| cx.emit(Effect::Kill(*id)));
+    }
+
+    /// The workers' part of a heartbeat.
+    pub(super) fn reports(&mut self, to_leader: bool) -> Vec<WorkerReport> {
+        let running = self.ranks(Generation(0)).map(|(report, _)| report);
+        let mut reports: Vec<WorkerReport> = running.chain(self.lost.reports()).cloned().collect();
+        let mut indexes = std::mem::take(&mut self.indexes);
+        for report in &mut reports {
+            for shard in &mut report.saved {
+                let key = (report.worker, shard.generation, shard.step);
+                let Some((index, sent)) = indexes.remove(&key) else { continue };
+                if to_leader && !sent {
+                    shard.index.clone_from(&index);
+                }
+                self.indexes.insert(key, (index, sent || to_leader));
+            }
+        }
+        reports
+    }
+
+    pub(super) fn resend_indexes(&mut self) {
+        self.indexes.values_mut().for_each(|(_, sent)| *sent = false);
+    }
+
+    pub(super) fn fill(&mut self, cx: &mut Context) {
+        for (number, slot) in (0..).zip(&mut self.slots) {
+            if slot.worker.is_none() && cx.now() >= slot.restart_at {
+                self.last_id += 1;
+                let worker = *slot.worker.insert(WorkerId(self.last_id));
+                cx.emit(Effect::Spawn { worker, slot: number });
+            }
+        }
+    }
+
+    /// Relays the committed plan and seal, and forgets what the job no longer needs.
+    pub(super) fn reconcile(&mut self, cx: &mut Context) {
+        for (id, worker) in &mut self.running {
+            let Some(name) = cx.worker_ref(*id) else { continue };
+            for order in worker.known.orders(&cx.job, &name) {
+                if let ToWorker::Plan { plan, .. } = &order {
+                    worker.unanswered = Some((plan.generation, cx.now()));
+                }
+                cx.emit(Effect::Tell(*id, order));
+            }
+        }
+        self.lost.reconcile(&cx.job, |id| cx.worker_ref(id));
+    }
+
+    /// If this tick is `late`, the agent was not listening, and silence counts anew (LS-2).
+    pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
+        let mut sealing = None;
+        for (id, worker) in &mut self.running {
+            if late {
+                worker.heard = cx.now();
+            }
+            let starting = worker.known.report.state == WorkerState::Starting;
+            let limit = if starting { cx.timeouts.long_phase() } else { cx.timeouts.suspect };
+            if cx.since(worker.heard) > limit {
+                // A stopped process cannot be fenced in any other way.
+                tracing::warn!(pid = worker.known.report.pid, "worker is silent: it is killed");
+                worker.kill(cx, format!("no heartbeat for {} ms", limit.as_millis()));
+            }
+            let ready = worker.known.report.state == WorkerState::Ready;
+            let Some((generation, since)) = worker.unanswered.filter(|_| ready) else { continue };
+            sealing = Some(generation);
+            // STOP-1: a step may outlast a preemption notice.
+            if cx.since(since) > cx.timeouts.seal && has_notice(cx) {
+                cx.emit(Effect::Tell(*id, ToWorker::Hurry));
+            }
+        }
+        if let Some(generation) = sealing {
+            cx.send_to_leader(AgentMessage::Sealing(generation));
+        }
+        if cx.now() >= self.next_work_report && std::mem::take(&mut self.worked) {
+            self.next_work_report = cx.now() + cx.timeouts.step / 4;
+            cx.send_to_leader(AgentMessage::Working);
+        }
+    }
+
+    pub(super) fn time_out(&mut self, cx: &mut Context, generation: Generation) {
+        for (id, worker) in &mut self.running {
+            if worker.timed_out < generation && worker.watchdog.stuck_for() > Some(cx.timeouts.step)
+            {
+                worker.timed_out = generation;
+                let stall = worker.watchdog.describe();
+                cx.warn(format!(
+                    "{stall}, and no rank is making progress (elastic.step_timeout_s): reconnecting"
+                ));
+                cx.emit(Effect::Tell(*id, ToWorker::TimedOut(generation)));
+            }
+        }
+    }
+
+    /// Returns whether the leader should hear of it at once.
+    pub(super) fn on_event(
+        &mut self,
+        cx: &mut Context,
+        id: WorkerId,
+        event: WorkerEvent,
+    ) -> Urgency {
+        let Some(slot) = self.slots.iter().position(|slot| slot.worker == Some(id)) else {
+            return Urgency::Routine;
+        };
+        match event {
+            WorkerEvent::Message(message) => return self.on_message(cx, id, message),
+            WorkerEvent::Spawned { pid, log } => {
+                let worker = Worker {
+                    known: Supervised::new(id, slot as u32, pid),
+                    log,
+                    born: cx.now(),
+                    heard: cx.now(),
+                    watchdog: Watchdog::default(),
+                    unanswered: None,
+                    timed_out: Generation(0),
+                    cause: None,
+                };
+                self.running.insert(id, worker);
+            }
+            WorkerEvent::NotSpawned(why) => {
+                cx.warn(why);
+                self.running.remove(&id);
+                self.slots[slot].worker = None;
+                self.slots[slot].restart_at = cx.now() + cx.timeouts.budget;
+            }
+            WorkerEvent::Dying(status) => {
+                if let Some(worker) = self.running.get_mut(&id) {
+                    let why = worker.explain(status);
+                    tracing::info!(pid = worker.known.report.pid, why, "worker is dying");
+                    worker.known.dying(why);
+                }
+            }
+            WorkerEvent::Exited(status) => self.on_exit(cx, slot, status, false),
+            WorkerEvent::NotLoaded(why) => self.on_exit(cx, slot, why, true),
+        }
+        Urgency::Now
+    }
+
+    fn on_exit(&mut self, cx: &mut Context, slot: usize, status: String, not_loaded: bool) {
+        let slot = &mut self.slots[slot];
+        let Some(mut worker) = slot.worker.take().and_then(|id| self.running.remove(&id)) else {
+            return;
+        };
+        let why = worker.explain(status);
+        let was_ready = worker.known.report.address.is_some();
+        slot.failed_starts = if was_ready { 0 } else { slot.failed_starts + 1 };
+        let fatal = match slot.failed_starts {
+            1.. if not_loaded => Some(why.clone()),
+            failed @ MAX_FAILED_STARTS.. => Some(format!(
+                "its process exited {failed} times in a row before it was ready, the last time \
+                 with {why}: see {}",
+                worker.log
+            )),
+            _ => None,
+        };
+        if let Some(fatal) = fatal {
+            cx.warn(format!("worker cannot run: {fatal}"));
+            worker.known.report.state = WorkerState::Fatal(fatal);
+        }
+        let report = worker.known.exited(why);
+        tracing::info!(pid = report.pid, state = ?report.state, "worker ended");
+        slot.restart_at = match report.state {
+            WorkerState::Fatal(_) => Duration::MAX,
+            _ => cx.now() + slot.backoff.after(cx.since(worker.born)),
+        };
+        self.lost.push(report);
+    }
+
+    fn on_message(&mut self, cx: &mut Context, id: WorkerId, mut message: FromWorker) -> Urgency {
+        let Some(worker) = self.running.get_mut(&id) else { return Urgency::Routine };
+        worker.heard = cx.now();
+        match message {
+            FromWorker::Activity(activity) => {
+                self.worked |= worker.watch(cx, activity);
+                return Urgency::Routine;
+            }
+            FromWorker::Sealed(ref sealed) => {
+                worker.unanswered.take_if(|(generation, _)| *generation <= sealed.generation);
+            }
+            FromWorker::Saved(ref mut shard) => {
+                let index = std::mem::take(&mut shard.index);
+                self.indexes.insert((id, shard.generation, shard.step), (index, false));
+            }
+            FromWorker::Step(progress) => {
+                (self.reached, self.recorded) = (progress.step, self.recorded.max(progress.step));
+                let rank = worker.known.rank_in(progress.generation);
+                cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
+                if rank == Some(0) {
+                    cx.emit(Effect::Notice(Notice::Stepped {
+                        progress,
+                        state: Arc::clone(&cx.job),
+                    }));
+                }
+            }
+            FromWorker::Crashed(ref why) => worker.cause = Some(why.clone()),
+            ref other => announce(cx, worker.known.rank_in(cx.job.generation()), other),
+        }
+        worker.known.hear(message)
+    }
+}
+
+impl Worker {
+    /// Returns whether the worker is a rank at work.
+    fn watch(&mut self, cx: &mut Context, activity: Activity) -> bool {
+        let health = self.watchdog.sample(activity, &cx.timeouts, cx.now());
+        match health {
+            Health::Slow => cx.warn(self.watchdog.describe()),
+            Health::Stalled(generation) => cx.send_to_leader(AgentMessage::Stalled(generation)),
+            Health::Hung(limit) if self.cause.is_none() => {
+                let hang = format!("{}, more than {limit}", self.watchdog.describe());
+                cx.warn(format!("{hang}: restarting its worker"));
+                self.kill(cx, hang);
+            }
+            Health::Hung(_) | Health::Waiting | Health::Working => {}
+        }
+        health == Health::Working
+    }
+
+    /// The job does not wait for the exit: a process in a hung system call may outlive SIGKILL.
+    fn kill(&mut self, cx: &mut Context, cause: String) {
+        if matches!(self.known.report.state, WorkerState::Starting | WorkerState::Ready) {
+            self.cause = Some(cause);
+            self.known.dying(self.explain("SIGKILL".into()));
+        }
+        cx.emit(Effect::Kill(self.known.report.worker));
+    }
+
+    fn explain(&self, status: String) -> String {
+        match &self.cause {
+            Some(cause) => format!("{status}: {cause}"),
+            None => status,
+        }
+    }
+}
+
+fn has_notice(cx: &Context) -> bool {
+    cx.job.phase == Phase::Stopping
+        || cx.job.nodes.values().any(|node| node.standing == Standing::Leaving)
+}
+
+/// Passes on what only users and logs need to know.
+fn announce(cx: &mut Context, rank: Option<u32>, message: &FromWorker) {
+    match message {
+        &FromWorker::TurnedAway { strangers, stale, late, crowded } => {
+            let counts =
+                [("strangers", strangers), ("stale", stale), ("late", late), ("crowded", crowded)];
+            cx.emit(Effect::Record(Record::Rejected(counts)));
+        }
+        &FromWorker::Validated { step, loss } => {
+            cx.emit(Effect::Notice(Notice::Validated { step, loss }))
+        }
+        FromWorker::SaveFailed(SaveFailed { step, why, .. }) => {
+            cx.warn(format!("checkpoint of step {step} was not saved: {why}"))
+        }
+        FromWorker::Broke(broken) => cx.emit(Effect::Record(Record::Broke(broken.clone()))),
+        FromWorker::Accuses { generation, why, .. } => {
+            tracing::info!(generation = generation.0, why, "a collective broke")
+        }
+        FromWorker::Unloadable { generation, why } => {
+            tracing::warn!(generation = generation.0, why, "a checkpoint cannot be loaded")
+        }
+        FromWorker::Fatal(why) => tracing::error!(rank, why, "worker cannot run"),
+        _ => {}
+    }
+}
+
+/// Restarts of a worker: at once after a long life, later and later after short
+/// ones.
+#[derive(Clone, Copy, Debug, Default)]
+struct Backoff {
+    short_lives: u32,
+}
+
+impl Backoff {
+    const LONG_LIFE: Duration = Duration::from_secs(10);
+    const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+    /// How long to wait before the next start.
+    fn after(&mut self, life: Duration) -> Duration {
+        if life >= Self::LONG_LIFE {
+            self.short_lives = 0;
+            return Duration::ZERO;
+        }
+        self.short_lives = (self.short_lives + 1).min(10);
+        match self.short_lives {
+            0..=2 => Duration::ZERO,
+            more => (Duration::from_millis(250) * 2u32.pow(more - 3)).min(Self::LONGEST_PAUSE),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_that_keeps_dying_is_started_more_and_more_rarely() {
+        let mut policy = Backoff::default();
+        let short = Duration::from_secs(1);
+        let pauses: Vec<u64> = (0..6).map(|_| policy.after(short).as_millis() as u64).collect();
+        assert_eq!(pauses, [0, 0, 250, 500, 1000, 2000]);
+        assert_eq!(policy.after(Duration::from_secs(60)), Duration::ZERO);
+        assert_eq!(policy.after(short), Duration::ZERO);
+    }
+}

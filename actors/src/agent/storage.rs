@@ -1,0 +1,202 @@
+//! Runs the agent core's tasks on the checkpoint folder. Everything here blocks. This module is
+//! public for the simulator only.
+
+use std::{io, net::SocketAddr, sync::Arc};
+
+use dcp::Folder;
+use job::{
+    Era, Generation, NodeId, Step,
+    command::Command,
+    plan::Timestamp,
+    reforming::Pulse,
+    report::ShardSaved,
+    state::{CheckpointRecord, JobState, Phase},
+    witness::Sight,
+};
+
+use super::{
+    checkpoints::{self, Doubt},
+    core::NewEra,
+    ledger::{self, Contest, Founder},
+    meeting, pulse,
+};
+
+/// The checkpoint folder, and the non-durable files that nodes keep beside its ledger.
+pub trait SharedFolder {
+    fn folder(&self) -> &Folder;
+    fn read_pulse(&self) -> Option<Pulse>;
+    fn write_pulse(&self, pulse: Pulse) -> io::Result<()>;
+    /// The addresses that the other nodes left.
+    fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr>;
+}
+
+impl SharedFolder for Folder {
+    fn folder(&self) -> &Folder {
+        self
+    }
+
+    fn read_pulse(&self) -> Option<Pulse> {
+        pulse::read(self)
+    }
+
+    fn write_pulse(&self, value: Pulse) -> io::Result<()> {
+        pulse::write(self, value)
+    }
+
+    fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr> {
+        meeting::read(self, node)
+    }
+}
+
+pub enum Task {
+    Write(Write),
+    /// Reads the storage heartbeat, and the ledger from this record on.
+    Look {
+        from: u64,
+        peers_of: Option<NodeId>,
+    },
+    Pulse(Pulse),
+    Assemble {
+        era: Era,
+        generation: Generation,
+        step: Step,
+        shards: Vec<ShardSaved>,
+        at: Timestamp,
+    },
+    EnsurePublished(Step, CheckpointRecord),
+    /// Reads the record's files and compares their digests.
+    CheckFiles(Step, CheckpointRecord),
+    /// Reads a whole checkpoint, and quarantines it if it is damaged.
+    Examine(Step, CheckpointRecord),
+}
+
+/// A change that an agent completes before it exits.
+pub enum Write {
+    Publish(Step, CheckpointRecord),
+    Retire {
+        era: Era,
+        keep: u32,
+        verified: Vec<Step>,
+    },
+    Discard {
+        era: Era,
+        generation: Generation,
+        step: Step,
+    },
+    /// Records whatever this state has committed and the ledger lacks.
+    RollForward(Arc<JobState>),
+}
+
+pub enum TaskResult {
+    Written(Result<(), String>),
+    Looked { sight: Result<Sight, String>, peers: Vec<SocketAddr> },
+    Pulsed(Result<Pulse, String>),
+    FilesChecked { intact: bool },
+    Leader(LeaderResult),
+}
+
+/// A result that only a leader needs.
+pub enum LeaderResult {
+    Assembled(Step, Result<Option<Command>, String>),
+    Published(Step, bool),
+    Examined(Step, Result<(), Doubt>),
+}
+
+impl Task {
+    pub fn run(self, shared: &impl SharedFolder) -> TaskResult {
+        let folder = shared.folder();
+        match self {
+            Self::Write(write) => TaskResult::Written(write.run(folder)),
+            Self::Look { from, peers_of } => TaskResult::Looked {
+                sight: ledger::look(folder, from)
+                    .map(|sight| Sight { pulse: shared.read_pulse(), ..sight }),
+                peers: peers_of.map(|node| shared.peers_of(&node)).unwrap_or_default(),
+            },
+            Self::Pulse(pulse) => {
+                TaskResult::Pulsed(shared.write_pulse(pulse).map(|()| pulse).map_err(|error| {
+                    let root = folder.root().display();
+                    format!("cannot write to the ledger (commit log) of {root}: {error}")
+                }))
+            }
+            Self::Assemble { era, generation, step, shards, at } => {
+                let result = checkpoints::assemble(folder, era, generation, step, &shards, at);
+                if result.is_err() {
+                    let _ = checkpoints::discard(folder, era, generation, step);
+                }
+                TaskResult::Leader(LeaderResult::Assembled(step, result))
+            }
+            Self::EnsurePublished(step, record) => {
+                let published = checkpoints::ensure_published(folder, step, &record).is_ok();
+                TaskResult::Leader(LeaderResult::Published(step, published))
+            }
+            Self::CheckFiles(step, record) => {
+                let checked = checkpoints::check_files(folder, step, &record);
+                match &checked {
+                    Ok(files) => {
+                        tracing::debug!(checkpoint = step.0, files, "verified checkpoint files")
+                    }
+                    Err(why) => tracing::warn!(
+                        checkpoint = step.0,
+                        why,
+                        "a checkpoint file failed verification"
+                    ),
+                }
+                TaskResult::FilesChecked { intact: checked.is_ok() }
+            }
+            Self::Examine(step, record) => TaskResult::Leader(LeaderResult::Examined(
+                step,
+                checkpoints::verify(folder, step, &record),
+            )),
+        }
+    }
+}
+
+impl Write {
+    fn run(self, folder: &Folder) -> Result<(), String> {
+        match self {
+            Self::Publish(step, record) => checkpoints::publish(folder, step, &record).map(drop),
+            Self::Retire { era, keep, verified } => {
+                verified.into_iter().for_each(|step| folder.mark_verified(step.0));
+                checkpoints::retire(folder, era, keep)
+            }
+            Self::Discard { era, generation, step } => {
+                checkpoints::discard(folder, era, generation, step)
+            }
+            Self::RollForward(job) => {
+                let published = checkpoints::roll_forward(folder, &job.checkpoints);
+                match &job.phase {
+                    Phase::Finished(report) => {
+                        published.and(checkpoints::finish(folder, job.era, report.step))
+                    }
+                    _ => published,
+                }
+            }
+        }
+    }
+}
+
+impl NewEra {
+    /// Claims the era in the ledger, where one contender wins, and returns its first state.
+    pub fn claim(
+        &self,
+        shared: &impl SharedFolder,
+        address: SocketAddr,
+        (authority, ca_pin): (String, String),
+        at: Timestamp,
+    ) -> Result<JobState, String> {
+        if shared.read_pulse().filter(|pulse| pulse.era.0 + 1 >= self.era.0) != self.last_pulse {
+            return Err(
+                "a leader with a quorum has just written a heartbeat to the checkpoint folder"
+                    .into(),
+            );
+        }
+        let nodes = self.members.iter().map(NodeId::to_string).collect();
+        let founder = Founder { nodes, address: address.to_string(), ca_pin };
+        match ledger::reform(shared.folder(), self.era, &founder)? {
+            Contest::Won { checkpoints } => {
+                Ok(ledger::succeed(&self.previous, self.era, authority, checkpoints, at))
+            }
+            Contest::Lost(_) => Err("another node started the new era first".into()),
+        }
+    }
+}

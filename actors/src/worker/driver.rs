@@ -1,0 +1,153 @@
+//! Performs the protocol's effects in a worker process.
+//!
+//! The `Rank` actor and the device thread share the protocol under a lock, so a step goes from
+//! one operation to the next without a thread switch. Nothing blocks under that lock.
+
+use std::{
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+        mpsc as blocking,
+    },
+    time::Duration,
+};
+
+use job::message::FromWorker;
+use ractor::ActorRef;
+use tokio::sync::mpsc;
+use transport::collective::{AbortHandle, Recorder, State};
+
+use super::{
+    Monitor,
+    protocol::{Effect, Input, Operation, Protocol, Sample},
+    rank,
+};
+use crate::{clock, observer::Place};
+
+/// Reports that may wait for the agent. Half of the queue is reserved for those that can be
+/// neither dropped nor delayed.
+pub(super) const REPORT_QUEUE: usize = 512;
+
+pub(super) struct Driver {
+    protocol: Mutex<Protocol>,
+    mesh: Mutex<Mesh>,
+    aborted: AtomicBool,
+    operations: blocking::Sender<Operation>,
+    reports: mpsc::Sender<FromWorker>,
+    rank: ActorRef<rank::Message>,
+    pub(super) monitor: Monitor,
+}
+
+/// What other threads need of the device thread's communicators.
+#[derive(Default)]
+pub(super) struct Mesh {
+    abort: Option<AbortHandle>,
+    pub(super) recorder: Recorder,
+    pub(super) lazy_backend: bool,
+}
+
+impl Driver {
+    pub(super) fn new(
+        protocol: Protocol,
+        operations: blocking::Sender<Operation>,
+        reports: mpsc::Sender<FromWorker>,
+        rank: ActorRef<rank::Message>,
+    ) -> Self {
+        Self {
+            protocol: Mutex::new(protocol),
+            mesh: Mutex::default(),
+            aborted: AtomicBool::new(false),
+            operations,
+            reports,
+            rank,
+            monitor: Monitor::new(),
+        }
+    }
+
+    pub(super) fn handle(&self, input: Input) {
+        let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
+        for effect in protocol.handle(input, clock::now()) {
+            match effect {
+                Effect::Report(FromWorker::Activity(activity)) => {
+                    self.tell_rank(rank::Message::Sampled(activity));
+                }
+                Effect::Report(report) => self.report(report),
+                Effect::Run(operation) => {
+                    if matches!(operation, Operation::Connect { .. }) {
+                        self.aborted.store(false, Ordering::SeqCst);
+                    }
+                    // The device thread is gone only while the process exits.
+                    let _ = self.operations.send(operation);
+                }
+                Effect::Abort(reason) => {
+                    self.aborted.store(true, Ordering::SeqCst);
+                    if let Some(handle) = &self.mesh().abort {
+                        handle.abort(reason);
+                    }
+                }
+                Effect::Exit(code) => self.tell_rank(rank::Message::Exit(code)),
+            }
+        }
+    }
+
+    pub(super) fn tell_rank(&self, message: rank::Message) {
+        // Without the actor the process exits.
+        let _ = self.rank.send_message(message);
+    }
+
+    pub(super) fn report(&self, report: FromWorker) {
+        match &report {
+            FromWorker::Step(progress) => Place::change(|place| place.step = Some(progress.step)),
+            FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. }
+                if self.is_congested() =>
+            {
+                return;
+            }
+            _ => {}
+        }
+        if self.reports.try_send(report).is_err() {
+            self.tell_rank(rank::Message::Exit(1));
+        }
+    }
+
+    /// Backpressure for the device thread.
+    pub(super) fn wait_for_agent(&self) {
+        while self.is_congested() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    fn is_congested(&self) -> bool {
+        self.reports.capacity() < REPORT_QUEUE / 2
+    }
+
+    pub(super) fn is_aborted(&self) -> bool {
+        self.aborted.load(Ordering::SeqCst)
+    }
+
+    /// Registers a new generation's abort handle. The abort may already have been requested.
+    pub(super) fn arm(&self, handle: &AbortHandle) {
+        self.mesh().abort = Some(handle.clone());
+        if self.is_aborted() {
+            handle.abort("a newer generation was planned");
+        }
+    }
+
+    pub(super) fn mesh(&self) -> MutexGuard<'_, Mesh> {
+        self.mesh.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn sample(&self) -> Sample {
+        let mesh = self.mesh();
+        let records = mesh.recorder.records();
+        let finished = records.iter().filter(|record| record.state == State::Done);
+        Sample {
+            compute: self.monitor.count() + finished.map(|record| record.number + 1).sum::<u64>(),
+            storage: dcp::storage::bytes_transferred(),
+            in_collective: records
+                .iter()
+                .any(|record| matches!(record.state, State::Running | State::Queued)),
+            lazy_backend: mesh.lazy_backend,
+        }
+    }
+}

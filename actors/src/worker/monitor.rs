@@ -1,0 +1,74 @@
+//! How a trainer shows that it is making progress (LIVE-3).
+
+use std::sync::{
+    Arc, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicU64, Ordering},
+};
+
+use job::pipeline::Action;
+use ractor::ActorRef;
+
+use super::stage;
+
+/// Reports a trainer's progress to the watchdog and to the pipeline stage actors.
+///
+/// Abort polls, finished collectives and checkpoint I/O already count as progress.
+#[derive(Clone, Debug)]
+pub struct Monitor(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    count: AtomicU64,
+    stages: Mutex<Stages>,
+}
+
+#[derive(Debug, Default)]
+struct Stages {
+    /// By model chunk.
+    actors: Vec<ActorRef<stage::Message>>,
+    active: Option<usize>,
+}
+
+impl Monitor {
+    pub(super) fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    /// Some work was finished.
+    pub fn progress(&self) {
+        self.0.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The next action of [`Trainer::schedule`](super::Trainer::schedule) begins.
+    pub fn begin(&self, action: Action) {
+        self.progress();
+        self.stages().active = Some(action.chunk as usize);
+        if let Some(stage) = self.active_stage() {
+            // A stage that has failed is its supervisor's concern.
+            let _ = stage.send_message(stage::Message::Begin(action));
+        }
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.0.count.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn active_stage(&self) -> Option<ActorRef<stage::Message>> {
+        let stages = self.stages();
+        stages.actors.get(stages.active?).cloned()
+    }
+
+    pub(super) fn end_step(&self) {
+        self.stages().active = None;
+    }
+
+    /// Stops the previous generation's stages.
+    pub(super) fn replace_stages(&self, actors: Vec<ActorRef<stage::Message>>) {
+        let old = std::mem::replace(&mut *self.stages(), Stages { actors, active: None });
+        old.actors.iter().for_each(|stage| stage.stop(None));
+    }
+
+    fn stages(&self) -> MutexGuard<'_, Stages> {
+        self.0.stages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

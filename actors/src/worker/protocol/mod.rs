@@ -1,0 +1,446 @@
+//! The worker's side of the protocol, without I/O: plans, seals, votes and leases.
+//!
+//! A driver passes each [`Input`] to [`Protocol::handle`] and performs the [`Effect`]s in order.
+//! The worker process and the simulator are the two drivers. One [`Operation`] runs at a time.
+//! This module is public for the simulator only.
+
+mod operation;
+mod restore;
+mod steps;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use job::{
+    Era, Generation, Step,
+    activity::{Activity, Phase},
+    message::{Broken, FromWorker, ToWorker},
+    plan::{Plan, Restore, Shard, Stop},
+    report::{Position, ResumeTiming, Sealed},
+    spec::JobSpec,
+};
+
+use super::{FENCED, STUCK, Settings};
+pub use operation::{Failure, Operation, Output, SaveId};
+
+/// Heartbeat intervals between two [`Input::Sample`]s.
+pub const BEATS_PER_SAMPLE: u32 = 3;
+
+#[derive(Debug)]
+pub enum Input {
+    /// The trainer is built, and accepts tensor connections at this address.
+    Built(Settings, SocketAddr),
+    Agent(ToWorker),
+    /// The running operation ended.
+    Done(Result<Output, Failure>),
+    /// The background write ended, with this report.
+    Written(FromWorker),
+    Sample(Sample),
+}
+
+/// What the driver sees of the running operation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Sample {
+    /// Changes when compute or communication advances.
+    pub compute: u64,
+    /// Changes when a checkpoint is read or written.
+    pub storage: u64,
+    pub in_collective: bool,
+    /// The backend connects peers on first use and takes long to abort, as NCCL does.
+    pub lazy_backend: bool,
+}
+
+#[derive(Debug)]
+pub enum Effect {
+    Report(FromWorker),
+    /// Answered by [`Input::Done`].
+    Run(Operation),
+    /// Aborts the compute and the collectives of the current generation.
+    Abort(String),
+    Exit(i32),
+}
+
+#[derive(Debug)]
+enum State {
+    Starting,
+    /// Waiting for a plan or for its seal.
+    Idle,
+    Running(Operation),
+    /// The operation starts once the lease is valid (LS-1).
+    AwaitingLease(Operation),
+    /// A save waits for the previous one, since this time.
+    AwaitingWriter(Duration),
+    /// A synchronous save is being written.
+    Flushing,
+    /// After a fatal error or an exit.
+    Halted,
+}
+
+/// This worker's part in a generation.
+#[derive(Debug)]
+struct Membership {
+    plan: Arc<Plan>,
+    rank: u32,
+    timing: ResumeTiming,
+    /// Where the seal restores from.
+    restore: Option<Arc<Restore>>,
+    /// When the interval that is being timed began.
+    mark: Duration,
+    has_stepped: bool,
+    /// A newer plan, or a timeout, aborted the generation.
+    aborted: bool,
+    timed_out: bool,
+    /// The step in progress is abandoned at the first safe point.
+    hurried: bool,
+}
+
+#[derive(Debug)]
+pub struct Protocol {
+    spec: JobSpec,
+    settings: Option<Settings>,
+    state: State,
+    member: Option<Membership>,
+    /// The newest plan and this worker's rank in it, until it is answered.
+    unanswered: Option<(Box<Plan>, Option<u32>)>,
+    lease_until: Duration,
+    held: Held,
+    writing: bool,
+    operations: u64,
+    now: Duration,
+    effects: Vec<Effect>,
+}
+
+/// The training state, as far as the protocol has to know it.
+#[derive(Debug)]
+struct Held {
+    step: Step,
+    shard: Shard,
+    /// A complete gradient for `step` exists (ST-1).
+    prepared: bool,
+    /// The generation in which the state was reached.
+    lineage: Option<(Era, Generation)>,
+    /// The verdict of the newest applied step.
+    verdict: Option<Vec<u8>>,
+}
+
+impl Protocol {
+    #[must_use]
+    pub fn new(spec: JobSpec) -> Self {
+        Self {
+            spec,
+            settings: None,
+            state: State::Starting,
+            member: None,
+            unanswered: None,
+            lease_until: Duration::ZERO,
+            held: Held {
+                step: Step(0),
+                shard: Shard::WHOLE,
+                prepared: false,
+                lineage: None,
+                verdict: None,
+            },
+            writing: false,
+            operations: 0,
+            now: Duration::ZERO,
+            effects: Vec::new(),
+        }
+    }
+
+    /// `now` is on the clock that leases use.
+    pub fn handle(&mut self, input: Input, now: Duration) -> Vec<Effect> {
+        self.now = now;
+        match input {
+            Input::Built(settings, address) => {
+                (self.settings, self.state) = (Some(settings), State::Idle);
+                self.report(FromWorker::Ready { address, digests: settings.digests });
+            }
+            Input::Agent(message) => self.on_message(message),
+            Input::Done(Ok(output)) => self.on_output(output),
+            Input::Done(Err(failure)) => self.on_failure(failure),
+            Input::Written(report) => {
+                self.writing = false;
+                self.report(report);
+            }
+            Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
+        }
+        self.advance();
+        std::mem::take(&mut self.effects)
+    }
+
+    fn on_message(&mut self, message: ToWorker) {
+        match message {
+            ToWorker::Lease { until_micros } => {
+                self.lease_until = self.lease_until.max(Duration::from_micros(until_micros));
+                self.report(FromWorker::Beat);
+            }
+            ToWorker::Plan { plan, rank } => {
+                if plan.stop == Stop::Now {
+                    self.abort(format!("generation {} was planned", plan.generation));
+                }
+                self.unanswered = Some((plan, rank));
+            }
+            ToWorker::Seal { seal } => self.on_seal(*seal),
+            ToWorker::Hurry => {
+                if let Some(member) = &mut self.member {
+                    member.hurried = self.unanswered.is_some();
+                }
+            }
+            ToWorker::TimedOut(generation) => {
+                if let Some(member) = &mut self.member
+                    && member.plan.generation == generation
+                    && !member.aborted
+                {
+                    member.timed_out = true;
+                    self.abort("no rank made progress within elastic.step_timeout_s".into());
+                }
+            }
+            ToWorker::End => {
+                self.abort("the worker is exiting".into());
+                self.exit(0);
+            }
+            ToWorker::Start { .. } => {}
+        }
+    }
+
+    fn on_output(&mut self, output: Output) {
+        let State::Running(operation) = std::mem::replace(&mut self.state, State::Halted) else {
+            return;
+        };
+        self.state = State::Idle;
+        match (operation, output) {
+            (Operation::Inspect, Output::Holding(step, shard)) => self.answer_plan(step, shard),
+            (Operation::Connect { .. }, _) => self.on_connected(),
+            (Operation::CatchUp(verdict), Output::Applied(applied, _)) => {
+                self.held.apply(applied.step, verdict);
+                self.enter();
+            }
+            (Operation::Enter { .. }, _) => self.on_entered(),
+            (Operation::Agree(_), Output::Agreed(true)) => {
+                self.on_restored(Some(self.held.step), false)
+            }
+            (Operation::Agree(_), _) => self.proceed(Operation::StartBackend),
+            (Operation::StartBackend, _) => self.restore(),
+            (Operation::Restore(from), Output::Restored(step)) => {
+                self.on_restored(step, matches!(*from, Restore::Live { .. }));
+            }
+            (Operation::Barrier, _) => self.begin(),
+            (Operation::Prepare, Output::Ballot(ballot)) => {
+                self.held.prepared = true;
+                // ST-2: the vote depends on every rank, and only prepared ranks enter it.
+                self.state = State::AwaitingLease(Operation::Vote(ballot));
+            }
+            // ST-3: the optimizer starts only after the vote has passed.
+            (Operation::Vote(_), Output::Verdict(verdict)) => {
+                self.state = State::AwaitingLease(Operation::Apply(verdict));
+            }
+            (Operation::Apply(verdict), Output::Applied(applied, communication)) => {
+                self.held.apply(applied.step, verdict);
+                self.on_applied(&applied, communication);
+            }
+            (Operation::Snapshot { .. }, _) => self.on_snapshot(),
+            (Operation::Validate, Output::Validated(loss)) => {
+                if let Some(loss) = loss {
+                    self.report(FromWorker::Validated { step: self.held.step, loss });
+                }
+                self.next_step();
+            }
+            (Operation::Finish, Output::Finished(report)) => {
+                self.report(FromWorker::Finished(report));
+                self.leave();
+            }
+            (Operation::Leave, _) => self.member = None,
+            (operation, _) => {
+                self.halt(format!(
+                    "internal error: unexpected result in phase {:?}",
+                    operation.phase()
+                ));
+            }
+        }
+    }
+
+    fn on_failure(&mut self, failure: Failure) {
+        match self.state {
+            State::Halted => return,
+            State::Running(Operation::Snapshot { .. }) => self.writing = false,
+            _ => {}
+        }
+        let (generation, rank) = self.place().unwrap_or_default();
+        match failure {
+            Failure::Fatal(why) => return self.halt(why),
+            Failure::Damaged(why) => self.report(FromWorker::Unloadable { generation, why }),
+            Failure::Aborted => self.accuse(None, "the step was aborted"),
+            Failure::Collective { peer, reason, operations, stuck } => {
+                self.accuse(peer, &reason);
+                self.report(FromWorker::Broke(Broken { generation, rank, reason, operations }));
+                if stuck {
+                    // GN-2: the GPU may still write to this generation's buffers.
+                    return self.exit(STUCK);
+                }
+            }
+        }
+        self.run(Operation::Leave);
+    }
+
+    /// Asks for a new plan, unless there already is one.
+    fn accuse(&mut self, peer: Option<u32>, why: &str) {
+        if let Some((generation, _)) = self.place().filter(|_| self.unanswered.is_none()) {
+            let rank = peer.unwrap_or(u32::MAX);
+            self.report(FromWorker::Accuses { generation, rank, why: why.into() });
+        }
+    }
+
+    /// Ends whichever wait is over.
+    fn advance(&mut self) {
+        let replanned = self.unanswered.is_some();
+        let aborted = self.is_aborted();
+        let hurried = self.member.as_ref().is_some_and(|member| member.hurried);
+        match &self.state {
+            State::Idle if replanned => {
+                self.member = None;
+                self.run(Operation::Inspect);
+            }
+            // STOP-1: only a failure interrupts a state transfer or a vote.
+            State::Running(Operation::Connect { .. } | Operation::StartBackend) if replanned => {
+                self.abort("a newer generation was planned".into());
+            }
+            State::Running(Operation::Prepare | Operation::Validate | Operation::Finish)
+                if hurried =>
+            {
+                self.abort("a node is leaving".into());
+            }
+            State::AwaitingLease(operation) if self.now < self.lease_until => {
+                self.run(operation.clone())
+            }
+            State::AwaitingLease(_) if aborted => self.leave(),
+            // LIVE-2: a fenced rank exits.
+            State::AwaitingLease(_) if self.is_fenced() => self.exit(FENCED),
+            State::AwaitingWriter(since) if !self.writing && !hurried => self.snapshot(*since),
+            State::AwaitingWriter(_) if aborted || hurried => self.leave(),
+            State::Flushing if !self.writing => self.after_save(),
+            // The write goes on in the background.
+            State::Flushing if aborted || replanned => self.leave(),
+            _ => {}
+        }
+    }
+
+    /// GN-2: the worker has stopped, and reports what it holds.
+    fn answer_plan(&mut self, step: Option<Step>, shard: Shard) {
+        let Some((plan, rank)) = self.unanswered.take() else { return };
+        (self.held.step, self.held.shard) = (step.unwrap_or_default(), shard);
+        let position = match step {
+            None => Position::Fresh,
+            Some(step) if self.held.prepared => Position::Prepared(step),
+            Some(step) => Position::Open(step),
+        };
+        let (generation, lineage, verdict) =
+            (plan.generation, self.held.lineage, self.held.verdict.clone());
+        self.report(FromWorker::Sealed(Sealed { generation, position, lineage, verdict, shard }));
+        self.member = rank.map(|rank| Membership {
+            plan: plan.into(),
+            rank,
+            timing: ResumeTiming { generation, ..ResumeTiming::default() },
+            restore: None,
+            mark: self.now,
+            has_stepped: false,
+            aborted: false,
+            timed_out: false,
+            hurried: false,
+        });
+    }
+
+    fn activity(&self, sample: Sample) -> Activity {
+        let phase = match &self.state {
+            State::Starting => Phase::Starting,
+            State::Running(operation) => operation.phase(),
+            _ if self.writing => Phase::Saving,
+            _ => Phase::Idle,
+        };
+        // A background save must not hide a hung step.
+        let storage =
+            if matches!(phase, Phase::Loading | Phase::Saving) { sample.storage } else { 0 };
+        let steady =
+            self.member.as_ref().is_some_and(|member| member.has_stepped && !member.aborted);
+        Activity {
+            place: self.place(),
+            phase,
+            step: self.held.step,
+            counter: self.operations.wrapping_add(sample.compute).wrapping_add(storage),
+            in_collective: sample.in_collective && !self.is_aborted(),
+            backend_busy: sample.lazy_backend && !steady,
+            stage: None,
+        }
+    }
+
+    fn place(&self) -> Option<(Generation, u32)> {
+        self.member.as_ref().map(|member| (member.plan.generation, member.rank))
+    }
+
+    fn is_aborted(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.aborted)
+    }
+
+    fn is_fenced(&self) -> bool {
+        let lapsed = self.now.saturating_sub(self.lease_until);
+        !self.lease_until.is_zero() && self.settings.is_some_and(|settings| lapsed > settings.fence)
+    }
+
+    fn run(&mut self, operation: Operation) {
+        self.operations += 1;
+        self.effects.push(Effect::Run(operation.clone()));
+        self.state = State::Running(operation);
+    }
+
+    /// Runs `operation`, unless the generation is over.
+    fn proceed(&mut self, operation: Operation) {
+        if self.is_over() { self.leave() } else { self.run(operation) }
+    }
+
+    fn is_over(&self) -> bool {
+        self.unanswered.is_some() || self.is_aborted()
+    }
+
+    fn leave(&mut self) {
+        if self.member.as_ref().is_some_and(|member| member.timed_out) {
+            self.accuse(None, "the generation timed out");
+        }
+        self.run(Operation::Leave);
+    }
+
+    fn abort(&mut self, reason: String) {
+        if let Some(member) = self.member.as_mut().filter(|member| !member.aborted) {
+            member.aborted = true;
+            self.effects.push(Effect::Abort(reason));
+        }
+    }
+
+    /// Closes the communicators, so that no peer waits for this rank, and does nothing more.
+    fn halt(&mut self, why: String) {
+        self.report(FromWorker::Fatal(why));
+        if self.member.take().is_some() {
+            self.run(Operation::Leave);
+        }
+        self.state = State::Halted;
+    }
+
+    fn exit(&mut self, code: i32) {
+        self.state = State::Halted;
+        self.effects.push(Effect::Exit(code));
+    }
+
+    fn report(&mut self, message: FromWorker) {
+        self.effects.push(Effect::Report(message));
+    }
+}
+
+impl Membership {
+    /// Microseconds since the previous call.
+    fn lap(&mut self, now: Duration) -> u64 {
+        crate::clock::micros(now.saturating_sub(std::mem::replace(&mut self.mark, now)))
+    }
+}
+
+impl Held {
+    fn apply(&mut self, step: Step, verdict: Vec<u8>) {
+        (self.step, self.prepared, self.verdict) = (step, false, Some(verdict));
+    }
+}

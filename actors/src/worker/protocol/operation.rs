@@ -1,0 +1,154 @@
+//! The work that the protocol asks of a device, and its results.
+
+use std::{sync::Arc, time::Duration};
+
+use job::{
+    Era, Generation, Step,
+    activity::Phase,
+    message::FromWorker,
+    plan::{Plan, Restore, Shard},
+    report::{FinalReport, SaveFailed, ShardSaved},
+};
+
+use crate::{clock::micros, worker::Applied};
+
+/// Yields [`Output::Done`] unless it says otherwise.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// Yields [`Output::Holding`].
+    Inspect,
+    /// Connects the generation's host mesh.
+    Connect {
+        plan: Arc<Plan>,
+        rank: u32,
+        timeout: Duration,
+    },
+    /// Applies the step that an earlier generation committed. Yields [`Output::Applied`].
+    CatchUp(Vec<u8>),
+    /// Takes the new rank, after dropping a prepared gradient if `discard` is set.
+    Enter {
+        plan: Arc<Plan>,
+        rank: u32,
+        discard: bool,
+    },
+    /// Whether the flag is set on all ranks. Yields [`Output::Agreed`].
+    Agree(bool),
+    /// Starts the communicator for tensors.
+    StartBackend,
+    /// Yields [`Output::Restored`].
+    Restore(Arc<Restore>),
+    Barrier,
+    /// Yields [`Output::Ballot`].
+    Prepare,
+    /// Yields [`Output::Verdict`].
+    Vote(Vec<u8>),
+    /// Yields [`Output::Applied`].
+    Apply(Vec<u8>),
+    /// Copies the state and starts a background write. Training has already `waited` for it.
+    Snapshot {
+        save: SaveId,
+        waited: Duration,
+    },
+    /// Yields [`Output::Validated`].
+    Validate,
+    /// Yields [`Output::Finished`].
+    Finish,
+    /// Closes the generation's communicators.
+    Leave,
+}
+
+#[derive(Debug)]
+pub enum Output {
+    Done,
+    Holding(Option<Step>, Shard),
+    Agreed(bool),
+    Restored(Option<Step>),
+    Ballot(Vec<u8>),
+    Verdict(Vec<u8>),
+    /// The step, and the time that it spent in collectives.
+    Applied(Applied, Duration),
+    Validated(Option<f64>),
+    Finished(FinalReport),
+}
+
+#[derive(Debug)]
+pub enum Failure {
+    Aborted,
+    Collective {
+        /// The rank that was lost or late.
+        peer: Option<u32>,
+        reason: String,
+        /// The flight recorder's last entries.
+        operations: Vec<String>,
+        /// The device could not be stopped.
+        stuck: bool,
+    },
+    /// The checkpoint is damaged.
+    Damaged(String),
+    /// A retry would fail in the same way.
+    Fatal(String),
+}
+
+/// One rank's part of one save.
+#[derive(Clone, Copy, Debug)]
+pub struct SaveId {
+    pub era: Era,
+    pub generation: Generation,
+    pub step: Step,
+    pub rank: u32,
+    pub ranks: u32,
+}
+
+impl Operation {
+    #[must_use]
+    pub fn phase(&self) -> Phase {
+        match self {
+            Self::Inspect | Self::Leave => Phase::Stopping,
+            Self::Connect { .. } | Self::StartBackend => Phase::Connecting,
+            Self::Enter { .. } => Phase::Initializing,
+            Self::Restore(from) => match **from {
+                Restore::Initial => Phase::Initializing,
+                Restore::Checkpoint { .. } => Phase::Loading,
+                Restore::Live { .. } => Phase::Resharding,
+            },
+            Self::Agree(_) | Self::Barrier => Phase::Resharding,
+            Self::Prepare => Phase::Computing,
+            Self::Vote(_) => Phase::Voting,
+            Self::CatchUp(_) | Self::Apply(_) => Phase::Applying,
+            Self::Snapshot { .. } => Phase::Saving,
+            Self::Validate => Phase::Validating,
+            Self::Finish => Phase::Finishing,
+        }
+    }
+}
+
+impl SaveId {
+    /// The staging folder: the same on every rank, and never used again (LG-2).
+    #[must_use]
+    pub fn staging_name(&self) -> String {
+        dcp::folder::stage_name(self.era.0, self.generation.0, self.step.0)
+    }
+
+    /// The report of a write that held training up for `stall`.
+    #[must_use]
+    pub fn report(self, written: Result<dcp::ShardIndex, String>, stall: Duration) -> FromWorker {
+        let Self { era, generation, step, rank, ranks } = self;
+        match written {
+            Ok(index) => {
+                let (index, stall_micros) = (job::codec::encode(&index), micros(stall));
+                FromWorker::Saved(ShardSaved {
+                    era,
+                    generation,
+                    step,
+                    rank,
+                    ranks,
+                    stall_micros,
+                    index,
+                })
+            }
+            Err(why) => {
+                FromWorker::SaveFailed(SaveFailed { era, generation, step, rank, ranks, why })
+            }
+        }
+    }
+}

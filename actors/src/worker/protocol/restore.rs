@@ -1,0 +1,110 @@
+//! From a seal to the state that the generation starts with (GN-3, HEAL-1).
+
+use std::sync::Arc;
+
+use job::{
+    Step,
+    message::FromWorker,
+    plan::{Purpose, Restore, Seal},
+};
+
+use super::{Operation, Protocol};
+
+impl Protocol {
+    /// Ranks connect only now: one of them may have taken minutes to stop for the plan.
+    pub(super) fn on_seal(&mut self, seal: Seal) {
+        let (Some(member), Some(settings)) = (&mut self.member, self.settings) else { return };
+        if member.plan.generation != seal.generation || member.restore.is_some() {
+            return;
+        }
+        member.restore = Some(Arc::new(seal.restore));
+        member.mark = self.now;
+        let (plan, rank) = (Arc::clone(&member.plan), member.rank);
+        self.run(Operation::Connect { plan, rank, timeout: settings.connect });
+    }
+
+    /// A prepared step is applied in the layout of the generation that prepared it.
+    pub(super) fn on_connected(&mut self) {
+        match self.source().as_deref() {
+            Some(Restore::Live { step, verdict: Some(verdict), .. })
+                if self.held.prepared && self.held.step.next() == *step =>
+            {
+                self.run(Operation::CatchUp(verdict.clone()));
+            }
+            _ => self.enter(),
+        }
+    }
+
+    pub(super) fn enter(&mut self) {
+        let Some(member) = &self.member else { return };
+        let (plan, rank) = (Arc::clone(&member.plan), member.rank);
+        let discard = std::mem::take(&mut self.held.prepared);
+        self.run(Operation::Enter { plan, rank, discard });
+    }
+
+    /// If every rank already holds its shard, a save needs no backend, which may take minutes
+    /// to start.
+    pub(super) fn on_entered(&mut self) {
+        let Some(member) = &self.member else { return };
+        let plan = &member.plan;
+        match (plan.purpose, member.restore.as_deref()) {
+            (Purpose::Train, _) => self.proceed(Operation::StartBackend),
+            (Purpose::SaveAndStop, Some(Restore::Live { receivers, .. })) => {
+                let degree = plan.members.len() as u32 / plan.width();
+                let mesh = self.spec.parallel.over(self.spec.sharding, plan.width(), degree);
+                let in_place = receivers.is_empty() && mesh.shard(member.rank) == self.held.shard;
+                self.proceed(Operation::Agree(in_place));
+            }
+            // Nothing is newer than the last checkpoint.
+            (Purpose::SaveAndStop, _) => self.leave(),
+        }
+    }
+
+    pub(super) fn restore(&mut self) {
+        let from = self.source().filter(|_| !self.is_over());
+        let (Some(member), Some(from)) = (&mut self.member, from) else { return self.leave() };
+        member.timing.rebuild_micros = member.lap(self.now);
+        if !matches!(*from, Restore::Live { .. }) {
+            // HEAL-1: a half-loaded state is nobody's.
+            (self.held.lineage, self.held.verdict) = (None, None);
+        }
+        self.run(Operation::Restore(from));
+    }
+
+    pub(super) fn on_restored(&mut self, held: Option<Step>, transferred: bool) {
+        let (Some(member), Some(from)) = (&self.member, self.source()) else { return };
+        let (rank, step) = (member.rank, from.step());
+        if held != Some(step) {
+            let (held, tier) = (held.map(|step| step.0), from.tier());
+            return self.halt(format!(
+                "rank {rank} holds step {held:?} after the {tier} restore of step {step}"
+            ));
+        }
+        if let Restore::Live { receivers, verdict, .. } = &*from
+            && receivers.contains(&rank)
+        {
+            self.held.verdict.clone_from(verdict);
+        }
+        self.held.step = step;
+        self.held.lineage = Some((member.plan.era, member.plan.generation));
+        // STOP-1: a rank that left during the others' transfers would leave two partial layouts.
+        if transferred { self.run(Operation::Barrier) } else { self.begin() }
+    }
+
+    pub(super) fn begin(&mut self) {
+        let Some(member) = &mut self.member else { return };
+        member.timing.restore_micros = member.lap(self.now);
+        let (timing, purpose) = (member.timing, member.plan.purpose);
+        self.report(FromWorker::Restored(timing));
+        match purpose {
+            Purpose::Train if self.held.step < self.spec.total_steps => self.next_step(),
+            Purpose::SaveAndStop if self.held.step == Step(0) => self.leave(),
+            // After a restore of the last step, its checkpoint may still be missing.
+            _ => self.save(),
+        }
+    }
+
+    fn source(&self) -> Option<Arc<Restore>> {
+        self.member.as_ref()?.restore.clone()
+    }
+}

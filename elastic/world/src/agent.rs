@@ -1,0 +1,148 @@
+//! The real agent core, together with a Raft member that the simulator steps.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::{Duration, Instant},
+};
+
+use actors::{
+    agent::core::{self, Effect, Identity, Input, RaftCall, RaftFuture, RaftResult, Setup},
+    control_group::{
+        Applied, AppliedReceiver, Error, Founding, Handle, Options, Outbound, Stepped, VirtualDisk,
+    },
+};
+use job::{Step, leader::Moment, timeouts::Timeouts};
+
+use crate::replica::{Facts, Replica};
+
+/// More entries than a member applies in one turn, which at its start is its whole log.
+const EVENTS: usize = 1024;
+
+/// What the simulator has to do for an agent.
+pub(crate) enum Do {
+    /// Any effect but a Raft call.
+    Effect(Box<Effect>),
+    Raft(Vec<Outbound>),
+    /// Step the Raft member soon.
+    Turn,
+    /// The member applied the log entry with this index.
+    Facts(u64, Vec<Facts>),
+}
+
+/// Real time that the inputs took which led to a decision.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Planning {
+    pub(crate) decisions: u32,
+    pub(crate) spent: Duration,
+    pub(crate) longest: Duration,
+}
+
+pub(crate) struct Agent {
+    pub(crate) core: core::Agent,
+    pub(crate) group: Handle<Replica>,
+    pub(crate) planning: Planning,
+    /// It was given a preemption notice.
+    pub(crate) leaving: bool,
+    fixed_members: bool,
+    member: Stepped<Replica>,
+    applied: AppliedReceiver<Replica>,
+    calls: Vec<RaftFuture>,
+    results: Vec<RaftResult>,
+}
+
+impl Agent {
+    pub(crate) fn start(
+        me: Identity,
+        disk: &VirtualDisk,
+        founding: Option<Founding>,
+        timeouts: Timeouts,
+        at: Moment,
+    ) -> Result<Self, Error> {
+        let options = Options {
+            tick: timeouts.tick,
+            election_ticks: timeouts.election_ticks.0 as usize,
+            read_deadline: timeouts.lease,
+            event_buffer: EVENTS,
+            ..Options::default()
+        };
+        let (member, group, applied) =
+            Stepped::<Replica>::start(options, disk, founding, me.boot, at.now)?;
+        let job = Arc::clone(&group.state().borrow().state.0);
+        let raft = group.status().borrow().clone();
+        let setup = Setup { me, timeouts, job, raft, recorded: Step(0), entropy: || [0; 32] };
+        let (core, (planning, calls, results)) = (core::Agent::new(setup, at), Default::default());
+        Ok(Self {
+            core,
+            group,
+            planning,
+            leaving: false,
+            fixed_members: false,
+            member,
+            applied,
+            calls,
+            results,
+        })
+    }
+
+    /// Membership changes never finish, for a job in which only the voters have Raft members.
+    pub(crate) fn with_fixed_members(self) -> Self {
+        Self { fixed_members: true, ..self }
+    }
+
+    pub(crate) fn handle(&mut self, input: Input, at: Moment, todo: &mut Vec<Do>) {
+        let (decisions, began) = (self.core.decisions(), Instant::now());
+        let effects = self.core.handle(input, at);
+        if self.core.decisions() > decisions {
+            let spent = began.elapsed();
+            self.planning.decisions += 1;
+            self.planning.spent += spent;
+            self.planning.longest = self.planning.longest.max(spent);
+        }
+        for effect in effects {
+            match effect {
+                Effect::Raft(RaftCall::Change(_)) if self.fixed_members => {}
+                Effect::Raft(call) => {
+                    self.calls.extend(call.start(&self.group));
+                    self.poll();
+                    todo.push(Do::Turn);
+                }
+                Effect::Notice(_) | Effect::Record(_) => {}
+                effect => todo.push(Do::Effect(Box::new(effect))),
+            }
+        }
+    }
+
+    /// Steps the Raft member, and returns when it next needs a step.
+    pub(crate) fn turn(&mut self, at: Moment, todo: &mut Vec<Do>) -> Result<Duration, String> {
+        let next = self.member.turn(at.now)?;
+        todo.push(Do::Raft(self.member.outbound()));
+        let mut inputs = vec![Input::State(Arc::clone(&self.group.state().borrow().state.0))];
+        while let Ok(entry) = self.applied.try_recv() {
+            if let Applied::Events { index, events } = &*entry {
+                todo.push(Do::Facts(*index, events.clone()));
+                let events = events.iter().flat_map(|facts| facts.events.clone());
+                inputs.push(Input::Applied(*index, events.collect()));
+            }
+        }
+        inputs.push(Input::RaftStatus(self.group.status().borrow().clone()));
+        self.poll();
+        inputs.extend(self.results.drain(..).map(Input::Raft));
+        inputs.into_iter().for_each(|input| self.handle(input, at, todo));
+        Ok(next)
+    }
+
+    /// Delivers a Raft message. One that the member rejects is lost, as on a link.
+    pub(crate) fn step(&self, bytes: &[u8]) {
+        let _ = self.group.step(bytes);
+    }
+
+    fn poll(&mut self) {
+        let mut context = Context::from_waker(Waker::noop());
+        self.calls.retain_mut(|call| {
+            let Poll::Ready(result) = call.as_mut().poll(&mut context) else { return true };
+            self.results.push(result);
+            false
+        });
+    }
+}

@@ -1,0 +1,333 @@
+//! A simulated device. An operation is a sequence of local work and collectives.
+
+use std::{collections::VecDeque, time::Duration};
+
+use actors::worker::{
+    Applied,
+    protocol::{Failure, Input, Operation, Output, Sample},
+};
+use job::{
+    activity::Phase,
+    plan::{Restore, Shard},
+    report::{FinalReport, Usage},
+};
+
+use super::{Happening, History, Micros, Place, World, mesh::What};
+use crate::world::{Event, Seen};
+
+#[derive(Debug, Default)]
+pub(crate) struct Device {
+    /// Its current or next local work never ends.
+    pub(crate) hangs: bool,
+    pub(super) built: bool,
+    /// Identifies the wait in progress.
+    pub(super) ticket: u64,
+    /// The running operation, and when it began.
+    running: Option<(Operation, Micros)>,
+    parts: VecDeque<Part>,
+    aborted: bool,
+    /// The shard that it holds, and the one that its rank needs.
+    shard: Option<Shard>,
+    target: Option<Shard>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Part {
+    /// Work that cannot be aborted.
+    Atomic(Phase),
+    /// Work that polls the abort flag.
+    Blocks(Phase),
+    Collective(What),
+}
+
+impl Device {
+    /// Connecting has timeouts of its own.
+    fn is_hung(&self) -> bool {
+        self.hangs
+            && matches!(self.parts.front(), Some(Part::Atomic(phase) | Part::Blocks(phase)) if *phase != Phase::Connecting)
+    }
+}
+
+impl World {
+    /// Draws the length of a phase on one rank.
+    pub(crate) fn length(&mut self, phase: Phase) -> Micros {
+        let (shortest, longest) = match (self.phases.get(&phase), phase) {
+            (Some(longest), _) => (longest / 8, *longest),
+            (_, Phase::Starting) => (50_000, 400_000),
+            (_, Phase::Computing) => (self.settings.step_micros / 2, self.settings.step_micros),
+            (_, Phase::Initializing | Phase::Loading) => (1_000, 100_000),
+            (_, Phase::Applying) => (0, 30_000),
+            (_, Phase::Saving) => (5_000, 300_000),
+            _ => (0, 2_000),
+        };
+        self.random.range(shortest, longest)
+    }
+
+    /// Work shows its progress only now and then, as a large model block does.
+    fn block(&self) -> Micros {
+        self.step_limit() / 3
+    }
+
+    pub(super) fn sample(&self, w: usize) -> Sample {
+        let device = &self.workers[w].device;
+        let in_collective = matches!(device.parts.front(), Some(Part::Collective(_)));
+        let works =
+            !device.built || !(device.parts.is_empty() || in_collective || device.is_hung());
+        let blocks = if device.is_hung() { 0 } else { self.now / self.block() };
+        Sample {
+            compute: if works { blocks } else { 0 },
+            storage: blocks,
+            in_collective,
+            lazy_backend: false,
+        }
+    }
+
+    pub(super) fn run(&mut self, w: usize, operation: Operation) {
+        let (worker, phase) = (&mut self.workers[w], operation.phase());
+        let parts = match &operation {
+            Operation::Connect { plan, rank, .. } => {
+                worker.at = Some(Place {
+                    era: plan.era,
+                    generation: plan.generation,
+                    rank: *rank as usize,
+                });
+                worker.device.aborted = false;
+                vec![Part::Collective(What::Connect)]
+            }
+            Operation::Restore(from) => match &**from {
+                Restore::Live { sources, .. } => {
+                    let source = sources.first().map_or(0, |source| source.rank as usize);
+                    vec![Part::Collective(What::Sync { source }), Part::Blocks(phase)]
+                }
+                _ => {
+                    (worker.state, worker.lineage) = (None, None);
+                    vec![Part::Atomic(phase)]
+                }
+            },
+            Operation::Agree(flag) => vec![Part::Collective(What::Agree(*flag))],
+            Operation::Barrier => vec![Part::Collective(What::Barrier)],
+            Operation::Vote(_) => vec![Part::Collective(What::Vote { step: worker.step().0 })],
+            Operation::Prepare | Operation::StartBackend => vec![Part::Blocks(phase)],
+            Operation::Validate | Operation::Finish => {
+                vec![Part::Blocks(phase), Part::Collective(What::Barrier)]
+            }
+            Operation::Apply(_) | Operation::CatchUp(_) | Operation::Leave => {
+                vec![Part::Atomic(phase)]
+            }
+            Operation::Inspect | Operation::Enter { .. } | Operation::Snapshot { .. } => {
+                vec![Part::Atomic(Phase::Idle)]
+            }
+        };
+        worker.device.parts = parts.into();
+        if worker.device.running.replace((operation, self.now)).is_some() {
+            self.confused(w, "two operations run at once");
+        }
+        self.begin_part(w);
+    }
+
+    fn begin_part(&mut self, w: usize) {
+        let device = &mut self.workers[w].device;
+        device.ticket += 1;
+        let (ticket, aborted) = (device.ticket, device.aborted);
+        match device.parts.front().copied() {
+            Some(Part::Blocks(_) | Part::Collective(_)) if aborted => self.abort(w),
+            Some(Part::Atomic(phase) | Part::Blocks(phase)) => {
+                let after = self.length(phase);
+                self.wake(w, after);
+            }
+            Some(Part::Collective(what)) => {
+                if let Some((Operation::Connect { timeout, .. }, _)) = device.running {
+                    self.later(
+                        timeout.as_micros() as Micros,
+                        Event::Worker(w, Happening::Broke(ticket, None)),
+                    );
+                }
+                self.enter(w, what);
+            }
+            None => {
+                let Some((operation, began)) = device.running.take() else { return };
+                let result = self.result(w, operation, began);
+                self.drive(w, Input::Done(result));
+            }
+        }
+    }
+
+    pub(super) fn end_part(&mut self, w: usize) {
+        if !self.workers[w].device.is_hung() {
+            self.workers[w].device.parts.pop_front();
+            self.begin_part(w);
+        }
+    }
+
+    pub(super) fn abort(&mut self, w: usize) {
+        self.workers[w].device.aborted = true;
+        let longest = match self.workers[w].device.parts.front().copied() {
+            Some(Part::Blocks(phase)) => (self.length(phase) / 4).min(self.block()),
+            Some(Part::Collective(_)) => 2_000,
+            Some(Part::Atomic(_)) | None => return,
+        };
+        let (after, ticket) = (self.random.range(0, longest), self.next_ticket(w));
+        self.later(after, Event::Worker(w, Happening::Broke(ticket, None)));
+    }
+
+    pub(super) fn fail(&mut self, w: usize, peer: Option<u32>) {
+        if self.workers[w].device.is_hung() {
+            return;
+        }
+        let peer = peer.or_else(|| self.missing(w));
+        self.workers[w].device.parts.clear();
+        self.workers[w].device.running = None;
+        self.leave_mesh(w);
+        self.drive(w, Input::Done(Err(lost(peer))));
+    }
+
+    pub(super) fn wake(&mut self, w: usize, after: Micros) {
+        let ticket = self.next_ticket(w);
+        self.later(after, Event::Worker(w, Happening::Wake(ticket)));
+    }
+
+    pub(super) fn breaks(&mut self, w: usize, rank: u32, after: Micros) {
+        let ticket = self.next_ticket(w);
+        self.later(after, Event::Worker(w, Happening::Broke(ticket, Some(rank))));
+    }
+
+    fn next_ticket(&mut self, w: usize) -> u64 {
+        self.workers[w].device.ticket += 1;
+        self.workers[w].device.ticket
+    }
+
+    fn result(&mut self, w: usize, operation: Operation, began: Micros) -> Result<Output, Failure> {
+        let worker = &mut self.workers[w];
+        let (step, at) = (worker.step(), worker.at);
+        Ok(match operation {
+            Operation::Connect { .. } | Operation::StartBackend | Operation::Barrier => {
+                Output::Done
+            }
+            Operation::Inspect => Output::Holding(
+                worker.state.as_ref().map(|_| step),
+                worker.device.shard.unwrap_or(Shard::WHOLE),
+            ),
+            Operation::Enter { plan, rank, discard } => {
+                let mesh = self.settings.parallel.fit(
+                    self.settings.sharding,
+                    plan.members.len() as u32,
+                    None,
+                );
+                worker.device.target = mesh.map(|mesh| mesh.shard(rank));
+                worker.prepared &= !discard;
+                Output::Done
+            }
+            Operation::Agree(_) => {
+                let agreed = self.agreed(w);
+                if agreed {
+                    self.began(w);
+                }
+                Output::Agreed(agreed)
+            }
+            Operation::Restore(from) => self.restore(w, &from)?,
+            Operation::Prepare => {
+                worker.prepared = true;
+                Output::Ballot(Vec::new())
+            }
+            Operation::Vote(_) => Output::Verdict(step.0.to_le_bytes().into()),
+            Operation::CatchUp(verdict) => self.apply(w, &verdict),
+            Operation::Apply(verdict) => {
+                let (output, voted) = (self.apply(w, &verdict), self.voted_at(w));
+                let state = self.workers[w].state.clone().unwrap_or_default();
+                self.seen.extend(at.map(|at| Seen::Applied {
+                    worker: w,
+                    at,
+                    state,
+                    voted,
+                    leased: began,
+                }));
+                output
+            }
+            Operation::Snapshot { save, .. } => {
+                let write = Happening::Write(save, worker.state.clone().unwrap_or_default());
+                if worker.device.shard != worker.device.target {
+                    self.confused(w, "it saves another rank's shard");
+                }
+                let after = self.length(Phase::Saving);
+                self.later(after, Event::Worker(w, write));
+                Output::Done
+            }
+            Operation::Validate => Output::Validated(None),
+            Operation::Finish => {
+                let digest = if at.is_some_and(|at| at.rank == 0) { "digest" } else { "" };
+                Output::Finished(FinalReport {
+                    step,
+                    loss: 1.0,
+                    validation_loss: None,
+                    weights_sha256: digest.into(),
+                    state_sha256: digest.into(),
+                    loss_sha256: digest.into(),
+                    sample: String::new(),
+                })
+            }
+            Operation::Leave => {
+                self.leave_mesh(w);
+                Output::Done
+            }
+        })
+    }
+
+    fn apply(&mut self, w: usize, verdict: &[u8]) -> Output {
+        let worker = &mut self.workers[w];
+        let (fits, step) = (verdict == worker.step().0.to_le_bytes(), worker.step().next());
+        match (std::mem::take(&mut worker.prepared) && fits, &mut worker.state, worker.lineage) {
+            (true, Some(state), Some((era, generation))) => state.reach(step.0, era, generation),
+            _ => self.confused(w, "it applies a step that it has not prepared"),
+        }
+        let [loss, max_loss, grad_norm, learning_rate] = [1.0; 4];
+        let applied = Applied {
+            step,
+            loss,
+            max_loss,
+            grad_norm,
+            learning_rate,
+            tokens: 1,
+            usage: Usage::default(),
+        };
+        Output::Applied(applied, Duration::ZERO)
+    }
+
+    fn restore(&mut self, w: usize, from: &Restore) -> Result<Output, Failure> {
+        let worker = &self.workers[w];
+        let rank = worker.at.map_or(0, |at| at.rank as u32);
+        let state = match from {
+            Restore::Initial => Some(History::default()),
+            Restore::Checkpoint { step } => {
+                Some(self.memory.load(step.0, "").map_err(Failure::Damaged)?)
+            }
+            Restore::Live { receivers, .. }
+                if !receivers.contains(&rank) && worker.device.shard == worker.device.target =>
+            {
+                worker.state.clone()
+            }
+            Restore::Live { sources, .. } => {
+                match sources.iter().find(|source| self.has_left(w, source.rank)) {
+                    Some(source) => return Err(lost(Some(source.rank))),
+                    None => self.given(w),
+                }
+            }
+        };
+        let worker = &mut self.workers[w];
+        (worker.state, worker.device.shard) = (state, worker.device.target);
+        let step = worker.state.as_ref().map(|_| worker.step());
+        self.began(w);
+        Ok(Output::Restored(step))
+    }
+
+    fn began(&mut self, w: usize) {
+        let worker = &mut self.workers[w];
+        let Some(at) = worker.at else { return };
+        worker.lineage = Some((at.era, at.generation));
+        let state = worker.state.clone().unwrap_or_default();
+        self.seen.push(Seen::Began { worker: w, at, state });
+    }
+}
+
+fn lost(peer: Option<u32>) -> Failure {
+    Failure::Collective { peer, reason: String::new(), operations: Vec::new(), stuck: false }
+}

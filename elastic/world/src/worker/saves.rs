@@ -1,0 +1,32 @@
+//! Writes a rank's shard of a checkpoint.
+
+use std::time::Duration;
+
+use actors::worker::protocol::{Input, SaveId};
+use dcp::{ShardWriter, Value};
+
+use super::{History, World};
+
+impl World {
+    pub(super) fn write(&mut self, w: usize, save: SaveId, state: &History) {
+        let written = self.shard_writer(save).and_then(|mut writer| {
+            let name = format!("history-{}", save.rank);
+            writer.object(&name, &[name.as_str().into()], &Value::Str(state.to_string()))?;
+            writer.finish()
+        });
+        self.nodes[self.workers[w].node].costs.shards_written += 1;
+        let report = save.report(written.map_err(|error| error.to_string()), Duration::ZERO);
+        self.drive(w, Input::Written(report));
+    }
+
+    /// A killed process leaves nothing of its shard, or a part of it.
+    pub(super) fn tear(&mut self, save: SaveId) {
+        if self.random.percent(50) {
+            drop(self.shard_writer(save));
+        }
+    }
+
+    fn shard_writer(&self, save: SaveId) -> Result<ShardWriter, dcp::Error> {
+        ShardWriter::create_in(&self.memory.open().stage_dir(&save.staging_name()), save.rank, 0)
+    }
+}
