@@ -132,6 +132,7 @@ pub mod activity;
 pub mod admission;
 pub mod codec;
 pub mod command;
+pub mod divergence;
 pub mod entry;
 pub mod estimate;
 pub mod ids;
