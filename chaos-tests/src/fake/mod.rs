@@ -23,10 +23,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::worker::{Applied, Factory, Settings, Snapshot, Start, Trainer, TrainerError};
+use actors::worker::{Applied, Factory, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
 use elastic::config::{Config, schema::AsyncMode};
 use job::{
     Step, Token, codec,
+    pipeline::{Action, Pass},
     plan::{Shard, Source},
     report::{Digests, FinalReport},
     shares::Shares,
@@ -39,7 +40,7 @@ use transport::collective::{Communicator, View, ViewMut};
 
 pub use arithmetic::State;
 use arithmetic::{Hash, Sum, hash};
-pub use traps::{Point, TRAPS};
+pub use traps::{HANG, PANIC, Point, TRAPS};
 
 /// Environment variable with a file that holds the time of a micro-batch in
 /// microseconds. Each one looks: what a test has nothing more to do to may hurry.
@@ -82,6 +83,7 @@ impl Factory for FakeFactory {
             state: None,
             prepared: None,
             place: None,
+            monitor: None,
             loss: f32::NAN,
         };
         Ok((Box::new(trainer), settings))
@@ -106,6 +108,7 @@ struct FakeTrainer {
     state: Option<State>,
     prepared: Option<Sum>,
     place: Option<(u32, Shares)>,
+    monitor: Option<Monitor>,
     loss: f32,
 }
 
@@ -149,7 +152,23 @@ fn fatal(why: impl Into<String>) -> TrainerError {
     TrainerError::Fatal(why.into())
 }
 
+fn forward(micro_batch: u32) -> Action {
+    Action { pass: Pass::Forward, chunk: 0, micro_batch }
+}
+
 impl Trainer for FakeTrainer {
+    fn set_monitor(&mut self, monitor: Monitor) {
+        self.monitor = Some(monitor);
+    }
+
+    fn schedule(&self) -> Vec<Action> {
+        self.place
+            .iter()
+            .flat_map(|(rank, shares)| shares.of(*rank as usize))
+            .map(forward)
+            .collect()
+    }
+
     fn position(&self) -> Option<Step> {
         self.state.as_ref().map(|state| Step(state.step))
     }
@@ -181,6 +200,7 @@ impl Trainer for FakeTrainer {
         let own = shares.of(rank as usize);
         let mut leaves = Vec::with_capacity(own.len());
         for micro_batch in own.clone() {
+            self.monitor.iter().for_each(|monitor| monitor.begin(forward(micro_batch)));
             sleep(self.micro_batch());
             Point::Open.pass();
             if abort() {

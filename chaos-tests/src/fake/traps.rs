@@ -14,6 +14,11 @@ use nix::{
 /// Environment variable with the folder of traps.
 pub const TRAPS: &str = "ELASTIC_FAKE_TRAPS";
 
+/// A trap with this content makes the thread hang instead.
+pub const HANG: &str = "hang";
+/// A trap with this content makes the thread panic instead.
+pub const PANIC: &str = "panic";
+
 /// Where a worker can die.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
@@ -69,8 +74,13 @@ impl Point {
         let taken = folder.join(format!("{}.{}", self.name(), Pid::this()));
         // One of all processes that look gets it.
         if fs::rename(folder.join(self.name()), &taken).is_ok() {
+            let kind = fs::read_to_string(&taken).unwrap_or_default();
             let _ = fs::rename(&taken, folder.join(self.hit()));
-            let _ = raise(Signal::SIGKILL);
+            match kind.as_str() {
+                HANG => std::thread::sleep(std::time::Duration::MAX),
+                PANIC => panic!("injected"),
+                _ => _ = raise(Signal::SIGKILL),
+            }
         }
     }
 }

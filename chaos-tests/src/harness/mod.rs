@@ -220,7 +220,8 @@ impl Run {
         self.pace(Duration::ZERO);
     }
 
-    fn pace(&self, micro_batch: Duration) {
+    /// Sets the time of the fake trainer's next micro-batches.
+    pub fn pace(&self, micro_batch: Duration) {
         let micros = micro_batch.as_micros().to_string();
         fs::write(self.folder.join(PACE), micros).expect("the run's folder can be written");
     }

@@ -194,18 +194,25 @@ fn table(status: &Status, agents: &[Status]) -> String {
         "{:<12} {:>11} {:<10} {:<22} {:>8}  workers (pid: rank, step)\n",
         "node", "incarnation", "state", "address", "agent"
     );
+    let mesh = job.mesh();
+    let with_stage = |rank: u32| match mesh.stages {
+        1 => rank.to_string(),
+        _ => format!("{rank} (stage {})", mesh.place(rank).stage),
+    };
     for (name, node) in &job.nodes {
         let agent = agents.iter().find(|agent| agent.node == *name);
         let ranks = || {
             let members = job.plan.iter().flat_map(|plan| plan.members.iter().enumerate());
             let here = members.filter(|(_, member)| member.worker.node == *name);
-            let rank = |(rank, member): (usize, &Member)| format!("{}: rank {rank}", member.pid);
+            let rank = |(rank, member): (usize, &Member)| {
+                format!("{}: rank {}", member.pid, with_stage(rank as u32))
+            };
             here.map(rank).collect::<Vec<_>>().join("; ")
         };
         // What another machine's agent would say of its own, the group knows as well.
         let workers = agent.map_or_else(ranks, |agent| {
             let worker = |w: &actors::agent::WorkerStatus| {
-                let rank = w.rank.map_or("-".to_owned(), |rank| rank.to_string());
+                let rank = w.rank.map_or("-".to_owned(), with_stage);
                 let step = w.step.map_or("-".to_owned(), |step| step.to_string());
                 format!("{}: rank {rank}, step {step}", w.pid)
             };

@@ -58,6 +58,8 @@ struct WorkerSummary<'a> {
     pid: u32,
     /// `None` for a worker that is starting or standing by.
     rank: Option<u32>,
+    /// Its pipeline stage.
+    stage: Option<u32>,
     /// Known only for workers on this machine.
     step: Option<u64>,
 }
@@ -104,11 +106,13 @@ impl<'a> StatusJson<'a> {
 /// All ranks of the job, and the other workers of this machine.
 fn workers<'a>(status: &'a Status, agents: &'a [Status]) -> Vec<WorkerSummary<'a>> {
     let members = status.job.plan.iter().flat_map(|plan| &plan.members);
+    let stage = |rank| status.job.mesh().place(rank).stage;
     let planned = (0..).zip(members).map(|(rank, member)| WorkerSummary {
         node: &member.worker.node,
         local_rank: member.slot,
         pid: member.pid,
         rank: Some(rank),
+        stage: Some(stage(rank)),
         step: None,
     });
     let local = agents.iter().flat_map(|agent| {
@@ -117,6 +121,7 @@ fn workers<'a>(status: &'a Status, agents: &'a [Status]) -> Vec<WorkerSummary<'a
             local_rank: worker.slot,
             pid: worker.pid,
             rank: worker.rank,
+            stage: worker.rank.map(stage),
             step: worker.step,
         })
     });

@@ -14,3 +14,18 @@ pub(crate) const STANDALONE: &str = "ELASTIC_STANDALONE";
 /// Set for the nodes of a standalone group that trains on GPUs: the launcher resolves
 /// `elastic.device` once for all of them.
 pub(crate) const STANDALONE_CUDA: &str = "ELASTIC_STANDALONE_CUDA";
+
+/// The signals that ask for a graceful stop. SIGHUP stays ignored under `nohup`.
+pub(crate) fn stop_signals() -> Vec<nix::sys::signal::Signal> {
+    use nix::{
+        libc,
+        sys::signal::Signal::{SIGHUP, SIGINT, SIGTERM},
+    };
+    // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only reads.
+    let ignores_hangup = unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut action);
+        action.sa_sigaction == libc::SIG_IGN
+    };
+    [SIGINT, SIGTERM].into_iter().chain((!ignores_hangup).then_some(SIGHUP)).collect()
+}

@@ -254,6 +254,13 @@ impl Group<'_> {
                 return;
             }
         }
+        // No agent has joined the job yet.
+        for child in self.nodes.iter().filter_map(|node| node.child.as_ref()) {
+            let _ = rustix::process::kill_process(
+                Pid::from_child(child),
+                rustix::process::Signal::TERM,
+            );
+        }
     }
 }
 
@@ -375,14 +382,18 @@ fn token(args: &RunArgs, folder: &Path) -> Result<String, String> {
     Ok(token)
 }
 
-extern "C" fn interrupted(_: i32) {
-    INTERRUPTS.fetch_add(1, Ordering::Relaxed);
+extern "C" fn interrupted(signal: i32) {
+    // Schedulers repeat SIGTERM, which must not cut the save short.
+    match signal == Signal::SIGINT as i32 {
+        true => INTERRUPTS.fetch_add(1, Ordering::Relaxed),
+        false => INTERRUPTS.fetch_max(1, Ordering::Relaxed),
+    };
 }
 
 fn count_interrupts() -> nix::Result<()> {
     let action =
         SigAction::new(SigHandler::Handler(interrupted), SaFlags::SA_RESTART, SigSet::empty());
-    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+    for signal in super::stop_signals() {
         // SAFETY: the handler only adds to an atomic.
         unsafe { sigaction(signal, &action)? };
     }

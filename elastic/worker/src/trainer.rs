@@ -5,13 +5,14 @@ use std::{
     time::Instant,
 };
 
-use actors::worker::{Applied, Settings, Snapshot, Start, Trainer, TrainerError};
+use actors::worker::{Applied, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
 use dcp::staging::Buffers;
 use elastic::{config::Config, machine, tokenizer::Tokenizer};
 use engine::{Device, Engine};
 use job::{
     Step, Token,
     mesh::Parallel,
+    pipeline::Action,
     plan::{Shard, Source},
     report::{Digests, FinalReport, Usage},
     shares::Shares,
@@ -52,6 +53,7 @@ pub(crate) struct EngineTrainer {
     /// Floating-point operations in a second that the device can do.
     peak_flops: f64,
     profiler: Option<Profiler>,
+    monitor: Option<Monitor>,
     rank: usize,
     failed_starts: u32,
 }
@@ -85,6 +87,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         memory: machine::memory().unwrap_or(0),
         peak_flops,
         profiler,
+        monitor: None,
         rank: 0,
         failed_starts: 0,
     };
@@ -153,6 +156,14 @@ fn unused(path: &Path) -> PathBuf {
 }
 
 impl Trainer for EngineTrainer {
+    fn set_monitor(&mut self, monitor: Monitor) {
+        self.monitor = Some(monitor);
+    }
+
+    fn schedule(&self) -> Vec<Action> {
+        self.engine.as_ref().map(Engine::schedule).unwrap_or_default()
+    }
+
     fn position(&self) -> Option<Step> {
         self.engine.as_ref()?.position()
     }
@@ -226,7 +237,9 @@ impl Trainer for EngineTrainer {
         if let (Some(profiler), Some(step)) = (&self.profiler, self.position()) {
             profiler.begin(step.next().0);
         }
-        self.call(|engine| engine.prepare(mesh, abort, deadline))
+        let monitor = self.monitor.clone();
+        let on_action = |action| monitor.iter().for_each(|monitor| monitor.begin(action));
+        self.call(|engine| engine.prepare_observed(mesh, abort, &on_action, deadline))
     }
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>, TrainerError> {

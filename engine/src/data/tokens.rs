@@ -119,8 +119,8 @@ impl TokenFile {
         assert!(within, "tokens {first} + {count} of {}", self.header.count);
         let width = self.header.width.bytes();
         let mut bytes = vec![0; count * width];
-        self.file
-            .read_exact_at(&mut bytes, HEADER_BYTES as u64 + first * width as u64)
+        let at = HEADER_BYTES as u64 + first * width as u64;
+        dcp::storage::retry_read(|| self.file.read_exact_at(&mut bytes, at))
             .map_err(|source| Error::Io { path: self.path.clone(), source })?;
         let before = ids.len();
         decode(self.header.width, &bytes, ids);
@@ -144,7 +144,8 @@ impl TokenFile {
         let mut buffer = vec![0; 1 << 20];
         let mut at = HEADER_BYTES as u64;
         loop {
-            let read = self.file.read_at(&mut buffer, at).map_err(io)?;
+            let read =
+                dcp::storage::retry_read(|| self.file.read_at(&mut buffer, at)).map_err(io)?;
             if read == 0 {
                 break;
             }

@@ -40,6 +40,7 @@ pub(super) struct Executor<'a> {
     pub(super) ledger: Option<&'a mut Ledger>,
     pub(super) comms: Comms<'a>,
     pub(super) abort: &'a dyn Fn() -> bool,
+    pub(super) on_action: &'a dyn Fn(Action),
     pub(super) reducer: Reducer<'a>,
     /// The units whose weights are still needed, in order.
     pub(super) upcoming: VecDeque<usize>,
@@ -88,6 +89,7 @@ impl Executor<'_> {
         let mut passes: Vec<Option<Pass>> = turns.iter().map(|_| None).collect();
         let mut outputs = Outputs::default();
         for slot in &slots {
+            (self.on_action)(slot.action);
             let Action { pass: kind, chunk, micro_batch: turn } = slot.action;
             let (pass, index) = (&mut passes[turn as usize], turns[turn as usize]);
             if let (Kind::Forward, 0, Some(index)) = (kind, chunk, index) {

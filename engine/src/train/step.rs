@@ -25,6 +25,7 @@ use std::{
 
 use job::{
     Step, Token, codec,
+    pipeline::Action,
     plan::Shard,
     shares::{Shares, TreeNode},
     tokens::TRAIN_FILE,
@@ -296,6 +297,30 @@ impl Engine {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>, Error> {
+        self.prepare_observed(comm, abort, &|_| (), deadline)
+    }
+
+    /// This rank's pipeline actions in each step of the generation entered.
+    #[must_use]
+    pub fn schedule(&self) -> Vec<Action> {
+        let Some(parallel) = &self.parallel else { return Vec::new() };
+        parallel.timeline.ranks[parallel.place.stage as usize]
+            .iter()
+            .map(|slot| slot.action)
+            .collect()
+    }
+
+    /// [`Self::prepare`], calling `on_action` before each action of [`Self::schedule`].
+    ///
+    /// # Errors
+    /// As [`Self::prepare`].
+    pub fn prepare_observed(
+        &mut self,
+        comm: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        on_action: &dyn Fn(Action),
+        deadline: Instant,
+    ) -> Result<Vec<u8>, Error> {
         let _span = tracing::trace_span!(target: "profile", "compute", name = "prepare").entered();
         let step = self.open("prepare")?;
         self.check_mesh(comm)?;
@@ -322,6 +347,7 @@ impl Engine {
             batches,
             ledger: self.ledger.as_mut(),
             abort,
+            on_action,
             upcoming: VecDeque::new(),
         };
         let (gradient, outputs) = executor.run()?;

@@ -2,12 +2,12 @@
 
 use crate::{
     command::Command,
+    divergence::Divergence,
     planner::{
         View, checkpoints,
         handover::{self, Save},
         mesh::can_save,
     },
-    divergence::Divergence,
     report::{SaveFailed, WorkerState},
     state::{JobState, Phase},
 };

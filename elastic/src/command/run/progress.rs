@@ -204,8 +204,6 @@ pub(super) fn farewell(ended: &Ended, config: &Config) {
             text += &format!("sample:\n{}\n", indent(&report.sample));
             further = newest.as_ref();
         }
-    } else if let Outcome::Stopped = ended.outcome {
-        text += &stopped(state);
     }
     if state.committed > Step(0) {
         text += &incidents(state);
@@ -222,8 +220,11 @@ pub(super) fn farewell(ended: &Ended, config: &Config) {
             "; to generate more text:\n  {program} generate --ckpt {folder} --prompt ROMEO:"
         );
     }
+    if ended.outcome == Outcome::Stopped {
+        text = format!("{}\n{}", text.trim_end(), stopped(state));
+    }
     if !text.is_empty() {
-        say(text.trim_end());
+        say(text.trim());
     }
 }
 
@@ -247,7 +248,13 @@ fn incidents(state: &JobState) -> String {
 
 /// Whether a stop kept everything, and if not, why.
 fn stopped(state: &JobState) -> String {
-    let (saved, reached) = (state.checkpoints.keys().next_back().copied(), state.committed);
+    let saved = state.checkpoints.keys().next_back().copied();
+    // A restore from a checkpoint sets `committed` back, but its incident remembers.
+    let unresolved = state
+        .incidents()
+        .last()
+        .filter(|incident| incident.resumed.is_none() && incident.to == state.generation());
+    let reached = state.committed.max(unresolved.map_or(Step(0), |incident| incident.committed));
     if reached == Step(0) {
         return "stopped before the first step: there was nothing to save\n".into();
     }
@@ -260,7 +267,11 @@ fn stopped(state: &JobState) -> String {
     };
     let from =
         saved.map_or("the beginning".into(), |saved| format!("the checkpoint of step {saved}"));
-    format!("stopped without saving step {reached}: {why}; the same command resumes from {from}\n")
+    let lost = reached.0 - saved.unwrap_or_default().0;
+    format!(
+        "stopped without saving step {reached}: {why}; the same command resumes from {from}, so \
+         {lost} steps are lost\n"
+    )
 }
 
 fn indent(text: &str) -> String {
@@ -340,7 +351,7 @@ mod tests {
         check(true, &[], 0, "nothing to save");
         check(true, &[10, 20], 20, "stopped with a checkpoint");
         check(true, &[10], 15, "without saving step 15: the remaining nodes do not hold");
-        check(true, &[10], 15, "resumes from the checkpoint of step 10");
+        check(true, &[10], 15, "resumes from the checkpoint of step 10, so 5 steps are lost");
         check(
             false,
             &[],

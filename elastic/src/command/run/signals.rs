@@ -1,30 +1,33 @@
-//! Ctrl-C and SIGTERM: once leaves without losing a step, twice ends now.
+//! SIGTERM, SIGINT and SIGHUP make the node leave without losing a step (STOP-1).
+//!
+//! After that only SIGINT exits at once: schedulers repeat SIGTERM, and terminals SIGHUP.
 
 use std::io;
 
 use actors::agent::Wish;
+use nix::sys::signal::Signal;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
 };
 
+use crate::launch::stop_signals;
+
 /// What signals ask for, in order.
 pub(super) fn wishes() -> io::Result<mpsc::Receiver<Wish>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
     let (sender, wishes) = mpsc::channel(4);
-    tokio::spawn(async move {
-        let mut wish = Wish::Leave;
-        loop {
-            let came = tokio::select! {
-                came = interrupt.recv() => came,
-                came = terminate.recv() => came,
-            };
-            if came.is_none() || sender.send(wish).await.is_err() {
-                return;
+    let leaving = std::sync::Arc::new(std::sync::OnceLock::new());
+    for kind in stop_signals() {
+        let mut signals = signal(SignalKind::from_raw(kind as i32))?;
+        let (sender, leaving) = (sender.clone(), leaving.clone());
+        tokio::spawn(async move {
+            while signals.recv().await.is_some() {
+                let insists = leaving.set(()).is_err() && kind == Signal::SIGINT;
+                if sender.send(if insists { Wish::EndNow } else { Wish::Leave }).await.is_err() {
+                    return;
+                }
             }
-            wish = Wish::EndNow;
-        }
-    });
+        });
+    }
     Ok(wishes)
 }

@@ -176,7 +176,8 @@ impl Object for Opened {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(into, at).map(|()| super::count_transfer(into.len()))
+        super::retry_read(|| self.file.read_exact_at(into, at))
+            .map(|()| super::count_transfer(into.len()))
     }
 }
 

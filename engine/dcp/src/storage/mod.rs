@@ -52,6 +52,35 @@ pub fn bytes_transferred() -> u64 {
     TRANSFERRED.load(Ordering::Relaxed)
 }
 
+/// Retries a read for about 30 s while it fails as it does when a file server fails over.
+///
+/// # Errors
+/// The last error, or the first one of another kind.
+pub fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    use rustix::io::Errno;
+    const TRANSIENT: [Errno; 7] = [
+        Errno::IO,
+        Errno::STALE,
+        Errno::AGAIN,
+        Errno::TIMEDOUT,
+        Errno::NOTCONN,
+        Errno::HOSTDOWN,
+        Errno::SHUTDOWN,
+    ];
+    for attempt in 0..35 {
+        match read() {
+            Err(error)
+                if Errno::from_io_error(&error).is_some_and(|errno| TRANSIENT.contains(&errno)) =>
+            {
+                tracing::warn!(%error, attempt, "retrying a read");
+                std::thread::sleep(std::time::Duration::from_millis(1_000.min(20 << attempt)));
+            }
+            result => return result,
+        }
+    }
+    read()
+}
+
 fn count_transfer(bytes: usize) {
     TRANSFERRED.fetch_add(bytes as u64, Ordering::Relaxed);
 }
@@ -400,4 +429,17 @@ fn of_url(url: &str) -> io::Result<Arc<dyn Storage>> {
 fn of_url(_: &str) -> io::Result<Arc<dyn Storage>> {
     let why = "URLs need a build with object stores: cargo build --release --features object-store";
     Err(io::Error::new(io::ErrorKind::Unsupported, why))
+}
+
+#[cfg(test)]
+mod retry_tests {
+    use rustix::io::Errno;
+
+    #[test]
+    fn only_transient_read_errors_are_retried() {
+        let mut results =
+            [Err(Errno::IO), Err(Errno::STALE), Ok(7), Err(Errno::ISDIR), Ok(8)].into_iter();
+        let mut read = || super::retry_read(|| Ok(results.next().unwrap()?)).ok();
+        assert_eq!([read(), read(), read()], [Some(7), None, Some(8)]);
+    }
 }

@@ -365,8 +365,6 @@ fn who_leaves_after_another_saves_what_it_took_over() {
     check(&mut world, &["leave n2", "stop", "... waiting for 1 of 1 ranks to stop"]);
     world.seal_members(|_| Position::Open(Step(11)));
     world.follow();
-    world.step(12);
-    world.follow();
     assert_eq!(world.state.plan.as_ref().map(|plan| plan.purpose), Some(Purpose::SaveAndStop));
     let generation = world.state.generation().0;
     world.seal_members(|_| Position::Open(Step(12)));
