@@ -71,6 +71,11 @@ impl Watchdog {
         }
     }
 
+    /// A worker program of an earlier release sends no samples.
+    pub(super) fn has_samples(&self) -> bool {
+        self.last.is_some()
+    }
+
     /// Time without progress, unless the worker is idle.
     pub(super) fn stuck_for(&self) -> Option<Duration> {
         self.last

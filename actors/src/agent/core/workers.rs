@@ -160,8 +160,9 @@ impl Workers {
                 tracing::warn!(pid = worker.known.report.pid, "worker is silent: it is killed");
                 worker.kill(cx, format!("no heartbeat for {} ms", limit.as_millis()));
             }
-            let ready = worker.known.report.state == WorkerState::Ready;
-            let Some((generation, since)) = worker.unanswered.filter(|_| ready) else { continue };
+            let watched =
+                worker.known.report.state == WorkerState::Ready && worker.watchdog.has_samples();
+            let Some((generation, since)) = worker.unanswered.filter(|_| watched) else { continue };
             sealing = Some(generation);
             // STOP-1: a step may outlast a preemption notice.
             if cx.since(since) > cx.timeouts.seal && has_notice(cx) {
