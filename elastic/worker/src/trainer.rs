@@ -1,11 +1,13 @@
 //! The engine behind the actors' trait.
 
+#![allow(clippy::result_large_err, reason = "the engine's public error type")]
+
 use std::{
     path::{Path, PathBuf},
     time::Instant,
 };
 
-use actors::worker::{Applied, Settings, Snapshot, Start, Trainer, TrainerError};
+use actors::worker::{Applied, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
 use dcp::staging::Buffers;
 use elastic::{config::Config, machine, tokenizer::Tokenizer};
 use engine::{Device, Engine};
@@ -13,6 +15,7 @@ use job::{
     Step, Token,
     divergence::Divergence,
     mesh::Parallel,
+    pipeline::Action,
     plan::{Shard, Source},
     report::{Digests, FinalReport, Usage},
     shares::Shares,
@@ -53,6 +56,7 @@ pub(crate) struct EngineTrainer {
     /// Floating-point operations in a second that the device can do.
     peak_flops: f64,
     profiler: Option<Profiler>,
+    monitor: Option<Monitor>,
     rank: usize,
     failed_starts: u32,
 }
@@ -62,6 +66,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     let config: Config = serde_json::from_str(&start.config)
         .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
     config.check_memory(start.spec.min_nodes, 1)?;
+    config.check_encryption()?;
     let dataset = dataset::check(&config)?;
     let device = cuda::device(config.elastic.device, start.slot)?;
     let arithmetic =
@@ -86,6 +91,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         memory: machine::memory().unwrap_or(0),
         peak_flops,
         profiler,
+        monitor: None,
         rank: 0,
         failed_starts: 0,
     };
@@ -164,6 +170,14 @@ fn unused(path: &Path) -> PathBuf {
 }
 
 impl Trainer for EngineTrainer {
+    fn set_monitor(&mut self, monitor: Monitor) {
+        self.monitor = Some(monitor);
+    }
+
+    fn schedule(&self) -> Vec<Action> {
+        self.engine.as_ref().map(Engine::schedule).unwrap_or_default()
+    }
+
     fn position(&self) -> Option<Step> {
         self.engine.as_ref()?.position()
     }
@@ -239,7 +253,9 @@ impl Trainer for EngineTrainer {
         if let (Some(profiler), Some(step)) = (&self.profiler, self.position()) {
             profiler.begin(step.next().0);
         }
-        self.call(|engine| engine.prepare(mesh, abort, deadline))
+        let monitor = self.monitor.clone();
+        let on_action = |action| monitor.iter().for_each(|monitor| monitor.begin(action));
+        self.call(|engine| engine.prepare_observed(mesh, abort, &on_action, deadline))
     }
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>, TrainerError> {

@@ -14,7 +14,7 @@ use job::{Token, shares::Shares};
 
 use super::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
-    recorder::add_blocked,
+    flight_recorder::add_blocked,
 };
 
 /// Jobs that wait behind the one under way; whoever gives one more waits too.
@@ -204,6 +204,7 @@ impl Communicator for Overlapped {
         self.settled().all_reduce_tree(shares, pieces, out, deadline)
     }
 
+    #[allow(deprecated, reason = "forwards the call")]
     fn reduce_scatter_wave(
         &mut self,
         leaf: Option<View>,
@@ -230,6 +231,7 @@ impl Communicator for Overlapped {
         self.settled().split(partitions, deadline)
     }
 
+    #[allow(deprecated, reason = "forwards the call")]
     fn allocate(
         &mut self,
         dtype: Dtype,

@@ -6,14 +6,16 @@ use job::{Token, shares::Shares};
 
 use super::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
-    arguments::{
-        check_leaf, check_limit, check_output, check_pieces, check_rank, check_splits, check_tails,
+    api::{
+        arguments::{
+            check_leaf, check_limit, check_output, check_pieces, check_rank, check_splits,
+            check_tails,
+        },
+        groups::place,
+        splits::bytes_of,
     },
-    groups::place,
-    kernels,
-    reduce::{Combine, Wave},
-    splits::bytes_of,
-    tree::Tree,
+    host::reduce::{Combine, Wave},
+    reduce::{kernels, tree::Tree},
 };
 
 /// The communicator of a mesh of one rank: every operation is local.
@@ -182,6 +184,7 @@ impl Communicator for Solo {
 }
 
 #[cfg(test)]
+#[allow(deprecated, reason = "deprecated operations are still tested")]
 mod tests {
     use job::{Era, Generation, JobId};
     use std::time::Duration;

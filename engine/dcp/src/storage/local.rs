@@ -176,7 +176,8 @@ impl Object for Opened {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(into, at)
+        super::retry_read(|| self.file.read_exact_at(into, at))
+            .map(|()| super::count_transfer(into.len()))
     }
 }
 
@@ -194,6 +195,7 @@ struct Written {
 impl Upload for Written {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
+        super::count_transfer(bytes.len());
         self.at += bytes.len() as u64;
         let unsent = NonZeroU64::new(self.at - self.sent);
         if unsent.is_some_and(|unsent| unsent.get() >= SEND) {
