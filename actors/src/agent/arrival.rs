@@ -192,8 +192,8 @@ impl Arrival<'_> {
                 Ok(None) => {}
                 // The first node may still come, and replace or change that job.
                 Err(Error::Refused(why)) if !options.founds && self.stored.is_none() => {
-                    self.tell(why);
-                    return std::future::pending().await;
+                    time::sleep_until(turn + timeouts.join * 4).await;
+                    return Err(Error::Refused(why));
                 }
                 Err(error) => return Err(error),
             }

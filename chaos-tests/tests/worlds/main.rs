@@ -8,6 +8,7 @@
 //! found. `ELASTIC_WORLDS=FROM..TO` runs other seeds (`make worlds` runs 10,000).
 
 mod chronicle;
+mod endings;
 mod faults;
 mod invariants;
 mod long;

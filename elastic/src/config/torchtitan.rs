@@ -88,7 +88,7 @@ pub(super) static ROWS: &[Row] = &[
     (
         "checkpoint.enable_ft_dataloader_checkpoints",
         ANY,
-        "the data order is a function of the step",
+        "every checkpoint holds the position in the data",
     ),
     ("checkpoint.initial_load_in_hf_quantized", FALSE, ""),
     (

@@ -147,6 +147,7 @@ pub struct World {
     pub(crate) timeouts: Timeouts,
     /// The longest length of each phase that does not have its default.
     pub(crate) phases: BTreeMap<activity::Phase, Micros>,
+    pub(crate) divergence: Option<job::divergence::Divergence>,
     pub(crate) saves_in_background: bool,
     queue: Queue<Event>,
     pub(crate) nodes: Vec<Node>,
@@ -180,6 +181,7 @@ impl World {
             random: Random::new(seed),
             timeouts,
             phases: BTreeMap::new(),
+            divergence: None,
             saves_in_background: !seed.is_multiple_of(3),
             queue: Queue::new(),
             nodes: Vec::new(),
@@ -204,6 +206,11 @@ impl World {
     /// From now on a phase takes up to `longest`, with another length on each rank.
     pub fn set_phase_length(&mut self, phase: activity::Phase, longest: Micros) {
         self.phases.insert(phase, longest);
+    }
+
+    /// Makes these steps non-finite. The trainer gives up after the last of them.
+    pub fn diverge(&mut self, divergence: job::divergence::Divergence) {
+        self.divergence = Some(divergence);
     }
 
     /// What checkpoints have cost a node since its agent started.

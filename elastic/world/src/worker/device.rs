@@ -226,6 +226,9 @@ impl World {
             }
             Operation::Restore(from) => self.restore(w, &from)?,
             Operation::Prepare => {
+                if let Some(divergence) = self.divergence.filter(|found| step >= found.last) {
+                    return Err(Failure::Fatal(divergence.to_string()));
+                }
                 worker.prepared = true;
                 Output::Ballot(Vec::new())
             }
@@ -279,13 +282,14 @@ impl World {
             (true, Some(state), Some((era, generation))) => state.reach(step.0, era, generation),
             _ => self.confused(w, "it applies a step that it has not prepared"),
         }
-        let [loss, max_loss, grad_norm, learning_rate] = [1.0; 4];
+        let is_finite = self.divergence.is_none_or(|found| step < found.first);
+        let [loss, max_loss, grad_norm] = [if is_finite { 1.0 } else { f32::NAN }; 3];
         let applied = Applied {
             step,
             loss,
             max_loss,
             grad_norm,
-            learning_rate,
+            learning_rate: 1.0,
             tokens: 1,
             usage: Usage::default(),
         };

@@ -1,0 +1,61 @@
+//! Worlds whose job does not simply finish: it diverges (DIV-1), or is stopped (RES-1).
+
+use dcp::folder::live;
+use job::{Step, command::Event, divergence::Divergence, state::Phase};
+use world::{Random, Seen, Settings, World};
+
+use crate::{END, settings, timeouts};
+
+const SEEDS: u64 = 30;
+
+fn world(seed: u64, random: &mut Random) -> World {
+    let drawn = settings(random);
+    let save_every = random.range(1, 4);
+    let settings = Settings { nodes: 4, min_nodes: 4, max_nodes: 4, save_every, ..drawn };
+    World::new(seed, settings, timeouts())
+}
+
+/// Runs until `done`. Nothing is wrong with any node, so none may be blamed.
+fn run(world: &mut World, seed: u64, done: impl Fn(&Event) -> bool) {
+    loop {
+        world.step();
+        assert!(world.now() < END, "seed={seed}\n{}", world.standing());
+        for seen in world.take_seen() {
+            let Seen::Fact { event, .. } = seen else { continue };
+            let blames =
+                matches!(event, Event::NodeEvicted { .. } | Event::Planned { failure: true, .. });
+            assert!(!blames, "seed={seed}: {event:?}");
+            if done(&event) {
+                return;
+            }
+        }
+    }
+}
+
+#[test]
+fn div_1_a_diverged_job_fails_and_keeps_a_healthy_checkpoint() {
+    for seed in 0..SEEDS {
+        let mut random = Random::new(seed);
+        let mut world = world(seed, &mut random);
+        let first = random.range(12, 20);
+        let divergence = Divergence { first: Step(first), last: Step(first + random.range(0, 19)) };
+        world.diverge(divergence);
+        run(&mut world, seed, |event| matches!(event, Event::JobFailed { .. }));
+        let failed = Phase::Failed { why: divergence.to_string(), final_: true };
+        assert_eq!(world.truth().map(|job| &job.phase), Some(&failed), "seed={seed}");
+        let kept: Vec<u64> = live(&world.ledger().expect("a ledger")).into_keys().collect();
+        assert!(kept[0] + 1 < first, "seed={seed}: {kept:?} are kept, and {divergence}");
+    }
+}
+
+#[test]
+fn res_1_a_stop_and_a_restart_blame_no_node() {
+    for seed in 0..SEEDS {
+        let mut random = Random::new(seed);
+        let mut world = world(seed, &mut random);
+        run(&mut world, seed, |event| matches!(event, Event::CheckpointCommitted { .. }));
+        world.stop_job(random.range(0, 3) as usize);
+        run(&mut world, seed, |event| matches!(event, Event::JobStopped { .. }));
+        run(&mut world, seed, |event| matches!(event, Event::JobFinished { .. }));
+    }
+}
