@@ -25,6 +25,10 @@ fi
 ELASTIC_TOKEN=$(cat "$folder/token")
 export ELASTIC_TOKEN
 
+# Marks a command that the first node refused: the others must not wait for that node forever.
+export REFUSED=$folder/refused
+rm -f "$REFUSED"
+
 # Where the others are, each task reads from Slurm's variables. One that left early, was
 # fenced or was killed (75, 76, 137) comes back, unless the time is over.
 srun --kill-on-bad-exit=0 bash -c '
@@ -32,6 +36,8 @@ srun --kill-on-bad-exit=0 bash -c '
     while true; do
         elastic run "$@"
         code=$?
+        [ "$code.$SLURM_NODEID" != 2.0 ] || touch "$REFUSED"
+        [ ! -e "$REFUSED" ] || exit 2
         case $code in 75 | 76 | 137) [ "$over" ] || { sleep 5; continue; } ;; esac
         exit $code
     done' elastic "$config" --job.dump_folder "$folder" --min-nodes 2
