@@ -30,7 +30,7 @@ impl Invariant for OneStateForAll {
                 let seal = state.seal.as_ref().filter(|seal| seal.generation == *generation);
                 // Where each holds a part, a lost part takes all of them back.
                 let spec = &state.spec;
-                let whole = spec.sharding == Sharding::Replicated && spec.parallel.team() == 1;
+                let whole = spec.sharding == Sharding::Replicated && !spec.parallel.is_arranged();
                 let Some(seal) = seal.filter(|_| whole) else { return Ok(()) };
                 let line = chronicle.line(*era);
                 let ranks = state.plan.as_ref().map_or(0, |plan| plan.members.len());
