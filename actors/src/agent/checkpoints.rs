@@ -189,6 +189,15 @@ pub fn verify(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<
     }))
 }
 
+/// The newest checkpoint before `step` that the folder still holds.
+pub(super) fn predecessor(folder: &Folder, step: Step) -> Option<(Step, CheckpointRecord)> {
+    let records = folder.records().ok()?;
+    let live = dcp::folder::live(&records);
+    let mut older = live.range(..step.0).map(|(_, commit)| Commit::clone(commit));
+    let held = older.rfind(|commit| folder.holds(commit).unwrap_or(false))?;
+    recorded(vec![held]).pop_first()
+}
+
 /// Deletes all but the newest checkpoints.
 ///
 /// # Errors

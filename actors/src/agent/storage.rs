@@ -99,7 +99,8 @@ pub enum TaskResult {
 pub enum LeaderResult {
     Assembled(Step, Result<Option<Command>, String>),
     Published(Step, bool),
-    Examined(Step, Result<(), Doubt>),
+    /// Also the checkpoint before it in the folder.
+    Examined(Step, Result<(), Doubt>, Option<(Step, CheckpointRecord)>),
 }
 
 impl Task {
@@ -146,6 +147,7 @@ impl Task {
             Self::Examine(step, record) => TaskResult::Leader(LeaderResult::Examined(
                 step,
                 checkpoints::verify(folder, step, &record),
+                checkpoints::predecessor(folder, step),
             )),
         }
     }

@@ -28,6 +28,9 @@ pub(super) struct Leadership {
     verifications: Verifications,
     /// The outcome of an assembly and when to propose it again, until it no longer applies.
     proposal: Option<(Command, Duration)>,
+    /// Commits the predecessor of a damaged checkpoint again. The job may have retired it, while
+    /// the folder kept it because the damage came to light before the deletion.
+    fallback: Option<Command>,
     /// When a rank was last reported to be at work (LIVE-3).
     last_work: Duration,
     waiting: Option<String>,
@@ -51,6 +54,7 @@ impl Leadership {
             nodes: BTreeMap::new(),
             verifications: Verifications::new(cx.raft.term),
             proposal: None,
+            fallback: None,
             last_work: cx.now(),
             waiting: None,
             decisions: 0,
@@ -209,7 +213,16 @@ impl Leadership {
             LeaderResult::Published(step, published) => {
                 self.verifications.on_published(cx, step, published)
             }
-            LeaderResult::Examined(step, result) => {
+            LeaderResult::Examined(step, result, predecessor) => {
+                self.fallback = predecessor.map(|(step, record)| Command::CommitCheckpoint {
+                    era: record.era,
+                    generation: record.generation,
+                    step,
+                    stage: record.stage,
+                    files: record.files,
+                    stall_micros: 0,
+                    at: cx.at.clock,
+                });
                 self.verifications.on_examined(cx, &mut self.planner, step, result)
             }
         }
@@ -227,8 +240,13 @@ impl Leadership {
         }
         self.verifications.discard_stale(cx, &mut self.planner);
         let limits = Limits::from(&cx.timeouts);
-        let Some(decision) = self.planner.decide(&cx.job, &limits, cx.at, entropy) else { return };
+        let Some(mut decision) = self.planner.decide(&cx.job, &limits, cx.at, entropy) else {
+            return;
+        };
         self.decisions += 1;
+        if decision.commands.iter().any(|command| matches!(command, Command::Distrust { .. })) {
+            decision.commands.extend(self.fallback.clone());
+        }
         if !decision.commands.is_empty() {
             cx.emit(Effect::Raft(RaftCall::Decide(Entry::new(&cx.job, decision.commands))));
         }
