@@ -220,8 +220,8 @@ schema! {
         /// A step with a non-finite loss or gradient is skipped. After this many in a row, the run
         /// has diverged.
         max_non_finite_steps: u32 = 10, Integers(1, 1 << 30), Job;
-        /// How often a diverged run returns to its last healthy checkpoint and skips the batches
-        /// since, before it fails. Each entry of skip_batches counts as one.
+        /// How often a diverged run may return to a healthy checkpoint and skip the batches since.
+        /// Entries of skip_batches count.
         max_rollbacks: u32 = 0, Integers(0, 1000), Job;
         /// Data to leave out: "500:20,900:5" skips 20 global batches after step 500 and 5 after
         /// step 900. Rollbacks add entries.
