@@ -36,7 +36,7 @@ fn stop_1_each_signal_to_every_process_saves_the_last_step() {
         run.wait_step(run.step() + 3, LIMIT);
         for signal in signals {
             for process in run.processes() {
-                process.signal(*signal);
+                let _ = process.signal(*signal);
             }
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -103,7 +103,7 @@ fn stop_1_fully_sharded_nodes_leave_one_by_one_and_together_in_the_engine() {
     run.wait_step(run.step() + 3, LIMIT);
     for process in run.processes() {
         if matches!(process.role, Role::Agent(_) | Role::Worker) {
-            process.signal(SIGTERM);
+            let _ = process.signal(SIGTERM);
         }
     }
     expect_saved(&mut run);

@@ -24,8 +24,11 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
         return vec![Command::Fail { why, final_: true, at }];
     }
     let save = handover::save(state, view);
-    let saving = state.phase == Phase::Stopping || save == Some(Save::Pending);
-    if state.preemptions_in_a_row > state.spec.max_preemptions && !saving {
+    // STOP-1: the state is saved first.
+    if state.preemptions_in_a_row > state.spec.max_preemptions
+        && state.phase != Phase::Stopping
+        && !handover::must_save(state, view, &[])
+    {
         let why = format!(
             "{} nodes left without a committed step between them (elastic.max_preemptions = {})",
             state.preemptions_in_a_row, state.spec.max_preemptions

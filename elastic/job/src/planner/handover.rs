@@ -51,6 +51,10 @@ pub(super) fn must_save(state: &JobState, view: &View, heirs: &[Member]) -> bool
         let at_risk = |name| is_leaving(state, name) && holds_unsaved(state, view, name);
         return state.nodes.keys().any(at_risk);
     }
+    if state.preemptions_in_a_row > state.spec.max_preemptions {
+        // The job is about to fail.
+        return true;
+    }
     plan.members.iter().any(|member| is_leaving(state, &member.worker.node))
         && !hold_every_shard(state, view, plan, heirs)
 }

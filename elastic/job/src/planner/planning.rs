@@ -177,9 +177,11 @@ fn cause(
     let because = |stop, failure, reason: String| Cause::Plan(Because { stop, reason, failure });
     let Some(plan) = &state.plan else {
         return match enough {
-            true if settled(state, view, limits) => {
-                because(Stop::Now, false, format!("started with {} ranks", wanted.len()))
-            }
+            true if settled(state, view, limits) => because(
+                Stop::Now,
+                false,
+                format!("started with {}", counted(wanted, "rank", "ranks")),
+            ),
             true => Cause::Settling,
             false => Cause::None,
         };
@@ -204,9 +206,11 @@ fn cause(
             true if purpose == Purpose::SaveAndStop => {
                 because(Stop::Now, false, "saving before a node leaves".into())
             }
-            true if settled(state, view, limits) => {
-                because(Stop::Now, false, format!("{} ranks are ready", wanted.len()))
-            }
+            true if settled(state, view, limits) => because(
+                Stop::Now,
+                false,
+                format!("{} ready", counted(wanted, "rank is", "ranks are")),
+            ),
             true => Cause::Settling,
             false => Cause::None,
         };
@@ -236,15 +240,18 @@ fn cause(
     let leaves = |member: &&Member| is_leaving(state, &member.worker.node);
     let leaving: Vec<&Member> = plan.members.iter().filter(leaves).collect();
     let name = |member: &&Member| member.worker.node.to_string();
-    let leavers = first_of(&leaving, ", ", name);
+    let leave = match leaving.len() {
+        0 => "nodes leave".to_owned(),
+        count => first_of(&leaving, ", ", name) + if count == 1 { " leaves" } else { " leave" },
+    };
     let graceful = match save {
         _ if state.phase == Phase::Stopping => Some("a stop was requested".into()),
         Some(Save::Failed(step, why)) => Some(format!("step {step} was not saved: {why}")),
         Some(_) if leaving.is_empty() => Some("the state is saved".into()),
-        None if purpose == Purpose::SaveAndStop => Some(format!("saving before {leavers} leaves")),
+        None if purpose == Purpose::SaveAndStop => Some(format!("saving before {leave}")),
         // Whoever hands its state over stays until somebody has it.
         None if leaving.is_empty() || *wanted == plan.members => None,
-        _ => Some(format!("{leavers} leaves")),
+        _ => Some(leave),
     };
     if let Some(reason) = graceful {
         return because(Stop::AtStepBoundary, false, reason);
@@ -263,11 +270,16 @@ fn cause(
     }
     match worth(state.incidents(), view.clock, plan.members.len(), joiners.len()) {
         true => {
-            let reason = format!("{} joins", first_of(&joiners, ", ", name));
+            let verb = if joiners.len() == 1 { " joins" } else { " join" };
+            let reason = first_of(&joiners, ", ", name) + verb;
             because(Stop::AtStepBoundary, false, reason)
         }
         false => Cause::None,
     }
+}
+
+fn counted(ranks: &[Member], one: &str, many: &str) -> String {
+    format!("{} {}", ranks.len(), if ranks.len() == 1 { one } else { many })
 }
 
 /// Some of them, and how many more: a reason is read by people, and travels to

@@ -243,7 +243,8 @@ fn incidents(state: &JobState) -> String {
         true => "",
         false => ", of which these are the latest (elastic events shows all)",
     };
-    format!("{} failures{all}:\n{}", failures.len(), timeline::table(newest.iter().copied()))
+    let noun = if failures.len() == 1 { "failure" } else { "failures" };
+    format!("{} {noun}{all}:\n{}", failures.len(), timeline::table(newest.iter().copied()))
 }
 
 /// Whether a stop kept everything, and if not, why.

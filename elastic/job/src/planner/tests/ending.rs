@@ -209,10 +209,21 @@ fn preemptions_count_apart_from_failures_and_a_committed_step_forgives_them() {
     let mut stormy = World { state: world.state.clone(), view: world.view.clone() };
     stormy.report(2).leaving = true;
     stormy.follow();
+    // STOP-1: it saves first.
+    for _ in 0..2 {
+        stormy.seal_members(|_| Position::Open(Step(10)));
+        stormy.follow();
+    }
+    assert_eq!(stormy.state.phase, Phase::Running);
+    stormy.checkpoint(10);
+    stormy.follow();
     let why = "3 nodes left without a committed step between them (elastic.max_preemptions = 2)";
     assert_eq!(stormy.state.phase, Phase::Failed { why: why.into(), final_: true });
-    world.seal_members(|_| Position::Open(Step(10)));
-    world.follow();
+    // One generation for each leaver.
+    for _ in 0..2 {
+        world.seal_members(|_| Position::Open(Step(10)));
+        world.follow();
+    }
     world.step(11);
     world.act();
     assert_eq!(world.state.preemptions_in_a_row, 0);

@@ -202,7 +202,7 @@ fn ls_2_of_halves_without_a_link_one_goes_as_a_whole_and_stays_apart() {
     assert_eq!(world.state.generation(), Generation(2), "they stand by");
     // Tried again, and nobody is patient with them.
     world.view.trust = [3, 4].map(|node| (id(node), Trust::OnProbation)).into();
-    check(&mut world, &["plan 3 [n1 n2 n3 n4] at the boundary: n3, n4 joins"]);
+    check(&mut world, &["plan 3 [n1 n2 n3 n4] at the boundary: n3, n4 join"]);
     world.seal_members(|_| Position::Open(Step(20)));
     world.follow();
     halves(&mut world);

@@ -79,7 +79,7 @@ fn a_joiner_is_taken_at_a_step_boundary_once_the_others_are_there() {
     world.worker(4).state = WorkerState::Ready;
     world.view.quiet_since = world.view.now;
     world.pass(100);
-    check(&mut world, &["plan 2 [n1 n2 n3 n4] at the boundary: n3, n4 joins"]);
+    check(&mut world, &["plan 2 [n1 n2 n3 n4] at the boundary: n3, n4 join"]);
     world.seal_members(|number| match number {
         1 | 2 => Position::Open(Step(11)),
         _ => Position::Fresh,

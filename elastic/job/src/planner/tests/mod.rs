@@ -162,6 +162,7 @@ impl World {
         young.worker.0 += 1;
         young.state = WorkerState::Starting;
         (young.sealed, young.progress, young.finished) = (None, None, None);
+        young.resumed = None;
         self.report(number).workers.push(young);
         self.view.quiet_since = self.view.now;
     }
