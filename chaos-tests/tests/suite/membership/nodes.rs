@@ -136,7 +136,12 @@ impl Nodes {
             let entries = fs::read_dir(&nodes).into_iter().flatten().flatten();
             let others = entries.filter(|entry| entry.file_name() != *node);
             let read = |entry: fs::DirEntry| fs::read_to_string(entry.path().join("address")).ok();
-            others.filter_map(read).map(|text| text.trim().to_owned()).collect::<Vec<_>>()
+            // The file is empty while it is being written.
+            others
+                .filter_map(read)
+                .filter(|text| !text.is_empty())
+                .map(|text| text.trim().to_owned())
+                .collect::<Vec<_>>()
         };
         if !self.children.is_empty() || nodes.exists() {
             let until = Instant::now() + LIMIT;

@@ -155,6 +155,9 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         Event::CheckpointDistrusted { step, why } => {
             Some(format!("! checkpoint of step {step} quarantined: {why}"))
         }
+        Event::NodeEvicted { node, cause, .. } if cause == job::command::LEFT => {
+            Some(format!("- node {node} left"))
+        }
         // Of a node that trained, the plan without it tells the same.
         Event::NodeEvicted { node, cause, .. } if !trains(state, node) => {
             Some(format!("! node {node} evicted: {cause}"))
