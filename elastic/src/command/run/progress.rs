@@ -155,6 +155,9 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         Event::CheckpointDistrusted { step, why } => {
             Some(format!("! checkpoint of step {step} quarantined: {why}"))
         }
+        Event::NodeEvicted { node, cause, .. } if cause == job::command::LEFT => {
+            Some(format!("- node {node} left"))
+        }
         // Of a node that trained, the plan without it tells the same.
         Event::NodeEvicted { node, cause, .. } if !trains(state, node) => {
             Some(format!("! node {node} evicted: {cause}"))
@@ -243,7 +246,8 @@ fn incidents(state: &JobState) -> String {
         true => "",
         false => ", of which these are the latest (elastic events shows all)",
     };
-    format!("{} failures{all}:\n{}", failures.len(), timeline::table(newest.iter().copied()))
+    let noun = if failures.len() == 1 { "failure" } else { "failures" };
+    format!("{} {noun}{all}:\n{}", failures.len(), timeline::table(newest.iter().copied()))
 }
 
 /// Whether a stop kept everything, and if not, why.
