@@ -34,8 +34,8 @@ fn with_traps(name: &'static str) -> Run {
 
 fn set_trap(run: &Run, point: Point, kind: &str) {
     let draft = run.folder().join("trap");
-    fs::write(&draft, kind).unwrap();
-    fs::rename(draft, run.folder().join(point.name())).unwrap();
+    fs::write(&draft, kind).expect("a trap");
+    fs::rename(draft, run.folder().join(point.name())).expect("a trap");
 }
 
 #[test]

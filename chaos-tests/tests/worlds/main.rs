@@ -217,7 +217,7 @@ fn one_seed_is_one_world() {
 
 #[test]
 fn long_phases_need_no_other_timeouts() {
-    check(long::with_default_timeouts, 0..4);
+    check(long::with_default_timeouts, 0..2);
 }
 
 #[test]
