@@ -376,7 +376,7 @@ schema! {
         /// Time allowed for detecting and replacing an unresponsive node. Heartbeat, lease and
         /// election timeouts derive from it.
         failure_budget_ms: u64 = 1200, Integers(1, 3_600_000), Job;
-        /// A rank without progress for this long counts as hung, however long its step is.
+        /// A rank without progress for this long counts as hung.
         /// Phases outside a step, such as loading and saving, get ten times as long.
         step_timeout_s: f64 = 60.0, Above(0.0, 86_400.0), Job;
         /// ordered gives bit-identical results on any mesh. fast uses NCCL's own reductions
