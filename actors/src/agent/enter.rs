@@ -111,8 +111,10 @@ pub(super) async fn enter(
         .map_err(file("cannot write", &folder.join(ADDRESS)))?;
     let address = options.advertise.unwrap_or_else(|| reachable(bound));
 
-    let stored = (is_member && occasion != Occasion::NewEra).then(|| store.state::<JobState>());
+    let stored = (is_member && occasion != Occasion::NewEra).then(|| store.states::<JobState>());
     let stored = stored.transpose().map_err(|error| Error::Group(error.into()))?;
+    // CKPT-1: the commit index is stored lazily, and a checkpoint is complete once it is logged.
+    let stored = stored.map(|(known, all)| JobState { checkpoints: all.checkpoints, ..known });
     let stored = stored.as_ref();
     let arrival = Arrival {
         options,

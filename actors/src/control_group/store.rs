@@ -234,17 +234,21 @@ impl Store {
         Ok(())
     }
 
-    /// The state after all entries that this store knows to be committed.
-    pub(crate) fn state<S: StateMachine>(&self) -> Result<S, StoreError> {
+    /// The state after the entries that are known to be committed, and after all entries.
+    pub(crate) fn states<S: StateMachine>(&self) -> Result<(S, S), StoreError> {
         let Loaded { entries, hard_state, snapshot, .. } = self.load()?;
-        let mut replica = replica::Replica::restore(&snapshot.data).map_err(|e| self.damaged(e))?;
-        let committed = snapshot.get_metadata().index + 1..=hard_state.commit;
-        for entry in entries.iter().filter(|entry| committed.contains(&entry.index)) {
-            if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
-                replica.apply(entry.index, &entry.data).map_err(|e| self.damaged(e))?;
+        let through = |last: u64| -> Result<S, String> {
+            let mut replica = replica::Replica::<S>::restore(&snapshot.data)?;
+            let range = snapshot.get_metadata().index + 1..=last;
+            for entry in entries.iter().filter(|entry| range.contains(&entry.index)) {
+                if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+                    replica.apply(entry.index, &entry.data)?;
+                }
             }
-        }
-        Ok(replica.machine)
+            Ok(replica.machine)
+        };
+        let state = |last| through(last).map_err(|e| self.damaged(e));
+        Ok((state(hard_state.commit)?, state(u64::MAX)?))
     }
 
     /// Reads a founded store. A log with a gap, or one that ends before what was
