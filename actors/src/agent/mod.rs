@@ -1,34 +1,38 @@
 //! An agent: the one process of a node that is a member of the control group,
 //! supervises the node's workers, and leads the job when the group elects it.
 //!
-//! [`run`] is the whole agent. The `NodeAgent` actor holds the node's state and
-//! reconciles its workers to the committed facts; `duty` is what it does while it
-//! leads; what it keeps for that and decides is `job::leader`'s.
+//! [`run`] is the whole agent. `core` holds its state and makes its decisions, without I/O. The
+//! `NodeAgent` actor feeds the core and performs its effects, and supervises a `WorkerProcess`
+//! actor for each worker.
 
 mod admin;
-mod asked;
+mod arrival;
 pub mod checkpoints;
+#[doc(hidden)]
+pub mod core;
 mod discovery;
-mod duty;
-mod ending;
 mod enter;
+mod found;
 mod home;
+mod join;
 mod knocking;
 pub mod ledger;
+mod links;
 mod meeting;
 mod node_agent;
 mod oom;
-mod peers;
+mod processes;
 mod pulse;
 mod reforming;
-mod slots;
+pub mod restart;
 mod spawner;
+#[doc(hidden)]
+pub mod storage;
 mod tokens;
 mod voice;
 mod worker_process;
-mod workers;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, ops::ControlFlow, path::PathBuf, sync::Arc};
 
 use job::{
     NodeId, command::Event, report::Progress, spec::JobSpec, state::JobState, timeouts::Timeouts,
@@ -274,13 +278,55 @@ pub async fn run(
     wishes: tokio::sync::mpsc::Receiver<Wish>,
     notices: tokio::sync::mpsc::Sender<Notice>,
 ) -> Result<Ended, Error> {
+    let policy = restart::SameDigest(options.clone());
+    run_with(options, &policy, wishes, notices).await
+}
+
+/// [`run`], with a policy for the settings of a job that is restarted.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(
+    options: Options,
+    policy: &dyn restart::Policy,
+    wishes: tokio::sync::mpsc::Receiver<Wish>,
+    notices: tokio::sync::mpsc::Sender<Notice>,
+) -> Result<Ended, Error> {
     Place::change(|place| place.node = Some(options.node.clone()));
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
+    let mut occasion = enter::Occasion::Start;
     loop {
-        let entered = enter::enter(&options, &notices).await?;
-        let (options, wishes, notices) = (options.clone(), Arc::clone(&wishes), notices.clone());
-        if let Some(ended) = node_agent::serve(options, entered, wishes, notices).await? {
+        let entered = tokio::select! {
+            biased;
+            entered = enter::enter(&options, policy, occasion, &notices) => entered?,
+            // A node outside the job has nothing to hand over.
+            Some(_) = async { wishes.lock().await.recv().await } => {
+                ControlFlow::Break(Outcome::Left)
+            }
+        };
+        let entered = match entered {
+            ControlFlow::Continue(entered) => entered,
+            ControlFlow::Break(outcome) => {
+                return Ok(Ended { outcome, state: None, speaks: options.founds });
+            }
+        };
+        let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
+        let served =
+            node_agent::serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
+        let Some(ended) = served.await? else {
+            occasion = enter::Occasion::NewEra;
+            continue;
+        };
+        let Some(state) = ended.state.clone() else { return Ok(ended) };
+        let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
+        if ended.speaks {
+            let record = move || restart::record_end(&folder, &state, boot);
+            let recorded = tokio::task::spawn_blocking(record);
+            let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
+        }
+        if !retries {
             return Ok(ended);
         }
+        occasion = enter::Occasion::Retry;
     }
 }

@@ -10,8 +10,8 @@ use std::io::{Read, Seek, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use job::{StoreId, codec};
-use raft::eraftpb::{Entry, HardState, Snapshot};
+use job::{StoreId, codec, replicated::StateMachine};
+use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -234,6 +234,23 @@ impl Store {
         Ok(())
     }
 
+    /// The state after the entries that are known to be committed, and after all entries.
+    pub(crate) fn states<S: StateMachine>(&self) -> Result<(S, S), StoreError> {
+        let Loaded { entries, hard_state, snapshot, .. } = self.load()?;
+        let through = |last: u64| -> Result<S, String> {
+            let mut replica = replica::Replica::<S>::restore(&snapshot.data)?;
+            let range = snapshot.get_metadata().index + 1..=last;
+            for entry in entries.iter().filter(|entry| range.contains(&entry.index)) {
+                if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+                    replica.apply(entry.index, &entry.data)?;
+                }
+            }
+            Ok(replica.machine)
+        };
+        let state = |last| through(last).map_err(|e| self.damaged(e));
+        Ok((state(hard_state.commit)?, state(u64::MAX)?))
+    }
+
     /// Reads a founded store. A log with a gap, or one that ends before what was
     /// committed, is damaged: Raft would stop the process over it.
     pub(super) fn load(&self) -> Result<Loaded, StoreError> {
@@ -422,7 +439,13 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
             let pid = pid.trim().to_owned();
             return Err(StoreError::InUse { dir: dir.to_owned(), pid });
         }
-        Err(std::fs::TryLockError::Error(e)) => return Err(io(e)),
+        Err(std::fs::TryLockError::Error(e)) => {
+            let why = format!(
+                "cannot lock it ({e}): job.dump_folder needs a file system with flock. Mount it \
+                 with locks enabled, or use a local one with a shared checkpoint.folder"
+            );
+            return Err(io(std::io::Error::new(e.kind(), why)));
+        }
     }
     file.set_len(0).map_err(io)?;
     file.rewind().map_err(io)?;

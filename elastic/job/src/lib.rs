@@ -128,9 +128,11 @@
 //! # Ok::<(), job::ids::InvalidNodeId>(())
 //! ```
 
+pub mod activity;
 pub mod admission;
 pub mod codec;
 pub mod command;
+pub mod divergence;
 pub mod entry;
 pub mod estimate;
 pub mod ids;

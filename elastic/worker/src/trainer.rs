@@ -7,13 +7,15 @@ use std::{
     time::Instant,
 };
 
-use actors::worker::{Applied, Settings, Snapshot, Start, Trainer, TrainerError};
+use actors::worker::{Applied, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
 use dcp::staging::Buffers;
 use elastic::{config::Config, machine, tokenizer::Tokenizer};
 use engine::{Device, Engine};
 use job::{
     Step, Token,
+    divergence::Divergence,
     mesh::Parallel,
+    pipeline::Action,
     plan::{Shard, Source},
     report::{Digests, FinalReport, Usage},
     shares::Shares,
@@ -54,6 +56,7 @@ pub(crate) struct EngineTrainer {
     /// Floating-point operations in a second that the device can do.
     peak_flops: f64,
     profiler: Option<Profiler>,
+    monitor: Option<Monitor>,
     rank: usize,
     failed_starts: u32,
 }
@@ -88,6 +91,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         memory: machine::memory().unwrap_or(0),
         peak_flops,
         profiler,
+        monitor: None,
         rank: 0,
         failed_starts: 0,
     };
@@ -104,6 +108,7 @@ impl EngineTrainer {
         config.device = self.device;
         let mut engine = Engine::with_options(config, options(&self.config))
             .map_err(|error| error.to_string())?;
+        engine.skip_batches(&self.config.training.skip_batches.0);
         engine.keep_ledger(&unused(&self.ledger)).map_err(|error| error.to_string())?;
         Ok(engine)
     }
@@ -144,6 +149,15 @@ impl EngineTrainer {
     }
 }
 
+/// DIV-1: the planner recognizes this error, and fails the job.
+fn check_divergence(divergence: Option<Divergence>) -> Result<(), TrainerError> {
+    let Some(divergence) = divergence else { return Ok(()) };
+    Err(TrainerError::Fatal(format!(
+        "{divergence}. A restart resumes from the last healthy checkpoint: lower optimizer.lr with \
+         --job.reconfigure, or raise training.max_rollbacks to skip those batches"
+    )))
+}
+
 /// Process ids come again.
 fn unused(path: &Path) -> PathBuf {
     (0..)
@@ -156,6 +170,14 @@ fn unused(path: &Path) -> PathBuf {
 }
 
 impl Trainer for EngineTrainer {
+    fn set_monitor(&mut self, monitor: Monitor) {
+        self.monitor = Some(monitor);
+    }
+
+    fn schedule(&self) -> Vec<Action> {
+        self.engine.as_ref().map(Engine::schedule).unwrap_or_default()
+    }
+
     fn position(&self) -> Option<Step> {
         self.engine.as_ref()?.position()
     }
@@ -226,10 +248,14 @@ impl Trainer for EngineTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>, TrainerError> {
+        let limit = self.config.training.max_non_finite_steps.into();
+        check_divergence(self.engine()?.divergence(limit))?;
         if let (Some(profiler), Some(step)) = (&self.profiler, self.position()) {
             profiler.begin(step.next().0);
         }
-        self.call(|engine| engine.prepare(mesh, abort, deadline))
+        let monitor = self.monitor.clone();
+        let on_action = |action| monitor.iter().for_each(|monitor| monitor.begin(action));
+        self.call(|engine| engine.prepare_observed(mesh, abort, &on_action, deadline))
     }
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>, TrainerError> {
@@ -329,10 +355,15 @@ impl Trainer for EngineTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<FinalReport, TrainerError> {
+        // No later step can show that the last non-finite ones were isolated.
+        check_divergence(self.engine()?.divergence(1))?;
         let validation_loss = match self.config.validation.enable {
             true => self.validate(mesh, abort, deadline)?,
             false => None,
         };
+        let step =
+            self.position().filter(|_| validation_loss.is_some_and(|loss| !loss.is_finite()));
+        check_divergence(step.map(|step| Divergence { first: step, last: step }))?;
         let (first, last) = (mesh.rank() == 0, self.last);
         let seed = self.config.training.seed;
         let digests = self.call(|engine| engine.digests(mesh, deadline))?;

@@ -2,8 +2,12 @@
 
 use crate::{
     command::Command,
-    plan::Purpose,
-    planner::{View, checkpoints, mesh::can_save},
+    divergence::Divergence,
+    planner::{
+        View, checkpoints,
+        handover::{self, Save},
+        mesh::can_save,
+    },
     report::{SaveFailed, WorkerState},
     state::{JobState, Phase},
 };
@@ -19,7 +23,12 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
         );
         return vec![Command::Fail { why, final_: true, at }];
     }
-    if state.preemptions_in_a_row > state.spec.max_preemptions {
+    let save = handover::save(state, view);
+    // STOP-1: the state is saved first.
+    if state.preemptions_in_a_row > state.spec.max_preemptions
+        && state.phase != Phase::Stopping
+        && !handover::must_save(state, view, &[])
+    {
         let why = format!(
             "{} nodes left without a committed step between them (elastic.max_preemptions = {})",
             state.preemptions_in_a_row, state.spec.max_preemptions
@@ -39,15 +48,23 @@ pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
         };
     };
     if state.phase == Phase::Stopping {
-        let saved = plan.purpose == Purpose::SaveAndStop
-            && state.seal.as_ref().is_some_and(|seal| {
-                !state.spec.checkpoints || state.checkpoints.contains_key(&seal.restore.step())
-            });
+        let saved = save == Some(Save::Done);
         if saved || (plan.members.is_empty() && !can_save(state, view)) {
             return vec![Command::Stopped { at }];
         }
     }
     finished(state, view).into_iter().collect()
+}
+
+/// DIV-1: divergence is the job's failure, not that of the node that reports it.
+pub(super) fn diverged(state: &JobState, view: &View) -> Option<Command> {
+    let heard = view.live(state).filter_map(|(_, _, heard)| heard);
+    heard.flat_map(|heard| &heard.report.workers).find_map(|worker| match &worker.state {
+        WorkerState::Fatal(why) if state.is_going() && Divergence::find_in(why).is_some() => {
+            Some(Command::Fail { why: why.clone(), final_: true, at: view.clock })
+        }
+        _ => None,
+    })
 }
 
 /// ST-4: every rank applied the last step, the last checkpoint is committed,
@@ -78,15 +95,16 @@ fn finished(state: &JobState, view: &View) -> Option<Command> {
 /// A job whose last checkpoint cannot be written has nothing to show: earlier
 /// ones stay, and the same command goes on from them.
 fn last_save_failed(state: &JobState, view: &View) -> Option<String> {
-    let plan = state.plan.as_ref()?;
-    let needed = match (&state.seal, plan.purpose) {
-        (Some(seal), Purpose::SaveAndStop) => seal.restore.step(),
-        _ => state.spec.total_steps,
+    let (step, why) = match handover::save(state, view) {
+        Some(Save::Failed(step, why)) if state.phase == Phase::Stopping => (step, why),
+        _ => {
+            checkpoints::failed(view).into_iter().find_map(|SaveFailed { step, why, .. }| {
+                let lost = *step == state.spec.total_steps && !state.checkpoints.contains_key(step);
+                lost.then_some((*step, why.as_str()))
+            })?
+        }
     };
-    checkpoints::failed(view).into_iter().find_map(|SaveFailed { step, why, .. }| {
-        let lost = *step == needed && !state.checkpoints.contains_key(step);
-        lost.then(|| format!("the last checkpoint, of step {step}, was not saved: {why}"))
-    })
+    Some(format!("the last checkpoint, of step {step}, was not saved: {why}"))
 }
 
 /// Before anything was ever trained, a worker that cannot run means that the

@@ -4,9 +4,9 @@ use std::{cell::LazyCell, collections::BTreeSet};
 
 use crate::{
     NodeId,
-    command::{Command, LEFT},
+    command::{Command, LEFT, STOPPED},
     planner::{
-        Heard, Limits, View, certainly_dead,
+        Heard, Limits, View, certainly_dead, handover,
         mesh::{self, workers_of_plan},
     },
     report::WorkerState,
@@ -45,13 +45,15 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
         } else if let (Some(why), true) = (fatal, state.has_trained()) {
             format!("its worker cannot run: {why}")
         } else if node.standing == Standing::Leaving
-            && has_left(state, &training, name)
+            && has_left(state, view, &training, name)
             && !may_vote(view, node)
         {
             LEFT.to_owned()
         } else {
             continue;
         };
+        let exited = state.phase == Phase::Stopped && cause != LEFT;
+        let cause = if exited { STOPPED.to_owned() } else { cause };
         commands.push(Command::Evict {
             node: name.clone(),
             incarnation: node.incarnation,
@@ -86,10 +88,10 @@ fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
 }
 
 /// A leaving node has left once a sealed (or an empty) plan goes without it.
-fn has_left(state: &JobState, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
+fn has_left(state: &JobState, view: &View, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
     match &state.plan {
         None => true,
-        Some(plan) if plan.members.is_empty() => true,
+        Some(plan) if plan.members.is_empty() => !handover::holds_unsaved(state, view, name),
         Some(_) => state.is_sealed() && !training.contains(name),
     }
 }
@@ -142,7 +144,6 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         if report.leaving || report.incarnation.is_some() {
             continue;
         }
-        arrives = true;
         commands.push(Command::Admit {
             node: report.node.clone(),
             store: report.store,
@@ -155,6 +156,16 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         if stopped {
             commands.push(Command::Start { at });
         }
+        if state.phase == Phase::Stopped && !arrives {
+            // RES-1: they exited as they were told to, so they are not to be missed later.
+            commands.extend(state.live_nodes().map(|(name, node)| Command::Evict {
+                node: name.clone(),
+                incarnation: node.incarnation,
+                cause: STOPPED.into(),
+                at,
+            }));
+        }
+        arrives = true;
     }
     let nobody_stays =
         !leaving.is_empty() && state.live_nodes().all(|(name, _)| leaving.contains(name));

@@ -127,6 +127,19 @@ fn ckpt_1_old_checkpoints_are_retired_once_the_newest_was_read_through() {
 }
 
 #[test]
+fn div_1_nothing_is_retired_until_a_finite_step_follows_a_kept_checkpoint() {
+    let mut world = World::training(1, |spec| spec.keep_latest_k = 1);
+    [8, 10].iter().for_each(|step| world.checkpoint(*step));
+    world.view.verified.insert(Step(10), Ok(()));
+    check(&mut world, &[]);
+    world.step(11);
+    world.worker(1).progress.as_mut().expect("a step").grad_norm = f32::NAN;
+    check(&mut world, &[]);
+    world.step(12);
+    check(&mut world, &["retire 8"]);
+}
+
+#[test]
 fn st_4_the_end_needs_every_rank_and_the_last_checkpoint() {
     let mut world = World::training(2, |_| ());
     world.step(LAST);
@@ -196,10 +209,21 @@ fn preemptions_count_apart_from_failures_and_a_committed_step_forgives_them() {
     let mut stormy = World { state: world.state.clone(), view: world.view.clone() };
     stormy.report(2).leaving = true;
     stormy.follow();
+    // STOP-1: it saves first.
+    for _ in 0..2 {
+        stormy.seal_members(|_| Position::Open(Step(10)));
+        stormy.follow();
+    }
+    assert_eq!(stormy.state.phase, Phase::Running);
+    stormy.checkpoint(10);
+    stormy.follow();
     let why = "3 nodes left without a committed step between them (elastic.max_preemptions = 2)";
     assert_eq!(stormy.state.phase, Phase::Failed { why: why.into(), final_: true });
-    world.seal_members(|_| Position::Open(Step(10)));
-    world.follow();
+    // One generation for each leaver.
+    for _ in 0..2 {
+        world.seal_members(|_| Position::Open(Step(10)));
+        world.follow();
+    }
     world.step(11);
     world.act();
     assert_eq!(world.state.preemptions_in_a_row, 0);
@@ -351,8 +375,6 @@ fn who_leaves_after_another_saves_what_it_took_over() {
     world.report(2).leaving = true;
     check(&mut world, &["leave n2", "stop", "... waiting for 1 of 1 ranks to stop"]);
     world.seal_members(|_| Position::Open(Step(11)));
-    world.follow();
-    world.step(12);
     world.follow();
     assert_eq!(world.state.plan.as_ref().map(|plan| plan.purpose), Some(Purpose::SaveAndStop));
     let generation = world.state.generation().0;
