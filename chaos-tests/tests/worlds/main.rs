@@ -33,8 +33,9 @@ use faults::Faults;
 /// era whose founder was lost with its store was followed by none, for its job had been stopped;
 /// 633: for nobody knew yet that all share the folder. 2022 and 2937: a save that was not
 /// committed hid the next one of its step, the last. 316: a checkpoint was damaged between its
-/// verification and the deletion of the one before.
-const PINNED: [u64; 7] = [108, 109, 316, 633, 2022, 2520, 2937];
+/// verification and the deletion of the one before. 588: a commit was proposed again after its
+/// checkpoint had been quarantined.
+const PINNED: [u64; 8] = [108, 109, 316, 588, 633, 2022, 2520, 2937];
 
 /// Every limit follows from it.
 const BUDGET: Duration = Duration::from_millis(1200);

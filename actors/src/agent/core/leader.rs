@@ -172,6 +172,14 @@ impl Leadership {
 
     pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
         self.planner.applied(event, cx.at);
+        // Repeating it now could bring back a checkpoint that has been found damaged since.
+        self.proposal.take_if(|(command, _)| match (command, event) {
+            (
+                Command::CommitCheckpoint { step, .. },
+                Event::CheckpointCommitted { step: committed, .. },
+            ) => *step <= *committed,
+            (_, event) => matches!(event, Event::JobFailed { .. }),
+        });
         match event {
             Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
                 _ = self.nodes.remove(node)
