@@ -241,7 +241,8 @@ mod tests {
 
     #[test]
     fn of_two_nans_the_left_one_wins() {
-        let nan = |payload: u32| f32::from_bits(0x7fc0_0000 | payload);
+        // Constant folding may replace a payload, which the hardware keeps.
+        let nan = |payload: u32| std::hint::black_box(f32::from_bits(0x7fc0_0000 | payload));
         check(&[nan(1), nan(2), 1.0, nan(3)], &[0, 1, 3, 4]);
         assert_eq!(plus(nan(1), nan(2)).to_bits(), nan(1).to_bits());
         assert_eq!(plus(1.0, nan(2)).to_bits(), nan(2).to_bits());

@@ -167,11 +167,16 @@ async fn a_busy_agent_and_a_flood_are_told_to_wait() {
 #[tokio::test]
 async fn garbage_requests_are_refused() {
     let founder = gate(&authority(), 0);
+    let [low, high] = crate::control::PROTOCOL.to_le_bytes();
     let long = u32::MAX.to_le_bytes();
-    check(&founder, &[&long[..], &[1, 0]].concat(), "the limit is 4096").await;
-    check(&founder, &[3, 0, 0, 0, 1, 0, 9], "a request of 3 bytes").await;
-    check(&founder, &[&[44, 0, 0, 0, 1, 0][..], &[7; 42]].concat(), "no proof of the join token")
-        .await;
+    check(&founder, &[&long[..], &[low, high]].concat(), "the limit is 4096").await;
+    check(&founder, &[3, 0, 0, 0, low, high, 9], "a request of 3 bytes").await;
+    check(
+        &founder,
+        &[&[44, 0, 0, 0, low, high][..], &[7; 42]].concat(),
+        "no proof of the join token",
+    )
+    .await;
     check(&founder, &[9, 0, 0, 0, 77, 0], "the other 77").await;
     join(founder.addr(), &token(SECRET), "").await.expect("the gate still works");
 

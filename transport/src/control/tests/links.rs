@@ -337,9 +337,10 @@ impl Drop for Cable {
 /// A certificate of the job is no licence to send anything as a hello.
 #[tokio::test]
 async fn a_broken_hello_is_refused() {
-    check(&[255, 255, 255, 255, 1, 0], "a hello of 4294967293 bytes is over the limit").await;
+    let [low, high] = crate::control::PROTOCOL.to_le_bytes();
+    check(&[255, 255, 255, 255, low, high], "a hello of 4294967293 bytes is over the limit").await;
     check(
-        &[22, 0, 0, 0, 1, 0, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9],
+        &[22, 0, 0, 0, low, high, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9],
         "decode",
     )
     .await;
