@@ -93,7 +93,7 @@ if selected chaos-tests; then
     needs bad_machine::live_1_a_node_whose_disk_breaks_or_is_full_is_replaced \
         "root and loop devices" mounts_images
     needs partitions::gen_2_unplugged_nodes_come_back "root and network namespaces" \
-        unshare --net sh -c 'ip link add b type bridge && ip link add v type veth peer name w'
+        unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'
     needs hugging_face::a_published_model_goes_on_here "the Hugging Face hub" \
         "$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/smollm2"
     needs released::traj_1_float32_digests_equal_the_recorded_ones \
