@@ -55,7 +55,7 @@ pub(super) fn attention(
 }
 
 /// Repeats each head of `[batch, groups, time, head_dim]` until there are `heads`.
-fn repeat_heads(x: &Tensor, heads: i64) -> Result<Tensor, Error> {
+pub(crate) fn repeat_heads(x: &Tensor, heads: i64) -> Result<Tensor, Error> {
     match heads / x.size()[1] {
         1 => Ok(x.shallow_clone()),
         each => Ok(x.f_repeat_interleave_self_int(each, 1, None)?),

@@ -11,7 +11,7 @@
 //! accumulates into `.grad`; the caller receives each gradient once.
 
 pub(crate) mod batch;
-mod fused;
+pub(crate) mod fused;
 mod gpt2;
 mod llama3;
 pub(crate) mod loss;

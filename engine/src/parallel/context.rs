@@ -15,7 +15,7 @@ use tch::{Kind, Tensor};
 use super::tensor::{Group, TIME};
 use crate::{
     ffi::{cuda, link},
-    model::Error,
+    model::{Error, fused::repeat_heads},
 };
 
 /// The dimension of the tokens in `[batch, heads, time, head_dim]`.
@@ -222,10 +222,9 @@ fn attention_backward(
 
 /// Keys and values of some tokens, one for each head of the queries.
 fn heads(pair: &Tensor, (start, length): (i64, i64), query: &Tensor) -> Result<[Tensor; 2], Error> {
-    let each = query.size()[1] / pair.size()[2];
     let head = |index| -> Result<Tensor, Error> {
         let seen = pair.f_get(index)?.f_narrow(TOKENS, start, length)?;
-        Ok(if each == 1 { seen } else { seen.f_repeat_interleave_self_int(each, 1, None)? })
+        repeat_heads(&seen, query.size()[1])
     };
     Ok([head(0)?, head(1)?])
 }
