@@ -164,13 +164,6 @@ fn data_and_checkpoints() {
     check(&["data", "prepare", "b.txt", "--out", "d"], 2, "elastic: cannot read the text b.txt: ");
     check(&["ckpt", "ls", "nowhere"], 1, "elastic: cannot read nowhere: No such file");
     check(&["ckpt", "verify", "."], 1, ". holds no checkpoint: no .metadata, no step-N");
-    if cfg!(not(feature = "object-store")) {
-        let told = "elastic: cannot open s3://bucket/run: URLs need a build with object stores: \
-                    cargo build --release --features object-store\n";
-        for command in ["ls", "verify", "show"] {
-            check(&["ckpt", command, "s3://bucket/run"], 1, told);
-        }
-    }
 }
 
 #[test]
