@@ -13,14 +13,6 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
 
     let Config { training, lr_scheduler, elastic, checkpoint, .. } = config;
     rule(
-        !checkpoint.folder.contains("://"),
-        format!(
-            "checkpoint.folder = {:?} is a URL: it must be a path on a file system that all \
-             nodes share; copy checkpoints to an object store from there",
-            checkpoint.folder
-        ),
-    );
-    rule(
         elastic.min_nodes <= elastic.max_nodes,
         format!(
             "elastic.min_nodes = {} is more than elastic.max_nodes = {}",

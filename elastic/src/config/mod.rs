@@ -91,10 +91,14 @@ impl Config {
         self.lr_scheduler.total_steps.unwrap_or(self.training.steps)
     }
 
-    /// The checkpoint folder: within the dump folder unless it is absolute.
+    /// The checkpoint folder: within the dump folder unless it is absolute or a URL.
     #[must_use]
     pub fn checkpoint_folder(&self) -> PathBuf {
-        Path::new(&self.job.dump_folder).join(&self.checkpoint.folder)
+        let folder = Path::new(&self.checkpoint.folder);
+        if dcp::storage::is_url(folder) {
+            return folder.to_owned();
+        }
+        Path::new(&self.job.dump_folder).join(folder)
     }
 }
 

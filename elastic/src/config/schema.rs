@@ -287,8 +287,8 @@ schema! {
     checkpoint: Checkpoint {
         /// Save checkpoints and resume from them.
         enable: bool = true, Anything, Job;
-        /// Checkpoint folder that all nodes share, absolute or relative to job.dump_folder. URLs
-        /// are not supported.
+        /// Checkpoint folder that all nodes share, absolute or relative to job.dump_folder, or an
+        /// s3://, gs:// or az:// URL.
         folder: String = "checkpoint".into(), NonEmpty, Node;
         /// Steps between checkpoints.
         interval: u64 = 500, Integers(1, MAX), Job;

@@ -198,12 +198,6 @@ fn keys_have_to_fit_together() {
          nearest is 96 or 104",
     );
     refuse(
-        "[checkpoint]\nfolder = \"s3://bucket/run\"",
-        &[],
-        "checkpoint.folder = \"s3://bucket/run\" is a URL: it must be a path on a file system \
-         that all nodes share; copy checkpoints to an object store from there",
-    );
-    refuse(
         "[lr_scheduler]\ntotal_steps = 5",
         &[],
         "lr_scheduler.total_steps = 5 ends before training.steps = 10000: raise it, or leave it \
