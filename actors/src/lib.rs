@@ -5,6 +5,7 @@
 //! the agents. Decisions are `job::planner`'s; what is here performs them.
 
 pub mod agent;
+pub mod breakpoint;
 pub mod clock;
 pub mod control_group;
 mod lifeline;

@@ -81,6 +81,7 @@ impl DeviceThread {
     }
 
     fn build(self, factory: impl Factory) -> Result<Device, String> {
+        crate::breakpoint::pass(job::activity::Phase::Starting);
         let checkpoints =
             dcp::Folder::open(&self.start.checkpoint_folder).map_err(|error| error.to_string())?;
         let (mut trainer, settings) = factory.build(&self.start)?;
@@ -100,6 +101,7 @@ impl DeviceThread {
 impl Device {
     fn serve(&mut self) {
         while let Ok(operation) = self.thread.operations.recv() {
+            crate::breakpoint::pass(operation.phase());
             let result = self.run(operation).map_err(|error| self.failure(error));
             let driver = &self.thread.driver;
             driver.monitor.end_step();

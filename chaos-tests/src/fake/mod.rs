@@ -14,6 +14,7 @@
 
 mod arithmetic;
 mod checkpoint;
+mod loader;
 mod traps;
 
 use std::{
@@ -40,6 +41,7 @@ use transport::collective::{Communicator, View, ViewMut};
 
 pub use arithmetic::State;
 use arithmetic::{Hash, Sum, hash};
+pub use loader::BUG;
 pub use traps::{HANG, PANIC, Point, TRAPS};
 
 /// Environment variable with a file that holds the time of a micro-batch in
@@ -77,6 +79,7 @@ impl Factory for FakeFactory {
         };
         let trainer = FakeTrainer {
             seed: config.training.seed,
+            loader: loader::Loader::new(start)?,
             pace: std::env::var_os(PACE).map(PathBuf::from),
             loading: duration(LOAD_MICROS)?,
             save: duration(SAVE_MICROS)?,
@@ -102,6 +105,7 @@ fn digests(dataset: &str) -> Digests {
 #[derive(Debug)]
 struct FakeTrainer {
     seed: u64,
+    loader: loader::Loader,
     pace: Option<PathBuf>,
     loading: Duration,
     save: Duration,
@@ -183,7 +187,14 @@ impl Trainer for FakeTrainer {
         Ok(())
     }
 
-    fn enter(&mut self, _: Token, rank: u32, _: u32, shares: &Shares) -> Result<(), TrainerError> {
+    fn enter(
+        &mut self,
+        token: Token,
+        rank: u32,
+        _: u32,
+        shares: &Shares,
+    ) -> Result<(), TrainerError> {
+        self.loader.enter(token, rank);
         self.prepared = None;
         self.place = Some((rank, shares.clone()));
         Ok(())
@@ -206,7 +217,7 @@ impl Trainer for FakeTrainer {
             if abort() {
                 return Err(TrainerError::Aborted);
             }
-            leaves.push(state.gradient(self.seed, micro_batch));
+            leaves.push(state.gradient(self.seed, self.loader.read(state.step, micro_batch)));
         }
         let pieces: Vec<Vec<f32>> = shares
             .pieces(rank as usize)

@@ -149,7 +149,9 @@ pub struct World {
     pub(crate) phases: BTreeMap<activity::Phase, Micros>,
     pub(crate) divergence: Option<job::divergence::Divergence>,
     pub(crate) saves_in_background: bool,
-    queue: Queue<Event>,
+    /// Phases that take exactly this long on every rank.
+    pub(crate) exact: BTreeMap<activity::Phase, Micros>,
+    pub(crate) queue: Queue<Event>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) workers: Vec<Worker>,
     pub(crate) by_id: BTreeMap<(Era, WorkerRef), usize>,
@@ -183,6 +185,7 @@ impl World {
             phases: BTreeMap::new(),
             divergence: None,
             saves_in_background: !seed.is_multiple_of(3),
+            exact: BTreeMap::new(),
             queue: Queue::new(),
             nodes: Vec::new(),
             workers: Vec::new(),

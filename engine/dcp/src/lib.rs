@@ -47,6 +47,7 @@ pub mod convert;
 pub mod digest;
 pub mod dtype;
 pub mod error;
+pub mod fault;
 pub mod folder;
 #[doc(hidden)]
 pub mod fuzzing;

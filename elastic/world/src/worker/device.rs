@@ -51,6 +51,9 @@ impl Device {
 impl World {
     /// Draws the length of a phase on one rank.
     pub(crate) fn length(&mut self, phase: Phase) -> Micros {
+        if let Some(length) = self.exact.get(&phase) {
+            return *length;
+        }
         let (shortest, longest) = match (self.phases.get(&phase), phase) {
             (Some(longest), _) => (longest / 8, *longest),
             (_, Phase::Starting) => (50_000, 400_000),

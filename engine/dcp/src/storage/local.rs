@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::beneath::{check_key, open_beneath};
 use super::{Object, Storage, Upload};
+use crate::fault;
 use crate::index::METADATA;
 
 /// The files below a directory, which need not exist yet.
@@ -161,6 +162,7 @@ fn create_new(path: &Path) -> io::Result<File> {
 /// Writes a new file and waits until its bytes are on the disk.
 fn write_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = create_new(path)?;
+    fault::before_write()?;
     file.write_all(bytes)?;
     file.sync_all()
 }
@@ -176,7 +178,7 @@ impl Object for Opened {
     }
 
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        super::retry_read(|| self.file.read_exact_at(into, at))
+        super::retry_read(|| fault::before_read().and_then(|()| self.file.read_exact_at(into, at)))
             .map(|()| super::count_transfer(into.len()))
     }
 }
@@ -194,6 +196,7 @@ struct Written {
 
 impl Upload for Written {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        fault::before_write()?;
         self.file.write_all(bytes)?;
         super::count_transfer(bytes.len());
         self.at += bytes.len() as u64;

@@ -1,0 +1,34 @@
+//! Holds a worker at the start of a phase, so that `elastic chaos` can inject a fault exactly there.
+
+use std::{
+    fs::OpenOptions,
+    io::Write,
+    path::PathBuf,
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
+
+use job::activity::Phase;
+
+/// Environment variable with a folder of breakpoints. A worker that finds the file [`name`] of a
+/// phase there appends to it, and waits until it is removed.
+pub const VARIABLE: &str = "ELASTIC_FAULT_BREAKPOINTS";
+
+const MAX_WAIT: Duration = Duration::from_secs(10);
+
+/// The file name of a phase's breakpoint.
+#[must_use]
+pub fn name(phase: Phase) -> String {
+    format!("{phase:?}").to_lowercase()
+}
+
+pub(crate) fn pass(phase: Phase) {
+    static FOLDER: LazyLock<Option<PathBuf>> =
+        LazyLock::new(|| std::env::var_os(VARIABLE).map(PathBuf::from));
+    let Some(path) = FOLDER.as_ref().map(|folder| folder.join(name(phase))) else { return };
+    let _ = OpenOptions::new().append(true).open(&path).and_then(|mut file| file.write_all(b"\n"));
+    let began = Instant::now();
+    while path.metadata().is_ok_and(|file| file.len() > 0) && began.elapsed() < MAX_WAIT {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
