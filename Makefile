@@ -28,8 +28,6 @@ texts := $(or $(TEXT),$(deps)/shakespeare/*.txt)
 # The crate of `make check`, and parts of the names of the tests to run.
 P ?=
 T ?=
-# The S3 server that `make test-object-store` starts.
-S3_VENV ?= .venv-s3
 # Seeds of `make worlds`.
 WORLDS ?= 0..10000
 # Seconds of `make fuzz` for each target.
@@ -48,7 +46,7 @@ help:
 	@echo "make check P=crate [T=name]   run the tests of one crate, or those that match a name"
 	@echo "make test-all   make test with the long campaigns"
 	@echo "make test-gpu   run the GPU checks on real GPUs"
-	@echo "make test-object-store   run the tests of checkpoints in S3 against a server on this machine"
+	@echo "make test-object-store   run the tests of buckets against moto and MinIO on this machine"
 	@echo "make worlds  live through simulated jobs with the seeds $(WORLDS), for nights"
 	@echo "make broken-rules   break rules in a copy, and see that simulated jobs notice"
 	@echo "make fuzz    search for bytes that break the checkpoint reader, $(FUZZ_SECONDS) s for each target"
@@ -74,7 +72,7 @@ train: data
 		--training.dataset_path=$(DATA) $(RUN)
 
 # Test binaries of crates that only depend on the engine have no run path of their own.
-test test-all check: export LD_LIBRARY_PATH := $(LIBTORCH)/lib$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH))
+test test-all test-object-store check: export LD_LIBRARY_PATH := $(LIBTORCH)/lib$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH))
 
 test: setup
 	@scripts/test.sh $(T)
@@ -95,9 +93,7 @@ venv:
 	@scripts/venv.sh
 
 test-object-store: setup
-	@S3_VENV=$(S3_VENV) scripts/s3.sh
-	ELASTIC_TEST_S3=$(abspath $(S3_VENV))/bin/moto_server \
-		cargo test -p dcp -p elastic --features object-store --test object_store
+	@scripts/test.sh --minio s3 bucket
 
 worlds: setup
 	ELASTIC_WORLDS=$(WORLDS) cargo test -p workspace-features -p chaos-tests --test worlds -- \

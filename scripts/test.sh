@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
 # Builds and runs tests with nextest. Start it through make, which sets the environment.
 #
-#   test.sh [--all] [--package CRATE] [NAME...]
+#   test.sh [--all] [--minio] [--package CRATE] [NAME...]
 #
-#   --all      also run the ignored tests whose name starts with `campaign_`
+#   --all      also run the ignored tests whose name starts with `campaign_`; implies --minio
+#   --minio    run the tests of buckets again, against MinIO instead of moto
 #   --package  only this crate, without doc tests
 #   NAME       only tests whose name contains it, without doc tests
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-all='' package=''
+all='' minio='' package=''
 while [ $# -gt 0 ]; do
     case $1 in
-    --all) all=1 && shift ;;
+    --all) all=1 minio=1 && shift ;;
+    --minio) minio=1 && shift ;;
     --package) package=$2 && shift 2 ;;
     *) break ;;
     esac
@@ -109,6 +111,14 @@ extra=$(cargo nextest list "${targets[@]}" --cargo-quiet "${second[@]}" | grep -
 cargo nextest run "${targets[@]}" --filterset "$ordinary" "${names[@]}" || failed=1
 if [ "$extra" != 0 ]; then
     cargo nextest run "${targets[@]}" "${second[@]}" || failed=1
+fi
+if [ -n "$minio" ]; then
+    if program=$(scripts/tool.sh minio minio-server); then
+        ELASTIC_TEST_MINIO=$program cargo nextest run "${targets[@]}" --no-tests pass \
+            --filterset 'test(s3) | test(bucket)' "${names[@]}" || failed=1
+    else
+        skipped+=("MinIO: needs minio or micromamba on PATH")
+    fi
 fi
 if [ -z "$package" ] && [ ${#names[@]} = 0 ]; then
     cargo test --workspace --doc || failed=1

@@ -9,6 +9,8 @@ cd "$(dirname "$0")/.."
 venv=${VENV:-.venv}
 wanted="torch==2.11.0 numpy safetensors==0.8.0 transformers==5.27.1 accelerate==1.16.0"
 wanted+=" huggingface_hub ruff==0.17.8 mypy==2.5.0"
+# The S3 server.
+wanted+=" moto[s3]==5.2.7 flask flask-cors"
 
 complete() {
     # shellcheck disable=SC2086 # several requirements
@@ -17,6 +19,7 @@ from importlib.metadata import version
 import sys
 for wanted in sys.argv[1:]:
     name, _, number = wanted.partition("==")
+    name = name.partition("[")[0]
     if version(name) != (number or version(name)):
         sys.exit(1)
 PYTHON

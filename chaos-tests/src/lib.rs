@@ -8,6 +8,7 @@
 //! [`hostile`] knocks at nodes' doors, and a [`clock`] jumps. The tests themselves are in
 //! `tests/suite`; `oracles/` holds what an outsider recomputes in Python.
 
+pub mod bucket;
 pub mod clock;
 pub mod fake;
 pub mod harness;

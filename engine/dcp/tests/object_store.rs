@@ -1,33 +1,28 @@
-//! Checkpoints in S3, as a real server speaks it: moto on the loopback, started
-//! by the test. `ELASTIC_TEST_S3` names its program, as `make test-object-store`
-//! arranges.
+//! Checkpoints in S3, against a server on loopback.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use dcp::folder::{Commit, Record, stage_name};
+use dcp::{Checkpoint, Dtype, Folder, Region, ShardWriter, write_index};
 
-use dcp::{Checkpoint, Dir, Dtype, Region};
-
-#[path = "suite/s3.rs"]
-mod s3;
+#[path = "../../../chaos-tests/src/bucket.rs"]
+#[allow(dead_code, unreachable_pub, clippy::expect_used, reason = "shared with the other tests")]
+mod bucket;
 #[path = "suite/storage.rs"]
 #[allow(dead_code, reason = "shared with the other tests")]
 mod storage;
 #[path = "suite/support.rs"]
 #[allow(dead_code, reason = "shared with the other tests")]
 mod support;
-use s3::{Server, open};
+use bucket::{Bucket, Fault};
 use support::Tensor;
 
 #[test]
 fn s3_keeps_the_promises_of_a_storage() {
-    let server = Server::start();
-    storage::check(&*open(server.port, "run"));
+    let server = Bucket::start();
+    storage::check(&**server.dir("run").storage());
     // Several parts, in flight together.
-    let storage = open(server.port, "large");
+    let storage = server.dir("large");
     let bytes: Vec<u8> = (0..50_000_000u32).map(|n| (n % 253) as u8).collect();
     let mut upload = storage.create("x").unwrap();
     upload.write(&bytes).unwrap();
@@ -47,64 +42,68 @@ fn s3_keeps_the_promises_of_a_storage() {
     assert!(!storage.exists("y").unwrap());
 }
 
-/// A port where the server turns every third request away, as S3 does when it is
-/// busy; the count is of those.
-fn busy(server: u16) -> (u16, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (port, refused) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
-    let counter = Arc::clone(&refused);
-    std::thread::spawn(move || {
-        for (n, client) in listener.incoming().enumerate() {
-            let refuse = n % 3 == 1;
-            counter.fetch_add(refuse.into(), Ordering::Relaxed);
-            // Whoever gave up sees an end.
-            std::thread::spawn(move || pass(client?, server, refuse));
-        }
-    });
-    (port, refused)
-}
+#[test]
+fn lg_1_refused_requests_and_lost_responses_change_no_result_in_s3() {
+    let server = Bucket::start();
+    for (prefix, fault) in [("busy", Fault::Throttle(3)), ("lossy", Fault::LoseResponse(3))] {
+        let before = server.injected();
+        server.inject(fault);
+        storage::check(&**server.faulty_dir(prefix).storage());
+        assert!(server.injected() > before + 10, "{fault:?}");
+    }
+    let dir = server.faulty_dir("claims");
+    let lose = |nth| server.inject(Fault::LoseResponse(server.requests().len() + nth));
+    lose(1);
+    assert!(dir.claim("a", b"same").unwrap(), "its own write counts as somebody else's");
+    lose(1);
+    assert!(!dir.claim("a", b"same").unwrap(), "equal contents count as its own write");
+    server.inject(Fault::Once(409));
+    assert!(dir.claim("b", b"mine").unwrap(), "a conflict counts as an existing object");
+    assert_eq!(dir.read("b", 4).unwrap(), b"mine");
 
-/// One request, and its answer.
-fn pass(mut client: TcpStream, server: u16, refuse: bool) -> std::io::Result<()> {
-    let mut from = BufReader::new(client.try_clone()?);
-    let (mut head, mut length) = (String::new(), 0);
-    while !head.ends_with("\r\n\r\n") {
-        let start = head.len();
-        if from.read_line(&mut head)? == 0 {
-            return Ok(());
-        }
-        let line = head[start..].to_ascii_lowercase();
-        if let Some(value) = line.strip_prefix("content-length:") {
-            length = value.trim().parse().map_err(std::io::Error::other)?;
-        }
-    }
-    let mut body = vec![0; length];
-    from.read_exact(&mut body)?;
-    if refuse {
-        let told = b"HTTP/1.1 503 Slow Down\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
-        return client.write_all(told);
-    }
-    let mut server = TcpStream::connect(("127.0.0.1", server))?;
-    write!(server, "{}\r\nConnection: close\r\n\r\n", head.trim_end())?;
-    server.write_all(&body)?;
-    std::io::copy(&mut server, &mut client).map(drop)
+    // The probe, the start, two parts and the completion.
+    lose(5);
+    let (mut upload, before) = (dir.create("parts").unwrap(), server.injected());
+    upload.write(&vec![7; 17 << 20]).unwrap();
+    upload.finish().unwrap();
+    assert_eq!((dir.open("parts").unwrap().len(), server.injected()), (17 << 20, before + 1));
+
+    server.inject(Fault::Once(403));
+    assert!(!dir.read("b", 4).unwrap_err().is_damage());
 }
 
 #[test]
-fn a_busy_store_is_asked_again() {
-    let server = Server::start();
-    let (port, refused) = busy(server.port);
-    storage::check(&*open(port, "busy"));
-    let refused = refused.load(Ordering::Relaxed);
-    assert!(refused > 10, "{refused} requests were turned away");
+fn lg_2_only_its_record_publishes_a_checkpoint_in_a_bucket() {
+    let server = Bucket::start();
+    let folder = Folder::found(server.dir("run")).unwrap();
+    let save = |generation, step| {
+        let stage = stage_name(0, generation, step);
+        let dir = folder.stage_dir(&stage);
+        let mut writer = ShardWriter::create_in(&dir, 0, 0).unwrap();
+        writer.tensor("w", &["w".into()], Dtype::U8, &[1], &Region::whole(&[1]), &[3]).unwrap();
+        let shard = writer.finish().unwrap();
+        let files = vec![shard.file.clone(), write_index(&dir, &[shard]).unwrap()];
+        Commit { step, stage, era: 0, generation, files, micro_batches: None }
+    };
+    let (_abandoned, diverged, good, damaged) = (save(1, 1), save(1, 2), save(1, 3), save(1, 9));
+    assert!(!folder.holds(&diverged).unwrap());
+    folder.append(0, &Record::Commit(diverged.clone())).unwrap();
+    assert!(folder.holds(&diverged).unwrap());
+    folder.set_aside(&diverged, "diverged").unwrap();
+    folder.adopt(&good).unwrap();
+    folder.adopt(&damaged).unwrap();
+    folder.dir_of(&damaged).remove("__0_0.distcp").unwrap();
+    assert_eq!(folder.newest().unwrap().checkpoint.unwrap().0, 3);
+    let _in_progress = save(2, 6);
+    assert_eq!(folder.recover().unwrap().orphans, [".stage-0-1-1"]);
 }
 
 #[test]
 fn a_checkpoint_in_s3() {
-    let server = Server::start();
+    let server = Bucket::start();
     let scratch = tempfile::tempdir().unwrap();
     support::save(scratch.path(), 7);
-    let dir = Dir::new(open(server.port, "run"), ".stage-0-1-7");
+    let dir = server.dir("run").join(".stage-0-1-7");
     for entry in std::fs::read_dir(scratch.path()).unwrap() {
         let entry = entry.unwrap();
         let mut upload = dir.create(entry.file_name().to_str().unwrap()).unwrap();

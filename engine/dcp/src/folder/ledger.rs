@@ -3,7 +3,8 @@
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::digest::Digest;
-use crate::storage::Dir;
+use crate::storage::{Dir, is_url};
+use crate::threads::in_parallel;
 
 use super::{Error, Record};
 
@@ -12,17 +13,29 @@ const RECORD_LIMIT: u64 = 64 << 20;
 
 /// All records of a ledger in order, with their numbers.
 pub(crate) fn read(ledger: &Dir) -> Result<Vec<(u64, Record)>, Error> {
+    let numbers = numbers(ledger)?;
+    if let Some((missing, _)) = (0..).zip(&numbers).find(|(expected, seq)| expected != *seq) {
+        return Err(Error::Hole { path: ledger.path_of(&name_of(missing)) });
+    }
+    // A long job has thousands of records, and a bucket takes a round trip for each.
+    let threads = if is_url(&ledger.path()) { ledger.storage().parallelism() } else { 1 };
+    let mut records: Vec<_> = numbers.iter().map(|_| None).collect();
+    in_parallel(threads, (0..).zip(&mut records).collect(), |(seq, record)| {
+        match read_one(ledger, seq) {
+            Err(Error::Checkpoint(unread)) => return Err(unread),
+            read => *record = Some(read.map(|read| (seq, read))),
+        }
+        Ok(())
+    })?;
+    records.into_iter().flatten().collect()
+}
+
+/// The numbers of the records, in order.
+pub(crate) fn numbers(ledger: &Dir) -> Result<Vec<u64>, crate::Error> {
     let mut numbers: Vec<u64> = ledger.list()?.iter().filter_map(|name| number(name)).collect();
     numbers.sort_unstable();
     numbers.dedup();
-    let mut records = Vec::with_capacity(numbers.len());
-    for (expected, seq) in (0..).zip(numbers) {
-        if seq != expected {
-            return Err(Error::Hole { path: ledger.path_of(&name_of(expected)) });
-        }
-        records.push((seq, read_one(ledger, seq)?));
-    }
-    Ok(records)
+    Ok(numbers)
 }
 
 /// The records from `first` on, up to the first number that is not there.
@@ -47,7 +60,7 @@ pub(crate) fn read_one<T: DeserializeOwned>(ledger: &Dir, seq: u64) -> Result<T,
 /// Creates record `seq`, durably, unless it exists.
 pub(crate) fn append(ledger: &Dir, seq: u64, record: &impl Serialize) -> Result<(), Error> {
     if let Some(before) = seq.checked_sub(1).map(name_of)
-        && !ledger.exists(&before)?
+        && !ledger.file_exists(&before)?
     {
         return Err(Error::Hole { path: ledger.path_of(&before) });
     }
@@ -63,7 +76,7 @@ pub(crate) fn append(ledger: &Dir, seq: u64, record: &impl Serialize) -> Result<
 
 /// Whether record `seq` exists.
 pub(crate) fn holds(ledger: &Dir, seq: u64) -> Result<bool, Error> {
-    Ok(ledger.exists(&name_of(seq))?)
+    Ok(ledger.file_exists(&name_of(seq))?)
 }
 
 /// The digest of a record's file.

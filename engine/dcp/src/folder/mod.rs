@@ -55,7 +55,7 @@ use uuid::Uuid;
 
 use crate::checkpoint::Checkpoint;
 use crate::digest::Digest;
-use crate::storage::Dir;
+use crate::storage::{Dir, is_url};
 use crate::threads::in_parallel;
 
 pub use error::Error;
@@ -111,14 +111,21 @@ impl Folder {
         let probe = format!(".draft-{}", Uuid::new_v4());
         let probed = folder.ledger.make().and_then(|()| {
             folder.ledger.claim(&probe, b"probe")?;
-            folder.ledger.remove(&probe)
+            let overwrites = folder.is_bucket() && folder.ledger.claim(&probe, b"probe")?;
+            folder.ledger.remove(&probe).map(|()| overwrites)
         });
-        probed.map_err(|error| match error {
+        let overwrites = probed.map_err(|error| match error {
+            crate::Error::Io { source, .. } if folder.is_bucket() => folder.unusable(source).into(),
             crate::Error::Io { source, .. } if source.kind() != io::ErrorKind::Unsupported => {
                 Error::NotWritable { path: folder.path.clone(), source }
             }
             other => other.into(),
         })?;
+        if overwrites {
+            let why = "this store ignores conditional writes (If-None-Match), which the ledger \
+                       needs to commit atomically: upgrade it or use another one";
+            return Err(folder.unusable(io::Error::new(io::ErrorKind::Unsupported, why)).into());
+        }
         // The ledger's name, and the folder's own.
         folder.root.sync()?;
         match folder.root.parent().map_or(Ok(()), |above| above.sync()) {
@@ -143,6 +150,18 @@ impl Folder {
         &self.path
     }
 
+    /// The folder itself, for files that are not checkpoints.
+    #[must_use]
+    pub fn dir(&self) -> &Dir {
+        &self.root
+    }
+
+    /// Whether it is in an object store.
+    #[must_use]
+    pub fn is_bucket(&self) -> bool {
+        is_url(&self.path)
+    }
+
     /// The directory of a stage of this name ([`stage_name`]).
     #[must_use]
     pub fn stage(&self, name: &str) -> PathBuf {
@@ -155,7 +174,7 @@ impl Folder {
         self.root.join(&stage_key(name))
     }
 
-    /// The directory of a published checkpoint, where names can change.
+    /// The directory of a published checkpoint. In a bucket, [`Dir::at`] resolves it.
     #[must_use]
     pub fn step(&self, step: u64) -> PathBuf {
         self.root.path_of(&step_key(step))
@@ -172,7 +191,32 @@ impl Folder {
     /// # Errors
     /// When the folder cannot be read.
     pub fn holds(&self, commit: &Commit) -> Result<bool, Error> {
-        Ok(self.root.exists(&self.key_of(commit))?)
+        // Where names stay, only the record publishes it.
+        let is_record = |(_, record): &(u64, Record)| match record {
+            Record::Commit(known) => known.stage == commit.stage,
+            _ => false,
+        };
+        let is_published = self.root.storage().renames() || self.history()?.iter().any(is_record);
+        Ok(is_published && self.root.exists(&self.key_of(commit))?)
+    }
+
+    /// The committed checkpoint of a step. Every rank asks, so the ledger is read from its end.
+    pub(crate) fn locate(&self, step: u64) -> Result<Option<Dir>, crate::Error> {
+        for seq in ledger::numbers(&self.ledger)?.into_iter().rev() {
+            match ledger::read_one(&self.ledger, seq) {
+                Ok(Record::Commit(commit)) if commit.step == step => {
+                    return Ok(Some(self.dir_of(&commit)));
+                }
+                Ok(Record::Retire { step: retired }) if retired == step => break,
+                Ok(_) => {}
+                Err(error) => return Err(self.unusable(io::Error::other(error))),
+            }
+        }
+        Ok(None)
+    }
+
+    fn unusable(&self, source: io::Error) -> crate::Error {
+        crate::Error::Io { action: "use", path: self.path.clone(), source }
     }
 
     /// Forgets what was verified: what was sound once may be damaged by now.
@@ -256,12 +300,17 @@ impl Folder {
         self.publish(commit)
     }
 
-    /// Retires a checkpoint, but keeps its files in the directory `name`.
+    /// Retires a checkpoint, but keeps its files in the directory `name`. In a bucket they stay
+    /// where they are, for as long as the marker `kept-<stage>` exists.
     ///
     /// # Errors
-    /// When the storage cannot rename, or the ledger cannot be written.
+    /// When the folder or the ledger cannot be written.
     pub fn set_aside(&self, commit: &Commit, name: &str) -> Result<(), Error> {
-        self.rename(&step_key(commit.step), name, "move")?;
+        if self.root.storage().renames() {
+            self.rename(&step_key(commit.step), name, "move")?;
+        } else {
+            self.root.claim(&format!("kept-{}", commit.stage), name.as_bytes())?;
+        }
         self.verified().remove(&commit.step);
         self.append(next_seq(&self.history()?), &Record::Retire { step: commit.step })
     }

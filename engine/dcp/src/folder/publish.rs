@@ -79,8 +79,12 @@ impl Folder {
             }
         }
         let names = self.root.list()?;
+        let marked = |stage: &str| {
+            ["quarantine", "kept"].iter().any(|mark| names.contains(&format!("{mark}-{stage}")))
+        };
         // Where names stay, the record alone publishes.
-        let published = |commit: &Commit| names.contains(&self.key_of(commit));
+        let published =
+            |commit: &Commit| names.contains(&self.key_of(commit)) && !marked(&commit.stage);
         let newest = live
             .values()
             .rev()
@@ -88,7 +92,8 @@ impl Folder {
             .map(|commit| commit.step);
         let staged = |name: &str| live.values().any(|commit| stage_key(&commit.stage) == *name);
         for name in &names {
-            let stage = name.strip_prefix(".stage-").and_then(stage_step);
+            let stage = name.strip_prefix(".stage-").filter(|stage| !marked(stage));
+            let stage = stage.and_then(stage_step);
             if stage.is_some_and(|step| Some(step) <= newest) && (renames || !staged(name)) {
                 self.root.remove(name)?;
                 done.orphans.push(name.clone());

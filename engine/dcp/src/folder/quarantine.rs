@@ -23,7 +23,7 @@ impl Folder {
 
     /// Whether a checkpoint is known to be bad where it lies.
     pub(super) fn is_marked(&self, commit: &Commit) -> Result<bool, Error> {
-        Ok(!self.root.storage().renames() && self.root.exists(&mark(commit))?)
+        Ok(!self.root.storage().renames() && self.root.file_exists(&mark(commit))?)
     }
 
     pub(super) fn was_quarantined(&self, step: u64) -> Result<bool, Error> {

@@ -1,8 +1,8 @@
 //! Where checkpoints lie: a directory, or a prefix of an object store.
 //!
 //! [`Storage`] is what the reader, the writer and the checkpoint folder need of
-//! it, no more; [`Local`] has it from the operating system, and `Remote`
-//! (feature `object-store`) from S3, GCS or Azure. A [`Dir`] is a folder in a storage,
+//! it, no more; [`Local`] has it from the operating system, and [`Remote`]
+//! from S3, GCS or Azure. A [`Dir`] is a folder in a storage,
 //! and adds to every error what was tried on which file.
 //!
 //! Durability is explicit, so that a storage that drops what was not synced
@@ -28,7 +28,6 @@
 
 mod beneath;
 mod local;
-#[cfg(feature = "object-store")]
 mod remote;
 
 use std::fmt;
@@ -40,13 +39,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::error::Error;
 
 pub use local::Local;
-#[cfg(feature = "object-store")]
-pub use remote::Remote;
+pub use remote::{Remote, outlast_outages};
 
 static TRANSFERRED: AtomicU64 = AtomicU64::new(0);
 
 /// Bytes that this process has read from and written to folders and buckets. A watchdog can tell
-/// a slow load or save from a hung one by it.
+/// a slow load or save from a hung one by it. A retried request counts as one byte.
 #[must_use]
 pub fn bytes_transferred() -> u64 {
     TRANSFERRED.load(Ordering::Relaxed)
@@ -97,6 +95,15 @@ pub trait Storage: fmt::Debug + Send + Sync {
     /// `NotFound`; `InvalidData` when the key leads out of the root by a link.
     fn open(&self, key: &str) -> io::Result<Box<dyn Object>>;
 
+    /// Reads a small file of at most `limit` bytes with one request, where that is cheaper than
+    /// opening it. `None` asks the caller to open it.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    fn read_small(&self, _key: &str, _limit: u64) -> io::Result<Option<Vec<u8>>> {
+        Ok(None)
+    }
+
     /// Requests that are worth making at the same time.
     fn parallelism(&self) -> usize {
         std::thread::available_parallelism().map_or(1, std::num::NonZero::get).min(16)
@@ -114,6 +121,14 @@ pub trait Storage: fmt::Debug + Send + Sync {
     /// # Errors
     /// When the storage refuses.
     fn exists(&self, key: &str) -> io::Result<bool>;
+
+    /// [`exists`](Self::exists) for a key that is never a folder, which saves a bucket a listing.
+    ///
+    /// # Errors
+    /// When the storage refuses.
+    fn file_exists(&self, key: &str) -> io::Result<bool> {
+        self.exists(key)
+    }
 
     /// Creates a folder and those above it; fine when it exists.
     ///
@@ -211,24 +226,25 @@ pub struct Dir {
 }
 
 impl Dir {
-    /// The folder of a path, or of a URL such as `s3://bucket/prefix` when the
-    /// crate has the feature `object-store`. It need not exist.
+    /// The folder of a path, or of a URL such as `s3://bucket/prefix`. It need not exist.
+    ///
+    /// In a bucket, `FOLDER/step-N` stands for the checkpoint that the folder's ledger has
+    /// committed for that step, unless there are objects under that very name.
     ///
     /// # Errors
     /// For a URL that is not one of a known store, or whose store is not
     /// configured in the environment.
     pub fn at(path: &Path) -> Result<Self, Error> {
-        match url_in(path) {
-            None => Ok(Self::new(Arc::new(Local::new(path)), "")),
-            Some(url) => {
-                let storage = of_url(url).map_err(|source| Error::Io {
-                    action: "open",
-                    path: path.to_owned(),
-                    source,
-                })?;
-                Ok(Self::new(storage, ""))
-            }
+        let Some(url) = url_in(path) else { return Ok(Self::new(Arc::new(Local::new(path)), "")) };
+        let dir = of_url(url)?;
+        if let Some((folder, step)) = url.trim_end_matches('/').rsplit_once("/step-")
+            && let Ok(step) = step.parse()
+            && is_url(Path::new(folder))
+            && dir.list()?.is_empty()
+        {
+            return Ok(crate::Folder::look(of_url(folder)?).locate(step)?.unwrap_or(dir));
         }
+        Ok(dir)
     }
 
     /// The folder that a path or URL lies in, and its name there; `None` when it
@@ -310,6 +326,10 @@ impl Dir {
     /// # Errors
     /// [`Error::TooLarge`] for a larger file.
     pub fn read(&self, name: &str, limit: u64) -> Result<Vec<u8>, Error> {
+        let small = self.storage.read_small(&self.key_of(name), limit);
+        if let Some(bytes) = self.told("open", name, small)? {
+            return Ok(bytes);
+        }
         let object = self.open(name)?;
         let bytes = object.len();
         if bytes > limit {
@@ -334,6 +354,11 @@ impl Dir {
     /// [`Error::Io`]
     pub fn exists(&self, name: &str) -> Result<bool, Error> {
         self.told("find", name, self.storage.exists(&self.key_of(name)))
+    }
+
+    /// See [`Storage::file_exists`].
+    pub(crate) fn file_exists(&self, name: &str) -> Result<bool, Error> {
+        self.told("find", name, self.storage.file_exists(&self.key_of(name)))
     }
 
     /// See [`Storage::make_folder`].
@@ -420,15 +445,10 @@ pub fn is_url(path: &Path) -> bool {
     url_in(path).is_some()
 }
 
-#[cfg(feature = "object-store")]
-fn of_url(url: &str) -> io::Result<Arc<dyn Storage>> {
-    Ok(Arc::new(Remote::open(url, std::env::vars())?))
-}
-
-#[cfg(not(feature = "object-store"))]
-fn of_url(_: &str) -> io::Result<Arc<dyn Storage>> {
-    let why = "URLs need a build with object stores: cargo build --release --features object-store";
-    Err(io::Error::new(io::ErrorKind::Unsupported, why))
+fn of_url(url: &str) -> Result<Dir, Error> {
+    let storage = Remote::from_environment(url);
+    let failed = |source| Error::Io { action: "open", path: url.into(), source };
+    Ok(Dir::new(Arc::new(storage.map_err(failed)?), ""))
 }
 
 #[cfg(test)]

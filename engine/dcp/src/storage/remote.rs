@@ -1,39 +1,40 @@
 //! S3, GCS and Azure, through the crate `object_store`.
-//!
-//! The crate's futures run on two threads of their own, so that callers need no
-//! runtime and may themselves run in one. Requests are tried ten times within
-//! three minutes, with pauses, and then fail; only what is safe to repeat is.
+
+mod client;
+mod environment;
+mod retry;
+mod upload;
 
 use std::fmt;
 use std::io;
-use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{
-    Error, GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutPayload, WriteMultipart,
+    Attribute, Attributes, Error, GetOptions, ObjectStoreExt, PutMode, PutOptions, PutPayload,
 };
-use tokio::runtime::{Builder, Runtime};
 
 use super::beneath::check_key;
 use super::{Object, Storage, Upload};
 use crate::index::METADATA;
+use client::{Location, Store};
+pub use retry::outlast_outages;
+use retry::{LONG, Pending, SHORT, limit_for, retry, transient};
 
-/// Bytes of a part of an upload: the 10,000 parts that stores allow make 160 GB.
-const PART: usize = 16 << 20;
-/// Parts on their way at once, besides the one that fills.
-const IN_FLIGHT: usize = 2;
 /// Requests at once, which hide the latency of each.
 const REQUESTS: usize = 16;
 /// What a store sends in the 20 ms that a request takes to begin.
 const REQUEST_COST: u64 = 1 << 20;
+/// A long read is split into ranges of this size, so that a retry repeats little.
+const RANGE: usize = 16 << 20;
+const RANGES_IN_FLIGHT: usize = 4;
 
 /// The objects below a prefix of a bucket.
 pub struct Remote {
-    store: Arc<dyn ObjectStore>,
+    store: Arc<dyn Store>,
     prefix: Path,
     url: String,
 }
@@ -41,8 +42,8 @@ pub struct Remote {
 impl Remote {
     /// Opens a URL, `s3://bucket/prefix`, `gs://…` or `az://…`. Options are
     /// those of the crate, such as `aws_endpoint` and `aws_access_key_id`, in
-    /// either case and also by the names that the vendors' own tools take from
-    /// the environment; unknown ones are ignored.
+    /// either case; unknown ones are ignored. [`Dir::at`](super::Dir::at) takes
+    /// them from the environment instead.
     ///
     /// # Errors
     /// For an unknown scheme, and when the store is not configured.
@@ -50,19 +51,28 @@ impl Remote {
         url: &str,
         options: impl IntoIterator<Item = (String, String)>,
     ) -> io::Result<Self> {
-        // The first provider stays; this is the one of the whole workspace.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let url = url.trim_end_matches('/').to_owned();
-        let parsed = url::Url::parse(&url)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let (store, prefix) = object_store::parse_url_opts(&parsed, options).map_err(told)?;
-        Ok(Self { store: store.into(), prefix, url })
+        Self::new(url, |location| location.client(options))
     }
 
-    fn object(&self, key: &str) -> io::Result<Path> {
+    pub(super) fn from_environment(url: &str) -> io::Result<Self> {
+        Self::new(url, Location::shared_client)
+    }
+
+    fn new(
+        url: &str,
+        client: impl FnOnce(&Location) -> io::Result<Arc<dyn Store>>,
+    ) -> io::Result<Self> {
+        let url = url.trim_end_matches('/').to_owned();
+        let location = Location::parse(&url)?;
+        Ok(Self { store: client(&location)?, prefix: location.prefix, url })
+    }
+
+    fn object(&self, key: &str) -> io::Result<Key> {
         check_key(key)?;
-        let names = key.split('/').filter(|name| !name.is_empty());
-        Ok(names.fold(self.prefix.clone(), |path, name| path.join(name)))
+        // Unlike `join`, this escapes nothing, so a listed name can be opened.
+        let path = Path::parse(format!("{}/{key}", self.prefix))
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        Ok(Key { store: Arc::clone(&self.store), path })
     }
 }
 
@@ -76,17 +86,32 @@ impl Storage for Remote {
     }
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Object>> {
-        let (store, path) = (Arc::clone(&self.store), self.object(key)?);
-        let (head, at) = (Arc::clone(&store), path.clone());
-        let found = wait(async move { head.head(&at).await })?;
-        Ok(Box::new(Opened { store, path, len: found.size, e_tag: found.e_tag }))
+        let key = self.object(key)?;
+        if key.path.as_ref().is_empty() {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "a bucket is not an object"));
+        }
+        let found = key.request(SHORT, |key| async move { key.store.head(&key.path).await })?;
+        Ok(Box::new(Opened { key, len: found.size, e_tag: found.e_tag }))
+    }
+
+    fn read_small(&self, key: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
+        let limit = limit.min(REQUEST_COST);
+        let bytes =
+            self.object(key)?.request(limit_for(limit as usize), move |key| async move {
+                let found = key.store.get(&key.path).await?;
+                if found.meta.size > limit { Ok(None) } else { found.bytes().await.map(Some) }
+            })?;
+        Ok(bytes.inspect(|bytes| super::count_transfer(bytes.len())).map(Vec::from))
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let (store, path) = (Arc::clone(&self.store), self.object(folder)?);
-        let found = wait(async move { store.list_with_delimiter(Some(&path)).await })?;
+        let list = |key: Key| async move { key.store.list_with_delimiter(Some(&key.path)).await };
+        let folder = self.object(folder)?;
+        let found = folder.request(LONG, list)?;
         let objects = found.objects.into_iter().map(|object| object.location);
         let paths = found.common_prefixes.into_iter().chain(objects);
+        // Web consoles create an empty object that stands for the folder itself.
+        let paths = paths.filter(|path| *path != folder.path);
         let mut names: Vec<String> =
             paths.filter_map(|path| path.filename().map(str::to_owned)).collect();
         names.sort_unstable();
@@ -94,14 +119,16 @@ impl Storage for Remote {
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {
-        let (store, path) = (Arc::clone(&self.store), self.object(key)?);
-        wait(async move {
-            match store.head(&path).await {
-                Err(Error::NotFound { .. }) => {}
-                found => return found.map(|_| true),
-            }
-            Ok(store.list(Some(&path)).next().await.transpose()?.is_some())
-        })
+        let first =
+            |key: Key| async move { key.store.list(Some(&key.path)).next().await.transpose() };
+        Ok(self.file_exists(key)? || self.object(key)?.request(LONG, first)?.is_some())
+    }
+
+    fn file_exists(&self, key: &str) -> io::Result<bool> {
+        match self.open(key) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            opened => opened.map(|_| true),
+        }
     }
 
     fn make_folder(&self, folder: &str) -> io::Result<()> {
@@ -110,25 +137,23 @@ impl Storage for Remote {
     }
 
     fn create(&self, key: &str) -> io::Result<Box<dyn Upload>> {
-        let path = self.object(key)?;
         // Large uploads cannot be exclusive everywhere; a stage has one writer.
-        if self.exists(key)? {
+        if self.file_exists(key)? {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let store = Arc::clone(&self.store);
-        Ok(Box::new(Sending { store, path, filling: Vec::new(), sending: None }))
+        Ok(Box::new(upload::Multipart::new(self.object(key)?)))
     }
 
     fn claim(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
-        let (store, path) = (Arc::clone(&self.store), self.object(key)?);
-        let bytes = PutPayload::from(bytes.to_vec());
-        wait(async move { store.put_opts(&path, bytes, PutMode::Create.into()).await.map(drop) })
+        self.object(key)?.create(bytes.to_vec().into())
     }
 
     fn replace(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
-        let (store, path) = (Arc::clone(&self.store), self.object(key)?);
-        let bytes = PutPayload::from(bytes.to_vec());
-        wait(async move { store.put(&path, bytes).await.map(drop) })
+        let payload = PutPayload::from(bytes.to_vec());
+        self.object(key)?.request(limit_for(bytes.len()), move |key| {
+            let payload = payload.clone();
+            async move { key.store.put(&key.path, payload).await.map(drop) }
+        })
     }
 
     fn sync(&self, folder: &str) -> io::Result<()> {
@@ -145,22 +170,19 @@ impl Storage for Remote {
     }
 
     fn remove(&self, key: &str) -> io::Result<()> {
-        let (store, path) = (Arc::clone(&self.store), self.object(key)?);
-        wait(async move {
-            let gone = |done| match done {
-                Err(Error::NotFound { .. }) => Ok(()),
-                done => done,
-            };
-            for path in [path.clone().join(METADATA), path.clone()] {
-                gone(store.delete(&path).await)?;
-            }
-            let below = store.list(Some(&path)).map_ok(|object| object.location).boxed();
-            let mut removed = store.delete_stream(below);
-            while let Some(one) = removed.next().await {
-                gone(one.map(drop))?;
-            }
-            Ok(())
-        })
+        let key = self.object(key)?;
+        let below: Vec<Path> = key.request(LONG, |key| {
+            key.store.list(Some(&key.path)).map_ok(|object| object.location).try_collect()
+        })?;
+        let (indexes, mut rest): (Vec<_>, Vec<_>) =
+            below.into_iter().partition(|path| path.filename() == Some(METADATA));
+        rest.push(key.path.clone());
+        for batch in indexes.chunks(REQUESTS).chain(rest.chunks(REQUESTS)) {
+            let delete = |path: &Path| Key { path: path.clone(), ..key.clone() }.delete();
+            let pending = batch.iter().map(delete).collect::<io::Result<Vec<_>>>()?;
+            pending.into_iter().try_for_each(Pending::wait)?;
+        }
+        Ok(())
     }
 }
 
@@ -171,12 +193,84 @@ impl fmt::Debug for Remote {
     }
 }
 
+/// An object or a prefix in a store.
+#[derive(Clone)]
+struct Key {
+    store: Arc<dyn Store>,
+    path: Path,
+}
+
+impl Key {
+    /// Starts a request with retries. `limit` applies to each attempt.
+    fn start<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+        &self,
+        limit: Duration,
+        attempt: impl Fn(Self) -> F + Send + Sync + 'static,
+    ) -> io::Result<Pending<T>> {
+        let key = self.clone();
+        Pending::start(retry(limit, move || attempt(key.clone())))
+    }
+
+    fn request<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+        &self,
+        limit: Duration,
+        attempt: impl Fn(Self) -> F + Send + Sync + 'static,
+    ) -> io::Result<T> {
+        self.start(limit, attempt)?.wait()
+    }
+
+    /// Creates the object unless it exists (LG-1).
+    ///
+    /// A refusal may be due to an earlier attempt whose response was lost, or to a concurrent
+    /// write that failed in the end. A random ID in the object's metadata tells whose it is.
+    /// Equal contents would not.
+    fn create(&self, payload: PutPayload) -> io::Result<()> {
+        let name = Attribute::Metadata("writer".into());
+        let mine = Attributes::from_iter([(name.clone(), uuid::Uuid::new_v4().to_string())]);
+        let is_mine = self.request(limit_for(payload.content_length()), move |key| {
+            let (payload, name, mine) = (payload.clone(), name.clone(), mine.clone());
+            async move {
+                let options = PutOptions { attributes: mine.clone(), ..PutMode::Create.into() };
+                match key.store.put_opts(&key.path, payload, options).await {
+                    Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {}
+                    created => return created.map(|_| true),
+                }
+                let head = GetOptions { head: true, ..GetOptions::default() };
+                match key.store.get_opts(&key.path, head).await {
+                    Err(Error::NotFound { .. }) => Err(transient("conflict with another write")),
+                    found => Ok(found?.attributes.get(&name) == mine.get(&name)),
+                }
+            }
+        })?;
+        if is_mine { Ok(()) } else { Err(io::ErrorKind::AlreadyExists.into()) }
+    }
+
+    fn delete(&self) -> io::Result<Pending<()>> {
+        self.start(SHORT, |key| async move {
+            match key.store.delete(&key.path).await {
+                Err(Error::NotFound { .. }) => Ok(()),
+                deleted => deleted,
+            }
+        })
+    }
+}
+
 /// An object of a known length; it may not change while it is read.
 struct Opened {
-    store: Arc<dyn ObjectStore>,
-    path: Path,
+    key: Key,
     len: u64,
     e_tag: Option<String>,
+}
+
+impl Opened {
+    fn get(&self, at: u64, len: usize) -> io::Result<Pending<bytes::Bytes>> {
+        let (range, if_match) = (Some((at..at + len as u64).into()), self.e_tag.clone());
+        let options = GetOptions { range, if_match, ..GetOptions::default() };
+        self.key.start(limit_for(len), move |key| {
+            let options = options.clone();
+            async move { key.store.get_opts(&key.path, options).await?.bytes().await }
+        })
+    }
 }
 
 impl Object for Opened {
@@ -184,135 +278,29 @@ impl Object for Opened {
         self.len
     }
 
-    fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
-        let end = at.checked_add(into.len() as u64).filter(|&end| end <= self.len);
-        let range: Range<u64> = at..end.ok_or(io::ErrorKind::UnexpectedEof)?;
-        if range.is_empty() {
-            return Ok(());
-        }
-        let (store, path, if_match) =
-            (Arc::clone(&self.store), self.path.clone(), self.e_tag.clone());
-        let options = GetOptions { range: Some(range.into()), if_match, ..GetOptions::default() };
-        let bytes = wait(async move { store.get_opts(&path, options).await?.bytes().await })?;
-        if bytes.len() != into.len() {
+    fn read_at(&self, mut at: u64, into: &mut [u8]) -> io::Result<()> {
+        if at.checked_add(into.len() as u64).is_none_or(|end| end > self.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        into.copy_from_slice(&bytes);
-        super::count_transfer(into.len());
+        for batch in into.chunks_mut(RANGE * RANGES_IN_FLIGHT) {
+            let mut pending = Vec::new();
+            for range in batch.chunks(RANGE) {
+                pending.push(self.get(at, range.len())?);
+                at += range.len() as u64;
+            }
+            for (range, request) in batch.chunks_mut(RANGE).zip(pending) {
+                let bytes = request.wait()?;
+                if bytes.len() != range.len() {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                range.copy_from_slice(&bytes);
+                super::count_transfer(range.len());
+            }
+        }
         Ok(())
     }
 
     fn request_cost(&self) -> u64 {
         REQUEST_COST
     }
-}
-
-/// An upload: in one piece when it is short, in parts otherwise. Nothing is
-/// visible before it is finished.
-struct Sending {
-    store: Arc<dyn ObjectStore>,
-    path: Path,
-    filling: Vec<u8>,
-    sending: Option<WriteMultipart>,
-}
-
-impl Sending {
-    fn send(&mut self) -> io::Result<()> {
-        let part = Bytes::from(std::mem::take(&mut self.filling));
-        let (store, path, sending) =
-            (Arc::clone(&self.store), self.path.clone(), self.sending.take());
-        let sending = wait(async move {
-            let mut sending = match sending {
-                Some(sending) => sending,
-                None => {
-                    WriteMultipart::new_with_chunk_size(store.put_multipart(&path).await?, PART)
-                }
-            };
-            if let Err(error) = sending.wait_for_capacity(IN_FLIGHT).await {
-                // The parts cost money until they are removed; the error says more.
-                let _ = sending.abort().await;
-                return Err(error);
-            }
-            sending.put(part);
-            Ok(sending)
-        })?;
-        self.sending = Some(sending);
-        Ok(())
-    }
-}
-
-impl Upload for Sending {
-    fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(PART - self.filling.len()));
-            self.filling.extend_from_slice(now);
-            super::count_transfer(now.len());
-            bytes = later;
-            if self.filling.len() == PART {
-                self.send()?;
-            }
-        }
-        Ok(())
-    }
-
-    fn finish(mut self: Box<Self>) -> io::Result<()> {
-        if self.sending.is_none() {
-            let bytes = PutPayload::from(std::mem::take(&mut self.filling));
-            let (store, path) = (Arc::clone(&self.store), self.path.clone());
-            return wait(async move {
-                store.put_opts(&path, bytes, PutMode::Create.into()).await.map(drop)
-            });
-        }
-        if !self.filling.is_empty() {
-            self.send()?;
-        }
-        match self.sending.take() {
-            Some(sending) => wait(async move { sending.finish().await.map(drop) }),
-            None => Ok(()),
-        }
-    }
-}
-
-impl Drop for Sending {
-    fn drop(&mut self) {
-        if let (Some(sending), Ok(runtime)) = (self.sending.take(), runtime()) {
-            runtime.spawn(sending.abort());
-        }
-    }
-}
-
-/// Runs a request to its end on the threads of this module.
-fn wait<T: Send + 'static>(
-    request: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> io::Result<T> {
-    let (done, result) = mpsc::sync_channel(1);
-    runtime()?.spawn(async move { done.send(request.await) });
-    result.recv().map_err(io::Error::other)?.map_err(told)
-}
-
-fn runtime() -> io::Result<&'static Runtime> {
-    static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
-    let build = || {
-        Builder::new_multi_thread()
-            .worker_threads(2)
-            .thread_name("object-store")
-            .enable_all()
-            .build()
-    };
-    let runtime = RUNTIME.get_or_init(build).as_ref();
-    runtime.map_err(|error| io::Error::new(error.kind(), error.to_string()))
-}
-
-fn told(error: Error) -> io::Error {
-    let kind = match &error {
-        Error::NotFound { .. } => io::ErrorKind::NotFound,
-        Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
-        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
-            io::ErrorKind::PermissionDenied
-        }
-        // Someone wrote another object of this name between two reads.
-        Error::Precondition { .. } => io::ErrorKind::InvalidData,
-        _ => io::ErrorKind::Other,
-    };
-    io::Error::new(kind, error)
 }

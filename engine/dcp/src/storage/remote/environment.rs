@@ -1,0 +1,204 @@
+//! A store's options from the variables and files that its vendor's own tools read.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use object_store::ObjectStoreScheme;
+
+/// Names are in lower case.
+type Options = BTreeMap<String, String>;
+
+const S3_ENDPOINTS: [&str; 3] = ["aws_endpoint", "aws_endpoint_url", "aws_endpoint_url_s3"];
+const OTHER_ENDPOINTS: [&str; 3] = ["google_base_url", "azure_storage_endpoint", "azure_endpoint"];
+
+/// Only variables with the vendor's prefix count: a bare `TOKEN` belongs to some other program.
+pub(super) fn options(
+    scheme: &ObjectStoreScheme,
+    variables: impl Iterator<Item = (String, String)>,
+) -> io::Result<Options> {
+    let set = variables.filter(|(_, value)| !value.trim().is_empty());
+    let mut options: Options =
+        set.map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned())).collect();
+    let prefix = match scheme {
+        ObjectStoreScheme::AmazonS3 => add_aws_profile(&mut options).map(|()| "aws_")?,
+        ObjectStoreScheme::MicrosoftAzure => {
+            add_azure(&mut options);
+            "azure_"
+        }
+        ObjectStoreScheme::GoogleCloudStorage => "google_",
+        _ => return Ok(Options::new()),
+    };
+    options.retain(|name, _| name.starts_with(prefix));
+    for name in S3_ENDPOINTS.into_iter().chain(OTHER_ENDPOINTS) {
+        let Some(endpoint) = options.get(name) else { continue };
+        let url = url::Url::parse(endpoint).ok().filter(|_| !endpoint.contains(' '));
+        match url.as_ref().map(url::Url::scheme) {
+            Some("https") => {}
+            Some("http") => set_default(&mut options, &format!("{prefix}allow_http"), "true"),
+            _ => {
+                let name = name.to_ascii_uppercase();
+                return Err(invalid(format!("{name} = {endpoint:?} is not an http(s):// URL")));
+            }
+        }
+    }
+    // The client panics on what does not fit into a header or a host name.
+    for name in ["aws_access_key_id", "aws_session_token", "aws_region", "aws_default_region"] {
+        if options.get(name).is_some_and(|value| !value.bytes().all(|b| b.is_ascii_graphic())) {
+            let name = name.to_ascii_uppercase();
+            return Err(invalid(format!("{name} contains a space or a non-ASCII character")));
+        }
+    }
+    Ok(options)
+}
+
+fn set_default(options: &mut Options, name: &str, value: &str) {
+    options.entry(name.into()).or_insert_with(|| value.into());
+}
+
+/// Fills in from `~/.aws/config` and `~/.aws/credentials` what the variables leave open.
+fn add_aws_profile(options: &mut Options) -> io::Result<()> {
+    let name = options.get("aws_profile").map_or("default", String::as_str).to_owned();
+    let mut profile = Options::new();
+    let files = [("aws_config_file", "config"), ("aws_shared_credentials_file", "credentials")];
+    for (variable, file) in files {
+        let at_home = || Some(format!("{}/.aws/{file}", options.get("home")?));
+        let Some(path) = options.get(variable).cloned().or_else(at_home) else { continue };
+        let is_named = options.contains_key(variable);
+        match std::fs::read_to_string(&path) {
+            Ok(text) => profile.extend(section(&text, &name)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            // A container's user may have somebody else's home.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !is_named => {}
+            Err(error) => return Err(invalid(format!("cannot read {path}: {error}"))),
+        }
+    }
+    if let Some(region) = profile.get("region") {
+        set_default(options, "aws_default_region", region);
+    }
+    if let Some(endpoint) = profile.get("endpoint_url")
+        && !S3_ENDPOINTS.iter().any(|name| options.contains_key(*name))
+    {
+        set_default(options, "aws_endpoint_url", endpoint);
+    }
+    if ["aws_access_key_id", "aws_web_identity_token_file"].iter().any(|n| options.contains_key(*n))
+    {
+        return Ok(());
+    }
+    if profile.is_empty() && name != "default" {
+        return Err(invalid(format!(
+            "AWS_PROFILE = {name:?} is in neither the AWS config file nor the credentials file"
+        )));
+    }
+    let unsupported = ["role_arn", "sso_session", "sso_start_url", "credential_process"];
+    if let Some(key) = unsupported.iter().find(|key| profile.contains_key(**key)) {
+        return Err(invalid(format!(
+            "AWS profile {name:?} uses {key}, which is not supported: use an instance role, or \
+             run eval \"$(aws configure export-credentials --format env)\""
+        )));
+    }
+    let keys = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
+    options.extend(keys.iter().filter_map(|key| profile.remove_entry(*key)));
+    Ok(())
+}
+
+/// The keys of `[NAME]` or `[profile NAME]`. Nested keys count only below `s3 =`.
+fn section(text: &str, name: &str) -> Options {
+    let (mut keys, mut inside, mut skips_nested) = (Options::new(), false, false);
+    for raw in text.trim_start_matches('\u{feff}').split(['\n', '\r']) {
+        let line = raw.trim();
+        if line.starts_with(['#', ';']) || skips_nested && raw.starts_with([' ', '\t']) {
+            continue;
+        }
+        if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            inside = header.trim().trim_start_matches("profile ").trim().trim_matches('"') == name;
+            skips_nested = false;
+        } else if let Some((key, value)) = line.split_once('=').filter(|_| inside) {
+            let (key, value) = (key.trim().to_ascii_lowercase(), value.trim());
+            skips_nested = value.is_empty() && key != "s3";
+            keys.extend((!value.is_empty()).then(|| (key, value.to_owned())));
+        }
+    }
+    keys
+}
+
+/// Translates the variables of the Azure CLI and of managed identities.
+fn add_azure(options: &mut Options) {
+    let connection = options.remove("azure_storage_connection_string").unwrap_or_default();
+    let fields: BTreeMap<_, _> = connection.split(';').filter_map(|f| f.split_once('=')).collect();
+    for (from, to) in [
+        ("azure_storage_account", "azure_storage_account_name"),
+        ("azure_storage_key", "azure_storage_account_key"),
+        ("identity_endpoint", "azure_identity_endpoint"),
+    ] {
+        if let Some(value) = options.remove(from) {
+            set_default(options, to, &value);
+        }
+    }
+    for (from, to) in [
+        ("AccountName", "azure_storage_account_name"),
+        ("AccountKey", "azure_storage_account_key"),
+        ("SharedAccessSignature", "azure_storage_sas_token"),
+        ("BlobEndpoint", "azure_storage_endpoint"),
+        ("UseDevelopmentStorage", "azure_storage_use_emulator"),
+    ] {
+        if let Some(value) = fields.get(from) {
+            set_default(options, to, value);
+        }
+    }
+    if let Some((account, suffix)) = fields.get("AccountName").zip(fields.get("EndpointSuffix")) {
+        set_default(options, "azure_storage_endpoint", &format!("https://{account}.blob.{suffix}"));
+    }
+}
+
+pub(super) fn invalid(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, why.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use ObjectStoreScheme::{AmazonS3, MicrosoftAzure};
+
+    use super::*;
+
+    /// Takes and returns `name=value` words.
+    fn resolve(scheme: &ObjectStoreScheme, variables: &str) -> String {
+        let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
+        match options(scheme, pairs.map(|(name, value)| (name.into(), value.into()))) {
+            Ok(found) => {
+                found.iter().map(|(k, v)| format!("{k}={v}")).collect::<Vec<_>>().join(" ")
+            }
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn only_the_vendors_variables_count() {
+        let variables = "TOKEN=t ENDPOINT=e REGION=r AWS_REGION=eu AWS_SESSION_TOKEN= \
+                         AZURE_STORAGE_CONNECTION_STRING=AccountName=a;AccountKey=k==";
+        assert_eq!(resolve(&AmazonS3, variables), "aws_region=eu");
+        let azure = "azure_storage_account_key=k== azure_storage_account_name=a";
+        assert_eq!(resolve(&MicrosoftAzure, variables), azure);
+        assert!(resolve(&AmazonS3, "AWS_ENDPOINT_URL=minio:9000").contains("is not an http"));
+    }
+
+    #[test]
+    fn an_aws_profile_fills_in_what_variables_leave_open() {
+        let home = tempfile::tempdir().unwrap();
+        let folder = home.path().join(".aws");
+        std::fs::create_dir(&folder).unwrap();
+        let config = "[profile a]\nsts =\n  endpoint_url = x\nregion = eu\n[profile b]\nrole_arn=r";
+        std::fs::write(folder.join("config"), config).unwrap();
+        let keys = "\u{feff}[default]\r\naws_access_key_id=d\r\n[a]\r\naws_access_key_id = i\r\n";
+        std::fs::write(folder.join("credentials"), keys).unwrap();
+        for (variables, expected) in [
+            ("", "aws_access_key_id=d"),
+            ("AWS_PROFILE=a", "aws_access_key_id=i aws_default_region=eu aws_profile=a"),
+            ("AWS_PROFILE=a AWS_ACCESS_KEY_ID=v", "aws_access_key_id=v aws_default_region=eu"),
+            ("AWS_PROFILE=b", "AWS profile \"b\" uses role_arn"),
+            ("AWS_PROFILE=c", "AWS_PROFILE = \"c\" is in neither"),
+        ] {
+            let found = resolve(&AmazonS3, &format!("HOME={} {variables}", home.path().display()));
+            assert!(found.starts_with(expected), "{variables}: {found}");
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Runs requests, and retries them while a store throttles or is unreachable.
+//!
+//! `object_store` retries neither a conditional write after a timeout nor for longer than a
+//! signature is valid. Here every attempt is a new request.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{OnceLock, mpsc};
+use std::time::{Duration, Instant};
+
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    ReqwestConnector,
+};
+use object_store::{ClientOptions, Error};
+use tokio::runtime::{Builder, Runtime};
+
+static RETRY_SECONDS: AtomicU64 = AtomicU64::new(20);
+
+const FIRST_BACKOFF: Duration = Duration::from_millis(50);
+/// Short, because nodes take a leader for dead if its heartbeat does not resume after an outage.
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Time limit of an attempt that transfers next to nothing.
+pub(super) const SHORT: Duration = Duration::from_secs(10);
+/// Time limit of an attempt at a listing or at the completion of an upload.
+pub(super) const LONG: Duration = Duration::from_secs(120);
+/// A transfer with fewer bytes per second counts as stalled.
+const SLOWEST: u64 = 128 << 10;
+
+/// Makes this process retry a request to a bucket for 15 minutes instead of 20 s. For processes
+/// that know their configuration to be right, and lose work by giving up.
+pub fn outlast_outages() {
+    RETRY_SECONDS.store(15 * 60, Ordering::Relaxed);
+}
+
+/// Time limit of an attempt that transfers so many bytes.
+pub(super) fn limit_for(bytes: usize) -> Duration {
+    SHORT + Duration::from_secs(bytes as u64 / SLOWEST)
+}
+
+/// Repeats an idempotent request. Fails with `TimedOut` if the store stays unavailable.
+pub(super) async fn retry<T, F: Future<Output = Result<T, Error>>>(
+    limit: Duration,
+    attempt: impl Fn() -> F,
+) -> io::Result<T> {
+    let (started, mut backoff) = (Instant::now(), FIRST_BACKOFF);
+    let mut warn_after = SHORT;
+    loop {
+        let why = match tokio::time::timeout(limit, attempt()).await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) if is_transient(&error) => describe(&error),
+            Ok(Err(error)) => return Err(to_io(error)),
+            Err(_) => format!("no response within {} s", limit.as_secs()),
+        };
+        let seconds = started.elapsed().as_secs();
+        if seconds >= RETRY_SECONDS.load(Ordering::Relaxed) {
+            let text = format!("the object store has been unavailable for {seconds} s: {why}");
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        }
+        if started.elapsed() >= warn_after {
+            tracing::warn!(seconds, why, "the object store is unavailable; retrying");
+            warn_after *= 2;
+        }
+        // Shows a watchdog that this process does not hang.
+        crate::storage::count_transfer(1);
+        let jitter = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 512.0;
+        tokio::time::sleep(backoff.mul_f64(1.0 - jitter)).await;
+        backoff = MAX_BACKOFF.min(backoff * 2);
+    }
+}
+
+/// An error that [`retry`] does not give up on.
+pub(super) fn transient(why: &str) -> Error {
+    Error::Generic { store: "object store", source: Box::new(http_error(why.into())) }
+}
+
+fn http_error(why: String) -> HttpError {
+    HttpError::new(HttpErrorKind::Unknown, io::Error::other(why))
+}
+
+fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    let first: &(dyn std::error::Error + 'static) = error;
+    std::iter::successors(Some(first), |&error| error.source())
+}
+
+fn is_transient(error: &Error) -> bool {
+    // S3 reports some failures only in the body of a response with status 200 or 400.
+    let text = error.to_string();
+    causes(error).any(|cause| cause.is::<HttpError>())
+        || ["SlowDown", "InternalError", "RequestTimeout"].iter().any(|code| text.contains(code))
+}
+
+/// One line, with the root cause that HTTP errors leave out.
+fn describe(error: &Error) -> String {
+    let text = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+    match causes(error).last().map(ToString::to_string) {
+        Some(root) if !error.to_string().contains(&root) => format!("{text}: {root}"),
+        _ => text,
+    }
+}
+
+pub(super) fn to_io(error: Error) -> io::Error {
+    let kind = match &error {
+        Error::NotFound { .. } => io::ErrorKind::NotFound,
+        Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
+        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
+            io::ErrorKind::PermissionDenied
+        }
+        // The object was replaced between two reads.
+        Error::Precondition { .. } => io::ErrorKind::InvalidData,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, describe(&error))
+}
+
+/// Turns the statuses that are worth a retry into [`HttpError`]s, because the errors of
+/// `object_store` do not expose the status.
+#[derive(Debug)]
+pub(super) struct Connector;
+
+#[derive(Debug)]
+struct Service(HttpClient);
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> Result<HttpClient, Error> {
+        Ok(HttpClient::new(Service(ReqwestConnector::default().connect(options)?)))
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for Service {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let response = self.0.execute(request).await?;
+        match response.status().as_u16() {
+            408 | 429 | 500 | 502.. => Err(http_error(response.status().to_string())),
+            _ => Ok(response),
+        }
+    }
+}
+
+/// A request in flight.
+pub(super) struct Pending<T>(mpsc::Receiver<io::Result<T>>);
+
+impl<T: Send + 'static> Pending<T> {
+    /// Starts it on this module's threads, so that callers need no runtime and may run in one.
+    pub(super) fn start(
+        request: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<Self> {
+        let (done, result) = mpsc::sync_channel(1);
+        runtime()?.spawn(async move { done.send(request.await) });
+        Ok(Self(result))
+    }
+
+    pub(super) fn wait(self) -> io::Result<T> {
+        self.0.recv().map_err(io::Error::other)?
+    }
+}
+
+fn runtime() -> io::Result<&'static Runtime> {
+    static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
+    let build = || {
+        Builder::new_multi_thread()
+            .worker_threads(2)
+            .thread_name("object-store")
+            .enable_all()
+            .build()
+    };
+    let runtime = RUNTIME.get_or_init(build).as_ref();
+    runtime.map_err(|error| io::Error::new(error.kind(), error.to_string()))
+}

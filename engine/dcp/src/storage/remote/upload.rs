@@ -1,0 +1,128 @@
+//! Uploads an object: with one request if it is small, and in parts otherwise.
+
+use std::collections::VecDeque;
+use std::io;
+
+use object_store::multipart::PartId;
+use object_store::{Error, MultipartId, ObjectStoreExt, PutPayload};
+
+use super::Key;
+use super::retry::{LONG, Pending, SHORT, limit_for};
+use crate::storage::{Upload, count_transfer};
+
+/// Parts in flight, besides the one that is being filled.
+const IN_FLIGHT: usize = 4;
+
+/// Stores allow 10,000 parts of at most 4,000 MiB, and the size of a file is not known in advance.
+fn part_size(index: usize) -> usize {
+    (16 << 20) << (index / 1000).min(7)
+}
+
+/// Nothing is visible before it is finished.
+pub(super) struct Multipart {
+    key: Key,
+    id: Option<MultipartId>,
+    buffer: Vec<u8>,
+    in_flight: VecDeque<Pending<PartId>>,
+    parts: Vec<PartId>,
+    len: u64,
+}
+
+impl Multipart {
+    pub(super) fn new(key: Key) -> Self {
+        let (buffer, in_flight, parts) = Default::default();
+        Self { key, id: None, buffer, in_flight, parts, len: 0 }
+    }
+
+    fn next_index(&self) -> usize {
+        self.parts.len() + self.in_flight.len()
+    }
+
+    fn wait_until_in_flight(&mut self, most: usize) -> io::Result<()> {
+        for part in self.in_flight.drain(..self.in_flight.len().saturating_sub(most)) {
+            self.parts.push(part.wait()?);
+        }
+        Ok(())
+    }
+
+    fn send_part(&mut self) -> io::Result<()> {
+        let create = |key: Key| async move { key.store.create_multipart(&key.path).await };
+        let id = match &self.id {
+            Some(id) => id.clone(),
+            None => self.id.insert(self.key.request(SHORT, create)?).clone(),
+        };
+        self.wait_until_in_flight(IN_FLIGHT - 1)?;
+        let (index, part) = (self.next_index(), PutPayload::from(std::mem::take(&mut self.buffer)));
+        self.in_flight.push_back(self.key.start(limit_for(part.content_length()), move |key| {
+            let (id, part) = (id.clone(), part.clone());
+            async move { key.store.put_part(&key.path, &id, index, part).await }
+        })?);
+        Ok(())
+    }
+}
+
+impl Upload for Multipart {
+    fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        self.len += bytes.len() as u64;
+        while !bytes.is_empty() {
+            let size = part_size(self.next_index());
+            let (now, later) = bytes.split_at(bytes.len().min(size - self.buffer.len()));
+            self.buffer.extend_from_slice(now);
+            count_transfer(now.len());
+            bytes = later;
+            if self.buffer.len() == size {
+                self.send_part()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(mut self: Box<Self>) -> io::Result<()> {
+        let Some(id) = self.id.clone() else {
+            return self.key.create(std::mem::take(&mut self.buffer).into());
+        };
+        if !self.buffer.is_empty() {
+            self.send_part()?;
+        }
+        self.wait_until_in_flight(0)?;
+        let (parts, len) = (std::mem::take(&mut self.parts), self.len);
+        self.key.request(LONG, move |Key { store, path }| {
+            let (id, parts) = (id.clone(), parts.clone());
+            async move {
+                let Err(error) = store.complete_multipart(&path, &id, parts).await else {
+                    return Ok(());
+                };
+                // An attempt whose response was lost may have completed it.
+                match store.head(&path).await {
+                    Ok(object) if object.size == len => Ok(()),
+                    Ok(_) | Err(Error::NotFound { .. }) => Err(error),
+                    Err(unknown) => Err(unknown),
+                }
+            }
+        })?;
+        self.id = None;
+        Ok(())
+    }
+}
+
+impl Drop for Multipart {
+    fn drop(&mut self) {
+        // Parts are billed until they are removed.
+        let Some(id) = self.id.take() else { return };
+        let _ = self.key.start(SHORT, move |key| {
+            let id = id.clone();
+            async move { key.store.abort_multipart(&key.path, &id).await }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::part_size;
+
+    #[test]
+    fn the_allowed_parts_hold_five_tebibytes() {
+        assert!((0..10_000).map(part_size).sum::<usize>() >= 5 << 40);
+        assert!((0..10_000).all(|index| (5 << 20..=4000 << 20).contains(&part_size(index))));
+    }
+}
