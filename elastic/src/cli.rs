@@ -134,6 +134,10 @@ pub struct RunArgs {
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub max_nodes: Option<u32>,
 
+    /// This node's zone or rack. Peer copies go to another one (elastic.failure_domain).
+    #[arg(long, value_name = "NAME", help_heading = "Membership")]
+    pub failure_domain: Option<String>,
+
     /// Set --min-nodes and --max-nodes, like torchrun's --nnodes. One number sets both.
     #[arg(
         long,
@@ -378,6 +382,8 @@ pub enum BenchCommand {
     Memory(WorkerArgs),
     /// Measure the CPU overhead of fault tolerance (runs elastic-worker).
     Overhead(WorkerArgs),
+    /// Measure peer copies, integrity checks and rebalancing (runs elastic-worker).
+    Resilience(WorkerArgs),
     /// Compare checkpoint saving, loading and resharding with PyTorch and raw disk I/O.
     #[command(
         after_help = "Example:\n  elastic bench checkpoint --python .venv/bin/python --dir /dev/shm\n\n\
@@ -480,6 +486,7 @@ impl RunArgs {
         let text = |number: Option<u32>| number.map(|number| number.to_string());
         let flags = [
             ("job.dump_folder", self.dump_folder.clone()),
+            ("elastic.failure_domain", self.failure_domain.clone()),
             ("elastic.min_nodes", text(self.min_nodes.or(min))),
             ("elastic.max_nodes", text(self.max_nodes.or(max))),
             ("elastic.nproc_per_node", text(self.nproc_per_node)),

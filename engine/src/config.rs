@@ -3,7 +3,7 @@
 //! torchtitan's where it has them; where files, addresses and schedules of
 //! saving live is not said here.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use job::{estimate::IDLE_WEIGHTS, model::Footprint};
 use serde::{Deserialize, Serialize};
@@ -59,6 +59,14 @@ pub struct Options {
     pub cpu_offload: bool,
     /// Pins the staging memory of checkpoints, so that a GPU copies into it directly.
     pub pinned_staging: bool,
+    /// Steps between checks for silent data corruption; 0 turns them off.
+    pub sdc_check_interval: u64,
+    /// Compares the ranks' compute times.
+    pub detect_stragglers: bool,
+    /// Gives slow ranks fewer micro-batches.
+    pub rebalance: bool,
+    /// A rank that has been slow for this long asks to be replaced.
+    pub replace_straggler_after: Option<Duration>,
 }
 
 /// AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980) or SGD.

@@ -197,3 +197,10 @@ impl Error {
         )
     }
 }
+
+impl model::Error {
+    /// Fails if `abort` says so.
+    pub(crate) fn poll(abort: &dyn Fn() -> bool) -> Result<(), Self> {
+        if abort() { Err(Self::Aborted) } else { Ok(()) }
+    }
+}

@@ -17,6 +17,7 @@ pub mod optimizer;
 mod parallel;
 mod params;
 pub mod random;
+mod resilience;
 mod state;
 mod train;
 pub mod tree;

@@ -189,6 +189,16 @@ pub fn verify(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<
     }))
 }
 
+pub(super) fn quarantine(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+) -> Result<(), Doubt> {
+    ensure_published(folder, step, record)?;
+    folder.quarantine(&commit_of(step, record).map_err(Doubt::Damaged)?)?;
+    Ok(())
+}
+
 /// The newest checkpoint before `step` that the folder still holds.
 pub(super) fn predecessor(folder: &Folder, step: Step) -> Option<(Step, CheckpointRecord)> {
     let records = folder.records().ok()?;

@@ -68,6 +68,8 @@ pub enum Task {
     CheckFiles(Step, CheckpointRecord),
     /// Reads a whole checkpoint, and quarantines it if it is damaged.
     Examine(Step, CheckpointRecord),
+    /// Quarantines a checkpoint for this reason.
+    Quarantine(Step, CheckpointRecord, String),
 }
 
 /// A change that an agent completes before it exits.
@@ -144,6 +146,11 @@ impl Task {
                 }
                 TaskResult::FilesChecked { intact: checked.is_ok() }
             }
+            Self::Quarantine(step, record, why) => TaskResult::Leader(LeaderResult::Examined(
+                step,
+                checkpoints::quarantine(folder, step, &record).and(Err(Doubt::Damaged(why))),
+                checkpoints::predecessor(folder, step),
+            )),
             Self::Examine(step, record) => TaskResult::Leader(LeaderResult::Examined(
                 step,
                 checkpoints::verify(folder, step, &record),

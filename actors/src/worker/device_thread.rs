@@ -10,7 +10,10 @@ use std::{
 
 use job::{
     Token,
-    plan::{Plan, Restore},
+    health::Health,
+    message::FromWorker,
+    pipeline::Action,
+    plan::{Plan, Purpose, Restore},
 };
 use ractor::ActorRef;
 use transport::collective::{
@@ -57,6 +60,33 @@ struct Device {
     mesh: Option<Box<dyn Communicator>>,
     /// Time spent in collectives before the current step.
     blocked_before: Duration,
+    /// Whether the generation trains, or only saves.
+    trains: bool,
+    stages: Stages,
+    /// What the agent was last told.
+    health: Health,
+}
+
+/// What the `Stage` actors were started with.
+#[derive(Default)]
+struct Stages {
+    pipeline_rank: u32,
+    pipeline_size: u32,
+    actions: Vec<Action>,
+}
+
+impl Stages {
+    /// Restarts the actors if the schedule has changed.
+    fn follow(&mut self, actions: Vec<Action>, driver: &Driver) -> Result<(), TrainerError> {
+        if actions == self.actions {
+            return Ok(());
+        }
+        self.actions = actions;
+        let stages = Schedule::split(&self.actions, self.pipeline_rank, self.pipeline_size);
+        let (started, wait) = mpsc::sync_channel(1);
+        driver.tell_rank(rank::Message::StartStages(stages, started));
+        wait.recv().map_err(|_| TrainerError::Aborted)
+    }
 }
 
 impl DeviceThread {
@@ -94,6 +124,9 @@ impl DeviceThread {
             host: None,
             mesh: None,
             blocked_before: Duration::ZERO,
+            trains: false,
+            stages: Stages::default(),
+            health: Health::default(),
         })
     }
 }
@@ -106,6 +139,12 @@ impl Device {
             let driver = &self.thread.driver;
             driver.monitor.end_step();
             driver.wait_for_agent();
+            // Before the result: a seal relies on the shards that go with a position.
+            let health = self.trainer.health();
+            if health != self.health {
+                self.health.clone_from(&health);
+                driver.report(FromWorker::Health(health));
+            }
             driver.handle(Input::Done(result));
         }
     }
@@ -130,7 +169,10 @@ impl Device {
             Operation::StartBackend => {
                 let mesh = trainer.connect(connected(self.host.take())?)?;
                 driver.mesh().lazy_backend = mesh.is_stream_ordered();
-                self.mesh = Some(mesh);
+                let mesh = self.mesh.insert(mesh);
+                if self.trains {
+                    trainer.introduce(&mut **mesh, deadline)?;
+                }
                 Output::Done
             }
             Operation::Restore(from) => {
@@ -149,11 +191,19 @@ impl Device {
             }
             Operation::Barrier => {
                 connected(mesh)?.all_gather_bytes(&[0], 1, deadline)?;
+                trainer.commit_sync()?;
                 Output::Done
             }
             Operation::Prepare => {
                 self.blocked_before = blocked();
-                Output::Ballot(trainer.prepare(connected(mesh)?, &aborted, deadline)?)
+                let mesh = connected(mesh)?;
+                trainer.before_step(mesh, &aborted, deadline)?;
+                self.stages.follow(trainer.schedule(), driver)?;
+                Output::Ballot(trainer.prepare(mesh, &aborted, deadline)?)
+            }
+            Operation::CheckIntegrity => {
+                trainer.check_integrity(connected(mesh)?, &aborted, deadline)?;
+                Output::Done
             }
             Operation::Vote(ballot) => {
                 let ballots = connected(mesh)?.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
@@ -220,10 +270,13 @@ impl Device {
         self.trainer.enter(token, rank, plan.width(), shares)?;
         let spec = &self.thread.start.spec;
         let mesh = spec.parallel.over(spec.sharding, plan.width(), shares.ranks() as u32);
-        let stages = Schedule::split(&self.trainer.schedule(), mesh.place(rank).stage, mesh.stages);
-        let (started, wait) = mpsc::sync_channel(1);
-        self.thread.driver.tell_rank(rank::Message::StartStages(stages, started));
-        wait.recv().map(|()| Output::Done).map_err(|_| TrainerError::Aborted)
+        self.trains = plan.purpose == Purpose::Train;
+        self.stages = Stages {
+            pipeline_rank: mesh.place(rank).stage,
+            pipeline_size: mesh.stages,
+            actions: Vec::new(),
+        };
+        Ok(Output::Done)
     }
 
     fn token(&self, plan: &Plan) -> Token {

@@ -4,11 +4,7 @@
 //! one operation to the next without a thread switch. Nothing blocks under that lock.
 
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-        mpsc as blocking,
-    },
+    sync::{Mutex, MutexGuard, PoisonError, mpsc as blocking},
     time::Duration,
 };
 
@@ -31,7 +27,6 @@ pub(super) const REPORT_QUEUE: usize = 512;
 pub(super) struct Driver {
     protocol: Mutex<Protocol>,
     mesh: Mutex<Mesh>,
-    aborted: AtomicBool,
     operations: blocking::Sender<Operation>,
     reports: mpsc::Sender<FromWorker>,
     rank: ActorRef<rank::Message>,
@@ -56,7 +51,6 @@ impl Driver {
         Self {
             protocol: Mutex::new(protocol),
             mesh: Mutex::default(),
-            aborted: AtomicBool::new(false),
             operations,
             reports,
             rank,
@@ -74,13 +68,13 @@ impl Driver {
                 Effect::Report(report) => self.report(report),
                 Effect::Run(operation) => {
                     if matches!(operation, Operation::Connect { .. }) {
-                        self.aborted.store(false, Ordering::SeqCst);
+                        self.monitor.set_aborted(false);
                     }
                     // The device thread is gone only while the process exits.
                     let _ = self.operations.send(operation);
                 }
                 Effect::Abort(reason) => {
-                    self.aborted.store(true, Ordering::SeqCst);
+                    self.monitor.set_aborted(true);
                     if let Some(handle) = &self.mesh().abort {
                         handle.abort(reason);
                     }
@@ -122,7 +116,7 @@ impl Driver {
     }
 
     pub(super) fn is_aborted(&self) -> bool {
-        self.aborted.load(Ordering::SeqCst)
+        self.monitor.is_aborted()
     }
 
     /// Registers a new generation's abort handle. The abort may already have been requested.

@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use job::pipeline::Action;
@@ -19,6 +19,7 @@ pub struct Monitor(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     count: AtomicU64,
+    aborted: AtomicBool,
     stages: Mutex<Stages>,
 }
 
@@ -47,6 +48,16 @@ impl Monitor {
             // A stage that has failed is its supervisor's concern.
             let _ = stage.send_message(stage::Message::Begin(action));
         }
+    }
+
+    /// Whether the generation is over. Loading and initialization should poll it.
+    #[must_use]
+    pub fn is_aborted(&self) -> bool {
+        self.0.aborted.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn set_aborted(&self, aborted: bool) {
+        self.0.aborted.store(aborted, Ordering::SeqCst);
     }
 
     pub(super) fn count(&self) -> u64 {

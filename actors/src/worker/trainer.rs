@@ -6,6 +6,7 @@ use std::{path::Path, time::Instant};
 use dcp::{ShardIndex, staging};
 use job::{
     Step, Token,
+    health::Health,
     pipeline::Action,
     plan::{Shard, Source},
     report::{FinalReport, Usage},
@@ -116,6 +117,49 @@ pub trait Trainer {
         Ok(Box::new(host))
     }
 
+    /// Called on every rank of a generation that will train, before its state is restored.
+    ///
+    /// # Errors
+    /// [`TrainerError`].
+    fn introduce(
+        &mut self,
+        _mesh: &mut dyn Communicator,
+        _deadline: Instant,
+    ) -> Result<(), TrainerError> {
+        Ok(())
+    }
+
+    /// Called on every rank before [`Self::prepare`]. It may change [`Self::schedule`].
+    ///
+    /// # Errors
+    /// [`TrainerError`].
+    fn before_step(
+        &mut self,
+        _mesh: &mut dyn Communicator,
+        _abort: &dyn Fn() -> bool,
+        _deadline: Instant,
+    ) -> Result<(), TrainerError> {
+        Ok(())
+    }
+
+    /// Checks for silent data corruption, on every rank, before a scheduled save.
+    ///
+    /// # Errors
+    /// [`TrainerError::Aborted`] if there is any, which [`Self::health`] then describes.
+    fn check_integrity(
+        &mut self,
+        _mesh: &mut dyn Communicator,
+        _abort: &dyn Fn() -> bool,
+        _deadline: Instant,
+    ) -> Result<(), TrainerError> {
+        Ok(())
+    }
+
+    /// Peer copies, slow ranks and corruption. It is polled after each operation.
+    fn health(&self) -> Health {
+        Health::default()
+    }
+
     /// Computes this rank's micro-batches and exchanges gradients: from
     /// `Open(s)` to `Prepared(s)`. Returns the ballot for the vote on `s`. On an
     /// error the state is that of `Open(s)`.
@@ -161,6 +205,14 @@ pub trait Trainer {
         receivers: &[u32],
         deadline: Instant,
     ) -> Result<(), TrainerError>;
+
+    /// Every rank has completed [`Self::sync`], so the shards of the previous mesh may be freed.
+    ///
+    /// # Errors
+    /// [`TrainerError::Fatal`].
+    fn commit_sync(&mut self) -> Result<(), TrainerError> {
+        Ok(())
+    }
 
     /// Replaces the state by a checkpoint's, as much as its place needs.
     ///

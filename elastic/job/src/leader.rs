@@ -15,10 +15,11 @@ use std::{
 use crate::{
     Era, Generation, NodeId, Step, StoreId, WorkerId,
     command::Event,
+    health::NodeHealth,
     links,
     news::{Awaited, News},
     plan::Timestamp,
-    planner::{self, Decision, Effect, Heard, Limits, View},
+    planner::{self, Decision, Effect, Heard, Limits, Observed, View},
     report::{NodeReport, WorkerState},
     state::{JobState, Node, Standing},
     trust::Reputation,
@@ -75,6 +76,7 @@ pub struct Members<'a> {
 #[derive(Debug)]
 pub struct Leader {
     view: View,
+    health: BTreeMap<NodeId, NodeHealth>,
     /// Beats to answer after the next quorum round.
     waiting: Vec<Beat>,
     /// A quorum round is under way.
@@ -123,6 +125,7 @@ impl Leader {
         };
         Self {
             view,
+            health: BTreeMap::new(),
             waiting: Vec::new(),
             reading: false,
             next_round: now,
@@ -178,6 +181,7 @@ impl Leader {
         {
             self.view.quiet_since = at.now;
         }
+        self.health.remove(&name);
         self.view.heard.insert(name, heard);
         self.waiting.push(beat);
         match news {
@@ -185,6 +189,24 @@ impl Leader {
             News::Answer if !self.awaited.is_over() => Hearing::Known,
             News::Answer | News::Other => Hearing::News,
         }
+    }
+
+    /// Takes the findings that came with the heartbeat that was just accepted.
+    pub fn hear_health(&mut self, node: &NodeId, health: NodeHealth) {
+        if !health.is_empty() {
+            self.health.insert(node.clone(), health);
+        }
+    }
+
+    /// Why a checkpoint must not be used even if its files are intact (SDC-1).
+    #[must_use]
+    pub fn taint(&self, state: &JobState, step: Step) -> Option<String> {
+        let found = self.observed().corruption(state)?;
+        (step > found.trusted).then(|| found.to_string())
+    }
+
+    fn observed(&self) -> Observed<'_> {
+        Observed { view: &self.view, health: &self.health }
     }
 
     /// Begins a quorum round for the beats that wait; one round serves them all,
@@ -234,6 +256,7 @@ impl Leader {
                 }
                 // Whoever speaks under this name next speaks for itself.
                 let heard = self.view.heard.remove(node);
+                self.health.remove(node);
                 if heard.is_some_and(|heard| !ready(&heard.report).1.is_empty()) {
                     self.view.quiet_since = at.now;
                 }
@@ -288,7 +311,7 @@ impl Leader {
         }
         self.refresh(state, at);
         self.view.trust = self.reputation.trust(self.newest_step, at.now, limits.settle_max);
-        let mut decision = planner::decide(state, &self.view, limits, entropy);
+        let mut decision = planner::decide_observed(state, &self.observed(), limits, entropy);
         self.proposing = !decision.commands.is_empty();
         // Only saves that are still reported as failed need to be remembered.
         let discarded = std::mem::take(&mut self.discarded);
@@ -401,7 +424,7 @@ const ASKING: Duration = Duration::from_micros(5);
 
 /// Why the group went on without a process start that still speaks, and whether for good.
 fn fenced(node: &Node, report: &NodeReport) -> Option<(String, bool)> {
-    if node.boot == report.boot {
+    if node.boot == report.boot || node.standing.is_quarantined() {
         return node.fenced().map(|(cause, refused)| (cause.to_owned(), refused));
     }
     // It may never hear from the log that it is a member no more.

@@ -9,6 +9,7 @@ use crate::{
     Generation, Incarnation, NodeId, Step, WorkerId,
     activity::Activity,
     admission::TokenChange,
+    health::{Health, NodeHealth},
     plan::{Plan, Seal},
     reforming::Pulse,
     report::{
@@ -80,6 +81,15 @@ pub enum AgentMessage {
         id: u64,
         /// Whether every file was read and matched.
         intact: bool,
+    },
+    /// A [`Self::Beat`] of a node whose workers report their health.
+    HealthBeat {
+        /// When it was sent, on the sender's own clock.
+        sent_micros: u64,
+        /// The node's state.
+        report: NodeReport,
+        /// Its workers' findings at the same moment.
+        health: NodeHealth,
     },
 }
 
@@ -227,4 +237,6 @@ pub enum FromWorker {
     Activity(Activity),
     /// An actor or the device thread failed, and the process is about to exit.
     Crashed(String),
+    /// Its findings changed.
+    Health(Health),
 }

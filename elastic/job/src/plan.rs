@@ -101,6 +101,12 @@ pub struct Shard {
 impl Shard {
     /// The whole state.
     pub const WHOLE: Self = Self { index: 0, of: 1, stages: 1 };
+
+    /// Equal for the shards that make up one state.
+    #[must_use]
+    pub fn layout(self) -> (u32, u32) {
+        (self.of, self.stages)
+    }
 }
 
 /// Who provides a shard to those that lack it.

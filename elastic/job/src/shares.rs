@@ -1,7 +1,7 @@
 //! Which rank computes which micro-batch (DATA-2), and the reduction tree over
 //! micro-batch indices that makes the sum independent of it (TRAJ-1).
 
-use std::{num::NonZeroU32, ops::Range};
+use std::{num::NonZeroU32, ops::Range, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct Shares {
     total: u32,
     ranks: NonZeroU32,
+    /// The limits of unequal ranges. Ranks compute these themselves; plans have even shares.
+    #[serde(skip)]
+    bounds: Option<Arc<[u32]>>,
 }
 
 /// A node of the reduction tree: the micro-batches
@@ -33,7 +36,18 @@ impl Shares {
     pub fn even(total: u32, ranks: u32) -> Self {
         // PANIC: documented above.
         let ranks = NonZeroU32::new(ranks).expect("a mesh has at least one rank");
-        Self { total, ranks }
+        Self { total, ranks, bounds: None }
+    }
+
+    /// So many micro-batches for each rank.
+    pub(crate) fn uneven(counts: &[u32]) -> Self {
+        let mut total = 0;
+        let bounds = [0].iter().chain(counts).map(|count| {
+            total += count;
+            total
+        });
+        let bounds = Some(bounds.collect());
+        Self { bounds, ..Self::even(total, counts.len() as u32) }
     }
 
     /// Number of micro-batches M of the global batch.
@@ -55,6 +69,9 @@ impl Shares {
     #[must_use]
     pub fn of(&self, rank: usize) -> Range<u32> {
         assert!(rank < self.ranks(), "rank {rank} of {}", self.ranks);
+        if let Some(bounds) = &self.bounds {
+            return bounds[rank]..bounds[rank + 1];
+        }
         let (base, more) = (self.total / self.ranks, self.total % self.ranks);
         let begin = |rank: u32| rank * base + rank.min(more);
         begin(rank as u32)..begin(rank as u32 + 1)

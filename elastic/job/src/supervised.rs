@@ -165,6 +165,7 @@ impl Supervised {
             | FromWorker::Broke(_)
             | FromWorker::Activity(_)
             | FromWorker::Crashed(_)
+            | FromWorker::Health(_)
             | FromWorker::Validated { .. } => return Urgency::Routine,
         }
         Urgency::Now

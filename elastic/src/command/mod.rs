@@ -70,6 +70,9 @@ pub fn dispatch(cli: Cli) -> Exit {
         Command::Bench(BenchCommand::Memory(args)) => {
             worker::exec(&["bench", "memory"], &args.arguments)
         }
+        Command::Bench(BenchCommand::Resilience(args)) => {
+            worker::exec(&["bench", "resilience"], &args.arguments)
+        }
         Command::Bench(BenchCommand::Overhead(args)) => {
             worker::exec(&["bench", "overhead"], &args.arguments)
         }

@@ -118,6 +118,21 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     if config.gpu_options().fast_reduction {
         line("  note", "these are the bytes of elastic.reduction = \"ordered\"".into());
     }
+    let copy = config.copy_cost(run, mesh);
+    if let Some(copy) = copy {
+        line(
+            "peer copies",
+            format!(
+                "elastic.peer_copies = {}, in addition to the above",
+                config.elastic.peer_copies.text()
+            ),
+        );
+        line(
+            "  host memory per rank",
+            format!("{}, {} while resharding", size(copy.memory), size(copy.peak)),
+        );
+        line("  inter-node per step", format!("{} sent by each rank", size(copy.traffic)));
+    }
     line("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
     line("checkpoint", size(run.checkpoint_bytes()));
     if let Some(step) = args.step_seconds {
@@ -125,7 +140,7 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
         let recovery =
             args.recovery_seconds.unwrap_or(config.elastic.failure_budget_ms as f64 / 1e3);
         let interval = step * config.checkpoint.interval as f64;
-        let live = run.survives_live(mesh);
+        let live = run.survives_live(mesh) || copy.is_some();
         let redo = if live { step } else { interval };
         let share = goodput(mtbf, recovery, redo, args.save_seconds, interval);
         line(
@@ -134,7 +149,11 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
                 "{:.2} % with a failure every {:.0} s; a lost rank's state is {}",
                 100.0 * share,
                 mtbf,
-                if live { "restored from a replica" } else { "read from a checkpoint" }
+                match (copy, live) {
+                    (Some(_), _) => "restored from a peer copy",
+                    (None, true) => "restored from a replica",
+                    (None, false) => "read from a checkpoint",
+                }
             ),
         );
         if !live && args.save_seconds > 0.0 {

@@ -19,6 +19,16 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
             elastic.min_nodes, elastic.max_nodes
         ),
     );
+    rule(
+        elastic.reduction == super::schema::Reduction::Ordered
+            || [0, Config::default().elastic.sdc_check_interval]
+                .contains(&elastic.sdc_check_interval),
+        format!(
+            "elastic.sdc_check_interval = {} compares bits, which elastic.reduction = \"fast\" does \
+             not reproduce: use \"ordered\", or set it to 0",
+            elastic.sdc_check_interval
+        ),
+    );
     if let Ok(global) = u64::try_from(training.global_batch_size) {
         let local = u64::from(training.local_batch_size);
         rule(

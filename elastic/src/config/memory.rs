@@ -7,7 +7,7 @@ use job::{
 
 use super::{
     Config,
-    schema::{ComputePrecision, RecomputeMode, Reduction, ShardingMode},
+    schema::{ComputePrecision, PeerCopies, RecomputeMode, Reduction, ShardingMode},
 };
 use crate::{
     command::{bytes, counted},
@@ -25,7 +25,8 @@ struct Capacity {
 type Remedy = (&'static str, fn(&mut Config));
 
 /// Cheapest first. The last two change the results, and so make a different job.
-const REMEDIES: [Remedy; 6] = [
+const REMEDIES: [Remedy; 7] = [
+    ("elastic.peer_copies = \"auto\"", |config| config.elastic.peer_copies = PeerCopies::Auto),
     ("activation_checkpoint.mode = \"full\"", |config| {
         config.activation_checkpoint.mode = RecomputeMode::Full;
     }),
@@ -74,9 +75,12 @@ impl Config {
             return Ok(None);
         };
         let run = self.cost(mesh)?;
+        let required = self.elastic.peer_copies == PeerCopies::On;
+        let copy = required.then(|| self.copy_cost(&run, mesh)).flatten().unwrap_or_default();
+        let copies = [("peer copies", copy.peak * f64::from(workers.min(mesh.ranks())))];
         let on_host = |needs: &[(&str, f64)]| {
             let size = bytes(capacity.host as u64);
-            let needs = excess(needs, capacity.host, nodes)?;
+            let needs = excess(&[needs, &copies].concat(), capacity.host, nodes)?;
             Some(format!(
                 "not enough host memory: this machine has {size}, but its workers need {needs}"
             ))

@@ -17,6 +17,7 @@ mod memory;
 mod model;
 mod parallel;
 mod parts;
+mod peers;
 mod print;
 mod resolve;
 pub mod schema;

@@ -379,6 +379,17 @@ schema! {
         /// A rank without progress for this long counts as hung.
         /// Phases outside a step, such as loading and saving, get ten times as long.
         step_timeout_s: f64 = 60.0, Above(0.0, 86_400.0), Job;
+        /// Keep a copy of each shard in another node's host memory, so that losing a node causes
+        /// no rollback. auto does so where memory allows.
+        peer_copies: PeerCopies = PeerCopies::Auto, Anything, Job;
+        /// This node's zone or rack. Peer copies go to another one where possible.
+        failure_domain: Option<String> = None, NonEmpty, Node;
+        /// report names a slow rank, rebalance also gives it fewer micro-batches, and replace also
+        /// swaps or drops its node when that is faster.
+        stragglers: Stragglers = Stragglers::Replace, Anything, Job;
+        /// Most steps between checks for silent data corruption; saves are checked too. 0 or
+        /// reduction = fast turns the checks off.
+        sdc_check_interval: u64 = 128, Integers(0, MAX), Job;
         /// ordered gives bit-identical results on any mesh. fast uses NCCL's own reductions
         /// and the fastest attention kernels instead.
         reduction: Reduction = Reduction::Ordered, Anything, Identity;

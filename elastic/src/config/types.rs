@@ -313,6 +313,37 @@ pub enum TensorTransport {
 }
 choices!(TensorTransport { TensorTransport::Auto = "auto", TensorTransport::Tcp = "tcp" });
 
+/// Whether shards have a copy in another node's host memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerCopies {
+    /// Where memory allows.
+    Auto,
+    /// Always.
+    On,
+    /// Never.
+    Off,
+}
+choices!(PeerCopies { PeerCopies::Auto = "auto", PeerCopies::On = "on", PeerCopies::Off = "off" });
+
+/// What is done about a slow rank. Each choice includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stragglers {
+    /// Nothing is measured.
+    Off,
+    /// It is named.
+    Report,
+    /// It gets fewer micro-batches.
+    Rebalance,
+    /// Its node is swapped for a standby or dropped, when that is faster.
+    Replace,
+}
+choices!(Stragglers {
+    Stragglers::Off = "off",
+    Stragglers::Report = "report",
+    Stragglers::Rebalance = "rebalance",
+    Stragglers::Replace = "replace"
+});
+
 /// What workers compute with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Device {

@@ -5,6 +5,7 @@
 //! is named by `elastic.worker_bin`. `examples/own-model` is one.
 
 mod bench;
+mod bit_flips;
 mod cuda;
 mod dataset;
 mod describe;

@@ -1,9 +1,12 @@
 //! From the user's configuration to the engine's.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use actors::worker::Settings;
-use elastic::config::{Config, schema};
+use elastic::config::{
+    Config,
+    schema::{self, Stragglers},
+};
 use engine::config::{
     Config as EngineConfig, Decay, Dtype, LrScheduler, Optimizer, OptimizerName, Options,
     Parallelism, Reduction, Reshard, Training,
@@ -101,6 +104,12 @@ pub(crate) fn options(config: &Config) -> Options {
     };
     options.cpu_offload = config.training.enable_cpu_offload;
     options.pinned_staging = config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem;
+    let elastic = &config.elastic;
+    options.sdc_check_interval = elastic.sdc_check_interval;
+    options.detect_stragglers = elastic.stragglers != Stragglers::Off;
+    options.rebalance = matches!(elastic.stragglers, Stragglers::Rebalance | Stragglers::Replace);
+    options.replace_straggler_after = (elastic.stragglers == Stragglers::Replace)
+        .then(|| Duration::from_secs_f64(elastic.step_timeout_s));
     options
 }
 

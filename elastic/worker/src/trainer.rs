@@ -12,9 +12,10 @@ use dcp::staging::Buffers;
 use elastic::{config::Config, machine, tokenizer::Tokenizer};
 use engine::{Device, Engine};
 use job::{
-    Step, Token,
+    NodeId, Step, Token,
     divergence::Divergence,
-    mesh::Parallel,
+    health::Health,
+    mesh::{Mesh, Parallel},
     pipeline::Action,
     plan::{Shard, Source},
     report::{Digests, FinalReport, Usage},
@@ -23,6 +24,7 @@ use job::{
 use transport::collective::{self, Communicator, HostMesh};
 
 use crate::{
+    bit_flips::BitFlips,
     cuda, dataset,
     generate::speak,
     out_of_memory,
@@ -57,7 +59,10 @@ pub(crate) struct EngineTrainer {
     peak_flops: f64,
     profiler: Option<Profiler>,
     monitor: Option<Monitor>,
+    node: NodeId,
+    mesh: Mesh,
     rank: usize,
+    bit_flips: BitFlips,
     failed_starts: u32,
 }
 
@@ -92,7 +97,10 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         peak_flops,
         profiler,
         monitor: None,
+        node: start.node.clone(),
+        mesh: Mesh::SOLO,
         rank: 0,
+        bit_flips: BitFlips::from_environment(),
         failed_starts: 0,
     };
     if let Some(micro_batches) = start.spec.micro_batches {
@@ -141,6 +149,14 @@ impl EngineTrainer {
                 TrainerError::Damaged(error.to_string())
             }
             error => TrainerError::Fatal(error.to_string()),
+        }
+    }
+
+    /// Reports progress, and says whether the generation is over.
+    fn abort_poll(&self) -> impl Fn() -> bool + use<> {
+        let monitor = self.monitor.clone();
+        move || {
+            monitor.as_ref().inspect(|monitor| monitor.progress()).is_some_and(Monitor::is_aborted)
         }
     }
 
@@ -195,7 +211,8 @@ impl Trainer for EngineTrainer {
                        anew with --fresh";
             return Err(TrainerError::Fatal(why.into()));
         }
-        self.call(Engine::try_initialize)
+        let abort = self.abort_poll();
+        self.call(|engine| engine.initialize_abortable(&abort))
     }
 
     fn enter(
@@ -210,6 +227,7 @@ impl Trainer for EngineTrainer {
             self.engine = Some(engine);
         }
         self.rank = rank as usize;
+        self.mesh = self.parallel.over(self.config.sharding(), width, shares.ranks() as u32);
         self.call(|engine| engine.enter(token, rank as usize, width, shares))
     }
 
@@ -242,14 +260,51 @@ impl Trainer for EngineTrainer {
         connected
     }
 
+    fn introduce(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<(), TrainerError> {
+        let host = self.config.host(self.node.clone(), self.mesh).map_err(TrainerError::Fatal)?;
+        self.call(|engine| engine.introduce(mesh, &host, deadline))
+    }
+
+    fn before_step(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<(), TrainerError> {
+        let (flips, limit) =
+            (self.bit_flips.poll(), self.config.training.max_non_finite_steps.into());
+        self.engine()?.flip_gradient_bits(flips);
+        if let Some(divergence) = self.engine()?.divergence(limit) {
+            // A faulty device looks like divergence.
+            self.check_integrity(mesh, abort, deadline)?;
+            return check_divergence(Some(divergence));
+        }
+        self.call(|engine| engine.before_step(mesh, abort, deadline))
+    }
+
+    fn check_integrity(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<(), TrainerError> {
+        self.call(|engine| engine.check_integrity(mesh, abort, deadline))
+    }
+
+    fn health(&self) -> Health {
+        self.engine.as_ref().map(Engine::health).unwrap_or_default()
+    }
+
     fn prepare(
         &mut self,
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>, TrainerError> {
-        let limit = self.config.training.max_non_finite_steps.into();
-        check_divergence(self.engine()?.divergence(limit))?;
         if let (Some(profiler), Some(step)) = (&self.profiler, self.position()) {
             profiler.begin(step.next().0);
         }
@@ -323,14 +378,20 @@ impl Trainer for EngineTrainer {
         receivers: &[u32],
         deadline: Instant,
     ) -> Result<(), TrainerError> {
-        self.call(|engine| engine.sync(mesh, sources, receivers, deadline))
+        self.call(|engine| engine.stage_sync(mesh, sources, receivers, deadline))
+    }
+
+    fn commit_sync(&mut self) -> Result<(), TrainerError> {
+        self.call(Engine::commit_sync)
     }
 
     fn load(&mut self, checkpoint: &Path) -> Result<Step, TrainerError> {
-        self.call(|engine| engine.load(checkpoint))
+        let abort = self.abort_poll();
+        self.call(|engine| engine.load_abortable(checkpoint, &abort))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, TrainerError> {
+        self.engine()?.note_save();
         let engine = self.engine.as_ref();
         let engine =
             engine.ok_or_else(|| TrainerError::Fatal("there is nothing to save".into()))?;
@@ -355,6 +416,7 @@ impl Trainer for EngineTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<FinalReport, TrainerError> {
+        self.check_integrity(mesh, abort, deadline)?;
         // No later step can show that the last non-finite ones were isolated.
         check_divergence(self.engine()?.divergence(1))?;
         let validation_loss = match self.config.validation.enable {

@@ -48,7 +48,9 @@ impl World {
         let mount = Arc::clone(&self.nodes[node].mount);
         match effect {
             Effect::Send(to, message) => {
-                if let AgentMessage::Beat { report, .. } = &message {
+                if let AgentMessage::Beat { report, .. } | AgentMessage::HealthBeat { report, .. } =
+                    &message
+                {
                     let shards = report.workers.iter().flat_map(|worker| &worker.saved);
                     self.nodes[node].costs.indexes_sent +=
                         shards.filter(|shard| !shard.index.is_empty()).count() as u64;

@@ -149,6 +149,8 @@ pub struct World {
     pub(crate) phases: BTreeMap<activity::Phase, Micros>,
     pub(crate) divergence: Option<job::divergence::Divergence>,
     pub(crate) saves_in_background: bool,
+    /// Whether shards without a replica have a copy on another node.
+    pub peer_copies: bool,
     /// Phases that take exactly this long on every rank.
     pub(crate) exact: BTreeMap<activity::Phase, Micros>,
     pub(crate) queue: Queue<Event>,
@@ -184,6 +186,7 @@ impl World {
             timeouts,
             phases: BTreeMap::new(),
             divergence: None,
+            peer_copies: !seed.is_multiple_of(5),
             saves_in_background: !seed.is_multiple_of(3),
             exact: BTreeMap::new(),
             queue: Queue::new(),

@@ -98,6 +98,11 @@ impl Pass {
         Ok(self.loss.as_ref().map(|loss| loss.tensor().f_double_value(&[0])).transpose()?)
     }
 
+    /// What the last unit has computed for the next one, forward or backward.
+    pub(crate) fn output(&self) -> Option<&Tensor> {
+        self.hidden.as_ref().or(self.gradient.as_ref()).or(self.loss.as_ref().map(Flat::tensor))
+    }
+
     /// Takes the loss without waiting for the device.
     pub(crate) fn take_loss(&mut self) -> Option<Flat> {
         self.loss.take()

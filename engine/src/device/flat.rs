@@ -98,6 +98,27 @@ impl Flat {
         like.iter().map(next).collect()
     }
 
+    /// Consecutive slices of at most [`Self::piece_len`] elements.
+    pub(crate) fn pieces(&self, device: Device) -> Result<Vec<Self>, Error> {
+        let most = Self::piece_len(device);
+        (0..self.len())
+            .step_by(most)
+            .map(|start| self.slice(start..self.len().min(start + most)))
+            .collect()
+    }
+
+    /// Elements to move at a time. A CPU's stay in its cache; a GPU's hide their launch.
+    pub(crate) fn piece_len(device: Device) -> usize {
+        if device.is_cuda() { 16 << 20 } else { 1 << 20 }
+    }
+
+    /// The sum of the elements' bit patterns, as one int64 on the device. Any single damaged element
+    /// changes it.
+    pub(crate) fn word_sum(&self) -> Result<Self, Error> {
+        let word = if self.kind().elt_size_in_bytes() == 2 { Kind::Int16 } else { Kind::Int };
+        Self::of(&self.0.f_view_dtype(word)?.f_sum(Kind::Int64)?)
+    }
+
     /// Adds `other`, which may have a narrower dtype, with one rounding for each element.
     pub(crate) fn add(&mut self, other: &Self) -> Result<(), Error> {
         _ = self.0.f_add_(&other.0)?;

@@ -9,6 +9,7 @@ use job::{
     pipeline::{Schedule, Timeline},
     shares::Shares,
     spec::Sharding,
+    stragglers::Workload,
 };
 use transport::collective::{self, Communicator, Overlapped, groups};
 
@@ -33,6 +34,11 @@ pub(crate) struct ParallelContext {
     /// Contiguous micro-batches of each data-parallel rank, or of each replica
     /// where a replica's ranks take turns.
     pub(crate) shares: Shares,
+    /// The pipelines of this replica that take turns, by [`Place::shard`].
+    active: Vec<u32>,
+    /// Whether all pipelines have equally many turns.
+    pub(crate) uniform: bool,
+    schedule: Schedule,
     /// Whether the ranks of a replica take turns.
     pub(crate) strided: bool,
     /// Whether ranks exchange weights and gradients while they compute.
@@ -89,8 +95,7 @@ impl ParallelContext {
     ) -> Self {
         let place = mesh.place(rank as u32);
         let strided = sharding.cuts_gradients();
-        let shares =
-            Shares::even(micro_batches, if strided { mesh.replicas } else { mesh.degree() });
+        let workload = Workload::even(mesh, sharding, micro_batches);
         let chunks: Vec<_> = (0..placement.chunks(mesh.stages))
             .map(|chunk| placement.part(mesh.stages, place.stage, chunk))
             .collect();
@@ -104,7 +109,10 @@ impl ParallelContext {
             rank,
             mesh,
             place,
-            shares,
+            shares: workload.shares.clone(),
+            active: Vec::new(),
+            uniform: true,
+            schedule,
             strided,
             overlaps: strided || placement.has_several(mesh.stages),
             whole_logits: parallelism.disable_loss_parallel,
@@ -114,9 +122,23 @@ impl ParallelContext {
             ties: Ties::new(placement, &mesh, rank as u32),
             groups: None,
         };
-        let turns = context.turns().len() as u32;
-        context.timeline = schedule.timeline(mesh.stages, context.chunks.len() as u32, turns);
+        context.assign(workload);
         context
+    }
+
+    /// Takes this rank's part of a workload, between two steps.
+    pub(crate) fn assign(&mut self, Workload { shares, idle }: Workload) {
+        let first = self.place.replica * self.mesh.shards;
+        self.active =
+            (0..self.mesh.shards).filter(|shard| !idle.contains(&(first + shard))).collect();
+        self.uniform = idle.is_empty()
+            && (1..shares.ranks()).all(|at| shares.of(at).len() == shares.of(0).len());
+        self.shares = shares;
+        self.timeline = self.timeline_of(self.turns().len() as u32);
+    }
+
+    pub(crate) fn timeline_of(&self, turns: u32) -> Timeline {
+        self.schedule.timeline(self.mesh.stages, self.chunks.len() as u32, turns)
     }
 
     /// The micro-batches of this rank's pipeline, in order. A turn without one is
@@ -126,20 +148,17 @@ impl ParallelContext {
         if !self.strided {
             return own.map(Some).collect();
         }
-        let count = own.len().div_ceil(self.mesh.shards as usize) as u32;
-        let index = |turn| {
-            let wave = self.wave(turn);
-            let at = wave.start + self.place.shard;
-            wave.contains(&at).then_some(at)
-        };
-        (0..count).map(index).collect()
+        let seat = self.active.iter().position(|shard| *shard == self.place.shard);
+        let index = |first: u32| Some(first + seat? as u32).filter(|index| *index < own.end);
+        own.clone().step_by(self.active.len()).map(index).collect()
     }
 
-    /// The micro-batches of a turn of all ranks of the replica that take turns.
-    pub(crate) fn wave(&self, turn: u32) -> Range<u32> {
-        let own = self.own();
-        let start = own.start + turn * self.mesh.shards;
-        start..own.end.min(start + self.mesh.shards)
+    /// The ranks of the FSDP group that compute in a turn, in the order of their micro-batches.
+    pub(crate) fn senders(&self, turn: u32) -> Vec<usize> {
+        let left = self.own().len() - turn as usize * self.active.len();
+        let context = self.mesh.context as usize;
+        let ranks = |shard: &u32| *shard as usize * context..(*shard as usize + 1) * context;
+        self.active.iter().take(left).flat_map(ranks).collect()
     }
 
     /// The contiguous micro-batches that end up in this rank's partial sums.

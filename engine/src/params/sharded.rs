@@ -50,6 +50,33 @@ impl Sharded {
         ranges.iter().map(|range| self.at(range)).collect()
     }
 
+    pub(crate) fn buffers(&self) -> &[Flat] {
+        &self.buffers
+    }
+
+    /// [`Flat::pieces`] of all buffers.
+    pub(crate) fn pieces(&self, device: Device) -> Result<Vec<Flat>, Error> {
+        let mut pieces = Vec::new();
+        for buffer in &self.buffers {
+            pieces.extend(buffer.pieces(device)?);
+        }
+        Ok(pieces)
+    }
+
+    /// The same elements on `device`. Those that are already there are shared, not copied.
+    pub(crate) fn to_device(&self, device: Device) -> Result<Self, Error> {
+        let moved = |(range, buffer): (_, &Flat)| {
+            if buffer.device() == device {
+                return buffer.to_device(device);
+            }
+            let mut copy = Flat::for_range(range, Kind::Float, device)?;
+            copy.copy_from(buffer).map(|()| copy)
+        };
+        let buffers =
+            self.portion.ranges().iter().zip(&self.buffers).map(moved).collect::<Result<_, _>>()?;
+        Ok(Self { portion: self.portion.clone(), buffers })
+    }
+
     /// Copies the elements that both hold.
     pub(crate) fn copy_from(&mut self, other: &Self) -> Result<(), Error> {
         let common = self.portion.intersection(&other.portion);

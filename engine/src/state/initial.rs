@@ -10,8 +10,14 @@ use crate::{
 
 /// Writes the initial values into zeroed `weights`. They are drawn on the host, so CPUs and GPUs
 /// start from the same bits.
-pub(super) fn write(layout: &Layout, seed: u64, weights: &mut Sharded) -> Result<(), Error> {
+pub(super) fn write(
+    layout: &Layout,
+    seed: u64,
+    weights: &mut Sharded,
+    abort: &dyn Fn() -> bool,
+) -> Result<(), Error> {
     for (param, chunk) in row_chunks(layout, weights.portion()) {
+        Error::poll(abort)?;
         let mut out = weights.at(&chunk.elements)?;
         let (std, bound) = match param.initial {
             Initial::Zeros => continue,

@@ -9,13 +9,16 @@ use job::Step;
 use super::{
     cursor::Cursor,
     row_chunks,
-    save::{CURSOR, EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, region, shape, state_key},
+    save::{
+        CHECKED_STEP, CURSOR, EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, region, shape, state_key,
+    },
 };
 use crate::{
     Engine, Error, Progress,
     config::Training,
     digest::LossChain,
     layout::{Layout, Param},
+    model,
     optimizer::LossScale,
     params::sharded::Sharded,
 };
@@ -29,11 +32,26 @@ impl Engine {
     /// checkpoint: the state is then what it was. [`Error::Checkpoint`] when
     /// its files are damaged: the rank may then be fresh.
     pub fn load(&mut self, folder: &Path) -> Result<Step, Error> {
+        self.load_abortable(folder, &|| false)
+    }
+
+    /// [`Self::load`], polling `abort` between tensors.
+    ///
+    /// # Errors
+    /// As [`Self::load`]. After an abort the rank is fresh.
+    pub fn load_abortable(
+        &mut self,
+        folder: &Path,
+        abort: &dyn Fn() -> bool,
+    ) -> Result<Step, Error> {
         let checkpoint = Checkpoint::open(folder)?.with_torchtitan_names()?;
-        let source = Source { checkpoint, folder };
+        let source = Source { checkpoint, folder, abort };
         source.check_tensors(&self.layout)?;
         let progress = source.progress(&self.layout)?;
         let cursor = source.cursor(&progress, &self.config.training)?;
+        let checked = format!("train_state.{CHECKED_STEP}");
+        let is_unchecked = source.checkpoint.objects().any(|fqn| fqn == checked);
+        let trusted = if is_unchecked { Step(source.count(&checked)?) } else { progress.step };
         let has_moments = source.has_moments();
         self.discard();
         let layout = &self.layout;
@@ -46,6 +64,7 @@ impl Engine {
             Ok(())
         })?;
         self.cursor = cursor;
+        self.state.checked.trusted = trusted.min(progress.step);
         Ok(progress.step)
     }
 }
@@ -53,6 +72,7 @@ impl Engine {
 struct Source<'a> {
     checkpoint: Checkpoint,
     folder: &'a Path,
+    abort: &'a dyn Fn() -> bool,
 }
 
 impl Source<'_> {
@@ -186,6 +206,7 @@ impl Source<'_> {
         out: &mut Sharded,
     ) -> Result<(), Error> {
         for (param, chunk) in row_chunks(layout, out.portion()) {
+            model::Error::poll(self.abort)?;
             let (fqn, region) = (key(param), region(param, &chunk.rows));
             out.at(&chunk.elements)?.write_on_host(|host| {
                 self.checkpoint.read(&fqn, &region, host.bytes_mut()).map_err(Error::from)

@@ -8,13 +8,14 @@ mod initial;
 mod load;
 mod reshard;
 mod save;
-mod transfer;
+mod spares;
+pub(crate) mod transfer;
 
 use job::{Step, plan::Shard};
 use serde::{Deserialize, Serialize};
 use tch::Device;
 
-use self::digest::LossChain;
+use self::{digest::LossChain, spares::Spares};
 use crate::{
     Error, ffi,
     layout::{Layout, Param, Slice},
@@ -26,6 +27,7 @@ use crate::{
         sharding::{Placement, Portion},
     },
     params::sharded::Sharded,
+    resilience::integrity::Checked,
 };
 
 /// Elements that the host draws or reads at a time, which bounds pinned memory.
@@ -55,6 +57,8 @@ pub(crate) struct State {
     /// `None` while the state is incomplete (HEAL-1).
     progress: Option<Progress>,
     pub(crate) tensors: Tensors,
+    pub(crate) spares: Spares,
+    pub(crate) checked: Checked,
     pub(crate) compute: ComputeWeights,
     /// All master weights, from [`crate::Engine::gather`] until they change.
     pub(crate) unsharded: Option<Sharded>,
@@ -79,6 +83,12 @@ impl Tensors {
         [&self.weights, &self.exp_avg, &self.exp_avg_sq]
     }
 
+    /// See [`Sharded::to_device`].
+    fn to_device(&self, device: Device) -> Result<Self, model::Error> {
+        let [weights, exp_avg, exp_avg_sq] = self.all().map(|tensor| tensor.to_device(device));
+        Ok(Self { weights: weights?, exp_avg: exp_avg?, exp_avg_sq: exp_avg_sq? })
+    }
+
     /// Copies the elements that both hold.
     fn copy_from(&mut self, other: &Self) -> Result<(), model::Error> {
         self.weights.copy_from(&other.weights)?;
@@ -91,7 +101,18 @@ impl State {
     /// No state yet (HEAL-1).
     pub(crate) fn fresh(compute: ComputeWeights, placement: Placement, device: Device) -> Self {
         let (shard, tensors) = (Shard::WHOLE, Tensors::default());
-        Self { placement, device, shard, progress: None, tensors, compute, unsharded: None }
+        let (spares, checked) = Default::default();
+        Self {
+            placement,
+            device,
+            shard,
+            progress: None,
+            tensors,
+            spares,
+            checked,
+            compute,
+            unsharded: None,
+        }
     }
 
     /// None while fresh.
@@ -109,15 +130,40 @@ impl State {
         self.tensors.weights.portion()
     }
 
+    /// Its own shard and the spares; none while fresh.
+    pub(crate) fn shards(&self) -> Vec<Shard> {
+        [self.shard]
+            .into_iter()
+            .chain(self.spares.shards())
+            .filter(|_| self.progress.is_some())
+            .collect()
+    }
+
+    /// [`Self::shards`] with their tensors.
+    pub(crate) fn all(&mut self) -> Result<Vec<(Shard, &Tensors)>, model::Error> {
+        let spares = self.spares.settled()?.iter().map(|(shard, tensors)| (*shard, tensors));
+        Ok([(self.shard, &self.tensors)]
+            .into_iter()
+            .chain(spares)
+            .filter(|_| self.progress.is_some())
+            .collect())
+    }
+
+    /// Makes the rank fresh.
+    pub(crate) fn clear(&mut self) {
+        self.replace(self.shard, Tensors::default(), None);
+    }
+
     /// Makes `shard` of the state of step 0.
     pub(crate) fn initialize(
         &mut self,
         layout: &Layout,
         seed: u64,
         shard: Shard,
+        abort: &dyn Fn() -> bool,
     ) -> Result<(), Error> {
         self.rebuild(shard, Progress::default(), |tensors| {
-            Ok(initial::write(layout, seed, &mut tensors.weights)?)
+            Ok(initial::write(layout, seed, &mut tensors.weights, abort)?)
         })
     }
 
@@ -171,7 +217,8 @@ impl State {
         progress: Progress,
         write: impl FnOnce(&mut Tensors) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        self.replace(shard, Tensors::default(), None);
+        self.clear();
+        self.checked = Checked { trusted: progress.step, overdue: true };
         let mut tensors = Tensors::zeros(&self.placement.portion(shard), self.device)?;
         write(&mut tensors)?;
         self.replace(shard, tensors, Some(progress));
@@ -181,6 +228,7 @@ impl State {
     fn replace(&mut self, shard: Shard, tensors: Tensors, progress: Option<Progress>) {
         (self.shard, self.tensors, self.progress, self.unsharded) =
             (shard, tensors, progress, None);
+        self.spares = Spares::default();
         self.forget_gathered();
         ffi::trim_heap();
     }

@@ -2,9 +2,12 @@
 //! to those that lack it (GN-3, HEAL-1).
 //!
 //! A rank receives only the elements that it lacks, from all their sources at once. It keeps its
-//! old shard until the new one is complete, so a failure during the transfer loses nothing.
+//! old shards until all ranks have their new ones, so a failure during the transfer loses nothing.
 
-use std::time::Instant;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Instant,
+};
 
 use job::plan::{Shard, Source};
 use serde::{Deserialize, Serialize};
@@ -12,31 +15,37 @@ use tch::{Device, Kind};
 use transport::collective::Communicator;
 
 use super::{Progress, Tensors, cursor::Cursor, transfer::Transfer};
-use crate::{Engine, Error, device::Flat, parallel::sharding::Portion};
+use crate::{
+    Engine, Error, device::Flat, parallel::sharding::Portion, resilience::integrity::Checked,
+};
 
 /// Device memory that a transfer needs, in rounds: two buffers, and an int64 copy for checksums.
 const TRANSFER_BUFFERS: usize = 4;
 
 /// The state that a rank brings to a sync.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Holding {
-    shard: Shard,
+    shards: Vec<Shard>,
     progress: Progress,
     cursor: Cursor,
+    checked: Checked,
 }
 
-/// The progress that all ranks with state agree on.
-fn common_progress(own: Option<Holding>, all: &[Option<Holding>]) -> Result<Progress, Error> {
-    let first = own.iter().chain(all.iter().flatten()).next();
-    let known = first.ok_or_else(|| Error::Sources("no rank has state".to_owned()))?.progress;
+/// A holding whose progress all ranks with state agree on, with the latest check.
+fn common(all: &[Option<Holding>], own: usize) -> Result<Holding, Error> {
+    let first = all[own].iter().chain(all.iter().flatten()).next();
+    let mut common = first.ok_or_else(|| Error::Sources("no rank has state".to_owned()))?.clone();
     for (rank, holding) in all.iter().enumerate() {
-        if let Some(Holding { progress, .. }) = holding.filter(|other| other.progress != known) {
+        let Some(Holding { progress, checked, .. }) = holding else { continue };
+        if *progress != common.progress {
             return Err(Error::Sources(format!(
-                "rank {rank} is at {progress:?}, others at {known:?}"
+                "rank {rank} is at {progress:?}, others at {:?}",
+                common.progress
             )));
         }
+        common.checked = common.checked.max(*checked);
     }
-    Ok(known)
+    Ok(common)
 }
 
 impl Engine {
@@ -58,71 +67,142 @@ impl Engine {
         receivers: &[u32],
         deadline: Instant,
     ) -> Result<(), Error> {
+        self.stage_sync(comm, sources, receivers, deadline)?;
+        self.commit_sync()
+    }
+
+    /// The transfer of [`Self::sync`]. Afterwards the rank holds both its old and its new shards.
+    ///
+    /// # Errors
+    /// As [`Self::sync`].
+    pub fn stage_sync(
+        &mut self,
+        comm: &mut dyn Communicator,
+        sources: &[Source],
+        receivers: &[u32],
+        deadline: Instant,
+    ) -> Result<(), Error> {
         self.check_mesh(comm)?;
         self.discard();
         let offers = self.check_sources(sources, comm.size())?;
-        let (mesh, rank) = (self.place()?.mesh, comm.rank() as u32);
-        let is_valid =
-            !receivers.contains(&rank) || sources.iter().any(|source| source.rank == rank);
-        let progress = self.progress().filter(|_| is_valid);
-        let own = progress.map(|progress| Holding {
-            shard: self.state.shard(),
+        let (rank, ranks) = (comm.rank(), comm.size());
+        let is_own = |source: &Source| source.rank as usize == rank;
+        if receivers.contains(&(rank as u32)) && !sources.iter().any(is_own) {
+            self.state.clear();
+        }
+        // However many transfers are aborted, a rank holds the shards of two meshes at most.
+        let wanted = self.wanted(rank)?;
+        self.state.spares.settled()?.retain(|(shard, _)| {
+            wanted.contains(shard) || shard.layout() == sources[0].shard.layout()
+        });
+        self.state.spares.free_inbox();
+
+        let (shards, checked) = (self.state.shards(), self.state.checked);
+        let own = self.progress().map(|progress| Holding {
+            shards,
             progress,
-            cursor: self.cursor,
+            cursor: self.cursor.clone(),
+            checked,
         });
         let mut transfer = Transfer::new(comm, self.config.device.torch(), deadline);
         let holdings = transfer.all_gather(&own)?;
-        let progress = common_progress(own, &holdings)?;
-        let held = |rank: u32| holdings[rank as usize].map(|holding| holding.shard);
-        let changes = |rank: &u32| held(*rank) != Some(mesh.shard(*rank));
-        if !(0..mesh.ranks()).any(|rank| changes(&rank)) {
+        let common = common(&holdings, rank)?;
+        (self.cursor, self.state.checked) = (common.cursor, common.checked);
+        let needs = (0..ranks)
+            .map(|to| self.needs(to, holdings[to].as_ref()))
+            .collect::<Result<Vec<_>, _>>()?;
+        if needs.iter().all(Vec::is_empty) {
             return Ok(());
         }
-        let missing = |rank: u32| {
-            let held = held(rank).map(|shard| self.placement.portion(shard)).unwrap_or_default();
-            self.placement.portion(mesh.shard(rank)).without(&held)
-        };
 
+        let allocate = |(shard, _): &(Shard, _)| Ok((*shard, self.allocate_incoming(*shard)?));
+        let mut incoming = needs[rank].iter().map(allocate).collect::<Result<Vec<_>, Error>>()?;
+        let held = self.state.all()?;
         let (mut sends, mut receives) = (transfer.queues(), transfer.queues());
-        if sources.iter().any(|source| source.rank == rank) {
-            for to in (0..mesh.ranks()).filter(changes) {
-                let given = missing(to).intersection(self.state.held());
-                for tensor in self.state.tensors.all() {
-                    sends[to as usize].extend(tensor.select(given.ranges())?);
+        for (source, offer) in sources.iter().zip(&offers) {
+            for ((_, lacking), (_, new)) in needs[rank].iter().zip(&incoming) {
+                new.enqueue(&lacking.intersection(offer), &mut receives[source.rank as usize])?;
+            }
+            if let Some((_, given)) =
+                held.iter().find(|(shard, _)| is_own(source) && *shard == source.shard)
+            {
+                for (needs, queue) in needs.iter().zip(&mut sends) {
+                    needs.iter().try_for_each(|(_, lacking)| {
+                        given.enqueue(&lacking.intersection(offer), queue)
+                    })?;
                 }
             }
         }
-        if !changes(&rank) {
-            return transfer.run(sends, receives);
-        }
-        let (target, lacking) = (self.target(), missing(rank));
-        let (mut incoming, device) = self.allocate_incoming(target, transfer.round_elements())?;
-        if own.is_some() {
-            incoming.copy_from(&self.state.tensors)?;
-        }
-        for (source, offer) in sources.iter().zip(offers) {
-            let taken = lacking.intersection(&offer);
-            for tensor in incoming.all() {
-                receives[source.rank as usize].extend(tensor.select(taken.ranges())?);
-            }
+        for (_, new) in &mut incoming {
+            held.iter().try_for_each(|(_, old)| new.copy_from(old))?;
         }
         transfer.run(sends, receives)?;
-        self.cursor = holdings.iter().flatten().next().map_or(self.cursor, |held| held.cursor);
-        if device == self.state.device {
-            self.state.replace(target, incoming, Some(progress));
-        } else {
-            self.state
-                .rebuild(target, progress, move |tensors| Ok(tensors.copy_from(&incoming)?))?;
+        if own.is_none() {
+            let (shard, tensors) = incoming.remove(0);
+            self.state.replace(shard, tensors.to_device(self.state.device)?, Some(common.progress));
         }
-        // The old shard's blocks have sizes that nothing will ask for again.
-        Ok(self.config.device.release_cached_memory()?)
+        self.state.spares.settled()?.extend(incoming);
+        Ok(())
     }
 
-    /// Memory for the new shard: beside the old one if both fit the GPU, otherwise on the host.
-    fn allocate_incoming(&self, shard: Shard, round: usize) -> Result<(Tensors, Device), Error> {
+    /// Frees the old shards, and trains with the new ones from now on. A lost rank costs no state
+    /// if all ranks have completed [`Self::stage_sync`] before any calls this.
+    ///
+    /// # Errors
+    /// [`Error::Model`] when the new shard does not fit the device. The rank is fresh then.
+    pub fn commit_sync(&mut self) -> Result<(), Error> {
+        let wanted = self.wanted(self.place()?.rank)?;
+        if self.state.shards() != wanted {
+            let (progress, old) = (self.progress(), self.state.shard());
+            let mut held = BTreeMap::from_iter(self.state.spares.settled()?.drain(..));
+            held.insert(old, std::mem::take(&mut self.state.tensors));
+            held.retain(|shard, _| wanted.contains(shard));
+            self.state.clear();
+            let mut take = |needed| held.remove(&needed).ok_or(Error::Shard { held: old, needed });
+            let copy = match wanted.get(1) {
+                Some(&shard) => Some((shard, take(shard)?.to_device(Device::Cpu)?)),
+                None => None,
+            };
+            // The old shard's blocks have sizes that nothing will ask for again.
+            self.config.device.release_cached_memory()?;
+            let own = take(wanted[0])?.to_device(self.state.device)?;
+            self.state.replace(wanted[0], own, progress);
+            self.state.spares.settled()?.extend(copy);
+        }
+        if let Some(cluster) = &mut self.cluster {
+            cluster.protected = true;
+        }
+        Ok(())
+    }
+
+    /// A rank's own shard in the generation entered, and the one that it copies.
+    fn wanted(&self, rank: usize) -> Result<Vec<Shard>, Error> {
+        let (mesh, rank) = (self.place()?.mesh, rank as u32);
+        Ok(match &self.cluster {
+            Some(cluster) => cluster.partners.shards(mesh, rank).collect(),
+            None => vec![mesh.shard(rank)],
+        })
+    }
+
+    /// The shards that a rank has to build, each with the elements that must come from others.
+    fn needs(
+        &self,
+        rank: usize,
+        holding: Option<&Holding>,
+    ) -> Result<Vec<(Shard, Portion)>, Error> {
+        let held = holding.map_or(&[][..], |holding| &holding.shards);
+        let portion = |shard| self.placement.portion(shard);
+        let lacking =
+            |shard| held.iter().fold(portion(shard), |rest, held| rest.without(&portion(*held)));
+        let new = self.wanted(rank)?.into_iter().filter(|shard| !held.contains(shard));
+        Ok(new.map(|shard| (shard, lacking(shard))).collect())
+    }
+
+    /// Memory for a new shard. The rank's own goes beside the old one if both fit the GPU.
+    fn allocate_incoming(&self, shard: Shard) -> Result<Tensors, Error> {
         let (portion, device) = (self.placement.portion(shard), self.state.device);
-        if device.is_cuda() {
-            let round = round.min(3 * portion.len().max(self.state.held().len()));
+        if device.is_cuda() && shard == self.target() {
+            let round = Flat::piece_len(device).min(3 * portion.len().max(self.state.held().len()));
             let reserve = Flat::empty(TRANSFER_BUFFERS * round, Kind::Float, device);
             match reserve.and_then(|_reserve| Tensors::zeros(&portion, device)).map_err(Error::from)
             {
@@ -132,10 +212,10 @@ impl Engine {
                     );
                     self.config.device.release_cached_memory()?;
                 }
-                allocated => return Ok((allocated?, device)),
+                allocated => return allocated,
             }
         }
-        Ok((Tensors::zeros(&portion, Device::Cpu)?, Device::Cpu))
+        Ok(Tensors::zeros(&portion, Device::Cpu)?)
     }
 
     /// The elements of each source.
@@ -155,12 +235,22 @@ impl Engine {
             return Err(Error::Sources(format!("{} of {of} shards", sources.len())));
         }
         let me = self.place()?.rank;
-        let lacks =
-            |source: &&Source| source.rank as usize == me && self.shard() != Some(source.shard);
+        let lacks = |source: &&Source| {
+            source.rank as usize == me && !self.state.shards().contains(&source.shard)
+        };
         if let Some(source) = sources.iter().find(lacks) {
             let held = self.shard();
             return Err(Error::Sources(format!("{source:?} is this rank, which holds {held:?}")));
         }
         Ok(sources.iter().map(|source| self.placement.portion(source.shard)).collect())
+    }
+}
+
+impl Tensors {
+    fn enqueue(&self, elements: &Portion, queue: &mut VecDeque<Flat>) -> Result<(), Error> {
+        for tensor in self.all() {
+            queue.extend(tensor.select(elements.ranges())?);
+        }
+        Ok(())
     }
 }

@@ -65,6 +65,12 @@ impl Engine {
             scalars.write(&whole, &progress, &mut copy)?;
             let path = ["train_state".into(), CURSOR.into()];
             copy.object(&format!("train_state.{CURSOR}"), &path, self.cursor.to_value());
+            let trusted = self.state.checked.trusted;
+            if self.checks_integrity() && trusted != progress.step {
+                let (path, step) =
+                    (["train_state".into(), CHECKED_STEP.into()], trusted.0.cast_signed());
+                copy.object(&format!("train_state.{CHECKED_STEP}"), &path, Value::Int(step));
+            }
         }
         for slice in &slices {
             let (param, elements) = (param(slice), &slice.elements);
@@ -186,6 +192,8 @@ pub(crate) const EXP_AVG_SQ: &str = "exp_avg_sq";
 pub(crate) const LOSS_CHAIN: &str = "loss_chain";
 pub(crate) const LOSS_SCALE: &str = "loss_scale";
 pub(super) const CURSOR: &str = "cursor";
+/// When an integrity check last passed, if that was before the saved step (SDC-1).
+pub(super) const CHECKED_STEP: &str = "checked_step";
 
 /// Key and path of an optimizer state tensor.
 pub(crate) fn state_key(param: &str, what: &str) -> (String, [Segment; 2]) {

@@ -17,7 +17,7 @@ use crate::{Error, device::Flat, model};
 const MESSAGE_LIMIT: usize = 2 << 20;
 
 /// A series of transfers that all ranks of a communicator make together.
-pub(super) struct Transfer<'a> {
+pub(crate) struct Transfer<'a> {
     pub(super) comm: &'a mut dyn Communicator,
     /// Where the communicator's buffers are. The state itself may be elsewhere.
     device: Device,
@@ -29,7 +29,7 @@ pub(super) struct Transfer<'a> {
 pub(super) type Queues = Vec<VecDeque<Flat>>;
 
 impl<'a> Transfer<'a> {
-    pub(super) fn new(comm: &'a mut dyn Communicator, device: Device, deadline: Instant) -> Self {
+    pub(crate) fn new(comm: &'a mut dyn Communicator, device: Device, deadline: Instant) -> Self {
         Self { comm, device, timeout: deadline.saturating_duration_since(Instant::now()) }
     }
 
@@ -37,14 +37,8 @@ impl<'a> Transfer<'a> {
         (0..self.comm.size()).map(|_| VecDeque::new()).collect()
     }
 
-    /// The elements that a rank sends, and receives, in one round. A CPU's rounds stay in its
-    /// cache; a GPU's are long enough to hide their launch.
-    pub(super) fn round_elements(&self) -> usize {
-        if self.device.is_cuda() { 16 << 20 } else { 1 << 20 }
-    }
-
     /// Every rank's `own` message.
-    pub(super) fn all_gather<T: Serialize + DeserializeOwned>(
+    pub(crate) fn all_gather<T: Serialize + DeserializeOwned>(
         &mut self,
         own: &T,
     ) -> Result<Vec<T>, Error> {
@@ -61,7 +55,7 @@ impl<'a> Transfer<'a> {
         let own: (usize, usize) = (peers(&sends).max(peers(&receives)), longest.unwrap_or(0));
         let most = |a: (usize, usize), b: (usize, usize)| (a.0.max(b.0), a.1.max(b.1));
         let (peers, longest) = self.all_gather(&own)?.into_iter().fold((1, 0), most);
-        let quota = self.round_elements().div_ceil(peers);
+        let quota = Flat::piece_len(self.device).div_ceil(peers);
 
         let (mut sent, mut received) = (vec![0; sends.len()], vec![0; sends.len()]);
         for _ in 0..longest.div_ceil(quota) {
@@ -131,15 +125,11 @@ impl Round {
         self.slices.into_iter().zip(places).try_for_each(|(mut to, from)| to.copy_from(&from))
     }
 
-    /// Chains the integer sum of each rank's words into its checksum. That is computed on the
-    /// device, and catches any single damaged word.
+    /// Chains the [`Flat::word_sum`] of each rank's elements into its checksum.
     fn update_checksums(&self, checksums: &mut [u64]) -> Result<(), model::Error> {
         const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
         let used = self.splits.iter().enumerate().filter(|(_, split)| !split.is_empty());
-        let sum = |(_, split): (usize, &Range<usize>)| {
-            let words = self.packed.slice(split.clone())?.tensor().f_view_dtype(Kind::Int)?;
-            Flat::of(&words.f_sum(Kind::Int64)?)
-        };
+        let sum = |(_, split): (usize, &Range<usize>)| self.packed.slice(split.clone())?.word_sum();
         let sums = used.clone().map(sum).collect::<Result<Vec<_>, _>>()?;
         let sums =
             Flat::concat(&sums, Kind::Int64, self.packed.device())?.to_device(Device::Cpu)?;

@@ -6,7 +6,7 @@ use std::{collections::VecDeque, ops::Range};
 
 use job::{
     Step,
-    pipeline::{Action, Pass as Kind, Slot},
+    pipeline::{Action, Pass as Kind, Slot, Timeline},
     spec::Sharding,
 };
 
@@ -24,6 +24,10 @@ use crate::{
         sharding::Placement,
     },
     params::sharded::Sharded,
+    resilience::{
+        balance::{ComputeTimer, timed},
+        integrity::{Checksums, flip_bit},
+    },
     state::State,
 };
 
@@ -42,6 +46,10 @@ pub(super) struct Executor<'a> {
     pub(super) abort: &'a dyn Fn() -> bool,
     pub(super) on_action: &'a dyn Fn(Action),
     pub(super) reducer: Reducer<'a>,
+    /// In an integrity check, results go here and nothing is reduced.
+    pub(super) checksums: Option<Checksums>,
+    pub(super) timer: Option<&'a mut ComputeTimer>,
+    pub(super) flips_bits: bool,
     /// The units whose weights are still needed, in order.
     pub(super) upcoming: VecDeque<usize>,
 }
@@ -59,11 +67,29 @@ pub(super) struct Outputs {
 
 impl Executor<'_> {
     /// Computes this rank's micro-batches and returns its shard of the step's gradient.
-    pub(super) fn run(mut self) -> Result<(Sharded, Outputs), Error> {
-        let parallel = &self.comms.parallel;
-        let turns = parallel.turns();
-        let mut transfers = Transfers::new(&parallel.timeline, parallel.place.stage, &turns);
-        let computed = self.compute(&turns, &mut transfers);
+    pub(super) fn run(self) -> Result<(Sharded, Outputs), Error> {
+        let (turns, timeline) = (self.comms.parallel.turns(), self.comms.parallel.timeline.clone());
+        self.execute(&turns, &timeline, |this| this.reducer.finish(&mut this.comms))
+    }
+
+    /// Computes one micro-batch, the same in every pipeline, and returns checksums of its results.
+    pub(super) fn recompute(mut self, index: u32) -> Result<Checksums, Error> {
+        (self.checksums, self.ledger, self.timer) = (Some(Checksums::default()), None, None);
+        let timeline = self.comms.parallel.timeline_of(1);
+        let checksums = |this: &mut Self| Ok(this.checksums.take().unwrap_or_default());
+        Ok(self.execute(&[Some(index)], &timeline, checksums)?.0)
+    }
+
+    fn execute<T>(
+        mut self,
+        turns: &[Option<u32>],
+        timeline: &Timeline,
+        finish: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<(T, Outputs), Error> {
+        let stage = self.comms.parallel.place.stage;
+        let mut transfers = Transfers::new(timeline, stage, turns);
+        let computed = self.compute(turns, &timeline.ranks[stage as usize], &mut transfers);
+        let computed = computed.and_then(|outputs| Ok((finish(&mut self)?, outputs)));
         // GN-2: however the step ended, nothing of it goes on.
         let drained = transfers.drain().and(self.state.compute.drain());
         self.reducer.abandon();
@@ -73,22 +99,21 @@ impl Executor<'_> {
     fn compute(
         &mut self,
         turns: &[Option<u32>],
+        slots: &[Slot],
         transfers: &mut Transfers,
-    ) -> Result<(Sharded, Outputs), Error> {
+    ) -> Result<Outputs, Error> {
         if self.config.sharding == Sharding::Zero1 {
             // The ranks may have different schedules, or none, so they agree only on this order.
             for bucket in 0..self.state.held().ranges().len() {
                 self.state.prefetch(bucket, &mut self.comms)?;
             }
         }
-        let parallel = &self.comms.parallel;
-        let slots = parallel.timeline.ranks[parallel.place.stage as usize].clone();
         let in_parts = slots.iter().any(|slot| slot.action.pass == Kind::Input);
         self.upcoming = slots.iter().flat_map(|slot| self.weights_used(slot)).collect();
         let boundary = Boundary::new(self.config, self.state.compute.model(), &self.comms);
         let mut passes: Vec<Option<Pass>> = turns.iter().map(|_| None).collect();
         let mut outputs = Outputs::default();
-        for slot in &slots {
+        for slot in slots {
             (self.on_action)(slot.action);
             let Action { pass: kind, chunk, micro_batch: turn } = slot.action;
             let (pass, index) = (&mut passes[turn as usize], turns[turn as usize]);
@@ -108,6 +133,14 @@ impl Executor<'_> {
                 Kind::Weight => self.backward(chunk, turn, pass.as_mut(), Part::Weights),
             }?;
             if let Some((pass, index)) = pass.as_mut().zip(index) {
+                if let Some((checksums, output)) = self.checksums.as_mut().zip(pass.output()) {
+                    let add = if kind == Kind::Forward {
+                        Checksums::forward
+                    } else {
+                        Checksums::backward
+                    };
+                    add(checksums, self.comms.parallel.part(chunk).0, output)?;
+                }
                 transfers.after(slot, pass, &mut self.comms)?;
                 if let Some(loss) = pass.take_loss().filter(|_| self.comms.parallel.speaks()) {
                     outputs.losses.push(loss);
@@ -118,7 +151,7 @@ impl Executor<'_> {
                 *pass = None;
             }
         }
-        Ok((self.reducer.finish(&mut self.comms)?, outputs))
+        Ok(outputs)
     }
 
     /// Reads a micro-batch. One rank of the first stage records it (DATA-1).
@@ -137,11 +170,21 @@ impl Executor<'_> {
     /// Without a `pass` the rank only takes part in the collectives.
     fn forward(&mut self, chunk: u32, turn: u32, mut pass: Option<&mut Pass>) -> Result<(), Error> {
         for unit in self.units(chunk) {
-            self.poll()?;
+            model::Error::poll(self.abort)?;
             self.unshard(unit)?;
             if let Some(pass) = pass.as_deref_mut() {
                 let span = tracing::trace_span!(target: "profile", "compute", name = "forward", unit, turn);
-                span.in_scope(|| self.state.compute.model().forward(unit, pass))?;
+                let model = self.state.compute.model();
+                let last_block = (self.units(0).end - 1).min(model.units() - 2);
+                let sampled = (unit == last_block).then_some(turn == 0);
+                let forward = || span.in_scope(|| model.forward(unit, pass));
+                timed(
+                    self.timer.as_deref_mut(),
+                    self.config.device,
+                    sampled,
+                    &mut self.comms,
+                    forward,
+                )?;
             }
             self.reshard(unit)?;
         }
@@ -159,21 +202,43 @@ impl Executor<'_> {
         let uses_weights = part != Part::Weights;
         let params = self.layout.lane(self.comms.parallel.place.tensor as usize);
         for unit in self.units(chunk).rev() {
-            self.poll()?;
+            model::Error::poll(self.abort)?;
             let (bucket, elements) = (self.bucket(unit), self.elements(unit));
             if uses_weights {
                 self.unshard(unit)?;
             }
             if let Some(pass) = pass.as_deref_mut() {
                 let span = tracing::trace_span!(target: "profile", "compute", name = "backward", unit, turn);
-                let mut take =
-                    |param: usize, gradient: &_| self.reducer.put(bucket, &params[param], gradient);
-                span.in_scope(|| self.state.compute.model().backward(unit, pass, part, &mut take))?;
+                let (stage, mut flips) = (
+                    self.comms.parallel.part(chunk).0,
+                    self.flips_bits && unit + 1 == self.units(0).end,
+                );
+                let mut take = |param: usize, gradient: &_| {
+                    let flipped =
+                        std::mem::take(&mut flips).then(|| flip_bit(gradient)).transpose()?;
+                    let gradient = flipped.as_ref().unwrap_or(gradient);
+                    match &mut self.checksums {
+                        Some(checksums) => checksums.backward(stage, gradient),
+                        None => self.reducer.put(bucket, &params[param], gradient),
+                    }
+                };
+                let backward = || {
+                    span.in_scope(|| {
+                        self.state.compute.model().backward(unit, pass, part, &mut take)
+                    })
+                };
+                timed(
+                    self.timer.as_deref_mut(),
+                    self.config.device,
+                    None,
+                    &mut self.comms,
+                    backward,
+                )?;
             }
             if uses_weights {
                 self.reshard(unit)?;
             }
-            if part != Part::Input {
+            if part != Part::Input && self.checksums.is_none() {
                 self.reducer.end_unit(bucket, &elements, turn, &mut self.comms)?;
             }
         }
@@ -217,9 +282,5 @@ impl Executor<'_> {
 
     fn bucket(&self, unit: usize) -> usize {
         self.state.compute.bucket_of(&self.elements(unit))
-    }
-
-    fn poll(&self) -> Result<(), Error> {
-        if (self.abort)() { Err(model::Error::Aborted.into()) } else { Ok(()) }
     }
 }

@@ -87,7 +87,7 @@ impl<'a> Reducer<'a> {
             scatters,
             // Pipelines with unequal shares follow different schedules, which need not agree on
             // an order of transfers and reductions.
-            overlaps: mesh.stages == 1 || total.is_multiple_of(parallel.shares.ranks() as u32),
+            overlaps: mesh.stages == 1 || parallel.uniform,
             buckets: state.compute.buckets().zip(state.held().ranges()).map(bucket).collect(),
             unsharded: None,
             scattering: None,
@@ -127,10 +127,10 @@ impl<'a> Reducer<'a> {
         if let Some(kind) = self.scatters {
             let mesh = comms.parallel.mesh;
             let splits = cuts_within(self.layout, &bucket.range, mesh.cuts() as usize);
-            let senders = comms.parallel.wave(turn).len() * mesh.context as usize;
+            let senders = comms.parallel.senders(turn);
             let (gradient, buffer) = (self.unsharded.take(), (bucket.whole, kind));
             let started =
-                ReduceScatter::start(gradient, buffer, splits, senders, self.reduction, comms)?;
+                ReduceScatter::start(gradient, buffer, splits, &senders, self.reduction, comms)?;
             self.scattering = Some((index, started));
         } else if unit.start == bucket.range.start {
             bucket.accumulators[0].close()?;

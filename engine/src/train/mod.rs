@@ -6,5 +6,5 @@ mod generate;
 mod grad_norm;
 mod grad_reduce;
 pub(crate) mod step;
-mod update;
+pub(crate) mod update;
 pub(crate) mod vote;

@@ -25,6 +25,7 @@ use std::{
 
 use job::{
     Step, Token, codec,
+    integrity::Corruption,
     pipeline::Action,
     plan::Shard,
     shares::{Shares, TreeNode},
@@ -57,6 +58,7 @@ use crate::{
         sharding::{Placement, Portion},
     },
     params::sharded::Sharded,
+    resilience::{Cluster, integrity::Checksums},
     state::{Progress, State, cursor::Cursor},
     tree,
 };
@@ -80,6 +82,10 @@ pub struct Engine {
     pub(crate) parallel: Option<ParallelContext>,
     /// This rank's shard of the prepared gradient.
     gradient: Option<Sharded>,
+    /// From [`Self::introduce`] until the next generation.
+    pub(crate) cluster: Option<Cluster>,
+    pub(crate) corruption: Option<Corruption>,
+    pub(crate) flips_bits: bool,
 }
 
 /// What applying a step did.
@@ -141,6 +147,9 @@ impl Engine {
             ledger: None,
             parallel: None,
             gradient: None,
+            cluster: None,
+            corruption: None,
+            flips_bits: false,
             options,
             placement,
             layout,
@@ -218,9 +227,17 @@ impl Engine {
     /// # Errors
     /// [`Error::Model`] when it does not fit in memory. The rank is fresh then.
     pub fn try_initialize(&mut self) -> Result<(), Error> {
+        self.initialize_abortable(&|| false)
+    }
+
+    /// [`Self::try_initialize`], polling `abort` between tensors.
+    ///
+    /// # Errors
+    /// [`Error::Model`]. The rank is fresh then.
+    pub fn initialize_abortable(&mut self, abort: &dyn Fn() -> bool) -> Result<(), Error> {
         self.discard();
         self.cursor = Cursor::default();
-        self.state.initialize(&self.layout, self.config.training.seed, self.target())
+        self.state.initialize(&self.layout, self.config.training.seed, self.target(), abort)
     }
 
     /// The number of parameters that this rank's place in the mesh owns.
@@ -261,7 +278,7 @@ impl Engine {
             let seed = self.config.training.seed;
             self.batches = Some(Batches::new(tokens, sizes(&self.config), seed)?);
         }
-        self.gradient = None;
+        (self.gradient, self.cluster, self.corruption) = (None, None, None);
         // A gather that broke off ended at some ranks and not at others: in a
         // new generation either all gather or none does.
         self.state.forget_gathered();
@@ -328,6 +345,39 @@ impl Engine {
     ) -> Result<Vec<u8>, Error> {
         let _span = tracing::trace_span!(target: "profile", "compute", name = "prepare").entered();
         let step = self.open("prepare")?;
+        let (gradient, outputs) = self.executor(comm, abort, on_action, deadline)?.run()?;
+        let (rank, device) = (comm.rank() as u32, self.config.device.torch());
+        let partners = self
+            .cluster
+            .as_ref()
+            .filter(|cluster| cluster.protected)
+            .map(|cluster| &cluster.partners);
+        let partners = partners.map(|all| (all.holder(rank), all.owner(rank))).unwrap_or_default();
+        self.state.spares.exchange(&gradient, partners, device, comm, deadline)?;
+        let ballot = self.ballot(step, &gradient, outputs, comm, deadline)?;
+        self.gradient = Some(gradient);
+        Ok(codec::encode(&ballot))
+    }
+
+    /// Checksums of a micro-batch of the next step.
+    pub(crate) fn recompute(
+        &mut self,
+        index: u32,
+        comm: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<Checksums, Error> {
+        self.executor(comm, abort, &|_| (), deadline)?.recompute(index)
+    }
+
+    fn executor<'a>(
+        &'a mut self,
+        comm: &'a mut dyn Communicator,
+        abort: &'a dyn Fn() -> bool,
+        on_action: &'a dyn Fn(Action),
+        deadline: Instant,
+    ) -> Result<Executor<'a>, Error> {
+        let step = self.position().ok_or(Error::Fresh)?;
         self.check_mesh(comm)?;
         self.settle()?;
         let divisor = self.divisor();
@@ -336,7 +386,7 @@ impl Engine {
             return Err(Error::NotEntered);
         };
         batches.seek(step, position);
-        let executor = Executor {
+        Ok(Executor {
             reducer: Reducer::new(
                 &self.config,
                 self.options.reduction,
@@ -356,11 +406,10 @@ impl Engine {
             abort,
             on_action,
             upcoming: VecDeque::new(),
-        };
-        let (gradient, outputs) = executor.run()?;
-        let ballot = self.ballot(step, &gradient, outputs, comm, deadline)?;
-        self.gradient = Some(gradient);
-        Ok(codec::encode(&ballot))
+            checksums: None,
+            timer: self.cluster.as_mut().and_then(Cluster::timer),
+            flips_bits: self.flips_bits,
+        })
     }
 
     /// The verdict on the step that is prepared here: a pure function of the
@@ -411,6 +460,9 @@ impl Engine {
             let Some((update, gradient)) = update.zip(gradient) else { return Ok(()) };
             update::apply(&self.optimizer, update, &self.layout, tensors, &gradient)
         })?;
+        if let Some(update) = update {
+            self.state.spares.update(self.optimizer, update, &self.layout)?;
+        }
         let Cursor { dataset, samples, non_finite } = self.cursor_after(step);
         self.cursor = Cursor {
             dataset,
@@ -485,7 +537,7 @@ impl Engine {
     }
 
     /// The step of an open rank.
-    fn open(&self, call: &'static str) -> Result<Step, Error> {
+    pub(crate) fn open(&self, call: &'static str) -> Result<Step, Error> {
         let step = self.position().ok_or(Error::Fresh)?;
         if self.gradient.is_some() {
             return Err(Error::Position { call, needed: "open", step });

@@ -10,7 +10,7 @@ use crate::{
 
 /// Updates master weights and moments in place. It allocates no device memory; with CPU offload
 /// it downloads the gradient, one parameter at a time.
-pub(super) fn apply(
+pub(crate) fn apply(
     rule: &Rule,
     update: Update,
     layout: &Layout,

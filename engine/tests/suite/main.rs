@@ -9,6 +9,7 @@ mod loopback;
 mod matrix;
 mod models;
 mod parity;
+mod resilience;
 mod step;
 mod support;
 mod sync;

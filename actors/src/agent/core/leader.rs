@@ -7,6 +7,7 @@ use job::{
     Generation, NodeId, Step, StoreId,
     command::{Command, Event},
     entry::Entry,
+    health::NodeHealth,
     leader::{Beat, Hearing, Leader, Members},
     message::AgentMessage,
     planner::{self, Limits},
@@ -97,7 +98,10 @@ impl Leadership {
     ) -> bool {
         match message {
             AgentMessage::Beat { sent_micros, report } if report.store == from => {
-                return self.on_heartbeat(cx, sent_micros, report);
+                return self.on_heartbeat(cx, sent_micros, report, Vec::new());
+            }
+            AgentMessage::HealthBeat { sent_micros, report, health } if report.store == from => {
+                return self.on_heartbeat(cx, sent_micros, report, health);
             }
             AgentMessage::Verified { id, intact } => {
                 return self.verifications.on_answer(cx, &mut self.planner, id, intact);
@@ -116,7 +120,13 @@ impl Leadership {
         false
     }
 
-    fn on_heartbeat(&mut self, cx: &mut Context, sent_micros: u64, mut report: NodeReport) -> bool {
+    fn on_heartbeat(
+        &mut self,
+        cx: &mut Context,
+        sent_micros: u64,
+        mut report: NodeReport,
+        health: NodeHealth,
+    ) -> bool {
         let (store, boot, name) = (report.store, report.boot, report.node.clone());
         let known = self.nodes.get(&name).filter(|known| known.boot == boot);
         if known.is_some_and(|known| known.sent_micros > sent_micros) {
@@ -139,6 +149,7 @@ impl Leadership {
             cx.send(store, AgentMessage::Fenced { boot, cause, refused });
             return false;
         }
+        self.planner.hear_health(&name, health);
         let known = self.nodes.entry(name).or_default();
         for (key, index) in indexes.iter_mut().filter(|(_, index)| index.is_empty()) {
             *index = known.indexes.remove(key).unwrap_or_default();
@@ -260,7 +271,9 @@ impl Leadership {
         }
         for effect in decision.effects {
             match effect {
-                planner::Effect::Verify(step) => self.verifications.start(cx, step),
+                planner::Effect::Verify(step) => {
+                    self.verifications.start(cx, step, self.planner.taint(&cx.job, step))
+                }
                 planner::Effect::Discard { era, generation, step } => {
                     cx.write(Write::Discard { era, generation, step })
                 }

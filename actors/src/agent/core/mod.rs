@@ -5,6 +5,7 @@
 //! the same core. This module is public for the simulator only.
 
 mod context;
+mod findings;
 mod io;
 mod leader;
 mod quorum;
@@ -344,7 +345,11 @@ impl Agent {
             dead_peers: self.cx.job.still_live(&mut self.dead),
             workers: self.workers.reports(leader.is_some()),
         };
-        let beat = AgentMessage::Beat { sent_micros: micros(self.cx.now()), report };
+        let (sent_micros, health) = (micros(self.cx.now()), self.workers.health());
+        let beat = match health.is_empty() {
+            true => AgentMessage::Beat { sent_micros, report },
+            false => AgentMessage::HealthBeat { sent_micros, report, health },
+        };
         match leader {
             Some(leader) if leader == store => self.on_message(store, beat),
             Some(leader) => self.cx.send(leader, beat),

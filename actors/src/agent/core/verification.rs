@@ -51,13 +51,15 @@ impl Verifications {
         Self { rounds: BTreeMap::new(), last_id: term << 40 }
     }
 
-    pub(super) fn start(&mut self, cx: &mut Context, step: Step) {
+    /// A checkpoint with a `taint` is quarantined without being read (SDC-1).
+    pub(super) fn start(&mut self, cx: &mut Context, step: Step, taint: Option<String>) {
         let Some(record) = cx.job.checkpoints.get(&step).cloned() else { return };
-        cx.emit(Effect::Storage(Task::EnsurePublished(step, record.clone())));
-        self.rounds.insert(
-            step,
-            Round { generation: cx.job.generation(), record, state: State::Publishing },
-        );
+        let (task, state) = match taint {
+            Some(why) => (Task::Quarantine(step, record.clone(), why), State::Examining),
+            None => (Task::EnsurePublished(step, record.clone()), State::Publishing),
+        };
+        cx.emit(Effect::Storage(task));
+        self.rounds.insert(step, Round { generation: cx.job.generation(), record, state });
     }
 
     /// After a new plan the readers may be gone, and what they read may be damaged by now.

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use job::{
     Generation, Step, WorkerId,
     activity::Activity,
+    health::NodeHealth,
     message::{AgentMessage, FromWorker, ToWorker},
     report::{SaveFailed, WorkerReport, WorkerState},
     state::{Phase, Standing},
@@ -13,6 +14,7 @@ use job::{
 
 use super::{
     Context, Effect, Record, WorkerEvent,
+    findings::Findings,
     watchdog::{Health, Watchdog},
 };
 use crate::agent::Notice;
@@ -53,6 +55,7 @@ struct Worker {
     born: Duration,
     heard: Duration,
     watchdog: Watchdog,
+    findings: Findings,
     /// The plan that it has yet to answer, and when it got it.
     unanswered: Option<(Generation, Duration)>,
     timed_out: Generation,
@@ -118,6 +121,13 @@ impl Workers {
         reports
     }
 
+    pub(super) fn health(&self) -> NodeHealth {
+        self.running
+            .iter()
+            .filter_map(|(id, worker)| Some((*id, worker.findings.health.clone()?)))
+            .collect()
+    }
+
     pub(super) fn resend_indexes(&mut self) {
         self.indexes.values_mut().for_each(|(_, sent)| *sent = false);
     }
@@ -153,6 +163,7 @@ impl Workers {
             if late {
                 worker.heard = cx.now();
             }
+            worker.findings.tick(cx, worker.known.rank_in(cx.job.generation()));
             let starting = worker.known.report.state == WorkerState::Starting;
             let limit = if starting { cx.timeouts.long_phase() } else { cx.timeouts.suspect };
             if cx.since(worker.heard) > limit {
@@ -211,6 +222,7 @@ impl Workers {
                     born: cx.now(),
                     heard: cx.now(),
                     watchdog: Watchdog::default(),
+                    findings: Findings::default(),
                     unanswered: None,
                     timed_out: Generation(0),
                     cause: None,
@@ -273,6 +285,10 @@ impl Workers {
             FromWorker::Activity(activity) => {
                 self.worked |= worker.watch(cx, activity);
                 return Urgency::Routine;
+            }
+            FromWorker::Health(health) => {
+                worker.findings.update(cx, worker.known.rank_in(cx.job.generation()), health);
+                return Urgency::Now;
             }
             FromWorker::Sealed(ref sealed) => {
                 worker.unanswered.take_if(|(generation, _)| *generation <= sealed.generation);

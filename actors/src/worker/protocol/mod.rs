@@ -237,6 +237,7 @@ impl Protocol {
                 self.held.apply(applied.step, verdict);
                 self.on_applied(&applied, communication);
             }
+            (Operation::CheckIntegrity, _) => self.state = State::AwaitingWriter(self.now),
             (Operation::Snapshot { .. }, _) => self.on_snapshot(),
             (Operation::Validate, Output::Validated(loss)) => {
                 if let Some(loss) = loss {
@@ -303,8 +304,16 @@ impl Protocol {
             State::Running(Operation::Connect { .. } | Operation::StartBackend) if replanned => {
                 self.abort("a newer generation was planned".into());
             }
-            State::Running(Operation::Prepare | Operation::Validate | Operation::Finish)
-                if hurried =>
+            State::Running(
+                Operation::Prepare
+                | Operation::CheckIntegrity
+                | Operation::Validate
+                | Operation::Finish,
+            ) if hurried => {
+                self.abort("a node is leaving".into());
+            }
+            State::Running(Operation::Restore(from))
+                if hurried && !matches!(**from, Restore::Live { .. }) =>
             {
                 self.abort("a node is leaving".into());
             }

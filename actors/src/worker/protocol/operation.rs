@@ -18,25 +18,18 @@ pub enum Operation {
     /// Yields [`Output::Holding`].
     Inspect,
     /// Connects the generation's host mesh.
-    Connect {
-        plan: Arc<Plan>,
-        rank: u32,
-        timeout: Duration,
-    },
+    Connect { plan: Arc<Plan>, rank: u32, timeout: Duration },
     /// Applies the step that an earlier generation committed. Yields [`Output::Applied`].
     CatchUp(Vec<u8>),
     /// Takes the new rank, after dropping a prepared gradient if `discard` is set.
-    Enter {
-        plan: Arc<Plan>,
-        rank: u32,
-        discard: bool,
-    },
+    Enter { plan: Arc<Plan>, rank: u32, discard: bool },
     /// Whether the flag is set on all ranks. Yields [`Output::Agreed`].
     Agree(bool),
     /// Starts the communicator for tensors.
     StartBackend,
     /// Yields [`Output::Restored`].
     Restore(Arc<Restore>),
+    /// Waits until every rank has its new shards, then frees the old ones.
     Barrier,
     /// Yields [`Output::Ballot`].
     Prepare,
@@ -44,11 +37,10 @@ pub enum Operation {
     Vote(Vec<u8>),
     /// Yields [`Output::Applied`].
     Apply(Vec<u8>),
+    /// Looks for silent data corruption.
+    CheckIntegrity,
     /// Copies the state and starts a background write. Training has already `waited` for it.
-    Snapshot {
-        save: SaveId,
-        waited: Duration,
-    },
+    Snapshot { save: SaveId, waited: Duration },
     /// Yields [`Output::Validated`].
     Validate,
     /// Yields [`Output::Finished`].
@@ -116,7 +108,7 @@ impl Operation {
             Self::Vote(_) => Phase::Voting,
             Self::CatchUp(_) | Self::Apply(_) => Phase::Applying,
             Self::Snapshot { .. } => Phase::Saving,
-            Self::Validate => Phase::Validating,
+            Self::Validate | Self::CheckIntegrity => Phase::Validating,
             Self::Finish => Phase::Finishing,
         }
     }

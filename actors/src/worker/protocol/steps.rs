@@ -48,7 +48,11 @@ impl Protocol {
 
     /// One snapshot exists at a time, so a save first waits for the previous write.
     pub(super) fn save(&mut self) {
+        // SDC-1: a save before a departure has no time for a check, and may have no backend.
+        let trains =
+            self.member.as_ref().is_some_and(|member| member.plan.purpose == Purpose::Train);
         match self.spec.checkpoints {
+            true if trains => self.run(Operation::CheckIntegrity),
             true => self.state = State::AwaitingWriter(self.now),
             false => self.after_save(),
         }

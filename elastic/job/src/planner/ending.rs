@@ -4,7 +4,7 @@ use crate::{
     command::Command,
     divergence::Divergence,
     planner::{
-        View, checkpoints,
+        Observed, View, checkpoints,
         handover::{self, Save},
         mesh::can_save,
     },
@@ -12,7 +12,7 @@ use crate::{
     state::{JobState, Phase},
 };
 
-pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
+pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
     let at = view.clock;
     if state.failures_in_a_row > state.spec.max_failures {
         let last = state.plan.as_ref().map_or("", |plan| &plan.reason);

@@ -1,7 +1,7 @@
 //! A graceful departure loses no step (STOP-1).
 //!
-//! A plan drops a leaving rank only if the other ranks hold every shard and can train on.
-//! Otherwise the current mesh saves a checkpoint first, and the next mesh restores from it.
+//! A plan drops a leaving rank only if the other ranks hold every shard, peer copies included, and
+//! can train on. Otherwise the current mesh saves a checkpoint first, which the next one restores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::{
     NodeId, Step,
     plan::{Member, Plan, Purpose, Restore, Shard, WorkerRef},
     planner::{
-        View, checkpoints,
+        Observed, View, checkpoints,
         mesh::{can_save, is_leaving},
     },
     report::{WorkerReport, WorkerState},
@@ -42,7 +42,7 @@ pub(super) fn save<'a>(state: &JobState, view: &'a View) -> Option<Save<'a>> {
 }
 
 /// Whether the state must be saved before `heirs` take over. They are empty if the job will wait.
-pub(super) fn must_save(state: &JobState, view: &View, heirs: &[Member]) -> bool {
+pub(super) fn must_save(state: &JobState, view: &Observed, heirs: &[Member]) -> bool {
     let Some(plan) = state.plan.as_ref().filter(|_| state.spec.checkpoints) else { return false };
     if matches!(save(state, view), Some(Save::Done | Save::Failed(..))) {
         return false;
@@ -73,7 +73,12 @@ pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> boo
 }
 
 /// Until the generation has restored, its ranks may end up in the old or in the new layout.
-fn hold_every_shard(state: &JobState, view: &View, plan: &Plan, heirs: &[Member]) -> bool {
+pub(super) fn hold_every_shard(
+    state: &JobState,
+    view: &Observed,
+    plan: &Plan,
+    heirs: &[Member],
+) -> bool {
     let Some(seal) = &state.seal else { return false };
     let heirs: BTreeSet<&WorkerRef> = heirs.iter().map(|heir| &heir.worker).collect();
     let staying = (0..).zip(&plan.members).filter(|(_, member)| heirs.contains(&member.worker));
@@ -85,12 +90,18 @@ fn hold_every_shard(state: &JobState, view: &View, plan: &Plan, heirs: &[Member]
     let old_layout = match &seal.restore {
         Restore::Live { receivers, .. } if !restored => {
             let holders = staying.clone().filter(|(rank, _)| !receivers.contains(rank));
-            is_complete(holders.filter_map(|(_, held)| Some(report(held)?.sealed.as_ref()?.shard)))
+            is_complete(holders.flat_map(|(_, held)| {
+                let own = report(held).and_then(|report| Some(report.sealed.as_ref()?.shard));
+                view.shards(state, &held.worker).iter().copied().chain(own)
+            }))
         }
         _ => true,
     };
     let mesh = state.mesh();
-    old_layout && is_complete(staying.map(|(rank, _)| mesh.shard(rank)))
+    let health = staying.clone().filter_map(|(_, member)| view.health(state, &member.worker));
+    let protecting = health.filter(|health| health.tolerance_in(plan.generation).is_some());
+    let copies = protecting.flat_map(|health| health.shards.iter().copied());
+    old_layout && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
 }
 
 fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {

@@ -135,6 +135,7 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
                 }
                 continue;
             }
+            Some(node) if node.standing.is_quarantined() => continue,
             // The name is taken by a live node with another store.
             Some(node) if node.is_live() && node.store != report.store => continue,
             _ => {}

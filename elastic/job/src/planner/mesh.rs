@@ -9,7 +9,7 @@ use crate::{
     NodeId,
     mesh::{Mesh, Parallel},
     plan::{Member, Shard, WorkerRef},
-    planner::View,
+    planner::{Observed, View, cover, stragglers},
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
     trust::Trust,
@@ -24,23 +24,30 @@ pub(super) fn mesh(state: &JobState, ranks: u32) -> Option<Mesh> {
 /// more ranks than the mesh has places, those that hold the training state first,
 /// different parts of it before the same; the rest stands by. Leaving nodes are not in it, except when nobody who stays has
 /// the state: then they hand it over before they go.
-pub(super) fn wanted(state: &JobState, view: &View) -> Vec<Member> {
-    best(state, view, false)
+pub(super) fn wanted(state: &JobState, view: &Observed) -> Vec<Member> {
+    let all = best(state, view, ready(state, view), false);
+    let slow = stragglers::slow_nodes(view);
+    if slow.is_empty() {
+        return all;
+    }
+    let mut healthy = ready(state, view);
+    healthy.retain(|member| !slow.contains(&member.worker.node));
+    let healthy = best(state, view, healthy, false);
+    if stragglers::is_better(state, view, &healthy, &all) { healthy } else { all }
 }
 
 /// The ranks that save the state, leaving ones included: the current mesh if it is intact, so
 /// that no shard has to move.
-pub(super) fn savers(state: &JobState, view: &View) -> Vec<Member> {
+pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
     let able: BTreeSet<Member> = able(state, view).into_iter().collect();
     let current = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
     match !current.is_empty() && current.iter().all(|member| able.contains(member)) {
         true => current.to_vec(),
-        false => best(state, view, true),
+        false => best(state, view, ready(state, view), true),
     }
 }
 
-fn best(state: &JobState, view: &View, with_leavers: bool) -> Vec<Member> {
-    let ready = ready(state, view);
+fn best(state: &JobState, view: &Observed, ready: Vec<Member>, with_leavers: bool) -> Vec<Member> {
     let leaves = |member: &Member| is_leaving(state, &member.worker.node);
     // The best mesh of the same ranks is the same.
     if state.plan.as_ref().is_some_and(|plan| plan.members == ready) && !ready.iter().any(leaves) {
@@ -62,7 +69,9 @@ fn best(state: &JobState, view: &View, with_leavers: bool) -> Vec<Member> {
         nodes.contains(&member.worker.node) || (room && nodes.insert(member.worker.node.clone()))
     });
     different_parts_first(state, view, &mut heirs);
-    let mut heirs = neighbours(&state.spec.parallel, heirs);
+    let mut groups = neighbours(&state.spec.parallel, heirs);
+    cover::holders_first(state, view, &mut groups);
+    let mut heirs: Vec<Member> = groups.into_iter().flatten().collect();
     let mut givers: Vec<Member> = Vec::new();
     // In a sharded mesh a leaver would end up with a shard of its own again.
     let together = mesh(state, (heirs.len() + leaving.len()) as u32);
@@ -83,7 +92,7 @@ fn best(state: &JobState, view: &View, with_leavers: bool) -> Vec<Member> {
 /// Ranks that compute a micro-batch together are neighbours on one node, or at least
 /// those that share each matrix, where a node has room for so many. Of each node
 /// come whole groups; the rest stands by.
-fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Member> {
+fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Vec<Member>> {
     let mut nodes: BTreeMap<NodeId, Vec<Member>> = BTreeMap::new();
     for member in &members {
         nodes.entry(member.worker.node.clone()).or_default().push(member.clone());
@@ -91,7 +100,7 @@ fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Member> {
     let room = nodes.values().map(Vec::len).max().unwrap_or(0);
     let sizes = [parallel.team() as usize, parallel.tensor.max(1) as usize];
     let Some(size) = sizes.into_iter().find(|size| (2..=room).contains(size)) else {
-        return members;
+        return members.into_iter().map(|member| vec![member]).collect();
     };
     let mut groups: BTreeMap<NodeId, Vec<Member>> = BTreeMap::new();
     let mut whole = Vec::new();
@@ -99,7 +108,7 @@ fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Member> {
         let group = groups.entry(member.worker.node.clone()).or_default();
         group.push(member);
         if group.len() == size {
-            whole.append(group);
+            whole.push(std::mem::take(group));
         }
     }
     whole

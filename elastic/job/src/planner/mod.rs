@@ -29,16 +29,22 @@ use crate::{
 
 mod agreement;
 mod checkpoints;
+mod cover;
 mod ending;
 mod growth;
 mod handover;
+mod health;
 mod membership;
 mod mesh;
 mod planning;
 mod reforming;
 mod sealing;
+mod stragglers;
 #[cfg(test)]
 mod tests;
+
+pub(crate) use health::Observed;
+pub(crate) use planning::first_of;
 
 /// What the leader has heard. Soft state: it is rebuilt from beats.
 #[derive(Clone, Debug)]
@@ -160,6 +166,16 @@ pub struct Decision {
 /// Decides. `entropy` becomes the key of a planned generation.
 #[must_use]
 pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
+    decide_observed(state, &Observed { view, health: &BTreeMap::new() }, limits, entropy)
+}
+
+/// [`decide`] with the workers' health.
+pub(crate) fn decide_observed(
+    state: &JobState,
+    view: &Observed,
+    limits: &Limits,
+    entropy: [u8; 32],
+) -> Decision {
     let mut decision = Decision::default();
     if !state.is_going() && !state.can_start() {
         return decision;
@@ -168,6 +184,7 @@ pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32])
         return vec![failure].into();
     }
     let mut next = state.clone();
+    decision.add(&mut next, health::quarantine(state, view).into());
     decision.add(&mut next, membership::deaths(state, view, limits).into());
     let arrivals = membership::arrivals(&next, view);
     decision.add(&mut next, arrivals.into());

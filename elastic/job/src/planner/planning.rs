@@ -9,13 +9,14 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Decision, Limits, View,
+        Decision, Limits, Observed, View,
         agreement::{self, Canary},
         growth::{settled, worth},
         handover::{self, Save},
         mesh::{
             can_save, distinct_nodes, is_leaving, mesh, ready, savers, wanted, workers_of_plan,
         },
+        stragglers,
     },
     report::{WorkerReport, WorkerState},
     shares::Shares,
@@ -25,7 +26,7 @@ use crate::{
 
 pub(super) fn decide(
     state: &JobState,
-    view: &View,
+    view: &Observed,
     limits: &Limits,
     entropy: [u8; 32],
 ) -> Decision {
@@ -99,7 +100,7 @@ pub(super) fn decide(
 }
 
 /// What the next generation would do, its ranks, and whether they are enough for that.
-fn next_mesh(state: &JobState, view: &View) -> (Purpose, Vec<Member>, bool) {
+fn next_mesh(state: &JobState, view: &Observed) -> (Purpose, Vec<Member>, bool) {
     let can_train =
         |ranks: &[Member]| distinct_nodes(ranks) >= state.spec.min_nodes.max(1) as usize;
     if state.phase == Phase::Stopping {
@@ -168,7 +169,7 @@ struct Because {
 
 fn cause(
     state: &JobState,
-    view: &View,
+    view: &Observed,
     limits: &Limits,
     wanted: &[Member],
     enough: bool,
@@ -186,6 +187,9 @@ fn cause(
             false => Cause::None,
         };
     };
+    if let Some(found) = view.corruption(state).filter(|_| state.is_sealed()) {
+        return because(Stop::Now, true, found.to_string());
+    }
     let works = |member: &&Member| is_working(state, view, &member.worker);
     let lost: Vec<&Member> = plan.members.iter().filter(|member| !works(member)).collect();
     if !lost.is_empty() {
@@ -259,6 +263,9 @@ fn cause(
     if *wanted == plan.members || !is_training(state, view) {
         return Cause::None;
     }
+    if let Some(reason) = stragglers::replaced(state, view, wanted) {
+        return because(Stop::AtStepBoundary, false, reason);
+    }
     let known: BTreeSet<&WorkerRef> = workers_of_plan(state).collect();
     let joiners: Vec<&Member> =
         wanted.iter().filter(|member| !known.contains(&member.worker)).collect();
@@ -284,7 +291,7 @@ fn counted(ranks: &[Member], one: &str, many: &str) -> String {
 
 /// Some of them, and how many more: a reason is read by people, and travels to
 /// thousands of nodes.
-fn first_of<T>(of: &[T], between: &str, name: impl Fn(&T) -> String) -> String {
+pub(crate) fn first_of<T>(of: &[T], between: &str, name: impl Fn(&T) -> String) -> String {
     let named: Vec<String> = of.iter().take(MOST_NAMED).map(name).collect();
     let more = match of.len() - named.len() {
         0 => String::new(),

@@ -6,12 +6,12 @@ use crate::{
     Step,
     command::Command,
     plan::{Plan, Purpose, Restore, Seal, Shard, Source, Stop, WorkerRef},
-    planner::{Decision, Effect, Limits, View},
+    planner::{Decision, Effect, Limits, Observed, View},
     report::{Position, ResumeTiming, Sealed, WorkerReport, WorkerState},
     state::JobState,
 };
 
-pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision {
+pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Decision {
     let mut decision = Decision::default();
     let Some(plan) = state.plan.as_ref().filter(|plan| !plan.members.is_empty()) else {
         return decision;
@@ -61,7 +61,7 @@ pub(super) fn decide(state: &JobState, view: &View, limits: &Limits) -> Decision
             Some("waiting for the leases of the previous generation to expire".into());
         return decision;
     };
-    match restore(state, view, &answers) {
+    match restore(state, view, plan, &answers) {
         Choice::Restore(restore, why) => decision.commands.push(Command::Seal(Seal {
             generation: plan.generation,
             restore,
@@ -119,11 +119,16 @@ enum Choice {
 /// GN-3: the newest step for which a complete set of shards exists, among
 /// members' memory and committed checkpoints. Only state on the official
 /// history donates (HEAL-1).
-fn restore(state: &JobState, view: &View, answers: &[&Sealed]) -> Choice {
-    let donors: Vec<Donor> = answers
-        .iter()
-        .enumerate()
-        .filter_map(|(rank, answer)| Donor::new(state, rank as u32, answer))
+fn restore(state: &JobState, view: &Observed, plan: &Plan, answers: &[&Sealed]) -> Choice {
+    // SDC-1: a rank may have missed the result of a failed check, and kept its state.
+    let corruption = view.corruption(state);
+    let donors: Vec<Donor> = (0..)
+        .zip(answers)
+        .zip(&plan.members)
+        .filter(|_| corruption.is_none())
+        .filter_map(|((rank, answer), member)| {
+            Donor::new(state, rank, answer, view.shards(state, &member.worker))
+        })
         .collect();
     let checkpoint = state.checkpoints.keys().next_back().copied();
     let steps: BTreeSet<Step> =
@@ -136,6 +141,10 @@ fn restore(state: &JobState, view: &View, answers: &[&Sealed]) -> Choice {
     }
     match checkpoint {
         Some(step) => match view.verified.get(&step) {
+            // The leader quarantines it instead of reading it.
+            Some(Ok(())) if corruption.is_some_and(|found| step > found.trusted) => {
+                Choice::Verify(step)
+            }
             Some(Ok(())) => Choice::Restore(
                 Restore::Checkpoint { step },
                 "the ranks' memory does not hold a complete newer state".into(),
@@ -157,17 +166,19 @@ fn restore(state: &JobState, view: &View, answers: &[&Sealed]) -> Choice {
 struct Donor<'a> {
     rank: u32,
     answer: &'a Sealed,
+    /// The shards that it holds at the same position (PEER-1).
+    shards: &'a [Shard],
     /// The step that it is prepared for was committed by the generation that it
     /// is prepared in: its gradient is the one that the verdict is about.
     can_apply: bool,
 }
 
 impl<'a> Donor<'a> {
-    fn new(state: &JobState, rank: u32, answer: &'a Sealed) -> Option<Self> {
+    fn new(state: &JobState, rank: u32, answer: &'a Sealed, shards: &'a [Shard]) -> Option<Self> {
         let step = answer.position.step()?;
         let (era, generation) = answer.lineage?;
         let official = |step| state.is_official(era, generation, step);
-        official(step).then(|| Self { rank, answer, can_apply: official(step.next()) })
+        official(step).then(|| Self { rank, answer, shards, can_apply: official(step.next()) })
     }
 
     /// Whether the rank has the state of `step`, or has it after applying with
@@ -194,7 +205,13 @@ fn live(donors: &[Donor], ranks: usize, step: Step) -> Option<(Restore, String)>
     for donor in &holders {
         first.entry(donor.answer.shard).or_insert(donor.rank);
     }
-    let layouts: BTreeSet<(u32, u32)> = first.keys().map(|s| (s.of, s.stages)).collect();
+    let owned: BTreeSet<Shard> = first.keys().copied().collect();
+    for donor in &holders {
+        for shard in donor.shards {
+            first.entry(*shard).or_insert(donor.rank);
+        }
+    }
+    let layouts: BTreeSet<(u32, u32)> = first.keys().map(|shard| shard.layout()).collect();
     let sources = layouts.into_iter().find_map(|(of, stages)| {
         let source = |index| {
             let shard = Shard { index, of, stages };
@@ -204,7 +221,11 @@ fn live(donors: &[Donor], ranks: usize, step: Step) -> Option<(Restore, String)>
     })?;
     let holding: BTreeSet<u32> = holders.iter().map(|donor| donor.rank).collect();
     let receivers: Vec<u32> = (0..ranks as u32).filter(|rank| !holding.contains(rank)).collect();
-    let why = format!("{} of {ranks} ranks hold step {step}", holders.len());
+    let mut why = format!("{} of {ranks} ranks hold step {step}", holders.len());
+    let copied = sources.iter().filter(|source| !owned.contains(&source.shard)).count();
+    if copied > 0 {
+        why += &format!(", {copied} of {} shards as peer copies", sources.len());
+    }
     Some((Restore::Live { step, sources, receivers, verdict }, why))
 }
 

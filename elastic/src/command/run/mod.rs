@@ -218,6 +218,10 @@ async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
         Outcome::Fenced(why) => {
             fail(Exit::Fenced, &format!("node {node} was fenced: {why}; start it again to rejoin"))
         }
+        // The job goes on, and the scheduler should find it another machine.
+        Outcome::Refused(why) if why.starts_with(job::integrity::QUARANTINED) => {
+            fail(Exit::Left, &format!("node {node} is {why}"))
+        }
         Outcome::Refused(why) => {
             fail(Exit::DoNotRequeue, &format!("node {node} was refused by the job: {why}"))
         }

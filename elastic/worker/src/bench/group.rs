@@ -54,14 +54,14 @@ impl Group {
         name: impl Into<String>,
         config: &Config,
         ranks: usize,
-        watches_memory: bool,
+        flags: &[&str],
     ) -> Result<Self, String> {
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
         let config = serde_json::to_string(config).map_err(|error| error.to_string())?;
         let command = |rank: usize| {
             let mut command = Command::new(&program);
             command.args(["bench", "rank", &config, &rank.to_string(), &ranks.to_string()]);
-            command.args(watches_memory.then_some("--watch"));
+            command.args(flags);
             // As agents start their workers.
             command.env("OMP_NUM_THREADS", "1");
             command

@@ -38,7 +38,8 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches());
         let mesh = mesh.ok_or_else(|| format!("no mesh of {ranks} ranks"))?;
         let run = config.cost(mesh)?;
-        let (_, seen) = Group::ours("elastic", &config, ranks as usize, true)?.steps(STEPS)?;
+        let (_, seen) =
+            Group::ours("elastic", &config, ranks as usize, &["--watch"])?.steps(STEPS)?;
         let row = Row {
             ranks,
             state_bytes: run.checkpoint_bytes(),

@@ -10,6 +10,7 @@ mod overhead;
 mod processes;
 mod pytorch;
 mod rank;
+mod resilience;
 mod step;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -29,6 +30,8 @@ pub(crate) enum Command {
     /// Measure the CPU time of fault tolerance: `elastic run` compared with the same
     /// trainer without agents, votes, leases and checkpoints.
     Overhead(overhead::Arguments),
+    /// Measure peer copies, integrity checks and rebalancing around a slow rank.
+    Resilience(resilience::Arguments),
     /// One rank of a group, told what to do.
     #[command(hide = true)]
     Rank(rank::Arguments),
@@ -78,6 +81,7 @@ pub(crate) fn run(command: &Command, overrides: &[String]) -> ExitCode {
         Command::Step(arguments) => step::run(arguments, overrides),
         Command::Memory(arguments) => memory::run(arguments, overrides),
         Command::Overhead(arguments) => overhead::run(arguments, overrides),
+        Command::Resilience(arguments) => resilience::run(arguments, overrides),
         Command::Rank(arguments) => rank::run(arguments).map_err(Failure::from),
     };
     match done {

@@ -90,7 +90,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
 }
 
 fn measure(config: &Config, nodes: u32) -> Result<Row, String> {
-    let mut twins = Group::ours("elastic", config, nodes as usize, false)?;
+    let mut twins = Group::ours("elastic", config, nodes as usize, &[])?;
     twins.steps(WARM_UP)?;
 
     let mut job = Running::start(config, nodes)?;

@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 use elastic::{config::Config, machine};
 use engine::{Device, Engine};
-use job::{Era, Generation, JobId, Token, shares::Shares};
+use job::{Era, Generation, JobId, NodeId, Token, peers::Host, shares::Shares};
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Solo};
 use uuid::Uuid;
 
@@ -29,6 +29,12 @@ pub(crate) struct Arguments {
     /// Watch its memory.
     #[arg(long)]
     watch: bool,
+    /// Act as a node of its own, with peer copies, integrity checks and rebalancing as configured.
+    #[arg(long)]
+    resilient: bool,
+    /// Send the whole shard to its partner in each step, instead of the gradient.
+    #[arg(long)]
+    snapshots: bool,
 }
 
 /// Longer than any step.
@@ -38,7 +44,7 @@ const BALLOT: usize = 1 << 20;
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
     engine::keep_memory();
-    let &Arguments { ref config, rank, ranks, watch } = arguments;
+    let &Arguments { ref config, rank, ranks, watch, resilient, snapshots } = arguments;
     let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
     let text = |error: engine::Error| error.to_string();
     let (sharding, parallel) = (config.sharding(), config.parallel());
@@ -56,6 +62,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
     let shares = Shares::even(micro_batches, mesh.degree());
     let watch = watch.then(Watch::start);
     engine.enter(token, rank, mesh.width(), &shares).map_err(text)?;
+    let node = NodeId::new(format!("n{rank}")).map_err(|error| error.to_string())?;
+    let host = config.host(node, mesh)?;
+    if resilient {
+        engine.introduce(&mut *comm, &host, Instant::now() + LIMIT).map_err(text)?;
+    }
     engine.try_initialize().map_err(text)?;
     for line in std::io::stdin().lines() {
         let line = line.map_err(|error| error.to_string())?;
@@ -63,6 +74,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
         let mut update = Duration::ZERO;
         for _ in 0..count {
             let deadline = Instant::now() + LIMIT;
+            if snapshots {
+                // Makes the copies, which the next call drops again.
+                engine.introduce(&mut *comm, &host, deadline).map_err(text)?;
+                engine.before_step(&mut *comm, &|| false, deadline).map_err(text)?;
+                engine
+                    .introduce(&mut *comm, &Host { capacity: 0, ..host.clone() }, deadline)
+                    .map_err(text)?;
+            }
+            engine.before_step(&mut *comm, &|| false, deadline).map_err(text)?;
             let ballot = engine.prepare(&mut *comm, &|| false, deadline).map_err(text)?;
             let ballots = comm.all_gather_bytes(&ballot, BALLOT, deadline);
             let verdict = engine.tally(&ballots.map_err(|error| error.to_string())?);
@@ -71,6 +91,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
             engine.apply(&verdict).map_err(text)?;
             update = prepared.elapsed();
         }
+        // Background work must not run in the time of the next group.
+        engine.wait_for_peer_copy().map_err(text)?;
         let memory = watch.as_ref().map_or(0, Watch::most);
         say(&Seen { update: update.as_secs_f64(), memory })?;
     }

@@ -61,7 +61,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         tokens = micro_batches * u64::from(batch) * u64::from(time);
         parameters = config.footprint()?.parameters as f64;
         let name = if *ranks == 1 { "elastic".into() } else { format!("elastic {sharding}") };
-        groups.push((Group::ours(name, &config, *ranks as usize, false)?, part));
+        groups.push((Group::ours(name, &config, *ranks as usize, &[])?, part));
         // PyTorch's side knows the models that come with the engine, and spreads Llama.
         let name = &*config.model.name.0;
         let known = if *ranks == 1 { NAMES.contains(&name) } else { name == "llama3" };

@@ -12,7 +12,7 @@ use job::{
     report::{FinalReport, Usage},
 };
 
-use super::{Happening, History, Micros, Place, World, mesh::What};
+use super::{Happening, History, Micros, Place, World, mesh::What, shards::Shards};
 use crate::world::{Event, Seen};
 
 #[derive(Debug, Default)]
@@ -26,9 +26,7 @@ pub(crate) struct Device {
     running: Option<(Operation, Micros)>,
     parts: VecDeque<Part>,
     aborted: bool,
-    /// The shard that it holds, and the one that its rank needs.
-    shard: Option<Shard>,
-    target: Option<Shard>,
+    pub(super) shards: Shards,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -98,17 +96,31 @@ impl World {
                 vec![Part::Collective(What::Connect)]
             }
             Operation::Restore(from) => match &**from {
-                Restore::Live { sources, .. } => {
+                Restore::Live { sources, receivers, .. } => {
+                    let (rank, shards) =
+                        (worker.at.map_or(0, |at| at.rank as u32), &mut worker.device.shards);
+                    if receivers.contains(&rank) {
+                        (worker.state, worker.lineage, shards.held) = (None, None, Vec::new());
+                    }
+                    shards.prune(sources[0].shard.layout());
+                    if sources
+                        .iter()
+                        .any(|source| source.rank == rank && !shards.held.contains(&source.shard))
+                    {
+                        return self
+                            .confused(w, "it is the source of a shard that it does not hold");
+                    }
                     let source = sources.first().map_or(0, |source| source.rank as usize);
                     vec![Part::Collective(What::Sync { source }), Part::Blocks(phase)]
                 }
                 _ => {
                     (worker.state, worker.lineage) = (None, None);
-                    vec![Part::Atomic(phase)]
+                    worker.device.shards.held.clear();
+                    vec![Part::Blocks(phase)]
                 }
             },
             Operation::Agree(flag) => vec![Part::Collective(What::Agree(*flag))],
-            Operation::Barrier => vec![Part::Collective(What::Barrier)],
+            Operation::Barrier | Operation::CheckIntegrity => vec![Part::Collective(What::Barrier)],
             Operation::Vote(_) => vec![Part::Collective(What::Vote { step: worker.step().0 })],
             Operation::Prepare | Operation::StartBackend => vec![Part::Blocks(phase)],
             Operation::Validate | Operation::Finish => {
@@ -203,12 +215,16 @@ impl World {
         let worker = &mut self.workers[w];
         let (step, at) = (worker.step(), worker.at);
         Ok(match operation {
-            Operation::Connect { .. } | Operation::StartBackend | Operation::Barrier => {
+            Operation::Connect { .. } | Operation::StartBackend | Operation::CheckIntegrity => {
+                Output::Done
+            }
+            Operation::Barrier => {
+                worker.device.shards.commit();
                 Output::Done
             }
             Operation::Inspect => Output::Holding(
                 worker.state.as_ref().map(|_| step),
-                worker.device.shard.unwrap_or(Shard::WHOLE),
+                worker.device.shards.held.first().copied().unwrap_or(Shard::WHOLE),
             ),
             Operation::Enter { plan, rank, discard } => {
                 let mesh = self.settings.parallel.fit(
@@ -216,7 +232,9 @@ impl World {
                     plan.members.len() as u32,
                     None,
                 );
-                worker.device.target = mesh.map(|mesh| mesh.shard(rank));
+                if let Some(mesh) = mesh {
+                    worker.device.shards.enter(&plan, mesh, rank, self.peer_copies);
+                }
                 worker.prepared &= !discard;
                 Output::Done
             }
@@ -232,6 +250,8 @@ impl World {
                 if let Some(divergence) = self.divergence.filter(|found| step >= found.last) {
                     return Err(Failure::Fatal(divergence.to_string()));
                 }
+                // After a load, the first step creates the copies.
+                worker.device.shards.commit();
                 worker.prepared = true;
                 Output::Ballot(Vec::new())
             }
@@ -251,7 +271,7 @@ impl World {
             }
             Operation::Snapshot { save, .. } => {
                 let write = Happening::Write(save, worker.state.clone().unwrap_or_default());
-                if worker.device.shard != worker.device.target {
+                if worker.device.shards.held.first() != worker.device.shards.wanted.first() {
                     self.confused(w, "it saves another rank's shard");
                 }
                 let after = self.length(Phase::Saving);
@@ -301,17 +321,12 @@ impl World {
 
     fn restore(&mut self, w: usize, from: &Restore) -> Result<Output, Failure> {
         let worker = &self.workers[w];
-        let rank = worker.at.map_or(0, |at| at.rank as u32);
         let state = match from {
             Restore::Initial => Some(History::default()),
             Restore::Checkpoint { step } => {
                 Some(self.memory.load(step.0, "").map_err(Failure::Damaged)?)
             }
-            Restore::Live { receivers, .. }
-                if !receivers.contains(&rank) && worker.device.shard == worker.device.target =>
-            {
-                worker.state.clone()
-            }
+            Restore::Live { .. } if worker.device.shards.is_complete() => worker.state.clone(),
             Restore::Live { sources, .. } => {
                 match sources.iter().find(|source| self.has_left(w, source.rank)) {
                     Some(source) => return Err(lost(Some(source.rank))),
@@ -320,7 +335,11 @@ impl World {
             }
         };
         let worker = &mut self.workers[w];
-        (worker.state, worker.device.shard) = (state, worker.device.target);
+        worker.state = state;
+        worker.device.shards.stage();
+        if !matches!(from, Restore::Live { .. }) {
+            worker.device.shards.held.truncate(1);
+        }
         let step = worker.state.as_ref().map(|_| worker.step());
         self.began(w);
         Ok(Output::Restored(step))

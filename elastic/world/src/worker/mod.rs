@@ -4,6 +4,7 @@
 mod device;
 mod mesh;
 mod saves;
+mod shards;
 
 use actors::{
     agent::core::{Input as AgentInput, WorkerEvent},
@@ -13,7 +14,11 @@ use actors::{
     },
 };
 use job::{
-    Era, Generation, Step, activity::Phase, message::ToWorker, plan::WorkerRef, report::Digests,
+    Era, Generation, Step,
+    activity::Phase,
+    message::{FromWorker, ToWorker},
+    plan::WorkerRef,
+    report::Digests,
     state::JobState,
 };
 
@@ -154,6 +159,11 @@ impl World {
     }
 
     fn drive(&mut self, w: usize, input: Input) {
+        if matches!(input, Input::Done(_))
+            && let Some(health) = self.workers[w].device.shards.news()
+        {
+            self.tell_agent(w, WorkerEvent::Message(FromWorker::Health(health)), PIPE);
+        }
         let now = self.clock(self.workers[w].node);
         for effect in self.workers[w].protocol.handle(input, now) {
             match effect {

@@ -8,7 +8,10 @@ use super::{Commit, Error, Folder, step_key};
 
 impl Folder {
     /// Moves a bad checkpoint out of the way; `None` when it is not there.
-    pub(super) fn quarantine(&self, commit: &Commit) -> Result<Option<PathBuf>, Error> {
+    ///
+    /// # Errors
+    /// When the folder cannot be changed.
+    pub fn quarantine(&self, commit: &Commit) -> Result<Option<PathBuf>, Error> {
         let step = commit.step;
         self.verified().remove(&step);
         if !self.root.storage().renames() {

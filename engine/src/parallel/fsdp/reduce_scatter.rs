@@ -25,22 +25,22 @@ pub(crate) struct ReduceScatter {
 }
 
 impl ReduceScatter {
-    /// Starts to send shard `splits[r]` of `gradient` to each rank r. Only the first `senders`
-    /// ranks had a micro-batch; the others have no gradient.
+    /// Starts to send shard `splits[r]` of `gradient` to each rank r. Only the `senders`
+    /// had a micro-batch; the others have no gradient.
     pub(crate) fn start(
         gradient: Option<Flat>,
         (buffer, kind): (BufferSpec, Kind),
         splits: Vec<Range<usize>>,
-        senders: usize,
+        senders: &[usize],
         reduction: Reduction,
         comms: &mut Comms,
     ) -> Result<Self, Error> {
         let (deadline, comm) = (comms.deadline, comms.reduce_scatter());
         let (size, length) = (comm.size(), splits[comm.rank()].len());
-        let count = if reduction == Reduction::Fast { 1 } else { senders };
-        let slot = |rank: usize| rank.min(count) * length..(rank + 1).min(count) * length;
-        let slots: Vec<_> = (0..size).map(slot).collect();
-        let addends = slots[..count].to_vec();
+        let count = if reduction == Reduction::Fast { 1 } else { senders.len() };
+        let start = |rank| senders.partition_point(|sender| *sender < rank) * length;
+        let slots: Vec<_> = (0..size).map(|rank| start(rank)..start(rank + 1)).collect();
+        let addends = (0..count).map(|at| at * length..(at + 1) * length).collect();
         let (sent, splits) = match (gradient, reduction) {
             (Some(gradient), _) => (gradient, splits),
             (None, Reduction::Fast) => (buffer.allocate(kind)?.filled(0.0)?, splits),

@@ -1,0 +1,100 @@
+//! A mesh that cannot use all survivors takes those that hold every shard between them (PEER-1).
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use crate::{
+    plan::{Member, Shard, WorkerRef},
+    planner::Observed,
+    state::JobState,
+};
+
+/// Moves a small set of groups that hold the whole state to the front.
+pub(super) fn holders_first(state: &JobState, view: &Observed, groups: &mut Vec<Vec<Member>>) {
+    let Some(link) = state.chain.last() else { return };
+    if view.health.values().flatten().all(|(_, health)| health.shards.len() <= 1) {
+        return;
+    }
+    let trained: BTreeSet<&WorkerRef> = state.sealed_members.iter().collect();
+    // A standby that joined the generation may still hold the shards of an old step.
+    let is_current = |worker: &&WorkerRef| {
+        let restored = view.health(state, worker).and_then(|of| of.tolerance_in(link.generation));
+        let brought = view.worker(state, worker).and_then(|of| of.sealed.as_ref()?.position.step());
+        trained.contains(worker)
+            && (restored.is_some() || brought.is_none_or(|step| step.next() >= link.restore))
+    };
+    let shards = |group: &Vec<Member>| -> Vec<Shard> {
+        let workers = group.iter().map(|member| &member.worker).filter(is_current);
+        workers.flat_map(|worker| view.shards(state, worker)).copied().collect()
+    };
+    let held: Vec<_> = groups.iter().map(shards).collect();
+    let layouts: BTreeSet<_> = held.iter().flatten().map(|shard| shard.layout()).collect();
+    let covers = layouts.into_iter().filter_map(|layout| cover(&held, layout));
+    let Some(chosen) = covers.min_by_key(BTreeSet::len) else { return };
+    let mut numbered: Vec<_> = groups.drain(..).enumerate().collect();
+    numbered.sort_by_key(|(group, _)| !chosen.contains(group));
+    groups.extend(numbered.into_iter().map(|(_, group)| group));
+}
+
+/// Groups that hold all shards of a layout. Partners form pairs or chains, and walking along a
+/// chain from its end takes every other link.
+fn cover(held: &[Vec<Shard>], layout: (u32, u32)) -> Option<BTreeSet<usize>> {
+    let mut missing: BTreeMap<Shard, Vec<usize>> = BTreeMap::new();
+    for (group, shards) in held.iter().enumerate() {
+        for shard in shards.iter().filter(|shard| shard.layout() == layout) {
+            missing.entry(*shard).or_default().push(group);
+        }
+    }
+    if missing.len() < layout.0 as usize {
+        return None;
+    }
+    let mut stack: Vec<Shard> = missing.keys().copied().collect();
+    stack.sort_by_key(|shard| Reverse(missing[shard].len()));
+    let mut chosen = BTreeSet::new();
+    while let Some(shard) = stack.pop() {
+        let Some(holders) = missing.get(&shard) else { continue };
+        let gain =
+            |group: usize| held[group].iter().filter(|own| missing.contains_key(own)).count();
+        let best = holders.iter().copied().min_by_key(|group| Reverse(gain(*group)))?;
+        chosen.insert(best);
+        let neighbors = held[best].iter().filter_map(|own| missing.remove(own)).flatten();
+        stack.extend(neighbors.flat_map(|group| &held[group]));
+    }
+    Some(chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        NodeId,
+        mesh::Mesh,
+        peers::{Host, Partners},
+    };
+
+    #[test]
+    fn half_of_the_nodes_hold_everything_after_any_single_loss() {
+        for (nodes, gpus) in (2..20_u32).flat_map(|nodes| [(nodes, 1), (nodes, 8)]) {
+            let mesh = Mesh { shards: nodes * gpus, sharded: true, ..Mesh::SOLO };
+            let host = |rank| Host {
+                node: NodeId::new(format!("n{}", rank / gpus)).unwrap(),
+                domain: None,
+                machine: String::new(),
+                capacity: u32::MAX,
+            };
+            let partners = Partners::assign(mesh, &Vec::from_iter((0..mesh.ranks()).map(host)));
+            let shards = |node| -> Vec<_> {
+                (node * gpus..(node + 1) * gpus)
+                    .flat_map(|rank| partners.shards(mesh, rank))
+                    .collect()
+            };
+            for lost in 0..nodes {
+                let held: Vec<_> = (0..nodes).filter(|node| *node != lost).map(shards).collect();
+                let chosen = cover(&held, (mesh.ranks(), 1)).unwrap();
+                assert_eq!(chosen.len() as u32, nodes.div_ceil(2), "{nodes} x {gpus}, lost {lost}");
+            }
+        }
+    }
+}

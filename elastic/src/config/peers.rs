@@ -1,0 +1,70 @@
+//! Whether a machine has memory for peer copies, and what they cost.
+
+use job::{
+    NodeId,
+    estimate::Run,
+    mesh::Mesh,
+    peers::{Host, Partners},
+};
+
+use super::{Config, schema::PeerCopies};
+use crate::machine;
+
+/// The part of host memory that estimated needs may take under `auto`.
+const USABLE: f64 = 0.8;
+
+/// Bytes for each rank that holds a copy.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CopyCost {
+    /// Weights, moments and gradient.
+    pub(crate) memory: f64,
+    /// An old and a new copy, during a resharding.
+    pub(crate) peak: f64,
+    /// The gradient, in each step.
+    pub(crate) traffic: f64,
+}
+
+impl CopyCost {
+    fn of(run: &Run, mesh: Mesh) -> Self {
+        let state = run.offloaded_bytes(mesh);
+        Self { memory: state * 4.0 / 3.0, peak: state * 2.0, traffic: state / 3.0 }
+    }
+}
+
+impl Config {
+    /// Describes this machine to the other ranks of `mesh`.
+    ///
+    /// # Errors
+    /// When the model cannot be described.
+    pub fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String> {
+        let capacity = match self.elastic.peer_copies {
+            PeerCopies::Off => 0,
+            PeerCopies::On => u32::MAX,
+            PeerCopies::Auto => {
+                let run = self.cost(mesh)?;
+                // The rank's own new shard may pass through host memory too.
+                let mut needs = CopyCost::of(&run, mesh).peak + run.offloaded_bytes(mesh);
+                needs += self.host_parts(&run, mesh).iter().map(|(_, size)| size).sum::<f64>();
+                if !self.uses_gpus() {
+                    needs += run.memory(mesh).total();
+                }
+                (machine::memory().unwrap_or(0) as f64 * USABLE / needs) as u32
+            }
+        };
+        let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Ok(Host { node, domain: self.elastic.failure_domain.clone(), machine, capacity })
+    }
+
+    /// The cost of peer copies on equal nodes with enough memory; `None` if there would be none.
+    pub(crate) fn copy_cost(&self, run: &Run, mesh: Mesh) -> Option<CopyCost> {
+        if self.elastic.peer_copies == PeerCopies::Off {
+            return None;
+        }
+        let host = |rank: u32| {
+            let node = NodeId::new(format!("n{}", rank / self.elastic.nproc_per_node)).ok()?;
+            Some(Host { node, domain: None, machine: String::new(), capacity: u32::MAX })
+        };
+        let hosts: Vec<Host> = (0..mesh.ranks()).filter_map(host).collect();
+        (!Partners::assign(mesh, &hosts).is_empty()).then(|| CopyCost::of(run, mesh))
+    }
+}

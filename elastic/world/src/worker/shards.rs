@@ -1,0 +1,74 @@
+//! The shards that a simulated device holds, peer copies included.
+
+use job::{
+    Generation,
+    health::Health,
+    mesh::Mesh,
+    peers::{Host, Partners, Tolerance},
+    plan::{Member, Plan, Purpose, Shard},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Shards {
+    /// Its own first.
+    pub(super) held: Vec<Shard>,
+    /// What its rank needs, its own first.
+    pub(super) wanted: Vec<Shard>,
+    /// What the generation's copies give once they exist.
+    protection: Option<(Generation, Tolerance)>,
+    committed: bool,
+    reported: Health,
+}
+
+impl Shards {
+    pub(super) fn enter(&mut self, plan: &Plan, mesh: Mesh, rank: u32, peer_copies: bool) {
+        (self.wanted, self.protection, self.committed) = (vec![mesh.shard(rank)], None, false);
+        if peer_copies && plan.purpose == Purpose::Train {
+            let host = |member: &Member| Host {
+                node: member.worker.node.clone(),
+                domain: None,
+                machine: String::new(),
+                capacity: u32::MAX,
+            };
+            let hosts: Vec<Host> = plan.members.iter().map(host).collect();
+            let partners = Partners::assign(mesh, &hosts);
+            self.wanted = partners.shards(mesh, rank).collect();
+            self.protection = Some((plan.generation, partners.tolerance(mesh, &hosts)));
+        }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.wanted.iter().all(|shard| self.held.contains(shard))
+    }
+
+    /// A transfer from shards of this layout begins.
+    pub(super) fn prune(&mut self, layout: (u32, u32)) {
+        let own = self.held.first().copied();
+        self.held.retain(|shard| {
+            Some(*shard) == own || shard.layout() == layout || self.wanted.contains(shard)
+        });
+    }
+
+    /// The new shards have arrived.
+    pub(super) fn stage(&mut self) {
+        for shard in &self.wanted {
+            if !self.held.contains(shard) {
+                self.held.push(*shard);
+            }
+        }
+    }
+
+    pub(super) fn commit(&mut self) {
+        self.held.clone_from(&self.wanted);
+        self.committed = true;
+    }
+
+    /// The device's health, if the agent does not know it yet.
+    pub(super) fn news(&mut self) -> Option<Health> {
+        let protection = self.protection.filter(|_| self.committed);
+        (self.reported.shards != self.held || self.reported.protection != protection).then(|| {
+            (self.reported.shards, self.reported.protection) = (self.held.clone(), protection);
+            self.reported.clone()
+        })
+    }
+}

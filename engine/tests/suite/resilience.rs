@@ -1,0 +1,227 @@
+//! Peer copies (PEER-1), integrity checks (SDC-1) and unequal workloads (SLOW-1), on every kind of mesh.
+
+use std::{path::Path, sync::Mutex};
+
+use engine::{
+    Config, Engine, Options,
+    config::{Dtype, Parallel, PipelineSchedule, Sharding},
+};
+use job::{
+    NodeId, Step,
+    integrity::Mismatch,
+    peers::Host,
+    plan::{Shard, Source},
+};
+use transport::collective::Communicator;
+
+use crate::{
+    loopback::{Loopback, mesh},
+    support::{config, dataset, deadline, place, step, token},
+};
+
+const STEPS: Step = Step(4);
+
+/// Sharding, then stages, context and tensor degrees and FSDP group size, then ranks.
+type Layout = (Sharding, [u32; 4], usize);
+
+fn configure(folder: &Path, (sharding, [stages, context, tensor, shards], _): Layout) -> Config {
+    dataset(folder, 20_000);
+    let mut config = Config { sharding, ..config(folder) };
+    config.parallelism.mesh = Parallel { stages, context, tensor, shards, ..Parallel::default() };
+    (config.training.seq_len, config.training.local_batch_size) = (8, 1);
+    config
+}
+
+fn node(rank: usize) -> NodeId {
+    NodeId::new(format!("n{rank}")).unwrap()
+}
+
+/// Runs a generation. Ranks without an engine get a fresh one.
+fn generation(
+    config: &Config,
+    ranks: usize,
+    engines: Vec<Engine>,
+    run: impl Fn(&mut Engine, &mut Loopback) + Sync,
+) -> Vec<Engine> {
+    let engines: Vec<_> = engines.into_iter().map(|engine| Mutex::new(Some(engine))).collect();
+    let mut options = Options::default();
+    (options.sdc_check_interval, options.detect_stragglers) = (2, true);
+    mesh(token(1), ranks, |comm| {
+        let old = engines.get(comm.rank()).and_then(|engine| engine.lock().unwrap().take());
+        let mut engine =
+            old.unwrap_or_else(|| Engine::with_options(config.clone(), options).unwrap());
+        place(&mut engine, comm);
+        let host =
+            Host { node: node(comm.rank()), domain: None, machine: String::new(), capacity: 99 };
+        engine.introduce(comm, &host, deadline()).unwrap();
+        run(&mut engine, comm);
+        engine
+    })
+}
+
+fn train(engine: &mut Engine, comm: &mut Loopback, until: Step) {
+    if engine.position().is_none() {
+        engine.initialize();
+    }
+    while engine.position() < Some(until) {
+        engine.before_step(comm, &|| false, deadline()).unwrap();
+        step(engine, comm);
+    }
+}
+
+/// Returns a function that trains to the end, and compares with the smallest mesh.
+fn finisher(config: &Config) -> impl Fn(&mut Engine, &mut Loopback) + Sync + use<> {
+    let expected = Mutex::new(None);
+    let finish = move |engine: &mut Engine, comm: &mut Loopback| {
+        train(engine, comm, STEPS);
+        engine.check_integrity(comm, &|| false, deadline()).unwrap();
+        let digests = engine.digests(comm, deadline()).unwrap();
+        assert_eq!(
+            digests,
+            *expected.lock().unwrap().get_or_insert(digests),
+            "{:?}",
+            engine.config()
+        );
+    };
+    generation(config, config.parallelism.mesh.team() as usize, Vec::new(), &finish);
+    finish
+}
+
+/// The sources and receivers of a seal.
+fn seal(engines: &[Engine], ranks: usize) -> (Vec<Source>, Vec<u32>) {
+    let held: Vec<_> = engines.iter().map(|engine| engine.health().shards).collect();
+    let source = |shard| {
+        Some(Source { rank: held.iter().position(|own| own.contains(&shard))? as u32, shard })
+    };
+    let all = |like: &Shard| (0..like.of).map(|index| source(Shard { index, ..*like })).collect();
+    let sources = held.iter().flatten().find_map(all).expect("a complete state");
+    (sources, (engines.len() as u32..ranks as u32).collect())
+}
+
+#[test]
+fn peer_1_survivors_hold_the_lost_shard() {
+    let folder = tempfile::tempdir().unwrap();
+    for (layout, after) in [
+        ((Sharding::Zero1, [1, 1, 1, 0], 3), 2),
+        ((Sharding::Zero2, [1, 1, 1, 0], 2), 1),
+        ((Sharding::Zero3, [1, 1, 1, 0], 4), 5),
+        ((Sharding::Replicated, [2, 1, 1, 0], 2), 1),
+        ((Sharding::Zero3, [2, 1, 1, 0], 4), 4),
+        ((Sharding::Zero3, [1, 1, 2, 0], 4), 4),
+        ((Sharding::Zero1, [1, 2, 1, 0], 2), 4),
+    ] {
+        let config = configure(folder.path(), layout);
+        let finish = finisher(&config);
+        let mut engines = generation(&config, layout.2, Vec::new(), |engine, comm| {
+            train(engine, comm, Step(2));
+            // The gradient of an abandoned step must not reach the copy.
+            engine.prepare(comm, &|| false, deadline()).unwrap();
+        });
+        assert!(engines.iter().all(|engine| engine.health().shards.len() == 2), "{layout:?}");
+        engines.remove(1);
+        let (sources, receivers) = seal(&engines, after);
+        generation(&config, after, engines, |engine, comm| {
+            engine.sync(comm, &sources, &receivers, deadline()).unwrap();
+            assert_eq!(engine.position(), Some(Step(2)));
+            finish(engine, comm);
+        });
+    }
+}
+
+#[test]
+fn peer_1_a_loss_while_ranks_switch_layouts_loses_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = configure(folder.path(), (Sharding::Zero3, [1, 1, 1, 0], 3));
+    let finish = finisher(&config);
+    for switched in 0..=3 {
+        let engines =
+            generation(&config, 3, Vec::new(), |engine, comm| train(engine, comm, Step(2)));
+        let (sources, receivers) = seal(&engines, 4);
+        let mut engines = generation(&config, 4, engines, |engine, comm| {
+            engine.stage_sync(comm, &sources, &receivers, deadline()).unwrap();
+            if comm.rank() < switched {
+                engine.commit_sync().unwrap();
+            }
+        });
+        engines.remove(2);
+        let (sources, receivers) = seal(&engines, 3);
+        generation(&config, 3, engines, |engine, comm| {
+            engine.sync(comm, &sources, &receivers, deadline()).unwrap();
+            finish(engine, comm);
+        });
+    }
+}
+
+#[test]
+fn sdc_1_a_flipped_bit_names_its_node() {
+    let folder = tempfile::tempdir().unwrap();
+    for (layout, dtype, blamed) in [
+        ((Sharding::Replicated, [1, 1, 1, 0], 3), Dtype::Float32, &[1][..]),
+        ((Sharding::Zero3, [1, 1, 1, 0], 3), Dtype::Bfloat16, &[1]),
+        ((Sharding::Zero1, [2, 1, 1, 0], 6), Dtype::Float32, &[1]),
+        ((Sharding::Zero3, [1, 1, 2, 0], 6), Dtype::Float32, &[1]),
+        ((Sharding::Zero3, [1, 1, 1, 0], 2), Dtype::Float32, &[0, 1]),
+    ] {
+        let mut config = configure(folder.path(), layout);
+        (config.training.dtype, config.parallelism.schedule) =
+            (dtype, PipelineSchedule::ZeroBubble);
+        let nodes = blamed.iter().copied().map(node).collect();
+        let expected = Mismatch { nodes, outvoted: blamed.len() == 1, in_state: false };
+        generation(&config, layout.2, Vec::new(), |engine, comm| {
+            train(engine, comm, Step(3));
+            engine.flip_gradient_bits(comm.rank() == 1);
+            train(engine, comm, Step(4));
+            engine.before_step(comm, &|| false, deadline()).unwrap_err();
+            let found = engine.health().corruption.unwrap();
+            assert_eq!((found.step, found.trusted, &found.mismatch), (Step(4), Step(2), &expected));
+            assert_eq!(engine.position(), None, "the state is dropped");
+        });
+    }
+}
+
+#[test]
+fn sdc_1_a_state_that_differs_from_its_replicas_or_its_copy_is_found() {
+    let folder = tempfile::tempdir().unwrap();
+    for (sharding, blamed) in [(Sharding::Replicated, &[0][..]), (Sharding::Zero3, &[0, 2])] {
+        let config = configure(folder.path(), (sharding, [1, 1, 1, 0], 4));
+        // Rank 0's optimizer computes slightly differently.
+        let mut faulty = config.clone();
+        faulty.optimizer.beta2 += 1e-6;
+        let first = generation(&faulty, 1, Vec::new(), |_, _| ());
+        let nodes = blamed.iter().copied().map(node).collect();
+        let expected = Mismatch { nodes, outvoted: blamed.len() == 1, in_state: true };
+        generation(&config, 4, first, |engine, comm| {
+            train(engine, comm, Step(1));
+            engine.check_integrity(comm, &|| false, deadline()).unwrap_err();
+            assert_eq!(engine.health().corruption.unwrap().mismatch, expected);
+        });
+    }
+}
+
+#[test]
+fn slow_1_unequal_workloads_change_no_bit() {
+    let folder = tempfile::tempdir().unwrap();
+    for (layout, left) in [
+        ((Sharding::Replicated, [1, 1, 1, 0], 3), 1),
+        ((Sharding::Zero1, [2, 1, 1, 0], 4), 1),
+        ((Sharding::Zero3, [1, 1, 1, 0], 4), 0),
+        ((Sharding::Zero3, [2, 1, 1, 2], 8), 0),
+        ((Sharding::Zero2, [1, 2, 1, 0], 6), 0),
+    ] {
+        let config = configure(folder.path(), layout);
+        let finish = finisher(&config);
+        let mut slowdowns = vec![100; layout.2];
+        slowdowns[0] = 900;
+        let ledger = folder.path().join(format!("{layout:?}.jsonl"));
+        generation(&config, layout.2, Vec::new(), |engine, comm| {
+            train(engine, comm, Step(1));
+            if comm.rank() == 0 {
+                engine.keep_ledger(&ledger).unwrap();
+            }
+            engine.rebalance(&slowdowns);
+            finish(engine, comm);
+        });
+        let read = std::fs::read_to_string(ledger).unwrap().matches("\"step\"").count();
+        assert_eq!(read, 3 * left, "{layout:?}");
+    }
+}
