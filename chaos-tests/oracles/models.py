@@ -88,7 +88,7 @@ def decoder(shape, weights, ids):
         if name == "qwen3":
             q, k = norm(q, at + "attention.q_norm"), norm(k, at + "attention.k_norm")
         if not gpt2:
-            q, k = (rotate(y, turns, name == "qwen3") for y in (q, k))
+            q, k = (rotate(y, turns, name.startswith("qwen")) for y in (q, k))
         q, k, v = (y.transpose(1, 2) for y in (q, k, v))
         mixed = F.scaled_dot_product_attention(q, k, v, is_causal=True, enable_gqa=True)
         x = x + linear(mixed.transpose(1, 2).reshape(batch, time, -1), at + "attention.wo")

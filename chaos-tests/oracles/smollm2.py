@@ -1,4 +1,4 @@
-"""Copies SmolLM2-135M-Instruct from the Hugging Face hub, or its local cache, into a folder.
+"""Copies the assets of SmolLM2-135M-Instruct from the Hugging Face hub into a folder.
 
 Usage: smollm2.py FOLDER
 """
@@ -10,7 +10,7 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-FILES = ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"]
+FILES = ["generation_config.json", "merges.txt", "tokenizer.json", "tokenizer_config.json"]
 
 
 def main() -> None:

@@ -3,13 +3,14 @@
 
 mod ckpt;
 mod collectives;
+pub(crate) mod torchrun;
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use job::NodeId;
 
-use crate::config::{ConfigError, Resolved, reference};
+use crate::config::{ConfigError, Context, Resolved, reference};
 use crate::exit::EXIT_CODES;
 pub use ckpt::{CkptCommand, ExportDtype, FromHfArgs, HfModel, ShowArgs, ToHfArgs};
 pub use collectives::CollectivesArgs;
@@ -61,6 +62,9 @@ pub enum Command {
     /// Inspect and convert checkpoints.
     #[command(subcommand)]
     Ckpt(CkptCommand),
+    /// Convert the configuration files of other tools.
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Prepare datasets.
     #[command(subcommand)]
     Data(DataCommand),
@@ -80,7 +84,8 @@ pub enum Command {
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
 pub struct PlanArgs {
-    /// TOML configuration file. Without one, every key has its default.
+    /// TOML configuration file. Without one, every key has its default. For a torchtitan file,
+    /// use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
     /// Number of nodes.
@@ -118,7 +123,8 @@ pub struct PlanArgs {
     after_long_help = run_help(),
 )]
 pub struct RunArgs {
-    /// TOML configuration file. Without one, every key has its default.
+    /// TOML configuration file. Without one, every key has its default. For a torchtitan file,
+    /// use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
 
@@ -305,6 +311,18 @@ pub struct Target {
     pub dump_folder: PathBuf,
 }
 
+/// Configuration files.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum ConfigCommand {
+    /// Print an Accelerate or LitGPT configuration as TOML, and list what was not carried over.
+    #[command(after_help = "Example:\n  elastic config import default_config.yaml > job.toml")]
+    Import {
+        /// The YAML file.
+        file: PathBuf,
+    },
+}
+
 /// Join tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
@@ -476,7 +494,8 @@ impl RunArgs {
     /// # Errors
     /// Everything that is wrong, each with its place.
     pub fn resolve(&self) -> Result<Resolved, ConfigError> {
-        Resolved::load(self.config.as_deref(), &self.keys())
+        let context = Context { fresh: self.fresh, trains: !self.print_config, ranks: None };
+        Resolved::load_for(self.config.as_deref(), &self.keys(), context)
     }
 
     /// All that is said about keys of the configuration, as `--section.key`.

@@ -1,9 +1,78 @@
-//! `config.json` of Hugging Face's models, written for a shape and compared with one.
+//! Hugging Face models: finding one by name, and reading, writing and comparing its `config.json`.
 
-use job::{model::Shape, tokens::TOKENIZER_FILE};
+pub(crate) mod assets;
+mod hub;
+pub(crate) mod weights;
+
+use std::path::{Path, PathBuf};
+
+use job::{
+    model::{
+        Family, Shape,
+        hugging_face::{self as format, Pretrained},
+    },
+    tokens::TOKENIZER_FILE,
+};
 use serde_json::{Value, json};
 
-use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
+use crate::{
+    config::{decode, value::Value as Setting},
+    tokenizer::{SPECIAL_FILE, Tokenizer},
+};
+pub(crate) use hub::{Files, is_commit};
+
+pub(crate) const CONFIG_FILE: &str = "config.json";
+
+/// The local folder of a model, which `name` gives as a folder or else as a hub name.
+pub(crate) fn locate(name: &str, revision: Option<&str>, files: Files) -> Result<PathBuf, String> {
+    let path = expand_home(name);
+    if !path.exists() {
+        return match hub::is_name(name)
+            && !revision.is_some_and(|given| given.starts_with(weights::LOCAL))
+        {
+            true => hub::snapshot(name, revision.unwrap_or("main"), files),
+            false => Err("there is no such folder (a hub name has the form OWNER/MODEL)".into()),
+        };
+    }
+    if !path.is_dir() {
+        return Err(format!("it is a file: give the folder with {CONFIG_FILE}"));
+    }
+    if !path.join(CONFIG_FILE).exists() && path.join("snapshots").is_dir() {
+        return Err("give the model's hub name, or one of the folders in snapshots/".into());
+    }
+    match revision.map(|asked| (asked, weights::revision(&path))) {
+        Some((asked, found)) if asked != found => {
+            Err(format!("the folder holds revision {found}, but model.revision is {asked}"))
+        }
+        _ => Ok(path),
+    }
+}
+
+/// A local folder with the configuration and tokenizer of a hub model or folder.
+pub(crate) fn assets_folder(name: &str) -> Result<PathBuf, String> {
+    locate(name, None, Files::Assets)
+}
+
+fn expand_home(path: &str) -> PathBuf {
+    let expanded = || Some(std::env::home_dir()?.join(path.strip_prefix("~/")?));
+    expanded().unwrap_or_else(|| path.into())
+}
+
+/// Reads the `config.json` of a folder.
+pub(crate) fn read(folder: &Path) -> Result<Pretrained, String> {
+    let file = folder.join(CONFIG_FILE);
+    format::read(&read_json(&file)?).map_err(|why| format!("{}: {why}", file.display()))
+}
+
+fn read_json(file: &Path) -> Result<Value, String> {
+    parse(&assets::read_file(file)?).map_err(|why| format!("{}: {why}", file.display()))
+}
+
+pub(crate) fn parse(bytes: &[u8]) -> Result<Value, String> {
+    let text = decode(bytes).map_err(|error| error.to_string())?;
+    let object = serde_json::from_str(&text).map_err(|why| format!("not a JSON object: {why}"))?;
+    Ok(Value::Object(object))
+}
 
 /// The file for a model that was trained on sequences of `context` tokens.
 #[must_use]
@@ -13,67 +82,54 @@ pub fn config(
     dtype: &str,
     tokenizer: Option<&Tokenizer>,
 ) -> Vec<u8> {
-    let mut config = match shape.name.as_str() {
-        "gpt2" => gpt2(shape),
-        "qwen3" => rotary(shape, context, "Qwen3ForCausalLM", "qwen3"),
-        _ => rotary(shape, context, "LlamaForCausalLM", "llama"),
-    };
-    let common = [
-        ("vocab_size", json!(shape.vocab_size)),
-        ("tie_word_embeddings", json!(shape.enable_weight_tying)),
-        ("torch_dtype", json!(dtype)),
-        ("bos_token_id", json!(tokenizer.and_then(Tokenizer::bos))),
-        ("eos_token_id", json!(tokenizer.and_then(|known| known.eos().or(known.bos())))),
-    ];
-    common.into_iter().for_each(|(key, value)| config[key] = value);
-    let mut text = serde_json::to_vec_pretty(&config).unwrap_or_default();
-    text.push(b'\n');
-    text
-}
-
-fn rotary(shape: &Shape, context: usize, architecture: &str, kind: &str) -> Value {
-    let scaling = shape.rope_scaling.as_ref().map(|scaling| {
-        json!({
-            "rope_type": "llama3",
-            "factor": scaling.factor,
-            "low_freq_factor": scaling.low_freq_factor,
-            "high_freq_factor": scaling.high_freq_factor,
-            "original_max_position_embeddings": scaling.original_context,
-        })
+    let mut config = json!({
+        "torch_dtype": dtype,
+        "bos_token_id": tokenizer.and_then(Tokenizer::bos),
+        "eos_token_id": tokenizer.and_then(|known| known.eos().or(known.bos())),
     });
-    json!({
-        "architectures": [architecture],
-        "model_type": kind,
-        "hidden_act": "silu",
-        "hidden_size": shape.dim,
-        "intermediate_size": shape.hidden_dim(),
-        "num_hidden_layers": shape.n_layers,
-        "num_attention_heads": shape.n_heads,
-        "num_key_value_heads": shape.n_kv_heads,
-        "head_dim": shape.head_dim(),
-        "rms_norm_eps": shape.norm_eps,
-        "rope_theta": shape.rope_theta,
-        "rope_scaling": scaling,
-        "max_position_embeddings": context,
-        "attention_bias": false,
-    })
+    if shape.max_seq_len.is_none() {
+        config["max_position_embeddings"] = json!(context);
+    }
+    let family = Family::named(&shape.name).unwrap_or(job::model::FAMILIES[0]);
+    pretty(&family.hugging_face.describe(shape, config))
 }
 
-fn gpt2(shape: &Shape) -> Value {
-    json!({
-        "architectures": ["GPT2LMHeadModel"],
-        "model_type": "gpt2",
-        "activation_function": "gelu_new",
-        "n_embd": shape.dim,
-        "n_inner": shape.hidden_dim(),
-        "n_layer": shape.n_layers,
-        "n_head": shape.n_heads,
-        "n_positions": shape.max_seq_len,
-        "layer_norm_epsilon": shape.norm_eps,
-        "attn_pdrop": 0.0,
-        "embd_pdrop": 0.0,
-        "resid_pdrop": 0.0,
-    })
+/// The `source` file, changed only as far as the trained model differs from it. None if it
+/// cannot describe that model.
+pub(crate) fn updated_config(
+    source: &[u8],
+    shape: &Shape,
+    context: usize,
+    dtype: &str,
+) -> Option<Vec<u8>> {
+    let (mut config, format) =
+        (parse(source).ok()?, &Family::named(&shape.name).ok()?.hugging_face);
+    if config["model_type"] != format.model_type {
+        return None;
+    }
+    config["torch_dtype"] = json!(dtype);
+    if let Some(newer) = config.get_mut("dtype") {
+        *newer = json!(dtype);
+    }
+    if config["max_position_embeddings"].as_u64().is_some_and(|length| length < context as u64) {
+        config["max_position_embeddings"] = json!(context);
+    }
+    let fits = |config: &Value| {
+        format::read(config).is_ok_and(|model| {
+            differences(&model.shape, shape).is_empty()
+                && model.sliding_window.is_none_or(|window| window >= context)
+        })
+    };
+    if !fits(&config) {
+        let superseded = ["rope_parameters", "layer_types", "original_max_position_embeddings"];
+        config.as_object_mut()?.retain(|key, _| !superseded.contains(&key.as_str()));
+        config = format.describe(shape, config);
+    }
+    fits(&config).then(|| pretty(&config))
+}
+
+fn pretty(config: &Value) -> Vec<u8> {
+    format!("{config:#}\n").into_bytes()
 }
 
 /// Our name for the model that a `config.json` is of.
@@ -81,12 +137,7 @@ fn gpt2(shape: &Shape) -> Value {
 /// # Errors
 /// One line on an architecture that is none of ours.
 pub fn name(config: &Value) -> Result<&'static str, String> {
-    match config.get("model_type").and_then(Value::as_str).unwrap_or("unnamed") {
-        "llama" => Ok("llama3"),
-        "qwen3" => Ok("qwen3"),
-        "gpt2" => Ok("gpt2"),
-        kind => Err(format!("is a model of the type {kind}, not llama, qwen3 or gpt2")),
-    }
+    format::family(config).map(|family| family.name)
 }
 
 /// Whether the output projection is the embedding; of GPT-2 it is where nothing is said.
@@ -116,52 +167,66 @@ pub fn tokenizer(tokenizer: &Tokenizer) -> Vec<(String, Vec<u8>)> {
 /// # Errors
 /// One line on an architecture that is none of ours.
 pub fn differing(config: &Value, shape: &Shape) -> Result<Vec<String>, String> {
-    let name = name(config)?;
-    if name != shape.name {
-        return Ok(vec![format!("name = {name:?}")]);
+    Ok(conflicts(&format::read(config)?.shape, shape))
+}
+
+/// The settings that a job of the shape `ours` needs to load a model of the shape `theirs`.
+pub(crate) fn conflicts(theirs: &Shape, ours: &Shape) -> Vec<String> {
+    if !same_type(&theirs.name, &ours.name) {
+        return vec![format!("name = {:?}", theirs.name)];
     }
-    let number = |key: &str| config.get(key).and_then(Value::as_f64);
-    let sizes = match name {
-        "gpt2" => vec![
-            ("dim", shape.dim as f64, number("n_embd")),
-            ("n_layers", shape.n_layers as f64, number("n_layer")),
-            ("n_heads", shape.n_heads as f64, number("n_head")),
-            ("n_kv_heads", shape.n_kv_heads as f64, number("n_head")),
-            ("hidden_dim", shape.hidden_dim() as f64, number("n_inner")),
-            ("max_seq_len", shape.max_seq_len.unwrap_or(0) as f64, number("n_positions")),
-            ("norm_eps", shape.norm_eps, number("layer_norm_epsilon")),
-        ],
-        _ => {
-            let rope = config.get("rope_parameters").or(config.get("rope_scaling"));
-            let scaled = |key: &str| rope.and_then(|rope| rope.get(key)).and_then(Value::as_f64);
-            let factor = shape.rope_scaling.map_or(1.0, |scaling| scaling.factor);
-            let (heads, theta) = (number("num_attention_heads"), shape.rope_theta.unwrap_or(0.0));
-            vec![
-                ("dim", shape.dim as f64, number("hidden_size")),
-                ("n_layers", shape.n_layers as f64, number("num_hidden_layers")),
-                ("n_heads", shape.n_heads as f64, heads),
-                ("n_kv_heads", shape.n_kv_heads as f64, number("num_key_value_heads").or(heads)),
-                ("head_dim", shape.head_dim() as f64, number("head_dim")),
-                ("hidden_dim", shape.hidden_dim() as f64, number("intermediate_size")),
-                ("norm_eps", shape.norm_eps, number("rms_norm_eps")),
-                ("rope_theta", theta, number("rope_theta").or(scaled("rope_theta"))),
-                ("rope_scaling_factor", factor, scaled("factor").or(Some(1.0))),
-            ]
+    let keys = differences(theirs, ours);
+    // A job may untie the weights: its output projection begins as a copy of the embedding.
+    if keys == ["enable_weight_tying = true"] { Vec::new() } else { keys }
+}
+
+/// Whether two model names have the same `model_type`.
+pub(crate) fn same_type(one: &str, other: &str) -> bool {
+    let kind = |name| Family::named(name).map(|family| family.hugging_face.model_type);
+    kind(one) == kind(other)
+}
+
+/// The `[model]` settings of `theirs` that `ours` does not have.
+pub(crate) fn differences(theirs: &Shape, ours: &Shape) -> Vec<String> {
+    let ours = model_keys(ours);
+    let differs = |(key, theirs): &(&str, Setting)| {
+        match (ours.iter().find(|(own, _)| own == key).map(|(_, value)| value), theirs) {
+            // Some programs keep single precision.
+            (Some(Setting::Real(own)), Setting::Real(theirs)) => *own as f32 != *theirs as f32,
+            (own, theirs) => own != Some(theirs),
         }
     };
-    let vocabulary = [("vocab_size", shape.vocab_size as f64, number("vocab_size"))];
-    let other = |(key, own, theirs): (&str, f64, Option<f64>)| {
-        // Some programs keep single precision.
-        let theirs = theirs.filter(|theirs| *theirs as f32 != own as f32)?;
-        Some(format!("{key} = {theirs}"))
-    };
-    let mut keys: Vec<String> = sizes.into_iter().chain(vocabulary).filter_map(other).collect();
-    // Alone, a job that does not tie them is fine: its output begins as a copy of the embedding.
-    let tied = is_tied(config);
-    if tied != shape.enable_weight_tying && !(tied && keys.is_empty()) {
-        keys.push(format!("enable_weight_tying = {tied}"));
+    let keys = model_keys(theirs).into_iter().filter(differs);
+    keys.map(|(key, value)| format!("{key} = {value}")).collect()
+}
+
+/// The `[model]` settings that turn any flavor of its family into `shape`.
+pub(crate) fn model_keys(shape: &Shape) -> Vec<(&'static str, Setting)> {
+    let (size, real) = (|size: usize| Setting::Integer(size as i64), Setting::Real);
+    let mut keys = vec![
+        ("dim", size(shape.dim)),
+        ("n_layers", size(shape.n_layers)),
+        ("n_heads", size(shape.n_heads)),
+        ("n_kv_heads", size(shape.n_kv_heads)),
+        ("head_dim", size(shape.head_dim())),
+        ("hidden_dim", size(shape.hidden_dim())),
+        ("vocab_size", size(shape.vocab_size)),
+        ("norm_eps", real(shape.norm_eps)),
+        ("enable_weight_tying", Setting::Bool(shape.enable_weight_tying)),
+    ];
+    keys.extend(shape.max_seq_len.map(|positions| ("max_seq_len", size(positions))));
+    if let Some(theta) = shape.rope_theta {
+        let factor = shape.rope_scaling.map_or(1.0, |scaling| scaling.factor);
+        keys.extend([("rope_theta", real(theta)), ("rope_scaling_factor", real(factor))]);
     }
-    Ok(keys)
+    if let Some(scaling) = shape.rope_scaling {
+        keys.extend([
+            ("rope_low_freq_factor", real(scaling.low_freq_factor)),
+            ("rope_high_freq_factor", real(scaling.high_freq_factor)),
+            ("rope_original_seq_len", size(scaling.original_context)),
+        ]);
+    }
+    keys
 }
 
 #[cfg(test)]
@@ -170,7 +235,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_the_shape_again() {
-        for name in job::model::NAMES {
+        for name in Family::names() {
             for flavor in job::model::flavors(name) {
                 let shape = job::model::find(name, flavor).expect("a flavor");
                 let text = config(&shape, 2048, "float32", None);
@@ -186,13 +251,40 @@ mod tests {
         let config = json!({
             "model_type": "llama", "hidden_size": 576, "num_hidden_layers": 6,
             "num_attention_heads": 16, "rope_scaling": null, "rms_norm_eps": 1e-5,
+            "head_dim": 16, "intermediate_size": 768, "vocab_size": 2048,
         });
         let keys = differing(&config, &shape);
-        assert_eq!(keys, Ok(vec!["dim = 576".into(), "rope_scaling_factor = 1".into()]));
+        assert_eq!(
+            keys,
+            Ok(vec![
+                "dim = 576".into(),
+                "rope_theta = 10000.0".into(),
+                "rope_scaling_factor = 1.0".into()
+            ])
+        );
         let other = differing(&json!({"model_type": "bert"}), &shape);
-        let expected = "is a model of the type bert, not llama, qwen3 or gpt2";
+        let expected =
+            "model_type = \"bert\": the supported types are gpt2, llama, mistral, qwen2, qwen3";
         assert_eq!(other, Err(expected.into()));
         let other = differing(&json!({"model_type": "gpt2"}), &shape);
         assert_eq!(other, Ok(vec!["name = \"gpt2\"".into()]));
+    }
+
+    #[test]
+    fn an_export_changes_only_what_the_job_changed() {
+        let source = json!({
+            "model_type": "mistral", "eos_token_id": [2, 3], "max_position_embeddings": 4096,
+            "rope_parameters": {"rope_theta": 1e4}, "torch_dtype": "bfloat16",
+        });
+        let shape = format::read(&source).unwrap().shape;
+        let export = |shape: &Shape, context| {
+            parse(&updated_config(&pretty(&source), shape, context, "bfloat16").unwrap()).unwrap()
+        };
+        assert_eq!(export(&shape, 64), source);
+        let extended = Shape { rope_theta: Some(1e6), ..shape };
+        let config = export(&extended, 8192);
+        let model = format::read(&config).unwrap();
+        assert_eq!((model.shape, model.sliding_window), (extended, None));
+        assert!(config["max_position_embeddings"] == 8192 && config["eos_token_id"][1] == 3);
     }
 }

@@ -62,7 +62,7 @@ fn a_wrong_command_line_starts_nothing() {
 fn errors_name_the_real_cause() {
     check(&["run", "--resume"], 2, "has no flag --resume: a job resumes automatically");
     check(&["run", "--devices=8"], 2, "with --nproc-per-node");
-    check(&["run", "--training.dataset=c4"], 2, "only unset is supported");
+    check(&["run", "--training.dataset=c4"], 2, "set training.dataset_path to its files");
     let moe = ["run", "--model.name=llama4", "--parallelism.expert_parallel_degree=8"];
     check(&moe, 2, "model.name = \"llama4\": the built-in models are");
 }

@@ -59,6 +59,8 @@ pub struct Options {
     pub cpu_offload: bool,
     /// Pins the staging memory of checkpoints, so that a GPU copies into it directly.
     pub pinned_staging: bool,
+    /// The token whose input embedding gets no gradient, as in `torch.nn.Embedding`.
+    pub padding_idx: Option<i64>,
     /// Steps between checks for silent data corruption; 0 turns them off.
     pub sdc_check_interval: u64,
     /// Compares the ranks' compute times.

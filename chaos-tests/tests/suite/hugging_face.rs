@@ -1,9 +1,21 @@
 //! Models that go to Hugging Face's programs and come back.
 
-use std::{fs, path::Path, process::Command};
+mod by_name;
+mod mock_hub;
 
-use chaos_tests::harness::{Run, Setup, elastic};
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+    sync::Arc,
+};
+
+use arrow_array::{ArrayRef, RecordBatch, StringArray};
+use chaos_tests::harness::{Run, Setup, elastic, send};
 use job::model::Shape;
+use nix::sys::signal::Signal;
+use parquet::arrow::ArrowWriter;
 
 use crate::{LIMIT, large};
 
@@ -47,7 +59,7 @@ fn compare(checkpoint: &Path, shape: &Shape, model: &Path, again: &Path) {
 /// that program writes is the same model again.
 #[test]
 fn a_model_goes_to_hugging_face_and_comes_back() {
-    for name in job::model::NAMES {
+    for name in job::model::NAMES.into_iter().chain(["qwen2"]) {
         let model = format!("--model.name={name}");
         let (run, weights) =
             trained("to-hugging-face", &[model.clone(), "--checkpoint.last_save_in_hf".into()]);
@@ -66,13 +78,44 @@ fn a_model_goes_to_hugging_face_and_comes_back() {
     }
 }
 
-/// A language model that others trained and published knows here what it knew there.
+/// Checks so many random `config.json` files of each family against transformers.
+fn random_configs(seed: u64, count: usize) {
+    let scratch = tempfile::tempdir().expect("a folder");
+    let numbers = [seed.to_string(), count.to_string()];
+    let arguments = [&elastic(), scratch.path(), numbers[0].as_ref(), numbers[1].as_ref()];
+    let said = python("random_configs.py", &arguments);
+    for family in job::model::FAMILIES {
+        let kind = format!("\"model_type\": {:?}", family.hugging_face.model_type);
+        assert_eq!(said.matches(&kind).count(), count, "{kind}");
+    }
+}
+
+#[test]
+fn a_config_means_what_it_means_in_transformers_or_is_refused() {
+    random_configs(1, 3);
+}
+
+#[test]
+#[ignore = "trains 200 models"]
+fn campaign_random_configs() {
+    random_configs(2, 40);
+}
+
+fn write_parquet(path: &Path) {
+    let texts = (0..200).map(|n| format!("The sum of {n} and {n} is {}, an even number.", 2 * n));
+    let column: ArrayRef = Arc::new(StringArray::from_iter_values(texts));
+    let batch = RecordBatch::try_from_iter([("text", column)]).expect("a table");
+    let file = fs::File::create(path).expect("a file");
+    let mut writer = ArrowWriter::try_new(file, batch.schema(), None).expect("a writer");
+    writer.write(&batch).and_then(|()| writer.close()).expect("a Parquet file");
+}
+
+/// One command continues pretraining a hub model on a Parquet file, through a kill.
 #[test]
 #[ignore = "needs the Hugging Face hub; `make test` probes for that"]
 fn a_published_model_goes_on_here() {
     let scratch = tempfile::tempdir().expect("a folder");
-    let [published, again] = ["published", "again"].map(|name| scratch.path().join(name));
-    python("smollm2.py", &[&published]);
+    write_parquet(&scratch.path().join("text.parquet"));
     let shape = Shape {
         dim: 576,
         n_layers: 30,
@@ -84,21 +127,43 @@ fn a_published_model_goes_on_here() {
         enable_weight_tying: true,
         ..job::model::find("llama3", "byte-1M").expect("a flavor")
     };
-    let mut arguments = vec![
-        format!("--model.hf_assets_path={}", published.display()),
-        "--checkpoint.initial_load_in_hf".into(),
-        "--checkpoint.create_seed_checkpoint".into(),
-    ];
-    let keys = "dim=576 n_layers=30 n_heads=9 n_kv_heads=3 hidden_dim=1536 vocab_size=49152 \
-                rope_theta=100000 enable_weight_tying=true";
-    arguments.extend(keys.split_whitespace().map(|key| format!("--model.{key}")));
-    let (run, _) = trained("published", &arguments);
-    let checkpoint = run.folder().join("checkpoint/step-0");
-    compare(&checkpoint, &shape, &published, &again);
+    let run = Run::prepare(large("published", 1));
+    let flags = "run --standalone=1 --model.pretrained=HuggingFaceTB/SmolLM2-135M-Instruct \
+                 --training.dataset_path=text.parquet --training.seq_len=16 --training.steps=4 \
+                 --training.local_batch_size=1 --metrics.log_freq=1 --checkpoint.last_save_in_hf \
+                 --elastic.failure_budget_ms=10000 --dump-folder";
+    let mut launcher = Command::new(elastic())
+        .args(flags.split_whitespace())
+        .arg(run.folder())
+        .current_dir(&scratch)
+        // The harness finds the processes of a run by this variable.
+        .env("ELASTIC_CHAOS_RUN", run.folder())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("elastic starts");
+    let mut killed = false;
+    for line in BufReader::new(launcher.stdout.take().expect("a pipe")).lines() {
+        let line = line.expect("text");
+        eprintln!("{line}");
+        killed = killed || line.starts_with("step") && send(run.worker("n1"), Signal::SIGKILL);
+    }
+    assert!(launcher.wait().expect("an exit code").success() && killed);
+    run.history().check(1, 4);
+    assert_eq!(run.history().tiers(), ["checkpoint"; 2]);
+
+    let [checkpoint, export] =
+        ["step-4", "export-4"].map(|name| run.folder().join("checkpoint").join(name));
+    compare(&checkpoint, &shape, &export, &scratch.path().join("again"));
+    let published = scratch.path().join("published");
+    python("smollm2.py", &[&published]);
+    for file in fs::read_dir(published).expect("the assets").flatten() {
+        let kept = fs::read(export.join(file.file_name())).expect("an exported asset");
+        assert!(kept == fs::read(file.path()).expect("an asset"), "{file:?}");
+    }
     let output = Command::new(elastic())
         .args(["generate", "--temperature=0", "--tokens=4", "--prompt=The capital of France is"])
         .arg("--tokenizer")
-        .arg(&published)
+        .arg(&export)
         .arg("--ckpt")
         .arg(&checkpoint)
         .output()

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use job::model::NAMES;
+use job::model::Family;
 
 /// Checkpoints.
 #[derive(Debug, Subcommand)]
@@ -112,7 +112,7 @@ pub struct ToHfArgs {
 /// Arguments of `elastic ckpt from-hf`.
 #[derive(Clone, Debug, Args)]
 pub struct FromHfArgs {
-    /// A folder with model.safetensors, or several with their index.
+    /// A hub name, or a folder with safetensors or pytorch_model.bin files.
     pub source: PathBuf,
     /// The new checkpoint.
     pub target: PathBuf,
@@ -140,7 +140,7 @@ pub struct HfModel {
     #[arg(long, alias = "hf_assets_path", value_name = "DIR")]
     pub hf_assets_path: Option<PathBuf>,
     /// Model architecture, if neither the job nor a config.json gives it; llama3 by default.
-    #[arg(long, alias = "model_name", value_name = "NAME", value_parser = NAMES)]
+    #[arg(long, alias = "model_name", value_name = "NAME", value_parser = Family::names())]
     pub model_name: Option<String>,
     /// Model flavor, as in model.flavor.
     #[arg(long, alias = "model_flavor", value_name = "NAME")]

@@ -4,6 +4,7 @@
 mod bench;
 mod checkpoint;
 mod completions;
+mod config;
 mod data;
 mod job;
 mod plan;
@@ -59,6 +60,7 @@ pub fn dispatch(cli: Cli) -> Exit {
         Command::Drain(args) => job::drain(&args),
         Command::Stop(args) => job::stop(&args),
         Command::Token(command) => token::run(&command),
+        Command::Config(command) => config::run(&command),
         Command::Ckpt(command) => checkpoint::run(command),
         Command::Data(DataCommand::Prepare(args)) => data::prepare(&args),
         Command::Generate(args) => worker::exec(&["generate"], &args.arguments),
@@ -102,6 +104,11 @@ fn parse(arguments: Vec<OsString>) -> Result<Cli, Exit> {
         ["run" | "plan", ..] | ["bench", "recovery"] => split_arguments(arguments),
         _ => (arguments, Vec::new()),
     };
+    let (rest, dropped) =
+        crate::cli::torchrun::translate(rest).map_err(|why| fail(Exit::Usage, &why))?;
+    if !dropped.is_empty() {
+        eprintln!("elastic: note: these torchrun flags have no effect: {}", dropped.join(", "));
+    }
     let mut cli = Cli::try_parse_from(rest).map_err(|error| {
         if let Some(advice) = foreign_flag(&error).filter(|_| is_run) {
             return fail(Exit::Usage, &advice);
@@ -128,13 +135,12 @@ fn foreign_flag(error: &clap::Error) -> Option<String> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let advice = match flag.replace('_', "-").as_str() {
         "--resume" => "a job resumes automatically when it is started with the same dump folder",
-        "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" | "--nproc-per-node" => {
+        "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" => {
             "set the number of GPUs per node with --nproc-per-node"
         }
-        "--nnodes" | "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
-        "--rdzv-endpoint" | "--master-addr" | "--master-port" => "use --join HOST:PORT",
-        "--node-rank" | "--machine-rank" => "ranks are assigned automatically",
-        "--max-restarts" => "use --max-failures",
+        "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
+        "--main-process-ip" | "--main-process-port" => "use --join HOST:PORT",
+        "--machine-rank" => "ranks are assigned automatically",
         _ => return None,
     };
     Some(format!("`elastic run` has no flag {flag}: {advice}"))

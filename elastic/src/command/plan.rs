@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     cli::PlanArgs,
-    config::{Config, Field, memory_parts},
+    config::{Config, Context, Field, Resolved, memory_parts},
     exit::Exit,
 };
 
@@ -27,10 +27,12 @@ pub(super) fn plan(args: &PlanArgs) -> Exit {
 }
 
 fn text(args: &PlanArgs) -> Result<String, String> {
-    let loaded = Config::load(args.config.as_deref(), &args.overrides);
-    let mut config = loaded.map_err(|error| error.to_string())?;
+    let context =
+        Context { ranks: args.nodes.checked_mul(args.gpus_per_node), ..Context::default() };
+    let loaded = Resolved::load_for(args.config.as_deref(), &args.overrides, context);
+    let Resolved { mut config, notes, .. } = loaded.map_err(|error| error.to_string())?;
     config.elastic.nproc_per_node = args.gpus_per_node;
-    if let Some(note) = config.resolve_device() {
+    for note in notes.into_iter().chain(config.resolve_device()) {
         eprintln!("elastic: note: {note}");
     }
     config.check_encryption()?;
@@ -219,7 +221,7 @@ mod tests {
                 "6,163,712 parameters",
                 "pp 2 × dp_replicate 1 × dp_shard 4 = 8 ranks, 0 stand by",
                 "checkpoint                  74.0 MB",
-                "read from a checkpoint",
+                "restored from a peer copy",
                 "rank 1   ·  F0 B0",
             ],
         );
@@ -307,7 +309,8 @@ mod tests {
         let why = plan_of(&["--nodes=1", "--parallelism.pipeline_parallel_degree=9"]);
         let why = why.expect_err("four blocks");
         assert!(why.contains("9 layers, but the model has 4: at most 4 stages"), "{why}");
-        let why = plan_of(&["--nodes=1", "--parallelism.data_parallel_shard_degree=2"]);
+        let why =
+            plan_of(&["--parallelism.sharding=none", "--parallelism.data_parallel_shard_degree=2"]);
         assert!(why.expect_err("no sharding").contains("zero2 or zero3"));
     }
 }

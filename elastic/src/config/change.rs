@@ -19,7 +19,9 @@ pub(super) enum Rule {
 impl Key {
     pub(super) fn rule(&self) -> Rule {
         match (self.section, self.name) {
-            ("checkpoint", "load_step" | "exclude_from_loading") => Rule::Initial,
+            ("checkpoint", "load_step" | "exclude_from_loading") | ("model", "revision") => {
+                Rule::Initial
+            }
             ("checkpoint", name) if name.starts_with("initial_load_") => Rule::Initial,
             _ if self.scope != Scope::Identity => Rule::Free,
             ("model", _) | ("optimizer", "name") | ("training", "seed" | "seq_len" | "dtype") => {

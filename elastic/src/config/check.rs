@@ -67,6 +67,7 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
     rule(
         !checkpoint.initial_load_in_hf
             || checkpoint.initial_load_path.is_some()
+            || config.model.revision.is_some()
             || config.model.hf_assets_path.is_some(),
         "checkpoint.initial_load_in_hf needs the model's folder in checkpoint.initial_load_path \
          or model.hf_assets_path"
@@ -74,7 +75,6 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
     );
     let saves = [
         ("create_seed_checkpoint", checkpoint.create_seed_checkpoint),
-        ("last_save_model_only", checkpoint.last_save_model_only),
         ("last_save_in_hf", checkpoint.last_save_in_hf),
     ];
     for (key, _) in saves.into_iter().filter(|(_, asked)| *asked && !checkpoint.enable) {
@@ -117,9 +117,15 @@ fn of_model(config: &Config) -> Vec<String> {
     let model = match config.footprint() {
         Ok(model) => model,
         // Its program was not asked yet.
-        Err(_) if config.is_foreign() && config.elastic.worker_bin.is_some() => return vec![],
+        Err(_) if config.custom_worker().is_some() => return vec![],
         Err(impossible) => return vec![impossible],
     };
+    let vocab_size = model.facts.vocab_size;
+    if let Some(id) = config.model.padding_idx.filter(|id| *id as usize >= vocab_size) {
+        return vec![format!(
+            "model.padding_idx = {id} must be below model.vocab_size = {vocab_size}"
+        )];
+    }
     let spread = config.parallel().check(config.sharding());
     let (tensor, context) =
         (parallelism.tensor_parallel_degree, parallelism.context_parallel_degree);

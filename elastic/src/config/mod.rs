@@ -11,6 +11,8 @@ mod check;
 mod device;
 mod error;
 mod identity;
+pub(crate) mod import;
+mod load;
 #[cfg(test)]
 mod manual;
 mod memory;
@@ -18,6 +20,7 @@ mod model;
 mod parallel;
 mod parts;
 mod peers;
+mod pretrained;
 mod print;
 mod resolve;
 pub mod schema;
@@ -27,6 +30,7 @@ mod start;
 #[cfg(test)]
 mod tests;
 mod torchtitan;
+mod torchtitan_file;
 mod types;
 pub mod value;
 
@@ -38,10 +42,12 @@ use job::timeouts::{Inconsistent, Timeouts};
 pub(crate) use change::RECONFIGURE;
 pub use error::{ConfigError, Origin, Problem};
 pub use identity::Difference;
+pub(crate) use load::Context;
 pub(crate) use memory::memory_parts;
 pub use print::reference;
 pub use resolve::Resolved;
 pub use schema::{Config, Key, Scope};
+pub(crate) use source::decode;
 pub use source::split_arguments;
 pub use value::Field;
 
@@ -109,16 +115,6 @@ impl Resolved {
     /// # Errors
     /// Everything that is wrong, each with its place.
     pub fn load(file: Option<&Path>, overrides: &[String]) -> Result<Self, ConfigError> {
-        let file = file.map(source::read).transpose()?.unwrap_or_default();
-        let mut resolved = resolve::resolve(&[file, source::arguments(overrides)?])?;
-        if resolved.config.is_foreign() {
-            resolved.config.ask_worker().map_err(Problem::Conflict)?;
-            let broken = check::conflicts(&resolved.config).into_iter().map(Problem::Conflict);
-            let broken: Vec<_> = broken.collect();
-            if !broken.is_empty() {
-                return Err(ConfigError(broken));
-            }
-        }
-        Ok(resolved)
+        Self::load_for(file, overrides, Context::default())
     }
 }

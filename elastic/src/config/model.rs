@@ -10,9 +10,9 @@ use std::{
     time::Duration,
 };
 
-use job::model::{self, Footprint, NAMES, RopeScaling, Shape};
+use job::model::{self, Family, Footprint, NAMES, PRETRAINED, RopeScaling, Shape};
 
-use super::Config;
+use super::{Config, Context};
 
 /// Longest time for the worker program to answer a query.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -28,7 +28,7 @@ impl Config {
             return Err(format!(
                 "model.name = {name:?}: the built-in models are {}; for a custom model, set \
                  elastic.worker_bin to the program that implements it",
-                NAMES.join(", ")
+                Family::names().join(", ")
             ));
         }
         let shape = model::find(name, &self.model.flavor.0);
@@ -75,6 +75,17 @@ impl Config {
             let scaling = shape.rope_scaling.unwrap_or(model::LLAMA_3_1);
             shape.rope_scaling = (factor > 1.0).then_some(RopeScaling { factor, ..scaling });
         }
+        let (low, high) = (keys.rope_low_freq_factor, keys.rope_high_freq_factor);
+        let original = size(keys.rope_original_seq_len);
+        if let Some(scaling) = &mut shape.rope_scaling {
+            scaling.low_freq_factor = low.unwrap_or(scaling.low_freq_factor);
+            scaling.high_freq_factor = high.unwrap_or(scaling.high_freq_factor);
+            scaling.original_context = original.unwrap_or(scaling.original_context);
+        } else if keys.rope_scaling_factor.is_none()
+            && (low.or(high).is_some() || original.is_some())
+        {
+            return refuse("rope_scaling_factor", "needs it for the other RoPE scaling keys");
+        }
         Ok(shape)
     }
 
@@ -92,13 +103,21 @@ impl Config {
 
     /// Whether only a worker program knows the model.
     pub(crate) fn is_foreign(&self) -> bool {
-        !NAMES.contains(&self.model.name.0.as_str())
+        let name = self.model.name.0.as_str();
+        Family::named(name).is_err() || self.model.footprint.is_some() && !NAMES.contains(&name)
+    }
+
+    /// The worker program, if it may define the model.
+    pub(super) fn custom_worker(&self) -> Option<&String> {
+        let is_ours = NAMES.contains(&self.model.name.0.as_str())
+            || self.model.flavor.0 == PRETRAINED && !self.is_foreign();
+        self.elastic.worker_bin.as_ref().filter(|_| !is_ours)
     }
 
     /// Asks the worker program, if it is to be asked: `PROGRAM describe CONFIG` prints a
     /// [`Footprint`] as JSON.
-    pub(super) fn ask_worker(&mut self) -> Result<(), String> {
-        let Some(program) = self.elastic.worker_bin.clone().filter(|_| self.is_foreign()) else {
+    pub(super) fn ask_worker(&mut self, context: Context) -> Result<(), String> {
+        let Some(program) = self.custom_worker().cloned() else {
             return Ok(());
         };
         let name = &self.model.name.0;
@@ -106,6 +125,12 @@ impl Config {
             |why: String| format!("{program} does not describe model.name = {name:?}: {why}");
         let json = serde_json::to_string(self).map_err(|error| failed(error.to_string()))?;
         let [footprint, _] = query(Path::new(&program), &["describe", &json]).map_err(failed)?;
+        let is_built_in =
+            !self.is_foreign() && serde_json::from_str(&footprint).ok() == self.footprint().ok();
+        // A job may have used the name for a custom model before it was built in.
+        if is_built_in && context.job(self).is_none_or(|job| !job.is_foreign()) {
+            return Ok(());
+        }
         self.model.footprint = Some(footprint);
         self.footprint().map(drop).map_err(failed)
     }

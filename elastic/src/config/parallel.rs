@@ -55,7 +55,7 @@ impl Config {
         let mut shards = degree(keys.data_parallel_shard_degree);
         let mut replicas = degree(keys.data_parallel_replicate_degree);
         // A degree of 1 asks for nothing where nothing is cut within groups.
-        if !self.sharding().cuts_gradients() && shards <= 1 && replicas <= 1 {
+        if !self.sharding().cuts_gradients() && (shards == 1 || shards == 0 && replicas <= 1) {
             (replicas, shards) = (0, 0);
         } else if keys.sharding == ShardingMode::Hybrid && shards == 0 && replicas <= 1 {
             let team = keys.tensor_parallel_degree * keys.context_parallel_degree;

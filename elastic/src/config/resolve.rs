@@ -20,7 +20,7 @@ pub struct Resolved {
     pub config: Config,
     /// Where each key that is not a default was set.
     pub origins: BTreeMap<String, Origin>,
-    /// Accepted keys that do nothing here, one line each.
+    /// What the user should know, such as the keys that have no effect.
     pub notes: Vec<String>,
 }
 
@@ -38,9 +38,24 @@ pub(super) fn canonical(key: &str) -> &str {
 
 /// Applies layers of assignments, weakest first, then checks the whole.
 pub(super) fn resolve(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigError> {
+    checked(assign_all(layers)?)
+}
+
+/// Checks the rules between keys.
+pub(super) fn checked(resolved: Resolved) -> Result<Resolved, ConfigError> {
+    let problems: Vec<_> =
+        check::conflicts(&resolved.config).into_iter().map(Problem::Conflict).collect();
+    if problems.is_empty() { Ok(resolved) } else { Err(ConfigError(problems)) }
+}
+
+/// Applies layers of assignments, weakest first. An overridden value is not checked.
+pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigError> {
     let mut resolved = Resolved::from(Config::default());
     let mut problems = Vec::new();
-    for layer in layers {
+    for (index, layer) in layers.iter().enumerate() {
+        let is_final = |key: &str| {
+            layers[index + 1..].iter().flatten().all(|later| canonical(&later.key) != key)
+        };
         let mut seen = BTreeMap::new();
         for assignment in layer {
             let key = canonical(&assignment.key);
@@ -50,15 +65,25 @@ pub(super) fn resolve(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigErro
                     key: assignment.key.clone(),
                     before,
                 });
-            } else if let Err(error) = assign(&mut resolved, key, assignment) {
+            } else if is_final(key)
+                && let Err(error) = assign(&mut resolved, key, assignment)
+            {
                 problems.extend(error.0);
             }
         }
     }
-    // Keys that are wrong by themselves would only be reported twice.
-    if problems.is_empty() {
-        problems.extend(check::conflicts(&resolved.config).into_iter().map(Problem::Conflict));
-    } else if resolved.config.is_foreign() && resolved.config.elastic.worker_bin.is_none() {
+    let checkpoint = &mut resolved.config.checkpoint;
+    if !checkpoint.enable && std::mem::take(&mut checkpoint.last_save_model_only) {
+        resolved.notes.push("checkpoint.last_save_model_only (checkpoints are off)".into());
+    }
+    if !resolved.notes.is_empty() {
+        resolved.notes =
+            vec![format!("these keys have no effect:\n  {}", resolved.notes.join("\n  "))];
+    }
+    if !problems.is_empty()
+        && resolved.config.is_foreign()
+        && resolved.config.elastic.worker_bin.is_none()
+    {
         // An unsupported model comes first: fixing its other keys would not help.
         problems.splice(..0, resolved.config.shape().err().map(Problem::Conflict));
     }
@@ -72,7 +97,7 @@ fn assign(resolved: &mut Resolved, name: &str, given: &Assignment) -> Result<(),
         if name != "comm.init_timeout_seconds" {
             return Err(error);
         }
-        resolved.notes.push(format!("{error}; this setting has no effect"));
+        resolved.notes.push(format!("{name} ({error})"));
         return Ok(());
     }
     resolved.origins.insert(name.to_owned(), given.origin.clone());
@@ -104,7 +129,7 @@ pub(super) fn set(
     Ok(())
 }
 
-fn expected(key: &Key) -> String {
+pub(super) fn expected(key: &Key) -> String {
     let unset = if key.optional { ", or unset" } else { "" };
     if !key.choices.is_empty() {
         return format!("{}{unset}", key.choices.join(" or "));
@@ -123,7 +148,7 @@ fn elsewhere(resolved: &mut Resolved, given: &Assignment) -> Result<(), ConfigEr
     let problem = match torchtitan::judge(&key, &value) {
         Some(Verdict::Neutral) => return Ok(()),
         Some(Verdict::NoEffect(why)) => {
-            resolved.notes.push(format!("{origin}: {key} has no effect: {why}"));
+            resolved.notes.push(format!("{key} ({why})"));
             return Ok(());
         }
         Some(Verdict::Unsupported { only, hint }) => {

@@ -120,10 +120,18 @@ schema! {
         /// rate and the batch size.
         reconfigure: bool = false, Anything, Node;
     }
-    /// Model architecture and size. Unset sizes come from the flavor.
+    /// Model architecture and size. Unset sizes come from model.pretrained, or from the flavor.
     model: Model {
-        /// Architecture: llama3, qwen3, gpt2, or a custom model that elastic.worker_bin
-        /// implements.
+        /// Hugging Face model to start from: a hub name, a cache snapshot or a folder. It sets
+        /// architecture, sizes, weights and tokenizer.
+        pretrained: Option<String> = None, NonEmpty, Node;
+        /// Branch, tag or commit of model.pretrained; main if unset. The job is pinned to its
+        /// commit.
+        revision: Option<String> = None, NonEmpty, Job;
+        /// Accept a model.pretrained whose config.json has dropout, and train it without.
+        disable_dropout: bool = false, Anything, Node;
+        /// Architecture: llama3, llama2, mistral, qwen2, qwen3, gpt2, or a custom model that
+        /// elastic.worker_bin implements.
         name: Name = Name("llama3".into()), NonEmpty, Identity;
         /// Model size: a torchtitan flavor such as 8B, an OpenAI size for gpt2, or byte-1M.
         flavor: Name = Name("byte-1M".into()), NonEmpty, Identity;
@@ -147,6 +155,15 @@ schema! {
         rope_theta: Option<f64> = None, Above(1.0, f64::MAX), Identity later;
         /// Factor of Llama 3.1 RoPE scaling; 1 disables it.
         rope_scaling_factor: Option<f64> = None, Reals(1.0, 1e6), Identity later;
+        /// low_freq_factor of RoPE scaling; 1 if unset.
+        rope_low_freq_factor: Option<f64> = None, Above(0.0, 1e6), Identity later;
+        /// high_freq_factor of RoPE scaling; 4 if unset.
+        rope_high_freq_factor: Option<f64> = None, Above(0.0, 1e6), Identity later;
+        /// Context length before RoPE scaling; 8192 if unset. 0 scales all frequencies, which is
+        /// linear scaling.
+        rope_original_seq_len: Option<u32> = None, Integers(0, 1 << 31), Identity later;
+        /// Token whose input embedding gets no gradient, like pad_token_id in transformers.
+        padding_idx: Option<u32> = None, Integers(0, 1 << 31), Identity later;
         /// Size of the learned position embedding (gpt2).
         max_seq_len: Option<u32> = None, Integers(1, 1 << 24), Identity later;
         /// Tie the output projection to the token embedding.
@@ -235,8 +252,8 @@ schema! {
         sharding: ShardingMode = ShardingMode::None, Anything, Job;
         /// Number of HSDP replicas, with zero2 or zero3. -1 derives it from the shard degree.
         data_parallel_replicate_degree: i64 = 1, AutoOr(1, 1 << 20), Job;
-        /// Number of ranks that FSDP shards over. -1 uses all ranks of a replica. Sharding is
-        /// enabled by parallelism.sharding.
+        /// Number of ranks that FSDP shards over. -1 uses all ranks of a replica. If sharding is
+        /// unset, a written degree selects it; 1 is DDP.
         data_parallel_shard_degree: i64 = -1, AutoOr(1, 1 << 20), Job;
         /// Whether FSDP frees gathered weights after the forward pass. default does so unless
         /// pipeline parallelism is on.

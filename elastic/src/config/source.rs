@@ -1,6 +1,7 @@
 //! Reads assignments `section.key = value` from a file or the command line,
 //! each with its place. What the keys mean is decided by [`super::resolve`].
 
+use std::io::{self, Read};
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
@@ -21,9 +22,37 @@ pub(super) struct Assignment {
 
 /// Reads a TOML file.
 pub(super) fn read(file: &Path) -> Result<Vec<Assignment>, ConfigError> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| Problem::Read { file: file.to_owned(), error })?;
-    parse(file, &text)
+    if file.extension().is_some_and(|extension| extension == "yaml" || extension == "yml") {
+        return parse(file, &text(file)?).map_err(|_| {
+            let why = format!(
+                "{0} is not TOML: convert it with `elastic config import {0}`",
+                file.display()
+            );
+            Problem::Conflict(why).into()
+        });
+    }
+    parse(file, &text(file)?)
+}
+
+/// The text of a configuration file or pipe.
+pub(super) fn text(file: &Path) -> Result<String, Problem> {
+    const LIMIT: usize = 16 << 20;
+    let read = || {
+        let mut bytes = Vec::new();
+        if std::fs::File::open(file)?.take(LIMIT as u64).read_to_end(&mut bytes)? == LIMIT {
+            return Err(io::Error::other("it is larger than 16 MiB"));
+        }
+        decode(&bytes)
+    };
+    read().map_err(|error| Problem::Read { file: file.to_owned(), error })
+}
+
+/// Decodes UTF-8, or the encoding that a byte order mark names.
+pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
+    match encoding_rs::UTF_8.decode(bytes) {
+        (text, _, false) => Ok(text.into_owned()),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 or UTF-16 text")),
+    }
 }
 
 /// Reads TOML; `file` is only a name.
@@ -139,6 +168,9 @@ pub(super) fn arguments(overrides: &[String]) -> Result<Vec<Assignment>, ConfigE
         };
         let value = match written.schema {
             Some(key) => Value::from_argument(&value, key.kind, key.optional),
+            None if written.key == "job.config_file" => {
+                Value::from_argument(&value, Kind::Text, true)
+            }
             None => Value::guess(&value),
         };
         let value = match value {

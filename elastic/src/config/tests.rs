@@ -68,8 +68,8 @@ fn a_model_is_known_here_or_to_its_program() {
     refuse(
         "",
         &["--model.name=bert"],
-        "model.name = \"bert\": the built-in models are llama3, qwen3, gpt2; for a custom model, \
-         set elastic.worker_bin to the program that implements it",
+        "model.name = \"bert\": the built-in models are llama3, qwen3, gpt2, llama2, mistral, \
+         qwen2; for a custom model, set elastic.worker_bin to the program that implements it",
     );
     let theta = "model.rope_theta: gpt2 does not use RoPE; leave it unset";
     refuse("", &["--model.name=gpt2", "--training.seq_len=64", "--model.rope_theta=1e4"], theta);
@@ -143,9 +143,9 @@ fn every_problem_names_place_key_value_and_remedy() {
     );
     refuse(
         "",
-        &["--activation_checkpoint.debug"],
-        "command line (--activation_checkpoint.debug): activation_checkpoint.debug = true: only \
-         false is supported by this version",
+        &["--checkpoint.initial_load_in_hf_quantized"],
+        "command line (--checkpoint.initial_load_in_hf_quantized): \
+         checkpoint.initial_load_in_hf_quantized = true: only false is supported by this version",
     );
     refuse(
         "[training]\nseed = 1\n[debug]\nseed = 2",
@@ -224,12 +224,9 @@ fn a_torchtitan_file_is_taken_as_far_as_it_asks_for_nothing_else() {
     .expect("neutral");
     assert_eq!(
         resolved.notes,
-        [
-            "job.toml:9: training.dataloader.num_workers has no effect: workers read token files \
-             directly, without data loader processes",
-            "command line (--compile.enable): compile.enable has no effect: elastic does not use \
-             torch.compile",
-        ]
+        ["these keys have no effect:\n  training.dataloader.num_workers (workers read token \
+             files directly, without data loader processes)\n  compile.enable (elastic does not \
+             use torch.compile)",]
     );
 }
 
@@ -288,7 +285,67 @@ steps = 10
 "#;
     let resolved = from(text, &[]).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(resolved.config.training.steps, 10);
-    assert_eq!(resolved.notes.len(), 2, "{:?}", resolved.notes);
+    assert_eq!(resolved.notes.len(), 1, "{:?}", resolved.notes);
+}
+
+/// Loads a file as the argument of `flag`, or as the positional one, for a job of 16 ranks.
+fn load(flag: Option<&str>, text: &str) -> Result<Resolved, ConfigError> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let arguments = Vec::from_iter(flag.map(|flag| format!("{flag}={}", file.path().display())));
+    let context = Context { ranks: Some(16), ..Context::default() };
+    Resolved::load_for(flag.is_none().then(|| file.path()), &arguments, context)
+}
+
+#[test]
+fn written_degrees_choose_the_sharding() {
+    for (keys, replicas, shards) in [
+        ("", 8, 1),
+        ("data_parallel_shard_degree = -1", 1, 8),
+        ("data_parallel_shard_degree = 4", 2, 4),
+        ("data_parallel_replicate_degree = 4", 4, 2),
+        ("data_parallel_replicate_degree = 8\ndata_parallel_shard_degree = 1", 8, 1),
+        ("data_parallel_shard_degree = -1\nsharding = 'none'", 8, 1),
+    ] {
+        let config = load(None, &format!("[parallelism]\n{keys}")).unwrap().config;
+        let mesh = config.parallel().fit(config.sharding(), 8, None).unwrap();
+        assert_eq!((mesh.replicas, mesh.shards, mesh.sharded), (replicas, shards, shards > 1));
+        assert_eq!(config.digest(), Config::default().digest(), "{keys}");
+    }
+}
+
+#[test]
+fn only_config_file_has_torchtitans_batch_and_defaults() {
+    let text = "training.local_batch_size = 12\n[parallelism]\npipeline_parallel_degree = 2\n\
+                tensor_parallel_degree = 2\npipeline_parallel_microbatch_size = 3";
+    let facts = |resolved: &Resolved| {
+        let Config { training, checkpoint, parallelism, .. } = &resolved.config;
+        let (dtype, sharding) =
+            (training.mixed_precision_param.text(), parallelism.sharding.text());
+        let (global, micro) = (training.global_batch_size, training.local_batch_size);
+        format!("{global} {micro} {dtype} {sharding} {}", checkpoint.enable)
+    };
+    let torchtitan = |text: &str| load(Some("--job.config-file"), text);
+    assert_eq!(facts(&load(None, text).unwrap()), "-1 12 float32 none true");
+    let theirs = torchtitan(text).unwrap();
+    assert_eq!(facts(&theirs), "48 3 bfloat16 zero3 false");
+    assert_eq!(load(None, &theirs.print()).unwrap().config, theirs.config);
+    let without_fsdp = torchtitan(&format!("{text}\ndata_parallel_shard_degree = 1")).unwrap();
+    assert_eq!(facts(&without_fsdp), "12 3 float32 none false");
+    let uneven = torchtitan(&text.replace("12", "8")).unwrap_err().to_string();
+    assert!(uneven.contains("= 8 is not a multiple of"), "{uneven}");
+}
+
+#[test]
+fn an_argument_replaces_an_unsupported_value() {
+    check(
+        "training.dtype = 'bfloat16'",
+        &["--training.dtype=float32"],
+        "training.dtype",
+        "\"float32\"",
+    );
+    let export = "checkpoint.last_save_model_only";
+    check(&format!("{export} = true"), &["--checkpoint.no_enable"], export, "false");
 }
 
 #[test]

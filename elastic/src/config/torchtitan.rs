@@ -1,5 +1,5 @@
 //! The keys of torchtitan 0.2.2 that elastic knows but does not honour: the
-//! values that ask for nothing are accepted, others are refused by name. A
+//! values that cannot change the result are accepted, others are refused by name. A
 //! setting is never ignored silently.
 
 use super::value::Value;
@@ -28,8 +28,8 @@ const UNSET: &[&str] = &["unset", "\"\""];
 const EMPTY: &[&str] = &["[]", "unset", "\"\""];
 const ANY: &[&str] = &[];
 
-const TOKENS: &str = "elastic does not load datasets by name: run `elastic data prepare` and set \
-     training.dataset_path";
+const TOKENS: &str = "the data is that of training.dataset_path";
+const CONVERTERS: &str = "model.converters is empty";
 const LOADER: &str = "workers read token files directly, without data loader processes";
 const BUDGET: &str = "set elastic.failure_budget_ms and elastic.step_timeout_s instead";
 const ALWAYS: &str = "elastic is always fault tolerant: see the [elastic] section";
@@ -38,39 +38,39 @@ const BLOCKS: &str =
     "activation checkpointing is configured by mode, selective_ac_option and memory_budget only";
 
 pub(super) static ROWS: &[Row] = &[
-    ("job.config_file", UNSET, "pass the file as the argument of `elastic run`"),
-    ("job.print_config", FALSE, "use --print-config"),
-    ("job.save_config_file", UNSET, "use --print-config > FILE"),
+    ("job.config_file", UNSET, "pass --job.config_file on the command line"),
+    ("job.print_config", SWITCH, "use --print-config"),
+    ("job.save_config_file", ANY, "use --print-config > FILE"),
     ("job.custom_config_module", UNSET, ""),
     ("profiling.profiler_warmup", ANY, "a trace needs no warm-up"),
-    ("profiling.enable_memory_snapshot", FALSE, ""),
+    ("profiling.enable_memory_snapshot", SWITCH, "there are no memory snapshots"),
     ("profiling.save_memory_snapshot_folder", ANY, "there are no memory snapshots"),
-    ("metrics.disable_color_printing", ANY, "elastic prints no colours"),
-    ("metrics.save_for_all_ranks", FALSE, "the loss is the same on every rank"),
-    ("metrics.enable_wandb", FALSE, "metrics.jsonl of each node has every step"),
-    ("model.tokenizer_path", ANY, "pass the tokenizer to `elastic data prepare`"),
-    ("model.converters", EMPTY, ""),
-    ("model.print_after_conversion", FALSE, ""),
+    ("metrics.disable_color_printing", SWITCH, "elastic prints no colours"),
+    ("metrics.save_for_all_ranks", SWITCH, "the loss is the same on every rank"),
+    ("metrics.enable_wandb", SWITCH, "metrics.jsonl of each node has every step"),
+    ("model.tokenizer_path", ANY, "set model.hf_assets_path instead"),
+    ("model.converters", EMPTY, "float8 and MX training are not implemented"),
+    ("model.print_after_conversion", SWITCH, CONVERTERS),
     ("optimizer.implementation", ANY, "there is a single optimizer implementation"),
     (
         "optimizer.early_step_in_backward",
         FALSE,
         "the optimizer must wait until all ranks have finished the backward pass",
     ),
-    ("training.dataset", &["unset", "\"c4_test\""], TOKENS),
+    ("training.dataset", &["unset", "\"c4_test\"", REST], TOKENS),
     ("training.mixed_precision_reduce", &["\"float32\""], ""),
     ("training.gc_freq", ANY, "there is no garbage collector"),
-    ("training.gc_debug", ANY, "there is no garbage collector"),
+    ("training.gc_debug", SWITCH, "there is no garbage collector"),
     ("training.dataloader.num_workers", ANY, LOADER),
-    ("training.dataloader.persistent_workers", FALSE, LOADER),
-    ("training.dataloader.pin_memory", FALSE, LOADER),
+    ("training.dataloader.persistent_workers", SWITCH, LOADER),
+    ("training.dataloader.pin_memory", SWITCH, LOADER),
     ("training.dataloader.prefetch_factor", ANY, LOADER),
-    ("parallelism.enable_async_tensor_parallel", FALSE, ""),
+    ("parallelism.enable_async_tensor_parallel", SWITCH, "async TP is not implemented"),
     ("parallelism.pipeline_parallel_schedule_csv", UNSET, ""),
     (
         "parallelism.pipeline_parallel_microbatch_size",
         ANY,
-        "a pipeline's micro-batch is training.local_batch_size",
+        "the micro-batch is training.local_batch_size, except with --job.config_file",
     ),
     (
         "parallelism.pipeline_parallel_expert_parallel_overlap",
@@ -79,7 +79,7 @@ pub(super) static ROWS: &[Row] = &[
     ),
     (
         "parallelism.context_parallel_load_balancer",
-        &["\"headtail\""],
+        &["\"headtail\"", REST],
         "context parallelism always uses head-tail load balancing",
     ),
     ("parallelism.expert_parallel_degree", ONE, ""),
@@ -97,33 +97,33 @@ pub(super) static ROWS: &[Row] = &[
         "set checkpoint.enable = false; checkpoint.initial_load_path is still loaded",
     ),
     ("activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns", ANY, BLOCKS),
-    ("activation_checkpoint.early_stop", ANY, BLOCKS),
-    ("activation_checkpoint.visualize_memory_budget_pareto", FALSE, ""),
+    ("activation_checkpoint.early_stop", SWITCH, BLOCKS),
+    ("activation_checkpoint.visualize_memory_budget_pareto", SWITCH, BLOCKS),
     ("activation_checkpoint.preserve_rng_state", ANY, "randomness is a function of the step"),
     ("activation_checkpoint.determinism_check", ANY, BLOCKS),
-    ("activation_checkpoint.debug", FALSE, ""),
+    ("activation_checkpoint.debug", SWITCH, BLOCKS),
     ("compile.enable", SWITCH, "elastic does not use torch.compile"),
     ("compile.components", ANY, "elastic does not use torch.compile"),
     ("compile.backend", ANY, "elastic does not use torch.compile"),
-    ("quantize.linear.float8.enable_fsdp_float8_all_gather", FALSE, ""),
-    ("quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp", FALSE, ""),
-    ("quantize.linear.float8.recipe_name", UNSET, ""),
-    ("quantize.linear.float8.filter_fqns", ANY, "model.converters is empty"),
-    ("quantize.linear.float8.emulate", FALSE, ""),
-    ("quantize.linear.mx.mxfp8_dim1_cast_kernel_choice", ANY, "model.converters is empty"),
-    ("quantize.linear.mx.recipe_name", ANY, "model.converters is empty"),
-    ("quantize.linear.mx.filter_fqns", ANY, "model.converters is empty"),
-    ("quantize.grouped_mm.float8.fqns", EMPTY, ""),
-    ("quantize.grouped_mm.mx.recipe_name", ANY, "model.converters is empty"),
-    ("quantize.grouped_mm.mx.fqns", EMPTY, ""),
+    ("quantize.linear.float8.enable_fsdp_float8_all_gather", SWITCH, CONVERTERS),
+    ("quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp", SWITCH, CONVERTERS),
+    ("quantize.linear.float8.recipe_name", ANY, CONVERTERS),
+    ("quantize.linear.float8.filter_fqns", ANY, CONVERTERS),
+    ("quantize.linear.float8.emulate", SWITCH, CONVERTERS),
+    ("quantize.linear.mx.mxfp8_dim1_cast_kernel_choice", ANY, CONVERTERS),
+    ("quantize.linear.mx.recipe_name", ANY, CONVERTERS),
+    ("quantize.linear.mx.filter_fqns", ANY, CONVERTERS),
+    ("quantize.grouped_mm.float8.fqns", ANY, CONVERTERS),
+    ("quantize.grouped_mm.mx.recipe_name", ANY, CONVERTERS),
+    ("quantize.grouped_mm.mx.fqns", ANY, CONVERTERS),
     ("comm.train_timeout_seconds", ANY, BUDGET),
     ("comm.trace_buf_size", ANY, "failures are in `elastic events`"),
     ("comm.save_traces_folder", ANY, "failures are in `elastic events`"),
     ("comm.save_traces_file_prefix", ANY, "failures are in `elastic events`"),
     ("comm.mode", &["\"default\""], ""),
-    ("memory_estimation.enable", FALSE, ""),
+    ("memory_estimation.enable", FALSE, "use `elastic plan`"),
     ("memory_estimation.disable_fake_mode", ANY, "memory estimation is off"),
-    ("fault_tolerance.enable", &["true", "false"], ALWAYS),
+    ("fault_tolerance.enable", &["false", "true"], ALWAYS),
     ("fault_tolerance.process_group", ANY, ALWAYS),
     ("fault_tolerance.process_group_timeout_ms", ANY, BUDGET),
     ("fault_tolerance.replica_id", ANY, "nodes are identified by --node-id"),
@@ -138,21 +138,21 @@ pub(super) static ROWS: &[Row] = &[
     ("fault_tolerance.num_fragments", ONE, ""),
     ("experimental.custom_import", UNSET, ""),
     ("experimental.custom_args_module", UNSET, ""),
-    ("validation.dataset", &["unset", "\"c4_validation\""], TOKENS),
+    ("validation.dataset", &["unset", "\"c4_validation\"", REST], TOKENS),
     ("validation.dataset_path", UNSET, "the validation set is read from training.dataset_path"),
     ("validation.local_batch_size", ANY, SAME_LENGTH),
     ("validation.seq_len", ANY, SAME_LENGTH),
     ("validation.dataloader.num_workers", ANY, LOADER),
-    ("validation.dataloader.persistent_workers", FALSE, LOADER),
-    ("validation.dataloader.pin_memory", FALSE, LOADER),
+    ("validation.dataloader.persistent_workers", SWITCH, LOADER),
+    ("validation.dataloader.pin_memory", SWITCH, LOADER),
     ("validation.dataloader.prefetch_factor", ANY, LOADER),
-    ("debug.deterministic", ANY, "training is deterministic unless elastic.reduction is fast"),
+    ("debug.deterministic", SWITCH, "training is deterministic unless elastic.reduction is fast"),
     (
         "debug.deterministic_warn_only",
-        ANY,
+        SWITCH,
         "training is deterministic unless elastic.reduction is fast",
     ),
-    ("debug.moe_force_load_balance", FALSE, "mixture-of-experts models are not supported"),
+    ("debug.moe_force_load_balance", SWITCH, "mixture-of-experts models are not supported"),
 ];
 
 /// `None` when torchtitan has no such key either.
@@ -163,9 +163,7 @@ pub(super) fn judge(key: &str, value: &Value) -> Option<Verdict> {
     } else if accepted.is_empty() || accepted.ends_with(&[REST]) {
         Verdict::NoEffect(hint)
     } else {
-        // torchtitan's default dataset names are tolerated, but load nothing: never suggest them.
-        let suggested = if *hint == TOKENS { UNSET } else { accepted };
-        let only: Vec<_> = suggested.iter().copied().filter(|text| *text != "\"\"").collect();
+        let only: Vec<_> = accepted.iter().copied().filter(|text| *text != "\"\"").collect();
         Verdict::Unsupported { only: only.join(" or "), hint }
     })
 }

@@ -102,6 +102,7 @@ pub(crate) fn options(config: &Config) -> Options {
         schema::Reduction::Ordered => Reduction::Ordered,
         schema::Reduction::Fast => Reduction::Fast,
     };
+    options.padding_idx = config.model.padding_idx.map(i64::from);
     options.cpu_offload = config.training.enable_cpu_offload;
     options.pinned_staging = config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem;
     let elastic = &config.elastic;

@@ -30,6 +30,7 @@ pub struct Chain {
     /// What each block keeps between its passes.
     pub(super) keeps: Vec<Keeps>,
     rotations: Rotations,
+    padding_idx: Option<i64>,
 }
 
 impl Chain {
@@ -86,6 +87,7 @@ impl Chain {
             weights: units.map(|(unit, declared)| Weights::unbound(unit, declared)).collect(),
             device,
             failure: None,
+            padding_idx: None,
             dim: outline.facts.dim,
             vocab_size: outline.facts.vocab_size,
             compute,
@@ -93,6 +95,11 @@ impl Chain {
             rotations: Rotations::new(context, compute, device.torch()),
             model,
         }
+    }
+
+    /// Excludes a token from the gradient of the embedding.
+    pub(crate) fn with_padding_idx(self, padding_idx: Option<i64>) -> Self {
+        Self { padding_idx, ..self }
     }
 
     /// Binds all units: one tensor for each parameter, in declared order.
@@ -266,7 +273,16 @@ impl Chain {
     ) -> Result<Unit<'a>, Error> {
         let (weights, rotations, kind) = (self.bound(index)?, &self.rotations, self.compute);
         let widened = (0..weights.count()).map(|_| OnceCell::new()).collect();
-        Ok(Unit { weights, peers, sequences, rotations, kind, notes, widened })
+        Ok(Unit {
+            weights,
+            peers,
+            sequences,
+            rotations,
+            kind,
+            padding_idx: self.padding_idx,
+            notes,
+            widened,
+        })
     }
 
     fn check_context(&self, sequences: &Sequences) -> Result<(), Error> {

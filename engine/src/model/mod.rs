@@ -4,7 +4,7 @@
 //! forward pass of one with what a [`Unit`] gives it. Everything else follows from that: a
 //! [`Chain`] gives each unit an autograd graph of its own, so that collectives, pipeline
 //! stages and recomputation can stand between them, and abort is polled there. With
-//! [`Peers`] several ranks compute a unit together. `llama3`, `qwen3` and `gpt2` are here;
+//! [`Peers`] several ranks compute a unit together. The built-in blocks are here;
 //! [`registry::register`] takes others.
 //!
 //! There is one backward implementation for every placement (TRAJ-1): libtorch never
@@ -15,7 +15,6 @@ pub(crate) mod fused;
 mod gpt2;
 mod llama3;
 pub(crate) mod loss;
-mod qwen3;
 pub mod registry;
 pub(crate) mod rope;
 pub(crate) mod unit;

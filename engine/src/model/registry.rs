@@ -3,9 +3,10 @@
 
 use std::sync::{PoisonError, RwLock};
 
+use job::model::Block;
 pub use job::model::{Error, RopeScaling, Shape};
 
-use super::{Model, gpt2::Gpt2, llama3::Llama3, qwen3::Qwen3};
+use super::{Model, Pairs, gpt2::Gpt2, llama3::Llama3};
 
 /// An architecture with its named shapes.
 #[derive(Clone, Copy, Debug)]
@@ -60,10 +61,11 @@ pub fn build(shape: &Shape) -> Result<Box<dyn Model>, Error> {
     if let Some(family) = brought(&shape.name) {
         return (family.build)(shape);
     }
-    Ok(match shape.name.as_str() {
-        "qwen3" => Box::new(Qwen3::new(shape)?),
-        "gpt2" => Box::new(Gpt2::new(shape)?),
-        // Of others it says that they are unknown.
-        _ => Box::new(Llama3::new(shape)?),
+    Ok(match job::model::Family::named(&shape.name)?.block {
+        Block::Llama { interleaved_rope, qk_norm } => {
+            let pairs = if interleaved_rope { Pairs::Neighbours } else { Pairs::Halves };
+            Box::new(Llama3::new(shape, pairs, qk_norm)?)
+        }
+        Block::Gpt2 => Box::new(Gpt2::new(shape)?),
     })
 }

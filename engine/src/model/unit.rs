@@ -20,6 +20,8 @@ pub struct Unit<'a> {
     pub(crate) sequences: &'a Sequences,
     pub(crate) rotations: &'a Rotations,
     pub(crate) kind: Kind,
+    /// The token whose row gets no gradient from [`Self::embedding`].
+    pub(crate) padding_idx: Option<i64>,
     pub(crate) notes: Notes<'a>,
     /// For each parameter, the float32 copy that [`Self::weight`] made of it.
     pub(crate) widened: Vec<OnceCell<Tensor>>,
@@ -147,12 +149,14 @@ impl Unit<'_> {
     pub fn embedding(&self, module: &str, ids: &Tensor) -> Result<Tensor, Error> {
         let group = &self.peers.tensor;
         if group.size() == 1 {
-            return self.rows(module, ids);
+            return self.lookup(module, ids, self.padding_idx);
         }
         let count = self.parameter(module)?.1.size()[0];
-        let row = ids.f_sub_scalar(group.rank() as i64 * count)?;
+        let first = group.rank() as i64 * count;
+        let row = ids.f_sub_scalar(first)?;
+        let padding = self.padding_idx.map(|id| id - first).filter(|row| (0..count).contains(row));
         let elsewhere = row.f_lt(0)?.f_logical_or(&row.f_ge(count)?)?.f_unsqueeze(-1)?;
-        let own = self.rows(module, &row.f_clamp(0, count - 1)?)?;
+        let own = self.lookup(module, &row.f_clamp(0, count - 1)?, padding)?;
         group.scatter(&own.f_masked_fill(&elsewhere, 0.0)?, TIME)
     }
 
@@ -161,13 +165,17 @@ impl Unit<'_> {
     /// # Errors
     /// As [`Self::weight`].
     pub fn rows(&self, module: &str, ids: &Tensor) -> Result<Tensor, Error> {
-        let (no_padding, by_frequency, sparse) = (-1, false, false);
+        self.lookup(module, ids, None)
+    }
+
+    fn lookup(&self, module: &str, ids: &Tensor, padding: Option<i64>) -> Result<Tensor, Error> {
+        let (padding, by_frequency, sparse) = (padding.unwrap_or(-1), false, false);
         // The CPU kernel accumulates repeated ids in the table's dtype, CUDA's in float32.
         let weight = match ids.device() {
             Device::Cpu => self.weight(module)?,
             _ => self.parameter(module)?.1,
         };
-        let rows = Tensor::f_embedding(weight, ids, no_padding, by_frequency, sparse)?;
+        let rows = Tensor::f_embedding(weight, ids, padding, by_frequency, sparse)?;
         Ok(rows.f_to_kind(self.kind)?)
     }
 

@@ -130,7 +130,7 @@ impl Engine {
         config.device.select(options.reduction)?;
         let lanes = config.parallelism.mesh.tensor.max(1) as usize;
         let layout = Arc::new(Layout::in_lanes(config.parameters()?, lanes)?);
-        let model = Chain::of(&config)?;
+        let model = Chain::of(&config)?.with_padding_idx(options.padding_idx);
         let units = units(&layout, &model);
         let (sharding, parallel) = (config.sharding, &config.parallelism);
         let placement = Placement::new(Arc::clone(&layout), units, sharding, parallel);

@@ -1,13 +1,31 @@
 //! GPT-2 (Radford et al. 2019): learned positions, norms and matrices with biases. Flavors
 //! are OpenAI's, parameter names follow those of the other models.
 
+use serde_json::{Value, json};
+
 use super::{
-    Declaration, Elements, Error, Facts, Initial, Outline, Shape, Split, check, llama3::divides,
+    Block, Declaration, Elements, Error, Facts, Family, Initial, Outline, Shape, Split, check,
+    hugging_face::{Format, Keys, Pretrained},
+    llama3::divides,
 };
 
-pub(super) const FLAVORS: [&str; 6] = ["124M", "355M", "774M", "1558M", "debugmodel", "byte-1M"];
+pub(super) const FAMILY: Family = Family {
+    name: "gpt2",
+    flavors: &["124M", "355M", "774M", "1558M", "debugmodel", "byte-1M"],
+    block: Block::Gpt2,
+    shape,
+    outline,
+    hugging_face: Format {
+        model_type: "gpt2",
+        architecture: "GPT2LMHeadModel",
+        layer_tensors: &[],
+        defaults: config_defaults,
+        read: read_config,
+        write: write_config,
+    },
+};
 
-pub(super) fn shape(flavor: &str) -> Option<Shape> {
+fn shape(flavor: &str) -> Option<Shape> {
     let gpt = |dim, n_layers, n_heads, vocab_size| Shape {
         dim,
         n_layers,
@@ -33,7 +51,7 @@ pub(super) fn shape(flavor: &str) -> Option<Shape> {
     })
 }
 
-pub(super) fn outline(shape: &Shape) -> Result<Outline, Error> {
+fn outline(shape: &Shape) -> Result<Outline, Error> {
     let (dim, hidden, vocab_size) = (shape.dim, shape.hidden_dim(), shape.vocab_size);
     let (heads, positions) = (shape.n_heads, shape.max_seq_len.unwrap_or_default());
     let rule = format!("must equal n_heads = {heads}, because gpt2 has no grouped-query attention");
@@ -98,4 +116,57 @@ fn matrix(name: &str, shape: [usize; 2], split: Split, initial: Initial) -> [Dec
         Declaration::new(&format!("{name}.weight"), &shape, split, initial),
         Declaration::new(&format!("{name}.bias"), &shape[..1], bias, Initial::Zeros),
     ]
+}
+
+fn config_defaults() -> Value {
+    json!({
+        "vocab_size": 50257,
+        "n_positions": 1024,
+        "n_embd": 768,
+        "n_layer": 12,
+        "n_head": 12,
+        "layer_norm_epsilon": 1e-5,
+        "tie_word_embeddings": true,
+        "attn_pdrop": 0.1,
+        "embd_pdrop": 0.1,
+        "resid_pdrop": 0.1,
+    })
+}
+
+fn read_config(keys: &Keys) -> Result<Pretrained, String> {
+    let tanh_gelu = ["gelu_new", "gelu_pytorch_tanh", "gelu_fast"].map(Value::from);
+    keys.only("activation_function", &tanh_gelu)?;
+    keys.only("scale_attn_weights", &[json!(true)])?;
+    keys.only("scale_attn_by_inverse_layer_idx", &[json!(false)])?;
+    keys.only("add_cross_attention", &[json!(false)])?;
+    let size = |key, alias| keys.size(if keys.get(alias).is_null() { key } else { alias });
+    let (dim, n_heads) = (size("n_embd", "hidden_size")?, size("n_head", "num_attention_heads")?);
+    let shape = Shape {
+        dim,
+        n_layers: size("n_layer", "num_hidden_layers")?,
+        n_heads,
+        n_kv_heads: n_heads,
+        hidden_dim: keys.optional_size("n_inner")?.or(Some(4 * dim)),
+        norm_eps: keys.number("layer_norm_epsilon")?,
+        max_seq_len: Some(size("n_positions", "max_position_embeddings")?),
+        rope_theta: None,
+        ..Shape::default()
+    };
+    let dropout = keys.dropout(&["attn_pdrop", "embd_pdrop", "resid_pdrop"]);
+    Ok(Pretrained { shape, dropout, ..Pretrained::default() })
+}
+
+fn write_config(shape: &Shape) -> Value {
+    json!({
+        "activation_function": "gelu_new",
+        "n_embd": shape.dim,
+        "n_inner": shape.hidden_dim(),
+        "n_layer": shape.n_layers,
+        "n_head": shape.n_heads,
+        "n_positions": shape.max_seq_len,
+        "layer_norm_epsilon": shape.norm_eps,
+        "attn_pdrop": 0.0,
+        "embd_pdrop": 0.0,
+        "resid_pdrop": 0.0,
+    })
 }

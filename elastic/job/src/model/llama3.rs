@@ -1,9 +1,32 @@
 //! Llama 3 (arXiv 2407.21783): parameters, their names and initial values as torchtitan
 //! has them.
 
-use super::{Declaration, Elements, Facts, Initial, Outline, RopeScaling, Shape, Split};
+use serde_json::{Value, json};
 
-pub(super) const FLAVORS: [&str; 5] = ["debugmodel", "8B", "70B", "405B", "byte-1M"];
+use super::{
+    Block, Declaration, Elements, Facts, Family, Initial, Outline, RopeScaling, Shape, Split,
+    hugging_face::{Format, Keys, Pretrained, merged, rope_scaling},
+};
+
+pub(super) const FAMILY: Family = Family {
+    name: "llama3",
+    flavors: &["debugmodel", "8B", "70B", "405B", "byte-1M"],
+    block: Block::Llama { interleaved_rope: true, qk_norm: false },
+    shape,
+    outline: |shape| Ok(outline(shape)),
+    hugging_face: Format {
+        model_type: "llama",
+        architecture: "LlamaForCausalLM",
+        layer_tensors: &[],
+        defaults: || config_defaults(json!({})),
+        read: |keys| {
+            keys.only("attention_bias", &[json!(false)])?;
+            keys.only("mlp_bias", &[json!(false)])?;
+            read_config(keys)
+        },
+        write: |shape| write_config(shape, json!({"attention_bias": false})),
+    },
+};
 
 /// What Llama 3.1 was stretched with.
 pub const LLAMA_3_1: RopeScaling = RopeScaling {
@@ -13,7 +36,7 @@ pub const LLAMA_3_1: RopeScaling = RopeScaling {
     original_context: 8192,
 };
 
-pub(super) fn shape(flavor: &str) -> Option<Shape> {
+fn shape(flavor: &str) -> Option<Shape> {
     let llama = |dim, n_layers, n_heads, n_kv_heads, vocab_size| Shape {
         dim,
         n_layers,
@@ -36,6 +59,33 @@ pub(super) fn shape(flavor: &str) -> Option<Shape> {
         "byte-1M" => Shape::default(),
         _ => return None,
     })
+}
+
+/// Hidden size, layers, query heads, key/value heads, intermediate size and vocabulary.
+type Sizes = [usize; 6];
+
+pub(super) fn sized(sizes: Sizes, rope_theta: f64) -> Shape {
+    let [dim, n_layers, n_heads, n_kv_heads, hidden_dim, vocab_size] = sizes;
+    let (hidden_dim, rope_theta) = (Some(hidden_dim), Some(rope_theta));
+    Shape {
+        dim,
+        n_layers,
+        n_heads,
+        n_kv_heads,
+        hidden_dim,
+        vocab_size,
+        rope_theta,
+        ..Shape::default()
+    }
+}
+
+/// The test flavors of the families that derive from this one.
+pub(super) fn small_sizes(flavor: &str) -> Option<Sizes> {
+    match flavor {
+        "debugmodel" => Some([256, 6, 16, 16, 768, 2048]),
+        "byte-1M" => Some([128, 4, 8, 4, 512, 256]),
+        _ => None,
+    }
 }
 
 pub(super) fn outline(shape: &Shape) -> Outline {
@@ -100,6 +150,59 @@ pub(super) fn divides(shape: &Shape) -> Vec<(String, usize)> {
         ("feed-forward columns", shape.hidden_dim()),
     ];
     widths.map(|(what, width)| (what.to_owned(), width)).into()
+}
+
+/// The defaults of `LlamaConfig`, overridden by a family's `own`.
+pub(super) fn config_defaults(own: Value) -> Value {
+    let llama = json!({
+        "vocab_size": 32000,
+        "hidden_size": 4096,
+        "intermediate_size": 11008,
+        "num_hidden_layers": 32,
+        "num_attention_heads": 32,
+        "max_position_embeddings": 2048,
+        "rms_norm_eps": 1e-6,
+        "rope_theta": 1e4,
+    });
+    merged(llama, own)
+}
+
+/// Reads the keys that all Llama-like families share.
+pub(super) fn read_config(keys: &Keys) -> Result<Pretrained, String> {
+    keys.only("hidden_act", &[json!("silu"), json!("swish")])?;
+    let (dim, n_heads) = (keys.size("hidden_size")?, keys.size("num_attention_heads")?);
+    let (rope_theta, rope_scaling) = keys.rope()?;
+    let shape = Shape {
+        dim,
+        n_layers: keys.size("num_hidden_layers")?,
+        n_heads,
+        n_kv_heads: keys.optional_size("num_key_value_heads")?.unwrap_or(n_heads),
+        head_dim: keys.optional_size("head_dim")?.or(Some(dim / n_heads)),
+        hidden_dim: Some(keys.size("intermediate_size")?),
+        norm_eps: keys.number("rms_norm_eps")?,
+        rope_theta: Some(rope_theta),
+        rope_scaling,
+        ..Shape::default()
+    };
+    let (padding_idx, dropout) = (keys.padding_idx()?, keys.dropout(&["attention_dropout"]));
+    Ok(Pretrained { shape, padding_idx, dropout, sliding_window: None })
+}
+
+/// Writes the keys that all Llama-like families share, and a family's `own`.
+pub(super) fn write_config(shape: &Shape, own: Value) -> Value {
+    let shared = json!({
+        "hidden_act": "silu",
+        "hidden_size": shape.dim,
+        "intermediate_size": shape.hidden_dim(),
+        "num_hidden_layers": shape.n_layers,
+        "num_attention_heads": shape.n_heads,
+        "num_key_value_heads": shape.n_kv_heads,
+        "head_dim": shape.head_dim(),
+        "rms_norm_eps": shape.norm_eps,
+        "rope_theta": shape.rope_theta,
+        "rope_scaling": shape.rope_scaling.map(rope_scaling),
+    });
+    merged(shared, own)
 }
 
 #[cfg(test)]

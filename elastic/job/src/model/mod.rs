@@ -2,16 +2,22 @@
 //!
 //! A [`Shape`] has the sizes of a decoder, and is found by a name and a flavor. For a shape
 //! an architecture declares its parameters, unit by unit: an [`Outline`]. A [`Footprint`] is
-//! what a mesh has to know of a model, whoever wrote it.
+//! what a mesh has to know of a model, whoever wrote it. A [`Family`] describes a built-in one.
 
+mod family;
 mod footprint;
 mod gpt2;
+pub mod hugging_face;
+mod llama2;
 mod llama3;
+mod mistral;
 mod outline;
+mod qwen2;
 mod qwen3;
 
 use serde::{Deserialize, Serialize};
 
+pub use family::{Block, FAMILIES, Family};
 pub use footprint::{Elements, Footprint};
 pub use llama3::LLAMA_3_1;
 pub use outline::{Declaration, Facts, Initial, Outline, Split};
@@ -66,6 +72,7 @@ pub struct RopeScaling {
     /// Wavelengths below `original_context / high_freq_factor` are kept.
     pub high_freq_factor: f64,
     /// Context length, in tokens, that the unscaled frequencies were made for.
+    /// With 0, all wavelengths are stretched fully, which is linear scaling.
     pub original_context: usize,
 }
 
@@ -73,7 +80,7 @@ pub struct RopeScaling {
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// No such architecture.
-    #[error("unknown model {name:?}: the available models are {}", NAMES.join(", "))]
+    #[error("unknown model {name:?}: the available models are {}", Family::names().join(", "))]
     Name {
         /// `model.name` of the configuration.
         name: String,
@@ -100,18 +107,16 @@ pub enum Error {
     },
 }
 
-/// The architectures that are known here.
+/// The flavor of a model whose sizes all come from a `config.json`.
+pub const PRETRAINED: &str = "pretrained";
+
+/// The reserved model names. A custom worker may redefine the other [`FAMILIES`].
 pub const NAMES: [&str; 3] = ["llama3", "qwen3", "gpt2"];
 
 /// The shapes of an architecture that have a name; none for one that is not known here.
 #[must_use]
 pub fn flavors(name: &str) -> &'static [&'static str] {
-    match name {
-        "llama3" => &llama3::FLAVORS,
-        "qwen3" => &qwen3::FLAVORS,
-        "gpt2" => &gpt2::FLAVORS,
-        _ => &[],
-    }
+    Family::named(name).map_or(&[], |family| family.flavors)
 }
 
 /// The shape of a named model.
@@ -119,12 +124,7 @@ pub fn flavors(name: &str) -> &'static [&'static str] {
 /// # Errors
 /// [`Error::Name`] and [`Error::Flavor`].
 pub fn find(name: &str, flavor: &str) -> Result<Shape, Error> {
-    let shape = match name {
-        "llama3" => llama3::shape(flavor),
-        "qwen3" => qwen3::shape(flavor),
-        "gpt2" => gpt2::shape(flavor),
-        _ => return Err(Error::Name { name: name.to_owned() }),
-    };
+    let shape = (Family::named(name)?.shape)(if flavor == PRETRAINED { "byte-1M" } else { flavor });
     let (name, flavor) = (name.to_owned(), flavor.to_owned());
     match shape {
         Some(shape) => Ok(Shape { name, flavor, ..shape }),
@@ -188,12 +188,7 @@ impl Shape {
     /// field that breaks its rule.
     pub fn outline(&self) -> Result<Outline, Error> {
         self.validate()?;
-        match self.name.as_str() {
-            "llama3" => Ok(llama3::outline(self)),
-            "qwen3" => Ok(qwen3::outline(self)),
-            "gpt2" => gpt2::outline(self),
-            _ => Err(Error::Name { name: self.name.clone() }),
-        }
+        (Family::named(&self.name)?.outline)(self)
     }
 
     /// Checks the rules that the fields document.
@@ -227,6 +222,16 @@ impl Shape {
         let finite = |x: f64| x.is_finite() && x > 0.0;
         check(finite(factor), "ffn_dim_multiplier", factor, "must be positive")?;
         check(finite(self.norm_eps), "norm_eps", self.norm_eps, "must be positive")?;
+        if let Some(RopeScaling { low_freq_factor: low, high_freq_factor: high, .. }) =
+            self.rope_scaling
+        {
+            check(
+                high > low,
+                "rope_high_freq_factor",
+                high,
+                &format!("must exceed the low one, {low}"),
+            )?;
+        }
         let theta = self.rope_theta.unwrap_or(f64::MAX);
         check(theta > 1.0, "rope_theta", theta, "must exceed 1")
     }
@@ -260,13 +265,25 @@ mod tests {
         check("llama3", "byte-1M", 512, 1_049_728);
         check("qwen3", "0.6B", 3072, 596_049_920);
         check("qwen3", "8B", 12288, 8_190_735_360);
+        check("llama2", "7B", 11008, 6_738_415_616);
+        check("llama2", "13B", 13824, 13_015_864_320);
+        check("llama2", "70B", 28672, 68_976_648_192);
+        check("llama2", "TinyLlama-1.1B", 5632, 1_100_048_384);
+        check("mistral", "7B", 14336, 7_248_023_552);
+        check("qwen2", "0.5B", 4864, 494_032_768);
+        check("qwen2", "1.5B", 8960, 1_543_714_304);
+        check("qwen2", "3B", 11008, 3_085_938_688);
+        check("qwen2", "7B", 18944, 7_615_616_512);
+        check("qwen2", "14B", 13824, 14_770_033_664);
+        check("qwen2", "32B", 27648, 32_763_876_352);
+        check("qwen2", "72B", 29568, 72_706_203_648);
         check("gpt2", "124M", 3072, 124_439_808);
         check("gpt2", "1558M", 6400, 1_557_611_200);
     }
 
     #[test]
     fn every_flavor_is_a_model() {
-        for name in NAMES {
+        for name in Family::names() {
             for flavor in flavors(name) {
                 let outline = find(name, flavor).unwrap().outline();
                 assert!(outline.is_ok(), "{name} {flavor}: {outline:?}");
@@ -279,7 +296,7 @@ mod tests {
         let text = find("llama3", "7B").unwrap_err().to_string();
         assert!(text.contains("\"7B\"") && text.contains("byte-1M"), "{text}");
         let text = find("bert", "base").unwrap_err().to_string();
-        assert_eq!(text, "unknown model \"bert\": the available models are llama3, qwen3, gpt2");
+        assert!(text.starts_with("unknown model \"bert\": the available models are llama3, "));
     }
 
     #[test]

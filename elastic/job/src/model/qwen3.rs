@@ -1,12 +1,39 @@
 //! Qwen 3 (arXiv 2505.09388), the dense ones: a Llama whose queries and keys are normalised
 //! head by head. Names as in torchtitan.
 
-use super::{Declaration, Initial, Outline, Shape, Split, llama3};
+use serde_json::json;
 
-pub(super) const FLAVORS: [&str; 8] =
-    ["debugmodel", "0.6B", "1.7B", "4B", "8B", "14B", "32B", "byte-1M"];
+use super::{
+    Block, Declaration, Family, Initial, Outline, Shape, Split,
+    hugging_face::{Format, merged},
+    llama3, qwen2,
+};
 
-pub(super) fn shape(flavor: &str) -> Option<Shape> {
+pub(super) const FAMILY: Family = Family {
+    name: "qwen3",
+    flavors: &["debugmodel", "0.6B", "1.7B", "4B", "8B", "14B", "32B", "byte-1M"],
+    block: Block::Llama { interleaved_rope: false, qk_norm: true },
+    shape,
+    outline: |shape| Ok(outline(shape)),
+    hugging_face: Format {
+        model_type: "qwen3",
+        architecture: "Qwen3ForCausalLM",
+        layer_tensors: &[],
+        defaults: || merged(qwen2::config_defaults(), json!({"head_dim": 128})),
+        read: |keys| {
+            keys.only("attention_bias", &[json!(false)])?;
+            qwen2::read_config(keys)
+        },
+        write: |shape| {
+            llama3::write_config(
+                shape,
+                json!({"attention_bias": false, "use_sliding_window": false}),
+            )
+        },
+    },
+};
+
+fn shape(flavor: &str) -> Option<Shape> {
     let qwen = |dim, n_layers, n_heads, hidden_dim| Shape {
         dim,
         n_layers,
@@ -38,7 +65,7 @@ pub(super) fn shape(flavor: &str) -> Option<Shape> {
     })
 }
 
-pub(super) fn outline(shape: &Shape) -> Outline {
+fn outline(shape: &Shape) -> Outline {
     let mut outline = llama3::outline(shape);
     let norm = |name| Declaration::new(name, &[shape.head_dim()], Split::Copied, Initial::Ones);
     for block in &mut outline.blocks {

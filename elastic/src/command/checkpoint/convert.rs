@@ -1,27 +1,22 @@
 //! The conversions, with a progress bar each.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use dcp::convert::{
-    self, Difference, Report, Source, TorchFile, cast, diff,
-    hugging_face::{self as hf, Family},
-    to_dcp, to_safetensors, to_safetensors_folder, to_torch,
+    self, Difference, Report, Source, TorchFile, cast, diff, to_dcp, to_safetensors, to_torch,
 };
 use dcp::value::shown;
-use dcp::{Checkpoint, Dir, Dtype, Folder};
+use dcp::{Checkpoint, Dtype};
 
-use crate::cli::{CkptCommand, ExportDtype, FromHfArgs, HfModel, ToHfArgs};
+use crate::cli::{CkptCommand, ExportDtype};
 use crate::command::print::{bytes, counted, grouped};
 use crate::command::{fail, print};
-use crate::config::{Config, Field};
 use crate::exit::Exit;
-use crate::hugging_face;
-use crate::tokenizer::Tokenizer;
 
 use super::bar::Bar;
-use super::{Error, is_checkpoint, newest, whole};
+use super::hugging_face::{from_hf, to_hf};
+use super::{Error, is_checkpoint, newest};
 
 /// What safetensors hold.
 const TENSORS: &str = "tensors";
@@ -96,7 +91,7 @@ fn left_out(skipped: &[String], kept: &str) -> Option<String> {
 }
 
 /// The checkpoint that is meant: of a folder of them the newest, which is told.
-fn chosen(path: &Path) -> Result<PathBuf, Error> {
+pub(super) fn chosen(path: &Path) -> Result<PathBuf, Error> {
     let found = newest(path)?;
     if found != path {
         eprintln!("elastic: {} is the newest in {}", found.display(), path.display());
@@ -133,107 +128,6 @@ pub(super) fn dtype(export: ExportDtype) -> Dtype {
         ExportDtype::Float16 => Dtype::F16,
         ExportDtype::Bfloat16 => Dtype::BF16,
     }
-}
-
-pub(super) fn to_hf(args: &ToHfArgs, progress: convert::Progress<'_>) -> Result<Report, Error> {
-    let path = chosen(&args.source)?;
-    let source = verified(&path)?;
-    let job = job(&path);
-    let (family, _) = family(&args.model, None, job.as_ref())?;
-    let renamed = hf::to_hf(&source, family)?;
-    let cast = cast(&renamed, args.export_dtype.map(dtype));
-    let mut extra =
-        args.model.hf_assets_path.as_deref().map(assets).transpose()?.unwrap_or_default();
-    if let Some(job) = &job {
-        // What the job says of its model is newer than what it began with.
-        extra.retain(|(name, _)| name != "config.json");
-        let (dataset, dtype) = (Path::new(&job.training.dataset_path), args.export_dtype);
-        let tokenizer = Tokenizer::of_dataset(dataset).ok().flatten();
-        let dtype = dtype.unwrap_or(ExportDtype::Float32).text();
-        let context = job.training.seq_len as usize;
-        if let Ok(shape) = job.shape() {
-            let config = hugging_face::config(&shape, context, &dtype, tokenizer.as_ref());
-            extra.push(("config.json".to_owned(), config));
-        }
-        if let Some(tokenizer) = tokenizer.filter(|_| args.model.hf_assets_path.is_none()) {
-            extra.extend(hugging_face::tokenizer(&tokenizer));
-        }
-    }
-    Ok(to_safetensors_folder(&cast, &args.target, args.max_shard_size, &extra, progress)?)
-}
-
-/// The job that saved a checkpoint, as its ledger tells it.
-fn job(checkpoint: &Path) -> Option<Config> {
-    let root = whole(checkpoint).ok()?.parent()?.to_owned();
-    let folder = Folder::look(Dir::at(&root).ok()?);
-    serde_json::from_value(actors::agent::restart::recorded_config(&folder)?).ok()
-}
-
-fn from_hf(args: &FromHfArgs, progress: convert::Progress<'_>) -> Result<Report, Error> {
-    let source = verified(&args.source)?;
-    let (family, tied) = family(&args.model, Some(&args.source), None)?;
-    let renamed = hf::from_hf(&source, family, tied)?;
-    let cast = cast(&renamed, args.export_dtype.map(dtype));
-    Ok(to_dcp(&cast, &args.target, args.ranks, progress)?)
-}
-
-/// The model that is meant, and whether its output projection is its embedding.
-fn family(
-    model: &HfModel,
-    source: Option<&Path>,
-    job: Option<&Config>,
-) -> Result<(Family, bool), Error> {
-    let of = |name: &str, heads: u64, tied| {
-        let family = Family::named(name, model.heads.unwrap_or(heads));
-        family.map(|family| (family, tied)).ok_or(Error::Model)
-    };
-    if let Some(shape) = job.and_then(|job| job.shape().ok()) {
-        return of(&shape.name, shape.n_heads as u64, shape.enable_weight_tying);
-    }
-    let folders = [model.hf_assets_path.as_deref(), source];
-    for file in folders.into_iter().flatten().map(|folder| folder.join("config.json")) {
-        if !file.is_file() {
-            continue;
-        }
-        let wrong = |detail: String| Error::Config { path: file.clone(), detail };
-        let text = fs::read(&file).map_err(|error| wrong(error.to_string()))?;
-        let config: serde_json::Value =
-            serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
-        let name = hugging_face::name(&config).map_err(wrong)?;
-        let heads =
-            ["num_attention_heads", "n_head"].iter().find_map(|key| config.get(key)?.as_u64());
-        let heads = heads.ok_or_else(|| wrong("has no num_attention_heads".to_owned()))?;
-        return of(name, heads, name != "llama3" && hugging_face::is_tied(&config));
-    }
-    let name = model.model_name.as_deref().unwrap_or("llama3");
-    match (&model.model_flavor, model.heads) {
-        (Some(flavor), _) => {
-            let shape = job::model::find(name, flavor).map_err(Error::Shape)?;
-            of(name, shape.n_heads as u64, shape.enable_weight_tying)
-        }
-        (None, Some(heads)) if name == "llama3" => of(name, heads, false),
-        _ => Err(Error::Model),
-    }
-}
-
-/// What Hugging Face's programs need beside the weights.
-fn assets(folder: &Path) -> Result<Vec<(String, Vec<u8>)>, Error> {
-    const NAMES: [&str; 6] = [
-        "config.json",
-        "generation_config.json",
-        "special_tokens_map.json",
-        "tokenizer.json",
-        "tokenizer.model",
-        "tokenizer_config.json",
-    ];
-    let there = NAMES.map(|name| (name, folder.join(name))).into_iter();
-    there
-        .filter(|(_, path)| path.is_file())
-        .map(|(name, path)| {
-            let read = std::fs::read(&path).map_err(|error| Error::Io { path, error });
-            Ok((name.to_owned(), read?))
-        })
-        .collect()
 }
 
 fn compare(first: &Path, second: &Path) -> Exit {
@@ -273,6 +167,7 @@ fn told(difference: &Difference) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::{FromHfArgs, HfModel, ToHfArgs};
 
     #[test]
     fn a_hugging_face_model_comes_back_in_the_type_that_is_asked_for() {

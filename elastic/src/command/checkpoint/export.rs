@@ -3,16 +3,21 @@
 
 use std::path::PathBuf;
 
-use dcp::convert::{cast, to_dcp};
+use dcp::{
+    Dir,
+    convert::{cast, to_dcp},
+};
 
 use super::{
     Error, Selected,
-    convert::{dtype, to_hf, verified},
-    is_model, newest, step_of,
+    convert::{dtype, verified},
+    hugging_face::to_hf,
+    is_model, newest,
 };
 use crate::{
     cli::{HfModel, ToHfArgs},
     config::Config,
+    hugging_face::CONFIG_FILE,
 };
 
 /// Bytes of a file of weights, as Hugging Face's programs cut them.
@@ -27,16 +32,26 @@ pub(crate) fn export(config: &Config) -> Result<Option<PathBuf>, String> {
     let folder = config.checkpoint_folder();
     let work = || -> Result<PathBuf, Error> {
         let last = newest(&folder)?;
-        let step = last.file_name().and_then(|name| step_of(name.to_str()?)).unwrap_or_default();
+        let step = last.to_str().and_then(|path| path.rsplit('-').next()).unwrap_or_default();
         // torchtitan takes whatever has `step-N` in its name for a checkpoint.
         let target = folder.join(format!("export-{step}"));
-        if target.exists() {
+        let dir = Dir::at(&target)?;
+        if target.exists() || dir.exists(CONFIG_FILE)? || dir.exists(".metadata")? {
             return Ok(target);
+        }
+        if !dir.storage().renames() {
+            // An object store keeps the files of an interrupted export.
+            dir.remove("")?;
         }
         if keys.last_save_in_hf {
             let model = HfModel {
                 heads: None,
-                hf_assets_path: config.model.hf_assets_path.as_ref().map(PathBuf::from),
+                hf_assets_path: config
+                    .model
+                    .hf_assets_path
+                    .as_ref()
+                    .map(PathBuf::from)
+                    .filter(|path| path.is_dir()),
                 model_name: None,
                 model_flavor: None,
             };

@@ -5,6 +5,7 @@
 mod bar;
 mod convert;
 mod export;
+mod hugging_face;
 mod select;
 mod show;
 

@@ -12,20 +12,21 @@ use std::{
 
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
-    convert::{
-        Source, Tensor, cast,
-        hugging_face::{Family, from_hf},
-        to_dcp,
-    },
+    convert::{Source, Tensor, cast, to_dcp},
     folder::{Commit, stage_name},
 };
-use job::model::{Declaration, Shape};
+use job::model::{Declaration, Family, Shape};
 
 use super::fresh;
 use crate::{
     command::checkpoint::{Selected, is_model, newest},
     config::Config,
-    console, hugging_face,
+    console,
+    hugging_face::{
+        self, CONFIG_FILE, Files,
+        assets::{self, Assets},
+        weights::{self, Names},
+    },
 };
 
 /// Copies what the job of this configuration starts from into a stage of `folder`.
@@ -36,15 +37,36 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
         let commit = adopt(&config, step, folder).map_err(|why| {
             format!("the job cannot resume from {path}: {why}; move it away, or add --fresh")
         })?;
+        keep_assets(&config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
         console::err(&format!("elastic: resuming from {path}"));
         return Ok(Some(commit));
     }
     let earlier = fresh::latest_aside(folder.root()).map(|(_, path)| path);
-    let Some(path) = source(&config, earlier)? else { return Ok(None) };
+    let Some(path) = source(&config, earlier)? else {
+        return keep_assets(&config, Assets::new(), folder).map(|()| None);
+    };
     let commit = copy(&config, &path, folder)
         .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
     console::err(&format!("elastic: starting from {} at step {}", path.display(), commit.step));
     Ok(Some(commit))
+}
+
+/// Downloads the weights that a new job starts from, while a signal can still interrupt that.
+pub(super) fn prefetch(config: &Config) -> Result<(), String> {
+    let folder = config.checkpoint_folder();
+    let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
+    if loads && Config::recorded(&folder).is_none() && latest_step(&folder).is_none() {
+        source(config, None)?;
+    }
+    Ok(())
+}
+
+/// Stores the assets of the initial checkpoint and of `model.hf_assets_path` with the job.
+fn keep_assets(config: &Config, mut files: Assets, folder: &Folder) -> Result<(), String> {
+    if let Some(path) = &config.model.hf_assets_path {
+        files = assets::overlay(files, assets::read(Path::new(path))?);
+    }
+    assets::write(&folder.root().join(assets::FOLDER), files).map_err(text)
 }
 
 /// The highest N of the `step-N` folders in a checkpoint folder.
@@ -90,8 +112,11 @@ fn commit(config: &Config, step: u64, dir: &Dir) -> Result<Commit, String> {
 /// Checks that what a new job starts from exists, before `--fresh` moves anything.
 pub(super) fn check_source(config: &Config, earlier: Option<PathBuf>) -> Result<(), String> {
     let Some(path) = source(config, earlier)? else { return Ok(()) };
-    let opened = Checkpoint::open(&path);
-    opened.map(drop).map_err(|why| format!("the job cannot start from {}: {why}", path.display()))
+    let opened = match config.checkpoint.initial_load_in_hf {
+        true => weights::open(&path).map(drop),
+        false => Checkpoint::open(&path).map(drop).map_err(text),
+    };
+    opened.map_err(|why| format!("the job cannot start from {}: {why}", path.display()))
 }
 
 /// The checkpoint that is meant; none when a job starts from initial weights. `earlier` is the
@@ -99,6 +124,12 @@ pub(super) fn check_source(config: &Config, earlier: Option<PathBuf>) -> Result<
 fn source(config: &Config, earlier: Option<PathBuf>) -> Result<Option<PathBuf>, String> {
     let keys = &config.checkpoint;
     let step = u64::try_from(keys.load_step).ok();
+    if let (Some(name), None, true) =
+        (&config.model.pretrained, &keys.initial_load_path, keys.initial_load_in_hf)
+    {
+        let folder = hugging_face::locate(name, config.model.revision.as_deref(), Files::All);
+        return folder.map(Some).map_err(|why| format!("model.pretrained = {name:?}: {why}"));
+    }
     let folder = match (&keys.initial_load_path, &config.model.hf_assets_path) {
         (Some(path), _) => PathBuf::from(path),
         (None, Some(assets)) if keys.initial_load_in_hf => return Ok(Some(assets.into())),
@@ -117,18 +148,25 @@ fn source(config: &Config, earlier: Option<PathBuf>) -> Result<Option<PathBuf>, 
 }
 
 fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Commit, String> {
-    let checkpoint = Checkpoint::open(path).map_err(text)?;
-    checkpoint.verify().map_err(text)?;
-    if !config.checkpoint.initial_load_in_hf {
-        let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
-        return stage(config, &checkpoint, folder);
+    let (files, own) = (assets::of_checkpoint(path)?, assets::read(path)?);
+    // `model.pretrained` was checked when it was resolved, and its sizes may be overridden.
+    let is_checked =
+        config.model.pretrained.is_some() && config.checkpoint.initial_load_path.is_none();
+    if let Some(json) = own.get(CONFIG_FILE).filter(|_| !is_checked && !config.is_foreign()) {
+        same_model(json, config)?;
     }
-    let shape = config.shape()?;
-    same_model(path, &shape)?;
-    let family = Family::named(&shape.name, shape.n_heads as u64);
-    let family = family.ok_or("this model has no mapping to Hugging Face parameter names")?;
-    let renamed = from_hf(&checkpoint, family, shape.enable_weight_tying).map_err(text)?;
-    stage(config, &renamed, folder)
+    let commit = if config.checkpoint.initial_load_in_hf {
+        let Shape { name, n_heads, enable_weight_tying: tied, .. } = config.shape()?;
+        let names =
+            Names { family: Family::named(&name).map_err(text)?, heads: n_heads as u64, tied };
+        let weights = weights::open(path)?;
+        stage(config, &names.import(&*weights).map_err(text)?, folder)?
+    } else {
+        let checkpoint = Checkpoint::open(path).map_err(text)?;
+        checkpoint.verify().map_err(text)?;
+        stage(config, &checkpoint.with_torchtitan_names().map_err(text)?, folder)?
+    };
+    keep_assets(config, files, folder).map(|()| commit)
 }
 
 /// Writes the parts that are wanted, as what was saved at their step.
@@ -152,7 +190,7 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
     let name = stage_name(0, 0, step);
     let path = folder.stage(&name);
     // What an interrupted start left.
-    let _ = fs::remove_dir_all(&path);
+    let _ = folder.stage_dir(&name).remove("");
     to_dcp(&cast(&kept, Some(Dtype::F32)), &path, 1, &mut |_, _| {}).map_err(text)?;
     commit(config, step, &folder.stage_dir(&name))
 }
@@ -195,10 +233,14 @@ fn step(source: &dyn Source) -> Result<u64, String> {
 }
 
 /// A Hugging Face model says what it is, if it has its `config.json`.
-fn same_model(path: &Path, shape: &Shape) -> Result<(), String> {
-    let Ok(json) = fs::read(path.join("config.json")) else { return Ok(()) };
-    let json = serde_json::from_slice(&json).map_err(|error| format!("config.json: {error}"))?;
-    let other = hugging_face::differing(&json, shape)?;
+fn same_model(json: &[u8], config: &Config) -> Result<(), String> {
+    let model = hugging_face::parse(json).and_then(|json| job::model::hugging_face::read(&json));
+    let model = model.map_err(|why| format!("{CONFIG_FILE}: {why}"))?;
+    config.check_window(&model)?;
+    if let Some(warning) = config.dropout_warning(&model) {
+        console::err(&format!("elastic: note: {warning}"));
+    }
+    let other = hugging_face::conflicts(&model.shape, &config.shape()?);
     if other.is_empty() {
         return Ok(());
     }

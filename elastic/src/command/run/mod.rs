@@ -80,7 +80,10 @@ fn standalone(args: &RunArgs, config: &Config, nodes: u32) -> Exit {
         return fail(Exit::Usage, &why);
     }
     match dataset::check(config) {
-        Ok(()) => launch::standalone(args, config, nodes, gpus),
+        Ok(()) => match initial::prefetch(config) {
+            Ok(()) => launch::standalone(args, config, nodes, gpus),
+            Err(why) => fail(Exit::Usage, &why),
+        },
         Err(why) => cannot_train(args, config, &first, why),
     }
 }
@@ -123,6 +126,11 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
     }
     if args.fresh
         && let Err(why) = fresh::prepare_node(config, &options)
+    {
+        return fail(Exit::Usage, &why);
+    }
+    if options.founds
+        && let Err(why) = initial::prefetch(config)
     {
         return fail(Exit::Usage, &why);
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::region::Region;
 use crate::writer::{ShardWriter, write_index};
 
-use super::fresh::Fresh;
+use super::fresh::{Fresh, write_files};
 use super::pieces::Pieces;
 use super::{Error, Progress, Report, Source, Tensor};
 
@@ -19,6 +19,20 @@ pub fn to_dcp(
     source: &dyn Source,
     to: &Path,
     ranks: u32,
+    progress: Progress<'_>,
+) -> Result<Report, Error> {
+    to_dcp_with(source, to, ranks, &[], progress)
+}
+
+/// [`to_dcp`], with `extra` files in the checkpoint's folder.
+///
+/// # Errors
+/// As [`to_dcp`].
+pub fn to_dcp_with(
+    source: &dyn Source,
+    to: &Path,
+    ranks: u32,
+    extra: &[(String, Vec<u8>)],
     progress: Progress<'_>,
 ) -> Result<Report, Error> {
     let fresh = Fresh::at(to)?;
@@ -43,6 +57,7 @@ pub fn to_dcp(
         }
         shards.push(writer.finish()?);
     }
+    write_files(&dir, extra)?;
     write_index(&dir, &shards)?;
     fresh.keep()?;
     Ok(report)

@@ -73,3 +73,17 @@ impl Drop for Fresh {
         }
     }
 }
+
+/// Writes small files, whose names may include a subfolder.
+///
+/// # Errors
+/// When the storage refuses.
+pub fn write_files(dir: &Dir, files: &[(String, Vec<u8>)]) -> Result<(), Damage> {
+    files.iter().try_for_each(|(name, bytes)| match name.split_once('/') {
+        Some((folder, name)) => {
+            let folder = dir.join(folder);
+            folder.make().and_then(|()| folder.replace(name, bytes))
+        }
+        None => dir.replace(name, bytes),
+    })
+}

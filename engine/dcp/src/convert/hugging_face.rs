@@ -51,7 +51,7 @@ enum Direction {
 }
 
 /// A name of Hugging Face's, what it is made of here, and whether it lies transposed.
-type Row = (&'static str, &'static [&'static str], bool);
+pub type Row = (&'static str, &'static [&'static str], bool);
 
 impl Family {
     /// That of a model name, such as `qwen3`.
@@ -89,7 +89,7 @@ impl Family {
     }
 
     /// Hugging Face's name for one of ours, which of its parts it is, and the row.
-    fn hf_name(self, own: &str) -> Option<(String, usize, &'static Row)> {
+    fn hf_name(self, own: &str, extra: &'static [Row]) -> Option<(String, usize, &'static Row)> {
         let (outer, inner, layers) = self.rows();
         let find = |rows: &'static [Row], name: &str| {
             rows.iter().find_map(|row| Some((row, row.1.iter().position(|own| *own == name)?)))
@@ -99,12 +99,12 @@ impl Family {
         }
         let (layer, rest) = own.strip_prefix("layers.")?.split_once('.')?;
         let layer: u32 = layer.parse().ok()?;
-        let (row, part) = find(inner, rest)?;
+        let (row, part) = find(inner, rest).or_else(|| find(extra, rest))?;
         Some((format!("{layers}{layer}.{}", row.0), part, row))
     }
 
     /// Our names for the parts of one of Hugging Face's.
-    fn own_names(self, hf: &str) -> Option<(Vec<String>, bool)> {
+    fn own_names(self, hf: &str, extra: &[Row]) -> Option<(Vec<String>, bool)> {
         let (outer, inner, layers) = self.rows();
         // OpenAI's own files are without it.
         let bare = layers.strip_prefix("transformer.").filter(|_| !hf.starts_with("transformer."));
@@ -114,7 +114,7 @@ impl Family {
         }
         let (layer, rest) = hf.strip_prefix(bare.unwrap_or(layers))?.split_once('.')?;
         let layer: u32 = layer.parse().ok()?;
-        let (_, own, transposed) = inner.iter().find(|row| row.0 == rest)?;
+        let (_, own, transposed) = inner.iter().chain(extra).find(|row| row.0 == rest)?;
         Some((own.iter().map(|own| format!("layers.{layer}.{own}")).collect(), *transposed))
     }
 }
@@ -126,6 +126,18 @@ impl Family {
 /// [`Error::Missing`] without a model or a part of one, [`Error::Name`] for a layer's tensor
 /// of another architecture or a shape that its heads do not divide.
 pub fn to_hf(source: &dyn Source, family: Family) -> Result<Renamed<'_>, Error> {
+    to_hf_with(source, family, &[])
+}
+
+/// [`to_hf`] for an architecture whose layers have `extra` tensors.
+///
+/// # Errors
+/// As [`to_hf`].
+pub fn to_hf_with<'a>(
+    source: &'a dyn Source,
+    family: Family,
+    extra: &'static [Row],
+) -> Result<Renamed<'a>, Error> {
     let all = source.tensors();
     let model = |fqn: &str| fqn.strip_prefix("model.").unwrap_or(fqn).to_owned();
     let head = family.head(all.iter().find(|tensor| tensor.fqn.ends_with(".wq.weight")))?;
@@ -138,7 +150,8 @@ pub fn to_hf(source: &dyn Source, family: Family) -> Result<Renamed<'_>, Error> 
         {
             continue;
         }
-        let (name, part, row) = family.hf_name(&fqn).ok_or_else(|| foreign(&own.fqn, family))?;
+        let (name, part, row) =
+            family.hf_name(&fqn, extra).ok_or_else(|| foreign(&own.fqn, family))?;
         let (_, known) = parts.entry(name.clone()).or_insert((row, vec![None; row.1.len()]));
         if let Some(other) = known[part].replace(own.clone()) {
             let detail = format!("becomes {name}, as {} does", other.fqn);
@@ -160,6 +173,19 @@ pub fn to_hf(source: &dyn Source, family: Family) -> Result<Renamed<'_>, Error> 
 /// # Errors
 /// As [`to_hf`].
 pub fn from_hf(source: &dyn Source, family: Family, tied: bool) -> Result<Renamed<'_>, Error> {
+    from_hf_with(source, family, &[], tied)
+}
+
+/// [`from_hf`] for an architecture whose layers have `extra` tensors.
+///
+/// # Errors
+/// As [`to_hf`].
+pub fn from_hf_with<'a>(
+    source: &'a dyn Source,
+    family: Family,
+    extra: &[Row],
+    tied: bool,
+) -> Result<Renamed<'a>, Error> {
     let all = source.tensors();
     let query = all.iter().find(|tensor| tensor.fqn.ends_with(".self_attn.q_proj.weight"));
     let head = family.head(query)?;
@@ -170,7 +196,7 @@ pub fn from_hf(source: &dyn Source, family: Family, tied: bool) -> Result<Rename
         if buffers.iter().any(|buffer| own.fqn.ends_with(buffer)) {
             continue;
         }
-        let found = family.own_names(&own.fqn);
+        let found = family.own_names(&own.fqn, extra);
         let (names, transposed) = found.ok_or_else(|| foreign(&own.fqn, family))?;
         if tied && names == ["output.weight"] {
             continue;
@@ -363,8 +389,8 @@ fn odd(own: &Tensor, why: &str) -> Error {
 
 fn foreign(fqn: &str, family: Family) -> Error {
     let model = match family {
-        Family::Llama3 { .. } => "Llama 3",
-        Family::Qwen3 => "dense Qwen 3",
+        Family::Llama3 { .. } => "Llama-style",
+        Family::Qwen3 => "dense Qwen",
         Family::Gpt2 => "GPT-2",
     };
     Error::Name { fqn: fqn.to_owned(), detail: format!("is not a tensor of a {model} model") }
@@ -430,10 +456,10 @@ mod tests {
 
     #[track_caller]
     fn check(family: Family, hf: &str, own: &[&str]) {
-        let names = family.own_names(hf).map(|(names, _)| names).unwrap_or_default();
+        let names = family.own_names(hf, &[]).map(|(names, _)| names).unwrap_or_default();
         assert_eq!(names, own);
         for (index, name) in own.iter().enumerate() {
-            let found = family.hf_name(name).map(|(name, part, _)| (name, part));
+            let found = family.hf_name(name, &[]).map(|(name, part, _)| (name, part));
             assert_eq!(found, Some((hf.to_owned(), index)));
         }
     }
@@ -448,13 +474,14 @@ mod tests {
         let parts = ["wq", "wk", "wv"].map(|part| format!("layers.0.attention.{part}.weight"));
         let parts = parts.each_ref().map(String::as_str);
         check(Family::Gpt2, "transformer.h.0.attn.c_attn.weight", &parts);
-        let bare = Family::Gpt2.own_names("h.11.ln_1.bias").map(|(names, _)| names);
+        let bare = Family::Gpt2.own_names("h.11.ln_1.bias", &[]).map(|(names, _)| names);
         assert_eq!(bare, Some(vec!["layers.11.attention_norm.bias".to_owned()]));
         // Of two names, we write the older one, which both read.
-        let new = llama.hf_name("layers.2.attention.qkv_linear.wk.weight").map(|found| found.0);
+        let new =
+            llama.hf_name("layers.2.attention.qkv_linear.wk.weight", &[]).map(|found| found.0);
         assert_eq!(new.as_deref(), Some("model.layers.2.self_attn.k_proj.weight"));
-        assert!(llama.hf_name("layers.0.moe.router.gate.weight").is_none());
-        assert!(llama.own_names("model.layers.x.mlp.up_proj.weight").is_none());
+        assert!(llama.hf_name("layers.0.moe.router.gate.weight", &[]).is_none());
+        assert!(llama.own_names("model.layers.x.mlp.up_proj.weight", &[]).is_none());
     }
 
     #[test]

@@ -36,6 +36,7 @@ pub mod hugging_face;
 mod pieces;
 mod safetensors;
 mod torch;
+mod weight_files;
 
 use crate::checkpoint::Checkpoint;
 use crate::dtype::Dtype;
@@ -43,12 +44,14 @@ use crate::region::Region;
 use crate::value::{Segment, Value};
 
 pub use cast::{Cast, cast};
-pub use dcp::to_dcp;
+pub use dcp::{to_dcp, to_dcp_with};
 pub use diff::{Difference, diff};
 pub use error::Error;
+pub use fresh::write_files;
 pub use pieces::digests;
 pub use safetensors::{to_safetensors, to_safetensors_folder};
 pub use torch::{TorchFile, to_torch};
+pub use weight_files::WeightFiles;
 
 /// A tensor of a [`Source`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use crate::dtype::Dtype;
 use crate::region::Region;
 use crate::storage::Upload;
 
-use super::fresh::Fresh;
+use super::fresh::{Fresh, write_files};
 use super::pieces::Pieces;
 use super::{Error, Progress, Report, Source, Tensor};
 
@@ -64,7 +64,7 @@ pub fn to_safetensors_folder(
         let index = Index { metadata: Total { total_size }, weight_map };
         dir.replace("model.safetensors.index.json", &json(&index, true))?;
     }
-    extra.iter().try_for_each(|(name, bytes)| dir.replace(name, bytes))?;
+    write_files(&dir, extra)?;
     dir.sync()?;
     fresh.keep()?;
     Ok(report(source, &tensors))

@@ -1,0 +1,62 @@
+//! The description of a model family. A family is one file with a [`Family`], plus its entry in
+//! [`FAMILIES`]; configuration, engine and converters read nothing else about it.
+
+use super::{
+    Error, Outline, Shape, gpt2, hugging_face::Format, llama2, llama3, mistral, qwen2, qwen3,
+};
+
+/// The built-in families. The first one of a `model_type` loads such models.
+pub static FAMILIES: &[&Family] = &[
+    &llama3::FAMILY,
+    &qwen3::FAMILY,
+    &gpt2::FAMILY,
+    &llama2::FAMILY,
+    &mistral::FAMILY,
+    &qwen2::FAMILY,
+];
+
+/// An architecture with its flavors, parameters and Hugging Face format.
+#[derive(Debug)]
+pub struct Family {
+    /// `model.name`.
+    pub name: &'static str,
+    /// The values of `model.flavor`.
+    pub flavors: &'static [&'static str],
+    /// The forward pass.
+    pub block: Block,
+    /// Its `config.json` and tensor names in transformers.
+    pub hugging_face: Format,
+    pub(super) shape: fn(&str) -> Option<Shape>,
+    pub(super) outline: fn(&Shape) -> Result<Outline, Error>,
+}
+
+/// A kind of transformer block. A linear layer has a bias if the outline declares one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Block {
+    /// RMSNorm, grouped-query attention with RoPE, and SwiGLU.
+    Llama {
+        /// RoPE pairs adjacent elements, as Meta's code does, instead of the halves of a head.
+        interleaved_rope: bool,
+        /// Each query and key head has an RMSNorm.
+        qk_norm: bool,
+    },
+    /// LayerNorm, learned positions and GELU.
+    Gpt2,
+}
+
+impl Family {
+    /// The family with this `model.name`.
+    ///
+    /// # Errors
+    /// [`Error::Name`].
+    pub fn named(name: &str) -> Result<&'static Self, Error> {
+        let family = FAMILIES.iter().copied().find(|family| family.name == name);
+        family.ok_or_else(|| Error::Name { name: name.to_owned() })
+    }
+
+    /// The names of all families.
+    #[must_use]
+    pub fn names() -> Vec<&'static str> {
+        FAMILIES.iter().map(|family| family.name).collect()
+    }
+}

@@ -1,0 +1,49 @@
+//! Mistral 7B (arXiv 2310.06825): Llama's architecture. The flavor `7B` is v0.3, which has no
+//! sliding window.
+
+use serde_json::{Value, json};
+
+use super::{
+    Family, Shape,
+    hugging_face::{Format, Keys, Pretrained},
+    llama3,
+};
+
+pub(super) const FAMILY: Family = Family {
+    name: "mistral",
+    flavors: &["7B", "debugmodel", "byte-1M"],
+    shape,
+    hugging_face: Format {
+        model_type: "mistral",
+        architecture: "MistralForCausalLM",
+        layer_tensors: &[],
+        defaults,
+        read,
+        write: |shape| llama3::write_config(shape, json!({"sliding_window": null})),
+    },
+    ..llama3::FAMILY
+};
+
+fn shape(flavor: &str) -> Option<Shape> {
+    let sizes = match flavor {
+        "7B" => [4096, 32, 32, 8, 14336, 32768],
+        _ => llama3::small_sizes(flavor)?,
+    };
+    Some(llama3::sized(sizes, 1e6))
+}
+
+fn defaults() -> Value {
+    llama3::config_defaults(json!({
+        "intermediate_size": 14336,
+        "num_key_value_heads": 8,
+        "max_position_embeddings": 131_072,
+        "sliding_window": 4096,
+    }))
+}
+
+fn read(keys: &Keys) -> Result<Pretrained, String> {
+    // With this key, transformers loads the model as Ministral.
+    keys.only("layer_types", &[Value::Null])?;
+    let sliding_window = keys.optional_size("sliding_window")?;
+    Ok(Pretrained { sliding_window, ..llama3::read_config(keys)? })
+}

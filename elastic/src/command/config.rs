@@ -1,0 +1,16 @@
+//! `elastic config`.
+
+use super::{fail, print};
+use crate::{cli::ConfigCommand, config::import::import, exit::Exit};
+
+pub(super) fn run(command: &ConfigCommand) -> Exit {
+    let ConfigCommand::Import { file } = command;
+    match import(file) {
+        Ok((toml, skipped)) => {
+            print(&toml);
+            skipped.iter().for_each(|line| eprintln!("elastic: not carried over: {line}"));
+            Exit::Finished
+        }
+        Err(why) => fail(Exit::Usage, &why),
+    }
+}
