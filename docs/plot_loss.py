@@ -40,7 +40,7 @@ def lines(folder, name):
 def losses(folder):
     """Loss by step, of the newest generation that reported the step."""
     newest = {}
-    for line in lines(folder, "metrics.jsonl"):
+    for line in lines(folder, "metrics*.jsonl"):
         seen = newest.get(line["step"], (-1, 0.0))
         newest[line["step"]] = max(seen, (line["generation"], line["loss"]))
     return {step: loss for step, (_, loss) in sorted(newest.items())}
@@ -49,7 +49,7 @@ def losses(folder):
 def generations(folder):
     """(first step, ranks, whether a loss caused it, reason), in order."""
     plans, seals = {}, {}
-    for event in lines(folder, "events.jsonl"):
+    for event in lines(folder, "events*.jsonl"):
         key = (event.get("era"), event.get("generation"))
         if event["kind"] == "planned":
             plans[key] = event

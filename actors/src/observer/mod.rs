@@ -4,10 +4,11 @@
 
 mod background;
 mod place;
+mod rotation;
 
 use std::{
     collections::BTreeMap,
-    fs::{File, OpenOptions},
+    fs::File,
     io::{self, Read, Seek, SeekFrom, Write},
     path::Path,
 };
@@ -19,6 +20,10 @@ use crate::clock;
 
 pub use background::BackgroundWriter;
 pub use place::Place;
+pub use rotation::LogReader;
+
+/// A log is rotated once it has this size.
+const SEGMENT_BYTES: u64 = 32 << 20;
 
 /// The node's record files.
 #[derive(Debug)]
@@ -138,9 +143,10 @@ const METRICS: &str = "metrics.jsonl";
 
 /// The last line that is whole holds the newest step.
 fn newest_step(metrics: &Path) -> Step {
-    let Ok(text) = tail(metrics) else { return Step(0) };
     let step = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["step"].as_u64();
-    Step(text.lines().rev().take(LAST_LINES).find_map(step).unwrap_or(0))
+    let last = |path: &Path| tail(path).ok()?.lines().rev().take(LAST_LINES).find_map(step);
+    let rotated = || last(&rotation::segments(metrics).ok()?.pop_last()?.1);
+    Step(last(metrics).or_else(rotated).unwrap_or(0))
 }
 
 /// A crash may have torn the very last one.
@@ -155,7 +161,7 @@ fn tail(path: &Path) -> io::Result<String> {
 
 fn open(folder: &Path, name: &'static str) -> io::Result<BackgroundWriter> {
     let path = folder.join(name);
-    let file = OpenOptions::new().create(true).append(true).open(&path).map_err(|error| {
+    let file = rotation::LogWriter::open(&path, SEGMENT_BYTES).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display()))
     })?;
     BackgroundWriter::new(name, file)

@@ -1,13 +1,9 @@
 //! What the nodes of a group wrote so far: every node's `events.jsonl` and
 //! `metrics.jsonl`, read as they grow. The earliest node to see a fact counts.
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::{self, Read, Seek, SeekFrom},
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, path::Path};
 
+use actors::observer::LogReader;
 use job::{command::Event, report::ResumeTiming};
 use serde::Deserialize;
 
@@ -17,8 +13,8 @@ pub(super) type Micros = u64;
 /// Facts by generation.
 #[derive(Debug, Default)]
 pub(super) struct Record {
-    events: Vec<Tail>,
-    metrics: Vec<Tail>,
+    events: Vec<LogReader>,
+    metrics: Vec<LogReader>,
     pub(super) plans: BTreeMap<u64, Planned>,
     /// When a seal was first seen.
     pub(super) sealed: BTreeMap<u64, Micros>,
@@ -38,14 +34,6 @@ pub(super) struct Planned {
     pub(super) seen: Micros,
 }
 
-#[derive(Debug)]
-struct Tail {
-    path: PathBuf,
-    offset: u64,
-    /// The beginning of a line whose end is not written yet.
-    rest: Vec<u8>,
-}
-
 #[derive(Deserialize)]
 struct StepLine {
     seen: Micros,
@@ -56,7 +44,7 @@ struct StepLine {
 impl Record {
     /// Of the nodes with these folders.
     pub(super) fn of<'a>(nodes: impl Iterator<Item = &'a Path>) -> Self {
-        let tail = |path| Tail { path, offset: 0, rest: Vec::new() };
+        let tail = LogReader::new;
         let (events, metrics) = nodes
             .map(|node| (tail(node.join("events.jsonl")), tail(node.join("metrics.jsonl"))))
             .unzip();
@@ -126,36 +114,17 @@ impl Record {
     }
 }
 
-fn read(tails: &mut [Tail]) -> Result<Vec<Vec<u8>>, String> {
+fn read(logs: &mut [LogReader]) -> Result<Vec<Vec<u8>>, String> {
     let mut lines = Vec::new();
-    for tail in tails {
-        tail.read(&mut lines)
-            .map_err(|error| format!("cannot read {}: {error}", tail.path.display()))?;
+    for log in logs {
+        log.read(|line| lines.push(line.into())).map_err(|error| error.to_string())?;
     }
     Ok(lines)
 }
 
-impl Tail {
-    /// A file that is not there yet has nothing to say.
-    fn read(&mut self, lines: &mut Vec<Vec<u8>>) -> io::Result<()> {
-        let mut file = match File::open(&self.path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(error),
-        };
-        file.seek(SeekFrom::Start(self.offset))?;
-        self.offset += file.read_to_end(&mut self.rest)? as u64;
-        while let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
-            let after = self.rest.split_off(end + 1);
-            lines.push(std::mem::replace(&mut self.rest, after));
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
+    use std::{fs::File, io::Write, path::PathBuf};
 
     use super::*;
 
