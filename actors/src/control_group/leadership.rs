@@ -26,7 +26,7 @@ impl<S: StateMachine> Member<S> {
     }
 
     pub(super) fn voters(&self) -> Vec<u64> {
-        let mut ids = self.raft.raft.prs().conf().to_conf_state().voters;
+        let mut ids: Vec<u64> = self.raft.raft.prs().conf().voters().ids().iter().collect();
         ids.sort_unstable();
         ids
     }

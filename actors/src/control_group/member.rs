@@ -111,6 +111,8 @@ pub(super) struct Member<S: StateMachine> {
     /// The last request for a pre-vote that the lease of the leader refused.
     pub(super) refused: Option<(Message, Instant)>,
     pub(super) contact: BTreeMap<u64, Instant>,
+    /// Senders since the status was last published.
+    contacted: Vec<u64>,
     /// When a whole state was sent to whom.
     pub(super) snapshots: BTreeMap<u64, Instant>,
     /// Role and term when last looked at.
@@ -293,6 +295,7 @@ impl<S: StateMachine> Member<S> {
             turns: None,
             refused: None,
             contact: BTreeMap::new(),
+            contacted: Vec::new(),
             snapshots: BTreeMap::new(),
             leading: (false, 0),
         }
@@ -377,6 +380,7 @@ impl<S: StateMachine> Member<S> {
             return;
         }
         self.contact.insert(from, self.now);
+        self.contacted.push(from);
         if message.get_msg_type() == MessageType::MsgRequestPreVote && self.leader().is_some() {
             self.refused = Some((message.clone(), self.now));
         }
@@ -487,28 +491,35 @@ impl<S: StateMachine> Member<S> {
     }
 
     fn publish(&mut self) {
-        let voters = self.voters();
-        let mut learners = self.raft.raft.prs().conf().to_conf_state().learners;
-        learners.sort_unstable();
-        self.contact.retain(|id, _| voters.contains(id) || learners.contains(id));
-        let status = Status {
-            id: self.id,
-            role: self.role(&voters, &learners),
-            leader: self.leader(),
-            term: self.raft.raft.term,
-            voters,
-            learners,
-            applied: self.applied,
-            committed: self.raft.raft.raft_log.committed,
-            last_contact: self.contact.clone(),
-            failure: None,
-        };
-        self.status.send_if_modified(|old| {
-            old.last_contact.clone_from(&status.last_contact);
-            let changed = *old != status;
-            *old = status;
-            changed
+        // The membership changes only when entries are applied.
+        let is_stale = |old: &Status| old.applied != self.applied || old.voters.is_empty();
+        let members = is_stale(&self.status.borrow()).then(|| {
+            let mut learners = self.raft.raft.prs().conf().to_conf_state().learners;
+            learners.sort_unstable();
+            (self.voters(), learners)
         });
+        let mut contact = std::mem::take(&mut self.contact);
+        self.status.send_if_modified(|status| {
+            let summary = |s: &Status| (s.role, s.leader, s.term, s.applied, s.committed);
+            let (before, refreshed) = (summary(status), members.is_some());
+            if let Some(members) = members {
+                (status.voters, status.learners) = members;
+            }
+            if refreshed || contact.len() != status.last_contact.len() {
+                contact.retain(|id, _| {
+                    status.voters.contains(id) || status.learners.binary_search(id).is_ok()
+                });
+                status.last_contact.clone_from(&contact);
+            } else {
+                status.last_contact.extend(self.contacted.iter().map(|id| (*id, contact[id])));
+            }
+            status.role = self.role(&status.voters, &status.learners);
+            (status.leader, status.term) = (self.leader(), self.raft.raft.term);
+            (status.applied, status.committed) = (self.applied, self.raft.raft.raft_log.committed);
+            summary(status) != before
+        });
+        self.contact = contact;
+        self.contacted.clear();
         for (change, result) in self.changed.drain(..) {
             change.answer(result);
         }

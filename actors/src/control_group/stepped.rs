@@ -117,7 +117,16 @@ impl VirtualDisk {
 
 impl LogWriter for VirtualDisk {
     fn write(&self, number: u64, write: Write, _: bool) -> Result<(), String> {
-        self.lock().queue.push((number, write));
+        let mut inner = self.lock();
+        match write {
+            // Heartbeats store nothing, so there is no sync to wait for.
+            Write { installed: None, hard_state: None, compacted: None, ref entries }
+                if entries.is_empty() && inner.queue.is_empty() =>
+            {
+                inner.durable = inner.durable.max(number);
+            }
+            write => inner.queue.push((number, write)),
+        }
         Ok(())
     }
 
@@ -179,7 +188,9 @@ impl<S: StateMachine> Stepped<S> {
                 member.handle(input);
             }
             member.pass(at);
-            member.look(at)
+            let next = member.look(at)?;
+            // Messages may be held for a write that is already durable.
+            if member.held.is_empty() { Ok(next) } else { member.look(at) }
         });
         match turned {
             Ok(next) => Ok(next.saturating_duration_since(self.epoch)),
