@@ -205,9 +205,16 @@ impl Device {
                 trainer.check_integrity(connected(mesh)?, &aborted, deadline)?;
                 Output::Done
             }
-            Operation::Vote(ballot) => {
-                let ballots = connected(mesh)?.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
-                Output::Verdict(trainer.tally(&ballots)?)
+            Operation::Vote(mut ballot, save_age) => {
+                ballot.extend(save_age.to_le_bytes());
+                let mut ballots =
+                    connected(mesh)?.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
+                let ages = ballots.iter_mut().filter_map(|ballot| {
+                    let age = ballot.split_off(ballot.len().checked_sub(size_of::<u64>())?);
+                    age.try_into().ok().map(u64::from_le_bytes)
+                });
+                let save_age = ages.fold(save_age, u64::max);
+                Output::Verdict(trainer.tally(&ballots)?, save_age)
             }
             Operation::Apply(verdict) | Operation::CatchUp(verdict) => {
                 let applied = trainer.apply(&verdict)?;

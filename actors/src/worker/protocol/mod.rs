@@ -6,6 +6,7 @@
 
 mod operation;
 mod restore;
+mod save_timer;
 mod steps;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -104,6 +105,7 @@ pub struct Protocol {
     lease_until: Duration,
     held: Held,
     writing: bool,
+    save_timer: save_timer::SaveTimer,
     operations: u64,
     now: Duration,
     effects: Vec<Effect>,
@@ -126,6 +128,7 @@ impl Protocol {
     #[must_use]
     pub fn new(spec: JobSpec) -> Self {
         Self {
+            save_timer: save_timer::SaveTimer::new(&spec),
             spec,
             settings: None,
             state: State::Starting,
@@ -227,10 +230,12 @@ impl Protocol {
             (Operation::Prepare, Output::Ballot(ballot)) => {
                 self.held.prepared = true;
                 // ST-2: the vote depends on every rank, and only prepared ranks enter it.
-                self.state = State::AwaitingLease(Operation::Vote(ballot));
+                let save_age = self.save_timer.age(self.writing, self.now);
+                self.state = State::AwaitingLease(Operation::Vote(ballot, save_age));
             }
             // ST-3: the optimizer starts only after the vote has passed.
-            (Operation::Vote(_), Output::Verdict(verdict)) => {
+            (Operation::Vote(..), Output::Verdict(verdict, save_age)) => {
+                self.save_timer.on_vote(save_age, self.now);
                 self.state = State::AwaitingLease(Operation::Apply(verdict));
             }
             (Operation::Apply(verdict), Output::Applied(applied, communication)) => {

@@ -33,8 +33,8 @@ pub enum Operation {
     Barrier,
     /// Yields [`Output::Ballot`].
     Prepare,
-    /// Yields [`Output::Verdict`].
-    Vote(Vec<u8>),
+    /// The ballot and the age of the last save. Yields [`Output::Verdict`], with the maximum age.
+    Vote(Vec<u8>, u64),
     /// Yields [`Output::Applied`].
     Apply(Vec<u8>),
     /// Looks for silent data corruption.
@@ -56,7 +56,7 @@ pub enum Output {
     Agreed(bool),
     Restored(Option<Step>),
     Ballot(Vec<u8>),
-    Verdict(Vec<u8>),
+    Verdict(Vec<u8>, u64),
     /// The step, and the time that it spent in collectives.
     Applied(Applied, Duration),
     Validated(Option<f64>),
@@ -105,7 +105,7 @@ impl Operation {
             },
             Self::Agree(_) | Self::Barrier => Phase::Resharding,
             Self::Prepare => Phase::Computing,
-            Self::Vote(_) => Phase::Voting,
+            Self::Vote(..) => Phase::Voting,
             Self::CatchUp(_) | Self::Apply(_) => Phase::Applying,
             Self::Snapshot { .. } => Phase::Saving,
             Self::Validate | Self::CheckIntegrity => Phase::Validating,

@@ -85,6 +85,9 @@ impl Protocol {
         {
             self.held.verdict.clone_from(verdict);
         }
+        if matches!(*from, Restore::Initial | Restore::Checkpoint { .. }) {
+            self.save_timer.reset(self.now);
+        }
         self.held.step = step;
         self.held.lineage = Some((member.plan.era, member.plan.generation));
         // STOP-1: a rank that left during the others' transfers would leave two partial layouts.

@@ -42,6 +42,7 @@ impl Protocol {
         }));
         let saves = step == self.spec.total_steps
             || (settings.checkpoint_first && step == Step(1))
+            || self.save_timer.is_due()
             || self.is_due(settings.checkpoint_interval);
         if saves { self.save() } else { self.after_save() }
     }
@@ -68,6 +69,7 @@ impl Protocol {
             ranks: member.plan.members.len() as u32,
         };
         self.writing = true;
+        self.save_timer.reset(self.now);
         self.run(Operation::Snapshot { save, waited: self.now.saturating_sub(waiting_since) });
     }
 

@@ -121,7 +121,9 @@ impl World {
             },
             Operation::Agree(flag) => vec![Part::Collective(What::Agree(*flag))],
             Operation::Barrier | Operation::CheckIntegrity => vec![Part::Collective(What::Barrier)],
-            Operation::Vote(_) => vec![Part::Collective(What::Vote { step: worker.step().0 })],
+            &Operation::Vote(_, save_age) => {
+                vec![Part::Collective(What::Vote { step: worker.step().0, save_age })]
+            }
             Operation::Prepare | Operation::StartBackend => vec![Part::Blocks(phase)],
             Operation::Validate | Operation::Finish => {
                 vec![Part::Blocks(phase), Part::Collective(What::Barrier)]
@@ -255,7 +257,7 @@ impl World {
                 worker.prepared = true;
                 Output::Ballot(Vec::new())
             }
-            Operation::Vote(_) => Output::Verdict(step.0.to_le_bytes().into()),
+            Operation::Vote(..) => Output::Verdict(step.0.to_le_bytes().into(), self.save_age(w)),
             Operation::CatchUp(verdict) => self.apply(w, &verdict),
             Operation::Apply(verdict) => {
                 let (output, voted) = (self.apply(w, &verdict), self.voted_at(w));

@@ -13,6 +13,7 @@ pub(crate) enum What {
     },
     Vote {
         step: u64,
+        save_age: u64,
     },
     Agree(bool),
     Barrier,
@@ -78,6 +79,11 @@ impl World {
         }
         if let (What::Agree(all), What::Agree(own)) = (&mut round.what, what) {
             *all &= own;
+        } else if let (What::Vote { step, save_age: max }, What::Vote { step: own, save_age }) =
+            (&mut round.what, what)
+            && *step == own
+        {
+            *max = save_age.max(*max);
         } else if round.what != what {
             let both = format!("ranks of one mesh are at {what:?} and {:?}", round.what);
             return self.confused(w, &both);
@@ -169,6 +175,13 @@ impl World {
 
     pub(super) fn agreed(&self, w: usize) -> bool {
         self.newest_round(w).is_some_and(|round| round.what == What::Agree(true))
+    }
+
+    pub(super) fn save_age(&self, w: usize) -> u64 {
+        match self.newest_round(w).map(|round| round.what) {
+            Some(What::Vote { save_age, .. }) => save_age,
+            _ => 0,
+        }
     }
 
     /// When the first rank voted, of the vote that a rank is in.
