@@ -210,6 +210,7 @@ pub fn succeed(
     spec.authority = authority;
     let recorded = checkpoints::recorded(checkpoints);
     let mut state = JobState::found(spec, era, at).going_on(recorded);
+    job::reforming::inherit_history(&mut state, old);
     state.digests = old.digests;
     // Who enters the era found it in the folder that all of them share.
     state.reforming.clone_from(&old.reforming);

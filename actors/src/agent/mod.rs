@@ -266,6 +266,8 @@ pub enum Wish {
     StopJob,
     /// End at once.
     EndNow,
+    /// Leave before the machine is preempted, at this time of [`crate::clock::now`].
+    LeaveBy(std::time::Duration),
 }
 
 /// Runs an agent to its end. `wishes` comes from signals, `notices` goes to the
@@ -295,6 +297,7 @@ pub async fn run_with(
     Place::change(|place| place.node = Some(options.node.clone()));
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
     let mut occasion = enter::Occasion::Start;
+    let mut agent = node_agent::Host::default();
     loop {
         let entered = tokio::select! {
             biased;
@@ -311,8 +314,7 @@ pub async fn run_with(
             }
         };
         let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
-        let served =
-            node_agent::serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
+        let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
         let Some(ended) = served.await? else {
             occasion = enter::Occasion::NewEra;
             continue;

@@ -1,12 +1,14 @@
 //! The actor that drives the agent core: it feeds it inputs and performs its effects.
+//!
+//! The actor and its workers outlive an era. Everything that belongs to one era is in `EraState`.
 
 use std::{sync::Arc, time::Duration};
 
-use job::{WorkerId, codec, command::Event, state::JobState};
+use job::{WorkerId, codec, command::Event, message::FromWorker, state::JobState};
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
-    task::JoinHandle,
+    task::{JoinHandle, JoinSet},
 };
 use transport::control::{Control, Lane, LinkEvent, TurnedAway};
 
@@ -31,6 +33,8 @@ use crate::{
 struct NodeAgent;
 
 pub(super) enum Message {
+    /// Begins an era. Its state is returned when its core exits.
+    Begin(Box<EraState>, oneshot::Sender<Box<EraState>>),
     Core(Input),
     Link(LinkEvent),
     Applied(Arc<Applied<Event>>),
@@ -48,7 +52,15 @@ pub(super) enum Message {
     Panicked(String),
 }
 
+#[derive(Default)]
 struct State {
+    era: Option<(Box<EraState>, oneshot::Sender<Box<EraState>>)>,
+    processes: Processes,
+    /// Inputs for the next era. Workers are suspended until then, so they send few.
+    backlog: Vec<Input>,
+}
+
+pub(super) struct EraState {
     core: Agent,
     options: Options,
     control: Control,
@@ -56,166 +68,201 @@ struct State {
     committed: watch::Receiver<Arc<Snapshot<JobState>>>,
     checkpoints: Arc<dcp::Folder>,
     links: Links,
-    processes: Processes,
+    /// They forward the results of background work.
+    tasks: JoinSet<()>,
     gate: Gatekeeper,
     replies: Replies,
     recorder: Recorder,
     /// The counts of rejected peers that were recorded last, and when.
     rejected: (TurnedAway, Duration),
     notices: mpsc::Sender<Notice>,
-    ended: Option<oneshot::Sender<Option<Ended>>>,
+    /// The argument of [`Effect::Exit`], once the core has exited.
+    exit: Option<Option<Ended>>,
 }
 
-/// Starts the actor and everything that feeds it; returns when it ended. None
-/// when it ended to go on in a newer era (LG-3).
-pub(super) async fn serve(
-    options: Options,
-    entered: Entered,
-    wishes: Arc<Mutex<mpsc::Receiver<Wish>>>,
-    notices: mpsc::Sender<Notice>,
-) -> Result<Option<Ended>, Error> {
-    let Entered {
-        store,
-        boot,
-        address,
-        control,
-        mut links,
-        group,
-        mut applied,
-        folder,
-        checkpoints,
-        seeds,
-        met,
-        gate,
-    } = entered;
-    let file = |error| Error::File {
-        what: "cannot open the records in",
-        path: folder.display().to_string(),
-        error,
-    };
-    let recorder = Recorder::open(&folder, options.node.clone()).map_err(file)?;
-    let (ended, end) = oneshot::channel();
-    let beat = options.timeouts.beat;
-    let mut committed = group.state();
-    let (node, slots, pid) = (options.node.clone(), options.slots, std::process::id());
-    let setup = Setup {
-        me: Identity { node, store, boot, address, slots, pid },
-        timeouts: options.timeouts,
-        job: Arc::new(committed.borrow_and_update().state.clone()),
-        raft: group.status().borrow().clone(),
-        recorded: recorder.newest(),
-        entropy,
-    };
-    let state = State {
-        core: Agent::new(setup, clock::moment()),
-        options,
-        control: control.clone(),
-        group: group.clone(),
-        committed,
-        checkpoints,
-        links: Links::new(seeds, met),
-        processes: Processes::default(),
-        gate,
-        replies: Replies::default(),
-        recorder,
-        rejected: (TurnedAway::default(), Duration::ZERO),
-        notices,
-        ended: Some(ended),
-    };
-    let name = format!("agent of {}", state.options.node);
-    let (agent, task) = Actor::spawn(None, NodeAgent, state)
-        .await
-        .map_err(|error| Error::Control(format!("cannot start the {name}: {error}")))?;
+/// Keeps the actor and the previous core between eras.
+#[derive(Default)]
+pub(super) struct Host(Option<(Running, Agent)>);
 
-    let mut feeders = tokio::task::JoinSet::new();
-    let (mailbox, raft) = (agent.clone(), group.clone());
-    feeders.spawn(async move {
-        while let Some(event) = links.recv().await {
-            match event {
-                // Raft goes to Raft: its messages need no turn of this actor.
-                LinkEvent::Frame { lane: Lane::Raft | Lane::Bulk, bytes, .. } => {
-                    if let Err(error) = raft.step(&bytes) {
-                        tracing::debug!(%error, "raft message dropped");
-                    }
-                }
-                event => {
-                    if mailbox.send_message(Message::Link(event)).is_err() {
-                        return;
-                    }
-                }
-            }
-        }
-    });
-    let mailbox = agent.clone();
-    feeders.spawn(async move {
-        loop {
-            match applied.recv().await {
-                Ok(entry) => {
-                    if mailbox.send_message(Message::Applied(entry)).is_err() {
-                        return;
-                    }
-                }
-                Err(tokio::sync::broadcast::error::RecvError::Lagged(_)) => {}
-                Err(tokio::sync::broadcast::error::RecvError::Closed) => return,
-            }
-        }
-    });
-    let (mailbox, mut status) = (agent.clone(), group.status());
-    feeders.spawn(async move {
-        loop {
-            if mailbox.send_message(Message::Status).is_err() || status.changed().await.is_err() {
-                return;
-            }
-        }
-    });
-    let mailbox = agent.clone();
-    feeders.spawn(async move {
-        let mut ticks = tokio::time::interval(beat);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            if mailbox.send_message(Message::Tick).is_err() {
-                return;
-            }
-        }
-    });
-    let mailbox = agent.clone();
-    feeders.spawn(async move {
-        while let Some(wish) = wishes.lock().await.recv().await {
-            if mailbox.send_message(Message::Core(Input::Wish(wish))).is_err() {
-                return;
-            }
-        }
-    });
-    let mailbox = agent.clone();
-    feeders.spawn(admin::serve(folder, move |request, reply| {
-        mailbox.send_message(Message::Admin(request, reply)).is_ok()
-    }));
+/// Dropping it stops the actor, which kills its workers.
+struct Running(ActorRef<Message>);
 
-    let result = end.await;
-    agent.stop(None);
-    let _ = task.await;
-    feeders.shutdown().await;
-    group.stop().await;
-    control.close(Duration::from_millis(300)).await;
-    // The actor failed, which killed its workers. The job recovers as from the loss of the node.
-    Ok(result.unwrap_or_else(|_| {
-        let outcome = Outcome::Fenced("its agent panicked".into());
-        Some(Ended { outcome, state: None, speaks: false })
-    }))
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.stop(None);
+    }
+}
+
+impl Host {
+    /// Serves one era. Returns `None` to continue in a newer one (LG-3).
+    pub(super) async fn serve(
+        &mut self,
+        options: Options,
+        entered: Entered,
+        wishes: Arc<Mutex<mpsc::Receiver<Wish>>>,
+        notices: mpsc::Sender<Notice>,
+    ) -> Result<Option<Ended>, Error> {
+        let Entered {
+            store,
+            boot,
+            address,
+            control,
+            mut links,
+            group,
+            mut applied,
+            folder,
+            checkpoints,
+            seeds,
+            met,
+            gate,
+        } = entered;
+        let file = |error| Error::File {
+            what: "cannot open the records in",
+            path: folder.display().to_string(),
+            error,
+        };
+        let recorder = Recorder::open(&folder, options.node.clone()).map_err(file)?;
+        let (ended, end) = oneshot::channel();
+        let beat = options.timeouts.beat;
+        let mut committed = group.state();
+        let (node, slots, pid) = (options.node.clone(), options.slots, std::process::id());
+        let setup = Setup {
+            me: Identity { node, store, boot, address, slots, pid },
+            timeouts: options.timeouts,
+            job: Arc::new(committed.borrow_and_update().state.clone()),
+            raft: group.status().borrow().clone(),
+            recorded: recorder.newest(),
+            entropy,
+        };
+        let mut era = EraState {
+            core: Agent::new(setup, clock::moment()),
+            options,
+            control: control.clone(),
+            group: group.clone(),
+            committed,
+            checkpoints,
+            links: Links::new(seeds, met),
+            tasks: JoinSet::new(),
+            gate,
+            replies: Replies::default(),
+            recorder,
+            rejected: (TurnedAway::default(), Duration::ZERO),
+            notices,
+            exit: None,
+        };
+        let running = match self.0.take() {
+            Some((running, previous)) => {
+                era.core.inherit(previous);
+                running
+            }
+            None => {
+                let spawned = Actor::spawn(None, NodeAgent, ()).await;
+                Running(
+                    spawned
+                        .map_err(|error| {
+                            Error::Control(format!("cannot start the agent: {error}"))
+                        })?
+                        .0,
+                )
+            }
+        };
+        let agent = &running.0;
+        let _ = agent.send_message(Message::Begin(Box::new(era), ended));
+
+        let mut feeders = JoinSet::new();
+        let (mailbox, raft) = (agent.clone(), group.clone());
+        feeders.spawn(async move {
+            while let Some(event) = links.recv().await {
+                match event {
+                    // Raft goes to Raft: its messages need no turn of this actor.
+                    LinkEvent::Frame { lane: Lane::Raft | Lane::Bulk, bytes, .. } => {
+                        if let Err(error) = raft.step(&bytes) {
+                            tracing::debug!(%error, "raft message dropped");
+                        }
+                    }
+                    event => {
+                        if mailbox.send_message(Message::Link(event)).is_err() {
+                            return;
+                        }
+                    }
+                }
+            }
+        });
+        let mailbox = agent.clone();
+        feeders.spawn(async move {
+            loop {
+                match applied.recv().await {
+                    Ok(entry) => {
+                        if mailbox.send_message(Message::Applied(entry)).is_err() {
+                            return;
+                        }
+                    }
+                    Err(tokio::sync::broadcast::error::RecvError::Lagged(_)) => {}
+                    Err(tokio::sync::broadcast::error::RecvError::Closed) => return,
+                }
+            }
+        });
+        let (mailbox, mut status) = (agent.clone(), group.status());
+        feeders.spawn(async move {
+            loop {
+                if mailbox.send_message(Message::Status).is_err() || status.changed().await.is_err()
+                {
+                    return;
+                }
+            }
+        });
+        let mailbox = agent.clone();
+        feeders.spawn(async move {
+            let mut ticks = tokio::time::interval(beat);
+            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            loop {
+                ticks.tick().await;
+                if mailbox.send_message(Message::Tick).is_err() {
+                    return;
+                }
+            }
+        });
+        let mailbox = agent.clone();
+        feeders.spawn(async move {
+            while let Some(wish) = wishes.lock().await.recv().await {
+                if mailbox.send_message(Message::Core(Input::Wish(wish))).is_err() {
+                    return;
+                }
+            }
+        });
+        let mailbox = agent.clone();
+        feeders.spawn(admin::serve(folder, move |request, reply| {
+            mailbox.send_message(Message::Admin(request, reply)).is_ok()
+        }));
+
+        let ended = match end.await {
+            Ok(mut era) => {
+                // No result of this era may reach the next.
+                era.tasks.shutdown().await;
+                let ended = era.exit.take().flatten();
+                self.0 = ended.is_none().then_some((running, era.core));
+                ended
+            }
+            // The actor failed, which killed its workers. The job recovers as from the loss of the node.
+            Err(_) => {
+                let outcome = Outcome::Fenced("its agent panicked".into());
+                Some(Ended { outcome, state: None, speaks: false })
+            }
+        };
+        feeders.shutdown().await;
+        group.stop().await;
+        control.close(Duration::from_millis(300)).await;
+        Ok(ended)
+    }
 }
 
 impl Actor for NodeAgent {
     type Msg = Message;
     type State = State;
-    type Arguments = State;
+    type Arguments = ();
 
-    async fn pre_start(
-        &self,
-        _: ActorRef<Message>,
-        state: State,
-    ) -> Result<State, ActorProcessingErr> {
-        Ok(state)
+    async fn pre_start(&self, _: ActorRef<Message>, (): ()) -> Result<State, ActorProcessingErr> {
+        Ok(State::default())
     }
 
     async fn handle(
@@ -224,13 +271,31 @@ impl Actor for NodeAgent {
         message: Message,
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        state.catch_up(&myself);
-        let maintains = matches!(message, Message::Tick | Message::Applied(_));
-        if let Some(input) = state.input(&myself, message)? {
-            state.feed(&myself, input);
+        let State { era, processes, backlog } = state;
+        match (message, era.as_mut()) {
+            (Message::Begin(mut next, ended), _) => {
+                backlog.drain(..).for_each(|input| next.feed(&myself, processes, input));
+                *era = Some((next, ended));
+            }
+            (Message::Spawned(worker, handle), _) => processes.insert(worker, handle),
+            (Message::ActorEnded(actor, failure), _) => {
+                processes.on_actor_ended(actor, failure, &myself)
+            }
+            (Message::Panicked(why), _) => return Err(why.into()),
+            (message, Some((era, _))) => era.handle(&myself, processes, message),
+            (
+                Message::Worker(
+                    _,
+                    WorkerEvent::Message(FromWorker::Activity(_) | FromWorker::TurnedAway { .. }),
+                ),
+                None,
+            ) => {}
+            (Message::Worker(worker, event), None) => backlog.push(Input::Worker(worker, event)),
+            (Message::Core(wish @ Input::Wish(_)), None) => backlog.push(wish),
+            (_, None) => {}
         }
-        if maintains && !state.core.is_exiting() {
-            state.maintain(&myself);
+        if let Some((era, ended)) = era.take_if(|(era, _)| era.exit.is_some()) {
+            let _ = ended.send(era);
         }
         Ok(())
     }
@@ -256,24 +321,31 @@ pub(super) fn queue_supervision(agent: &ActorRef<Message>, event: SupervisionEve
     let _ = agent.send_message(Message::ActorEnded(child.get_id(), failure));
 }
 
-impl State {
-    fn catch_up(&mut self, myself: &ActorRef<Message>) {
+impl EraState {
+    fn handle(&mut self, myself: &ActorRef<Message>, processes: &Processes, message: Message) {
+        self.catch_up(myself, processes);
+        let maintains = matches!(message, Message::Tick | Message::Applied(_));
+        if let Some(input) = self.input(message) {
+            self.feed(myself, processes, input);
+        }
+        if maintains && !self.core.is_exiting() {
+            self.maintain(myself);
+        }
+    }
+
+    fn catch_up(&mut self, myself: &ActorRef<Message>, processes: &Processes) {
         if self.committed.has_changed().unwrap_or(false) {
             let snapshot = Arc::clone(&self.committed.borrow_and_update());
             let generation = snapshot.state.plan.as_ref().map(|plan| plan.generation);
             Place::change(|place| place.generation = generation);
             // Before the core answers a request for a token.
             self.gate.keep(&self.control, &snapshot.state, clock::timestamp());
-            self.feed(myself, Input::State(Arc::new(snapshot.state.clone())));
+            self.feed(myself, processes, Input::State(Arc::new(snapshot.state.clone())));
         }
     }
 
-    fn input(
-        &mut self,
-        myself: &ActorRef<Message>,
-        message: Message,
-    ) -> Result<Option<Input>, String> {
-        Ok(match message {
+    fn input(&mut self, message: Message) -> Option<Input> {
+        match message {
             Message::Core(input) => {
                 if let Input::Storage(TaskResult::Looked { peers, .. }) = &input {
                     self.links.hints.clone_from(peers);
@@ -291,30 +363,25 @@ impl State {
             Message::Admin(request, reply) => {
                 self.replies.on_request(&self.core, &self.gate, request, reply)
             }
-            Message::Spawned(worker, handle) => {
-                self.processes.insert(worker, handle);
-                None
-            }
-            Message::ActorEnded(actor, failure) => {
-                self.processes.on_actor_ended(actor, failure, myself);
-                None
-            }
             Message::Discovered(hosts) => {
                 self.links.on_discovered(hosts);
                 None
             }
-            Message::Panicked(why) => return Err(why),
-        })
+            Message::Begin(..)
+            | Message::Spawned(..)
+            | Message::ActorEnded(..)
+            | Message::Panicked(_) => None,
+        }
     }
 
-    fn feed(&mut self, myself: &ActorRef<Message>, input: Input) {
+    fn feed(&mut self, myself: &ActorRef<Message>, processes: &Processes, input: Input) {
         for effect in self.core.handle(input, clock::moment()) {
-            self.perform(myself, effect);
+            self.perform(myself, processes, effect);
         }
     }
 
     /// Never blocks. A full lane or notice queue drops the message.
-    fn perform(&mut self, myself: &ActorRef<Message>, effect: Effect) {
+    fn perform(&mut self, myself: &ActorRef<Message>, processes: &Processes, effect: Effect) {
         match effect {
             Effect::Send(peer, message) => {
                 _ = self.control.send(peer, Lane::Control, codec::encode(&message).into())
@@ -322,7 +389,7 @@ impl State {
             Effect::Flush => _ = myself.send_message(Message::Core(Input::Flushed)),
             Effect::Raft(call) => {
                 if let Some(pending) = call.start(&self.group) {
-                    forward(
+                    self.forward(
                         myself,
                         tokio::spawn(async { Message::Core(Input::Raft(pending.await)) }),
                     );
@@ -330,23 +397,21 @@ impl State {
             }
             Effect::Storage(task) => {
                 let folder = Arc::clone(&self.checkpoints);
-                offload(myself, move || Message::Core(Input::Storage(task.run(&*folder))));
+                self.offload(myself, move || Message::Core(Input::Storage(task.run(&*folder))));
             }
             Effect::Spawn { worker, slot } => {
                 processes::spawn(&self.options, &self.core, worker, slot, myself.clone())
             }
             Effect::Tell(worker, message) => {
-                if let Some(process) = self.processes.get(worker) {
+                if let Some(process) = processes.get(worker) {
                     process.send(message);
                 }
             }
-            Effect::Kill(worker) => {
-                self.processes.get(worker).into_iter().for_each(WorkerHandle::kill)
-            }
+            Effect::Kill(worker) => processes.get(worker).into_iter().for_each(WorkerHandle::kill),
             Effect::BeginEra(era) => {
                 let (folder, options) = (Arc::clone(&self.checkpoints), self.options.clone());
                 let address = self.core.me().address;
-                offload(myself, move || {
+                self.offload(myself, move || {
                     Message::Core(Input::EraChanged(reforming::begin(
                         &era, &folder, &options, address,
                     )))
@@ -362,7 +427,7 @@ impl State {
                 let control = self.control.clone();
                 let enter =
                     async move { Message::Core(Input::EraChanged(ask.enter(&control).await)) };
-                forward(myself, tokio::spawn(enter));
+                self.forward(myself, tokio::spawn(enter));
             }
             Effect::Reply(id, result) => self.replies.answer(id, result),
             Effect::Notice(notice) => _ = self.notices.try_send(notice),
@@ -374,7 +439,7 @@ impl State {
             Effect::Record(Record::Rejected(counts)) => {
                 self.recorder.turned_away("tensors", &counts)
             }
-            Effect::Exit(ended) => _ = self.ended.take().map(|sender| sender.send(ended)),
+            Effect::Exit(ended) => self.exit = Some(ended),
         }
     }
 
@@ -385,7 +450,7 @@ impl State {
         if let Some(script) =
             self.options.discovery.clone().filter(|_| self.links.begin_discovery())
         {
-            offload(myself, move || Message::Discovered(script.addresses()));
+            self.offload(myself, move || Message::Discovered(script.addresses()));
         }
         // At most once a second, so that a flood of connections is no flood of records.
         let ((recorded, at), now) = (self.rejected, clock::now());
@@ -395,19 +460,24 @@ impl State {
             self.recorder.turned_away("control", &rejected.kinds());
         }
     }
-}
 
-fn offload(agent: &ActorRef<Message>, work: impl FnOnce() -> Message + Send + 'static) {
-    forward(agent, tokio::task::spawn_blocking(work));
-}
+    fn offload(
+        &mut self,
+        agent: &ActorRef<Message>,
+        work: impl FnOnce() -> Message + Send + 'static,
+    ) {
+        self.forward(agent, tokio::task::spawn_blocking(work));
+    }
 
-/// Sends a task's result, or its panic, to the actor.
-fn forward(agent: &ActorRef<Message>, task: JoinHandle<Message>) {
-    let agent = agent.clone();
-    tokio::spawn(async move {
-        let message = task.await.unwrap_or_else(|error| Message::Panicked(error.to_string()));
-        let _ = agent.send_message(message);
-    });
+    /// Sends a task's result, or its panic, to the actor.
+    fn forward(&mut self, agent: &ActorRef<Message>, task: JoinHandle<Message>) {
+        let agent = agent.clone();
+        while self.tasks.try_join_next().is_some() {}
+        self.tasks.spawn(async move {
+            let message = task.await.unwrap_or_else(|error| Message::Panicked(error.to_string()));
+            let _ = agent.send_message(message);
+        });
+    }
 }
 
 /// A fresh secret from the operating system.
@@ -418,3 +488,6 @@ fn entropy() -> [u8; 32] {
     key[16..].copy_from_slice(b.as_bytes());
     key
 }
+
+#[cfg(test)]
+mod tests;

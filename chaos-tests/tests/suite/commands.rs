@@ -137,6 +137,10 @@ impl Job {
         kill(Pid::from_raw(self.nodes[node].id().cast_signed()), SIGTERM).expect("it runs");
     }
 
+    pub(crate) fn kill(&mut self, node: &str) {
+        self.nodes.get_mut(node).expect("a node").kill().expect("it runs");
+    }
+
     pub(crate) fn kill_all(&mut self) {
         for child in self.nodes.values_mut() {
             let _ = child.kill();

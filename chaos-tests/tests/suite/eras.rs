@@ -4,12 +4,12 @@
 use std::{collections::BTreeSet, fs, thread::sleep, time::Duration};
 
 use chaos_tests::{
-    harness::{Run, Setup, wall_clock},
+    harness::{History, Run, Setup, wall_clock},
     proxy::{BOTH, Condition, Network, Way},
 };
 use dcp::folder::Record;
 
-use crate::{LIMIT, STEPS, fake, quietly};
+use crate::{LIMIT, STEPS, commands::Job, fake, quietly};
 
 const NODES: usize = 3;
 /// How often the network falls apart.
@@ -90,4 +90,28 @@ fn lg_3_of_parts_without_a_quorum_exactly_one_goes_on() {
         run.history().redone()
     );
     assert_eq!(digests, expected, "TRAJ-1");
+}
+
+#[test]
+fn lg_3_the_survivor_of_two_nodes_redoes_no_step_in_the_engine() {
+    let flags = "--checkpoint.interval 1000000 --lr_scheduler.total_steps 1000000 --training.steps";
+    let (mut job, endless) = (Job::real(), format!("{flags} 1000000"));
+    job.start(&["a", "b"], "a", &endless);
+    job.trains(&["a", "b"]);
+    let is_automatic =
+        |history: History| history.of("reforming_set").any(|line| line["automatic"] == true);
+    job.wait("shared folder", |job| is_automatic(job.history()).then_some(()));
+    job.trains(&["b"]);
+    job.kill("a");
+    let seal = job
+        .wait("new era", |job| job.history().of("sealed").find(|line| line["era"] == 1).cloned());
+    assert_eq!(seal["tier"], "live");
+    let last = job.stop(&["b"]) + 1;
+    let steps = job.steps("b");
+    assert!(steps.is_sorted_by(|a, b| a["step"].as_u64() < b["step"].as_u64()));
+
+    let (mut quiet, flags) = (Job::real(), format!("{flags} {last}"));
+    job.run(&["b"], &flags, 0);
+    quiet.run(&["a"], &flags, 0);
+    assert_eq!(job.digest("b"), quiet.digest("a"));
 }

@@ -3,16 +3,17 @@
 
 use std::collections::BTreeMap;
 
-use job::{Era, Generation, Step, command::Event};
+use job::{Era, Generation, Step, command::Event, plan::Restore};
 use world::{History, Micros, Seen};
 
 #[derive(Default)]
 pub(crate) struct Chronicle {
     eras: BTreeMap<Era, Line>,
+    empty: Line,
 }
 
 /// What became official in one era.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) struct Line {
     /// At the beginning of the newest sealed generation.
     history: History,
@@ -23,27 +24,32 @@ pub(crate) struct Line {
 
 impl Chronicle {
     pub(crate) fn see(&mut self, now: Micros, seen: &Seen) {
-        let Seen::Fact { era, event, .. } = seen else { return };
-        let before: Vec<(Step, History)> =
-            self.eras.range(..*era).flat_map(|(_, line)| line.saved.clone()).collect();
-        let line = self.eras.entry(*era).or_default();
+        let Seen::Fact { era, event, state } = seen else { return };
         match event {
             Event::Sealed { generation, restore, .. } => {
-                let mut history = match line.sealed.is_empty() {
-                    // A new era goes on from a checkpoint of an older one.
-                    true => before
-                        .into_iter()
-                        .filter(|(step, _)| step == restore)
-                        .map(|(_, h)| h)
-                        .next_back(),
-                    false => None,
-                }
-                .unwrap_or_else(|| line.history.clone());
-                history.reach(restore.0, *era, line.newest());
+                let inherited = || match state.seal.as_ref()?.restore {
+                    Restore::Initial => None,
+                    Restore::Checkpoint { step } => {
+                        self.saved(state.checkpoints.get(&step)?.era, step).cloned()
+                    }
+                    _ => {
+                        let last = state.chain.iter().rfind(|link| link.era < *era)?;
+                        let mut history = self.began(last.era, last.generation)?.clone();
+                        history.reach(restore.0, last.era, last.generation);
+                        Some(history)
+                    }
+                };
+                let history = match self.eras.get(era).filter(|line| !line.sealed.is_empty()) {
+                    Some(line) => line.at(*era, *restore),
+                    // A new era goes on from a checkpoint or a generation of an older one.
+                    None => inherited().unwrap_or_default(),
+                };
+                let line = self.eras.entry(*era).or_default();
                 line.sealed.insert(*generation, (now, history.clone()));
                 line.history = history;
             }
             Event::CheckpointCommitted { step, .. } => {
+                let line = self.eras.entry(*era).or_default();
                 let history = line.at(*era, *step);
                 line.saved.insert(*step, history);
             }
@@ -51,8 +57,13 @@ impl Chronicle {
         }
     }
 
-    pub(crate) fn line(&self, era: Era) -> Line {
-        self.eras.get(&era).cloned().unwrap_or_default()
+    pub(crate) fn line(&self, era: Era) -> &Line {
+        self.eras.get(&era).unwrap_or(&self.empty)
+    }
+
+    /// What a checkpoint that was saved in `era` must hold.
+    pub(crate) fn saved(&self, era: Era, step: Step) -> Option<&History> {
+        self.line(era).saved.get(&step)
     }
 
     /// With what a generation began.

@@ -91,6 +91,9 @@ fn with_timeouts(seed: u64, limits: fn(Duration, &mut Random) -> (Duration, Dura
 
     let graceful = seed % 2 == 1;
     let cycle = sum(&PHASES) + 4 * budget.as_micros() as Micros;
+    if random.percent(25) {
+        world.set_save_interval(span(&mut random, cycle));
+    }
     let mut script = script(&mut random, nodes as usize, cycle, graceful);
     let (trigger, mut origin) = (random.range(0, steps - 1), None);
     let faults = move |world: &mut World| {
@@ -108,6 +111,9 @@ fn with_timeouts(seed: u64, limits: fn(Duration, &mut Random) -> (Duration, Dura
             return None;
         };
         match fault {
+            Fault::Notice if random.percent(50) => {
+                world.preempt(node, span(&mut random, 8 * budget.as_micros() as Micros))
+            }
             Fault::Notice => world.drain(node),
             Fault::Return => world.bring_back(node),
             Fault::StopJob => world.stop_job(node),

@@ -7,11 +7,16 @@
 //! file. A failure prints `seed=`: put it into [`PINNED`] with its story and it stays
 //! found. `ELASTIC_WORLDS=FROM..TO` runs other seeds (`make worlds` runs 10,000).
 
+mod aging;
 mod chronicle;
 mod endings;
 mod faults;
 mod invariants;
 mod long;
+mod peers;
+mod preemption;
+mod restarts;
+mod scripted;
 
 use std::{
     collections::VecDeque,
@@ -172,19 +177,17 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
 /// Lines before a failure.
 const TRACE: usize = 60;
 
-/// Lives through many worlds on all cores, up to the first that breaks a promise.
+/// Failing seeds after which a thread stops.
+const MAX_FAILURES: usize = 4;
+
+/// Lives through many worlds on all cores.
 fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
     let seeds: Vec<u64> = seeds.into_iter().collect();
     let (next, began) = (AtomicU64::new(0), Instant::now());
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let work = || {
-        while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-            if let Err(failure) = live(scenario, *seed) {
-                next.store(seeds.len() as u64, Ordering::Relaxed);
-                return Some(failure);
-            }
-        }
-        None
+        let seeds = std::iter::from_fn(|| seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize));
+        seeds.filter_map(|seed| live(scenario, *seed).err()).take(MAX_FAILURES).collect::<Vec<_>>()
     };
     let failures: Vec<String> = thread::scope(|scope| {
         let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();

@@ -91,6 +91,11 @@ pub enum AgentMessage {
         /// Its workers' findings at the same moment.
         health: NodeHealth,
     },
+    /// To the leader, from a node with a preemption deadline: the step in progress has this long
+    /// to finish.
+    AbandonIn(std::time::Duration),
+    /// From the leader: abandon the step in progress, and answer this generation's plan.
+    Hurry(Generation),
 }
 
 /// What a joining node is told.

@@ -10,7 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Era, NodeId};
+use crate::{
+    Era, Incarnation, NodeId,
+    plan::WorkerRef,
+    state::{JobState, Node},
+};
 
 /// A leader's sign of life in the checkpoint folder. Only that it changes says
 /// something: clocks are not compared.
@@ -107,6 +111,31 @@ pub fn muster(
     Some(Muster { members, turn })
 }
 
+/// Continues the official history of `old` in `new`, the first state of the next era, so that
+/// state in the survivors' memory can be restored (HEAL-1).
+///
+/// `old` is one node's view, and may lack the last seals. If the ledger has a checkpoint or an era
+/// that came after that view, memory may not descend from the checkpoints, and is not used.
+pub fn inherit_history(new: &mut JobState, old: &JobState) {
+    // SDC-1: a quarantine outlasts the era.
+    for (name, node) in old.nodes.iter().filter(|(_, node)| node.standing.is_quarantined()) {
+        new.nodes.insert(name.clone(), Node { incarnation: Incarnation(0), ..node.clone() });
+    }
+    let Some(last) = old.chain.last().map(|link| (link.era, link.generation)) else { return };
+    let is_behind = new.checkpoints.values().any(|saved| (saved.era, saved.generation) > last);
+    if is_behind || new.era.0 != old.era.0 + 1 {
+        return;
+    }
+    new.chain.clone_from(&old.chain);
+    new.sealed_members = old.sealed_members.iter().map(former).collect();
+}
+
+/// How [`JobState::sealed_members`] names a worker of the previous era. Each era counts
+/// incarnations from 1, so this matches no current worker.
+pub(crate) fn former(worker: &WorkerRef) -> WorkerRef {
+    WorkerRef { incarnation: Incarnation(0), ..worker.clone() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,6 +152,33 @@ mod tests {
         let found = muster(&id(me), &heard, min_nodes);
         let expected = expected.map(|(members, turn)| Muster { members: set(members), turn });
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn lg_3_history_is_inherited_unless_the_ledger_is_ahead_of_it() {
+        use crate::{
+            Generation, Step,
+            plan::Timestamp,
+            spec::JobSpec,
+            state::{ChainLink, CheckpointRecord},
+        };
+
+        let found = |era| JobState::found(JobSpec::plain(), Era(era), Timestamp(0));
+        let mut old = found(0);
+        old.chain.push(ChainLink { era: Era(0), generation: Generation(3), restore: Step(5) });
+        for (era, saved_by, inherits) in [(1, 2, true), (1, 3, true), (1, 4, false), (2, 3, false)]
+        {
+            let (generation, (stage, files, micro_batches)) =
+                (Generation(saved_by), Default::default());
+            let record = CheckpointRecord { era: Era(0), generation, stage, files, micro_batches };
+            let mut new = found(era).going_on([(Step(5), record)].into());
+            inherit_history(&mut new, &old);
+            assert_eq!(
+                new.is_official(Era(0), Generation(3), Step(9)),
+                inherits,
+                "{era} {saved_by}"
+            );
+        }
     }
 
     #[test]

@@ -21,6 +21,9 @@ pub const PROOF: u64 = 16;
 /// nobody is worse than the others.
 const FORGIVEN: u32 = 4;
 
+/// How long a setback is remembered after its pause.
+const FORGOTTEN: Duration = Duration::from_secs(24 * 3600);
+
 /// How far a node is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
@@ -85,9 +88,8 @@ impl Reputation {
     /// These train together from a step on.
     pub(crate) fn hold(&mut self, mesh: &[NodeId], step: Step) {
         self.broken.retain(|node, _| !mesh.contains(node));
-        for node in mesh {
-            self.entered.entry(node.clone()).or_insert(step);
-        }
+        let since = |node: &NodeId| (node.clone(), self.entered.get(node).copied().unwrap_or(step));
+        self.entered = mesh.iter().map(since).collect();
     }
 
     /// Who is not named is trusted.
@@ -97,6 +99,11 @@ impl Reputation {
         now: Duration,
         base: Duration,
     ) -> BTreeMap<NodeId, Trust> {
+        // Most hosts of a spot fleet never return.
+        for setbacks in [&mut self.broken, &mut self.short] {
+            setbacks
+                .retain(|_, last| now.saturating_sub(last.since) < FORGOTTEN + last.pause(base));
+        }
         let entered = &self.entered;
         self.short.retain(|node, _| {
             entered.get(node).is_none_or(|entered| step.0.saturating_sub(entered.0) < PROOF)

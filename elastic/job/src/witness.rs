@@ -240,11 +240,15 @@ impl Witness {
         }
         let orphans = self.orphans(now, timeouts.suspect);
         let reaches = orphans.keys().cloned().collect();
-        let may = state.reforming.automatic && !self.moving;
+        // A node that joined without a quorum never got the log, and the nodes that have it may be
+        // gone. It gives them a head start, and then restarts the job as a new host would.
+        let is_newcomer = state.nodes.is_empty() && state.spec.checkpoints && self.pulse.is_some();
+        let head_start = if state.reforming.automatic { Duration::ZERO } else { timeouts.join };
+        let may = (state.reforming.automatic || is_newcomer) && !self.moving;
         let muster = may.then(|| reforming::muster(me, &orphans, state.spec.min_nodes)).flatten();
         // Those that hear each other need a moment to say so, and take turns.
         let patience = |turn| timeouts.reform + timeouts.suspect + timeouts.budget * turn;
-        let muster = muster.filter(|muster| alone_for > patience(muster.turn));
+        let muster = muster.filter(|muster| alone_for > head_start + patience(muster.turn));
         self.moving |= muster.is_some();
         let era = Era(self.newest(state.era).0 + 1);
         Some(Alone { reaches, begins: muster.map(|muster| (era, muster.members)) })

@@ -9,10 +9,12 @@ use std::{
 use actors::{
     agent::core::{self, Effect, Identity, Input, RaftCall, RaftFuture, RaftResult, Setup},
     control_group::{
-        Applied, AppliedReceiver, Error, Founding, Handle, Options, Outbound, Stepped, VirtualDisk,
+        Applied, AppliedReceiver, Error, Founding, Handle, Options, Outbound, Status, Stepped,
+        VirtualDisk,
     },
 };
 use job::{Step, leader::Moment, timeouts::Timeouts};
+use tokio::sync::watch;
 
 use crate::replica::{Facts, Replica};
 
@@ -47,6 +49,7 @@ pub(crate) struct Agent {
     fixed_members: bool,
     member: Stepped<Replica>,
     applied: AppliedReceiver<Replica>,
+    status: watch::Receiver<Status>,
     calls: Vec<RaftFuture>,
     results: Vec<RaftResult>,
 }
@@ -74,6 +77,7 @@ impl Agent {
         let (core, (planning, calls, results)) = (core::Agent::new(setup, at), Default::default());
         Ok(Self {
             core,
+            status: group.status(),
             group,
             planning,
             leaving: false,
@@ -86,14 +90,15 @@ impl Agent {
     }
 
     /// Membership changes never finish, for a job in which only the voters have Raft members.
+    /// Only such an agent measures its [`Planning`].
     pub(crate) fn with_fixed_members(self) -> Self {
         Self { fixed_members: true, ..self }
     }
 
     pub(crate) fn handle(&mut self, input: Input, at: Moment, todo: &mut Vec<Do>) {
-        let (decisions, began) = (self.core.decisions(), Instant::now());
+        let (decisions, began) = (self.core.decisions(), self.fixed_members.then(Instant::now));
         let effects = self.core.handle(input, at);
-        if self.core.decisions() > decisions {
+        if let Some(began) = began.filter(|_| self.core.decisions() > decisions) {
             let spent = began.elapsed();
             self.planning.decisions += 1;
             self.planning.spent += spent;
@@ -116,7 +121,22 @@ impl Agent {
     /// Steps the Raft member, and returns when it next needs a step.
     pub(crate) fn turn(&mut self, at: Moment, todo: &mut Vec<Do>) -> Result<Duration, String> {
         let next = self.member.turn(at.now)?;
-        todo.push(Do::Raft(self.member.outbound()));
+        let outbound = self.member.outbound();
+        if !outbound.is_empty() {
+            todo.push(Do::Raft(outbound));
+        }
+        // The status includes the applied index.
+        if self.status.has_changed().unwrap_or(false) {
+            self.catch_up(at, todo);
+        }
+        self.poll();
+        for result in std::mem::take(&mut self.results) {
+            self.handle(Input::Raft(result), at, todo);
+        }
+        Ok(next)
+    }
+
+    fn catch_up(&mut self, at: Moment, todo: &mut Vec<Do>) {
         let mut inputs = vec![Input::State(Arc::clone(&self.group.state().borrow().state.0))];
         while let Ok(entry) = self.applied.try_recv() {
             if let Applied::Events { index, events } = &*entry {
@@ -125,11 +145,8 @@ impl Agent {
                 inputs.push(Input::Applied(*index, events.collect()));
             }
         }
-        inputs.push(Input::RaftStatus(self.group.status().borrow().clone()));
-        self.poll();
-        inputs.extend(self.results.drain(..).map(Input::Raft));
+        inputs.push(Input::RaftStatus(self.status.borrow_and_update().clone()));
         inputs.into_iter().for_each(|input| self.handle(input, at, todo));
-        Ok(next)
     }
 
     /// Delivers a Raft message. One that the member rejects is lost, as on a link.

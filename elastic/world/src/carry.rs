@@ -1,7 +1,10 @@
 //! What agents want done, done: messages on links, work on the checkpoint folder,
 //! processes.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use actors::{
     agent::{
@@ -11,7 +14,11 @@ use actors::{
     control_group::Outbound,
 };
 use job::{
-    StoreId, WorkerId, activity::Phase, message::AgentMessage, plan::WorkerRef, state::JobState,
+    StoreId, WorkerId,
+    activity::Phase,
+    message::{AgentMessage, ToWorker},
+    plan::WorkerRef,
+    state::JobState,
 };
 
 use crate::{
@@ -56,7 +63,7 @@ impl World {
                         shards.filter(|shard| !shard.index.is_empty()).count() as u64;
                 }
                 if let Some(peer) = self.member(job.era, to.raft_id()) {
-                    self.send(node, (peer, to), Mail::Agent(message));
+                    self.send(node, (peer, to), Mail::Agent(Box::new(message)));
                 }
             }
             Effect::Flush => {
@@ -99,6 +106,9 @@ impl World {
             }
             Effect::Tell(id, order) => {
                 if let Some(worker) = self.worker_of(boot, id) {
+                    if let ToWorker::Lease { until_micros } = order {
+                        self.leases.insert(worker, Duration::from_micros(until_micros));
+                    }
                     self.later(PIPE, Event::Worker(worker, Happening::Order(order)));
                 }
             }
@@ -140,7 +150,7 @@ impl World {
         let store =
             peer.and_then(|peer| self.nodes[peer].agent.as_ref()).map(|a| a.core.me().store);
         if let Some(peer) = peer.zip(store) {
-            self.send(node, peer, Mail::Raft(bytes.to_vec()));
+            self.send(node, peer, Mail::Raft(bytes.into()));
         }
         let Some(agent) = &self.nodes[node].agent else { return };
         if snapshot {
@@ -180,7 +190,7 @@ impl World {
                 }
                 self.ask_turn(node);
             }
-            Mail::Agent(message) => self.input(node, Input::Peer(sender, message)),
+            Mail::Agent(message) => self.input(node, Input::Peer(sender, *message)),
         }
     }
 

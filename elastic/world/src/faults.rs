@@ -1,5 +1,7 @@
 //! What can go wrong in a world.
 
+use std::time::Duration;
+
 use actors::agent::{Wish, core::Input};
 use job::{Incarnation, NodeId, StoreId};
 
@@ -8,7 +10,7 @@ use crate::{
     node::Node,
     queue::Micros,
     worker::Worker,
-    world::{Event, World},
+    world::{Event, Settings, World},
 };
 
 impl World {
@@ -149,6 +151,32 @@ impl World {
         self.wish(node, Wish::Leave);
     }
 
+    /// A node is told that its machine will be gone after `notice`.
+    pub fn preempt(&mut self, node: usize, notice: Micros) {
+        self.wish(node, Wish::LeaveBy(self.clock(node) + Duration::from_micros(notice)));
+    }
+
+    /// A machine is gone for good.
+    pub fn destroy(&mut self, node: usize) {
+        let store = self.nodes[node].home.as_ref().map(|home| home.disk.id());
+        for peer in 0..self.nodes.len() {
+            // A link whose reset is lost times out.
+            if let Some((agent, store)) = self.nodes[peer].agent.as_ref().zip(store) {
+                self.input_later(5_000_000, (peer, agent.core.me().boot), Input::LinkDown(store));
+            }
+        }
+        self.kill_worker(node);
+        self.kill_agent(node, true);
+        self.nodes[node].left = true;
+    }
+
+    /// Destroys all machines, and starts the job on new ones with these settings.
+    pub fn requeue(&mut self, settings: Settings) {
+        (0..self.nodes.len()).for_each(|node| self.destroy(node));
+        self.settings = settings;
+        (0..self.settings.nodes).for_each(|_| self.add_node());
+    }
+
     /// A node is told to save and stop the job.
     pub fn stop_job(&mut self, node: usize) {
         self.wish(node, Wish::StopJob);
@@ -207,7 +235,7 @@ impl World {
 
     fn wish(&mut self, node: usize, wish: Wish) {
         if let Some(agent) = &mut self.nodes[node].agent {
-            agent.leaving |= wish == Wish::Leave;
+            agent.leaving |= matches!(wish, Wish::Leave | Wish::LeaveBy(_));
             let boot = agent.core.me().boot;
             self.input_later(0, (node, boot), Input::Wish(wish));
         }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use actors::{
     agent::{
         Outcome, checkpoints,
-        core::{Identity, Input},
+        core::{self, Identity, Input},
         ledger,
     },
     control_group::{Founding, VirtualDisk},
@@ -63,14 +63,20 @@ pub(crate) struct Node {
     pub(crate) name: NodeId,
     pub(crate) clock: Clock,
     pub(crate) home: Option<Home>,
-    pub(crate) agent: Option<Agent>,
+    pub(crate) agent: Option<Box<Agent>>,
+    /// Between two eras: the previous core, and the inputs for the next.
+    pub(crate) between_eras: Option<(Box<core::Agent>, Vec<Input>)>,
+    /// The boot ids that the current process had in earlier eras.
+    pub(crate) former_boots: Vec<u64>,
     pub(crate) mount: Arc<Mount>,
     pub(crate) costs: Costs,
     /// It left for good.
     pub(crate) left: bool,
     /// Its agent does not run until then.
     stopped_until: Micros,
+    /// When the Raft member's timer fires.
     turn_at: Option<Micros>,
+    turn_asked: bool,
     syncing: bool,
 }
 
@@ -92,22 +98,26 @@ impl Node {
 impl World {
     /// The first node's claim of the folder, and what it founds (LG-1).
     pub(crate) fn found(&mut self) {
-        let store = self.store();
         let genesis = genesis();
         let founder = founder(0);
         let claim = ledger::claim(&self.memory.open(), &genesis, &founder, false);
         debug_assert_eq!(claim, Ok(ledger::Claim::New));
-        let state = JobState::found(self.spec(), Era(0), Timestamp(BEGIN as u64));
-        let home = home(store, &state);
         self.add_node();
-        self.nodes[0].home = Some(home);
+        self.create_job();
+    }
+
+    pub(crate) fn create_job(&mut self) {
+        let state = JobState::found(self.spec(), Era(0), Timestamp(BEGIN as u64));
+        self.nodes[0].home = Some(home(self.store(), &state));
     }
 
     fn spec(&self) -> JobSpec {
         let settings = &self.settings;
         JobSpec {
             job: JobId(uuid::Uuid::nil()),
-            config: String::new(),
+            config: self.save_minutes.map_or_else(String::new, |minutes| {
+                format!(r#"{{"checkpoint": {{"interval_minutes": {minutes}}}}}"#)
+            }),
             config_digest: [0; 32],
             min_nodes: settings.min_nodes,
             max_nodes: settings.max_nodes,
@@ -146,6 +156,9 @@ impl World {
             clock,
             home: None,
             agent: None,
+            between_eras: None,
+            former_boots: Vec::new(),
+            turn_asked: false,
             mount: self.memory.mount(),
             costs: Costs::default(),
             left: false,
@@ -177,18 +190,29 @@ impl World {
         let Home { disk, founding } = home.clone();
         self.nodes[node].home = Some(home);
         match Agent::start(me, &disk, founding, self.timeouts, self.moment(node)) {
-            Ok(agent) => self.nodes[node].agent = Some(agent),
+            Ok(agent) => self.nodes[node].agent = Some(Box::new(agent)),
             Err(error) => {
                 let what = format!("node {} does not start: {error}", self.nodes[node].name);
                 return self.seen.push(Seen::Broken(what));
             }
         }
         (self.nodes[node].turn_at, self.nodes[node].syncing) = (None, false);
+        self.nodes[node].turn_asked = false;
+        self.inherit(node, boot);
         self.ask_turn(node);
         self.later(0, Event::Tick { node, boot });
         for peer in 0..self.nodes.len() {
             self.link(node, peer, (boot, store));
         }
+    }
+
+    /// The agent of a new era takes over its process's workers.
+    fn inherit(&mut self, node: usize, boot: u64) {
+        let Some((previous, backlog)) = self.nodes[node].between_eras.take() else { return };
+        let workers = self.workers.iter_mut().filter(|worker| worker.boot == previous.me().boot);
+        workers.for_each(|worker| worker.boot = boot);
+        self.with(node, |agent, _, _| agent.core.inherit(*previous));
+        backlog.into_iter().for_each(|input| self.input(node, input));
     }
 
     /// Two agents of one era get to know each other.
@@ -275,19 +299,22 @@ impl World {
 
     /// The group's member is to be turned soon.
     pub(crate) fn ask_turn(&mut self, node: usize) {
-        self.turn_after(node, 0);
+        if !std::mem::replace(&mut self.nodes[node].turn_asked, true) {
+            self.later(0, Event::Turn(node));
+        }
     }
 
     fn turn_after(&mut self, node: usize, after: Micros) {
         let at = self.now + after;
-        if self.nodes[node].turn_at.is_none_or(|planned| at < planned) {
+        if self.nodes[node].turn_at.is_none_or(|planned| at + DRIFT < planned) {
             self.nodes[node].turn_at = Some(at);
             self.later(after, Event::Turn(node));
         }
     }
 
     pub(crate) fn turn(&mut self, node: usize) {
-        if self.nodes[node].turn_at.take_if(|at| *at <= self.now).is_none() {
+        let fired = self.nodes[node].turn_at.take_if(|at| *at <= self.now).is_some();
+        if !std::mem::take(&mut self.nodes[node].turn_asked) && !fired {
             return;
         }
         let mut next = Ok(Duration::ZERO);
@@ -296,7 +323,8 @@ impl World {
             Ok(next) => {
                 let now = self.clock(node);
                 let after = next.saturating_sub(now).as_micros() as Micros + 1;
-                self.turn_after(node, after);
+                // A slow clock must have reached that time too.
+                self.turn_after(node, after + after / 9_000 + 1);
             }
             Err(why) => {
                 let what = format!("the member of {} stopped: {why}", self.nodes[node].name);
@@ -341,31 +369,22 @@ impl World {
                 Outcome::Finished | Outcome::Left | Outcome::Refused(_) | Outcome::Failed(_, true)
             )
         );
-        let after = match outcome {
-            None => 50_000,
-            Some(_) => self.random.range(100_000, 1_000_000),
-        };
-        self.end_agent(node, after);
+        if outcome.is_some() {
+            let after = self.random.range(100_000, 1_000_000);
+            self.end_agent(node, after);
+        } else if let Some(core) = self.close(node, 50_000) {
+            self.nodes[node].former_boots.push(core.me().boot);
+            self.nodes[node].between_eras = Some((core, Vec::new()));
+        }
     }
 
-    /// The process is gone. Others notice when its connections are reset (LS-2), and
-    /// its worker when the pipe closes (LS-3).
+    /// The process is gone. Its worker notices when the pipe closes (LS-3).
     pub(crate) fn end_agent(&mut self, node: usize, restart_after: Micros) {
-        let Some(agent) = self.nodes[node].agent.take() else { return };
-        self.nodes[node].stopped_until = 0;
-        let (peer, peer_boot) = (agent.core.me().store, agent.core.me().boot);
-        drop(agent);
-        self.abandon(peer_boot);
-        if let Some(home) = &mut self.nodes[node].home {
-            let kept = self.random.range(0, home.disk.queued() as u64) as usize;
-            home.disk.crash(kept);
-            // An empty disk that was founded is one no more.
-            home.founding = home.founding.take().filter(|_| home.disk.founding().is_none());
-        }
+        self.nodes[node].former_boots.clear();
+        let previous = self.nodes[node].between_eras.take().map(|(core, _)| core);
+        let Some(core) = self.close(node, restart_after).or(previous) else { return };
         let orphans: Vec<usize> = (0..self.workers.len())
-            .rev()
-            .take(4 * self.nodes.len())
-            .filter(|w| self.workers[*w].alive && self.workers[*w].boot == peer_boot)
+            .filter(|w| self.workers[*w].alive && self.workers[*w].boot == core.me().boot)
             .collect();
         for worker in orphans {
             // All of them may go on for as long as their leases last (GN-4).
@@ -374,6 +393,20 @@ impl World {
                 false => self.random.range(100, 5_000),
             };
             self.later(after, Event::Worker(worker, Happening::Order(ToWorker::End)));
+        }
+    }
+
+    /// An agent leaves its Raft group. Others notice when its connections are reset (LS-2).
+    fn close(&mut self, node: usize, restart_after: Micros) -> Option<Box<core::Agent>> {
+        let core = Box::new(self.nodes[node].agent.take()?.core);
+        self.nodes[node].stopped_until = 0;
+        let (peer, peer_boot) = (core.me().store, core.me().boot);
+        self.abandon(peer_boot);
+        if let Some(home) = &mut self.nodes[node].home {
+            let kept = self.random.range(0, home.disk.queued() as u64) as usize;
+            home.disk.crash(kept);
+            // An empty disk that was founded is one no more.
+            home.founding = home.founding.take().filter(|_| home.disk.founding().is_none());
         }
         for other in 0..self.nodes.len() {
             // Some connections are cut silently.
@@ -389,8 +422,12 @@ impl World {
             }
         }
         self.later(restart_after, Event::Start(node));
+        Some(core)
     }
 }
+
+/// A timer is not set again for a difference that clock drift explains.
+const DRIFT: Micros = 5_000;
 
 /// Between two rounds of asking to be let in.
 const RETRY: Micros = 200_000;

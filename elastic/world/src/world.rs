@@ -130,7 +130,7 @@ pub(crate) enum Event {
 #[derive(Clone)]
 pub(crate) enum Mail {
     Raft(Vec<u8>),
-    Agent(AgentMessage),
+    Agent(Box<AgentMessage>),
 }
 
 /// Work on the checkpoint folder that is under way, or its outcome.
@@ -154,6 +154,9 @@ pub struct World {
     /// Phases that take exactly this long on every rank.
     pub(crate) exact: BTreeMap<activity::Phase, Micros>,
     pub(crate) queue: Queue<Event>,
+    pub(crate) save_minutes: Option<f64>,
+    /// The end of each worker's lease on its node's clock, by worker number.
+    pub(crate) leases: BTreeMap<usize, Duration>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) workers: Vec<Worker>,
     pub(crate) by_id: BTreeMap<(Era, WorkerRef), usize>,
@@ -189,6 +192,8 @@ impl World {
             peer_copies: !seed.is_multiple_of(5),
             saves_in_background: !seed.is_multiple_of(3),
             exact: BTreeMap::new(),
+            save_minutes: None,
+            leases: BTreeMap::new(),
             queue: Queue::new(),
             nodes: Vec::new(),
             workers: Vec::new(),
@@ -212,6 +217,29 @@ impl World {
     /// From now on a phase takes up to `longest`, with another length on each rank.
     pub fn set_phase_length(&mut self, phase: activity::Phase, longest: Micros) {
         self.phases.insert(phase, longest);
+    }
+
+    /// Sets `checkpoint.interval_minutes`. Call it before the first [`World::step`].
+    pub fn set_save_interval(&mut self, interval: Micros) {
+        self.save_minutes = Some(interval as f64 / 60e6);
+        self.create_job();
+    }
+
+    /// A dump of what a node's agent keeps besides the replicated state.
+    #[must_use]
+    pub fn soft_state(&self, node: usize) -> Option<String> {
+        self.nodes[node].agent.as_ref().map(|agent| agent.core.soft_state())
+    }
+
+    /// Whether every rank of a generation is still in its mesh, with a valid lease.
+    #[must_use]
+    pub fn can_vote(&self, era: Era, generation: Generation) -> bool {
+        let votes = |w: &usize| {
+            let Worker { at, node, .. } = self.workers[*w];
+            at.is_some_and(|at| (at.era, at.generation) == (era, generation))
+                && self.leases.get(w).is_some_and(|until| *until > self.clock(node))
+        };
+        self.meshes.get(&(era, generation)).is_some_and(|mesh| mesh.workers.iter().all(votes))
     }
 
     /// Makes these steps non-finite. The trainer gives up after the last of them.
@@ -278,6 +306,12 @@ impl World {
         std::mem::take(&mut self.seen)
     }
 
+    /// Whether nothing more will happen, because every process has exited.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty()
+    }
+
     /// Lets the next thing happen.
     pub fn step(&mut self) {
         let Some((at, event)) = self.queue.pop() else { return };
@@ -319,6 +353,16 @@ impl World {
             Event::Start(node) => self.start(node),
             Event::Worker(worker, what) => self.on_worker(worker, what),
             Event::Mail { to, from, sender, mail } => self.deliver(to, (from, sender), mail),
+            Event::Input { node, boot, input }
+                if self.nodes[node].former_boots.contains(&boot)
+                    && matches!(*input, Input::Worker(..) | Input::Wish(_)) =>
+            {
+                if let Some((_, backlog)) = &mut self.nodes[node].between_eras {
+                    backlog.push(*input);
+                } else if let Some(agent) = &self.nodes[node].agent {
+                    self.agents(Event::Input { node, boot: agent.core.me().boot, input });
+                }
+            }
             event => self.agents(event),
         }
     }
@@ -379,8 +423,10 @@ impl World {
         }
         for Facts { events, state } in facts {
             for event in events {
-                if let Fact::Planned { .. } = event {
-                    self.connect(&state);
+                match &event {
+                    Fact::Planned { .. } => self.connect(&state),
+                    Fact::NodeAdmitted { node, .. } => self.rename_workers(era, &state.nodes[node]),
+                    _ => {}
                 }
                 self.seen.push(Seen::Fact { era, event, state: Arc::clone(&state) });
             }
@@ -389,6 +435,16 @@ impl World {
             }
         }
         self.log.insert((era, index), events);
+    }
+
+    /// Workers from an earlier era get their agent's new incarnation.
+    fn rename_workers(&mut self, era: Era, admitted: &job::state::Node) {
+        for (number, worker) in self.workers.iter_mut().enumerate() {
+            if worker.boot == admitted.boot {
+                worker.id.incarnation = admitted.incarnation;
+                self.by_id.insert((era, worker.id.clone()), number);
+            }
+        }
     }
 
     /// The mesh of a new plan.

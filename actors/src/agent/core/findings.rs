@@ -11,7 +11,7 @@ use super::Context;
 const STANDBY: u32 = 30;
 const MAX_DOUBLINGS: u32 = 5;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) health: Option<Health>,
     /// When the worker last had a rank.

@@ -82,7 +82,8 @@ pub enum Effect {
     Reply(u64, Result<(), &'static str>),
     Notice(Notice),
     Record(Record),
-    /// The last effect. `None` continues in a newer era.
+    /// The last effect. `None` continues in a newer era, with the same workers: see
+    /// [`Agent::inherit`](super::Agent::inherit).
     Exit(Option<Ended>),
 }
 

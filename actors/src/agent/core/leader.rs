@@ -14,7 +14,9 @@ use job::{
     report::{NodeReport, ShardSaved},
 };
 
-use super::{Context, Effect, RaftCall, RaftResult, verification::Verifications};
+use super::{
+    Context, Effect, RaftCall, RaftResult, deadline::Deadlines, verification::Verifications,
+};
 use crate::agent::{
     Notice,
     storage::{LeaderResult, Task, Write},
@@ -23,6 +25,7 @@ use crate::agent::{
 /// A shard index by generation, step and rank.
 type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
 
+#[derive(Debug)]
 pub(super) struct Leadership {
     planner: Leader,
     nodes: BTreeMap<NodeId, Reported>,
@@ -34,12 +37,14 @@ pub(super) struct Leadership {
     fallback: Option<Command>,
     /// When a rank was last reported to be at work (LIVE-3).
     last_work: Duration,
+    next_round: Duration,
+    deadlines: Deadlines,
     waiting: Option<String>,
     decisions: u64,
 }
 
 /// What is kept of a node's newest heartbeat.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Reported {
     boot: u64,
     sent_micros: u64,
@@ -57,6 +62,8 @@ impl Leadership {
             proposal: None,
             fallback: None,
             last_work: cx.now(),
+            next_round: cx.now(),
+            deadlines: Deadlines::new(cx.now()),
             waiting: None,
             decisions: 0,
         }
@@ -75,6 +82,7 @@ impl Leadership {
         if late {
             self.last_work = cx.now();
         }
+        self.deadlines.tick(cx);
         self.verifications.tick(cx, &mut self.planner);
         if let Some((command, _)) = self.proposal.take_if(|(_, due)| cx.now() >= *due)
             && !(*cx.job).clone().apply(command.clone()).is_empty()
@@ -110,7 +118,15 @@ impl Leadership {
                 cx.propose(Command::Leave { node, incarnation, at: cx.at.clock })
             }
             AgentMessage::Tokens(change) => cx.propose(Command::ChangeTokens(change)),
-            AgentMessage::Sealing(generation) => self.planner.extend_seal(generation, cx.now()),
+            AgentMessage::Sealing(generation) => {
+                self.planner.extend_seal(generation, cx.now());
+                if self.deadlines.has_expired() {
+                    cx.send(from, AgentMessage::Hurry(generation));
+                }
+            }
+            AgentMessage::AbandonIn(time) => {
+                self.deadlines.insert(from, cx.now().saturating_add(time))
+            }
             AgentMessage::Working => self.last_work = cx.now(),
             AgentMessage::Stalled(generation) if cx.since(self.last_work) > cx.timeouts.step => {
                 cx.send(from, AgentMessage::TimedOut(generation));
@@ -162,9 +178,13 @@ impl Leadership {
         hearing == Hearing::News
     }
 
-    /// LS-1: heartbeats are answered after a quorum round that began after they arrived.
+    /// LS-1: heartbeats are answered after a quorum round that began after they arrived. A round
+    /// goes to every node, so a round for each heartbeat would make the traffic quadratic.
     fn begin_round(&mut self, cx: &mut Context) {
-        if let Some(beats) = self.planner.begin_round(cx.now()) {
+        if cx.now() >= self.next_round
+            && let Some(beats) = self.planner.begin_round(cx.now())
+        {
+            self.next_round = cx.now() + cx.timeouts.beat * 3 / 4;
             cx.emit(Effect::Raft(RaftCall::ReadBarrier(beats)));
         }
     }
@@ -192,6 +212,7 @@ impl Leadership {
             (_, event) => matches!(event, Event::JobFailed { .. }),
         });
         match event {
+            Event::Planned { .. } => self.deadlines.on_planned(cx.now()),
             Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
                 _ = self.nodes.remove(node)
             }

@@ -5,6 +5,7 @@
 //! the same core. This module is public for the simulator only.
 
 mod context;
+mod deadline;
 mod findings;
 mod io;
 mod leader;
@@ -69,6 +70,7 @@ pub struct Agent {
     /// Set while a flush is pending: whether a heartbeat is due with it.
     flush: Option<bool>,
     next_tick: Duration,
+    was_admitted: bool,
     entropy: fn() -> [u8; 32],
 }
 
@@ -87,7 +89,19 @@ impl Agent {
             dead: BTreeSet::new(),
             flush: None,
             next_tick: at.now,
+            was_admitted: false,
             entropy,
+        }
+    }
+
+    /// Takes over the workers of this process's agent in the previous era, before the first input.
+    /// The driver then delivers the worker events that arrived since that agent's exit.
+    pub fn inherit(&mut self, previous: Self) {
+        self.workers = previous.workers;
+        self.workers.enter_era(&mut self.cx, previous.cx.job.era);
+        self.shutdown = previous.shutdown.into_next_era();
+        if self.shutdown.is_leaving() {
+            self.end(Some(Outcome::Left));
         }
     }
 
@@ -143,8 +157,13 @@ impl Agent {
                     Wish::EndNow => self.end(Some(Outcome::Interrupted)),
                     Wish::StopJob => self.shutdown.stop_job(),
                     // A node that is not a member has nothing to hand over.
-                    Wish::Leave if self.cx.myself().is_none() => self.end(Some(Outcome::Left)),
+                    Wish::Leave | Wish::LeaveBy(_) if self.cx.myself().is_none() => {
+                        self.end(Some(Outcome::Left))
+                    }
                     Wish::Leave => self.shutdown.leave(),
+                    Wish::LeaveBy(deadline) => {
+                        self.shutdown.leave_by(self.workers.pace().abandon_at(&self.cx, deadline))
+                    }
                 }
                 self.heartbeat();
             }
@@ -167,6 +186,12 @@ impl Agent {
         self.next_tick = self.cx.now() + self.cx.timeouts.beat;
         if self.shutdown.has_begun() {
             return;
+        }
+        if let Some(at) = self.shutdown.abandon_at() {
+            self.cx.send_to_leader(AgentMessage::AbandonIn(at.saturating_sub(self.cx.now())));
+        }
+        if self.quorum.suspends_workers(&self.cx) {
+            self.workers.suspend(&mut self.cx);
         }
         self.workers.tick(&mut self.cx, late);
         self.reconcile();
@@ -249,7 +274,7 @@ impl Agent {
             TaskResult::Looked { sight, .. } => {
                 let stays = !self.shutdown.is_leaving() && !self.shutdown.has_begun();
                 if self.quorum.on_look(&mut self.cx, sight, stays) {
-                    self.workers.kill_all(&mut self.cx);
+                    self.workers.suspend(&mut self.cx);
                 }
             }
             TaskResult::Pulsed(pulse) => self.quorum.on_pulse_written(pulse),
@@ -274,6 +299,7 @@ impl Agent {
                 self.end(Some(self.shutdown.evicted(&cause, refused)));
             }
             AgentMessage::TimedOut(generation) => self.workers.time_out(&mut self.cx, generation),
+            AgentMessage::Hurry(generation) => self.workers.hurry(&mut self.cx, generation),
             AgentMessage::ResendIndexes => self.workers.resend_indexes(),
             AgentMessage::Verify { id, step, record } => {
                 self.verifier.on_request(&mut self.cx, from, id, step, record);
@@ -301,8 +327,11 @@ impl Agent {
         if self.shutdown.has_begun() {
             return;
         }
-        self.workers.reconcile(&mut self.cx);
+        if !self.quorum.is_overtaken() {
+            self.workers.reconcile(&mut self.cx);
+        }
         let (job, me) = (&self.cx.job, self.cx.myself());
+        self.was_admitted |= me.is_some();
         let outcome = match (&job.phase, me) {
             (Phase::Finished(_), _) => Some(Outcome::Finished),
             (Phase::Stopped, Some(_)) => Some(Outcome::Stopped),
@@ -312,8 +341,7 @@ impl Agent {
             (_, Some(me)) => {
                 me.fenced().map(|(cause, refused)| self.shutdown.evicted(cause, refused))
             }
-            // Workers start only after admission, so this process start was a member.
-            (_, None) if !self.workers.is_empty() => {
+            (_, None) if self.was_admitted => {
                 Some(self.shutdown.evicted("another process joined with this node's id", false))
             }
             (_, None) => None,
@@ -416,6 +444,13 @@ impl Agent {
     #[must_use]
     pub fn is_exiting(&self) -> bool {
         self.shutdown.has_begun()
+    }
+
+    /// A dump of everything that the agent keeps besides the replicated state.
+    #[must_use]
+    pub fn soft_state(&self) -> String {
+        let Self { cx, workers, leadership, quorum, verifier, requests, dead, .. } = self;
+        format!("{:?}", (&cx.links, workers, leadership, quorum, verifier, requests, dead))
     }
 
     pub(super) fn has_quorum(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! A node that gets no answer and sees no storage heartbeat tells the peers that it reaches.
 //! Enough of them begin a new era in the ledger. A node that finds a newer era there stops at
-//! once and enters it.
+//! once and enters it. Its workers keep their state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,6 +20,7 @@ use crate::{
     clock::micros,
 };
 
+#[derive(Debug)]
 pub(super) struct Quorum {
     monitor: Witness,
     lease_until: Duration,
@@ -35,6 +36,14 @@ impl Quorum {
     /// Whether the ledger has a newer era. Nothing is trained, answered or decided then.
     pub(super) fn is_overtaken(&self) -> bool {
         self.monitor.is_overtaken()
+    }
+
+    /// Whether workers must leave their generation. One that went on waiting for its lease would
+    /// soon exit, with state that the next era needs.
+    pub(super) fn suspends_workers(&self, cx: &Context) -> bool {
+        let expiring = !self.lease_until.is_zero()
+            && cx.since(self.lease_until) + cx.timeouts.suspect > cx.timeouts.fence;
+        self.is_overtaken() || (expiring && cx.job.reforming.automatic)
     }
 
     pub(super) fn shares_folder(&self) -> Option<bool> {

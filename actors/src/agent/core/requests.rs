@@ -22,7 +22,7 @@ pub enum Request {
 }
 
 /// Id, request and deadline.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Requests(Vec<(u64, Request, Duration)>);
 
 impl Request {

@@ -14,6 +14,8 @@ use crate::agent::{Ended, Outcome, storage::Write};
 #[derive(Default)]
 pub(super) struct Shutdown {
     leaving: bool,
+    /// With a preemption deadline: when the step in progress is to be abandoned.
+    abandon_at: Option<Duration>,
     stop_job: bool,
     exit: Option<Exit>,
     exited: bool,
@@ -33,6 +35,20 @@ struct Exit {
 impl Shutdown {
     pub(super) fn leave(&mut self) {
         self.leaving = true;
+    }
+
+    pub(super) fn leave_by(&mut self, abandon_at: Duration) {
+        self.leaving = true;
+        self.abandon_at = Some(self.abandon_at.map_or(abandon_at, |known| known.min(abandon_at)));
+    }
+
+    pub(super) fn abandon_at(&self) -> Option<Duration> {
+        self.abandon_at
+    }
+
+    /// A request to leave or stop still holds in the next era.
+    pub(super) fn into_next_era(self) -> Self {
+        Self { exit: None, exited: false, ..self }
     }
 
     pub(super) fn stop_job(&mut self) {
@@ -90,6 +106,10 @@ impl Shutdown {
     /// Exits once nothing is left to wait for.
     pub(super) fn poll(&mut self, cx: &mut Context, workers: &Workers, leads: bool) {
         let Some(exit) = &mut self.exit else { return };
+        if exit.outcome.is_none() {
+            self.exited = true;
+            return cx.emit(Effect::Exit(None));
+        }
         let waited = cx.since(exit.began);
         let grace = if exit.graceful { cx.timeouts.reap } else { Duration::ZERO };
         if waited >= grace {

@@ -21,17 +21,20 @@ use crate::agent::{checkpoints::Doubt, storage::Task};
 const MAX_PENDING: usize = 4;
 
 /// The leader's side.
+#[derive(Debug)]
 pub(super) struct Verifications {
     rounds: BTreeMap<Step, Round>,
     last_id: u64,
 }
 
+#[derive(Debug)]
 struct Round {
     generation: Generation,
     record: CheckpointRecord,
     state: State,
 }
 
+#[derive(Debug)]
 enum State {
     Publishing,
     /// The unanswered requests by id, when they were first sent, and when to repeat them.
@@ -185,10 +188,10 @@ impl Round {
 }
 
 /// Every node's side. It reads for one request at a time.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Verifier {
     running: Option<(StoreId, u64)>,
-    queue: VecDeque<(StoreId, u64, Task)>,
+    queue: VecDeque<(StoreId, u64, Step, CheckpointRecord)>,
     answered: VecDeque<(u64, bool)>,
 }
 
@@ -206,8 +209,8 @@ impl Verifier {
         }
         if self.running != Some((leader, id)) {
             // Requests that are no longer repeated sink to the back.
-            self.queue.retain(|(_, queued, _)| *queued != id);
-            self.queue.push_front((leader, id, Task::CheckFiles(step, record)));
+            self.queue.retain(|(_, queued, ..)| *queued != id);
+            self.queue.push_front((leader, id, step, record));
             self.queue.truncate(MAX_PENDING);
             self.run_next(cx);
         }
@@ -223,10 +226,10 @@ impl Verifier {
 
     fn run_next(&mut self, cx: &mut Context) {
         if self.running.is_none()
-            && let Some((leader, id, task)) = self.queue.pop_front()
+            && let Some((leader, id, step, record)) = self.queue.pop_front()
         {
             self.running = Some((leader, id));
-            cx.emit(Effect::Storage(task));
+            cx.emit(Effect::Storage(Task::CheckFiles(step, record)));
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The node's device slots: starting workers, relaying plans to them, and supervising them.
 
+mod eras;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use job::{
@@ -8,12 +10,12 @@ use job::{
     health::NodeHealth,
     message::{AgentMessage, FromWorker, ToWorker},
     report::{SaveFailed, WorkerReport, WorkerState},
-    state::{Phase, Standing},
     supervised::{Lost, Supervised, Urgency},
 };
 
 use super::{
     Context, Effect, Record, WorkerEvent,
+    deadline::Pace,
     findings::Findings,
     watchdog::{Health, Watchdog},
 };
@@ -22,12 +24,15 @@ use crate::agent::Notice;
 /// Workers in a row that may exit before they are ready.
 const MAX_FAILED_STARTS: u32 = 6;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Workers {
     slots: Vec<Slot>,
     running: BTreeMap<WorkerId, Worker>,
     lost: Lost,
     last_id: u64,
+    /// Workers up to this id were started for an era whose settings may no longer apply.
+    last_obsolete: u64,
+    pace: Pace,
     /// Shard indexes of uncommitted saves, and whether each was sent. They are large, so only one
     /// heartbeat carries them, unless the leader asks again.
     indexes: BTreeMap<(WorkerId, Generation, Step), (Vec<u8>, bool)>,
@@ -40,7 +45,7 @@ pub(super) struct Workers {
     next_work_report: Duration,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Slot {
     /// From the request to spawn it until it is reaped.
     worker: Option<WorkerId>,
@@ -49,6 +54,7 @@ struct Slot {
     failed_starts: u32,
 }
 
+#[derive(Debug)]
 struct Worker {
     known: Supervised,
     log: String,
@@ -56,8 +62,10 @@ struct Worker {
     heard: Duration,
     watchdog: Watchdog,
     findings: Findings,
-    /// The plan that it has yet to answer, and when it got it.
-    unanswered: Option<(Generation, Duration)>,
+    /// The plan that it has yet to answer.
+    unanswered: Option<Generation>,
+    /// Its `Ready` message, held back until it has left the previous era.
+    rejoining: Option<FromWorker>,
     timed_out: Generation,
     /// Why it is ending, where the exit status does not tell.
     cause: Option<String>,
@@ -78,6 +86,10 @@ impl Workers {
 
     pub(super) fn reached(&self) -> Step {
         self.reached
+    }
+
+    pub(super) fn pace(&self) -> &Pace {
+        &self.pace
     }
 
     pub(super) fn ranks(
@@ -148,7 +160,7 @@ impl Workers {
             let Some(name) = cx.worker_ref(*id) else { continue };
             for order in worker.known.orders(&cx.job, &name) {
                 if let ToWorker::Plan { plan, .. } = &order {
-                    worker.unanswered = Some((plan.generation, cx.now()));
+                    worker.unanswered = Some(plan.generation);
                 }
                 cx.emit(Effect::Tell(*id, order));
             }
@@ -159,7 +171,7 @@ impl Workers {
     /// If this tick is `late`, the agent was not listening, and silence counts anew (LS-2).
     pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
         let mut sealing = None;
-        for (id, worker) in &mut self.running {
+        for worker in self.running.values_mut() {
             if late {
                 worker.heard = cx.now();
             }
@@ -173,12 +185,7 @@ impl Workers {
             }
             let watched =
                 worker.known.report.state == WorkerState::Ready && worker.watchdog.has_samples();
-            let Some((generation, since)) = worker.unanswered.filter(|_| watched) else { continue };
-            sealing = Some(generation);
-            // STOP-1: a step may outlast a preemption notice.
-            if cx.since(since) > cx.timeouts.seal && has_notice(cx) {
-                cx.emit(Effect::Tell(*id, ToWorker::Hurry));
-            }
+            sealing = sealing.max(worker.unanswered.filter(|_| watched));
         }
         if let Some(generation) = sealing {
             cx.send_to_leader(AgentMessage::Sealing(generation));
@@ -186,6 +193,15 @@ impl Workers {
         if cx.now() >= self.next_work_report && std::mem::take(&mut self.worked) {
             self.next_work_report = cx.now() + cx.timeouts.step / 4;
             cx.send_to_leader(AgentMessage::Working);
+        }
+    }
+
+    /// STOP-1: a step may outlast a preemption notice.
+    pub(super) fn hurry(&self, cx: &mut Context, generation: Generation) {
+        for (id, worker) in &self.running {
+            if worker.unanswered == Some(generation) && worker.watchdog.has_samples() {
+                cx.emit(Effect::Tell(*id, ToWorker::Hurry));
+            }
         }
     }
 
@@ -216,7 +232,7 @@ impl Workers {
         match event {
             WorkerEvent::Message(message) => return self.on_message(cx, id, message),
             WorkerEvent::Spawned { pid, log } => {
-                let worker = Worker {
+                let mut worker = Worker {
                     known: Supervised::new(id, slot as u32, pid),
                     log,
                     born: cx.now(),
@@ -224,9 +240,13 @@ impl Workers {
                     watchdog: Watchdog::default(),
                     findings: Findings::default(),
                     unanswered: None,
+                    rejoining: None,
                     timed_out: Generation(0),
                     cause: None,
                 };
+                if id.0 <= self.last_obsolete {
+                    worker.kill(cx, eras::OBSOLETE.into());
+                }
                 self.running.insert(id, worker);
             }
             WorkerEvent::NotSpawned(why) => {
@@ -281,6 +301,9 @@ impl Workers {
     fn on_message(&mut self, cx: &mut Context, id: WorkerId, mut message: FromWorker) -> Urgency {
         let Some(worker) = self.running.get_mut(&id) else { return Urgency::Routine };
         worker.heard = cx.now();
+        if !worker.accept(cx.job.era, &message) {
+            return Urgency::Routine;
+        }
         match message {
             FromWorker::Activity(activity) => {
                 self.worked |= worker.watch(cx, activity);
@@ -291,13 +314,15 @@ impl Workers {
                 return Urgency::Now;
             }
             FromWorker::Sealed(ref sealed) => {
-                worker.unanswered.take_if(|(generation, _)| *generation <= sealed.generation);
+                worker.unanswered.take_if(|generation| *generation <= sealed.generation);
             }
             FromWorker::Saved(ref mut shard) => {
+                self.pace.on_saved(shard.step, cx.now());
                 let index = std::mem::take(&mut shard.index);
                 self.indexes.insert((id, shard.generation, shard.step), (index, false));
             }
             FromWorker::Step(progress) => {
+                self.pace.on_step(&progress, cx.now());
                 (self.reached, self.recorded) = (progress.step, self.recorded.max(progress.step));
                 let rank = worker.known.rank_in(progress.generation);
                 cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
@@ -347,11 +372,6 @@ impl Worker {
             None => status,
         }
     }
-}
-
-fn has_notice(cx: &Context) -> bool {
-    cx.job.phase == Phase::Stopping
-        || cx.job.nodes.values().any(|node| node.standing == Standing::Leaving)
 }
 
 /// Passes on what only users and logs need to know.

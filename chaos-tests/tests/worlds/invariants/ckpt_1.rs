@@ -22,7 +22,9 @@ impl Invariant for CheckpointsAreWhatTheySay {
         }
         let (step, official) = match event {
             Event::CheckpointCommitted { step, .. } => {
-                (*step, chronicle.line(*era).at(*era, *step))
+                // A damaged checkpoint's predecessor may be from an earlier era.
+                let saved_in = state.checkpoints.get(step).map_or(*era, |record| record.era);
+                (*step, chronicle.saved(saved_in, *step).cloned().unwrap_or_default())
             }
             Event::Sealed { generation, .. } => match state.seal.as_ref().map(|s| &s.restore) {
                 Some(Restore::Checkpoint { step }) => {

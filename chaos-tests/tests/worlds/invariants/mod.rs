@@ -4,9 +4,11 @@ mod ckpt_1;
 mod data_1;
 mod gen_1;
 mod gen_2;
+mod gn_4;
 mod heal_1;
 mod live_1;
 mod live_3;
+mod res_1;
 mod step_1;
 mod stop_1;
 
@@ -33,9 +35,11 @@ pub(crate) trait Invariant {
     }
 }
 
-fn safety() -> Vec<Box<dyn Invariant>> {
+pub(crate) fn safety() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(gen_1::OneGenerationCommits),
+        Box::new(gn_4::PreviousGenerationIsOver),
+        Box::<res_1::ErasContinueTheLedger>::default(),
         Box::new(step_1::OneStateForAll),
         Box::new(heal_1::OnlyCommittedStateIsGiven),
         Box::new(data_1::EachStepOnce),

@@ -8,6 +8,7 @@ use std::{
 use crate::{
     plan::{Member, Shard, WorkerRef},
     planner::Observed,
+    reforming::former,
     state::JobState,
 };
 
@@ -22,7 +23,7 @@ pub(super) fn holders_first(state: &JobState, view: &Observed, groups: &mut Vec<
     let is_current = |worker: &&WorkerRef| {
         let restored = view.health(state, worker).and_then(|of| of.tolerance_in(link.generation));
         let brought = view.worker(state, worker).and_then(|of| of.sealed.as_ref()?.position.step());
-        trained.contains(worker)
+        (trained.contains(worker) || trained.contains(&former(worker)))
             && (restored.is_some() || brought.is_none_or(|step| step.next() >= link.restore))
     };
     let shards = |group: &Vec<Member>| -> Vec<Shard> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     incident::Incident,
     plan::Timestamp,
-    planner::{Limits, View},
+    planner::{Limits, Observed, reforming::awaits_survivors},
     report::WorkerState,
     state::{JobState, Standing},
 };
@@ -14,7 +14,7 @@ use crate::{
 const RECENT: usize = 8;
 
 /// Nobody else is about to be ready, or that has lasted.
-pub(super) fn settled(state: &JobState, view: &View, limits: &Limits) -> bool {
+pub(super) fn settled(state: &JobState, view: &Observed, limits: &Limits) -> bool {
     let quiet = view.now.saturating_sub(view.quiet_since);
     let starting = state.live_nodes().any(|(name, node)| {
         node.standing == Standing::Active
@@ -23,7 +23,8 @@ pub(super) fn settled(state: &JobState, view: &View, limits: &Limits) -> bool {
                     || heard.report.workers.iter().any(|w| w.state == WorkerState::Starting)
             })
     });
-    quiet >= limits.settle_max || (!starting && quiet >= limits.settle)
+    (quiet >= limits.settle_max || (!starting && quiet >= limits.settle))
+        && !awaits_survivors(state, view, limits)
 }
 
 /// k ranks more beside n compute k/(n+k) of what follows, until the next failure:

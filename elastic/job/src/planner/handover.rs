@@ -104,7 +104,7 @@ pub(super) fn hold_every_shard(
     old_layout && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
 }
 
-fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {
+pub(super) fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {
     let mut layouts: BTreeMap<(u32, u32), BTreeSet<u32>> = BTreeMap::new();
     for Shard { index, of, stages } in shards {
         layouts.entry((of, stages)).or_default().insert(index);

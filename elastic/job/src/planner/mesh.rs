@@ -10,6 +10,7 @@ use crate::{
     mesh::{Mesh, Parallel},
     plan::{Member, Shard, WorkerRef},
     planner::{Observed, View, cover, stragglers},
+    reforming::former,
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
     trust::Trust,
@@ -59,7 +60,8 @@ fn best(state: &JobState, view: &Observed, ready: Vec<Member>, with_leavers: boo
         Some(report) => has_state(report),
         None => sealed.contains(&member.worker),
     };
-    let rank = |member: &Member| (!holds(member), !training.contains(&member.worker));
+    let trains = |worker: &WorkerRef| training.contains(worker) || sealed.contains(&former(worker));
+    let rank = |member: &Member| (!holds(member), !trains(&member.worker));
     let (leaving, mut heirs): (Vec<Member>, Vec<Member>) =
         ready.into_iter().partition(|member| !with_leavers && leaves(member));
     heirs.sort_by_cached_key(rank);
@@ -117,15 +119,13 @@ fn neighbours(parallel: &Parallel, members: Vec<Member>) -> Vec<Vec<Member>> {
 /// Of members that hold the same part of the state, only the first keeps its
 /// place: a mesh that cannot have all of them shall have every part.
 fn different_parts_first(state: &JobState, view: &View, members: &mut Vec<Member>) {
-    let Some(plan) = &state.plan else { return };
     let mesh = state.mesh();
-    let places: BTreeMap<&WorkerRef, u32> =
-        plan.members.iter().zip(0..).map(|(member, rank)| (&member.worker, rank)).collect();
+    let places: BTreeMap<&WorkerRef, u32> = workers_of_plan(state).zip(0..).collect();
     let mut copies: BTreeMap<Shard, usize> = BTreeMap::new();
     let mut copy = |member: &Member| -> usize {
         let report = view.worker(state, &member.worker);
         let trained = report.and_then(|report| report.progress);
-        let shard = match trained.filter(|progress| progress.generation == plan.generation) {
+        let shard = match trained.filter(|progress| progress.generation == state.generation()) {
             Some(_) => places.get(&member.worker).map(|rank| mesh.shard(*rank)),
             None => report
                 .and_then(|report| report.sealed.as_ref())

@@ -1,0 +1,96 @@
+//! Workers outlive a lost quorum, so that the next era can continue from their memory (LG-3).
+//!
+//! Generations restart at 1 in each era. To tell a worker's old messages from new ones, the agent
+//! sends it an empty plan of generation 0, and discards its reports up to the answer.
+
+use job::{
+    Era, Generation, Step,
+    message::{FromWorker, ToWorker},
+    plan::{Plan, Purpose, Stop},
+    report::{WorkerReport, WorkerState},
+    supervised::{Lost, Supervised},
+};
+
+use super::{Context, Effect, Worker, Workers};
+
+pub(super) const OBSOLETE: &str = "the new era starts from a checkpoint";
+
+impl Workers {
+    /// Makes each rank leave its generation. If the quorum returns, they ask for a new plan.
+    pub(in crate::agent::core) fn suspend(&mut self, cx: &mut Context) {
+        for (id, worker) in &mut self.running {
+            if let Some(sealed) = &worker.known.report.sealed
+                && worker.timed_out < sealed.generation
+            {
+                worker.timed_out = sealed.generation;
+                cx.emit(Effect::Tell(*id, ToWorker::TimedOut(sealed.generation)));
+            }
+        }
+    }
+
+    /// An era that does not continue the history of `previous` may have other settings, and gets
+    /// new workers.
+    pub(in crate::agent::core) fn enter_era(&mut self, cx: &mut Context, previous: Era) {
+        if cx.job.chain.first().is_none_or(|link| link.era > previous) {
+            self.last_obsolete = self.last_id;
+        }
+        self.lost = Lost::default();
+        self.indexes.clear();
+        self.slots
+            .iter_mut()
+            .for_each(|slot| (slot.restart_at, slot.failed_starts) = (cx.now(), 0));
+        for (id, worker) in &mut self.running {
+            let WorkerReport { slot, pid, address, digests, .. } = worker.known.report;
+            let old = std::mem::replace(&mut worker.known, Supervised::new(*id, slot, pid));
+            (worker.heard, worker.unanswered, worker.timed_out) = (cx.now(), None, Generation(0));
+            let works = matches!(old.report.state, WorkerState::Starting | WorkerState::Ready);
+            if !works || id.0 <= self.last_obsolete {
+                worker.kill(cx, OBSOLETE.into());
+            } else if let Some((address, digests)) = address.zip(digests) {
+                worker.rejoining = Some(FromWorker::Ready { address, digests });
+                let plan = Box::new(empty_plan(cx));
+                cx.emit(Effect::Tell(*id, ToWorker::Plan { plan, rank: None }));
+            }
+        }
+    }
+}
+
+impl Worker {
+    /// Returns whether a message belongs to this era. The answer to the empty plan is the first.
+    pub(super) fn accept(&mut self, era: Era, message: &FromWorker) -> bool {
+        match message {
+            // A background write may end at any time.
+            FromWorker::Saved(shard) => shard.era == era,
+            FromWorker::SaveFailed(failed) => failed.era == era,
+            FromWorker::Sealed(sealed) if sealed.generation == Generation(0) => {
+                if let Some(ready) = self.rejoining.take() {
+                    self.known.hear(ready);
+                }
+                true
+            }
+            FromWorker::Activity(_)
+            | FromWorker::Health(_)
+            | FromWorker::Crashed(_)
+            | FromWorker::Fatal(_) => true,
+            _ => self.rejoining.is_none(),
+        }
+    }
+}
+
+fn empty_plan(cx: &Context) -> Plan {
+    Plan {
+        era: cx.job.era,
+        generation: Generation(0),
+        members: Vec::new(),
+        shares: None,
+        key: [0; 32],
+        stop: Stop::Now,
+        purpose: Purpose::Train,
+        reason: "the quorum was lost".into(),
+        failure: true,
+        reached: Step(0),
+        last_step: cx.at.clock,
+        noticed: cx.at.clock,
+        at: cx.at.clock,
+    }
+}
