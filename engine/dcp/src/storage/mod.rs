@@ -189,6 +189,11 @@ pub trait Object: Send + Sync {
     /// Its length when it was opened.
     fn len(&self) -> u64;
 
+    /// Its ETag, if the storage has one.
+    fn version(&self) -> Option<String> {
+        None
+    }
+
     /// Fills `into` from position `at`.
     ///
     /// # Errors

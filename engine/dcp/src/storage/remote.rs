@@ -278,6 +278,10 @@ impl Object for Opened {
         self.len
     }
 
+    fn version(&self) -> Option<String> {
+        self.e_tag.clone()
+    }
+
     fn read_at(&self, mut at: u64, into: &mut [u8]) -> io::Result<()> {
         if at.checked_add(into.len() as u64).is_none_or(|end| end > self.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
