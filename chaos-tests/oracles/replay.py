@@ -5,8 +5,12 @@
               [--seq-len 128] [--local-batch 8] [--global-batch 64] [--final-step 300]
 
 DUMP_FOLDER is the run's; every *.jsonl below it whose lines look like ledger
-entries is read. What is not given is what the job's configuration says, which lies
-beside its checkpoints. The events are JSON lines; of them the seals (which
+entries is read. What is not given is what the job's configuration says in each era,
+with its batch, skipped batches and mixture. That is recorded beside the checkpoints
+(--checkpoints DIR). For a dataset that has moved or is in a bucket, name a local copy
+with --copy RECORDED LOCAL.
+
+The events are JSON lines; of them the seals (which
 generation began at which step) and the end of the run are used, repeated ones from
 several nodes count once. Checked, with nothing but the documented rules and the
 token file:
@@ -23,9 +27,13 @@ Standard library only; shares no code with what it checks.
 """
 
 import argparse
+import bisect
+import functools
 import hashlib
+import itertools
 import json
 import pathlib
+import re
 import struct
 import sys
 from collections import Counter, defaultdict
@@ -66,48 +74,109 @@ class Permutation:
 
 
 class Tokens:
-    """The token file: header of 64 bytes, then tokens."""
+    """Token files in a row. Each is a header of 64 bytes, then tokens."""
 
-    def __init__(self, path):
-        self.file = open(path, "rb")
-        header = self.file.read(64)
-        if len(header) < 64 or header[:8] != b"ELASTOK1":
-            raise ValueError(f"{path} is not a token file")
-        version, self.width, _, self.count = struct.unpack("<IIQQ", header[8:32])
-        if version != 1:
-            raise ValueError(f"{path} has version {version}, expected 1")
+    def __init__(self, paths):
+        self.paths, self.starts, identity = paths, [0], hashlib.sha256()
+        for path in paths:
+            with open(path, "rb") as file:
+                header = file.read(64)
+            if len(header) < 64 or header[:8] != b"ELASTOK1":
+                raise ValueError(f"{path} is not a token file")
+            version, self.width, _, count = struct.unpack("<IIQQ", header[8:32])
+            if version != 1:
+                raise ValueError(f"{path} has version {version}, expected 1")
+            self.starts.append(self.starts[-1] + count)
+            identity.update(header[32:])
+        self.count, self.identity = self.starts[-1], identity.digest()
 
     def bytes(self, first, count):
-        self.file.seek(64 + first * self.width)
-        data = self.file.read(count * self.width)
-        if len(data) != count * self.width:
-            raise ValueError(f"tokens {first} + {count} are beyond the token file")
+        data = b""
+        while count:
+            shard = bisect.bisect_right(self.starts, first) - 1
+            here = min(count, self.starts[shard + 1] - first)
+            with open(self.paths[shard], "rb") as file:
+                file.seek(64 + (first - self.starts[shard]) * self.width)
+                read = file.read(here * self.width)
+            if len(read) != here * self.width:
+                raise ValueError(f"tokens {first} + {count} are beyond the token file")
+            data, first, count = data + read, first + here, count - here
         return data
 
 
-class Order:
-    """Which samples a micro-batch of a step takes, and their digest."""
+@functools.cache
+def open_dataset(path: str) -> Tokens:
+    folder = pathlib.Path(path)
+    if not (folder / "shards.json").exists():
+        return Tokens([folder / "train.tok"])
+    shards = json.loads((folder / "shards.json").read_text())["train"]
+    return Tokens([folder / f"train-{index:05}.tok" for index in range(len(shards))])
 
-    def __init__(self, tokens, seed, seq_len, local, glob):
-        self.tokens, self.seed, self.seq_len = tokens, seed, seq_len
-        self.local, self.glob = local, glob
-        self.micro_batches = glob // local
-        self.samples = (tokens.count - 1) // seq_len
-        self.epochs, self.known = {}, {}
+
+def open_mixture(spec: str, copies: dict[str, str]) -> list[tuple[int, Tokens]]:
+    """The datasets, with their weights in parts per billion."""
+    entries = [(1.0, spec)]
+    if re.match(r"[\d.]+:", spec):
+        pairs = (entry.split(":", 1) for entry in spec.split(","))
+        entries = [(float(weight), path) for weight, path in pairs]
+    # sum() rounds differently from one Python version to the next.
+    *_, total = itertools.accumulate(weight for weight, _ in entries)
+    return [(max(1, int(weight / total * 1e9 + 0.5)), open_dataset(copies.get(path, path)))
+            for weight, path in entries]
+
+
+def divide(weights: list[int], positions: int) -> list[int]:
+    """How many of the first positions each dataset gets."""
+    if len(weights) == 1:
+        return [positions]
+    half, total = len(weights) // 2, sum(weights)
+    first = (2 * positions * sum(weights[:half]) + total) // (2 * total)
+    return divide(weights[:half], first) + divide(weights[half:], positions - first)
+
+
+class Order:
+    """Which samples the steps of one generation take, and their digest. A cursor counts
+    the samples consumed of each dataset."""
+
+    def __init__(self, mixture, training, skips):
+        self.weights, self.datasets = map(list, zip(*mixture))
+        self.seed, self.seq_len = training["seed"], training["seq_len"]
+        self.local, self.glob = training["local_batch_size"], training["global_batch_size"]
+        self.micro_batches, self.skips = self.glob // self.local, skips
+        self.sizes = [(tokens.count - 1) // self.seq_len for tokens in self.datasets]
+        self.samples = sum(self.sizes)
+        # Before each step. A generation inherits those up to the step that it restores.
+        self.cursors = [Counter()]
+
+    def taken(self, cursor: Counter[bytes], samples: int) -> list[int]:
+        """How many of the next samples each dataset provides."""
+        position = sum(cursor.values())
+        before, after = divide(self.weights, position), divide(self.weights, position + samples)
+        return [end - start for start, end in zip(before, after)]
+
+    def advanced(self, cursor: Counter[bytes], samples: int) -> Counter[bytes]:
+        identities = (tokens.identity for tokens in self.datasets)
+        return cursor + Counter(dict(zip(identities, self.taken(cursor, samples))))
+
+    def cursor(self, step: int) -> Counter[bytes]:
+        while len(self.cursors) <= step:
+            batches = self.skips[len(self.cursors) - 1] + 1
+            self.cursors.append(self.advanced(self.cursors[-1], batches * self.glob))
+        return self.cursors[step]
 
     def expected(self, step, micro_batch):
-        key = (step, micro_batch)
-        if key not in self.known:
-            ids, digest = [], hashlib.sha256()
-            first = step * self.glob + micro_batch * self.local
-            for position in range(first, first + self.local):
-                epoch, place = divmod(position, self.samples)
-                if epoch not in self.epochs:
-                    self.epochs[epoch] = Permutation(self.seed, epoch, self.samples)
-                ids.append(self.epochs[epoch].at(place))
-                digest.update(self.tokens.bytes(ids[-1] * self.seq_len, self.seq_len + 1))
-            self.known[key] = ids, digest.hexdigest()
-        return self.known[key]
+        ids, digest = [], hashlib.sha256()
+        before = self.skips[step] * self.glob + micro_batch * self.local
+        cursor = self.advanced(self.cursor(step), before)
+        for _ in range(self.local):
+            dataset = self.taken(cursor, 1).index(1)
+            tokens, size = self.datasets[dataset], self.sizes[dataset]
+            epoch, place = divmod(cursor[tokens.identity], size)
+            cursor[tokens.identity] += 1
+            sample = Permutation(self.seed, epoch, size).at(place)
+            ids.append(sum(self.sizes[:dataset]) + sample)
+            digest.update(tokens.bytes(sample * self.seq_len, self.seq_len + 1))
+        return ids, digest.hexdigest()
 
 
 def field(event, *path):
@@ -139,7 +208,7 @@ def json_lines(path):
 
 def read_history(paths, final):
     """The chain of seals as [(era, generation), restore], and the final step."""
-    seals = {}
+    seals, ends = {}, []
     for path in paths:
         for event in json_lines(path):
             kind = event.get("kind")
@@ -149,7 +218,9 @@ def read_history(paths, final):
                 if seals.setdefault(token, restore) != restore:
                     raise ValueError(f"generation {token} was sealed at {seals[token]} and {restore}")
             elif kind == FINISHED and final is None:
-                final = field(event, "report", "step")
+                ends.append(field(event, "report", "step"))
+    # A finished job may have been extended.
+    final = max(ends, default=final)
     if not seals:
         raise ValueError("the events have no seal")
     if final is None:
@@ -177,14 +248,16 @@ def is_entry(value):
     return {"era", "generation", "step", "rank", "micro_batch", "samples", "sha256"} <= value.keys()
 
 
-def audit(attempts, seals, official, order):
+def audit(attempts, seals, official, orders):
     """Yields one line for each violation."""
     restored = dict(seals)
     for (token, step), entries in sorted(attempts.items()):
         where = f"generation {token[0]}.{token[1]}, step {step}"
         if token not in restored:
             yield f"{where}: the generation was never sealed"
-        elif step < restored[token]:
+            continue
+        order = orders[token]
+        if step < restored[token]:
             yield f"{where}: the generation began at step {restored[token]}"
         counts = Counter(entry["micro_batch"] for entry in entries)
         for micro_batch, count in sorted(counts.items()):
@@ -204,27 +277,50 @@ def audit(attempts, seals, official, order):
                        f"{entry['sha256']}, the token file has {digest}")
     for step, token in enumerate(official):
         consumed = {entry["micro_batch"] for entry in attempts.get((token, step), ())}
-        missing = [m for m in range(order.micro_batches) if m not in consumed]
+        missing = [m for m in range(orders[token].micro_batches) if m not in consumed]
         if missing:
             yield f"step {step}, committed by generation {token[0]}.{token[1]}: skipped {missing}"
 
 
-def complete(options):
-    """Takes what was not given from the run's own folder."""
-    if not options.events:
-        options.events = sorted(options.folder.glob("nodes/*/events.jsonl"))
-    names = {"seed": "seed", "seq_len": "seq_len", "local_batch": "local_batch_size",
-             "global_batch": "global_batch_size"}
-    if options.tokens and all(getattr(options, name) is not None for name in names):
-        return
-    genesis = options.folder / "checkpoint/ledger/00000000.json"
-    training = json.loads(genesis.read_text())["config"]["training"]
-    options.tokens = options.tokens or pathlib.Path(training["dataset_path"]) / "train.tok"
-    for name, key in names.items():
-        if getattr(options, name) is None:
-            setattr(options, name, training[key])
-    if options.global_batch < 1:
-        raise ValueError("the first mesh chose the global batch: give --global-batch")
+def recorded_training(checkpoints: pathlib.Path) -> dict[int, dict]:
+    """The [training] section of the configuration, by the era from which it applies."""
+    eras = {}
+    for path in sorted(checkpoints.glob("ledger/[0-9]*.json")):
+        record = json.loads(path.read_text())
+        config = (record.get("note") or record).get("config")
+        if config:
+            eras[record.get("era", 0)] = config["training"]
+    return eras
+
+
+def read_orders(options: argparse.Namespace, seals: list) -> dict[tuple[int, int], Order]:
+    """The order of each generation. What was not given comes from the run's own folder."""
+    flags = {"seed": options.seed, "seq_len": options.seq_len,
+             "local_batch_size": options.local_batch, "global_batch_size": options.global_batch}
+    given = {key: value for key, value in flags.items() if value is not None}
+    eras = recorded_training(options.checkpoints or options.folder / "checkpoint")
+    if not eras and not (options.tokens and given == flags):
+        raise ValueError("the job's configuration was not found: give --checkpoints")
+    shares = {(event["era"], event["generation"]): event.get("shares")
+              for path in options.events for event in json_lines(path)
+              if event.get("kind") == "planned"}
+    orders, previous = {}, None
+    for token, restore in seals:
+        training = eras.get(max((era for era in eras if era <= token[0]), default=0), {}) | given
+        if training["global_batch_size"] < 1:
+            if not shares.get(token):
+                raise ValueError("the first mesh chose the global batch: give --global-batch")
+            training["global_batch_size"] = sum(shares[token]) * training["local_batch_size"]
+        skips = Counter()
+        for step, batches in re.findall(r"(\d+):(\d+)", training.get("skip_batches", "")):
+            skips[int(step)] += int(batches)
+        mixture = ([(1, Tokens([options.tokens]))] if options.tokens
+                   else open_mixture(training["dataset_path"], dict(options.copy)))
+        orders[token] = Order(mixture, training, skips)
+        if previous:
+            orders[token].cursors = [previous.cursor(step) for step in range(restore + 1)]
+        previous = orders[token]
+    return orders
 
 
 def main():
@@ -232,16 +328,17 @@ def main():
     parser.add_argument("folder", type=pathlib.Path)
     parser.add_argument("--events", type=pathlib.Path, nargs="+")
     parser.add_argument("--tokens", type=pathlib.Path)
+    parser.add_argument("--checkpoints", type=pathlib.Path)
+    parser.add_argument("--copy", nargs=2, action="append", default=[], metavar=("RECORDED", "LOCAL"))
     parser.add_argument("--final-step", type=int)
     for name in ("seed", "seq-len", "local-batch", "global-batch"):
         parser.add_argument(f"--{name}", type=int)
     options = parser.parse_args()
     try:
-        complete(options)
-        tokens = Tokens(options.tokens)
-        order = Order(tokens, options.seed, options.seq_len, options.local_batch, options.global_batch)
+        options.events = options.events or sorted(options.folder.glob("nodes/*/events*.jsonl"))
         seals, final = read_history(options.events, options.final_step)
         official = official_generations(seals, final)
+        orders = read_orders(options, seals)
         attempts, files = defaultdict(list), 0
         for path in sorted(options.folder.rglob("*.jsonl")):
             if path.relative_to(options.folder).parts[0].startswith("nodes.old-"):
@@ -250,7 +347,7 @@ def main():
             files += bool(entries)
             for entry in entries:
                 attempts[(entry["era"], entry["generation"]), entry["step"]].append(entry)
-        violations = list(audit(attempts, seals, official, order))
+        violations = list(audit(attempts, seals, official, orders))
     except (OSError, ValueError, TypeError, KeyError) as error:
         print(f"replay: cannot tell: {error}", file=sys.stderr)
         return 2
@@ -262,7 +359,7 @@ def main():
     redone = sum(1 for attempt in attempts if attempt not in counting)
     consumed = sum(len(e["samples"]) for a in counting for e in attempts.get(a, ()))
     print(f"replay: {'VIOLATED' if violations else 'ok'}: {final} committed steps, {consumed} samples "
-          f"(epoch of {order.samples}), {len(seals)} generations, {files} ledgers, "
+          f"(epoch of {orders[seals[-1][0]].samples}), {len(seals)} generations, {files} ledgers, "
           f"{redone} attempts that do not count, {len(violations)} violations")
     return 1 if violations else 0
 

@@ -356,30 +356,31 @@ pub enum TokenCommand {
 pub enum DataCommand {
     /// Tokenize text into training and validation files.
     #[command(after_help = "Examples:\n  elastic data prepare books/*.txt --out data\n  elastic \
-         data prepare c4/*.json.gz --tokenizer Llama-3.1-8B --out data\n\nFiles named .json, \
-         .jsonl or .ndjson (optionally .gz) hold one document per line; .npy, .bin and .tok \
-         files hold tokens; all others are plain text. The validation set takes the end of each \
-         text file and evenly spaced JSONL documents. The output is deterministic.")]
+         data prepare c4/ --tokenizer Llama-3.1-8B --out data\n\nFormats are detected by content: \
+         Parquet, Arrow, JSON Lines, JSON arrays, CSV, text and token files, also under gzip, zstd \
+         or xz. To override that, put text:, json:, csv:, uint16: or uint32: before a path. The \
+         validation set takes evenly spaced records, and the end of each text or token file. The \
+         output is deterministic, and the same command resumes after an interruption.")]
     Prepare(PrepareArgs),
 }
 
 /// Arguments of `elastic data prepare`.
 #[derive(Clone, Debug, Args)]
 pub struct PrepareArgs {
-    /// Text, JSON Lines or token files, read in this order.
+    /// Files, folders, bucket URLs, or - for standard input, read in this order.
     #[arg(value_name = "TEXT", required = true)]
     pub texts: Vec<PathBuf>,
-    /// Folder for train.tok, validation.tok and dataset.json.
+    /// Folder or bucket URL for the dataset.
     #[arg(long, value_name = "DIR")]
     pub out: PathBuf,
     /// Fraction of each input that is held out for validation, from 0 to below 1.
     #[arg(long, value_name = "SHARE", default_value_t = 0.05, value_parser = share)]
     pub validation_fraction: f64,
-    /// A tokenizer.json, a folder with one (model.hf_assets_path), or byte: one token per
-    /// byte, which is the default.
+    /// A tokenizer.json, a folder with one, a model on the Hugging Face Hub, or byte: one token
+    /// per byte, which is the default.
     #[arg(long, value_name = "FILE")]
     pub tokenizer: Option<PathBuf>,
-    /// Field that holds the text in JSON Lines input.
+    /// Field or column that holds the text.
     #[arg(long, value_name = "KEY", default_value = "text")]
     pub text_key: String,
     /// Vocabulary size of pre-tokenized input, if its tokenizer is not available.
@@ -416,6 +417,29 @@ pub enum BenchCommand {
     /// control plane's latency, traffic and CPU time.
     #[command(after_help = "Example:\n  elastic bench control --nodes 64,1024 --json rows.json")]
     Control(ControlArgs),
+    /// Compare the speed of `elastic data prepare` with Python's tokenizers, and measure its memory.
+    #[command(
+        after_help = "Example:\n  elastic bench data books/*.txt --tokenizer gpt2 --python .venv/bin/python"
+    )]
+    Data(BenchDataArgs),
+}
+
+/// Arguments of `elastic bench data`.
+#[derive(Clone, Debug, Args)]
+#[non_exhaustive]
+pub struct BenchDataArgs {
+    /// Plain text files. They are split into documents of about 4 kB.
+    #[arg(value_name = "TEXT", required = true)]
+    pub texts: Vec<PathBuf>,
+    /// A tokenizer.json, a folder with one, or a model on the Hugging Face Hub.
+    #[arg(long, value_name = "FILE")]
+    pub tokenizer: PathBuf,
+    /// A Python with the tokenizers package.
+    #[arg(long, value_name = "PROGRAM", default_value = "python3")]
+    pub python: PathBuf,
+    /// Runs of each program. The median is reported.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rounds: u32,
 }
 
 /// Arguments of `elastic bench control`.

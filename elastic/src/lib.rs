@@ -8,6 +8,7 @@ pub mod cli;
 pub mod command;
 pub mod config;
 mod console;
+pub mod dataset;
 pub mod exit;
 pub mod hugging_face;
 mod launch;

@@ -4,13 +4,19 @@
 //! A dataset folder keeps the tokenizer that it was made with, so that whoever
 //! trains on it can also speak.
 
+mod encoder;
+mod special;
+
 use std::{
     io,
     path::{Path, PathBuf},
 };
 
-use job::tokens::{self, DATASET_FILE, Dataset, TOKENIZER_FILE};
+use job::tokens::{self, DATASET_FILE, TOKENIZER_FILE};
 use sha2::{Digest, Sha256};
+use tokenizers::ModelWrapper;
+
+pub(crate) use encoder::Encoder;
 
 /// Beside `tokenizer.json`: which tokens begin and end a document.
 pub(crate) const SPECIAL_FILE: &str = "tokenizer_config.json";
@@ -62,8 +68,8 @@ impl Tokenizer {
     /// The tokenizer called `byte`, or that of a `tokenizer.json` or a folder with one.
     ///
     /// Documents begin and end with the `bos_token` and `eos_token` of the
-    /// `tokenizer_config.json` beside it; without one, with what the tokenizer itself
-    /// puts around a text.
+    /// `tokenizer_config.json`, `special_tokens_map.json` or `config.json` beside it, or else
+    /// with what the tokenizer itself puts around a text.
     ///
     /// # Errors
     /// [`Error::Read`] and [`Error::Format`].
@@ -72,34 +78,33 @@ impl Tokenizer {
             return Ok(Self::Byte);
         }
         let path = if name.is_dir() { name.join(TOKENIZER_FILE) } else { name.to_owned() };
-        let mut file = FileTokenizer::read(&path)?;
-        (file.bos, file.eos) = match special(&path.with_file_name(SPECIAL_FILE))? {
-            Some([bos, eos]) => {
-                let id = |token: Option<String>| file.inner.token_to_id(&token?);
-                (id(bos), id(eos))
-            }
-            None => file.around()?,
-        };
-        // One token that does both begins documents.
-        file.eos = file.eos.filter(|eos| file.bos != Some(*eos));
+        let mut file = FileTokenizer::parse(read(&path)?, &path)?;
+        file.configure(&path)?;
         Ok(Self::File(Box::new(file)))
     }
 
-    /// What the tokens of a dataset folder were made with; none when that is not known.
+    /// What the tokens of a dataset or mixture were made with; none when that is not known.
     ///
     /// # Errors
     /// [`Error::Read`] and [`Error::Format`].
     pub fn of_dataset(folder: &Path) -> Result<Option<Self>, Error> {
         let path = folder.join(DATASET_FILE);
-        let text = read(&path)?;
-        let dataset: Dataset = serde_json::from_slice(&text)
-            .map_err(|error| Error::Format { path, why: error.to_string() })?;
+        let (dataset, folder) =
+            crate::dataset::describe(folder).map_err(|error| match error.kind() {
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                    Error::Format { path, why: error.to_string() }
+                }
+                _ => Error::Read { path, error },
+            })?;
         match dataset.tokenizer {
             tokens::Tokenizer::Byte => Ok(Some(Self::Byte)),
             tokens::Tokenizer::Unknown => Ok(None),
             tokens::Tokenizer::File { sha256, bos, eos } => {
-                let path = folder.join(TOKENIZER_FILE);
-                let file = FileTokenizer { bos, eos, ..FileTokenizer::read(&path)? };
+                let path = folder.path(TOKENIZER_FILE);
+                let json = folder
+                    .read(TOKENIZER_FILE)
+                    .map_err(|error| Error::Read { path: path.clone(), error })?;
+                let file = FileTokenizer { bos, eos, ..FileTokenizer::parse(json, &path)? };
                 if file.sha256() != sha256 {
                     let why = "it differs from the one that the dataset was tokenized with".into();
                     return Err(Error::Format { path, why });
@@ -184,6 +189,39 @@ impl Tokenizer {
         }
     }
 
+    /// The tokens of one text, with nothing around them; on this thread.
+    pub(crate) fn encode_one(&self, text: &str) -> Result<Vec<u32>, Error> {
+        Ok(match self {
+            Self::Byte => text.bytes().map(u32::from).collect(),
+            Self::File(file) => {
+                file.inner.encode_fast(text, false).map_err(refused)?.get_ids().into()
+            }
+        })
+    }
+
+    /// How the ids of two tokenizers differ in meaning, if they do. Added tokens may differ, as they
+    /// do between a base model and its chat version.
+    pub(crate) fn difference(&self, other: &Self) -> Option<String> {
+        const PROBE: &str = "It's 12345 O'Clock,\n\n  naïve café: 語";
+        let files = match (self, other) {
+            _ if self.json() == other.json() => return None,
+            (Self::File(mine), Self::File(theirs)) => [mine, theirs],
+            _ => return Some("only one of them has a token per byte".into()),
+        };
+        let [mine, theirs] = files.map(|file| {
+            let added = file.inner.get_added_tokens_decoder();
+            file.inner.get_vocab(false).into_values().filter(move |id| !added.contains_key(id))
+        });
+        if let Some(id) = mine.chain(theirs).filter(|id| self.token(*id) != other.token(*id)).min()
+        {
+            let [mine, theirs] = [self, other]
+                .map(|it| it.token(id).map_or("missing".into(), |token| format!("{token:?}")));
+            return Some(format!("token {id} is {mine} in one and {theirs} in the other"));
+        }
+        let differs = self.encode_one(PROBE).ok() != other.encode_one(PROBE).ok();
+        differs.then(|| "they split text differently".into())
+    }
+
     /// What a model is given to continue a text: never nothing.
     ///
     /// # Errors
@@ -215,16 +253,24 @@ impl Tokenizer {
 }
 
 impl FileTokenizer {
-    fn read(path: &Path) -> Result<Self, Error> {
-        let json = read(path)?;
-        let inner = tokenizers::Tokenizer::from_bytes(&json)
+    fn parse(json: Vec<u8>, path: &Path) -> Result<Self, Error> {
+        let mut inner = tokenizers::Tokenizer::from_bytes(without_bom(&json))
             .map_err(|error| Error::Format { path: path.to_owned(), why: error.to_string() })?;
+        // The file keeps whatever its last user had set.
+        inner.with_padding(None).with_truncation(None).map_err(refused)?;
+        // Dropout would give each node other tokens.
+        if let ModelWrapper::BPE(model) = inner.get_model()
+            && model.dropout.is_some()
+        {
+            let mut model = model.clone();
+            model.dropout = None;
+            inner.with_model(model);
+        }
         Ok(Self { inner, json, bos: None, eos: None })
     }
 
     /// What the tokenizer puts before and after a text by itself.
     fn around(&self) -> Result<(Option<u32>, Option<u32>), Error> {
-        let refused = |error: tokenizers::Error| Error::Refused(error.to_string());
         let with = self.inner.encode_fast("a", true).map_err(refused)?;
         let without = self.inner.encode_fast("a", false).map_err(refused)?;
         let (with, without) = (with.get_ids(), without.get_ids());
@@ -242,19 +288,12 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
     std::fs::read(path).map_err(|error| Error::Read { path: path.to_owned(), error })
 }
 
-/// `bos_token` and `eos_token`, each a text or an object with its `content`; none
-/// without the file.
-fn special(path: &Path) -> Result<Option<[Option<String>; 2]>, Error> {
-    if !path.exists() {
-        return Ok(None);
-    }
-    let config: serde_json::Value = serde_json::from_slice(&read(path)?)
-        .map_err(|error| Error::Format { path: path.to_owned(), why: error.to_string() })?;
-    let token = |key: &str| {
-        let token = config.get(key)?;
-        token.get("content").unwrap_or(token).as_str().map(str::to_owned)
-    };
-    Ok(Some([token("bos_token"), token("eos_token")]))
+fn refused(error: tokenizers::Error) -> Error {
+    Error::Refused(error.to_string())
+}
+
+fn without_bom(json: &[u8]) -> &[u8] {
+    json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(json)
 }
 
 #[cfg(test)]
@@ -301,7 +340,13 @@ pub(crate) mod tests {
         check(Some(r#"{"bos_token": "<s>", "eos_token": {"content": "</s>"}}"#), Some(0), Some(1));
         check(Some(r#"{"bos_token": null, "eos_token": "</s>"}"#), None, Some(1));
         check(Some(r#"{"bos_token": "</s>", "eos_token": "</s>"}"#), Some(1), None);
-        check(Some("{}"), None, None);
+        check(Some("{}"), Some(0), None);
+        let added = r#"{"eos_token": "<e>", "added_tokens_decoder": {"7": {"content": "<e>"}}}"#;
+        check(Some(added), None, Some(7));
+        let folder = words(Some("{}"));
+        std::fs::write(folder.path().join("config.json"), r#"{"eos_token_id": [1, 2]}"#)
+            .expect("a file");
+        assert_eq!(Tokenizer::open(folder.path()).expect("a tokenizer").eos(), Some(1));
         check(None, Some(0), None);
     }
 
@@ -316,6 +361,32 @@ pub(crate) mod tests {
         assert_eq!(tokenizer.decode(&[0, 300, 3, 4]).expect("text"), "not to be");
         assert_eq!(Tokenizer::Byte.prompt("").expect("tokens"), [10]);
         assert_eq!(Tokenizer::Byte.decode(&[104, 105]).expect("text"), "hi");
+    }
+
+    fn edited(from: &str, to: &str) -> Tokenizer {
+        let json = WORDS.replace("POST", "null").replace(from, to).into_bytes();
+        Tokenizer::File(Box::new(FileTokenizer::parse(json, Path::new("")).expect("a tokenizer")))
+    }
+
+    #[test]
+    fn saved_truncation_and_padding_do_not_apply() {
+        let saved = r#""truncation": {"max_length": 2, "strategy": "LongestFirst", "stride": 0},
+            "padding": {"strategy": {"Fixed": 9}, "direction": "Right", "pad_id": 2,
+                "pad_type_id": 0, "pad_token": "?"}"#;
+        let tokenizer = edited(r#""truncation": null, "padding": null"#, saved);
+        assert_eq!(tokenizer.encode_one("to be or").expect("tokens"), [3, 4, 5]);
+    }
+
+    #[test]
+    fn tokenizers_are_compared_by_what_their_ids_mean() {
+        let difference =
+            |from, to| edited("", "").difference(&edited(from, to)).unwrap_or_default();
+        assert_eq!(difference("</s>", "<end>"), "");
+        assert_eq!(
+            difference("\"be\"", "\"do\""),
+            r#"token 4 is "be" in one and "do" in the other"#
+        );
+        assert_eq!(difference("Whitespace", "WhitespaceSplit"), "they split text differently");
     }
 
     #[test]

@@ -80,6 +80,7 @@ pub fn dispatch(cli: Cli) -> Exit {
         }
         Command::Bench(BenchCommand::Collectives(args)) => bench::collectives(&args),
         Command::Bench(BenchCommand::Control(args)) => bench::control(&args),
+        Command::Bench(BenchCommand::Data(args)) => bench::data(&args),
         Command::Completions { shell } => completions::run(shell),
     }
 }

@@ -212,8 +212,16 @@ schema! {
     }
     /// Dataset, batch sizes, precision and number of steps.
     training: Training {
-        /// Dataset folder written by `elastic data prepare`.
+        /// A prepared dataset or raw files, by path or bucket URL. "0.7:web,0.3:code" is a weighted
+        /// mixture.
         dataset_path: String = "./data".into(), NonEmpty, Node;
+        /// Field or column that holds the text in raw files.
+        dataset_text_key: String = "text".into(), NonEmpty, Node;
+        /// Folder for tokenized raw files and for shards from buckets. If unset,
+        /// ~/.cache/elastic/datasets.
+        dataset_cache_folder: Option<String> = None, NonEmpty, Node;
+        /// Disk space in GB for shards from buckets. Splits that do not fit are streamed.
+        dataset_cache_gb: f64 = 10.0, Reals(0.0, 1e6), Node;
         /// Sequences per micro-batch. It is also the micro-batch size of pipeline parallelism.
         local_batch_size: u32 = 8, Integers(1, 1 << 20), Identity;
         /// Sequences per step, kept by gradient accumulation. -1 means local_batch_size × initial

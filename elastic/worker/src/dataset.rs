@@ -2,40 +2,34 @@
 
 use std::path::Path;
 
-use elastic::config::Config;
-use engine::{data::TokenFile, model::Boundary};
-use job::tokens::{DATASET_FILE, Dataset, TRAIN_FILE, Tokenizer, VALIDATION_FILE};
-use sha2::{Digest as _, Sha256};
+use datasets::{Cache, Corpus, mixture};
+use elastic::{
+    config::Config,
+    dataset::{cache_folder, describe, explain},
+};
+use engine::model::Boundary;
+use job::tokens::{DATASET_FILE, Tokenizer};
 
-/// Checks the token files that a configuration needs. Returns the digest of the files
-/// in use: their headers hold those of the tokens.
+/// Checks the token files that a configuration needs.
 ///
 /// # Errors
 /// One line that names the folder or file and what to do.
-pub(crate) fn check(config: &Config) -> Result<[u8; 32], String> {
-    let folder = Path::new(&config.training.dataset_path);
-    if !folder.join(TRAIN_FILE).exists() {
-        return Err(format!(
-            "no dataset in {}: there is no {TRAIN_FILE}; make one with `elastic data prepare TEXT --out \
-             DIR`, and name DIR by training.dataset_path",
-            folder.display()
-        ));
+pub(crate) fn check(config: &Config) -> Result<Corpus, String> {
+    let corpus = Corpus::open(Path::new(&config.training.dataset_path), config.validation.enable)
+        .map_err(|error| explain(&error))?;
+    let limit = VERIFIED_BYTES / corpus.train.files().len() as u64;
+    for file in corpus.files().filter(|file| !file.is_remote() && file.bytes() <= limit) {
+        file.verify().map_err(|error| error.to_string())?;
     }
-    let mut files = vec![TRAIN_FILE];
-    if config.validation.enable {
-        files.push(VALIDATION_FILE);
-    }
-    let mut digest = Sha256::new();
-    for name in files {
-        let path = folder.join(name);
-        let file = TokenFile::open(&path).map_err(|error| error.to_string())?;
-        let bytes = std::fs::metadata(&path).map_or(0, |metadata| metadata.len());
-        if bytes <= VERIFIED_BYTES {
-            file.verify().map_err(|error| error.to_string())?;
-        }
-        digest.update(file.header().encode());
-    }
-    Ok(digest.finalize().into())
+    Ok(corpus)
+}
+
+/// [`check`], and starts caching what is in a bucket.
+pub(crate) fn open(config: &Config) -> Result<Corpus, String> {
+    let corpus = check(config)?;
+    let max_bytes = (config.training.dataset_cache_gb * 1e9) as u64;
+    Cache::new(cache_folder(config).join("shards"), max_bytes).fill_in_background(corpus.clone());
+    Ok(corpus)
 }
 
 /// What tells the documents of a dataset apart (`model.attn_mask_type = "block_causal"`).
@@ -43,12 +37,27 @@ pub(crate) fn check(config: &Config) -> Result<[u8; 32], String> {
 /// # Errors
 /// When nothing does.
 pub(crate) fn boundary(config: &Config) -> Result<Boundary, String> {
-    let path = Path::new(&config.training.dataset_path).join(DATASET_FILE);
+    let entries = mixture::parse(Path::new(&config.training.dataset_path))
+        .map_err(|error| error.to_string())?;
+    let first = boundary_of(&entries[0].1)?;
+    for (_, other) in &entries[1..] {
+        if boundary_of(other)? != first {
+            return Err(format!(
+                "model.attn_mask_type = block_causal: {} and {} separate documents with different \
+                 tokens: prepare them with one tokenizer",
+                entries[0].1.display(),
+                other.display()
+            ));
+        }
+    }
+    Ok(first)
+}
+
+fn boundary_of(folder: &Path) -> Result<Boundary, String> {
+    let path = folder.join(DATASET_FILE);
     let failed =
         |why: String| format!("model.attn_mask_type = block_causal: {}: {why}", path.display());
-    let text = std::fs::read(&path).map_err(|error| failed(error.to_string()))?;
-    let dataset: Dataset =
-        serde_json::from_slice(&text).map_err(|error| failed(error.to_string()))?;
+    let (dataset, _) = describe(folder).map_err(|error| failed(error.to_string()))?;
     match dataset.tokenizer {
         Tokenizer::File { eos: Some(eos), .. } => Ok(Boundary::After(eos.into())),
         Tokenizer::File { bos: Some(bos), .. } => Ok(Boundary::Before(bos.into())),

@@ -13,7 +13,7 @@ use elastic::{
     tokenizer::Tokenizer,
 };
 use engine::{Engine, config::Parallelism};
-use job::tokens::DATASET_FILE;
+use job::tokens::TOKENIZER_FILE;
 
 use crate::settings::{engine_config, shape};
 
@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     #[arg(long, default_value = "", hide_default_value = true)]
     prompt: String,
     /// A tokenizer.json, a folder with one, or byte; by default the tokenizer of the dataset
-    /// in training.dataset_path.
+    /// in training.dataset_path, or else the model's.
     #[arg(long, value_name = "FILE")]
     tokenizer: Option<PathBuf>,
     /// The maximum number of tokens to generate.
@@ -104,10 +104,15 @@ pub(crate) fn speak(
 
 fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String> {
     let dataset = Path::new(&config.training.dataset_path);
+    let of_model =
+        config.model.hf_assets_path.as_ref().map(|it| Path::new(it).join(TOKENIZER_FILE));
     let known = match &arguments.tokenizer {
         Some(name) => Tokenizer::open(name).map(Some),
-        None if dataset.join(DATASET_FILE).exists() => Tokenizer::of_dataset(dataset),
-        None => Ok((shape(config)?.vocab_size == 256).then_some(Tokenizer::Byte)),
+        None if elastic::dataset::describe(dataset).is_ok() => Tokenizer::of_dataset(dataset),
+        None => match of_model.filter(|file| file.exists()) {
+            Some(file) => Tokenizer::open(&file).map(Some),
+            None => Ok((shape(config)?.vocab_size == 256).then_some(Tokenizer::Byte)),
+        },
     };
     known.map_err(|error| error.to_string())?.ok_or_else(|| {
         let folder = dataset.display();

@@ -44,6 +44,7 @@ const START_ATTEMPTS: u32 = 3;
 /// An engine, once the global batch is known.
 pub(crate) struct EngineTrainer {
     config: Config,
+    corpus: datasets::Corpus,
     /// What is asked of the mesh, as the job was founded with.
     parallel: Parallel,
     device: Device,
@@ -72,11 +73,11 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
     config.check_memory(start.spec.min_nodes, 1)?;
     config.check_encryption()?;
-    let dataset = dataset::check(&config)?;
+    let corpus = dataset::open(&config)?;
     let device = cuda::device(config.elastic.device, start.slot)?;
     let arithmetic =
         engine::canary_digest(device, dtype(&config)).map_err(|error| error.to_string())?;
-    let settings = pace(&config, Digests { dataset, arithmetic })?;
+    let settings = pace(&config, Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     std::fs::create_dir_all(&folder)
         .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
@@ -87,6 +88,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     let profiler = Profiler::new(&config, &start.dump_folder);
     let mut trainer = EngineTrainer {
         config,
+        corpus,
         parallel,
         device,
         engine: None,
@@ -116,6 +118,7 @@ impl EngineTrainer {
         config.device = self.device;
         let mut engine = Engine::with_options(config, options(&self.config))
             .map_err(|error| error.to_string())?;
+        engine.use_corpus(self.corpus.clone());
         engine.skip_batches(&self.config.training.skip_batches.0);
         engine.keep_ledger(&unused(&self.ledger)).map_err(|error| error.to_string())?;
         Ok(engine)

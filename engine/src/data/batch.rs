@@ -6,20 +6,25 @@
 //! π(j mod N) of epoch j div N; micro-batch m of step s is the positions from
 //! s·B + m·b on, b of them. A batch may straddle two epochs. Nothing here depends
 //! on ranks: who computes a micro-batch is [`job::shares::Shares`]'s business.
+//!
+//! In a [mixture](datasets::mixture), each position belongs to one dataset and holds the next
+//! sample in that dataset's own order.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
+use datasets::Mixture;
 use job::Step;
-use sha2::{Digest, Sha256};
 
 use super::{
     ledger::{self, Ledger},
     permutation::Permutation,
+    reader::Reader,
     tokens::{self, TokenFile},
 };
+use crate::state::cursor::Cursor;
 
 /// Sizes of samples and batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,22 +51,23 @@ pub struct Batch {
 /// The training data of a run.
 #[derive(Debug)]
 pub struct Batches {
-    tokens: TokenFile,
+    reader: Reader,
     sizes: Sizes,
     seed: u64,
-    samples: u64,
-    /// Added to every position.
-    shift: i128,
+    /// Added to every position, wrapping.
+    shift: u64,
+    /// Added to the positions within each dataset, wrapping.
+    offsets: Vec<u64>,
     /// Microseconds spent reading since somebody asked.
     reading: AtomicU64,
 }
 
 /// The validation data of a run: micro-batches of consecutive samples. The last
 /// samples, fewer than a micro-batch, are left out.
+/// A mixture ends as soon as one of its datasets does.
 #[derive(Debug)]
 pub struct Validation {
-    tokens: TokenFile,
-    seq_len: usize,
+    reader: Reader,
     local_batch: usize,
     batches: u64,
 }
@@ -113,15 +119,20 @@ impl Batches {
     /// # Errors
     /// [`Error::Sizes`], or [`Error::TooShort`] when there is not one sample.
     pub fn new(tokens: TokenFile, sizes: Sizes, seed: u64) -> Result<Self, Error> {
+        Self::of_mixture(tokens.into(), sizes, seed)
+    }
+
+    pub(super) fn of_mixture(mixture: Mixture, sizes: Sizes, seed: u64) -> Result<Self, Error> {
         sizes.check()?;
-        let samples = samples_in(&tokens, sizes.seq_len, 1)?;
-        Ok(Self { tokens, sizes, seed, samples, shift: 0, reading: AtomicU64::new(0) })
+        let offsets = vec![0; mixture.files().len()];
+        let reader = Reader::new(mixture, sizes.seq_len, 1)?;
+        Ok(Self { reader, sizes, seed, shift: 0, offsets, reading: AtomicU64::new(0) })
     }
 
     /// N: samples of an epoch.
     #[must_use]
     pub fn samples(&self) -> u64 {
-        self.samples
+        self.reader.ranges().last().map_or(0, |range| range.end)
     }
 
     /// M: micro-batches of a step.
@@ -130,21 +141,52 @@ impl Batches {
         (self.sizes.global_batch / self.sizes.local_batch) as u32
     }
 
-    /// The token file.
+    /// The token file; the first one of a mixture.
     #[must_use]
     pub fn tokens(&self) -> &TokenFile {
-        &self.tokens
+        &self.reader.mixture().files()[0]
     }
 
-    /// Makes `step` begin at `position` instead of s·B.
-    pub(crate) fn seek(&mut self, step: Step, position: u64) {
-        self.shift = i128::from(position) - i128::from(step.0) * self.sizes.global_batch as i128;
+    /// Makes `step` begin at `cursor` instead of s·B.
+    pub(crate) fn seek(&mut self, step: Step, cursor: &Cursor) {
+        self.shift =
+            cursor.samples.wrapping_sub(step.0.wrapping_mul(self.sizes.global_batch as u64));
+        let offset = |(dataset, count)| cursor.consumed(dataset).wrapping_sub(count);
+        self.offsets = self.counts(cursor.samples).map(offset).collect();
     }
 
-    /// Identifies the tokens and their division into samples, in 56 bits.
-    pub(crate) fn fingerprint(&self) -> u64 {
-        let digest = &self.tokens.header().payload_sha256[..7];
-        digest.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte)) ^ self.sizes.seq_len as u64
+    /// Each dataset's fingerprint, and how many of the positions before `end` it gets. The
+    /// fingerprint identifies the tokens and their division into samples, in 56 bits.
+    pub(crate) fn counts(&self, end: u64) -> impl Iterator<Item = (u64, u64)> {
+        let fingerprint = |file: &TokenFile| {
+            let digest = &file.header().payload_sha256[..7];
+            digest.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte))
+                ^ self.sizes.seq_len as u64
+        };
+        let mixture = self.reader.mixture();
+        mixture.files().iter().map(fingerprint).zip(mixture.counts(end))
+    }
+
+    /// For data in a bucket, requests the `micro_batches` of each coming step, and waits for those
+    /// of `step`. Returns false on `abort`.
+    pub(crate) fn prefetch(
+        &self,
+        step: Step,
+        micro_batches: impl Fn(Step) -> Vec<u32>,
+        abort: &dyn Fn() -> bool,
+    ) -> bool {
+        let samples = |step| {
+            micro_batches(step).into_iter().flat_map(|index| self.sample_ids(step, index)).collect()
+        };
+        self.timed(|| self.reader.prefetch((step.0..).map(Step).map(samples), abort))
+    }
+
+    fn timed<T>(&self, read: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        let result = read();
+        let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(0);
+        self.reading.fetch_add(micros, Ordering::Relaxed);
+        result
     }
 
     /// Time spent reading since the last call.
@@ -160,21 +202,15 @@ impl Batches {
     pub fn sample_ids(&self, step: Step, micro_batch: u32) -> Vec<u64> {
         assert!(micro_batch < self.micro_batches(), "micro-batch {micro_batch}");
         let Sizes { local_batch, global_batch, .. } = self.sizes;
-        // 128 bits: a step far beyond any run must not wrap into the past.
-        let first = u128::from(step.0) * global_batch as u128
-            + u128::from(micro_batch) * local_batch as u128;
-        let first = first.saturating_add_signed(self.shift);
-        let n = u128::from(self.samples);
-        let mut order: Option<(u64, Permutation)> = None;
-        let sample = |position: u128| {
-            let (epoch, place) = ((position / n) as u64, (position % n) as u64);
-            let (_, permutation) = match order {
-                Some(known) if known.0 == epoch => known,
-                _ => *order.insert((epoch, Permutation::new(self.seed, epoch, self.samples))),
-            };
-            permutation.at(place)
+        let start = step.0.wrapping_mul(global_batch as u64).wrapping_add(self.shift);
+        let sample = |row: u64| {
+            let (dataset, index) = self.reader.mixture().locate(start.wrapping_add(row));
+            let index = index.wrapping_add(self.offsets[dataset]);
+            let range = &self.reader.ranges()[dataset];
+            let n = range.end - range.start;
+            range.start + Permutation::new(self.seed, index / n, n).at(index % n)
         };
-        (first..first + local_batch as u128).map(sample).collect()
+        (u64::from(micro_batch) * local_batch as u64..).take(local_batch).map(sample).collect()
     }
 
     /// Reads a micro-batch of a step and writes it down, if there is a ledger,
@@ -192,11 +228,7 @@ impl Batches {
         ledger: Option<&mut Ledger>,
     ) -> Result<Batch, Error> {
         let _span = tracing::trace_span!(target: "profile", "data", name = "read").entered();
-        let started = Instant::now();
-        let samples = self.sample_ids(step, micro_batch);
-        let batch = read(&self.tokens, self.sizes.seq_len, samples)?;
-        let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(0);
-        self.reading.fetch_add(micros, Ordering::Relaxed);
+        let batch = self.timed(|| self.reader.read(self.sample_ids(step, micro_batch)))?;
         if let Some(ledger) = ledger {
             ledger.record(step, micro_batch, &batch.samples, &batch.sha256)?;
         }
@@ -210,10 +242,21 @@ impl Validation {
     /// # Errors
     /// [`Error::Sizes`], or [`Error::TooShort`] when there is not one micro-batch.
     pub fn new(tokens: TokenFile, sizes: Sizes) -> Result<Self, Error> {
+        Self::of_mixture(tokens.into(), sizes)
+    }
+
+    pub(super) fn of_mixture(mixture: Mixture, sizes: Sizes) -> Result<Self, Error> {
         sizes.check()?;
         let Sizes { seq_len, local_batch, .. } = sizes;
-        let samples = samples_in(&tokens, seq_len, local_batch as u64)?;
-        Ok(Self { tokens, seq_len, local_batch, batches: samples / local_batch as u64 })
+        let reader = Reader::new(mixture, seq_len, local_batch as u64)?;
+        let fits = |samples: u64| {
+            let mut counts = reader.mixture().counts(samples).into_iter().zip(reader.ranges());
+            counts.all(|(count, range)| count <= range.end - range.start)
+        };
+        // A binary search for the longest prefix that fits.
+        let bits = (0..u64::BITS).rev().map(|bit| 1u64 << bit);
+        let samples = bits.fold(0, |most, bit| if fits(most | bit) { most | bit } else { most });
+        Ok(Self { reader, local_batch, batches: samples / local_batch as u64 })
     }
 
     /// Number of micro-batches.
@@ -231,9 +274,25 @@ impl Validation {
     /// When there is no such micro-batch.
     pub fn batch(&self, index: u64) -> Result<Batch, Error> {
         assert!(index < self.batches, "validation batch {index} of {}", self.batches);
-        let first = index * self.local_batch as u64;
-        let samples = (first..first + self.local_batch as u64).collect();
-        Ok(read(&self.tokens, self.seq_len, samples)?)
+        Ok(self.reader.read(self.sample_ids(index))?)
+    }
+
+    /// For data in a bucket, requests the `upcoming` micro-batches and waits for the first. Returns
+    /// false on `abort`.
+    pub(crate) fn prefetch(
+        &self,
+        upcoming: impl Iterator<Item = u64>,
+        abort: &dyn Fn() -> bool,
+    ) -> bool {
+        self.reader.prefetch(upcoming.map(|index| self.sample_ids(index)), abort)
+    }
+
+    fn sample_ids(&self, index: u64) -> Vec<u64> {
+        let sample = |position| {
+            let (dataset, index) = self.reader.mixture().locate(position);
+            self.reader.ranges()[dataset].start + index
+        };
+        (index * self.local_batch as u64..).take(self.local_batch).map(sample).collect()
     }
 }
 
@@ -250,37 +309,13 @@ impl Sizes {
     }
 }
 
-/// Samples in a file; an error when they are fewer than `needed`.
-fn samples_in(tokens: &TokenFile, seq_len: usize, needed: u64) -> Result<u64, Error> {
-    let count = tokens.header().count;
-    let samples = count.saturating_sub(1) / seq_len as u64;
-    if samples >= needed {
-        return Ok(samples);
-    }
-    Err(Error::TooShort {
-        path: tokens.path().to_owned(),
-        tokens: count,
-        samples: needed,
-        seq_len,
-        needed: u128::from(needed) * seq_len as u128 + 1,
-    })
-}
-
-fn read(tokens: &TokenFile, seq_len: usize, samples: Vec<u64>) -> Result<Batch, tokens::Error> {
-    let mut ids = Vec::with_capacity(samples.len() * (seq_len + 1));
-    let mut hash = Sha256::new();
-    for sample in &samples {
-        tokens.read(sample * seq_len as u64, seq_len + 1, &mut ids, &mut hash)?;
-    }
-    Ok(Batch { ids, samples, sha256: hash.finalize().into() })
-}
-
 #[cfg(test)]
 mod tests {
     use job::tokens::Width;
+    use sha2::{Digest, Sha256};
 
     use super::*;
-    use crate::data::tokens::tests::write;
+    use crate::data::tests::write;
 
     /// Token *i* has the value *i*.
     fn file(count: u32) -> (tempfile::TempDir, TokenFile) {

@@ -4,17 +4,18 @@
 //! sample *i* of epoch *e* at random access, [`batch`] turns (step, micro-batch)
 //! into token ids, [`tokens`] reads them from a token file, and [`ledger`] writes
 //! down what was read where it was read. There is no shuffle buffer: the only
-//! state is the number of samples consumed.
+//! state is the number of samples consumed of each dataset.
 
 pub mod batch;
 pub mod ledger;
+mod open;
 pub mod permutation;
-pub mod tokens;
+mod reader;
 
 pub use batch::{Batch, Batches, Validation};
+pub use datasets::{Corpus, TokenFile, tokens};
 pub use ledger::Ledger;
 pub use permutation::Permutation;
-pub use tokens::TokenFile;
 
 #[cfg(test)]
 mod tests;

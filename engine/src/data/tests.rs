@@ -6,12 +6,26 @@ use std::{
     process::Command,
 };
 
-use job::{Era, Generation, JobId, Step, Token, shares::Shares, tokens::Width};
+use job::{
+    Era, Generation, JobId, Step, Token,
+    shares::Shares,
+    tokens::{Header, Width},
+};
+use sha2::{Digest, Sha256};
 
-use super::{Batches, Ledger, TokenFile, batch::Sizes, tokens::tests::write};
+use super::{Batches, Ledger, TokenFile, batch::Sizes};
 
 const SIZES: Sizes = Sizes { seq_len: 4, local_batch: 2, global_batch: 8 };
 const SEED: u64 = 42;
+
+/// Writes a token file of bytes-as-tokens for tests of this folder.
+pub(super) fn write(path: &Path, width: Width, vocab_size: u64, tokens: &[u32]) {
+    let bytes: Vec<u8> =
+        tokens.iter().flat_map(|t| t.to_le_bytes()[..width.bytes()].to_vec()).collect();
+    let payload_sha256 = Sha256::digest(&bytes).into();
+    let header = Header { width, vocab_size, count: tokens.len() as u64, payload_sha256 };
+    std::fs::write(path, [&header.encode()[..], &bytes].concat()).expect("a writable folder");
+}
 
 /// A folder with a token file, ledgers and events.
 struct Run {

@@ -88,8 +88,8 @@ impl Engine {
         let mut own = self.state_checksums(abort)?;
         let (mesh, rank, token) = (self.place()?.mesh, comm.rank(), comm.token());
         if mesh.degree() > 1 {
-            let index = step.0 % u64::from(self.config.micro_batches());
-            let checksums = self.recompute(index as u32, comm, abort, deadline)?;
+            let checksums =
+                self.recompute(self.checked_micro_batch(step), comm, abort, deadline)?;
             comm.synchronize(deadline)?;
             own.extend(checksums.download((rank % mesh.team()) as u32)?);
         }
@@ -116,6 +116,11 @@ impl Engine {
     #[doc(hidden)]
     pub fn flip_gradient_bits(&mut self, flips: bool) {
         self.flips_bits = flips;
+    }
+
+    /// The micro-batch that all ranks recompute in a check at `step`.
+    pub(crate) fn checked_micro_batch(&self, step: Step) -> u32 {
+        (step.0 % u64::from(self.config.micro_batches())) as u32
     }
 
     pub(crate) fn checks_integrity(&self) -> bool {

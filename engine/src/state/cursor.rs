@@ -1,32 +1,60 @@
 //! The position in the data, and the count of non-finite steps. Both are training state: they are
 //! saved, and sent to joining ranks.
 
+use std::collections::BTreeMap;
+
 use dcp::Value;
 use job::{Step, divergence::Divergence};
 use serde::{Deserialize, Serialize};
 
 use crate::{Engine, data::Batches};
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cursor {
-    /// [`Batches::fingerprint`] of the data; 0 if unknown.
-    pub(crate) dataset: u64,
     /// Samples consumed or skipped. It does not follow from the step once the batch size changes.
     pub(crate) samples: u64,
+    /// How they divide among all datasets that the job has used, by fingerprint. Empty if unknown.
+    pub(crate) datasets: BTreeMap<u64, u64>,
     /// How many of the latest steps were non-finite.
     pub(crate) non_finite: u64,
 }
 
 impl Cursor {
-    pub(crate) fn to_value(self) -> Value {
-        let counts = [self.dataset, self.samples, self.non_finite];
-        Value::List(counts.map(|count| Value::Int(count.cast_signed())).into())
+    /// `[fingerprint, samples, non_finite]`. With several datasets the fingerprint is 0, and each
+    /// one's fingerprint and count follow.
+    pub(crate) fn to_value(&self) -> Value {
+        let mut counts = vec![0, self.samples, self.non_finite];
+        match self.datasets.keys().next() {
+            Some(only) if self.datasets.len() == 1 => counts[0] = *only,
+            _ => counts.extend(self.datasets.iter().flat_map(|(dataset, count)| [dataset, count])),
+        }
+        Value::List(counts.into_iter().map(|count| Value::Int(count.cast_signed())).collect())
     }
 
     pub(crate) fn from_value(value: &Value) -> Option<Self> {
         let Value::List(counts) = value else { return None };
-        let count = |index: usize| u64::try_from(counts.get(index)?.as_int()?).ok();
-        Some(Self { dataset: count(0)?, samples: count(1)?, non_finite: count(2)? })
+        let counts = counts.iter().map(|count| u64::try_from(count.as_int()?).ok());
+        let counts: Vec<u64> = counts.collect::<Option<_>>()?;
+        let (&[only, samples, non_finite], rest) = counts.split_first_chunk::<3>()?;
+        let (pairs, []) = rest.as_chunks::<2>() else { return None };
+        let pairs = pairs.iter().map(|&[dataset, count]| (dataset, count));
+        let datasets = pairs.chain((only != 0).then_some((only, samples))).collect();
+        Some(Self { samples, datasets, non_finite })
+    }
+
+    /// Samples consumed of a dataset. If a checkpoint does not say which it used, it may be any.
+    pub(crate) fn consumed(&self, dataset: u64) -> u64 {
+        let unlisted = if self.datasets.is_empty() { self.samples } else { 0 };
+        self.datasets.get(&dataset).copied().unwrap_or(unlisted)
+    }
+
+    fn advanced(&self, batches: Option<&Batches>, samples: u64) -> Self {
+        let mut next = Self { samples: self.samples.saturating_add(samples), ..self.clone() };
+        let counts = |end| batches.into_iter().flat_map(move |batches| batches.counts(end));
+        for ((dataset, before), (_, after)) in counts(self.samples).zip(counts(next.samples)) {
+            next.datasets.insert(dataset, self.consumed(dataset).saturating_add(after - before));
+        }
+        next
     }
 }
 
@@ -46,15 +74,39 @@ impl Engine {
         (count >= limit.max(1)).then_some(Divergence { first, last })
     }
 
-    /// The cursor at the first sample of the step after `step`. New data is read from its start.
+    /// The cursor at the first sample of the step after `step`.
     pub(crate) fn cursor_after(&self, step: Step) -> Cursor {
-        let dataset = self.batches.as_ref().map_or(0, Batches::fingerprint);
-        let is_new = ![0, dataset].contains(&self.cursor.dataset);
-        let consumed = if is_new { 0 } else { self.cursor.samples };
         let batch = self.config.training.global_batch_size as u64;
         let skips = self.skips.iter().filter(|(after, _)| *after == step.0);
-        let samples =
-            skips.fold(consumed, |sum, (_, count)| sum.saturating_add(count.saturating_mul(batch)));
-        Cursor { dataset, samples, ..self.cursor }
+        let skipped = skips.fold(0u64, |sum, (_, count)| sum.saturating_add(*count));
+        self.cursor.advanced(self.batches.as_ref(), skipped.saturating_mul(batch))
+    }
+
+    /// The cursor once the step after `step` has been applied.
+    pub(crate) fn next_cursor(&self, step: Step, is_ordinary: bool) -> Cursor {
+        let batch = self.config.training.global_batch_size as u64;
+        let non_finite = if is_ordinary { 0 } else { self.cursor.non_finite + 1 };
+        Cursor { non_finite, ..self.cursor_after(step).advanced(self.batches.as_ref(), batch) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_stored_form_keeps_its_meaning() {
+        let list = |counts: &[i64]| Value::List(counts.iter().map(|n| Value::Int(*n)).collect());
+        let cases: [(&[i64], _); 3] = [
+            (&[0, 50, 1], [50, 50, 50]),
+            (&[7, 50, 1], [50, 0, 0]),
+            (&[0, 50, 1, 7, 20, 8, 30], [20, 30, 0]),
+        ];
+        for (stored, consumed) in cases {
+            let cursor = Cursor::from_value(&list(stored)).expect("a cursor");
+            assert_eq!([7, 8, 9].map(|dataset| cursor.consumed(dataset)), consumed);
+            assert_eq!(cursor.to_value(), list(stored));
+        }
+        assert_eq!(Cursor::from_value(&list(&[0, 50, 1, 7])), None);
     }
 }

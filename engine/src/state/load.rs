@@ -140,7 +140,7 @@ impl Source<'_> {
         if self.checkpoint.objects().any(|known| known == fqn) {
             let value = self.checkpoint.object(&fqn)?;
             return Cursor::from_value(&value)
-                .ok_or_else(|| self.mismatch(format!("{fqn} is {value:?}, not three counts")));
+                .ok_or_else(|| self.mismatch(format!("{fqn} is {value:?}, not a data position")));
         }
         // In our older checkpoints, the token count tells the batch size that they were trained
         // with. torchtitan counts the tokens of one rank.
@@ -174,7 +174,7 @@ impl Source<'_> {
             },
             _ => None,
         }
-        .ok_or_else(|| self.mismatch(format!("{fqn} is {value:?}, not three counts")))
+        .ok_or_else(|| self.mismatch(format!("{fqn} is {value:?}, not a data position")))
     }
 
     /// A count, which weights alone do not have: they are those of step 0.

@@ -2,14 +2,12 @@
 
 use std::time::Instant;
 
-use job::{codec, spec::Sharding, tokens::VALIDATION_FILE};
+use job::{codec, spec::Sharding};
 use tch::{Device, Kind};
 use transport::collective::Communicator;
 
-use super::step::{open_tokens, sizes};
 use crate::{
     Engine, Error,
-    data::batch::Validation,
     device::Flat,
     model::{self, Pass},
     parallel::pipeline::{self, Boundary},
@@ -38,7 +36,7 @@ impl Engine {
         self.progress().ok_or(Error::Fresh)?;
         self.settle()?;
         let config = self.config.clone();
-        let validation = Validation::new(open_tokens(&config, VALIDATION_FILE)?, sizes(&config))?;
+        let validation = self.open_validation()?;
         let count = validation.batches().min(batches.unwrap_or(u64::MAX)).max(1);
         let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
         let peers = parallel.connect(comm, deadline)?.peers();
@@ -51,6 +49,9 @@ impl Engine {
         // a batch of their own.
         for round in 0..count.div_ceil(degree) {
             let index = round * degree + own_index;
+            if !validation.prefetch((index..count).step_by(degree as usize), abort) {
+                return Err(model::Error::Aborted.into());
+            }
             let mut pass = match index < count {
                 true => {
                     let ids = validation.batch(index)?.ids;

@@ -29,7 +29,6 @@ use job::{
     pipeline::Action,
     plan::Shard,
     shares::{Shares, TreeNode},
-    tokens::TRAIN_FILE,
 };
 use tch::Kind;
 use transport::collective::Communicator;
@@ -44,10 +43,7 @@ use super::{
 use crate::{
     Error,
     config::{Config, Dtype, Options},
-    data::{
-        Ledger, TokenFile,
-        batch::{Batches, Sizes},
-    },
+    data::{Batches, Corpus, Ledger},
     device::Flat,
     layout::Layout,
     model::Chain,
@@ -74,6 +70,7 @@ pub struct Engine {
     pub(crate) state: State,
     /// Opened by the first [`Self::enter`]: text is generated without data.
     pub(crate) batches: Option<Batches>,
+    pub(crate) corpus: Option<Corpus>,
     pub(crate) cursor: Cursor,
     pub(crate) skips: Vec<(u64, u64)>,
     ledger: Option<Ledger>,
@@ -142,6 +139,7 @@ impl Engine {
             optimizer: config.optimizer.rule(),
             schedule: config.schedule(),
             batches: None,
+            corpus: None,
             cursor: Cursor::default(),
             skips: Vec::new(),
             ledger: None,
@@ -274,9 +272,7 @@ impl Engine {
             return Err(Error::Place { rank, ranks, given, expected });
         }
         if self.batches.is_none() {
-            let tokens = open_tokens(&self.config, TRAIN_FILE)?;
-            let seed = self.config.training.seed;
-            self.batches = Some(Batches::new(tokens, sizes(&self.config), seed)?);
+            self.batches = Some(self.open_batches()?);
         }
         (self.gradient, self.cluster, self.corruption) = (None, None, None);
         // A gather that broke off ended at some ranks and not at others: in a
@@ -381,11 +377,10 @@ impl Engine {
         self.check_mesh(comm)?;
         self.settle()?;
         let divisor = self.divisor();
-        let position = self.cursor_after(step).samples;
+        self.seek_data(step, abort)?;
         let (Some(parallel), Some(batches)) = (&mut self.parallel, &mut self.batches) else {
             return Err(Error::NotEntered);
         };
-        batches.seek(step, position);
         Ok(Executor {
             reducer: Reducer::new(
                 &self.config,
@@ -463,12 +458,7 @@ impl Engine {
         if let Some(update) = update {
             self.state.spares.update(self.optimizer, update, &self.layout)?;
         }
-        let Cursor { dataset, samples, non_finite } = self.cursor_after(step);
-        self.cursor = Cursor {
-            dataset,
-            samples: samples.saturating_add(self.config.training.global_batch_size as u64),
-            non_finite: if is_ordinary { 0 } else { non_finite + 1 },
-        };
+        self.cursor = self.next_cursor(step, is_ordinary);
         Ok(StepReport {
             step: step.next(),
             loss: verdict.loss,
@@ -603,23 +593,4 @@ fn units(layout: &Layout, model: &Chain) -> Vec<std::ops::Range<usize>> {
         if unit + 1 < model.units() { start(unit + 1) } else { layout.lane_elements() }
     };
     (0..model.units()).map(|unit| start(unit)..end(unit)).collect()
-}
-
-/// Opens a token file of the dataset whose tokens the model knows.
-pub(crate) fn open_tokens(config: &Config, name: &str) -> Result<TokenFile, Error> {
-    let file = TokenFile::open(&config.dataset.join(name))?;
-    let (given, vocab_size) = (file.header().vocab_size, config.model.vocab_size as u64);
-    if given > vocab_size {
-        return Err(Error::Vocabulary { file: file.path().to_owned(), given, vocab_size });
-    }
-    Ok(file)
-}
-
-pub(crate) fn sizes(config: &Config) -> Sizes {
-    let training = &config.training;
-    Sizes {
-        seq_len: training.seq_len,
-        local_batch: training.local_batch_size,
-        global_batch: training.global_batch_size,
-    }
 }

@@ -13,6 +13,7 @@
 mod checkpoint;
 mod collectives;
 mod control;
+mod data;
 mod figures;
 mod group;
 mod record;
@@ -30,6 +31,7 @@ use crate::{
 pub(super) use collectives::collectives;
 pub(crate) use collectives::{Backend, Op};
 pub(super) use control::control;
+pub(super) use data::data;
 use figures::{Figures, quiet_steps};
 use group::Group;
 use round::{Kind, Sample};

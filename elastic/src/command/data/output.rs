@@ -1,147 +1,144 @@
-//! The files of a dataset in the making: each has its name only when it is complete.
+//! Writes each split as shards of a fixed number of tokens.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{self, Seek, SeekFrom, Write},
-    path::{Path, PathBuf},
+    os::unix::fs::FileExt,
+    path::Path,
 };
 
-use job::tokens::{HEADER_BYTES, Header, TRAIN_FILE, VALIDATION_FILE, Width};
+use datasets::{Split, TokenFile, manifest::Manifest};
+use job::tokens::{HEADER_BYTES, Header, Width};
 use sha2::{Digest, Sha256};
 
-use super::Error;
-use crate::tokenizer::Tokenizer;
+use super::{Error, Recipe};
 
-/// Where tokens go, and how documents become tokens.
-pub(super) struct Output {
-    /// None when only its maker knows how the tokens came about.
-    pub(super) tokenizer: Option<Tokenizer>,
-    pub(super) train: TokenFile,
-    pub(super) validation: TokenFile,
-    /// Share that is held out.
-    fraction: f64,
-    documents: u64,
+/// The shards of both splits.
+pub(super) struct Output<'a> {
+    folder: &'a Path,
+    shard_tokens: u64,
+    splits: [Shards; 2],
 }
 
-impl Output {
-    pub(super) fn create(
-        folder: &Path,
-        tokenizer: Option<Tokenizer>,
-        vocab_size: u64,
-        fraction: f64,
+struct Shards {
+    full: Vec<Header>,
+    last: OpenShard,
+}
+
+impl<'a> Output<'a> {
+    /// Continues after the first `tokens` of each split, and overwrites what follows them.
+    pub(super) fn resume(
+        folder: &'a Path,
+        recipe: &Recipe,
+        tokens: [u64; 2],
     ) -> Result<Self, Error> {
-        let file = |name| TokenFile::create(folder, name, vocab_size);
-        let (train, validation) = (file(TRAIN_FILE)?, file(VALIDATION_FILE)?);
-        Ok(Self { tokenizer, train, validation, fraction, documents: 0 })
+        let Recipe { vocab_size, shard_tokens, .. } = *recipe;
+        let width = recipe.width()?;
+        let resume = |split: Split| -> io::Result<Shards> {
+            let path = |index: u64| folder.join(split.shard_file(index as usize));
+            let last = tokens[split as usize].saturating_sub(1) / shard_tokens;
+            let count = tokens[split as usize] - last * shard_tokens;
+            let full = (0..last).map(|index| TokenFile::open(&path(index)).map(|it| *it.header()));
+            let header = Header { width, vocab_size, count, payload_sha256: [0; 32] };
+            Ok(Shards {
+                full: full.collect::<Result<_, _>>().map_err(|_| damaged())?,
+                last: OpenShard::open(&path(last), header)?,
+            })
+        };
+        let [train, validation] = Split::ALL.map(|it| resume(it).map_err(Error::write(folder)));
+        Ok(Self { folder, shard_tokens, splits: [train?, validation?] })
     }
 
-    /// How many of `count` bytes or tokens in a row are held out at their end.
-    pub(super) fn held_out(&self, count: u64) -> u64 {
-        (count as f64 * self.fraction) as u64
+    pub(super) fn tokens(&self) -> [u64; 2] {
+        self.splits
+            .each_ref()
+            .map(|it| it.full.len() as u64 * self.shard_tokens + it.last.header.count)
     }
 
-    /// Adds documents, evenly dealt to training and validation.
-    pub(super) fn documents(&mut self, texts: &[String]) -> Result<(), Error> {
-        let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
-        let Some(tokenizer) = &self.tokenizer else { return Err(Error::NoTokenizer) };
-        for ids in tokenizer.encode(&texts)? {
-            let held_out = |documents: u64| (documents as f64 * self.fraction) as u64;
-            let last = held_out(self.documents) < held_out(self.documents + 1);
-            self.documents += 1;
-            let file = if last { &mut self.validation } else { &mut self.train };
-            file.put(tokenizer.bos().as_slice())?;
-            file.put(&ids)?;
-            match tokenizer {
-                // Bytes have no token to spare for the end.
-                Tokenizer::Byte => file.put(&[u32::from(b'\n')])?,
-                Tokenizer::File(_) => file.put(tokenizer.eos().as_slice())?,
+    pub(super) fn full_shards(&self) -> usize {
+        self.splits.iter().map(|split| split.full.len()).sum()
+    }
+
+    /// Appends tokens, which are below the vocabulary size, to each split.
+    pub(super) fn append(&mut self, ids: &[Vec<u32>; 2]) -> Result<(), Error> {
+        let appended =
+            Split::ALL.into_iter().try_for_each(|it| self.append_to(it, &ids[it as usize]));
+        appended.map_err(Error::write(self.folder))
+    }
+
+    fn append_to(&mut self, split: Split, mut ids: &[u32]) -> io::Result<()> {
+        let Shards { full, last } = &mut self.splits[split as usize];
+        while !ids.is_empty() {
+            if last.header.count == self.shard_tokens {
+                full.push(last.seal()?);
+                let path = self.folder.join(split.shard_file(full.len()));
+                *last = OpenShard::open(&path, Header { count: 0, ..last.header })?;
             }
+            let room = (self.shard_tokens - last.header.count) as usize;
+            let (now, later) = ids.split_at(ids.len().min(room));
+            last.append(now)?;
+            ids = later;
         }
         Ok(())
     }
-}
 
-/// A file that has its name only when it is complete.
-pub(super) struct Draft {
-    pub(super) file: File,
-    draft: PathBuf,
-    pub(super) name: PathBuf,
-}
-
-impl Draft {
-    pub(super) fn create(folder: &Path, name: &str) -> Result<Self, Error> {
-        let draft = folder.join(format!(".{name}.{}", std::process::id()));
-        let file =
-            File::create(&draft).map_err(|error| Error::Write { path: draft.clone(), error })?;
-        Ok(Self { file, draft, name: folder.join(name) })
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        let synced = self.splits.iter().try_for_each(|split| split.last.file.sync_data());
+        synced.map_err(Error::write(self.folder))
     }
 
-    pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.file.write_all(bytes).map_err(|error| self.failed(error))
-    }
-
-    pub(super) fn publish(self) -> Result<(), Error> {
-        self.file
-            .sync_all()
-            .and_then(|()| fs::rename(&self.draft, &self.name))
-            .map_err(|error| self.failed(error))
-    }
-
-    fn failed(&self, error: io::Error) -> Error {
-        Error::Write { path: self.name.clone(), error }
+    pub(super) fn finish(mut self) -> Result<Manifest, Error> {
+        for Shards { full, last } in &mut self.splits {
+            full.push(last.seal().map_err(Error::write(self.folder))?);
+        }
+        let [train, validation] = self.splits;
+        Ok(Manifest::new(train.full, validation.full))
     }
 }
 
-impl Drop for Draft {
-    fn drop(&mut self) {
-        // After `publish` there is nothing left under that name.
-        let _ = fs::remove_file(&self.draft);
-    }
-}
-
-/// A token file in the making: its header is written last.
-pub(super) struct TokenFile {
-    draft: Draft,
-    width: Width,
-    vocab_size: u64,
-    count: u64,
+/// A token file whose header is written last.
+struct OpenShard {
+    file: File,
+    header: Header,
     payload: Sha256,
 }
 
-pub(super) struct Finished {
-    pub(super) draft: Draft,
-    pub(super) header: Header,
-}
-
-impl TokenFile {
-    fn create(folder: &Path, name: &str, vocab_size: u64) -> Result<Self, Error> {
-        let width = Width::for_vocabulary(vocab_size).ok_or(Error::Vocabulary(vocab_size))?;
-        let mut draft = Draft::create(folder, name)?;
-        draft.put(&[0; HEADER_BYTES])?;
-        Ok(Self { draft, width, vocab_size, count: 0, payload: Sha256::new() })
+impl OpenShard {
+    /// Keeps the first `header.count` tokens of the file.
+    fn open(path: &Path, header: Header) -> io::Result<Self> {
+        let mut file =
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let bytes = header.file_bytes() as u64;
+        if header.count > 0 && file.metadata()?.len() < bytes {
+            return Err(damaged());
+        }
+        file.set_len(bytes)?;
+        file.seek(SeekFrom::Start(HEADER_BYTES as u64))?;
+        let mut payload = Sha256::new();
+        io::copy(&mut file, &mut payload)?;
+        Ok(Self { file, header, payload })
     }
 
-    /// Appends tokens, which are below the vocabulary size.
-    pub(super) fn put(&mut self, ids: &[u32]) -> Result<(), Error> {
-        let bytes: Vec<u8> = match self.width {
+    fn append(&mut self, ids: &[u32]) -> io::Result<()> {
+        let bytes: Vec<u8> = match self.header.width {
             Width::One => ids.iter().map(|id| *id as u8).collect(),
             Width::Two => ids.iter().flat_map(|id| (*id as u16).to_le_bytes()).collect(),
             Width::Four => ids.iter().flat_map(|id| id.to_le_bytes()).collect(),
         };
         self.payload.update(&bytes);
-        self.count += ids.len() as u64;
-        self.draft.put(&bytes)
+        self.header.count += ids.len() as u64;
+        self.file.write_all(&bytes)
     }
 
-    pub(super) fn finish(mut self) -> Result<Finished, Error> {
-        let header = Header {
-            width: self.width,
-            vocab_size: self.vocab_size,
-            count: self.count,
-            payload_sha256: self.payload.finalize().into(),
-        };
-        self.draft.file.seek(SeekFrom::Start(0)).map_err(|error| self.draft.failed(error))?;
-        self.draft.put(&header.encode())?;
-        Ok(Finished { draft: self.draft, header })
+    fn seal(&self) -> io::Result<Header> {
+        let header =
+            Header { payload_sha256: self.payload.clone().finalize().into(), ..self.header };
+        self.file.write_all_at(&header.encode(), 0)?;
+        self.file.sync_all()?;
+        Ok(header)
     }
+}
+
+fn damaged() -> io::Error {
+    io::Error::other("shards of the interrupted run are damaged: delete this folder to start over")
 }

@@ -1,123 +1,167 @@
-//! Plain text: the file is one document, and its end is held out.
+//! Plain text files, and documents of any length.
+//!
+//! A tokenizer needs about 100 times a text's size in memory, so long documents are split at token
+//! boundaries. Each piece is tokenized behind the end of the previous one, because some tokenizers
+//! treat the start of a text specially.
 
-use std::io::Read;
+use std::{io::Read, path::Path};
+
+use datasets::Split;
 
 use super::{
     Error,
-    input::Input,
-    output::{Output, TokenFile},
+    content::{Content, read_up_to},
+    feed::{Feed, Item},
 };
-use crate::tokenizer::Tokenizer;
+use crate::tokenizer::{Encoder, Tokenizer};
 
-/// Bytes that become tokens at a time: all cores share them.
-const BATCH: usize = 8 << 20;
-/// Bytes that one core gets.
-const PIECE: usize = 256 << 10;
+/// Documents up to this size are tokenized whole.
+const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
+/// Bytes on each side of a boundary that the tokenizer sees.
+const CONTEXT_BYTES: usize = 256;
+/// Boundaries of each kind that are tried.
+const ATTEMPTS: usize = 32;
 /// How far from where it should begin the held-out part may: to the next line.
 const LINE: usize = 1 << 20;
 
-/// Adds a text.
-pub(super) fn add(input: &mut Input, output: &mut Output) -> Result<(), Error> {
-    let cut = input.bytes - output.held_out(input.bytes);
-    let Output { tokenizer, train, validation, .. } = output;
-    match tokenizer {
-        None => Err(Error::NoTokenizer),
-        Some(Tokenizer::Byte) => {
-            bytes(input, cut, train)?;
-            bytes(input, u64::MAX, validation)
-        }
-        Some(tokenizer) => {
-            let cut = cut + line_start(&input.peek(cut, LINE)?) as u64;
-            document(input, cut, tokenizer, train)?;
-            document(input, u64::MAX, tokenizer, validation)
-        }
-    }
+/// Adds a text file as one document, and holds out its end.
+pub(super) fn add(content: Content, feed: &mut Feed) -> Result<(), Error> {
+    let path = content.path;
+    // The byte tokenizer keeps UTF-8 text byte for byte.
+    let is_bytes = matches!(feed.recipe.tokenizer, Some(Tokenizer::Byte));
+    let (mut reader, len) = if is_bytes { content.with_bom() } else { content }.sized()?;
+    let trained = len - feed.recipe.held_out(len);
+    let mut train = Document::new(feed, Split::Train, path)?;
+    train.read(&mut reader.by_ref().take(trained))?;
+    let next = read_up_to(&mut reader, LINE, path)?;
+    let (mut line, rest) = next.split_at(if is_bytes { 0 } else { line_start(&next) });
+    train.read(&mut line)?;
+    train.finish()?;
+    let mut validation = Document::new(feed, Split::Validation, path)?;
+    validation.read(&mut rest.chain(reader))?;
+    validation.finish()
 }
 
-/// Appends the next bytes, at most `limit`, as they are.
-fn bytes(input: &mut Input, limit: u64, file: &mut TokenFile) -> Result<(), Error> {
-    let mut left = limit;
-    while left > 0 {
-        let batch = next(input, left.min(BATCH as u64), Vec::new())?;
-        if batch.is_empty() {
-            break;
-        }
-        file.put(&batch.iter().map(|byte| u32::from(*byte)).collect::<Vec<_>>())?;
-        left -= batch.len() as u64;
-    }
-    Ok(())
+/// A part of a document.
+pub(super) struct Piece {
+    pub(super) text: String,
+    /// How many bytes of `text` belong to the previous piece.
+    context: usize,
 }
 
-/// Appends the next bytes, at most `limit`, as a document of tokens.
-fn document(
-    input: &mut Input,
-    limit: u64,
-    tokenizer: &Tokenizer,
-    file: &mut TokenFile,
-) -> Result<(), Error> {
-    let (mut left, mut read, mut begun) = (limit, Vec::new(), false);
-    loop {
-        let before = read.len();
-        read = next(input, left.min((BATCH - before) as u64), read)?;
-        left -= (read.len() - before) as u64;
-        let last = read.len() < BATCH;
-        let text = match std::str::from_utf8(&read) {
-            Ok(text) => text,
-            // A character that goes on in the next batch.
-            Err(error) if !last && error.error_len().is_none() => {
-                // PANIC: that much was checked.
-                std::str::from_utf8(&read[..error.valid_up_to()]).expect("checked")
+impl Piece {
+    /// Appends the tokens of the text behind the context.
+    pub(super) fn encode(&self, encoder: &Encoder, ids: &mut Vec<u32>) -> Result<(), Error> {
+        let (context, own) = self.text.split_at(self.context);
+        if !context.is_empty() {
+            let (mut before, mut all) = (Vec::new(), Vec::new());
+            encoder.encode(context, &mut before)?;
+            encoder.encode(&self.text, &mut all)?;
+            if let Some(own) = all.strip_prefix(before.as_slice()) {
+                ids.extend_from_slice(own);
+                return Ok(());
             }
-            Err(_) => return Err(Error::NotUtf8(input.path.clone())),
-        };
-        let text = if last { text } else { &text[..cut(text)] };
-        if !text.is_empty() && !begun {
-            file.put(tokenizer.bos().as_slice())?;
-            begun = true;
         }
-        for ids in tokenizer.encode(&pieces(text))? {
-            file.put(&ids)?;
-        }
-        if last {
-            break;
-        }
-        let done = text.len();
-        read.drain(..done);
+        Ok(encoder.encode(own, ids)?)
     }
-    if begun { file.put(tokenizer.eos().as_slice()) } else { Ok(()) }
 }
 
-/// `bytes` with at most `limit` further ones.
-fn next(input: &mut Input, limit: u64, mut bytes: Vec<u8>) -> Result<Vec<u8>, Error> {
-    let read = input.by_ref().take(limit).read_to_end(&mut bytes);
-    read.map_err(|error| Error::Read { path: input.path.clone(), error })?;
-    Ok(bytes)
+/// A document on its way into a feed.
+pub(super) struct Document<'a, 'b> {
+    feed: &'a mut Feed<'b>,
+    tokenizer: &'b Tokenizer,
+    split: Split,
+    path: &'a Path,
+    /// The next piece, with its context. Empty only before the first byte.
+    pending: Vec<u8>,
+    context: usize,
 }
 
-/// Cuts a text for the cores.
-fn pieces(mut text: &str) -> Vec<&str> {
-    let mut pieces = Vec::new();
-    while text.len() > PIECE {
-        let most = (0..=PIECE).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
-        let (piece, rest) = text.split_at(cut(&text[..most]));
-        pieces.push(piece);
-        text = rest;
+impl<'a, 'b> Document<'a, 'b> {
+    pub(super) fn new(feed: &'a mut Feed<'b>, split: Split, path: &'a Path) -> Result<Self, Error> {
+        let tokenizer = feed.recipe.tokenizer.as_ref().ok_or(Error::NoTokenizer)?;
+        Ok(Self { feed, tokenizer, split, path, pending: Vec::new(), context: 0 })
     }
-    pieces.push(text);
-    pieces
+
+    /// Adds the text of a record as the whole document.
+    pub(super) fn record(mut self, text: &str) -> Result<(), Error> {
+        text.as_bytes().chunks(CHUNK_BYTES).try_for_each(|chunk| self.append(chunk))?;
+        // Bytes have no token to spare for the end.
+        if matches!(self.tokenizer, Tokenizer::Byte) {
+            self.append(b"\n")?;
+        }
+        self.finish()
+    }
+
+    fn read(&mut self, reader: &mut dyn Read) -> Result<(), Error> {
+        loop {
+            let chunk = read_up_to(reader, CHUNK_BYTES, self.path)?;
+            if chunk.is_empty() {
+                return Ok(());
+            }
+            self.append(&chunk)?;
+        }
+    }
+
+    fn append(&mut self, chunk: &[u8]) -> Result<(), Error> {
+        if matches!(self.tokenizer, Tokenizer::Byte) {
+            return self.push_tokens(chunk.iter().copied().map(u32::from));
+        }
+        if self.pending.is_empty() {
+            self.push_tokens(self.tokenizer.bos())?;
+        }
+        self.pending.extend_from_slice(chunk);
+        if self.pending.len() <= PIECE_BYTES {
+            return Ok(());
+        }
+        // The last character may be incomplete.
+        let text = self.pending.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+        if text.len() + 3 < self.pending.len() {
+            return Err(Error::NotUtf8(self.path.to_owned()));
+        }
+        let end = boundary(self.tokenizer, text)?;
+        let piece = Piece { text: text[..end].to_owned(), context: self.context };
+        let kept = char_start(text, end - CONTEXT_BYTES);
+        self.pending.drain(..kept);
+        self.context = end - kept;
+        self.feed.push(self.split, Item::Text(piece))
+    }
+
+    fn finish(mut self) -> Result<(), Error> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let text = String::from_utf8(std::mem::take(&mut self.pending));
+        let text = text.map_err(|_| Error::NotUtf8(self.path.to_owned()))?;
+        self.feed.push(self.split, Item::Text(Piece { text, context: self.context }))?;
+        self.push_tokens(self.tokenizer.eos())
+    }
+
+    fn push_tokens(&mut self, ids: impl IntoIterator<Item = u32>) -> Result<(), Error> {
+        self.feed.push(self.split, Item::Tokens(ids.into_iter().collect()))
+    }
 }
 
-/// The last place where a text can be cut without changing its tokens. Tokenizers join a
-/// single blank to the word behind it, and a single newline to nothing; what they make of
-/// several in a row depends on what follows.
-fn cut(text: &str) -> usize {
-    let bytes = text.as_bytes();
-    let lone =
-        |at: usize| !bytes[at - 1].is_ascii_whitespace() && !bytes[at + 1].is_ascii_whitespace();
-    let places = || (1..bytes.len().saturating_sub(1)).rev();
-    let word = places().find(|at| bytes[*at] == b' ' && lone(*at));
-    let line = || places().find(|at| bytes[*at] == b'\n' && lone(*at)).map(|at| at + 1);
-    word.or_else(line).unwrap_or(text.len())
+/// A late place in a long text where the tokens before it do not depend on what follows.
+fn boundary(tokenizer: &Tokenizer, text: &str) -> Result<usize, Error> {
+    let (bytes, last) = (text.as_bytes(), char_start(text, text.len() - CONTEXT_BYTES));
+    let places = (last / 2..=last).rev().filter(|at| text.is_char_boundary(*at));
+    let word_ends = places
+        .clone()
+        .filter(|at| bytes[*at].is_ascii_whitespace() && !bytes[at - 1].is_ascii_whitespace());
+    for at in word_ends.take(ATTEMPTS).chain(places.take(ATTEMPTS)) {
+        let [start, end] = [at - CONTEXT_BYTES, at + CONTEXT_BYTES].map(|at| char_start(text, at));
+        let before = tokenizer.encode_one(&text[start..at])?;
+        if tokenizer.encode_one(&text[start..end])?.starts_with(&before) {
+            return Ok(at);
+        }
+    }
+    Ok(last)
+}
+
+fn char_start(text: &str, at: usize) -> usize {
+    (0..=at).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0)
 }
 
 /// Where the next line begins, or the next character when none does.
@@ -130,34 +174,6 @@ fn line_start(bytes: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_text_is_cut_where_no_token_is() {
-        assert_eq!(cut("one\ntwo\n\nthree four\n"), 14);
-        assert_eq!(cut("one two  three"), 3);
-        assert_eq!(cut("one\ntwo\n\nthree"), 4);
-        assert_eq!(cut("one\r\n two"), 9);
-        assert_eq!(cut(""), 0);
-    }
-
-    /// With GPT-2's own rules for what belongs together.
-    #[test]
-    fn pieces_have_the_tokens_of_the_whole() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("tokenizer.json");
-        let json = r#"{"version": "1.0", "truncation": null, "padding": null, "normalizer": null,
-            "added_tokens": [], "post_processor": null, "decoder": null,
-            "pre_tokenizer": {"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": true},
-            "model": {"type": "BPE", "vocab": {"a": 0, "Ġ": 1, "Ċ": 2, "ĊĊ": 3, "Ġa": 4},
-                "merges": [["Ċ", "Ċ"], ["Ġ", "a"]]}}"#;
-        std::fs::write(&path, json).expect("a file");
-        let tokenizer = Tokenizer::open(&path).expect("a tokenizer");
-        let text = "aa\n\naaa a\n\n\na  a\na\n\n".repeat(60_000);
-        let parts = pieces(&text);
-        assert!(parts.len() > 3 && parts.iter().all(|piece| piece.len() <= PIECE));
-        let whole = tokenizer.encode(&[&text]).expect("tokens").concat();
-        assert_eq!(tokenizer.encode(&parts).expect("tokens").concat(), whole);
-    }
 
     #[test]
     fn the_held_out_part_begins_with_a_line_or_a_character() {

@@ -1,15 +1,91 @@
-//! Checks the dataset before a job is created or restarted. Only headers are read.
+//! Prepares and checks the data before a job is created or restarted.
 
 use std::{
-    fs::File,
-    io::{self, Read},
+    collections::BTreeMap,
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
 };
 
-use job::tokens::{HEADER_BYTES, Header, TRAIN_FILE, VALIDATION_FILE};
-use sha2::{Digest, Sha256};
+use datasets::{Corpus, mixture};
+use job::tokens::{Header, TOKENIZER_FILE};
 
-use crate::config::Config;
+use crate::{
+    command::data::cache,
+    config::Config,
+    console,
+    dataset::{describe, explain},
+    exit::Exit,
+    launch::STANDALONE,
+    tokenizer::Tokenizer,
+};
+
+/// Replaces raw files in `training.dataset_path` with their prepared datasets, and compares the
+/// tokenizers.
+pub(super) fn prepare(config: &mut Config) -> Result<(), (Exit, String)> {
+    // A worker that does not use the engine may read raw files itself.
+    if config.elastic.worker_bin.is_some() && config.model.footprint.is_none() {
+        return Ok(());
+    }
+    let usage = |why| (Exit::Usage, why);
+    let mut entries = mixture::parse(Path::new(&config.training.dataset_path))
+        .map_err(|error| usage(format!("training.dataset_path: {error}")))?;
+    for (_, path) in &mut entries {
+        if cache::is_raw(path).map_err(|error| (error.exit(), error.to_string()))? {
+            let tokenizer = model_tokenizer(config).map_err(usage)?;
+            *path = cache::prepared(path, config, tokenizer)
+                .map_err(|error| (error.exit(), error.to_string()))?;
+        }
+    }
+    let weighted = |(weight, path): &(f64, PathBuf)| format!("{weight}:{}", path.display());
+    config.training.dataset_path = match &entries[..] {
+        [(_, path)] => path.display().to_string(),
+        entries => entries.iter().map(weighted).collect::<Vec<_>>().join(","),
+    };
+    // The launcher of a local group has compared them.
+    if std::env::var_os(STANDALONE).is_none() {
+        check_tokenizers(config, &entries).map_err(usage)?;
+    }
+    Ok(())
+}
+
+fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>, String> {
+    let folder = config.model.hf_assets_path.as_deref().map(Path::new);
+    let folder = folder.filter(|folder| folder.join(TOKENIZER_FILE).exists());
+    folder.map(Tokenizer::open).transpose().map_err(|error| error.to_string())
+}
+
+/// Datasets that do not record their tokenizer pass.
+fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)]) -> Result<(), String> {
+    let mut seen = Vec::new();
+    let mut known = entries.iter().filter_map(|(_, path)| {
+        let description = describe(path).ok()?.0.tokenizer;
+        (!seen.contains(&description)).then(|| seen.push(description))?;
+        Some((path.display(), Tokenizer::of_dataset(path).ok()??))
+    });
+    let Some((first, tokenizer)) = known.next() else { return Ok(()) };
+    for (path, other) in known {
+        if let Some(how) = tokenizer.difference(&other) {
+            return Err(format!(
+                "{first} and {path} were prepared with different tokenizers ({how}): prepare all \
+                 datasets of a mixture with one"
+            ));
+        }
+    }
+    let warn = |why: &str| console::err(&format!("elastic: warning: {why}"));
+    let model = model_tokenizer(config).inspect_err(|why| warn(why)).ok().flatten();
+    let Some(how) = model.and_then(|model| tokenizer.difference(&model)) else { return Ok(()) };
+    let why = format!(
+        "{first} was not prepared with the model's tokenizer ({how}): prepare it with --tokenizer \
+         {}, or set training.dataset_path to the raw files",
+        config.model.hf_assets_path.as_deref().unwrap_or_default()
+    );
+    // New weights can learn any tokens.
+    if config.checkpoint.initial_load_in_hf || config.model.pretrained.is_some() {
+        return Err(why);
+    }
+    warn(&why);
+    Ok(())
+}
 
 /// Refuses data that no worker could train on. Read errors that may pass are left to the workers.
 pub(super) fn check(config: &Config) -> Result<(), String> {
@@ -17,19 +93,16 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     if config.elastic.worker_bin.is_some() {
         return Ok(());
     }
-    for path in files(config) {
-        let name = path.display();
-        let header = match read(&path) {
-            Ok((start, length)) => Header::decode(&start, length),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(format!(
-                    "no dataset: {name} does not exist; create it with `elastic data prepare TEXT \
-                     --out DIR`, and set training.dataset_path to DIR"
-                ));
-            }
-            Err(_) => continue,
-        };
-        let Header { count, vocab_size, .. } = header.map_err(|why| format!("{name}: {why}"))?;
+    let complete = open(config).and_then(|corpus| {
+        corpus.files().try_for_each(datasets::TokenFile::check_complete)?;
+        Ok(corpus)
+    });
+    let corpus = match complete {
+        Err(error) if error.is_transient() => return Ok(()),
+        corpus => corpus.map_err(|error| explain(&error))?,
+    };
+    for file in corpus.files() {
+        let (name, Header { count, vocab_size, .. }) = (file.path().display(), *file.header());
         if let Some(shape) = config.shape().ok().filter(|s| (s.vocab_size as u64) < vocab_size) {
             return Err(format!(
                 "{name} has a vocabulary of {vocab_size} tokens, but model.vocab_size is {}: \
@@ -38,7 +111,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
             ));
         }
         let seq_len = config.training.seq_len;
-        if count <= seq_len.into() {
+        if count <= u64::from(seq_len) {
             return Err(format!(
                 "{name} has {count} tokens, too few for one sample of training.seq_len = \
                  {seq_len}: use more text or a shorter sequence"
@@ -50,21 +123,17 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
 
 /// The digest that workers report for this dataset, in hex.
 pub(super) fn digest(config: &Config) -> Option<String> {
-    let mut digest = Sha256::new();
-    for path in files(config) {
-        digest.update(read(&path).ok()?.0);
+    Some(hex::encode(open(config).ok()?.digest()))
+}
+
+/// Opens the data once, so that the agent does not wait for a bucket when it asks for the digest.
+fn open(config: &Config) -> Result<Corpus, datasets::Error> {
+    static OPENED: Mutex<BTreeMap<(String, bool), Corpus>> = Mutex::new(BTreeMap::new());
+    let mut opened = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
+    let key = (config.training.dataset_path.clone(), config.validation.enable);
+    if let Some(corpus) = opened.get(&key) {
+        return Ok(corpus.clone());
     }
-    Some(hex::encode(digest.finalize()))
-}
-
-fn files(config: &Config) -> impl Iterator<Item = PathBuf> {
-    let names = [TRAIN_FILE].into_iter().chain(config.validation.enable.then_some(VALIDATION_FILE));
-    names.map(|name| Path::new(&config.training.dataset_path).join(name))
-}
-
-/// The header's bytes and the file's length.
-fn read(path: &Path) -> io::Result<(Vec<u8>, u64)> {
-    let (file, mut start) = (File::open(path)?, Vec::new());
-    (&file).take(HEADER_BYTES as u64).read_to_end(&mut start)?;
-    Ok((start, file.metadata()?.len()))
+    let corpus = Corpus::open(Path::new(&key.0), key.1)?;
+    Ok(opened.entry(key).or_insert(corpus).clone())
 }

@@ -64,6 +64,9 @@ pub(super) fn run(args: RunArgs) -> Exit {
     if let Some(Err(error)) = args.token.as_deref().map(str::parse::<JoinToken>) {
         return fail(Exit::Usage, &error);
     }
+    if let Err((exit, why)) = dataset::prepare(&mut resolved.config) {
+        return fail(exit, &why);
+    }
     match args.standalone {
         Some(nodes) => standalone(&args, &resolved.config, nodes),
         None => node(&args, &resolved),

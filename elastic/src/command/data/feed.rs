@@ -1,0 +1,113 @@
+//! Turns an input into batches of work. The batches depend only on the input, so a resumed
+//! preparation can skip them by count.
+
+use datasets::Split;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{
+    Error, Recipe,
+    content::Content,
+    format::{self, Format},
+    records::{self, Table},
+    shards,
+    text::{self, Document, Piece},
+};
+
+/// Input bytes per batch.
+const BATCH_BYTES: usize = 128 << 10;
+
+/// What one thread tokenizes at a time.
+pub(super) type Batch = Vec<(Split, Item)>;
+
+pub(super) enum Item {
+    Text(Piece),
+    Tokens(Vec<u32>),
+}
+
+/// Totals over the inputs so far.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Counts {
+    /// Records with text.
+    pub(super) documents: u64,
+    /// Records without text.
+    pub(super) skipped: u64,
+    /// Plain text files.
+    pub(super) texts: u64,
+}
+
+/// Collects the items of one input.
+pub(super) struct Feed<'a> {
+    pub(super) recipe: &'a Recipe,
+    submit: &'a mut dyn FnMut(Batch) -> Result<(), Error>,
+    batch: Batch,
+    bytes: usize,
+}
+
+impl<'a> Feed<'a> {
+    pub(super) fn new(
+        recipe: &'a Recipe,
+        submit: &'a mut dyn FnMut(Batch) -> Result<(), Error>,
+    ) -> Self {
+        Self { recipe, submit, batch: Batch::new(), bytes: 0 }
+    }
+
+    /// Reads the whole input.
+    pub(super) fn read(
+        mut self,
+        content: Content,
+        format: Option<Format>,
+        counts: &mut Counts,
+    ) -> Result<(), Error> {
+        match format::detect(content, format, &self.recipe.text_key)? {
+            (Format::Text, content) => {
+                counts.texts += 1;
+                text::add(content, &mut self)?;
+            }
+            (Format::Records(table), content) => self.read_records(table, content, counts)?,
+            (Format::Tokens(width), content) => shards::add(content, width, &mut self)?,
+        }
+        (self.submit)(self.batch)
+    }
+
+    pub(super) fn push(&mut self, split: Split, item: Item) -> Result<(), Error> {
+        // The constant bounds a batch of tiny items.
+        self.bytes += 32
+            + match &item {
+                Item::Text(piece) => piece.text.len(),
+                Item::Tokens(ids) => ids.len(),
+            };
+        self.batch.push((split, item));
+        if self.bytes < BATCH_BYTES {
+            return Ok(());
+        }
+        self.bytes = 0;
+        (self.submit)(std::mem::take(&mut self.batch))
+    }
+
+    /// Evenly spaced documents go to validation.
+    fn read_records(
+        &mut self,
+        table: Table,
+        content: Content,
+        counts: &mut Counts,
+    ) -> Result<(), Error> {
+        let (path, recipe) = (content.path, self.recipe);
+        let key = recipe.text_key.as_str();
+        records::read(table, content, &[key], &mut |place, values| match &values[0] {
+            Value::String(text) if !text.is_empty() => {
+                counts.documents += 1;
+                let is_held_out =
+                    recipe.held_out(counts.documents - 1) < recipe.held_out(counts.documents);
+                let split = if is_held_out { Split::Validation } else { Split::Train };
+                Document::new(self, split, path)?.record(text)
+            }
+            Value::String(_) | Value::Null => {
+                counts.skipped += 1;
+                Ok(())
+            }
+            other => Err(place
+                .error(path, format!("has no text under {key:?}, but {:.40}", other.to_string()))),
+        })
+    }
+}

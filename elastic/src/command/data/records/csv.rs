@@ -1,0 +1,128 @@
+//! CSV with a header row, separated by commas, tabs, semicolons or bars.
+
+use std::io::Read;
+
+use csv::{ByteRecord, Reader, ReaderBuilder};
+use serde_json::Value;
+
+use super::{Content, Error, MAX_RECORD_BYTES, NOT_UTF8, Place, Sink, select, too_large};
+
+const DELIMITERS: [u8; 4] = *b",\t;|";
+/// The header may follow a title, or Excel's `sep=` line.
+const MAX_TITLE_ROWS: usize = 10;
+/// Appended as a last row. The parser accepts a quote that is never closed, and then swallows it.
+const SENTINEL: &[u8] = b"\n\0\xff";
+
+pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
+    let path = content.path;
+    let layout = Layout::detect(&content.head, fields).map_err(|what| Error::input(path, what))?;
+    let mut reader = parser(content.reader.chain(SENTINEL).take(0), layout.delimiter);
+    let mut row = ByteRecord::new();
+    for number in 1u64.. {
+        let place = Place::Row(number);
+        reader.get_mut().set_limit(MAX_RECORD_BYTES as u64);
+        let has_row =
+            reader.read_byte_record(&mut row).map_err(|error| Error::read(path)(error.into()))?;
+        if reader.get_ref().limit() == 0 {
+            return Err(place.error(path, too_large() + ", or close its quote"));
+        }
+        if !has_row {
+            break;
+        }
+        if row.as_slice().ends_with(SENTINEL) {
+            return Err(place.error(path, "has a quote that is never closed"));
+        }
+        if number <= layout.titles as u64 + 1 || row.as_slice() == &SENTINEL[1..] {
+            continue;
+        }
+        if row.iter().skip(layout.width).any(|cell| !cell.is_empty()) {
+            return Err(place.error(
+                path,
+                format!(
+                    "has {} fields, but the header has {}: quote text that contains {:?}",
+                    row.len(),
+                    layout.width,
+                    char::from(layout.delimiter)
+                ),
+            ));
+        }
+        let value = |column: &Option<usize>| match column.and_then(|column| row.get(column)) {
+            Some(cell) => std::str::from_utf8(cell).map(Value::from),
+            None => Ok(Value::Null),
+        };
+        let values = layout.columns.iter().map(value).collect::<Result<_, _>>();
+        sink(place, values.map_err(|_| place.error(path, NOT_UTF8))?)?;
+    }
+    Ok(())
+}
+
+/// Whether a file starts like a table: with `field` or only identifiers in its first row, and with
+/// the same number of fields, at least two, in the following rows.
+pub(in super::super) fn is_csv(head: &[u8], field: &str) -> bool {
+    DELIMITERS.into_iter().any(|delimiter| {
+        let mut rows = first_rows(head, delimiter);
+        // The last row may be incomplete.
+        if rows.len() > 2 || head.len() == super::super::content::HEAD_BYTES {
+            rows.pop();
+        }
+        let Some(header) = rows.first() else { return false };
+        let is_identifier = |name: &String| {
+            name.starts_with(char::is_alphabetic)
+                && name.chars().all(|c| c.is_alphanumeric() || c == '_')
+        };
+        let is_header =
+            select(header, &[field]).is_ok() || rows.len() > 2 && header.iter().all(is_identifier);
+        is_header && header.len() > 1 && rows.iter().all(|row| row.len() == header.len())
+    })
+}
+
+struct Layout {
+    delimiter: u8,
+    /// Rows before the header.
+    titles: usize,
+    /// Fields of the header.
+    width: usize,
+    columns: Vec<Option<usize>>,
+}
+
+impl Layout {
+    fn detect(head: &[u8], fields: &[&str]) -> Result<Self, String> {
+        let mut headers = Vec::new();
+        for delimiter in DELIMITERS {
+            for (titles, names) in first_rows(head, delimiter).into_iter().enumerate() {
+                headers.push((titles, delimiter, names));
+            }
+        }
+        let filled = |names: &[String]| names.iter().filter(|name| !name.is_empty()).count();
+        headers.sort_by_key(|(titles, _, names)| (*titles, std::cmp::Reverse(names.len())));
+        let mut first_error = None;
+        for (titles, delimiter, names) in &headers {
+            // Below a row that is as wide, a cell that says "text" is data.
+            let mut above = headers.iter().filter(|row| row.0 < *titles && row.1 == *delimiter);
+            if above.any(|row| filled(&row.2) >= filled(names)) {
+                continue;
+            }
+            match select(names, fields) {
+                Ok(columns) => {
+                    return Ok(Self {
+                        delimiter: *delimiter,
+                        titles: *titles,
+                        width: names.len(),
+                        columns,
+                    });
+                }
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| "has no header row".into()))
+    }
+}
+
+fn first_rows(head: &[u8], delimiter: u8) -> Vec<Vec<String>> {
+    let rows = parser(head, delimiter).into_byte_records().take(MAX_TITLE_ROWS + 1).flatten();
+    rows.map(|row| row.iter().map(|cell| String::from_utf8_lossy(cell).into()).collect()).collect()
+}
+
+fn parser<R: Read>(reader: R, delimiter: u8) -> Reader<R> {
+    ReaderBuilder::new().delimiter(delimiter).has_headers(false).flexible(true).from_reader(reader)
+}

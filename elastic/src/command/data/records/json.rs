@@ -1,0 +1,142 @@
+//! JSON Lines and JSON arrays, including what Python's `json` writes beyond the standard.
+
+use std::{fmt, io::BufReader};
+
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde_json::Value;
+
+use super::{
+    Content, Error, MAX_RECORD_BYTES, NOT_UTF8, Place, Sink, is_named, json_scanner::Scanner,
+    select, too_large,
+};
+
+/// A file is refused if none of this many first records has a requested field.
+const SCHEMA_RECORDS: usize = 1000;
+
+pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
+    let path = content.path;
+    let mut scanner = Scanner::new(BufReader::with_capacity(1 << 16, content.reader));
+    let (mut bytes, mut has_field, mut misses) = (Vec::new(), false, Vec::new());
+    while let Some(line) = scanner.next(&mut bytes).map_err(Error::read(path))? {
+        let place = Place::Line(line);
+        let visitor = Fields { fields, allows_string: scanner.in_array() };
+        let mut record = vec![Value::Null; fields.len()];
+        let (names, mut values) = visitor.parse(&bytes).map_err(|what| place.error(path, what))?;
+        match select(&names, fields) {
+            Ok(indexes) => {
+                has_field = true;
+                let take = |index: Option<usize>| index.map_or(Value::Null, |it| values[it].take());
+                record = indexes.into_iter().map(take).collect();
+            }
+            Err(_) if has_field || names.is_empty() => {}
+            Err(_) if misses.len() == SCHEMA_RECORDS => break,
+            Err(what) => misses.push(place.error(path, what)),
+        }
+        sink(place, record)?;
+    }
+    misses.into_iter().next().filter(|_| !has_field).map_or(Ok(()), Err)
+}
+
+/// An object's keys, and its values as far as they are requested.
+type Object = (Vec<String>, Vec<Value>);
+
+#[derive(Clone, Copy)]
+struct Fields<'a> {
+    fields: &'a [&'a str],
+    /// A string in an array stands for a record with only the first field.
+    allows_string: bool,
+}
+
+impl Fields<'_> {
+    fn parse(self, bytes: &[u8]) -> Result<Object, String> {
+        let strict = |bytes: &[u8]| {
+            let mut parser = serde_json::Deserializer::from_slice(bytes);
+            let object = parser.deserialize_any(self)?;
+            parser.end().map(|()| object)
+        };
+        let parsed = match strict(bytes) {
+            Err(error) if error.is_syntax() => strict(&standardized(bytes)),
+            parsed => parsed,
+        };
+        let is_malformed = parsed.as_ref().is_err_and(|error| !error.is_eof());
+        if bytes.len() > MAX_RECORD_BYTES && !is_malformed {
+            return Err(too_large());
+        }
+        parsed.map_err(|error| {
+            if std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_some()) {
+                NOT_UTF8.into()
+            } else if error.is_data() {
+                "is not a JSON object: each record must be one, such as {\"text\": \"…\"}".into()
+            } else if error.is_eof() && !bytes.is_empty() {
+                "starts a JSON record that does not end: the file is truncated".into()
+            } else {
+                format!("is not valid JSON: {error} of the record")
+            }
+        })
+    }
+}
+
+impl<'de> Visitor<'de> for Fields<'_> {
+    type Value = Object;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_unit<E>(self) -> Result<Object, E> {
+        Ok(Object::default())
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Object, E> {
+        let field = self.fields.first().filter(|_| self.allows_string);
+        let field = field.ok_or_else(|| E::custom("a string"))?;
+        Ok((vec![(*field).into()], vec![text.into()]))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Object, A::Error> {
+        let (mut names, mut values) = Object::default();
+        while let Some(name) = map.next_key::<String>()? {
+            let mut value = Value::Null;
+            if self.fields.iter().any(|field| name == *field || is_named(&name, field)) {
+                value = map.next_value()?;
+                // The last of duplicate keys wins, as in Python.
+                if let Some(earlier) = names.iter().position(|other| *other == name) {
+                    values[earlier] = value;
+                    continue;
+                }
+            } else {
+                map.next_value::<IgnoredAny>()?;
+            }
+            names.push(name);
+            values.push(value);
+        }
+        Ok((names, values))
+    }
+}
+
+/// Replaces `NaN` and `Infinity` with null, and lone surrogates with U+FFFD.
+fn standardized(mut rest: &[u8]) -> Vec<u8> {
+    const NON_FINITE: [&[u8]; 3] = [b"NaN", b"Infinity", b"-Infinity"];
+    let (mut json, mut in_string) = (Vec::with_capacity(rest.len()), false);
+    while let Some(&byte) = rest.first() {
+        let escape = |at: usize| {
+            let digits = rest.get(at..at + 6)?.strip_prefix(b"\\u")?;
+            u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
+        };
+        let (count, replacement) = if byte == b'\\' {
+            match (escape(0), escape(6)) {
+                (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => (12, None),
+                (Some(0xd800..=0xdfff), _) => (6, Some("\\ufffd")),
+                _ => (rest.len().min(2), None),
+            }
+        } else if !in_string && let Some(word) = NON_FINITE.iter().find(|it| rest.starts_with(it)) {
+            (word.len(), Some("null"))
+        } else {
+            in_string ^= byte == b'"';
+            (1, None)
+        };
+        json.extend_from_slice(replacement.map_or(&rest[..count], str::as_bytes));
+        rest = &rest[count..];
+    }
+    json
+}

@@ -1,0 +1,179 @@
+//! Fetches samples before they are needed, so that a slow or throttling bucket delays no step.
+
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    io,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::Error;
+
+/// Concurrent requests.
+const THREADS: usize = 16;
+/// How long [`Prefetcher::wait`] waits for one sample.
+const MAX_OUTAGE: Duration = Duration::from_secs(3600);
+const ABORT_POLL: Duration = Duration::from_millis(20);
+
+/// Holds the bytes of the samples that were last requested, and no others.
+#[derive(Debug)]
+pub struct Prefetcher(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    queued: Condvar,
+    fetched: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    wanted: HashSet<u64>,
+    queue: VecDeque<u64>,
+    in_flight: HashSet<u64>,
+    /// `None` after an error that retrying does not cure.
+    done: HashMap<u64, Option<Vec<u8>>>,
+    closed: bool,
+}
+
+impl Prefetcher {
+    /// Starts the threads that call `fetch`.
+    ///
+    /// # Errors
+    /// When a thread cannot start.
+    pub fn start(
+        fetch: impl Fn(u64) -> Result<Vec<u8>, Error> + Clone + Send + 'static,
+    ) -> io::Result<Self> {
+        let prefetcher = Self(Arc::default());
+        for _ in 0..THREADS {
+            let (shared, fetch) = (Arc::clone(&prefetcher.0), fetch.clone());
+            thread::Builder::new().name("data-prefetch".into()).spawn(move || shared.run(fetch))?;
+        }
+        Ok(prefetcher)
+    }
+
+    /// Replaces the wanted samples. The most urgent come first.
+    pub fn request(&self, samples: &[u64]) {
+        let State { wanted, queue, in_flight, done, .. } = &mut *self.0.lock();
+        wanted.clear();
+        queue.clear();
+        for sample in samples {
+            if wanted.insert(*sample) && !in_flight.contains(sample) && !done.contains_key(sample) {
+                queue.push_back(*sample);
+            }
+        }
+        done.retain(|sample, _| wanted.contains(sample));
+        self.0.queued.notify_all();
+    }
+
+    /// Waits until the requested `samples` have arrived or failed. Returns false on `abort`.
+    pub fn wait(&self, samples: &[u64], abort: &dyn Fn() -> bool) -> bool {
+        for sample in samples {
+            let started = Instant::now();
+            loop {
+                let state = self.0.lock();
+                if state.done.contains_key(sample) {
+                    break;
+                }
+                drop(self.0.fetched.wait_timeout(state, ABORT_POLL));
+                if abort() {
+                    return false;
+                }
+                if started.elapsed() > MAX_OUTAGE {
+                    return true;
+                }
+            }
+        }
+        true
+    }
+
+    /// A sample that has arrived. Otherwise the caller reads it, and so learns of any error.
+    #[must_use]
+    pub fn get(&self, sample: u64) -> Option<Vec<u8>> {
+        self.0.lock().done.get(&sample)?.clone()
+    }
+}
+
+impl Drop for Prefetcher {
+    fn drop(&mut self) {
+        self.0.lock().closed = true;
+        self.request(&[]);
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn next(&self) -> Option<u64> {
+        let is_idle = |state: &mut State| state.queue.is_empty() && !state.closed;
+        let mut state = self.queued.wait_while(self.lock(), is_idle).ok()?;
+        let sample = state.queue.pop_front()?;
+        state.in_flight.insert(sample);
+        Some(sample)
+    }
+
+    fn run(&self, fetch: impl Fn(u64) -> Result<Vec<u8>, Error>) {
+        let mut failures = 0;
+        while let Some(sample) = self.next() {
+            let result = fetch(sample);
+            let transient = result.as_ref().err().filter(|error| error.is_transient());
+            failures = if transient.is_some() { 8.min(failures + 1) } else { 0 };
+            if let Some(error) = transient {
+                tracing::warn!(%error, "retrying a dataset read");
+                thread::sleep(Duration::from_millis(20 << failures));
+            }
+            let mut state = self.lock();
+            state.in_flight.remove(&sample);
+            if !state.wanted.contains(&sample) {
+                continue;
+            }
+            if failures > 0 {
+                state.queue.push_front(sample);
+            } else {
+                state.done.insert(sample, result.ok());
+                self.fetched.notify_all();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+    use super::*;
+
+    #[test]
+    fn an_outage_delays_only_samples_that_were_not_fetched_before_it() {
+        static DOWN: AtomicBool = AtomicBool::new(false);
+        static SERVED: AtomicU64 = AtomicU64::new(0);
+        static REFUSED: AtomicU64 = AtomicU64::new(0);
+        let fail = |kind: io::ErrorKind| Err(Error::Io { path: "".into(), source: kind.into() });
+        let prefetcher = Prefetcher::start(move |sample| match sample {
+            404 => fail(io::ErrorKind::NotFound),
+            _ if DOWN.load(SeqCst) => {
+                REFUSED.fetch_add(1, SeqCst);
+                fail(io::ErrorKind::Other)
+            }
+            _ => {
+                SERVED.fetch_add(1, SeqCst);
+                Ok(vec![sample as u8])
+            }
+        })
+        .expect("threads");
+        prefetcher.request(&[1, 2, 2, 3, 404]);
+        assert!(prefetcher.wait(&[1, 2, 3, 404], &|| false));
+        assert_eq!(prefetcher.get(404), None);
+        DOWN.store(true, SeqCst);
+        prefetcher.request(&[2, 3, 4]);
+        assert!(prefetcher.wait(&[2, 3], &|| true));
+        assert!(!prefetcher.wait(&[4], &|| REFUSED.load(SeqCst) > 1));
+        DOWN.store(false, SeqCst);
+        assert!(prefetcher.wait(&[4], &|| false));
+        assert_eq!([1, 3, 4].map(|it| prefetcher.get(it)), [None, Some(vec![3]), Some(vec![4])]);
+        assert_eq!(SERVED.load(SeqCst), 4);
+    }
+}

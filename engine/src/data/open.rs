@@ -1,0 +1,66 @@
+//! Opens an engine's data, checks it against the model, and positions it for each step.
+
+use datasets::{Corpus, Mixture, Split};
+use job::Step;
+
+use super::{Batches, Validation, batch::Sizes};
+use crate::{Engine, Error, model};
+
+impl Engine {
+    /// Uses data that is already open, instead of opening the configured path at the first
+    /// [`Self::enter`].
+    pub fn use_corpus(&mut self, corpus: Corpus) {
+        self.corpus = Some(corpus);
+    }
+
+    pub(crate) fn open_batches(&self) -> Result<Batches, Error> {
+        let seed = self.config.training.seed;
+        Ok(Batches::of_mixture(self.mixture(Split::Train)?, self.sizes(), seed)?)
+    }
+
+    pub(crate) fn open_validation(&self) -> Result<Validation, Error> {
+        Ok(Validation::of_mixture(self.mixture(Split::Validation)?, self.sizes())?)
+    }
+
+    /// Moves to the batch of `step`, and waits for this rank's part of it if that is in a bucket.
+    pub(crate) fn seek_data(&mut self, step: Step, abort: &dyn Fn() -> bool) -> Result<(), Error> {
+        let cursor = self.cursor_after(step);
+        self.batches.as_mut().ok_or(Error::NotEntered)?.seek(step, &cursor);
+        let (parallel, batches) = (self.place()?, self.batches.as_ref().ok_or(Error::NotEntered)?);
+        // An integrity check may come at any step, and must not wait for the bucket either.
+        let recomputes = self.checks_integrity() && parallel.mesh.degree() > 1;
+        let micro_batches = |step| {
+            let checked = recomputes.then(|| self.checked_micro_batch(step));
+            parallel.turns().into_iter().flatten().chain(checked).collect()
+        };
+        if !batches.prefetch(step, micro_batches, abort) {
+            return Err(model::Error::Aborted.into());
+        }
+        Ok(())
+    }
+
+    fn mixture(&self, split: Split) -> Result<Mixture, Error> {
+        let open = self.corpus.as_ref().and_then(|corpus| match split {
+            Split::Train => Some(corpus.train.clone()),
+            Split::Validation => corpus.validation.clone(),
+        });
+        let mixture = open.map_or_else(|| Mixture::open(&self.config.dataset, split), Ok)?;
+        for file in mixture.files() {
+            let (given, vocab_size) =
+                (file.header().vocab_size, self.config.model.vocab_size as u64);
+            if given > vocab_size {
+                return Err(Error::Vocabulary { file: file.path().to_owned(), given, vocab_size });
+            }
+        }
+        Ok(mixture)
+    }
+
+    fn sizes(&self) -> Sizes {
+        let training = &self.config.training;
+        Sizes {
+            seq_len: training.seq_len,
+            local_batch: training.local_batch_size,
+            global_batch: training.global_batch_size,
+        }
+    }
+}
