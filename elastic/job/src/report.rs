@@ -158,6 +158,9 @@ pub struct FinalReport {
     pub sample: String,
 }
 
+/// Starts a fatal error that the user's script caused. It fails the job instead of evicting the node.
+pub const SCRIPT_FAILED: &str = "the script failed";
+
 /// Life of a worker process as its agent sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WorkerState {

@@ -8,7 +8,7 @@ use crate::{
         handover::{self, Save},
         mesh::can_save,
     },
-    report::{SaveFailed, WorkerState},
+    report::{SCRIPT_FAILED, SaveFailed, WorkerState},
     state::{JobState, Phase},
 };
 
@@ -56,11 +56,13 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
     finished(state, view).into_iter().collect()
 }
 
-/// DIV-1: divergence is the job's failure, not that of the node that reports it.
+/// DIV-1: divergence is the job's failure, not that of the node that reports it. So is a
+/// failure of the user's script.
 pub(super) fn diverged(state: &JobState, view: &View) -> Option<Command> {
+    let ends_job = |why: &str| Divergence::find_in(why).is_some() || why.starts_with(SCRIPT_FAILED);
     let heard = view.live(state).filter_map(|(_, _, heard)| heard);
     heard.flat_map(|heard| &heard.report.workers).find_map(|worker| match &worker.state {
-        WorkerState::Fatal(why) if state.is_going() && Divergence::find_in(why).is_some() => {
+        WorkerState::Fatal(why) if state.is_going() && ends_job(why) => {
             Some(Command::Fail { why: why.clone(), final_: true, at: view.clock })
         }
         _ => None,
