@@ -103,7 +103,10 @@ fn a_job_keeps_its_revision_and_resumes_without_the_hub_or_its_cache() {
 
     // TRAJ-1, against a job that takes its sizes from the converted checkpoint.
     user.run(0, "ckpt from-hf model converted");
-    user.train(0, 4, "--checkpoint.initial_load_path=converted --dump-folder=direct");
+    let direct = "--checkpoint.initial_load_path=converted --dump-folder=direct";
+    user.train(0, 2, direct);
+    user.remove("converted");
+    user.train(0, 4, direct);
     user.run(0, "ckpt diff outputs/checkpoint direct/checkpoint");
 }
 

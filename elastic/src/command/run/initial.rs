@@ -8,6 +8,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use dcp::{
@@ -19,7 +20,10 @@ use job::model::{Declaration, Family, Shape};
 
 use super::fresh;
 use crate::{
-    command::checkpoint::{Selected, is_model, newest},
+    command::{
+        bytes,
+        checkpoint::{Selected, is_model, newest},
+    },
     config::Config,
     console,
     hugging_face::{
@@ -28,6 +32,10 @@ use crate::{
         weights::{self, Names},
     },
 };
+
+/// The size of the files that a large initial checkpoint is sharded into.
+const FILE_BYTES: u64 = 5_000_000_000;
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Copies what the job of this configuration starts from into a stage of `folder`.
 pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, String> {
@@ -191,7 +199,17 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
     let path = folder.stage(&name);
     // What an interrupted start left.
     let _ = folder.stage_dir(&name).remove("");
-    to_dcp(&cast(&kept, Some(Dtype::F32)), &path, 1, &mut |_, _| {}).map_err(text)?;
+    let weights = cast(&kept, Some(Dtype::F32));
+    let files = weights.tensors().iter().map(Tensor::bytes).sum::<u64>().div_ceil(FILE_BYTES);
+    let mut reported = Instant::now();
+    let mut progress = |done, total| {
+        if reported.elapsed() > REPORT_INTERVAL {
+            reported = Instant::now();
+            let (done, total) = (bytes(done), bytes(total));
+            console::err(&format!("elastic: writing the initial checkpoint: {done} of {total}"));
+        }
+    };
+    to_dcp(&weights, &path, files as u32, &mut progress).map_err(text)?;
     commit(config, step, &folder.stage_dir(&name))
 }
 
