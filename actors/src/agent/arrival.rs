@@ -1,7 +1,7 @@
 //! Chooses how a node gets into its job: with its store, by joining, or by creating or
 //! restarting the job (RES-1).
 
-use std::{fs, net::SocketAddr, path::Path};
+use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use dcp::{Folder, folder::Commit};
 use job::{
@@ -16,9 +16,11 @@ use super::{
     Error, Notice, Options, Outcome, checkpoints,
     enter::control,
     found::Founder,
+    founder_lock::{FounderLock, WAITING},
     home,
     join::{Admission, Joiner},
     knocking::Knocking,
+    pulse,
     restart::{self, Found, Policy},
     tokens,
 };
@@ -54,7 +56,9 @@ impl Arrival<'_> {
         node_folder: &Path,
         store: &mut Store,
     ) -> Result<Route, Error> {
-        let needs_folder = !stored.is_going() && !stored.checkpoints.is_empty();
+        // Unlike a mount point, a bucket never looks empty by mistake.
+        let needs_folder =
+            self.folder.is_bucket() || !stored.is_going() && !stored.checkpoints.is_empty();
         let found = match self.find() {
             Ok(Some(found)) => found,
             Ok(None) if needs_folder && self.options.founds => {
@@ -94,7 +98,7 @@ impl Arrival<'_> {
     pub(super) async fn of_newcomer(
         &self,
         store: StoreId,
-        initial: Option<Commit>,
+        initial: Option<(FounderLock, Option<Commit>)>,
     ) -> Result<Route, Error> {
         if self.tokens()?.is_empty() && !self.options.founds {
             return Err(Error::Refused(
@@ -103,8 +107,7 @@ impl Arrival<'_> {
                     .into(),
             ));
         }
-        if self.options.founds
-            && self.find()?.is_none()
+        if let Some((_lock, initial)) = initial
             && let Some(admission) = self.founder(store).create(initial)?
         {
             return Ok(Route::Founded(admission));
@@ -123,16 +126,35 @@ impl Arrival<'_> {
         tokio::select! {
             route = self.join(&joiner) => route,
             route = self.restart_when_idle(store) => route,
-            () = time::sleep(patience) => {
+            () = self.give_up_after(patience) => {
                 self.tell(format!("cannot join the job: {}", knocking.answer()));
                 Ok(Route::Ended(Outcome::Left))
             }
         }
     }
 
-    /// A command without `--join` never adds a node to a running job.
+    /// Time during which the first node prepares the initial checkpoint does not count.
+    async fn give_up_after(&self, patience: Duration) {
+        let has_job = || self.folder.record_digest(0).is_ok();
+        loop {
+            let had_job = has_job();
+            time::sleep(patience).await;
+            if had_job || pulse::read(self.folder).is_none() {
+                return;
+            }
+            if !has_job() {
+                if !pulse::changes(self.folder, &self.options.timeouts).await {
+                    return;
+                }
+                self.tell(WAITING.into());
+            }
+        }
+    }
+
+    /// On a file system, a command without `--join` never adds a node to a running job.
     fn may_join(&self) -> bool {
-        self.stored.is_some() || !self.options.join.is_empty() && self.options.token.is_some()
+        let finds_nodes = self.folder.is_bucket() || !self.options.join.is_empty();
+        self.stored.is_some() || finds_nodes && self.options.token.is_some()
     }
 
     async fn join(&self, joiner: &Joiner<'_>) -> Result<Route, Error> {
@@ -161,7 +183,7 @@ impl Arrival<'_> {
         let turn = time::Instant::now() + timeouts.join * u32::from(!options.founds);
         loop {
             let Some(Found { era, .. }) = self.find()? else {
-                time::sleep(timeouts.lease).await;
+                time::sleep(pulse::paced(folder, timeouts.lease)).await;
                 continue;
             };
             let running = restart::is_running(folder, timeouts).await;
@@ -175,19 +197,32 @@ impl Arrival<'_> {
             if running && !self.may_join() {
                 return Err(Error::Refused(format!(
                     "checkpoint folder {} belongs to a job that is running (its leader has just \
-                     written a heartbeat there): join it with --join and --token",
-                    folder.root().display()
+                     written a heartbeat there): join it with {}",
+                    folder.root().display(),
+                    if folder.is_bucket() { "--token" } else { "--join and --token" }
                 )));
             }
             if running || time::Instant::now() < turn {
-                time::sleep(timeouts.beat).await;
+                time::sleep(pulse::paced(folder, timeouts.beat)).await;
                 continue;
+            }
+            let mut lock = None;
+            if folder.is_bucket() {
+                if pulse::writes_were_stalled(folder) {
+                    continue;
+                }
+                lock = FounderLock::acquire(folder, Era(era.0 + 1), timeouts, || ()).await?;
+                if lock.is_none() {
+                    continue;
+                }
             }
             if let Some(current) = current {
                 self.publish_latest(current);
             }
             let Some(found) = self.find()?.filter(|found| found.era == era) else { continue };
-            match self.restart(store, &found) {
+            let restarted = self.restart(store, &found);
+            drop(lock);
+            match restarted {
                 Ok(Some(route)) => return Ok(route),
                 Ok(None) => {}
                 // The first node may still come, and replace or change that job.
@@ -203,7 +238,7 @@ impl Arrival<'_> {
     /// The group may have committed a checkpoint that its leader did not live to publish.
     fn publish_latest(&self, job: &JobState) {
         if let Some((step, record)) = job.checkpoints.last_key_value()
-            && self.folder.stage(&record.stage).exists()
+            && self.folder.stage_dir(&record.stage).exists("").unwrap_or(false)
             && let Err(why) = checkpoints::publish(self.folder, *step, record)
         {
             self.tell(why);

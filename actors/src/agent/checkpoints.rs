@@ -113,12 +113,15 @@ pub fn roll_forward(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
 ) -> Result<(), String> {
+    // An old checkpoint that is gone must not keep a newer one from being published.
+    let mut published = Ok(());
     for (step, record) in records {
         let there = folder.holds(&commit_of(*step, record)?).map_err(|error| error.to_string())?;
         if !there {
-            publish(folder, *step, record)?;
+            published = published.and(publish(folder, *step, record).map(drop));
         }
     }
+    published?;
     folder.recover().map(|_| ()).map_err(|error| error.to_string())
 }
 

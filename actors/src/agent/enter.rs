@@ -10,9 +10,10 @@ use std::{
     time::Duration,
 };
 
-use dcp::folder::Commit;
+use dcp::folder::{Commit, Error as FolderError};
 use job::{
-    StoreId, codec, command::Event, message::Welcome, replicated::StateMachine, state::JobState,
+    Era, StoreId, codec, command::Event, message::Welcome, replicated::StateMachine,
+    state::JobState,
 };
 use tokio::sync::{broadcast, mpsc};
 use transport::control::{
@@ -23,9 +24,10 @@ use transport::control::{
 use super::{
     Error, Notice, Options, Outcome,
     arrival::{Arrival, Route},
+    founder_lock::{FounderLock, WAITING},
     home,
     join::Admission,
-    meeting,
+    meeting, remote,
     restart::Policy,
     tokens::Gatekeeper,
 };
@@ -81,9 +83,20 @@ pub(super) async fn enter(
 ) -> Result<ControlFlow<Outcome, Entered>, Error> {
     let folder = node_folder(options);
     fs::create_dir_all(&folder).map_err(file("cannot create", &folder))?;
-    let checkpoints = dcp::Folder::open(&options.checkpoint_folder)
-        .map(Arc::new)
-        .map_err(|error| Error::Checkpoints(error.to_string()))?;
+    let checkpoints = match dcp::Folder::open(&options.checkpoint_folder) {
+        Ok(checkpoints) => Arc::new(checkpoints),
+        // An outage, so the same command may work later.
+        Err(FolderError::Checkpoint(ref error @ dcp::Error::Io { ref source, .. }))
+            if source.kind() == io::ErrorKind::TimedOut =>
+        {
+            let line = format!("{error}; check the endpoint and the credentials, or try again");
+            let _ = notices.try_send(Notice::Warning(line));
+            return Ok(ControlFlow::Break(Outcome::Left));
+        }
+        Err(error) => return Err(Error::Checkpoints(error.to_string())),
+    };
+    dcp::storage::outlast_outages();
+    check_layout(&checkpoints)?;
     let home = home::current(&folder);
     home::leave_older(&folder, &home);
     let mut store = Store::open(&home).map_err(|error| Error::Group(error.into()))?;
@@ -104,12 +117,15 @@ pub(super) async fn enter(
     }
     let is_member = known.is_some();
     // Before anybody can knock: a copy may take longer than they wait.
-    let initial = if is_member { None } else { initial(options, &checkpoints)? };
+    let initial = if is_member { None } else { initial(options, &checkpoints, notices).await? };
     let (endpoint, links) = bind(options, &folder, occasion != Occasion::Start).await?;
     let bound = endpoint.local_addr().map_err(|error| Error::Control(error.to_string()))?;
     fs::write(folder.join(ADDRESS), bound.to_string())
         .map_err(file("cannot write", &folder.join(ADDRESS)))?;
-    let address = options.advertise.unwrap_or_else(|| reachable(bound));
+    let address = match options.advertise {
+        Some(address) => address,
+        None => reachable(bound, &options.join).await,
+    };
 
     let stored = (is_member && occasion != Occasion::NewEra).then(|| store.states::<JobState>());
     let stored = stored.transpose().map_err(|error| Error::Group(error.into()))?;
@@ -174,10 +190,10 @@ pub(super) async fn enter(
     let (asks, questions) = mpsc::channel(JOINERS);
     let mut gate = Gatekeeper::new(authority, asks);
     gate.keep(&endpoint, &state.state, clock::timestamp());
-    tokio::spawn(welcome(questions, group.clone()));
+    tokio::spawn(welcome(questions, group.clone(), folder.clone()));
 
     let shared = Arc::new(state.state.clone());
-    let _ = notices.try_send(match founded || options.join.is_empty() {
+    let _ = notices.try_send(match founded || options.join.is_empty() && is_member {
         true => Notice::Founded { address, token: pinned, state: shared },
         false => Notice::Joined { state: shared },
     });
@@ -243,27 +259,64 @@ fn listen_address(options: &Options, folder: &Path) -> SocketAddr {
         .unwrap_or(options.listen)
 }
 
-/// An address that others can dial, for a wildcard.
-fn reachable(bound: SocketAddr) -> SocketAddr {
+/// An address that others can dial, for a wildcard: that of the default route, or else of the
+/// route to a peer. The compute nodes of a cluster often have no default route.
+async fn reachable(bound: SocketAddr, peers: &[String]) -> SocketAddr {
     if !bound.ip().is_unspecified() {
         return bound;
     }
     // No packet is sent: connecting a datagram socket asks for a route.
-    let route = std::net::UdpSocket::bind("0.0.0.0:0").and_then(|socket| {
-        socket.connect("198.51.100.1:9")?;
-        socket.local_addr()
-    });
-    let ip = route.map_or(std::net::Ipv4Addr::LOCALHOST.into(), |address| address.ip());
-    SocketAddr::new(ip, bound.port())
+    let route = |to: SocketAddr| {
+        let socket = std::net::UdpSocket::bind((bound.ip(), 0)).ok()?;
+        socket.connect(to).ok()?;
+        Some(socket.local_addr().ok()?.ip().to_canonical()).filter(|ip| !ip.is_loopback())
+    };
+    for name in std::iter::once("198.51.100.1:9").chain(peers.iter().map(String::as_str)) {
+        if let Some(ip) = resolve(name).await.into_iter().find_map(route) {
+            return SocketAddr::new(ip, bound.port());
+        }
+    }
+    (std::net::Ipv4Addr::LOCALHOST, bound.port()).into()
 }
 
-/// Stages what a new job starts from, if this node founds it.
-fn initial(options: &Options, folder: &dcp::Folder) -> Result<Option<Commit>, Error> {
-    let records = folder.history().map_err(|error| Error::Checkpoints(error.to_string()))?;
-    match options.founds && records.is_empty() {
-        true => (options.initial)(&options.proposal.config, folder).map_err(Error::Refused),
-        false => Ok(None),
+/// A job in a bucket would overlook checkpoints that were copied from a file system.
+fn check_layout(folder: &dcp::Folder) -> Result<(), Error> {
+    if !folder.is_bucket() {
+        return Ok(());
     }
+    let names = folder.dir().list().map_err(|error| Error::Checkpoints(error.to_string()))?;
+    let steps = names.iter().filter_map(|name| name.strip_prefix("step-")?.parse::<u64>().ok());
+    let Some(step) = steps.max() else { return Ok(()) };
+    Err(Error::Refused(format!(
+        "{} holds checkpoints in the layout of a file system: choose an empty prefix as \
+         checkpoint.folder, and add --checkpoint.initial_load_path {} \
+         --checkpoint.no_initial_load_model_only",
+        folder.root().display(),
+        folder.step(step).display()
+    )))
+}
+
+/// Stages what a new job starts from, if this node is the one that founds it.
+async fn initial(
+    options: &Options,
+    folder: &dcp::Folder,
+    notices: &mpsc::Sender<Notice>,
+) -> Result<Option<(FounderLock, Option<Commit>)>, Error> {
+    if !options.founds {
+        return Ok(None);
+    }
+    let mut next_notice = clock::now() + options.timeouts.reform;
+    let on_wait = || {
+        if clock::now() >= next_notice {
+            next_notice += Duration::from_secs(60);
+            let _ = notices.try_send(Notice::Warning(WAITING.into()));
+        }
+    };
+    let Some(lock) = FounderLock::acquire(folder, Era(0), &options.timeouts, on_wait).await? else {
+        return Ok(None);
+    };
+    let commit = (options.initial)(&options.proposal.config, folder).map_err(Error::Refused)?;
+    Ok(Some((lock, commit)))
 }
 
 /// The addresses of a HOST:PORT; none while its name is not known.
@@ -281,8 +334,13 @@ pub(super) async fn resolve(name: &str) -> Vec<SocketAddr> {
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Answers joiners: any member can, the founding snapshot is the same everywhere.
-async fn welcome(mut questions: mpsc::Receiver<JoinAsk>, group: Group<JobState>) {
+async fn welcome(mut questions: mpsc::Receiver<JoinAsk>, group: Group<JobState>, folder: PathBuf) {
     while let Some(ask) = questions.recv().await {
+        // The gate limits how many are answered at a time.
+        if !ask.request.opaque.is_empty() {
+            tokio::spawn(remote::answer(folder.clone(), ask));
+            continue;
+        }
         let snapshot = group.state().borrow().clone();
         let job = &snapshot.state;
         let request = &ask.request;
@@ -299,6 +357,7 @@ async fn welcome(mut questions: mpsc::Receiver<JoinAsk>, group: Group<JobState>)
                 request.node, node.address
             )),
             None => {
+                tracing::info!(addr = %request.addr, peer = %request.node, "a node joins");
                 let founding = codec::encode(group.founding());
                 let voters = group.status().borrow().voters.clone();
                 let votes = job.live_nodes().filter(|(_, n)| voters.contains(&n.store.raft_id()));

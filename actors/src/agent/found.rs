@@ -9,6 +9,7 @@ use dcp::{
 use job::{
     Era, JobId, Step, StoreId,
     admission::{FOUNDING, MEMBERS},
+    reforming::Reforming,
     replicated::StateMachine,
     state::JobState,
 };
@@ -110,7 +111,14 @@ impl Founder<'_> {
             Some(token) => token.clone(),
             None => JoinToken::generate(None).map_err(control)?.to_string(),
         };
-        Ok(JobState::found(proposal.spec(job, authority.to_pem(), token), era, clock::timestamp()))
+        let spec = proposal.spec(job, authority.to_pem(), token);
+        let mut state = JobState::found(spec, era, clock::timestamp());
+        // Nodes that were admitted after the quorum was lost know only this state. If they could
+        // not begin an era, they would go on admitting others to a group that never trains.
+        if self.folder.is_bucket() && proposal.checkpoints {
+            state.reforming = Reforming::on();
+        }
+        Ok(state)
     }
 
     /// Tokens stay valid, or revoked. A token that is new replaces the founding one.

@@ -9,7 +9,7 @@ use std::{
 use dcp::{Folder, folder::Record};
 use job::{StoreId, codec, message::Welcome};
 use tokio::task::JoinSet;
-use transport::control::{Control, Identity, JoinError, JoinToken};
+use transport::control::{Control, Fingerprint, Identity, JoinError, JoinToken};
 
 use super::{
     Error, Options, discovery,
@@ -50,6 +50,7 @@ impl Joiner<'_> {
         let mut requests = JoinSet::new();
         let mut refused_since = None;
         let first_pulse = pulse::read(self.folder);
+        let (mut next_round, mut known_pins) = (Duration::ZERO, Vec::new());
         let mut ticks = tokio::time::interval(STAGGER);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -62,12 +63,17 @@ impl Joiner<'_> {
                     self.discover(&mut listed).await;
                     discover_at = clock::now() + discovery::PAUSE;
                 }
-                if queue.is_empty() {
-                    queue = self.round(&listed, pulse::read(self.folder) != first_pulse).await;
+                if queue.is_empty() && clock::now() >= next_round {
+                    let is_original =
+                        self.folder.is_bucket() || pulse::read(self.folder) != first_pulse;
+                    queue = self.round(&listed, is_original).await;
+                    known_pins = pins(self.folder);
+                    next_round = clock::now() + pulse::paced(self.folder, Duration::ZERO);
                 }
                 let mut next = std::iter::from_fn(|| queue.pop_front());
                 if let Some((request, is_listed)) = next.find(|(next, _)| pending.insert(*next)) {
-                    let (address, token) = (request.0, self.token(request.1, is_listed));
+                    let (address, token) =
+                        (request.0, self.token(request.1, is_listed, &known_pins));
                     let (endpoint, node) = (self.endpoint.clone(), options.node.clone());
                     let (limit, sent) = (options.timeouts.join, clock::now());
                     requests.spawn(async move {
@@ -99,7 +105,7 @@ impl Joiner<'_> {
             {
                 return Err(Error::Refused(error.to_string()));
             }
-            if is_listed || !is_absent {
+            if is_listed || !is_absent || listed.is_empty() && !knocking.has_answer() {
                 knocking.not_yet(error.to_string());
             }
         }
@@ -116,11 +122,12 @@ impl Joiner<'_> {
 
     /// The requests of one round as (address, index of the token), and whether the user listed
     /// the address. The checkpoint folder supplies the others: the listed nodes may have left.
-    /// That needs a leader that writes to it, because a copy of a folder names the original's nodes.
+    /// On a file system that needs a leader that writes to it, because a copy of a folder names the
+    /// original's nodes.
     async fn round(
         &self,
         listed: &[String],
-        has_leader: bool,
+        is_original: bool,
     ) -> VecDeque<((SocketAddr, usize), bool)> {
         let mut addresses = Vec::new();
         for name in listed {
@@ -130,7 +137,7 @@ impl Joiner<'_> {
             }
             addresses.extend(found.into_iter().map(|address| (address, true)));
         }
-        if has_leader {
+        if is_original {
             let latest = meeting::read(self.folder, &self.options.node).into_iter().take(LATEST);
             addresses.extend(latest.map(|address| (address, false)));
         }
@@ -143,17 +150,22 @@ impl Joiner<'_> {
     /// Each era has its own certificate authority. A token that pins an earlier one of this job
     /// is good for the latest. An address from the folder must have the latest in any case: it may
     /// belong to another job by now.
-    fn token(&self, index: usize, is_listed: bool) -> JoinToken {
+    fn token(&self, index: usize, is_listed: bool, pins: &[Fingerprint]) -> JoinToken {
         let token = &self.tokens[index];
-        let records = self.folder.history().unwrap_or_default();
-        let pins = records.iter().filter_map(|(_, record)| match record {
-            Record::Genesis(genesis) => genesis.ca_pin.parse().ok(),
-            Record::Reform { ca_pin, .. } => ca_pin.parse().ok(),
-            _ => None,
-        });
-        let latest = pins.skip_while(|pin| is_listed && Some(*pin) != token.pin()).last();
-        latest.map_or_else(|| token.clone(), |pin| token.pinned(pin))
+        let latest = pins.iter().skip_while(|pin| is_listed && Some(**pin) != token.pin()).last();
+        latest.map_or_else(|| token.clone(), |pin| token.pinned(*pin))
     }
+}
+
+/// The certificate authorities of all eras, in order.
+pub(super) fn pins(folder: &Folder) -> Vec<Fingerprint> {
+    let records = folder.history().unwrap_or_default();
+    let pins = records.iter().filter_map(|(_, record)| match record {
+        Record::Genesis(genesis) => genesis.ca_pin.parse().ok(),
+        Record::Reform { ca_pin, .. } => ca_pin.parse().ok(),
+        _ => None,
+    });
+    pins.collect()
 }
 
 /// How many of the most recently started nodes are asked.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::{sync::mpsc, sync::watch, task::JoinSet, time};
 
-use super::{Notice, Options};
+use super::{Notice, Options, pulse::BUCKET_DELAY};
 
 /// Being let in by then needs no line. A first answer is waited for as long again.
 const SOON: Duration = Duration::from_millis(900);
@@ -23,12 +23,16 @@ impl Knocking {
         notices: mpsc::Sender<Notice>,
     ) -> Self {
         let (answer, mut newest) = watch::channel(None);
-        let addresses: Vec<String> = options.join.iter().map(ToString::to_string).collect();
-        let addresses = addresses.join(", ");
+        let addresses = match options.join.is_empty() {
+            true => options.checkpoint_folder.display().to_string(),
+            false => options.join.join(", "),
+        };
         let seconds = patience.saturating_sub(SOON * 2).as_secs();
         let mut telling = JoinSet::new();
         // The first node restarts the job by then, unless the job is running.
-        let quiet = options.timeouts.reform * u32::from(options.founds);
+        let in_bucket = dcp::storage::is_url(&options.checkpoint_folder);
+        let restart = options.timeouts.reform + BUCKET_DELAY * 2 * u32::from(in_bucket);
+        let quiet = restart * u32::from(options.founds);
         telling.spawn(async move {
             time::sleep(quiet + SOON).await;
             let _ = time::timeout(SOON, newest.wait_for(Option::is_some)).await;
@@ -45,6 +49,10 @@ impl Knocking {
     /// Takes note of an answer that lets this node in not yet.
     pub(super) fn not_yet(&self, why: String) {
         self.answer.send_replace(Some(why));
+    }
+
+    pub(super) fn has_answer(&self) -> bool {
+        self.answer.borrow().is_some()
     }
 
     /// The newest answer.

@@ -3,34 +3,77 @@
 //! The group's list holds the addresses that its nodes had. When all were killed
 //! and come back elsewhere, none can tell the others, so each process start leaves
 //! its address in the checkpoint folder, and who has no quorum looks there.
+//!
+//! In a bucket the address is part of the object's name, so that one listing yields all. Their
+//! prefix depends on the URL, so that a copy of a folder does not name the original's nodes.
 
-use std::{cmp::Reverse, fs, io, net::SocketAddr, path::PathBuf};
+use std::{cmp::Reverse, collections::BTreeSet, fs, io, net::SocketAddr};
 
 use dcp::Folder;
 use job::NodeId;
+
+use super::sidecar;
+use crate::clock;
 
 /// Before a node's name.
 const PREFIX: &str = ".node-";
 /// More nodes than this are not dialled.
 const MOST: usize = 1024;
+/// Addresses that a bucket keeps. On a spot fleet, most older ones are of nodes that are gone.
+const MOST_IN_BUCKET: usize = 64;
+/// Surplus addresses that are deleted between two heartbeats.
+const PRUNED: usize = 8;
 
-fn place(folder: &Folder) -> PathBuf {
-    folder.root().join("ledger")
-}
-
-/// Replaces the address under which a node can be met. Not durable on purpose: a
-/// process that a power cut ended is not there any more.
+/// Records the address under which a node can be met.
 pub(super) fn leave(folder: &Folder, node: &NodeId, address: SocketAddr) -> io::Result<()> {
-    let path = place(folder).join(format!("{PREFIX}{node}"));
-    // A name of its own, which no node has: a reader finds an address or none.
-    let draft = place(folder).join(format!(".draft-{node}-{}", std::process::id()));
-    fs::write(&draft, address.to_string())?;
-    fs::rename(&draft, &path)
+    let name = match folder.is_bucket() {
+        true => format!("{}/{:020}_{address}_{node}", in_bucket(folder), clock::timestamp().0),
+        false => format!("{PREFIX}{node}"),
+    };
+    sidecar::write(folder, &name, address.to_string().as_bytes())
 }
 
-/// Where the other nodes were met last, as far as it can be read; the latest start first.
+/// Records the leader's address, which may not be among the latest ones, and prunes old ones.
+pub(super) fn announce_leader(folder: &Folder, address: SocketAddr) -> io::Result<()> {
+    sidecar::write(folder, &leader_file(folder), address.to_string().as_bytes())?;
+    if !folder.is_bucket() {
+        return Ok(());
+    }
+    let dir = sidecar::dir(folder).join(&in_bucket(folder));
+    let names = dir.list().map_err(io::Error::other)?;
+    let mut surplus = names.iter().rev().skip(MOST_IN_BUCKET).take(PRUNED);
+    surplus.try_for_each(|name| dir.remove(name)).map_err(io::Error::other)
+}
+
+/// Where the leader and the other nodes were met last, as far as it can be read; the leader
+/// first, and then the latest start.
 pub(super) fn read(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
-    let entries = fs::read_dir(place(folder)).into_iter().flatten().flatten();
+    let leader = sidecar::read(folder, &leader_file(folder));
+    let leader = leader.and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok());
+    let others = if folder.is_bucket() { list(folder, me) } else { read_files(folder, me) };
+    let mut seen = BTreeSet::new();
+    leader.into_iter().chain(others).filter(|address| seen.insert(*address)).collect()
+}
+
+fn in_bucket(folder: &Folder) -> String {
+    let url = dcp::Digest::of(folder.root().as_os_str().as_encoded_bytes()).to_string();
+    format!(".nodes-{url:.8}")
+}
+
+fn leader_file(folder: &Folder) -> String {
+    if folder.is_bucket() { in_bucket(folder) + ".leader" } else { ".leader".into() }
+}
+
+fn list(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
+    let names = sidecar::dir(folder).join(&in_bucket(folder)).list().unwrap_or_default();
+    let mut seen = BTreeSet::from([me.as_str()]);
+    let entries = names.iter().rev().filter_map(|name| name.split_once('_')?.1.split_once('_'));
+    let latest = entries.filter(|(_, node)| seen.insert(node));
+    latest.filter_map(|(address, _)| address.parse().ok()).take(MOST_IN_BUCKET).collect()
+}
+
+fn read_files(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
+    let entries = fs::read_dir(sidecar::dir(folder).path()).into_iter().flatten().flatten();
     let others = entries.filter(|entry| {
         let name = entry.file_name();
         name.to_str()

@@ -13,6 +13,7 @@ pub mod core;
 mod discovery;
 mod enter;
 mod found;
+mod founder_lock;
 mod home;
 mod join;
 mod knocking;
@@ -24,10 +25,13 @@ mod oom;
 mod processes;
 mod pulse;
 mod reforming;
+pub mod remote;
 pub mod restart;
+mod sidecar;
 mod spawner;
 #[doc(hidden)]
 pub mod storage;
+mod storage_queue;
 mod tokens;
 mod voice;
 mod worker_process;
@@ -52,7 +56,7 @@ pub struct Options {
     pub node: NodeId,
     /// The job's outputs.
     pub dump_folder: PathBuf,
-    /// The checkpoints; shared by all nodes that survive the loss of their disks.
+    /// The checkpoints, a path or URL; shared by all nodes that survive the loss of their disks.
     pub checkpoint_folder: PathBuf,
     /// Where control and liveness listen.
     pub listen: SocketAddr,

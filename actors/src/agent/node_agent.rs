@@ -20,6 +20,7 @@ use super::{
     processes::{self, Processes},
     reforming,
     storage::TaskResult,
+    storage_queue::StorageQueue,
     tokens::Gatekeeper,
     voice::Replies,
     worker_process::Handle as WorkerHandle,
@@ -67,6 +68,7 @@ pub(super) struct EraState {
     group: Group<JobState>,
     committed: watch::Receiver<Arc<Snapshot<JobState>>>,
     checkpoints: Arc<dcp::Folder>,
+    storage: StorageQueue,
     links: Links,
     /// They forward the results of background work.
     tasks: JoinSet<()>,
@@ -140,6 +142,7 @@ impl Host {
             control: control.clone(),
             group: group.clone(),
             committed,
+            storage: StorageQueue::new(Arc::clone(&checkpoints)),
             checkpoints,
             links: Links::new(seeds, met),
             tasks: JoinSet::new(),
@@ -375,8 +378,14 @@ impl EraState {
     }
 
     fn feed(&mut self, myself: &ActorRef<Message>, processes: &Processes, input: Input) {
+        if let Input::Storage(result) = &input {
+            self.storage.on_result(result);
+        }
         for effect in self.core.handle(input, clock::moment()) {
             self.perform(myself, processes, effect);
+        }
+        while let Some(work) = self.storage.pop(&self.core) {
+            self.offload(myself, move || Message::Core(Input::Storage(work())));
         }
     }
 
@@ -395,10 +404,7 @@ impl EraState {
                     );
                 }
             }
-            Effect::Storage(task) => {
-                let folder = Arc::clone(&self.checkpoints);
-                self.offload(myself, move || Message::Core(Input::Storage(task.run(&*folder))));
-            }
+            Effect::Storage(task) => self.storage.push(task),
             Effect::Spawn { worker, slot } => {
                 processes::spawn(&self.options, &self.core, worker, slot, myself.clone())
             }

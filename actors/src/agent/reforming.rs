@@ -7,7 +7,7 @@ use job::{
 };
 use transport::control::{Authority, Control, Identity, JoinToken};
 
-use super::{Options, core::NewEra, enter, home, tokens};
+use super::{Options, core::NewEra, enter, home, pulse, tokens};
 use crate::{
     clock,
     control_group::{Founding, Store},
@@ -23,6 +23,7 @@ pub(super) fn begin(
     let authority =
         Authority::generate(new.previous.spec.job).map_err(|error| error.to_string())?;
     let trust = (authority.to_pem(), authority.fingerprint().to_string());
+    pulse::allow_for_delay(folder, &options.timeouts);
     let state = new.claim(folder, address, trust, clock::timestamp())?;
     let (node, home) = (options.node.clone(), home::of_era(&enter::node_folder(options), new.era));
     let text = |error: &dyn std::fmt::Display| error.to_string();

@@ -4,7 +4,7 @@
 //! Every other restart (new hosts, changed settings, a failed job) begins a new era. The ledger
 //! picks one winner among the nodes that try (LG-3), and the era's record carries the settings.
 
-use std::{fs, path::PathBuf};
+use std::fs;
 
 use dcp::{
     Folder,
@@ -18,8 +18,7 @@ use job::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Proposal, ledger, pulse};
-use crate::clock;
+use super::{Proposal, founder_lock::FounderLock, ledger, pulse, sidecar};
 
 /// Decides what a node's settings mean for an existing job.
 pub trait Policy: Send + Sync {
@@ -214,12 +213,10 @@ struct End {
 }
 
 impl End {
-    fn path(folder: &Folder) -> PathBuf {
-        folder.root().join("ledger").join(".ended")
-    }
+    const NAME: &str = ".ended";
 
     fn read(folder: &Folder, era: Era) -> Option<Self> {
-        let end: Self = serde_json::from_slice(&fs::read(Self::path(folder)).ok()?).ok()?;
+        let end: Self = serde_json::from_slice(&sidecar::read(folder, Self::NAME)?).ok()?;
         (end.era == era).then_some(end)
     }
 }
@@ -233,28 +230,53 @@ pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
     };
     let boots = job.nodes.values().map(|node| node.boot).chain([boot]).collect();
     let end = serde_json::json!(End { era: job.era, boots, failure });
-    if let Err(error) = fs::write(End::path(folder), end.to_string()) {
+    if let Err(error) = sidecar::write(folder, End::NAME, end.to_string().as_bytes()) {
         tracing::warn!(%error, "cannot record the end of the job");
     }
 }
 
 /// Whether the job of a checkpoint folder has a leader. Unless the job recorded its end, the
-/// answer `false` takes [`Timeouts::reform`].
+/// answer `false` takes [`Timeouts::reform`], and a few seconds more in a bucket.
 pub async fn is_running(folder: &Folder, timeouts: &Timeouts) -> bool {
     let era = || Some(ledger::begun(&folder.history().ok()?)?.era);
     let first = (era(), pulse::read(folder));
-    let until = clock::now() + timeouts.reform;
-    while clock::now() < until {
+    let is_alive = || {
         let end = End::read(folder, first.0.unwrap_or(Era(0)));
         if end.is_some_and(|end| first.1.is_none_or(|pulse| end.boots.contains(&pulse.boot))) {
-            return false;
+            return Some(false);
         }
-        tokio::time::sleep(timeouts.beat).await;
-        if (era(), pulse::read(folder)) != first {
-            return true;
-        }
-    }
-    false
+        ((era(), pulse::read(folder)) != first).then_some(true)
+    };
+    pulse::watch(folder, timeouts, is_alive).await
+}
+
+/// Runs `work` on the folder of a job that has ended, while no other node does.
+///
+/// # Errors
+/// When the folder cannot be read or written.
+pub async fn exclusively<T>(
+    folder: &Folder,
+    timeouts: &Timeouts,
+    work: impl FnOnce() -> T,
+) -> Result<T, String> {
+    let next = Era(find(folder, None)?.map_or(0, |found| found.era.0 + 1));
+    let lock = FounderLock::acquire(folder, next, timeouts, || ()).await;
+    lock.map(|_lock| work()).map_err(|error| error.to_string())
+}
+
+/// What became of the job of a checkpoint folder, given that it is not running.
+///
+/// # Errors
+/// When the ledger cannot be read, or names no job.
+pub fn outcome(folder: &Folder) -> Result<String, String> {
+    let no_job = || format!("no job in {}", folder.root().display());
+    let found = find(folder, None)?.ok_or_else(no_job)?;
+    Ok(match (found.job.finished, End::read(folder, found.era).map(|end| end.failure)) {
+        (Some(step), _) => format!("the job finished at step {step}"),
+        (None, Some(Some(why))) => format!("the job failed: {why}"),
+        (None, Some(None)) => "the job was stopped; the same command resumes it".into(),
+        (None, None) => "the job has no leader: its nodes have exited or lost their quorum".into(),
+    })
 }
 
 /// Whether a running agent holds the store in this node folder.

@@ -112,8 +112,10 @@ impl DeviceThread {
 
     fn build(self, factory: impl Factory) -> Result<Device, String> {
         crate::breakpoint::pass(job::activity::Phase::Starting);
-        let checkpoints =
-            dcp::Folder::open(&self.start.checkpoint_folder).map_err(|error| error.to_string())?;
+        // The agent has checked the folder, and a worker must be able to start during an outage.
+        dcp::storage::outlast_outages();
+        let checkpoints = dcp::Dir::at(&self.start.checkpoint_folder).map(dcp::Folder::look);
+        let checkpoints = checkpoints.map_err(|error| error.to_string())?;
         let (mut trainer, settings) = factory.build(&self.start)?;
         trainer.set_monitor(self.driver.monitor.clone());
         self.driver.handle(Input::Built(settings, self.address));

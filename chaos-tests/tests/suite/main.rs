@@ -5,6 +5,7 @@
 
 mod bad_input;
 mod bad_machine;
+mod buckets;
 mod clocks;
 mod commands;
 mod corruption;

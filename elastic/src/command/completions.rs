@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use clap::{Arg, Command, CommandFactory};
 use clap_complete::Shell;
 
-use super::print;
+use super::{RemoteArgs, print};
 use crate::{
     cli::Cli,
     config::{Key, schema::KEYS, value::Kind},
@@ -17,7 +17,7 @@ static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| KEYS.iter().map(Key::full
 
 pub(super) fn run(shell: Shell) -> Exit {
     // Keys are taken out of the command line before clap parses it, so clap learns them here.
-    let mut command = Cli::command()
+    let mut command = RemoteArgs::add_to(Cli::command())
         .mut_subcommand("run", with_keys)
         .mut_subcommand("plan", with_keys)
         .mut_subcommand("bench", |bench| bench.mut_subcommand("recovery", with_keys));

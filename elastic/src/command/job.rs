@@ -1,5 +1,5 @@
-//! `elastic status`, `events`, `drain` and `stop`: ask an agent of the job on
-//! this machine.
+//! `elastic status`, `events`, `drain` and `stop`: ask an agent of the job, on
+//! this machine if there is one.
 
 use std::{
     collections::BTreeMap,
@@ -13,13 +13,14 @@ use std::{
 use actors::{
     agent::{AdminError, Request, Response, Status, request},
     clock,
-    observer::COLLECTIVE_BROKE,
+    observer::{COLLECTIVE_BROKE, LogReader},
 };
 use job::{command::Event, incident::Incident, message::Broken, plan::Member, state::Phase};
 
 use super::{
     fail,
     print::{print, print_line},
+    remote::{Remote, RemoteArgs},
     status_json::{StatusJson, job_state, node_state},
     timeline,
 };
@@ -61,6 +62,55 @@ pub(super) fn ask_any(dump: &Path, what: &Request) -> Result<Response, String> {
     }))
 }
 
+/// The way to a job's agents.
+struct Agents<'a> {
+    dump: &'a Path,
+    flags: &'a RemoteArgs,
+    /// Set if the last answer came from another machine.
+    remote: Option<Remote>,
+}
+
+impl<'a> Agents<'a> {
+    fn new(dump: &'a Path, flags: &'a RemoteArgs) -> Self {
+        Self { dump, flags, remote: None }
+    }
+
+    fn ask(&mut self, what: &Request) -> Result<Response, String> {
+        if let Some(Ok(response)) = self.remote.as_ref().map(|remote| remote.ask(what)) {
+            return Ok(response);
+        }
+        self.remote = None;
+        let local = match self.flags.names_job() {
+            true => Err(no_job(self.dump)),
+            false => ask_any(self.dump, what),
+        };
+        local
+            .or_else(|why| self.remote.insert(self.flags.connect(self.dump)?.ok_or(why)?).ask(what))
+    }
+
+    /// The status of further agents: all of this machine, or a few of other machines.
+    fn statuses(&self, first: &Status) -> Vec<Status> {
+        let mut all = match &self.remote {
+            Some(remote) => remote.others(first),
+            None => local_others(self.dump, first),
+        };
+        all.push(first.clone());
+        for status in &mut all {
+            status.job.chain.clear();
+        }
+        all.sort_by(|a, b| a.node.cmp(&b.node));
+        all
+    }
+
+    fn records(&self) -> Result<Vec<String>, String> {
+        match &self.remote {
+            _ if !self.flags.names_job() => Ok(records(self.dump)),
+            Some(remote) => Ok(merge([remote.events()?])),
+            None => Ok(Vec::new()),
+        }
+    }
+}
+
 /// Names the jobs one folder further down, where examples have theirs.
 fn no_job(dump: &Path) -> String {
     let below = fs::read_dir(dump).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -85,6 +135,9 @@ fn outcome(dump: &Path) -> String {
         }
         Event::JobFailed { why, .. } => Some(format!("the job failed: {why}")),
         Event::JobStopped { .. } => Some("the job was stopped; the same command resumes it".into()),
+        Event::Planned { .. } | Event::JobStarted { .. } if !dump.join("checkpoint").exists() => {
+            Some("pass --checkpoint-folder to look for it on other machines".into())
+        }
         Event::Planned { .. } | Event::JobStarted { .. } => {
             Some("the nodes exited before the job finished; the same command resumes it".into())
         }
@@ -101,12 +154,12 @@ fn node_folders(dump: &Path) -> Vec<PathBuf> {
     folders
 }
 
-pub(super) fn status(args: &StatusArgs) -> Exit {
+pub(super) fn status(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
+    let mut job = Agents::new(&args.target.dump_folder, remote);
     loop {
-        let answer = ask_any(&args.target.dump_folder, &Request::Status);
-        match answer {
+        match job.ask(&Request::Status) {
             Ok(Response::Status(first)) => {
-                let agents = agents(&args.target.dump_folder, &first);
+                let agents = job.statuses(&first);
                 let status = newest(&agents).unwrap_or(&*first);
                 let text = if args.json {
                     serde_json::to_string(&StatusJson::new(status, &agents)).unwrap_or_default()
@@ -136,9 +189,9 @@ fn newest(agents: &[Status]) -> Option<&Status> {
     })
 }
 
-/// All agents of this machine.
-fn agents(dump: &Path, first: &Status) -> Vec<Status> {
-    let mut all = vec![first.clone()];
+/// The other agents of this machine.
+fn local_others(dump: &Path, first: &Status) -> Vec<Status> {
+    let mut all = Vec::new();
     for folder in node_folders(dump) {
         if folder.file_name().is_some_and(|name| name == first.node.as_str()) {
             continue;
@@ -147,10 +200,6 @@ fn agents(dump: &Path, first: &Status) -> Vec<Status> {
             all.push(*status);
         }
     }
-    for status in &mut all {
-        status.job.chain.clear();
-    }
-    all.sort_by(|a, b| a.node.cmp(&b.node));
     all
 }
 
@@ -230,16 +279,21 @@ fn table(status: &Status, agents: &[Status]) -> String {
     text.trim_end().to_owned()
 }
 
-pub(super) fn events(args: &EventsArgs) -> Exit {
-    if args.json {
-        return raw_events(&args.target.dump_folder);
+pub(super) fn events(args: &EventsArgs, remote: &RemoteArgs) -> Exit {
+    let mut job = Agents::new(&args.target.dump_folder, remote);
+    if args.json && !remote.names_job() {
+        return raw_events(&records(job.dump), &no_job(job.dump));
     }
-    let dump = &args.target.dump_folder;
-    let incidents = match ask_any(dump, &Request::Status) {
+    let answer = job.ask(&Request::Status);
+    let records = match job.records() {
+        Ok(records) => records,
+        Err(why) => return fail(Exit::NoJob, &why),
+    };
+    let incidents = match answer {
+        Ok(_) if args.json => return raw_events(&records, "the node has recorded no event yet"),
         Ok(Response::Status(status)) => status.job.incidents().to_vec(),
         Ok(_) => return fail(Exit::Failed, &"the agent sent an unexpected response"),
         Err(why) => {
-            let records = records(dump);
             if records.is_empty() {
                 return fail(Exit::NoJob, &why);
             }
@@ -252,7 +306,7 @@ pub(super) fn events(args: &EventsArgs) -> Exit {
         return Exit::Finished;
     }
     print(&timeline::table(incidents.iter().map(|incident| &**incident)));
-    for Broken { rank, generation, reason, operations } in broken(dump) {
+    for Broken { rank, generation, reason, operations } in broken(&records) {
         print_line(&format!("generation {generation}, rank {rank} saw: {reason}"));
         operations.iter().for_each(|line| print_line(&format!("    {line}")));
     }
@@ -269,9 +323,17 @@ fn recorded_incident(line: &str) -> Option<Arc<Incident>> {
 /// The committed events of the job: any node's record has them all from its
 /// start on; together they are complete.
 fn records(dump: &Path) -> Vec<String> {
+    merge(node_folders(dump).iter().map(|folder| {
+        let mut text = String::new();
+        // The other nodes have the same events.
+        let _ = LogReader::new(folder.join("events.jsonl")).read(|line| text.extend([line, "\n"]));
+        text
+    }))
+}
+
+fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut lines: BTreeMap<(u64, u64, u64), String> = BTreeMap::new();
-    for folder in node_folders(dump) {
-        let Ok(text) = fs::read_to_string(folder.join("events.jsonl")) else { continue };
+    for text in logs {
         let mut within = (0, 0, 0);
         for line in text.lines() {
             let Ok(value) = serde_json::from_str::<serde_json::Value>(line) else { continue };
@@ -291,33 +353,31 @@ fn records(dump: &Path) -> Vec<String> {
     lines.into_values().collect()
 }
 
-/// How collectives ended, as the ranks of this machine saw it.
-fn broken(dump: &Path) -> Vec<Broken> {
+/// How collectives ended, as the ranks of the recording nodes saw it.
+fn broken(records: &[String]) -> Vec<Broken> {
     let ours = |value: &serde_json::Value| value["kind"] == COLLECTIVE_BROKE;
-    let lines = records(dump).into_iter();
-    let values = lines.filter_map(|line| serde_json::from_str(&line).ok()).filter(ours);
+    let values = records.iter().filter_map(|line| serde_json::from_str(line).ok()).filter(ours);
     values.filter_map(|value| serde_json::from_value(value).ok()).collect()
 }
 
-fn raw_events(dump: &Path) -> Exit {
-    let lines = records(dump);
+fn raw_events(lines: &[String], if_empty: &str) -> Exit {
     if lines.is_empty() {
-        return fail(Exit::NoJob, &no_job(dump));
+        return fail(Exit::NoJob, &if_empty);
     }
     lines.iter().for_each(|line| print_line(line));
     Exit::Finished
 }
 
-pub(super) fn drain(args: &DrainArgs) -> Exit {
-    tell(&args.target.dump_folder, &Request::Drain { node: args.node.clone() })
+pub(super) fn drain(args: &DrainArgs, remote: &RemoteArgs) -> Exit {
+    tell(Agents::new(&args.target.dump_folder, remote), &Request::Drain { node: args.node.clone() })
 }
 
-pub(super) fn stop(args: &StopArgs) -> Exit {
-    tell(&args.target.dump_folder, &Request::Stop)
+pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs) -> Exit {
+    tell(Agents::new(&args.target.dump_folder, remote), &Request::Stop)
 }
 
-fn tell(dump: &Path, what: &Request) -> Exit {
-    match ask_any(dump, what) {
+fn tell(mut job: Agents<'_>, what: &Request) -> Exit {
+    match job.ask(what) {
         Ok(Response::Accepted(text)) => {
             print_line(&text);
             Exit::Finished

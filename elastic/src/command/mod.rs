@@ -9,6 +9,7 @@ mod data;
 mod job;
 mod plan;
 mod print;
+mod remote;
 mod run;
 mod status_json;
 mod timeline;
@@ -18,8 +19,8 @@ pub mod worker;
 use std::ffi::OsString;
 use std::fmt;
 
-use clap::Parser;
 use clap::error::{ContextKind, ErrorKind};
+use clap::{CommandFactory, FromArgMatches};
 
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs};
 use crate::config::split_arguments;
@@ -27,6 +28,7 @@ use crate::exit::Exit;
 pub(crate) use bench::{Backend, Op};
 pub(crate) use job::ask;
 pub(crate) use print::{bytes, counted, grouped, print};
+use remote::RemoteArgs;
 pub(crate) use run::{FOUNDER, join_line, leave_weights, start_anew, uncreatable};
 
 /// Runs the command line of this process.
@@ -43,7 +45,9 @@ pub fn main() -> Exit {
         eprintln!("elastic: internal error at {place}: {what}. This is a bug, please report it.");
     }));
     match parse(std::env::args_os().collect()) {
-        Ok(cli) => std::panic::catch_unwind(|| dispatch(cli)).unwrap_or(Exit::Failed),
+        Ok((cli, remote)) => {
+            std::panic::catch_unwind(|| dispatch_with(cli, &remote)).unwrap_or(Exit::Failed)
+        }
         Err(exit) => exit,
     }
 }
@@ -51,14 +55,18 @@ pub fn main() -> Exit {
 /// Runs one command.
 #[must_use]
 pub fn dispatch(cli: Cli) -> Exit {
+    dispatch_with(cli, &RemoteArgs::default())
+}
+
+fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
     match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => run::run(*args),
-        Command::Status(args) => job::status(&args),
-        Command::Events(args) => job::events(&args),
+        Command::Status(args) => job::status(&args, remote),
+        Command::Events(args) => job::events(&args, remote),
         Command::Plan(args) => plan::plan(&args),
-        Command::Drain(args) => job::drain(&args),
-        Command::Stop(args) => job::stop(&args),
+        Command::Drain(args) => job::drain(&args, remote),
+        Command::Stop(args) => job::stop(&args, remote),
         Command::Token(command) => token::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Ckpt(command) => checkpoint::run(command),
@@ -94,7 +102,7 @@ pub(crate) fn fail(exit: Exit, error: &dyn fmt::Display) -> Exit {
     exit
 }
 
-fn parse(arguments: Vec<OsString>) -> Result<Cli, Exit> {
+fn parse(arguments: Vec<OsString>) -> Result<(Cli, RemoteArgs), Exit> {
     let arguments = arguments.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>();
     let arguments = arguments
         .map_err(|argument| fail(Exit::Usage, &format!("argument {argument:?} is not UTF-8")))?;
@@ -110,7 +118,10 @@ fn parse(arguments: Vec<OsString>) -> Result<Cli, Exit> {
     if !dropped.is_empty() {
         eprintln!("elastic: note: these torchrun flags have no effect: {}", dropped.join(", "));
     }
-    let mut cli = Cli::try_parse_from(rest).map_err(|error| {
+    let matches = RemoteArgs::add_to(Cli::command()).try_get_matches_from(rest);
+    let parsed =
+        matches.and_then(|found| Ok((Cli::from_arg_matches(&found)?, RemoteArgs::of(&found)?)));
+    let (mut cli, remote) = parsed.map_err(|error| {
         if let Some(advice) = foreign_flag(&error).filter(|_| is_run) {
             return fail(Exit::Usage, &advice);
         }
@@ -124,7 +135,7 @@ fn parse(arguments: Vec<OsString>) -> Result<Cli, Exit> {
         Command::Plan(args) => args.overrides = overrides,
         _ => {}
     }
-    Ok(cli)
+    Ok((cli, remote))
 }
 
 /// Advice for a flag of another launcher. clap would suggest the closest spelling, which for

@@ -94,6 +94,7 @@ fn lg_2_only_its_record_publishes_a_checkpoint_in_a_bucket() {
     folder.adopt(&damaged).unwrap();
     folder.dir_of(&damaged).remove("__0_0.distcp").unwrap();
     assert_eq!(folder.newest().unwrap().checkpoint.unwrap().0, 3);
+    assert!(!folder.holds(&damaged).unwrap() && folder.publish(&damaged).is_err());
     let _in_progress = save(2, 6);
     assert_eq!(folder.recover().unwrap().orphans, [".stage-0-1-1"]);
 }

@@ -22,7 +22,7 @@ use tokio::{
     sync::{Semaphore, mpsc, oneshot},
     time::timeout,
 };
-use tracing::{debug, info};
+use tracing::debug;
 
 use super::{
     certs::{Authority, CertError, Fingerprint, NodeKey},
@@ -387,7 +387,7 @@ pub(super) async fn answer(inner: &Inner, connection: &Connection, place: Place)
     let node = request.node.clone();
     let (answer, welcome) = match decide(&gate, request, &csr).await {
         Ok(Ok(admitted)) => {
-            info!(%addr, peer = %node, "a node joins");
+            debug!(%addr, peer = %node, "accepted a join request");
             admitted
         }
         Ok(Err(reason)) => (Answer::Refused(reason), Vec::new()),

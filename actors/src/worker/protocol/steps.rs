@@ -40,10 +40,9 @@ impl Protocol {
             communication_micros: micros(communication),
             usage,
         }));
-        let saves = step == self.spec.total_steps
-            || (settings.checkpoint_first && step == Step(1))
-            || self.save_timer.is_due()
+        let scheduled = (settings.checkpoint_first && step == Step(1))
             || self.is_due(settings.checkpoint_interval);
+        let saves = step == self.spec.total_steps || self.save_timer.saves(scheduled);
         if saves { self.save() } else { self.after_save() }
     }
 

@@ -3,8 +3,9 @@
 
 use std::path::PathBuf;
 
+use actors::agent::restart::exclusively;
 use dcp::{
-    Dir,
+    Dir, Folder,
     convert::{cast, to_dcp},
 };
 
@@ -66,5 +67,22 @@ pub(crate) fn export(config: &Config) -> Result<Option<PathBuf>, String> {
         }
         Ok(target)
     };
-    work().map(Some).map_err(|error| format!("cannot export the model weights: {error}"))
+    let exported = one_at_a_time(config, || work().map_err(|error| error.to_string())).flatten();
+    exported.map(Some).map_err(|error| format!("cannot export the model weights: {error}"))
+}
+
+/// In a bucket an export is written in place, and each node that starts late attempts it.
+fn one_at_a_time<T: Send>(config: &Config, work: impl FnOnce() -> T + Send) -> Result<T, String> {
+    let folder = Folder::look(Dir::at(&config.checkpoint_folder()).map_err(|e| e.to_string())?);
+    if !folder.is_bucket() {
+        return Ok(work());
+    }
+    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    let locked = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        runtime.map_err(|error| error.to_string())?.block_on(exclusively(&folder, &timeouts, work))
+    };
+    // The caller may be in a runtime already.
+    std::thread::scope(|scope| scope.spawn(locked).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

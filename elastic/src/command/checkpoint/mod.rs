@@ -145,7 +145,10 @@ fn found(path: &Path) -> Result<Vec<Found>, Error> {
     // A record without a folder is a loss, and has to be told.
     let folder = Folder::look(dir);
     for (step, commit) in &commits {
-        steps.entry(*step).or_insert_with(|| folder.dir_of(commit).path());
+        // In a bucket, a quarantined checkpoint stays where it is.
+        let path =
+            if folder.holds(commit)? { folder.dir_of(commit).path() } else { folder.step(*step) };
+        steps.entry(*step).or_insert(path);
     }
     if steps.is_empty() {
         return Err(Error::Nothing(path.to_owned()));

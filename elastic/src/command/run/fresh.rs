@@ -25,18 +25,21 @@ const PROBED: usize = 8;
 
 /// For the launcher of `--standalone`.
 pub(crate) fn start_anew(config: &Config) -> Result<(), String> {
+    check_movable(config)?;
     if is_running(config, &[])? { Err(running(config)) } else { move_aside(config) }
 }
 
 /// For a single node, before it opens any file or port.
 pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), String> {
+    check_movable(config)?;
     let Options { join, timeouts, checkpoint_folder, .. } = options;
     if options.founds && !is_running(config, join)? {
         return move_aside(config);
     }
     let until = Instant::now() + timeouts.join * 6;
     while !options.founds && !is_alive(config, join)? {
-        if Instant::now() > until {
+        // The first node also writes heartbeats while it prepares the initial checkpoint.
+        if Instant::now() > until && !has_heartbeat(&folder(config)?, timeouts)? {
             return Err(format!(
                 "--fresh: the first node of --join {} has not started the new job: start it, then \
                  this node",
@@ -61,6 +64,18 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), Str
     Ok(())
 }
 
+fn check_movable(config: &Config) -> Result<(), String> {
+    if !dcp::storage::is_url(&config.checkpoint_folder()) {
+        return Ok(());
+    }
+    Err(format!(
+        "--fresh cannot move {0} aside, because a bucket has no rename: choose another prefix and \
+         another dump folder instead. To roll back, add --checkpoint.initial_load_path {0}/step-N \
+         --checkpoint.no_initial_load_model_only",
+        config.checkpoint.folder.trim_end_matches('/')
+    ))
+}
+
 fn running(config: &Config) -> String {
     format!(
         "--fresh: a job is running in {}, or on a node of --join: stop it with `elastic stop`, or \
@@ -82,9 +97,13 @@ fn is_alive(config: &Config, join: &[String]) -> Result<bool, String> {
         return Ok(true);
     }
     let folder = folder(config)?;
+    Ok(has_job(&folder) && has_heartbeat(&folder, &timeouts)?)
+}
+
+fn has_heartbeat(folder: &Folder, timeouts: &Timeouts) -> Result<bool, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-    Ok(has_job(&folder) && runtime.block_on(restart::is_running(&folder, &timeouts)))
+    Ok(runtime.block_on(restart::is_running(folder, timeouts)))
 }
 
 fn anybody_listens(join: &[String], timeouts: &Timeouts) -> bool {

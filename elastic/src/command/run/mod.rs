@@ -356,7 +356,10 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
     Ok(Options {
         node,
         dump_folder: absolute(Path::new(&config.job.dump_folder))?,
-        checkpoint_folder: absolute(&config.checkpoint_folder())?,
+        checkpoint_folder: match config.checkpoint_folder() {
+            url if dcp::storage::is_url(&url) => url,
+            path => absolute(&path)?,
+        },
         listen,
         advertise,
         tensor_port: args.tensor_port.unwrap_or(0),

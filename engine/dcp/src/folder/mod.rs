@@ -197,19 +197,20 @@ impl Folder {
             _ => false,
         };
         let is_published = self.root.storage().renames() || self.history()?.iter().any(is_record);
-        Ok(is_published && self.root.exists(&self.key_of(commit))?)
+        Ok(is_published && !self.is_marked(commit)? && self.root.exists(&self.key_of(commit))?)
     }
 
     /// The committed checkpoint of a step. Every rank asks, so the ledger is read from its end.
     pub(crate) fn locate(&self, step: u64) -> Result<Option<Dir>, crate::Error> {
+        let unreadable = |error: Error| self.unusable(io::Error::other(error));
         for seq in ledger::numbers(&self.ledger)?.into_iter().rev() {
-            match ledger::read_one(&self.ledger, seq) {
-                Ok(Record::Commit(commit)) if commit.step == step => {
-                    return Ok(Some(self.dir_of(&commit)));
+            match ledger::read_one(&self.ledger, seq).map_err(unreadable)? {
+                Record::Commit(commit) if commit.step == step => {
+                    let is_quarantined = self.is_marked(&commit).map_err(unreadable)?;
+                    return Ok((!is_quarantined).then(|| self.dir_of(&commit)));
                 }
-                Ok(Record::Retire { step: retired }) if retired == step => break,
-                Ok(_) => {}
-                Err(error) => return Err(self.unusable(io::Error::other(error))),
+                Record::Retire { step: retired } if retired == step => break,
+                _ => {}
             }
         }
         Ok(None)

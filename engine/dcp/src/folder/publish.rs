@@ -31,7 +31,7 @@ impl Folder {
         let dir = self.dir_of(commit);
         let vanished = || Error::Vanished { step: commit.step, path: dir.path() };
         if !self.root.storage().renames() {
-            return if self.root.exists(&self.key_of(commit))? {
+            return if self.root.exists(&self.key_of(commit))? && !self.is_marked(commit)? {
                 Ok(dir.path())
             } else {
                 Err(vanished())

@@ -1,0 +1,115 @@
+//! Picks one of the nodes that want to create or restart a job at the same time.
+//!
+//! The ledger alone would pick one too, but only after each had copied the initial checkpoint into
+//! the same staging folder. The holder writes the storage heartbeat, so that the others wait for
+//! as long as it works, and take over when it dies.
+
+use std::{
+    sync::mpsc::{self, RecvTimeoutError},
+    thread::{self, JoinHandle},
+};
+
+use dcp::Folder;
+use job::{Era, reforming::Pulse, timeouts::Timeouts};
+
+use super::{Error, ledger, pulse, sidecar};
+
+/// What a node says while another one holds the lock.
+pub(super) const WAITING: &str = "waiting for another node, which is preparing the job";
+
+pub(super) struct FounderLock(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
+
+impl FounderLock {
+    /// Returns `None` once another node has begun `era`.
+    pub(super) async fn acquire(
+        folder: &Folder,
+        era: Era,
+        timeouts: &Timeouts,
+        mut on_wait: impl FnMut(),
+    ) -> Result<Option<Self>, Error> {
+        let has_begun = || -> Result<bool, Error> {
+            let records = folder.history().map_err(failed)?;
+            let latest = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
+            Ok(!records.is_empty() && latest >= era)
+        };
+        let boot = uuid::Uuid::new_v4().as_u64_pair().0;
+        // A dead holder's file stays, and the next number takes its place.
+        let mut number = 0;
+        while !has_begun()? {
+            let name = format!(".founder-{era}-{number}");
+            let holder = sidecar::read(folder, &name);
+            if holder.is_none()
+                && sidecar::dir(folder).claim(&name, &boot.to_le_bytes()).map_err(failed)?
+            {
+                let lock = Self::hold(folder, name, Pulse { era, boot, count: 0 }, timeouts)?;
+                return Ok((!has_begun()?).then_some(lock));
+            }
+            on_wait();
+            let is_alive = pulse::changes(folder, timeouts).await;
+            number += u32::from(!is_alive && sidecar::read(folder, &name) == holder);
+        }
+        Ok(None)
+    }
+
+    fn hold(
+        folder: &Folder,
+        name: String,
+        mut heartbeat: Pulse,
+        timeouts: &Timeouts,
+    ) -> Result<Self, Error> {
+        let interval = pulse::paced(folder, timeouts.lease);
+        let (folder, (release, released)) = (Folder::look(folder.dir().clone()), mpsc::channel());
+        let thread = thread::Builder::new().name("founder lock".into()).spawn(move || {
+            while released.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                heartbeat.count += 1;
+                if let Err(error) = pulse::write(&folder, heartbeat) {
+                    tracing::warn!(%error, "no storage heartbeat");
+                }
+            }
+            // A file that stays only delays the next node.
+            let _ = sidecar::dir(&folder).remove(&name);
+        });
+        Ok(Self(Some((release, thread.map_err(failed)?))))
+    }
+}
+
+impl Drop for FounderLock {
+    fn drop(&mut self) {
+        if let Some((release, thread)) = self.0.take() {
+            drop(release);
+            let _ = thread.join();
+        }
+    }
+}
+
+fn failed(error: impl std::fmt::Display) -> Error {
+    Error::Checkpoints(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use dcp::folder::Record;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_live_holder_is_waited_for_and_a_dead_one_is_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = Folder::open(root.path()).unwrap();
+        let timeouts = Timeouts::derive(Duration::from_secs(1), Duration::from_secs(60)).unwrap();
+        assert!(sidecar::dir(&folder).claim(".founder-0-0", b"dead").unwrap());
+        let lock = FounderLock::acquire(&folder, Era(0), &timeouts, || ()).await.unwrap();
+        assert!(lock.is_some());
+        // More heartbeats than fit into the timeout for a dead holder.
+        let mut heartbeats = 0;
+        let second = FounderLock::acquire(&folder, Era(0), &timeouts, || {
+            heartbeats += 1;
+            if heartbeats == 7 {
+                folder.append(0, &Record::Finish { step: 0 }).unwrap();
+            }
+        });
+        assert!(second.await.unwrap().is_none());
+    }
+}

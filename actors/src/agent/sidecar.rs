@@ -1,0 +1,32 @@
+//! Small files next to the ledger that are overwritten, such as heartbeats and addresses. Blocking.
+
+use std::{fs, io};
+
+use dcp::{Dir, Folder};
+
+const MAX_BYTES: u64 = 1 << 20;
+
+pub(super) fn dir(folder: &Folder) -> Dir {
+    folder.dir().join("ledger")
+}
+
+/// Replaces a file atomically. There is no fsync: these files describe running processes, which
+/// do not survive a power loss either.
+pub(super) fn write(folder: &Folder, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let dir = dir(folder);
+    if folder.is_bucket() {
+        return dir.replace(name, bytes).map_err(io::Error::other);
+    }
+    let draft = dir.path_of(&format!(".draft-{}", uuid::Uuid::new_v4()));
+    let written = fs::write(&draft, bytes).and_then(|()| fs::rename(&draft, dir.path_of(name)));
+    written.inspect_err(|_| drop(fs::remove_file(&draft)))
+}
+
+/// `None` if the file is missing or unreadable.
+pub(super) fn read(folder: &Folder, name: &str) -> Option<Vec<u8>> {
+    match folder.is_bucket() {
+        true => dir(folder).read(name, MAX_BYTES).ok(),
+        // Without `Dir`'s retries: on NFS, the handle of a replaced file stays stale.
+        false => fs::read(dir(folder).path_of(name)).ok(),
+    }
+}

@@ -1,0 +1,159 @@
+//! Finds a job that runs on other machines, for `status`, `events`, `drain` and `stop`.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    net::{SocketAddr, TcpStream, ToSocketAddrs},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use actors::agent::{
+    Request, Response, Status,
+    remote::{self, Client},
+    restart,
+};
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use dcp::{Dir, Folder};
+use tokio::runtime::{Builder, Runtime};
+use transport::control::JoinToken;
+
+use crate::config::Config;
+
+const COMMANDS: [&str; 4] = ["status", "events", "drain", "stop"];
+
+// Not a part of `cli::Target`, which programs build by literal. clap would take a doc comment here
+// for the description of the commands.
+#[derive(Default, Args)]
+#[command(next_help_heading = "From another machine")]
+pub(super) struct RemoteArgs {
+    /// The job's checkpoint folder or URL, where its nodes leave their addresses. By default,
+    /// `checkpoint` in the dump folder.
+    #[arg(long, alias = "checkpoint.folder", value_name = "DIR|URL")]
+    checkpoint_folder: Option<PathBuf>,
+    /// Addresses of some of the job's nodes, instead of its checkpoint folder.
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
+    #[arg(conflicts_with = "checkpoint_folder")]
+    join: Vec<String>,
+    /// A join token of the job. By default, the file `token` in the dump folder.
+    #[arg(long, value_name = "TOKEN", env = "ELASTIC_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+}
+
+impl RemoteArgs {
+    pub(super) fn add_to(cli: Command) -> Command {
+        cli.mut_subcommands(|command| match COMMANDS.contains(&command.get_name()) {
+            true => Self::augment_args(command),
+            false => command,
+        })
+    }
+
+    pub(super) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        match matches.subcommand() {
+            Some((name, matches)) if COMMANDS.contains(&name) => Self::from_arg_matches(matches),
+            _ => Ok(Self::default()),
+        }
+    }
+
+    /// Whether the user means a job that need not be the one in the dump folder.
+    pub(super) fn names_job(&self) -> bool {
+        self.checkpoint_folder.is_some() || !self.join.is_empty()
+    }
+
+    /// Returns `None` if the flags name no job, and the dump folder's is not running.
+    pub(super) fn connect(&self, dump: &Path) -> Result<Option<Remote>, String> {
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
+        let client = runtime.block_on(self.client(dump))?;
+        Ok(client.map(|client| Remote { runtime, client }))
+    }
+
+    async fn client(&self, dump: &Path) -> Result<Option<Client>, String> {
+        if !self.join.is_empty() {
+            return Client::connect(&self.listed()?, &self.token(dump)?).await.map(Some);
+        }
+        let path = self.checkpoint_folder.clone().unwrap_or_else(|| dump.join("checkpoint"));
+        let folder = Folder::look(Dir::at(&path).map_err(|error| error.to_string())?);
+        let outcome = self.names_job().then(|| restart::outcome(&folder)).transpose()?;
+        let not_running = || outcome.clone().map_or(Ok(None), Err);
+        let addresses = remote::addresses(&folder);
+        // On a file system, a copy of a folder names the original's nodes.
+        if addresses.iter().all(is_closed) || !folder.is_bucket() && !is_running(&folder).await {
+            return not_running();
+        }
+        let client = match self.token(dump) {
+            Ok(token) => Client::connect(&addresses, &remote::pinned(token, &folder)).await,
+            Err(why) => Err(why),
+        };
+        if client.is_err() && !is_running(&folder).await {
+            return not_running();
+        }
+        client.map(Some).map_err(|why| format!("the job is running, but {why}"))
+    }
+
+    fn listed(&self) -> Result<Vec<SocketAddr>, String> {
+        let (mut addresses, mut failure) = (Vec::new(), String::new());
+        for name in &self.join {
+            match name.to_socket_addrs() {
+                Ok(found) => addresses.extend(found),
+                Err(error) => failure = format!("--join {name}: {error}; expected HOST:PORT"),
+            }
+        }
+        if addresses.is_empty() { Err(failure) } else { Ok(addresses) }
+    }
+
+    fn token(&self, dump: &Path) -> Result<JoinToken, String> {
+        let text = self.token.clone().or_else(|| fs::read_to_string(dump.join("token")).ok());
+        let missing = "a request from another machine needs the join token: pass --token or set \
+                       ELASTIC_TOKEN";
+        text.ok_or(missing)?.parse::<JoinToken>().map_err(|error| error.to_string())
+    }
+}
+
+/// Whether it is certain that no agent listens there, which saves waiting for a heartbeat.
+fn is_closed(address: &SocketAddr) -> bool {
+    let connected = TcpStream::connect_timeout(address, Duration::from_secs(1));
+    connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
+async fn is_running(folder: &Folder) -> bool {
+    let config =
+        restart::recorded_config(folder).and_then(|json| serde_json::from_value(json).ok());
+    let config: Config = config.unwrap_or_default();
+    match config.timeouts() {
+        Ok(timeouts) => restart::is_running(folder, &timeouts).await,
+        Err(_) => false,
+    }
+}
+
+/// An agent on another machine.
+pub(super) struct Remote {
+    runtime: Runtime,
+    client: Client,
+}
+
+impl Remote {
+    pub(super) fn ask(&self, request: &Request) -> Result<Response, String> {
+        self.runtime.block_on(self.client.request(request))
+    }
+
+    pub(super) fn events(&self) -> Result<String, String> {
+        self.runtime.block_on(self.client.events())
+    }
+
+    /// Adds to this agent's status that of the leader, which knows what the job waits for, and that
+    /// of rank 0's node, which knows the step.
+    pub(super) fn others(&self, first: &Status) -> Vec<Status> {
+        let rank_0 = first.job.plan.as_ref().and_then(|plan| plan.members.first());
+        let wanted = [first.leader.as_ref(), rank_0.map(|member| &member.worker.node)];
+        let nodes = first.job.live_nodes();
+        let nodes = nodes.filter(|(name, _)| **name != first.node && wanted.contains(&Some(name)));
+        let ask =
+            |address| self.runtime.block_on(self.client.at(address).request(&Request::Status));
+        let answers = nodes.filter_map(|(_, node)| match ask(node.address) {
+            Ok(Response::Status(status)) => Some(*status),
+            _ => None,
+        });
+        answers.collect()
+    }
+}
