@@ -1,50 +1,81 @@
 #!/bin/bash
-# Trains on four nodes, and goes on when some of them are lost:
-#   sbatch examples/multinode.slurm job.toml
-# Checkpoints and stores lie below the folder of submission, which all nodes see.
+# Trains on four nodes, and survives lost nodes, preemptions and the time limit:
+#   sbatch examples/multinode.slurm job.toml [more arguments of elastic run]
+# Outputs go to outputs/JOB_NAME below the submit directory, which all nodes must see.
 #SBATCH --job-name=elastic
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1
 #SBATCH --exclusive
 #SBATCH --time=24:00:00
-# A lost node ends neither the job nor the other tasks.
+# A lost node does not end the job.
 #SBATCH --no-kill
-# Two minutes before the time is over, all leave together: they save and stop.
-#SBATCH --signal=TERM@120
+# Save and stop ten minutes before the time limit. Allow for a step and a whole save.
+#SBATCH --signal=TERM@600
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
-config=${1:?sbatch examples/multinode.slurm CONFIG}
-folder=$SLURM_SUBMIT_DIR/outputs/${SLURM_JOB_NAME}
-mkdir -p "$folder"
+: "${1:?usage: sbatch examples/multinode.slurm CONFIG [ARGUMENTS]}"
+min_nodes=${MIN_NODES:-2}
+# Failures are not requeued forever. Preemptions and time limits do not count.
+max_failures=${MAX_FAILURES:-3}
 
-# What nodes prove to each other; the same when the job is started again.
+folder=$SLURM_SUBMIT_DIR/outputs/$SLURM_JOB_NAME
+# Tasks leave their verdicts here: srun's exit code is only the highest of theirs.
+export VERDICTS=$folder/slurm/$SLURM_JOB_ID/${SLURM_RESTART_COUNT:-0}
+mkdir -p "$VERDICTS" || exit 2
+
+# `elastic status` on a login node reads the token from this file too.
 if [ ! -s "$folder/token" ]; then
     (umask 077 && head -c 24 /dev/urandom | base64 >"$folder/token")
 fi
-ELASTIC_TOKEN=$(cat "$folder/token")
+ELASTIC_TOKEN=${ELASTIC_TOKEN:-$(cat "$folder/token")}
 export ELASTIC_TOKEN
 
-# Marks a command that the first node refused: the others must not wait for that node forever.
-export REFUSED=$folder/refused
-rm -f "$REFUSED"
-
-# Where the others are, each task reads from Slurm's variables. One that left early, was
-# fenced or was killed (75, 76, 137) comes back, unless the time is over.
-srun --kill-on-bad-exit=0 bash -c '
-    trap "over=1" TERM
-    while true; do
-        elastic run "$@"
+# Runs one node, and restarts it after an eviction or a crash. It finds its peers in Slurm's
+# variables, and gets Slurm's signals directly.
+task() {
+    local signalled='' summary=$VERDICTS/$SLURMD_NODENAME.json code=75
+    trap signalled=1 TERM
+    while [ -z "$signalled" ] && ! compgen -G "$VERDICTS/*.verdict" >/dev/null; do
+        elastic run --summary "$summary" "$@"
         code=$?
-        [ "$code.$SLURM_NODEID" != 2.0 ] || touch "$REFUSED"
-        [ ! -e "$REFUSED" ] || exit 2
-        case $code in 75 | 76 | 137) [ "$over" ] || { sleep 5; continue; } ;; esac
-        exit $code
-    done' elastic "$config" --job.dump_folder "$folder" --min-nodes 2
-code=$?
+        case $code in
+        0) touch "$VERDICTS/finished.verdict" ;;
+        130) [ -n "$signalled" ] || touch "$VERDICTS/stopped.verdict" ;;
+        # One node alone may be unfit. Only the first one is needed to create a job.
+        1 | 2 | 3)
+            touch "$VERDICTS/exit-$code"
+            if [ "$SLURM_NODEID" = 0 ] && ! grep -qs '"job": "' "$summary"; then
+                touch "$VERDICTS/refused.verdict"
+            fi
+            ;;
+        # A member that left was drained, and stays away. Otherwise it has yet to join.
+        75) grep -qs '"job": "' "$summary" || { sleep 5; continue; } ;;
+        126 | 127) touch "$VERDICTS/exit-2" ;;
+        *) sleep 5; continue ;;
+        esac
+        break
+    done
+    [ -z "$signalled" ] || touch "$VERDICTS/signalled"
+    return "$code"
+}
+export -f task
 
-# 1: a restart may help; the others: it saved and stopped because the time was over.
-case $code in
-    1 | 75 | 130 | 143) scontrol requeue "$SLURM_JOB_ID" ;;
-esac
-exit $code
+# Slurm signals this script when it cancels or requeues the job itself. Wait for the save then.
+trap ended_by_slurm=1 TERM
+# A step does not inherit --no-kill.
+srun --no-kill --wait=0 --kill-on-bad-exit=0 --export=ALL bash -c 'task "$@"' task \
+    "$@" --dump-folder "$folder" --min-nodes "$min_nodes"
+
+has() { [ -e "$VERDICTS/$1" ]; }
+if has finished.verdict || has stopped.verdict; then
+    exit 0
+elif [ -n "$ended_by_slurm" ]; then
+    exit 143
+elif ! has signalled; then
+    has exit-2 && exit 2
+    has exit-3 && exit 3
+    echo >>"$VERDICTS/../failures"
+    [ "$(wc -l <"$VERDICTS/../failures")" -lt "$max_failures" ] || exit 1
+fi
+scontrol requeue "$SLURM_JOB_ID"
