@@ -5,13 +5,15 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use job::{estimate::IDLE_WEIGHTS, model::Footprint};
+use job::{
+    estimate::IDLE_WEIGHTS,
+    model::{Extensions, Footprint},
+};
 use serde::{Deserialize, Serialize};
 pub use transport::collective::Reduction;
 
 use crate::{
     Device,
-    layout::Declaration,
     model::{self, Boundary, MicroBatch, Shape, registry},
     optimizer::{AdamW, LossScale, Rule, Schedule, Sgd, schedule},
 };
@@ -48,8 +50,8 @@ pub struct Config {
     pub dataset: PathBuf,
 }
 
-/// How an [`Engine`](crate::Engine) uses its device.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The settings of an [`Engine`](crate::Engine) that have defaults.
+#[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Options {
     /// [`Reduction::Fast`] gives up TRAJ-1 for the backend's own reductions and the fastest
@@ -59,6 +61,11 @@ pub struct Options {
     pub cpu_offload: bool,
     /// Pins the staging memory of checkpoints, so that a GPU copies into it directly.
     pub pinned_staging: bool,
+    /// Experts, attention variants, adapters and float8.
+    pub extensions: Extensions,
+    /// Under LoRA, a checkpoint with the frozen weights in any floating-point dtype. Without one they
+    /// are the seed's initial weights.
+    pub base_weights: Option<PathBuf>,
     /// The token whose input embedding gets no gradient, as in `torch.nn.Embedding`.
     pub padding_idx: Option<i64>,
     /// Steps between checks for silent data corruption; 0 turns them off.
@@ -225,11 +232,6 @@ impl Config {
         (self.training.global_batch_size / self.training.local_batch_size) as u32
     }
 
-    /// What the model declares.
-    pub(crate) fn parameters(&self) -> Result<Vec<Declaration>, Error> {
-        Ok(registry::build(&self.model)?.outline().parameters())
-    }
-
     /// A micro-batch out of its samples.
     pub(crate) fn tokens(&self, ids: &[i64]) -> Result<MicroBatch, model::Error> {
         let batch = MicroBatch::new(ids, self.training.seq_len, self.model.vocab_size)?;
@@ -281,7 +283,10 @@ impl Config {
     /// # Errors
     /// The first key that breaks its rule.
     pub fn validate(&self) -> Result<(), Error> {
-        let model = Footprint::of(&registry::build(&self.model)?.outline());
+        self.validate_for(&Footprint::of(&registry::build(&self.model)?.outline()))
+    }
+
+    pub(crate) fn validate_for(&self, model: &Footprint) -> Result<(), Error> {
         self.training.validate()?;
         self.optimizer.validate()?;
         self.lr_scheduler.validate()?;

@@ -16,6 +16,7 @@ pub mod model;
 pub mod optimizer;
 mod parallel;
 mod params;
+mod quantize;
 pub mod random;
 mod resilience;
 mod state;

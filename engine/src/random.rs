@@ -40,6 +40,21 @@ impl Stream {
         Self::keyed(&[b"elastic generate", &seed.to_le_bytes()])
     }
 
+    /// The draws of one micro-batch of one step.
+    pub(crate) fn micro_batch(seed: u64, step: u64, index: u32) -> Self {
+        Self::keyed(&[
+            b"elastic micro-batch",
+            &seed.to_le_bytes(),
+            &step.to_le_bytes(),
+            &index.to_le_bytes(),
+        ])
+    }
+
+    /// An independent stream for each label.
+    pub(crate) fn child(self, label: &str) -> Self {
+        Self::keyed(&[&self.bits(0).to_le_bytes(), label.as_bytes()])
+    }
+
     fn keyed(label: &[&[u8]]) -> Self {
         let hash = label.iter().fold(Sha256::new(), |hash, part| hash.chain_update(part));
         let hash: [u8; 32] = hash.finalize().into();

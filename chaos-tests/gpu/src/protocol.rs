@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use engine::Config;
-use job::{mesh::Mesh, plan::Source};
+use job::{mesh::Mesh, model::Extensions, plan::Source};
 use serde::{Deserialize, Serialize};
 
 /// The name of a Llama 3 whose weights start as zeros, which spares a dry run from drawing them.
@@ -28,7 +28,7 @@ pub struct Options {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Replaces the engine with one that has no state.
-    Create(Box<Config>, Options),
+    Create(Box<Config>, Options, Box<Extensions>),
     /// Connects to a generation, given its number and its members' addresses, and enters it.
     Join(u64, Vec<SocketAddr>),
     /// Makes the state of step 0.

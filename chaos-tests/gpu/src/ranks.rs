@@ -26,6 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 /// The processes. Requests go to the members of the current generation: the first few of them.
 #[derive(Debug)]
 pub struct Ranks {
+    /// Of the engines that are created from now on.
+    pub extensions: job::model::Extensions,
     processes: Vec<Child>,
     addresses: Vec<SocketAddr>,
     /// `None` when a process has exited.
@@ -76,8 +78,15 @@ impl Ranks {
             process
         };
         let (processes, addresses) = ((0..count).map(spawn).collect(), Vec::new());
-        let mut ranks =
-            Self { processes, addresses, replies, counters, generation: 0, members: count };
+        let mut ranks = Self {
+            extensions: Default::default(),
+            processes,
+            addresses,
+            replies,
+            counters,
+            generation: 0,
+            members: count,
+        };
         ranks.addresses = values(ranks.receive(count));
         ranks
     }
@@ -94,7 +103,11 @@ impl Ranks {
     #[track_caller]
     pub fn begin(&mut self, config: &Config, options: Options, members: usize) {
         self.members = self.processes.len();
-        self.run(&Request::Create(Box::new(config.clone()), options));
+        self.run(&Request::Create(
+            Box::new(config.clone()),
+            options,
+            Box::new(self.extensions.clone()),
+        ));
         self.join(members);
         self.run(&Request::Initialize);
     }

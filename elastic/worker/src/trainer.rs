@@ -432,7 +432,7 @@ impl Trainer for EngineTrainer {
         let (first, last) = (mesh.rank() == 0, self.last);
         let seed = self.config.training.seed;
         let digests = self.call(|engine| engine.digests(mesh, deadline))?;
-        let speaks = self.engine()?.layout().parameter_count() <= SAMPLE_PARAMETERS;
+        let speaks = self.engine()?.parameter_count() <= SAMPLE_PARAMETERS;
         if speaks {
             // Text needs the whole model.
             self.call(|engine| engine.gather(mesh, deadline))?;

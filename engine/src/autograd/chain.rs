@@ -2,16 +2,23 @@
 
 use std::cell::OnceCell;
 
-use job::{model::Footprint, recompute::Keeps};
+use job::{
+    model::{Extensions, Footprint, Outline},
+    recompute::Keeps,
+};
 use tch::{Kind, Tensor};
 
 use crate::{
-    Config, Device,
+    Config, Device, Options,
     config::Reduction,
     layout::Layout,
     model::{
-        Error, MicroBatch, Model, Part, Pass, Peers, Recompute, Shape, Unit, batch::Sequences,
-        loss, registry, rope::Rotations, unit::Notes, weights::Weights,
+        Error, Group, MicroBatch, Model, Part, Pass, Peers, Recompute, Shape, Unit,
+        batch::Sequences,
+        loss, registry,
+        rope::Rotations,
+        unit::Notes,
+        weights::{Weight, Weights},
     },
 };
 
@@ -31,6 +38,9 @@ pub struct Chain {
     pub(super) keeps: Vec<Keeps>,
     rotations: Rotations,
     padding_idx: Option<i64>,
+    extensions: Extensions,
+    /// Ranks that divide the sequences of a micro-batch, under expert parallelism.
+    pub(super) expert_ranks: usize,
 }
 
 impl Chain {
@@ -66,12 +76,37 @@ impl Chain {
     }
 
     /// The model of a configuration. A unit runs only after [`Self::bind`].
-    pub(crate) fn of(config: &Config) -> Result<Self, Error> {
-        let (model, training) = (registry::build(&config.model)?, &config.training);
-        let footprint = Footprint::of(&model.outline());
-        let keeps =
-            training.activation_checkpoint.blocks(&footprint, config.parallelism.mesh.tensor);
-        Ok(Self::unbound(model, config.device, training.seq_len, training.dtype.kind(), keeps))
+    /// With `adapters`, those are trained and the `whole` model is frozen.
+    pub(crate) fn of(
+        model: Box<dyn Model>,
+        whole: &Outline,
+        adapters: Option<&Outline>,
+        config: &Config,
+        options: &Options,
+    ) -> Self {
+        let (training, lanes, extensions) =
+            (&config.training, config.parallelism.mesh.tensor.max(1), options.extensions.clone());
+        let keeps = training.activation_checkpoint.blocks(&Footprint::of(whole), lanes);
+        let mut chain =
+            Self::unbound(model, config.device, training.seq_len, training.dtype.kind(), keeps);
+        chain.rotations.yarn = extensions.attention.yarn;
+        let mut frozen = whole.units().filter(|_| adapters.is_some());
+        let weights = |(unit, trained)| {
+            Weights::unbound(
+                unit,
+                trained,
+                frozen.next().unwrap_or_default(),
+                extensions.float8.as_ref(),
+            )
+        };
+        let is_parallel = extensions.moe.as_ref().is_some_and(|moe| moe.expert_parallel);
+        Self {
+            weights: adapters.unwrap_or(whole).units().enumerate().map(weights).collect(),
+            padding_idx: options.padding_idx,
+            expert_ranks: if is_parallel { lanes as usize } else { 1 },
+            extensions,
+            ..chain
+        }
     }
 
     fn unbound(
@@ -84,10 +119,14 @@ impl Chain {
         let outline = model.outline();
         let units = (0..).zip(outline.units());
         Self {
-            weights: units.map(|(unit, declared)| Weights::unbound(unit, declared)).collect(),
+            weights: units
+                .map(|(unit, declared)| Weights::unbound(unit, declared, Vec::new(), None))
+                .collect(),
             device,
             failure: None,
             padding_idx: None,
+            extensions: Extensions::default(),
+            expert_ranks: 1,
             dim: outline.facts.dim,
             vocab_size: outline.facts.vocab_size,
             compute,
@@ -97,9 +136,26 @@ impl Chain {
         }
     }
 
-    /// Excludes a token from the gradient of the embedding.
-    pub(crate) fn with_padding_idx(self, padding_idx: Option<i64>) -> Self {
-        Self { padding_idx, ..self }
+    pub(crate) fn extensions(&self) -> &Extensions {
+        &self.extensions
+    }
+
+    pub(crate) fn is_float8(&self, unit: usize, place: usize) -> bool {
+        self.weights[unit].slots[place].is_float8
+    }
+
+    pub(crate) fn set_exact(&mut self, unit: usize, place: usize, values: Tensor) {
+        self.weights[unit].slots[place].exact = Some(values);
+    }
+
+    /// Gives frozen parameters to units, from `first` on.
+    pub(crate) fn bind_frozen(&mut self, first: usize, weights: Vec<Weight>) {
+        let mut weights = weights.into_iter();
+        for unit in &mut self.weights[first..] {
+            if weights.len() > 0 {
+                unit.bind_frozen(&mut weights);
+            }
+        }
     }
 
     /// Binds all units: one tensor for each parameter, in declared order.
@@ -149,11 +205,11 @@ impl Chain {
     ) -> Result<f64, Error> {
         let mut pass = Pass::new(batch.on(self.device.torch())?, divisor, Peers::default())?;
         for unit in 0..self.units() {
-            poll(abort)?;
+            Error::poll(abort)?;
             self.forward(unit, &mut pass)?;
         }
         for unit in (0..self.units()).rev() {
-            poll(abort)?;
+            Error::poll(abort)?;
             self.backward(unit, &mut pass, Part::Both, take)?;
         }
         Ok(pass.read_loss()?.unwrap_or_default())
@@ -171,7 +227,7 @@ impl Chain {
     ) -> Result<f64, Error> {
         let mut pass = Pass::new(batch.on(self.device.torch())?, divisor, Peers::default())?;
         for unit in 0..self.units() {
-            poll(abort)?;
+            Error::poll(abort)?;
             self.evaluate(unit, &mut pass)?;
         }
         Ok(pass.read_loss()?.unwrap_or_default())
@@ -261,7 +317,8 @@ impl Chain {
     ) -> Result<Tensor, Error> {
         let unit = self.unit(self.units() - 1, &batch.sequences, peers, notes)?;
         let logits = self.model.head(&unit, x)?;
-        loss::sum(&logits, &batch.targets, divisor, peers)
+        let loss = loss::sum(&logits, &batch.targets, divisor, &unit.peers)?;
+        if self.expert_ranks > 1 { peers.tensor.total(&loss) } else { Ok(loss) }
     }
 
     fn unit<'a>(
@@ -272,10 +329,13 @@ impl Chain {
         notes: Notes<'a>,
     ) -> Result<Unit<'a>, Error> {
         let (weights, rotations, kind) = (self.bound(index)?, &self.rotations, self.compute);
-        let widened = (0..weights.count()).map(|_| OnceCell::new()).collect();
+        let widened = weights.slots.iter().map(|_| OnceCell::new()).collect();
+        let tensor = if self.expert_ranks > 1 { Group::default() } else { peers.tensor.clone() };
         Ok(Unit {
             weights,
-            peers,
+            peers: Peers { tensor, ..peers.clone() },
+            experts: &peers.tensor,
+            extensions: &self.extensions,
             sequences,
             rotations,
             kind,
@@ -289,8 +349,4 @@ impl Chain {
         let (given, context) = (sequences.time() as usize, self.context());
         if given > context { Err(Error::Context { context, given }) } else { Ok(()) }
     }
-}
-
-fn poll(abort: &dyn Fn() -> bool) -> Result<(), Error> {
-    if abort() { Err(Error::Aborted) } else { Ok(()) }
 }

@@ -71,7 +71,8 @@ impl Pass {
     /// # Errors
     /// What libtorch refuses.
     pub fn new(batch: MicroBatch, divisor: f64, peers: Peers) -> Result<Self, Error> {
-        let batch = batch.part_of(&peers.context)?;
+        let mut batch = batch.part_of(&peers.context)?;
+        batch.sequences.loss_weight = batch.counted() as f64 / divisor;
         let (hidden, gradient, kept, loss) = (None, None, Vec::new(), None);
         Ok(Self { batch, divisor, peers, in_parts: false, hidden, gradient, kept, loss })
     }
@@ -152,6 +153,9 @@ impl Chain {
     /// # Errors
     /// [`Error::Order`] when that is not there, or what libtorch refuses.
     pub fn forward(&self, unit: usize, pass: &mut Pass) -> Result<(), Error> {
+        if self.expert_ranks > 1 {
+            pass.batch.keep_rows(&pass.peers.tensor)?;
+        }
         if unit == 0 {
             let segment = Segment::first(self.embed(&pass.batch, &pass.peers)?);
             pass.hidden = Some(segment.output().f_detach()?);
@@ -210,6 +214,9 @@ impl Chain {
             gradients.try_for_each(|(i, gradient)| take(first + i, &gradient.f_contiguous()?))
         };
         let weights = self.unit_weights(unit)?;
+        if unit == 0 && weights.is_empty() {
+            return Ok(());
+        }
         let segment = match pass.take_kept(unit)? {
             What::Weights(rest) => return take_all(rest.backward(&weights)?),
             What::Activations(segment, cheap) => cheap.restore().map(|()| segment)?,
@@ -240,6 +247,9 @@ impl Chain {
     /// As [`Self::forward`].
     pub fn evaluate(&self, unit: usize, pass: &mut Pass) -> Result<(), Error> {
         let _no_graph = tch::no_grad_guard();
+        if self.expert_ranks > 1 {
+            pass.batch.keep_rows(&pass.peers.tensor)?;
+        }
         if unit == 0 {
             pass.hidden = Some(self.embed(&pass.batch, &pass.peers)?);
             return Ok(());
@@ -260,6 +270,7 @@ impl Chain {
     /// of `time` tokens, and its element type.
     #[must_use]
     pub fn boundary(&self, samples: usize, time: usize) -> ([i64; 3], Kind) {
+        let (samples, time) = (samples / self.expert_ranks, time * self.expert_ranks);
         ([samples as i64, time as i64, self.dim as i64], self.compute)
     }
 }

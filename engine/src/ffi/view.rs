@@ -31,6 +31,7 @@ fn dtype(tensor: &Tensor) -> Result<Dtype, Error> {
         Kind::Half => Dtype::F16,
         Kind::Double => Dtype::F64,
         Kind::Int64 => Dtype::I64,
+        Kind::Uint8 => Dtype::U8,
         other => {
             return Err(Error::Refused { what: format!("collectives do not support {other:?}") });
         }

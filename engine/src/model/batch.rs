@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
 
 use super::{Error, Group, IGNORED};
-use crate::{ffi, parallel::tensor::TIME};
+use crate::{ffi, parallel::tensor::TIME, random::Stream};
 
 /// Token ids of one micro-batch, `[batch, time]` each, i64.
 #[derive(Debug)]
@@ -33,6 +33,10 @@ pub(crate) struct Sequences {
     time: i64,
     documents: Option<Documents>,
     device: Device,
+    /// The source of dropout; `None` outside training.
+    pub(crate) random: Option<Stream>,
+    /// The factor on their mean loss in what is differentiated.
+    pub(crate) loss_weight: f64,
 }
 
 /// Sequences that are several documents in a row.
@@ -115,6 +119,29 @@ impl MicroBatch {
         Ok(Self { inputs, targets, host_targets: part(&self.host_targets)?, ..self })
     }
 
+    /// Keeps this rank's part of the sequences, under expert parallelism. The loss is still reported
+    /// for all of them. A second call does nothing.
+    pub(crate) fn keep_rows(&mut self, group: &Group) -> Result<(), Error> {
+        let count = self.host_targets.size()[0] / group.size() as i64;
+        if self.inputs.size()[0] == count {
+            return Ok(());
+        }
+        let (first, time) = (group.rank() as i64 * count, self.sequences.time);
+        let mut tensors = vec![&mut self.inputs, &mut self.targets];
+        if let Some(Documents { lengths, places, numbers }) = &mut self.sequences.documents {
+            let mut end = 0;
+            lengths.retain(|length| {
+                end += length;
+                (first..first + count).contains(&((end - 1) / time))
+            });
+            tensors.extend([places, numbers]);
+        }
+        for tensor in tensors {
+            *tensor = tensor.f_narrow(0, first, count)?;
+        }
+        Ok(())
+    }
+
     /// Targets that count among those that are here.
     pub(crate) fn counted_here(&self) -> Result<i64, Error> {
         Ok(self.host_targets.f_ne(IGNORED)?.f_sum(Kind::Int64)?.f_int64_value(&[])?)
@@ -122,7 +149,7 @@ impl MicroBatch {
 }
 
 /// Queues the upload of int64 ids, which travel as int32, without waiting for the device.
-fn upload(ids: &Tensor, device: Device) -> Result<Tensor, Error> {
+pub(super) fn upload(ids: &Tensor, device: Device) -> Result<Tensor, Error> {
     if ids.device() == device {
         return Ok(ids.shallow_clone());
     }
@@ -135,7 +162,7 @@ fn upload(ids: &Tensor, device: Device) -> Result<Tensor, Error> {
 impl Sequences {
     /// One document each.
     pub(crate) fn whole(time: i64) -> Self {
-        Self { time, documents: None, device: Device::Cpu }
+        Self { time, documents: None, device: Device::Cpu, random: None, loss_weight: 0.0 }
     }
 
     /// The same for tokens that are elsewhere.

@@ -1,9 +1,13 @@
 //! Llama 3 (arXiv 2407.21783): grouped-query attention (arXiv 2305.13245) with rotary
-//! positions, and SwiGLU (arXiv 2002.05202). Llama 2, Mistral and Qwen use this block too.
+//! positions, and SwiGLU (arXiv 2002.05202). Llama 2, Mistral and Qwen use this block too, and with
+//! [`Extensions`](job::model::Extensions) the families that have experts.
 
-use tch::Tensor;
+use job::model::Temperature;
+use tch::{Kind, Tensor};
 
-use super::{Error, Model, Outline, Pairs, Rotary, Shape, Unit, fused::gated, registry};
+use super::{
+    Error, Model, Outline, Pairs, Rotary, Shape, Unit, fused::gated, latent, moe, registry,
+};
 
 #[derive(Debug)]
 pub(super) struct Llama3 {
@@ -20,6 +24,39 @@ impl Llama3 {
         let rotary = Rotary::of(shape, pairs);
         Ok(Self { outline: shape.outline()?, rotary, head_dim, eps, qk_norm })
     }
+
+    /// From the normalized tokens to the input of `wo`.
+    fn attend(&self, unit: &Unit, x: &Tensor) -> Result<Tensor, Error> {
+        let settings = &unit.extensions.attention;
+        if let Some(latent) = &settings.latent {
+            return latent::attend(unit, latent, x, &self.rotary);
+        }
+        let rotates = !settings.nope_layers.contains(&unit.index());
+        let heads = |matrix, norm| match unit.heads(matrix, x, self.head_dim)? {
+            heads if self.qk_norm => unit.rms_norm(norm, &heads, self.eps),
+            // RoPE keeps a head's length, so this norm may come first.
+            heads if settings.qk_l2_norm && rotates => {
+                Ok(heads.f_rms_norm([self.head_dim as i64], None::<&Tensor>, self.eps)?)
+            }
+            heads => Ok(heads),
+        };
+        let mut query = heads("attention.wq", "attention.q_norm")?;
+        let key = heads("attention.wk", "attention.k_norm")?;
+        let value = unit.heads("attention.wv", x, self.head_dim)?;
+        if let Some(Temperature { floor, scale }) = settings.temperature.filter(|_| !rotates) {
+            let positions =
+                unit.sequences.positions(&unit.peers.context)?.f_to_kind(Kind::Float)?;
+            let steps = positions
+                .f_add_scalar(1.0)?
+                .f_div_scalar(floor)?
+                .f_floor()?
+                .f_unflatten(1, [-1, 1, 1])?;
+            query = query
+                .f_mul(&steps.f_log1p()?.f_mul_scalar(scale)?.f_add_scalar(1.0)?)?
+                .f_to_kind(x.kind())?;
+        }
+        unit.attend(&query, &key, &value, rotates.then_some(&self.rotary))
+    }
 }
 
 impl Model for Llama3 {
@@ -33,16 +70,19 @@ impl Model for Llama3 {
 
     fn block(&self, unit: &Unit, x: &Tensor) -> Result<Tensor, Error> {
         let normed = unit.gather(&unit.rms_norm("attention_norm", x, self.eps)?)?;
-        let heads = |matrix, norm| {
-            let heads = unit.heads(matrix, &normed, self.head_dim)?;
-            if self.qk_norm { unit.rms_norm(norm, &heads, self.eps) } else { Ok(heads) }
-        };
-        let query = heads("attention.wq", "attention.q_norm")?;
-        let key = heads("attention.wk", "attention.k_norm")?;
-        let value = unit.heads("attention.wv", &normed, self.head_dim)?;
-        let mixed = unit.attend(&query, &key, &value, Some(&self.rotary))?;
-        let hidden = x.f_add(&unit.join("attention.wo", &mixed)?)?;
-        Ok(hidden.f_add(&swiglu(unit, &hidden, self.eps)?)?)
+        let hidden = x.f_add(&unit.join("attention.wo", &self.attend(unit, &normed)?)?)?;
+        let normed = unit.rms_norm("ffn_norm", &hidden, self.eps)?;
+        let update =
+            match unit.extensions.moe.as_ref().filter(|moe| moe.layers.contains(&unit.index())) {
+                None => swiglu(unit, "feed_forward", &normed)?,
+                Some(moe) if moe.num_shared_experts == 0 => moe::routed(unit, moe, &normed)?,
+                Some(moe) => moe::routed(unit, moe, &normed)?.f_add(&swiglu(
+                    unit,
+                    "moe.shared_experts",
+                    &normed,
+                )?)?,
+            };
+        Ok(hidden.f_add(&update)?)
     }
 
     fn head(&self, unit: &Unit, x: &Tensor) -> Result<Tensor, Error> {
@@ -51,10 +91,10 @@ impl Model for Llama3 {
 }
 
 /// `w2(silu(w1 x) · w3 x)` of what is normalised.
-fn swiglu(unit: &Unit, x: &Tensor, eps: f64) -> Result<Tensor, Error> {
-    let normed = unit.gather(&unit.rms_norm("ffn_norm", x, eps)?)?;
-    let gate = unit.linear("feed_forward.w1", &normed)?;
-    let value = unit.linear("feed_forward.w3", &normed)?;
+fn swiglu(unit: &Unit, module: &str, normed: &Tensor) -> Result<Tensor, Error> {
+    let normed = unit.gather(normed)?;
+    let gate = unit.linear(&format!("{module}.w1"), &normed)?;
+    let value = unit.linear(&format!("{module}.w3"), &normed)?;
     let inner = unit.cheap(&[&gate, &value], |of| gated(&of[0], &of[1]))?;
-    unit.join("feed_forward.w2", &inner)
+    unit.join(&format!("{module}.w2"), &inner)
 }

@@ -13,12 +13,16 @@
 pub(crate) mod batch;
 pub(crate) mod fused;
 mod gpt2;
+mod latent;
+mod linear;
 mod llama3;
 pub(crate) mod loss;
+mod moe;
 pub mod registry;
 pub(crate) mod rope;
 pub(crate) mod unit;
 pub(crate) mod weights;
+mod windowed;
 
 use std::fmt::Debug;
 

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 
+use job::model::Yarn;
 use tch::{Device, Kind, Tensor};
 
 use super::{Error, Group, Shape, registry::RopeScaling};
@@ -36,6 +37,7 @@ pub(crate) struct Rotations {
     /// Angles are computed in f32 as PyTorch does, in f64 for references.
     kind: Kind,
     device: Device,
+    pub(crate) yarn: Option<Yarn>,
     /// Complex, `[context, head_dim / 2]` each, and its elements as those of a head lie.
     tables: RefCell<Vec<(Rotary, [Tensor; 2])>>,
 }
@@ -48,24 +50,52 @@ impl Rotary {
         Self { head_dim: shape.head_dim(), theta, scaling: shape.rope_scaling, pairs }
     }
 
-    fn table(&self, positions: usize, kind: Kind, device: Device) -> Result<Tensor, Error> {
+    fn table(
+        &self,
+        positions: usize,
+        yarn: Option<Yarn>,
+        kind: Kind,
+        device: Device,
+    ) -> Result<Tensor, Error> {
         let head_dim = self.head_dim as i64;
         let exponents =
             Tensor::f_arange_start_step(0, head_dim, 2, (kind, device))?.f_div_scalar(head_dim)?;
         let frequencies = Tensor::f_pow_scalar(self.theta, &exponents)?.f_reciprocal()?;
-        let frequencies = match &self.scaling {
-            Some(scaling) => stretch(&frequencies, scaling)?,
-            None => frequencies,
+        let frequencies = match (&yarn, &self.scaling) {
+            (Some(yarn), _) => self.interpolate(&frequencies, yarn)?,
+            (None, Some(scaling)) => stretch(&frequencies, scaling)?,
+            (None, None) => frequencies,
         };
         let angles = Tensor::f_arange(positions as i64, (kind, device))?.f_outer(&frequencies)?;
-        Ok(Tensor::f_polar(&angles.f_ones_like()?, &angles)?)
+        let magnitude = angles.f_full_like(yarn.map_or(1.0, |yarn| yarn.attention_factor))?;
+        Ok(Tensor::f_polar(&magnitude, &angles)?)
+    }
+
+    /// YaRN's ramp from the frequencies that are kept to those that are stretched.
+    fn interpolate(&self, frequencies: &Tensor, yarn: &Yarn) -> Result<Tensor, Error> {
+        let size = self.head_dim as f64;
+        let index = |rotations: f64| {
+            size / 2.0
+                * (yarn.original_context as f64 / (rotations * std::f64::consts::TAU))
+                    .log(self.theta)
+        };
+        let (mut low, mut high) = (index(yarn.beta_fast), index(yarn.beta_slow));
+        if yarn.truncate {
+            (low, high) = (low.floor(), high.ceil());
+        }
+        let (low, high) = (low.max(0.0), high.min(size - 1.0));
+        let width = if high == low { 1e-3 } else { high - low };
+        let indexes =
+            Tensor::f_arange(frequencies.size()[0], (frequencies.kind(), frequencies.device()))?;
+        let ramp = indexes.f_sub_scalar(low)?.f_div_scalar(width)?.f_clamp(0.0, 1.0)?;
+        Ok(frequencies.f_lerp_tensor(&frequencies.f_div_scalar(yarn.factor)?, &ramp)?)
     }
 }
 
 impl Rotations {
     pub(crate) fn new(context: usize, compute: Kind, device: Device) -> Self {
         let kind = if compute == Kind::Double { Kind::Double } else { Kind::Float };
-        Self { context, kind, device, tables: RefCell::default() }
+        Self { context, kind, device, yarn: None, tables: RefCell::default() }
     }
 
     /// Number of positions.
@@ -124,7 +154,7 @@ impl Rotations {
         if let Some((_, known)) = tables.iter().find(|(known, _)| known == rotary) {
             return Ok(shared(known));
         }
-        let table = rotary.table(self.context, self.kind, self.device)?;
+        let table = rotary.table(self.context, self.yarn, self.kind, self.device)?;
         let angles = match rotary.pairs {
             Pairs::Neighbours => table.f_view_as_real()?,
             Pairs::Halves => table.f_view_as_real()?.f_transpose(1, 2)?.f_contiguous()?,

@@ -3,9 +3,13 @@
 
 use std::cell::OnceCell;
 
+use job::model::{Extensions, Local};
 use tch::{Device, Kind, Tensor};
 
-use super::{Error, Peers, Rotary, batch::Sequences, fused, rope::Rotations, weights::Weights};
+use super::{
+    Error, Group, Peers, Rotary, batch::Sequences, fused, rope::Rotations, weights::Weights,
+    windowed,
+};
 use crate::{
     autograd::{deferred_wgrad::Products, selective_ac::Cheap},
     parallel::{context::attend, tensor::TIME},
@@ -16,7 +20,10 @@ use crate::{
 #[derive(Debug)]
 pub struct Unit<'a> {
     pub(crate) weights: &'a Weights,
-    pub(crate) peers: &'a Peers,
+    pub(crate) peers: Peers,
+    /// The ranks that divide the experts: `peers.tensor`, except under expert parallelism.
+    pub(crate) experts: &'a Group,
+    pub(crate) extensions: &'a Extensions,
     pub(crate) sequences: &'a Sequences,
     pub(crate) rotations: &'a Rotations,
     pub(crate) kind: Kind,
@@ -59,26 +66,16 @@ impl Unit<'_> {
 
     /// A parameter in its own dtype, for any use but a matmul.
     fn parameter(&self, module: &str) -> Result<(usize, &Tensor), Error> {
-        let (place, weight) = self.weights.weight(module)?;
+        let (place, weight) = self.weights.plain(module, "weight")?;
         if let Some(products) = self.notes.products {
             products.note_other(place);
         }
         Ok((place, weight))
     }
 
-    fn bias(&self, module: &str, kind: Kind) -> Result<Option<Tensor>, Error> {
+    pub(super) fn bias(&self, module: &str, kind: Kind) -> Result<Option<Tensor>, Error> {
         let bias = self.weights.find(module, "bias");
         Ok(bias.map(|(_, bias)| bias.f_to_kind(kind)).transpose()?)
-    }
-
-    fn product(&self, module: &str, x: &Tensor, bias: Option<Tensor>) -> Result<Tensor, Error> {
-        let (place, weight) = self.weights.weight(module)?;
-        // Casting inside the graph gives gradients in the type of the weight.
-        let product = x.f_linear(&weight.f_to_kind(x.kind())?, bias)?;
-        if let Some(products) = self.notes.products {
-            products.note(place, &product);
-        }
-        Ok(product)
     }
 
     /// `x · weightᵀ + bias` in the type of `x`.
@@ -215,7 +212,7 @@ impl Unit<'_> {
     }
 
     /// Turns `[batch, time, heads, head_dim]` by the tokens' positions.
-    fn rotate(&self, x: &Tensor, rotary: &Rotary) -> Result<Tensor, Error> {
+    pub(super) fn rotate(&self, x: &Tensor, rotary: &Rotary) -> Result<Tensor, Error> {
         let positions = self.sequences.own_positions(&self.peers.context)?;
         self.rotations.turn(x, rotary, positions.as_ref(), &self.peers.context)
     }
@@ -234,7 +231,24 @@ impl Unit<'_> {
         rotary: Option<&Rotary>,
     ) -> Result<Tensor, Error> {
         check_heads(query, key, value, rotary)?;
-        let apart = self.peers.context.size() > 1 || !fused::suits(query);
+        let local = self
+            .extensions
+            .attention
+            .local
+            .as_ref()
+            .filter(|(_, layers)| layers.contains(&self.index()));
+        let (window, chunk) = match local {
+            Some((Local::Window(size), _)) => (Some(*size as i64), None),
+            Some((Local::Chunks(size), _)) => (None, Some(*size as i64)),
+            None => (None, None),
+        };
+        let sinks = self
+            .weights
+            .find("attention", "sinks")
+            .filter(|_| self.extensions.attention.sinks)
+            .map(|(_, sinks)| sinks);
+        let is_windowed = window.is_some() || sinks.is_some();
+        let apart = is_windowed || self.peers.context.size() > 1 || !fused::suits(query);
         if let Some(rotary) = rotary.filter(|_| apart) {
             let (query, key) = (self.rotate(query, rotary)?, self.rotate(key, rotary)?);
             return self.attend(&query, &key, value, None);
@@ -242,26 +256,42 @@ impl Unit<'_> {
         let size = query.size();
         let documents = self.sequences.documents();
         let alone = |query: &_, key: &_, value: &_| {
+            if is_windowed {
+                return windowed::attend([query, key, value], window, sinks);
+            }
             let angles = rotary.map(|rotary| self.rotations.angles(rotary)).transpose()?;
             fused::attention(query, key, value, angles)
         };
-        let mixed = match (self.peers.context.size(), documents) {
+        let mut lengths = documents.map(|documents| documents.lengths.clone());
+        if let Some(chunk) = chunk.filter(|chunk| *chunk < size[1]) {
+            let chunks = |length: i64| {
+                (0..length).step_by(chunk as usize).map(move |start| chunk.min(length - start))
+            };
+            lengths = Some(
+                lengths
+                    .unwrap_or(vec![size[1]; size[0] as usize])
+                    .into_iter()
+                    .flat_map(chunks)
+                    .collect(),
+            );
+        }
+        let mixed = match (self.peers.context.size(), lengths) {
             (1, None) => alone(query, key, value)?,
-            (1, Some(documents)) => {
+            (1, Some(lengths)) => {
                 // Each by itself: all samples in a row, cut where a document ends.
                 let apart = |x: &Tensor| -> Result<Vec<Tensor>, Error> {
                     let row = x.f_flatten(0, 1)?.f_unsqueeze(0)?;
-                    Ok(row.f_split_with_sizes(&documents.lengths[..], TIME)?)
+                    Ok(row.f_split_with_sizes(&lengths[..], TIME)?)
                 };
                 let (queries, keys, values) = (apart(query)?, apart(key)?, apart(value)?);
                 let all = queries.iter().zip(&keys).zip(&values);
                 let mixed = all.map(|((query, key), value)| alone(query, key, value));
                 Tensor::f_cat(&mixed.collect::<Result<Vec<_>, _>>()?, TIME)?
             }
-            (_, documents) => {
+            _ => {
                 let [query, key, value] = [query, key, value].map(|x| x.f_transpose(1, 2));
                 let numbers = documents.map(|documents| &documents.numbers);
-                let Peers { context, rotates, .. } = self.peers;
+                let Peers { context, rotates, .. } = &self.peers;
                 attend([&query?, &key?, &value?], context, *rotates, numbers)?.f_transpose(1, 2)?
             }
         };

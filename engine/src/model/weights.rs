@@ -1,42 +1,80 @@
 //! The parameters of a unit, by the names that its architecture declared.
 
+use job::model::Float8;
 use tch::Tensor;
 
-use super::{Declaration, Error};
+use super::{Declaration, Error, Split};
+use crate::quantize::nf4::Nf4;
 
-/// The weights of one unit, in declared order.
+/// The weights of one unit: the trained ones in declared order, then the frozen ones.
 #[derive(Debug)]
 pub(crate) struct Weights {
     unit: usize,
-    names: Vec<String>,
-    /// Empty until [`Self::bind`].
-    tensors: Vec<Tensor>,
+    pub(crate) slots: Vec<Slot>,
+    trained: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct Slot {
+    name: String,
+    pub(crate) split: Split,
+    pub(crate) is_float8: bool,
+    /// `None` until it is bound.
+    weight: Option<Weight>,
+    /// In float32: an expert bias, or the scale of a weight that was all-gathered in float8.
+    pub(crate) exact: Option<Tensor>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Weight {
+    Plain(Tensor),
+    Nf4(Nf4),
 }
 
 impl Weights {
-    pub(crate) fn unbound(unit: usize, declared: Vec<Declaration>) -> Self {
-        let names = declared.into_iter().map(|param| within_unit(param.name)).collect();
-        Self { unit, names, tensors: Vec::new() }
+    pub(crate) fn unbound(
+        unit: usize,
+        trained: Vec<Declaration>,
+        frozen: Vec<Declaration>,
+        float8: Option<&Float8>,
+    ) -> Self {
+        let slot = |param: Declaration| Slot {
+            is_float8: unit > 0 && float8.is_some_and(|float8| float8.converts(&param)),
+            split: param.split,
+            name: within_unit(param.name),
+            weight: None,
+            exact: None,
+        };
+        Self {
+            unit,
+            trained: trained.len(),
+            slots: trained.into_iter().chain(frozen).map(slot).collect(),
+        }
     }
 
-    /// Takes one tensor for each parameter, as a leaf of autograd graphs.
+    /// Takes one tensor for each trained parameter, as a leaf of autograd graphs.
     pub(crate) fn bind(&mut self, tensors: Vec<Tensor>) -> Result<(), Error> {
-        let leaves = tensors.iter().map(|tensor| tensor.f_set_requires_grad(true));
-        self.tensors = leaves.collect::<Result<_, _>>()?;
+        for (slot, tensor) in self.slots.iter_mut().zip(tensors) {
+            slot.weight = Some(Weight::Plain(tensor.f_set_requires_grad(true)?));
+        }
         Ok(())
     }
 
+    pub(crate) fn bind_frozen(&mut self, weights: &mut impl Iterator<Item = Weight>) {
+        self.slots[self.trained..].iter_mut().for_each(|slot| slot.weight = weights.next());
+    }
+
     pub(crate) fn unbind(&mut self) {
-        self.tensors.clear();
+        self.slots.iter_mut().for_each(|slot| (slot.weight, slot.exact) = (None, None));
     }
 
     pub(crate) fn is_bound(&self) -> bool {
-        self.tensors.len() == self.names.len()
+        self.slots.iter().all(|slot| slot.weight.is_some())
     }
 
-    /// The number of parameters.
+    /// The number of trained parameters.
     pub(crate) fn count(&self) -> usize {
-        self.names.len()
+        self.trained
     }
 
     /// Which unit they are of.
@@ -44,23 +82,55 @@ impl Weights {
         self.unit
     }
 
+    /// The trained parameters.
     pub(crate) fn all(&self) -> Vec<&Tensor> {
-        self.tensors.iter().collect()
+        self.slots[..self.trained]
+            .iter()
+            .filter_map(|slot| match &slot.weight {
+                Some(Weight::Plain(tensor)) => Some(tensor),
+                _ => None,
+            })
+            .collect()
     }
 
-    /// The parameter `MODULE.WHAT`, if there is one, and its place in declared order.
+    pub(crate) fn has(&self, module: &str, what: &str) -> bool {
+        self.place(module, what).is_some()
+    }
+
+    /// The parameter `MODULE.WHAT`, and its place in declared order.
+    pub(crate) fn get(&self, module: &str, what: &str) -> Result<(usize, &Slot, &Weight), Error> {
+        let bound =
+            |place: usize| Some((place, &self.slots[place], self.slots[place].weight.as_ref()?));
+        self.place(module, what)
+            .and_then(bound)
+            .ok_or_else(|| Error::Undeclared { unit: self.unit, name: format!("{module}.{what}") })
+    }
+
+    /// The same, for any use but a linear layer.
+    pub(crate) fn plain(&self, module: &str, what: &str) -> Result<(usize, &Tensor), Error> {
+        match self.get(module, what)? {
+            (place, Slot { is_float8: false, .. }, Weight::Plain(tensor)) => Ok((place, tensor)),
+            _ => Err(Error::Torch(format!(
+                "{module}.{what} is quantized, but the model uses it outside a linear layer"
+            ))),
+        }
+    }
+
+    /// A parameter, and its values before they were rounded to the compute dtype.
+    pub(crate) fn exact(&self, module: &str, what: &str) -> Result<(&Tensor, &Tensor), Error> {
+        let (place, tensor) = self.plain(module, what)?;
+        Ok((tensor, self.slots[place].exact.as_ref().unwrap_or(tensor)))
+    }
+
+    /// The parameter `MODULE.WHAT`, if there is one.
     pub(crate) fn find(&self, module: &str, what: &str) -> Option<(usize, &Tensor)> {
-        let is = |name: &String| {
-            name.strip_prefix(module).and_then(|rest| rest.strip_prefix('.')) == Some(what)
-        };
-        self.names.iter().position(is).map(|place| (place, &self.tensors[place]))
+        self.place(module, what).and_then(|_| self.plain(module, what).ok())
     }
 
-    /// The parameter `MODULE.weight`, likewise.
-    pub(crate) fn weight(&self, module: &str) -> Result<(usize, &Tensor), Error> {
-        let name = || format!("{module}.weight");
-        self.find(module, "weight")
-            .ok_or_else(|| Error::Undeclared { unit: self.unit, name: name() })
+    fn place(&self, module: &str, what: &str) -> Option<usize> {
+        self.slots.iter().position(|slot| {
+            slot.name.strip_prefix(module).and_then(|rest| rest.strip_prefix('.')) == Some(what)
+        })
     }
 }
 

@@ -26,7 +26,7 @@ pub fn norm_partials(
 ) -> Vec<(TreeNode, f64)> {
     assert_eq!(gradient.len(), cut.len(), "the gradient of the cut {cut:?}");
     let blocks = layout.blocks_of(cut);
-    let sums = blocks.clone().map(|block| match layout.is_copy(block) {
+    let sums = blocks.clone().map(|block| match !layout.param_of(block).is_in_norm() {
         true => 0.0,
         false => {
             let elements = layout.block(block);

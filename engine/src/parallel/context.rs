@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The dimension of the tokens in `[batch, heads, time, head_dim]`.
-const TOKENS: i64 = 2;
+pub(crate) const TOKENS: i64 = 2;
 
 /// Which of a rank's tokens see which of another's.
 #[derive(Clone, Copy)]
@@ -69,7 +69,7 @@ struct Ring {
 }
 
 /// What is added to the logarithm of a probability that is to be 0, in any type.
-const UNSEEN: f64 = -3e4;
+pub(crate) const UNSEEN: f64 = -3e4;
 
 impl Ring {
     fn forward(&self, query: &Tensor, own: &Tensor) -> Result<Partial, Error> {
@@ -79,7 +79,7 @@ impl Ring {
             let mask = self.mask(source, sight, rows, columns, query.kind())?;
             let query = query.f_narrow(TOKENS, rows.0, rows.1)?;
             let [key, value] = heads(pair, columns, &query)?;
-            let [out, sums] = attention([&query, &key, &value], mask.as_ref(), sight)?;
+            let [out, sums] = attention([&query, &key, &value], mask.as_ref(), sight.is_causal())?;
             let part = Partial { out: out.f_to_kind(Kind::Float)?, sums };
             merged = Some(match merged.take() {
                 Some(merged) => merged.merge(&part, rows.0)?,
@@ -110,7 +110,8 @@ impl Ring {
             let [key, value] = heads(pair, columns, &query)?;
             let (gradient, out, sums) = (part(gradient)?, part(&merged.out)?, part(&merged.sums)?);
             let inputs = [&gradient, &query, &key, &value, &out, &sums];
-            let [of_query, of_key, of_value] = attention_backward(inputs, mask.as_ref(), sight)?;
+            let [of_query, of_key, of_value] =
+                attention_backward(inputs, mask.as_ref(), sight.is_causal())?;
             _ = part(&for_query)?.f_add_(&of_query)?;
             let sum = match travelling.take() {
                 Some(sum) => sum,
@@ -192,12 +193,12 @@ impl Ring {
 }
 
 /// Fused attention over one rank's keys and values: the output and its logsumexp.
-fn attention(
+pub(crate) fn attention(
     inputs: [&Tensor; 3],
     mask: Option<&Tensor>,
-    sight: Sight,
+    causal: bool,
 ) -> Result<[Tensor; 2], Error> {
-    let ([query, key, value], causal) = (inputs, sight.is_causal() && mask.is_none());
+    let ([query, key, value], causal) = (inputs, causal && mask.is_none());
     if query.device().is_cuda() {
         return cuda::attention(inputs, mask, causal);
     }
@@ -206,13 +207,13 @@ fn attention(
 }
 
 /// The gradients of query, key and value.
-fn attention_backward(
+pub(crate) fn attention_backward(
     inputs: [&Tensor; 6],
     mask: Option<&Tensor>,
-    sight: Sight,
+    causal: bool,
 ) -> Result<[Tensor; 3], Error> {
     let [gradient, query, key, value, out, logsumexp] = inputs;
-    let causal = sight.is_causal() && mask.is_none();
+    let causal = causal && mask.is_none();
     if query.device().is_cuda() {
         return cuda::attention_backward(inputs, mask, causal);
     }

@@ -26,6 +26,8 @@ pub(crate) struct Placement {
     enough: usize,
     chunks: u32,
     deal: Deal,
+    /// Under LoRA, that of the frozen weights.
+    base: Option<Box<Placement>>,
 }
 
 /// Disjoint ranges of the flat buffer in order.
@@ -43,7 +45,24 @@ impl Placement {
     ) -> Self {
         let enough = if sharding.cuts_gradients() { 0 } else { parallelism.bucket_elements };
         let (chunks, deal) = (parallelism.mesh.chunks(), parallelism.deal.clone());
-        Self { layout, units, enough, chunks, deal }
+        Self { layout, units, enough, chunks, deal, base: None }
+    }
+
+    pub(crate) fn with_base(self, base: Option<Self>) -> Self {
+        Self { base: base.map(Box::new), ..self }
+    }
+
+    pub(crate) fn base(&self) -> Option<&Self> {
+        self.base.as_deref()
+    }
+
+    pub(crate) fn layout(&self) -> &Arc<Layout> {
+        &self.layout
+    }
+
+    /// A shard's elements of the trained and of the frozen weights.
+    pub(crate) fn portions(&self, shard: Shard) -> [Portion; 2] {
+        [self.portion(shard), self.base().map(|base| base.portion(shard)).unwrap_or_default()]
     }
 
     /// Chunks of the model on a rank of a pipeline of so many stages.
@@ -89,7 +108,7 @@ impl Placement {
     /// Units in buckets, from the last one on: in that order their gradients come.
     fn cluster(&self, units: Range<usize>) -> Vec<Range<usize>> {
         let mut buckets: Vec<Range<usize>> = Vec::new();
-        for unit in self.units[units].iter().rev() {
+        for unit in self.units[units].iter().rev().filter(|unit| !unit.is_empty()) {
             match buckets.last_mut() {
                 Some(bucket) if bucket.len() < self.enough => bucket.start = unit.start,
                 _ => buckets.push(unit.clone()),
@@ -100,7 +119,7 @@ impl Placement {
     }
 
     /// Stage, cut and lane of a shard.
-    fn locate(&self, shard: Shard) -> (u32, usize, usize) {
+    pub(crate) fn locate(&self, shard: Shard) -> (u32, usize, usize) {
         let (lanes, each) = (self.layout.lanes(), shard.of / shard.stages);
         let within = (shard.index % each) as usize;
         (shard.index / each, within / lanes, within % lanes)

@@ -99,6 +99,55 @@ impl Group {
         self.linked(own, |own| self.join(own, dim), part)
     }
 
+    /// The sum of the ranks' parts of a loss, on all of them.
+    pub(crate) fn total(&self, own: &Tensor) -> Result<Tensor, Error> {
+        self.linked(
+            own,
+            |own| self.reduce(Reduce::Sum, own),
+            |_, gradient| Ok(gradient.shallow_clone()),
+        )
+    }
+
+    /// Sends `sent[r]` consecutive rows to each rank r, and returns the `received[r]` rows of each.
+    pub(crate) fn all_to_all(
+        &self,
+        rows: &Tensor,
+        sent: &[usize],
+        received: &[usize],
+    ) -> Result<Tensor, Error> {
+        let back = [received.to_vec(), sent.to_vec()];
+        self.linked(
+            rows,
+            |rows| self.exchange(rows, [sent, received]),
+            move |group, gradient| group.exchange(gradient, [&back[0], &back[1]]),
+        )
+    }
+
+    fn exchange(&self, rows: &Tensor, counts: [&[usize]; 2]) -> Result<Tensor, Error> {
+        let (rows, width) = (rows.f_contiguous()?, rows.size()[1]);
+        let [sent, received] = counts.map(|counts| {
+            let mut end = 0;
+            Vec::from_iter(counts.iter().map(|count| {
+                let start = end;
+                end += count * width as usize;
+                start..end
+            }))
+        });
+        let mut out = Tensor::f_empty(
+            [counts[1].iter().sum::<usize>() as i64, width],
+            (rows.kind(), rows.device()),
+        )?;
+        self.call(|comm, deadline| {
+            comm.all_to_all(view(&rows)?, &sent, view_mut(&mut out)?, &received, deadline)
+        })?;
+        Ok(out)
+    }
+
+    /// Waits for the queued collectives, before the host reads a result.
+    pub(crate) fn synchronize(&self) -> Result<(), Error> {
+        self.call(|comm, deadline| comm.synchronize(deadline))
+    }
+
     /// A function with a backward pass of its own; the identity in a group of one.
     fn linked(
         &self,

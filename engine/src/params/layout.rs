@@ -20,6 +20,8 @@
 
 use std::ops::Range;
 
+use job::model::Moe;
+
 pub use super::aligned::AlignedBuffer;
 use super::aligned::LINE;
 pub use job::model::{Declaration, Initial, Split};
@@ -53,6 +55,10 @@ pub struct Param {
     pub tied: Option<String>,
     /// Index of the first block among all blocks of the layout.
     first_block: u32,
+    /// The matrices of so many experts are laid out as one, so that shards can divide them.
+    pub(crate) experts: Option<usize>,
+    /// For an expert bias, its change in a step. Its gradient is the experts' excess load.
+    pub(crate) balance_step: Option<f32>,
 }
 
 /// The parameters of a model in one flat buffer.
@@ -138,6 +144,19 @@ impl Param {
     #[must_use]
     pub fn is_copy(&self) -> bool {
         self.tied.is_some() || self.is_lane_copy()
+    }
+
+    /// Whether its gradient counts in the norm.
+    pub(crate) fn is_in_norm(&self) -> bool {
+        !self.is_copy() && self.balance_step.is_none()
+    }
+
+    /// The shape that checkpoints and digests have.
+    pub(crate) fn declared_shape(&self) -> Vec<usize> {
+        match self.experts {
+            Some(experts) => vec![experts, self.whole[0] / experts, self.whole[1]],
+            None => self.whole.clone(),
+        }
     }
 
     /// Whether another lane has the same.
@@ -248,6 +267,14 @@ impl Layout {
         self.elements = end;
         self.params.push(param);
         Some(())
+    }
+
+    /// Marks the expert biases.
+    pub(crate) fn with_balance_step(mut self, step: Option<f64>) -> Self {
+        for param in self.params.iter_mut().filter(|param| Moe::is_balance_bias(&param.name)) {
+            param.balance_step = step.map(|step| step as f32);
+        }
+        self
     }
 
     /// Number of lanes.
@@ -416,7 +443,7 @@ impl Layout {
         self.param_of(block).is_copy()
     }
 
-    fn param_of(&self, block: u32) -> &Param {
+    pub(crate) fn param_of(&self, block: u32) -> &Param {
         assert!(block < self.blocks, "block {block} of {}", self.blocks);
         &self.params[self.params.partition_point(|p| p.first_block <= block) - 1]
     }
@@ -450,6 +477,12 @@ impl Layout {
 /// A lane's part of a parameter, without a place yet. None where lanes do not divide it.
 fn divide(declaration: &Declaration, lane: usize, lanes: usize) -> Option<Param> {
     let Declaration { name, shape, split, initial, decay, tied } = declaration.clone();
+    let (experts, shape) = match shape[..] {
+        [experts, rows, columns] if Moe::is_expert(&name) && split == Split::Rows => {
+            (Some(experts), vec![experts.checked_mul(rows)?, columns])
+        }
+        _ => (None, shape),
+    };
     let (mut part, mut origin) = (shape.clone(), vec![0; shape.len()]);
     let dimension = match split {
         Split::Copied => None,
@@ -473,6 +506,8 @@ fn divide(declaration: &Declaration, lane: usize, lanes: usize) -> Option<Param>
         decay,
         tied,
         first_block: 0,
+        experts,
+        balance_step: None,
     })
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod accumulator;
 mod aligned;
+pub(crate) mod base;
 pub mod gradient;
 pub mod layout;
 pub(crate) mod sharded;

@@ -13,12 +13,7 @@ use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
 use transport::collective::{Communicator, Reduction};
 
-use crate::{
-    Engine, Error,
-    device::Flat,
-    model,
-    state::{Tensors, transfer::Transfer},
-};
+use crate::{Engine, Error, device::Flat, model, state::transfer::Transfer};
 
 /// How far a state is known to be sound. It moves between ranks with the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,7 +130,9 @@ impl Engine {
         }
         for (shard, tensors) in self.state.all()? {
             let mut checksums = Checksums::default();
-            for buffer in Tensors::all(tensors).into_iter().flat_map(|tensor| tensor.buffers()) {
+            for buffer in
+                tensors.all().into_iter().chain([&tensors.base]).flat_map(|tensor| tensor.buffers())
+            {
                 model::Error::poll(abort)?;
                 checksums.add(STATE, buffer)?;
             }

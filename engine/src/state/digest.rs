@@ -113,7 +113,7 @@ pub(super) fn hash_order(layout: &Layout) -> Vec<(usize, &Param)> {
 
 pub(super) fn update_header(hash: &mut Sha256, param: &Param) {
     hash.update(param.name.as_bytes());
-    for size in &param.whole {
+    for size in &param.declared_shape() {
         hash.update((*size as i64).to_le_bytes());
     }
 }

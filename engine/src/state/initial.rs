@@ -1,8 +1,10 @@
 //! Initial weights: a function of the seed, the parameter and the element (TRAJ-1).
 
+use std::ops::Range;
+
 use super::row_chunks;
 use crate::{
-    layout::{Initial, Layout},
+    layout::{Initial, Layout, Param},
     model::Error,
     params::sharded::Sharded,
     random::Stream,
@@ -18,30 +20,29 @@ pub(super) fn write(
 ) -> Result<(), Error> {
     for (param, chunk) in row_chunks(layout, weights.portion()) {
         Error::poll(abort)?;
-        let mut out = weights.at(&chunk.elements)?;
-        let (std, bound) = match param.initial {
-            Initial::Zeros => continue,
-            Initial::Ones => {
-                out.filled(1.0)?;
-                continue;
-            }
-            Initial::Normal { std } => (std, None),
-            Initial::Truncated { std, bound } => (std, Some(bound)),
-        };
-        let stream = Stream::parameter(seed, param.key());
-        out.write_on_host(|host| {
-            let values = host.values_mut();
-            for (run, first) in param.runs(chunk.rows) {
-                let out = &mut values[run.start - chunk.elements.start..][..run.len()];
-                match bound {
-                    None => stream.fill_normal(first as u64, 0.0, std, out),
-                    Some(bound) => {
-                        stream.fill_truncated_normal(first as u64, 0.0, std, (-bound, bound), out)
-                    }
-                }
-            }
-            Ok::<_, Error>(())
-        })?;
+        if param.initial != Initial::Zeros {
+            weights.at(&chunk.elements)?.write_on_host(|host| {
+                draw(param, chunk.rows, seed, host.values_mut());
+                Ok::<_, Error>(())
+            })?;
+        }
     }
     Ok(())
+}
+
+/// The initial values of some rows of a parameter.
+pub(crate) fn draw(param: &Param, rows: Range<usize>, seed: u64, values: &mut [f32]) {
+    let (stream, start) =
+        (Stream::parameter(seed, param.key()), param.offset + rows.start * param.row_elements());
+    for (run, first) in param.runs(rows) {
+        let out = &mut values[run.start - start..][..run.len()];
+        match param.initial {
+            Initial::Zeros => out.fill(0.0),
+            Initial::Ones => out.fill(1.0),
+            Initial::Normal { std } => stream.fill_normal(first as u64, 0.0, std, out),
+            Initial::Truncated { std, bound } => {
+                stream.fill_truncated_normal(first as u64, 0.0, std, (-bound, bound), out)
+            }
+        }
+    }
 }

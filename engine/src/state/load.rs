@@ -1,21 +1,24 @@
 //! Training state from a checkpoint that any mesh saved, we or torchtitan
 //! (CKPT-2): every rank reads its own shard. Weights alone are a state of step 0.
 
-use std::path::Path;
+use std::{ops::Range, path::Path};
 
 use dcp::{Checkpoint, Dtype, Region, Value};
 use job::Step;
+use tch::{Device, Kind};
 
 use super::{
     cursor::Cursor,
     row_chunks,
     save::{
-        CHECKED_STEP, CURSOR, EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, region, shape, state_key,
+        CHECKED_STEP, CURSOR, EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, regions, shape,
+        state_key,
     },
 };
 use crate::{
     Engine, Error, Progress,
     config::Training,
+    device::Flat,
     digest::LossChain,
     layout::{Layout, Param},
     model,
@@ -55,11 +58,11 @@ impl Engine {
         let has_moments = source.has_moments();
         self.discard();
         let layout = &self.layout;
-        self.state.rebuild(self.target(), progress, |tensors| {
-            source.read(layout, |param| param.key().to_owned(), &mut tensors.weights)?;
+        self.state.rebuild(self.target(), progress, abort, |tensors| {
+            source.read(layout, None, &mut tensors.weights)?;
             let moments = [(EXP_AVG, &mut tensors.exp_avg), (EXP_AVG_SQ, &mut tensors.exp_avg_sq)];
             for (moment, tensor) in moments.into_iter().filter(|_| has_moments) {
-                source.read(layout, |param| state_key(param.key(), moment).0, tensor)?;
+                source.read(layout, Some(moment), tensor)?;
             }
             Ok(())
         })?;
@@ -89,7 +92,7 @@ impl Source<'_> {
         for param in layout.lane(0).iter().filter(|param| !param.is_copy()) {
             let expected = shape(param);
             let keys = [EXP_AVG, EXP_AVG_SQ].map(|moment| state_key(&param.name, moment).0);
-            let moments = keys.iter().filter(|_| has_moments);
+            let moments = keys.iter().filter(|_| has_moments && param.balance_step.is_none());
             for fqn in [&param.name].into_iter().chain(moments) {
                 let Some(tensor) = self.checkpoint.tensor(fqn) else {
                     return Err(self.mismatch(format!("has no tensor {fqn}")));
@@ -174,7 +177,7 @@ impl Source<'_> {
             },
             _ => None,
         }
-        .ok_or_else(|| self.mismatch(format!("{fqn} is {value:?}, not a data position")))
+        .ok_or_else(|| self.mismatch(format!("{fqn} is {value:?}, not three counts")))
     }
 
     /// A count, which weights alone do not have: they are those of step 0.
@@ -198,18 +201,18 @@ impl Source<'_> {
         Ok(f32::from_le_bytes(bytes) as u64)
     }
 
-    /// Fills a shard from the tensors that `key` names.
-    fn read(
-        &self,
-        layout: &Layout,
-        key: impl Fn(&Param) -> String,
-        out: &mut Sharded,
-    ) -> Result<(), Error> {
+    /// Fills a shard of the weights, or of a moment.
+    fn read(&self, layout: &Layout, moment: Option<&str>, out: &mut Sharded) -> Result<(), Error> {
         for (param, chunk) in row_chunks(layout, out.portion()) {
             model::Error::poll(self.abort)?;
-            let (fqn, region) = (key(param), region(param, &chunk.rows));
+            let fqn = match moment {
+                // torchtitan has no optimizer state for it.
+                Some(_) if param.balance_step.is_some() => continue,
+                Some(moment) => state_key(param.key(), moment).0,
+                None => param.key().to_owned(),
+            };
             out.at(&chunk.elements)?.write_on_host(|host| {
-                self.checkpoint.read(&fqn, &region, host.bytes_mut()).map_err(Error::from)
+                read_rows(&self.checkpoint, &fqn, param, &chunk.rows, host)
             })?;
         }
         Ok(())
@@ -218,4 +221,45 @@ impl Source<'_> {
     fn mismatch(&self, detail: String) -> Error {
         Error::Mismatch { folder: self.folder.display().to_string(), detail }
     }
+}
+
+/// Reads rows of a parameter into a host buffer, from any floating-point dtype.
+pub(crate) fn read_converted(
+    (checkpoint, folder): (&Checkpoint, &Path),
+    param: &Param,
+    rows: &Range<usize>,
+    out: &mut Flat,
+) -> Result<(), Error> {
+    let (fqn, expected) = (param.key(), shape(param));
+    let kind = match checkpoint
+        .tensor(fqn)
+        .filter(|tensor| tensor.shape == expected)
+        .map(|tensor| tensor.dtype)
+    {
+        Some(Dtype::F32) => Kind::Float,
+        Some(Dtype::BF16) => Kind::BFloat16,
+        Some(Dtype::F16) => Kind::Half,
+        _ => {
+            let detail = format!("has no floating-point tensor {fqn} of shape {expected:?}");
+            return Err(Error::Mismatch { folder: folder.display().to_string(), detail });
+        }
+    };
+    let mut stored = Flat::empty(out.len(), kind, Device::Cpu)?;
+    read_rows(checkpoint, fqn, param, rows, &mut stored)?;
+    Ok(out.copy_from(&stored)?)
+}
+
+fn read_rows(
+    checkpoint: &Checkpoint,
+    fqn: &str,
+    param: &Param,
+    rows: &Range<usize>,
+    out: &mut Flat,
+) -> Result<(), Error> {
+    let mut at = 0;
+    for (elements, region) in regions(param, rows.clone()) {
+        checkpoint.read(fqn, &region, out.slice(at..at + elements.len())?.bytes_mut())?;
+        at += elements.len();
+    }
+    Ok(())
 }

@@ -4,12 +4,14 @@
 pub(crate) mod cursor;
 pub mod digest;
 pub(crate) mod gather;
-mod initial;
-mod load;
+pub(crate) mod initial;
+pub(crate) mod load;
 mod reshard;
 mod save;
 mod spares;
 pub(crate) mod transfer;
+
+use std::sync::Arc;
 
 use job::{Step, plan::Shard};
 use serde::{Deserialize, Serialize};
@@ -26,12 +28,12 @@ use crate::{
         groups::Comms,
         sharding::{Placement, Portion},
     },
-    params::sharded::Sharded,
+    params::{base::Base, sharded::Sharded},
     resilience::integrity::Checked,
 };
 
 /// Elements that the host draws or reads at a time, which bounds pinned memory.
-const CHUNK: usize = 16 << 20;
+pub(crate) const CHUNK: usize = 16 << 20;
 
 /// How far the state is; part of the state, and saved with it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +53,7 @@ pub struct Progress {
 #[derive(Debug)]
 pub(crate) struct State {
     placement: Placement,
+    pub(crate) base: Option<Arc<Base>>,
     /// Where `tensors` are: the rank's device, or the host with CPU offload.
     device: Device,
     shard: Shard,
@@ -70,12 +73,19 @@ pub(crate) struct Tensors {
     pub(crate) weights: Sharded,
     exp_avg: Sharded,
     exp_avg_sq: Sharded,
+    /// Under LoRA, the packed frozen weights.
+    pub(crate) base: Sharded,
 }
 
 impl Tensors {
-    fn zeros(portion: &Portion, device: Device) -> Result<Self, model::Error> {
+    fn zeros([portion, base]: &[Portion; 2], device: Device) -> Result<Self, model::Error> {
         let zeros = || Sharded::zeros(portion, device);
-        Ok(Self { weights: zeros()?, exp_avg: zeros()?, exp_avg_sq: zeros()? })
+        Ok(Self {
+            weights: zeros()?,
+            exp_avg: zeros()?,
+            exp_avg_sq: zeros()?,
+            base: Sharded::zeros(base, device)?,
+        })
     }
 
     /// Weights, first moments and second moments.
@@ -86,11 +96,17 @@ impl Tensors {
     /// See [`Sharded::to_device`].
     fn to_device(&self, device: Device) -> Result<Self, model::Error> {
         let [weights, exp_avg, exp_avg_sq] = self.all().map(|tensor| tensor.to_device(device));
-        Ok(Self { weights: weights?, exp_avg: exp_avg?, exp_avg_sq: exp_avg_sq? })
+        Ok(Self {
+            weights: weights?,
+            exp_avg: exp_avg?,
+            exp_avg_sq: exp_avg_sq?,
+            base: self.base.to_device(device)?,
+        })
     }
 
     /// Copies the elements that both hold.
     fn copy_from(&mut self, other: &Self) -> Result<(), model::Error> {
+        self.base.copy_from(&other.base)?;
         self.weights.copy_from(&other.weights)?;
         self.exp_avg.copy_from(&other.exp_avg)?;
         self.exp_avg_sq.copy_from(&other.exp_avg_sq)
@@ -99,11 +115,17 @@ impl Tensors {
 
 impl State {
     /// No state yet (HEAL-1).
-    pub(crate) fn fresh(compute: ComputeWeights, placement: Placement, device: Device) -> Self {
+    pub(crate) fn fresh(
+        compute: ComputeWeights,
+        placement: Placement,
+        base: Option<Arc<Base>>,
+        device: Device,
+    ) -> Self {
         let (shard, tensors) = (Shard::WHOLE, Tensors::default());
         let (spares, checked) = Default::default();
         Self {
             placement,
+            base,
             device,
             shard,
             progress: None,
@@ -162,7 +184,7 @@ impl State {
         shard: Shard,
         abort: &dyn Fn() -> bool,
     ) -> Result<(), Error> {
-        self.rebuild(shard, Progress::default(), |tensors| {
+        self.rebuild(shard, Progress::default(), abort, |tensors| {
             Ok(initial::write(layout, seed, &mut tensors.weights, abort)?)
         })
     }
@@ -180,19 +202,19 @@ impl State {
         Ok(())
     }
 
-    /// Starts the all-gather of a bucket's weights.
-    pub(crate) fn prefetch(&mut self, bucket: usize, comms: &mut Comms) -> Result<(), Error> {
-        self.compute.prefetch(bucket, &self.tensors.weights, comms)
+    /// Starts the all-gather of a unit's weights.
+    pub(crate) fn prefetch(&mut self, unit: usize, comms: &mut Comms) -> Result<(), Error> {
+        self.compute.gather(unit, false, &self.tensors, comms)
     }
 
-    /// Makes a bucket's weights ready for compute.
-    pub(crate) fn gather(&mut self, bucket: usize, comms: &mut Comms) -> Result<(), Error> {
-        self.compute.gather(bucket, &self.tensors.weights, comms)
+    /// Makes a unit's weights ready for compute.
+    pub(crate) fn gather(&mut self, unit: usize, comms: &mut Comms) -> Result<(), Error> {
+        self.compute.gather(unit, true, &self.tensors, comms)
     }
 
     /// Frees the gathered weights, which a failed collective may have left incomplete.
     pub(crate) fn forget_gathered(&mut self) {
-        self.compute.reset(&self.placement, self.shard);
+        self.compute.reset(self.shard);
     }
 
     /// Drops the elements outside `needed`, all of which it must hold.
@@ -200,11 +222,14 @@ impl State {
         if needed == self.shard {
             return Ok(());
         }
-        let portion = self.placement.portion(needed);
-        if portion.without(self.held()).len() > 0 {
+        let portions = self.placement.portions(needed);
+        if portions[0].without(self.held()).len()
+            + portions[1].without(self.tensors.base.portion()).len()
+            > 0
+        {
             return Err(Error::Shard { held: self.shard, needed });
         }
-        let mut tensors = Tensors::zeros(&portion, self.device)?;
+        let mut tensors = Tensors::zeros(&portions, self.device)?;
         tensors.copy_from(&self.tensors)?;
         self.replace(needed, tensors, self.progress);
         Ok(())
@@ -215,12 +240,16 @@ impl State {
         &mut self,
         shard: Shard,
         progress: Progress,
+        abort: &dyn Fn() -> bool,
         write: impl FnOnce(&mut Tensors) -> Result<(), Error>,
     ) -> Result<(), Error> {
         self.clear();
         self.checked = Checked { trusted: progress.step, overdue: true };
-        let mut tensors = Tensors::zeros(&self.placement.portion(shard), self.device)?;
+        let mut tensors = Tensors::zeros(&self.placement.portions(shard), self.device)?;
         write(&mut tensors)?;
+        if let Some(base) = &self.base {
+            base.fill(&mut tensors.base, abort)?;
+        }
         self.replace(shard, tensors, Some(progress));
         Ok(())
     }

@@ -121,15 +121,15 @@ impl Engine {
         let (mut sends, mut receives) = (transfer.queues(), transfer.queues());
         for (source, offer) in sources.iter().zip(&offers) {
             for ((_, lacking), (_, new)) in needs[rank].iter().zip(&incoming) {
-                new.enqueue(&lacking.intersection(offer), &mut receives[source.rank as usize])?;
+                new.enqueue(lacking, offer, &mut receives[source.rank as usize])?;
             }
             if let Some((_, given)) =
                 held.iter().find(|(shard, _)| is_own(source) && *shard == source.shard)
             {
                 for (needs, queue) in needs.iter().zip(&mut sends) {
-                    needs.iter().try_for_each(|(_, lacking)| {
-                        given.enqueue(&lacking.intersection(offer), queue)
-                    })?;
+                    needs
+                        .iter()
+                        .try_for_each(|(_, lacking)| given.enqueue(lacking, offer, queue))?;
                 }
             }
         }
@@ -189,20 +189,25 @@ impl Engine {
         &self,
         rank: usize,
         holding: Option<&Holding>,
-    ) -> Result<Vec<(Shard, Portion)>, Error> {
+    ) -> Result<Vec<(Shard, [Portion; 2])>, Error> {
         let held = holding.map_or(&[][..], |holding| &holding.shards);
-        let portion = |shard| self.placement.portion(shard);
-        let lacking =
-            |shard| held.iter().fold(portion(shard), |rest, held| rest.without(&portion(*held)));
+        let portion = |shard| self.placement.portions(shard);
+        let lacking = |shard| {
+            held.iter().fold(portion(shard), |rest, held| {
+                let held = portion(*held);
+                [0, 1].map(|part| rest[part].without(&held[part]))
+            })
+        };
         let new = self.wanted(rank)?.into_iter().filter(|shard| !held.contains(shard));
         Ok(new.map(|shard| (shard, lacking(shard))).collect())
     }
 
     /// Memory for a new shard. The rank's own goes beside the old one if both fit the GPU.
     fn allocate_incoming(&self, shard: Shard) -> Result<Tensors, Error> {
-        let (portion, device) = (self.placement.portion(shard), self.state.device);
+        let (portion, device) = (self.placement.portions(shard), self.state.device);
         if device.is_cuda() && shard == self.target() {
-            let round = Flat::piece_len(device).min(3 * portion.len().max(self.state.held().len()));
+            let round = Flat::piece_len(device)
+                .min(3 * portion[0].len().max(self.state.held().len()) + portion[1].len());
             let reserve = Flat::empty(TRANSFER_BUFFERS * round, Kind::Float, device);
             match reserve.and_then(|_reserve| Tensors::zeros(&portion, device)).map_err(Error::from)
             {
@@ -219,7 +224,7 @@ impl Engine {
     }
 
     /// The elements of each source.
-    fn check_sources(&self, sources: &[Source], ranks: usize) -> Result<Vec<Portion>, Error> {
+    fn check_sources(&self, sources: &[Source], ranks: usize) -> Result<Vec<[Portion; 2]>, Error> {
         let layout = sources.first().map(|source| (source.shard.of, source.shard.stages));
         let (of, stages) = layout.unwrap_or((0, 1));
         if !self.placement.divides(of, stages) {
@@ -242,12 +247,20 @@ impl Engine {
             let held = self.shard();
             return Err(Error::Sources(format!("{source:?} is this rank, which holds {held:?}")));
         }
-        Ok(sources.iter().map(|source| self.placement.portion(source.shard)).collect())
+        Ok(sources.iter().map(|source| self.placement.portions(source.shard)).collect())
     }
 }
 
 impl Tensors {
-    fn enqueue(&self, elements: &Portion, queue: &mut VecDeque<Flat>) -> Result<(), Error> {
+    /// Queues the trained and frozen elements that one rank lacks and another offers.
+    fn enqueue(
+        &self,
+        lacking: &[Portion; 2],
+        offer: &[Portion; 2],
+        queue: &mut VecDeque<Flat>,
+    ) -> Result<(), Error> {
+        let [elements, base] = [0, 1].map(|part| lacking[part].intersection(&offer[part]));
+        queue.extend(self.base.select(base.ranges())?);
         for tensor in self.all() {
             queue.extend(tensor.select(elements.ranges())?);
         }

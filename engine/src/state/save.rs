@@ -48,12 +48,18 @@ impl Engine {
         let portion = self.spoken_for()?;
         let param = |slice: &Slice| &self.layout.params()[slice.param];
         let slices = portion.ranges().iter().flat_map(|range| self.layout.slices(range));
-        let slices: Vec<Slice> = slices.filter(|slice| !param(slice).is_copy()).collect();
+        let slices = slices.filter(|slice| !param(slice).is_copy());
+        let boxes: Vec<_> = slices
+            .flat_map(|slice| {
+                let param = param(&slice);
+                regions(param, slice.rows).map(move |part| (param, part))
+            })
+            .collect();
         // What every rank has is written once.
         let whole = if rank == 0 { self.layout.lane(0) } else { &[] };
         let whole: Vec<&Param> = whole.iter().filter(|param| !param.is_copy()).collect();
 
-        let tensors = slices.iter().flat_map(|slice| [slice.elements.len(); 3]);
+        let tensors = boxes.iter().flat_map(|(_, (elements, _))| [elements.len(); 3]);
         let bytes = tensors.chain(whole.iter().map(|_| 1)).map(room).sum();
         let pinned_for = match self.state.device {
             tch::Device::Cuda(index) if self.options.pinned_staging => Some(index),
@@ -72,15 +78,14 @@ impl Engine {
                 copy.object(&format!("train_state.{CHECKED_STEP}"), &path, Value::Int(step));
             }
         }
-        for slice in &slices {
-            let (param, elements) = (param(slice), &slice.elements);
-            let (shape, region) = (shape(param), region(param, &slice.rows));
+        for (param, (elements, region)) in &boxes {
+            let shape = shape(param);
             let moments = [EXP_AVG, EXP_AVG_SQ].map(|moment| state_key(&param.name, moment));
             let own_path = [param.name.as_str().into()];
             let moments = moments.iter().map(|(fqn, path)| (fqn, &path[..]));
             let keys = [(&param.name, &own_path[..])].into_iter().chain(moments);
             for ((fqn, path), tensor) in keys.zip(self.state.tensors.all()) {
-                let room = copy.room(fqn, path, Dtype::F32, &shape, &region)?;
+                let room = copy.room(fqn, path, Dtype::F32, &shape, region)?;
                 tensor.at(elements)?.read_into(room, pinned_for.is_some())?;
             }
         }
@@ -203,11 +208,37 @@ pub(crate) fn state_key(param: &str, what: &str) -> (String, [Segment; 2]) {
 
 /// Sizes of the whole parameter.
 pub(crate) fn shape(param: &Param) -> Vec<u64> {
-    param.whole.iter().map(|&size| size as u64).collect()
+    param.declared_shape().iter().map(|&size| size as u64).collect()
+}
+
+/// The boxes of the saved tensor that make up some rows, each with its elements in the layout.
+/// Rows of stacked experts give up to three: the end of one, whole ones, and the start of one.
+pub(super) fn regions(
+    param: &Param,
+    rows: Range<usize>,
+) -> impl Iterator<Item = (Range<usize>, Region)> {
+    let each = param.experts.map(|experts| param.whole[0] / experts);
+    let first = each.map_or(rows.start, |each| rows.start.next_multiple_of(each).min(rows.end));
+    let last = each.map_or(rows.end, |each| (rows.end / each * each).max(first));
+    [rows.start..first, first..last, last..rows.end]
+        .into_iter()
+        .filter(|rows| !rows.is_empty())
+        .map(move |rows| {
+            let mut region = region(param, &rows);
+            if let Some(each) = each.map(|each| each as u64) {
+                let (start, count) = (region.offsets[0], region.sizes[0]);
+                region = Region {
+                    offsets: vec![start / each, start % each, 0],
+                    sizes: vec![count.div_ceil(each), count.min(each), region.sizes[1]],
+                };
+            }
+            let element = |row| param.offset + row * param.row_elements();
+            (element(rows.start)..element(rows.end), region)
+        })
 }
 
 /// The box of the whole parameter that some rows of a lane's part are.
-pub(crate) fn region(param: &Param, rows: &Range<usize>) -> Region {
+fn region(param: &Param, rows: &Range<usize>) -> Region {
     let count = |sizes: &[usize]| sizes.iter().map(|&size| size as u64).collect();
     let mut region = Region { offsets: count(&param.origin), sizes: count(&param.shape) };
     if let (Some(offset), Some(size)) = (region.offsets.first_mut(), region.sizes.first_mut()) {

@@ -98,8 +98,9 @@ impl Engine {
         deadline: Instant,
     ) -> Result<(), Error> {
         let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
-        let (stages, lane) = (parallel.mesh.stages, parallel.place.tensor as usize);
+        let stages = parallel.mesh.stages;
         let mut comms = parallel.connect(comm, deadline)?;
+        self.state.compute.prepare(&self.state.tensors.weights, &mut comms)?;
         let boundary = Boundary::new(&self.config, self.state.compute.model(), &comms);
         for (chunk, units) in (0..).zip(comms.parallel.chunks.clone()) {
             let (part, parts) = comms.parallel.part(chunk);
@@ -112,15 +113,13 @@ impl Engine {
                 if abort() {
                     return Err(model::Error::Aborted.into());
                 }
-                let [bucket, next] = [unit, (unit + 1).min(units.end - 1)]
-                    .map(|unit| self.state.compute.bucket_of(&self.placement.unit(unit, lane)));
-                self.state.gather(bucket, &mut comms)?;
-                self.state.prefetch(next, &mut comms)?;
+                self.state.gather(unit, &mut comms)?;
+                self.state.prefetch((unit + 1).min(units.end - 1), &mut comms)?;
                 if let Some(pass) = pass.as_deref_mut() {
                     self.state.compute.model().evaluate(unit, pass)?;
                 }
                 if self.config.sharding == Sharding::Zero3 {
-                    self.state.compute.release(bucket, self.config.idle_weights())?;
+                    self.state.compute.release(unit, self.config.idle_weights())?;
                 }
             }
             if let Some(pass) = pass.as_deref_mut().filter(|_| part + 1 < parts) {

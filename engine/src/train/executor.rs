@@ -24,6 +24,7 @@ use crate::{
         sharding::Placement,
     },
     params::sharded::Sharded,
+    random::Stream,
     resilience::{
         balance::{ComputeTimer, timed},
         integrity::{Checksums, flip_bit},
@@ -102,10 +103,11 @@ impl Executor<'_> {
         slots: &[Slot],
         transfers: &mut Transfers,
     ) -> Result<Outputs, Error> {
+        self.state.compute.prepare(&self.state.tensors.weights, &mut self.comms)?;
         if self.config.sharding == Sharding::Zero1 {
             // The ranks may have different schedules, or none, so they agree only on this order.
-            for bucket in 0..self.state.held().ranges().len() {
-                self.state.prefetch(bucket, &mut self.comms)?;
+            for unit in self.comms.parallel.chunks.clone().into_iter().flatten() {
+                self.state.prefetch(unit, &mut self.comms)?;
             }
         }
         let in_parts = slots.iter().any(|slot| slot.action.pass == Kind::Input);
@@ -159,7 +161,9 @@ impl Executor<'_> {
         let records = self.comms.parallel.answers();
         let ledger = self.ledger.as_deref_mut().filter(|_| records);
         let batch = self.batches.micro_batch(self.step, index, ledger)?;
-        let ids = self.config.tokens(&batch.ids)?;
+        let mut ids = self.config.tokens(&batch.ids)?;
+        ids.sequences.random =
+            Some(Stream::micro_batch(self.config.training.seed, self.step.0, index));
         if records {
             outputs.tokens += ids.counted();
             outputs.consumed.push((index, batch.sha256));
@@ -175,8 +179,8 @@ impl Executor<'_> {
             if let Some(pass) = pass.as_deref_mut() {
                 let span = tracing::trace_span!(target: "profile", "compute", name = "forward", unit, turn);
                 let model = self.state.compute.model();
-                let last_block = (self.units(0).end - 1).min(model.units() - 2);
-                let sampled = (unit == last_block).then_some(turn == 0);
+
+                let sampled = (unit == self.last_block()).then_some(turn == 0);
                 let forward = || span.in_scope(|| model.forward(unit, pass));
                 timed(
                     self.timer.as_deref_mut(),
@@ -203,7 +207,8 @@ impl Executor<'_> {
         let params = self.layout.lane(self.comms.parallel.place.tensor as usize);
         for unit in self.units(chunk).rev() {
             model::Error::poll(self.abort)?;
-            let (bucket, elements) = (self.bucket(unit), self.elements(unit));
+            let (bucket, elements) =
+                (self.state.compute.trained.of_unit(unit), self.elements(unit));
             if uses_weights {
                 self.unshard(unit)?;
             }
@@ -211,7 +216,7 @@ impl Executor<'_> {
                 let span = tracing::trace_span!(target: "profile", "compute", name = "backward", unit, turn);
                 let (stage, mut flips) = (
                     self.comms.parallel.part(chunk).0,
-                    self.flips_bits && unit + 1 == self.units(0).end,
+                    self.flips_bits && unit == self.last_block(),
                 );
                 let mut take = |param: usize, gradient: &_| {
                     let flipped =
@@ -219,7 +224,9 @@ impl Executor<'_> {
                     let gradient = flipped.as_ref().unwrap_or(gradient);
                     match &mut self.checksums {
                         Some(checksums) => checksums.backward(stage, gradient),
-                        None => self.reducer.put(bucket, &params[param], gradient),
+                        None => bucket.map_or(Ok(()), |bucket| {
+                            self.reducer.put(bucket, &params[param], gradient)
+                        }),
                     }
                 };
                 let backward = || {
@@ -238,7 +245,8 @@ impl Executor<'_> {
             if uses_weights {
                 self.reshard(unit)?;
             }
-            if part != Part::Input && self.checksums.is_none() {
+            if let Some(bucket) = bucket.filter(|_| part != Part::Input && self.checksums.is_none())
+            {
                 self.reducer.end_unit(bucket, &elements, turn, &mut self.comms)?;
             }
         }
@@ -247,10 +255,10 @@ impl Executor<'_> {
 
     /// Makes a unit's weights ready, and prefetches the next unit's.
     fn unshard(&mut self, unit: usize) -> Result<(), Error> {
-        self.state.gather(self.bucket(unit), &mut self.comms)?;
+        self.state.gather(unit, &mut self.comms)?;
         self.upcoming.pop_front();
         let Some(&next) = self.upcoming.front() else { return Ok(()) };
-        self.state.prefetch(self.bucket(next), &mut self.comms)
+        self.state.prefetch(next, &mut self.comms)
     }
 
     /// Under FULL_SHARD, releases a unit's weights unless they are needed next.
@@ -260,7 +268,7 @@ impl Executor<'_> {
         if !reshards || self.upcoming.front() == Some(&unit) {
             return Ok(());
         }
-        self.state.compute.release(self.bucket(unit), self.config.idle_weights())
+        self.state.compute.release(unit, self.config.idle_weights())
     }
 
     fn weights_used(&self, slot: &Slot) -> Vec<usize> {
@@ -280,7 +288,8 @@ impl Executor<'_> {
         self.placement.unit(unit, self.comms.parallel.place.tensor as usize)
     }
 
-    fn bucket(&self, unit: usize) -> usize {
-        self.state.compute.bucket_of(&self.elements(unit))
+    /// The last transformer block of the first chunk.
+    fn last_block(&self) -> usize {
+        (self.units(0).end - 1).min(self.state.compute.model().units() - 2)
     }
 }

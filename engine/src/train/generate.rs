@@ -4,7 +4,8 @@ use job::plan::Shard;
 
 use tch::{Kind, Tensor};
 
-use crate::{Engine, Error, device::Flat, model::Chain, random::Stream};
+use super::build::{Built, build};
+use crate::{Engine, Error, device::Flat, model::Chain, params::sharded::Sharded, random::Stream};
 
 impl Engine {
     /// Logits after each of at most `training.seq_len` tokens,
@@ -68,7 +69,27 @@ impl Engine {
             };
             tensors.push(joined.to_device(device)?.shaped(&param.whole)?);
         }
-        Ok(Chain::of(&self.config)?.with_weights(tensors)?)
+        let (mut config, mut options) = (self.config.clone(), self.options.clone());
+        // Float8 kernels cannot take every number of tokens.
+        (config.parallelism, options.extensions.float8) = Default::default();
+        let Built { mut model, placement, base, .. } = build(&config, &options)?;
+        if let Some(base) = base {
+            let words = if self.state.shard() == Shard::WHOLE && self.layout.lanes() == 1 {
+                self.state.tensors.base.to_device(device)?
+            } else {
+                let mut words = Sharded::zeros(&placement.portions(Shard::WHOLE)[1], device)?;
+                base.fill(&mut words, &|| false)?;
+                words
+            };
+            let views = base
+                .packed
+                .params()
+                .iter()
+                .enumerate()
+                .map(|(index, param)| base.view(index, &words.at(&param.range())?));
+            model.bind_frozen(0, views.collect::<Result<_, _>>()?);
+        }
+        Ok(model.with_weights(tensors)?)
     }
 }
 

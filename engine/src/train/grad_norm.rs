@@ -32,7 +32,7 @@ pub(super) fn partials(
     let width = (layout.blocks() as usize).next_power_of_two();
     let mut levels = vec![Flat::empty(width, Kind::Double, device)?.filled(0.0)?];
     let context = cuda::context(index)?;
-    for (param, slice) in portion.slices(layout).filter(|(param, _)| !param.is_copy()) {
+    for (param, slice) in portion.slices(layout).filter(|(param, _)| param.is_in_norm()) {
         let blocks = layout.blocks_of(&slice.elements);
         let out = levels[0].slice(blocks.start as usize..blocks.end as usize)?;
         context.block_squares(&out, &gradient.at(&slice.elements)?, param.block_elements())?;

@@ -88,7 +88,13 @@ impl<'a> Reducer<'a> {
             // Pipelines with unequal shares follow different schedules, which need not agree on
             // an order of transfers and reductions.
             overlaps: mesh.stages == 1 || parallel.uniform,
-            buckets: state.compute.buckets().zip(state.held().ranges()).map(bucket).collect(),
+            buckets: state
+                .compute
+                .trained
+                .buckets()
+                .zip(state.held().ranges())
+                .map(bucket)
+                .collect(),
             unsharded: None,
             scattering: None,
             reducing: VecDeque::new(),

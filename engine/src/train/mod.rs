@@ -1,5 +1,6 @@
 //! The training step, validation and generation.
 
+mod build;
 mod evaluate;
 mod executor;
 mod generate;

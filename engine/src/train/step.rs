@@ -34,6 +34,7 @@ use tch::Kind;
 use transport::collective::Communicator;
 
 use super::{
+    build::{Built, build},
     executor::{Executor, Outputs},
     grad_norm,
     grad_reduce::Reducer,
@@ -46,7 +47,6 @@ use crate::{
     data::{Batches, Corpus, Ledger},
     device::Flat,
     layout::Layout,
-    model::Chain,
     optimizer::{LossScale, Rule, Schedule, Update, clip},
     parallel::{
         fsdp::ComputeWeights,
@@ -123,19 +123,13 @@ impl Engine {
     /// # Errors
     /// [`Error::Config`].
     pub fn with_options(config: Config, options: Options) -> Result<Self, Error> {
-        config.validate()?;
         config.device.select(options.reduction)?;
-        let lanes = config.parallelism.mesh.tensor.max(1) as usize;
-        let layout = Arc::new(Layout::in_lanes(config.parameters()?, lanes)?);
-        let model = Chain::of(&config)?.with_padding_idx(options.padding_idx);
-        let units = units(&layout, &model);
-        let (sharding, parallel) = (config.sharding, &config.parallelism);
-        let placement = Placement::new(Arc::clone(&layout), units, sharding, parallel);
-        let compute = ComputeWeights::new(&config, Arc::clone(&layout), model);
+        let Built { model, layout, placement, base } = build(&config, &options)?;
+        let compute = ComputeWeights::new(&config, &placement, base.clone(), model);
         let state_device =
             if options.cpu_offload { tch::Device::Cpu } else { config.device.torch() };
         Ok(Self {
-            state: State::fresh(compute, placement.clone(), state_device),
+            state: State::fresh(compute, placement.clone(), base, state_device),
             optimizer: config.optimizer.rule(),
             schedule: config.schedule(),
             batches: None,
@@ -165,6 +159,13 @@ impl Engine {
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
+    }
+
+    /// The size of the model, frozen weights included.
+    #[must_use]
+    pub fn parameter_count(&self) -> usize {
+        self.layout.parameter_count()
+            + self.state.base.as_ref().map_or(0, |base| base.parameter_count())
     }
 
     /// Steps applied; none while the rank is fresh.
@@ -581,16 +582,4 @@ impl Engine {
         };
         Ok(Ballot { step, norms, part: parallel.place.context, losses, max_loss, tokens, consumed })
     }
-}
-
-/// The elements of each unit of the model in the first lane.
-fn units(layout: &Layout, model: &Chain) -> Vec<std::ops::Range<usize>> {
-    let start = |unit: usize| match model.unit_parameters(unit).start {
-        first if unit < model.units() => layout.params()[first].offset,
-        _ => layout.lane_elements(),
-    };
-    let end = |unit: usize| {
-        if unit + 1 < model.units() { start(unit + 1) } else { layout.lane_elements() }
-    };
-    (0..model.units()).map(|unit| start(unit)..end(unit)).collect()
 }

@@ -1,6 +1,9 @@
 //! The optimizer step over a rank's shard.
 
+use tch::Device;
+
 use crate::{
+    device::Flat,
     layout::Layout,
     model::Error,
     optimizer::{Rule, Update},
@@ -21,7 +24,28 @@ pub(crate) fn apply(
         let [weights, exp_avg, exp_avg_sq] = state.all().map(|tensor| tensor.at(&slice.elements));
         let mut buffers = [weights?, exp_avg?, exp_avg_sq?];
         let gradient = gradient.at(&slice.elements)?.to_device(buffers[0].device())?;
-        rule.apply_on_device(Update { decay: param.decay, ..update }, &mut buffers, &gradient)?;
+        match param.balance_step {
+            Some(step) => balance(&mut buffers[0], &gradient, step)?,
+            None => rule.apply_on_device(
+                Update { decay: param.decay, ..update },
+                &mut buffers,
+                &gradient,
+            )?,
+        }
     }
     Ok(())
+}
+
+/// Lowers the biases of experts with an `excess` of tokens, raises the others, and keeps their mean.
+fn balance(bias: &mut Flat, excess: &Flat, step: f32) -> Result<(), Error> {
+    let (mut host, excess) = (bias.to_device(Device::Cpu)?, excess.to_device(Device::Cpu)?);
+    let signs = excess
+        .values::<f32>()
+        .iter()
+        .map(|excess| if *excess == 0.0 { 0.0 } else { excess.signum() });
+    let mean = signs.clone().sum::<f32>() / excess.len() as f32;
+    for (bias, sign) in host.values_mut::<f32>().iter_mut().zip(signs) {
+        *bias -= step * (sign - mean);
+    }
+    bias.copy_from(&host)
 }

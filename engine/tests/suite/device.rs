@@ -30,7 +30,7 @@ fn fast_reduction_gives_the_same_gradient_up_to_rounding() {
         let mut options = Options::default();
         options.reduction = reduction;
         mesh(token(1), ranks, |comm| {
-            let mut engine = Engine::with_options(config.clone(), options).unwrap();
+            let mut engine = Engine::with_options(config.clone(), options.clone()).unwrap();
             place(&mut engine, comm);
             engine.initialize();
             [(); 3].map(|()| step(&mut engine, comm).grad_norm)

@@ -5,6 +5,7 @@
 mod checkpoint;
 mod degrees;
 mod device;
+mod extensions;
 mod loopback;
 mod matrix;
 mod models;

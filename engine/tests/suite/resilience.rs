@@ -22,9 +22,12 @@ use crate::{
 const STEPS: Step = Step(4);
 
 /// Sharding, then stages, context and tensor degrees and FSDP group size, then ranks.
-type Layout = (Sharding, [u32; 4], usize);
+pub(crate) type Layout = (Sharding, [u32; 4], usize);
 
-fn configure(folder: &Path, (sharding, [stages, context, tensor, shards], _): Layout) -> Config {
+pub(crate) fn configure(
+    folder: &Path,
+    (sharding, [stages, context, tensor, shards], _): Layout,
+) -> Config {
     dataset(folder, 20_000);
     let mut config = Config { sharding, ..config(folder) };
     config.parallelism.mesh = Parallel { stages, context, tensor, shards, ..Parallel::default() };
@@ -37,7 +40,7 @@ fn node(rank: usize) -> NodeId {
 }
 
 /// Runs a generation. Ranks without an engine get a fresh one.
-fn generation(
+pub(crate) fn generation(
     config: &Config,
     ranks: usize,
     engines: Vec<Engine>,
@@ -49,7 +52,7 @@ fn generation(
     mesh(token(1), ranks, |comm| {
         let old = engines.get(comm.rank()).and_then(|engine| engine.lock().unwrap().take());
         let mut engine =
-            old.unwrap_or_else(|| Engine::with_options(config.clone(), options).unwrap());
+            old.unwrap_or_else(|| Engine::with_options(config.clone(), options.clone()).unwrap());
         place(&mut engine, comm);
         let host =
             Host { node: node(comm.rank()), domain: None, machine: String::new(), capacity: 99 };
@@ -59,7 +62,7 @@ fn generation(
     })
 }
 
-fn train(engine: &mut Engine, comm: &mut Loopback, until: Step) {
+pub(crate) fn train(engine: &mut Engine, comm: &mut Loopback, until: Step) {
     if engine.position().is_none() {
         engine.initialize();
     }
@@ -88,7 +91,7 @@ fn finisher(config: &Config) -> impl Fn(&mut Engine, &mut Loopback) + Sync + use
 }
 
 /// The sources and receivers of a seal.
-fn seal(engines: &[Engine], ranks: usize) -> (Vec<Source>, Vec<u32>) {
+pub(crate) fn seal(engines: &[Engine], ranks: usize) -> (Vec<Source>, Vec<u32>) {
     let held: Vec<_> = engines.iter().map(|engine| engine.health().shards).collect();
     let source = |shard| {
         Some(Source { rank: held.iter().position(|own| own.contains(&shard))? as u32, shard })

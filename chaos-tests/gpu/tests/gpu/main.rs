@@ -3,6 +3,7 @@
 /// Tests that also run on real GPUs (`make test-gpu`).
 mod portable {
     mod accuracy;
+    mod extensions;
     mod jobs;
     mod kernels;
     mod trajectory;

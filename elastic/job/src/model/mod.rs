@@ -4,6 +4,7 @@
 //! an architecture declares its parameters, unit by unit: an [`Outline`]. A [`Footprint`] is
 //! what a mesh has to know of a model, whoever wrote it. A [`Family`] describes a built-in one.
 
+mod extensions;
 mod family;
 mod footprint;
 mod gpt2;
@@ -17,6 +18,10 @@ mod qwen3;
 
 use serde::{Deserialize, Serialize};
 
+pub use extensions::{
+    Attention, BaseFormat, ClampedSwiglu, Extensions, Float8, Float8Recipe, Latent, Local, Lora,
+    Moe, Scores, Temperature, Yarn,
+};
 pub use family::{Block, FAMILIES, Family};
 pub use footprint::{Elements, Footprint};
 pub use llama3::LLAMA_3_1;

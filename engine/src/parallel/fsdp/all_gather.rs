@@ -1,29 +1,38 @@
 //! The weights that the model computes with: cast from the master weights and all-gathered.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
 
 use job::plan::Shard;
-use tch::{Device, Kind};
+use tch::{Device, Kind, Tensor};
 use transport::collective::Pending;
 
+use super::float8::Wire;
 use crate::{
-    Config, Error,
+    Error,
     device::Flat,
     ffi,
-    layout::Layout,
+    layout::{Layout, Slice},
     model::{self, Chain},
     parallel::{
         groups::Comms,
         sharding::{Placement, cuts_within},
     },
-    params::sharded::Sharded,
+    params::{base::Base, sharded::Sharded},
 };
 
-/// A model, and the buffers that its parameters view.
+/// The buffers that a model's trained, or its frozen, parameters view.
 #[derive(Debug)]
-pub(crate) struct ComputeWeights {
-    layout: Arc<Layout>,
-    model: Chain,
+pub(crate) struct Buckets {
+    placement: Placement,
+    /// How the parameters are packed, if they are the frozen ones.
+    base: Option<Arc<Base>>,
+    /// Of the parameters that are gathered in float8, by their index in the layout.
+    pub(super) scales: BTreeMap<usize, Tensor>,
+    lane: usize,
     kind: Kind,
     device: Device,
     /// Ranks over which each bucket is sharded.
@@ -53,39 +62,59 @@ enum Status {
     Master,
 }
 
-impl ComputeWeights {
-    pub(crate) fn new(config: &Config, layout: Arc<Layout>, model: Chain) -> Self {
-        let (kind, device) = (config.training.dtype.kind(), config.device.torch());
-        Self { layout, model, kind, device, shards: 1, buckets: Vec::new(), idle: VecDeque::new() }
+impl Buckets {
+    pub(super) fn new(
+        placement: Placement,
+        base: Option<Arc<Base>>,
+        kind: Kind,
+        device: Device,
+    ) -> Self {
+        let (scales, buckets, idle) = Default::default();
+        Self { placement, base, scales, lane: 0, kind, device, shards: 1, buckets, idle }
     }
 
-    pub(crate) fn model(&self) -> &Chain {
-        &self.model
+    pub(super) fn layout(&self) -> &Arc<Layout> {
+        self.placement.layout()
+    }
+
+    pub(super) fn options(&self) -> (Kind, Device) {
+        (self.kind, self.device)
     }
 
     /// Drops every buffer, and takes the buckets of `shard`.
-    pub(crate) fn reset(&mut self, placement: &Placement, shard: Shard) {
-        self.model.unbind();
+    pub(super) fn reset(&mut self, shard: Shard) {
         self.idle.clear();
-        self.shards = placement.cuts(shard);
+        self.scales.clear();
+        (self.shards, self.lane) = (self.placement.cuts(shard), self.placement.locate(shard).2);
         let bucket = |range| Bucket { range, status: Status::Freed, buffer: None, uploaded: None };
-        self.buckets = placement.buckets(shard).into_iter().map(bucket).collect();
+        self.buckets = self.placement.buckets(shard).into_iter().map(bucket).collect();
     }
 
     pub(crate) fn buckets(&self) -> impl ExactSizeIterator<Item = Range<usize>> {
         self.buckets.iter().map(|bucket| bucket.range.clone())
     }
 
-    /// The bucket that contains a unit of this stage.
-    pub(crate) fn bucket_of(&self, unit: &Range<usize>) -> usize {
-        self.buckets.partition_point(|bucket| bucket.range.end < unit.end)
+    /// The bucket of a unit that is in this stage and has parameters.
+    pub(crate) fn of_unit(&self, unit: usize) -> Option<usize> {
+        let elements = self.placement.unit(unit, self.lane);
+        let index = self.buckets.partition_point(|bucket| bucket.range.end < elements.end);
+        (!elements.is_empty() && self.buckets.get(index)?.range.start <= elements.start)
+            .then_some(index)
+    }
+
+    /// The parameters of such a unit.
+    pub(super) fn parameters(&self, unit: usize) -> Vec<Slice> {
+        self.of_unit(unit)
+            .map(|_| self.layout().slices(&self.placement.unit(unit, self.lane)))
+            .unwrap_or_default()
     }
 
     /// Starts the all-gather of a bucket, unless it is ready or under way.
-    pub(crate) fn prefetch(
+    pub(super) fn prefetch(
         &mut self,
         index: usize,
         master: &Sharded,
+        model: &mut Chain,
         comms: &mut Comms,
     ) -> Result<(), Error> {
         self.idle.retain(|idle| *idle != index);
@@ -95,14 +124,14 @@ impl ComputeWeights {
         }
         let own = master.buffer(index);
         if self.shards == 1 && (own.kind(), own.device()) == (self.kind, self.device) {
-            self.bind(index, own)?;
+            self.bind(index, own, model)?;
             self.buckets[index].status = Status::Master;
             return Ok(());
         }
-        let mut whole = Flat::for_range(&bucket.range, self.kind, self.device)?;
         if self.shards == 1 {
+            let mut whole = Flat::for_range(&bucket.range, self.kind, self.device)?;
             whole.copy_from(own)?;
-            return self.install(index, whole);
+            return self.install(index, whole, model);
         }
         if own.device() != self.device && bucket.uploaded.is_none() {
             let mut uploaded = Flat::empty(own.len(), self.kind, self.device)?;
@@ -111,8 +140,24 @@ impl ComputeWeights {
         }
         let own = bucket.uploaded.as_ref().unwrap_or(own);
         let (deadline, comm) = (comms.deadline, comms.all_gather());
-        let splits = cuts_within(&self.layout, &bucket.range, self.shards);
-        whole.slice(splits[comm.rank()].clone())?.copy_from(own)?;
+        let layout = self.placement.layout();
+        let (mut whole, splits) = if self.scales.is_empty() {
+            let whole = Flat::for_range(&bucket.range, self.kind, self.device)?;
+            let splits = cuts_within(layout, &bucket.range, self.shards);
+            whole.slice(splits[comm.rank()].clone())?.copy_from(own)?;
+            (whole, splits)
+        } else {
+            let (wire, cuts) = (
+                Wire::new(layout, self.kind, &self.scales),
+                layout.cut(&bucket.range, self.shards),
+            );
+            let offset = |element| wire.bytes(&(bucket.range.start..element));
+            let splits: Vec<_> =
+                cuts.iter().map(|cut| offset(cut.start)..offset(cut.end)).collect();
+            let bytes = Flat::empty(offset(bucket.range.end), Kind::Uint8, self.device)?;
+            wire.pack(&cuts[comm.rank()], own, &bytes.slice(splits[comm.rank()].clone())?)?;
+            (bytes, splits)
+        };
         bucket.status = Status::Gathering(comm.start(move |comm| {
             comm.all_gather(whole.view_mut()?, &splits, deadline)?;
             Ok(whole)
@@ -120,25 +165,16 @@ impl ComputeWeights {
         Ok(())
     }
 
-    /// Makes a bucket ready for compute.
-    pub(crate) fn gather(
-        &mut self,
-        index: usize,
-        master: &Sharded,
-        comms: &mut Comms,
-    ) -> Result<(), Error> {
-        self.prefetch(index, master, comms)?;
-        self.wait(index)
-    }
-
     /// Waits for every all-gather under way, even after one has failed (GN-2).
-    pub(crate) fn drain(&mut self) -> Result<(), Error> {
-        let outcomes: Vec<_> = (0..self.buckets.len()).map(|index| self.wait(index)).collect();
+    pub(super) fn drain(&mut self, model: &mut Chain) -> Result<(), Error> {
+        let outcomes: Vec<_> =
+            (0..self.buckets.len()).map(|index| self.wait(index, model)).collect();
         outcomes.into_iter().collect()
     }
 
     /// Marks a bucket as idle, and frees the oldest idle buckets beyond `keep` elements.
-    pub(crate) fn release(&mut self, index: usize, keep: usize) -> Result<(), Error> {
+    pub(super) fn release(&mut self, unit: usize, keep: usize) -> Result<(), Error> {
+        let Some(index) = self.of_unit(unit) else { return Ok(()) };
         self.idle.retain(|idle| *idle != index);
         self.idle.push_back(index);
         let mut idle: usize = self.idle.iter().map(|idle| self.buckets[*idle].range.len()).sum();
@@ -152,7 +188,7 @@ impl ComputeWeights {
     }
 
     /// Frees every copy of the master weights, which are about to change.
-    pub(crate) fn invalidate(&mut self) -> Result<(), model::Error> {
+    pub(super) fn invalidate(&mut self) -> Result<(), model::Error> {
         self.idle.clear();
         self.buckets.iter_mut().try_for_each(|bucket| {
             bucket.uploaded = None;
@@ -160,19 +196,27 @@ impl ComputeWeights {
         })
     }
 
-    fn wait(&mut self, index: usize) -> Result<(), Error> {
+    pub(super) fn wait(&mut self, index: usize, model: &mut Chain) -> Result<(), Error> {
         match std::mem::replace(&mut self.buckets[index].status, Status::Freed) {
-            Status::Gathering(pending) => self.install(index, pending.wait()?)?,
+            Status::Gathering(pending) if self.scales.is_empty() => {
+                self.install(index, pending.wait()?, model)?
+            }
+            Status::Gathering(pending) => {
+                let (bytes, range) = (pending.wait()?, &self.buckets[index].range);
+                let whole = Flat::for_range(range, self.kind, self.device)?;
+                Wire::new(self.layout(), self.kind, &self.scales).unpack(range, &whole, &bytes)?;
+                self.install(index, whole, model)?;
+            }
             status => self.buckets[index].status = status,
         }
         Ok(())
     }
 
-    fn install(&mut self, index: usize, whole: Flat) -> Result<(), Error> {
+    fn install(&mut self, index: usize, whole: Flat, model: &mut Chain) -> Result<(), Error> {
         if let Some(buffer) = &self.buckets[index].buffer {
             ffi::fill(buffer.tensor(), whole.tensor());
         } else {
-            self.bind(index, &whole)?;
+            self.bind(index, &whole, model)?;
             self.buckets[index].buffer = Some(whole);
         }
         self.buckets[index].status = Status::Ready;
@@ -180,17 +224,20 @@ impl ComputeWeights {
     }
 
     /// Points the parameters of a bucket's units at `whole`.
-    fn bind(&mut self, index: usize, whole: &Flat) -> Result<(), model::Error> {
-        let range = &self.buckets[index].range;
-        let lane = self.layout.lane(range.start / self.layout.lane_elements());
-        for unit in 0..self.model.units() {
-            let params = &lane[self.model.unit_parameters(unit)];
-            if params.iter().all(|param| range.contains(&param.offset)) {
-                let views = params.iter().map(|param| {
-                    let start = param.offset - range.start;
-                    whole.slice(start..start + param.elements())?.shaped(&param.shape)
-                });
-                self.model.bind(unit, views.collect::<Result<_, _>>()?)?;
+    fn bind(&self, index: usize, whole: &Flat, model: &mut Chain) -> Result<(), model::Error> {
+        let start = self.buckets[index].range.start;
+        let values =
+            |slice: &Slice| whole.slice(slice.elements.start - start..slice.elements.end - start);
+        for unit in (0..model.units()).filter(|unit| self.of_unit(*unit) == Some(index)) {
+            let params = self.parameters(unit);
+            if let Some(base) = &self.base {
+                let views = params.iter().map(|slice| base.view(slice.param, &values(slice)?));
+                model.bind_frozen(unit, views.collect::<Result<_, _>>()?);
+            } else {
+                let views = params
+                    .iter()
+                    .map(|slice| values(slice)?.shaped(&self.layout().params()[slice.param].shape));
+                model.bind(unit, views.collect::<Result<_, _>>()?)?;
             }
         }
         Ok(())

@@ -6,6 +6,8 @@
 //! across replicas with [`super::ddp`].
 
 mod all_gather;
+mod compute;
+mod float8;
 mod reduce_scatter;
 
-pub(crate) use self::{all_gather::ComputeWeights, reduce_scatter::ReduceScatter};
+pub(crate) use self::{compute::ComputeWeights, reduce_scatter::ReduceScatter};

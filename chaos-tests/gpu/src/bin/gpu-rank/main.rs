@@ -13,7 +13,7 @@ use std::{
 use dcp::staging::Buffers;
 use engine::{Config, Device, Engine};
 use gpu_tests::protocol::{Options, Reply, Request, mesh};
-use job::{Era, Generation, JobId, Token, shares::Shares};
+use job::{Era, Generation, JobId, Token, model::Extensions, shares::Shares};
 use serde_json::{Value, json};
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Recorder, Reduction};
 
@@ -84,7 +84,9 @@ impl Rank {
         let engine = self.engine.as_mut().ok_or("no engine was created");
         let comm = self.comm.as_deref_mut().ok_or("no generation was joined");
         match request {
-            Request::Create(config, options) => self.create(*config, options)?,
+            Request::Create(config, options, extensions) => {
+                self.create(*config, options, *extensions)?
+            }
             Request::Join(generation, addresses) => self.join(listener, generation, addresses)?,
             Request::Initialize => engine?.initialize(),
             Request::Sync(from, to) => engine?.sync(comm?, &from, &to, deadline())?,
@@ -109,13 +111,19 @@ impl Rank {
         Ok(Value::Null)
     }
 
-    fn create(&mut self, mut config: Config, wanted: Options) -> Result<()> {
+    fn create(
+        &mut self,
+        mut config: Config,
+        wanted: Options,
+        extensions: Extensions,
+    ) -> Result<()> {
         self.destroy();
         if let Device::Gpu(gpu) = &mut config.device {
             *gpu = self.index;
         }
         self.reduction = if wanted.fast { Reduction::Fast } else { Reduction::Ordered };
         let mut options = engine::Options::default();
+        options.extensions = extensions;
         options.reduction = self.reduction;
         options.cpu_offload = wanted.cpu_offload;
         options.pinned_staging = wanted.pinned_staging;

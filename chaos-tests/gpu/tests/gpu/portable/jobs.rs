@@ -30,7 +30,8 @@ fn check(
     assert!(run.step() < steps, "the job ended before it was disturbed");
     let digests = run.finish(LIMIT);
 
-    assert!(run.history().tiers().contains(&"checkpoint"), "{}", run.report());
+    // PEER-1: only a node without peers has to roll back.
+    assert_eq!(run.history().tiers().contains(&"checkpoint"), nodes == 1, "{}", run.report());
     let summary: Value = serde_json::from_str(&read(&run, "summary.json")).expect("JSON");
     assert_eq!(summary["backend"], "nccl");
     let log = read(&run, "run.log");

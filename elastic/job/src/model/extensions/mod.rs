@@ -1,0 +1,55 @@
+//! What a model has beyond its [`Shape`]: experts, attention variants, adapters and quantization.
+
+mod attention;
+mod float8;
+mod lora;
+mod moe;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    attention::{Attention, Latent, Local, Temperature, Yarn},
+    float8::{Float8, Float8Recipe},
+    lora::{BaseFormat, Lora},
+    moe::{ClampedSwiglu, Moe, Scores},
+};
+use super::{Block, Error, Family, Outline, Shape, check};
+
+/// The default is a dense model that is trained in full.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Extensions {
+    /// Mixtures of experts in place of feed-forward layers.
+    pub moe: Option<Moe>,
+    /// How attention differs from Llama's.
+    pub attention: Attention,
+    /// Trains adapters, and freezes everything else.
+    pub lora: Option<Lora>,
+    /// Computes linear layers in float8.
+    pub float8: Option<Float8>,
+}
+
+impl Extensions {
+    /// Extends the `outline` of `shape` to the whole model, without adapters.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for the first setting that the model cannot have.
+    pub fn apply(&self, shape: &Shape, mut outline: Outline) -> Result<Outline, Error> {
+        let is_llama =
+            Family::named(&shape.name).is_ok_and(|of| matches!(of.block, Block::Llama { .. }));
+        let is_plain = self.moe.is_none() && self.attention == Attention::default();
+        check(
+            is_llama || is_plain,
+            "name",
+            &shape.name,
+            "it has no experts or attention variants",
+        )?;
+        let rule = "float8 needs trained weights, and LoRA freezes them: use quantize.base instead";
+        check(self.float8.is_none() || self.lora.is_none(), "converters", "float8", rule)?;
+        self.attention.apply(shape, &mut outline)?;
+        if let Some(moe) = &self.moe {
+            moe.apply(shape, &mut outline)?;
+        }
+        Ok(outline)
+    }
+}

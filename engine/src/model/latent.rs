@@ -1,0 +1,50 @@
+//! Multi-head latent attention (arXiv 2405.04434), with keys and values expanded for each head.
+
+use job::model::Latent;
+use tch::Tensor;
+
+use super::{Error, Rotary, Unit};
+
+/// From the normalized tokens to the input of `wo`. `rotary` has the size of a whole query head.
+pub(super) fn attend(
+    unit: &Unit,
+    latent: &Latent,
+    x: &Tensor,
+    rotary: &Rotary,
+) -> Result<Tensor, Error> {
+    let Latent {
+        q_lora_rank,
+        kv_lora_rank,
+        qk_rope_head_dim: rope,
+        v_head_dim,
+        norm_eps,
+        logit_scale,
+    } = *latent;
+    let (head_dim, plain) = (rotary.head_dim, rotary.head_dim - rope);
+    let rotate =
+        |x: &Tensor| unit.rotate(&x.f_contiguous()?, &Rotary { head_dim: rope, ..*rotary });
+    let split =
+        |x: Tensor, sizes: [usize; 2]| x.f_split_with_sizes(sizes.map(|size| size as i64), -1);
+
+    let query = if q_lora_rank == 0 {
+        unit.heads("attention.wq", x, head_dim)?
+    } else {
+        let compressed =
+            unit.rms_norm("attention.q_norm", &unit.linear("attention.wq_a", x)?, norm_eps)?;
+        unit.heads("attention.wq_b", &compressed, head_dim)?
+    };
+    let query = split(query, [plain, rope])?;
+    let query = Tensor::f_cat(&[&query[0], &rotate(&query[1])?], 3)?.f_mul_scalar(logit_scale)?;
+
+    let compressed = split(unit.linear("attention.wkv_a", x)?, [kv_lora_rank, rope])?;
+    let normed = unit.rms_norm("attention.kv_norm", &compressed[0], norm_eps)?;
+    let expanded =
+        split(unit.heads("attention.wkv_b", &normed, plain + v_head_dim)?, [plain, v_head_dim])?;
+    let shared =
+        rotate(&compressed[1].f_unsqueeze(2)?)?.f_expand([-1, -1, query.size()[2], -1], false)?;
+    let key = Tensor::f_cat(&[&expanded[0], &shared], 3)?;
+    // The fused kernels need heads of one size.
+    let value = expanded[1].f_constant_pad_nd([0, (head_dim - v_head_dim) as i64])?;
+    let mixed = unit.attend(&query, &key, &value, None)?.f_unflatten(2, [-1, head_dim as i64])?;
+    Ok(mixed.f_narrow(3, 0, v_head_dim as i64)?.f_flatten(2, 3)?)
+}

@@ -1,0 +1,79 @@
+//! A mixture-of-experts layer. Each rank routes its own tokens, and holds a part of the experts.
+//!
+//! A micro-batch's result depends on no other micro-batch, and nothing is added atomically (TRAJ-1).
+
+mod dispatch;
+mod router;
+
+use job::model::{ClampedSwiglu, Moe};
+use tch::{Kind, Tensor};
+
+use self::dispatch::{Exchange, Sorted};
+use super::{Error, Unit, fused::gated, linear::quantized, weights::Weight};
+
+const EXPERTS: &str = "moe.experts";
+
+/// What the routed experts make of `x`, `[batch, time, dim]`.
+pub(super) fn routed(unit: &Unit, moe: &Moe, x: &Tensor) -> Result<Tensor, Error> {
+    let tokens = x.f_flatten(0, 1)?;
+    let (scores, sorted) = router::route(unit, moe, &tokens)?;
+    let scores = sorted.sort(&scores.f_reshape([-1, 1])?)?.f_to_kind(x.kind())?;
+    let mut rows = sorted.sort(&tokens)?;
+    if moe.score_before_experts {
+        rows = rows.f_mul(&scores)?;
+    }
+    rows = if unit.experts.size() == 1 {
+        experts(unit, moe, &rows, &sorted)?
+    } else {
+        let exchange = Exchange::new(unit.experts, &sorted)?;
+        exchange.combine(&experts(unit, moe, &exchange.dispatch(&rows)?, &exchange.local)?)?
+    };
+    if !moe.score_before_experts {
+        rows = rows.f_mul(&scores)?;
+    }
+    Ok(sorted.unsort(&rows, tokens.size()[0])?.f_view(&*x.size())?)
+}
+
+/// Passes sorted rows through this rank's experts.
+fn experts(unit: &Unit, moe: &Moe, rows: &Tensor, sorted: &Sorted) -> Result<Tensor, Error> {
+    let linear = |name: &str, x: &Tensor| {
+        let ends = sorted.ends.shallow_clone();
+        match unit.weights.get(EXPERTS, name)?.2 {
+            Weight::Plain(weight) => grouped(x, weight.f_to_kind(x.kind())?, &ends, true),
+            Weight::Nf4(weight) => {
+                quantized(x, weight, move |x, weight, forward| grouped(x, weight, &ends, forward))
+            }
+        }
+    };
+    let Some(ClampedSwiglu { alpha, limit }) = moe.clamped else {
+        let (gate, up) = (linear("w1", rows)?, linear("w3", rows)?);
+        return linear("w2", &unit.cheap(&[&gate, &up], |of| gated(&of[0], &of[1]))?);
+    };
+    let affine = |name: &str, x: &Tensor| -> Result<Tensor, Error> {
+        // Its gradient is accumulated in float32.
+        let bias =
+            unit.weights.plain(EXPERTS, &format!("{name}_bias"))?.1.f_to_kind(Kind::Float)?;
+        let bias = bias.f_index_select(0, &sorted.experts)?.f_to_kind(x.kind())?;
+        Ok(linear(&format!("{name}_weight"), x)?.f_add(&bias)?)
+    };
+    let both = affine("mlp1", rows)?;
+    let gate = both.f_slice(1, 0, None, 2)?.f_clamp_max(limit)?;
+    let up = both.f_slice(1, 1, None, 2)?.f_clamp(-limit, limit)?.f_add_scalar(1.0)?;
+    affine("mlp2", &gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up)?)
+}
+
+/// Multiplies each expert's rows by its part of `weight`, `[experts · outputs, inputs]`.
+fn grouped(
+    rows: &Tensor,
+    weight: Tensor,
+    ends: &Tensor,
+    transposed: bool,
+) -> Result<Tensor, Error> {
+    let weight = weight.f_unflatten(0, [ends.size()[0], -1])?;
+    let weight = if transposed { weight.f_transpose(1, 2)? } else { weight };
+    if rows.numel() == 0 {
+        // The grouped kernel needs rows. This keeps the weight in the graph, with a zero gradient.
+        return Ok(rows.f_mm(&weight.f_get(0)?)?);
+    }
+    Ok(rows.f_internal_grouped_mm(&weight, Some(ends), None, None)?)
+}

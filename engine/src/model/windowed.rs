@@ -1,0 +1,80 @@
+//! Causal attention with a sliding window, with sinks (arXiv 2309.17453), or with both.
+
+use tch::{Kind, Tensor};
+
+use super::{Error, fused::repeat_heads};
+use crate::{
+    ffi::link,
+    parallel::context::{TOKENS, UNSEEN, attention, attention_backward},
+};
+
+/// The fewest queries in one call of the kernel.
+const MIN_BLOCK: i64 = 256;
+
+/// Takes and returns `[batch, time, heads, head_dim]`. `sinks` has one logit for each head.
+pub(super) fn attend(
+    inputs: [&Tensor; 3],
+    window: Option<i64>,
+    sinks: Option<&Tensor>,
+) -> Result<Tensor, Error> {
+    let (batch, time, heads, _) = inputs[0].size4()?;
+    let [query, key, value] = inputs.map(|x| repeat_heads(&x.f_transpose(1, 2)?, heads));
+    let (query, key, value) = (query?, key?, value?);
+    let Some(window) = window.filter(|window| *window < time) else {
+        return Ok(block([&query, &key, &value], None, sinks)?.f_transpose(1, 2)?);
+    };
+    // A block of queries sees its own keys, and the end of the block before.
+    let size = window.max(MIN_BLOCK).min(time);
+    let band = Tensor::f_ones([size, window + size], (Kind::Bool, query.device()))?
+        .f_triu(1)?
+        .f_tril(window)?;
+    let band = band.f_logical_not()?.f_to_kind(query.kind())?.f_mul_scalar(UNSEEN)?;
+    let (keys, values) = (key.f_split(size, TOKENS)?, value.f_split(size, TOKENS)?);
+    let mut blocks = Vec::new();
+    for (at, query) in query.f_split(size, TOKENS)?.iter().enumerate() {
+        let seen = |all: &[Tensor]| match at {
+            0 => Ok(all[0].shallow_clone()),
+            _ => Tensor::f_cat(
+                &[&all[at - 1].f_narrow(TOKENS, size - window, window)?, &all[at]],
+                TOKENS,
+            ),
+        };
+        let (rows, first) = (query.size()[TOKENS as usize], if at == 0 { window } else { 0 });
+        let mask = band
+            .f_narrow(0, 0, rows)?
+            .f_slice(1, first, window + rows, 1)?
+            .f_expand([batch, 1, -1, -1], false)?;
+        blocks.push(block([query, &seen(&keys)?, &seen(&values)?], Some(mask), sinks)?);
+    }
+    Ok(Tensor::f_cat(&blocks, TOKENS)?.f_transpose(1, 2)?)
+}
+
+/// Causal without a mask. A sink only enlarges the softmax's denominator, so the fused backward
+/// kernel is right when it is given the corrected output and logsumexp.
+fn block(
+    inputs: [&Tensor; 3],
+    mask: Option<Tensor>,
+    sinks: Option<&Tensor>,
+) -> Result<Tensor, Error> {
+    let (query, key, value) = (inputs[0].f_detach()?, inputs[1].f_detach()?, inputs[2].f_detach()?);
+    let [mut out, mut logsumexp] = attention([&query, &key, &value], mask.as_ref(), true)?;
+    let logits = sinks.map(|sinks| sinks.f_detach()?.f_view([1, -1, 1])).transpose()?;
+    if let Some(logits) = &logits {
+        let total = logsumexp.f_logaddexp(&logits.f_to_kind(logsumexp.kind())?)?;
+        _ = out.f_mul_(&logsumexp.f_sub(&total)?.f_exp()?.f_unsqueeze(3)?)?;
+        logsumexp.f_copy_(&total)?;
+    }
+    let result = out.f_detach()?;
+    link(&result, &Vec::from_iter(inputs.into_iter().chain(sinks)), move |gradient| {
+        let saved = [gradient, &query, &key, &value, &out, &logsumexp];
+        let mut gradients = Vec::from(attention_backward(saved, mask.as_ref(), true)?);
+        if let Some(logits) = &logits {
+            let along =
+                gradient.f_mul(&out)?.f_sum_dim_intlist([3].as_slice(), false, logsumexp.kind())?;
+            let lost = logits.f_sub(&logsumexp)?.f_exp()?.f_mul(&along)?;
+            gradients.push(lost.f_sum_dim_intlist([0, 2].as_slice(), false, None)?.f_neg()?);
+        }
+        Ok(gradients)
+    })?;
+    Ok(result)
+}

@@ -1,0 +1,145 @@
+//! The frozen weights under LoRA.
+//!
+//! They are packed into a layout of their own, whose float32 elements are only words of storage. So
+//! they are sharded, all-gathered, resharded and copied to peers as master weights are.
+
+use std::{ops::Range, path::PathBuf, sync::Arc};
+
+use dcp::Checkpoint;
+use job::model::{BaseFormat, Lora, Moe};
+use tch::{Device, Kind, Tensor};
+
+use super::sharded::Sharded;
+use crate::{
+    Config, Error,
+    device::Flat,
+    layout::{Declaration, Initial, Layout, Param, Split},
+    model::{self, weights::Weight},
+    quantize::nf4::{self, Nf4},
+    state::{CHUNK, initial, load},
+};
+
+const WORD: usize = 4;
+
+#[derive(Debug)]
+pub(crate) struct Base {
+    /// The parameters as the model sees them.
+    unpacked: Layout,
+    /// The same parameters, with one row of words for each record.
+    pub(crate) packed: Arc<Layout>,
+    /// Of each parameter of a lane.
+    formats: Vec<(BaseFormat, Kind)>,
+    /// The checkpoint that they come from; without one, they are the initial weights of `seed`.
+    folder: Option<PathBuf>,
+    seed: u64,
+}
+
+impl Base {
+    pub(crate) fn new(
+        params: Vec<Declaration>,
+        lora: &Lora,
+        config: &Config,
+        folder: Option<PathBuf>,
+    ) -> Result<Self, Error> {
+        let (compute, lanes) =
+            (config.training.dtype.kind(), config.parallelism.mesh.tensor.max(1) as usize);
+        let kind = |name: &str| if Moe::is_balance_bias(name) { Kind::Float } else { compute };
+        let formats: Vec<_> =
+            params.iter().map(|param| (lora.format(param), kind(&param.name))).collect();
+        let unpacked = Layout::in_lanes(params, lanes)?;
+        let records = |(param, (format, kind)): (&Param, &(BaseFormat, Kind))| {
+            let (elements, bytes) = format.record(kind.elt_size_in_bytes());
+            let shape = [lanes * param.elements().div_ceil(elements), bytes / WORD];
+            Declaration::new(&param.name, &shape, Split::Rows, Initial::Zeros)
+        };
+        let packed = Layout::in_lanes(unpacked.lane(0).iter().zip(&formats).map(records), lanes)?;
+        Ok(Self { unpacked, packed: Arc::new(packed), formats, folder, seed: config.training.seed })
+    }
+
+    pub(crate) fn parameter_count(&self) -> usize {
+        self.unpacked.parameter_count()
+    }
+
+    /// The parameter with this index in the layout, as a view of its `words`.
+    pub(crate) fn view(&self, index: usize, words: &Flat) -> Result<Weight, model::Error> {
+        let (param, (format, kind)) = self.param(index);
+        if format != BaseFormat::Plain {
+            let shape = param.shape.iter().map(|size| *size as i64).collect();
+            return Nf4::new(words.tensor(), format, shape).map(Weight::Nf4);
+        }
+        let values = Flat::of(&words.tensor().f_view_dtype(kind)?)?;
+        values.slice(0..param.elements())?.shaped(&param.shape).map(Weight::Plain)
+    }
+
+    /// Fills a shard.
+    pub(crate) fn fill(&self, out: &mut Sharded, abort: &dyn Fn() -> bool) -> Result<(), Error> {
+        // An older checkpoint of the adapters would not help, so this is not reported as its damage.
+        self.read(out, abort).map_err(|error| match (error, &self.folder) {
+            (Error::Checkpoint(error), Some(folder)) => Error::Mismatch {
+                folder: folder.display().to_string(),
+                detail: format!("holds the frozen weights, which cannot be read: {error}"),
+            },
+            (error, _) => error,
+        })
+    }
+
+    fn read(&self, out: &mut Sharded, abort: &dyn Fn() -> bool) -> Result<(), Error> {
+        let folder = self.folder.as_deref();
+        let checkpoint = folder.map(Checkpoint::open).transpose()?;
+        for (packed, slice) in out.portion().slices(&self.packed) {
+            let (param, (format, kind)) = self.param(slice.param);
+            let (record, _) = format.record(kind.elt_size_in_bytes());
+            let read = |records: &Range<usize>| -> Result<Tensor, Error> {
+                model::Error::poll(abort)?;
+                let (wanted, row) = (
+                    records.start * record..param.elements().min(records.end * record),
+                    param.row_elements(),
+                );
+                let rows = wanted.start / row..wanted.end.div_ceil(row);
+                let mut values = Flat::empty(rows.len() * row, Kind::Float, Device::Cpu)?;
+                match checkpoint.as_ref().zip(folder) {
+                    Some(source) => load::read_converted(source, param, &rows, &mut values)?,
+                    None => initial::draw(param, rows, self.seed, values.values_mut()),
+                }
+                let first = wanted.start % row;
+                Ok(values.slice(first..first + wanted.len())?.tensor().shallow_clone())
+            };
+            let chunks = |all: Range<usize>| {
+                all.clone()
+                    .step_by(CHUNK / record)
+                    .map(move |first| first..all.end.min(first + CHUNK / record))
+            };
+            let mut scales = Vec::new();
+            for records in chunks(0..packed.rows()).filter(|_| format == BaseFormat::Nf4Double) {
+                scales.push(nf4::scales(&read(&records)?)?);
+            }
+            for records in chunks(slice.rows) {
+                let words = pack(&read(&records)?, format, kind, &scales)?;
+                let start = packed.offset + records.start * packed.row_elements();
+                out.at(&(start..start + words.len()))?.copy_from(&words)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn param(&self, index: usize) -> (&Param, (BaseFormat, Kind)) {
+        (&self.unpacked.params()[index], self.formats[index % self.formats.len()])
+    }
+}
+
+/// `scales` are those of the whole parameter, for double quantization.
+fn pack(
+    values: &Tensor,
+    format: BaseFormat,
+    kind: Kind,
+    scales: &[Tensor],
+) -> Result<Flat, model::Error> {
+    let records = match format {
+        BaseFormat::Plain => nf4::rows(&values.f_to_kind(kind)?, format.record(0).0 as i64)?,
+        BaseFormat::Nf4 => nf4::quantize(values, None)?,
+        BaseFormat::Nf4Double => {
+            nf4::quantize(values, Some(&Tensor::f_cat(scales, 0)?.f_mean(Kind::Float)?))?
+        }
+    };
+    Flat::of(&records.f_view_dtype(Kind::Float)?)
+}

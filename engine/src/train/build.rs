@@ -1,0 +1,115 @@
+//! From a configuration to a model and the layouts of its parameters.
+
+use std::{ops::Range, sync::Arc};
+
+use job::model::{Footprint, Outline};
+
+use crate::{
+    Config, Device, Error, Options, config,
+    device::cuda,
+    layout::Layout,
+    model::{Chain, registry},
+    parallel::sharding::Placement,
+    params::base::Base,
+};
+
+/// The first GPUs with float8 matmuls.
+const FLOAT8_CAPABILITY: (u32, u32) = (8, 9);
+
+pub(super) struct Built {
+    pub(super) model: Chain,
+    /// Of the trained parameters.
+    pub(super) layout: Arc<Layout>,
+    pub(super) placement: Placement,
+    pub(super) base: Option<Arc<Base>>,
+}
+
+pub(super) fn build(config: &Config, options: &Options) -> Result<Built, Error> {
+    let extensions = &options.extensions;
+    let model = registry::build(&config.model).map_err(config::Error::from)?;
+    let whole = extensions.apply(&config.model, model.outline()).map_err(config::Error::from)?;
+    config.validate_for(&Footprint::of(&whole))?;
+    let adapters = extensions.lora.as_ref().map(|lora| lora.adapters(&whole)).transpose();
+    let adapters = adapters.map_err(|rule| invalid("model.name", &config.model.name, rule))?;
+    let trained = adapters.as_ref().unwrap_or(&whole);
+
+    let lanes = config.parallelism.mesh.tensor.max(1) as usize;
+    let balance_step = extensions.moe.as_ref().and_then(|moe| moe.load_balance_coeff);
+    let layout =
+        Arc::new(Layout::in_lanes(trained.parameters(), lanes)?.with_balance_step(balance_step));
+    check(config, options, &whole, &layout)?;
+    let base = extensions
+        .lora
+        .as_ref()
+        .map(|lora| Base::new(whole.parameters(), lora, config, options.base_weights.clone()));
+    let base = base.transpose()?.map(Arc::new);
+    let place = |layout: &Arc<Layout>, outline| {
+        Placement::new(
+            Arc::clone(layout),
+            units(layout, outline),
+            config.sharding,
+            &config.parallelism,
+        )
+    };
+    let placement =
+        place(&layout, trained).with_base(base.as_ref().map(|base| place(&base.packed, &whole)));
+    Ok(Built {
+        model: Chain::of(model, &whole, adapters.as_ref(), config, options),
+        layout,
+        placement,
+        base,
+    })
+}
+
+/// Refuses what the mesh or the device cannot compute.
+fn check(
+    config: &Config,
+    options: &Options,
+    whole: &Outline,
+    layout: &Layout,
+) -> Result<(), Error> {
+    let (batch, lanes) = (config.training.local_batch_size, layout.lanes());
+    if options.extensions.moe.as_ref().is_some_and(|moe| moe.expert_parallel)
+        && !batch.is_multiple_of(lanes)
+    {
+        let rule = format!("must be a multiple of expert_parallel_degree = {lanes}");
+        return Err(invalid("training.local_batch_size", batch, rule));
+    }
+    let Some(float8) = &options.extensions.float8 else { return Ok(()) };
+    for (declared, part) in
+        whole.parameters().iter().zip(layout.lane(0)).skip(whole.embedding.len())
+    {
+        if float8.converts(declared) && !part.shape.iter().all(|size| size.is_multiple_of(16)) {
+            let rule = format!(
+                "float8 needs multiples of 16, but a shard of {} is {:?}: add it to filter_fqns",
+                part.name, part.shape
+            );
+            return Err(invalid("parallelism.tensor_parallel_degree", lanes, rule));
+        }
+    }
+    if let (Device::Gpu(index), false) = (config.device, float8.emulate) {
+        let gpu = &cuda::context(index)?.properties;
+        if gpu.capability < FLOAT8_CAPABILITY {
+            let rule =
+                format!("{} has no float8 matmuls, which need compute capability 8.9", gpu.name);
+            return Err(invalid("quantize.linear.float8.emulate", false, rule));
+        }
+    }
+    Ok(())
+}
+
+fn invalid(key: &'static str, value: impl ToString, rule: String) -> Error {
+    config::Error::Invalid { key, value: value.to_string(), rule }.into()
+}
+
+/// The elements of each unit in the first lane. Under LoRA, some have none.
+fn units(layout: &Layout, outline: &Outline) -> Vec<Range<usize>> {
+    let start =
+        |param: usize| layout.lane(0).get(param).map_or(layout.lane_elements(), |of| of.offset);
+    let mut end = 0;
+    let elements = |unit: Vec<_>| {
+        end += unit.len();
+        start(end - unit.len())..start(end)
+    };
+    outline.units().map(elements).collect()
+}

@@ -1,0 +1,177 @@
+//! LoRA, float8 and experts with every kind of parallelism, through a lost rank and a checkpoint.
+
+mod cases;
+
+use std::path::Path;
+
+use engine::{
+    Config, Engine, Options,
+    config::{Dtype, PipelineSchedule, Recompute, Reshard, Sharding},
+};
+use job::{
+    Step,
+    model::{BaseFormat, Extensions, Float8Recipe},
+};
+
+use crate::{
+    checkpoint,
+    loopback::mesh,
+    resilience::{self, Layout, generation, seal, train},
+    support::{deadline, place, step, token},
+};
+
+fn configure(folder: &Path, layout: Layout) -> Config {
+    let mut config = resilience::configure(folder, layout);
+    (config.model.n_heads, config.model.n_kv_heads, config.model.head_dim) = (4, 4, Some(8));
+    (
+        config.training.seq_len,
+        config.training.local_batch_size,
+        config.training.global_batch_size,
+    ) = (16, 2, 6);
+    config.parallelism.reshard_after_forward = Reshard::Always;
+    config
+}
+
+fn options(extensions: &Extensions) -> Options {
+    let mut options = Options::default();
+    (options.extensions, options.sdc_check_interval) = (extensions.clone(), 2);
+    options
+}
+
+fn engines(config: &Config, options: &Options, count: usize) -> Vec<Engine> {
+    (0..count).map(|_| Engine::with_options(config.clone(), options.clone()).unwrap()).collect()
+}
+
+fn save(engines: &mut [Engine], folder: &Path) {
+    let write = |(engine, rank): (&mut Engine, u32)| {
+        engine.snapshot(&mut None).unwrap().write(folder, rank).unwrap()
+    };
+    dcp::write_metadata(folder, &Vec::from_iter(engines.iter_mut().zip(0..).map(write))).unwrap();
+}
+
+/// Each mesh trains, loses a rank, continues on the rest and saves. The smallest one finishes.
+fn check_trajectory(extensions: &Extensions) {
+    let options = options(extensions);
+    for (layout, after, dtype, recompute) in [
+        ((Sharding::Zero3, [1, 1, 1, 0], 3), 2, Dtype::Bfloat16, Recompute::Cheap),
+        ((Sharding::Zero1, [2, 1, 1, 0], 4), 4, Dtype::Float32, Recompute::Never),
+        ((Sharding::Zero3, [2, 1, 2, 0], 4), 8, Dtype::Float32, Recompute::Every(1)),
+    ] {
+        eprintln!("{layout:?}, {extensions:?}");
+        let (folder, lanes) = (tempfile::tempdir().unwrap(), layout.1[2] as usize);
+        let mut smallest =
+            configure(folder.path(), (Sharding::Replicated, [1, 1, layout.1[2], 0], lanes));
+        let mut config = configure(folder.path(), layout);
+        (smallest.training.dtype, config.training.dtype) = (dtype, dtype);
+        config.training.activation_checkpoint = recompute;
+        config.parallelism.schedule = PipelineSchedule::ZeroBubble;
+
+        let mut ranks =
+            generation(&config, layout.2, engines(&config, &options, layout.2), |engine, comm| {
+                train(engine, comm, Step(2))
+            });
+        ranks.remove(1);
+        let (sources, receivers) = seal(&ranks, after);
+        ranks.extend(engines(&config, &options, receivers.len()));
+        let mut ranks = generation(&config, after, ranks, |engine, comm| {
+            engine.sync(comm, &sources, &receivers, deadline()).unwrap();
+            train(engine, comm, Step(3));
+        });
+        let saved = folder.path().join("saved");
+        save(&mut ranks, &saved);
+        let [quiet, resumed] = [false, true].map(|resumes| {
+            mesh(token(1), lanes, |comm| {
+                let mut engine = engines(&smallest, &options, 1).remove(0);
+                place(&mut engine, comm);
+                if resumes {
+                    assert_eq!(engine.load(&saved).unwrap(), Step(3));
+                }
+                train(&mut engine, comm, Step(4));
+                engine.digests(comm, deadline()).unwrap()
+            })
+        });
+        assert_eq!(quiet, resumed);
+    }
+}
+
+/// The losses and gradient norms of the first steps.
+fn first_steps(folder: &Path, options: &Options, [context, tensor]: [u32; 2]) -> Vec<f64> {
+    let ranks = (context * tensor) as usize;
+    let config = configure(folder, (Sharding::Zero3, [1, context, tensor, 0], ranks));
+    let mut all = mesh(token(1), ranks, |comm| {
+        let mut engine = engines(&config, options, 1).remove(0);
+        place(&mut engine, comm);
+        engine.initialize();
+        (0..3)
+            .map(|_| step(&mut engine, comm))
+            .flat_map(|report| [f64::from(report.loss), report.grad_norm])
+            .collect()
+    });
+    all.remove(0)
+}
+
+#[test]
+fn traj_1_lora() {
+    for base in [BaseFormat::Plain, BaseFormat::Nf4] {
+        check_trajectory(&cases::lora(Extensions::default(), base));
+    }
+    check_trajectory(&cases::lora(cases::deepseek(true), BaseFormat::Nf4Double));
+}
+
+#[test]
+fn traj_1_float8() {
+    check_trajectory(&cases::float8(Float8Recipe::Tensorwise, true));
+    check_trajectory(&cases::float8(Float8Recipe::Rowwise, true));
+}
+
+#[test]
+fn traj_1_experts() {
+    [cases::deepseek(false), cases::deepseek(true), cases::gpt_oss(), cases::llama4()]
+        .iter()
+        .for_each(check_trajectory);
+}
+
+#[test]
+fn tensor_expert_and_context_parallelism_change_only_the_rounding() {
+    let folder = tempfile::tempdir().unwrap();
+    // Dropout masks and the auxiliary loss are per rank.
+    let (mut lora, mut gpt_oss) =
+        (cases::lora(Extensions::default(), BaseFormat::Plain), cases::gpt_oss());
+    lora.lora.as_mut().unwrap().dropout = 0.0;
+    gpt_oss.moe.as_mut().unwrap().aux_loss_coeff = 0.0;
+    for (extensions, context, tolerance) in [
+        (lora, 2, 1e-4),
+        (cases::deepseek(false), 2, 1e-4),
+        (cases::deepseek(true), 2, 1e-4),
+        (gpt_oss, 1, 1e-4),
+        (cases::llama4(), 1, 1e-4),
+        (cases::float8(Float8Recipe::Tensorwise, true), 1, 1e-3),
+        (cases::float8(Float8Recipe::Rowwise, true), 1, 1e-3),
+    ] {
+        let [one, many] = [[1, 1], [context, 2]]
+            .map(|degrees| first_steps(folder.path(), &options(&extensions), degrees));
+        let is_close =
+            one.iter().zip(&many).all(|(one, many)| (many / one - 1.0).abs() < tolerance);
+        assert!(is_close, "{one:?} and {many:?} with {extensions:?}");
+    }
+}
+
+#[test]
+fn lora_starts_from_the_base_model_and_saves_only_adapters() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = configure(folder.path(), (Sharding::Zero3, [1, 1, 1, 0], 2));
+    let [base, saved] = ["base", "saved"].map(|name| folder.path().join(name));
+    checkpoint::save(&config, 3, 0, &base);
+    let mut options = options(&cases::lora(Extensions::default(), BaseFormat::Plain));
+    options.base_weights = Some(base);
+    let [full, adapted] =
+        [&Options::default(), &options].map(|options| first_steps(folder.path(), options, [1, 1]));
+    assert_eq!(full[0], adapted[0]);
+    let mut ranks = generation(&config, 2, engines(&config, &options, 2), |engine, comm| {
+        train(engine, comm, Step(1))
+    });
+    save(&mut ranks, &saved);
+    let saved = dcp::Checkpoint::open(&saved).unwrap();
+    assert_eq!(saved.tensor("layers.1.attention.wq.lora_A.weight").unwrap().shape, [4, 32]);
+    assert!(saved.tensor("layers.1.attention.wq.weight").is_none());
+}
