@@ -397,6 +397,8 @@ pub enum BenchCommand {
     Recovery(RecoveryArgs),
     /// Compare the time of a training step with PyTorch (runs elastic-worker).
     Step(WorkerArgs),
+    /// Time the start of a job and the state transfer to a joining rank (runs elastic-worker).
+    State(WorkerArgs),
     /// Compare a rank's memory with the estimate of `elastic plan` (runs elastic-worker).
     Memory(WorkerArgs),
     /// Measure the CPU overhead of fault tolerance (runs elastic-worker).

@@ -14,4 +14,6 @@ pub mod hugging_face;
 mod launch;
 pub mod log;
 pub mod machine;
+#[doc(hidden)]
+pub mod scratch;
 pub mod tokenizer;

@@ -61,6 +61,9 @@ pub struct Options {
     pub cpu_offload: bool,
     /// Pins the staging memory of checkpoints, so that a GPU copies into it directly.
     pub pinned_staging: bool,
+    /// CPU threads for the engine, which then stays on the thread that created it; 0 means 1. Bits
+    /// can depend on it, so all ranks need the same number.
+    pub threads: u16,
     /// Experts, attention variants, adapters and float8.
     pub extensions: Extensions,
     /// Under LoRA, a checkpoint with the frozen weights in any floating-point dtype. Without one they

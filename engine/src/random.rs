@@ -16,6 +16,8 @@
 //! IEEE 754 rounds in one way: the bits do not depend on a mathematics library
 //! or a vector width.
 
+mod batch;
+
 use std::f64::consts::{LN_2, SQRT_2};
 
 use sha2::{Digest, Sha256};
@@ -85,9 +87,7 @@ impl Stream {
 
     /// Fills `out` with normal values; `out[0]` is element `first`.
     pub fn fill_normal(&self, first: u64, mean: f64, std: f64, out: &mut [f32]) {
-        for (element, value) in (first..).zip(out) {
-            *value = (mean + std * self.normal(element)) as f32;
-        }
+        batch::fill(self, first, (0.0, 1.0), out, |normal| mean + std * normal);
     }
 
     /// Fills `out` with normal values conditioned on lying in `[low, high]` (not
@@ -106,14 +106,12 @@ impl Stream {
     ) {
         assert!(std > 0.0 && low < high, "std {std}, bounds {low}..{high}");
         let (from, to) = (normal_cdf((low - mean) / std), normal_cdf((high - mean) / std));
-        for (element, value) in (first..).zip(out) {
-            let probability = from + (to - from) * self.uniform(element);
-            *value = (mean + std * inverse_normal(probability)).clamp(low, high) as f32;
-        }
+        batch::fill(self, first, (from, to), out, |normal| (mean + std * normal).clamp(low, high));
     }
 }
 
 /// Philox4x32-10.
+#[inline(always)]
 fn philox(mut counter: [u32; 4], mut key: [u32; 2]) -> [u32; 4] {
     for _ in 0..10 {
         let [a, b, c, d] = counter;
@@ -156,13 +154,14 @@ fn normal_cdf(x: f64) -> f64 {
 
 /// The natural logarithm of a positive, normal number, from IEEE basic
 /// operations alone: x = m·2ᵉ with m in [√½, √2), ln m = 2·atanh((m−1)/(m+1)).
+#[inline(always)]
 fn ln(x: f64) -> f64 {
     let bits = x.to_bits();
     let mut exponent = ((bits >> 52) & 0x7ff) as i32 - 1023;
     let mut mantissa = f64::from_bits(bits & ((1 << 52) - 1) | 1023 << 52);
     if mantissa > SQRT_2 {
         mantissa /= 2.0;
-        exponent += 1;
+        exponent = exponent.wrapping_add(1);
     }
     let s = (mantissa - 1.0) / (mantissa + 1.0);
     let square = s * s;
@@ -172,6 +171,7 @@ fn ln(x: f64) -> f64 {
 }
 
 /// A rational function: numerator and denominator by Horner, highest power first.
+#[inline(always)]
 fn ratio(coefficients: &[[f64; 8]; 2], x: f64) -> f64 {
     let horner = |c: &[f64; 8]| c.iter().fold(0.0, |sum, c| sum * x + c);
     horner(&coefficients[0]) / horner(&coefficients[1])

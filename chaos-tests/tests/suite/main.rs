@@ -34,6 +34,7 @@ mod restarts;
 mod scrape;
 mod sleepers;
 mod slow;
+mod speed;
 mod status;
 mod stops;
 mod stragglers;

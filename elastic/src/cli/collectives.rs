@@ -38,7 +38,7 @@ pub struct CollectivesArgs {
     #[arg(
         long,
         value_name = "NAME,...",
-        default_value = "all_reduce",
+        default_value = "all_reduce,all_reduce_tree",
         value_delimiter = ',',
         value_enum
     )]

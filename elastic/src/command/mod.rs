@@ -77,6 +77,9 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Bench(BenchCommand::Step(args)) => {
             worker::exec(&["bench", "step"], &args.arguments)
         }
+        Command::Bench(BenchCommand::State(args)) => {
+            worker::exec(&["bench", "state"], &args.arguments)
+        }
         Command::Bench(BenchCommand::Memory(args)) => {
             worker::exec(&["bench", "memory"], &args.arguments)
         }

@@ -418,6 +418,9 @@ schema! {
         /// ordered gives bit-identical results on any mesh. fast uses NCCL's own reductions
         /// and the fastest attention kernels instead.
         reduction: Reduction = Reduction::Ordered, Anything, Identity;
+        /// CPU threads that each worker computes with. Results can depend on it, so it is fixed
+        /// for the job.
+        compute_threads: u32 = 1, Integers(1, 1024), Identity later;
         /// Transport of the host backend within a machine. auto uses shared memory when
         /// available. It does not affect NCCL.
         tensor_transport: TensorTransport = TensorTransport::Auto, Anything, Node;

@@ -106,6 +106,7 @@ pub(crate) fn options(config: &Config) -> Options {
     options.cpu_offload = config.training.enable_cpu_offload;
     options.pinned_staging = config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem;
     let elastic = &config.elastic;
+    options.threads = elastic.compute_threads as u16;
     options.sdc_check_interval = elastic.sdc_check_interval;
     options.detect_stragglers = elastic.stragglers != Stragglers::Off;
     options.rebalance = matches!(elastic.stragglers, Stragglers::Rebalance | Stragglers::Replace);

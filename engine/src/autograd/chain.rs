@@ -39,6 +39,8 @@ pub struct Chain {
     rotations: Rotations,
     padding_idx: Option<i64>,
     extensions: Extensions,
+    /// See [`crate::model::matmul::prefers_upcast`].
+    pub(crate) upcasts: bool,
     /// Ranks that divide the sequences of a micro-batch, under expert parallelism.
     pub(super) expert_ranks: usize,
 }
@@ -127,6 +129,7 @@ impl Chain {
             padding_idx: None,
             extensions: Extensions::default(),
             expert_ranks: 1,
+            upcasts: false,
             dim: outline.facts.dim,
             vocab_size: outline.facts.vocab_size,
             compute,
@@ -342,6 +345,7 @@ impl Chain {
             padding_idx: self.padding_idx,
             notes,
             widened,
+            upcasts: self.upcasts,
         })
     }
 

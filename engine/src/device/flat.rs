@@ -115,6 +115,12 @@ impl Flat {
     /// The sum of the elements' bit patterns, as one int64 on the device. Any single damaged element
     /// changes it.
     pub(crate) fn word_sum(&self) -> Result<Self, Error> {
+        if (self.device(), self.kind()) == (Device::Cpu, Kind::Float) {
+            // libtorch would make an int64 copy first.
+            let words =
+                self.values::<f32>().iter().map(|value| i64::from(value.to_bits().cast_signed()));
+            return Self::of(&Tensor::f_from_slice(&[words.fold(0, i64::wrapping_add)])?);
+        }
         let word = if self.kind().elt_size_in_bytes() == 2 { Kind::Int16 } else { Kind::Int };
         Self::of(&self.0.f_view_dtype(word)?.f_sum(Kind::Int64)?)
     }

@@ -7,6 +7,7 @@ pub(crate) mod canary;
 pub(crate) mod cuda;
 mod flat;
 pub(crate) mod peak_flops;
+pub(crate) mod threads;
 
 use std::time::Instant;
 

@@ -2,6 +2,8 @@
 //! several operations. Their code is in `kernels/`, once for each instruction set; the best
 //! that the processor has is taken, so that equal bits need processors of one type.
 
+use crate::device::threads;
+
 /// Sizes of attention: queries are `[batch, time, heads, dim]`, keys and values have
 /// `groups` heads, each for as many of the queries'.
 #[repr(C)]
@@ -22,8 +24,9 @@ type Out = *mut f32;
 /// `TABLE` of `kernels/kernels.cpp`.
 #[repr(C)]
 struct Table {
-    attend: unsafe extern "C" fn(*const Heads, In, In, In, In, Out, Out),
-    attend_back: unsafe extern "C" fn(*const Heads, In, In, In, In, In, In, In, Out, Out, Out),
+    attend: unsafe extern "C" fn(*const Heads, In, In, In, In, Out, Out, i64, i64),
+    attend_back:
+        unsafe extern "C" fn(*const Heads, In, In, In, In, In, In, In, Out, Out, Out, i64, i64),
     gate: unsafe extern "C" fn(i64, In, In, Out),
     gate_back: unsafe extern "C" fn(i64, In, In, In, Out, Out),
     norm: unsafe extern "C" fn(i64, i64, f32, In, In, Out, Out),
@@ -68,6 +71,24 @@ impl Heads {
         assert_eq!(logs.len(), (batch * heads * time) as usize, "{self:?}");
     }
 
+    /// Calls `kernel` on each thread with the outputs and that thread's range of the batch's groups.
+    fn in_parallel<const N: usize>(
+        &self,
+        outputs: [&mut [f32]; N],
+        kernel: impl Fn([Out; N], i64, i64) + Sync,
+    ) {
+        let outputs = outputs.map(|out| out.as_mut_ptr().expose_provenance());
+        let count = self.batch * self.groups;
+        let length = threads::part_len(count as usize, (self.time * self.time) as usize);
+        threads::for_each((0..count).step_by(length), |begin| {
+            kernel(
+                outputs.map(std::ptr::with_exposed_provenance_mut),
+                begin,
+                count.min(begin + length as i64),
+            );
+        });
+    }
+
     /// Where the angles begin, if there are any.
     fn angles(&self, angles: Option<&[f32]>) -> In {
         let Some(angles) = angles else { return std::ptr::null() };
@@ -87,13 +108,11 @@ impl Heads {
     ) {
         self.check(from, logs);
         assert_eq!(out.len(), from[0].len());
-        let angles = self.angles(angles);
-        let [query, key, value] = from.map(<[f32]>::as_ptr);
-        // SAFETY: all are as long as the sizes say.
-        unsafe {
-            let (out, logs) = (out.as_mut_ptr(), logs.as_mut_ptr());
-            (table().attend)(self, query, key, value, angles, out, logs);
-        }
+        self.in_parallel([out, logs], |[out, logs], begin, end| {
+            let ([query, key, value], angles) = (from.map(<[f32]>::as_ptr), self.angles(angles));
+            // SAFETY: all are as long as the sizes say, and groups share no output element.
+            unsafe { (table().attend)(self, query, key, value, angles, out, logs, begin, end) };
+        });
     }
 
     /// The gradients of queries, keys and values, from that of `out`.
@@ -109,16 +128,17 @@ impl Heads {
         self.check(from, logs);
         self.check(to.each_ref().map(|to| &**to), logs);
         assert_eq!([out.len(), gradient.len()], [from[0].len(); 2]);
-        let [query, key, value] = from.map(<[f32]>::as_ptr);
-        let [to_query, to_key, to_value] = to.map(<[f32]>::as_mut_ptr);
-        let (out, logs, gradient) = (out.as_ptr(), logs.as_ptr(), gradient.as_ptr());
-        let angles = self.angles(angles);
-        // SAFETY: as above.
-        unsafe {
-            (table().attend_back)(
-                self, query, key, value, angles, out, logs, gradient, to_query, to_key, to_value,
-            );
-        }
+        self.in_parallel(to, |[to_query, to_key, to_value], begin, end| {
+            let ([query, key, value], angles) = (from.map(<[f32]>::as_ptr), self.angles(angles));
+            let (out, logs, gradient) = (out.as_ptr(), logs.as_ptr(), gradient.as_ptr());
+            // SAFETY: as above.
+            unsafe {
+                (table().attend_back)(
+                    self, query, key, value, angles, out, logs, gradient, to_query, to_key,
+                    to_value, begin, end,
+                );
+            }
+        });
     }
 }
 

@@ -3,11 +3,8 @@
 use job::model::Split;
 use tch::{Kind, Tensor};
 
-use super::{Error, Unit, batch::upload, weights::Weight};
-use crate::{
-    ffi::link,
-    quantize::{float8, nf4::Nf4},
-};
+use super::{Error, Unit, batch::upload, matmul::Matmul, weights::Weight};
+use crate::quantize::float8;
 
 impl Unit<'_> {
     /// `x · weightᵀ + bias`, and what the module's adapter adds.
@@ -32,7 +29,7 @@ impl Unit<'_> {
     fn matmul(&self, module: &str, x: &Tensor, bias: Option<Tensor>) -> Result<Tensor, Error> {
         let (place, slot, weight) = self.weights.get(module, "weight")?;
         let product = match (weight, self.extensions.float8.as_ref().filter(|_| slot.is_float8)) {
-            (Weight::Plain(weight), None) => {
+            (Weight::Plain(weight), None) if !self.upcasts => {
                 // Casting inside the graph gives gradients in the type of the weight.
                 let product = x.f_linear(&weight.f_to_kind(x.kind())?, bias)?;
                 if let Some(products) = self.notes.products.filter(|_| weight.requires_grad()) {
@@ -50,9 +47,7 @@ impl Unit<'_> {
                 };
                 linear.apply(x, &weight.f_to_kind(x.kind())?)?
             }
-            (Weight::Nf4(weight), _) => quantized(x, weight, |x, weight, forward| {
-                Ok(x.f_matmul(&if forward { weight.f_tr()? } else { weight })?)
-            })?,
+            _ => Matmul::Dense.apply(x, weight, self.upcasts)?,
         };
         match bias {
             Some(bias) => Ok(product.f_add(&bias)?),
@@ -88,20 +83,4 @@ impl Unit<'_> {
         let dropped = hashes.f_lt(threshold as i64)?.f_view(&*x.size())?;
         Ok((x.f_masked_fill(&dropped, 0.0)?, 1.0 - probability))
     }
-}
-
-/// A product with a frozen weight, which is dequantized again for the backward pass instead of
-/// being kept. `multiply` is told whether it computes the forward one.
-pub(super) fn quantized(
-    x: &Tensor,
-    weight: &Nf4,
-    multiply: impl Fn(&Tensor, Tensor, bool) -> Result<Tensor, Error> + Send + 'static,
-) -> Result<Tensor, Error> {
-    let weight = weight.clone();
-    let product = move |x: &Tensor, forward| {
-        multiply(&x.f_contiguous()?, weight.dequantize(x.kind())?, forward)
-    };
-    let out = product(&x.f_detach()?, true)?.f_detach()?;
-    link(&out, &[x], move |gradient| Ok(vec![product(gradient, false)?]))?;
-    Ok(out)
 }

@@ -17,6 +17,7 @@ mod latent;
 mod linear;
 mod llama3;
 pub(crate) mod loss;
+pub(crate) mod matmul;
 mod moe;
 pub mod registry;
 pub(crate) mod rope;

@@ -27,6 +27,8 @@ pub struct Unit<'a> {
     pub(crate) sequences: &'a Sequences,
     pub(crate) rotations: &'a Rotations,
     pub(crate) kind: Kind,
+    /// Matmuls and attention compute in float32, and round their results.
+    pub(crate) upcasts: bool,
     /// The token whose row gets no gradient from [`Self::embedding`].
     pub(crate) padding_idx: Option<i64>,
     pub(crate) notes: Notes<'a>,
@@ -230,6 +232,10 @@ impl Unit<'_> {
         value: &Tensor,
         rotary: Option<&Rotary>,
     ) -> Result<Tensor, Error> {
+        if self.upcasts && query.kind() != Kind::Float && key.size() == value.size() {
+            let [a, b, c] = [query, key, value].map(|x| x.f_to_kind(Kind::Float));
+            return Ok(self.attend(&a?, &b?, &c?, rotary)?.f_to_kind(query.kind())?);
+        }
         check_heads(query, key, value, rotary)?;
         let local = self
             .extensions

@@ -17,7 +17,7 @@ pub use schedule::Schedule;
 pub use sgd::Sgd;
 
 use crate::{
-    device::{Flat, cuda},
+    device::{Flat, cuda, threads},
     model,
 };
 
@@ -54,8 +54,14 @@ impl Rule {
         gradient: &Flat,
     ) -> Result<(), model::Error> {
         let tch::Device::Cuda(index) = weights.device() else {
-            let (exp_avg, exp_avg_sq) = (exp_avg.values_mut(), exp_avg_sq.values_mut());
-            self.apply(update, weights.values_mut(), exp_avg, exp_avg_sq, gradient.values());
+            let length = threads::part_len(gradient.len(), 1);
+            let [weights, exp_avg, exp_avg_sq] = [weights, exp_avg, exp_avg_sq]
+                .map(|all| all.values_mut::<f32>().chunks_mut(length));
+            let parts =
+                weights.zip(exp_avg.zip(exp_avg_sq)).zip(gradient.values::<f32>().chunks(length));
+            threads::for_each(parts, |((weights, (exp_avg, exp_avg_sq)), gradient)| {
+                self.apply(update, weights, exp_avg, exp_avg_sq, gradient)
+            });
             return Ok(());
         };
         let gpu = cuda::context(index)?;

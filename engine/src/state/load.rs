@@ -11,7 +11,7 @@ use super::{
     cursor::Cursor,
     row_chunks,
     save::{
-        CHECKED_STEP, CURSOR, EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, regions, shape,
+        CHECKED_STEP, CURSOR, EXP_AVG, EXP_AVG_SQ, LOSS_CHAIN, LOSS_SCALE, UPCAST, regions, shape,
         state_key,
     },
 };
@@ -66,6 +66,9 @@ impl Engine {
             }
             Ok(())
         })?;
+        let upcasts =
+            source.checkpoint.objects().any(|fqn| fqn.strip_prefix("train_state.") == Some(UPCAST));
+        self.state.compute.choose_kernels((progress.step.0 > 0).then_some(upcasts));
         self.cursor = cursor;
         self.state.checked.trusted = trusted.min(progress.step);
         Ok(progress.step)

@@ -184,6 +184,7 @@ impl State {
         shard: Shard,
         abort: &dyn Fn() -> bool,
     ) -> Result<(), Error> {
+        self.compute.choose_kernels(None);
         self.rebuild(shard, Progress::default(), abort, |tensors| {
             Ok(initial::write(layout, seed, &mut tensors.weights, abort)?)
         })

@@ -1,7 +1,7 @@
 //! The live recovery tier: ranks that hold the state of the common step give it
 //! to those that lack it (GN-3, HEAL-1).
 //!
-//! A rank receives only the elements that it lacks, from all their sources at once. It keeps its
+//! A rank receives only the elements that it lacks, from all their holders at once. It keeps its
 //! old shards until all ranks have their new ones, so a failure during the transfer loses nothing.
 
 use std::{
@@ -21,6 +21,8 @@ use crate::{
 
 /// Device memory that a transfer needs, in rounds: two buffers, and an int64 copy for checksums.
 const TRANSFER_BUFFERS: usize = 4;
+/// Replicas of a shard that send to one rank. More would only make the messages small.
+const MAX_DONORS: usize = 8;
 
 /// The state that a rank brings to a sync.
 #[derive(Clone, Serialize, Deserialize)]
@@ -29,6 +31,7 @@ struct Holding {
     progress: Progress,
     cursor: Cursor,
     checked: Checked,
+    upcasts: bool,
 }
 
 /// A holding whose progress all ranks with state agree on, with the latest check.
@@ -103,11 +106,13 @@ impl Engine {
             progress,
             cursor: self.cursor.clone(),
             checked,
+            upcasts: self.state.compute.model().upcasts,
         });
         let mut transfer = Transfer::new(comm, self.config.device.torch(), deadline);
         let holdings = transfer.all_gather(&own)?;
         let common = common(&holdings, rank)?;
         (self.cursor, self.state.checked) = (common.cursor, common.checked);
+        self.state.compute.choose_kernels(Some(common.upcasts));
         let needs = (0..ranks)
             .map(|to| self.needs(to, holdings[to].as_ref()))
             .collect::<Result<Vec<_>, _>>()?;
@@ -119,18 +124,35 @@ impl Engine {
         let mut incoming = needs[rank].iter().map(allocate).collect::<Result<Vec<_>, Error>>()?;
         let held = self.state.all()?;
         let (mut sends, mut receives) = (transfer.queues(), transfer.queues());
+        let mut holders = BTreeMap::<Shard, Vec<usize>>::new();
+        for (rank, holding) in holdings.iter().enumerate() {
+            holding
+                .iter()
+                .flat_map(|of| &of.shards)
+                .for_each(|shard| holders.entry(*shard).or_default().push(rank));
+        }
         for (source, offer) in sources.iter().zip(&offers) {
+            let holders = holders
+                .get(&source.shard)
+                .ok_or_else(|| Error::Sources(format!("no rank holds {source:?}")))?;
+            let parts = holders.len().min(MAX_DONORS);
+            let donors = |to: usize| {
+                (0..parts)
+                    .map(move |part| (holders[(to * parts + part) % holders.len()], (part, parts)))
+            };
             for ((_, lacking), (_, new)) in needs[rank].iter().zip(&incoming) {
-                new.enqueue(lacking, offer, &mut receives[source.rank as usize])?;
+                donors(rank).try_for_each(|(from, part)| {
+                    new.enqueue(lacking, offer, part, &mut receives[from])
+                })?;
             }
-            if let Some((_, given)) =
-                held.iter().find(|(shard, _)| is_own(source) && *shard == source.shard)
-            {
-                for (needs, queue) in needs.iter().zip(&mut sends) {
-                    needs
-                        .iter()
-                        .try_for_each(|(_, lacking)| given.enqueue(lacking, offer, queue))?;
-                }
+            let Some((_, given)) = held.iter().find(|(shard, _)| *shard == source.shard) else {
+                continue;
+            };
+            for (to, needs) in needs.iter().enumerate() {
+                let Some((_, part)) = donors(to).find(|(from, _)| *from == rank) else { continue };
+                needs.iter().try_for_each(|(_, lacking)| {
+                    given.enqueue(lacking, offer, part, &mut sends[to])
+                })?;
             }
         }
         for (_, new) in &mut incoming {
@@ -252,14 +274,21 @@ impl Engine {
 }
 
 impl Tensors {
-    /// Queues the trained and frozen elements that one rank lacks and another offers.
+    /// Queues one part of the trained and frozen elements that one rank lacks and another offers.
     fn enqueue(
         &self,
         lacking: &[Portion; 2],
         offer: &[Portion; 2],
+        (part, parts): (usize, usize),
         queue: &mut VecDeque<Flat>,
     ) -> Result<(), Error> {
-        let [elements, base] = [0, 1].map(|part| lacking[part].intersection(&offer[part]));
+        let [elements, base] = [0, 1].map(|kind| {
+            let both = lacking[kind].intersection(&offer[kind]);
+            let own = both.ranges().iter().map(|all| {
+                all.start + all.len() * part / parts..all.start + all.len() * (part + 1) / parts
+            });
+            Portion::new(own.filter(|range| !range.is_empty()))
+        });
         queue.extend(self.base.select(base.ranges())?);
         for tensor in self.all() {
             queue.extend(tensor.select(elements.ranges())?);

@@ -71,6 +71,13 @@ impl Engine {
             scalars.write(&whole, &progress, &mut copy)?;
             let path = ["train_state".into(), CURSOR.into()];
             copy.object(&format!("train_state.{CURSOR}"), &path, self.cursor.to_value());
+            if self.state.compute.model().upcasts {
+                copy.object(
+                    &format!("train_state.{UPCAST}"),
+                    &["train_state".into(), UPCAST.into()],
+                    Value::Int(1),
+                );
+            }
             let trusted = self.state.checked.trusted;
             if self.checks_integrity() && trusted != progress.step {
                 let (path, step) =
@@ -199,6 +206,8 @@ pub(crate) const LOSS_SCALE: &str = "loss_scale";
 pub(super) const CURSOR: &str = "cursor";
 /// When an integrity check last passed, if that was before the saved step (SDC-1).
 pub(super) const CHECKED_STEP: &str = "checked_step";
+/// Present if the job computes 16-bit matmuls and attention in float32 on CPUs.
+pub(super) const UPCAST: &str = "upcast";
 
 /// Key and path of an optimizer state tensor.
 pub(crate) fn state_key(param: &str, what: &str) -> (String, [Segment; 2]) {

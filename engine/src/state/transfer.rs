@@ -97,7 +97,7 @@ struct Round {
 impl Round {
     /// Takes up to `quota` elements from each queue.
     fn take(queues: &mut Queues, quota: usize, device: Device) -> Result<Self, model::Error> {
-        let (mut slices, mut splits, mut end) = (Vec::new(), Vec::new(), 0);
+        let (mut slices, mut splits, mut end) = (Vec::<Flat>::new(), Vec::new(), 0);
         for queue in queues {
             let start = end;
             while end < start + quota
@@ -112,7 +112,11 @@ impl Round {
             }
             splits.push(start..end);
         }
-        Ok(Self { slices, packed: Flat::empty(end, Kind::Float, device)?, splits })
+        // A single slice needs no packing.
+        let in_place = matches!(&slices[..], [only] if only.device() == device);
+        let packed =
+            if in_place { slices.remove(0) } else { Flat::empty(end, Kind::Float, device)? };
+        Ok(Self { slices, packed, splits })
     }
 
     fn pack(&self) -> Result<(), model::Error> {

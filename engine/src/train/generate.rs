@@ -73,6 +73,7 @@ impl Engine {
         // Float8 kernels cannot take every number of tokens.
         (config.parallelism, options.extensions.float8) = Default::default();
         let Built { mut model, placement, base, .. } = build(&config, &options)?;
+        model.upcasts = self.state.compute.model().upcasts;
         if let Some(base) = base {
             let words = if self.state.shard() == Shard::WHOLE && self.layout.lanes() == 1 {
                 self.state.tensors.base.to_device(device)?

@@ -124,6 +124,9 @@ impl Engine {
     /// [`Error::Config`].
     pub fn with_options(config: Config, options: Options) -> Result<Self, Error> {
         config.device.select(options.reduction)?;
+        if options.threads > 1 {
+            tch::set_num_threads(options.threads.into());
+        }
         let Built { model, layout, placement, base } = build(&config, &options)?;
         let compute = ComputeWeights::new(&config, &placement, base.clone(), model);
         let state_device =

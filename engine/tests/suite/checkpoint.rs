@@ -220,3 +220,31 @@ fn a_damaged_checkpoint_leaves_no_half_state() {
     assert_eq!(engine.position(), None);
     assert!(engine.load(&folder.path().join("nothing")).is_err());
 }
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn a_job_keeps_its_bfloat16_kernels() {
+    let folder = tempfile::tempdir().unwrap();
+    dataset(folder.path(), 20_000);
+    let mut config = config(folder.path());
+    let [old, new] = ["old", "new"].map(|name| folder.path().join(name));
+    // Like the checkpoints of the first release, one of float32 records no choice.
+    save(&config, 1, 1, &old);
+    config.training.dtype = engine::config::Dtype::Bfloat16;
+    save(&config, 1, 1, &new);
+    for (from, upcasts) in [(old, false), (new, !is_x86_feature_detected!("avx512bf16"))] {
+        let to = from.with_extension("again");
+        let shards = mesh(token(2), 2, |comm| {
+            let mut engine = enter(&config, comm);
+            if comm.rank() == 1 {
+                engine.load(&from).unwrap();
+            }
+            let source = job::plan::Source { rank: 1, shard: job::plan::Shard::WHOLE };
+            engine.sync(comm, &[source], &[0], deadline()).unwrap();
+            engine.snapshot(&mut None).unwrap().write(&to, comm.rank() as u32).unwrap()
+        });
+        dcp::write_metadata(&to, &shards).unwrap();
+        let saved = dcp::Checkpoint::open(&to).unwrap();
+        assert_eq!(saved.objects().any(|name| name == "train_state.upcast"), upcasts);
+    }
+}

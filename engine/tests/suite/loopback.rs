@@ -39,6 +39,8 @@ pub(crate) struct Ended {
     pub(crate) sums: AtomicUsize,
     /// Bytes that arrived by all-to-all.
     pub(crate) received: AtomicUsize,
+    /// Elements given to all-to-alls.
+    pub(crate) sent: AtomicUsize,
 }
 
 /// Where ranks meet: all bring bytes, all take everybody's.
@@ -201,6 +203,7 @@ impl Communicator for Loopback {
         receive_splits: &[Range<usize>],
         deadline: Instant,
     ) -> Result<(), Error> {
+        self.ended.sent.fetch_add(send.len(), Ordering::SeqCst);
         let mut parts = Vec::new();
         for split in send_splits {
             let part = send.slice(split.clone()).host()?;

@@ -316,3 +316,20 @@ fn a_rank_receives_only_what_it_lacks() {
     assert_eq!((shares[0], shares[2]), (0.0, 1.0));
     assert!((shares[1] - 0.5).abs() < 0.02, "{shares:?}");
 }
+
+#[test]
+fn every_replica_sends_a_part_to_a_rank_that_joins() {
+    let folder = tempfile::tempdir().unwrap();
+    dataset(folder.path(), 20_000);
+    let config = config(folder.path());
+    let sent = mesh(token(1), 4, |comm| {
+        let mut engine = enter(&config, comm);
+        if comm.rank() < 3 {
+            engine.initialize();
+        }
+        engine.sync(comm, &[Source { rank: 1, shard: Shard::WHOLE }], &[3], deadline()).unwrap();
+        (comm.ended.sent.load(std::sync::atomic::Ordering::SeqCst), engine.shard_elements())
+    });
+    // A third of the weights and of both moments.
+    assert!(sent[..3].iter().all(|(sent, weights)| sent.abs_diff(*weights) < 16), "{sent:?}");
+}

@@ -10,7 +10,7 @@ mod python;
 mod raw;
 mod table;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::cli::CheckpointArgs;
 use crate::command::{fail, print};
@@ -43,11 +43,11 @@ fn measure(args: &CheckpointArgs) -> Result<(), String> {
 
 /// All rounds in one folder.
 fn rounds(args: &CheckpointArgs, state: &State, dir: &Path) -> Result<Place, String> {
-    let folder = Folder::create(dir)?;
-    let at = |name: &str| folder.path.join(name);
+    let folder = crate::scratch::Scratch::within(dir)?;
+    let at = |name: &str| folder.path().join(name);
     let start = |world: u32| {
         let python = args.python.as_deref();
-        python.map(|python| Python::start(python, &folder.path, world, state)).transpose()
+        python.map(|python| Python::start(python, folder.path(), world, state)).transpose()
     };
     let mut single = start(1)?;
     let background = ours::Background::start(state)?;
@@ -99,30 +99,5 @@ fn remove(path: &Path) -> Result<(), String> {
             Err(format!("cannot remove {}: {error}", path.display()))
         }
         _ => Ok(()),
-    }
-}
-
-/// A folder that goes when the benchmark ends.
-struct Folder {
-    path: PathBuf,
-}
-
-impl Folder {
-    fn create(dir: &Path) -> Result<Self, String> {
-        let name = format!("elastic-bench-{}", uuid::Uuid::new_v4().simple());
-        let path = dir.join(name);
-        std::fs::create_dir(&path)
-            .map_err(|error| format!("cannot create {}: {error}", path.display()))?;
-        let path = path
-            .canonicalize()
-            .map_err(|error| format!("cannot find {}: {error}", path.display()))?;
-        Ok(Self { path })
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        // What stays has a name that says what it is.
-        let _ = std::fs::remove_dir_all(&self.path);
     }
 }

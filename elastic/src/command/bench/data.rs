@@ -38,7 +38,7 @@ pub(in crate::command) fn data(args: &BenchDataArgs) -> Exit {
 }
 
 fn measure(args: &BenchDataArgs) -> Result<()> {
-    let scratch = tempfile::tempdir()?;
+    let scratch = crate::scratch::Scratch::new()?;
     let [corpus, large, out] = ["a.jsonl", "b.jsonl", "out"].map(|name| scratch.path().join(name));
     let prepare = |input: &Path| -> Result<f64> {
         let mut command = Command::new(std::env::current_exe()?);

@@ -20,13 +20,14 @@ mod record;
 mod round;
 mod table;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::{fail, print};
 use crate::{
     cli::RecoveryArgs,
     config::{Config, Resolved},
     exit::Exit,
+    scratch::Scratch,
 };
 pub(super) use collectives::collectives;
 pub(crate) use collectives::{Backend, Op};
@@ -56,16 +57,18 @@ fn failed(why: String) -> Failure {
 }
 
 fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
-    let folder = Folder::create().map_err(failed)?;
-    let config = configuration(args, &folder.path)?;
-    let file = folder.write("bench.toml", &config.print()).map_err(failed)?;
+    let folder = Scratch::new().map_err(failed)?;
+    let config = configuration(args, folder.path())?;
+    let file = folder.path().join("bench.toml");
+    std::fs::write(&file, config.print())
+        .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
     let mut group =
-        Group::start(&folder.path, &file, args.nodes).map_err(|why| folder.keep(failed(why)))?;
+        Group::start(folder.path(), &file, args.nodes).map_err(|why| failed(folder.keep(&why)))?;
     let measured = rounds(args, &mut group);
     group.end();
     let samples = match measured {
         Ok(samples) => samples,
-        Err(why) => return Err(folder.keep(failed(why))),
+        Err(why) => return Err(failed(folder.keep(&why))),
     };
     let quiet = quiet_steps(group.record());
     let figures: Vec<Figures> =
@@ -80,7 +83,12 @@ fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
 /// Every kind in turn, so that what changes during the run changes for all.
 fn rounds(args: &RecoveryArgs, group: &mut Group) -> Result<Vec<Sample>, String> {
     let mut samples = Vec::new();
-    group.settle().map_err(|why| format!("the group did not start to train: {why}"))?;
+    let began = std::time::Instant::now();
+    group
+        .wait_for("first step", record::Record::newest_step)
+        .map_err(|why| format!("the group did not start to train: {why}"))?;
+    eprintln!("elastic: the first step was committed after {} ms", began.elapsed().as_millis());
+
     for number in 0..args.rounds {
         for kind in Kind::ALL {
             let name = format!("round {}/{}, {kind}", number + 1, args.rounds);
@@ -134,41 +142,3 @@ fn configuration(args: &RecoveryArgs, folder: &Path) -> Result<Resolved, Failure
 
 /// More steps than any run gets to.
 const ENDLESS: u64 = 1_000_000_000;
-
-/// A folder that goes when the benchmark ends, unless it failed.
-struct Folder {
-    path: PathBuf,
-    keep: std::cell::Cell<bool>,
-}
-
-impl Folder {
-    fn create() -> Result<Self, String> {
-        let name = format!("elastic-bench-{}", uuid::Uuid::new_v4().simple());
-        let path = std::env::temp_dir().join(name);
-        std::fs::create_dir(&path)
-            .map_err(|error| format!("cannot create {}: {error}", path.display()))?;
-        Ok(Self { path, keep: false.into() })
-    }
-
-    fn write(&self, name: &str, text: &str) -> Result<PathBuf, String> {
-        let path = self.path.join(name);
-        std::fs::write(&path, text)
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        Ok(path)
-    }
-
-    /// The folder explains the failure.
-    fn keep(&self, (exit, why): Failure) -> Failure {
-        self.keep.set(true);
-        (exit, format!("{why}\nits logs are in {}", self.path.display()))
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        if !self.keep.get() {
-            // What stays is in the folder for temporary files.
-            let _ = std::fs::remove_dir_all(&self.path);
-        }
-    }
-}

@@ -63,7 +63,7 @@ impl Group {
             command.args(["bench", "rank", &config, &rank.to_string(), &ranks.to_string()]);
             command.args(flags);
             // As agents start their workers.
-            command.env("OMP_NUM_THREADS", "1");
+            command.env("OMP_NUM_THREADS", "1").env("OMP_WAIT_POLICY", "PASSIVE");
             command
         };
         Self::start(name, (0..ranks).map(command))
@@ -71,10 +71,24 @@ impl Group {
 
     /// Seconds that all ranks need for some steps, and what each saw.
     pub(super) fn steps(&mut self, count: u64) -> Result<(f64, Vec<Seen>), String> {
+        self.run(&count.to_string())
+    }
+
+    /// The same for any command.
+    pub(super) fn run(&mut self, command: &str) -> Result<(f64, Vec<Seen>), String> {
         let started = Instant::now();
-        self.tell(&count.to_string())?;
+        self.tell(command)?;
         let seen = self.answers()?;
         Ok((started.elapsed().as_secs_f64(), seen))
+    }
+
+    /// The largest peak resident set of a rank, in bytes.
+    pub(super) fn peak_memory(&self) -> u64 {
+        let kib = |pid| -> Option<u64> {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+            status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()
+        };
+        self.processes().into_iter().filter_map(kib).max().unwrap_or(0) * 1024
     }
 
     /// The processes.

@@ -11,6 +11,7 @@ mod processes;
 mod pytorch;
 mod rank;
 mod resilience;
+mod state;
 mod step;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -25,6 +26,8 @@ use crate::dataset;
 pub(crate) enum Command {
     /// Time a training step, and compare it with PyTorch's.
     Step(step::Arguments),
+    /// Time the start of a replicated job and the transfer to a rank that joins it.
+    State(state::Arguments),
     /// Measure a rank's peak memory under FULL_SHARD, and compare it with `elastic plan`.
     Memory(memory::Arguments),
     /// Measure the CPU time of fault tolerance: `elastic run` compared with the same
@@ -79,6 +82,7 @@ impl Job {
 pub(crate) fn run(command: &Command, overrides: &[String]) -> ExitCode {
     let done = match command {
         Command::Step(arguments) => step::run(arguments, overrides),
+        Command::State(arguments) => state::run(arguments, overrides),
         Command::Memory(arguments) => memory::run(arguments, overrides),
         Command::Overhead(arguments) => overhead::run(arguments, overrides),
         Command::Resilience(arguments) => resilience::run(arguments, overrides),

@@ -16,12 +16,12 @@ use std::{
 
 use clap::Args;
 use elastic::config::{Config, Resolved};
+use elastic::scratch::Scratch;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use serde::Serialize;
-use tempfile::TempDir;
 
 use super::{
     Failure, Job,
@@ -129,7 +129,7 @@ struct Running {
     /// Each step that it says it has done, and the newest that was taken from there.
     steps: mpsc::Receiver<u64>,
     newest: u64,
-    folder: TempDir,
+    folder: Scratch,
 }
 
 /// The file with what it says beside its progress.
@@ -137,7 +137,7 @@ const SAYS: &str = "stderr";
 
 impl Running {
     fn start(config: &Config, nodes: u32) -> Result<Self, String> {
-        let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let folder = Scratch::new()?;
         let mut config = config.clone();
         config.job.dump_folder = folder.path().join("job").display().to_string();
         let file = folder.path().join("job.toml");

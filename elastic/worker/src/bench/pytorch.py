@@ -1,5 +1,5 @@
-"""PyTorch's side of `elastic bench step`: the same model, eager, with fused AdamW, on one
-thread a rank. It greets with its version and is told who the others are; after that each
+"""PyTorch's side of `elastic bench step`: the same model, with fused AdamW, on as many
+threads. It greets with its version and is told who the others are; after that each
 line is a number of steps to compute, and the answer is the time of the optimizer in the last
 one, in seconds.
 
@@ -88,6 +88,8 @@ def spread(model):
             fully_shard(block)
         fully_shard(model)
         return model, model.set_requires_gradient_sync
+    if given["how"] == "compiled":
+        model = torch.compile(model)
     return model, lambda now: None
 
 
@@ -110,13 +112,14 @@ def step(model, summing, optimizer):
 
 print(json.dumps(torch.__version__), flush=True)
 sys.stdin.readline()
-torch.set_num_threads(1)
+torch.set_num_threads(given["threads"])
 torch.manual_seed(rank)
-if ranks > 1:
+if given["how"] in ("DDP", "FSDP2"):
     dist.init_process_group("gloo", f"file://{given['store']}", rank=rank, world_size=ranks)
-model, summing = spread(Whole() if ranks == 1 else Llama())
+model, summing = spread(Llama() if dist.is_initialized() else Whole())
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, weight_decay=0.1, fused=True)
 for line in sys.stdin:
+    spent = 0.0
     for _ in range(int(line)):
         spent = step(model, summing, optimizer)
     print(json.dumps({"update": spent, "memory": 0}), flush=True)

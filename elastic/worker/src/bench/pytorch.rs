@@ -17,6 +17,8 @@ const SCRIPT: &str = include_str!("pytorch.py");
 pub(super) enum How {
     /// One rank.
     Eager,
+    /// One rank, with `torch.compile`.
+    Compiled,
     /// Replicas.
     Ddp,
     /// Everything cut, by block.
@@ -27,6 +29,7 @@ impl How {
     fn name(self) -> &'static str {
         match self {
             Self::Eager => "eager",
+            Self::Compiled => "compiled",
             Self::Ddp => "DDP",
             Self::Fsdp2 => "FSDP2",
         }
@@ -66,6 +69,7 @@ pub(super) fn start(
             "time": training.seq_len,
             "micro_batches": config.micro_batches().unwrap_or(ranks),
             "kind": kind,
+            "threads": config.elastic.compute_threads,
             "how": how.name(),
             "store": folder.join(how.name()),
         });

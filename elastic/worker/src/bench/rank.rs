@@ -12,7 +12,12 @@ use std::{
 use clap::Args;
 use elastic::{config::Config, machine};
 use engine::{Device, Engine};
-use job::{Era, Generation, JobId, NodeId, Token, peers::Host, shares::Shares};
+use job::{
+    Era, Generation, JobId, NodeId, Token,
+    peers::Host,
+    plan::{Shard, Source},
+    shares::Shares,
+};
 use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec, Solo};
 use uuid::Uuid;
 
@@ -35,6 +40,9 @@ pub(crate) struct Arguments {
     /// Send the whole shard to its partner in each step, instead of the gradient.
     #[arg(long)]
     snapshots: bool,
+    /// The last rank has no state until it is told to join.
+    #[arg(long)]
+    joins: bool,
 }
 
 /// Longer than any step.
@@ -44,7 +52,7 @@ const BALLOT: usize = 1 << 20;
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
     engine::keep_memory();
-    let &Arguments { ref config, rank, ranks, watch, resilient, snapshots } = arguments;
+    let &Arguments { ref config, rank, ranks, watch, resilient, snapshots, joins } = arguments;
     let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
     let text = |error: engine::Error| error.to_string();
     let (sharding, parallel) = (config.sharding(), config.parallel());
@@ -67,10 +75,24 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
     if resilient {
         engine.introduce(&mut *comm, &host, Instant::now() + LIMIT).map_err(text)?;
     }
-    engine.try_initialize().map_err(text)?;
+    if !joins || rank + 1 < comm.size() {
+        engine.try_initialize().map_err(text)?;
+    }
     for line in std::io::stdin().lines() {
         let line = line.map_err(|error| error.to_string())?;
-        let count: u64 = line.trim().parse().map_err(|error| format!("{line}: {error}"))?;
+        let count: u64 = match line.trim() {
+            "join" => {
+                let sources = [Source { rank: 0, shard: Shard::WHOLE }];
+                engine
+                    .sync(&mut *comm, &sources, &[ranks - 1], Instant::now() + LIMIT)
+                    .map(|()| 0)
+                    .map_err(text)?
+            }
+            "transfer" => transfer(&mut *comm, 3 * engine.parameter_count())
+                .map(|()| 0)
+                .map_err(|error| error.to_string())?,
+            count => count.parse().map_err(|error| format!("{line}: {error}"))?,
+        };
         let mut update = Duration::ZERO;
         for _ in 0..count {
             let deadline = Instant::now() + LIMIT;
@@ -97,6 +119,26 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
         say(&Seen { update: update.as_secs_f64(), memory })?;
     }
     Ok(())
+}
+
+/// The baseline of a join: the first rank sends one buffer repeatedly, into new memory of the last.
+fn transfer(
+    comm: &mut dyn Communicator,
+    elements: usize,
+) -> Result<(), transport::collective::Error> {
+    const PIECE: usize = 1 << 20;
+    let (last, deadline) = (comm.size() - 1, Instant::now() + LIMIT);
+    if comm.rank() == 0 {
+        let piece = vec![1.0_f32; PIECE];
+        for start in (0..elements).step_by(PIECE) {
+            comm.send(last, (&piece[..PIECE.min(elements - start)]).into(), deadline)?;
+        }
+    } else if comm.rank() == last {
+        for piece in vec![0.0_f32; elements].chunks_mut(PIECE) {
+            comm.receive(0, piece.into(), deadline)?;
+        }
+    }
+    comm.barrier(deadline)
 }
 
 fn say(what: &impl serde::Serialize) -> Result<(), String> {

@@ -18,7 +18,7 @@ use super::{
 pub(crate) struct Arguments {
     #[command(flatten)]
     job: Job,
-    /// Ranks, each a process with one thread.
+    /// Ranks, each a process.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     ranks: u32,
     /// Steps to measure, after two to warm up.
@@ -27,6 +27,12 @@ pub(crate) struct Arguments {
     /// A Python interpreter with torch, which runs the same steps for comparison.
     #[arg(long, value_name = "FILE", env = "ELASTIC_TEST_PYTHON")]
     python: Option<PathBuf>,
+    /// Also compare one rank with torch.compile.
+    #[arg(long, requires = "python", conflicts_with = "ranks")]
+    compile: bool,
+    /// Also measure elastic with this key changed, such as elastic.compute_threads=2.
+    #[arg(long, value_name = "KEY=VALUE")]
+    vs: Vec<String>,
 }
 
 /// One side of the comparison.
@@ -41,13 +47,15 @@ struct Row {
     tokens_per_s: f64,
     /// Nanoseconds of the optimizer for a parameter that a rank updates.
     update_ns: f64,
+    /// The largest resident set of a rank.
+    peak_bytes: u64,
 }
 
 const WARM_UP: usize = 2;
 
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
-    let Arguments { job, ranks, steps, python } = arguments;
-    let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let Arguments { job, ranks, steps, python, compile, vs } = arguments;
+    let folder = elastic::scratch::Scratch::new()?;
     // What PyTorch calls so, and the part of the parameters that a rank updates.
     let sides = match ranks {
         1 => vec![("NO_SHARD", How::Eager, 1)],
@@ -62,11 +70,40 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         parameters = config.footprint()?.parameters as f64;
         let name = if *ranks == 1 { "elastic".into() } else { format!("elastic {sharding}") };
         groups.push((Group::ours(name, &config, *ranks as usize, &[])?, part));
+        for change in vs {
+            let changed = job.load(
+                overrides,
+                &[&format!("--parallelism.sharding={sharding}"), &format!("--{change}")],
+            )?;
+            let sizes = |of: &elastic::config::Config| {
+                (
+                    of.micro_batches(),
+                    of.training.local_batch_size,
+                    of.training.seq_len,
+                    of.footprint().map(|model| model.parameters),
+                )
+            };
+            if sizes(&changed) != sizes(&config) {
+                return Err(Failure(
+                    elastic::exit::Exit::Usage,
+                    format!(
+                        "--vs {change} changes the model or the batch: measure it in a run of its own"
+                    ),
+                ));
+            }
+            groups.push((Group::ours(change, &changed, *ranks as usize, &[])?, part));
+        }
         // PyTorch's side knows the models that come with the engine, and spreads Llama.
         let name = &*config.model.name.0;
         let known = if *ranks == 1 { NAMES.contains(&name) } else { name == "llama3" };
         if let Some(python) = python.as_ref().filter(|_| known) {
             groups.push((pytorch::start(python, folder.path(), &config, how, *ranks)?, part));
+            if *compile {
+                groups.push((
+                    pytorch::start(python, folder.path(), &config, How::Compiled, 1)?,
+                    part,
+                ));
+            }
         }
     }
     let mut times = vec![Vec::new(); groups.len()];
@@ -87,6 +124,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
             ranks: *ranks,
             tokens,
             median_ms,
+            peak_bytes: group.peak_memory(),
             min_ms: steps().fold(f64::INFINITY, f64::min),
             max_ms: steps().fold(0.0, f64::max),
             tokens_per_s: tokens as f64 / median_ms * 1e3,
@@ -100,12 +138,12 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
 
 fn print(rows: &[Row]) {
     println!(
-        "{:<30} ranks  tokens  median ms      min      max  tokens/s  optimizer ns/parameter",
+        "{:<30} ranks  tokens  median ms      min      max  tokens/s  optimizer ns/parameter  peak MB",
         ""
     );
     for row in rows {
         println!(
-            "{:<30} {:>5}  {:>6}  {:>9.1} {:>8.1} {:>8.1}  {:>8.0}  {:>22.2}",
+            "{:<30} {:>5}  {:>6}  {:>9.1} {:>8.1} {:>8.1}  {:>8.0}  {:>22.2}  {:>7}",
             row.name,
             row.ranks,
             row.tokens,
@@ -113,7 +151,8 @@ fn print(rows: &[Row]) {
             row.min_ms,
             row.max_ms,
             row.tokens_per_s,
-            row.update_ns
+            row.update_ns,
+            row.peak_bytes / 1_000_000
         );
     }
 }

@@ -129,16 +129,16 @@ inline Lanes soften(float *scores, Index count, float *tops, float *sums) {
 
 // Writes the weighted values like the queries, and for each [batch, heads, time] the binary
 // logarithm of the sum of the weights, which the way back needs. Queries and keys are turned
-// by `angles` [time, dim], if there are any.
+// by `angles` [time, dim], if there are any. It computes the groups from `begin` to `end` of the batch.
 void attend(const Heads *sizes, const float *query, const float *key, const float *value,
-            const float *angles, float *out, float *logs) {
+            const float *angles, float *out, float *logs, Index begin, Index end) {
   const Heads &all = *sizes;
   const Index time = all.time, dim = all.dim, width = all.width();
   const float scale = LOG2_E / std::sqrt((float)dim);
   Memory keys(time * width), values(time * width), block(QUERIES * width);
   Memory queries(width * QUERIES), results(width * QUERIES);
   Memory weights(KEYS * QUERIES), tops(QUERIES), sums(QUERIES);
-  for (Index head = 0; head < all.batch * all.heads; ++head) {
+  for (Index head = begin * all.each(); head < end * all.each(); ++head) {
     if (head % all.each() == 0) {
       take(key + all.shared(head), all.narrow(), time, dim, keys.start, width);
       take(value + all.shared(head), all.narrow(), time, dim, values.start, width);
@@ -184,7 +184,7 @@ void attend(const Heads *sizes, const float *query, const float *key, const floa
 // From the gradient of the result to those of queries, keys and values.
 void attend_back(const Heads *sizes, const float *query, const float *key, const float *value,
                  const float *angles, const float *out, const float *logs, const float *gradient,
-                 float *to_query, float *to_key, float *to_value) {
+                 float *to_query, float *to_key, float *to_value, Index begin, Index end) {
   const Heads &all = *sizes;
   const Index time = all.time, dim = all.dim, stride = all.stride(), narrow = all.narrow();
   const Index width = all.width();
@@ -195,7 +195,7 @@ void attend_back(const Heads *sizes, const float *query, const float *key, const
   Memory query_columns(width * QUERIES), out_columns(width * QUERIES);
   Memory slope_columns(width * QUERIES), query_sums(width * QUERIES);
   Memory weights(KEYS * QUERIES), slopes(KEYS * QUERIES), log(QUERIES);
-  for (Index head = 0; head < all.batch * all.heads; ++head) {
+  for (Index head = begin * all.each(); head < end * all.each(); ++head) {
     const Index shared = all.shared(head);
     if (head % all.each() == 0) {
       take(key + shared, narrow, time, dim, keys.start, width);

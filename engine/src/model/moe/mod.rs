@@ -9,7 +9,7 @@ use job::model::{ClampedSwiglu, Moe};
 use tch::{Kind, Tensor};
 
 use self::dispatch::{Exchange, Sorted};
-use super::{Error, Unit, fused::gated, linear::quantized, weights::Weight};
+use super::{Error, Unit, fused::gated, matmul::Matmul};
 
 const EXPERTS: &str = "moe.experts";
 
@@ -37,13 +37,11 @@ pub(super) fn routed(unit: &Unit, moe: &Moe, x: &Tensor) -> Result<Tensor, Error
 /// Passes sorted rows through this rank's experts.
 fn experts(unit: &Unit, moe: &Moe, rows: &Tensor, sorted: &Sorted) -> Result<Tensor, Error> {
     let linear = |name: &str, x: &Tensor| {
-        let ends = sorted.ends.shallow_clone();
-        match unit.weights.get(EXPERTS, name)?.2 {
-            Weight::Plain(weight) => grouped(x, weight.f_to_kind(x.kind())?, &ends, true),
-            Weight::Nf4(weight) => {
-                quantized(x, weight, move |x, weight, forward| grouped(x, weight, &ends, forward))
-            }
-        }
+        Matmul::Grouped(sorted.ends.shallow_clone()).apply(
+            x,
+            unit.weights.get(EXPERTS, name)?.2,
+            unit.upcasts,
+        )
     };
     let Some(ClampedSwiglu { alpha, limit }) = moe.clamped else {
         let (gate, up) = (linear("w1", rows)?, linear("w3", rows)?);
@@ -60,20 +58,4 @@ fn experts(unit: &Unit, moe: &Moe, rows: &Tensor, sorted: &Sorted) -> Result<Ten
     let gate = both.f_slice(1, 0, None, 2)?.f_clamp_max(limit)?;
     let up = both.f_slice(1, 1, None, 2)?.f_clamp(-limit, limit)?.f_add_scalar(1.0)?;
     affine("mlp2", &gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up)?)
-}
-
-/// Multiplies each expert's rows by its part of `weight`, `[experts · outputs, inputs]`.
-fn grouped(
-    rows: &Tensor,
-    weight: Tensor,
-    ends: &Tensor,
-    transposed: bool,
-) -> Result<Tensor, Error> {
-    let weight = weight.f_unflatten(0, [ends.size()[0], -1])?;
-    let weight = if transposed { weight.f_transpose(1, 2)? } else { weight };
-    if rows.numel() == 0 {
-        // The grouped kernel needs rows. This keeps the weight in the graph, with a zero gradient.
-        return Ok(rows.f_mm(&weight.f_get(0)?)?);
-    }
-    Ok(rows.f_internal_grouped_mm(&weight, Some(ends), None, None)?)
 }

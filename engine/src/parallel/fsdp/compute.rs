@@ -49,6 +49,14 @@ impl ComputeWeights {
         &self.model
     }
 
+    /// Takes the job's recorded choice of 16-bit kernels, or makes it for a new job.
+    pub(crate) fn choose_kernels(&mut self, upcasts: Option<bool>) {
+        let (kind, device) = self.trained.options();
+        let applies = device == Device::Cpu && matches!(kind, Kind::BFloat16 | Kind::Half);
+        self.model.upcasts =
+            applies && upcasts.unwrap_or_else(|| model::matmul::prefers_upcast(kind, device));
+    }
+
     /// Drops every buffer, and takes the buckets of `shard`.
     pub(crate) fn reset(&mut self, shard: Shard) {
         self.model.unbind();

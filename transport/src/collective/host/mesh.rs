@@ -591,6 +591,14 @@ impl Communicator for HostMesh {
                 let splits = vec![0..length; size];
                 return mesh.reduce_tree(OP, shares, pieces, &splits, out, deadline);
             }
+            if let Some(local) = mesh.local.as_mut().filter(|_| Local::can_stage(shares)) {
+                let pieces: Vec<_> =
+                    pieces.iter().map(|piece| piece.host()).collect::<Result<_, _>>()?;
+                let bytes = (size_of_val(out) * (pieces.len() + 1) * (size - 1) / size) as u64;
+                mesh.track.count(bytes);
+                mesh.origin.family.recorder.count_host_tensor(bytes);
+                return local.reduce_tree(&mut mesh.wire, shares, &pieces, out, deadline);
+            }
             let splits = evenly(length, size, None);
             let own = splits[mesh.rank].clone();
             mesh.reduce_tree(OP, shares, pieces, &splits, &mut out[own], deadline)?;

@@ -17,7 +17,7 @@ pub(super) fn measure(
     args: &CollectivesArgs,
     ranks: usize,
 ) -> Result<Vec<Row>, String> {
-    if !args.ops.contains(&Op::AllReduce) {
+    if !args.ops.contains(&Op::AllReduce) && !args.ops.contains(&Op::AllReduceTree) {
         return Ok(Vec::new());
     }
     let name = python.display();

@@ -104,7 +104,7 @@ impl Mapping {
     /// # Safety
     /// For as long as the slice lives, no process writes to the range, as far as
     /// they keep to the protocol.
-    unsafe fn slice(&self, at: usize, length: usize) -> &[u8] {
+    pub(super) unsafe fn slice(&self, at: usize, length: usize) -> &[u8] {
         self.check(at, length);
         // SAFETY: inside the mapping, initialised by the kernel; see above.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr().add(at), length) }

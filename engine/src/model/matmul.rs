@@ -1,0 +1,85 @@
+//! Matmuls whose operands are converted first: NF4 weights, and 16-bit dtypes on CPUs without
+//! instructions for them. The backward pass converts again, so that only the narrow form is kept.
+
+use tch::{Device, Kind, Tensor};
+
+use super::{Error, weights::Weight};
+use crate::ffi::link;
+
+/// Whether 16-bit matmuls and attention are faster in float32. Both accumulate in float32, but in
+/// another order, so a job keeps the choice that it started with.
+pub(crate) fn prefers_upcast(kind: Kind, device: Device) -> bool {
+    #[cfg(target_arch = "x86_64")]
+    let [bf16, f16] =
+        [is_x86_feature_detected!("avx512bf16"), is_x86_feature_detected!("avx512fp16")];
+    #[cfg(not(target_arch = "x86_64"))]
+    let [bf16, f16] = [false; 2];
+    device == Device::Cpu && (kind == Kind::BFloat16 && !bf16 || kind == Kind::Half && !f16)
+}
+
+/// How rows meet a weight.
+pub(super) enum Matmul {
+    /// All rows meet `[outputs, inputs]`.
+    Dense,
+    /// Each expert's rows, which end at these offsets, meet its part of `[experts · outputs, inputs]`.
+    Grouped(Tensor),
+}
+
+impl Matmul {
+    /// `x · weightᵀ`, in the dtype of `x`.
+    pub(super) fn apply(self, x: &Tensor, weight: &Weight, upcasts: bool) -> Result<Tensor, Error> {
+        let (kind, wide) = (x.kind(), if upcasts { Kind::Float } else { x.kind() });
+        let (kept, trained) = match weight {
+            Weight::Plain(weight) if !upcasts => {
+                return self.multiply(x, &weight.f_to_kind(kind)?, true);
+            }
+            Weight::Plain(weight) => {
+                (Weight::Plain(weight.f_detach()?), Some(weight).filter(|of| of.requires_grad()))
+            }
+            Weight::Nf4(weight) => (Weight::Nf4(weight.clone()), None),
+        };
+        let widen = move |x: &Tensor| x.f_to_kind(kind)?.f_to_kind(wide)?.f_contiguous();
+        let matrix = move || -> Result<Tensor, Error> {
+            Ok(match &kept {
+                Weight::Plain(weight) => widen(weight)?,
+                Weight::Nf4(weight) => widen(&weight.dequantize(kind)?)?,
+            })
+        };
+        let input = x.f_detach()?;
+        let out = self.multiply(&widen(&input)?, &matrix()?, true)?.f_to_kind(kind)?.f_detach()?;
+        let input = trained.map(|_| input);
+        link(&out, &Vec::from_iter([x].into_iter().chain(trained)), move |gradient| {
+            let gradient = widen(gradient)?;
+            let mut all = vec![self.multiply(&gradient, &matrix()?, false)?.f_to_kind(kind)?];
+            if let Some(input) = &input {
+                all.push(self.weight_gradient(&gradient, &widen(input)?)?.f_to_kind(kind)?);
+            }
+            Ok(all)
+        })?;
+        Ok(out)
+    }
+
+    fn multiply(&self, rows: &Tensor, weight: &Tensor, transposed: bool) -> Result<Tensor, Error> {
+        let orient = |weight: &Tensor| weight.f_transpose(-1, if transposed { -2 } else { -1 });
+        let Self::Grouped(ends) = self else { return Ok(rows.f_matmul(&orient(weight)?)?) };
+        let weight = orient(&weight.f_unflatten(0, [ends.size()[0], -1])?)?;
+        if rows.numel() == 0 {
+            // The grouped kernel needs rows. This keeps the weight in the graph, with a zero gradient.
+            return Ok(rows.f_mm(&weight.f_get(0)?)?);
+        }
+        Ok(rows.f_internal_grouped_mm(&weight, Some(ends), None, None)?)
+    }
+
+    fn weight_gradient(&self, gradient: &Tensor, x: &Tensor) -> Result<Tensor, Error> {
+        let (gradient, x) = (gradient.f_flatten(0, -2)?.f_tr()?, x.f_flatten(0, -2)?);
+        Ok(match self {
+            Self::Dense => gradient.f_mm(&x)?,
+            Self::Grouped(ends) if x.numel() == 0 => {
+                gradient.f_mm(&x)?.f_repeat([ends.size()[0], 1])?
+            }
+            Self::Grouped(ends) => {
+                gradient.f_internal_grouped_mm(&x, Some(ends), None, None)?.f_flatten(0, 1)?
+            }
+        })
+    }
+}
