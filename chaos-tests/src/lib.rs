@@ -13,4 +13,5 @@ pub mod clock;
 pub mod fake;
 pub mod harness;
 pub mod hostile;
-pub mod proxy;
+
+pub use chaos::proxy;

@@ -1,6 +1,7 @@
 //! The command line. A new command is one variant of [`Command`] and one arm in
 //! [`crate::command::dispatch`].
 
+mod chaos;
 mod ckpt;
 mod collectives;
 pub(crate) mod torchrun;
@@ -12,6 +13,7 @@ use job::NodeId;
 
 use crate::config::{ConfigError, Context, Resolved, reference};
 use crate::exit::EXIT_CODES;
+pub use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
 pub use ckpt::{CkptCommand, ExportDtype, FromHfArgs, HfModel, ShowArgs, ToHfArgs};
 pub use collectives::CollectivesArgs;
 
@@ -50,12 +52,18 @@ pub enum Command {
     Status(StatusArgs),
     /// Show the job's history of failures and membership changes.
     Events(EventsArgs),
+    /// Serve a live, read-only web page of a job.
+    Dashboard(DashboardArgs),
+    /// Write that page as one HTML file.
+    Report(ReportArgs),
     /// Remove a node at the next step boundary, without losing a step.
     Drain(DrainArgs),
     /// Save a checkpoint and stop the job.
     Stop(StopArgs),
     /// Estimate memory, communication, pipeline bubble and goodput before training.
     Plan(PlanArgs),
+    /// Inject faults into a job on this machine, check its results and measure its goodput.
+    Chaos(Box<ChaosArgs>),
     /// Create, list and revoke join tokens.
     #[command(subcommand)]
     Token(TokenCommand),

@@ -10,6 +10,7 @@ pub mod config;
 mod console;
 pub mod dataset;
 pub mod exit;
+mod http;
 pub mod hugging_face;
 mod launch;
 pub mod log;

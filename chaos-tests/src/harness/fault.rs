@@ -56,10 +56,7 @@ impl Run {
         let hit = match fault {
             Fault::Worker => send(self.worker(&first), SIGKILL),
             Fault::Agent | Fault::Leader => send(self.agent(&first), SIGKILL),
-            Fault::Both => {
-                let (agent, worker) = (self.agent(&first), self.worker(&first));
-                send(worker, SIGKILL) & send(agent, SIGKILL)
-            }
+            Fault::Both => self.cluster.kill_node(&first) > 1,
             Fault::Fresh => self.lose_disk(&first),
             Fault::Pair => {
                 let planned = self.history().generation();
@@ -141,10 +138,7 @@ impl Run {
         let launcher = self.launcher();
         let hold = |signal: Signal| launcher.is_some_and(|pid| kill(pid, signal).is_ok());
         let held = hold(SIGSTOP);
-        let worker = self.worker(node);
-        let hit = send(self.agent(node), SIGKILL);
-        // Its worker dies with it; until then it writes into the folder.
-        let _ = send(worker, SIGKILL);
+        let hit = self.cluster.kill_node(node) > 0;
         let folder = self.folder().join("nodes").join(node);
         let emptied = empty(&folder);
         held & hold(SIGCONT) & hit & emptied

@@ -1,24 +1,19 @@
 //! Runs of `elastic run --standalone N` under faults: real processes, real
 //! signals, files as users have them. Start with [`Run::start`].
 //!
-//! Everything here panics with what it saw: it is used by tests only. A run's
+//! These are test fixtures around the [`chaos`] library, and panic with what they saw. A run's
 //! folder stays when its test fails, and its processes never do.
 
 mod cache;
 mod fault;
-mod nodes;
-mod process;
 mod programs;
-mod random;
-mod record;
-mod resources;
 
 use std::{
     collections::BTreeMap,
     fs,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Child, Command, ExitStatus},
     sync::{
         Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU32, Ordering},
@@ -26,19 +21,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::{sys::signal::Signal, unistd::Pid};
+use chaos::{Cluster, Nodes};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use chaos::{
+    Event, History, Line, Place, Process, Random, Resources, Role, SEED, Sockets, processes, send,
+    shared_memory, wall_clock,
+};
 pub use fault::Fault;
-pub use nodes::Place;
-pub use process::{Process, Role, processes, send};
 #[expect(deprecated, reason = "kept for existing callers")]
 pub use programs::release;
 pub use programs::{dataset, elastic, program, programs};
-pub use random::{Random, SEED};
-pub use record::{Event, History, Line, wall_clock};
-pub use resources::{Resources, Sockets, shared_memory};
 
 /// What is trained, and with what.
 #[derive(Clone, Debug)]
@@ -74,7 +69,7 @@ pub struct Setup {
 pub struct Run {
     /// How it was started last.
     pub setup: Setup,
-    folder: PathBuf,
+    cluster: Cluster,
     launcher: Option<Launcher>,
     places: Vec<Place>,
     began: Instant,
@@ -86,7 +81,7 @@ pub struct Run {
 #[derive(Debug)]
 enum Launcher {
     Standalone(Child),
-    Each(nodes::Nodes),
+    Each(Nodes),
 }
 
 /// `--summary` of the first node, as far as tests read it.
@@ -138,7 +133,7 @@ impl Run {
     #[must_use]
     pub fn start_each(setup: Setup, places: impl FnOnce(&Path) -> Vec<Place>) -> Self {
         let mut run = Self::prepare(setup);
-        run.places = places(&run.folder);
+        run.places = places(run.folder());
         run.launch();
         run
     }
@@ -174,7 +169,7 @@ impl Run {
             .join(format!("{number}-{}", setup.name));
         fs::create_dir_all(&folder).expect("a folder for the run");
         let (launcher, places, began) = (None, Vec::new(), Instant::now());
-        Self { setup, folder, launcher, places, began, _alone: alone }
+        Self { setup, cluster: Cluster::new(folder), launcher, places, began, _alone: alone }
     }
 
     /// Gives the same command again, after the group ended.
@@ -187,31 +182,21 @@ impl Run {
             self.pace(*time);
         }
         self.launcher = Some(if self.places.is_empty() {
-            let mut command = command(&self.setup, &self.folder, &[]);
+            let mut command = command(&self.setup, self.folder(), &[]);
             command.args(["--standalone", &self.setup.nodes.to_string()]);
-            command.arg("--summary").arg(self.folder.join("summary.json"));
+            command.arg("--summary").arg(self.folder().join("summary.json"));
             Launcher::Standalone(command.spawn().expect("elastic starts"))
         } else {
             let (setup, folder, places) =
-                (self.setup.clone(), self.folder.clone(), self.places.clone());
-            let join: Vec<String> =
-                places.iter().map(|place| place.address().to_string()).collect();
+                (self.setup.clone(), self.folder().to_owned(), self.places.clone());
             let node = move |index: usize| {
-                let place = &places[index];
-                let mut command = command(&setup, &folder, &place.prefix);
-                command
-                    .args(["--node-id", &format!("n{}", index + 1)])
-                    .args(["--join", &join.join(","), "--token", TOKEN])
-                    .args(["--listen", &place.listen.to_string()])
-                    .args(["--tensor-port", &place.tensor_port.to_string()])
-                    .arg("--summary")
-                    .arg(folder.join(summary(index)));
-                if let Some(advertise) = place.advertise {
-                    command.args(["--advertise", &advertise.to_string()]);
-                }
+                let mut command = command(&setup, &folder, &places[index].prefix);
+                command.args(["--node-id", &format!("n{}", index + 1)]);
+                command.args(Place::arguments(&places, index)).args(["--token", TOKEN]);
+                command.arg("--summary").arg(folder.join(summary(index)));
                 command
             };
-            Launcher::Each(nodes::Nodes::start(self.places.len(), Box::new(node)))
+            Launcher::Each(Nodes::start(self.places.len(), self.places.len(), Box::new(node)))
         });
     }
 
@@ -223,41 +208,37 @@ impl Run {
     /// Sets the time of the fake trainer's next micro-batches.
     pub fn pace(&self, micro_batch: Duration) {
         let micros = micro_batch.as_micros().to_string();
-        fs::write(self.folder.join(PACE), micros).expect("the run's folder can be written");
+        fs::write(self.folder().join(PACE), micros).expect("the run's folder can be written");
     }
 
     /// The dump folder.
     #[must_use]
     pub fn folder(&self) -> &Path {
-        &self.folder
+        self.cluster.folder()
     }
 
     /// Every process of this run.
     #[must_use]
     pub fn processes(&self) -> Vec<Process> {
-        processes(&self.folder)
+        self.cluster.processes()
     }
 
     /// Dead children of this run's processes that their parents did not wait for.
     #[must_use]
     pub fn zombies(&self) -> Vec<Pid> {
-        let parents: Vec<Pid> = self.processes().iter().map(|process| process.pid).collect();
-        process::zombies(&parents)
+        self.cluster.zombies()
     }
 
     /// The agent of a node, when it runs.
     #[must_use]
     pub fn agent(&self, node: &str) -> Option<Process> {
-        let is = |process: &Process| matches!(&process.role, Role::Agent(name) if name == node);
-        self.processes().into_iter().find(is)
+        self.cluster.agent(node)
     }
 
     /// A worker of a node, when one runs.
     #[must_use]
     pub fn worker(&self, node: &str) -> Option<Process> {
-        let agent = self.agent(node)?.pid;
-        let of = |process: &Process| process.role == Role::Worker && process.parent == agent;
-        self.processes().into_iter().find(of)
+        self.cluster.workers(node).into_iter().next()
     }
 
     /// What `elastic status --json` prints.
@@ -265,7 +246,7 @@ impl Run {
     pub fn status(&self) -> Option<Value> {
         let output = Command::new(elastic())
             .args(["status", "--json", "--dump-folder"])
-            .arg(&self.folder)
+            .arg(self.folder())
             .output()
             .expect("elastic status starts");
         serde_json::from_slice(&output.stdout).ok()
@@ -284,13 +265,13 @@ impl Run {
     /// The committed events and the steps of all ranks so far.
     #[must_use]
     pub fn history(&self) -> History {
-        History::read(&self.folder)
+        History::read(self.folder())
     }
 
     /// The newest step that any rank applied.
     #[must_use]
     pub fn step(&self) -> u64 {
-        record::newest_step(&self.folder)
+        self.cluster.step()
     }
 
     /// Waits until `seen` gives something.
@@ -332,18 +313,11 @@ impl Run {
         if let Some(mut launcher) = self.launcher.take() {
             launcher.kill();
         }
-        let until = Instant::now() + Duration::from_secs(10);
-        loop {
-            let left = self.processes();
-            if left.is_empty() {
-                return;
-            }
-            assert!(Instant::now() < until, "processes survive SIGKILL: {left:?}");
-            for process in left {
-                let _ = nix::sys::signal::kill(process.pid, Signal::SIGKILL);
-            }
-            std::thread::sleep(POLL);
-        }
+        assert!(
+            self.cluster.kill_everything(),
+            "processes survive SIGKILL: {:?}",
+            self.processes()
+        );
     }
 
     /// Waits for the launcher's end.
@@ -424,7 +398,7 @@ impl Run {
     pub fn summary(&self) -> Summary {
         let texts = (0..self.setup.nodes as usize)
             .map(summary)
-            .filter_map(|name| fs::read(self.folder.join(name)).ok());
+            .filter_map(|name| fs::read(self.folder().join(name)).ok());
         let parse = |text: Vec<u8>| serde_json::from_slice(&text).expect("the summary is JSON");
         let all: Vec<Summary> = texts.map(parse).collect();
         let finished = all.iter().find(|summary| summary.outcome == "finished");
@@ -450,18 +424,12 @@ impl Run {
     /// Where the run stands, for a panic's message.
     #[must_use]
     pub fn report(&self) -> String {
-        let tail = |path: &Path, lines: usize| {
-            let text = fs::read(path).unwrap_or_default();
-            let text = String::from_utf8_lossy(&text).into_owned();
-            let all: Vec<&str> = text.lines().collect();
-            all[all.len().saturating_sub(lines)..].join("\n  ")
-        };
         format!(
             "after {:.1} s, folder {}\nprocesses {:?}\nrun.log:\n  {}",
             self.age(),
-            self.folder.display(),
+            self.folder().display(),
             self.processes(),
-            tail(&self.folder.join("run.log"), 30),
+            self.cluster.last_output(30),
         )
     }
 }
@@ -487,8 +455,6 @@ impl Launcher {
 
 /// `elastic run` without what says which nodes there are.
 fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
-    let log = fs::OpenOptions::new().create(true).append(true).open(folder.join("run.log"));
-    let log = log.expect("a log for the run");
     let mut command = match prefix {
         [program, arguments @ ..] => {
             let mut command = Command::new(program);
@@ -509,11 +475,8 @@ fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
         .arg(format!("--checkpoint.interval={}", setup.checkpoint_interval))
         .args(&setup.arguments)
         .envs(setup.environment.iter().map(|(key, value)| (key, value)))
-        .env(process::MARK, folder)
-        .stdin(Stdio::null())
-        .stdout(log.try_clone().expect("a second handle of the log"))
-        .stderr(log)
         .process_group(0);
+    Cluster::new(folder.to_owned()).adopt(&mut command);
     if let Some((program, _)) = &setup.fake {
         command
             .arg(format!("--elastic.worker_bin={}", program.display()))
@@ -546,20 +509,11 @@ impl Drop for Run {
         if let Some(mut launcher) = self.launcher.take() {
             launcher.kill();
         }
-        for _ in 0..100 {
-            let left = self.processes();
-            if left.is_empty() {
-                break;
-            }
-            for process in left {
-                let _ = nix::sys::signal::kill(process.pid, Signal::SIGKILL);
-            }
-            std::thread::sleep(POLL);
-        }
+        self.cluster.kill_everything();
         if failing {
-            eprintln!("the run's folder is kept: {}", self.folder.display());
+            eprintln!("the run's folder is kept: {}", self.folder().display());
         } else {
-            let _ = fs::remove_dir_all(&self.folder);
+            let _ = fs::remove_dir_all(self.folder());
         }
     }
 }

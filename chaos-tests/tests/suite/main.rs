@@ -6,6 +6,7 @@
 mod bad_input;
 mod bad_machine;
 mod buckets;
+mod chaos_command;
 mod clocks;
 mod commands;
 mod corruption;
@@ -23,6 +24,7 @@ mod networks;
 mod open_ended;
 mod output;
 mod own_model;
+mod page;
 mod partitions;
 mod peers;
 mod phases;

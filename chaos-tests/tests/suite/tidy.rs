@@ -12,7 +12,7 @@ use chaos_tests::harness::program;
 use serde_json::Value;
 
 /// Crate and what it may use of the workspace.
-const ARROWS: [(&str, &[&str]); 11] = [
+const ARROWS: [(&str, &[&str]); 13] = [
     ("job", &[]),
     ("dcp", &[]),
     ("transport", &["job"]),
@@ -20,7 +20,9 @@ const ARROWS: [(&str, &[&str]); 11] = [
     ("engine", &["job", "transport", "dcp"]),
     ("actors", &["job", "transport", "dcp"]),
     ("world", &["job", "dcp", "actors"]),
-    ("elastic", &["job", "transport", "dcp", "actors", "world"]),
+    ("report", &["job", "actors"]),
+    ("chaos", &["job", "dcp", "actors", "report"]),
+    ("elastic", &["job", "transport", "dcp", "actors", "world", "report", "chaos"]),
     ("worker", &["elastic", "actors", "engine", "transport", "job", "dcp"]),
     ("own-model", &["worker", "engine"]),
     ("examples", &["elastic", "worker", "engine", "transport", "dcp", "job"]),

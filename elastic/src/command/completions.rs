@@ -20,6 +20,7 @@ pub(super) fn run(shell: Shell) -> Exit {
     let mut command = RemoteArgs::add_to(Cli::command())
         .mut_subcommand("run", with_keys)
         .mut_subcommand("plan", with_keys)
+        .mut_subcommand("chaos", with_keys)
         .mut_subcommand("bench", |bench| bench.mut_subcommand("recovery", with_keys));
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, "elastic", &mut script);

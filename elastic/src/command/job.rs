@@ -1,14 +1,7 @@
 //! `elastic status`, `events`, `drain` and `stop`: ask an agent of the job, on
 //! this machine if there is one.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::ErrorKind,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
 use actors::{
     agent::{AdminError, Request, Response, Status, request},
@@ -16,6 +9,7 @@ use actors::{
     observer::{COLLECTIVE_BROKE, LogReader},
 };
 use job::{command::Event, incident::Incident, message::Broken, plan::Member, state::Phase};
+use report::node_folders;
 
 use super::{
     fail,
@@ -112,7 +106,7 @@ impl<'a> Agents<'a> {
 }
 
 /// Names the jobs one folder further down, where examples have theirs.
-fn no_job(dump: &Path) -> String {
+pub(super) fn no_job(dump: &Path) -> String {
     let below = fs::read_dir(dump).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut jobs: Vec<String> = below
         .filter(|folder| !node_folders(folder).is_empty())
@@ -144,14 +138,6 @@ fn outcome(dump: &Path) -> String {
         _ => None,
     };
     records(dump).iter().rev().find_map(told).unwrap_or_else(|| "it never trained".into())
-}
-
-fn node_folders(dump: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dump.join("nodes")).into_iter().flatten().flatten();
-    let mut folders: Vec<PathBuf> =
-        entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
-    folders.sort();
-    folders
 }
 
 pub(super) fn status(args: &StatusArgs, remote: &RemoteArgs) -> Exit {

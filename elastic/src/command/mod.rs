@@ -2,11 +2,13 @@
 //! failures are one line on standard error that says what to do.
 
 mod bench;
+mod chaos;
 mod checkpoint;
 mod completions;
 mod config;
 mod data;
 mod job;
+mod page;
 mod plan;
 mod print;
 mod remote;
@@ -65,6 +67,9 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Status(args) => job::status(&args, remote),
         Command::Events(args) => job::events(&args, remote),
         Command::Plan(args) => plan::plan(&args),
+        Command::Chaos(args) => chaos::run(&args),
+        Command::Dashboard(args) => page::dashboard(&args),
+        Command::Report(args) => page::report(&args),
         Command::Drain(args) => job::drain(&args, remote),
         Command::Stop(args) => job::stop(&args, remote),
         Command::Token(command) => token::run(&command),
@@ -113,7 +118,7 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, RemoteArgs), Exit> {
     let command: Vec<&str> = arguments.iter().skip(1).take(2).map(String::as_str).collect();
     let is_run = command.first() == Some(&"run");
     let (rest, overrides) = match command[..] {
-        ["run" | "plan", ..] | ["bench", "recovery"] => split_arguments(arguments),
+        ["run" | "plan" | "chaos", ..] | ["bench", "recovery"] => split_arguments(arguments),
         _ => (arguments, Vec::new()),
     };
     let (rest, dropped) =
@@ -135,6 +140,7 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, RemoteArgs), Exit> {
     match &mut cli.command {
         Command::Run(args) => args.overrides = overrides,
         Command::Bench(BenchCommand::Recovery(args)) => args.overrides = overrides,
+        Command::Chaos(args) => args.overrides = overrides,
         Command::Plan(args) => args.overrides = overrides,
         _ => {}
     }

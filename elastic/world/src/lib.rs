@@ -20,6 +20,7 @@ mod links;
 mod node;
 mod queue;
 mod random;
+pub mod replay;
 mod replica;
 pub mod scale;
 mod storage;

@@ -2,28 +2,22 @@
 //! OpenMetrics text format at `/metrics`. Nothing is kept for it: every scrape asks
 //! the agent how things are, as `elastic status` does.
 
-use std::{convert::Infallible, path::PathBuf, sync::Arc, sync::atomic::AtomicU64, time::Duration};
+use std::{path::PathBuf, sync::atomic::AtomicU64, time::Duration};
 
 use actors::{
     agent::{Request as Ask, Response as Answer, Status},
     clock,
 };
-use http_body_util::Full;
-use hyper::{
-    Method, Request, Response, StatusCode,
-    body::{Bytes, Incoming},
-    header::CONTENT_TYPE,
-    server::conn::http1,
-    service::service_fn,
-};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::{Request, StatusCode, body::Incoming};
 use job::state::Standing;
 use prometheus_client::{
     encoding::text::encode,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tokio::{net::TcpListener, sync::Semaphore, time::timeout};
+use tokio::net::TcpListener;
+
+use crate::http;
 
 /// Scrapes at a time; further ones are hung up on.
 const CONNECTIONS: usize = 8;
@@ -33,51 +27,18 @@ const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8
 
 /// Answers scrapes about the agent of the node whose folder this is, until dropped.
 pub(super) async fn serve(listener: TcpListener, folder: PathBuf) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS));
-    loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                // Out of descriptors, say: others need a moment to give some back.
-                tracing::warn!(%error, "a scrape cannot be accepted");
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                continue;
-            }
-        };
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
-        let folder = folder.clone();
-        tokio::spawn(async move {
-            let service = service_fn(|request| respond(&folder, request));
-            let connection = http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(PATIENCE)
-                .keep_alive(false)
-                .serve_connection(TokioIo::new(stream), service);
-            let _ = timeout(PATIENCE, connection).await;
-            drop(place);
-        });
-    }
+    http::serve(listener, CONNECTIONS, PATIENCE, move |request| respond(folder.clone(), request))
+        .await;
 }
 
-async fn respond(
-    folder: &std::path::Path,
-    request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
-    let (status, text) = match (request.method(), request.uri().path()) {
-        (&Method::GET, "/metrics") => match actors::agent::request(folder, &Ask::Status).await {
-            Ok(Answer::Status(status)) => (StatusCode::OK, text(&status)),
-            _ => (StatusCode::SERVICE_UNAVAILABLE, "the agent does not answer\n".into()),
-        },
-        (&Method::GET, _) => (StatusCode::NOT_FOUND, "metrics are served at /metrics\n".into()),
-        _ => (StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n".into()),
-    };
-    let mut response = Response::new(Full::from(text));
-    *response.status_mut() = status;
-    if status == StatusCode::OK {
-        let format = hyper::header::HeaderValue::from_static(FORMAT);
-        response.headers_mut().insert(CONTENT_TYPE, format);
+async fn respond(folder: PathBuf, request: Request<Incoming>) -> http::Response {
+    if request.uri().path() != "/metrics" {
+        return http::error(StatusCode::NOT_FOUND, "metrics are served at /metrics");
     }
-    Ok(response)
+    match actors::agent::request(&folder, &Ask::Status).await {
+        Ok(Answer::Status(status)) => http::ok(FORMAT, text(&status)),
+        _ => http::error(StatusCode::SERVICE_UNAVAILABLE, "the agent does not answer"),
+    }
 }
 
 type Real = Gauge<f64, AtomicU64>;

@@ -51,6 +51,11 @@ pub(super) async fn print(
         {
             console::err(&format!("elastic: {line}"));
         }
+        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
+            && let Err(error) = report::About::write(&door.folder, &state.spec)
+        {
+            tracing::warn!(%error, "cannot write job.json");
+        }
         match notice {
             Notice::Founded { address, token, state } => {
                 let line = format!("{} --join {address} --token {token}", door.command);

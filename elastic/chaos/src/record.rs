@@ -4,10 +4,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     io::{Read, Seek, SeekFrom},
-    path::{Path, PathBuf},
+    path::Path,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use actors::observer::LogReader;
+use report::node_folders;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -62,7 +64,7 @@ impl History {
     #[must_use]
     pub fn read(dump: &Path) -> Self {
         let (mut lines, mut steps) = (Vec::new(), Vec::new());
-        for folder in nodes(dump) {
+        for folder in node_folders(dump) {
             lines.extend(json_lines(&folder.join("events.jsonl")));
             let metrics = json_lines(&folder.join("metrics.jsonl"));
             steps.extend(metrics.into_iter().filter_map(|line| serde_json::from_value(line).ok()));
@@ -214,7 +216,7 @@ impl History {
 /// The newest step in the records of any node. Reads only the files' ends: it is
 /// asked many times a second.
 pub(super) fn newest_step(dump: &Path) -> u64 {
-    let newest = nodes(dump).into_iter().filter_map(|folder| {
+    let newest = node_folders(dump).into_iter().filter_map(|folder| {
         let text = tail(&folder.join("metrics.jsonl"))?;
         let steps = text.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
         steps.map(|line| line.step).max()
@@ -233,13 +235,6 @@ fn tail(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn nodes(dump: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dump.join("nodes")).into_iter().flatten().flatten();
-    let mut folders: Vec<_> = entries.map(|entry| entry.path()).collect();
-    folders.sort();
-    folders
-}
-
 /// An event without who saw it when.
 fn fact(line: &Value) -> String {
     let mut fact = line.clone();
@@ -252,9 +247,9 @@ fn fact(line: &Value) -> String {
 
 /// The JSON lines of a file; the last one of a killed process may be torn.
 fn json_lines(path: &Path) -> Vec<Value> {
-    let text = fs::read(path).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+    let mut lines = Vec::new();
+    let _ = LogReader::new(path).read(|line| lines.extend(serde_json::from_str::<Value>(line)));
+    lines
 }
 
 fn numbers(list: &Value) -> Vec<u64> {

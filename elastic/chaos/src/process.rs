@@ -9,7 +9,7 @@ use nix::{
 };
 
 /// Environment variable that every process of a run inherits.
-pub(super) const MARK: &str = "ELASTIC_CHAOS_RUN";
+pub(crate) const MARK: &str = "ELASTIC_CHAOS_RUN";
 
 /// What a process of a run is.
 #[derive(Clone, Debug, PartialEq, Eq)]

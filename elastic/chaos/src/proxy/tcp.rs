@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+
 use super::{Condition, Plane, Shared, owner};
 
 /// How often a thread looks whether the network is gone.
@@ -21,19 +23,20 @@ const CHUNK: usize = 64 << 10;
 /// Starts the threads of all faces.
 pub(super) fn serve(shared: &Arc<Shared>) -> io::Result<()> {
     for to in 0..shared.nodes {
-        for plane in [Plane::Control, Plane::Tensors] {
-            let listener = TcpListener::bind(shared.face(to, plane))?;
-            listener.set_nonblocking(true)?;
+        for port in 0..=shared.workers {
+            let listener = TcpListener::bind(shared.face(to, port))?;
+            // On Linux this also limits `accept`.
+            set_socket_timeout(&listener, Timeout::Recv, Some(LOOK))?;
             let shared = Arc::clone(shared);
             std::thread::Builder::new()
-                .name(format!("{plane:?} of {to}"))
-                .spawn(move || accept(&shared, &listener, plane, to))?;
+                .name(format!("port {port} of {to}"))
+                .spawn(move || accept(&shared, &listener, port, to))?;
         }
     }
     Ok(())
 }
 
-fn accept(shared: &Arc<Shared>, listener: &TcpListener, plane: Plane, to: usize) {
+fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, to: usize) {
     while !shared.rules.is_closed() {
         let Ok((stream, _)) = listener.accept() else {
             std::thread::sleep(REST);
@@ -44,18 +47,18 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener, plane: Plane, to: usize)
         // Out of threads: the stream is dropped, as by an overloaded router.
         let _ = std::thread::Builder::new()
             .name("stream".into())
-            .spawn(move || carry(&shared, &stream, plane, to));
+            .spawn(move || carry(&shared, &stream, port, to));
     }
 }
 
-fn carry(shared: &Arc<Shared>, near: &TcpStream, plane: Plane, to: usize) -> Option<()> {
-    near.set_nonblocking(false).ok()?;
+fn carry(shared: &Arc<Shared>, near: &TcpStream, port: u16, to: usize) -> Option<()> {
+    let plane = if port == 0 { Plane::Control } else { Plane::Tensors };
     let from = owner::of(shared, near);
     let open = |condition: &Condition| condition.open;
     // A handshake needs both directions.
     shared.rules.wait(plane, from, Some(to), open)?;
     shared.rules.wait(plane, Some(to), from, open)?;
-    let far = TcpStream::connect_timeout(&shared.real(to, plane), CONNECT).ok()?;
+    let far = TcpStream::connect_timeout(&shared.real(to, port), CONNECT).ok()?;
     for stream in [near, &far] {
         stream.set_nodelay(true).ok()?;
         stream.set_read_timeout(Some(LOOK)).ok()?;

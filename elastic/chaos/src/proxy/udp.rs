@@ -14,8 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Plane, Shared};
-use crate::harness::Random;
+use super::{Condition, Plane, Shared};
+use crate::Random;
 
 /// Datagrams under way to one node; more are dropped, as a router would.
 const QUEUE: usize = 4096;
@@ -35,7 +35,7 @@ struct Late {
 
 /// Starts the threads of all faces.
 pub(super) fn serve(shared: &Arc<Shared>) -> io::Result<()> {
-    let bind = |node: usize| UdpSocket::bind(shared.face(node, Plane::Control));
+    let bind = |node: usize| UdpSocket::bind(shared.face(node, 0));
     let faces: Arc<[UdpSocket]> = (0..shared.nodes).map(bind).collect::<io::Result<_>>()?;
     for to in 0..shared.nodes {
         let (queue, late) = sync_channel(QUEUE);
@@ -54,7 +54,7 @@ pub(super) fn serve(shared: &Arc<Shared>) -> io::Result<()> {
 fn receive(shared: &Shared, faces: &[UdpSocket], to: usize, queue: &SyncSender<Late>) {
     let mut random = Random::from(to as u64);
     let mut buffer = vec![0; LARGEST];
-    let target = shared.real(to, Plane::Control);
+    let target = shared.real(to, 0);
     // Without a limit the thread would outlive the network.
     if faces[to].set_read_timeout(Some(LOOK)).is_err() {
         return;
@@ -67,6 +67,11 @@ fn receive(shared: &Shared, faces: &[UdpSocket], to: usize, queue: &SyncSender<L
         let from = node_at(shared, source);
         let condition = shared.rules.of(Plane::Control, from, to);
         let Some(from) = from else { continue };
+        if condition != Condition::FINE {
+            for node in [from, to] {
+                shared.affected[node].fetch_add(1, Relaxed);
+            }
+        }
         let lost = random.below(1000) < condition.lost_per_mille as usize;
         if !condition.open || lost {
             shared.dropped.fetch_add(1, Relaxed);
@@ -90,7 +95,7 @@ fn receive(shared: &Shared, faces: &[UdpSocket], to: usize, queue: &SyncSender<L
 
 /// Sends what was held up, in the order in which it is due.
 fn deliver(shared: &Shared, faces: &[UdpSocket], to: usize, late: &Receiver<Late>) {
-    let target = shared.real(to, Plane::Control);
+    let target = shared.real(to, 0);
     let mut waiting: BinaryHeap<Reverse<Late>> = BinaryHeap::new();
     let mut numbers = 0..;
     while !shared.rules.is_closed() {
@@ -121,7 +126,7 @@ fn send(face: &UdpSocket, bytes: &[u8], target: SocketAddr) {
 
 fn node_at(shared: &Shared, source: SocketAddr) -> Option<usize> {
     let is = |node: &usize| -> bool {
-        let real: IpAddr = shared.real(*node, Plane::Control).ip();
+        let real: IpAddr = shared.real(*node, 0).ip();
         real == source.ip()
     };
     (0..shared.nodes).find(is)

@@ -4,7 +4,7 @@
 use std::{fs, net::TcpStream};
 
 use super::Shared;
-use crate::harness::{Process, Role, processes};
+use crate::{Process, Role, nodes::node_index, processes};
 
 /// The node whose process holds the other end; `None` for strangers.
 pub(super) fn of(shared: &Shared, stream: &TcpStream) -> Option<usize> {
@@ -18,7 +18,7 @@ pub(super) fn of(shared: &Shared, stream: &TcpStream) -> Option<usize> {
         _ => owner,
     };
     let Role::Agent(name) = &agent.role else { return None };
-    name.strip_prefix('n')?.parse::<usize>().ok()?.checked_sub(1)
+    node_index(name)
 }
 
 fn holds(process: &Process, link: &str) -> bool {

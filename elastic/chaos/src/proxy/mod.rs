@@ -19,7 +19,7 @@ mod wires;
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -27,7 +27,7 @@ use std::{
     },
 };
 
-use crate::harness::Place;
+use crate::{Place, subnet::Subnet};
 use rules::Rules;
 pub use rules::{Condition, Plane};
 pub use wires::Wires;
@@ -35,9 +35,6 @@ pub use wires::Wires;
 /// Both planes.
 pub const BOTH: [Plane; 2] = [Plane::Control, Plane::Tensors];
 
-/// The ports of all nodes.
-const CONTROL: u16 = 29_400;
-const TENSORS: u16 = 29_500;
 /// Hosts of faces begin here.
 const FACES: u8 = 100;
 
@@ -50,10 +47,13 @@ pub struct Network(Arc<Shared>);
 struct Shared {
     nodes: usize,
     folder: PathBuf,
-    subnet: [u8; 2],
+    subnet: Subnet,
+    workers: u16,
     rules: Rules,
     dropped: AtomicU64,
     streams: AtomicU64,
+    /// Datagrams to or from each node that were dropped or delayed.
+    affected: Vec<AtomicU64>,
 }
 
 impl Network {
@@ -62,15 +62,16 @@ impl Network {
     /// # Errors
     /// When a face cannot be bound.
     pub fn start(nodes: usize, folder: &Path) -> io::Result<Self> {
-        // Tests of two checkouts at once do not meet, and neither do two networks of
-        // one test: the threads of the first may still hold its addresses.
-        static STARTED: AtomicU64 = AtomicU64::new(0);
-        let number = u64::from(std::process::id()) + 97 * STARTED.fetch_add(1, Relaxed);
-        let subnet = [1 + (number >> 8) as u8 % 254, number as u8];
+        Self::with_workers(nodes, 1, folder)
+    }
+
+    pub(crate) fn with_workers(nodes: usize, workers: u16, folder: &Path) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             nodes,
             folder: folder.to_owned(),
-            subnet,
+            subnet: Subnet::reserve()?,
+            workers,
+            affected: (0..nodes).map(|_| AtomicU64::new(0)).collect(),
             rules: Rules::default(),
             dropped: AtomicU64::new(0),
             streams: AtomicU64::new(0),
@@ -84,12 +85,8 @@ impl Network {
     /// How to start each node, n1 first.
     #[must_use]
     pub fn places(&self) -> Vec<Place> {
-        let place = |node| Place {
-            prefix: Vec::new(),
-            listen: self.0.real(node, Plane::Control),
-            advertise: Some(self.0.face(node, Plane::Control)),
-            tensor_port: TENSORS,
-        };
+        let place =
+            |node| Place { advertise: Some(self.0.face(node, 0)), ..self.0.subnet.place(node) };
         (0..self.0.nodes).map(place).collect()
     }
 
@@ -124,6 +121,10 @@ impl Network {
     pub fn counts(&self) -> (u64, u64) {
         (self.0.dropped.load(Relaxed), self.0.streams.load(Relaxed))
     }
+
+    pub(crate) fn affected(&self, node: usize) -> u64 {
+        self.0.affected[node].load(Relaxed)
+    }
 }
 
 /// Which directions, seen from the nodes that are named.
@@ -144,22 +145,13 @@ impl Drop for Network {
 }
 
 impl Shared {
-    /// Where a node listens.
-    fn real(&self, node: usize, plane: Plane) -> SocketAddr {
-        self.address(1 + node as u8, plane)
+    /// Where a node listens. Port 0 is its agent's, and its workers' follow.
+    fn real(&self, node: usize, port: u16) -> SocketAddr {
+        self.subnet.address(1 + node as u8, port)
     }
 
     /// Where the others reach it.
-    fn face(&self, node: usize, plane: Plane) -> SocketAddr {
-        self.address(FACES + node as u8, plane)
-    }
-
-    fn address(&self, host: u8, plane: Plane) -> SocketAddr {
-        let [high, low] = self.subnet;
-        let port = match plane {
-            Plane::Control => CONTROL,
-            Plane::Tensors => TENSORS,
-        };
-        SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, high, low, host)), port)
+    fn face(&self, node: usize, port: u16) -> SocketAddr {
+        self.subnet.address(FACES + node as u8, port)
     }
 }

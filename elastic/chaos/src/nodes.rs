@@ -33,14 +33,37 @@ impl Place {
     pub fn address(&self) -> SocketAddr {
         self.advertise.unwrap_or(self.listen)
     }
+
+    /// The network arguments of `elastic run` for node `index` of `places`.
+    #[must_use]
+    pub fn arguments(places: &[Self], index: usize) -> Vec<String> {
+        let place = &places[index];
+        let join: Vec<_> = places.iter().map(|place| place.address().to_string()).collect();
+        let mut arguments = vec![
+            format!("--join={}", join.join(",")),
+            format!("--listen={}", place.listen),
+            format!("--tensor-port={}", place.tensor_port),
+        ];
+        arguments.extend(place.advertise.map(|address| format!("--advertise={address}")));
+        arguments
+    }
+}
+
+pub(crate) fn node_name(index: usize) -> String {
+    format!("n{}", index + 1)
+}
+
+/// `n2.1` is the first replacement of `n2`, and has its index.
+pub(crate) fn node_index(name: &str) -> Option<usize> {
+    name.strip_prefix('n')?.split('.').next()?.parse::<usize>().ok()?.checked_sub(1)
 }
 
 /// What every node is started with: the programs, in order of the nodes.
-pub(super) type Commands = Box<dyn Fn(usize) -> Command + Send>;
+pub type Commands = Box<dyn Fn(usize) -> Command + Send>;
 
 /// A thread that starts nodes, and starts those again that ended early.
 #[derive(Debug)]
-pub(super) struct Nodes {
+pub struct Nodes {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
@@ -55,6 +78,7 @@ struct Shared {
 struct Node {
     child: Option<Child>,
     ended: Option<i32>,
+    held: bool,
 }
 
 /// Exit codes after which a node is not started again: finished, failed, refused,
@@ -64,8 +88,11 @@ const FINAL: [i32; 5] = [0, 1, 2, 3, 130];
 const POLL: Duration = Duration::from_millis(10);
 
 impl Nodes {
-    pub(super) fn start(count: usize, commands: Commands) -> Self {
-        let nodes = Mutex::new((0..count).map(|_| Node::default()).collect());
+    /// Supervises `count` nodes, and starts the first `running` of them.
+    #[must_use]
+    pub fn start(count: usize, running: usize, commands: Commands) -> Self {
+        let node = |index| Node { held: index >= running, ..Node::default() };
+        let nodes = Mutex::new((0..count).map(node).collect());
         let shared = Arc::new(Shared { nodes, stopped: AtomicBool::new(false) });
         let supervisor = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
@@ -80,13 +107,33 @@ impl Nodes {
     }
 
     /// The worst of all codes, once every node ended for good.
-    pub(super) fn ended(&self) -> Option<ExitStatus> {
+    pub fn ended(&self) -> Option<ExitStatus> {
         let codes: Option<Vec<i32>> = self.shared.lock().iter().map(|node| node.ended).collect();
         // As the kernel encodes it.
         codes?.into_iter().max().map(|code| ExitStatus::from_raw(code << 8))
     }
 
-    pub(super) fn kill(&mut self) {
+    /// A held node is not started. Its process, if any, runs on.
+    pub(crate) fn hold(&self, index: usize, held: bool) {
+        self.shared.lock()[index].held = held;
+    }
+
+    pub(crate) fn is_running(&self, index: usize) -> bool {
+        self.shared.lock()[index].child.is_some()
+    }
+
+    /// The code with which a node ended for good.
+    pub(crate) fn exit_code(&self, index: usize) -> Option<i32> {
+        self.shared.lock()[index].ended
+    }
+
+    /// Lets such a node start again.
+    pub(crate) fn requeue(&self, index: usize) {
+        self.shared.lock()[index].ended = None;
+    }
+
+    /// Kills all agents, and starts none again.
+    pub fn kill(&mut self) {
         self.shared.stopped.store(true, Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -97,6 +144,12 @@ impl Nodes {
                 let _ = child.wait();
             }
         }
+    }
+}
+
+impl Drop for Nodes {
+    fn drop(&mut self) {
+        self.kill();
     }
 }
 
@@ -112,9 +165,16 @@ impl Node {
             return;
         }
         match &mut self.child {
-            None => self.child = Some(command().spawn().expect("elastic starts")),
+            None if self.held => {}
+            None => match command().spawn() {
+                Ok(child) => self.child = Some(child),
+                Err(error) => {
+                    eprintln!("elastic: cannot start a node: {error}");
+                    self.ended = Some(1);
+                }
+            },
             Some(child) => {
-                if let Some(status) = child.try_wait().expect("a node is a child") {
+                if let Ok(Some(status)) = child.try_wait() {
                     self.child = None;
                     self.ended = status.code().filter(|code| FINAL.contains(code));
                 }

@@ -6,8 +6,11 @@ use std::{
     process::Command,
 };
 
-use super::{CONTROL, TENSORS};
-use crate::harness::Place;
+use crate::Place;
+
+/// The ports of all nodes.
+const CONTROL: u16 = 29_400;
+const TENSORS: u16 = 29_500;
 
 /// The namespaces and wires of one run, removed when dropped.
 #[derive(Debug)]

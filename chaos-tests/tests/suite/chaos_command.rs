@@ -1,0 +1,213 @@
+//! `elastic chaos` as users run it: every fault takes effect, and broken trainers fail.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use chaos_tests::{
+    fake::{BUG, PACE},
+    harness::{History, dataset, elastic, processes, program},
+};
+use serde_json::Value;
+use tempfile::TempDir;
+
+const JOB: &str = "
+model = { dim = 16, hidden_dim = 32, n_layers = 2, n_heads = 2, n_kv_heads = 2 }
+training = { seq_len = 8, local_batch_size = 1, global_batch_size = 4, steps = 1000000 }
+checkpoint = { interval = 10, keep_latest_k = 3 }
+";
+
+pub(crate) struct Chaos {
+    pub(crate) folder: TempDir,
+    /// The fake trainer's bug, or none for the real engine.
+    bug: Option<&'static str>,
+}
+
+impl Chaos {
+    pub(crate) fn new(bug: Option<&'static str>) -> Self {
+        let chaos = Self { folder: tempfile::tempdir().expect("a folder"), bug };
+        chaos.write("job.toml", JOB);
+        chaos.write("pace", "10000");
+        chaos
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.folder.path().join(name), text).expect("a file");
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = Command::new(elastic());
+        command.args(["chaos", "job.toml", "--json=result.json"]).args(arguments.split(' '));
+        command.arg("--training.dataset_path").arg(dataset()).current_dir(&self.folder);
+        if let Some(bug) = self.bug {
+            command.arg("--elastic.worker_bin").arg(program("fake-worker"));
+            command.env(BUG, bug).env(PACE, "pace");
+        }
+        command
+    }
+
+    /// Checks the exit code, the verdict and the `broken` guarantees, and returns the JSON.
+    #[track_caller]
+    pub(crate) fn run(&self, arguments: &str, broken: &[&str]) -> Value {
+        let status = self.command(arguments).status().expect("elastic starts");
+        assert_eq!(status.code(), Some(i32::from(!broken.is_empty())));
+        let json = fs::read(self.folder.path().join("result.json")).expect("a result");
+        let json: Value = serde_json::from_slice(&json).expect("JSON");
+        assert_eq!(json["verdict"], if broken.is_empty() { "pass" } else { "fail" });
+        let failed = list(&json["checks"]).filter(|check| check["result"] == "fail");
+        assert_eq!(failed.map(|check| text(&check["promise"])).collect::<Vec<_>>(), broken);
+        for run in ["run", "reference"] {
+            assert!(processes(&folder(&json).join(run)).is_empty());
+        }
+        json
+    }
+}
+
+impl Drop for Chaos {
+    fn drop(&mut self) {
+        self.folder.disable_cleanup(std::thread::panicking());
+    }
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn folder(json: &Value) -> PathBuf {
+    text(&json["folder"]).into()
+}
+
+fn effects(json: &Value) -> Vec<bool> {
+    list(&json["faults"]).map(|fault| fault["took_effect"] == true).collect()
+}
+
+#[test]
+fn every_default_fault_takes_effect_and_is_survived_in_the_engine() {
+    let chaos = Chaos::new(None);
+    let real = chaos.folder.path().join("real-checkpoints");
+    let arguments =
+        "--nodes=4 --seed=1 --every=1ms --reference-nodes=1 --parallelism.sharding=zero3";
+    let json = chaos.run(&format!("{arguments} --checkpoint.folder={}", real.display()), &[]);
+    assert_eq!(effects(&json), [true; 16]);
+    assert_eq!(list(&json["checks"]).filter(|check| check["result"] == "pass").count(), 5);
+    assert!(json["goodput"].as_f64().is_some_and(|goodput| 0.0 < goodput && goodput < 0.9));
+    let log = fs::read_to_string(folder(&json).join("run/run.log")).expect("a log");
+    assert!(log.contains("No space left on device"), "{log}");
+    assert!(!real.exists());
+}
+
+#[test]
+fn faults_fire_at_a_step_or_in_a_phase_or_are_reported_without_effect() {
+    let chaos = Chaos::new(Some("none"));
+    let scenario = "nodes = 3\nfault = [
+        { kind = 'kill-all', step = 25 },
+        { kind = 'kill-worker', phase = 'loading' },
+        { kind = 'pause', phase = 'validating' },
+        { kind = 'add-node', node = 'n1', at = 0 },
+        { kind = 'kill-node', at = '1h' },
+    ]";
+    chaos.write("scenario.toml", scenario);
+    let json = chaos.run("--scenario=scenario.toml --training.steps=100", &[]);
+    assert_eq!(effects(&json), [true, true, false, false, false]);
+    let [all, loading] = [0, 1].map(|index| &json["faults"][index]);
+    assert!(all["step"].as_u64() >= Some(24) && loading["at_s"].as_f64() > all["at_s"].as_f64());
+    assert_eq!(json["faults"][2]["detail"], "no worker entered the phase validating");
+    let replay = chaos::Scenario::read(Path::new(text(&json["scenario"])), None).unwrap();
+    assert_eq!(loading["node"], replay.faults[1].node.unwrap().to_string());
+}
+
+#[test]
+fn a_trainer_that_depends_on_its_rank_fails_traj_1_and_the_scenario_shrinks() {
+    let chaos = Chaos::new(Some("depends-on-rank"));
+    let scenario = "nodes = 2\nfault = [
+        { kind = 'add-node', step = 3 },
+        { kind = 'storage-full', step = 1, for = 0 },
+        { kind = 'slow', step = 100, for = 0 },
+    ]";
+    chaos.write("scenario.toml", scenario);
+    let json = chaos.run("--scenario=scenario.toml --shrink --elastic.min_nodes=2", &["TRAJ-1"]);
+    let shrunk = chaos::Scenario::read(&folder(&json).join("shrunk.toml"), None).unwrap();
+    assert!(shrunk.faults.len() < 3 && shrunk.faults[0].kind.to_string() == "add-node");
+}
+
+const ONE_KILL: &str = "--nodes=1 --faults=kill-worker --every=100ms --count=1";
+
+#[test]
+fn a_trainer_that_skips_a_sample_fails_data_1() {
+    Chaos::new(Some("skips-sample")).run(ONE_KILL, &["TRAJ-1", "DATA-1"]);
+}
+
+#[test]
+fn a_trainer_that_leaks_a_process_fails_live_2() {
+    let json = Chaos::new(Some("leaks-process")).run(ONE_KILL, &["LIVE-2"]);
+    assert!(text(&json["checks"][4]["detail"]).contains("`sleep`"));
+}
+
+#[test]
+fn a_job_that_gives_up_fails_live_1() {
+    let chaos = Chaos::new(Some("none"));
+    let kill = "[[fault]]\nkind = 'kill-worker'\nphase = 'computing'\n";
+    chaos.write("scenario.toml", &kill.repeat(8));
+    chaos.run("--nodes=1 --scenario=scenario.toml --elastic.max_failures=1", &["LIVE-1"]);
+}
+
+#[test]
+fn an_interrupt_leaves_no_process_not_even_a_leaked_one() {
+    use nix::{sys::signal, unistd::Pid};
+    let chaos = Chaos::new(Some("leaks-process"));
+    let mut child = chaos.command("--nodes=2 --every=1h").spawn().unwrap();
+    let run = chaos.folder.path().canonicalize().unwrap().join("outputs/chaos-1/run");
+    while History::read(&run).steps.is_empty() {
+        assert_eq!(child.try_wait().unwrap(), None);
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    assert!(processes(&run).len() > 2);
+    signal::kill(Pid::from_raw(child.id() as i32), signal::SIGINT).unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(130));
+    assert!(processes(&run).is_empty());
+}
+
+#[test]
+fn a_trace_is_replayed_scaled_and_simulated_in_full() {
+    let chaos = Chaos::new(Some("none"));
+    let counts = [("00", 6), ("10", 5), ("12", 4), ("20", 6), ("30", 6)];
+    let lines = counts.map(|(minute, count)| format!("2021-12-10, 13:{minute}:00, {count}\n"));
+    chaos.write("trace.txt", &lines.concat());
+    let json = chaos.run("--trace=trace.txt --nodes=3 --duration=3s --seed=1", &[]);
+    let kinds: Vec<_> = list(&json["faults"]).map(|fault| text(&fault["kind"])).collect();
+    assert_eq!((kinds, effects(&json)), (vec!["remove-node", "add-node"], vec![true; 2]));
+
+    let json = chaos.run("--trace=trace.txt --simulate --intervals=100,5 --seed=1", &[]);
+    let redone: Vec<_> =
+        list(&json["simulations"]).filter_map(|row| row["steps_redone"].as_u64()).collect();
+    assert!(redone[0] > redone[1] && redone[1] > 0 && redone[2..] == [0; 4], "{redone:?}");
+}
+
+#[test]
+fn bad_input_is_refused_before_anything_starts() {
+    let chaos = Chaos::new(None);
+    chaos.write("bad.toml", "nodes = 2\n[[fault]]\nkind = 'flood'");
+    chaos.write("bad.csv", "0,add,a\n5,remove,b\n");
+    for (arguments, cause) in [
+        ("--scenario=bad.toml", "bad.toml, line 3: unknown variant `flood`"),
+        ("--nodes=2 --trace=bad.csv", "bad.csv, line 2: b is removed"),
+        ("--nodes=2 --faults=pause@lunch", "unknown variant `lunch`"),
+        ("--nodes=2 --duration=5s", "0 faults"),
+        ("--nodes=2 --elastic.min_nodes=3", "starts with 2"),
+        ("--nodes=2 --report=job.toml/x.html", "cannot write job.toml/x.html"),
+        ("--nodes=2 --step-time=1s", "--simulate"),
+        ("--nodes=2 --notice=1s", "--trace"),
+        ("--nodes=99", "50 is the limit"),
+    ] {
+        let output = chaos.command(arguments).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains(cause), "{arguments}: {error}");
+    }
+    assert!(!chaos.folder.path().join("outputs").exists());
+}

@@ -1,0 +1,229 @@
+//! The guarantees that a run under faults must keep.
+
+use std::{
+    collections::BTreeMap,
+    fmt, fs,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    time::Instant,
+};
+
+use dcp::{Checkpoint, Folder, folder::live};
+use job::{command::Event, report::FinalReport};
+use report::node_folders;
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, Injected, local_job::LocalJob, scenario::Kind};
+
+/// The result of a check, or of all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// The guarantee held.
+    Pass,
+    /// It did not.
+    Fail,
+    /// It does not apply to this job, or could not be checked.
+    Skipped,
+}
+
+/// One guarantee.
+#[derive(Clone, Debug, Serialize)]
+pub struct Check {
+    /// Its label in `docs/protocol.md`.
+    pub promise: &'static str,
+    /// What it says.
+    pub name: &'static str,
+    /// Whether it held.
+    pub result: Verdict,
+    /// The evidence.
+    pub detail: String,
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+pub(crate) type Finding = (Verdict, String);
+
+/// TRAJ-1.
+pub(crate) fn digests(job: &LocalJob, reference: &LocalJob, faults: &[Injected]) -> Finding {
+    if !job.experiment.exact {
+        return (Verdict::Skipped, "elastic.reduction = \"fast\" is not reproducible".into());
+    }
+    let losses: BTreeMap<_, _> =
+        reference.steps.iter().map(|line| (line.step, line.loss)).collect();
+    let differs =
+        job.steps.iter().filter(|line| losses.get(&line.step).is_some_and(|l| *l != line.loss));
+    let first = differs.map(|line| line.step).min();
+    let digests =
+        |report: FinalReport| [report.weights_sha256, report.state_sha256, report.loss_sha256];
+    let [found, expected] =
+        [job, reference].map(|job| job.result.clone().map(digests).unwrap_or_default());
+    // Corrupted steps have other losses until they are rolled back.
+    let corrupted =
+        faults.iter().any(|fault| fault.kind == Kind::FlipGradient && fault.took_effect);
+    if found == expected && (first.is_none() || corrupted) {
+        return (
+            Verdict::Pass,
+            format!("weights {:.16}, state and losses match the reference", found[0]),
+        );
+    }
+    let pairs = ["weights", "state", "losses"].iter().zip(found.iter().zip(&expected));
+    let mut differences: Vec<_> = pairs
+        .filter(|(_, (found, expected))| found != expected)
+        .map(|(name, (found, expected))| format!("{name} {found:.8} instead of {expected:.8}"))
+        .collect();
+    differences.extend(first.map(|step| format!("the loss first differs at step {step}")));
+    (Verdict::Fail, differences.join(", "))
+}
+
+/// DATA-1.
+pub(crate) fn samples(job: &LocalJob, reference: &LocalJob) -> Finding {
+    let (found, expected) = (Reads::of(job), Reads::of(reference));
+    if found.batches.is_empty() && expected.batches.is_empty() {
+        return (Verdict::Skipped, "this worker program writes no sample ledger".into());
+    }
+    match found.compare(&expected, job.result.as_ref().map_or(0, |report| report.step.0)) {
+        Ok(evidence) => (Verdict::Pass, evidence),
+        Err(why) => (Verdict::Fail, why),
+    }
+}
+
+/// The samples of the steps that were not rolled back (GN-5).
+#[derive(Default)]
+struct Reads {
+    first_step: u64,
+    micro_batches: u32,
+    samples: usize,
+    /// A hash of each read, by step and micro-batch.
+    batches: BTreeMap<(u64, u32), Vec<u64>>,
+}
+
+/// A line of a sample ledger. Steps count from 0.
+#[derive(Deserialize)]
+struct Read {
+    era: u32,
+    generation: u64,
+    step: u64,
+    micro_batch: u32,
+    samples: Vec<u64>,
+    sha256: Option<String>,
+}
+
+impl Reads {
+    fn of(job: &LocalJob) -> Self {
+        let mut reads = Self::default();
+        // The generation whose steps count, by its first step.
+        let mut official = BTreeMap::new();
+        for event in job.events.iter() {
+            match event {
+                Event::Sealed { era, generation, restore, .. } => {
+                    official.retain(|step, _| *step < restore.0);
+                    official.insert(restore.0, (era.0, generation.0));
+                }
+                Event::Planned { shares, .. } => {
+                    reads.micro_batches = reads.micro_batches.max(shares.iter().sum());
+                }
+                _ => {}
+            }
+        }
+        reads.first_step = official.keys().next().copied().unwrap_or(0);
+        let nodes = node_folders(job.cluster.folder());
+        for file in
+            nodes.iter().flat_map(|node| fs::read_dir(node.join("ledger"))).flatten().flatten()
+        {
+            for line in fs::read(file.path()).unwrap_or_default().split(|byte| *byte == b'\n') {
+                let Ok(read) = serde_json::from_slice::<Read>(line) else { continue };
+                let owner = official.range(..=read.step).next_back();
+                if owner.is_some_and(|(_, owner)| *owner == (read.era, read.generation)) {
+                    reads.samples += read.samples.len();
+                    let hash = BuildHasherDefault::<DefaultHasher>::new()
+                        .hash_one((read.samples, read.sha256));
+                    reads.batches.entry((read.step, read.micro_batch)).or_default().push(hash);
+                }
+            }
+        }
+        reads
+    }
+
+    fn compare(&self, expected: &Self, steps: u64) -> Result<String, String> {
+        for step in expected.first_step..steps {
+            for batch in 0..expected.micro_batches.max(self.micro_batches) {
+                let problem = match self.batches.get(&(step, batch)) {
+                    None => "was never read".into(),
+                    Some(reads) if reads.len() > 1 => format!("was read {} times", reads.len()),
+                    reads if reads == expected.batches.get(&(step, batch)) => continue,
+                    Some(_) => "has other samples than in the reference".to_owned(),
+                };
+                return Err(format!("micro-batch {batch} of step {} {problem}", step + 1));
+            }
+        }
+        Ok(format!("{} samples, in the order of the reference", self.samples))
+    }
+}
+
+/// CKPT-1. A checkpoint that was damaged on purpose may stay, as long as it was never loaded.
+pub(crate) fn checkpoints(job: &LocalJob, faults: &[Injected]) -> Finding {
+    let damaged = |step: u64| faults.iter().any(|fault| fault.damaged == Some(step));
+    let verify = || -> Result<usize, Box<dyn std::error::Error>> {
+        if let Some(fault) =
+            faults.iter().find(|fault| fault.took_effect && fault.damaged.is_some())
+        {
+            return Err(fault.detail.as_str().into());
+        }
+        let folder = Folder::open(&job.cluster.folder().join("checkpoint"))?;
+        let records = folder.records()?;
+        let mut verified = 0;
+        for commit in live(&records).into_values().filter(|commit| !damaged(commit.step)) {
+            Checkpoint::open(&folder.dir_of(commit).path())?
+                .verify_against(&commit.files, &|_, _| ())?;
+            verified += 1;
+        }
+        Ok(verified)
+    };
+    match verify() {
+        Ok(0) => (Verdict::Skipped, "the job has no checkpoint".into()),
+        Ok(count) => (Verdict::Pass, format!("{count} checked against the ledger")),
+        Err(error) => (Verdict::Fail, error.to_string()),
+    }
+}
+
+/// LIVE-2, of a job that has finished.
+pub(crate) fn leftovers(job: &mut LocalJob) -> Result<Finding, Error> {
+    let began = Instant::now();
+    while job.any_running() && began.elapsed() < job.experiment.timeout {
+        job.poll()?;
+    }
+    let began = Instant::now();
+    while !job.cluster.processes().is_empty() && began.elapsed() < job.experiment.timeouts.fence {
+        job.poll()?;
+    }
+    let left = job.cluster.processes();
+    let Some(first) = left.first() else {
+        return Ok((Verdict::Pass, "all processes exited".into()));
+    };
+    let name = fs::read_to_string(format!("/proc/{}/comm", first.pid)).unwrap_or_default();
+    let (count, name, pid) = (left.len(), name.trim(), first.pid);
+    Ok((Verdict::Fail, format!("{count} outlived the job, such as `{name}` (pid {pid})")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_repeated_or_different_micro_batch_is_named() {
+        let reads = |second: Option<Vec<u64>>| {
+            let batches =
+                [((0, 0), vec![1])].into_iter().chain(second.map(|reads| ((0, 1), reads)));
+            Reads { micro_batches: 2, batches: batches.collect(), ..Reads::default() }
+        };
+        let compare = |second| reads(second).compare(&reads(Some(vec![2])), 1);
+        assert!(compare(Some(vec![2])).is_ok());
+        assert_eq!(compare(None).unwrap_err(), "micro-batch 1 of step 1 was never read");
+        assert!(compare(Some(vec![2, 2])).unwrap_err().ends_with("was read 2 times"));
+        assert!(compare(Some(vec![3])).unwrap_err().contains("other samples"));
+    }
+}

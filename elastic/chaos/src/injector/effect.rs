@@ -1,0 +1,339 @@
+//! What each kind of fault does, and the evidence that it took effect.
+
+use std::{
+    fs, io,
+    os::{fd::OwnedFd, unix::fs::FileExt},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use job::command::Event;
+use nix::sys::signal::Signal::SIGKILL;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+
+use super::{Injected, create, hits};
+use crate::{
+    Process,
+    local_job::{FLIP, LocalJob, NOTICE},
+    nodes::node_index,
+    proxy::{BOTH, Condition, Way},
+    scenario::{Fault, Kind, Time},
+    send,
+};
+
+const DEFAULT_NOTICE: Duration = Duration::from_secs(30);
+const DEFAULT_LATENCY: Duration = Duration::from_millis(50);
+const DEFAULT_FACTOR: f64 = 3.0;
+
+/// A fault in progress.
+pub(super) struct Effect {
+    /// None if it ends on an event.
+    until: Option<Instant>,
+    state: State,
+}
+
+enum State {
+    Down(Vec<usize>),
+    Warned {
+        node: usize,
+        down: Duration,
+    },
+    /// Processes are stopped, except for `share` of the time.
+    Throttled {
+        processes: Vec<OwnedFd>,
+        share: f64,
+        credit: f64,
+        updated: Instant,
+    },
+    Impaired {
+        node: usize,
+        way: Way,
+        condition: Condition,
+        affected: u64,
+    },
+    Storage(PathBuf),
+    Flipping {
+        node: usize,
+        last_step: u64,
+    },
+    /// The nodes are down until `restart`, and then meet the damage.
+    Damaged {
+        step: u64,
+        down: Vec<usize>,
+        restart: Instant,
+    },
+    Joining {
+        node: usize,
+        deadline: Instant,
+    },
+}
+
+impl Effect {
+    pub(super) fn begin(
+        job: &mut LocalJob,
+        fault: &Fault,
+        node: Option<usize>,
+        result: &mut Injected,
+    ) -> Result<Self, String> {
+        let now = Instant::now();
+        let or = |time: Option<Time>, default| time.map_or(default, |time| time.0);
+        let timed = |time, state| Self { until: Some(now + time), state };
+        let instant = timed(Duration::ZERO, State::Down(Vec::new()));
+        // By default, long enough for an eviction.
+        let lasts = or(fault.lasts, job.experiment.timeouts.budget * 2);
+        let down = or(fault.lasts, Duration::ZERO);
+        result.set(false, "its target was not running");
+        Ok(match (fault.kind, node) {
+            (Kind::KillAll, _) => timed(down, State::Down(kill(job, job.all(), result))),
+            (Kind::DamageShard, _) => {
+                let (restart, down) = (now + down, kill(job, job.all(), result));
+                result.damaged = latest_shard(job)
+                    .filter(|(_, path)| flip_bit(path).is_ok())
+                    .map(|(step, _)| step);
+                result.set(false, "the job restored another checkpoint");
+                let step = result.damaged.unwrap_or(u64::MAX);
+                Self { until: None, state: State::Damaged { step, down, restart } }
+            }
+            (Kind::StorageFull | Kind::StorageError, _) => {
+                let full = fault.kind == Kind::StorageFull;
+                let path =
+                    job.switch(None, if full { dcp::fault::FULL } else { dcp::fault::FAILING });
+                create(&path)?;
+                result.set(false, "the job did not use its storage meanwhile");
+                timed(lasts, State::Storage(path))
+            }
+            (Kind::AddNode, Some(node)) if !job.is_present(node) => {
+                job.add(node);
+                result.set(false, "the node was not admitted");
+                let deadline = now + job.experiment.timeout;
+                Self { until: None, state: State::Joining { node, deadline } }
+            }
+            (Kind::AddNode, _) => {
+                result.set(false, "the node was already there");
+                instant
+            }
+            (_, None) => instant,
+            (Kind::KillWorker, Some(node)) => {
+                if send(job.cluster.workers(&job.name(node)).pop(), SIGKILL) {
+                    result.set(true, "killed 1 process");
+                }
+                instant
+            }
+            (Kind::KillNode | Kind::KillLeader | Kind::Preempt | Kind::RemoveNode, Some(node)) => {
+                if fault.kind == Kind::RemoveNode {
+                    job.remove(node);
+                }
+                if (fault.kind == Kind::Preempt || fault.notice.is_some()) && job.is_running(node) {
+                    job.begin_outage(node);
+                    send(job.cluster.agent(&job.name(node)), nix::sys::signal::Signal::SIGTERM);
+                    timed(or(fault.notice, DEFAULT_NOTICE), State::Warned { node, down })
+                } else {
+                    timed(down, State::Down(kill(job, node..node + 1, result)))
+                }
+            }
+            (Kind::Pause | Kind::Slow, Some(node)) => {
+                let (name, factor) = (job.name(node), fault.factor.unwrap_or(DEFAULT_FACTOR));
+                let (processes, share, what) = match fault.kind {
+                    Kind::Pause => (job.cluster.node(&name), 0.0, "stopped".into()),
+                    _ => {
+                        (job.cluster.workers(&name), 1.0 / factor, format!("{factor} times slower"))
+                    }
+                };
+                let processes: Vec<_> = processes.iter().filter_map(pidfd).collect();
+                if signal(&processes, Signal::STOP) > 0 {
+                    result.set(true, format!("{what} for {lasts:?}"));
+                }
+                timed(lasts, State::Throttled { processes, share, credit: 0.0, updated: now })
+            }
+            (
+                Kind::Partition | Kind::PartitionIn | Kind::PartitionOut | Kind::Delay,
+                Some(node),
+            ) => {
+                let delay = or(fault.latency, DEFAULT_LATENCY);
+                let (way, condition) = match fault.kind {
+                    Kind::PartitionIn => (Way::Inward, Condition::CUT),
+                    Kind::PartitionOut => (Way::Outward, Condition::CUT),
+                    Kind::Partition => (Way::Each, Condition::CUT),
+                    _ => (Way::Each, Condition { delay, ..Condition::FINE }),
+                };
+                let affected = job.network().map_or(0, |network| network.affected(node));
+                let effect = timed(lasts, State::Impaired { node, way, condition, affected });
+                effect.impair(job);
+                effect
+            }
+            (Kind::FlipGradient, Some(node)) => {
+                create(&job.switch(Some(node), FLIP))?;
+                result.set(false, "the node computed no gradient, or its worker cannot flip bits");
+                let checks = job.experiment.sdc_check_interval.saturating_mul(4);
+                let last_step = job.furthest.saturating_add(checks.max(3));
+                let until = fault.lasts.map(|lasts| now + lasts.0);
+                Self { until, state: State::Flipping { node, last_step } }
+            }
+        })
+    }
+
+    pub(super) fn is_timed(&self) -> bool {
+        self.until.is_some()
+    }
+
+    /// Applies a network fault, again after one on the same links has ended.
+    pub(super) fn impair(&self, job: &LocalJob) {
+        if let (&State::Impaired { node, way, condition, .. }, Some(network)) =
+            (&self.state, job.network())
+        {
+            network.between(&BOTH, &[node], way, condition);
+        }
+    }
+
+    /// Advances the fault.
+    pub(super) fn is_over(
+        &mut self,
+        job: &mut LocalJob,
+        events: &[Event],
+        result: &mut Injected,
+    ) -> bool {
+        let now = Instant::now();
+        let expired = self.until.is_some_and(|until| now >= until);
+        let is = |name: &job::NodeId, node: usize| node_index(name.as_str()) == Some(node);
+        match self.state {
+            State::Down(_) | State::Impaired { .. } => {}
+            State::Warned { node, down } => {
+                if expired || !job.is_running(node) {
+                    reclaim(job, node, result);
+                    *self = Self { until: Some(now + down), state: State::Down(vec![node]) };
+                }
+                return false;
+            }
+            State::Throttled { ref processes, share, ref mut credit, ref mut updated } => {
+                let elapsed = (now - std::mem::replace(updated, now)).as_secs_f64();
+                *credit += elapsed * if *credit > 0.0 { share - 1.0 } else { share };
+                signal(processes, if *credit > 0.0 { Signal::CONT } else { Signal::STOP });
+            }
+            State::Storage(ref path) => match hits(path) {
+                // An overlapping fault may have removed the file.
+                0 => _ = create(path),
+                failed => result.set(true, format!("failed operations: {failed}")),
+            },
+            State::Flipping { node, last_step } => {
+                if hits(&job.switch(Some(node), FLIP)) > 0 {
+                    result.set(true, "flipped bits, and the job kept the node");
+                }
+                if events
+                    .iter()
+                    .any(|e| matches!(e, Event::NodeRefused { node: n, .. } if is(n, node)))
+                {
+                    result.set(true, "flipped bits until the job removed the node");
+                    return true;
+                }
+                return expired || (!self.is_timed() && job.furthest > last_step);
+            }
+            State::Damaged { step, ref mut down, restart } => {
+                if now >= restart {
+                    down.drain(..).for_each(|node| job.end_outage(node));
+                } else {
+                    job.waiting_since = now;
+                }
+                for event in events {
+                    match event {
+                        Event::CheckpointDistrusted { step: found, .. } if found.0 == step => {
+                            result.set(
+                                true,
+                                format!("the job rejected the checkpoint of step {step}"),
+                            );
+                            result.damaged = None;
+                            return true;
+                        }
+                        Event::Resumed { step: first, at, .. } if Some(at.0) > result.timestamp => {
+                            if first.0.checked_sub(1) == Some(step) {
+                                result.set(true, format!("the job loaded the damaged step {step}"));
+                            }
+                            return true;
+                        }
+                        _ => {}
+                    }
+                }
+            }
+            State::Joining { node, deadline } => {
+                if events
+                    .iter()
+                    .any(|e| matches!(e, Event::NodeAdmitted { node: n, .. } if is(n, node)))
+                {
+                    result.set(true, "the node was admitted");
+                }
+                return result.took_effect || !job.is_present(node) || now > deadline;
+            }
+        }
+        expired
+    }
+
+    pub(super) fn end(self, job: &mut LocalJob, result: &mut Injected) {
+        match self.state {
+            State::Down(down) | State::Damaged { down, .. } => {
+                down.into_iter().for_each(|node| job.end_outage(node));
+            }
+            State::Warned { node, .. } => {
+                reclaim(job, node, result);
+                job.end_outage(node);
+            }
+            State::Throttled { processes, .. } => _ = signal(&processes, Signal::CONT),
+            State::Impaired { node, way, condition, affected } => {
+                let Some(network) = job.network() else { return };
+                network.between(&BOTH, &[node], way, Condition::FINE);
+                let count = network.affected(node) - affected;
+                let verb = if condition.open { "delayed" } else { "dropped" };
+                result.set(count > 0, format!("control packets {verb}: {count}"));
+            }
+            State::Storage(path) => _ = fs::remove_file(path),
+            State::Flipping { node, .. } => _ = fs::remove_file(job.switch(Some(node), FLIP)),
+            State::Joining { .. } => {}
+        }
+    }
+}
+
+/// The step and the first shard file of the latest checkpoint, once it is published.
+pub(super) fn latest_shard(job: &LocalJob) -> Option<(u64, PathBuf)> {
+    let step = job.events.iter().rev().find_map(|event| match event {
+        Event::CheckpointCommitted { step, .. } => Some(step.0),
+        _ => None,
+    })?;
+    let path = job.cluster.folder().join(format!("checkpoint/step-{step}/__0_0.distcp"));
+    path.exists().then_some((step, path))
+}
+
+/// Kills nodes and keeps them down.
+fn kill(job: &mut LocalJob, nodes: std::ops::Range<usize>, result: &mut Injected) -> Vec<usize> {
+    nodes.clone().for_each(|node| job.begin_outage(node));
+    // Found first, so that no node lives to react to the loss of another.
+    let found: Vec<_> = nodes.clone().flat_map(|node| job.cluster.node(&job.name(node))).collect();
+    match found.iter().filter(|process| process.signal(SIGKILL)).count() {
+        0 => {}
+        1 => result.set(true, "killed 1 process"),
+        count => result.set(true, format!("killed {count} processes")),
+    }
+    nodes.collect()
+}
+
+/// Ends a preemption notice.
+fn reclaim(job: &LocalJob, node: usize, result: &mut Injected) {
+    match job.cluster.kill_node(&job.name(node)) {
+        0 => result.set(true, "the node exited within its notice"),
+        _ => result.set(true, "the node was killed before it had left"),
+    }
+    let _ = fs::remove_file(job.switch(Some(node), NOTICE));
+}
+
+fn flip_bit(path: &Path) -> io::Result<()> {
+    let file = fs::File::options().read(true).write(true).open(path)?;
+    let (middle, mut byte) = (file.metadata()?.len() / 2, [0]);
+    file.read_exact_at(&mut byte, middle)?;
+    file.write_all_at(&[byte[0] ^ 1], middle)
+}
+
+/// Unlike a process ID, this can never come to mean another process.
+fn pidfd(process: &Process) -> Option<OwnedFd> {
+    pidfd_open(Pid::from_raw(process.pid.as_raw())?, PidfdFlags::empty()).ok()
+}
+
+fn signal(processes: &[OwnedFd], signal: Signal) -> usize {
+    processes.iter().filter(|process| pidfd_send_signal(process, signal).is_ok()).count()
+}

@@ -1,0 +1,37 @@
+//! Fault injection into real jobs on one machine: the library of `elastic chaos` and of this
+//! project's system tests.
+//!
+//! [`Experiment::run`] runs a job under a [`Scenario`], runs it again without faults, and checks
+//! the guarantees. Tests that need finer control use its parts: [`Nodes`] supervises agents,
+//! [`Cluster`] finds and kills their processes, [`proxy`] is the network between them, and
+//! [`History`] reads what they logged.
+
+mod checks;
+mod cluster;
+mod experiment;
+mod goodput;
+mod injector;
+mod local_job;
+mod nodes;
+mod process;
+pub mod proxy;
+mod random;
+mod record;
+mod resources;
+pub mod scenario;
+mod shrink;
+mod subnet;
+mod text;
+pub mod trace;
+
+pub use checks::{Check, Verdict};
+pub use cluster::Cluster;
+pub use experiment::{Error, Experiment, Outcome};
+pub use injector::Injected;
+pub use nodes::{Commands, Nodes, Place};
+pub use process::{Process, Role, processes, send};
+pub use random::{Random, SEED};
+pub use record::{Event, History, Line, wall_clock};
+pub use resources::{Resources, Sockets, shared_memory};
+pub use scenario::Scenario;
+pub use shrink::shrink;

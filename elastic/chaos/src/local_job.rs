@@ -1,0 +1,383 @@
+//! One run of the user's job. It plays the scheduler, and follows the nodes' logs.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actors::{
+    agent::{Request, Response},
+    observer::LogReader,
+};
+use job::{command::Event, report::FinalReport};
+use report::Events;
+use serde::Deserialize;
+
+use crate::{
+    Cluster, Error, Experiment, Nodes, Place,
+    nodes::{node_index, node_name},
+    proxy::Network,
+    subnet::Subnet,
+};
+
+/// Files in a node's fault folder.
+pub(crate) const NOTICE: &str = "notice";
+pub(crate) const FLIP: &str = "flip-gradient";
+
+const POLL: Duration = Duration::from_millis(20);
+const REQUEUE_DELAY: Duration = Duration::from_secs(1);
+const USAGE: i32 = 2;
+const DO_NOT_REQUEUE: i32 = 3;
+
+/// A line of `metrics.jsonl`.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+pub(crate) struct Step {
+    #[serde(skip)]
+    pub(crate) node: usize,
+    pub(crate) seen: u64,
+    pub(crate) generation: u64,
+    pub(crate) step: u64,
+    pub(crate) loss: Option<f32>,
+    pub(crate) micros: u64,
+}
+
+struct Machine {
+    /// It is part of the allocation.
+    present: bool,
+    /// Faults that keep it from starting.
+    outages: u32,
+    exited: Option<Instant>,
+    metrics: LogReader,
+}
+
+enum Addresses {
+    Direct(Subnet),
+    Proxied(Network),
+}
+
+pub(crate) struct LocalJob<'a> {
+    pub(crate) experiment: &'a Experiment,
+    pub(crate) cluster: Cluster,
+    pub(crate) events: Events,
+    pub(crate) steps: Vec<Step>,
+    pub(crate) latest: Step,
+    pub(crate) furthest: u64,
+    pub(crate) result: Option<FinalReport>,
+    /// Since when a step is expected.
+    pub(crate) waiting_since: Instant,
+    nodes: Option<Nodes>,
+    machines: Vec<Machine>,
+    /// How often each machine was replaced.
+    replacements: Arc<[AtomicU32]>,
+    addresses: Addresses,
+}
+
+impl<'a> LocalJob<'a> {
+    /// `nodes` of `capacity` machines are present at first.
+    pub(crate) fn new(
+        experiment: &'a Experiment,
+        folder: PathBuf,
+        (nodes, capacity): (usize, usize),
+        proxied: bool,
+    ) -> Result<Self, Error> {
+        let addresses = match proxied {
+            true => {
+                Network::with_workers(capacity, experiment.workers, &folder).map(Addresses::Proxied)
+            }
+            false => Subnet::reserve().map(Addresses::Direct),
+        };
+        let addresses = addresses.map_err(|error| format!("cannot listen on loopback: {error}"))?;
+        let (cluster, mut machines) = (Cluster::new(folder), Vec::new());
+        for node in 0..capacity {
+            let faults = fault_folder(cluster.folder(), Some(node));
+            fs::create_dir_all(&faults)
+                .map_err(|error| format!("cannot create {}: {error}", faults.display()))?;
+            let metrics =
+                LogReader::new(cluster.node_folder(&node_name(node)).join("metrics.jsonl"));
+            machines.push(Machine { present: node < nodes, outages: 0, exited: None, metrics });
+        }
+        Ok(Self {
+            experiment,
+            cluster,
+            events: Events::default(),
+            steps: Vec::new(),
+            latest: Step::default(),
+            furthest: 0,
+            result: None,
+            waiting_since: Instant::now(),
+            nodes: None,
+            machines,
+            replacements: (0..capacity).map(|_| AtomicU32::new(0)).collect(),
+            addresses,
+        })
+    }
+
+    /// Starts all present machines with these further arguments.
+    pub(crate) fn launch(&mut self, mut arguments: Vec<String>) {
+        let places: Vec<Place> = match &self.addresses {
+            Addresses::Direct(subnet) => self.all().map(|node| subnet.place(node)).collect(),
+            Addresses::Proxied(network) => {
+                arguments.push("--elastic.tensor_transport=tcp".into());
+                network.places()
+            }
+        };
+        let (base, cluster) = (Arc::clone(&self.experiment.command), self.cluster.clone());
+        let replacements = Arc::clone(&self.replacements);
+        let command = move |node| {
+            let (mut command, folder) = (base(node), cluster.folder());
+            let faults = fault_folder(folder, Some(node));
+            command
+                .args(["--node-id", &name(&replacements, node)])
+                .args(Place::arguments(&places, node))
+                .args(&arguments)
+                .arg(format!("--job.dump_folder={}", folder.display()))
+                .env(dcp::fault::VARIABLE, fault_folder(folder, None))
+                .env("ELASTIC_FAULT_FLIP_GRADIENT", faults.join(FLIP))
+                .env(actors::breakpoint::VARIABLE, faults);
+            cluster.adopt(&mut command);
+            command
+        };
+        self.nodes = Some(Nodes::start(self.machines.len(), 0, Box::new(command)));
+        self.all().for_each(|node| self.schedule(node));
+        self.waiting_since = Instant::now();
+    }
+
+    /// Waits a moment, and returns the events since the last call.
+    pub(crate) fn poll(&mut self) -> Result<Vec<Event>, Error> {
+        std::thread::sleep(POLL);
+        if self.experiment.interrupted.load(Relaxed) {
+            return Err(Error::Interrupted);
+        }
+        let mut events = Vec::new();
+        for (node, machine) in self.machines.iter_mut().enumerate() {
+            events.extend(
+                self.events.read(&self.cluster.node_folder(&name(&self.replacements, node)))?,
+            );
+            machine.metrics.read(|line| {
+                let Ok(step) = serde_json::from_str::<Step>(line) else { return };
+                self.steps.push(Step { node, ..step });
+                self.furthest = self.furthest.max(step.step);
+                self.latest = std::cmp::max_by_key(self.latest, step, |step| step.seen);
+                self.waiting_since = Instant::now();
+            })?;
+        }
+        for event in &events {
+            match event {
+                Event::JobFinished { report, .. } => self.result = Some(report.clone()),
+                Event::NodeRefused { node, .. } if !self.steps.is_empty() => {
+                    if let Some(node) = self.all().find(|index| self.name(*index) == node.as_str())
+                    {
+                        self.replace(node);
+                    }
+                }
+                Event::JobFailed { why, final_: true, .. } => {
+                    return Err(Error::Job(format!("the job failed: {why}")));
+                }
+                _ => {}
+            }
+        }
+        if self.result.is_some() {
+            self.all().for_each(|node| self.schedule(node));
+            return Ok(events);
+        }
+        self.all().try_for_each(|node| self.requeue(node))?;
+        if self.waiting_since.elapsed() > self.experiment.timeout {
+            let (seconds, step) = (self.experiment.timeout.as_secs_f64(), self.latest.step);
+            return Err(self.stuck(&format!("no progress for {seconds} s after step {step}")));
+        }
+        Ok(events)
+    }
+
+    /// Polls until `done`, or until the job has finished.
+    pub(crate) fn wait(&mut self, done: impl Fn(&Self) -> bool) -> Result<(), Error> {
+        while self.result.is_none() && !done(self) {
+            self.poll()?;
+        }
+        Ok(())
+    }
+
+    /// Only a finished job reports digests, so this stops it and restarts it for one last step.
+    pub(crate) fn finish_early(&mut self) -> Result<(), Error> {
+        let stops = |job: &Self| {
+            job.events.iter().filter(|e| matches!(e, Event::JobStopped { .. })).count()
+        };
+        let (before, began, grace) = (stops(self), Instant::now(), self.experiment.timeouts.join);
+        // An agent that is still joining would start the stopped job again.
+        let joined = |job: &Self, node| !job.cluster.workers(&job.name(node)).is_empty();
+        self.wait(|job| job.wanted().all(|node| joined(job, node)) || began.elapsed() > grace)?;
+        while self.result.is_none() && stops(self) == before {
+            self.wanted().find_map(|node| self.cluster.ask(&self.name(node), &Request::Stop));
+            let asked = Instant::now();
+            self.wait(|job| stops(job) > before || asked.elapsed() > grace)?;
+            if began.elapsed() > self.experiment.timeout + grace {
+                return Err(self.stuck("the job did not stop when asked to"));
+            }
+        }
+        self.all().for_each(|node| self.begin_outage(node));
+        self.waiting_since = Instant::now();
+        let stopped = Instant::now();
+        self.wait(|job| !job.any_running() || stopped.elapsed() > grace)?;
+        if self.result.is_some() {
+            return Ok(());
+        }
+        self.nodes = None;
+        self.poll()?;
+        self.all().for_each(|node| self.end_outage(node));
+        let last = (self.furthest + 1).min(self.experiment.steps);
+        self.launch(vec![format!("--training.steps={last}")]);
+        self.wait(|job| job.furthest > last)?;
+        match self.result {
+            Some(_) => Ok(()),
+            None => Err(self.stuck(&format!("the restarted job ignored training.steps = {last}"))),
+        }
+    }
+
+    /// Restarts a node that exited with an error, or replaces it if a restart would not help.
+    fn requeue(&mut self, node: usize) -> Result<(), Error> {
+        let Some(nodes) = &self.nodes else { return Ok(()) };
+        let Some(code) = nodes.exit_code(node).filter(|code| *code != 0) else { return Ok(()) };
+        let name = self.name(node);
+        if self.steps.is_empty() {
+            return Err(self.stuck(&format!("{name} exited with code {code}")));
+        }
+        if self.machines[node].exited.get_or_insert_with(Instant::now).elapsed() > REQUEUE_DELAY {
+            self.machines[node].exited = None;
+            if matches!(code, USAGE | DO_NOT_REQUEUE) {
+                (self.experiment.log)(&format!("{name} exited with code {code}, and is replaced"));
+                self.replace(node);
+            }
+            self.nodes.iter().for_each(|nodes| nodes.requeue(node));
+        }
+        Ok(())
+    }
+
+    fn stuck(&self, what: &str) -> Error {
+        Error::Job(format!("{what}; the nodes' last output:\n  {}", self.cluster.last_output(5)))
+    }
+
+    pub(crate) fn all(&self) -> std::ops::Range<usize> {
+        0..self.machines.len()
+    }
+
+    pub(crate) fn is_present(&self, node: usize) -> bool {
+        self.machines[node].present
+    }
+
+    pub(crate) fn is_wanted(&self, node: usize) -> bool {
+        self.is_present(node) && self.machines[node].outages == 0
+    }
+
+    /// The nodes that should be running.
+    pub(crate) fn wanted(&self) -> impl Iterator<Item = usize> {
+        self.all().filter(|node| self.is_wanted(*node))
+    }
+
+    pub(crate) fn is_running(&self, node: usize) -> bool {
+        self.nodes.as_ref().is_some_and(|nodes| nodes.is_running(node))
+    }
+
+    pub(crate) fn any_running(&self) -> bool {
+        self.all().any(|node| self.is_running(node))
+    }
+
+    /// Whether a node is in the latest mesh.
+    pub(crate) fn is_training(&self, node: usize) -> bool {
+        let mesh = self.events.iter().rev().find_map(|event| match event {
+            Event::Planned { mesh, .. } => Some(mesh),
+            _ => None,
+        });
+        mesh.into_iter().flatten().any(|name| name.as_str() == self.name(node))
+    }
+
+    /// The leader, as this node sees it.
+    pub(crate) fn leader(&self, node: usize) -> Option<usize> {
+        match self.cluster.ask(&self.name(node), &Request::Status)? {
+            Response::Status(status) => node_index(status.leader?.as_str()),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn network(&self) -> Option<&Network> {
+        match &self.addresses {
+            Addresses::Direct(_) => None,
+            Addresses::Proxied(network) => Some(network),
+        }
+    }
+
+    /// The file that switches a fault on, for one node or for all.
+    pub(crate) fn switch(&self, node: Option<usize>, name: &str) -> PathBuf {
+        fault_folder(self.cluster.folder(), node).join(name)
+    }
+
+    /// Puts a machine with an empty disk in the place of one that is not present.
+    pub(crate) fn add(&mut self, node: usize) {
+        if self.cluster.node_folder(&self.name(node)).exists() {
+            self.replace(node);
+        }
+        self.machines[node].present = true;
+        self.schedule(node);
+    }
+
+    /// From now on, the node has a new name and an empty disk.
+    fn replace(&mut self, node: usize) {
+        self.begin_outage(node);
+        self.cluster.kill_node(&self.name(node));
+        self.replacements[node].fetch_add(1, Relaxed);
+        let folder = self.cluster.node_folder(&self.name(node));
+        self.machines[node].metrics = LogReader::new(folder.join("metrics.jsonl"));
+        self.end_outage(node);
+    }
+
+    pub(crate) fn name(&self, node: usize) -> String {
+        name(&self.replacements, node)
+    }
+
+    pub(crate) fn remove(&mut self, node: usize) {
+        self.machines[node].present = false;
+        self.schedule(node);
+    }
+
+    pub(crate) fn begin_outage(&mut self, node: usize) {
+        self.machines[node].outages += 1;
+        self.schedule(node);
+    }
+
+    pub(crate) fn end_outage(&mut self, node: usize) {
+        self.machines[node].outages -= 1;
+        self.schedule(node);
+    }
+
+    fn schedule(&self, node: usize) {
+        if let Some(nodes) = &self.nodes {
+            nodes.hold(node, !self.is_wanted(node) || self.result.is_some());
+        }
+    }
+
+    /// Kills whatever still runs.
+    pub(crate) fn kill(&mut self) {
+        self.nodes = None;
+        self.cluster.kill_everything();
+    }
+}
+
+impl Drop for LocalJob<'_> {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn fault_folder(dump: &Path, node: Option<usize>) -> PathBuf {
+    dump.join("faults").join(node.map(node_name).unwrap_or_default())
+}
+
+fn name(replacements: &[AtomicU32], node: usize) -> String {
+    match replacements[node].load(Relaxed) {
+        0 => node_name(node),
+        count => format!("{}.{count}", node_name(node)),
+    }
+}

@@ -1,0 +1,285 @@
+// Renders the data of src/view. Data only ever becomes text nodes, never markup.
+"use strict";
+
+const POLL_MS = 2000;
+const PAGE_ROWS = 100;
+// Kinds of wall time, in the order in which they follow a failure.
+const KINDS = {
+  productive: "#2f9e77", startup: "#9aa4b5", detect: "#d9485f", agree: "#f08c3a",
+  wait_for_nodes: "#a9805b", abort: "#e6bb3c", rebuild: "#4aa8d8", restore: "#5566d6",
+  redo: "#a85cc9", checkpoint_stall: "#e58bb8", stopped: "#5d6675",
+};
+const STATES = { training: "#2f9e77", standby: "#e6bb3c", absent: "#8884" };
+const MARKS = { failure: "#d9485f", resize: "#9aa4b5", checkpoint: "#a85cc9" };
+
+const $ = (id) => document.getElementById(id);
+let data = JSON.parse($("data").textContent);
+let nodes = [];
+let zoom = null;
+const rowLimits = new Map();
+
+function element(tag, properties, ...children) {
+  const created = Object.assign(document.createElement(tag), properties);
+  created.append(...children);
+  return created;
+}
+
+const seconds = (timestamp) => (timestamp - data.start) / 1e6;
+const count = new Intl.NumberFormat("en").format;
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 }).format;
+const percent = (share) => `${(100 * (share || 0)).toFixed(1)}%`;
+const label = (kind) => kind.replaceAll("_", " ");
+const status = (text, good) => element("span", { className: good ? "good" : "bad" }, text);
+const key = (text, color) =>
+  element("span", { className: "key" }, element("i", { style: `background:${color}` }), text);
+const keys = (colors) => Object.entries(colors).map(([name, color]) => key(name, color));
+const spent = (kinds) => Object.keys(KINDS).filter((kind) => kinds[kind]);
+
+function duration(micros) {
+  const units = [[86400e6, "d"], [3600e6, "h"], [60e6, "min"], [1e6, "s"]];
+  const [size, unit] = units.find(([size]) => micros >= 2 * size) ?? [1e3, "ms"];
+  return `${Number((micros / size).toPrecision(3))} ${unit}`;
+}
+
+/** Seconds since the start, as [Nd ][h:]mm:ss[.f]. */
+function clock(time, fraction = false) {
+  const text = new Date(Math.round(Math.max(time, 0) * 1e3)).toISOString();
+  const days = time >= 86400 ? `${Math.floor(time / 86400)}d ` : "";
+  return days + text.slice(time >= 3600 ? 11 : 14, fraction ? 21 : 19);
+}
+
+const moment = (timestamp) =>
+  element("span", { title: new Date(timestamp / 1e3).toLocaleString() }, clock(seconds(timestamp), true));
+
+function bar(kinds, total) {
+  const part = (kind) => element("i", { style: `width:${(100 * kinds[kind]) / total}%;background:${KINDS[kind]}` });
+  return element("div", { className: "bar" }, ...spent(kinds).map(part));
+}
+
+function table(id, head, items, cells) {
+  if (!items.length) return $(id).replaceChildren(element("p", { className: "none" }, "None"));
+  const limit = rowLimits.get(id) ?? PAGE_ROWS;
+  const row = (tag, values) => element("tr", {}, ...values.map((value) => element(tag, {}, value ?? "")));
+  const rows = items.slice(0, limit).map((item) => row("td", cells(item)));
+  const onclick = () => {
+    rowLimits.set(id, 4 * limit);
+    render();
+  };
+  const more = items.length > limit ? element("button", { onclick }, `Show more of ${count(items.length)}`) : "";
+  $(id).replaceChildren(element("table", {}, row("th", head), ...rows), more);
+}
+
+/** Fills a time range of a plot, at least one pixel wide. `top` and `height` are shares. */
+function band(plot, from, to, color, top = 0, height = 1) {
+  const { min, max } = plot.scales.x;
+  if (seconds(to) < min || seconds(from) > max) return;
+  const left = plot.valToPos(Math.max(seconds(from), min), "x", true);
+  const right = plot.valToPos(Math.min(seconds(to), max), "x", true);
+  plot.ctx.fillStyle = color;
+  plot.ctx.fillRect(left, plot.bbox.top + top * plot.bbox.height,
+    Math.max(right - left, devicePixelRatio), Math.max(height * plot.bbox.height, 1));
+}
+
+function drawMarks(plot) {
+  for (const { start, end, failure } of data.incidents) {
+    const color = failure ? MARKS.failure : MARKS.resize;
+    if (zoom || data.incidents.length <= PAGE_ROWS) band(plot, start, end, `${color}38`);
+    band(plot, start, end, color, 0, 0.04);
+  }
+  for (const { at } of data.checkpoints) band(plot, at, at, MARKS.checkpoint, 0.93, 0.07);
+}
+
+function drawNodes(plot) {
+  const height = (nodes.length > 100 ? 1 : 0.8) / nodes.length;
+  // State by state, so that a short absence shows when many nodes share a row of pixels.
+  for (const [state, color] of Object.entries(STATES)) {
+    nodes.forEach(([, changes], row) => changes.forEach(([from, entered, cause], index) => {
+      if (entered !== state) return;
+      const top = (row + 0.1) / nodes.length;
+      band(plot, from, changes[index + 1]?.[0] ?? data.end, color, top, height);
+      if (cause && state === "absent") band(plot, from, from, MARKS.failure, top, height);
+    }));
+  }
+  for (const { start, end } of data.incidents) {
+    const pixels = plot.valToPos(seconds(end), "x") - plot.valToPos(seconds(start), "x");
+    if (pixels >= 1) band(plot, start, end, "#fff8");
+  }
+}
+
+function describeCursor(plot) {
+  const { left, top } = plot.cursor;
+  const time = plot.posToVal(left, "x");
+  const x = (timestamp) => plot.valToPos(seconds(timestamp), "x");
+  const incident = data.incidents.find(({ start, end }) => x(start) - 3 <= left && left <= x(end) + 3);
+  const node = plot.root.parentNode === $("timeline") && nodes[Math.floor(plot.posToVal(top, "y"))];
+  const change = node && node[1].findLast(([from]) => seconds(from) <= time);
+  const lines = [change && `${node[0]}: ${change[1]}`, change && change[2], ...(incident?.causes ?? [])];
+  plot.over.title = lines.filter(Boolean).join("\n");
+}
+
+function setZoom(range) {
+  zoom = range;
+  renderCharts();
+}
+
+function chart(id, series, y, yAxis, draw) {
+  const axis = { stroke: "#7d8696", grid: { stroke: "#8882", width: 1 }, ticks: { show: false } };
+  const incrs = [0.1, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200,
+    ...[1, 2, 7, 30, 365].map((days) => days * 86400)];
+  const select = (plot) => {
+    const { left, width } = plot.select;
+    plot.setSelect({ width: 0, height: 0 }, false);
+    if (width > 2) setZoom([left, left + width].map((x) => plot.posToVal(x, "x")));
+  };
+  // uPlot caches the context's styles.
+  const drawClear = (plot) => {
+    plot.ctx.save();
+    draw(plot);
+    plot.ctx.restore();
+  };
+  const plot = new uPlot({
+    width: $(id).clientWidth,
+    height: 150,
+    padding: [6, 16, 0, 0],
+    legend: { show: id !== "timeline" },
+    cursor: { y: false, drag: { setScale: false } },
+    scales: { x: { time: false, range: () => zoom ?? [0, Math.max(seconds(data.end), 1)] }, y },
+    axes: [
+      { ...axis, size: 24, space: 100, incrs, values: (_, ticks) => ticks.map((t) => clock(t, ticks[1] - ticks[0] < 1)) },
+      { ...axis, size: 76, ...yAxis },
+    ],
+    series: [
+      { label: "step", value: (_plot, _time, _series, index) => data.series.step[index] ?? "" },
+      ...series.map((line) => ({ width: 1.5, ...line })),
+    ],
+    hooks: { drawClear: [drawClear], setSelect: [select], setCursor: [describeCursor] },
+  }, [[], ...series.map(() => [])], $(id));
+  plot.over.addEventListener("dblclick", () => setZoom(null));
+  return plot;
+}
+
+const charts = {
+  loss: chart("loss", [{ label: "max", stroke: "#3572d855" }, { label: "loss", stroke: "#3572d8" }], {}, {}, drawMarks),
+  throughput: chart("throughput", [{ label: "tokens/s", stroke: "#2f9e77", fill: "#2f9e7718" }],
+    { range: (_plot, _min, max) => [0, 1.15 * max || 1] },
+    { space: 24, values: (_, ticks) => ticks.map((tick) => `${compact(tick)} tok/s`) }, drawMarks),
+  timeline: chart("timeline", [{}], { dir: -1, range: () => [0, nodes.length || 1] }, {
+    grid: { show: false },
+    splits: () => nodes.map((_, row) => row + 0.5).filter((_, row) => row % Math.ceil(nodes.length / 24) === 0),
+    values: (_, rows) => rows.map((row) => nodes[Math.floor(row)][0].replace(/^.{2,}(.{8})$/, "…$1")),
+  }, drawNodes),
+};
+
+function renderCharts() {
+  const order = new Intl.Collator("en", { numeric: true }).compare;
+  nodes = Object.entries(data.nodes.changes)
+    .filter(([name]) => name.includes($("filter").value))
+    .sort(([a], [b]) => order(a, b));
+  const { series } = data;
+  const time = series.time.map(seconds);
+  const update = (id, height, columns) => {
+    charts[id].setSize({ width: $(id).clientWidth, height });
+    charts[id].setData(columns);
+  };
+  update("loss", 180, [time, series.max_loss, series.loss]);
+  update("throughput", 130, [time, series.tokens_per_s]);
+  update("timeline", 32 + 18 * Math.min(nodes.length, 24), [[0, seconds(data.end)], [null, null]]);
+  const averaged = series.steps_per_point > 1 ? ` A point is ${count(series.steps_per_point)} steps.` : "";
+  $("chart-key").replaceChildren(...keys(MARKS), `Drag to zoom, double-click to reset.${averaged}`);
+  $("node-key").replaceChildren(...keys(STATES), `${count(nodes.length)} shown`);
+}
+
+function renderHeader() {
+  const { about, chaos } = data;
+  $("title").textContent = document.title = about?.description ?? "elastic job";
+  const date = (timestamp) => new Date(timestamp / 1e3).toLocaleString();
+  const logged = data.start && `logged from ${date(data.start)} to ${date(data.end)}`;
+  $("subtitle").textContent = [about?.model, logged].filter(Boolean).join(" · ");
+  $("error").textContent = data.error ?? "";
+  const figures = {
+    "Verdict": chaos && status(chaos.verdict, chaos.verdict === "pass"),
+    "Last logged state": data.state,
+    "Step": count(data.step) + (about ? ` / ${count(about.total_steps)}` : ""),
+    "Loss": data.loss?.toFixed(4),
+    "Goodput (node time)": chaos && percent(chaos.goodput),
+    "Goodput (wall time)": percent(data.accounting.productive / (data.end - data.start)),
+    "Incidents": count(data.incident_count),
+    "Wall time": duration(data.end - data.start),
+  };
+  $("figures").replaceChildren(...Object.entries(figures).filter(([, value]) => value).map(
+    ([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))));
+}
+
+function renderMesh() {
+  const { mesh, ranks } = data;
+  const degrees = mesh && { pp: mesh.stages, dp_replicate: mesh.replicas, dp_shard: mesh.shards, cp: mesh.context, tp: mesh.tensor };
+  $("degrees").textContent = Object.entries(degrees ?? {}).map((degree) => degree.join(" ")).join(" × ");
+  const stages = [];
+  ranks.forEach((node, rank) => {
+    const runs = (stages[Math.floor((rank * (mesh?.stages ?? 1)) / ranks.length)] ??= []);
+    if (runs.at(-1)?.node === node) runs.at(-1).last = rank;
+    else runs.push({ node, first: rank, last: rank });
+  });
+  const chip = ({ node, first, last }) => element("span", { className: "rank" },
+    `${node} `, element("small", {}, first === last ? `rank ${first}` : `ranks ${first}–${last}`));
+  table("mesh", ["Stage", "Nodes"], [...stages.entries()],
+    ([stage, runs]) => [mesh ? `stage ${stage}` : "all", element("div", {}, ...runs.map(chip))]);
+}
+
+function incidentCells(incident) {
+  const { start, end, phases } = incident;
+  const legend = spent(phases).map((kind) => key(`${label(kind)} ${duration(phases[kind])}`, KINDS[kind]));
+  return [
+    moment(start), count(incident.step), incident.ranks.join(" → "), incident.tier,
+    count(incident.steps_redone), duration(end - start),
+    element("div", { className: "phases" }, bar(phases, end - start), element("small", {}, ...legend)),
+    element("span", { className: incident.failure ? "bad" : "" }, incident.causes.join("; then ")),
+  ];
+}
+
+function render() {
+  const { accounting, chaos, incidents } = data;
+  const total = data.end - data.start;
+  renderHeader();
+  renderMesh();
+  table("accounting", ["Kind", "Time", "Share", ""], spent(accounting), (kind) => [
+    key(label(kind), KINDS[kind]), duration(accounting[kind]), percent(accounting[kind] / total),
+    bar({ [kind]: accounting[kind] }, total),
+  ]);
+  table("checkpoints", ["Step", "Committed", "State"], data.checkpoints.toReversed(),
+    ({ step, at, state, error }) => [count(step), moment(at), error ? status(`${state}: ${error}`, false) : state]);
+  $("listed").textContent = incidents.length < data.incident_count ? `the latest ${count(incidents.length)}` : "";
+  table("incidents", ["Time", "Step", "Ranks", "Restored from", "Redone", "Pause", "Phases", "Cause"],
+    incidents.toReversed(), incidentCells);
+  if (chaos) {
+    $("chaos").hidden = false;
+    table("checks", ["Guarantee", "Result", "Evidence"], chaos.checks,
+      ({ promise, name, result, detail }) => [`${promise} ${name}`, status(result, result === "pass"), detail]);
+    table("faults", ["Time", "Step", "Fault", "Node", "Phase", "Took effect", "Evidence"], chaos.faults, (fault) => [
+      fault.timestamp && moment(fault.timestamp), fault.step, fault.kind, fault.node, fault.phase,
+      status(fault.took_effect ? "yes" : "no", fault.took_effect), fault.detail,
+    ]);
+  }
+  renderCharts();
+}
+
+async function poll(previous) {
+  let text;
+  try {
+    const response = await fetch("data.json");
+    if (!response.ok) throw new Error(await response.text());
+    text = await response.text();
+    if (text !== previous) {
+      data = JSON.parse(text);
+      render();
+    }
+  } catch (error) {
+    $("error").textContent = `Not updating: ${error.message}`;
+  }
+  setTimeout(poll, POLL_MS, text);
+}
+
+render();
+addEventListener("resize", renderCharts);
+$("filter").addEventListener("input", renderCharts);
+if ($("data").dataset.live === "true") setTimeout(poll, POLL_MS);

@@ -1,0 +1,198 @@
+//! Merges the logs of a job's nodes. Every node logs every event and every rank logs every step,
+//! so a few nodes' files tell the whole history.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use actors::observer::LogReader;
+use job::command::Event;
+use serde::Deserialize;
+
+use crate::About;
+
+/// Nodes whose events are read even if no generation is missing.
+const READERS: usize = 8;
+
+/// The folders of the nodes in a dump folder, by name.
+#[must_use]
+pub fn node_folders(dump: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dump.join("nodes")).into_iter().flatten().flatten();
+    let mut folders: Vec<_> = entries.map(|entry| entry.path()).filter(|p| p.is_dir()).collect();
+    folders.sort();
+    folders
+}
+
+/// The committed events of a job, each once.
+#[derive(Debug, Default)]
+pub struct Events {
+    readers: BTreeMap<PathBuf, LogReader>,
+    entries: BTreeMap<Position, Vec<Event>>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+struct Position {
+    #[serde(default)]
+    log: u32,
+    index: u64,
+}
+
+impl Events {
+    /// Reads on in the log of the node with this folder. Returns the events that were not known.
+    /// Torn lines and unknown kinds are skipped.
+    ///
+    /// # Errors
+    /// Names the file that cannot be read.
+    pub fn read(&mut self, node: &Path) -> io::Result<Vec<Event>> {
+        let mut new = Vec::new();
+        let reader = self.readers.entry(node.to_owned());
+        reader.or_insert_with(|| LogReader::new(node.join("events.jsonl"))).read(|line| {
+            let Ok(position) = serde_json::from_str(line) else { return };
+            // A job that finishes right after a restore has no last loss.
+            let line = line.replace("\"loss\":null", "\"loss\":0");
+            let Ok(event) = serde_json::from_str::<Event>(&line) else { return };
+            let entry = self.entries.entry(position).or_default();
+            if !entry.contains(&event) {
+                new.push(event.clone());
+                entry.push(event);
+            }
+        })?;
+        Ok(new)
+    }
+
+    /// In commit order.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
+        self.with_eras().map(|(_, event)| event)
+    }
+
+    pub(crate) fn with_eras(&self) -> impl DoubleEndedIterator<Item = (u32, &Event)> {
+        self.entries.iter().flat_map(|(at, events)| events.iter().map(|event| (at.log, event)))
+    }
+
+    /// Whether no era or generation is missing.
+    fn is_complete(&self) -> bool {
+        let mut last = (0, 0);
+        for (era, event) in self.with_eras() {
+            if era == last.0 + 1 && last != (0, 0) {
+                last = (era, 0);
+            }
+            if let Event::Planned { generation, .. } = event {
+                last.1 += 1;
+                if last != (era, generation.0) {
+                    return false;
+                }
+            }
+        }
+        last != (0, 0)
+    }
+}
+
+/// A line of `metrics.jsonl`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Step {
+    /// When it ended.
+    pub(crate) seen: u64,
+    generation: u64,
+    pub(crate) step: u64,
+    /// None if it is not finite.
+    pub(crate) loss: Option<f32>,
+    pub(crate) tokens: u64,
+    pub(crate) micros: u64,
+}
+
+#[derive(Debug)]
+struct Metrics {
+    reader: LogReader,
+    by_generation: BTreeMap<u64, Vec<Step>>,
+}
+
+/// What the nodes of a dump folder have logged so far.
+#[derive(Debug)]
+pub struct Journal {
+    dump: PathBuf,
+    pub(crate) about: Option<About>,
+    pub(crate) events: Events,
+    metrics: BTreeMap<String, Metrics>,
+}
+
+impl Journal {
+    /// Reads the logs in a dump folder.
+    ///
+    /// # Errors
+    /// Names the file that cannot be read.
+    pub fn read(dump: &Path) -> io::Result<Self> {
+        let (events, metrics) = Default::default();
+        let mut journal = Self { dump: dump.to_owned(), about: None, events, metrics };
+        journal.refresh()?;
+        Ok(journal)
+    }
+
+    /// Reads what was logged since.
+    ///
+    /// # Errors
+    /// Names the file that cannot be read.
+    pub fn refresh(&mut self) -> io::Result<()> {
+        let mut nodes = node_folders(&self.dump);
+        let log = |node: &PathBuf| node.join("events.jsonl").metadata();
+        nodes.sort_by_cached_key(|node| Reverse(log(node).and_then(|log| log.modified()).ok()));
+        let about = nodes.iter().take(READERS).find_map(|node| About::read(node));
+        if let (Some(old), Some(new)) = (&self.about, &about)
+            && old.job != new.job
+        {
+            // `--fresh` started another job here.
+            (self.events, self.metrics) = Default::default();
+        }
+        self.about = about.or(self.about.take());
+        if let Some(others) = nodes.get_mut(READERS..) {
+            others.sort_by_cached_key(|node| Reverse(log(node).map_or(0, |log| log.len())));
+        }
+        for batch in nodes.chunks(READERS) {
+            for node in batch {
+                self.events.read(node)?;
+            }
+            if self.events.is_complete() {
+                break;
+            }
+        }
+        self.follow_one_node_per_mesh(&nodes);
+        self.metrics.values_mut().try_for_each(|Metrics { reader, by_generation }| {
+            reader.read(|line| {
+                let Ok(step) = serde_json::from_str::<Step>(line) else { return };
+                let steps = by_generation.entry(step.generation).or_default();
+                if steps.last().is_none_or(|last| last.step != step.step) {
+                    steps.push(step);
+                }
+            })
+        })
+    }
+
+    fn follow_one_node_per_mesh(&mut self, folders: &[PathBuf]) {
+        let local: BTreeSet<&str> =
+            folders.iter().filter_map(|folder| folder.file_name()?.to_str()).collect();
+        for event in self.events.iter() {
+            let Event::Planned { mesh, .. } = event else { continue };
+            let mut names = mesh.iter().map(job::NodeId::as_str);
+            if !names.clone().any(|name| self.metrics.contains_key(name))
+                && let Some(name) = names.find(|name| local.contains(name))
+            {
+                let reader =
+                    LogReader::new(self.dump.join("nodes").join(name).join("metrics.jsonl"));
+                self.metrics
+                    .insert(name.into(), Metrics { reader, by_generation: BTreeMap::new() });
+            }
+        }
+    }
+
+    /// The steps of a generation. Lines name no era, so the era's start and end select them.
+    pub(crate) fn steps(&self, generation: u64, (from, to): (u64, u64)) -> &[Step] {
+        let logged = self.metrics.values().filter_map(|node| node.by_generation.get(&generation));
+        let in_era = logged.filter_map(|steps| {
+            let index = |time| steps.partition_point(|step| step.seen < time);
+            steps.get(index(from)..index(to))
+        });
+        in_era.max_by_key(|steps| steps.len()).unwrap_or_default()
+    }
+}

@@ -1,0 +1,14 @@
+//! The page of `elastic dashboard`, `elastic report` and `elastic chaos --report`.
+//!
+//! A [`Journal`] follows the logs in a dump folder. [`Journal::view`] reduces them to what fits on
+//! a screen, and [`html`] embeds that in a self-contained page. Nothing here talks to a job.
+
+mod about;
+mod journal;
+mod page;
+mod view;
+
+pub use about::About;
+pub use journal::{Events, Journal, node_folders};
+pub use page::{html, json};
+pub use view::View;

@@ -1,0 +1,120 @@
+//! Reduces a journal to the data of the page. Times are microseconds since the Unix epoch.
+
+mod nodes;
+mod series;
+mod wall_time;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use job::{NodeId, command::Event, mesh::Mesh};
+use serde::Serialize;
+
+use crate::{About, Journal, journal::Step};
+use nodes::Nodes;
+use series::Series;
+use wall_time::WallTime;
+
+/// The latest checkpoints and incidents that are listed.
+const MAX_ROWS: usize = 2000;
+
+/// Everything that the page shows. Its size does not grow with the number of steps.
+#[derive(Debug, Default, Serialize)]
+pub struct View<'a> {
+    about: Option<&'a About>,
+    state: &'static str,
+    error: Option<&'a str>,
+    step: u64,
+    loss: Option<f32>,
+    series: Series,
+    nodes: Nodes<'a>,
+    /// The node of each rank.
+    ranks: &'a [NodeId],
+    mesh: Option<Mesh>,
+    #[serde(flatten)]
+    time: WallTime<'a>,
+    checkpoints: Vec<Checkpoint<'a>>,
+    /// The result of `elastic chaos`.
+    pub chaos: Option<serde_json::Value>,
+}
+
+#[derive(Debug, Serialize)]
+struct Checkpoint<'a> {
+    step: u64,
+    at: u64,
+    state: &'static str,
+    error: Option<&'a str>,
+}
+
+impl Journal {
+    /// The data of the page.
+    #[must_use]
+    pub fn view(&self) -> View<'_> {
+        let mut view = View { about: self.about.as_ref(), state: "starting", ..View::default() };
+        let (mut eras, mut saved, mut restores) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        for (era, event) in self.events.with_eras() {
+            match event {
+                Event::NodeAdmitted { at, .. } => _ = eras.entry(era).or_insert(at.0),
+                Event::CheckpointCommitted { step, .. } => _ = saved.insert(step.0),
+                Event::Sealed { restore, .. } => restores.push(restore.0),
+                _ => {}
+            }
+        }
+        let mut generations: Vec<&[Step]> = Vec::new();
+        for (era, event) in self.events.with_eras() {
+            view.time.event(event);
+            view.nodes.event(era, event);
+            view.event(event);
+            if let Event::Sealed { generation, .. } = event {
+                let from = eras.get(&era).copied().unwrap_or(0);
+                let to = eras.iter().find(|(later, _)| **later > era).map(|(_, at)| *at);
+                let steps = self.steps(generation.0, (from, to.unwrap_or(u64::MAX)));
+                generations.push(steps);
+                let kept = restores[generations.len()..].iter().copied().min();
+                view.time.steps(steps, kept.unwrap_or(u64::MAX), &saved);
+                if let Some(last) = steps.last() {
+                    (view.step, view.loss) = (last.step, last.loss);
+                }
+            }
+        }
+        view.series = Series::of(&generations);
+        view.time.finish();
+        view.checkpoints.drain(..view.checkpoints.len().saturating_sub(MAX_ROWS));
+        view
+    }
+}
+
+impl<'a> View<'a> {
+    fn event(&mut self, event: &'a Event) {
+        match event {
+            Event::Planned { mesh, shares, .. } => {
+                self.state = if mesh.is_empty() { "waiting for nodes" } else { "running" };
+                (self.ranks, self.error) = (mesh, None);
+                let degree = shares.len() as u32;
+                let width = (mesh.len() as u32).checked_div(degree);
+                self.mesh = (self.about.zip(width))
+                    .map(|(about, width)| about.parallel.over(about.sharding, width, degree));
+            }
+            Event::Sealed { restore, .. } => self.step = restore.0,
+            Event::CheckpointCommitted { step, at, .. } => {
+                let (step, at) = (step.0, at.0);
+                self.checkpoints.push(Checkpoint { step, at, state: "kept", error: None });
+            }
+            Event::CheckpointRetired { step } => self.mark(step.0, "deleted", None),
+            Event::CheckpointDistrusted { step, why } => self.mark(step.0, "rejected", Some(why)),
+            Event::JobStopped { .. } => self.state = "stopped",
+            Event::JobFinished { report, .. } => {
+                (self.state, self.step) = ("finished", report.step.0)
+            }
+            Event::JobFailed { why, .. } => {
+                (self.state, self.error) = ("failed", Some(why.as_str()))
+            }
+            _ => {}
+        }
+    }
+
+    fn mark(&mut self, step: u64, state: &'static str, error: Option<&'a String>) {
+        if let Some(checkpoint) = self.checkpoints.iter_mut().rfind(|saved| saved.step == step) {
+            (checkpoint.state, checkpoint.error) = (state, error.map(String::as_str));
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The timeline of each node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use job::{NodeId, command::Event};
+use serde::Serialize;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum State {
+    Training,
+    Standby,
+    Absent,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Nodes<'a> {
+    #[serde(skip)]
+    era: u32,
+    /// Time, new state and cause.
+    changes: BTreeMap<&'a NodeId, Vec<(u64, State, &'a str)>>,
+}
+
+impl<'a> Nodes<'a> {
+    pub(super) fn event(&mut self, era: u32, event: &'a Event) {
+        match event {
+            Event::NodeAdmitted { node, at, .. } => {
+                if std::mem::replace(&mut self.era, era) != era {
+                    self.remove_all(at.0, "the job restarted");
+                }
+                self.set(node, at.0, State::Standby, "");
+            }
+            Event::NodeEvicted { node, cause, at, .. }
+            | Event::NodeRefused { node, cause, at, .. } => {
+                self.set(node, at.0, State::Absent, cause)
+            }
+            Event::Planned { mesh, reason, at, .. } => {
+                let mesh: BTreeSet<_> = mesh.iter().collect();
+                for (node, changes) in &mut self.changes {
+                    let trained = changes.last().is_some_and(|last| last.1 == State::Training);
+                    if trained && !mesh.contains(node) {
+                        changes.push((at.0, State::Standby, reason));
+                    }
+                }
+                mesh.into_iter().for_each(|node| self.set(node, at.0, State::Training, ""));
+            }
+            Event::JobStopped { at }
+            | Event::JobFinished { at, .. }
+            | Event::JobFailed { at, .. } => {
+                self.remove_all(at.0, "");
+            }
+            _ => {}
+        }
+    }
+
+    fn remove_all(&mut self, at: u64, cause: &'a str) {
+        for node in self.changes.keys().copied().collect::<Vec<_>>() {
+            self.set(node, at, State::Absent, cause);
+        }
+    }
+
+    fn set(&mut self, node: &'a NodeId, at: u64, state: State, cause: &'a str) {
+        let changes = self.changes.entry(node).or_default();
+        if changes.last().is_none_or(|last| last.1 != state) {
+            changes.push((at, state, cause));
+        }
+    }
+}

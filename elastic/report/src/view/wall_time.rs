@@ -1,0 +1,168 @@
+//! Assigns every moment to one kind of time (OBS-1), and lost time to incidents. Unlike the job's
+//! own accounting, this spans all eras and needs no running agent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use job::command::Event;
+use serde::Serialize;
+
+use super::MAX_ROWS;
+use crate::journal::Step;
+
+type Kinds = BTreeMap<&'static str, u64>;
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct WallTime<'a> {
+    start: u64,
+    /// Time is accounted for up to here.
+    end: u64,
+    accounting: Kinds,
+    incidents: Vec<Incident<'a>>,
+    incident_count: usize,
+    #[serde(skip)]
+    doing: Doing,
+    #[serde(skip)]
+    ranks: usize,
+    #[serde(skip)]
+    step: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Doing {
+    #[default]
+    Starting,
+    /// `logged` if the steps are in the logs at hand.
+    Training {
+        logged: bool,
+    },
+    Recovering(&'static str),
+    Stopped,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Incident<'a> {
+    start: u64,
+    end: u64,
+    causes: Vec<&'a str>,
+    failure: bool,
+    ranks: (usize, usize),
+    tier: &'a str,
+    step: u64,
+    steps_redone: u64,
+    phases: Kinds,
+}
+
+impl<'a> WallTime<'a> {
+    pub(super) fn event(&mut self, event: &'a Event) {
+        match event {
+            Event::NodeAdmitted { at, .. } | Event::JobStarted { at }
+                if matches!(self.doing, Doing::Starting | Doing::Stopped) =>
+            {
+                self.continue_to(at.0);
+                self.doing = Doing::Starting;
+            }
+            Event::Planned { mesh, reason, failure, noticed, generation, at, .. } => {
+                let mut failure = *failure;
+                if let Doing::Training { logged } = self.doing {
+                    if !logged {
+                        self.continue_to(noticed.0);
+                    }
+                    // A new era without a recorded end: the quorum was lost.
+                    failure |= generation.0 == 1;
+                    let (start, ranks, step) = (self.end, (self.ranks, 0), self.step);
+                    self.incidents.push(Incident { start, ranks, step, ..Incident::default() });
+                    self.doing = Doing::Recovering("agree");
+                    self.spend(if failure { "detect" } else { "abort" }, noticed.0);
+                }
+                self.continue_to(at.0);
+                self.ranks = mesh.len();
+                if let Some(incident) = self.open() {
+                    incident.causes.push(reason);
+                    incident.failure |= failure;
+                    incident.ranks.1 = mesh.len();
+                    let kind = if mesh.is_empty() { "wait_for_nodes" } else { "abort" };
+                    self.doing = Doing::Recovering(kind);
+                }
+            }
+            Event::Sealed { restore, tier, at, .. } => {
+                self.continue_to(at.0);
+                if let Some(incident) = self.open() {
+                    incident.tier = tier;
+                    incident.steps_redone = incident.step.saturating_sub(restore.0);
+                    self.doing = Doing::Recovering("restore");
+                }
+            }
+            Event::Resumed { timing, incident, step, at, .. } => {
+                if !matches!(self.doing, Doing::Training { .. }) {
+                    self.continue_to(at.0.saturating_sub(timing.step_micros));
+                    (self.doing, self.step) = (Doing::Training { logged: false }, step.0);
+                }
+                // Only now is it known how much of the restore went into connecting.
+                if let Some(last) = self.incidents.last_mut().filter(|_| incident.is_some()) {
+                    let restore = last.phases.get("restore").copied().unwrap_or(0);
+                    let rebuild = timing.rebuild_micros.min(restore);
+                    for kinds in [&mut last.phases, &mut self.accounting] {
+                        *kinds.entry("restore").or_default() -= rebuild;
+                        *kinds.entry("rebuild").or_default() += rebuild;
+                    }
+                }
+            }
+            Event::JobStopped { at }
+            | Event::JobFinished { at, .. }
+            | Event::JobFailed { at, .. } => {
+                self.continue_to(at.0);
+                self.doing = Doing::Stopped;
+            }
+            _ => {}
+        }
+    }
+
+    /// The steps of the generation that was just sealed. Those after `kept` were rolled back.
+    pub(super) fn steps(&mut self, steps: &[Step], kept: u64, saved: &BTreeSet<u64>) {
+        let Some(first) = steps.first() else { return };
+        self.continue_to(first.seen.saturating_sub(first.micros));
+        self.doing = Doing::Training { logged: true };
+        let mut times: Vec<u64> = steps.iter().map(|step| step.micros).collect();
+        let median = *times.select_nth_unstable((steps.len() - 1) / 2).1;
+        for step in steps {
+            if step.step > first.step && saved.contains(&(step.step - 1)) {
+                self.spend("checkpoint_stall", step.seen.saturating_sub(median));
+            }
+            self.spend(if step.step > kept { "redo" } else { "productive" }, step.seen);
+            self.step = step.step;
+        }
+    }
+
+    pub(super) fn finish(&mut self) {
+        self.incident_count = self.incidents.len();
+        self.incidents.drain(..self.incident_count.saturating_sub(MAX_ROWS));
+    }
+
+    fn continue_to(&mut self, to: u64) {
+        let kind = match self.doing {
+            Doing::Starting => "startup",
+            Doing::Training { .. } => "productive",
+            Doing::Recovering(kind) => kind,
+            Doing::Stopped => "stopped",
+        };
+        self.spend(kind, to);
+    }
+
+    /// Clocks of hosts differ, so time that seems to run backwards counts as none.
+    fn spend(&mut self, kind: &'static str, to: u64) {
+        if self.start == 0 {
+            (self.start, self.end) = (to, to);
+        }
+        let end = self.end.max(to);
+        let spent = end - std::mem::replace(&mut self.end, end);
+        *self.accounting.entry(kind).or_default() += spent;
+        if let Some(incident) = self.open() {
+            *incident.phases.entry(kind).or_default() += spent;
+            incident.end = end;
+        }
+    }
+
+    fn open(&mut self) -> Option<&mut Incident<'a>> {
+        self.incidents.last_mut().filter(|_| matches!(self.doing, Doing::Recovering(_)))
+    }
+}

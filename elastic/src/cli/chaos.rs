@@ -1,0 +1,138 @@
+//! Arguments of `elastic chaos`, `elastic dashboard` and `elastic report`.
+
+use std::path::PathBuf;
+
+use chaos::scenario::{Fault, MAX_FAULTS, Time};
+use clap::{Args, value_parser};
+
+use super::Target;
+
+const AFTER_HELP: &str = "\
+Faults: kill-worker, kill-node, kill-leader, kill-all, preempt, pause, slow, partition, \
+partition-in, partition-out, delay, storage-full, storage-error, damage-shard, flip-gradient, \
+add-node, remove-node
+
+Phases: starting, connecting, initializing, loading, resharding, computing, voting, applying, \
+saving, validating, finishing, stopping
+
+Examples:
+  elastic chaos job.toml --nodes 4 --report chaos.html
+  elastic chaos job.toml --nodes 4 --faults kill-node,kill-worker@saving --every 1m --duration 1h
+  elastic chaos job.toml --scenario outputs/chaos-1/scenario.toml --shrink
+  elastic chaos --trace spot.csv --simulate --step-time 30s --save-time 2m --transfer-time 5s
+
+Every configuration key is also a flag, as with `elastic run`. The exit code is 0 for pass, 1 for \
+fail, 2 for bad input and 3 if the job cannot be run even without faults.";
+
+/// Arguments of `elastic chaos`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+#[non_exhaustive]
+pub struct ChaosArgs {
+    /// TOML configuration file. Without one, every key has its default.
+    #[arg(value_name = "CONFIG")]
+    pub config: Option<PathBuf>,
+    /// Number of nodes at the start, or at the peak of a trace.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..), required_unless_present_any = ["scenario", "simulate"])]
+    pub nodes: Option<u16>,
+    /// Decides the order of faults and their nodes; random by default.
+    #[arg(long, value_name = "S")]
+    pub seed: Option<u32>,
+    /// Faults to draw from, each KIND or KIND@PHASE. By default, all that apply to the job.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "schedule")]
+    pub faults: Vec<Fault>,
+    /// Time between faults. A fault also waits until the job has recovered from the last one.
+    #[arg(long, value_name = "T", default_value = "10s", value_parser = positive, conflicts_with = "schedule")]
+    pub every: Time,
+    /// End after this time, counted from the first step.
+    #[arg(long, value_name = "T", value_parser = positive)]
+    pub duration: Option<Time>,
+    /// End after this many faults; 16 if there is no --duration.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=MAX_FAULTS as i64), conflicts_with_all = ["schedule", "duration"])]
+    pub count: Option<u32>,
+    /// Replay this TOML scenario.
+    #[arg(long, value_name = "FILE", group = "schedule")]
+    pub scenario: Option<PathBuf>,
+    /// Replay this spot trace, scaled to --nodes and --duration.
+    #[arg(long, value_name = "FILE", group = "schedule")]
+    pub trace: Option<PathBuf>,
+    /// Preemption notice before each removal of the trace; none by default.
+    #[arg(long, value_name = "T", value_parser = positive, requires = "trace", conflicts_with_all = ["scenario", "faults", "every", "count"])]
+    pub notice: Option<Time>,
+    /// After a failure, search for fewer faults that break the same guarantee.
+    #[arg(long)]
+    pub shrink: bool,
+    /// Longest wait for a step or for a fault's phase; 10 × elastic.step_timeout_s by default.
+    #[arg(long, value_name = "T", value_parser = positive)]
+    pub timeout: Option<Time>,
+    /// Number of nodes of the reference run; --nodes by default.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    pub reference_nodes: Option<u16>,
+    /// Where to create the run's folder, chaos-N (job.dump_folder).
+    #[arg(long, value_name = "FOLDER")]
+    pub dump_folder: Option<String>,
+    /// Write the result to this JSON file.
+    #[arg(long, value_name = "FILE")]
+    pub json: Option<PathBuf>,
+    /// Write an HTML report to this file.
+    #[arg(long, value_name = "FILE")]
+    pub report: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) simulation: SimulationArgs,
+    /// Keys of the configuration, as arguments.
+    #[arg(skip)]
+    pub overrides: Vec<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Simulation")]
+#[group(conflicts_with_all = ["scenario", "faults", "every", "count", "shrink", "timeout", "reference_nodes", "dump_folder", "report"])]
+pub(crate) struct SimulationArgs {
+    /// Replay the trace in the simulator, and compare checkpoint intervals and recovery tiers.
+    #[arg(long, requires = "trace")]
+    pub(crate) simulate: bool,
+    /// Time of a step at the trace's peak size.
+    #[arg(long, value_name = "T", default_value = "30s", value_parser = positive, requires = "simulate")]
+    pub(crate) step_time: Time,
+    /// Time to write a checkpoint, and to read one.
+    #[arg(long, value_name = "T", default_value = "60s", requires = "simulate")]
+    pub(crate) save_time: Time,
+    /// Time to move state between ranks when the mesh changes.
+    #[arg(long, value_name = "T", default_value = "5s", requires = "simulate")]
+    pub(crate) transfer_time: Time,
+    /// Time until a new node's worker is ready.
+    #[arg(long, value_name = "T", default_value = "30s", requires = "simulate")]
+    pub(crate) startup_time: Time,
+    /// Checkpoint intervals in steps. By default checkpoint.interval, a 5th and a 25th of it.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = value_parser!(u64).range(1..), requires = "simulate")]
+    pub(crate) intervals: Vec<u64>,
+}
+
+/// Arguments of `elastic dashboard`.
+#[derive(Clone, Debug, Args)]
+#[non_exhaustive]
+pub struct DashboardArgs {
+    /// The job.
+    #[command(flatten)]
+    pub target: Target,
+    /// Address to serve on. Anyone who can reach it can read the page.
+    #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:29480")]
+    pub listen: String,
+}
+
+/// Arguments of `elastic report`.
+#[derive(Clone, Debug, Args)]
+#[non_exhaustive]
+pub struct ReportArgs {
+    /// The job.
+    #[command(flatten)]
+    pub target: Target,
+    /// The HTML file to write; report.html in the dump folder by default.
+    #[arg(long, short, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+}
+
+fn positive(text: &str) -> Result<Time, String> {
+    let time: Time = text.parse()?;
+    if time.0.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
+}

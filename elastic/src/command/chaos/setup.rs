@@ -1,0 +1,132 @@
+//! Turns the user's configuration into a job that stays within a new folder.
+
+use std::{
+    fs, io,
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use chaos::{Experiment, Scenario, scenario::MAX_NODES};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::{
+    cli::ChaosArgs,
+    command::{print::print_line, uncreatable},
+    config::{Config, Resolved, schema::Reduction},
+    launch::{die_with_launcher, gpus, stop_signals},
+};
+
+pub(super) fn prepare(
+    args: &ChaosArgs,
+    mut resolved: Resolved,
+    scenario: &Scenario,
+) -> Result<(Experiment, PathBuf), String> {
+    let config = &mut resolved.config;
+    let nodes = args.nodes.map_or(scenario.nodes, usize::from);
+    let reference_nodes = args.reference_nodes.map_or(nodes, usize::from);
+    let most = scenario.capacity().max(reference_nodes);
+    let (min_nodes, workers) = (config.elastic.min_nodes as usize, config.elastic.nproc_per_node);
+    if most > MAX_NODES {
+        return Err(format!(
+            "this run needs {most} nodes, but {MAX_NODES} is the limit: lower --nodes"
+        ));
+    }
+    if scenario.nodes < min_nodes {
+        return Err(format!(
+            "elastic.min_nodes = {min_nodes}, but the run starts with {}: lower it, or raise --nodes",
+            scenario.nodes
+        ));
+    }
+    config.check_start(nodes as u32, most as u32)?;
+    let gpus = if config.uses_gpus() { gpus::assign(most as u32, workers) } else { Ok(Vec::new()) };
+    let gpus = gpus.map_err(|why| why.replace("--standalone", "--nodes"))?;
+    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    pin_trajectory(config, nodes as u32)?;
+    let parent = Path::new(&config.job.dump_folder);
+    let folder = new_folder(parent).map_err(|error| uncreatable(parent, &error))?;
+    confine(config);
+    let file = folder.join("job.toml");
+    fs::write(&file, resolved.print()).map_err(|error| uncreatable(&file, &error))?;
+
+    let token = format!("E1.{}", uuid::Uuid::new_v4().simple());
+    let command = move |node: usize| {
+        // This very program, even if its file was replaced meanwhile.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("elastic").arg("run").arg(&file).env("ELASTIC_TOKEN", &token);
+        command.env_remove("ELASTIC_HOST_DISCOVERY_SCRIPT");
+        command.envs(gpus.get(node).map(|gpus| (gpus::VISIBLE_DEVICES, gpus)));
+        die_with_launcher(&mut command);
+        command
+    };
+    let config = &resolved.config;
+    let experiment = Experiment {
+        command: Arc::new(command),
+        steps: config.training.steps,
+        workers: workers as u16,
+        min_nodes,
+        sdc_check_interval: config.elastic.sdc_check_interval,
+        exact: config.elastic.reduction == Reduction::Ordered,
+        timeouts,
+        timeout: args.timeout.map_or(timeouts.long_phase(), |time| time.0),
+        reference_nodes,
+        interrupted: interrupts().map_err(|error| format!("cannot listen for signals: {error}"))?,
+        log: print_line,
+    };
+    Ok((experiment, folder))
+}
+
+/// Results must depend neither on the step at which the run ends nor on who starts first.
+fn pin_trajectory(config: &mut Config, nodes: u32) -> Result<(), String> {
+    config.lr_scheduler.total_steps = Some(config.schedule_steps());
+    let ranks = nodes.min(config.elastic.max_nodes) * config.elastic.nproc_per_node;
+    let parallel = config.parallel();
+    let mesh = parallel.fit(config.sharding(), ranks, config.micro_batches()).ok_or_else(|| {
+        format!("the parallelism degrees need more ranks than {ranks}: raise --nodes")
+    })?;
+    if config.micro_batches().is_none() {
+        config.training.global_batch_size =
+            i64::from(parallel.micro_batches(mesh)) * i64::from(config.training.local_batch_size);
+    }
+    Ok(())
+}
+
+/// Keeps the job away from the real job's checkpoints, outputs and ports.
+fn confine(config: &mut Config) {
+    let default = Config::default();
+    config.checkpoint.folder = default.checkpoint.folder;
+    config.metrics.save_tb_folder = default.metrics.save_tb_folder;
+    config.metrics.prometheus_listen = None;
+    config.profiling.save_traces_folder = default.profiling.save_traces_folder;
+}
+
+fn new_folder(parent: &Path) -> io::Result<PathBuf> {
+    fs::create_dir_all(parent)?;
+    let mut number = 1;
+    loop {
+        let folder = parent.join(format!("chaos-{number}"));
+        match fs::create_dir(&folder) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
+            created => return created.and_then(|()| folder.canonicalize()),
+        }
+    }
+}
+
+fn interrupts() -> io::Result<Arc<AtomicBool>> {
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    for kind in stop_signals() {
+        let (_context, interrupted) = (runtime.enter(), Arc::clone(&interrupted));
+        let mut signals = signal(SignalKind::from_raw(kind as i32))?;
+        runtime.spawn(async move {
+            signals.recv().await;
+            interrupted.store(true, Ordering::Relaxed);
+        });
+    }
+    std::thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(interrupted)
+}

@@ -1,0 +1,100 @@
+//! `elastic dashboard` and `elastic report`.
+
+use std::{
+    io,
+    net::IpAddr,
+    path::Path,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
+use report::Journal;
+
+use super::{fail, job::no_job, print::print_line};
+use crate::{
+    cli::{DashboardArgs, ReportArgs},
+    exit::Exit,
+    http,
+};
+
+const CONNECTIONS: usize = 64;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) fn report(args: &ReportArgs) -> Exit {
+    let dump = &args.target.dump_folder;
+    if report::node_folders(dump).is_empty() {
+        return fail(Exit::NoJob, &no_job(dump));
+    }
+    match write(dump, &args.out.clone().unwrap_or_else(|| dump.join("report.html")), None) {
+        Ok(()) => Exit::Finished,
+        Err(why) => fail(Exit::Failed, &why),
+    }
+}
+
+/// Writes the report of the job in `dump`, with the result of `elastic chaos` if there is one.
+pub(super) fn write(
+    dump: &Path,
+    out: &Path,
+    chaos: Option<serde_json::Value>,
+) -> Result<(), String> {
+    let journal = Journal::read(dump).map_err(|error| error.to_string())?;
+    let mut view = journal.view();
+    view.chaos = chaos;
+    std::fs::write(out, report::html(&view, false))
+        .map_err(|error| format!("cannot write {}: {error}", out.display()))?;
+    print_line(&format!("report: {}", out.display()));
+    Ok(())
+}
+
+pub(super) fn dashboard(args: &DashboardArgs) -> Exit {
+    let (dump, listen) = (&args.target.dump_folder, &args.listen);
+    if report::node_folders(dump).is_empty() {
+        return fail(Exit::NoJob, &no_job(dump));
+    }
+    match std::net::TcpListener::bind(listen).map(|listener| serve(listener, dump)) {
+        Ok(Ok(())) => Exit::Finished,
+        Ok(Err(error)) => fail(Exit::Failed, &error),
+        Err(error) => {
+            fail(Exit::Usage, &format!("--listen {listen}: {error}: choose another ADDR:PORT"))
+        }
+    }
+}
+
+fn serve(listener: std::net::TcpListener, dump: &Path) -> io::Result<()> {
+    let (address, journal) = (listener.local_addr()?, Arc::new(Mutex::new(Journal::read(dump)?)));
+    listener.set_nonblocking(true)?;
+    print_line(&format!("dashboard: http://{address}/"));
+    let get = move |request| {
+        std::future::ready(if address.ip().is_loopback() && !names_local_host(&request) {
+            http::error(StatusCode::FORBIDDEN, "open this page as localhost or by IP address")
+        } else {
+            respond(&mut journal.lock().unwrap_or_else(PoisonError::into_inner), &request)
+        })
+    };
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        http::serve(tokio::net::TcpListener::from_std(listener)?, CONNECTIONS, TIMEOUT, get).await;
+        Ok(())
+    })
+}
+
+/// Otherwise a website could read the page by pointing its own name at 127.0.0.1.
+fn names_local_host(request: &Request<Incoming>) -> bool {
+    let host = request.headers().get(HOST).map(|host| Authority::try_from(host.as_bytes()));
+    let is_local = |name: &str| name == "localhost" || name.parse::<IpAddr>().is_ok();
+    host.is_none_or(|host| host.is_ok_and(|host| is_local(host.host().trim_matches(['[', ']']))))
+}
+
+fn respond(journal: &mut Journal, request: &Request<Incoming>) -> http::Response {
+    let path = request.uri().path();
+    if !["/", "/data.json"].contains(&path) {
+        return http::error(StatusCode::NOT_FOUND, "the dashboard is served at /");
+    }
+    match journal.refresh() {
+        Ok(()) if path == "/" => {
+            http::ok("text/html; charset=utf-8", report::html(&journal.view(), true))
+        }
+        Ok(()) => http::ok("application/json", report::json(&journal.view())),
+        Err(error) => http::error(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+    }
+}

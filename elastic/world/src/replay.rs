@@ -1,0 +1,297 @@
+//! Replays hours of a spot trace with given times for steps, saves and transfers.
+//!
+//! Nearly all of that time, devices work and agents only exchange heartbeats. Such periods are
+//! skipped: pending work ends earlier, and the wall clocks jump by as much.
+
+use std::collections::BTreeMap;
+
+use job::{NodeId, activity::Phase, command::Event as Fact, state, timeouts::Timeouts};
+
+use crate::{Micros, Nodes, Seen, Settings, World, worker::Happening, world::Event};
+
+/// The most nodes at once.
+pub const MAX_NODES: usize = Nodes::BITS as usize;
+
+/// What happens to a node.
+#[derive(Clone, Copy, Debug)]
+pub enum Change {
+    /// A new machine takes its place.
+    Add,
+    /// It is told that it will be removed after this time.
+    Warn(Micros),
+    /// Its machine is gone.
+    Remove,
+}
+
+/// A job and its trace.
+#[derive(Clone, Debug)]
+pub struct Replay {
+    /// The job. `step_micros` is the time of a step on `max_nodes`, and scales perfectly.
+    pub settings: Settings,
+    /// Its timeouts.
+    pub timeouts: Timeouts,
+    /// `elastic.peer_copies`.
+    pub peer_copies: bool,
+    /// Whether training continues during a save.
+    pub async_saves: bool,
+    /// Time to write a checkpoint, and to read one.
+    pub save: Micros,
+    /// Time to move state between ranks.
+    pub transfer: Micros,
+    /// Time to start a worker.
+    pub startup: Micros,
+    /// Time, node and change, in order of time.
+    pub changes: Vec<(Micros, usize, Change)>,
+    /// Length of the trace.
+    pub length: Micros,
+    /// Decides message delays.
+    pub seed: u64,
+}
+
+/// What a job achieved.
+#[derive(Clone, Debug, Default)]
+pub struct Replayed {
+    /// Useful over available node time.
+    pub goodput: f64,
+    /// Steps at the end.
+    pub steps: u64,
+    /// Steps that were rolled back.
+    pub steps_redone: u64,
+    /// Restores by tier, after the first start.
+    pub recoveries: BTreeMap<String, usize>,
+}
+
+struct Player<'a> {
+    replay: &'a Replay,
+    world: World,
+    result: Replayed,
+    skipped: Micros,
+    /// Nothing is skipped until then, because the control plane has work.
+    busy_until: Micros,
+    /// The same for a loss, unless a seal comes first.
+    recovering_until: Micros,
+    /// Nor while one of these runs.
+    warned: Vec<usize>,
+    machines: usize,
+}
+
+impl Replay {
+    /// Runs the job to the end of the trace.
+    ///
+    /// # Errors
+    /// If the job fails.
+    pub fn run(&self) -> Result<Replayed, String> {
+        self.play(true)
+    }
+
+    fn play(&self, skips: bool) -> Result<Replayed, String> {
+        let mut player = Player::new(self);
+        let mut available = self.settings.nodes as f64 * self.length as f64;
+        for &(at, node, change) in &self.changes {
+            player.run_until(at, skips)?;
+            player.apply(node, change);
+            let rest = self.length.saturating_sub(at) as f64;
+            match change {
+                Change::Add => available += rest,
+                Change::Warn(_) => {}
+                Change::Remove => available -= rest,
+            }
+        }
+        player.run_until(self.length, skips)?;
+        let goodput = player.result.steps as f64 * self.work() as f64 / available.max(1.0);
+        Ok(Replayed { goodput, ..player.result })
+    }
+
+    /// Node time of one step.
+    fn work(&self) -> Micros {
+        self.settings.step_micros * Micros::from(self.settings.max_nodes)
+    }
+}
+
+impl<'a> Player<'a> {
+    fn new(replay: &'a Replay) -> Self {
+        let mut world = World::new(replay.seed, replay.settings.clone(), replay.timeouts);
+        (world.peer_copies, world.saves_in_background) = (replay.peer_copies, replay.async_saves);
+        world.exact.extend([
+            (Phase::Starting, replay.startup),
+            (Phase::Saving, replay.save),
+            (Phase::Loading, replay.save),
+            (Phase::Resharding, replay.transfer),
+            (Phase::Applying, 0),
+        ]);
+        let mut player = Self {
+            replay,
+            world,
+            result: Replayed::default(),
+            skipped: 0,
+            busy_until: 0,
+            recovering_until: 0,
+            warned: Vec::new(),
+            machines: 0,
+        };
+        player.stay_busy(3);
+        player
+    }
+
+    fn run_until(&mut self, end: Micros, skips: bool) -> Result<(), String> {
+        while self.world.now + self.skipped < end {
+            let (now, left) = (self.world.now, end - self.world.now - self.skipped);
+            if self.world.queue.is_empty() {
+                self.world.now += left;
+            } else if skips
+                && now >= self.busy_until.max(self.recovering_until)
+                && !self.warned.iter().any(|node| self.world.runs(*node))
+            {
+                self.skip(left);
+            } else {
+                self.world.step();
+                self.world.take_seen().into_iter().try_for_each(|seen| self.observe(seen))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, node: usize, change: Change) {
+        match change {
+            Change::Add if node >= self.world.nodes() => {
+                self.world.add_node();
+                self.world.jump_clock(node, self.skipped as i64);
+            }
+            Change::Add => self.world.bring_back(node),
+            Change::Warn(notice) => {
+                self.warned.push(node);
+                self.world.preempt(node, notice);
+            }
+            Change::Remove => {
+                if self.world.runs(node) {
+                    // Long enough for a recovery from quorum loss.
+                    self.recovering_until = self.after_budgets(20);
+                }
+                self.warned.retain(|other| *other != node);
+                self.world.destroy(node);
+                self.machines += 1;
+                // The job must not hold this loss against the next machine.
+                let name = format!("n{:02}-m{}", self.world.random.range(0, 99), self.machines);
+                self.world.nodes[node].name = NodeId::new(name).expect("a valid name");
+            }
+        }
+        self.stay_busy(2);
+    }
+
+    fn observe(&mut self, seen: Seen) -> Result<(), String> {
+        match seen {
+            Seen::Applied { state, .. } => self.result.steps = state.steps(),
+            Seen::Broken(what) => return Err(what),
+            Seen::Fact { event, state, .. } => {
+                self.stay_busy(1);
+                if let state::Phase::Failed { why, .. } = &state.phase {
+                    return Err(format!("the job failed: {why}"));
+                }
+                if let Fact::Sealed { restore, tier, era, generation, .. } = event {
+                    let step = self.replay.work() / Micros::from(state.mesh().ranks());
+                    self.world.exact.insert(Phase::Computing, step);
+                    self.recovering_until = 0;
+                    let reached = std::mem::replace(&mut self.result.steps, restore.0);
+                    self.result.steps_redone += reached.saturating_sub(restore.0);
+                    if (era.0, generation.0) != (0, 1) {
+                        *self.result.recoveries.entry(tier).or_default() += 1;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Skips to the end of the next work of a device or disk, but no further than `limit`.
+    fn skip(&mut self, limit: Micros) {
+        let (now, beat) = (self.world.now, self.replay.timeouts.beat.as_micros() as Micros);
+        let events: Vec<_> = std::iter::from_fn(|| self.world.queue.pop()).collect();
+        let is_work = |at: Micros, event: &Event| match event {
+            Event::Worker(_, Happening::Wake(_) | Happening::Write(..) | Happening::Built) => true,
+            // Short tasks, such as the storage heartbeat, belong to the control plane.
+            Event::Work { .. } => at > now + beat,
+            _ => false,
+        };
+        // Without any work, the job waits for nodes or for a timer.
+        let next = events.iter().find(|(at, event)| is_work(*at, event));
+        let by = next.map_or(0, |(at, _)| limit.min(at - now));
+        self.busy_until = now + beat;
+        if !self.world.truth().is_some_and(|job| job.is_sealed()) {
+            self.stay_busy(1);
+        }
+        for (mut at, event) in events {
+            if is_work(at, &event) {
+                at -= by;
+                match event {
+                    _ if at > self.after_budgets(1) => {}
+                    Event::Worker(_, Happening::Wake(_)) => {}
+                    Event::Worker(_, Happening::Built) => self.stay_busy(3),
+                    _ => self.stay_busy(1),
+                }
+            }
+            self.world.queue.push(at, event);
+        }
+        self.skipped += by;
+        (0..self.world.nodes()).for_each(|node| self.world.jump_clock(node, by as i64));
+    }
+
+    fn after_budgets(&self, budgets: u32) -> Micros {
+        self.world.now + (self.replay.timeouts.budget * budgets).as_micros() as Micros
+    }
+
+    fn stay_busy(&mut self, budgets: u32) {
+        self.busy_until = self.busy_until.max(self.after_budgets(budgets));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use job::spec::Sharding;
+
+    use super::*;
+
+    const S: Micros = 1_000_000;
+
+    /// Four nodes for ten minutes. One is lost in step 10, and replaced later.
+    fn replay(peer_copies: bool) -> Replay {
+        let settings = Settings {
+            nodes: 4,
+            min_nodes: 1,
+            max_nodes: 4,
+            micro_batches: Some(12),
+            steps: 1000,
+            save_every: 5,
+            keep_latest_k: 2,
+            sharding: Sharding::Zero3,
+            parallel: job::mesh::Parallel::default(),
+            step_micros: 20 * S,
+        };
+        Replay {
+            settings,
+            timeouts: Timeouts::derive(Duration::from_millis(1200), Duration::from_secs(60))
+                .unwrap(),
+            peer_copies,
+            async_saves: true,
+            save: 30 * S,
+            transfer: 4 * S,
+            startup: 10 * S,
+            changes: vec![(200 * S, 1, Change::Remove), (400 * S, 1, Change::Add)],
+            length: 600 * S,
+            seed: 1,
+        }
+    }
+
+    #[test]
+    fn skipping_idle_time_changes_the_result_by_at_most_a_step() {
+        for (peer_copies, redone) in [(false, 4), (true, 0)] {
+            let [full, fast] = [false, true].map(|skips| replay(peer_copies).play(skips).unwrap());
+            assert_eq!([full.steps_redone, fast.steps_redone], [redone; 2]);
+            assert_eq!(full.recoveries, fast.recoveries);
+            assert!(full.steps > 15 && full.steps.abs_diff(fast.steps) <= 1, "{full:?} {fast:?}");
+            assert!((fast.goodput - fast.steps as f64 * 80.0 / 2200.0).abs() < 1e-9);
+        }
+    }
+}
