@@ -1,12 +1,19 @@
 //! Sub-communicators: meshes of their own that are split off a mesh.
 //!
-//! Each rank opens one port for each partition, all ports are told in a single
-//! exchange, and then every group connects as a mesh does. So a sub-communicator
-//! shares no connection with another one, and the keys differ.
+//! Every group connects as a mesh does, with a key and connections of its own. It uses the port
+//! of the generation, which may be the only one that a firewall passes. A rank that has closed that
+//! port opens others, so ports are exchanged first.
 
-use std::{net::SocketAddr, time::Instant};
+use std::{net::SocketAddr, sync::Arc, time::Instant};
 
-use super::{family::Family, wire::frame::Op};
+use super::{
+    bootstrap::{
+        accept::Expected,
+        dial::{Party, Wake},
+    },
+    family::Family,
+    wire::frame::Op,
+};
 use crate::collective::{
     Communicator, Error, HostMesh, Listener, MeshSpec, Partition, api::groups::place,
 };
@@ -30,8 +37,24 @@ impl HostMesh {
             partitions.iter().map(|of| place(of, rank, size)).collect::<Result<_, _>>()?;
         let bind = SocketAddr::new(self.origin.bind, 0);
         let ways = self.origin.ways;
-        let open = |_| Listener::bind(bind).map(|listener| listener.by(ways));
-        let listeners: Vec<_> = partitions.iter().map(open).collect::<Result<_, Error>>()?;
+        let (mut listeners, mut parties) = (Vec::new(), Vec::new());
+        for (number, &(group, rank)) in (self.origin.children..).zip(&places) {
+            let party = Party {
+                token: self.token(),
+                key: self.origin.key.child(number, group[0]),
+                rank,
+                addresses: group.iter().map(|&member| self.origin.addresses[member]).collect(),
+                names: group.iter().map(|&member| self.origin.names[member]).collect(),
+                encrypted: ways.encrypted,
+            };
+            // Before the exchange, so that no peer calls too early.
+            let expected = Expected::new(&party, Arc::new(Wake::new()?));
+            listeners.push(match Listener::for_subgroup(self, expected) {
+                Some(listener) => listener,
+                None => Listener::bind(bind)?.by(ways),
+            });
+            parties.push(party);
+        }
         let ports: Vec<u8> =
             listeners.iter().flat_map(|own| own.local_addr().port().to_le_bytes()).collect();
         let all = self.gather_all(Op::Split, &ports, 2 * PARTITIONS, deadline)?;
@@ -44,16 +67,12 @@ impl HostMesh {
             }),
         };
         let mut children = Vec::with_capacity(partitions.len());
-        for (at, (listener, (group, rank))) in listeners.iter().zip(places).enumerate() {
-            let number = self.origin.children + at as u64;
-            let mut addresses = Vec::with_capacity(group.len());
-            for &member in group {
-                let address = self.origin.addresses[member];
-                addresses.push(SocketAddr::new(address.ip(), port(member, at)?));
+        for (at, (listener, party)) in listeners.iter().zip(parties).enumerate() {
+            let Party { token, key, rank, mut addresses, names, .. } = party;
+            for (address, &member) in addresses.iter_mut().zip(places[at].0) {
+                address.set_port(port(member, at)?);
             }
-            let key = self.origin.key.child(number, group[0]);
-            let spec = MeshSpec { token: self.token(), key: key.0, rank, addresses };
-            let names = group.iter().map(|&member| self.origin.names[member]).collect();
+            let spec = MeshSpec { token, key: key.0, rank, addresses };
             let family = Family { split_off: true, ..self.origin.family.clone() };
             let (abort, parent) = (self.wire.abort.clone(), Some(&mut self.wire));
             children.push(listener.connect_as(spec, names, family, parent, deadline, &abort)?);

@@ -35,12 +35,12 @@ const RELIEF: Duration = Duration::from_millis(20);
 pub(crate) struct Expected {
     pub(crate) token: Token,
     pub(crate) arrived: Vec<(usize, Stream)>,
-    key: Key,
+    pub(crate) key: Key,
     rank: u32,
     size: u32,
     encrypted: bool,
     open: bool,
-    arrivals: Arc<Wake>,
+    pub(crate) arrivals: Arc<Wake>,
 }
 
 /// The thread's own state.
@@ -237,8 +237,9 @@ impl Acceptor {
         let Some(hello) = Hello::decode(&guest.hello) else {
             return Fate::Leaves(Some(Count::Strangers));
         };
-        let state = self.shared.lock();
-        let newer = match &state.expected {
+        let mut state = self.shared.lock();
+        let expected = state.expecting(&guest.hello);
+        let newer = match &expected {
             None => true,
             Some(expected) if expected.token.job != hello.token.job => {
                 return Fate::Leaves(Some(Count::Strangers));
@@ -252,7 +253,7 @@ impl Acceptor {
             }
             return Fate::Stays;
         }
-        let Some(expected) = &state.expected else { return Fate::Stays };
+        let Some(expected) = expected else { return Fate::Stays };
         if hello.token < expected.token {
             self.shared.count(Count::Stale);
             write_at_once(&guest.stream, &stale());
@@ -282,7 +283,7 @@ impl Acceptor {
         else {
             return Fate::Leaves(Some(Count::Strangers));
         };
-        match &self.shared.lock().expected {
+        match self.shared.lock().expecting(&guest.hello) {
             Some(expected) if expected.open && expected.fits(&hello) => {
                 match expected.key.confirmed(&guest.hello, &answer, &guest.confirm) {
                     true => {
@@ -299,7 +300,7 @@ impl Acceptor {
 
     fn enter(&mut self, at: usize, rank: usize, keys: Option<[[u8; 32]; 2]>) {
         let guest = self.guests.swap_remove(at);
-        if let Some(expected) = &mut self.shared.lock().expected
+        if let Some(expected) = self.shared.lock().expecting(&guest.hello)
             && expected.open
             && let Ok(stream) = Stream::new(guest.stream, keys)
         {

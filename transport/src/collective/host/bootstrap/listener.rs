@@ -28,10 +28,10 @@ use rustix::io::Errno;
 use super::{
     accept::{Acceptor, Expected},
     dial::{self, Wake},
-    handshake::Key,
+    handshake::{HELLO, Key},
 };
 use crate::collective::{
-    AbortHandle, Error, HostMesh,
+    AbortHandle, Communicator, Error, HostMesh,
     api::error::NO_PORT,
     host::{
         family::Family,
@@ -89,6 +89,8 @@ pub struct Listener {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
     ways: Ways,
+    /// Set if this only borrows the port of another listener, for one subgroup.
+    subgroup: Option<Arc<Wake>>,
 }
 
 /// How tensors travel from a port.
@@ -111,6 +113,8 @@ pub(crate) struct Shared {
 pub(crate) struct State {
     /// The newest generation that was connected or is being so.
     pub(crate) expected: Option<Expected>,
+    /// Subgroups that are being connected. Their keys tell them apart.
+    subgroups: Vec<Expected>,
     pub(crate) closing: bool,
     /// Why no call was taken last, since the newest generation is being connected.
     pub(crate) refused: Option<Errno>,
@@ -166,7 +170,7 @@ impl Listener {
             .spawn(|| acceptor.run())
             .map_err(|why| Error::system("spawn", why))?;
         let ways = Ways { memory: true, encrypted: false };
-        Ok(Self { address, shared, thread: Some(thread), ways })
+        Ok(Self { address, shared, thread: Some(thread), ways, subgroup: None })
     }
 
     /// Ranks of one machine talk over TCP as well: for measurements, and where
@@ -184,6 +188,21 @@ impl Listener {
     pub fn encrypted(mut self) -> Self {
         self.ways.encrypted = true;
         self
+    }
+
+    /// Accepts a subgroup of `parent` from now on, on the port of its generation. None if that
+    /// port is closed.
+    pub(crate) fn for_subgroup(parent: &HostMesh, expected: Expected) -> Option<Self> {
+        let Origin { family, bind, addresses, ways, .. } = &parent.origin;
+        let shared = family.lingering.0.upgrade().filter(|shared| !shared.lock().closing)?;
+        let subgroup = Some(Arc::clone(&expected.arrivals));
+        shared.lock().subgroups.push(expected);
+        let address = SocketAddr::new(*bind, addresses[parent.rank()].port());
+        Some(Self { address, shared, thread: None, ways: *ways, subgroup })
+    }
+
+    fn accepts(&self, subgroup: &Expected) -> bool {
+        self.subgroup.as_ref().is_some_and(|own| Arc::ptr_eq(own, &subgroup.arrivals))
     }
 
     pub(crate) fn by(mut self, ways: Ways) -> Self {
@@ -246,11 +265,13 @@ impl Listener {
         }
         let (key, encrypted) = (Key(key), self.ways.encrypted);
         let party = dial::Party { token, key, rank, addresses, names, encrypted };
-        let arrivals = self.expect(&party)?;
+        let arrivals = self.subgroup.clone().map_or_else(|| self.expect(&party), Ok)?;
         let mut streams: Vec<_> = (0..size).map(|_| None).collect();
         let connected =
             dial::connect(&party, &arrivals, self, &mut streams, parent, deadline, abort);
-        self.shared.expect_nothing(token);
+        if self.subgroup.is_none() {
+            self.shared.expect_nothing(token);
+        }
         match connected {
             Ok(()) => {
                 let dial::Party { key, addresses, names, .. } = party;
@@ -297,7 +318,8 @@ impl Listener {
 
     /// Connections that have proven themselves since the last call.
     pub(crate) fn arrived(&self, token: Token) -> Result<Vec<(usize, Stream)>, Error> {
-        match &mut self.shared.lock().expected {
+        let State { expected, subgroups, .. } = &mut *self.shared.lock();
+        match subgroups.iter_mut().find(|subgroup| self.accepts(subgroup)).or(expected.as_mut()) {
             Some(expected) if expected.token == token => Ok(std::mem::take(&mut expected.arrived)),
             _ => Err(Error::refused(format!("generation {token} is over, a newer one is formed"))),
         }
@@ -309,6 +331,16 @@ impl ListenerWatch {
     #[must_use]
     pub fn stats(&self) -> Option<ListenerStats> {
         self.0.upgrade().map(|shared| shared.stats())
+    }
+}
+
+impl State {
+    /// The subgroup whose key made this hello, or else the newest generation.
+    pub(crate) fn expecting(&mut self, hello: &[u8; HELLO]) -> Option<&mut Expected> {
+        self.subgroups
+            .iter_mut()
+            .find(|subgroup| subgroup.key.knows(hello))
+            .or(self.expected.as_mut())
     }
 }
 
@@ -368,6 +400,9 @@ impl Lingering {
 impl Drop for Listener {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
+        if self.subgroup.is_some() {
+            return state.subgroups.retain(|subgroup| !self.accepts(subgroup));
+        }
         state.closing = true;
         state.lingering.clear();
         drop(state);
