@@ -87,6 +87,7 @@ fn effects(json: &Value) -> Vec<bool> {
     list(&json["faults"]).map(|fault| fault["took_effect"] == true).collect()
 }
 
+/// The proxy passes only `--tensor-port`, so this also pins that subgroups need no other port.
 #[test]
 fn every_default_fault_takes_effect_and_is_survived_in_the_engine() {
     let chaos = Chaos::new(None);
@@ -108,16 +109,17 @@ fn faults_fire_at_a_step_or_in_a_phase_or_are_reported_without_effect() {
     let scenario = "nodes = 3\nfault = [
         { kind = 'kill-all', step = 25 },
         { kind = 'kill-worker', phase = 'loading' },
-        { kind = 'pause', phase = 'validating' },
+        { kind = 'pause', node = 'n3', phase = 'finishing' },
         { kind = 'add-node', node = 'n1', at = 0 },
         { kind = 'kill-node', at = '1h' },
+        { kind = 'remove-node', node = 'n3', step = 60 },
     ]";
     chaos.write("scenario.toml", scenario);
     let json = chaos.run("--scenario=scenario.toml --training.steps=100", &[]);
-    assert_eq!(effects(&json), [true, true, false, false, false]);
+    assert_eq!(effects(&json), [true, true, false, false, false, true]);
     let [all, loading] = [0, 1].map(|index| &json["faults"][index]);
     assert!(all["step"].as_u64() >= Some(24) && loading["at_s"].as_f64() > all["at_s"].as_f64());
-    assert_eq!(json["faults"][2]["detail"], "no worker entered the phase validating");
+    assert_eq!(json["faults"][2]["detail"], "no worker entered the phase finishing");
     let replay = chaos::Scenario::read(Path::new(text(&json["scenario"])), None).unwrap();
     assert_eq!(loading["node"], replay.faults[1].node.unwrap().to_string());
 }

@@ -37,7 +37,7 @@ const spent = (kinds) => Object.keys(KINDS).filter((kind) => kinds[kind]);
 
 function duration(micros) {
   const units = [[86400e6, "d"], [3600e6, "h"], [60e6, "min"], [1e6, "s"]];
-  const [size, unit] = units.find(([size]) => micros >= 2 * size) ?? [1e3, "ms"];
+  const [size, unit] = units.find(([size]) => micros >= size) ?? [1e3, "ms"];
   return `${Number((micros / size).toPrecision(3))} ${unit}`;
 }
 
@@ -158,9 +158,11 @@ function chart(id, series, y, yAxis, draw) {
   return plot;
 }
 
+// A rate holds for the time before its point.
+const stepped = uPlot.paths.stepped({ align: -1 });
 const charts = {
   loss: chart("loss", [{ label: "max", stroke: "#3572d855" }, { label: "loss", stroke: "#3572d8" }], {}, {}, drawMarks),
-  throughput: chart("throughput", [{ label: "tokens/s", stroke: "#2f9e77", fill: "#2f9e7718" }],
+  throughput: chart("throughput", [{ label: "tokens/s", stroke: "#2f9e77", fill: "#2f9e7718", paths: stepped }],
     { range: (_plot, _min, max) => [0, 1.15 * max || 1] },
     { space: 24, values: (_, ticks) => ticks.map((tick) => `${compact(tick)} tok/s`) }, drawMarks),
   timeline: chart("timeline", [{}], { dir: -1, range: () => [0, nodes.length || 1] }, {

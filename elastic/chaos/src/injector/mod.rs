@@ -141,8 +141,10 @@ impl<'a> Injector<'a> {
         for (index, effect) in std::mem::take(&mut self.active) {
             self.end(job, index, effect);
         }
-        for result in self.results.iter().filter(|result| result.at_s.is_none()) {
-            (job.experiment.log)(&result.to_string());
+        let mut unfired = self.results.iter().filter(|result| result.at_s.is_none());
+        unfired.by_ref().take(10).for_each(|result| (job.experiment.log)(&result.to_string()));
+        if let more @ 1.. = unfired.count() {
+            (job.experiment.log)(&format!("and {more} more that did not fire"));
         }
         self.results
     }

@@ -77,6 +77,7 @@ impl<'a> WallTime<'a> {
                 self.continue_to(at.0);
                 self.ranks = mesh.len();
                 if let Some(incident) = self.open() {
+                    incident.causes.extend((generation.0 == 1).then_some("lost the quorum"));
                     incident.causes.push(reason);
                     incident.failure |= failure;
                     incident.ranks.1 = mesh.len();
