@@ -33,6 +33,7 @@ WORLDS ?= 0..10000
 # Seconds of `make fuzz` for each target.
 FUZZ_SECONDS ?= 600
 
+.PHONY: chaos chaos-campaign
 .PHONY: help setup build train data test test-object-store worlds broken-rules fuzz fuzz-smoke \
 	check test-all venv lint lint-code clean
 
@@ -40,6 +41,8 @@ help:
 	@echo "make train   fetch libtorch and a text, build, train with $(NODES) nodes on this machine"
 	@echo "make train CUDA=1   the same on GPUs: fetches a CUDA libtorch with NCCL"
 	@echo "make train-standin   the GPU code path without a GPU, on test doubles of CUDA and NCCL"
+	@echo "make chaos   inject faults into the demo, and write a verdict and outputs/chaos.html"
+	@echo "make chaos-campaign   inject over 1,000 faults into a tiny job"
 	@echo "make setup   fetch libtorch and a text into $(DEPS), once (LIBTORCH, TEXT: bring your own)"
 	@echo "make build   build elastic and elastic-worker"
 	@echo "make test    run the tests (installs nextest and the PyTorch environment, 4.8 GB)"
@@ -70,6 +73,15 @@ data: build
 train: data
 	$(elastic) run --standalone $(NODES) --min-nodes 1 examples/shakespeare.toml \
 		--training.dataset_path=$(DATA) $(RUN)
+
+chaos: data
+	$(elastic) chaos examples/shakespeare.toml --nodes $(NODES) --every 3s \
+		--parallelism.sharding=FULL_SHARD --training.steps=2000 \
+		--checkpoint.interval=20 --elastic.sdc_check_interval=20 \
+		--training.dataset_path=$(DATA) --report outputs/chaos.html $(RUN)
+
+chaos-campaign: data
+	scripts/chaos_campaign.sh $(elastic) --training.dataset_path=$(DATA) $(RUN)
 
 # Test binaries of crates that only depend on the engine have no run path of their own.
 test test-all test-object-store check: export LD_LIBRARY_PATH := $(LIBTORCH)/lib$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH))

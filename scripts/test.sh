@@ -98,6 +98,11 @@ if selected chaos-tests; then
         unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'
     needs hugging_face::a_published_model_goes_on_here "the Hugging Face hub" \
         "$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/smollm2"
+    for test in a_million_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text \
+        the_dashboard_follows_a_job_and_serves_nothing_else \
+        the_report_of_a_chaos_run_shows_its_verdict_faults_and_incidents; do
+        needs "page::$test" "Chromium, on PATH or in CHROMIUM" "${CHROMIUM:-chromium}" --version
+    done
     needs released::traj_1_float32_digests_equal_the_recorded_ones \
         "the kind of CPU that recorded them" \
         python3 chaos-tests/released/fixtures.py same-cpu "$CARGO_TARGET_DIR/debug"

@@ -17,6 +17,7 @@ const JOB: &str = "
 model = { dim = 16, hidden_dim = 32, n_layers = 2, n_heads = 2, n_kv_heads = 2 }
 training = { seq_len = 8, local_batch_size = 1, global_batch_size = 4, steps = 1000000 }
 checkpoint = { interval = 10, keep_latest_k = 3 }
+elastic = { sdc_check_interval = 10 }
 ";
 
 pub(crate) struct Chaos {
@@ -136,6 +137,25 @@ fn a_trainer_that_depends_on_its_rank_fails_traj_1_and_the_scenario_shrinks() {
     let json = chaos.run("--scenario=scenario.toml --shrink --elastic.min_nodes=2", &["TRAJ-1"]);
     let shrunk = chaos::Scenario::read(&folder(&json).join("shrunk.toml"), None).unwrap();
     assert!(shrunk.faults.len() < 3 && shrunk.faults[0].kind.to_string() == "add-node");
+}
+
+/// A lone node saves when it is preempted, at a step that the job does not save again.
+#[test]
+fn a_quarantined_checkpoint_does_not_fail_later_verifications() {
+    let chaos = Chaos::new(Some("none"));
+    let faults = "[{ kind = 'preempt', step = 3 }, { kind = 'damage-shard', step = 3 }]";
+    chaos.write("scenario.toml", &format!("nodes = 1\npaced = true\nfault = {faults}"));
+    let json = chaos.run("--scenario=scenario.toml --checkpoint.interval=100000", &[]);
+    assert_eq!(effects(&json), [true; 2]);
+    let checkpoints = folder(&json).join("run/checkpoint");
+    assert!(
+        Command::new(elastic())
+            .args(["ckpt", "verify"])
+            .arg(checkpoints)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 const ONE_KILL: &str = "--nodes=1 --faults=kill-worker --every=100ms --count=1";

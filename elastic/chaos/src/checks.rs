@@ -167,6 +167,11 @@ impl Reads {
 /// CKPT-1. A checkpoint that was damaged on purpose may stay, as long as it was never loaded.
 pub(crate) fn checkpoints(job: &LocalJob, faults: &[Injected]) -> Finding {
     let damaged = |step: u64| faults.iter().any(|fault| fault.damaged == Some(step));
+    let rejected = |step: u64| {
+        job.events.iter().any(
+            |event| matches!(event, Event::CheckpointDistrusted { step: bad, .. } if bad.0 == step),
+        )
+    };
     let verify = || -> Result<usize, Box<dyn std::error::Error>> {
         if let Some(fault) =
             faults.iter().find(|fault| fault.took_effect && fault.damaged.is_some())
@@ -177,6 +182,10 @@ pub(crate) fn checkpoints(job: &LocalJob, faults: &[Injected]) -> Finding {
         let records = folder.records()?;
         let mut verified = 0;
         for commit in live(&records).into_values().filter(|commit| !damaged(commit.step)) {
+            // The ledger keeps the record of a quarantined checkpoint.
+            if rejected(commit.step) && !folder.holds(commit)? {
+                continue;
+            }
             Checkpoint::open(&folder.dir_of(commit).path())?
                 .verify_against(&commit.files, &|_, _| ())?;
             verified += 1;

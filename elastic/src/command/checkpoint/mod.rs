@@ -142,9 +142,12 @@ fn found(path: &Path) -> Result<Vec<Found>, Error> {
     let names = dir.list()?;
     let mut steps: BTreeMap<_, _> =
         names.iter().filter_map(|name| Some((step_of(name)?, dir.path_of(name)))).collect();
-    // A record without a folder is a loss, and has to be told.
+    // A record without a folder is a loss, unless the job has moved it to quarantine.
     let folder = Folder::look(dir);
-    for (step, commit) in &commits {
+    let quarantined = |step: u64| {
+        !is_url(path) && names.iter().any(|name| name.starts_with(&format!("quarantine-{step}-")))
+    };
+    for (step, commit) in commits.iter().filter(|(step, _)| !quarantined(**step)) {
         // In a bucket, a quarantined checkpoint stays where it is.
         let path =
             if folder.holds(commit)? { folder.dir_of(commit).path() } else { folder.step(*step) };
