@@ -31,13 +31,26 @@ fi
 ELASTIC_TOKEN=${ELASTIC_TOKEN:-$(cat "$folder/token")}
 export ELASTIC_TOKEN
 
+# Slurm may end a job that loses the host of this script, without a requeue. One task asks for it.
+export BATCH_HOST=$SLURMD_NODENAME
+requeue_if_orphaned() {
+    # At most one task a second, so that a large job does not flood the controller.
+    mkdir "$VERDICTS/asked-$(date +%s)" 2>/dev/null || return
+    case $(sinfo --noheader --nodes="$BATCH_HOST" --format=%T) in
+    *down* | *drained\**) scontrol requeue "$SLURM_JOB_ID" ;;
+    esac
+}
+
 # Runs one node, and restarts it after an eviction or a crash. It finds its peers in Slurm's
 # variables, and gets Slurm's signals directly.
 task() {
     local signalled='' summary=$VERDICTS/$SLURMD_NODENAME.json code=75
-    trap signalled=1 TERM
+    trap 'signalled=1; requeue_if_orphaned' TERM
     while [ -z "$signalled" ] && ! compgen -G "$VERDICTS/*.verdict" >/dev/null; do
-        elastic run --summary "$summary" "$@"
+        elastic run --summary "$summary" "$@" &
+        # A signal interrupts the wait.
+        while kill -0 $! 2>/dev/null; do wait $!; done
+        wait $!
         code=$?
         case $code in
         0) touch "$VERDICTS/finished.verdict" ;;
@@ -59,7 +72,7 @@ task() {
     [ -z "$signalled" ] || touch "$VERDICTS/signalled"
     return "$code"
 }
-export -f task
+export -f task requeue_if_orphaned
 
 # Slurm signals this script when it cancels or requeues the job itself. Wait for the save then.
 trap ended_by_slurm=1 TERM

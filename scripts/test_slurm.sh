@@ -61,7 +61,6 @@ SlurmdPidFile=$work/state/%n.pid
 ProctrackType=proctrack/linuxproc
 SlurmdParameters=config_overrides
 SchedulerParameters=sched_interval=2
-ReturnToService=2
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 NodeName=n[1-8] NodeHostname=${HOSTNAME%%.*} NodeAddr=127.0.0.1 Port=[28001-28008]
@@ -127,6 +126,11 @@ scontrol update nodename=n3 state=down reason=test
 trains_on '(n[124] ?){3}'
 job_has Restarts=0 >/dev/null || fail "it was requeued"
 
+echo "test-slurm: a crashed task restarts"
+kill -KILL "$(login status | awk '$1 == "n2" { print $5 }')"
+await grep 'lost node n2' "slurm-$job.out"
+trains_on '(n[124] ?){3}'
+
 echo "test-slurm: a preemption saves, and the job is requeued on other nodes"
 before=$(step)
 urgent=$(sbatch --parsable --partition=urgent --nodelist=n1,n2,n4 --wrap 'sleep 1000')
@@ -143,10 +147,12 @@ has_saved "$before"
 trains_on '(n\d ?){4}'
 
 echo "test-slurm: the batch host goes down"
+before=$(step)
 host=$(job_has BatchHost | cut -d= -f2)
 scontrol update nodename="$host" state=down reason=test
 await job_has Restarts=3
 trains_on "((?!$host)n\\d ?){4}"
+has_saved "$before"
 
 echo "test-slurm: drain and stop from a login node; a stopped job is not requeued"
 node=$(mesh_is '.*' | grep -oP 'n\d$')
