@@ -83,7 +83,7 @@ pub(super) async fn enter(
 ) -> Result<ControlFlow<Outcome, Entered>, Error> {
     let folder = node_folder(options);
     fs::create_dir_all(&folder).map_err(file("cannot create", &folder))?;
-    let checkpoints = match dcp::Folder::open(&options.checkpoint_folder) {
+    let checkpoints = match open_checkpoints(&options.checkpoint_folder) {
         Ok(checkpoints) => Arc::new(checkpoints),
         // An outage, so the same command may work later.
         Err(FolderError::Checkpoint(ref error @ dcp::Error::Io { ref source, .. }))
@@ -178,12 +178,11 @@ pub(super) async fn enter(
 
     let state = group.state().borrow().clone();
     check_configuration(options, &state.state)?;
-    meeting::leave(&checkpoints, &options.node, address).map_err(|error| {
-        Error::Checkpoints(format!(
-            "cannot write to the ledger (commit log) of {}: {error}",
-            checkpoints.root().display()
-        ))
-    })?;
+    if let Err(error) = meeting::leave(&checkpoints, &options.node, address) {
+        let root = checkpoints.root().display();
+        let line = format!("cannot record this node's address in {root}: {error}");
+        let _ = notices.try_send(Notice::Warning(line));
+    }
     let authority = Authority::from_pem(&state.state.spec.authority).map_err(control)?;
     let token: JoinToken = state.state.spec.join_secret.parse().map_err(control)?;
     let pinned = token.pinned(authority.fingerprint()).to_string();
@@ -277,6 +276,21 @@ async fn reachable(bound: SocketAddr, peers: &[String]) -> SocketAddr {
         }
     }
     (std::net::Ipv4Addr::LOCALHOST, bound.port()).into()
+}
+
+/// A job trains on while its folder is full or failing, so that must not keep a node out of it.
+fn open_checkpoints(path: &Path) -> Result<dcp::Folder, FolderError> {
+    let opened = dcp::Folder::open(path);
+    if let Err(FolderError::NotWritable { source, .. }) = &opened
+        && matches!(source.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT | libc::EIO))
+    {
+        let folder = dcp::Folder::look(dcp::Dir::at(path)?);
+        if folder.record_digest(0).is_ok() {
+            tracing::warn!(%source, "the checkpoint folder cannot be written now");
+            return Ok(folder);
+        }
+    }
+    opened
 }
 
 /// A job in a bucket would overlook checkpoints that were copied from a file system.
