@@ -231,13 +231,17 @@ impl Key {
             let (payload, name, mine) = (payload.clone(), name.clone(), mine.clone());
             async move {
                 let options = PutOptions { attributes: mine.clone(), ..PutMode::Create.into() };
-                match key.store.put_opts(&key.path, payload, options).await {
-                    Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {}
+                let if_absent = match key.store.put_opts(&key.path, payload, options).await {
+                    Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
+                        transient("conflict with another write")
+                    }
+                    // A store may refuse a large body by closing the connection.
+                    Err(error @ Error::Generic { .. }) => error,
                     created => return created.map(|_| true),
-                }
+                };
                 let head = GetOptions { head: true, ..GetOptions::default() };
                 match key.store.get_opts(&key.path, head).await {
-                    Err(Error::NotFound { .. }) => Err(transient("conflict with another write")),
+                    Err(Error::NotFound { .. }) => Err(if_absent),
                     found => Ok(found?.attributes.get(&name) == mine.get(&name)),
                 }
             }
