@@ -50,6 +50,8 @@ help:
 	@echo "make test-all   make test with the long campaigns"
 	@echo "make test-gpu   run the GPU checks on real GPUs"
 	@echo "make test-object-store   run the tests of buckets against moto and MinIO on this machine"
+	@echo "make test-slurm   run the Slurm example on a real Slurm on this machine (needs root)"
+	@echo "make test-kubernetes   have a real kube-apiserver validate the Kubernetes example"
 	@echo "make worlds  live through simulated jobs with the seeds $(WORLDS), for nights"
 	@echo "make broken-rules   break rules in a copy, and see that simulated jobs notice"
 	@echo "make fuzz    search for bytes that break the checkpoint reader, $(FUZZ_SECONDS) s for each target"
@@ -106,6 +108,14 @@ venv:
 
 test-object-store: setup
 	@scripts/test.sh --minio s3 bucket
+
+.PHONY: test-slurm test-kubernetes
+test-slurm: setup
+	cargo build --workspace --bins
+	@scripts/test_slurm.sh $(CARGO_TARGET_DIR)/debug
+
+test-kubernetes:
+	@scripts/test_kubernetes.sh
 
 worlds: setup
 	ELASTIC_WORLDS=$(WORLDS) cargo test -p workspace-features -p chaos-tests --test worlds -- \
