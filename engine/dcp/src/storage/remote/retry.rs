@@ -90,9 +90,13 @@ fn is_transient(error: &Error) -> bool {
         || ["SlowDown", "InternalError", "RequestTimeout"].iter().any(|code| text.contains(code))
 }
 
-/// One line, with the root cause that HTTP errors leave out.
+/// One line: the store's own explanation, or else the error with its root cause.
 fn describe(error: &Error) -> String {
     let text = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+    let element = |tag: &str| Some(text.split_once(tag)?.1.split_once('<')?.0);
+    if let Some((code, message)) = element("<Code>").zip(element("<Message>")) {
+        return format!("{message} ({code})");
+    }
     match causes(error).last().map(ToString::to_string) {
         Some(root) if !error.to_string().contains(&root) => format!("{text}: {root}"),
         _ => text,
