@@ -11,6 +11,7 @@ mod clocks;
 mod commands;
 mod corruption;
 mod data;
+mod data_sources;
 mod divergence;
 mod eras;
 mod file_systems;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use serde_json::Value;
 use tokenizers::AddedToken;
 
-use super::{Error, FileTokenizer, SPECIAL_FILE, read, refused, without_bom};
+use super::{Error, FileTokenizer, SPECIAL_FILE, read, refused};
 
 impl FileTokenizer {
     /// Applies the files beside `path`. The first source that names a BOS or EOS token decides
@@ -74,6 +74,6 @@ fn json(path: &Path) -> Result<Value, Error> {
     if !path.exists() {
         return Ok(Value::Null);
     }
-    serde_json::from_slice(without_bom(&read(path)?))
-        .map_err(|error| Error::Format { path: path.to_owned(), why: error.to_string() })
+    crate::hugging_face::parse(&read(path)?)
+        .map_err(|why| Error::Format { path: path.to_owned(), why })
 }

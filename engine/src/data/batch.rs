@@ -386,6 +386,16 @@ mod tests {
     }
 
     #[test]
+    fn a_mixture_validates_by_weight_until_a_dataset_ends() {
+        let [(a, _), (b, _)] = [file(7), file(50)];
+        let spec = format!("3:{},1:{}", a.path().display(), b.path().display());
+        let mixture = Mixture::open(spec.as_ref(), datasets::Split::Train).expect("two datasets");
+        let validation = Validation::of_mixture(mixture, sizes(1, 4, 4)).expect("enough text");
+        assert_eq!(validation.batches(), 2);
+        assert_eq!(validation.batch(1).expect("read").ids, [3, 4, 4, 5, 1, 2, 5, 6]);
+    }
+
+    #[test]
     fn impossible_sizes_are_refused_with_the_numbers() {
         #[track_caller]
         fn check(tokens: u32, sizes: Sizes, train: &str, validation: &str) {

@@ -115,3 +115,31 @@ fn samples_in(tokens: &TokenFile, seq_len: usize, needed: u64) -> Result<u64, Er
         needed: u128::from(needed) * seq_len as u128 + 1,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use job::tokens::Width;
+
+    use super::*;
+    use crate::data::tests::write;
+
+    #[test]
+    fn the_steps_in_the_window_need_no_storage() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        write(file.path(), Width::One, 256, &(0..256).collect::<Vec<_>>());
+        let tokens = TokenFile::open(file.path()).expect("sound");
+        let samples = Reader::new(tokens.into(), 1, 1).expect("enough text").samples;
+        // A local file stands in for the bucket.
+        let source = Arc::clone(&samples);
+        let prefetcher = Prefetcher::start(move |sample| source.fetch(sample)).ok();
+        let (reader, started) = (Reader { samples, prefetcher }, Instant::now());
+        assert!(reader.prefetch((0..).map(|step| vec![step]), &|| false));
+        let (window, hangs) = (Vec::from_iter(0..=64), || started.elapsed().as_secs() > 30);
+        assert!(reader.prefetcher.as_ref().expect("threads").wait(&window, &hangs));
+        file.as_file().set_len(0).expect("writable");
+        assert_eq!(reader.read(window).expect("prefetched").ids[128..], [64, 65]);
+        assert!(reader.read(vec![65]).is_err());
+    }
+}

@@ -9,10 +9,12 @@ use std::{
 
 use datasets::{Folder, Split};
 use dcp::storage::{Object, is_url};
+use job::tokens::DATASET_FILE;
 
 use super::{Error, format::Format, note};
 use crate::command::counted;
 
+const STDIN: &str = "/dev/stdin";
 /// Stops symlink loops.
 const MAX_DEPTH: usize = 32;
 /// Bytes per request to a bucket.
@@ -90,8 +92,6 @@ pub(super) fn expand(argument: &Path) -> Result<(Option<Format>, Vec<PathBuf>), 
     Ok((format, if paths.is_empty() { vec![text.into()] } else { paths }))
 }
 
-const STDIN: &str = "/dev/stdin";
-
 impl Listing {
     /// Tells the user what was left out, and what perhaps should have been.
     pub(super) fn report(&self) {
@@ -114,6 +114,11 @@ impl Listing {
         match inspect(path).map_err(Error::read(path))? {
             Entry::File { bytes: Some(0), .. } => self.ignored.push(path.to_owned()),
             Entry::File { bytes, version } => {
+                if resolved(path).is_some_and(|it| {
+                    it.ends_with(DATASET_FILE) && it.parent() == self.out.as_deref()
+                }) {
+                    return Err(Error::input(path, "would be overwritten: choose another --out"));
+                }
                 let stamp =
                     format!("{:?}", (resolved(path), path.file_name(), format, bytes, version));
                 self.inputs.push(Input { path: path.to_owned(), format, bytes, stamp });

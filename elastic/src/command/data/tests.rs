@@ -93,6 +93,10 @@ fn a_bad_text_is_one_clear_line_and_leaves_nothing() {
     folder.args.texts.push(folder.folder.path().join("books"));
     refuse(&folder, "books is empty: it holds no data");
 
+    let mut same = case(&[(DATASET_FILE, b"[\"text\"]")], 0.05);
+    same.args.out = same.folder.path().into();
+    refuse(&same, "dataset.json would be overwritten: choose another --out");
+
     let mut file = case(&[("good", b"text")], 0.05);
     file.args.out = file.args.texts[0].join("out");
     refuse(&file, "cannot create the folder good/out: Not a directory (os error 20)");

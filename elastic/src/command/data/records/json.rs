@@ -70,7 +70,10 @@ impl Fields<'_> {
             } else if error.is_eof() && !bytes.is_empty() {
                 "starts a JSON record that does not end: the file is truncated".into()
             } else {
-                format!("is not valid JSON: {error} of the record")
+                format!(
+                    "is not valid JSON ({error} of the record): repair it, or put text: before the \
+                     path of a plain text"
+                )
             }
         })
     }
