@@ -35,7 +35,7 @@ FUZZ_SECONDS ?= 600
 
 .PHONY: chaos chaos-campaign
 .PHONY: help setup build train data test test-object-store worlds broken-rules fuzz fuzz-smoke \
-	check test-all venv lint lint-code clean
+	check test-all venv lint lint-code wheel clean
 
 help:
 	@echo "make train   fetch libtorch and a text, build, train with $(NODES) nodes on this machine"
@@ -45,6 +45,7 @@ help:
 	@echo "make chaos-campaign   inject over 1,000 faults into a tiny job"
 	@echo "make setup   fetch libtorch and a text into $(DEPS), once (LIBTORCH, TEXT: bring your own)"
 	@echo "make build   build elastic and elastic-worker"
+	@echo "make wheel   build the Python package elastic-train into dist (PYTHON: the interpreter)"
 	@echo "make test    run the tests (installs nextest and the PyTorch environment, 4.8 GB)"
 	@echo "make check P=crate [T=name]   run the tests of one crate, or those that match a name"
 	@echo "make test-all   make test with the long campaigns"
@@ -66,6 +67,9 @@ setup:
 
 build: setup
 	cargo build --release
+
+wheel: setup
+	$(or $(PYTHON),python3) -m pip wheel --verbose --no-deps --wheel-dir dist .
 
 # The order of the texts must not depend on the language of the machine.
 data: export LC_ALL := C

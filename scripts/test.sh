@@ -49,9 +49,9 @@ if selected chaos-tests dcp engine gpu-tests nccl-double; then
     trap wait EXIT
 fi
 if [ -z "$package" ]; then
-    cargo build --workspace --bins --tests
+    cargo build --workspace --lib --bins --tests
 elif selected chaos-tests gpu-tests; then
-    cargo build --workspace --bins
+    cargo build --workspace --lib --bins
 fi
 cargo nextest run "${targets[@]}" --no-run
 [ -z "$venv" ] || wait "$venv"

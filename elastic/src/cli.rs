@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 use job::NodeId;
 
+pub use crate::command::{doctor::DoctorArgs, torchrun::TorchrunArgs};
 use crate::config::{ConfigError, Context, Resolved, reference};
 use crate::exit::EXIT_CODES;
 pub use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
@@ -48,6 +49,16 @@ pub struct Cli {
 pub enum Command {
     /// Train as one node of a job, or run several nodes on this machine.
     Run(Box<RunArgs>),
+    /// Run an unchanged torchrun script, and restart it on each membership change.
+    Torchrun(Box<TorchrunArgs>),
+    /// Write a small starter job.
+    Init {
+        /// Where to write it.
+        #[arg(default_value = ".")]
+        folder: PathBuf,
+    },
+    /// Check libtorch, GPUs, NCCL, ports and the checkpoint folder.
+    Doctor(DoctorArgs),
     /// Show members, generation, step and lost time of a running job.
     Status(StatusArgs),
     /// Show the job's history of failures and membership changes.
@@ -131,7 +142,8 @@ pub struct PlanArgs {
     after_long_help = run_help(),
 )]
 pub struct RunArgs {
-    /// TOML configuration file. Without one, every key has its default. For a torchtitan file,
+    /// TOML configuration file, or a Python script that calls elastic.fit (its arguments follow
+    /// `--`). Without one, every key has its default. For a torchtitan file,
     /// use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
@@ -565,7 +577,7 @@ fn run_help() -> String {
     )
 }
 
-fn nodes(text: &str) -> Result<(u32, u32), String> {
+pub(crate) fn nodes(text: &str) -> Result<(u32, u32), String> {
     let number = |text: &str| text.parse::<u32>().map_err(|_| format!("{text:?} is not a number"));
     let (min, max) = text.split_once(':').unwrap_or((text, text));
     Ok((number(min)?, number(max)?))

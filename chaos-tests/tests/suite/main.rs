@@ -29,6 +29,7 @@ mod page;
 mod partitions;
 mod peers;
 mod phases;
+mod python;
 mod pytorch;
 mod real_kills;
 mod recovery;

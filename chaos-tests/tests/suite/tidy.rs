@@ -12,12 +12,13 @@ use chaos_tests::harness::program;
 use serde_json::Value;
 
 /// Crate and what it may use of the workspace.
-const ARROWS: [(&str, &[&str]); 13] = [
+const ARROWS: &[(&str, &[&str])] = &[
     ("job", &[]),
     ("dcp", &[]),
     ("transport", &["job"]),
     ("nccl-double", &["job", "transport"]),
-    ("engine", &["job", "transport", "dcp"]),
+    ("trajectory", &["job"]),
+    ("engine", &["job", "transport", "dcp", "trajectory"]),
     ("actors", &["job", "transport", "dcp"]),
     ("world", &["job", "dcp", "actors"]),
     ("report", &["job", "actors"]),
@@ -25,6 +26,10 @@ const ARROWS: [(&str, &[&str]); 13] = [
     ("elastic", &["job", "transport", "dcp", "actors", "world", "report", "chaos"]),
     ("worker", &["elastic", "actors", "engine", "transport", "job", "dcp"]),
     ("own-model", &["worker", "engine"]),
+    (
+        "python",
+        &["elastic", "actors", "trajectory", "transport", "job", "dcp", "workspace-features"],
+    ),
     ("examples", &["elastic", "worker", "engine", "transport", "dcp", "job"]),
 ];
 

@@ -34,6 +34,10 @@ impl Sharding {
     }
 }
 
+/// The [`JobSpec::total_steps`] of a job whose script decides when it ends, and saves its own
+/// checkpoints.
+pub const SELF_MANAGED: Step = Step((1 << 53) - 1);
+
 /// The frozen facts of a job: part of the founding state, the same on every
 /// node for ever.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

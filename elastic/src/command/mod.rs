@@ -7,6 +7,8 @@ mod checkpoint;
 mod completions;
 mod config;
 mod data;
+pub(crate) mod doctor;
+mod init;
 mod job;
 mod page;
 mod plan;
@@ -31,7 +33,10 @@ pub(crate) use bench::{Backend, Op};
 pub(crate) use job::ask;
 pub(crate) use print::{bytes, counted, grouped, print};
 use remote::RemoteArgs;
-pub(crate) use run::{FOUNDER, join_line, leave_weights, start_anew, uncreatable};
+pub use run::script::run_as_worker;
+pub(crate) use run::{
+    FOUNDER, join_line, leave_weights, script::THIS_PROGRAM, start_anew, torchrun, uncreatable,
+};
 
 /// Runs the command line of this process.
 #[must_use]
@@ -66,6 +71,9 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Run(args) => run::run(*args),
         Command::Status(args) => job::status(&args, remote),
         Command::Events(args) => job::events(&args, remote),
+        Command::Torchrun(args) => torchrun::run(*args),
+        Command::Init { folder } => init::run(&folder),
+        Command::Doctor(args) => doctor::run(&args),
         Command::Plan(args) => plan::plan(&args),
         Command::Chaos(args) => chaos::run(&args),
         Command::Dashboard(args) => page::dashboard(&args),
@@ -114,11 +122,14 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, RemoteArgs), Exit> {
     let arguments = arguments.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>();
     let arguments = arguments
         .map_err(|argument| fail(Exit::Usage, &format!("argument {argument:?} is not UTF-8")))?;
+    let arguments = crate::config::fold_arguments(arguments);
     // Only these take keys; other commands may have dots in their arguments.
     let command: Vec<&str> = arguments.iter().skip(1).take(2).map(String::as_str).collect();
     let is_run = command.first() == Some(&"run");
     let (rest, overrides) = match command[..] {
-        ["run" | "plan" | "chaos", ..] | ["bench", "recovery"] => split_arguments(arguments),
+        ["run" | "doctor" | "plan" | "chaos", ..] | ["bench", "recovery"] => {
+            split_arguments(arguments)
+        }
         _ => (arguments, Vec::new()),
     };
     let (rest, dropped) =
@@ -141,6 +152,7 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, RemoteArgs), Exit> {
         Command::Run(args) => args.overrides = overrides,
         Command::Bench(BenchCommand::Recovery(args)) => args.overrides = overrides,
         Command::Chaos(args) => args.overrides = overrides,
+        Command::Doctor(args) => args.overrides = overrides,
         Command::Plan(args) => args.overrides = overrides,
         _ => {}
     }

@@ -80,7 +80,9 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
     for (key, _) in saves.into_iter().filter(|(_, asked)| *asked && !checkpoint.enable) {
         rule(false, format!("checkpoint.{key} needs checkpoint.enable = true"));
     }
-    broken.extend(of_model(config));
+    if !config.is_script() {
+        broken.extend(of_model(config));
+    }
     let mut rule = |holds: bool, text: String| {
         if !holds {
             broken.push(text);

@@ -62,6 +62,7 @@ impl Config {
     pub(crate) fn worker_program(&self) -> Result<PathBuf, String> {
         match &self.elastic.worker_bin {
             Some(path) => Ok(path.into()),
+            None if self.is_script() => Ok(crate::command::THIS_PROGRAM.into()),
             None => worker::beside().map_err(|error| format!("cannot find this program: {error}")),
         }
     }

@@ -48,7 +48,8 @@ impl Resolved {
         let mut arguments = source::arguments(overrides)?;
         let torchtitan = take_config_file(&mut arguments);
         let mut files = file.into_iter().chain(torchtitan.iter().map(PathBuf::as_path));
-        let file = files.next().map(source::read).transpose()?.unwrap_or_default();
+        let read = |path| super::script::as_file(path).map_or_else(|| source::read(path), Ok);
+        let file = files.next().map(read).transpose()?.unwrap_or_default();
         if let Some(second) = files.next() {
             let why =
                 format!("--job.config_file {}: give only one configuration file", second.display());
@@ -62,6 +63,7 @@ impl Resolved {
             Some(path) => torchtitan_file::resolve(path, layers, context)?,
             None => resolve::assign_all(&layers)?,
         };
+        resolved.apply_script().map_err(Problem::Conflict)?;
         resolved.complete(context).map_err(Problem::Conflict)?;
         let mut resolved = resolve::checked(resolved)?;
         resolved.config.ask_worker(context).map_err(Problem::Conflict)?;

@@ -24,6 +24,7 @@ mod pretrained;
 mod print;
 mod resolve;
 pub mod schema;
+mod script;
 mod skips;
 mod source;
 mod start;
@@ -37,6 +38,8 @@ pub mod value;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use actors::worker::Settings;
+use job::report::Digests;
 use job::timeouts::{Inconsistent, Timeouts};
 
 pub(crate) use change::RECONFIGURE;
@@ -44,9 +47,11 @@ pub use error::{ConfigError, Origin, Problem};
 pub use identity::Difference;
 pub(crate) use load::Context;
 pub(crate) use memory::memory_parts;
+pub(crate) use model::query;
 pub use print::reference;
 pub use resolve::Resolved;
 pub use schema::{Config, Key, Scope};
+pub(crate) use script::{fold_arguments, python};
 pub(crate) use source::decode;
 pub use source::split_arguments;
 pub use value::Field;
@@ -71,6 +76,25 @@ impl Config {
             Duration::from_millis(self.elastic.failure_budget_ms),
             Duration::from_secs_f64(self.elastic.step_timeout_s),
         )
+    }
+
+    /// How a worker with these digests paces itself.
+    ///
+    /// # Errors
+    /// As [`Self::timeouts`].
+    pub fn worker_settings(&self, digests: Digests) -> Result<Settings, String> {
+        let timeouts = self.timeouts().map_err(|error| error.to_string())?;
+        let Self { checkpoint, validation, .. } = self;
+        Ok(Settings {
+            digests,
+            checkpoint_interval: checkpoint.interval,
+            checkpoint_first: checkpoint.enable_first_step_checkpoint,
+            checkpoint_async: checkpoint.async_mode != schema::AsyncMode::Disabled,
+            validation_freq: if validation.enable { validation.freq } else { 0 },
+            step: timeouts.step,
+            connect: timeouts.connect,
+            fence: timeouts.fence,
+        })
     }
 
     /// The timeout for creating NCCL communicators.

@@ -24,6 +24,9 @@ impl Config {
     /// One line that names what is unknown or does not go together.
     pub fn shape(&self) -> Result<Shape, String> {
         let name = &self.model.name.0;
+        if let Some(script) = &self.job.script {
+            return Err(format!("this needs a built-in model, but {script} defines its own"));
+        }
         if self.is_foreign() {
             return Err(format!(
                 "model.name = {name:?}: the built-in models are {}; for a custom model, set \
@@ -137,7 +140,7 @@ impl Config {
 }
 
 /// Runs a command of the worker program and returns its stdout and stderr.
-pub(super) fn query(program: &Path, arguments: &[&str]) -> Result<[String; 2], String> {
+pub(crate) fn query(program: &Path, arguments: &[&str]) -> Result<[String; 2], String> {
     let child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())

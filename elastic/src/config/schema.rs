@@ -119,6 +119,13 @@ schema! {
         /// Let a restart change the dataset, or keys that affect the results, such as the learning
         /// rate and the batch size.
         reconfigure: bool = false, Anything, Node;
+        /// Python script that calls elastic.fit. `elastic run train.py` sets it.
+        script: Option<String> = None, NonEmpty, Node;
+        /// Arguments of the script, quoted as in a shell. `elastic run train.py -- ARGS` sets it.
+        script_args: String = String::new(), Anything, Node;
+        /// Identifies the script's data and hyperparameters. The script reports it, so leave this
+        /// unset.
+        script_fingerprint: Option<String> = None, NonEmpty, Identity later;
     }
     /// Model architecture and size. Unset sizes come from model.pretrained, or from the flavor.
     model: Model {

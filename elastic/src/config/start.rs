@@ -8,6 +8,9 @@ impl Config {
     /// # Errors
     /// One line with the numbers and what to set instead.
     pub fn check_start(&self, nodes: u32, here: u32) -> Result<(), String> {
+        if self.is_script() {
+            return Ok(());
+        }
         self.check_pipelines(nodes)?;
         self.check_memory(nodes, here)
     }

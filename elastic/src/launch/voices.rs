@@ -24,9 +24,12 @@ impl Voices {
     pub(super) fn listen(&self, node: ChildStderr) -> io::Result<JoinHandle<()>> {
         let voices = self.clone();
         std::thread::Builder::new().name("voice".into()).spawn(move || {
+            let mut shown = true;
             for line in BufReader::new(node).split(b'\n').map_while(Result::ok) {
                 let line = String::from_utf8_lossy(&line);
-                if voices.is_news(&line, Instant::now()) {
+                // An indented line continues a message, and a traceback repeats such lines.
+                shown = shown && line.starts_with(' ') || voices.is_news(&line, Instant::now());
+                if shown {
                     crate::console::err(&line);
                 }
             }

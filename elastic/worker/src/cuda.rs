@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use elastic::{config::schema, machine};
 use engine::Device;
-use transport::collective::NCCL_ENVIRONMENT;
+use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT};
 
 /// Makes cuBLAS deterministic; it is read when cuBLAS is first used.
 const REPEATABLE: (&str, &str) = ("CUBLAS_WORKSPACE_CONFIG", ":4096:8");
@@ -33,6 +33,21 @@ pub(crate) fn print_device() -> ExitCode {
     let gpus = usable_gpus().inspect_err(|why| eprintln!("{why}"));
     println!("{}", if gpus.is_ok() { "cuda" } else { "cpu" });
     ExitCode::SUCCESS
+}
+
+pub(crate) fn print_nccl() -> ExitCode {
+    // Without libtorch's CUDA libraries, the system may still have an NCCL.
+    let _ = engine::load_cuda();
+    match Gpu::nccl_version(&Libraries::default()) {
+        Ok(version) => {
+            println!("{version}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 fn usable_gpus() -> Result<usize, String> {

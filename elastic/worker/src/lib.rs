@@ -36,6 +36,8 @@ enum Command {
     Describe(describe::Arguments),
     /// Print the device that elastic.device = "auto" chooses: cuda or cpu.
     Device,
+    /// Print the version of the NCCL that libtorch loads.
+    Nccl,
     /// Continue a text with a trained model.
     Generate(generate::Arguments),
     /// Run a benchmark.
@@ -56,6 +58,7 @@ pub fn main(models: impl IntoIterator<Item = Family>) -> ExitCode {
         None => run(),
         Some(Command::Describe(arguments)) => describe::run(&arguments),
         Some(Command::Device) => cuda::print_device(),
+        Some(Command::Nccl) => cuda::print_nccl(),
         Some(Command::Generate(arguments)) => generate::run(&arguments),
         Some(Command::Bench(command)) => bench::run(&command, &overrides),
     }

@@ -2,7 +2,6 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use actors::worker::Settings;
 use elastic::config::{
     Config,
     schema::{self, Stragglers},
@@ -15,7 +14,6 @@ use engine::{
     Device,
     model::{Shape, registry},
 };
-use job::report::Digests;
 
 use crate::dataset;
 
@@ -122,20 +120,4 @@ pub(crate) fn dtype(config: &Config) -> Dtype {
         schema::ComputePrecision::Bfloat16 => Dtype::Bfloat16,
         schema::ComputePrecision::Float16 => Dtype::Float16,
     }
-}
-
-/// How the worker paces itself.
-pub(crate) fn pace(config: &Config, digests: Digests) -> Result<Settings, String> {
-    let timeouts = config.timeouts().map_err(|error| error.to_string())?;
-    let validation = &config.validation;
-    Ok(Settings {
-        digests,
-        checkpoint_interval: config.checkpoint.interval,
-        checkpoint_first: config.checkpoint.enable_first_step_checkpoint,
-        checkpoint_async: config.checkpoint.async_mode != schema::AsyncMode::Disabled,
-        validation_freq: if validation.enable { validation.freq } else { 0 },
-        step: timeouts.step,
-        connect: timeouts.connect,
-        fence: timeouts.fence,
-    })
 }

@@ -29,7 +29,7 @@ use crate::{
     generate::speak,
     out_of_memory,
     profile::Profiler,
-    settings::{dtype, engine_config, options, pace},
+    settings::{dtype, engine_config, options},
 };
 
 /// What the sample at the end looks like.
@@ -77,7 +77,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     let device = cuda::device(config.elastic.device, start.slot)?;
     let arithmetic =
         engine::canary_digest(device, dtype(&config)).map_err(|error| error.to_string())?;
-    let settings = pace(&config, Digests { dataset: corpus.digest(), arithmetic })?;
+    let settings = config.worker_settings(Digests { dataset: corpus.digest(), arithmetic })?;
     let folder = start.dump_folder.join("nodes").join(start.node.as_str()).join("ledger");
     std::fs::create_dir_all(&folder)
         .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;

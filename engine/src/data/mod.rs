@@ -7,15 +7,14 @@
 //! state is the number of samples consumed of each dataset.
 
 pub mod batch;
-pub mod ledger;
 mod open;
-pub mod permutation;
 mod reader;
 
 pub use batch::{Batch, Batches, Validation};
 pub use datasets::{Corpus, TokenFile, tokens};
 pub use ledger::Ledger;
 pub use permutation::Permutation;
+pub use trajectory::{ledger, permutation};
 
 #[cfg(test)]
 mod tests;

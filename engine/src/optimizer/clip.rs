@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use job::shares::TreeNode;
+pub use trajectory::clip_coefficient as coefficient;
 
 use crate::{layout::Layout, tree};
 
@@ -47,16 +48,6 @@ pub fn global_norm(
 ) -> Result<f64, tree::Error> {
     let sum = tree::combine(layout.blocks(), pieces, |a, b| a + b)?;
     Ok(sum.unwrap_or(0.0).sqrt())
-}
-
-/// What gradients of norm `norm` are multiplied by so that it becomes at most
-/// `max_norm`: PyTorch's `clip_grad_norm_`, in f32. An infinite `max_norm`
-/// gives 1.
-#[must_use]
-pub fn coefficient(norm: f64, max_norm: f64) -> f32 {
-    let coefficient = max_norm as f32 / (norm as f32 + 1e-6);
-    // Not `min`, which would hide a NaN.
-    if coefficient > 1.0 { 1.0 } else { coefficient }
 }
 
 /// [`squares`], in the widest registers that the processor has.

@@ -419,7 +419,7 @@ impl Engine {
     pub fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>, Error> {
         let step = self.prepared("tally")?.step;
         let leaves = (self.config.micro_batches(), self.place()?.mesh.context);
-        let verdict = Verdict::of(ballots, step, leaves, self.divisor(), &self.layout)?;
+        let verdict = Verdict::of(ballots, step, leaves, self.divisor(), self.layout.blocks())?;
         Ok(codec::encode(&verdict))
     }
 

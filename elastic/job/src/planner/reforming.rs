@@ -9,6 +9,7 @@ use crate::{
     planner::{Limits, Observed, View, handover::is_complete},
     reforming::Reforming,
     report::WorkerState,
+    spec::SELF_MANAGED,
     state::JobState,
 };
 
@@ -43,7 +44,7 @@ pub(super) fn awaits_survivors(state: &JobState, view: &Observed, limits: &Limit
 }
 
 fn wanted(state: &JobState, view: &View) -> Option<Reforming> {
-    if !state.spec.checkpoints {
+    if !state.spec.checkpoints && state.spec.total_steps != SELF_MANAGED {
         return Some(Reforming::off("no checkpoints are saved (checkpoint.enable = false)"));
     }
     let mut known = state.live_nodes().next().is_some();

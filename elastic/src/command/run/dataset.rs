@@ -23,7 +23,8 @@ use crate::{
 /// tokenizers.
 pub(super) fn prepare(config: &mut Config) -> Result<(), (Exit, String)> {
     // A worker that does not use the engine may read raw files itself.
-    if config.elastic.worker_bin.is_some() && config.model.footprint.is_none() {
+    if config.is_script() || config.elastic.worker_bin.is_some() && config.model.footprint.is_none()
+    {
         return Ok(());
     }
     let usage = |why| (Exit::Usage, why);
@@ -90,7 +91,7 @@ fn check_tokenizers(config: &Config, entries: &[(f64, PathBuf)]) -> Result<(), S
 /// Refuses data that no worker could train on. Read errors that may pass are left to the workers.
 pub(super) fn check(config: &Config) -> Result<(), String> {
     // A custom worker may not use token files.
-    if config.elastic.worker_bin.is_some() {
+    if config.is_script() || config.elastic.worker_bin.is_some() {
         return Ok(());
     }
     let complete = open(config).and_then(|corpus| {
@@ -123,6 +124,9 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
 
 /// The digest that workers report for this dataset, in hex.
 pub(super) fn digest(config: &Config) -> Option<String> {
+    if config.is_script() {
+        return None;
+    }
     Some(hex::encode(open(config).ok()?.digest()))
 }
 

@@ -10,9 +10,11 @@ mod metrics;
 mod pace;
 mod progress;
 mod restart;
+pub(super) mod script;
 mod signals;
 mod summary;
 mod tensorboard;
+pub(crate) mod torchrun;
 
 use std::{
     io::Write,
@@ -68,7 +70,10 @@ pub(super) fn run(args: RunArgs) -> Exit {
         return fail(exit, &why);
     }
     match args.standalone {
-        Some(nodes) => standalone(&args, &resolved.config, nodes),
+        Some(nodes) => {
+            let overrides = [args.overrides, resolved.script_keys()].concat();
+            standalone(&RunArgs { overrides, ..args }, &resolved.config, nodes)
+        }
         None => node(&args, &resolved),
     }
 }
@@ -233,6 +238,13 @@ async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
         Outcome::Refused(why) if why.starts_with(job::integrity::QUARANTINED) => {
             fail(Exit::Left, &format!("node {node} is {why}"))
         }
+        Outcome::Refused(why) if config.is_script() && why.contains("canary") => {
+            let why = format!(
+                "node {node} was refused by the job: its script, packages, thread count, initial \
+                 weights or hardware differ from the other nodes'. To apply a change, restart all nodes"
+            );
+            fail(Exit::DoNotRequeue, &why)
+        }
         Outcome::Refused(why) => {
             fail(Exit::DoNotRequeue, &format!("node {node} was refused by the job: {why}"))
         }
@@ -353,6 +365,7 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
         ));
     }
     let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    let console = config.is_script().then(script::share_console).transpose()?;
     Ok(Options {
         node,
         dump_folder: absolute(Path::new(&config.job.dump_folder))?,
@@ -372,7 +385,7 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
         slots: config.elastic.nproc_per_node,
         proposal: proposal(&config)?,
         worker,
-        worker_environment: worker_environment(),
+        worker_environment: worker_environment().into_iter().chain(console).collect(),
         timeouts,
         difference,
         adopt,

@@ -91,7 +91,9 @@ fn summarize<'a>(
     });
     let steps = state.map(|state| state.committed.0 as f64);
     let tokens_per_s = match (wall_s, tokens_per_step, steps) {
-        (Some(wall), Some(tokens), Some(steps)) if wall > 0.0 => Some(tokens * steps / wall),
+        (Some(wall), Some(tokens), Some(steps)) if wall > 0.0 && !config.is_script() => {
+            Some(tokens * steps / wall)
+        }
         _ => None,
     };
     Summary {

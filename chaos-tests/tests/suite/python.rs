@@ -1,0 +1,55 @@
+//! Runs the Python package's tests, which are in `elastic/python/tests`.
+
+use std::process::Command;
+
+use chaos_tests::harness::{program, programs};
+
+fn pytest(file: &str, selection: &str) {
+    let _ = ["elastic", "elastic-worker", "libelastic_native.so"].map(program);
+    let python = std::env::var_os("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
+    let status = Command::new(python)
+        .args(["-m", "pytest", "-p", "no:cacheprovider", file, "-k", selection])
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../elastic/python/tests"))
+        .env("ELASTIC_TEST_PROGRAMS", programs())
+        .env_remove("LD_LIBRARY_PATH")
+        .status();
+    assert!(status.expect("Python starts").success());
+}
+
+#[test]
+fn fit() {
+    pytest("test_fit.py", "not campaign");
+}
+
+#[test]
+fn run() {
+    pytest("test_run.py", "not campaign");
+}
+
+#[test]
+fn torchrun() {
+    pytest("test_torchrun.py", "not campaign");
+}
+
+#[test]
+fn install() {
+    pytest("test_install.py", "not campaign");
+}
+
+#[test]
+#[ignore = "imports torch dozens of times"]
+fn campaign_run() {
+    pytest("test_run.py", "campaign");
+}
+
+#[test]
+#[ignore = "imports torch dozens of times"]
+fn campaign_torchrun() {
+    pytest("test_torchrun.py", "campaign");
+}
+
+#[test]
+#[ignore = "builds the wheel twice"]
+fn campaign_install() {
+    pytest("test_install.py", "campaign");
+}

@@ -1,0 +1,1 @@
+"""The parts of elastic-train that must start without importing torch."""

@@ -1,0 +1,25 @@
+"""Runs the script as a worker of an agent."""
+
+import json
+import os
+import signal
+import sys
+
+from _elastic import native
+from _elastic.launch import Launch, run_script
+
+if __name__ == "__main__":
+    console = [int(fd) for fd in os.environ.pop("ELASTIC_CONSOLE_FDS").split(",")]
+    agent = [int(os.environ[name]) for name in ("ELASTIC_AGENT_FD", "ELASTIC_LIFELINE_FD")]
+    for fd in console + agent:
+        os.set_inheritable(fd, False)
+    # A worker ignores SIGTERM, but multiprocessing needs it to end the script's children.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    os.environ.update(native.NCCL_ENVIRONMENT)
+    stdout, stderr = (os.fdopen(fd, "w", buffering=1, errors="replace") for fd in console)
+    worker = native.Worker()
+    config = json.loads(worker.config)
+    overrides = [f"training.{name}" for name in config["training"]]
+    run_script(Launch(config, overrides, stdout, stderr, worker))
+    sys.exit("the script ended without calling elastic.fit")

@@ -1,0 +1,51 @@
+"""Partial sums of the reduction tree, in flat float32 buffers."""
+
+import torch
+from torch import Tensor
+
+# In elements. Kernels may round differently at another alignment.
+ALIGNMENT = 16
+
+
+class Sum:
+    """One slot for each parameter's gradient and each buffer's change, then usage counts."""
+
+    def __init__(self, tensors: list[Tensor], sizes: list[int]) -> None:
+        self.flat = tensors[0].new_zeros(sum(sizes), dtype=torch.float32)
+        *parts, self.counts = torch.split(self.flat, sizes)
+        # Fused optimizers need gradients with the strides of their parameters.
+        self.slots = [
+            part.as_strided(tensor.shape, torch.empty_like(tensor, device="meta").stride())
+            for part, tensor in zip(parts, tensors, strict=True)
+        ]
+
+
+class Sums:
+    """A stack of partial sums. Rust's tree decides when the top two are merged."""
+
+    def __init__(self, tensors: list[Tensor]) -> None:
+        self.tensors = tensors
+        self.sizes = [-(-t.numel() // ALIGNMENT) * ALIGNMENT for t in tensors] + [len(tensors)]
+        self.stack: list[Sum] = []
+        self.free: list[Sum] = []
+
+    def spare(self) -> Sum:
+        return self.free.pop() if self.free else Sum(self.tensors, self.sizes)
+
+    def push(self, leaf: list[Tensor | None], merges: int) -> None:
+        if merges == 0:
+            self.stack.append(self.spare())
+        top = self.stack[-1]
+        combine = Tensor.add_ if merges else Tensor.copy_
+        # Adding zero matters: it turns -0.0 into 0.0, as another rank's leaf would.
+        zero = top.flat.new_zeros(())
+        for slot, value in zip(top.slots, leaf, strict=True):
+            combine(slot, zero if value is None else value.to_dense().float())
+        combine(top.counts, top.flat.new_tensor([value is not None for value in leaf]))
+        for _ in range(merges - 1):
+            self.free.append(self.stack.pop())
+            self.stack[-1].flat += self.free[-1].flat
+
+    def clear(self) -> None:
+        self.free += self.stack
+        self.stack = []

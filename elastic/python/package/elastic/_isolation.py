@@ -1,0 +1,57 @@
+"""Undoes what a forward pass does to a model, so that micro-batches do not affect each other."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from operator import is_
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+class Isolation:
+    def __init__(self, model: nn.Module) -> None:
+        modules = list(model.modules())
+        self.namespaces: list[dict[str, Any]] = [vars(module) for module in modules]
+        self.namespaces += [module._buffers for module in modules]
+        persistent = {
+            id(buffer): (module, name)
+            for module in modules
+            for name, buffer in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set
+        }
+        self.owners = list(persistent.values())
+
+    def buffers(self) -> list[Tensor]:
+        return [getattr(module, name).data for module, name in self.owners]
+
+    @contextmanager
+    def restoring(self) -> Iterator[list[Tensor]]:
+        """Restores attributes and buffers on exit. Yields the buffers' values on entry."""
+        saved = [namespace.copy() for namespace in self.namespaces]
+        values = [buffer.clone() for buffer in self.buffers()]
+        try:
+            yield values
+        finally:
+            for now, before in zip(self.namespaces, saved, strict=True):
+                if len(now) != len(before) or not all(map(is_, now.values(), before.values())):
+                    now.clear()
+                    now.update(before)
+            for buffer, value in zip(self.buffers(), values, strict=True):
+                buffer.copy_(value)
+
+    def changes(self, before: list[Tensor], micro_batch: int) -> Iterator[Tensor | None]:
+        """Integer buffers follow the first micro-batch alone."""
+        for new, old in zip(self.buffers(), before, strict=True):
+            if new.is_floating_point():
+                # A mask may hold infinities.
+                yield torch.where(new == old, 0.0, new.float() - old.float())
+            else:
+                yield new.long() - old.long() if micro_batch == 0 and not new.is_complex() else None
+
+    def apply(self, changes: list[Tensor], micro_batches: int) -> None:
+        for buffer, change in zip(self.buffers(), changes, strict=True):
+            if buffer.is_floating_point():
+                buffer += change / micro_batches
+            else:
+                buffer.copy_(buffer + change.long())

@@ -1,0 +1,162 @@
+"""The training state as named tensors and a skeleton that holds everything else."""
+
+import copy
+import io
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from ._tensors import Memory, digest, memory_of
+
+
+class Stateful(Protocol):
+    def state_dict(self) -> Mapping[str, Any]: ...
+    def load_state_dict(self, state_dict: Any, /) -> object: ...
+
+
+class Scheduler(Stateful, Protocol):
+    def step(self) -> object: ...
+
+
+class Entry(NamedTuple):
+    name: str
+    dtype: str
+    shape: list[int]
+    nbytes: int
+    in_model: bool
+
+
+def uncompiled(name: str) -> str:
+    return name.replace("_orig_mod.", "")
+
+
+def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any:
+    if isinstance(value, dict):
+        # Keeps the type, and the version numbers that a module's state dict has as an attribute.
+        result = copy.copy(value)
+        for key, item in value.items():
+            result[key] = map_leaves(item, f"{name}.{key}" if name else key, convert)
+        return result
+    if type(value) in (list, tuple):
+        return type(value)(map_leaves(item, f"{name}.{i}", convert) for i, item in enumerate(value))
+    return convert(uncompiled(name), value)
+
+
+class State:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        scheduler: Scheduler | None,
+        extra: Mapping[str, Stateful],
+    ) -> None:
+        self.optimizer, self.scheduler = optimizer, scheduler
+        # By key prefix. The model's tensors are at the top level.
+        self.parts: dict[str, Stateful] = {"": model, "optimizer": optimizer}
+        self.parts |= {"lr_scheduler": scheduler} if scheduler else {}
+        self.parts |= {f"train_state.user.{name}": part for name, part in extra.items()}
+        self.parameters = [p for group in optimizer.param_groups for p in group["params"]]
+        names = {p: uncompiled(name) for name, p in model.named_parameters()}
+        self.names = [names[p] for p in self.parameters]
+        groups = optimizer.state_dict()["param_groups"]
+        self.hyperparameters = copy.deepcopy((groups, scheduler.state_dict() if scheduler else {}))
+        self.fingerprint = digest((optimizer, scheduler, self.hyperparameters))[:8]
+        self.tensors: dict[str, Tensor] = {}
+        self.loading: dict[str, Any] | None = None
+        self.opened: tuple[Tensor, Tensor] | None = None
+
+    def collect(self) -> dict[str, Any]:
+        trees: dict[str, Any] = {prefix: part.state_dict() for prefix, part in self.parts.items()}
+        by_index = trees["optimizer"]["state"]
+        trees["optimizer"]["state"] = {self.names[i]: state for i, state in by_index.items()}
+        self.tensors = {}
+        specs: dict[str, Any] = {}
+
+        def extract(name: str, value: Any) -> Any:
+            if not isinstance(value, Tensor):
+                return value.item() if isinstance(value, np.generic) else value
+            if name in specs or type(value.data) is not Tensor or value.layout != torch.strided:
+                raise TypeError(f"{name}: state must be plain dense tensors with distinct names")
+            self.tensors[name] = value.data
+            strides = None if value.is_contiguous() else torch.empty_like(value).stride()
+            specs[name] = (value.dtype, list(value.shape), strides, value.is_cpu, prefix == "")
+            return None
+
+        for prefix in trees:
+            trees[prefix] = map_leaves(trees[prefix], prefix, extract)
+        return {"trees": trees, "specs": specs, "fingerprint": self.fingerprint}
+
+    def entries(self, skeleton: dict[str, Any]) -> list[Entry]:
+        return [
+            Entry(name, str(dtype).removeprefix("torch."), shape, self.tensors[name].nbytes, own)
+            for name, (dtype, shape, _, _, own) in sorted(skeleton["specs"].items())
+        ]
+
+    def export(self) -> tuple[bytes, list[Entry]]:
+        self.loading = None
+        skeleton, file = self.collect(), io.BytesIO()
+        torch.save(skeleton, file)
+        return file.getvalue(), self.entries(skeleton)
+
+    def begin_load(self, saved: bytes) -> list[Entry]:
+        """Lists the tensors to fill. Existing ones are reused."""
+        self.opened = None
+        skeleton = torch.load(io.BytesIO(saved), weights_only=True)
+        if differing := skeleton["trees"].keys() ^ self.parts.keys():
+            raise ValueError(f"only one of the script and the saved state has {sorted(differing)}")
+        self.optimizer.state.clear()
+        own = self.collect()["specs"]
+        for name, spec in skeleton["specs"].items():
+            dtype, shape, strides, on_cpu, _ = spec
+            is_setting = name.startswith(("optimizer.", "lr_scheduler."))
+            if is_setting or name not in own or own[name][:2] != (dtype, shape):
+                device = "cpu" if on_cpu else self.parameters[0].device
+                tensor = torch.empty(shape, dtype=dtype, device=device)
+                self.tensors[name] = tensor.as_strided(shape, strides) if strides else tensor
+        self.loading = skeleton
+        return self.entries(skeleton)
+
+    def open(self, name: str, on_host: bool) -> Memory:
+        self.close()
+        tensor = self.tensors[name]
+        self.opened = (tensor, (tensor.cpu() if on_host else tensor).contiguous())
+        return memory_of(self.opened[1])
+
+    def close(self) -> None:
+        if self.opened and self.loading:
+            self.opened[0].copy_(self.opened[1])
+        self.opened = None
+
+    def end_load(self, step: int) -> None:
+        self.close()
+        skeleton, self.loading = self.loading, None
+        assert skeleton is not None
+        tensors = {name: self.tensors[name] for name in skeleton["specs"]}
+        trees = {key: map_leaves(tree, key, tensors.get) for key, tree in skeleton["trees"].items()}
+        keys = {uncompiled(key): key for key in self.parts[""].state_dict()}
+        for key in list(trees[""]):
+            trees[""][keys.get(uncompiled(key), key)] = trees[""].pop(key)
+        reconfigured = skeleton["fingerprint"] != self.fingerprint
+        if reconfigured:
+            initial = copy.deepcopy(self.hyperparameters)
+            trees["optimizer"]["param_groups"], trees["lr_scheduler"] = initial
+        by_name = trees["optimizer"]["state"]
+        by_index = {i: by_name[name] for i, name in enumerate(self.names) if name in by_name}
+        trees["optimizer"]["state"] = by_index
+        for prefix, part in self.parts.items():
+            part.load_state_dict(trees[prefix])
+        # Optimizer.load_state_dict casts state to the parameter's dtype, which loses bits.
+        for index, state in by_index.items():
+            loaded = self.optimizer.state[self.parameters[index]]
+            for key in state.keys() & loaded.keys():
+                if isinstance(state[key], Tensor) and loaded[key].dtype != state[key].dtype:
+                    loaded[key] = state[key]
+        if reconfigured and self.scheduler:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                for _ in range(step):
+                    self.scheduler.step()

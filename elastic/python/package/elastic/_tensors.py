@@ -1,0 +1,42 @@
+"""Raw access to tensors."""
+
+import hashlib
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+
+class Memory(NamedTuple):
+    """The bytes of a contiguous tensor, which must stay alive until Rust's next call."""
+
+    address: int
+    nbytes: int
+    gpu: int | None
+
+
+def memory_of(tensor: torch.Tensor) -> Memory:
+    if type(tensor) is not torch.Tensor or not tensor.is_contiguous():
+        raise TypeError(f"cannot access the memory of a {type(tensor).__name__}")
+    return Memory(tensor.data_ptr(), tensor.nbytes, tensor.device.index if tensor.is_cuda else None)
+
+
+def digest(value: object) -> str:
+    """SHA-256 of nested data. Other objects count by their type alone."""
+    sha = hashlib.sha256()
+    if isinstance(value, torch.Tensor):
+        for chunk in torch.split(value.detach().to_dense().reshape(-1), 1 << 24):
+            copy = torch.empty(chunk.shape, dtype=chunk.dtype, device="cpu").copy_(chunk)
+            sha.update(copy.view(torch.uint8).numpy().data)
+    elif isinstance(value, np.ndarray | np.generic):
+        return digest(value.tolist() if value.dtype.hasobject else value.tobytes())
+    elif isinstance(value, Mapping):
+        return digest(sorted(map(digest, value.items())))
+    elif isinstance(value, list | tuple):
+        sha.update("".join(map(digest, value)).encode())
+    elif isinstance(value, str | bytes | int | float):
+        sha.update(repr(value).encode())
+    else:
+        sha.update(type(value).__name__.encode())
+    return sha.hexdigest()

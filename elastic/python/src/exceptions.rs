@@ -1,0 +1,129 @@
+//! Decides whether the script or a machine is to blame for an exception.
+//!
+//! A second node repeats the work. If it raises the same exception, the job fails. Otherwise the
+//! first worker is restarted, because a CUDA error may have left its process unusable.
+
+use std::{fmt, time::Instant};
+
+use actors::worker::TrainerError;
+use job::{codec, report::SCRIPT_FAILED};
+use serde::{Deserialize, Serialize};
+use transport::collective::Communicator;
+
+use crate::{
+    replica::Raised,
+    trainer::{Result, ScriptTrainer, fatal, restart},
+};
+
+/// Fits the sample indices of the largest micro-batch.
+const REPORT_LIMIT: usize = 16 << 20;
+
+/// A call that runs the user's code.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Task {
+    Backward { step: u64, index: u32, samples: Vec<u64>, merges: u32 },
+    Evaluate { samples: Vec<u64> },
+    Update { step: u64 },
+    OnStep { step: u64, loss: f32, grad_norm: f64, lr: f64 },
+    OnEnd,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Failed {
+    task: Task,
+    raised: Raised,
+}
+
+impl ScriptTrainer {
+    /// Runs a task unless one has failed. Returns its loss and weight, if it has them.
+    pub(crate) fn attempt(&mut self, task: Task) -> Option<(f64, u64)> {
+        let result = match task.clone() {
+            _ if self.failed.is_some() => return None,
+            Task::Backward { step, index, samples, merges } => {
+                self.replica.call("backward", (step, index, samples, merges))
+            }
+            Task::Evaluate { samples } => self.replica.call("evaluate", (samples,)),
+            // Every rank has run it already.
+            Task::Update { .. } => Ok(None),
+            Task::OnStep { step, loss, grad_norm, lr } => {
+                self.replica.call("on_step", (step, loss, grad_norm, lr))
+            }
+            Task::OnEnd => self.replica.call("on_end", ()),
+        };
+        self.note(task, result)?
+    }
+
+    pub(crate) fn note<T>(&mut self, task: Task, result: Result<T, Raised>) -> Option<T> {
+        result.map_err(|raised| self.failed = Some(Failed { task, raised })).ok()
+    }
+
+    /// Succeeds if no rank has an exception. Every rank calls it.
+    pub(crate) fn settle(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
+        let ranks = self.gather(mesh, deadline)?;
+        let mut failures = ranks.iter().enumerate();
+        let Some((first, node, Failed { mut task, raised })) =
+            failures.find_map(|(rank, (node, failed))| Some((rank, node, failed.clone()?)))
+        else {
+            return Ok(());
+        };
+        if let Some(own) = self.failed.as_ref().filter(|_| self.rank == first) {
+            let text = format!("Exception on node {node} {task}:\n{}", own.raised.traceback);
+            self.replica.run("show", (text,))?;
+        }
+        // Without another node, another rank has to do.
+        let second = (0..ranks.len()).min_by_key(|&rank| (ranks[rank].0 == *node, rank == first));
+        let second = second.unwrap_or(first);
+        if self.rank == second {
+            if let Task::Backward { merges, .. } = &mut task {
+                *merges = 0;
+            }
+            if self.failed.is_none() {
+                self.replica.run("release", ())?;
+            }
+            self.attempt(task.clone());
+        }
+        let (other, repeated) = self.gather(mesh, deadline)?.swap_remove(second);
+        if repeated.is_some_and(|repeated| repeated.raised.signature == raised.signature) {
+            let nodes = match other == *node {
+                true => format!("node {node}"),
+                false => format!("nodes {node} and {other}"),
+            };
+            return Err(fatal(format!("{SCRIPT_FAILED} on {nodes} {task}: {}", raised.summary)));
+        }
+        // The others keep their state, or no copy of it might be left.
+        if self.rank == first {
+            restart(&raised.summary);
+        }
+        self.failed = None;
+        Err(TrainerError::Aborted)
+    }
+
+    /// Each rank's node and exception.
+    fn gather(
+        &self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<Vec<(String, Option<Failed>)>> {
+        let own = codec::encode(&(&self.node, &self.failed));
+        let all = mesh.all_gather_bytes(&own, REPORT_LIMIT, deadline)?;
+        all.iter().map(|bytes| codec::decode(bytes).map_err(fatal)).collect()
+    }
+}
+
+impl fmt::Display for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |samples: &[u64]| match samples.split_at(samples.len().min(256)) {
+            (shown, []) => format!("{shown:?}"),
+            (shown, rest) => format!("{shown:?} and {} more", rest.len()),
+        };
+        match self {
+            Self::Backward { step, samples, .. } => {
+                write!(f, "in step {step}, with samples {}", list(samples))
+            }
+            Self::Evaluate { samples } => write!(f, "with validation samples {}", list(samples)),
+            Self::Update { step } => write!(f, "in the update of step {step}"),
+            Self::OnStep { step, .. } => write!(f, "in on_step of step {step}"),
+            Self::OnEnd => f.write_str("in on_end"),
+        }
+    }
+}

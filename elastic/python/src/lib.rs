@@ -1,0 +1,114 @@
+//! `_elastic.native`: the worker behind `elastic.fit`.
+//!
+//! Rust owns the sample order, the reduction, the vote, state transfer and checkpoints. Python's
+//! `Replica` computes gradients, runs the optimizer and lists its tensors. Start with `trainer`.
+
+mod checkpoint;
+mod exceptions;
+mod replica;
+mod solo;
+mod step;
+mod trainer;
+mod transfer;
+
+use std::{
+    process::ExitCode,
+    sync::{Mutex, PoisonError, mpsc},
+};
+
+use actors::worker::{Factory, Settings, Start, Trainer};
+use elastic::config::Config;
+use pyo3::{exceptions::PyValueError, prelude::*};
+
+use replica::{Call, Replica};
+use trainer::ScriptTrainer;
+
+/// A worker that runs in the background, and sends heartbeats while the script starts.
+#[pyclass(frozen)]
+struct Worker {
+    /// The job's configuration as JSON.
+    #[pyo3(get)]
+    config: String,
+    #[pyo3(get)]
+    slot: u32,
+    calls: Mutex<mpsc::Receiver<Call>>,
+}
+
+#[pymethods]
+impl Worker {
+    #[new]
+    fn new() -> PyResult<Self> {
+        elastic::log::to(std::io::stderr);
+        let (replica, calls) = Replica::new();
+        let (started, start) = mpsc::channel();
+        std::thread::Builder::new().name("worker".into()).spawn(|| {
+            let code = actors::worker::run(ScriptFactory { replica, started });
+            exit((0..=u8::MAX).find(|number| ExitCode::from(*number) == code).unwrap_or(1));
+        })?;
+        let Ok(Start { config, slot, .. }) = start.recv() else { await_exit() };
+        Ok(Self { config, slot, calls: Mutex::new(calls) })
+    }
+
+    /// Runs the trainer's calls until the process exits.
+    fn serve(&self, replica: &Bound<'_, PyAny>) -> PyResult<()> {
+        serve(&self.calls, replica)?;
+        await_exit()
+    }
+}
+
+struct ScriptFactory {
+    replica: Replica,
+    started: mpsc::Sender<Start>,
+}
+
+impl Factory for ScriptFactory {
+    fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
+        self.started.send(start.clone()).map_err(|error| error.to_string())?;
+        let (trainer, settings) = ScriptTrainer::for_job(self.replica, start)?;
+        Ok((Box::new(trainer), settings))
+    }
+}
+
+/// Trains in this process alone. `keys` are `--section.key=value` arguments.
+#[pyfunction]
+fn train_alone(replica: &Bound<'_, PyAny>, keys: Vec<String>) -> PyResult<()> {
+    let config =
+        Config::load(None, &keys).map_err(|error| PyValueError::new_err(error.to_string()))?;
+    let (proxy, calls) = Replica::new();
+    let thread = std::thread::Builder::new().spawn(|| solo::train(proxy, config))?;
+    let served = serve(&Mutex::new(calls), replica);
+    // The thread may still be reading the replica's memory.
+    let trained = thread.join().map_err(|_| "internal error".to_owned());
+    served?;
+    let trained = trained.and_then(|result| result.map_err(|error| error.to_string()));
+    trained.map_err(pyo3::exceptions::PyRuntimeError::new_err)
+}
+
+fn serve(calls: &Mutex<mpsc::Receiver<Call>>, replica: &Bound<'_, PyAny>) -> PyResult<()> {
+    let next = || calls.lock().unwrap_or_else(PoisonError::into_inner).recv();
+    while let Ok(call) = replica.py().detach(next) {
+        call(replica)?;
+    }
+    Ok(())
+}
+
+/// Skips exit handlers, because the interpreter may be in the middle of a kernel.
+fn exit(code: u8) -> ! {
+    // SAFETY: `_exit` has no preconditions.
+    unsafe { libc::_exit(code.into()) }
+}
+
+/// The worker's thread reports to the agent and then ends the process.
+fn await_exit() -> ! {
+    loop {
+        std::thread::park();
+    }
+}
+
+#[pymodule]
+fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    module.add("DEFAULT_SEED", Config::default().training.seed)?;
+    module.add("NCCL_ENVIRONMENT", transport::collective::NCCL_ENVIRONMENT.to_vec())?;
+    module.add_function(wrap_pyfunction!(train_alone, module)?)?;
+    module.add_class::<Worker>()
+}

@@ -1,0 +1,47 @@
+//! `python train.py`: the same trainer on a mesh of one rank, without an agent.
+
+use std::time::Instant;
+
+use actors::worker::{Applied, Trainer};
+use elastic::config::Config;
+use job::{Era, Generation, JobId, Token};
+use transport::collective::Solo;
+
+use crate::{
+    replica::Replica,
+    trainer::{Result, ScriptTrainer},
+};
+
+pub(crate) fn train(replica: Replica, config: Config) -> Result<()> {
+    let token = Token { job: JobId(Default::default()), era: Era(0), generation: Generation(1) };
+    // Nothing waits on this mesh.
+    let (mesh, abort, deadline) = (&mut Solo::new(token), &|| false, Instant::now());
+    let mut trainer = ScriptTrainer::new(replica, config.clone())?;
+    let Config { training, validation, metrics, .. } = config;
+    let steps = training.steps;
+    trainer.initialize()?;
+    for step in 1..=steps {
+        trainer.before_step(mesh, abort, deadline)?;
+        let ballot = trainer.prepare(mesh, abort, deadline)?;
+        let verdict = trainer.tally(&[ballot])?;
+        let Applied { loss, grad_norm, .. } = trainer.apply(&verdict)?;
+        if step == 1 || step.is_multiple_of(metrics.log_freq) || !grad_norm.is_finite() {
+            let line =
+                format!("step {step:>5}/{steps}  loss {loss:8.5}  grad_norm {grad_norm:7.4}");
+            trainer.replica.run("log", (line,))?;
+        }
+        if validation.enable && step < steps && step.is_multiple_of(validation.freq) {
+            let loss = trainer.validation_loss(mesh, abort, deadline)?;
+            trainer.replica.run("log", (format!("validate step {step}  loss {loss:.5}"),))?;
+        }
+    }
+    let report = trainer.finish(mesh, abort, deadline)?;
+    let validated = report.validation_loss.map(|loss| format!("  validation loss {loss:.5}"));
+    let text = format!(
+        "finished: step {steps}  loss {:.5}{}\nweights sha256 {}",
+        report.loss,
+        validated.unwrap_or_default(),
+        report.weights_sha256
+    );
+    Ok(trainer.replica.run("log", (text,))?)
+}

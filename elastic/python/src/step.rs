@@ -1,0 +1,171 @@
+//! A training step and a validation pass, with results that do not depend on the mesh (TRAJ-1).
+
+use std::time::Instant;
+
+use actors::worker::{Applied, TrainerError};
+use job::{
+    codec,
+    report::Usage,
+    shares::{Shares, TreeNode},
+    tree::{self, Counter},
+};
+use sha2::{Digest, Sha256};
+use trajectory::{
+    permutation::Permutation,
+    vote::{Ballot, Verdict},
+};
+use transport::collective::{Communicator, Dtype, View, ViewMut};
+
+use crate::{
+    exceptions::Task,
+    replica::Memory,
+    trainer::{Progress, Result, ScriptTrainer, fatal},
+};
+
+/// A mean loss and its weight.
+type Loss = (f64, u64);
+
+impl ScriptTrainer {
+    fn global_batch(&self) -> u64 {
+        u64::from(self.shares.total()) * u64::from(self.config.training.local_batch_size)
+    }
+
+    /// The position of the next step's first sample.
+    fn cursor(&self) -> u64 {
+        let Progress { step, samples, .. } = self.progress();
+        let skips = self.config.training.skip_batches.0.iter().filter(|skip| skip.0 == step.0);
+        skips.fold(samples, |sum, skip| sum.wrapping_add(skip.1.wrapping_mul(self.global_batch())))
+    }
+
+    fn samples(&self, micro_batch: u32) -> Vec<u64> {
+        let (size, n) = (u64::from(self.config.training.local_batch_size), self.sizes.samples);
+        let first = self.cursor().wrapping_add(u64::from(micro_batch) * size);
+        let sample = |at: u64| Permutation::new(self.config.training.seed, at / n, n).at(at % n);
+        (0..size).map(|row| sample(first.wrapping_add(row))).collect()
+    }
+
+    pub(crate) fn compute_gradient(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<Ballot> {
+        let (own, total) = (self.shares.of(self.rank), self.shares.total());
+        let (mut losses, mut consumed) = (Vec::<Loss>::new(), Vec::new());
+        // Mirrors the replica's stack of partial sums.
+        let mut sums = Counter::new(total);
+        for index in own.clone() {
+            if abort() {
+                return Err(TrainerError::Aborted);
+            }
+            if self.failed.is_some() {
+                break;
+            }
+            let (step, samples) = (self.progress().step, self.samples(index));
+            let digest = Sha256::digest(codec::encode(&samples)).into();
+            if let Some(ledger) = &mut self.ledger {
+                ledger.record(step, index, &samples, &digest).map_err(fatal)?;
+            }
+            consumed.push((index, digest));
+            let mut merges = 0;
+            sums.push(index..index + 1, (), |(), ()| merges += 1);
+            let step = step.next().0;
+            losses.extend(self.attempt(Task::Backward { step, index, samples, merges }));
+        }
+        self.settle(mesh, deadline)?;
+        if mesh.size() > 1 {
+            self.all_reduce(mesh, deadline)?;
+        }
+        let parameters = self.sizes.parameters;
+        let blocks = Shares::even(parameters, mesh.size() as u32).of(self.rank);
+        let squares: Vec<f64> = self.replica.call("squared_norms", (blocks.start, blocks.end))?;
+        let weighted = losses.iter().map(|(loss, weight)| (loss * *weight as f64) as f32);
+        Ok(Ballot {
+            step: self.progress().step,
+            norms: tree::partials(blocks.start, parameters, squares, |a, b| a + b),
+            part: 0,
+            losses: tree::partials(own.start, total, weighted, |a, b| a + b),
+            max_loss: losses.iter().fold(0.0, |max: f32, (loss, _)| max.max(*loss as f32)),
+            tokens: losses.iter().map(|(_, weight)| weight).sum(),
+            consumed,
+        })
+    }
+
+    /// Reduce-scatters, then all-gathers into a partial sum's buffer, which saves a whole gradient.
+    fn all_reduce(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
+        let splits = mesh.even_splits(self.replica.call("gradient_length", ())?);
+        let own = splits[self.rank].clone();
+        let (pieces, shard): (Vec<Memory>, Memory) =
+            self.replica.call("partial_sums", (own.len(),))?;
+        // SAFETY: the buffers are distinct, and each view ends with its collective.
+        let view = |memory: Memory| unsafe { memory.view(Dtype::F32) };
+        let pieces = pieces.into_iter().map(view).collect::<Result<Vec<_>, _>>()?;
+        let pieces: Vec<View> = pieces.iter().map(ViewMut::as_view).collect();
+        mesh.reduce_scatter_tree(&self.shares, &pieces, &splits, view(shard)?, deadline)?;
+        mesh.synchronize(deadline)?;
+        mesh.all_gather(view(self.replica.call("place_shard", (own.start,))?)?, &splits, deadline)?;
+        Ok(mesh.synchronize(deadline)?)
+    }
+
+    /// There is no collective here, so an exception is settled by the next operation.
+    pub(crate) fn update(&mut self, verdict: &Verdict) -> Applied {
+        let Verdict { loss, max_loss, grad_norm, tokens, .. } = *verdict;
+        let Progress { step, non_finite, mut loss_chain, .. } = self.progress();
+        let (step, samples) = (step.next(), self.cursor().wrapping_add(self.global_batch()));
+        let non_finite = if verdict.is_finite() { 0 } else { non_finite + 1 };
+        loss_chain.append(loss);
+        let clip = trajectory::clip_coefficient(grad_norm, self.config.training.max_norm);
+        let scale = verdict.scale(1.0).filter(|_| verdict.updates()).map(|scale| scale * clip);
+        let updated = self.replica.call("update", (step.0, scale, self.shares.total()));
+        let updated: Option<(f64, u64, Option<(u64, u64)>)> =
+            self.note(Task::Update { step: step.0 }, updated);
+        self.progress = updated.map(|_| Progress { step, samples, non_finite, loss, loss_chain });
+        self.modified = true;
+        let (lr, data_micros, gpu_memory) = updated.unwrap_or_default();
+        if self.rank == 0 {
+            self.attempt(Task::OnStep { step: step.0, loss, grad_norm, lr });
+        }
+        let (memory, memory_total) =
+            gpu_memory.unwrap_or_else(|| (elastic::machine::most_used(), self.host_memory));
+        Applied {
+            step,
+            loss,
+            max_loss,
+            grad_norm: grad_norm as f32,
+            learning_rate: lr as f32,
+            tokens,
+            usage: Usage { data_micros, memory, memory_total, peak_flops: 0.0 },
+        }
+    }
+
+    pub(crate) fn validation_loss(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<f64> {
+        let size = u64::from(self.config.training.local_batch_size);
+        let batches = u64::try_from(self.config.validation.steps).unwrap_or(u64::MAX);
+        let count = self.sizes.validation_samples.min(batches.saturating_mul(self.global_batch()));
+        let total = u32::try_from(count.div_ceil(size)).map_err(fatal)?;
+        let own = Shares::even(total, mesh.size() as u32).of(self.rank);
+        let mut sums = Vec::new();
+        for first in own.clone().map(|index| u64::from(index) * size) {
+            if abort() {
+                return Err(TrainerError::Aborted);
+            }
+            let samples = (first..count.min(first + size)).collect();
+            let loss = self.attempt(Task::Evaluate { samples });
+            sums.extend(loss.map(|(loss, weight)| (loss * weight as f64, weight)));
+        }
+        self.settle(mesh, deadline)?;
+        let add = |a: Loss, b: Loss| (a.0 + b.0, a.1 + b.1);
+        let partials = codec::encode(&tree::partials(own.start, total, sums, add));
+        let mut pieces = Vec::new();
+        for bytes in mesh.all_gather_bytes(&partials, 1 << 16, deadline)? {
+            pieces.extend(codec::decode::<Vec<(TreeNode, Loss)>>(&bytes).map_err(fatal)?);
+        }
+        let (sum, weight) = tree::combine(total, pieces, add).map_err(fatal)?.unwrap_or_default();
+        Ok(sum / weight as f64)
+    }
+}

@@ -1,0 +1,29 @@
+"""`make test` runs these tests through chaos-tests/tests/suite/python.rs."""
+
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from harness import PROGRAMS, ROOT, Process
+
+
+@pytest.fixture(scope="session", autouse=True)
+def package(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Puts the package together with the extension module that cargo built."""
+    site = tmp_path_factory.mktemp("site")
+    shutil.copytree(ROOT / "elastic/python/package", site, dirs_exist_ok=True)
+    (site / "_elastic/native.abi3.so").symlink_to(PROGRAMS / "libelastic_native.so")
+    sys.path.insert(0, str(site))
+    os.environ.update(PYTHONPATH=str(site), ELASTIC_PYTHON=sys.executable)
+    os.environ.update(CUDA_VISIBLE_DEVICES="", HF_HUB_OFFLINE="1")
+
+
+@pytest.fixture(autouse=True)
+def sandbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    yield
+    while Process.started:
+        Process.started.pop().kill()

@@ -1,0 +1,75 @@
+"""The wheel, `elastic init` and `elastic doctor`."""
+
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+from harness import ELASTIC, ROOT, Job, Process, weights
+
+
+def test_init_writes_a_job_that_trains_and_overwrites_nothing() -> None:
+    Process(ELASTIC, "init").finish()
+    assert "finished: step 2" in Job(1, "job.toml", "--training.steps=2").finish()
+    Path("job.toml").write_text("mine")
+    assert "job.toml exists" in Process(ELASTIC, "init").finish(2)
+    assert Path("job.toml").read_text() == "mine"
+
+
+def test_doctor_names_each_problem() -> None:
+    assert "FAIL" not in Process(ELASTIC, "doctor", "--listen=127.0.0.1:0").finish()
+    assert not Path("outputs").exists()
+    Path("outputs").touch()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        listen = f"--listen=127.0.0.1:{server.getsockname()[1]}"
+        keys = ["--elastic.device=cuda", "--elastic.worker_bin=./missing"]
+        lines = Process(ELASTIC, "doctor", listen, *keys).finish(1).splitlines()
+    failed = [line.split()[1] for line in lines if line.startswith("FAIL")]
+    assert failed == ["libtorch", "GPUs", "ports", "checkpoints"]
+
+
+def new_environment() -> Path:
+    """A virtual environment that borrows this one's torch. Returns its bin folder."""
+    subprocess.run([sys.executable, "-m", "venv", "venv"], check=True)
+    [site] = Path("venv").glob("lib/*/site-packages")
+    (site / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
+    return Path("venv/bin").absolute()
+
+
+def train_the_starter_jobs(programs: Path) -> None:
+    elastic = programs / "elastic"
+    Process(elastic, "init").finish()
+    Process(elastic, "doctor", "--listen=127.0.0.1:0").finish()
+    for file in ("job.toml", "train.py"):
+        job = Job(4, file, "--fresh", "--min-nodes=4", elastic=elastic)
+        job.train_on(4)
+        maps = Path(f"/proc/{job.ranks()[0]['pid']}/maps").read_text()
+        assert os.path.realpath(sysconfig.get_path("purelib")) + "/torch/lib/libtorch_cpu" in maps
+        job.kill_worker()
+        output = job.finish()
+        assert "1 failure" in output
+    assert weights(output) == weights(Process(programs / "python", "train.py").finish())
+
+
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_campaign_an_installation_trains_without_the_checkout(
+    source: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    for name in ("PYTHONPATH", "ELASTIC_PYTHON", "LD_LIBRARY_PATH"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("ELASTIC_CARGO_PROFILE", "dev")
+    # Another checkout must not overwrite the programs under test.
+    monkeypatch.setenv("CARGO_TARGET_DIR", str(tmp_path.parent / "target"))
+    programs, clone = new_environment(), tmp_path / "clone"
+    subprocess.run(["git", "clone", ROOT, clone], check=True)
+    requirement = f"git+file://{clone}"
+    if source == "wheel":
+        subprocess.run(["make", "-C", clone, "wheel", f"PYTHON={programs}/python"], check=True)
+        [requirement] = map(str, clone.glob("dist/*.whl"))
+    subprocess.run([programs / "pip", "install", requirement], check=True)
+    shutil.rmtree(clone)
+    train_the_starter_jobs(programs)

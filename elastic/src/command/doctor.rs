@@ -1,0 +1,145 @@
+//! `elastic doctor`: checks what a node needs, and says what to do about each problem.
+
+use std::{
+    net::{SocketAddr, TcpListener, UdpSocket},
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use transport::collective::{Gpu, Libraries};
+
+use super::{bytes, counted, fail, print};
+use crate::{
+    config::{Config, python, query, schema::Device},
+    exit::Exit,
+};
+
+/// Arguments of `elastic doctor`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "Every configuration key is also a flag, as with `elastic run`.")]
+pub struct DoctorArgs {
+    /// Configuration file or script of the job.
+    #[arg(value_name = "CONFIG")]
+    config: Option<PathBuf>,
+    /// Address for control connections.
+    #[arg(long, value_name = "ADDR:PORT", default_value = "0.0.0.0:29400")]
+    listen: SocketAddr,
+    #[arg(skip)]
+    pub(super) overrides: Vec<String>,
+}
+
+type Finding = Result<String, String>;
+
+pub(super) fn run(args: &DoctorArgs) -> Exit {
+    let config = match Config::load(args.config.as_deref(), &args.overrides) {
+        Ok(config) => config,
+        Err(error) => return fail(Exit::Usage, &error),
+    };
+    let mut problems = 0;
+    let mut report = |name: &str, required: bool, finding: Finding| {
+        problems += usize::from(required && finding.is_err());
+        let (mark, text) = match finding {
+            Ok(text) => ("ok", text),
+            Err(text) => (if required { "FAIL" } else { "note" }, text),
+        };
+        print(&format!("{mark:<5}{name:<12}{text}\n"));
+    };
+    let (gpus, device) = (gpus(&config), config.elastic.device);
+    let uses_gpus = gpus.is_ok() && device != Device::Cpu;
+    report("libtorch", !config.is_script(), libtorch(&config, uses_gpus));
+    report("Python", config.is_script(), package());
+    let needs_gpus = device == Device::Cuda || device == Device::Auto && crate::machine::has_gpu();
+    report("GPUs", needs_gpus, gpus);
+    report("NCCL", uses_gpus, nccl(&config));
+    report("ports", true, ports(args.listen));
+    report("checkpoints", true, checkpoints(&config.checkpoint_folder()));
+    match problems {
+        0 => Exit::Finished,
+        _ => fail(Exit::Failed, &format!("found {}", counted(problems, "problem"))),
+    }
+}
+
+fn last_line(text: &str) -> &str {
+    let line = text.lines().next_back().unwrap_or_default();
+    line.rsplit("refused: ").next().unwrap_or(line)
+}
+
+fn ask_engine(config: &Config, command: &str) -> Result<[String; 2], String> {
+    let mut config = config.clone();
+    config.job.script = None;
+    let worker = config.worker_program()?;
+    query(&worker, &[command]).map_err(|why| format!("{}: {}", worker.display(), last_line(&why)))
+}
+
+fn libtorch(config: &Config, uses_gpus: bool) -> Finding {
+    let [device, why] = ask_engine(config, "device").map_err(|why| {
+        format!(
+            "{why}. Keep elastic-worker next to elastic, and add the lib folder of torch 2.11 to \
+             LD_LIBRARY_PATH"
+        )
+    })?;
+    match uses_gpus && device != "cuda" {
+        true => Err(last_line(&why).into()),
+        false => Ok(format!("elastic-worker loads it; the default device is {device}")),
+    }
+}
+
+fn package() -> Finding {
+    let python = PathBuf::from(python());
+    let code = "import _elastic.native, importlib.metadata as m; print(m.version('torch'))";
+    match query(&python, &["-c", code]) {
+        Ok([version, _]) => Ok(format!("{} has elastic and torch {version}", python.display())),
+        Err(why) => Err(format!(
+            "{}: {}. For elastic.fit, install the wheel of `make wheel`",
+            python.display(),
+            last_line(&why)
+        )),
+    }
+}
+
+fn gpus(config: &Config) -> Finding {
+    let advice = "To train on GPUs, check nvidia-smi and CUDA_VISIBLE_DEVICES";
+    let gpus = Gpu::list(&Libraries::default())
+        .map_err(|error| format!("{}. {advice}", last_line(&error.to_string())))?;
+    let first = gpus.first().ok_or_else(|| format!("none is visible. {advice}"))?;
+    crate::launch::gpus::assign(1, config.elastic.nproc_per_node)?;
+    Ok(format!("{} × {} with {}", gpus.len(), first.name, bytes(first.memory)))
+}
+
+/// NCCL comes with libtorch, so only the worker can load the right one.
+fn nccl(config: &Config) -> Finding {
+    let [version, _] = ask_engine(config, "nccl")?;
+    Ok(format!("version {version}"))
+}
+
+fn ports(address: SocketAddr) -> Finding {
+    let taken = |protocol: &str, error: std::io::Error| {
+        format!(
+            "cannot bind {protocol} {address}: {error}. Free it, or choose another with --listen"
+        )
+    };
+    UdpSocket::bind(address).map_err(|error| taken("UDP", error))?;
+    TcpListener::bind(address).map_err(|error| taken("TCP", error))?;
+    Ok(format!("{address} is free; other nodes must reach it over UDP and TCP"))
+}
+
+/// Runs the probe that a job starts with. A folder that does not exist yet is not created.
+fn checkpoints(folder: &Path) -> Finding {
+    let probe = || -> Result<String, Box<dyn std::error::Error>> {
+        if dcp::storage::is_url(folder) {
+            dcp::Folder::open(folder)?;
+            return Ok(String::new());
+        }
+        let absolute = std::path::absolute(folder)?;
+        let existing = absolute.ancestors().find(|path| path.exists()).unwrap_or(&absolute);
+        dcp::Folder::open(tempfile::tempdir_in(existing)?.path())?;
+        let disk = rustix::fs::statvfs(existing)?;
+        Ok(format!(", {} free", bytes(disk.f_bavail.saturating_mul(disk.f_frsize))))
+    };
+    match probe() {
+        Ok(free) => Ok(format!("{} is writable{free}; all nodes must share it", folder.display())),
+        Err(error) => {
+            Err(format!("{}: {error}. Choose another checkpoint.folder", folder.display()))
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Workers that run a user's script. The agent starts this same program, which then becomes the
+//! Python interpreter or the supervisor of `elastic torchrun`.
+
+use std::{
+    io,
+    os::{
+        fd::{AsFd, BorrowedFd, IntoRawFd},
+        unix::process::CommandExt,
+    },
+    process::{Command, ExitCode},
+};
+
+use crate::config::python;
+
+/// The descriptors of the agent's stdout and stderr, as `OUT,ERR`. A worker's own go to its log.
+pub(super) const CONSOLE: &str = "ELASTIC_CONSOLE_FDS";
+
+/// This program, even if its file is replaced while the job runs.
+pub(crate) const THIS_PROGRAM: &str = "/proc/self/exe";
+
+/// Lets workers inherit this process's stdout and stderr.
+pub(super) fn share_console() -> Result<(String, String), String> {
+    // Above the descriptors that the agent assigns in a worker.
+    let share = |fd: BorrowedFd| -> io::Result<i32> {
+        let copy = rustix::io::fcntl_dupfd_cloexec(fd, 10)?;
+        rustix::io::fcntl_setfd(&copy, rustix::io::FdFlags::empty())?;
+        Ok(copy.into_raw_fd())
+    };
+    let both = || Ok(format!("{},{}", share(io::stdout().as_fd())?, share(io::stderr().as_fd())?));
+    let both = both().map_err(|error: io::Error| format!("cannot share the console: {error}"))?;
+    Ok((CONSOLE.into(), both))
+}
+
+/// Runs the worker, if an agent started this process as one.
+#[doc(hidden)]
+#[must_use]
+pub fn run_as_worker() -> Option<ExitCode> {
+    std::env::var_os(CONSOLE).filter(|_| std::env::args_os().len() == 1)?;
+    if let Some(code) = super::torchrun::supervise() {
+        return Some(code);
+    }
+    let error = Command::new(python()).args(["-u", "-m", "_elastic.worker"]).exec();
+    eprintln!("cannot start {}: {error}", python().display());
+    Some(ExitCode::FAILURE)
+}
