@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Breaks one rule at a time in a copy of this tree, and lets the simulated worlds find
-# out: each has to be noticed within SEEDS worlds. The rules are in RULES, a patch with
-# one switch for all of them, so that the copy is built once.
+# out: each has to be noticed by a scenario or within SEEDS worlds. The rules are in RULES, a
+# patch with one switch for all of them, so that the copy is built once.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -18,10 +18,14 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$OLDPWD/target}/broken-rules
 patch --quiet --strip 1 --no-backup-if-mismatch <"$RULES"
 cargo test --package chaos-tests --test worlds --no-run
 
+simulate() {
+    ELASTIC_BROKEN_RULE=$rule ELASTIC_WORLDS=0..$SEEDS \
+        cargo test --quiet --package chaos-tests --test worlds -- "$@" 2>&1
+}
+
 missed=0
 for rule in $(sed -n 's/^+.*is_broken("\([^"]*\)").*/\1/p' "$RULES"); do
-    if told=$(ELASTIC_BROKEN_RULE=$rule ELASTIC_WORLDS=0..$SEEDS \
-        cargo test --quiet --package chaos-tests --test worlds -- --exact worlds 2>&1); then
+    if told=$(simulate --skip worlds && simulate --exact worlds); then
         echo "$rule: broken, and $SEEDS worlds did not notice"
         missed=1
     else

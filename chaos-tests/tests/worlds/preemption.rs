@@ -22,10 +22,13 @@ fn steps_after(seed: u64, notices: &[u64]) -> u64 {
     let (step, start) = (job.applied, job.world.now());
     notices.iter().enumerate().for_each(|(node, notice)| job.world.preempt(node, notice * SECOND));
     assert_eq!(job.checkpoint(), job.applied, "seed={seed}");
-    for (node, notice) in notices.iter().enumerate() {
-        job.until(|job| !job.world.runs(node));
-        assert!(job.world.now() < start + notice * SECOND, "seed={seed}: node {node} is late");
-    }
+    let mut leaving: Vec<_> = notices.iter().enumerate().collect();
+    job.until(|job| {
+        leaving.retain(|(node, _)| job.world.runs(*node));
+        let in_time = leaving.iter().all(|(_, notice)| job.world.now() < start + *notice * SECOND);
+        assert!(in_time, "seed={seed}: {leaving:?}");
+        leaving.is_empty()
+    });
     job.applied - step
 }
 

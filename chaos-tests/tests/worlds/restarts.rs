@@ -57,9 +57,10 @@ fn lg_3_a_new_era_waits_for_the_survivors_that_complete_the_shards() {
 /// No collective breaks here, so the ranks wait for their leases, for longer than the fence timeout.
 #[test]
 fn lg_3_ranks_keep_their_state_through_a_long_wait_for_a_quorum() {
-    for seed in 0..10 {
+    for seed in 0..30 {
         let settings = Settings { min_nodes: 2, max_nodes: 2, ..endless(5, Sharding::Zero3) };
         let mut job = Script::new(seed, settings);
+        job.world.peer_copies = false;
         job.train(30);
         let (mesh, until) = (job.mesh(), job.world.now() + 20 * SECOND);
         (0..5).filter(|node| !mesh.contains(node)).for_each(|node| job.world.destroy(node));
@@ -128,5 +129,19 @@ fn res_2_new_hosts_resume_with_new_settings_after_a_stop_a_crash_or_the_end() {
             (60, 0),
             "seed={seed}"
         );
+    }
+}
+
+#[test]
+fn res_2_a_node_that_missed_a_restart_brings_back_neither_its_state_nor_its_settings() {
+    for seed in 0..10 {
+        let settings =
+            Settings { min_nodes: 2, save_every: 20, ..endless(2, Sharding::Replicated) };
+        let mut job = Script::new(seed, settings.clone());
+        job.train(35);
+        job.world.stop_agent(1, job.world.now() + 3 * SECOND);
+        job.world.requeue(Settings { nodes: 1, steps: 30, ..settings });
+        assert_eq!(job.seal(), 20, "seed={seed}");
+        job.until(|job| job.world.is_finished());
     }
 }

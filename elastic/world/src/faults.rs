@@ -170,10 +170,14 @@ impl World {
         self.nodes[node].left = true;
     }
 
-    /// Destroys all machines, and starts the job on new ones with these settings.
+    /// Destroys all machines but the frozen ones, and starts the job on new ones with these settings.
     pub fn requeue(&mut self, settings: Settings) {
-        (0..self.nodes.len()).for_each(|node| self.destroy(node));
-        self.settings = settings;
+        for node in 0..self.nodes.len() {
+            if self.nodes[node].stopped(self.now).is_none() {
+                self.destroy(node);
+            }
+        }
+        (self.settings, self.requeued) = (settings, true);
         (0..self.settings.nodes).for_each(|_| self.add_node());
     }
 

@@ -258,7 +258,8 @@ impl World {
     /// No store is left anywhere: a person says so, and the job is founded again from
     /// the folder (`--reform`).
     fn found_again(&mut self, node: usize) -> Option<Home> {
-        if self.nodes.iter().any(|node| node.home.is_some()) {
+        if !std::mem::take(&mut self.requeued) && self.nodes.iter().any(|node| node.home.is_some())
+        {
             return None;
         }
         let claim = ledger::claim(&self.memory.open(), &genesis(), &founder(node), true).ok()?;

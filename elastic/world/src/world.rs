@@ -154,6 +154,8 @@ pub struct World {
     /// Phases that take exactly this long on every rank.
     pub(crate) exact: BTreeMap<activity::Phase, Micros>,
     pub(crate) queue: Queue<Event>,
+    /// The next node that starts restarts the job.
+    pub(crate) requeued: bool,
     pub(crate) save_minutes: Option<f64>,
     /// The end of each worker's lease on its node's clock, by worker number.
     pub(crate) leases: BTreeMap<usize, Duration>,
@@ -192,6 +194,7 @@ impl World {
             peer_copies: !seed.is_multiple_of(5),
             saves_in_background: !seed.is_multiple_of(3),
             exact: BTreeMap::new(),
+            requeued: false,
             save_minutes: None,
             leases: BTreeMap::new(),
             queue: Queue::new(),

@@ -39,6 +39,16 @@ pub(super) fn holders_first(state: &JobState, view: &Observed, groups: &mut Vec<
     groups.extend(numbered.into_iter().map(|(_, group)| group));
 }
 
+/// Whether `chosen` leaves out survivors before a new leader knows which shards each one holds.
+/// A node's heartbeat or its eviction ends the wait.
+pub(super) fn is_uninformed(state: &JobState, view: &Observed, chosen: &[Member]) -> bool {
+    let chosen: BTreeSet<&WorkerRef> = chosen.iter().map(|member| &member.worker).collect();
+    let survivors = || state.sealed_members.iter().filter(|worker| state.is_current(worker));
+    state.mesh().shard(0) != Shard::WHOLE
+        && survivors().any(|worker| !view.heard.contains_key(&worker.node))
+        && survivors().any(|worker| !chosen.contains(worker))
+}
+
 /// Groups that hold all shards of a layout. Partners form pairs or chains, and walking along a
 /// chain from its end takes every other link.
 fn cover(held: &[Vec<Shard>], layout: (u32, u32)) -> Option<BTreeSet<usize>> {

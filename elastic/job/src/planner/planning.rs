@@ -11,6 +11,7 @@ use crate::{
     planner::{
         Decision, Limits, Observed, View,
         agreement::{self, Canary},
+        cover,
         growth::{settled, worth},
         handover::{self, Save},
         mesh::{
@@ -53,6 +54,9 @@ pub(super) fn decide(
         }
         Cause::Plan(cause) => cause,
     };
+    if enough && cover::is_uninformed(state, view, &wanted) {
+        return decision;
+    }
     // Whom the others do not agree with is turned away before the first plan.
     if let Some(digests) = agreement::common(state, view, &wanted) {
         decision.commands.push(Command::RecordDigests { digests, at: view.clock });
