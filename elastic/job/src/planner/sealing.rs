@@ -195,8 +195,8 @@ impl<'a> Donor<'a> {
 }
 
 fn live(donors: &[Donor], ranks: usize, step: Step) -> Option<(Restore, String)> {
-    let open = |donor: &&Donor| donor.answer.position == Position::Open(step);
-    let verdict = donors.iter().filter(open).find_map(|donor| donor.answer.verdict.clone());
+    let applied = |donor: &&Donor| donor.answer.position.step() == Some(step);
+    let verdict = donors.iter().filter(applied).find_map(|donor| donor.answer.verdict.clone());
     let holders: Vec<&Donor> =
         donors.iter().filter(|donor| donor.holds(step, verdict.as_ref())).collect();
     // Ranks may have been cut off while the state was moving from one layout to
