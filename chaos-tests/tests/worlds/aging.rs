@@ -3,11 +3,11 @@
 use job::spec::Sharding;
 use world::Settings;
 
-use crate::scripted::{Script, endless};
+use crate::scripted::{SECOND, Script, endless};
 
 #[test]
 fn agent_state_levels_off_through_saves_failures_and_replaced_hosts() {
-    let mut job = Script::new(1, Settings { save_every: 2, ..endless(5, Sharding::Replicated) });
+    let mut job = Script::new(1, Settings { save_every: 8, ..endless(5, Sharding::Replicated) });
     job.train(30);
     let mut round = || {
         for replaces_host in [false, true] {
@@ -24,6 +24,8 @@ fn agent_state_levels_off_through_saves_failures_and_replaced_hosts() {
             }
             job.train(30);
         }
+        job.checkpoint();
+        job.wait(SECOND / 2);
         // Counts fields and elements, because numbers get longer.
         let dumps = (0..job.world.nodes()).filter_map(|node| job.world.soft_state(node));
         dumps.map(|dump| (dump.matches(',').count(), dump)).max().unwrap()

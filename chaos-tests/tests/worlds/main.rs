@@ -128,8 +128,14 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
             trace.pop_front();
         }
     };
+    let mut simultaneous = 0;
     let broken = 'life: loop {
+        let before = world.now();
         world.step();
+        simultaneous = if world.now() == before { simultaneous + 1 } else { 0 };
+        if simultaneous > 1_000_000 {
+            break "LIVE-1: a process is in a busy loop".into();
+        }
         if let Some(fault) = faults(&mut world) {
             note(world.now(), format!("! {fault}"));
         }

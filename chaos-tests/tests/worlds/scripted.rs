@@ -49,11 +49,7 @@ impl Script {
     pub(crate) fn until(&mut self, mut done: impl FnMut(&mut Self) -> bool) {
         let (seed, limit) = (self.seed, self.world.now() + 600 * SECOND);
         while !done(self) {
-            assert!(
-                self.world.now() < limit && !self.world.is_idle(),
-                "seed={seed}\n{}",
-                self.world.standing()
-            );
+            assert!(self.world.now() < limit, "seed={seed}\n{}", self.world.standing());
             self.world.step();
             for seen in self.world.take_seen() {
                 self.chronicle.see(self.world.now(), &seen);

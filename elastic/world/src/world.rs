@@ -309,15 +309,13 @@ impl World {
         std::mem::take(&mut self.seen)
     }
 
-    /// Whether nothing more will happen, because every process has exited.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.queue.is_empty()
-    }
-
     /// Lets the next thing happen.
     pub fn step(&mut self) {
-        let Some((at, event)) = self.queue.pop() else { return };
+        let Some((at, event)) = self.queue.pop() else {
+            // Every process has exited, and the host may be waiting to start one.
+            self.now += self.timeouts.beat.as_micros() as Micros;
+            return;
+        };
         self.now = at;
         self.happen(event);
     }
