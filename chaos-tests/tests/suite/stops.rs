@@ -1,5 +1,7 @@
 //! STOP-1: a graceful stop loses no step, and says so if it has to.
 
+mod preemption;
+
 use std::{fs, time::Duration};
 
 use chaos_tests::{

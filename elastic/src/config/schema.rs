@@ -324,6 +324,8 @@ schema! {
         folder: String = "checkpoint".into(), NonEmpty, Node;
         /// Steps between checkpoints.
         interval: u64 = 500, Integers(1, MAX), Job;
+        /// Also save when this many minutes have passed since the previous save.
+        interval_minutes: Option<f64> = None, Above(0.0, 1e6), Job;
         /// async stages state in host memory and writes in the background. async_with_pinned_mem
         /// pins that memory on GPU nodes. disabled blocks.
         async_mode: AsyncMode = AsyncMode::Async, Anything, Node;
@@ -405,6 +407,11 @@ schema! {
         /// The job fails after this many preemptions or drains without a committed step between
         /// them. They do not count as failures.
         max_preemptions: u32 = 1000, Integers(1, 1 << 20), Job;
+        /// Where to poll for this machine's preemption notice: aws, gcp, azure or file:PATH. Off if
+        /// unset.
+        preemption_notice: Option<String> = None, NonEmpty, Node;
+        /// URL of the instance metadata service, instead of the provider's standard address.
+        preemption_endpoint: Option<String> = None, NonEmpty, Node;
         /// Time allowed for detecting and replacing an unresponsive node. Heartbeat, lease and
         /// election timeouts derive from it.
         failure_budget_ms: u64 = 1200, Integers(1, 3_600_000), Job;

@@ -8,6 +8,7 @@ pub(crate) mod join_line;
 mod logs;
 mod metrics;
 mod pace;
+mod preemption;
 mod progress;
 mod restart;
 pub(super) mod script;
@@ -61,6 +62,9 @@ pub(super) fn run(args: RunArgs) -> Exit {
         resolved.config.elastic.device = if cuda { Device::Cuda } else { Device::Cpu };
     }
     if let Err(why) = resolved.config.check_encryption() {
+        return fail(Exit::Usage, &why);
+    }
+    if let Err(why) = preemption::Source::new(&resolved.config) {
         return fail(Exit::Usage, &why);
     }
     if let Some(Err(error)) = args.token.as_deref().map(str::parse::<JoinToken>) {
@@ -179,7 +183,11 @@ const PRINT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
     let config = &resolved.config;
     let (notices, lines) = tokio::sync::mpsc::channel(NOTICES);
-    let wishes = match signals::wishes() {
+    let preemption = match preemption::Source::new(config) {
+        Ok(source) => source,
+        Err(why) => return fail(Exit::Usage, &why),
+    };
+    let wishes = match signals::wishes(preemption) {
         Ok(wishes) => wishes,
         Err(error) => return fail(Exit::Failed, &format!("cannot listen for signals: {error}")),
     };

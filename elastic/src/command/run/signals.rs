@@ -13,8 +13,10 @@ use tokio::{
 
 use crate::launch::stop_signals;
 
-/// What signals ask for, in order.
-pub(super) fn wishes() -> io::Result<mpsc::Receiver<Wish>> {
+/// What signals and preemption notices ask for, in order.
+pub(super) fn wishes(
+    preemption: Option<super::preemption::Source>,
+) -> io::Result<mpsc::Receiver<Wish>> {
     let (sender, wishes) = mpsc::channel(4);
     let leaving = std::sync::Arc::new(std::sync::OnceLock::new());
     for kind in stop_signals() {
@@ -28,6 +30,9 @@ pub(super) fn wishes() -> io::Result<mpsc::Receiver<Wish>> {
                 }
             }
         });
+    }
+    if let Some(source) = preemption {
+        tokio::spawn(source.watch(sender));
     }
     Ok(wishes)
 }

@@ -1,0 +1,94 @@
+//! Polls for this machine's preemption notice, and makes the node leave by its deadline.
+
+mod cloud;
+mod file;
+
+use std::{path::PathBuf, time::Duration};
+
+use actors::{agent::Wish, clock};
+use time::OffsetDateTime;
+use tokio::sync::mpsc;
+
+use crate::{config::Config, console};
+use cloud::{Metadata, Provider};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maintenance may be announced days ahead. The node trains until it is this close.
+const HORIZON: Duration = Duration::from_secs(15 * 60);
+
+/// Where notices come from.
+pub(super) struct Source(Kind);
+
+enum Kind {
+    Cloud(Box<Metadata>),
+    File(PathBuf),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Notice {
+    what: String,
+    time_left: Option<Duration>,
+}
+
+impl Source {
+    /// Checks the keys, without contacting anything. Returns `None` if notices are off.
+    pub(super) fn new(config: &Config) -> Result<Option<Self>, String> {
+        let name = config.elastic.preemption_notice.as_deref();
+        let endpoint = config.elastic.preemption_endpoint.as_deref();
+        if let Some(provider) = name.and_then(Provider::named) {
+            return Ok(Some(Self(Kind::Cloud(Box::new(Metadata::new(provider, endpoint)?)))));
+        }
+        let path = name.and_then(|name| name.strip_prefix("file:")).filter(|path| !path.is_empty());
+        match (name, path.map(PathBuf::from), endpoint) {
+            (Some(name), None, _) if name != "off" => Err(format!(
+                "elastic.preemption_notice = {name:?}: expected aws, gcp, azure, file:PATH or off"
+            )),
+            (_, _, Some(endpoint)) => Err(format!(
+                "elastic.preemption_endpoint = {endpoint:?} needs elastic.preemption_notice = aws, \
+                 gcp or azure"
+            )),
+            (_, Some(path), _) if path.is_dir() => Err(format!(
+                "elastic.preemption_notice: {} is a folder: name the file that will appear",
+                path.display()
+            )),
+            (_, path, _) => Ok(path.map(|path| Self(Kind::File(path)))),
+        }
+    }
+
+    /// Polls until there is a notice. An outage of the source is reported once.
+    pub(super) async fn watch(mut self, wishes: mpsc::Sender<Wish>) {
+        let mut failing = false;
+        let Notice { what, time_left } = loop {
+            let polled = match &mut self.0 {
+                Kind::Cloud(metadata) => metadata.poll().await,
+                Kind::File(path) => file::poll(path).await,
+            };
+            let was_failing = std::mem::replace(&mut failing, polled.is_err());
+            match polled {
+                Ok(Some(notice)) if notice.time_left <= Some(HORIZON) => break notice,
+                Ok(_) if was_failing => warn("preemption notices can be read again"),
+                Err(why) if !was_failing => warn(&format!(
+                    "cannot read preemption notices (elastic.preemption_notice), retrying: {why}"
+                )),
+                _ => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        let within = time_left.map(|left| format!(" within {} s", left.as_secs()));
+        warn(&format!("preemption notice ({what}): leaving{}", within.unwrap_or_default()));
+        let wish = time_left.map_or(Wish::Leave, |left| Wish::LeaveBy(clock::now() + left));
+        let _ = wishes.send(wish).await;
+    }
+}
+
+/// Zero if that time has passed.
+fn time_until(deadline: OffsetDateTime) -> Duration {
+    let now = OffsetDateTime::UNIX_EPOCH + Duration::from_micros(clock::timestamp().0);
+    (deadline - now).try_into().unwrap_or_default()
+}
+
+fn warn(line: &str) {
+    tracing::warn!("{line}");
+    console::err(&format!("elastic: {line}"));
+}
