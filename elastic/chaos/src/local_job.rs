@@ -25,8 +25,7 @@ use crate::{
     subnet::Subnet,
 };
 
-/// Files in a node's fault folder.
-pub(crate) const NOTICE: &str = "notice";
+/// A file in a node's fault folder.
 pub(crate) const FLIP: &str = "flip-gradient";
 
 const POLL: Duration = Duration::from_millis(20);

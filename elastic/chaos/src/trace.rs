@@ -52,9 +52,10 @@ impl Trace {
         let (mut rows, mut live, mut changes) = (Vec::<Row>::new(), BTreeSet::new(), 0);
         for (number, line) in (1..).zip(text.lines()) {
             let is_header = rows.is_empty() && !line.contains(|c: char| c.is_ascii_digit());
-            let fields = line.split([',', ';', '\t']).map(|field| field.trim().trim_matches('"'));
+            let fields =
+                line.split([',', ';', '\t']).map(|field| field.trim().trim_matches('"').trim());
             let fields: Vec<&str> = fields.filter(|field| !field.is_empty()).collect();
-            if is_header || fields.first().is_none_or(|first| first.starts_with('#')) {
+            if is_header || fields.is_empty() || line.split_whitespace().next() == Some("#") {
                 continue;
             }
             let row = Row::parse(&fields, &mut live).and_then(|row| row.after(&rows));
@@ -143,9 +144,10 @@ impl Row {
                 name: None,
             });
         }
-        let millis = (first.parse().ok().filter(|millis| *millis >= 0)).ok_or_else(|| {
-            format!("`{first:.40}` is not a time in whole milliseconds: {FORMATS}")
-        })?;
+        let millis = (first.trim_end_matches(".0").parse().ok().filter(|millis| *millis >= 0))
+            .ok_or_else(|| {
+                format!("`{first:.40}` is not a time in whole milliseconds: {FORMATS}")
+            })?;
         match second.to_lowercase().as_str() {
             "add" if live.insert(third.into()) => {}
             "add" => return Err(format!("{third:.40} is added, but is already there")),
@@ -208,6 +210,7 @@ mod tests {
             ("0,add,a\n1,add,a", "line 2: a is added, but"),
             ("0,add,a\n1,remove,b", "line 2: b is removed, but"),
             ("0,add,a\n1,kill,a", "line 2: `kill` is neither"),
+            ("#REF!,add,n1", "line 1: `#REF!` is not a time"),
             ("5,add,a\n1,add,b", "line 2: the time goes back by 4 ms"),
             ("0,add,a\n2021-12-10, 13:07:45, 80", "line 2: this line has another format"),
             ("2021-13-10, 13:07:45, 80", "line 1: `2021-13-10, 13:07:45` is not"),

@@ -8,13 +8,13 @@ use std::{
 };
 
 use job::command::Event;
-use nix::sys::signal::Signal::SIGKILL;
+use nix::sys::signal::Signal::{SIGKILL, SIGTERM};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::{Injected, create, hits};
 use crate::{
     Process,
-    local_job::{FLIP, LocalJob, NOTICE},
+    local_job::{FLIP, LocalJob},
     nodes::node_index,
     proxy::{BOTH, Condition, Way},
     scenario::{Fault, Kind, Time},
@@ -125,7 +125,7 @@ impl Effect {
                 }
                 if (fault.kind == Kind::Preempt || fault.notice.is_some()) && job.is_running(node) {
                     job.begin_outage(node);
-                    send(job.cluster.agent(&job.name(node)), nix::sys::signal::Signal::SIGTERM);
+                    send(job.cluster.agent(&job.name(node)), SIGTERM);
                     timed(or(fault.notice, DEFAULT_NOTICE), State::Warned { node, down })
                 } else {
                     timed(down, State::Down(kill(job, node..node + 1, result)))
@@ -319,7 +319,6 @@ fn reclaim(job: &LocalJob, node: usize, result: &mut Injected) {
         0 => result.set(true, "the node exited within its notice"),
         _ => result.set(true, "the node was killed before it had left"),
     }
-    let _ = fs::remove_file(job.switch(Some(node), NOTICE));
 }
 
 fn flip_bit(path: &Path) -> io::Result<()> {
