@@ -15,6 +15,7 @@ mod plan;
 mod print;
 mod remote;
 mod run;
+mod status_health;
 mod status_json;
 mod timeline;
 mod token;

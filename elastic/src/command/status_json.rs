@@ -9,6 +9,8 @@ use job::{
 };
 use serde::Serialize;
 
+use super::status_health::HealthSummary;
+
 #[derive(Serialize)]
 pub(super) struct StatusJson<'a> {
     job: JobSummary<'a>,
@@ -17,6 +19,8 @@ pub(super) struct StatusJson<'a> {
     mesh: Option<MeshSummary>,
     nodes: Vec<NodeSummary<'a>>,
     workers: Vec<WorkerSummary<'a>>,
+#[serde(flatten)]
+health: HealthSummary<'a>,
     status: serde_json::Value,
     agents: serde_json::Value,
 }
@@ -96,7 +100,7 @@ impl<'a> StatusJson<'a> {
                 tp: mesh.tensor,
             }),
             nodes: job.nodes.iter().map(node).collect(),
-            workers,
+workers, health: HealthSummary::new(status, agents),
             status: serde_json::json!(status),
             agents: serde_json::json!(agents),
         }
