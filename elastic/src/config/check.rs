@@ -82,7 +82,12 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
     }
     if !config.is_script() {
         broken.extend(of_model(config));
+        broken.extend(config.check_extensions().err());
     }
+    rule(
+        training.epochs.is_none() || training.global_batch_size > 0,
+        "training.epochs needs training.global_batch_size, to compute the number of steps".into(),
+    );
     let mut rule = |holds: bool, text: String| {
         if !holds {
             broken.push(text);

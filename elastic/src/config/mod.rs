@@ -6,10 +6,12 @@
 //! Only keys that are honoured exist. torchtitan's other keys are known by
 //! name, so that a file written for it is either taken or refused with a reason.
 
+mod architecture;
 mod change;
 mod check;
 mod device;
 mod error;
+mod extensions;
 mod identity;
 pub(crate) mod import;
 mod load;
@@ -44,6 +46,7 @@ use job::timeouts::{Inconsistent, Timeouts};
 
 pub(crate) use change::RECONFIGURE;
 pub use error::{ConfigError, Origin, Problem};
+pub(crate) use extensions::BASE_FOLDER;
 pub use identity::Difference;
 pub(crate) use load::Context;
 pub(crate) use memory::memory_parts;

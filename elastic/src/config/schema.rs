@@ -4,6 +4,7 @@
 
 use super::value::{Allowed, Field, Kind, Value};
 use crate::cli::ExportDtype;
+use job::model::{BaseFormat, Float8Recipe};
 use Allowed::{Above, Anything, AutoOr, Below, Integers, NonEmpty, Reals};
 
 /// Whose decision a key is.
@@ -53,7 +54,8 @@ macro_rules! schema {
         $(#[doc = $about:literal])+
         $section:ident: $Section:ident {$(
             $(#[doc = $help:literal])+
-            $key:ident: $type:ty = $default:expr, $allowed:expr, $scope:ident $($later:ident)?;
+            $key:ident $(in $table:literal)?: $type:ty = $default:expr,
+                $allowed:expr, $scope:ident $($later:ident)?;
         )+}
     )+) => {
         $(
@@ -85,7 +87,7 @@ macro_rules! schema {
         /// Every key, section by section.
         pub static KEYS: &[Key] = &[$($(Key {
             section: stringify!($section),
-            name: stringify!($key),
+            name: concat!($($table, ".",)? stringify!($key)),
             scope: Scope::$scope,
             came_later: false $(|| $later!())?,
             kind: <$type as Field>::KIND,
@@ -105,7 +107,7 @@ macro_rules! schema {
     };
 }
 
-pub use super::{skips::Skips, types::*};
+pub use super::{extensions::{NameList, PromptStyle}, skips::Skips, types::*};
 
 const MAX: i64 = i64::MAX;
 
@@ -184,6 +186,54 @@ schema! {
         /// Hugging Face folder with tokenizer.json and config.json, and the weights for
         /// checkpoint.initial_load_in_hf.
         hf_assets_path: Option<String> = None, NonEmpty, Node;
+        /// `["quantize.linear.float8"]` computes the linear layers in float8.
+        converters: NameList = NameList::default(), Anything, Identity later;
+    }
+    /// Supervised fine-tuning on instructions or conversations.
+    sft: Sft {
+        /// Read training.dataset_path as Alpaca records or chat messages.
+        enable: bool = false, Anything, Node;
+        /// chat uses the model's chat template, and alpaca the Alpaca prompt. auto prefers the
+        /// template.
+        prompt_style: PromptStyle = PromptStyle::Auto, Anything, Node;
+        /// Jinja file to use instead of the model's chat template.
+        chat_template: Option<String> = None, NonEmpty, Node;
+        /// Compute the loss on responses only.
+        mask_prompt: bool = true, Anything, Node;
+        /// Put several examples into a sequence. They do not attend to each other.
+        packing: bool = true, Anything, Node;
+        /// Fraction of the examples that is held out for validation.
+        val_split_fraction: f64 = 0.0, Below(0.0, 1.0), Node;
+    }
+    /// Low-rank adapters (LoRA) over frozen weights.
+    lora: Lora {
+        /// Rank of the adapters; 0 trains the whole model.
+        r: u32 = 0, Integers(0, 1 << 16), Identity later;
+        /// An adapter's output is scaled by alpha / r.
+        alpha: f64 = 16.0, Above(0.0, f64::MAX), Identity later;
+        /// Dropout probability of an adapter's input.
+        dropout: f64 = 0.0, Below(0.0, 1.0), Identity later;
+        /// Linear layers that get adapters, as transformers or torchtitan names them. all-linear is
+        /// all but the output head.
+        target_modules: NameList = NameList(vec!["q_proj".into(), "v_proj".into()]),
+            Anything, Identity later;
+        /// Make checkpoint.last_save_in_hf export a merged model instead of a PEFT adapter.
+        merge: bool = false, Anything, Job;
+    }
+    /// Quantized frozen weights (QLoRA), and the settings of the float8 converter.
+    quantize: Quantize {
+        /// Format of the frozen matrices under LoRA. nf4-dq adds double quantization.
+        base: BaseFormat = BaseFormat::Plain, Anything, Identity later;
+        /// How operands are scaled; tensorwise if unset.
+        recipe_name in "linear.float8": Option<Float8Recipe> = None, Anything, Identity later;
+        /// Layers whose name contains one of these are not converted. auto_filter_small_kn matches
+        /// small matrices.
+        filter_fqns in "linear.float8": NameList = NameList::default(), Anything, Identity later;
+        /// All-gather sharded weights in float8, with tensorwise scaling. It does not affect the
+        /// results.
+        enable_fsdp_float8_all_gather in "linear.float8": bool = false, Anything, Job;
+        /// Multiply the float8 values in float32, for devices without float8 matmuls.
+        emulate in "linear.float8": bool = false, Anything, Identity later;
     }
     /// The optimizer.
     optimizer: Optimizer {
@@ -240,6 +290,8 @@ schema! {
         max_norm: f64 = 1.0, Above(0.0, f64::INFINITY), Identity;
         /// Number of optimizer steps to train for.
         steps: u64 = 10_000, Integers(1, MAX), Job;
+        /// Number of passes over the dataset. It sets training.steps, or lowers it if that is set.
+        epochs: Option<f64> = None, Above(0.0, 1e6), Job;
         /// Dtype of master weights, optimizer state and reduced gradients.
         dtype: Precision = Precision::Float32, Anything, Identity;
         /// Compute dtype of the forward and backward passes. Gradients accumulate in float32.
