@@ -4,6 +4,7 @@
 mod chaos;
 mod ckpt;
 mod collectives;
+mod finetune;
 pub(crate) mod torchrun;
 
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use crate::exit::EXIT_CODES;
 pub use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
 pub use ckpt::{CkptCommand, ExportDtype, FromHfArgs, HfModel, ShowArgs, ToHfArgs};
 pub use collectives::CollectivesArgs;
+pub use finetune::FinetuneArgs;
 
 const START_HERE: &str = "\
 Start here:
@@ -59,6 +61,12 @@ pub enum Command {
     },
     /// Check libtorch, GPUs, NCCL, ports and the checkpoint folder.
     Doctor(DoctorArgs),
+    /// Fine-tune a Hugging Face model on instructions or conversations, with LoRA by default.
+    #[command(aliases = ["finetune_lora", "finetune-lora"])]
+    Finetune(FinetuneArgs),
+    /// Fine-tune all weights, like `elastic finetune --lora_r 0`.
+    #[command(alias = "finetune_full")]
+    FinetuneFull(FinetuneArgs),
     /// Show members, generation, step and lost time of a running job.
     Status(StatusArgs),
     /// Show the job's history of failures and membership changes.
@@ -419,6 +427,8 @@ pub enum BenchCommand {
     Step(WorkerArgs),
     /// Time the start of a job and the state transfer to a joining rank (runs elastic-worker).
     State(WorkerArgs),
+    /// Compare a LoRA step and an MoE step with transformers and peft (runs elastic-worker).
+    Finetune(WorkerArgs),
     /// Compare a rank's memory with the estimate of `elastic plan` (runs elastic-worker).
     Memory(WorkerArgs),
     /// Measure the CPU overhead of fault tolerance (runs elastic-worker).

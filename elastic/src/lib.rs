@@ -4,6 +4,7 @@
 //! Start with [`config`] for what a job is, [`cli`] for what can be asked, and
 //! [`command`] for how it is done.
 
+pub mod chat;
 pub mod cli;
 pub mod command;
 pub mod config;

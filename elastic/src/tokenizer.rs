@@ -9,6 +9,7 @@ mod special;
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
 };
 
@@ -197,6 +198,19 @@ impl Tokenizer {
                 file.inner.encode_fast(text, false).map_err(refused)?.get_ids().into()
             }
         })
+    }
+
+    /// [`Self::encode_one`], with the bytes of the text that each token stands for.
+    pub(crate) fn encode_with_offsets(
+        &self,
+        text: &str,
+    ) -> Result<Vec<(u32, Range<usize>)>, Error> {
+        let Self::File(file) = self else {
+            return Ok(text.bytes().zip(0..).map(|(byte, at)| (byte.into(), at..at + 1)).collect());
+        };
+        let encoding = file.inner.encode(text, false).map_err(refused)?;
+        let ranges = encoding.get_offsets().iter().map(|(start, end)| *start..*end);
+        Ok(encoding.get_ids().iter().copied().zip(ranges).collect())
     }
 
     /// How the ids of two tokenizers differ in meaning, if they do. Added tokens may differ, as they

@@ -237,11 +237,8 @@ impl Config {
 
     /// A micro-batch out of its samples.
     pub(crate) fn tokens(&self, ids: &[i64]) -> Result<MicroBatch, model::Error> {
-        let batch = MicroBatch::new(ids, self.training.seq_len, self.model.vocab_size)?;
-        let batch = match self.training.documents {
-            Some(boundary) => batch.within_documents(boundary)?,
-            None => batch,
-        };
+        let Training { seq_len, documents, .. } = self.training;
+        let batch = MicroBatch::of_tokens(ids, seq_len, self.model.vocab_size, documents)?;
         batch.on(self.device.torch())
     }
 

@@ -15,6 +15,7 @@ mod data_sources;
 mod divergence;
 mod eras;
 mod file_systems;
+mod finetune;
 mod hugging_face;
 mod leader_costs;
 mod leftovers;

@@ -59,9 +59,19 @@ pub enum CkptCommand {
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
         ranks: u32,
     },
-    /// Export a checkpoint's model in Hugging Face format.
+    /// Export a checkpoint's model in Hugging Face format. LoRA adapters are merged into it.
     #[command(aliases = ["convert_to_hf", "convert_to_hf.py"])]
     ToHf(ToHfArgs),
+    /// Export the adapters of a LoRA checkpoint for PEFT.
+    ToPeft {
+        /// A checkpoint, or a folder of checkpoints to take the latest from.
+        source: PathBuf,
+        /// The new folder.
+        target: PathBuf,
+        /// Cast the adapters to this dtype.
+        #[arg(long, alias = "export_dtype", value_name = "TYPE")]
+        export_dtype: Option<ExportDtype>,
+    },
     /// Convert a Hugging Face model to a DCP checkpoint to start training from.
     #[command(aliases = ["convert_from_hf", "convert_from_hf.py"])]
     FromHf(FromHfArgs),

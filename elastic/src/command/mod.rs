@@ -9,6 +9,7 @@ mod config;
 mod data;
 pub(crate) mod doctor;
 mod init;
+mod finetune;
 mod job;
 mod page;
 mod plan;
@@ -75,6 +76,8 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Torchrun(args) => torchrun::run(*args),
         Command::Init { folder } => init::run(&folder),
         Command::Doctor(args) => doctor::run(&args),
+        Command::Finetune(args) => finetune::run(args, false),
+        Command::FinetuneFull(args) => finetune::run(args, true),
         Command::Plan(args) => plan::plan(&args),
         Command::Chaos(args) => chaos::run(&args),
         Command::Dashboard(args) => page::dashboard(&args),
@@ -93,6 +96,9 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         }
         Command::Bench(BenchCommand::State(args)) => {
             worker::exec(&["bench", "state"], &args.arguments)
+        }
+        Command::Bench(BenchCommand::Finetune(args)) => {
+            worker::exec(&["bench", "finetune"], &args.arguments)
         }
         Command::Bench(BenchCommand::Memory(args)) => {
             worker::exec(&["bench", "memory"], &args.arguments)

@@ -52,7 +52,7 @@ fn text(args: &PlanArgs) -> Result<String, String> {
             parallel.team()
         )
     })?;
-    let run = config.cost(mesh)?;
+    let run = config.trained_cost(mesh)?;
     if args.svg {
         let chunks = if mesh.stages == 1 { 1 } else { run.chunks };
         return Ok(run.schedule.timeline(mesh.stages, chunks, run.turns(mesh)).svg());
@@ -67,7 +67,16 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     let size = |bytes_: f64| bytes(bytes_ as u64);
     let mut out = String::new();
     let mut line = |name: &str, value: String| out += &format!("{name:<28}{value}\n");
-    line("model", format!("{} parameters", grouped(run.model.parameters as u64)));
+    let (frozen, parameters) =
+        (config.frozen(mesh), config.footprint().map_or(0, |model| model.parameters));
+    line("model", format!("{} parameters", grouped(parameters as u64)));
+    if let Some(text) = config.describe_experts() {
+        line("experts", text);
+    }
+    if config.uses_lora() {
+        line("LoRA adapters", format!("{} parameters", grouped(run.model.parameters as u64)));
+        line("frozen weights", format!("{}, {} per rank", size(frozen.total), size(frozen.shard)));
+    }
     let hint = if config.uses_gpus() { "" } else { " (--elastic.device=cuda plans for GPUs)" };
     line("device", format!("{}, backend {}{hint}", config.elastic.device.text(), config.backend()));
     line("mesh", format!("{mesh} = {} ranks, {} stand by", mesh.ranks(), ranks - mesh.ranks()));
@@ -93,13 +102,15 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
         parts.iter().for_each(|(name, part)| line(&format!("  {name}"), size(*part)));
     };
     if config.uses_gpus() {
-        let memory = run.gpu_memory(mesh, config.gpu_options());
+        let memory = frozen.added_to(run.gpu_memory(mesh, config.gpu_options()), 1);
         breakdown("GPU memory per rank", &memory_parts(memory));
         breakdown("host memory per rank", &config.host_parts(run, mesh));
     } else {
-        breakdown("host memory per rank", &memory_parts(run.memory(mesh)));
+        breakdown("host memory per rank", &memory_parts(frozen.added_to(run.memory(mesh), 1)));
     }
-    let traffic = run.traffic(mesh);
+    let mut traffic = config.traffic(run, mesh);
+    traffic.gather += frozen.gathered;
+    traffic.to_other_nodes += frozen.to_other_nodes;
     line("communication per step", format!("{} sent by the busiest rank", size(traffic.total())));
     line("  intra-node", size(traffic.total() - traffic.to_other_nodes));
     line("  inter-node", size(traffic.to_other_nodes));
@@ -110,7 +121,9 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     if mesh.context > 1 {
         line("  context parallel (CP)", size(traffic.context));
     }
-    if mesh.tensor > 1 {
+    if config.expert_batches() > 1 {
+        line("  expert parallel (EP)", size(traffic.tensor));
+    } else if mesh.tensor > 1 {
         line("  tensor parallel (TP)", size(traffic.tensor));
     }
     if !run.sharding.cuts_gradients() {
@@ -225,6 +238,21 @@ mod tests {
                 "rank 1   ·  F0 B0",
             ],
         );
+    }
+
+    /// peft counts the same adapters. The blocks have 6.98 G weights, the rest 1.05 G.
+    #[test]
+    fn frozen_weights_have_no_training_state() {
+        for (format, frozen) in
+            [("none", "16.1 GB, 8.0 GB"), ("nf4", "6.0 GB, 3.0 GB"), ("nf4-dq", "5.7 GB, 2.9 GB")]
+        {
+            let keys = format!(
+                "--model.flavor=8B --lora.r=8 --quantize.base={format} --nodes=2 \
+                 --parallelism.sharding=zero3 --training.mixed_precision_param=bf16"
+            );
+            let expected = ["3,407,872 parameters", "checkpoint                  40.9 MB", frozen];
+            check(&keys.split_whitespace().collect::<Vec<_>>(), &expected);
+        }
     }
 
     /// The sums that guides to other tools print.

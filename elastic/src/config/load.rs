@@ -85,7 +85,8 @@ impl Resolved {
                 };
             self.derive("parallelism.sharding", &Value::Text(sharding.into()), written)?;
         }
-        pretrained::apply(self, context)
+        pretrained::apply(self, context)?;
+        self.complete_extensions()
     }
 
     pub(super) fn get(&self, name: &str) -> Value {

@@ -3,6 +3,7 @@
 use job::{
     estimate::{GpuOptions, Memory, Run},
     mesh::Mesh,
+    model::BaseFormat,
 };
 
 use super::{
@@ -24,8 +25,8 @@ struct Capacity {
 /// A setting that saves memory, and the function that applies it.
 type Remedy = (&'static str, fn(&mut Config));
 
-/// Cheapest first. The last two change the results, and so make a different job.
-const REMEDIES: [Remedy; 7] = [
+/// Cheapest first. The last three change the results, and so make a different job.
+const REMEDIES: [Remedy; 8] = [
     ("elastic.peer_copies = \"auto\"", |config| config.elastic.peer_copies = PeerCopies::Auto),
     ("activation_checkpoint.mode = \"full\"", |config| {
         config.activation_checkpoint.mode = RecomputeMode::Full;
@@ -39,6 +40,7 @@ const REMEDIES: [Remedy; 7] = [
     ("training.mixed_precision_param = \"bfloat16\"", |config| {
         config.training.mixed_precision_param = ComputePrecision::Bfloat16;
     }),
+    ("quantize.base = \"nf4\"", |config| config.quantize.base = BaseFormat::Nf4),
 ];
 
 impl Config {
@@ -74,7 +76,7 @@ impl Config {
         let Some(mesh) = self.parallel().fit(self.sharding(), ranks, self.micro_batches()) else {
             return Ok(None);
         };
-        let run = self.cost(mesh)?;
+        let (run, frozen) = (self.trained_cost(mesh)?, self.frozen(mesh));
         let required = self.elastic.peer_copies == PeerCopies::On;
         let copy = required.then(|| self.copy_cost(&run, mesh)).flatten().unwrap_or_default();
         let copies = [("peer copies", copy.peak * f64::from(workers.min(mesh.ranks())))];
@@ -86,9 +88,11 @@ impl Config {
             ))
         };
         if !self.uses_gpus() {
-            return Ok(on_host(&memory_parts(run.memory_of_ranks(mesh, workers))));
+            let memory =
+                frozen.added_to(run.memory_of_ranks(mesh, workers), workers.min(mesh.ranks()));
+            return Ok(on_host(&memory_parts(memory)));
         }
-        let on_gpu = memory_parts(run.gpu_memory(mesh, self.gpu_options()));
+        let on_gpu = memory_parts(frozen.added_to(run.gpu_memory(mesh, self.gpu_options()), 1));
         if let Some(needs) = excess(&on_gpu, capacity.gpu, nodes) {
             let size = bytes(capacity.gpu as u64);
             return Ok(Some(format!(
@@ -108,8 +112,11 @@ impl Config {
 
     /// The host memory that a rank on a GPU needs, by purpose.
     pub(crate) fn host_parts(&self, run: &Run, mesh: Mesh) -> [(&'static str, f64); 2] {
-        let offloaded =
-            if self.training.enable_cpu_offload { run.offloaded_bytes(mesh) } else { 0.0 };
+        let offloaded = if self.training.enable_cpu_offload {
+            run.offloaded_bytes(mesh) + self.frozen(mesh).shard
+        } else {
+            0.0
+        };
         let staged = if self.checkpoint.enable { run.staging_bytes(mesh) } else { 0.0 };
         [("CPU offload", offloaded), ("checkpoint staging", staged)]
     }
@@ -205,6 +212,14 @@ mod tests {
             HOST,
             "): set activation_checkpoint.mode = \"full\"",
         );
+    }
+
+    #[test]
+    fn a_lora_job_needs_memory_for_its_frozen_weights() {
+        let keys = "elastic.device=cuda lora.r=8 training.local_batch_size=1 \
+                    training.mixed_precision_param=bf16 activation_checkpoint.mode=full";
+        assert_eq!(refusal((8.0, 24.0), (1, 1), keys), "");
+        check(&refusal((8.0, 16.0), (1, 1), keys), "not enough GPU", "set quantize.base = \"nf4\"");
     }
 
     #[test]

@@ -25,9 +25,13 @@ pub(crate) struct CopyCost {
 }
 
 impl CopyCost {
-    fn of(run: &Run, mesh: Mesh) -> Self {
+    fn of(run: &Run, mesh: Mesh, frozen: f64) -> Self {
         let state = run.offloaded_bytes(mesh);
-        Self { memory: state * 4.0 / 3.0, peak: state * 2.0, traffic: state / 3.0 }
+        Self {
+            memory: state * 4.0 / 3.0 + frozen,
+            peak: (state + frozen) * 2.0,
+            traffic: state / 3.0,
+        }
     }
 }
 
@@ -41,12 +45,14 @@ impl Config {
             PeerCopies::Off => 0,
             PeerCopies::On => u32::MAX,
             PeerCopies::Auto => {
-                let run = self.cost(mesh)?;
+                let (run, frozen) = (self.trained_cost(mesh)?, self.frozen(mesh));
                 // The rank's own new shard may pass through host memory too.
-                let mut needs = CopyCost::of(&run, mesh).peak + run.offloaded_bytes(mesh);
+                let mut needs = CopyCost::of(&run, mesh, frozen.shard).peak
+                    + run.offloaded_bytes(mesh)
+                    + frozen.shard;
                 needs += self.host_parts(&run, mesh).iter().map(|(_, size)| size).sum::<f64>();
                 if !self.uses_gpus() {
-                    needs += run.memory(mesh).total();
+                    needs += frozen.added_to(run.memory(mesh), 1).total();
                 }
                 (machine::memory().unwrap_or(0) as f64 * USABLE / needs) as u32
             }
@@ -65,6 +71,7 @@ impl Config {
             Some(Host { node, domain: None, machine: String::new(), capacity: u32::MAX })
         };
         let hosts: Vec<Host> = (0..mesh.ranks()).filter_map(host).collect();
-        (!Partners::assign(mesh, &hosts).is_empty()).then(|| CopyCost::of(run, mesh))
+        (!Partners::assign(mesh, &hosts).is_empty())
+            .then(|| CopyCost::of(run, mesh, self.frozen(mesh).shard))
     }
 }

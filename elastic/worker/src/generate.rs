@@ -9,13 +9,17 @@ use std::{
 use clap::Args;
 use dcp::{Dir, Folder};
 use elastic::{
+    chat::Prompter,
     config::{Config, schema::MaskType},
     tokenizer::Tokenizer,
 };
 use engine::{Engine, config::Parallelism};
 use job::tokens::TOKENIZER_FILE;
 
-use crate::settings::{engine_config, shape};
+use crate::settings::{engine_config, options, shape};
+
+/// The most tokens that a fine-tuned model sees at once.
+const MAX_CONTEXT: usize = 1 << 17;
 
 /// Arguments of `elastic generate`.
 #[derive(Clone, Debug, Args)]
@@ -26,9 +30,16 @@ pub(crate) struct Arguments {
     /// The training configuration. Needed only if the checkpoint folder has no ledger.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The text to continue. By default the model starts a new document.
+    /// The text to continue. By default the model starts a new document. A fine-tuned model gets
+    /// it as an instruction, in the format that it was trained on.
     #[arg(long, default_value = "", hide_default_value = true)]
     prompt: String,
+    /// Give a fine-tuned model the prompt as it is.
+    #[arg(long)]
+    raw: bool,
+    /// Write the logits of the prompt's tokens to this file, as little-endian float32.
+    #[arg(long, value_name = "FILE")]
+    logits: Option<PathBuf>,
     /// A tokenizer.json, a folder with one, or byte; by default the tokenizer of the dataset
     /// in training.dataset_path, or else the model's.
     #[arg(long, value_name = "FILE")]
@@ -48,7 +59,7 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments) -> ExitCode {
     match generate(arguments) {
         Ok(text) => {
-            let written = writeln!(std::io::stdout().lock(), "{}{text}", arguments.prompt);
+            let written = writeln!(std::io::stdout().lock(), "{text}");
             // A reader that has seen enough is no failure.
             if written.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
@@ -60,9 +71,11 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
 }
 
 fn generate(arguments: &Arguments) -> Result<String, String> {
+    let checkpoint = arguments.ckpt.canonicalize().unwrap_or_else(|_| arguments.ckpt.clone());
+    let job = checkpoint.parent().unwrap_or(&checkpoint);
     let recorded = match arguments.config {
         Some(_) => None,
-        None => recorded(&arguments.ckpt),
+        None => recorded(job),
     };
     let mut config = match recorded {
         Some(config) => config,
@@ -72,33 +85,50 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
     };
     // There is one document, and the dataset may be elsewhere.
     config.model.attn_mask_type = MaskType::Causal;
+    let _assets =
+        config.sft.enable.then(|| elastic::chat::use_job_assets(&mut config, job)).transpose()?;
     let tokenizer = tokenizer(arguments, &config)?;
+    let Arguments { prompt, tokens, temperature, seed, .. } = arguments;
+    let (echo, prompt) = match config.sft.enable && !arguments.raw {
+        true => ("", Prompter::new(&config, &tokenizer)?.prompt(prompt)?),
+        false => (prompt.as_str(), tokenizer.prompt(prompt).map_err(|error| error.to_string())?),
+    };
     let micro_batches = config.micro_batches().unwrap_or(1);
     let mut settings = engine_config(&config, micro_batches)?;
     // One process computes, however many trained.
     settings.parallelism = Parallelism::default();
-    let mut engine = Engine::new(settings).map_err(|e| e.to_string())?;
+    if config.sft.enable {
+        // Short examples do not shorten the context of a pretrained model.
+        let context = prompt.len().saturating_add(*tokens);
+        settings.training.seq_len = context.min(settings.model.max_seq_len.unwrap_or(MAX_CONTEXT));
+    }
+    let mut engine =
+        Engine::with_options(settings, options(&config, Some(job))?).map_err(|e| e.to_string())?;
     engine.load(&arguments.ckpt).map_err(|error| error.to_string())?;
-    let Arguments { prompt, tokens, temperature, seed, .. } = arguments;
-    speak(&engine, &tokenizer, prompt, *tokens, (*temperature, *seed))
+    if let Some(path) = &arguments.logits {
+        let logits = engine.logits(&prompt).map_err(|error| error.to_string())?;
+        let bytes: Vec<u8> = logits.into_iter().flat_map(f32::to_le_bytes).collect();
+        std::fs::write(path, bytes)
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    }
+    Ok(echo.to_owned() + &speak(&engine, &tokenizer, &prompt, *tokens, (*temperature, *seed))?)
 }
 
 /// What the model goes on with after `prompt`, by its tokenizer.
 pub(crate) fn speak(
     engine: &Engine,
     tokenizer: &Tokenizer,
-    prompt: &str,
+    prompt: &[i64],
     tokens: usize,
     (temperature, seed): (f64, u64),
 ) -> Result<String, String> {
-    let prompt = tokenizer.prompt(prompt).map_err(|error| error.to_string())?;
     // A token that begins documents ends the one before, too.
     let end = tokenizer.eos().or(tokenizer.bos()).map(i64::from);
-    let ids = engine.generate(&prompt, tokens, temperature, seed, end);
+    let ids = engine.generate(prompt, tokens, temperature, seed, end);
     let ids = ids.map_err(|error| error.to_string())?;
     // Of a word that begins with a blank, only its place says so.
-    let before = tokenizer.decode(&prompt).map_err(|error| error.to_string())?;
-    let text = tokenizer.decode(&[prompt, ids].concat()).map_err(|error| error.to_string())?;
+    let before = tokenizer.decode(prompt).map_err(|error| error.to_string())?;
+    let text = tokenizer.decode(&[prompt, &ids].concat()).map_err(|error| error.to_string())?;
     Ok(text.strip_prefix(&before).unwrap_or(&text).to_owned())
 }
 
@@ -120,9 +150,8 @@ fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String
     })
 }
 
-/// The configuration of the job whose ledger lies beside a checkpoint.
-fn recorded(checkpoint: &Path) -> Option<Config> {
-    let checkpoint = checkpoint.canonicalize().ok()?;
-    let folder = Folder::look(Dir::at(checkpoint.parent()?).ok()?);
+/// The configuration in the ledger of a checkpoint folder.
+fn recorded(job: &Path) -> Option<Config> {
+    let folder = Folder::look(Dir::at(job).ok()?);
     serde_json::from_value(actors::agent::restart::recorded_config(&folder)?).ok()
 }

@@ -1,6 +1,9 @@
 //! From the user's configuration to the engine's.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use elastic::config::{
     Config,
@@ -31,7 +34,7 @@ pub(crate) fn shape(config: &Config) -> Result<Shape, String> {
 pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<EngineConfig, String> {
     let model = shape(config)?;
     let parallelism = &config.parallelism;
-    let local = config.training.local_batch_size as usize;
+    let local = config.micro_batch_size() as usize;
     let scheduler = &config.lr_scheduler;
     Ok(EngineConfig {
         model,
@@ -93,13 +96,19 @@ pub(crate) fn engine_config(config: &Config, micro_batches: u32) -> Result<Engin
     })
 }
 
-/// How the engine uses its device.
-pub(crate) fn options(config: &Config) -> Options {
-    let mut options = Options::default();
-    options.reduction = match config.elastic.reduction {
+pub(crate) fn reduction(config: &Config) -> Reduction {
+    match config.elastic.reduction {
         schema::Reduction::Ordered => Reduction::Ordered,
         schema::Reduction::Fast => Reduction::Fast,
-    };
+    }
+}
+
+/// How the engine extends the model and uses its device. `checkpoints` is the job's folder.
+pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Options, String> {
+    let mut options = Options::default();
+    options.extensions = config.extensions()?;
+    options.base_weights = checkpoints.and_then(|folder| config.base_weights(folder));
+    options.reduction = reduction(config);
     options.padding_idx = config.model.padding_idx.map(i64::from);
     options.cpu_offload = config.training.enable_cpu_offload;
     options.pinned_staging = config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem;
@@ -110,7 +119,7 @@ pub(crate) fn options(config: &Config) -> Options {
     options.rebalance = matches!(elastic.stragglers, Stragglers::Rebalance | Stragglers::Replace);
     options.replace_straggler_after = (elastic.stragglers == Stragglers::Replace)
         .then(|| Duration::from_secs_f64(elastic.step_timeout_s));
-    options
+    Ok(options)
 }
 
 /// The type that is computed in.

@@ -29,7 +29,7 @@ use crate::{
     generate::speak,
     out_of_memory,
     profile::Profiler,
-    settings::{dtype, engine_config, options},
+    settings::{dtype, engine_config, options, reduction},
 };
 
 /// What the sample at the end looks like.
@@ -44,6 +44,7 @@ const START_ATTEMPTS: u32 = 3;
 /// An engine, once the global batch is known.
 pub(crate) struct EngineTrainer {
     config: Config,
+    checkpoint_folder: PathBuf,
     corpus: datasets::Corpus,
     /// What is asked of the mesh, as the job was founded with.
     parallel: Parallel,
@@ -88,6 +89,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     let profiler = Profiler::new(&config, &start.dump_folder);
     let mut trainer = EngineTrainer {
         config,
+        checkpoint_folder: start.checkpoint_folder.clone(),
         corpus,
         parallel,
         device,
@@ -116,8 +118,9 @@ impl EngineTrainer {
         let mut config = engine_config(&self.config, micro_batches)?;
         config.parallelism.mesh = self.parallel;
         config.device = self.device;
-        let mut engine = Engine::with_options(config, options(&self.config))
-            .map_err(|error| error.to_string())?;
+        let mut engine =
+            Engine::with_options(config, options(&self.config, Some(&self.checkpoint_folder))?)
+                .map_err(|error| error.to_string())?;
         engine.use_corpus(self.corpus.clone());
         engine.skip_batches(&self.config.training.skip_batches.0);
         engine.keep_ledger(&unused(&self.ledger)).map_err(|error| error.to_string())?;
@@ -206,10 +209,10 @@ impl Trainer for EngineTrainer {
     }
 
     fn initialize(&mut self) -> Result<(), TrainerError> {
-        let checkpoint = &self.config.checkpoint;
         // Its copy was in the checkpoint folder: other weights are no substitute.
-        let loads = checkpoint.initial_load_path.is_some() || checkpoint.initial_load_in_hf;
-        if loads || checkpoint.load_step >= 0 {
+        if self.config.loads_weights()
+            && !self.config.starts_with_new_adapters(&self.checkpoint_folder)
+        {
             let why = "what the job started from is damaged, and no checkpoint is left: start \
                        anew with --fresh";
             return Err(TrainerError::Fatal(why.into()));
@@ -235,7 +238,7 @@ impl Trainer for EngineTrainer {
     }
 
     fn connect(&mut self, host: HostMesh) -> Result<Box<dyn Communicator>, TrainerError> {
-        let (device, reduction) = (self.device, options(&self.config).reduction);
+        let (device, reduction) = (self.device, reduction(&self.config));
         let deadline = Instant::now() + self.config.init_timeout();
         let connected = self.call(|engine| {
             let mut mesh = engine::connect(device, reduction, host, deadline)?;
@@ -432,7 +435,8 @@ impl Trainer for EngineTrainer {
         let (first, last) = (mesh.rank() == 0, self.last);
         let seed = self.config.training.seed;
         let digests = self.call(|engine| engine.digests(mesh, deadline))?;
-        let speaks = self.engine()?.parameter_count() <= SAMPLE_PARAMETERS;
+        let speaks =
+            !self.config.sft.enable && self.engine()?.parameter_count() <= SAMPLE_PARAMETERS;
         if speaks {
             // Text needs the whole model.
             self.call(|engine| engine.gather(mesh, deadline))?;
@@ -455,7 +459,9 @@ impl Trainer for EngineTrainer {
             let tokenizer = Tokenizer::of_dataset(&engine.config().dataset).ok().flatten();
             if let Some(tokenizer) = tokenizer.filter(|_| speaks) {
                 let draw = (SAMPLE_TEMPERATURE, seed);
-                let sample = speak(engine, &tokenizer, "", SAMPLE_TOKENS, draw);
+                let sample = tokenizer.prompt("").ok().and_then(|prompt| {
+                    speak(engine, &tokenizer, &prompt, SAMPLE_TOKENS, draw).ok()
+                });
                 report.sample = sample.unwrap_or_default().trim().to_owned();
             }
         }

@@ -10,6 +10,7 @@
 
 mod cache;
 mod corpus;
+pub mod examples;
 mod folder;
 pub mod manifest;
 pub mod mixture;

@@ -17,7 +17,7 @@ use job::tokens::{HEADER_BYTES, Header, HeaderError, Width};
 use sha2::{Digest, Sha256};
 
 use crate::{
-    Folder, Split,
+    Folder, Split, examples,
     folder::open_local,
     manifest::{MANIFEST_FILE, Manifest},
 };
@@ -95,6 +95,7 @@ impl Error {
 pub struct TokenFile {
     path: PathBuf,
     header: Header,
+    seq_len: Option<u32>,
     pub(crate) folder: Folder,
     pub(crate) shards: Vec<Shard>,
     /// The folder of a [`crate::Cache`] that may have the shards.
@@ -159,13 +160,27 @@ impl TokenFile {
             start += header.count;
         }
         let path = folder.path(&split.file().replace('.', "-*."));
-        Ok(Self { path, header: manifest.header(split), folder, shards, cache: OnceLock::new() })
+        Ok(Self {
+            path,
+            header: manifest.header(split),
+            seq_len: None,
+            folder,
+            shards,
+            cache: OnceLock::new(),
+        })
     }
 
     fn single(folder: Folder, name: &str) -> Result<Self, Error> {
-        let (object, header) = open_file(&folder, name)?;
+        let (object, header, seq_len) = open_file(&folder, name)?;
         let shards = vec![Shard { name: name.into(), header, start: 0, object: object.into() }];
-        Ok(Self { path: folder.path(name), header, folder, shards, cache: OnceLock::new() })
+        Ok(Self {
+            path: folder.path(name),
+            header,
+            seq_len,
+            folder,
+            shards,
+            cache: OnceLock::new(),
+        })
     }
 
     /// Whether it is in a bucket.
@@ -199,6 +214,22 @@ impl TokenFile {
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
+    }
+
+    /// The length of its sequences, if it holds [`examples`]. Their ids are read with flags.
+    #[must_use]
+    pub fn seq_len(&self) -> Option<u32> {
+        self.seq_len
+    }
+
+    /// Checks that samples of `seq_len` tokens split no example.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub fn check_seq_len(&self, seq_len: usize) -> Result<(), Error> {
+        let Some(own) = self.seq_len.filter(|own| *own as usize != seq_len) else { return Ok(()) };
+        let why = format!("its examples are packed for training.seq_len = {own}, not {seq_len}");
+        Err(failed(&self.path)(io::Error::new(ErrorKind::InvalidInput, why)))
     }
 
     /// The file's path.
@@ -260,9 +291,14 @@ impl TokenFile {
     pub fn decode(&self, first: u64, bytes: &[u8], ids: &mut Vec<i64>) -> Result<(), Error> {
         let before = ids.len();
         decode(self.header.width, bytes, ids);
+        if self.seq_len.is_some() {
+            ids[before..].iter_mut().for_each(|id| *id = examples::widen(*id));
+        }
         let vocab_size = self.header.vocab_size;
-        if let Some(at) = ids[before..].iter().position(|id| *id as u64 >= vocab_size) {
-            let (token, position) = (ids[before + at], first + at as u64);
+        if let Some(at) =
+            ids[before..].iter().position(|id| examples::split(*id).0 as u64 >= vocab_size)
+        {
+            let (token, position) = (examples::split(ids[before + at]).0, first + at as u64);
             ids.truncate(before);
             return Err(Error::Token { path: self.path.clone(), token, position, vocab_size });
         }
@@ -309,8 +345,8 @@ impl TokenFile {
         if let Some(object) = shard.object.get() {
             return Ok(Arc::clone(object));
         }
-        let (object, header) = open_file(&self.folder, &shard.name)?;
-        if header != shard.header {
+        let (object, header, seq_len) = open_file(&self.folder, &shard.name)?;
+        if header != shard.header || seq_len != self.seq_len {
             return Err(self.invalid(shard, "this is not the shard that the manifest lists"));
         }
         if self.is_remote() {
@@ -325,13 +361,14 @@ impl TokenFile {
     }
 }
 
-fn open_file(folder: &Folder, name: &str) -> Result<(Arc<dyn Object>, Header), Error> {
+fn open_file(folder: &Folder, name: &str) -> Result<(Arc<dyn Object>, Header, Option<u32>), Error> {
     let path = folder.path(name);
     let object = folder.open(name).map_err(failed(&path))?;
     let mut start = vec![0; object.len().min(HEADER_BYTES as u64) as usize];
     object.read_at(0, &mut start).map_err(failed(&path))?;
-    let header = Header::decode(&start, object.len());
-    Ok((object.into(), header.map_err(|source| Error::Header { path, source })?))
+    let (header, seq_len) = examples::decode_header(&mut start, object.len())
+        .map_err(|source| Error::Header { path, source })?;
+    Ok((object.into(), header, seq_len))
 }
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> Error {

@@ -46,6 +46,7 @@ impl Engine {
         });
         let mixture = open.map_or_else(|| Mixture::open(&self.config.dataset, split), Ok)?;
         for file in mixture.files() {
+            file.check_seq_len(self.config.training.seq_len)?;
             let (given, vocab_size) =
                 (file.header().vocab_size, self.config.model.vocab_size as u64);
             if given > vocab_size {

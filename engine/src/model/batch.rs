@@ -1,5 +1,6 @@
 //! The tokens of a micro-batch, and where documents begin in them.
 
+use datasets::examples::{self, MASKED, STARTS};
 use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
 
@@ -81,6 +82,32 @@ impl MicroBatch {
         let sequences = Sequences::whole(time as i64);
         let (inputs, targets) = (part(0)?, part(1)?);
         Ok(Self { inputs, host_targets: targets.shallow_clone(), targets, sequences, counted })
+    }
+
+    /// From samples as token files have them. Fine-tuning examples bring their own boundaries and
+    /// loss mask; plain text is divided at `boundary`.
+    pub(crate) fn of_tokens(
+        tokens: &[i64],
+        time: usize,
+        vocab_size: usize,
+        boundary: Option<Boundary>,
+    ) -> Result<Self, Error> {
+        let (ids, flags): (Vec<_>, Vec<_>) = tokens.iter().copied().map(examples::split).unzip();
+        let mut batch = Self::new(&ids, time, vocab_size)?;
+        if flags.iter().all(|flags| *flags == 0) {
+            return match boundary {
+                Some(boundary) => batch.within_documents(boundary),
+                None => Ok(batch),
+            };
+        }
+        let has = |flag: u32, first: i64| {
+            let set: Vec<i64> = flags.iter().map(|flags| (flags & flag != 0).into()).collect();
+            Tensor::from_slice(&set).f_view([-1, time as i64 + 1])?.f_narrow(1, first, time as i64)
+        };
+        batch.sequences.documents = Some(Documents::new(&has(STARTS, 0)?, Boundary::Before(1))?);
+        batch.targets = batch.targets.f_masked_fill(&has(MASKED, 1)?.f_eq(1)?, IGNORED)?;
+        batch.host_targets = batch.targets.shallow_clone();
+        Ok(Self { counted: batch.counted_here()? as u64, ..batch })
     }
 
     /// The same tokens, of which those of one document do not see those of another.

@@ -13,7 +13,7 @@ use super::{
     Error, Selected,
     convert::{dtype, verified},
     hugging_face::to_hf,
-    is_model, newest,
+    is_model, lora, newest,
 };
 use crate::{
     cli::{HfModel, ToHfArgs},
@@ -34,6 +34,16 @@ pub(crate) fn export(config: &Config) -> Result<Option<PathBuf>, String> {
     let work = || -> Result<PathBuf, Error> {
         let last = newest(&folder)?;
         let step = last.to_str().and_then(|path| path.rsplit('-').next()).unwrap_or_default();
+        if keys.last_save_in_hf && config.uses_lora() && !config.lora.merge {
+            let target = folder.join(format!("adapter-{step}"));
+            let dir = Dir::at(&target)?;
+            if !dir.exists(lora::ADAPTER_CONFIG)? {
+                // What an interrupted export left.
+                let _ = dir.remove("");
+                lora::to_peft(&last, &target, Some(keys.export_dtype), &mut |_, _| {})?;
+            }
+            return Ok(target);
+        }
         // torchtitan takes whatever has `step-N` in its name for a checkpoint.
         let target = folder.join(format!("export-{step}"));
         let dir = Dir::at(&target)?;

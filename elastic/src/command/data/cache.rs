@@ -9,7 +9,7 @@ use datasets::{Split, TokenFile};
 
 use super::{
     Error, Recipe, SHARD_TOKENS, build,
-    input::{self, Entry},
+    input::{self, Entry, Input, Listing},
     note,
     staging::Staging,
     summary,
@@ -51,14 +51,39 @@ pub(in crate::command) fn prepared(
         validation_fraction: VALIDATION_FRACTION,
         shard_tokens: SHARD_TOKENS,
     };
+    let stamp = |inputs: &[Input]| recipe.stamps(inputs).remove(inputs.len());
+    get_or_build(path, config, stamp, |listing, staging, out| {
+        note(&format!("tokenizing {}", path.display()));
+        listing.report();
+        let dataset = build(&recipe, &listing.inputs, staging).map_err(|error| match error {
+            Error::NoTokenizer => Error::input(
+                path,
+                "holds text, but the model has no tokenizer: set model.hf_assets_path to a folder \
+                 with its tokenizer.json",
+            ),
+            error => error,
+        })?;
+        note(&summary(out, &dataset));
+        Ok(())
+    })
+}
+
+/// The cache's folder that `stamp` names. If it has no dataset, `build` publishes one there.
+pub(super) fn get_or_build(
+    path: &Path,
+    config: &Config,
+    stamp: impl FnOnce(&[Input]) -> String,
+    build: impl FnOnce(&Listing, Staging, &Path) -> Result<(), Error>,
+) -> Result<PathBuf, Error> {
     let cache = cache_folder(config);
     let cache = std::path::absolute(&cache).map_err(Error::write(&cache))?;
     let listing = input::list(&[path.to_owned()], &cache)?;
     if let Some(pipe) = listing.inputs.iter().find(|input| input.bytes.is_none()) {
-        let what = "is a pipe, which a restart cannot read again: use `elastic data prepare`";
+        let what =
+            "is a pipe, which a restart cannot read again: use a file, or `elastic data prepare`";
         return Err(Error::input(&pipe.path, what));
     }
-    let out = cache.join("prepared").join(&recipe.stamps(&listing.inputs)[listing.inputs.len()]);
+    let out = cache.join("prepared").join(stamp(&listing.inputs));
     let is_ready = || {
         let check = |split| TokenFile::open_split(&out, split)?.check_complete();
         Split::ALL.into_iter().try_for_each(check).is_ok()
@@ -74,17 +99,7 @@ pub(in crate::command) fn prepared(
         return Err(unusable(&"its file system has no locks"));
     }
     if !is_ready() {
-        note(&format!("tokenizing {}", path.display()));
-        listing.report();
-        let dataset = build(&recipe, &listing.inputs, staging).map_err(|error| match error {
-            Error::NoTokenizer => Error::input(
-                path,
-                "holds text, but the model has no tokenizer: set model.hf_assets_path to a folder \
-                 with its tokenizer.json",
-            ),
-            error => error,
-        })?;
-        note(&summary(&out, &dataset));
+        build(&listing, staging, &out)?;
     }
     Ok(out)
 }

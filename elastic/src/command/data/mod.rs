@@ -12,6 +12,7 @@
 pub(super) mod cache;
 mod content;
 mod error;
+pub(super) mod examples;
 mod feed;
 mod format;
 mod input;

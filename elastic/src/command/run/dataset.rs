@@ -6,12 +6,13 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use datasets::{Corpus, mixture};
+use datasets::{Corpus, Split, TokenFile, mixture};
 use job::tokens::{Header, TOKENIZER_FILE};
 
 use crate::{
-    command::data::cache,
-    config::Config,
+    chat::Prompter,
+    command::data::{cache, examples},
+    config::{Config, Resolved},
     console,
     dataset::{describe, explain},
     exit::Exit,
@@ -19,19 +20,86 @@ use crate::{
     tokenizer::Tokenizer,
 };
 
+/// Prepares the data, and sets the keys that follow from it.
+pub(super) fn prepare(resolved: &mut Resolved) -> Result<(), (Exit, String)> {
+    let Resolved { config, origins, .. } = resolved;
+    tokenize(config, !origins.contains_key("training.seq_len"))?;
+    let Some(epochs) = config.training.epochs else { return Ok(()) };
+    let corpus = open(config).map_err(unreadable)?;
+    let training = &mut config.training;
+    let samples =
+        |file: &TokenFile| file.header().count.saturating_sub(1) / u64::from(training.seq_len);
+    let samples: u64 = corpus.train.files().iter().map(samples).sum();
+    let steps = (epochs * samples as f64 / training.global_batch_size as f64).ceil() as u64;
+    if steps > training.steps && !origins.contains_key("training.steps") {
+        let why = format!(
+            "training.epochs = {epochs} takes {steps} steps: raise lr_scheduler.total_steps to that"
+        );
+        return Err((Exit::Usage, why));
+    }
+    training.steps = steps.clamp(1, training.steps);
+    Ok(())
+}
+
+fn unreadable(error: datasets::Error) -> (Exit, String) {
+    (if error.is_transient() { Exit::Failed } else { Exit::Usage }, explain(&error))
+}
+
+/// The prepared examples of raw files. With `shrinks`, `training.seq_len` becomes what they need.
+fn prepare_examples(
+    path: &Path,
+    config: &mut Config,
+    shrinks: bool,
+) -> Result<PathBuf, (Exit, String)> {
+    let usage = |why: String| (Exit::Usage, why);
+    let mut folder = path.to_owned();
+    if TokenFile::open_split(path, Split::Train).is_err() {
+        let has_bytes = config.footprint().is_ok_and(|model| model.facts.vocab_size == 256);
+        let tokenizer =
+            model_tokenizer(config).map_err(usage)?.or(has_bytes.then_some(Tokenizer::Byte));
+        let tokenizer = tokenizer.ok_or_else(|| {
+            usage(format!(
+                "fine-tuning needs a {TOKENIZER_FILE} in model.pretrained or model.hf_assets_path"
+            ))
+        })?;
+        let prompter = Prompter::new(config, &tokenizer).map_err(usage)?;
+        folder = examples::prepared(path, config, &tokenizer, &prompter, shrinks)
+            .map_err(|error| (error.exit(), error.to_string()))?;
+    }
+    let held_out = TokenFile::open_split(&folder, Split::Validation).map_err(unreadable)?;
+    let Some(seq_len) = held_out.seq_len() else {
+        return Err(usage(format!(
+            "{} holds tokenized text, but sft.enable needs examples",
+            path.display()
+        )));
+    };
+    if config.validation.enable && held_out.header().count <= 1 {
+        return Err(usage(
+            "validation.enable needs held-out examples: set sft.val_split_fraction".into(),
+        ));
+    }
+    if shrinks {
+        config.training.seq_len = seq_len;
+    }
+    Ok(folder)
+}
+
 /// Replaces raw files in `training.dataset_path` with their prepared datasets, and compares the
 /// tokenizers.
-pub(super) fn prepare(config: &mut Config) -> Result<(), (Exit, String)> {
+fn tokenize(config: &mut Config, may_shrink: bool) -> Result<(), (Exit, String)> {
     // A worker that does not use the engine may read raw files itself.
-    if config.is_script() || config.elastic.worker_bin.is_some() && config.model.footprint.is_none()
+if config.is_script() || config.elastic.worker_bin.is_some() && config.model.footprint.is_none() && !config.sft.enable
     {
         return Ok(());
     }
     let usage = |why| (Exit::Usage, why);
     let mut entries = mixture::parse(Path::new(&config.training.dataset_path))
         .map_err(|error| usage(format!("training.dataset_path: {error}")))?;
+    let shrinks = may_shrink && entries.len() == 1;
     for (_, path) in &mut entries {
-        if cache::is_raw(path).map_err(|error| (error.exit(), error.to_string()))? {
+        if config.sft.enable {
+            *path = prepare_examples(path, config, shrinks)?;
+        } else if cache::is_raw(path).map_err(|error| (error.exit(), error.to_string()))? {
             let tokenizer = model_tokenizer(config).map_err(usage)?;
             *path = cache::prepared(path, config, tokenizer)
                 .map_err(|error| (error.exit(), error.to_string()))?;
@@ -95,7 +163,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     let complete = open(config).and_then(|corpus| {
-        corpus.files().try_for_each(datasets::TokenFile::check_complete)?;
+        corpus.files().try_for_each(TokenFile::check_complete)?;
         Ok(corpus)
     });
     let corpus = match complete {
@@ -112,6 +180,7 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
             ));
         }
         let seq_len = config.training.seq_len;
+        file.check_seq_len(seq_len as usize).map_err(|error| error.to_string())?;
         if count <= u64::from(seq_len) {
             return Err(format!(
                 "{name} has {count} tokens, too few for one sample of training.seq_len = \

@@ -16,9 +16,9 @@ use dcp::{
     convert::{Source, Tensor, cast, to_dcp},
     folder::{Commit, stage_name},
 };
-use job::model::{Declaration, Family, Shape};
+use job::model::{Declaration, Outline};
 
-use super::fresh;
+use super::{fresh, frozen};
 use crate::{
     command::{
         bytes,
@@ -49,14 +49,18 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
         console::err(&format!("elastic: resuming from {path}"));
         return Ok(Some(commit));
     }
+    if frozen::is_stored(&config, folder)? {
+        return Ok(None);
+    }
     let earlier = fresh::latest_aside(folder.root()).map(|(_, path)| path);
     let Some(path) = source(&config, earlier)? else {
         return keep_assets(&config, Assets::new(), folder).map(|()| None);
     };
     let commit = copy(&config, &path, folder)
         .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
-    console::err(&format!("elastic: starting from {} at step {}", path.display(), commit.step));
-    Ok(Some(commit))
+    let step = commit.as_ref().map_or(0, |commit| commit.step);
+    console::err(&format!("elastic: starting from {} at step {step}", path.display()));
+    Ok(commit)
 }
 
 /// Downloads the weights that a new job starts from, while a signal can still interrupt that.
@@ -74,6 +78,7 @@ fn keep_assets(config: &Config, mut files: Assets, folder: &Folder) -> Result<()
     if let Some(path) = &config.model.hf_assets_path {
         files = assets::overlay(files, assets::read(Path::new(path))?);
     }
+    files.extend(crate::chat::custom_template(config)?);
     assets::write(&folder.root().join(assets::FOLDER), files).map_err(text)
 }
 
@@ -96,8 +101,9 @@ fn adopt(config: &Config, named: u64, folder: &Folder) -> Result<Commit, String>
     checkpoint.verify().map_err(text)?;
     let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
     if config.model.footprint.is_none() {
-        check(&Source::tensors(&checkpoint), &config.shape()?)?;
+        check(&Source::tensors(&checkpoint), &config.trained_outline()?)?;
     }
+    frozen::check_adopted(config, folder)?;
     match step(&checkpoint)? {
         step if step != named => Err(format!(
             "it has no training state of step {named} (checkpoint.initial_load_path loads weights \
@@ -155,7 +161,8 @@ fn source(config: &Config, earlier: Option<PathBuf>) -> Result<Option<PathBuf>, 
     }
 }
 
-fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Commit, String> {
+/// `None` if the model only becomes the frozen weights of new adapters.
+fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>, String> {
     let (files, own) = (assets::of_checkpoint(path)?, assets::read(path)?);
     // `model.pretrained` was checked when it was resolved, and its sizes may be overridden.
     let is_checked =
@@ -163,18 +170,25 @@ fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Commit, String>
     if let Some(json) = own.get(CONFIG_FILE).filter(|_| !is_checked && !config.is_foreign()) {
         same_model(json, config)?;
     }
-    let commit = if config.checkpoint.initial_load_in_hf {
-        let Shape { name, n_heads, enable_weight_tying: tied, .. } = config.shape()?;
-        let names =
-            Names { family: Family::named(&name).map_err(text)?, heads: n_heads as u64, tied };
+    let store = |source: &dyn Source| {
+        keep_assets(config, files, folder)?;
+        let is_trained = !config.uses_lora() || frozen::store(config, source, path, folder)?;
+        is_trained.then(|| stage(config, source, folder)).transpose()
+    };
+    if config.checkpoint.initial_load_in_hf {
+        let names = Names::of(config)?;
         let weights = weights::open(path)?;
-        stage(config, &names.import(&*weights).map_err(text)?, folder)?
+        let imported = names.import(&*weights).map_err(text)?;
+        store(&weights::with_balance_biases(&imported, config)?)
     } else {
         let checkpoint = Checkpoint::open(path).map_err(text)?;
         checkpoint.verify().map_err(text)?;
-        stage(config, &checkpoint.with_torchtitan_names().map_err(text)?, folder)?
-    };
-    keep_assets(config, files, folder).map(|()| commit)
+        let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
+        match frozen::has_adapters(&checkpoint) {
+            true => store(&checkpoint),
+            false => store(&weights::with_balance_biases(&checkpoint, config)?),
+        }
+    }
 }
 
 /// Writes the parts that are wanted, as what was saved at their step.
@@ -192,7 +206,7 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
     let kept = Selected { source, keep: &keep };
     // A model that only the worker program knows is compared when it is loaded.
     if config.model.footprint.is_none() {
-        check(&kept.tensors(), &config.shape()?)?;
+        check(&kept.tensors(), &config.trained_outline()?)?;
     }
     let step = step(&kept)?;
     let name = stage_name(0, 0, step);
@@ -213,12 +227,11 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
     commit(config, step, &folder.stage_dir(&name))
 }
 
-/// The model's tensors are those of the shape.
-fn check(tensors: &[Tensor], shape: &Shape) -> Result<(), String> {
+/// The model's tensors are those of the outline.
+pub(super) fn check(tensors: &[Tensor], outline: &Outline) -> Result<(), String> {
     let model = tensors.iter().filter(|tensor| is_model(&tensor.fqn));
     let mut given: BTreeMap<&str, &[u64]> =
         model.map(|tensor| (tensor.fqn.as_str(), tensor.shape.as_slice())).collect();
-    let outline = shape.outline().map_err(text)?;
     for Declaration { name, shape, tied, .. } in outline.parameters() {
         let needed: Vec<u64> = shape.iter().map(|size| *size as u64).collect();
         match given.remove(name.as_str()) {
@@ -254,17 +267,16 @@ fn step(source: &dyn Source) -> Result<u64, String> {
 fn same_model(json: &[u8], config: &Config) -> Result<(), String> {
     let model = hugging_face::parse(json).and_then(|json| job::model::hugging_face::read(&json));
     let model = model.map_err(|why| format!("{CONFIG_FILE}: {why}"))?;
-    config.check_window(&model)?;
     if let Some(warning) = config.dropout_warning(&model) {
         console::err(&format!("elastic: note: {warning}"));
     }
-    let other = hugging_face::conflicts(&model.shape, &config.shape()?);
+    let other = hugging_face::conflicts(&model, &config.description()?);
     if other.is_empty() {
         return Ok(());
     }
     Err(format!("its model configuration differs; in the section model, set {}", other.join(", ")))
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+pub(super) fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }

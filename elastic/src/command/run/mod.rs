@@ -3,6 +3,7 @@
 
 mod dataset;
 mod fresh;
+mod frozen;
 mod initial;
 pub(crate) mod join_line;
 mod logs;
@@ -70,7 +71,7 @@ pub(super) fn run(args: RunArgs) -> Exit {
     if let Some(Err(error)) = args.token.as_deref().map(str::parse::<JoinToken>) {
         return fail(Exit::Usage, &error);
     }
-    if let Err((exit, why)) = dataset::prepare(&mut resolved.config) {
+    if let Err((exit, why)) = dataset::prepare(&mut resolved) {
         return fail(exit, &why);
     }
     match args.standalone {

@@ -136,5 +136,6 @@ fn may_roll_back(config: &Config) -> bool {
 
 /// The node that exports follows its own configuration, also after the job has finished.
 fn is_export(key: &str) -> bool {
-    key.starts_with("checkpoint.last_save_") || key == "checkpoint.export_dtype"
+    key.starts_with("checkpoint.last_save_")
+        || ["checkpoint.export_dtype", "lora.merge"].contains(&key)
 }

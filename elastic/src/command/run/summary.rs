@@ -86,7 +86,7 @@ fn summarize<'a>(
     let wall_s = accounting.map(|accounting| accounting.total() as f64 / 1e6);
     let tokens_per_step = state.and_then(|state| state.micro_batches).map(|micro_batches| {
         f64::from(micro_batches)
-            * f64::from(config.training.local_batch_size)
+            * f64::from(config.micro_batch_size())
             * f64::from(config.training.seq_len)
     });
     let steps = state.map(|state| state.committed.0 as f64);

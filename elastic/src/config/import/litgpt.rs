@@ -59,9 +59,9 @@ const LLAMA: [(&str, &str); 5] = [
 
 pub(super) fn convert(import: &mut Import) -> Result<(), String> {
     let finetunes = import.peek("checkpoint_dir").is_some();
+    import.set("validation.enable", true)?;
     if finetunes {
-        let what = "instruction tuning: the result trains all weights, on all tokens of plain text";
-        import.skipped.push(what.into());
+        super::finetune::convert(import)?;
     }
     for (key, pretrain, finetune) in DEFAULTS {
         import.default_to(key, if finetunes { finetune } else { pretrain });
@@ -70,7 +70,7 @@ pub(super) fn convert(import: &mut Import) -> Result<(), String> {
         import.skip("precision", "master weights are always float32, so mixed precision is used");
         import.default_to("precision", &kind.replace("true", "mixed"));
     }
-    import.default_to("devices", "auto");
+    import.default_to("devices", if finetunes { "1" } else { "auto" });
     if matches!(import.peek("devices").as_deref(), Some("auto" | "-1")) {
         import.skip("devices", "set elastic.nproc_per_node to the number of GPUs of a node");
     }
@@ -79,7 +79,6 @@ pub(super) fn convert(import: &mut Import) -> Result<(), String> {
     optimizer(import)?;
     schedule(import, finetunes)?;
     import.set("parallelism.sharding", if finetunes { "zero3" } else { "hybrid" })?;
-    import.set("validation.enable", true)?;
     if import.take_if("logger_name", "tensorboard") {
         import.set("metrics.enable_tensorboard", true)?;
     }
@@ -196,13 +195,13 @@ fn schedule(import: &mut Import, finetunes: bool) -> Result<(), String> {
     import.set("lr_scheduler.decay_type", "cosine")?;
     import.skip("train.epochs", "set training.steps");
     import.rename("", &[("train.max_steps", "training.steps")])?;
+    if finetunes {
+        return Ok(());
+    }
     let seq_len = import.get("training.seq_len").unwrap_or_else(|| {
         import.skipped.push("the model's context length: training.seq_len is 2048".into());
         2048.0
     });
-    if finetunes {
-        return Ok(());
-    }
     let (least, peak) = (import.take("train.min_lr")?.unwrap_or(4e-5), import.get("optimizer.lr"));
     import.set("lr_scheduler.min_lr_factor", least / peak.unwrap_or(1.0_f64))?;
     let batch: f64 = import.get("training.global_batch_size").unwrap_or(1.0);

@@ -2,12 +2,14 @@
 //! that it understands; all that remain are reported.
 
 mod accelerate;
+mod finetune;
 mod litgpt;
 
 use std::{collections::BTreeMap, fmt::Write, path::Path};
 
 use yaml_rust2::{Yaml, YamlLoader};
 
+pub(crate) use self::finetune::finetune_keys;
 use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
 
 /// The TOML text, and one line for each setting that was not carried over.
@@ -17,13 +19,8 @@ pub(crate) fn import(file: &Path) -> Result<(String, Vec<String>), String> {
 }
 
 fn convert(text: &str) -> Result<(String, Vec<String>), String> {
-    let documents =
-        YamlLoader::load_from_str(text).map_err(|why| format!("invalid YAML: {why}"))?;
     let mut import = Import::default();
-    match &documents[..] {
-        [document] => import.flatten("", document),
-        all => return Err(format!("expected one YAML document, found {}", all.len())),
-    }
+    import.read(text)?;
     let has = |prefixes: &[&str]| {
         import.theirs.keys().any(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)))
     };
@@ -39,9 +36,7 @@ fn convert(text: &str) -> Result<(String, Vec<String>), String> {
                     --job.config_file"
             .into());
     };
-    for key in import.theirs.clone().keys() {
-        import.skip(key, "no equivalent");
-    }
+    import.skip_rest();
     Ok((import.toml(tool), import.skipped))
 }
 
@@ -54,6 +49,20 @@ struct Import {
 }
 
 impl Import {
+    fn read(&mut self, text: &str) -> Result<(), String> {
+        match &YamlLoader::load_from_str(text).map_err(|why| format!("invalid YAML: {why}"))?[..] {
+            [document] => self.flatten("", document),
+            all => return Err(format!("expected one YAML document, found {}", all.len())),
+        }
+        Ok(())
+    }
+
+    fn skip_rest(&mut self) {
+        for key in self.theirs.clone().keys() {
+            self.skip(key, "no equivalent");
+        }
+    }
+
     fn flatten(&mut self, key: &str, yaml: &Yaml) {
         let child = |name: &str| if key.is_empty() { name.into() } else { format!("{key}.{name}") };
         match yaml {
@@ -233,6 +242,24 @@ mod tests {
              metrics.enable_tensorboard elastic.nproc_per_node=8",
             &["data"],
         );
+    }
+
+    #[test]
+    fn litgpt_with_qlora() {
+        let yaml = "checkpoint_dir: checkpoints/some/model\nquantize: bnb.nf4-dq\nlora_r: 32\n\
+                    lora_value: false\nlora_head: true\ntrain: {epochs: 2}\n\
+                    data: {class_path: litgpt.data.JSON, init_args: {json_path: a.json}}";
+        let (toml, skipped) = convert(yaml).unwrap();
+        assert_eq!(skipped.len(), 1, "only the logger: {skipped:?}");
+        for part in [
+            "[sft]\nenable = true",
+            "[lora]\nr = 32\ndropout = 0.05\ntarget_modules = [\"q_proj\", \"lm_head\"]",
+            "base = \"nf4-dq\"",
+            "dataset_path = \"a.json\"",
+            "epochs = 2.0",
+        ] {
+            assert!(toml.contains(part), "{part}\n{toml}");
+        }
     }
 
     #[test]

@@ -37,14 +37,14 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     for &ranks in ranks {
         let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches());
         let mesh = mesh.ok_or_else(|| format!("no mesh of {ranks} ranks"))?;
-        let run = config.cost(mesh)?;
+        let (state_bytes, planned_bytes) = config.planned_bytes(mesh)?;
         let (_, seen) =
             Group::ours("elastic", &config, ranks as usize, &["--watch"])?.steps(STEPS)?;
         let row = Row {
             ranks,
-            state_bytes: run.checkpoint_bytes(),
+            state_bytes,
             measured_bytes: seen.iter().map(|seen| seen.memory).max().unwrap_or(0) as f64,
-            planned_bytes: run.memory(mesh).total(),
+            planned_bytes,
         };
         let [state, measured, planned] =
             [row.state_bytes, row.measured_bytes, row.planned_bytes].map(|bytes| bytes / 1e6);

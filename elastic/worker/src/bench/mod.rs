@@ -4,6 +4,7 @@
 //! steps. So all sides take turns in one run, and what changes on the machine changes for
 //! all of them.
 
+mod finetune;
 mod group;
 mod memory;
 mod overhead;
@@ -28,6 +29,8 @@ pub(crate) enum Command {
     Step(step::Arguments),
     /// Time the start of a replicated job and the transfer to a rank that joins it.
     State(state::Arguments),
+    /// Compare a LoRA step and an MoE step with transformers and peft, in time and memory.
+    Finetune(finetune::Arguments),
     /// Measure a rank's peak memory under FULL_SHARD, and compare it with `elastic plan`.
     Memory(memory::Arguments),
     /// Measure the CPU time of fault tolerance: `elastic run` compared with the same
@@ -83,6 +86,7 @@ pub(crate) fn run(command: &Command, overrides: &[String]) -> ExitCode {
     let done = match command {
         Command::Step(arguments) => step::run(arguments, overrides),
         Command::State(arguments) => state::run(arguments, overrides),
+        Command::Finetune(arguments) => finetune::run(arguments, overrides),
         Command::Memory(arguments) => memory::run(arguments, overrides),
         Command::Overhead(arguments) => overhead::run(arguments, overrides),
         Command::Resilience(arguments) => resilience::run(arguments, overrides),

@@ -65,8 +65,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), String> {
     let mut comm = connect(token, rank)?;
     // libtorch is awake after this, and has what it needs without any state.
     engine::arithmetic_digest(Device::Host).map_err(|error| error.to_string())?;
-    let mut engine = Engine::with_options(engine_config(&config, micro_batches)?, options(&config))
-        .map_err(text)?;
+    let mut engine =
+        Engine::with_options(engine_config(&config, micro_batches)?, options(&config, None)?)
+            .map_err(text)?;
     let shares = Shares::even(micro_batches, mesh.degree());
     let watch = watch.then(Watch::start);
     engine.enter(token, rank, mesh.width(), &shares).map_err(text)?;

@@ -65,7 +65,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     for (sharding, how, part) in sides {
         let config = job.load(overrides, &[&format!("--parallelism.sharding={sharding}")])?;
         let micro_batches = u64::from(config.micro_batches().unwrap_or(*ranks));
-        let (batch, time) = (config.training.local_batch_size, config.training.seq_len);
+        let (batch, time) = (config.micro_batch_size(), config.training.seq_len);
         tokens = micro_batches * u64::from(batch) * u64::from(time);
         parameters = config.footprint()?.parameters as f64;
         let name = if *ranks == 1 { "elastic".into() } else { format!("elastic {sharding}") };
@@ -96,6 +96,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         // PyTorch's side knows the models that come with the engine, and spreads Llama.
         let name = &*config.model.name.0;
         let known = if *ranks == 1 { NAMES.contains(&name) } else { name == "llama3" };
+        let known = known && config.extensions()? == Default::default();
         if let Some(python) = python.as_ref().filter(|_| known) {
             groups.push((pytorch::start(python, folder.path(), &config, how, *ranks)?, part));
             if *compile {

@@ -83,12 +83,28 @@ fn value(array: &dyn Array, row: usize) -> Result<Value, String> {
             let dictionary = cell.as_any_dictionary();
             return value(dictionary.values(), dictionary.normalized_keys()[0]);
         }
+        DataType::List(_) => return list(&array.as_list::<i32>().value(row)),
+        DataType::LargeList(_) => return list(&array.as_list::<i64>().value(row)),
+        DataType::Struct(fields) => {
+            // A column has the fields of all its rows, and null for those that one lacks.
+            let members = fields
+                .iter()
+                .zip(array.as_struct().columns())
+                .filter(|(_, column)| !column.is_null(row));
+            return members
+                .map(|(field, column)| Ok((field.name().clone(), value(column, row)?)))
+                .collect();
+        }
         other => return Err(format!("has {other} in the selected column, not text")),
     };
     if bytes.len() > MAX_RECORD_BYTES {
         return Err(too_large());
     }
     std::str::from_utf8(bytes).map(Value::from).map_err(|_| NOT_UTF8.into())
+}
+
+fn list(items: &dyn Array) -> Result<Value, String> {
+    (0..items.len()).map(|index| value(items, index)).collect()
 }
 
 fn damaged<E: Display>(path: &Path) -> impl Fn(E) -> Error {

@@ -6,14 +6,14 @@ use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
 use super::{
-    Content, Error, MAX_RECORD_BYTES, NOT_UTF8, Place, Sink, is_named, json_scanner::Scanner,
+    Content, Error, JsonSink, MAX_RECORD_BYTES, NOT_UTF8, Place, is_named, json_scanner::Scanner,
     select, too_large,
 };
 
 /// A file is refused if none of this many first records has a requested field.
 const SCHEMA_RECORDS: usize = 1000;
 
-pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
+pub(super) fn read(content: Content, fields: &[&str], sink: JsonSink) -> Result<(), Error> {
     let path = content.path;
     let mut scanner = Scanner::new(BufReader::with_capacity(1 << 16, content.reader));
     let (mut bytes, mut has_field, mut misses) = (Vec::new(), false, Vec::new());
@@ -32,7 +32,7 @@ pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), 
             Err(_) if misses.len() == SCHEMA_RECORDS => break,
             Err(what) => misses.push(place.error(path, what)),
         }
-        sink(place, record)?;
+        sink(place, record, &bytes)?;
     }
     misses.into_iter().next().filter(|_| !has_field).map_or(Ok(()), Err)
 }

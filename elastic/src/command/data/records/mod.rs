@@ -53,11 +53,27 @@ pub(super) fn read(
     sink: Sink,
 ) -> Result<(), Error> {
     match table {
-        Table::Json => json::read(content, fields, sink),
+        Table::Json => json::read(content, fields, &mut |place, values, _| sink(place, values)),
         Table::Csv => csv::read(content, fields, sink),
         Table::Parquet => columnar::read_parquet(content, fields, sink),
         Table::ArrowFile => columnar::read_arrow_file(content, fields, sink),
         Table::ArrowStream => columnar::read_arrow_stream(content, fields, sink),
+    }
+}
+
+/// A [`Sink`] that also receives the text of a JSON record, which is empty in other formats.
+pub(super) type JsonSink<'a> = &'a mut dyn FnMut(Place, Vec<Value>, &[u8]) -> Result<(), Error>;
+
+/// [`read`] for a [`JsonSink`].
+pub(super) fn read_with_json(
+    table: Table,
+    content: Content,
+    fields: &[&str],
+    sink: JsonSink,
+) -> Result<(), Error> {
+    match table {
+        Table::Json => json::read(content, fields, sink),
+        _ => read(table, content, fields, &mut |place, values| sink(place, values, &[])),
     }
 }
 
@@ -76,10 +92,12 @@ fn select(names: &[String], fields: &[&str]) -> Result<Vec<Option<usize>>, Strin
         return Ok(indexes);
     }
     let names: Vec<_> = names.iter().take(20).map(|name| format!("{name:.40}")).collect();
-    Err(format!(
-        "has no {:?}, only {names:?}: select one with --text-key or training.dataset_text_key",
-        fields.join(" or "),
-    ))
+    Err(match fields {
+        [field] => format!(
+            "has no {field:?}, only {names:?}: select one with --text-key or training.dataset_text_key"
+        ),
+        _ => format!("has none of the fields {fields:?}, only {names:?}: rename them"),
+    })
 }
 
 fn too_large() -> String {

@@ -1,0 +1,238 @@
+//! Supervised fine-tuning, LoRA and float8, through the commands that users give.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use chaos_tests::{
+    bucket::Bucket,
+    harness::{Run, elastic, send},
+};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use crate::real;
+
+/// Somebody with `alpaca.json` in their working folder.
+struct User {
+    run: Run,
+    environment: Vec<(&'static str, String)>,
+}
+
+impl User {
+    fn new(records: usize) -> Self {
+        let user = Self { run: Run::prepare(real("finetune", 1)), environment: Vec::new() };
+        let record = |n: usize| {
+            let (input, output) =
+                (format!(" {n}").repeat(n % 3), format!("The sum is {}.", n * (n % 3)));
+            json!({"instruction": "Add the numbers.", "input": input, "output": output})
+        };
+        user.write("alpaca.json", &format!("{:#}", Value::from_iter((0..records).map(record))));
+        user
+    }
+
+    /// Also with a tiny `model`, which has neither a tokenizer nor a chat template.
+    fn with_byte_model() -> Self {
+        let user = Self::new(8);
+        user.train(0, &format!("{PRETRAIN} --training.steps=1 --dump-folder=first"));
+        check(0, user.command("ckpt to-hf first/checkpoint model"));
+        user
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.run.folder().join(name), text).unwrap();
+    }
+
+    fn remove(&self, name: &str) {
+        fs::remove_dir_all(self.run.folder().join(name)).unwrap();
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(elastic());
+        command.args(line.split_whitespace()).current_dir(self.run.folder());
+        // The harness finds the processes of a run by this variable.
+        command.env("ELASTIC_CHAOS_RUN", self.run.folder()).envs(self.environment.clone());
+        command
+    }
+
+    #[track_caller]
+    fn train(&self, code: i32, line: &str) -> String {
+        check(code, self.command(&format!("{line} {ALWAYS}")))
+    }
+
+    /// Kills a worker after its first step. The working folder is the dump folder.
+    fn train_through_a_kill(&self, line: &str) {
+        let mut command = self.command(&format!("{line} {ALWAYS} --dump-folder=."));
+        let mut launcher = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut killed = false;
+        for line in BufReader::new(launcher.stdout.take().unwrap()).lines().map(Result::unwrap) {
+            eprintln!("{line}");
+            killed =
+                killed || line.starts_with("step") && send(self.run.worker("n1"), Signal::SIGKILL);
+        }
+        assert!(launcher.wait().unwrap().success() && killed);
+        assert!(self.run.history().tiers().len() > 1, "the job never had to recover");
+    }
+
+    /// The last step and the digests of the latest job.
+    fn result(&self) -> (u64, String, String) {
+        let summary = self.run.summary();
+        (summary.final_step.unwrap(), summary.state_sha256.unwrap(), summary.loss_sha256.unwrap())
+    }
+
+    #[track_caller]
+    fn oracle(&self, arguments: &[&str]) {
+        let mut python =
+            Command::new(std::env::var_os("ELASTIC_TEST_PYTHON").expect("see `make venv`"));
+        python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("oracles/finetune.py"));
+        // The wheel brings its own libtorch.
+        python.args(arguments).current_dir(self.run.folder()).env_remove("LD_LIBRARY_PATH");
+        eprint!("{}", check(0, python));
+    }
+}
+
+const ALWAYS: &str = "--training.dataset_cache_folder=cache --summary=summary.json \
+                      --elastic.device=cpu --training.mixed_precision_param=float32 \
+                      --elastic.failure_budget_ms=10000";
+const PRETRAIN: &str = "run --standalone=1 --model.dim=32 --model.hidden_dim=64 --model.n_layers=2 \
+                        --training.dataset_path=text:alpaca.json --training.seq_len=16";
+
+/// Checks the exit code of a command, and returns what it printed.
+#[track_caller]
+fn check(code: i32, mut command: Command) -> String {
+    let output = command.output().unwrap();
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{command:?}\n{said}");
+    said
+}
+
+#[test]
+fn traj_1_lora_survives_a_kill_and_peft_gives_its_logits() {
+    let user = User::new(40);
+    user.oracle(&["model"]);
+    let line = "finetune model --data alpaca.json --lora_r 4 --lora_key true --lora_mlp true \
+                --lora_projection true --lora_head true --train.max_steps 60 \
+                --train.max_seq_length 96 --train.global_batch_size 4 --train.micro_batch_size 2 \
+                --train.learning_rate 3e-3 --data.val_split_fraction 0.2";
+    user.train(0, line);
+    let quiet = user.result();
+    user.train_through_a_kill(&format!("{line} --standalone 2 --min-nodes 2"));
+    assert_eq!(user.result(), quiet);
+    user.oracle(&["job", elastic().to_str().unwrap(), "model", "."]);
+}
+
+#[test]
+fn tokens_and_masks_are_those_of_transformers() {
+    User::new(0).oracle(&["templates", elastic().to_str().unwrap()]);
+}
+
+#[test]
+#[ignore = "needs the Hugging Face hub; `make test` probes for that"]
+fn a_published_model_is_fine_tuned() {
+    let (user, model) = (User::new(10), "HuggingFaceTB/SmolLM2-135M-Instruct");
+    user.train_through_a_kill(&format!(
+        "finetune {model} --data alpaca.json --train.max_steps 3 --train.global_batch_size 1 \
+         --train.learning_rate 3e-3"
+    ));
+    user.run.history().check(1, 3);
+    user.oracle(&["job", elastic().to_str().unwrap(), model, "."]);
+}
+
+#[test]
+fn qlora_resumes_from_a_folder_without_the_model() {
+    resume_elsewhere(&User::with_byte_model(), "kept", || {});
+}
+
+#[test]
+fn qlora_resumes_from_a_bucket_without_the_model() {
+    let (mut user, bucket) = (User::with_byte_model(), Bucket::start());
+    user.environment = bucket.environment();
+    let mut before = Vec::new();
+    let writes = || {
+        let is_write = |line: &String| line.starts_with("PUT") && line.contains("job/base/");
+        bucket.requests().into_iter().filter(is_write).collect::<Vec<_>>()
+    };
+    resume_elsewhere(&user, &bucket.url("job"), || before = writes());
+    assert!(!before.is_empty() && writes() == before, "{before:?}");
+}
+
+/// The second epoch runs on another mesh, with nothing but the checkpoints and the data.
+fn resume_elsewhere(user: &User, folder: &str, between: impl FnOnce()) {
+    let folder = if folder.contains(':') { folder.into() } else { user.run.folder().join(folder) };
+    let folder = folder.display();
+    let line = "finetune model --data JSON --data.json_path alpaca.json --quantize bnb.nf4-dq \
+                --train.global_batch_size 2 --lr_scheduler.total_steps 9 --train.epochs";
+    user.train(0, &format!("{line} 2 --out_dir direct"));
+    let direct = user.result();
+    // One of the eight examples is held out, and no two fit into a sequence.
+    assert_eq!(direct.0, 7);
+
+    user.train(0, &format!("{line} 1 --checkpoint.folder {folder}"));
+    between();
+    ["model", "out", "cache"].into_iter().for_each(|name| user.remove(name));
+    user.train(0, &format!("{line} 2 --checkpoint.folder {folder} --devices 2"));
+    assert_eq!(user.result(), direct);
+    let saved = check(0, user.command(&format!("ckpt ls {folder}/step-7")));
+    assert!(saved.contains("wq.lora_A.weight") && !saved.contains("wq.weight"), "{saved}");
+    check(0, user.command(&format!("ckpt to-peft {folder} adapter")));
+    let adapter = |name: &str| {
+        fs::read(user.run.folder().join(name).join("adapter_model.safetensors")).unwrap()
+    };
+    assert!(adapter("adapter") == adapter("direct/checkpoint/adapter-7"));
+}
+
+#[test]
+fn a_lora_job_rolls_back_to_its_own_adapters() {
+    let user = User::with_byte_model();
+    let line = "finetune model --data alpaca.json --train.global_batch_size 1 --train.max_steps 4 \
+                --train.save_interval 2 --checkpoint.async_mode disabled";
+    user.train(0, line);
+    let first = user.result();
+    let said = user.train(0, &format!("{line} --fresh --checkpoint.load_step 2"));
+    assert!(said.contains("at step 2"), "{said}");
+    assert_eq!(user.result(), first);
+}
+
+#[test]
+fn float8_keys_reach_the_engine() {
+    let user = User::new(8);
+    let float8 = "--model.converters=quantize.linear.float8 --quantize.linear.float8.emulate";
+    let results = ["", float8, &format!("{float8} --quantize.linear.float8.recipe_name=rowwise")]
+        .map(|flags| {
+            let said = user.train(
+                0,
+                &format!("{PRETRAIN} --training.steps=2 --fresh --compile.enable {flags}"),
+            );
+            assert!(said.contains("torch.compile applies to Python models only"), "{said}");
+            user.result()
+        });
+    assert_eq!(std::collections::BTreeSet::from(results).len(), 3);
+}
+
+#[test]
+fn bad_input_is_refused_before_a_job_exists() {
+    let user = User::with_byte_model();
+    let good = r#"{"instruction": "a", "output": "b"}"#;
+    let chat = r#"{"messages": [{"role": "user", "content": "a"}]}"#;
+    user.write("strict", "{{ raise_exception('roles must alternate') }}");
+    for (data, flags, cause) in [
+        (r#"{"question": "a"}"#, "", "has none of the fields"),
+        (&*format!("{good}\n{{\"instruction\": \"a\"}}"), "", "line 2 of ./data cannot be used"),
+        ("Plain text.", "", "has no records"),
+        (chat, "", "has no chat template"),
+        (chat, "--sft.chat_template strict", "roles must alternate"),
+        (&*chat.replace("user", "bot"), "", "message 1 has the role \"bot\""),
+        (good, "", "all are held out"),
+        (good, "--train.max_seq_length 8", "raise training.seq_len"),
+        (good, "--train.typo 1", "--train.typo is not supported"),
+        (good, "--quantize bnb.fp4", "none or nf4 or nf4-dq"),
+        (good, "--quantize bnb.nf4 --lora_r 0", "needs LoRA"),
+    ] {
+        user.write("data", data);
+        let said = user.train(2, &format!("finetune model --data ./data {flags}"));
+        assert!(said.contains(cause) && !user.run.folder().join("out").exists(), "{said}");
+    }
+}

@@ -1,0 +1,44 @@
+//! Arguments of `elastic finetune`. They are translated into those of `elastic run`.
+
+use clap::Args;
+
+const FLAGS: &str = "\
+Flags, as LitGPT spells them:
+  --data FILE, --data.json_path FILE   Alpaca records or chat messages
+  --data.val_split_fraction F          Fraction held out for validation [0.05]
+  --data.prompt_style STYLE            auto, chat or alpaca [auto]
+  --data.mask_prompt BOOL              Compute the loss on responses only [true]
+  --out_dir DIR                        Logs, checkpoints and the export [out/finetune/lora]
+  --devices N, --num_nodes N           GPUs per node, and nodes [1]
+  --precision P                        bf16-mixed, 16-mixed or 32-true [bf16-mixed with a GPU]
+  --quantize Q                         bnb.nf4 or bnb.nf4-dq
+  --lora_r N                           Rank of the adapters; 0 trains all weights [8]
+  --lora_alpha A, --lora_dropout P     [16, 0.05]
+  --lora_query, --lora_value BOOL      Layers that get adapters [true]
+  --lora_key, --lora_projection, --lora_mlp, --lora_head BOOL   [false]
+  --train.epochs N                     [5, unless --train.max_steps is given]
+  --train.max_steps N
+  --train.max_seq_length N             [the longest example, up to 2048]
+  --train.global_batch_size N          Packed sequences per step [16]
+  --train.micro_batch_size N           [1]
+  --train.learning_rate LR             [2e-4, or 2e-5 without LoRA]
+  --train.lr_warmup_steps N            [100]
+  --train.save_interval N, --train.log_interval N, --train.max_norm X
+  --eval.interval N, --eval.max_iters N, --optimizer NAME, --seed N
+  --config FILE                        A LitGPT YAML file
+
+Every flag and configuration key of `elastic run` works too, and takes precedence.
+--print-config shows the result.
+
+Example:
+  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json";
+
+/// Arguments of `elastic finetune`.
+#[derive(Clone, Debug, Args)]
+#[command(override_usage = "elastic finetune MODEL --data FILE [FLAGS]", after_help = FLAGS)]
+#[non_exhaustive]
+pub struct FinetuneArgs {
+    /// A model on the Hugging Face Hub, or a folder with one.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "MODEL")]
+    pub arguments: Vec<String>,
+}

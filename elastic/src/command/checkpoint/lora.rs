@@ -1,0 +1,279 @@
+//! Exports the adapters of a LoRA job: merged into the frozen weights, or in PEFT's format.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use dcp::{
+    Checkpoint, Dir, Dtype, Region,
+    convert::{self, Progress, Report, Source, Tensor, cast, to_safetensors, write_files},
+};
+use rayon::prelude::*;
+use serde_json::json;
+
+use super::{
+    Error,
+    convert::{chosen, dtype, verified},
+    whole,
+};
+use crate::{
+    cli::ExportDtype,
+    config::{BASE_FOLDER, Config},
+    hugging_face::{CONFIG_FILE, assets, is_commit, weights::Names},
+};
+
+/// Written last, so it marks an export as complete.
+pub(super) const ADAPTER_CONFIG: &str = "adapter_config.json";
+
+const EMBEDDING: &str = "tok_embeddings.weight";
+const OUTPUT: &str = "output.weight";
+
+/// The name of factor `A` or `B` of the adapter of a weight.
+fn factor(weight: &str, which: char) -> String {
+    format!("{}.lora_{which}.weight", weight.trim_end_matches(".weight"))
+}
+
+fn tensor(fqn: &str, dtype: Dtype, shape: &[u64]) -> Tensor {
+    Tensor { fqn: fqn.into(), path: vec![fqn.into()], dtype, shape: shape.into() }
+}
+
+fn has_adapters(checkpoint: &Checkpoint) -> bool {
+    checkpoint.tensors().any(|tensor| tensor.fqn.ends_with(".lora_A.weight"))
+}
+
+fn refused(path: &Path) -> impl Fn(String) -> Error {
+    |detail| Error::Config { path: path.to_owned(), detail }
+}
+
+const NO_JOB: &str = "LoRA adapters can only be exported from within their job's checkpoint folder";
+
+/// The model of the checkpoint at `path`, with any adapters merged in. An adapter on a tied output
+/// head unties it in `job`.
+pub(super) fn merged(
+    checkpoint: Checkpoint,
+    path: &Path,
+    job: Option<&mut Config>,
+) -> Result<Box<dyn Source>, Error> {
+    if !has_adapters(&checkpoint) {
+        return Ok(Box::new(checkpoint));
+    }
+    let job = job.ok_or_else(|| refused(path)(NO_JOB.into()))?;
+    job.check_lora_export(true).map_err(refused(path))?;
+    let is_tied = job.shape().map_err(refused(path))?.enable_weight_tying;
+    let unties = is_tied && checkpoint.tensor(&factor(OUTPUT, 'A')).is_some();
+    if unties {
+        job.model.enable_weight_tying = Some(false);
+    }
+    let (base, rank) = (verified(&path.with_file_name(BASE_FOLDER))?, job.lora.r);
+    let scale = (job.lora.alpha / f64::from(rank)) as f32;
+    Ok(Box::new(Merged { base, adapters: checkpoint, rank: rank.into(), scale, unties }))
+}
+
+/// `W + scale · B A` in float32.
+struct Merged {
+    base: Checkpoint,
+    adapters: Checkpoint,
+    rank: u64,
+    scale: f32,
+    unties: bool,
+}
+
+impl Merged {
+    /// What a region of a weight needs of the factor whose dimension `inner` has the rank's size.
+    fn read_factor(
+        &self,
+        fqn: &str,
+        region: &Region,
+        inner: usize,
+    ) -> Result<Vec<f32>, dcp::Error> {
+        let mut region = region.clone();
+        (region.offsets[inner], region.sizes[inner]) = (0, self.rank);
+        let mut bytes = vec![[0; 4]; region.elements() as usize];
+        self.adapters.read(fqn, &region, bytes.as_flattened_mut())?;
+        Ok(bytes.into_iter().map(f32::from_le_bytes).collect())
+    }
+}
+
+impl Source for Merged {
+    fn tensors(&self) -> Vec<Tensor> {
+        let mut shapes: BTreeMap<_, _> = self.base.tensors().map(|it| (it.fqn, it.shape)).collect();
+        shapes.extend(
+            self.base.tensor(EMBEDDING).filter(|_| self.unties).map(|it| (OUTPUT, it.shape)),
+        );
+        shapes.into_iter().map(|(fqn, shape)| tensor(fqn, Dtype::F32, shape)).collect()
+    }
+
+    fn read(
+        &self,
+        weight: &Tensor,
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), convert::Error> {
+        let stored = if self.unties && weight.fqn == OUTPUT { EMBEDDING } else { &weight.fqn };
+        cast(&self.base, Some(Dtype::F32)).read(
+            &tensor(stored, Dtype::F32, &weight.shape),
+            region,
+            into,
+        )?;
+        let [a, b] = ['A', 'B'].map(|which| factor(&weight.fqn, which));
+        if self.adapters.tensor(&a).is_none() || region.is_empty() {
+            return Ok(());
+        }
+        let (a, b) = (self.read_factor(&a, region, 0)?, self.read_factor(&b, region, 1)?);
+        let (columns, scale) = (region.sizes[1] as usize, self.scale);
+        let rows = into.as_chunks_mut::<4>().0.par_chunks_mut(columns);
+        rows.zip(b.par_chunks(self.rank as usize)).for_each(|(row, b)| {
+            let mut product = vec![0.0_f32; columns];
+            for (b, a) in b.iter().zip(a.chunks(columns)) {
+                product.iter_mut().zip(a).for_each(|(sum, a)| *sum += b * a);
+            }
+            for (bytes, product) in row.iter_mut().zip(product) {
+                *bytes = (f32::from_le_bytes(*bytes) + scale * product).to_le_bytes();
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Writes a folder for `PeftModel.from_pretrained`.
+pub(super) fn to_peft(
+    source: &Path,
+    target: &Path,
+    export_dtype: Option<ExportDtype>,
+    progress: Progress<'_>,
+) -> Result<Report, Error> {
+    let path = chosen(source)?;
+    let (adapters, path) = (verified(&path)?, whole(&path).unwrap_or_else(|_| path.clone()));
+    let refused = refused(&path);
+    if !has_adapters(&adapters) {
+        return Err(refused("it has no LoRA adapters: export it with `elastic ckpt to-hf`".into()));
+    }
+    let job = path.parent().and_then(Config::recorded).ok_or_else(|| refused(NO_JOB.into()))?;
+    job.check_lora_export(false).map_err(&refused)?;
+    let dir = Dir::at(target)?;
+    if dir.list().is_ok_and(|names| !names.is_empty()) {
+        return Err(convert::Error::Exists(target.to_owned()).into());
+    }
+    let model = UpProjections::new(&job, &adapters).map_err(&refused)?;
+    let renamed = Names::of(&job).map_err(&refused)?.export(&model)?;
+    let peft = Peft::new(&model, &renamed)?;
+    let mut files = assets::of_checkpoint(&path).map_err(&refused)?;
+    // transformers would take the folder for a whole model.
+    files.remove(CONFIG_FILE);
+    let mut files = Vec::from_iter(files);
+    files.push((ADAPTER_CONFIG.into(), adapter_config(&job, &peft.modules).into_bytes()));
+    let weights = cast(&peft, export_dtype.map(dtype));
+    let report = to_safetensors(&weights, &target.join("adapter_model.safetensors"), progress)?;
+    write_files(&dir, &files)?;
+    dir.sync()?;
+    Ok(report)
+}
+
+fn adapter_config(job: &Config, modules: &[String]) -> String {
+    // A short name would match the layers of routed experts too.
+    let is_dense = job.extensions().is_ok_and(|model| model.moe.is_none());
+    let modules =
+        modules.iter().map(|name| name.rsplit('.').next().filter(|_| is_dense).unwrap_or(name));
+    let (model, alpha) = (&job.model, job.lora.alpha);
+    let path =
+        job.checkpoint.initial_load_path.as_ref().filter(|_| job.checkpoint.initial_load_in_hf);
+    let config = json!({
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": path.or(model.pretrained.as_ref()).or(model.hf_assets_path.as_ref()),
+        "revision": model.revision.as_deref().filter(|revision| is_commit(revision)),
+        "r": job.lora.r,
+        "lora_alpha": if alpha.fract() == 0.0 { json!(alpha as u64) } else { json!(alpha) },
+        "lora_dropout": job.lora.dropout,
+        "target_modules": BTreeSet::from_iter(modules),
+        "bias": "none",
+        "inference_mode": true,
+    });
+    format!("{config:#}\n")
+}
+
+/// The model with each adapter's `B` in place of its weight. Exporting that gives `B` the name and
+/// the row order that the weight has in transformers. All other tensors are bfloat16 placeholders.
+struct UpProjections<'a> {
+    adapters: &'a Checkpoint,
+    tensors: Vec<Tensor>,
+    /// The weight that was read last.
+    last: RefCell<String>,
+}
+
+impl<'a> UpProjections<'a> {
+    fn new(job: &Config, adapters: &'a Checkpoint) -> Result<Self, String> {
+        let mut tensors = Vec::new();
+        for param in job.outline()?.parameters() {
+            let shape: Vec<_> = param.shape.iter().map(|size| *size as u64).collect();
+            tensors.push(match adapters.tensor(&factor(&param.name, 'B')) {
+                Some(b) => tensor(&param.name, Dtype::F32, b.shape),
+                None => tensor(&param.name, Dtype::BF16, &shape),
+            });
+        }
+        tensors.sort_by(|a, b| a.fqn.cmp(&b.fqn));
+        Ok(Self { adapters, tensors, last: RefCell::default() })
+    }
+}
+
+impl Source for UpProjections<'_> {
+    fn tensors(&self) -> Vec<Tensor> {
+        self.tensors.clone()
+    }
+
+    fn read(
+        &self,
+        weight: &Tensor,
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), convert::Error> {
+        self.last.replace(weight.fqn.clone());
+        Ok(self.adapters.read(&factor(&weight.fqn, 'B'), region, into)?)
+    }
+}
+
+/// The adapters under PEFT's names.
+#[derive(Default)]
+struct Peft<'a> {
+    tensors: BTreeMap<String, (&'a dyn Source, Tensor)>,
+    modules: Vec<String>,
+}
+
+impl<'a> Peft<'a> {
+    fn new(model: &UpProjections<'a>, renamed: &'a dyn Source) -> Result<Self, convert::Error> {
+        let mut peft = Self::default();
+        for b in renamed.tensors().into_iter().filter(|tensor| tensor.dtype == Dtype::F32) {
+            // Reading an element shows which of our weights this is.
+            renamed.read(&b, &Region::whole(&[1, 1]), &mut [0; 4])?;
+            let a = factor(&model.last.take(), 'A');
+            let shape =
+                model.adapters.tensor(&a).ok_or_else(|| convert::Error::Missing(a.clone()))?.shape;
+            let name = |which| format!("base_model.model.{}", factor(&b.fqn, which));
+            peft.modules.push(b.fqn.trim_end_matches(".weight").into());
+            peft.tensors.insert(name('A'), (model.adapters, tensor(&a, Dtype::F32, shape)));
+            peft.tensors.insert(name('B'), (renamed, b));
+        }
+        Ok(peft)
+    }
+}
+
+impl Source for Peft<'_> {
+    fn tensors(&self) -> Vec<Tensor> {
+        self.tensors.iter().map(|(name, (_, own))| tensor(name, own.dtype, &own.shape)).collect()
+    }
+
+    fn read(
+        &self,
+        tensor: &Tensor,
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), convert::Error> {
+        let (source, own) = self
+            .tensors
+            .get(&tensor.fqn)
+            .ok_or_else(|| convert::Error::Missing(tensor.fqn.clone()))?;
+        source.read(own, region, into)
+    }
+}

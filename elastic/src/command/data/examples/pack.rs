@@ -1,0 +1,103 @@
+//! Packs tokenized examples into sequences, without splitting any.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    fs::File,
+    io::{self, BufWriter, Write},
+    os::unix::fs::FileExt,
+    path::Path,
+};
+
+use datasets::examples::{MASKED, STARTS, encode_header};
+use job::tokens::{HEADER_BYTES, Header, Width};
+use sha2::{Digest, Sha256};
+
+const TOKEN_BYTES: usize = 4;
+
+/// The examples of a split. Only their positions are in memory.
+pub(super) struct Spool {
+    file: BufWriter<File>,
+    /// The first token and the length of each.
+    examples: Vec<(usize, usize)>,
+}
+
+/// The form of a token file.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    pub(super) vocab_size: u64,
+    pub(super) seq_len: usize,
+    pub(super) packing: bool,
+    /// Empty sequences fill the last batch of this size.
+    pub(super) batch: usize,
+}
+
+impl Spool {
+    pub(super) fn new(folder: &Path) -> io::Result<Self> {
+        Ok(Self { file: BufWriter::new(tempfile::tempfile_in(folder)?), examples: Vec::new() })
+    }
+
+    pub(super) fn push(&mut self, tokens: &[u32]) -> io::Result<()> {
+        let start = self.examples.last().map_or(0, |(start, length)| start + length);
+        self.examples.push((start, tokens.len()));
+        tokens.iter().try_for_each(|token| self.file.write_all(&token.to_le_bytes()))
+    }
+
+    pub(super) fn lengths(&self) -> impl ExactSizeIterator<Item = usize> {
+        self.examples.iter().map(|(_, length)| *length)
+    }
+
+    pub(super) fn write(&mut self, path: &Path, layout: Layout) -> io::Result<Header> {
+        self.file.flush()?;
+        let mut sequences = match layout.packing {
+            true => best_fit(self.examples.clone(), layout.seq_len),
+            false => self.examples.iter().map(|example| vec![*example]).collect(),
+        };
+        sequences.resize(sequences.len().next_multiple_of(layout.batch), Vec::new());
+        let (mut file, mut hash) = (File::create(path)?, Sha256::new());
+        file.write_all(&[0; HEADER_BYTES])?;
+        let rows = sequences.iter().map(|examples| (examples.as_slice(), layout.seq_len));
+        for (examples, length) in rows.chain([(&[][..], 1)]) {
+            let bytes = self.padded(examples, length)?;
+            hash.update(&bytes);
+            file.write_all(&bytes)?;
+        }
+        let header = Header {
+            width: Width::Four,
+            vocab_size: layout.vocab_size,
+            count: (sequences.len() * layout.seq_len + 1) as u64,
+            payload_sha256: hash.finalize().into(),
+        };
+        file.write_all_at(&encode_header(&header, layout.seq_len as u32), 0)?;
+        file.sync_all().map(|()| header)
+    }
+
+    fn padded(&self, examples: &[(usize, usize)], length: usize) -> io::Result<Vec<u8>> {
+        let (mut bytes, mut at) = (MASKED.to_le_bytes().repeat(length), 0);
+        for (start, tokens) in examples {
+            let into = &mut bytes[at..][..tokens * TOKEN_BYTES];
+            self.file.get_ref().read_exact_at(into, (start * TOKEN_BYTES) as u64)?;
+            at += into.len();
+        }
+        if let Some(padding) = bytes[at..].first_chunk_mut() {
+            *padding = (STARTS | MASKED).to_le_bytes();
+        }
+        Ok(bytes)
+    }
+}
+
+/// Best-fit decreasing: each example goes into the fullest sequence that has room for it.
+fn best_fit(mut examples: Vec<(usize, usize)>, seq_len: usize) -> Vec<Vec<(usize, usize)>> {
+    examples.sort_by_key(|(_, length)| Reverse(*length));
+    let (mut sequences, mut rooms) = (Vec::new(), BTreeSet::<(usize, usize)>::new());
+    for (start, length) in examples {
+        let (room, index) = rooms.range((length, 0)..).next().copied().unwrap_or_else(|| {
+            sequences.push(Vec::new());
+            (seq_len, sequences.len() - 1)
+        });
+        rooms.remove(&(room, index));
+        rooms.insert((room - length, index));
+        sequences[index].push((start, length));
+    }
+    sequences
+}

@@ -1,0 +1,137 @@
+//! Stores the frozen weights of a LoRA job once, next to its checkpoints. Workers read them from
+//! there at every start, so a restart on other hosts needs neither the source nor the hub.
+
+use std::path::Path;
+
+use dcp::{
+    Checkpoint, Dir, Folder,
+    convert::{Source, Tensor, to_dcp_with},
+};
+
+use super::initial::{check, text};
+use crate::{
+    command::{
+        bytes,
+        checkpoint::{Selected, is_model},
+    },
+    config::{BASE_FOLDER, Config},
+    console,
+};
+
+/// Says where the weights came from, and that the folder is ours.
+const SOURCE_FILE: &str = "source.json";
+const FILE_BYTES: u64 = 5_000_000_000;
+
+/// Whether an earlier start, which saved no checkpoint, has stored the weights of this model.
+pub(super) fn is_stored(config: &Config, folder: &Folder) -> Result<bool, String> {
+    let dir = base(folder)?;
+    Ok(config.uses_lora()
+        && is_complete(&dir)?
+        && config.starts_with_new_adapters(folder.root())
+        && dir.exists(SOURCE_FILE).map_err(text)?
+        && dir.read(SOURCE_FILE, 1 << 20).map_err(text)? == description(config)?)
+}
+
+/// Adapters that come without their ledger must still get the weights that they were trained on.
+pub(super) fn check_adopted(config: &Config, folder: &Folder) -> Result<(), String> {
+    if !config.uses_lora() {
+        return Ok(());
+    }
+    match (is_complete(&base(folder)?)?, config.loads_weights()) {
+        (true, false) => {
+            Err("its adapters are for a pretrained model, but model.pretrained is unset".into())
+        }
+        (false, true) => Err(missing()),
+        _ => Ok(()),
+    }
+}
+
+/// Stores the frozen weights for `source`, which is at `path`. Returns whether `source` holds the
+/// adapters of another LoRA job, rather than a model.
+pub(super) fn store(
+    config: &Config,
+    source: &dyn Source,
+    path: &Path,
+    folder: &Folder,
+) -> Result<bool, String> {
+    if has_adapters(source) {
+        check(&source.tensors(), &config.trained_outline()?)?;
+        let theirs = match Checkpoint::open(&path.with_file_name(BASE_FOLDER)) {
+            Err(dcp::Error::NoIndex(_)) => return Err(missing()),
+            theirs => theirs.map_err(text)?,
+        };
+        theirs.verify().map_err(text)?;
+        return write(config, &theirs, true, folder).map(|()| true);
+    }
+    if !config.checkpoint.initial_load_model_only {
+        return Err(
+            "it has no adapters, so LoRA needs checkpoint.initial_load_model_only = true".into()
+        );
+    }
+    let model = Selected { source, keep: &is_model };
+    write(config, &model, false, folder).map(|()| false)
+}
+
+pub(super) fn has_adapters(source: &dyn Source) -> bool {
+    source.tensors().iter().any(|tensor| tensor.fqn.ends_with(".lora_A.weight"))
+}
+
+fn write(
+    config: &Config,
+    model: &dyn Source,
+    continues: bool,
+    folder: &Folder,
+) -> Result<(), String> {
+    let (tensors, path) = (model.tensors(), folder.root().join(BASE_FOLDER));
+    check(&tensors, &config.outline()?)?;
+    let names = base(folder)?.list().unwrap_or_default();
+    if !names.iter().any(|name| name == SOURCE_FILE)
+        && !names.iter().all(|name| name.ends_with(".distcp"))
+    {
+        return Err(format!("{} is in the way of the frozen weights: move it", path.display()));
+    }
+    // What an earlier start left.
+    let root = Dir::at(folder.root()).map_err(text)?;
+    for name in root.list().map_err(text)? {
+        if name == BASE_FOLDER || name.starts_with(".partial-") && name.ends_with(BASE_FOLDER) {
+            root.remove(&name).map_err(text)?;
+        }
+    }
+    let size: u64 = tensors.iter().map(Tensor::bytes).sum();
+    console::err(&format!(
+        "elastic: storing the frozen weights ({}) in {}",
+        bytes(size),
+        path.display()
+    ));
+    let mut files = vec![(SOURCE_FILE.into(), description(config)?)];
+    files.extend(continues.then(|| (Config::CONTINUED_FILE.into(), Vec::new())));
+    to_dcp_with(model, &path, size.div_ceil(FILE_BYTES) as u32, &files, &mut |_, _| {})
+        .map(drop)
+        .map_err(text)
+}
+
+fn description(config: &Config) -> Result<Vec<u8>, String> {
+    let (model, keys) = (&config.model, &config.checkpoint);
+    let description = serde_json::json!({
+        "model": model.revision.as_ref().or(model.hf_assets_path.as_ref()),
+        "shape": config.shape()?,
+        "initial_load_in_hf": keys.initial_load_in_hf,
+        "initial_load_path": keys.initial_load_path,
+        "load_step": keys.load_step,
+    });
+    Ok(format!("{description:#}\n").into_bytes())
+}
+
+fn missing() -> String {
+    format!(
+        "it has only adapters, and the folder {BASE_FOLDER} with their frozen weights is not next to it"
+    )
+}
+
+fn base(folder: &Folder) -> Result<Dir, String> {
+    Dir::at(&folder.root().join(BASE_FOLDER)).map_err(text)
+}
+
+fn is_complete(dir: &Dir) -> Result<bool, String> {
+    dir.exists(".metadata").map_err(text)
+}
