@@ -57,7 +57,7 @@ QWEN: dict[str, list[Any]] = DECODER | {
     "num_key_value_heads": [None, 1, 2],
     "use_sliding_window": [ABSENT, False, True],
     "sliding_window": [ABSENT, 8],
-    "max_window_layers": [ABSENT, 2],
+    "max_window_layers": [ABSENT, 1, 2],
     "layer_types": [ABSENT, None],
 }
 SUPPORTED: dict[str, dict[str, list[Any]]] = {
@@ -68,7 +68,7 @@ SUPPORTED: dict[str, dict[str, list[Any]]] = {
         "attention_bias": [ABSENT, False],
         "mlp_bias": [ABSENT, False],
     },
-    "mistral": DECODER | {"sliding_window": [ABSENT, None, SEQ_LEN]},
+    "mistral": DECODER | {"sliding_window": [ABSENT, None, 5, SEQ_LEN]},
     "qwen2": QWEN,
     "qwen3": QWEN | {"attention_bias": [ABSENT, False]},
     "gpt2": COMMON

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use job::{
     model::{
-        Family, Shape,
+        Family, Features, Shape,
         hugging_face::{self as format, Pretrained},
     },
     tokens::TOKENIZER_FILE,
@@ -82,6 +82,21 @@ pub fn config(
     dtype: &str,
     tokenizer: Option<&Tokenizer>,
 ) -> Vec<u8> {
+    new_config(&flavor(shape, context), context, dtype, tokenizer)
+}
+
+fn flavor(shape: &Shape, context: usize) -> Pretrained {
+    Pretrained::new(shape.clone(), Features::of(shape, context))
+}
+
+/// [`config`] for a model whose experts or attention may differ from its flavor's.
+pub(crate) fn new_config(
+    model: &Pretrained,
+    context: usize,
+    dtype: &str,
+    tokenizer: Option<&Tokenizer>,
+) -> Vec<u8> {
+    let shape = &model.shape;
     let mut config = json!({
         "torch_dtype": dtype,
         "bos_token_id": tokenizer.and_then(Tokenizer::bos),
@@ -91,19 +106,50 @@ pub fn config(
         config["max_position_embeddings"] = json!(context);
     }
     let family = Family::named(&shape.name).unwrap_or(job::model::FAMILIES[0]);
-    pretty(&family.hugging_face.describe(shape, config))
+    pretty(&family.hugging_face.describe(model, config))
+}
+
+/// Refuses experts or attention that the family's `config.json` cannot express.
+pub(crate) fn check_exportable(model: &Pretrained) -> Result<(), String> {
+    let lost = match format::read(&parse(&new_config(model, 1, "float32", None))?) {
+        Ok(read) => {
+            differences(model, &Pretrained::new(model.shape.clone(), read.features)).join(", ")
+        }
+        Err(why) => why,
+    };
+    if lost.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "transformers has no {} model with {lost}; `elastic ckpt to-safetensors` exports such \
+         weights under torchtitan's names",
+        model.shape.name
+    ))
+}
+
+/// Makes a `config.json` describe the weights that [`weights::open`] gives.
+pub(crate) fn import_config(file: &mut Vec<u8>) -> Result<(), String> {
+    let config = parse(file)?;
+    format::check_quantization(&config)?;
+    let imported = format::imported(&config);
+    if imported != config {
+        *file = pretty(&imported);
+    }
+    Ok(())
 }
 
 /// The `source` file, changed only as far as the trained model differs from it. None if it
 /// cannot describe that model.
 pub(crate) fn updated_config(
     source: &[u8],
-    shape: &Shape,
+    model: &Pretrained,
     context: usize,
     dtype: &str,
 ) -> Option<Vec<u8>> {
-    let (mut config, format) =
-        (parse(source).ok()?, &Family::named(&shape.name).ok()?.hugging_face);
+    let (mut config, format) = (
+        format::imported(&parse(source).ok()?),
+        &Family::named(&model.shape.name).ok()?.hugging_face,
+    );
     if config["model_type"] != format.model_type {
         return None;
     }
@@ -115,15 +161,12 @@ pub(crate) fn updated_config(
         config["max_position_embeddings"] = json!(context);
     }
     let fits = |config: &Value| {
-        format::read(config).is_ok_and(|model| {
-            differences(&model.shape, shape).is_empty()
-                && model.sliding_window.is_none_or(|window| window >= context)
-        })
+        format::read(config).is_ok_and(|read| differences(&read, model).is_empty())
     };
     if !fits(&config) {
         let superseded = ["rope_parameters", "layer_types", "original_max_position_embeddings"];
         config.as_object_mut()?.retain(|key, _| !superseded.contains(&key.as_str()));
-        config = format.describe(shape, config);
+        config = format.describe(model, config);
     }
     fits(&config).then(|| pretty(&config))
 }
@@ -167,13 +210,13 @@ pub fn tokenizer(tokenizer: &Tokenizer) -> Vec<(String, Vec<u8>)> {
 /// # Errors
 /// One line on an architecture that is none of ours.
 pub fn differing(config: &Value, shape: &Shape) -> Result<Vec<String>, String> {
-    Ok(conflicts(&format::read(config)?.shape, shape))
+    Ok(conflicts(&format::read(config)?, &flavor(shape, 0)))
 }
 
 /// The settings that a job of the shape `ours` needs to load a model of the shape `theirs`.
-pub(crate) fn conflicts(theirs: &Shape, ours: &Shape) -> Vec<String> {
-    if !same_type(&theirs.name, &ours.name) {
-        return vec![format!("name = {:?}", theirs.name)];
+pub(crate) fn conflicts(theirs: &Pretrained, ours: &Pretrained) -> Vec<String> {
+    if !same_type(&theirs.shape.name, &ours.shape.name) {
+        return vec![format!("name = {:?}", theirs.shape.name)];
     }
     let keys = differences(theirs, ours);
     // A job may untie the weights: its output projection begins as a copy of the embedding.
@@ -187,9 +230,14 @@ pub(crate) fn same_type(one: &str, other: &str) -> bool {
 }
 
 /// The `[model]` settings of `theirs` that `ours` does not have.
-pub(crate) fn differences(theirs: &Shape, ours: &Shape) -> Vec<String> {
+pub(crate) fn differences(theirs: &Pretrained, ours: &Pretrained) -> Vec<String> {
     let ours = model_keys(ours);
-    let differs = |(key, theirs): &(&str, Setting)| {
+    let is_all_sparse = ours.contains(&("moe_layers".into(), Setting::Text("0:".into())));
+    let differs = |(key, theirs): &(String, Setting)| {
+        let is_for_training = ["load_balance_coeff", "aux_loss_coeff"].contains(&key.as_str());
+        if is_for_training || key == "hidden_dim" && is_all_sparse {
+            return false;
+        }
         match (ours.iter().find(|(own, _)| own == key).map(|(_, value)| value), theirs) {
             // Some programs keep single precision.
             (Some(Setting::Real(own)), Setting::Real(theirs)) => *own as f32 != *theirs as f32,
@@ -200,8 +248,10 @@ pub(crate) fn differences(theirs: &Shape, ours: &Shape) -> Vec<String> {
     keys.map(|(key, value)| format!("{key} = {value}")).collect()
 }
 
-/// The `[model]` settings that turn any flavor of its family into `shape`.
-pub(crate) fn model_keys(shape: &Shape) -> Vec<(&'static str, Setting)> {
+/// The `[model]` settings that turn any flavor of its family into this model.
+pub(crate) fn model_keys(
+    Pretrained { shape, features, .. }: &Pretrained,
+) -> Vec<(String, Setting)> {
     let (size, real) = (|size: usize| Setting::Integer(size as i64), Setting::Real);
     let mut keys = vec![
         ("dim", size(shape.dim)),
@@ -226,7 +276,10 @@ pub(crate) fn model_keys(shape: &Shape) -> Vec<(&'static str, Setting)> {
             ("rope_original_seq_len", size(scaling.original_context)),
         ]);
     }
-    keys
+    let features = features.effective_keys(shape.n_layers).into_iter();
+    let features = features
+        .filter_map(|(key, value)| Some((key, serde_json::from_value::<Setting>(value).ok()?)));
+    keys.into_iter().map(|(key, value)| (key.to_owned(), value)).chain(features).collect()
 }
 
 #[cfg(test)]
@@ -240,7 +293,10 @@ mod tests {
                 let shape = job::model::find(name, flavor).expect("a flavor");
                 let text = config(&shape, 2048, "float32", None);
                 let config: Value = serde_json::from_slice(&text).expect("JSON");
-                assert_eq!(differing(&config, &shape), Ok(vec![]), "{name} {flavor}");
+                let is_softmax = name == "deepseek_v3" && !["671B", "byte-1M"].contains(flavor);
+                let lost =
+                    Vec::from_iter(is_softmax.then(|| "score_func = \"sigmoid\"".to_owned()));
+                assert_eq!(differing(&config, &shape), Ok(lost), "{name} {flavor}");
             }
         }
     }
@@ -263,8 +319,8 @@ mod tests {
             ])
         );
         let other = differing(&json!({"model_type": "bert"}), &shape);
-        let expected =
-            "model_type = \"bert\": the supported types are gpt2, llama, mistral, qwen2, qwen3";
+        let expected = "model_type = \"bert\": the supported types are deepseek_v3, gpt2, gpt_oss, \
+                        llama, llama4_text, mistral, qwen2, qwen3, qwen3_moe";
         assert_eq!(other, Err(expected.into()));
         let other = differing(&json!({"model_type": "gpt2"}), &shape);
         assert_eq!(other, Ok(vec!["name = \"gpt2\"".into()]));
@@ -276,15 +332,14 @@ mod tests {
             "model_type": "mistral", "eos_token_id": [2, 3], "max_position_embeddings": 4096,
             "rope_parameters": {"rope_theta": 1e4}, "torch_dtype": "bfloat16",
         });
-        let shape = format::read(&source).unwrap().shape;
-        let export = |shape: &Shape, context| {
-            parse(&updated_config(&pretty(&source), shape, context, "bfloat16").unwrap()).unwrap()
+        let mut model = format::read(&source).unwrap();
+        let export = |model: &Pretrained, context| {
+            parse(&updated_config(&pretty(&source), model, context, "bfloat16").unwrap()).unwrap()
         };
-        assert_eq!(export(&shape, 64), source);
-        let extended = Shape { rope_theta: Some(1e6), ..shape };
-        let config = export(&extended, 8192);
-        let model = format::read(&config).unwrap();
-        assert_eq!((model.shape, model.sliding_window), (extended, None));
+        assert_eq!(export(&model, 64), source);
+        model.shape.rope_theta = Some(1e6);
+        let config = export(&model, 8192);
+        assert_eq!(format::read(&config), Ok(model));
         assert!(config["max_position_embeddings"] == 8192 && config["eos_token_id"][1] == 3);
     }
 }

@@ -63,8 +63,8 @@ fn errors_name_the_real_cause() {
     check(&["run", "--resume"], 2, "has no flag --resume: a job resumes automatically");
     check(&["run", "--devices=8"], 2, "with --nproc-per-node");
     check(&["run", "--training.dataset=c4"], 2, "set training.dataset_path to its files");
-    let moe = ["run", "--model.name=llama4", "--parallelism.expert_parallel_degree=8"];
-    check(&moe, 2, "model.name = \"llama4\": the built-in models are");
+    let other = ["run", "--model.name=bert", "--comm.mode=fake_backend"];
+    check(&other, 2, "model.name = \"bert\": the built-in models are");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Models that go to Hugging Face's programs and come back.
 
 mod by_name;
+mod experts;
 mod mock_hub;
 
 use std::{
@@ -84,7 +85,8 @@ fn random_configs(seed: u64, count: usize) {
     let numbers = [seed.to_string(), count.to_string()];
     let arguments = [&elastic(), scratch.path(), numbers[0].as_ref(), numbers[1].as_ref()];
     let said = python("random_configs.py", &arguments);
-    for family in job::model::FAMILIES {
+    let is_dense = |name| experts::FAMILIES.iter().all(|(sparse, _)| *sparse != name);
+    for family in job::model::FAMILIES.iter().filter(|family| is_dense(family.name)) {
         let kind = format!("\"model_type\": {:?}", family.hugging_face.model_type);
         assert_eq!(said.matches(&kind).count(), count, "{kind}");
     }

@@ -133,6 +133,9 @@ fn of_model(config: &Config) -> Vec<String> {
             "model.padding_idx = {id} must be below model.vocab_size = {vocab_size}"
         )];
     }
+    if let Err(why) = config.check_experts().and_then(|()| config.check_architecture()) {
+        return vec![why];
+    }
     let spread = config.parallel().check(config.sharding());
     let (tensor, context) =
         (parallelism.tensor_parallel_degree, parallelism.context_parallel_degree);

@@ -11,6 +11,7 @@ mod change;
 mod check;
 mod device;
 mod error;
+mod experts;
 mod extensions;
 mod identity;
 pub(crate) mod import;
@@ -111,7 +112,7 @@ impl Config {
     #[must_use]
     pub fn micro_batches(&self) -> Option<u32> {
         let global = u64::try_from(self.training.global_batch_size).ok()?;
-        u32::try_from(global / u64::from(self.training.local_batch_size)).ok()
+        u32::try_from(global / u64::from(self.micro_batch_size())).ok()
     }
 
     /// The step after which the job is finished. A seed checkpoint is a job without steps.

@@ -27,6 +27,13 @@ impl Config {
         if let Some(script) = &self.job.script {
             return Err(format!("this needs a built-in model, but {script} defines its own"));
         }
+        if name == "flux" {
+            return Err(
+                "model.name = \"flux\": diffusion models are not built in: train one with \
+                        its own Python script, by `elastic run train.py` (docs/python.md)"
+                    .into(),
+            );
+        }
         if self.is_foreign() {
             return Err(format!(
                 "model.name = {name:?}: the built-in models are {}; for a custom model, set \
@@ -100,8 +107,7 @@ impl Config {
         if let Some(text) = self.model.footprint.as_ref().filter(|_| self.is_foreign()) {
             return serde_json::from_str(text).map_err(|error| format!("model.footprint: {error}"));
         }
-        let outline = self.shape()?.outline().map_err(|error| error.to_string())?;
-        Ok(Footprint::of(&outline))
+        Ok(Footprint::of(&self.outline()?))
     }
 
     /// Whether only a worker program knows the model.
@@ -128,8 +134,9 @@ impl Config {
             |why: String| format!("{program} does not describe model.name = {name:?}: {why}");
         let json = serde_json::to_string(self).map_err(|error| failed(error.to_string()))?;
         let [footprint, _] = query(Path::new(&program), &["describe", &json]).map_err(failed)?;
-        let is_built_in =
-            !self.is_foreign() && serde_json::from_str(&footprint).ok() == self.footprint().ok();
+        // A worker describes a model without its extensions.
+        let ours = self.shape().ok().and_then(|shape| Some(Footprint::of(&shape.outline().ok()?)));
+        let is_built_in = !self.is_foreign() && serde_json::from_str(&footprint).ok() == ours;
         // A job may have used the name for a custom model before it was built in.
         if is_built_in && context.job(self).is_none_or(|job| !job.is_foreign()) {
             return Ok(());

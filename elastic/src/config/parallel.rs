@@ -52,19 +52,22 @@ impl Config {
             (Schedule::Interleaved, Some(each)) => layers.div_ceil(each * stages),
             _ => schedule.chunks(),
         };
+        let context = keys.context_parallel_degree;
+        let tensor = keys.tensor_parallel_degree * self.expert_batches();
         let mut shards = degree(keys.data_parallel_shard_degree);
+        if self.sharding().cuts_gradients() {
+            shards = shards.div_ceil(self.expert_batches());
+        }
         let mut replicas = degree(keys.data_parallel_replicate_degree);
         // A degree of 1 asks for nothing where nothing is cut within groups.
         if !self.sharding().cuts_gradients() && (shards == 1 || shards == 0 && replicas <= 1) {
             (replicas, shards) = (0, 0);
         } else if keys.sharding == ShardingMode::Hybrid && shards == 0 && replicas <= 1 {
-            let team = keys.tensor_parallel_degree * keys.context_parallel_degree;
-            shards = (self.elastic.nproc_per_node / team).max(1);
+            shards = (self.elastic.nproc_per_node / (tensor * context)).max(1);
         }
         if replicas == 1 {
             replicas = 0;
         }
-        let (context, tensor) = (keys.context_parallel_degree, keys.tensor_parallel_degree);
         Parallel { stages, chunks, layers, replicas, shards, context, tensor }
     }
 
@@ -91,7 +94,7 @@ impl Config {
         Ok(Run {
             model: self.footprint()?,
             seq_len: training.seq_len,
-            local_batch: training.local_batch_size,
+            local_batch: self.micro_batch_size(),
             micro_batches: self.micro_batches().unwrap_or(parallel.micro_batches(mesh)),
             compute_bytes: match training.mixed_precision_param {
                 ComputePrecision::Float32 => 4,

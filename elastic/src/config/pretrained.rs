@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use dcp::storage::is_url;
-use job::model::{PRETRAINED, Shape, hugging_face::Pretrained};
+use job::model::{Features, PRETRAINED, hugging_face::Pretrained};
 
 use super::{
     Config, Key, Resolved, Scope,
@@ -22,22 +22,11 @@ pub(super) fn apply(resolved: &mut Resolved, context: Context) -> Result<(), Str
             Err("model.revision needs model.pretrained".into())
         }
         None => from_initial_checkpoint(resolved, context),
-    }
+    }?;
+    resolved.complete_architecture()
 }
 
 impl Config {
-    /// Refuses sequences that a sliding window would not cover.
-    pub(crate) fn check_window(&self, model: &Pretrained) -> Result<(), String> {
-        let seq_len = self.training.seq_len as usize;
-        match model.sliding_window {
-            Some(window) if window < seq_len => Err(format!(
-                "{CONFIG_FILE} has sliding_window = {window}, and sliding-window attention is not \
-                 implemented: lower training.seq_len from {seq_len} to at most {window}"
-            )),
-            _ => Ok(()),
-        }
-    }
-
     /// Says that the model has dropout, unless the user has agreed to train without it.
     pub(crate) fn dropout_warning(&self, model: &Pretrained) -> Option<String> {
         (!model.dropout.is_empty() && !self.model.disable_dropout).then(|| {
@@ -67,7 +56,6 @@ fn named(resolved: &mut Resolved, name: &str, context: Context) -> Result<(), St
         None => hugging_face::locate(name, pinned.as_deref().or(asked.as_deref()), Files::Assets)?,
     };
     let model = hugging_face::read(&folder)?;
-    resolved.config.check_window(&model)?;
     if let Some(warning) = resolved.config.dropout_warning(&model) {
         return Err(format!("{warning}: add --model.disable_dropout to train without it"));
     }
@@ -81,10 +69,10 @@ fn named(resolved: &mut Resolved, name: &str, context: Context) -> Result<(), St
         }
         resolved.derive(key, &value, "model.pretrained")?;
     }
-    derive_shape(resolved, &model.shape, "model.pretrained")?;
+    derive_shape(resolved, &model, "model.pretrained")?;
     let padding_idx = model.padding_idx.map(|id| id as u64).to_value();
     resolved.derive("model.padding_idx", &padding_idx, "model.pretrained")?;
-    check_overrides(resolved, &model.shape)?;
+    check_overrides(resolved, &model)?;
 
     let is_chosen = resolved.origins.contains_key("checkpoint.initial_load_in_hf");
     let Config { model: keys, checkpoint, .. } = &mut resolved.config;
@@ -106,22 +94,23 @@ fn job_copy(config: &Config) -> Result<Option<PathBuf>, String> {
     Ok(folder.join(CONFIG_FILE).exists().then_some(folder))
 }
 
-fn derive_shape(resolved: &mut Resolved, shape: &Shape, from: &str) -> Result<(), String> {
-    resolved.derive("model.name", &shape.name.to_value(), from)?;
-    let keys = hugging_face::model_keys(shape);
+fn derive_shape(resolved: &mut Resolved, model: &Pretrained, from: &str) -> Result<(), String> {
+    resolved.derive("model.name", &model.shape.name.to_value(), from)?;
+    let (mut keys, defaults) = (hugging_face::model_keys(model), Features::default().keys());
+    keys.retain(|(key, value)| defaults.get(key) != Some(&serde_json::json!(value)));
     keys.iter().try_for_each(|(key, value)| resolved.derive(&format!("model.{key}"), value, from))
 }
 
 /// Written sizes win over the model's, for example to extend its context.
-fn check_overrides(resolved: &mut Resolved, theirs: &Shape) -> Result<(), String> {
+fn check_overrides(resolved: &mut Resolved, theirs: &Pretrained) -> Result<(), String> {
     let name = &resolved.config.model.name.0;
-    if !hugging_face::same_type(name, &theirs.name) {
+    if !hugging_face::same_type(name, &theirs.shape.name) {
         return Err(format!(
             "it is a {}, but model.name is {name:?}: leave that unset",
-            theirs.name
+            theirs.shape.name
         ));
     }
-    let overridden = hugging_face::differences(theirs, &resolved.config.shape()?).join(", ");
+    let overridden = hugging_face::differences(theirs, &resolved.config.description()?).join(", ");
     if !overridden.is_empty() {
         resolved.notes.push(format!("the configuration overrides the model's {overridden}"));
     }
@@ -146,8 +135,8 @@ fn from_initial_checkpoint(resolved: &mut Resolved, context: Context) -> Result<
     if !folder.join(CONFIG_FILE).exists() {
         return Ok(());
     }
-    let theirs = hugging_face::read(&folder)?.shape;
-    if config.shape().is_ok_and(|ours| hugging_face::conflicts(&theirs, &ours).is_empty()) {
+    let theirs = hugging_face::read(&folder)?;
+    if config.description().is_ok_and(|ours| hugging_face::conflicts(&theirs, &ours).is_empty()) {
         return Ok(());
     }
     resolved.derive("model.flavor", &Value::Text(PRETRAINED.into()), from)?;

@@ -84,8 +84,8 @@ pub(super) fn assign_all(layers: &[Vec<Assignment>]) -> Result<Resolved, ConfigE
         && resolved.config.is_foreign()
         && resolved.config.elastic.worker_bin.is_none()
     {
-        // An unsupported model comes first: fixing its other keys would not help.
-        problems.splice(..0, resolved.config.shape().err().map(Problem::Conflict));
+        // An unsupported model is the only error: fixing its other keys would not help.
+        problems = Vec::from_iter(resolved.config.shape().err().map(Problem::Conflict));
     }
     if problems.is_empty() { Ok(resolved) } else { Err(ConfigError(problems)) }
 }

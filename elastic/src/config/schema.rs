@@ -2,10 +2,12 @@
 //! the command line and the identity of a job follow from it: a new key is one
 //! row here and the code that honours it.
 
+use job::model::Scores;
+
 use super::value::{Allowed, Field, Kind, Value};
 use crate::cli::ExportDtype;
-use job::model::{BaseFormat, Float8Recipe};
 use Allowed::{Above, Anything, AutoOr, Below, Integers, NonEmpty, Reals};
+use job::model::{BaseFormat, Float8Recipe};
 
 /// Whose decision a key is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,7 +109,11 @@ macro_rules! schema {
     };
 }
 
-pub use super::{extensions::{NameList, PromptStyle}, skips::Skips, types::*};
+pub use super::{
+    extensions::{NameList, PromptStyle},
+    skips::Skips,
+    types::*,
+};
 
 const MAX: i64 = i64::MAX;
 
@@ -139,8 +145,8 @@ schema! {
         revision: Option<String> = None, NonEmpty, Job;
         /// Accept a model.pretrained whose config.json has dropout, and train it without.
         disable_dropout: bool = false, Anything, Node;
-        /// Architecture: llama3, llama2, mistral, qwen2, qwen3, gpt2, or a custom model that
-        /// elastic.worker_bin implements.
+        /// Architecture: llama2, llama3, llama4, mistral, qwen2, qwen3, qwen3_moe, deepseek_v3,
+        /// gpt_oss, gpt2, or a custom one in elastic.worker_bin.
         name: Name = Name("llama3".into()), NonEmpty, Identity;
         /// Model size: a torchtitan flavor such as 8B, an OpenAI size for gpt2, or byte-1M.
         flavor: Name = Name("byte-1M".into()), NonEmpty, Identity;
@@ -177,6 +183,67 @@ schema! {
         max_seq_len: Option<u32> = None, Integers(1, 1 << 24), Identity later;
         /// Tie the output projection to the token embedding.
         enable_weight_tying: Option<bool> = None, Anything, Identity later;
+        /// Routed experts in each mixture-of-experts layer; 0 makes the model dense.
+        num_experts: Option<u32> = None, Integers(0, 4096), Identity later;
+        /// Routed experts for each token.
+        top_k: Option<u32> = None, Integers(1, 4096), Identity later;
+        /// Intermediate size of an expert.
+        moe_inter_dim: Option<u32> = None, Integers(1, 1 << 24), Identity later;
+        /// Experts that every token passes.
+        num_shared_experts: Option<u32> = None, Integers(0, 4096), Identity later;
+        /// Layers with experts, as indexes or Python slices: "3:", "1::2" or "0,4".
+        moe_layers: Option<String> = None, Anything, Identity later;
+        /// Function from the router's logits to scores.
+        score_func: Option<Scores> = None, Anything, Identity later;
+        /// Normalize the scores of a token's experts to a sum of 1.
+        route_norm: Option<bool> = None, Anything, Identity later;
+        /// Factor on the scores, after route_norm.
+        route_scale: Option<f64> = None, Above(0.0, 1e6), Identity later;
+        /// Number of expert groups for group-limited routing.
+        num_expert_groups: Option<u32> = None, Integers(1, 4096), Identity later;
+        /// Number of those groups that a token may use.
+        num_limited_groups: Option<u32> = None, Integers(1, 4096), Identity later;
+        /// Update of the load-balancing expert bias in each step; 0 disables it.
+        load_balance_coeff: Option<f64> = None, Reals(0.0, 1.0), Identity later;
+        /// Weight of the auxiliary load-balancing loss; 0 disables it.
+        aux_loss_coeff: Option<f64> = None, Reals(0.0, 1e6), Identity later;
+        /// Size of the compressed keys and values of multi-head latent attention (MLA); 0
+        /// disables MLA.
+        kv_lora_rank: Option<u32> = None, Integers(0, 1 << 20), Identity later;
+        /// Size of MLA's compressed queries; 0 leaves them uncompressed.
+        q_lora_rank: Option<u32> = None, Integers(0, 1 << 20), Identity later;
+        /// The part of head_dim that RoPE rotates in MLA.
+        qk_rope_head_dim: Option<u32> = None, Integers(2, 1 << 16), Identity later;
+        /// Size of a value head in MLA.
+        v_head_dim: Option<u32> = None, Integers(1, 1 << 16), Identity later;
+        /// Tokens in the sliding attention window; 0 disables it.
+        sliding_window: Option<u32> = None, Integers(0, 1 << 31), Identity later;
+        /// Layers with that window, written like moe_layers.
+        sliding_layers: Option<String> = None, Anything, Identity later;
+        /// Layers with RoPE attend within chunks of this many tokens; 0 disables that.
+        attention_chunk_size: Option<u32> = None, Integers(0, 1 << 31), Identity later;
+        /// Layers without RoPE, written like moe_layers.
+        nope_layers: Option<String> = None, Anything, Identity later;
+        /// Strength of Llama 4's attention temperature in layers without RoPE; 0 disables it.
+        attn_scale: Option<f64> = None, Reals(0.0, 1e6), Identity later;
+        /// Positions between increases of that temperature.
+        floor_scale: Option<u32> = None, Integers(1, 1 << 31), Identity later;
+        /// Apply an RMSNorm without weights to queries and keys in layers with RoPE.
+        qk_l2_norm: Option<bool> = None, Anything, Identity later;
+        /// Factor of YaRN RoPE scaling; 1 disables it.
+        yarn_factor: Option<f64> = None, Reals(1.0, 1e6), Identity later;
+        /// Context length before YaRN.
+        yarn_original_seq_len: Option<u32> = None, Integers(1, 1 << 31), Identity later;
+        /// YaRN keeps frequencies with more rotations than this in the original context.
+        yarn_beta_fast: Option<f64> = None, Above(0.0, 1e6), Identity later;
+        /// YaRN fully scales frequencies with fewer rotations than this.
+        yarn_beta_slow: Option<f64> = None, Above(0.0, 1e6), Identity later;
+        /// Round YaRN's two limits to whole frequency indexes.
+        yarn_truncate: Option<bool> = None, Anything, Identity later;
+        /// YaRN's mscale, as in transformers.
+        yarn_mscale: Option<f64> = None, Reals(0.0, 1e6), Identity later;
+        /// YaRN's mscale_all_dim, as in transformers.
+        yarn_mscale_all_dim: Option<f64> = None, Reals(0.0, 1e6), Identity later;
         /// Attention mask. block_causal keeps attention within each document, as delimited by the
         /// tokenizer's EOS or BOS token.
         attn_mask_type: MaskType = MaskType::Causal, Anything, Identity later;
@@ -333,6 +400,9 @@ schema! {
         tensor_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
         /// With TP, all-gather the logits instead of computing the loss on vocabulary shards.
         disable_loss_parallel: bool = false, Anything, Identity later;
+        /// Expert-parallel (EP) degree: the number of data-parallel ranks that divide the experts.
+        /// With TP it must be 1 or the TP degree.
+        expert_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
         /// Context-parallel (CP) degree: the number of ranks that each sequence is split over.
         context_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
         /// allgather collects all keys and values at once. alltoall (ring attention) needs less

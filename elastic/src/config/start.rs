@@ -29,9 +29,8 @@ impl Config {
         if each >= stages {
             return Ok(());
         }
-        let sequences = |micro_batches: u32| {
-            u64::from(micro_batches) * u64::from(self.training.local_batch_size)
-        };
+        let sequences =
+            |micro_batches: u32| u64::from(micro_batches) * u64::from(self.micro_batch_size());
         Err(format!(
             "training.global_batch_size = {} gives each pipeline {each} of the {stages} \
              micro-batches that its stages need, so the pipeline bubble would be {:.0} %: set it \

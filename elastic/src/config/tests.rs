@@ -69,7 +69,8 @@ fn a_model_is_known_here_or_to_its_program() {
         "",
         &["--model.name=bert"],
         "model.name = \"bert\": the built-in models are llama3, qwen3, gpt2, llama2, mistral, \
-         qwen2; for a custom model, set elastic.worker_bin to the program that implements it",
+         qwen2, qwen3_moe, deepseek_v3, llama4, gpt_oss; for a custom model, set \
+         elastic.worker_bin to the program that implements it",
     );
     let theta = "model.rope_theta: gpt2 does not use RoPE; leave it unset";
     refuse("", &["--model.name=gpt2", "--training.seq_len=64", "--model.rope_theta=1e4"], theta);
@@ -139,13 +140,13 @@ fn every_problem_names_place_key_value_and_remedy() {
     refuse(
         "[parallelism]\nexpert_parallel_degree = 4",
         &[],
-        "job.toml:2: parallelism.expert_parallel_degree = 4: only 1 is supported by this version",
+        "parallelism.expert_parallel_degree = 4: the model has no experts",
     );
     refuse(
         "",
-        &["--checkpoint.initial_load_in_hf_quantized"],
-        "command line (--checkpoint.initial_load_in_hf_quantized): \
-         checkpoint.initial_load_in_hf_quantized = true: only false is supported by this version",
+        &["--comm.mode=fake_backend"],
+        "command line (--comm.mode=fake_backend): comm.mode = \"fake_backend\": only \"default\" is \
+         supported by this version",
     );
     refuse(
         "[training]\nseed = 1\n[debug]\nseed = 2",

@@ -29,10 +29,12 @@ const EMPTY: &[&str] = &["[]", "unset", "\"\""];
 const ANY: &[&str] = &[];
 
 const TOKENS: &str = "the data is that of training.dataset_path";
-const CONVERTERS: &str = "model.converters is empty";
+const CONVERTERS: &str = "only the quantize.linear.float8 converter is implemented";
 const LOADER: &str = "workers read token files directly, without data loader processes";
 const BUDGET: &str = "set elastic.failure_budget_ms and elastic.step_timeout_s instead";
 const ALWAYS: &str = "elastic is always fault tolerant: see the [elastic] section";
+const SYNCHRONOUS: &str = "DiLoCo and LocalSGD are not implemented: remove [fault_tolerance] to \
+                           train synchronously, which is fault tolerant, and set elastic.min_nodes";
 const SAME_LENGTH: &str = "validation uses the batch size and sequence length of [training]";
 const BLOCKS: &str =
     "activation checkpointing is configured by mode, selective_ac_option and memory_budget only";
@@ -41,7 +43,7 @@ pub(super) static ROWS: &[Row] = &[
     ("job.config_file", UNSET, "pass --job.config_file on the command line"),
     ("job.print_config", SWITCH, "use --print-config"),
     ("job.save_config_file", ANY, "use --print-config > FILE"),
-    ("job.custom_config_module", UNSET, ""),
+    ("job.custom_config_module", UNSET, "Python modules cannot add keys: remove it"),
     ("profiling.profiler_warmup", ANY, "a trace needs no warm-up"),
     ("profiling.enable_memory_snapshot", SWITCH, "there are no memory snapshots"),
     ("profiling.save_memory_snapshot_folder", ANY, "there are no memory snapshots"),
@@ -49,8 +51,7 @@ pub(super) static ROWS: &[Row] = &[
     ("metrics.save_for_all_ranks", SWITCH, "the loss is the same on every rank"),
     ("metrics.enable_wandb", SWITCH, "metrics.jsonl of each node has every step"),
     ("model.tokenizer_path", ANY, "set model.hf_assets_path instead"),
-    ("model.converters", EMPTY, "float8 and MX training are not implemented"),
-    ("model.print_after_conversion", SWITCH, CONVERTERS),
+    ("model.print_after_conversion", SWITCH, "the model is not printed"),
     ("optimizer.implementation", ANY, "there is a single optimizer implementation"),
     (
         "optimizer.early_step_in_backward",
@@ -75,22 +76,25 @@ pub(super) static ROWS: &[Row] = &[
     (
         "parallelism.pipeline_parallel_expert_parallel_overlap",
         ANY,
-        "mixture-of-experts models are not supported",
+        "all-to-alls do not overlap with computation",
     ),
     (
         "parallelism.context_parallel_load_balancer",
         &["\"headtail\"", REST],
         "context parallelism always uses head-tail load balancing",
     ),
-    ("parallelism.expert_parallel_degree", ONE, ""),
-    ("parallelism.expert_tensor_parallel_degree", ONE, ""),
-    ("parallelism.expert_parallel_comm_backend", &["\"standard\""], ""),
+    ("parallelism.expert_tensor_parallel_degree", &["1", REST], "each TP rank holds whole experts"),
+    ("parallelism.expert_parallel_comm_backend", &["\"standard\"", REST], "DeepEP is not used"),
     (
         "checkpoint.enable_ft_dataloader_checkpoints",
         ANY,
         "every checkpoint holds the position in the data",
     ),
-    ("checkpoint.initial_load_in_hf_quantized", FALSE, ""),
+    (
+        "checkpoint.initial_load_in_hf_quantized",
+        &["false", "true"],
+        "FP8 and MXFP4 weights are recognized by their tensors",
+    ),
     (
         "checkpoint.load_only",
         FALSE,
@@ -102,14 +106,14 @@ pub(super) static ROWS: &[Row] = &[
     ("activation_checkpoint.preserve_rng_state", ANY, "randomness is a function of the step"),
     ("activation_checkpoint.determinism_check", ANY, BLOCKS),
     ("activation_checkpoint.debug", SWITCH, BLOCKS),
-    ("compile.enable", SWITCH, "elastic does not use torch.compile"),
-    ("compile.components", ANY, "elastic does not use torch.compile"),
-    ("compile.backend", ANY, "elastic does not use torch.compile"),
-    ("quantize.linear.float8.enable_fsdp_float8_all_gather", SWITCH, CONVERTERS),
-    ("quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp", SWITCH, CONVERTERS),
-    ("quantize.linear.float8.recipe_name", ANY, CONVERTERS),
-    ("quantize.linear.float8.filter_fqns", ANY, CONVERTERS),
-    ("quantize.linear.float8.emulate", SWITCH, CONVERTERS),
+    ("compile.enable", SWITCH, "torch.compile applies to Python models only"),
+    ("compile.components", ANY, "torch.compile applies to Python models only"),
+    ("compile.backend", ANY, "torch.compile applies to Python models only"),
+    (
+        "quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp",
+        &["false", "true"],
+        "weight scales are computed once a step",
+    ),
     ("quantize.linear.mx.mxfp8_dim1_cast_kernel_choice", ANY, CONVERTERS),
     ("quantize.linear.mx.recipe_name", ANY, CONVERTERS),
     ("quantize.linear.mx.filter_fqns", ANY, CONVERTERS),
@@ -129,13 +133,13 @@ pub(super) static ROWS: &[Row] = &[
     ("fault_tolerance.replica_id", ANY, "nodes are identified by --node-id"),
     ("fault_tolerance.group_size", ANY, "set elastic.max_nodes"),
     ("fault_tolerance.min_replica_size", ONE, "set elastic.min_nodes"),
-    ("fault_tolerance.semi_sync_method", UNSET, ""),
+    ("fault_tolerance.semi_sync_method", UNSET, SYNCHRONOUS),
     ("fault_tolerance.sync_steps", ANY, "there is no semi-synchronous training"),
-    ("fault_tolerance.should_quantize", FALSE, ""),
+    ("fault_tolerance.should_quantize", FALSE, SYNCHRONOUS),
     ("fault_tolerance.fragment_sync_delay", ANY, "there is no semi-synchronous training"),
     ("fault_tolerance.fragment_update_alpha", ANY, "there is no semi-synchronous training"),
-    ("fault_tolerance.module_fqns_per_model_fragment", EMPTY, ""),
-    ("fault_tolerance.num_fragments", ONE, ""),
+    ("fault_tolerance.module_fqns_per_model_fragment", EMPTY, SYNCHRONOUS),
+    ("fault_tolerance.num_fragments", ONE, SYNCHRONOUS),
     ("experimental.custom_import", UNSET, ""),
     ("experimental.custom_args_module", UNSET, ""),
     ("validation.dataset", &["unset", "\"c4_validation\"", REST], TOKENS),
@@ -152,7 +156,7 @@ pub(super) static ROWS: &[Row] = &[
         SWITCH,
         "training is deterministic unless elastic.reduction is fast",
     ),
-    ("debug.moe_force_load_balance", SWITCH, "mixture-of-experts models are not supported"),
+    ("debug.moe_force_load_balance", SWITCH, "tokens are always routed by their scores"),
 ];
 
 /// `None` when torchtitan has no such key either.

@@ -115,7 +115,8 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
         -1 if pipelined => {
             let least = config.elastic.min_nodes * config.elastic.nproc_per_node;
             let ranks = context.ranks.unwrap_or(least);
-            let degree = (ranks / keys.pipeline_parallel_degree / config.parallel().team()).max(1);
+            let degree = (ranks / keys.pipeline_parallel_degree / config.parallel().team()).max(1)
+                * config.expert_batches();
             // DATA-2: a restart on other nodes keeps the batch.
             let kept = context.job(config).map(|job| job.training.global_batch_size);
             let (global, why) = match kept.filter(|global| *global > 0) {

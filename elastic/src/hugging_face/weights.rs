@@ -5,14 +5,15 @@ use std::{collections::BTreeSet, fs::File, os::unix::fs::FileExt, path::Path};
 use dcp::{
     Checkpoint,
     convert::{
-        Error, Source, WeightFiles,
+        Error, Source, Views, WeightFiles, experts,
         hugging_face::{Family as Layout, Renamed, from_hf_with, to_hf_with},
     },
 };
-use job::model::{Block, Family};
+use job::model::{Block, Family, Moe};
 use sha2::{Digest, Sha256};
 
 use super::{hub, read_json};
+use crate::config::Config;
 
 /// The files that hold or list the weights, in transformers' order of preference.
 const ENTRIES: [&str; 4] = [
@@ -36,36 +37,81 @@ pub(crate) struct Names {
 }
 
 impl Names {
+    /// Those of a job's model.
+    pub(crate) fn of(config: &Config) -> Result<Self, String> {
+        let shape = config.shape()?;
+        let family = Family::named(&shape.name).map_err(|error| error.to_string())?;
+        Ok(Self { family, heads: shape.n_heads as u64, tied: shape.enable_weight_tying })
+    }
+
     pub(crate) fn import<'a>(&self, source: &'a dyn Source) -> Result<Renamed<'a>, Error> {
         from_hf_with(source, self.layout(), self.family.hugging_face.layer_tensors, self.tied)
     }
 
-    pub(crate) fn export<'a>(&self, source: &'a dyn Source) -> Result<Renamed<'a>, Error> {
-        to_hf_with(source, self.layout(), self.family.hugging_face.layer_tensors)
+    pub(crate) fn export<'a>(&self, source: &'a dyn Source) -> Result<Views<'a>, Error> {
+        experts::unstack(to_hf_with(source, self.layout(), self.family.hugging_face.layer_tensors)?)
     }
 
     fn layout(&self) -> Layout {
         match self.family.block {
-            Block::Llama { interleaved_rope: true, .. } => Layout::Llama3 { heads: self.heads },
-            Block::Llama { interleaved_rope: false, .. } => Layout::Qwen3,
+            Block::Llama { interleaved_rope: true, .. }
+                if !self.family.interleaved_in_hugging_face =>
+            {
+                Layout::Llama3 { heads: self.heads }
+            }
+            Block::Llama { .. } => Layout::Qwen3,
             Block::Gpt2 => Layout::Gpt2,
         }
     }
 }
 
-/// Opens and verifies the weights in a folder.
+/// What to say when load-balancing biases are exported, if the family's format has none.
+pub(crate) fn lost_bias_warning(family: &Family) -> Option<String> {
+    let mut names = family.hugging_face.layer_tensors.iter().flat_map(|row| row.1);
+    (!names.any(|name| Moe::is_balance_bias(name))).then(|| {
+        format!(
+            "transformers' {} has no expert bias, so the exported model may choose other experts: \
+             for an exact export, train with model.load_balance_coeff = 0 and model.aux_loss_coeff",
+            family.name
+        )
+    })
+}
+
+/// `source`, with zeros for the job's load-balancing biases if published models have none.
+pub(crate) fn with_balance_biases<'a>(
+    source: &'a dyn Source,
+    config: &Config,
+) -> Result<Views<'a>, String> {
+    let mut views = Views::of(source);
+    if !config.is_foreign()
+        && Family::named(&config.shape()?.name).ok().and_then(lost_bias_warning).is_some()
+    {
+        for bias in
+            config.outline()?.parameters().iter().filter(|param| Moe::is_balance_bias(&param.name))
+        {
+            views.or_zeros(&bias.name, vec![bias.shape[0] as u64]);
+        }
+    }
+    Ok(views)
+}
+
+fn stacked(source: impl Source + 'static) -> Result<Box<dyn Source>, String> {
+    Ok(Box::new(experts::stack(source).map_err(|error| error.to_string())?))
+}
+
+/// Opens and verifies the language model in a folder. It is dequantized, and experts are stacked.
 pub(crate) fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
     let missing = match local_entry(folder) {
         Ok(entry) => {
             let paths: Vec<_> =
                 shards(folder, entry)?.iter().map(|name| folder.join(name)).collect();
-            return Ok(Box::new(WeightFiles::open(&paths).map_err(|error| error.to_string())?));
+            return stacked(WeightFiles::open(&paths).map_err(|error| error.to_string())?);
         }
         Err(missing) => missing,
     };
     // A URL, a single file, or the output of PyTorch's sharded writer.
     match Checkpoint::open(folder).and_then(|weights| weights.verify().map(|_| weights)) {
-        Ok(weights) => Ok(Box::new(weights)),
+        Ok(weights) => stacked(weights),
         Err(dcp::Error::NoIndex(_)) if folder.exists() => Err(missing),
         Err(dcp::Error::NoIndex(_)) => Err("there is no such folder".into()),
         Err(error) => Err(error.to_string()),

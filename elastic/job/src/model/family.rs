@@ -2,7 +2,8 @@
 //! [`FAMILIES`]; configuration, engine and converters read nothing else about it.
 
 use super::{
-    Error, Outline, Shape, gpt2, hugging_face::Format, llama2, llama3, mistral, qwen2, qwen3,
+    Error, Extensions, Features, Outline, Shape, deepseek_v3, gpt_oss, gpt2, hugging_face::Format,
+    llama2, llama3, llama4, mistral, qwen2, qwen3, qwen3_moe,
 };
 
 /// The built-in families. The first one of a `model_type` loads such models.
@@ -13,6 +14,10 @@ pub static FAMILIES: &[&Family] = &[
     &llama2::FAMILY,
     &mistral::FAMILY,
     &qwen2::FAMILY,
+    &qwen3_moe::FAMILY,
+    &deepseek_v3::FAMILY,
+    &llama4::FAMILY,
+    &gpt_oss::FAMILY,
 ];
 
 /// An architecture with its flavors, parameters and Hugging Face format.
@@ -22,12 +27,20 @@ pub struct Family {
     pub name: &'static str,
     /// The values of `model.flavor`.
     pub flavors: &'static [&'static str],
+    /// The flavors whose default `model.attn_mask_type` is `block_causal`.
+    pub block_causal: &'static [&'static str],
     /// The forward pass.
     pub block: Block,
     /// Its `config.json` and tensor names in transformers.
     pub hugging_face: Format,
+    /// transformers also pairs adjacent elements in RoPE, so no rows are permuted.
+    pub interleaved_in_hugging_face: bool,
     pub(super) shape: fn(&str) -> Option<Shape>,
     pub(super) outline: fn(&Shape) -> Result<Outline, Error>,
+    /// Those of a flavor, for a sequence length.
+    pub(super) features: fn(&Shape, usize) -> Features,
+    /// Adds what all models of the family have, and no key changes.
+    pub(super) specialize: fn(&mut Extensions),
 }
 
 /// A kind of transformer block. A linear layer has a bias if the outline declares one.

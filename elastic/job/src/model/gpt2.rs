@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{
     Block, Declaration, Elements, Error, Facts, Family, Initial, Outline, Shape, Split, check,
     hugging_face::{Format, Keys, Pretrained},
-    llama3::divides,
+    llama3::{self, divides},
 };
 
 pub(super) const FAMILY: Family = Family {
@@ -21,8 +21,9 @@ pub(super) const FAMILY: Family = Family {
         layer_tensors: &[],
         defaults: config_defaults,
         read: read_config,
-        write: write_config,
+        write: |model| write_config(&model.shape),
     },
+    ..llama3::FAMILY
 };
 
 fn shape(flavor: &str) -> Option<Shape> {

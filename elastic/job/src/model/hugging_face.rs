@@ -3,7 +3,10 @@
 
 use serde_json::{Value, json};
 
-use super::{FAMILIES, Family, LLAMA_3_1, PRETRAINED, RopeScaling, Shape};
+use super::{FAMILIES, Family, Features, LLAMA_3_1, PRETRAINED, RopeScaling, Shape, layers};
+
+/// As many as `model.n_layers` allows.
+const MAX_LAYERS: u64 = 1 << 16;
 
 /// A family's format in transformers.
 #[derive(Debug)]
@@ -18,7 +21,7 @@ pub struct Format {
     /// The values of absent keys.
     pub(super) defaults: fn() -> Value,
     pub(super) read: fn(&Keys) -> Result<Pretrained, String>,
-    pub(super) write: fn(&Shape) -> Value,
+    pub(super) write: fn(&Pretrained) -> Value,
 }
 
 /// What a `config.json` says.
@@ -27,12 +30,62 @@ pub struct Format {
 pub struct Pretrained {
     /// The architecture and its sizes.
     pub shape: Shape,
-    /// The attention window, if any layer has one.
-    pub sliding_window: Option<usize>,
+    /// Its experts and attention variants.
+    pub features: Features,
     /// The token whose embedding gets no gradient.
     pub padding_idx: Option<usize>,
     /// Dropout probabilities other than zero, as `key = value`.
     pub dropout: Vec<String>,
+}
+
+impl Pretrained {
+    /// A model without padding token and dropout.
+    #[must_use]
+    pub fn new(shape: Shape, features: Features) -> Self {
+        Self { shape, features, ..Self::default() }
+    }
+}
+
+/// The `config.json` of what is imported: the dequantized language model, without multi-token
+/// prediction.
+#[must_use]
+pub fn imported(config: &Value) -> Value {
+    let mut config = if config["model_type"] == "llama4" {
+        let text = merged(json!({}), config["text_config"].clone());
+        merged(text, json!({"model_type": "llama4_text", "architectures": ["Llama4ForCausalLM"]}))
+    } else {
+        config.clone()
+    };
+    if let Some(keys) = config.as_object_mut() {
+        keys.remove("quantization_config");
+        // Code files are not copied.
+        if keys.get("model_type").is_some_and(|kind| kind == "deepseek_v3") {
+            keys.remove("auto_map");
+            keys.entry("num_nextn_predict_layers").and_modify(|count| *count = json!(0));
+        }
+        // The first Llama 4 files have an integer, which transformers now rejects.
+        if let Some(tuning) = keys.get_mut("attn_temperature_tuning").filter(|it| it.is_number()) {
+            *tuning = json!(tuning.as_f64() != Some(0.0));
+        }
+    }
+    config
+}
+
+/// Checks that the weights are unquantized, or can be dequantized.
+///
+/// # Errors
+/// Names the method.
+pub fn check_quantization(config: &Value) -> Result<(), String> {
+    let settings = &config["quantization_config"];
+    let method = &settings["quant_method"];
+    let is_block_fp8 = method == "fp8" && settings["weight_block_size"] == json!([128, 128]);
+    if settings.is_null() || is_block_fp8 || method == "mxfp4" {
+        return Ok(());
+    }
+    Err(format!(
+        "quantization_config has quant_method = {method}, but only mxfp4 and fp8 with 128 × 128 \
+         blocks can be imported: use the unquantized model"
+    ))
 }
 
 /// The family of a `config.json`.
@@ -40,7 +93,7 @@ pub struct Pretrained {
 /// # Errors
 /// Names a `model_type` that no family has.
 pub fn family(config: &Value) -> Result<&'static Family, String> {
-    let kind = &config["model_type"];
+    let kind = &imported(config)["model_type"];
     let types = FAMILIES.iter().map(|family| family.hugging_face.model_type);
     FAMILIES.iter().copied().find(|family| kind == family.hugging_face.model_type).ok_or_else(
         || {
@@ -58,9 +111,10 @@ pub fn family(config: &Value) -> Result<&'static Family, String> {
 /// Names the first key that is invalid or not implemented.
 pub fn read(config: &Value) -> Result<Pretrained, String> {
     let family = family(config)?;
-    let keys = Keys(merged((family.hugging_face.defaults)(), config.clone()));
-    if !keys.get("quantization_config").is_null() {
-        return Err("quantization_config is set: use the unquantized model".into());
+    let keys = Keys(merged((family.hugging_face.defaults)(), imported(config)));
+    check_quantization(config)?;
+    if keys.get("num_hidden_layers").as_u64() > Some(MAX_LAYERS) {
+        return Err(keys.refuse("num_hidden_layers", &format!("must be at most {MAX_LAYERS}")));
     }
     keys.only("is_causal", &[json!(true)])?;
     keys.only("per_layer_config", &[Value::Null, json!({})])?;
@@ -78,16 +132,17 @@ pub fn read(config: &Value) -> Result<Pretrained, String> {
 }
 
 impl Format {
-    /// `config` with the keys that describe `shape`.
+    /// `config` with the keys that describe `model`.
     #[must_use]
-    pub fn describe(&self, shape: &Shape, config: Value) -> Value {
+    pub fn describe(&self, model: &Pretrained, config: Value) -> Value {
+        let shape = &model.shape;
         let common = json!({
             "architectures": [self.architecture],
             "model_type": self.model_type,
             "vocab_size": shape.vocab_size,
             "tie_word_embeddings": shape.enable_weight_tying,
         });
-        merged(merged(config, common), (self.write)(shape))
+        merged(merged(config, common), (self.write)(model))
     }
 }
 
@@ -120,6 +175,57 @@ impl Keys {
 
     pub(super) fn optional_size(&self, key: &str) -> Result<Option<usize>, String> {
         (!self.get(key).is_null()).then(|| self.size(key)).transpose()
+    }
+
+    /// A size that may be 0 or null.
+    pub(super) fn count(&self, key: &str) -> Result<usize, String> {
+        if self.get(key) == 0 { Ok(0) } else { Ok(self.optional_size(key)?.unwrap_or(0)) }
+    }
+
+    /// A number that has a `default` for 0 and null.
+    pub(super) fn number_or(&self, key: &str, default: f64) -> Result<f64, String> {
+        let value = self.get(key);
+        if value.is_null() || value.as_f64() == Some(0.0) { Ok(default) } else { self.number(key) }
+    }
+
+    pub(super) fn indexes(&self, key: &str) -> Result<Option<Vec<usize>>, String> {
+        serde_json::from_value(self.get(key).clone())
+            .map_err(|_| self.refuse(key, "must be a list of non-negative integers"))
+    }
+
+    /// The layers of a `kind`, if the file lists the kinds of its `count` layers.
+    pub(super) fn layer_types(&self, kind: &str, count: usize) -> Result<Option<String>, String> {
+        let is_known = |given: &Value| given == "full_attention" || given == kind;
+        match self.get("layer_types") {
+            Value::Null => Ok(None),
+            Value::Array(kinds) if kinds.len() == count && kinds.iter().all(is_known) => {
+                Ok(Some(layers::text(count, |layer| kinds[layer] == kind)))
+            }
+            _ => Err(self.refuse(
+                "layer_types",
+                &format!("must list full_attention or {kind} for {count} layers"),
+            )),
+        }
+    }
+
+    /// The size under `alias` if there is one, and otherwise under `key`.
+    pub(super) fn aliased_size(&self, key: &str, alias: &str) -> Result<usize, String> {
+        self.optional_size(alias)?.map_or_else(|| self.size(key), Ok)
+    }
+
+    /// transformers adds the auxiliary loss only if it returns the router's logits.
+    pub(super) fn aux_loss_coeff(&self) -> Result<f64, String> {
+        if self.flag("output_router_logits")? {
+            self.number_or("router_aux_loss_coef", 0.0)
+        } else {
+            Ok(0.0)
+        }
+    }
+
+    /// A copy in which `key` has a `default` for null.
+    pub(super) fn or(&self, key: &str, default: Value) -> Self {
+        let value = if self.get(key).is_null() { default } else { self.get(key).clone() };
+        Self(merged(self.0.clone(), json!({key: value})))
     }
 
     pub(super) fn number(&self, key: &str) -> Result<f64, String> {
@@ -159,7 +265,7 @@ impl Keys {
     }
 
     /// Base and scaling of RoPE, in the spelling of transformers 4 or 5.
-    pub(super) fn rope(&self) -> Result<(f64, Option<RopeScaling>), String> {
+    pub(super) fn rope(&self) -> Result<(f64, Option<RopeScaling>, Features), String> {
         const ORIGINAL: &str = "original_max_position_embeddings";
         let is_set = |key: &&str| ![Value::Null, json!({})].contains(self.get(key));
         let section = ["rope_scaling", "rope_parameters"].into_iter().find(is_set);
@@ -172,11 +278,14 @@ impl Keys {
             "rope_type": given.get("type").unwrap_or(&json!("default")),
             "rope_theta": self.get("rope_theta"),
             "partial_rotary_factor": self.get("partial_rotary_factor"),
+            "truncate": true,
             ORIGINAL: self.get("max_position_embeddings"),
         });
         let rope = Self(merged(inherited, given));
         rope.only("partial_rotary_factor", &[json!(1.0), json!(1), Value::Null])?;
-        let scaling = || match rope.get("rope_type").as_str() {
+        let original = || self.optional_size(ORIGINAL)?.map_or_else(|| rope.size(ORIGINAL), Ok);
+        let mut features = Features::default();
+        let mut scaling = || match rope.get("rope_type").as_str() {
             Some("default") => Ok(None),
             Some("linear") => Ok(Some(RopeScaling {
                 factor: rope.number("factor")?,
@@ -187,17 +296,69 @@ impl Keys {
                 factor: rope.number("factor")?,
                 low_freq_factor: rope.number("low_freq_factor")?,
                 high_freq_factor: rope.number("high_freq_factor")?,
-                original_context: self.optional_size(ORIGINAL)?.unwrap_or(rope.size(ORIGINAL)?),
+                original_context: original()?,
             })),
-            _ => Err(rope.refuse("rope_type", "only default, linear and llama3 are supported")),
+            Some("yarn") => {
+                features = rope.yarn(original()?)?;
+                Ok(None)
+            }
+            _ => {
+                Err(rope.refuse("rope_type", "only default, linear, llama3 and yarn are supported"))
+            }
         };
         let scaling = scaling().map_err(|why: String| format!("{section}.{why}"))?;
-        Ok((rope.number("rope_theta")?, scaling.filter(|scaling| scaling.factor != 1.0)))
+        Ok((rope.number("rope_theta")?, scaling.filter(|scaling| scaling.factor != 1.0), features))
+    }
+
+    fn yarn(&self, yarn_original_seq_len: usize) -> Result<Features, String> {
+        self.only("attention_factor", &[Value::Null])?;
+        let default = Features::default();
+        Ok(Features {
+            yarn_factor: self.number("factor")?,
+            yarn_original_seq_len,
+            yarn_beta_fast: self.number_or("beta_fast", default.yarn_beta_fast)?,
+            yarn_beta_slow: self.number_or("beta_slow", default.yarn_beta_slow)?,
+            yarn_truncate: self.flag("truncate")?,
+            yarn_mscale: self.number_or("mscale", 0.0)?,
+            yarn_mscale_all_dim: self.number_or("mscale_all_dim", 0.0)?,
+            ..default
+        })
     }
 }
 
+/// Null for 0.
+pub(super) fn nonzero(size: usize) -> Option<usize> {
+    (size > 0).then_some(size)
+}
+
+/// The value of `layer_types` for a model with sliding windows.
+pub(super) fn layer_types(Pretrained { shape, features, .. }: &Pretrained) -> Vec<&'static str> {
+    let sliding = layers::parse(&features.sliding_layers, shape.n_layers);
+    let sliding = sliding.filter(|_| features.sliding_window > 0).unwrap_or_default();
+    let kind =
+        |layer| if sliding.contains(&layer) { "sliding_attention" } else { "full_attention" };
+    (0..shape.n_layers).map(kind).collect()
+}
+
 /// The value of `rope_scaling`.
-pub(super) fn rope_scaling(scaling: RopeScaling) -> Value {
+pub(super) fn rope_scaling(Pretrained { shape, features, .. }: &Pretrained) -> Value {
+    if features.yarn_factor > 1.0 {
+        let mut yarn = json!({
+            "rope_type": "yarn",
+            "factor": features.yarn_factor,
+            "original_max_position_embeddings": features.yarn_original_seq_len,
+            "beta_fast": features.yarn_beta_fast,
+            "beta_slow": features.yarn_beta_slow,
+            "truncate": features.yarn_truncate,
+        });
+        let scales =
+            [("mscale", features.yarn_mscale), ("mscale_all_dim", features.yarn_mscale_all_dim)];
+        for (key, scale) in scales.into_iter().filter(|(_, scale)| *scale > 0.0) {
+            yarn[key] = json!(scale);
+        }
+        return yarn;
+    }
+    let Some(scaling) = shape.rope_scaling else { return Value::Null };
     if scaling.original_context == 0 {
         return json!({"rope_type": "linear", "factor": scaling.factor});
     }

@@ -4,7 +4,8 @@
 use serde_json::{Value, json};
 
 use super::{
-    Block, Declaration, Elements, Facts, Family, Initial, Outline, RopeScaling, Shape, Split,
+    Block, Declaration, Elements, Facts, Family, Features, Initial, Outline, RopeScaling, Shape,
+    Split,
     hugging_face::{Format, Keys, Pretrained, merged, rope_scaling},
 };
 
@@ -14,6 +15,10 @@ pub(super) const FAMILY: Family = Family {
     block: Block::Llama { interleaved_rope: true, qk_norm: false },
     shape,
     outline: |shape| Ok(outline(shape)),
+    block_causal: &[],
+    features: |_, _| Features::default(),
+    specialize: |_| {},
+    interleaved_in_hugging_face: false,
     hugging_face: Format {
         model_type: "llama",
         architecture: "LlamaForCausalLM",
@@ -24,7 +29,7 @@ pub(super) const FAMILY: Family = Family {
             keys.only("mlp_bias", &[json!(false)])?;
             read_config(keys)
         },
-        write: |shape| write_config(shape, json!({"attention_bias": false})),
+        write: |model| write_config(model, json!({"attention_bias": false})),
     },
 };
 
@@ -171,7 +176,7 @@ pub(super) fn config_defaults(own: Value) -> Value {
 pub(super) fn read_config(keys: &Keys) -> Result<Pretrained, String> {
     keys.only("hidden_act", &[json!("silu"), json!("swish")])?;
     let (dim, n_heads) = (keys.size("hidden_size")?, keys.size("num_attention_heads")?);
-    let (rope_theta, rope_scaling) = keys.rope()?;
+    let (rope_theta, rope_scaling, features) = keys.rope()?;
     let shape = Shape {
         dim,
         n_layers: keys.size("num_hidden_layers")?,
@@ -185,11 +190,12 @@ pub(super) fn read_config(keys: &Keys) -> Result<Pretrained, String> {
         ..Shape::default()
     };
     let (padding_idx, dropout) = (keys.padding_idx()?, keys.dropout(&["attention_dropout"]));
-    Ok(Pretrained { shape, padding_idx, dropout, sliding_window: None })
+    Ok(Pretrained { shape, features, padding_idx, dropout })
 }
 
 /// Writes the keys that all Llama-like families share, and a family's `own`.
-pub(super) fn write_config(shape: &Shape, own: Value) -> Value {
+pub(super) fn write_config(model: &Pretrained, own: Value) -> Value {
+    let shape = &model.shape;
     let shared = json!({
         "hidden_act": "silu",
         "hidden_size": shape.dim,
@@ -200,7 +206,7 @@ pub(super) fn write_config(shape: &Shape, own: Value) -> Value {
         "head_dim": shape.head_dim(),
         "rms_norm_eps": shape.norm_eps,
         "rope_theta": shape.rope_theta,
-        "rope_scaling": shape.rope_scaling.map(rope_scaling),
+        "rope_scaling": rope_scaling(model),
     });
     merged(shared, own)
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{
     Family, Shape,
-    hugging_face::{Format, Keys, Pretrained},
+    hugging_face::{Format, Keys, Pretrained, nonzero},
     llama3,
 };
 
@@ -19,7 +19,12 @@ pub(super) const FAMILY: Family = Family {
         layer_tensors: &[],
         defaults,
         read,
-        write: |shape| llama3::write_config(shape, json!({"sliding_window": null})),
+        write: |model| {
+            llama3::write_config(
+                model,
+                json!({"sliding_window": nonzero(model.features.sliding_window)}),
+            )
+        },
     },
     ..llama3::FAMILY
 };
@@ -44,6 +49,7 @@ fn defaults() -> Value {
 fn read(keys: &Keys) -> Result<Pretrained, String> {
     // With this key, transformers loads the model as Ministral.
     keys.only("layer_types", &[Value::Null])?;
-    let sliding_window = keys.optional_size("sliding_window")?;
-    Ok(Pretrained { sliding_window, ..llama3::read_config(keys)? })
+    let mut model = llama3::read_config(keys)?;
+    model.features.sliding_window = keys.count("sliding_window")?;
+    Ok(model)
 }

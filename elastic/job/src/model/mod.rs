@@ -4,17 +4,23 @@
 //! an architecture declares its parameters, unit by unit: an [`Outline`]. A [`Footprint`] is
 //! what a mesh has to know of a model, whoever wrote it. A [`Family`] describes a built-in one.
 
+mod deepseek_v3;
 mod extensions;
 mod family;
+mod features;
 mod footprint;
 mod gpt2;
+mod gpt_oss;
 pub mod hugging_face;
+mod layers;
 mod llama2;
 mod llama3;
+mod llama4;
 mod mistral;
 mod outline;
 mod qwen2;
 mod qwen3;
+mod qwen3_moe;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +29,7 @@ pub use extensions::{
     Moe, Scores, Temperature, Yarn,
 };
 pub use family::{Block, FAMILIES, Family};
+pub use features::Features;
 pub use footprint::{Elements, Footprint};
 pub use llama3::LLAMA_3_1;
 pub use outline::{Declaration, Facts, Initial, Outline, Split};
@@ -124,11 +131,15 @@ pub fn flavors(name: &str) -> &'static [&'static str] {
     Family::named(name).map_or(&[], |family| family.flavors)
 }
 
-/// The shape of a named model.
+/// The shape of a named model. Its experts and attention variants are in [`Features::of`].
 ///
 /// # Errors
 /// [`Error::Name`] and [`Error::Flavor`].
 pub fn find(name: &str, flavor: &str) -> Result<Shape, Error> {
+    // torchtitan has one name for Qwen 3 with and without experts.
+    let has_experts =
+        name == "qwen3" && flavor != "byte-1M" && qwen3_moe::FAMILY.flavors.contains(&flavor);
+    let name = if has_experts { qwen3_moe::FAMILY.name } else { name };
     let shape = (Family::named(name)?.shape)(if flavor == PRETRAINED { "byte-1M" } else { flavor });
     let (name, flavor) = (name.to_owned(), flavor.to_owned());
     match shape {
@@ -231,10 +242,10 @@ impl Shape {
             self.rope_scaling
         {
             check(
-                high > low,
+                high >= low,
                 "rope_high_freq_factor",
                 high,
-                &format!("must exceed the low one, {low}"),
+                &format!("must be at least the low one, {low}"),
             )?;
         }
         let theta = self.rope_theta.unwrap_or(f64::MAX);

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::{
     Block, Declaration, Family, Initial, Outline, Shape, Split,
-    hugging_face::{Format, Keys, Pretrained},
-    llama3,
+    hugging_face::{Format, Keys, Pretrained, layer_types},
+    layers, llama3,
 };
 
 pub(super) const FAMILY: Family = Family {
@@ -25,8 +25,9 @@ pub(super) const FAMILY: Family = Family {
         ],
         defaults: config_defaults,
         read: read_config,
-        write: |shape| llama3::write_config(shape, json!({"use_sliding_window": false})),
+        write: write_config,
     },
+    ..llama3::FAMILY
 };
 
 fn shape(flavor: &str) -> Option<Shape> {
@@ -67,18 +68,25 @@ pub(super) fn config_defaults() -> Value {
 
 pub(super) fn read_config(keys: &Keys) -> Result<Pretrained, String> {
     let mut model = llama3::read_config(keys)?;
-    let is_known = |kind: &Value| kind == "full_attention" || kind == "sliding_attention";
-    let slides = match keys.get("layer_types") {
-        Value::Null => keys.get("max_window_layers").as_u64() < Some(model.shape.n_layers as u64),
-        Value::Array(kinds) if kinds.iter().all(is_known) => {
-            kinds.iter().any(|kind| kind == "sliding_attention")
-        }
-        _ => {
-            return Err(keys.refuse("layer_types", "must list full_attention or sliding_attention"));
-        }
-    };
-    if slides && keys.flag("use_sliding_window")? {
-        model.sliding_window = keys.optional_size("sliding_window")?;
+    let (count, first) = (model.shape.n_layers, keys.get("max_window_layers").as_u64());
+    let sliding = keys.layer_types("sliding_attention", count)?;
+    let sliding =
+        sliding.unwrap_or_else(|| layers::text(count, |layer| first <= Some(layer as u64)));
+    if !sliding.is_empty() && keys.flag("use_sliding_window")? {
+        model.features.sliding_window = keys.count("sliding_window")?;
+        model.features.sliding_layers = sliding;
     }
     Ok(model)
+}
+
+pub(super) fn write_config(model: &Pretrained) -> Value {
+    let own = match model.features.sliding_window {
+        0 => json!({"use_sliding_window": false}),
+        window => json!({
+            "use_sliding_window": true,
+            "sliding_window": window,
+            "layer_types": layer_types(model),
+        }),
+    };
+    llama3::write_config(model, own)
 }

@@ -24,13 +24,9 @@ pub(super) const FAMILY: Family = Family {
             keys.only("attention_bias", &[json!(false)])?;
             qwen2::read_config(keys)
         },
-        write: |shape| {
-            llama3::write_config(
-                shape,
-                json!({"attention_bias": false, "use_sliding_window": false}),
-            )
-        },
+        write: |model| merged(qwen2::write_config(model), json!({"attention_bias": false})),
     },
+    ..llama3::FAMILY
 };
 
 fn shape(flavor: &str) -> Option<Shape> {

@@ -41,6 +41,11 @@ pub(super) fn run(command: CkptCommand) -> Exit {
         CkptCommand::ToHf(args) => {
             converted(&args.target, TENSORS, |progress| to_hf(&args, progress))
         }
+        CkptCommand::ToPeft { source, target, export_dtype } => {
+            converted(&target, TENSORS, |progress| {
+                super::lora::to_peft(&source, &target, export_dtype, progress)
+            })
+        }
         CkptCommand::FromHf(args) => {
             converted(&args.target, VALUES, |progress| from_hf(&args, progress))
         }

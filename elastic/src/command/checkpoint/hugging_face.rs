@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use dcp::convert::{Progress, Report, cast, to_dcp_with, to_safetensors_folder};
-use job::model::{Family, Shape};
+use dcp::convert::{Progress, Report, Views, cast, to_dcp_with, to_safetensors_folder};
+use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
 
 use super::{
     Error,
@@ -26,22 +26,32 @@ pub(super) fn to_hf(args: &ToHfArgs, progress: Progress<'_>) -> Result<Report, E
     let path = chosen(&args.source)?;
     let source = verified(&path)?;
     let absolute = whole(&path).unwrap_or_else(|_| path.clone());
-    let job = absolute.parent().and_then(Config::recorded);
+    let mut job = absolute.parent().and_then(Config::recorded);
+    let source = super::lora::merged(source, &absolute, job.as_mut())?;
     let mut files = assets::of_checkpoint(&absolute).map_err(about(&path))?;
     let recorded = job.as_ref().and_then(|job| job.model.hf_assets_path.as_deref());
     if let Some(folder) = recorded.map(Path::new).filter(|_| files.is_empty()) {
         files = assets::read(folder).map_err(about(folder))?;
     }
     let mut files = with_given_assets(files, &args.model)?;
-    let shape = match job.as_ref().and_then(|job| Some((job, job.shape().ok()?))) {
-        Some((job, shape)) => {
-            describe(job, &shape, args.export_dtype, &mut files);
-            shape
+    let shape = match job.as_ref().and_then(|job| Some((job, job.description().ok()?))) {
+        Some((job, model)) => {
+            hugging_face::check_exportable(&model).map_err(about(&path))?;
+            describe(job, &model, args.export_dtype, &mut files);
+            model.shape
         }
-        None => shape(&args.model, &files, &path)?,
+        None => shape(&args.model, &mut files, &path)?,
     };
-    let renamed = names(&shape, &args.model)?.export(&source)?;
-    let cast = cast(&renamed, args.export_dtype.map(dtype));
+    let (names, mut kept) = (names(&shape, &args.model)?, Views::of(&*source));
+    let has_biases = source.tensors().iter().any(|tensor| Moe::is_balance_bias(&tensor.fqn));
+    if let Some(warning) = weights::lost_bias_warning(names.family).filter(|_| has_biases) {
+        console::err(&format!("elastic: note: {warning}"));
+        kept.retain(|fqn| !Moe::is_balance_bias(fqn));
+    }
+    let renamed = names.export(&kept)?;
+    // Rounding the expert bias would change the routing.
+    let cast = cast(&renamed, args.export_dtype.map(dtype))
+        .except(|fqn| fqn.ends_with(".e_score_correction_bias"));
     let mut files = Vec::from_iter(files);
     // On an object store, the last file marks the export as complete.
     files.sort_by_key(|(name, _)| name == CONFIG_FILE);
@@ -56,13 +66,13 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
     };
     // An unsupported model is refused before its weights are downloaded.
     let files = assets::read(&locate(Files::Assets)?).map_err(&failed)?;
-    let files = with_given_assets(files, &args.model)?;
-    let mut names = names(&shape(&args.model, &files, &args.source)?, &args.model)?;
+    let mut files = with_given_assets(files, &args.model)?;
+    let mut names = names(&shape(&args.model, &mut files, &args.source)?, &args.model)?;
     // torchtitan's Llama cannot tie weights, and needs both matrices.
     names.tied &= names.family.name != "llama3";
     let source = weights::open(&locate(Files::All)?).map_err(&failed)?;
     let renamed = names.import(&*source)?;
-    let cast = cast(&renamed, args.export_dtype.map(dtype));
+    let cast = cast(&renamed, args.export_dtype.map(dtype)).except(Moe::is_balance_bias);
     Ok(to_dcp_with(&cast, &args.target, args.ranks, &Vec::from_iter(files), progress)?)
 }
 
@@ -73,7 +83,7 @@ fn with_given_assets(files: Assets, model: &HfModel) -> Result<Assets, Error> {
 }
 
 /// Makes `config.json` describe the job's model, and adds the dataset's tokenizer if there is none.
-fn describe(job: &Config, shape: &Shape, dtype: Option<ExportDtype>, files: &mut Assets) {
+fn describe(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, files: &mut Assets) {
     let tokenizer = Tokenizer::of_dataset(Path::new(&job.training.dataset_path)).ok().flatten();
     match &tokenizer {
         _ if assets::has_tokenizer(files) => {}
@@ -88,16 +98,17 @@ fn describe(job: &Config, shape: &Shape, dtype: Option<ExportDtype>, files: &mut
         (dtype.unwrap_or(ExportDtype::Float32).text(), job.training.seq_len as usize);
     let config = files
         .get(CONFIG_FILE)
-        .and_then(|source| hugging_face::updated_config(source, shape, context, &dtype))
-        .unwrap_or_else(|| hugging_face::config(shape, context, &dtype, tokenizer.as_ref()));
+        .and_then(|source| hugging_face::updated_config(source, model, context, &dtype))
+        .unwrap_or_else(|| hugging_face::new_config(model, context, &dtype, tokenizer.as_ref()));
     files.insert(CONFIG_FILE.into(), config);
 }
 
 /// The architecture, head count and weight tying of a checkpoint without a job. Renaming tensors
 /// needs no more, so it also works for models that cannot be trained here.
-fn shape(model: &HfModel, files: &Assets, source: &Path) -> Result<Shape, Error> {
-    if let Some(bytes) = files.get(CONFIG_FILE) {
+fn shape(model: &HfModel, files: &mut Assets, source: &Path) -> Result<Shape, Error> {
+    if let Some(bytes) = files.get_mut(CONFIG_FILE) {
         let file = model.hf_assets_path.as_deref().unwrap_or(source).join(CONFIG_FILE);
+        hugging_face::import_config(bytes).map_err(about(&file))?;
         let config = hugging_face::parse(bytes).map_err(about(&file))?;
         let name = hugging_face::name(&config).map_err(about(&file))?.into();
         let heads = ["num_attention_heads", "n_head"].iter().find_map(|key| config[key].as_u64());

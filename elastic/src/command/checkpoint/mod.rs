@@ -6,6 +6,7 @@ mod bar;
 mod convert;
 mod export;
 mod hugging_face;
+mod lora;
 mod select;
 mod show;
 

@@ -52,9 +52,7 @@ pub(super) struct Measured {
 
 impl Pace {
     pub(super) fn new(config: &Config) -> Self {
-        let seq_len = config.training.seq_len as usize;
-        let flops_per_token =
-            config.footprint().map_or(0.0, |model| model.flops_per_token(seq_len));
+        let flops_per_token = config.flops_per_token();
         let (log_freq, steps) = (config.metrics.log_freq, config.training.steps);
         Self { log_freq, steps, flops_per_token, since: None }
     }

@@ -12,16 +12,23 @@ pub struct Cast<'a> {
     source: &'a dyn Source,
     own: Vec<Tensor>,
     to: Option<Dtype>,
+    is_exempt: fn(&str) -> bool,
 }
 
 /// Converts floating-point tensors to `to`, rounding to the nearest value; `None`
 /// leaves all as they are. Integers stay integers.
 #[must_use]
 pub fn cast(source: &dyn Source, to: Option<Dtype>) -> Cast<'_> {
-    Cast { source, own: source.tensors(), to }
+    Cast { source, own: source.tensors(), to, is_exempt: |_| false }
 }
 
 impl Cast<'_> {
+    /// Leaves the tensors with certain names as they are.
+    #[must_use]
+    pub fn except(self, is_exempt: fn(&str) -> bool) -> Self {
+        Self { is_exempt, ..self }
+    }
+
     fn target(&self, dtype: Dtype) -> Dtype {
         match self.to {
             Some(to) if is_float(dtype) && is_possible(dtype, to) => to,
@@ -37,7 +44,10 @@ fn is_float(dtype: Dtype) -> bool {
 impl Source for Cast<'_> {
     fn tensors(&self) -> Vec<Tensor> {
         let mut tensors = self.own.clone();
-        tensors.iter_mut().for_each(|tensor| tensor.dtype = self.target(tensor.dtype));
+        tensors
+            .iter_mut()
+            .filter(|tensor| !(self.is_exempt)(&tensor.fqn))
+            .for_each(|tensor| tensor.dtype = self.target(tensor.dtype));
         tensors
     }
 

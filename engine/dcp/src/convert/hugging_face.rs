@@ -19,7 +19,7 @@ pub enum Family {
         /// `num_attention_heads`.
         heads: u64,
     },
-    /// Qwen 3 without experts.
+    /// Qwen 3, and other models with Llama's names whose rows need no permutation.
     Qwen3,
     /// GPT-2.
     Gpt2,
@@ -99,7 +99,7 @@ impl Family {
         }
         let (layer, rest) = own.strip_prefix("layers.")?.split_once('.')?;
         let layer: u32 = layer.parse().ok()?;
-        let (row, part) = find(inner, rest).or_else(|| find(extra, rest))?;
+        let (row, part) = find(extra, rest).or_else(|| find(inner, rest))?;
         Some((format!("{layers}{layer}.{}", row.0), part, row))
     }
 
@@ -383,17 +383,17 @@ impl Found {
     }
 }
 
-fn odd(own: &Tensor, why: &str) -> Error {
+pub(super) fn odd(own: &Tensor, why: &str) -> Error {
     Error::Name { fqn: own.fqn.clone(), detail: format!("of shape {:?} {why}", own.shape) }
 }
 
 fn foreign(fqn: &str, family: Family) -> Error {
     let model = match family {
-        Family::Llama3 { .. } => "Llama-style",
-        Family::Qwen3 => "dense Qwen",
-        Family::Gpt2 => "GPT-2",
+        Family::Llama3 { .. } => "a Llama-style",
+        Family::Qwen3 => "this kind of",
+        Family::Gpt2 => "a GPT-2",
     };
-    Error::Name { fqn: fqn.to_owned(), detail: format!("is not a tensor of a {model} model") }
+    Error::Name { fqn: fqn.to_owned(), detail: format!("is not a tensor of {model} model") }
 }
 
 const OUTER: [Row; 4] = [

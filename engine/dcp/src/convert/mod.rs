@@ -29,13 +29,16 @@
 
 mod cast;
 mod dcp;
+mod dequantize;
 mod diff;
 mod error;
+pub mod experts;
 mod fresh;
 pub mod hugging_face;
 mod pieces;
 mod safetensors;
 mod torch;
+mod views;
 mod weight_files;
 
 use crate::checkpoint::Checkpoint;
@@ -51,6 +54,7 @@ pub use fresh::write_files;
 pub use pieces::digests;
 pub use safetensors::{to_safetensors, to_safetensors_folder};
 pub use torch::{TorchFile, to_torch};
+pub use views::Views;
 pub use weight_files::WeightFiles;
 
 /// A tensor of a [`Source`].

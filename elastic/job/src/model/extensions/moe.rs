@@ -52,6 +52,7 @@ pub struct Moe {
 
 /// The function that makes scores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Scores {
     /// Over all experts.
     #[default]

@@ -1,0 +1,72 @@
+//! Mixtures of experts through the shipped programs.
+
+use chaos_tests::harness::{Run, Setup, elastic, send};
+use nix::sys::signal::Signal::SIGKILL;
+
+use super::python;
+use crate::{
+    LIMIT,
+    open_ended::{ask, finish_like_a_quiet_run, setup, trains},
+    real,
+};
+
+/// The families with experts, and their debug flavors.
+pub(super) const FAMILIES: [(&str, &str); 4] = [
+    ("qwen3_moe", "debugmodel_moe"),
+    ("deepseek_v3", "debugmodel"),
+    ("llama4", "debugmodel"),
+    ("gpt_oss", "debugmodel"),
+];
+
+#[test]
+fn each_family_matches_transformers_in_logits_and_gradients() {
+    let scratch = tempfile::tempdir().expect("a folder");
+    let said = python("experts.py", &[&elastic(), scratch.path()]);
+    eprint!("{said}");
+    for (name, _) in FAMILIES {
+        assert!(said.contains(&format!("{name} matches")), "{name}");
+    }
+}
+
+#[test]
+fn traj_1_experts_are_resharded_after_a_kill_in_the_engine() {
+    let flags = "--model.name=deepseek_v3 --model.dim=32 --model.n_layers=2 \
+                 --model.aux_loss_coeff=0.01 --parallelism.expert_parallel_degree=2 \
+                 --parallelism.sharding=FULL_SHARD";
+    let mut run = Run::start(setup("experts", 4, &Vec::from_iter(flags.split_whitespace())));
+    let (generation, mesh) = trains(&mut run, 0, 4);
+    run.settle_voters();
+    assert!(send(run.agent(&mesh[1]), SIGKILL));
+    let (generation, mesh) = trains(&mut run, generation, 4);
+    // One expert-parallel group takes over the shards of the other.
+    ask(&run, &["drain", &mesh[3]]);
+    trains(&mut run, generation, 2);
+    assert_eq!(run.history().tiers().last(), Some(&"live"), "{}", run.report());
+    finish_like_a_quiet_run(run, 2);
+}
+
+fn the_debug_flavors_learn(sizes: &str) {
+    for (name, flavor) in FAMILIES {
+        let flags = format!(
+            "--model.name={name} --model.flavor={flavor} {sizes} --checkpoint.enable=false \
+             --lr_scheduler.warmup_steps=1 --optimizer.lr=3e-3 --elastic.failure_budget_ms=10000"
+        );
+        let arguments = flags.split_whitespace().map(String::from).collect();
+        let mut run =
+            Run::start(Setup { steps: 6, micro_batches: 1, arguments, ..real("moe-debug", 1) });
+        assert!(run.end(5 * LIMIT).success(), "{}", run.report());
+        let losses: Vec<_> = run.history().steps.iter().map(|line| line.loss).collect();
+        assert!(losses[5] < losses[0] - 1.0, "{name}: {losses:?}");
+    }
+}
+
+#[test]
+fn narrowed_debug_flavors_learn() {
+    the_debug_flavors_learn("--model.n_layers=2 --model.moe_inter_dim=32 --model.vocab_size=2048");
+}
+
+#[test]
+#[ignore = "trains 316 million parameters"]
+fn campaign_whole_debug_flavors_learn() {
+    the_debug_flavors_learn("");
+}

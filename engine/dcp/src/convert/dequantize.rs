@@ -1,0 +1,153 @@
+//! Reads block-scaled FP8 weights (DeepSeek-V3) and MXFP4 experts (GPT-OSS) as float32.
+
+use std::collections::BTreeMap;
+
+use super::experts::stacked_name;
+use super::hugging_face::odd;
+use super::views::{Views, named, read_bytes};
+use super::{Error, Source, Tensor};
+use crate::load::convert::convert;
+use crate::{Dtype, Region};
+
+/// Rows and columns that share an FP8 scale.
+const FP8_BLOCK: u64 = 128;
+const FP8_SCALES: &str = "_scale_inv";
+/// Values that share an MXFP4 exponent.
+const MX_BLOCK: u64 = 32;
+/// The values of E2M1.
+const FP4: [f32; 16] =
+    [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0];
+
+pub(super) struct Dequantized<'a> {
+    source: Views<'a>,
+    tensors: BTreeMap<String, (Tensor, Stored)>,
+}
+
+enum Stored {
+    Plain,
+    Fp8 { values: Tensor, scales: Tensor },
+    Mxfp4 { values: Tensor, scales: Tensor },
+}
+
+impl<'a> Dequantized<'a> {
+    pub(super) fn new(source: Views<'a>) -> Result<Self, Error> {
+        let mut left: BTreeMap<_, _> =
+            source.tensors().into_iter().map(|own| (own.fqn.clone(), own)).collect();
+        let has_scales = left.keys().any(|fqn| fqn.ends_with(FP8_SCALES));
+        let mut tensors = BTreeMap::new();
+        // Values sort before their scales.
+        while let Some((fqn, values)) = left.pop_first() {
+            let mut take = |fqn: String| left.remove(&fqn).ok_or(Error::Missing(fqn));
+            let experts = fqn.strip_suffix("_blocks").and_then(|name| name.split_once(".experts."));
+            let entry = if let Some((module, name)) = experts {
+                mxfp4(
+                    &stacked_name(module, name),
+                    values,
+                    take(format!("{module}.experts.{name}_scales"))?,
+                )?
+            } else if has_scales && values.dtype == Dtype::F8E4M3Fn {
+                fp8(values, take(format!("{fqn}{FP8_SCALES}"))?)?
+            } else {
+                (values, Stored::Plain)
+            };
+            tensors.insert(entry.0.fqn.clone(), entry);
+        }
+        Ok(Self { source, tensors })
+    }
+
+    fn read_fp8(
+        &self,
+        values: &Tensor,
+        scales: &Tensor,
+        region: &Region,
+        into: &mut [[u8; 4]],
+    ) -> Result<(), Error> {
+        let table = floats(values.dtype, &Vec::from_iter(0..=u8::MAX));
+        let factors =
+            floats(scales.dtype, &read_bytes(&self.source, scales, &Region::whole(&scales.shape))?);
+        let (codes, width) = (read_bytes(&self.source, values, region)?, region.sizes[1] as usize);
+        for (row, (codes, into)) in
+            (region.offsets[0]..).zip(codes.chunks_exact(width).zip(into.chunks_exact_mut(width)))
+        {
+            let factors = &factors[(row / FP8_BLOCK * scales.shape[1]) as usize..];
+            for (column, (code, into)) in (region.offsets[1]..).zip(codes.iter().zip(into)) {
+                *into = (table[usize::from(*code)] * factors[(column / FP8_BLOCK) as usize])
+                    .to_le_bytes();
+            }
+        }
+        Ok(())
+    }
+
+    fn read_mxfp4(
+        &self,
+        values: &Tensor,
+        scales: &Tensor,
+        region: &Region,
+        into: &mut [[u8; 4]],
+    ) -> Result<(), Error> {
+        let (mut rows, blocks) = (region.clone(), scales.shape[2]);
+        (rows.offsets[2], rows.sizes[2]) = (0, blocks);
+        let exponents = read_bytes(&self.source, scales, &rows)?;
+        let factors: Vec<_> =
+            exponents.iter().map(|biased| 2_f32.powi(i32::from(*biased) - 127)).collect();
+        rows.offsets.push(0);
+        rows.sizes.push(MX_BLOCK / 2);
+        let codes = read_bytes(&self.source, values, &rows)?;
+        for (row, into) in (0..).zip(into.chunks_exact_mut(region.sizes[2] as usize)) {
+            let first: u64 = row * blocks * MX_BLOCK + region.offsets[2];
+            for (at, into) in (first as usize..).zip(into) {
+                // The low nibble comes first.
+                let code = (codes[at / 2] >> (at % 2 * 4)) & 15;
+                *into = (FP4[usize::from(code)] * factors[at / MX_BLOCK as usize]).to_le_bytes();
+            }
+        }
+        Ok(())
+    }
+}
+
+fn fp8(values: Tensor, scales: Tensor) -> Result<(Tensor, Stored), Error> {
+    let blocks: Vec<_> = values.shape.iter().map(|size| size.div_ceil(FP8_BLOCK)).collect();
+    let is_float = matches!(scales.dtype, Dtype::F32 | Dtype::BF16 | Dtype::F16);
+    if blocks.len() != 2 || scales.shape != blocks || !is_float {
+        return Err(odd(&scales, "does not hold one float for each 128 × 128 block of a matrix"));
+    }
+    Ok((Tensor { dtype: Dtype::F32, ..values.clone() }, Stored::Fp8 { values, scales }))
+}
+
+fn mxfp4(fqn: &str, values: Tensor, scales: Tensor) -> Result<(Tensor, Stored), Error> {
+    let are_bytes = [values.dtype, scales.dtype] == [Dtype::U8; 2];
+    match scales.shape[..] {
+        [experts, rows, blocks]
+            if are_bytes && values.shape == [experts, rows, blocks, MX_BLOCK / 2] =>
+        {
+            let shape = vec![experts, rows, blocks.saturating_mul(MX_BLOCK)];
+            Ok((named(fqn, Dtype::F32, shape), Stored::Mxfp4 { values, scales }))
+        }
+        _ => Err(odd(&values, "does not hold 16 bytes for each of its MXFP4 scales")),
+    }
+}
+
+fn floats(dtype: Dtype, bytes: &[u8]) -> Vec<f32> {
+    let mut wide = vec![[0; 4]; bytes.len() / dtype.size()];
+    convert(dtype, bytes, Dtype::F32, wide.as_flattened_mut());
+    wide.into_iter().map(f32::from_le_bytes).collect()
+}
+
+impl Source for Dequantized<'_> {
+    fn tensors(&self) -> Vec<Tensor> {
+        self.tensors.values().map(|(tensor, _)| tensor.clone()).collect()
+    }
+
+    fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
+        match &self.tensors.get(&tensor.fqn).ok_or_else(|| Error::Missing(tensor.fqn.clone()))?.1 {
+            Stored::Plain => self.source.read(tensor, region, into),
+            _ if region.is_empty() => Ok(()),
+            Stored::Fp8 { values, scales } => {
+                self.read_fp8(values, scales, region, into.as_chunks_mut().0)
+            }
+            Stored::Mxfp4 { values, scales } => {
+                self.read_mxfp4(values, scales, region, into.as_chunks_mut().0)
+            }
+        }
+    }
+}

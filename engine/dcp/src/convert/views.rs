@@ -1,0 +1,225 @@
+//! Tensors that are stacked, sliced or transposed from the matrices of another source.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{Error, Object, Source, Tensor};
+use crate::{Dtype, Region, value::Value};
+
+/// A transposed view has at most so many matrices side by side.
+const CACHED: usize = 2;
+
+/// A source with tensors added, removed or rearranged.
+pub struct Views<'a> {
+    source: Box<dyn Source + 'a>,
+    views: BTreeMap<String, (Tensor, View)>,
+    /// The latest matrices that were transposed. Reading columns instead would fetch every row
+    /// again for each piece.
+    cache: RefCell<VecDeque<(Matrix, Vec<u8>)>>,
+}
+
+pub(super) enum View {
+    /// A tensor of the source.
+    Whole(Tensor),
+    Zeros,
+    /// For each index of the first of three dimensions, matrices side by side.
+    Stack(Vec<Vec<Matrix>>),
+}
+
+/// Rows of a matrix of the source, or of its transpose.
+#[derive(Clone, PartialEq)]
+pub(super) struct Matrix {
+    pub(super) tensor: Tensor,
+    /// Which one, in a tensor of three dimensions.
+    pub(super) index: Option<u64>,
+    pub(super) transposed: bool,
+    pub(super) first_row: u64,
+}
+
+impl Matrix {
+    /// Its rows and columns in the source.
+    fn stored(&self) -> [u64; 2] {
+        self.tensor.shape.last_chunk().copied().unwrap_or_default()
+    }
+
+    fn read(&self, source: &dyn Source, at: [u64; 2], size: [u64; 2]) -> Result<Vec<u8>, Error> {
+        let region = Region {
+            offsets: self.index.into_iter().chain(at).collect(),
+            sizes: self.index.map(|_| 1).into_iter().chain(size).collect(),
+        };
+        read_bytes(source, &self.tensor, &region)
+    }
+}
+
+pub(super) fn read_bytes(
+    source: &dyn Source,
+    tensor: &Tensor,
+    region: &Region,
+) -> Result<Vec<u8>, Error> {
+    let mut bytes = vec![0; region.elements() as usize * tensor.dtype.size()];
+    source.read(tensor, region, &mut bytes)?;
+    Ok(bytes)
+}
+
+impl<'a> Views<'a> {
+    /// Everything in `source`, unchanged.
+    pub fn of(source: impl Source + 'a) -> Self {
+        let whole = |own: Tensor| (own.fqn.clone(), (own.clone(), View::Whole(own)));
+        let views = source.tensors().into_iter().map(whole).collect();
+        Self { source: Box::new(source), views, cache: RefCell::default() }
+    }
+
+    /// Adds a float32 tensor of zeros, unless there is one of that name.
+    pub fn or_zeros(&mut self, fqn: &str, shape: Vec<u64>) {
+        self.views.entry(fqn.into()).or_insert((named(fqn, Dtype::F32, shape), View::Zeros));
+    }
+
+    /// Removes the tensors that `keep` rejects.
+    pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
+        self.views.retain(|fqn, _| keep(fqn));
+    }
+
+    pub(super) fn contains(&self, fqn: &str) -> bool {
+        self.views.contains_key(fqn)
+    }
+
+    pub(super) fn take(&mut self, fqn: &str) -> Result<Tensor, Error> {
+        self.views.remove(fqn).map(|(tensor, _)| tensor).ok_or_else(|| Error::Missing(fqn.into()))
+    }
+
+    pub(super) fn add(
+        &mut self,
+        fqn: &str,
+        dtype: Dtype,
+        shape: Vec<u64>,
+        view: View,
+    ) -> Result<(), Error> {
+        match self.views.insert(fqn.into(), (named(fqn, dtype, shape), view)) {
+            None => Ok(()),
+            Some(_) => Err(Error::Name { fqn: fqn.into(), detail: "is stored twice".into() }),
+        }
+    }
+
+    fn read_matrix(&self, matrix: &Matrix, at: [u64; 2], size: [u64; 2]) -> Result<Vec<u8>, Error> {
+        let at = [at[0] + matrix.first_row, at[1]];
+        if !matrix.transposed {
+            return matrix.read(&*self.source, at, size);
+        }
+        let mut cache = self.cache.borrow_mut();
+        let slot = match cache.iter().position(|(known, _)| known == matrix) {
+            Some(slot) => slot,
+            None => {
+                cache.truncate(CACHED - 1);
+                cache.push_front((
+                    matrix.clone(),
+                    matrix.read(&*self.source, [0, 0], matrix.stored())?,
+                ));
+                0
+            }
+        };
+        let (item, width) = (matrix.tensor.dtype.size(), matrix.stored()[1] as usize);
+        let [row, column, rows, columns] = [at[0], at[1], size[0], size[1]].map(|n| n as usize);
+        let mut out = vec![0; rows * columns * item];
+        for (to, line) in
+            cache[slot].1.chunks_exact(width * item).skip(column).take(columns).enumerate()
+        {
+            for (value, into) in
+                line.chunks_exact(item).skip(row).zip(out.chunks_exact_mut(columns * item))
+            {
+                into[to * item..][..item].copy_from_slice(value);
+            }
+        }
+        Ok(out)
+    }
+
+    /// Reads the last two dimensions of `region` from matrices that lie side by side.
+    fn read_joined(
+        &self,
+        matrices: &[Matrix],
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), Error> {
+        let [[row, column], [rows, columns]] = [&region.offsets, &region.sizes]
+            .map(|all| all.last_chunk::<2>().copied().unwrap_or_default());
+        let mut start = 0;
+        for matrix in matrices {
+            let bytes = |elements: u64| elements as usize * matrix.tensor.dtype.size();
+            let end = start + matrix.stored()[usize::from(!matrix.transposed)];
+            let (from, to) = (column.max(start), (column + columns).min(end));
+            if from < to {
+                let part = self.read_matrix(matrix, [row, from - start], [rows, to - from])?;
+                for (line, into) in
+                    part.chunks_exact(bytes(to - from)).zip(into.chunks_exact_mut(bytes(columns)))
+                {
+                    into[bytes(from - column)..][..line.len()].copy_from_slice(line);
+                }
+            }
+            start = end;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn named(fqn: &str, dtype: Dtype, shape: Vec<u64>) -> Tensor {
+    Tensor { fqn: fqn.into(), path: vec![fqn.into()], dtype, shape }
+}
+
+impl Source for Views<'_> {
+    fn tensors(&self) -> Vec<Tensor> {
+        self.views.values().map(|(tensor, _)| tensor.clone()).collect()
+    }
+
+    fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
+        match &self.views.get(&tensor.fqn).ok_or_else(|| Error::Missing(tensor.fqn.clone()))?.1 {
+            View::Whole(own) => self.source.read(own, region, into)?,
+            View::Zeros => into.fill(0),
+            View::Stack(_) if region.is_empty() => {}
+            View::Stack(stack) if region.sizes.len() == 2 => {
+                self.read_joined(&stack[0], region, into)?
+            }
+            View::Stack(stack) => {
+                let each = into.len() / region.sizes[0] as usize;
+                for (matrices, into) in
+                    stack[region.offsets[0] as usize..].iter().zip(into.chunks_exact_mut(each))
+                {
+                    self.read_joined(matrices, region, into)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn objects(&self) -> Vec<Object> {
+        self.source.objects()
+    }
+
+    fn value(&self, object: &Object) -> Result<Value, Error> {
+        self.source.value(object)
+    }
+
+    fn archive(&self, object: &Object) -> Result<Option<Vec<u8>>, Error> {
+        self.source.archive(object)
+    }
+}
+
+impl Source for &dyn Source {
+    fn tensors(&self) -> Vec<Tensor> {
+        (**self).tensors()
+    }
+
+    fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
+        (**self).read(tensor, region, into)
+    }
+
+    fn objects(&self) -> Vec<Object> {
+        (**self).objects()
+    }
+
+    fn value(&self, object: &Object) -> Result<Value, Error> {
+        (**self).value(object)
+    }
+
+    fn archive(&self, object: &Object) -> Result<Option<Vec<u8>>, Error> {
+        (**self).archive(object)
+    }
+}
