@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{
-    Attention, Error, Extensions, Family, Latent, Local, Moe, PRETRAINED, Scores, Shape,
+    Attention, Block, Error, Extensions, Family, Latent, Local, Moe, PRETRAINED, Scores, Shape,
     Temperature, Yarn, check, layers,
 };
 
@@ -193,7 +193,7 @@ impl Features {
         })
     }
 
-    fn attention(&self, shape: &Shape, seq_len: usize) -> Result<Attention, Block, Error> {
+    fn attention(&self, shape: &Shape, seq_len: usize) -> Result<Attention, Error> {
         let nope_layers = layer_set("nope_layers", &self.nope_layers, shape)?;
         let sliding = layer_set("sliding_layers", &self.sliding_layers, shape)?;
         // A window or chunk that covers the sequence changes nothing, and would rule out CP.
