@@ -18,6 +18,7 @@ use crate::exit::EXIT_CODES;
 pub use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
 pub use ckpt::{CkptCommand, ExportDtype, FromHfArgs, HfModel, ShowArgs, ToHfArgs};
 pub use collectives::CollectivesArgs;
+pub(crate) use collectives::{Backend, Op};
 pub use finetune::FinetuneArgs;
 
 const START_HERE: &str = "\

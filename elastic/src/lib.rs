@@ -4,6 +4,8 @@
 //! Start with [`config`] for what a job is, [`cli`] for what can be asked, and
 //! [`command`] for how it is done.
 
+#![cfg_attr(not(feature = "bench"), allow(dead_code, unused_imports))]
+
 pub mod chat;
 pub mod cli;
 pub mod command;

@@ -98,9 +98,9 @@ pub struct Status {
     pub workers: Vec<WorkerStatus>,
     /// The replicated state, without its secrets.
     pub job: JobState,
-/// What this node's workers know about redundancy and slow ranks.
-#[serde(default)]
-pub health: job::health::NodeHealth,
+    /// What this node's workers know about redundancy and slow ranks.
+    #[serde(default)]
+    pub health: job::health::NodeHealth,
 }
 
 /// A worker of the answering node.

@@ -100,7 +100,8 @@ fn status(agent: &Agent) -> Status {
         voters: agent.raft().voters.iter().map(voter).collect(),
         lease_micros: clock::micros(agent.lease_until()) as i64 - clock::now_micros() as i64,
         waiting: agent.waiting(),
-        workers: workers.collect(), health: agent.health(),
+        workers: workers.collect(),
+        health: agent.health(),
         job,
     }
 }

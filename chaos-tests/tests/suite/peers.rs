@@ -62,7 +62,9 @@ fn peer_1_only_the_loss_of_both_partners_needs_a_checkpoint_in_the_engine() {
     ));
     let (mut generation, _) = trains(&mut run, 0, 4);
     run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().pop());
-run.wait("the tolerance", LIMIT, |run| run.status().filter(|status| status["tolerates"]["nodes"] == 1));
+    run.wait("the tolerance", LIMIT, |run| {
+        run.status().filter(|status| status["tolerates"]["nodes"] == 1)
+    });
     for (nodes, loads) in [(["n1", "n2"], false), (["n1", "n3"], true)] {
         let workers = nodes.map(|node| run.worker(node));
         for signal in [SIGSTOP, SIGKILL] {

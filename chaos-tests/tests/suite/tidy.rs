@@ -17,14 +17,15 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("dcp", &[]),
     ("transport", &["job"]),
     ("nccl-double", &["job", "transport"]),
+    ("datasets", &["job", "dcp"]),
     ("trajectory", &["job"]),
-    ("engine", &["job", "transport", "dcp", "trajectory"]),
+    ("engine", &["datasets", "job", "transport", "dcp", "trajectory"]),
     ("actors", &["job", "transport", "dcp"]),
     ("world", &["job", "dcp", "actors"]),
     ("report", &["job", "actors"]),
     ("chaos", &["job", "dcp", "actors", "report"]),
-    ("elastic", &["job", "transport", "dcp", "actors", "world", "report", "chaos"]),
-    ("worker", &["elastic", "actors", "engine", "transport", "job", "dcp"]),
+    ("elastic", &["datasets", "job", "transport", "dcp", "actors", "world", "report", "chaos"]),
+    ("worker", &["datasets", "elastic", "actors", "engine", "transport", "job", "dcp"]),
     ("own-model", &["worker", "engine"]),
     (
         "python",
@@ -64,6 +65,15 @@ fn workspace_features_resolves_the_features_of_the_whole_workspace() {
     let alone = resolved("--package=workspace-features --edges=no-dev");
     let differing: Vec<_> = alone.difference(&whole).collect();
     assert!(differing.is_empty(), "workspace-features lacks features of {differing:#?}");
+}
+
+#[test]
+fn the_worker_does_not_depend_on_the_simulator() {
+    let uses = |package| {
+        cargo(&format!("tree --prefix=none --edges=no-dev --package={package}"))
+            .contains("\nworld ")
+    };
+    assert_eq!(["elastic", "worker"].map(uses), [true, false]);
 }
 
 #[test]

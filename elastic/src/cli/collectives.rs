@@ -3,8 +3,45 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use serde::{Deserialize, Serialize};
 
-use crate::command::{Backend, Op};
+/// An operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[value(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
+pub enum Op {
+    /// Every rank receives the sum over all ranks.
+    AllReduce,
+    /// Every rank receives one shard of the sum.
+    ReduceScatter,
+    /// Every rank receives all shards.
+    AllGather,
+    /// Every rank receives one rank's buffer.
+    Broadcast,
+    /// Every rank sends one shard to every rank.
+    AllToAll,
+    /// Point-to-point transfers around a ring.
+    SendReceive,
+    /// The all-reduce in fixed tree order that DDP and HSDP use for gradients.
+    AllReduceTree,
+}
+
+/// Where the elements lie and how they travel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Backend {
+    /// Shared memory, buffers in it.
+    Shm,
+    /// Shared memory, buffers in ordinary memory.
+    ShmCopy,
+    /// TCP, over loopback.
+    Tcp,
+    /// TCP, encrypted.
+    TcpEncrypted,
+    /// NCCL, a GPU for each rank.
+    Nccl,
+    /// PyTorch's Gloo, with --python.
+    Gloo,
+}
 
 /// Arguments of `elastic bench collectives`.
 #[derive(Clone, Debug, Args)]

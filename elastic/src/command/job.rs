@@ -218,7 +218,7 @@ fn table(status: &Status, agents: &[Status]) -> String {
         list(mesh),
         list(job.checkpoints.keys().map(ToString::to_string).collect()),
     );
-text += &super::status_health::HealthSummary::new(status, agents).lines();
+    text += &super::status_health::HealthSummary::new(status, agents).lines();
     let automatic = if job.reforming.automatic { "on" } else { "off" };
     text += &format!("automatic recovery from quorum loss is {automatic}: {}\n", job.reforming.why);
     let accounting = job.incidents.accounting_at(clock::timestamp());

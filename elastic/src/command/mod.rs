@@ -1,6 +1,7 @@
 //! What the commands do. Each is a function from its arguments to an [`Exit`];
 //! failures are one line on standard error that says what to do.
 
+#[cfg(feature = "bench")]
 mod bench;
 mod chaos;
 mod checkpoint;
@@ -8,8 +9,8 @@ mod completions;
 mod config;
 mod data;
 pub(crate) mod doctor;
-mod init;
 mod finetune;
+mod init;
 mod job;
 mod page;
 mod plan;
@@ -31,7 +32,6 @@ use clap::{CommandFactory, FromArgMatches};
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs};
 use crate::config::split_arguments;
 use crate::exit::Exit;
-pub(crate) use bench::{Backend, Op};
 pub(crate) use job::ask;
 pub(crate) use print::{bytes, counted, grouped, print};
 use remote::RemoteArgs;
@@ -89,7 +89,9 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Ckpt(command) => checkpoint::run(command),
         Command::Data(DataCommand::Prepare(args)) => data::prepare(&args),
         Command::Generate(args) => worker::exec(&["generate"], &args.arguments),
+        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Recovery(args)) => bench::recovery(&args),
+        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Checkpoint(args)) => bench::checkpoint(&args),
         Command::Bench(BenchCommand::Step(args)) => {
             worker::exec(&["bench", "step"], &args.arguments)
@@ -109,9 +111,14 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Bench(BenchCommand::Overhead(args)) => {
             worker::exec(&["bench", "overhead"], &args.arguments)
         }
+        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Collectives(args)) => bench::collectives(&args),
+        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Control(args)) => bench::control(&args),
+        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Data(args)) => bench::data(&args),
+        #[cfg(not(feature = "bench"))]
+        Command::Bench(_) => fail(Exit::Usage, &"this needs the Cargo feature `bench`"),
         Command::Completions { shell } => completions::run(shell),
     }
 }

@@ -19,8 +19,8 @@ pub(super) struct StatusJson<'a> {
     mesh: Option<MeshSummary>,
     nodes: Vec<NodeSummary<'a>>,
     workers: Vec<WorkerSummary<'a>>,
-#[serde(flatten)]
-health: HealthSummary<'a>,
+    #[serde(flatten)]
+    health: HealthSummary<'a>,
     status: serde_json::Value,
     agents: serde_json::Value,
 }
@@ -100,7 +100,8 @@ impl<'a> StatusJson<'a> {
                 tp: mesh.tensor,
             }),
             nodes: job.nodes.iter().map(node).collect(),
-workers, health: HealthSummary::new(status, agents),
+            workers,
+            health: HealthSummary::new(status, agents),
             status: serde_json::json!(status),
             agents: serde_json::json!(agents),
         }

@@ -107,9 +107,9 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
 fn greeting(config: &Config, nodes: u32) -> String {
     let (name, flavor) = (&config.model.name.0, &config.model.flavor.0);
     let size = config.footprint().map(|model| grouped(model.parameters as u64)).unwrap_or_default();
-let adapters = if config.uses_lora() { "LoRA adapters for " } else { "" };
-let model = format!("{adapters}{name} {flavor} ({size} parameters)");
-let model = config.job.script.as_ref().unwrap_or(&model);
+    let adapters = if config.uses_lora() { "LoRA adapters for " } else { "" };
+    let model = format!("{adapters}{name} {flavor} ({size} parameters)");
+    let model = config.job.script.as_ref().unwrap_or(&model);
     format!(
         "training {model} for {} steps with {} on this machine, \
          backend {}; watch from another terminal:\n  elastic status --watch --dump-folder {}",

@@ -469,7 +469,9 @@ impl Agent {
             .or_else(|| self.workers.slowest(&self.cx))
     }
 
-pub(super) fn health(&self) -> job::health::NodeHealth { self.workers.health() }
+    pub(super) fn health(&self) -> job::health::NodeHealth {
+        self.workers.health()
+    }
 
     /// The running workers, each with its rank in the newest plan.
     pub(super) fn workers(&self) -> impl Iterator<Item = (&WorkerReport, Option<u32>)> {

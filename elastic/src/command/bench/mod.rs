@@ -30,7 +30,6 @@ use crate::{
     scratch::Scratch,
 };
 pub(super) use collectives::collectives;
-pub(crate) use collectives::{Backend, Op};
 pub(super) use control::control;
 pub(super) use data::data;
 use figures::{Figures, quiet_steps};

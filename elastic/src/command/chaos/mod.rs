@@ -2,6 +2,7 @@
 
 mod schedule;
 mod setup;
+#[cfg(feature = "bench")]
 mod simulate;
 
 use std::{collections::BTreeMap, fs, path::Path};
@@ -26,6 +27,9 @@ fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
     let mut resolved = run.resolve().map_err(|error| usage(error.to_string()))?;
     args.json.iter().chain(&args.report).try_for_each(|path| check_output(path)).map_err(usage)?;
     if args.simulation.simulate {
+        #[cfg(not(feature = "bench"))]
+        return Err(usage("--simulate needs the Cargo feature `bench`".into()));
+        #[cfg(feature = "bench")]
         return simulate::run(args, &resolved.config);
     }
     resolved.notes.extend(resolved.config.resolve_device());

@@ -88,7 +88,10 @@ fn prepare_examples(
 /// tokenizers.
 fn tokenize(config: &mut Config, may_shrink: bool) -> Result<(), (Exit, String)> {
     // A worker that does not use the engine may read raw files itself.
-if config.is_script() || config.elastic.worker_bin.is_some() && config.model.footprint.is_none() && !config.sft.enable
+    if config.is_script()
+        || config.elastic.worker_bin.is_some()
+            && config.model.footprint.is_none()
+            && !config.sft.enable
     {
         return Ok(());
     }

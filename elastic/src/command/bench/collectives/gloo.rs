@@ -5,7 +5,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{Row, op::Op, row, sizes};
+use super::{Op, Row, row, sizes};
 use crate::cli::CollectivesArgs;
 
 const SCRIPT: &str = include_str!("gloo.py");

@@ -20,8 +20,10 @@ use serde::{Deserialize, Serialize};
 use transport::collective::{Gpu, Libraries};
 
 use super::{fail, print};
-use crate::{cli::CollectivesArgs, exit::Exit};
-pub(crate) use op::Op;
+use crate::{
+    cli::{Backend, CollectivesArgs, Op},
+    exit::Exit,
+};
 
 /// One measurement.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -40,23 +42,6 @@ struct Row {
     limit_us: Option<f64>,
     /// That as a part of the median.
     limit_share: Option<f64>,
-}
-
-/// Where the elements lie and how they travel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Backend {
-    /// Shared memory, buffers in it.
-    Shm,
-    /// Shared memory, buffers in ordinary memory.
-    ShmCopy,
-    /// TCP, over loopback.
-    Tcp,
-    /// TCP, encrypted.
-    TcpEncrypted,
-    /// NCCL, a GPU for each rank.
-    Nccl,
-    /// PyTorch's Gloo, with --python.
-    Gloo,
 }
 
 impl Backend {

@@ -3,29 +3,9 @@
 use std::time::Instant;
 
 use job::shares::Shares;
-use serde::{Deserialize, Serialize};
 use transport::collective::{Buffer, Communicator, Error, Reduce, View};
 
-/// An operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
-#[value(rename_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
-pub enum Op {
-    /// Every rank receives the sum over all ranks.
-    AllReduce,
-    /// Every rank receives one shard of the sum.
-    ReduceScatter,
-    /// Every rank receives all shards.
-    AllGather,
-    /// Every rank receives one rank's buffer.
-    Broadcast,
-    /// Every rank sends one shard to every rank.
-    AllToAll,
-    /// Point-to-point transfers around a ring.
-    SendReceive,
-    /// The all-reduce in fixed tree order that DDP and HSDP use for gradients.
-    AllReduceTree,
-}
+use crate::cli::Op;
 
 impl Op {
     pub(super) fn name(self) -> &'static str {

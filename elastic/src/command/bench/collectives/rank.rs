@@ -12,7 +12,7 @@ use transport::collective::{
 };
 use uuid::Uuid;
 
-use super::{Backend, Row, op::Op, row, sizes};
+use super::{Backend, Op, Row, row, sizes};
 use crate::cli::CollectivesArgs;
 
 /// Longer than any measurement.
