@@ -46,7 +46,7 @@ pub(super) fn run(args: FinetuneArgs, full: bool) -> Exit {
         }
     }
     let mut cli = match parse(rest) {
-        Ok(cli) => cli,
+        Ok((cli, _)) => cli,
         Err(exit) => return exit,
     };
     if let Command::Run(run) = &mut cli.command

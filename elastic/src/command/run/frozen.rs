@@ -5,10 +5,10 @@ use std::path::Path;
 
 use dcp::{
     Checkpoint, Dir, Folder,
-    convert::{Source, Tensor, to_dcp_with},
+    convert::{Source, Tensor},
 };
 
-use super::initial::{check, text};
+use super::initial::{check, text, write_dcp};
 use crate::{
     command::{
         bytes,
@@ -20,7 +20,6 @@ use crate::{
 
 /// Says where the weights came from, and that the folder is ours.
 const SOURCE_FILE: &str = "source.json";
-const FILE_BYTES: u64 = 5_000_000_000;
 
 /// Whether an earlier start, which saved no checkpoint, has stored the weights of this model.
 pub(super) fn is_stored(config: &Config, folder: &Folder) -> Result<bool, String> {
@@ -105,9 +104,7 @@ fn write(
     ));
     let mut files = vec![(SOURCE_FILE.into(), description(config)?)];
     files.extend(continues.then(|| (Config::CONTINUED_FILE.into(), Vec::new())));
-    to_dcp_with(model, &path, size.div_ceil(FILE_BYTES) as u32, &files, &mut |_, _| {})
-        .map(drop)
-        .map_err(text)
+    write_dcp(model, &path, &files)
 }
 
 fn description(config: &Config) -> Result<Vec<u8>, String> {

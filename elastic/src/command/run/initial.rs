@@ -13,7 +13,7 @@ use std::{
 
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
-    convert::{Source, Tensor, cast, to_dcp},
+    convert::{Source, Tensor, cast, to_dcp_with},
     folder::{Commit, stage_name},
 };
 use job::model::{Declaration, Outline};
@@ -213,7 +213,16 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
     let path = folder.stage(&name);
     // What an interrupted start left.
     let _ = folder.stage_dir(&name).remove("");
-    let weights = cast(&kept, Some(Dtype::F32));
+    write_dcp(&cast(&kept, Some(Dtype::F32)), &path, &[])?;
+    commit(config, step, &folder.stage_dir(&name))
+}
+
+/// Writes a checkpoint with `extra` files, and reports progress if that takes long.
+pub(super) fn write_dcp(
+    weights: &dyn Source,
+    path: &Path,
+    extra: &[(String, Vec<u8>)],
+) -> Result<(), String> {
     let files = weights.tensors().iter().map(Tensor::bytes).sum::<u64>().div_ceil(FILE_BYTES);
     let mut reported = Instant::now();
     let mut progress = |done, total| {
@@ -223,8 +232,7 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
             console::err(&format!("elastic: writing the initial checkpoint: {done} of {total}"));
         }
     };
-    to_dcp(&weights, &path, files as u32, &mut progress).map_err(text)?;
-    commit(config, step, &folder.stage_dir(&name))
+    to_dcp_with(weights, path, files as u32, extra, &mut progress).map(drop).map_err(text)
 }
 
 /// The model's tensors are those of the outline.

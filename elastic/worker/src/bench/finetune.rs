@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use elastic::{config::Config, exit::Exit};
+use elastic::{config::Config, exit::Exit, scratch::Scratch};
 use job::tokens::{Header, TRAIN_FILE, Width};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -52,15 +52,15 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         "num_experts_per_tok": 4, "num_attention_heads": 8, "num_key_value_heads": 2,
         "head_dim": 64, "norm_topk_prob": true,
     });
-    println!("{:<42} median ms      min      max   peak MB", "");
+    println!("{:<42} median ms      min      max   peak MB  process MB", "");
     compare("LoRA", &dense, 8, arguments)?;
     compare("MoE", &sparse, 0, arguments)?;
-    println!("Peak memory is above that of the process before it builds the model.");
+    println!("peak: above the memory before the model was built; process: the whole resident set");
     Ok(())
 }
 
 fn compare(title: &str, model: &Value, rank: u32, arguments: &Arguments) -> Result<(), String> {
-    let scratch = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let scratch = Scratch::new()?;
     let (folder, seq_len) = (scratch.path(), arguments.seq_len);
     write_inputs(folder, model).map_err(|error| format!("{}: {error}", folder.display()))?;
     let ours = |name: &str, format: &str| {
@@ -99,9 +99,10 @@ fn compare(title: &str, model: &Value, rank: u32, arguments: &Arguments) -> Resu
         times.sort_by(f64::total_cmp);
         let (name, min, max) = (&group.name, times[0], times[times.len() - 1]);
         println!(
-            "{title:<6}{name:<36} {:>9.1} {min:>8.1} {max:>8.1} {:>9}",
+            "{title:<6}{name:<36} {:>9.1} {min:>8.1} {max:>8.1} {:>9} {:>11}",
             median(times),
-            peak / 1_000_000
+            peak / 1_000_000,
+            group.peak_memory() / 1_000_000
         );
     }
     Ok(())
