@@ -47,6 +47,7 @@ WITH_BLOCKS = """{{- bos_token }}
 """
 # Like Qwen3's, it drops the reasoning of earlier turns.
 REWRITING = CHATML.replace("m.content", "(m.content if loop.last else m.content.split('|')[-1])")
+LAST_QUESTION = CHATML.replace("m.c", "('Now: ' if loop.last and m.role == 'user' else '') + m.c")
 
 
 def chat(*texts: str) -> list[Record]:
@@ -109,7 +110,8 @@ def load(name: str) -> Any:
 
 
 def check_job(elastic: str, name: str, dump: str) -> None:
-    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    # AutoTokenizer would drop the pre-tokenizer for digits that SmolLM2's tokenizer.json has.
+    tokenizer = transformers.PreTrainedTokenizerFast.from_pretrained(name)
     expected = []
     for record in json.loads(Path("alpaca.json").read_text()):
         question = f"{record['instruction']}\n\n{record['input']}".strip()
@@ -161,10 +163,12 @@ def check_templates(elastic: str) -> None:
         subprocess.run([elastic, *line.split()], check=True)
         return sorted(stored("train"))
 
-    turns = chat("Add|the numbers 語", "hm|The sum  is é ", "And?", "so|No more.", "Bye")
+    turns = chat("Add the numbers 語", "hm|The sum  is é ", "And?", "so|No more.", "Bye")
     names = {"user": "human", "assistant": "gpt"}
     shared = {"conversations": [{"from": names[t["role"]], "value": t["content"]} for t in turns]}
     assert prepared(CHATML, shared) == [completions(tokenizer, turns, [1, 3])]
+    expected = [completions(tokenizer, turns[:4], [1, 3])]
+    assert prepared(LAST_QUESTION, {"messages": turns[:4]}) == expected
     assert prepared(REWRITING, {"messages": turns}) == sorted(
         completions(tokenizer, turns[: turn + 1], [turn]) for turn in [1, 3]
     )

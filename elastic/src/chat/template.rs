@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use minijinja::{Environment, Error, ErrorKind, Value, context, syntax::SyntaxConfig};
 use serde_json::Value as Json;
 
-use super::{Rendered, TEMPLATE_FILE, tojson::tojson};
+use super::{Rendered, TEMPLATE_FILE, message, tojson::tojson};
 use crate::{
     config::decode,
     hugging_face::{assets::Assets, parse},
@@ -114,8 +114,14 @@ impl Template {
         };
         let mut texts: Vec<Rendered> = Vec::new();
         for index in (1..messages.len()).filter(is_response) {
-            let prompt = self.render(&messages[..index], tools, true)?.text;
+            let mut prompt = self.render(&messages[..index], tools, true)?.text;
             let text = self.render(&messages[..=index], tools, false)?.text;
+            if !text.starts_with(&prompt) {
+                // The template treats a final question differently. The response begins where
+                // the text departs from that of another response.
+                let other = [&messages[..index], &[message("assistant", "\u{fdd1}")][..]].concat();
+                prompt = self.render(&other, tools, false)?.text;
+            }
             let start = prompt.bytes().zip(text.bytes()).take_while(|(a, b)| a == b).count();
             let continued = texts.pop_if(|last| text.starts_with(&last.text));
             let mut responses = continued.unwrap_or_default().responses;

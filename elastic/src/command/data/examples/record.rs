@@ -45,14 +45,15 @@ impl Record {
             return Ok(Example::Conversation { messages, tools: tools.map(Value::from) });
         }
         let instruction = self.text(&["instruction", "prompt"])?;
-        let input = self.text(&["input", "context"])?;
-        match self.text(&["output", "response", "completion"])? {
-            Some(output) if instruction.is_some() || input.is_some() => {
-                let (instruction, input) =
-                    (instruction.unwrap_or_default(), input.unwrap_or_default());
+        let input = self.text(&["input", "context"])?.unwrap_or_default();
+        let is_blank =
+            |value: &Json| value.as_str().map_or(value.is_null(), |text| text.trim().is_empty());
+        match instruction.zip(self.text(&["output", "response", "completion"])?) {
+            Some((instruction, output)) => {
                 Ok(Example::Instruction(Instruction { system, instruction, input, output }))
             }
-            None if self.find(&FIELDS).is_none() && self.json.is_empty() => {
+            // An empty row of a table.
+            None if self.json.is_empty() && self.values.iter().all(is_blank) => {
                 Ok(Example::Instruction(Instruction::default()))
             }
             _ => Err("it needs \"instruction\" and \"output\", or \"messages\"".into()),
