@@ -96,8 +96,10 @@ if selected chaos-tests; then
         "root and loop devices" mounts_images
     needs partitions::gen_2_unplugged_nodes_come_back "root and network namespaces" \
         unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'
-    needs hugging_face::a_published_model_goes_on_here "the Hugging Face hub" \
-        "$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/smollm2"
+    for test in hugging_face::a_published_model_goes_on_here finetune::a_published_model_is_fine_tuned; do
+        needs "$test" "the Hugging Face hub" \
+            "$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/smollm2"
+    done
     for test in a_million_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text \
         the_dashboard_follows_a_job_and_serves_nothing_else \
         the_report_of_a_chaos_run_shows_its_verdict_faults_and_incidents; do

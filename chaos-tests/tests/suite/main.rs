@@ -3,6 +3,8 @@
 //! The long ones use the fake trainer, whose run costs no compute; the engine's
 //! own are few and short.
 
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 mod bad_input;
 mod bad_machine;
 mod buckets;

@@ -108,8 +108,8 @@ impl Memory {
         let Self { address, nbytes, gpu } = self;
         match gpu {
             _ if nbytes == 0 => ViewMut::from_bytes(dtype, &mut []),
-            // SAFETY: the replica works on the default stream of this GPU.
             Some(gpu) => {
+                // SAFETY: the replica works on the default stream of this GPU.
                 Ok(unsafe { ViewMut::from_cuda(dtype, address as u64, nbytes / dtype.size(), gpu) })
             }
             // SAFETY: a live tensor has these bytes, and the caller rules out other access.

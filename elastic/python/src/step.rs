@@ -117,7 +117,8 @@ impl ScriptTrainer {
         let clip = trajectory::clip_coefficient(grad_norm, self.config.training.max_norm);
         let scale = verdict.scale(1.0).filter(|_| verdict.updates()).map(|scale| scale * clip);
         let updated = self.replica.call("update", (step.0, scale, self.shares.total()));
-        let updated: Option<(f64, u64, Option<(u64, u64)>)> =
+        type GpuMemory = Option<(u64, u64)>;
+        let updated: Option<(f64, u64, GpuMemory)> =
             self.note(Task::Update { step: step.0 }, updated);
         self.progress = updated.map(|_| Progress { step, samples, non_finite, loss, loss_chain });
         self.modified = true;

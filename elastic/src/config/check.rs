@@ -80,14 +80,14 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
     for (key, _) in saves.into_iter().filter(|(_, asked)| *asked && !checkpoint.enable) {
         rule(false, format!("checkpoint.{key} needs checkpoint.enable = true"));
     }
-    if !config.is_script() {
-        broken.extend(of_model(config));
-        broken.extend(config.check_extensions().err());
-    }
     rule(
         training.epochs.is_none() || training.global_batch_size > 0,
         "training.epochs needs training.global_batch_size, to compute the number of steps".into(),
     );
+    if !config.is_script() {
+        broken.extend(of_model(config));
+        broken.extend(config.check_extensions().err());
+    }
     let mut rule = |holds: bool, text: String| {
         if !holds {
             broken.push(text);

@@ -116,6 +116,7 @@ fn take_config_file(arguments: &mut Vec<Assignment>) -> Vec<PathBuf> {
 }
 
 /// A job that names a dataset must not train on whatever is at the default path.
+#[expect(clippy::result_large_err, reason = "a public error type, returned once at start")]
 fn check_dataset_name(layers: &[Vec<Assignment>]) -> Result<(), Problem> {
     let find = |key: &str| layers.iter().flatten().rfind(|given| given.key == key);
     match (find("training.dataset"), find("training.dataset_path")) {

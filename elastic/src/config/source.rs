@@ -35,6 +35,7 @@ pub(super) fn read(file: &Path) -> Result<Vec<Assignment>, ConfigError> {
 }
 
 /// The text of a configuration file or pipe.
+#[expect(clippy::result_large_err, reason = "a public error type, returned once at start")]
 pub(super) fn text(file: &Path) -> Result<String, Problem> {
     const LIMIT: usize = 16 << 20;
     let read = || {

@@ -32,6 +32,10 @@ impl<E> Queue<E> {
         self.heap.push(Reverse((u128::from(at) << 64) | u128::from(self.number | slot as u64)));
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.heap.is_empty()
+    }
+
     pub(crate) fn pop(&mut self) -> Option<(Micros, E)> {
         let Reverse(key) = self.heap.pop()?;
         let slot = key as usize % (1 << SLOT_BITS);

@@ -361,7 +361,10 @@ impl TokenFile {
     }
 }
 
-fn open_file(folder: &Folder, name: &str) -> Result<(Arc<dyn Object>, Header, Option<u32>), Error> {
+/// A token file, its header, and the sequence length if it holds packed examples.
+type Opened = (Arc<dyn Object>, Header, Option<u32>);
+
+fn open_file(folder: &Folder, name: &str) -> Result<Opened, Error> {
     let path = folder.path(name);
     let object = folder.open(name).map_err(failed(&path))?;
     let mut start = vec![0; object.len().min(HEADER_BYTES as u64) as usize];
