@@ -163,7 +163,7 @@ fn traj_1_lost_parts_of_sequences_do_not_show() {
 #[test]
 fn traj_1_a_lost_shard_does_not_show_in_the_engine() {
     let expected = quiet_real();
-    let arguments = vec!["--parallelism.sharding=zero1".to_owned()];
+    let arguments = vec!["--parallelism.sharding=zero1".into(), "--elastic.peer_copies=off".into()];
     let mut run = Run::start(Setup { arguments, ..real("real-zero1-kill", 3) });
     let saved = run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
     run.wait_step(saved + 1, LIMIT);
@@ -176,7 +176,7 @@ fn traj_1_a_lost_shard_does_not_show_in_the_engine() {
     pytorch::check_digests(&run, &digests);
 }
 
-/// Nobody else has what these ranks lose, and the mesh is smaller until they come back.
+/// Only a peer copy has what these ranks lose, and the mesh is smaller until they come back.
 #[test]
 fn traj_1_neither_losses_nor_resizes_of_any_mesh_show_in_the_engine() {
     let cases: [(&str, u32, &[&str]); 3] = [
