@@ -226,8 +226,8 @@ fn a_torchtitan_file_is_taken_as_far_as_it_asks_for_nothing_else() {
     assert_eq!(
         resolved.notes,
         ["these keys have no effect:\n  training.dataloader.num_workers (workers read token \
-             files directly, without data loader processes)\n  compile.enable (elastic does not \
-             use torch.compile)",]
+             files directly, without data loader processes)\n  compile.enable (torch.compile \
+             applies to Python models only)",]
     );
 }
 

@@ -6,7 +6,7 @@ use nix::sys::signal::Signal::SIGKILL;
 use super::python;
 use crate::{
     LIMIT,
-    open_ended::{ask, finish_like_a_quiet_run, setup, trains},
+    open_ended::{ask, setup, trains},
     real,
 };
 
@@ -42,7 +42,20 @@ fn traj_1_experts_are_resharded_after_a_kill_in_the_engine() {
     ask(&run, &["drain", &mesh[3]]);
     trains(&mut run, generation, 2);
     assert_eq!(run.history().tiers().last(), Some(&"live"), "{}", run.report());
-    finish_like_a_quiet_run(run, 2);
+    ask(&run, &["stop"]);
+    run.end(LIMIT);
+
+    // `Run::reference` expects one sequence in a micro-batch, and a group has two.
+    let steps = run.history().steps.iter().map(|line| line.step).max().unwrap_or(0) + 1;
+    run.setup = Setup { steps, nodes: 2, ..run.setup.clone() };
+    run.launch();
+    let digests = |mut run: Run| {
+        assert!(run.end(LIMIT).success(), "{}", run.report());
+        let summary = run.summary();
+        summary.state_sha256.zip(summary.loss_sha256).expect("a finished run has digests")
+    };
+    let quiet = run.setup.clone();
+    assert_eq!(digests(run), digests(Run::start(quiet)));
 }
 
 fn the_debug_flavors_learn(sizes: &str) {
