@@ -207,6 +207,8 @@ fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
 #[test]
 fn worlds_that_were_wrong_once() {
     check(storm, PINNED);
+    // GN-4: all ranks are replaced while their nodes still renew their leases.
+    check(long::scenario, [1891, 5377]);
 }
 
 #[test]

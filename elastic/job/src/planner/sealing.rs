@@ -90,6 +90,14 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
     if let Some(member) = before.iter().find(|member| is_reaped(view, member)) {
         return Some(format!("node {} reaped its worker {}", member.node, member.worker));
     }
+    // Live nodes renew their leases, also while they leave or stand by.
+    if !before.is_empty() && before.iter().all(|member| state.is_current(member)) {
+        let mut answers =
+            before.iter().filter_map(|member| view.worker(state, member)?.sealed.as_ref());
+        return answers
+            .any(|sealed| sealed.generation == plan.generation)
+            .then(|| format!("a member of generation {} stopped", last.generation));
+    }
     let since = view.leader_since.max(view.evicted_at);
     (view.now.saturating_sub(since) > limits.lease)
         .then(|| format!("all leases of generation {} expired", last.generation))
