@@ -61,7 +61,7 @@ pub struct Options {
     pub cpu_offload: bool,
     /// Pins the staging memory of checkpoints, so that a GPU copies into it directly.
     pub pinned_staging: bool,
-    /// CPU threads for the engine, which then stays on the thread that created it; 0 means 1. Bits
+    /// CPU threads for all engines of the process; 0 means 1. Bits
     /// can depend on it, so all ranks need the same number.
     pub threads: u16,
     /// Experts, attention variants, adapters and float8.

@@ -33,6 +33,8 @@ pub(crate) fn prepare_libtorch() {
         reproducible_mkl();
         tch::set_num_threads(1);
     });
+    // libtorch applies the count to each thread lazily, and a matmul does not trigger that.
+    let _ = tch::get_num_threads();
 }
 
 /// Returns the heap's free pages to the system, which [`keep_memory`] otherwise prevents.

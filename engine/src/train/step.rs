@@ -266,6 +266,8 @@ impl Engine {
         width: u32,
         shares: &Shares,
     ) -> Result<(), Error> {
+        // The engine may have moved to another thread.
+        crate::ffi::prepare_libtorch();
         let (expected, given) = (self.config.micro_batches(), shares.total());
         let (sharding, parallel) = (self.config.sharding, &self.config.parallelism);
         let degree = shares.ranks() as u32;
