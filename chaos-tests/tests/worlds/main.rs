@@ -208,7 +208,7 @@ fn check(scenario: fn(u64) -> Scenario, seeds: impl IntoIterator<Item = u64>) {
 fn worlds_that_were_wrong_once() {
     check(storm, PINNED);
     // GN-4: all ranks are replaced while their nodes still renew their leases.
-    check(long::scenario, [1891, 5377]);
+    check(long::scenario, [1891, 5377, 9930]);
 }
 
 #[test]

@@ -91,9 +91,11 @@ fn proof_of_end(state: &JobState, view: &View, limits: &Limits, plan: &Plan) -> 
         return Some(format!("node {} reaped its worker {}", member.node, member.worker));
     }
     // Live nodes renew their leases, also while they leave or stand by.
-    if !before.is_empty() && before.iter().all(|member| state.is_current(member)) {
-        let mut answers =
-            before.iter().filter_map(|member| view.worker(state, member)?.sealed.as_ref());
+    let running = |member: &&WorkerRef| {
+        view.worker(state, member).filter(|worker| worker.state == WorkerState::Ready)
+    };
+    if !before.is_empty() && before.iter().all(|member| running(member).is_some()) {
+        let mut answers = before.iter().filter_map(|member| running(member)?.sealed.as_ref());
         return answers
             .any(|sealed| sealed.generation == plan.generation)
             .then(|| format!("a member of generation {} stopped", last.generation));
