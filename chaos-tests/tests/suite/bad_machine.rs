@@ -103,6 +103,8 @@ fn live_1_a_node_whose_disk_breaks_or_is_full_is_replaced() {
             // What fits into the log as it is does no harm.
             (gone || !breaks && run.step() > at + 40).then_some(())
         });
+        // Otherwise the log could fill up in the last steps, too late for the node to come back.
+        let _ = fs::remove_file(format!("/proc/{}/root{disk}/filler", agent.pid));
         let ended = began.elapsed().as_secs_f64() * 1e3;
         run.settle();
         eprintln!(
