@@ -58,7 +58,7 @@ def write_model() -> None:
     bpe = tokenizers.ByteLevelBPETokenizer()
     text = "user assistant Add the numbers. The sum is"
     bpe.train_from_iterator([text] * 2, 300, special_tokens=["<s>", "</s>"], show_progress=False)
-    transformers.PreTrainedTokenizerFast(
+    transformers.PreTrainedTokenizerFast(  # type: ignore[no-untyped-call]
         tokenizer_object=tokenizers.Tokenizer.from_str(bpe.to_str()),
         bos_token="<s>",
         eos_token="</s>",
@@ -76,7 +76,7 @@ def write_model() -> None:
         tie_word_embeddings=True,
     )
     torch.manual_seed(0)
-    transformers.AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained("model")
+    transformers.AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained("model")  # type: ignore[no-untyped-call]
 
 
 def stored(split: str) -> list[Example]:

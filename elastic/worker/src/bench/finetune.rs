@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Failure, group::Group, median};
 
-const SCRIPT: &str = include_str!("finetune.py");
+const SCRIPT: &str = include_str!("finetune_step.py");
 const WARM_UP: u32 = 2;
 
 /// Arguments of `elastic bench finetune`.

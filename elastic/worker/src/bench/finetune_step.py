@@ -1,6 +1,6 @@
 """The side of transformers and peft in `elastic bench finetune`; group.rs has the protocol.
 
-Usage: finetune.py FOLDER LORA_RANK SEQ_LEN
+Usage: finetune_step.py FOLDER LORA_RANK SEQ_LEN
 """
 
 import json
@@ -28,7 +28,7 @@ def main() -> None:
     sys.stdin.readline()
 
     before = status("RssAnon")
-    model = architecture(config)
+    model = architecture(config)  # type: ignore[operator]
     if rank:
         lora = peft.LoraConfig(r=rank, lora_alpha=16, target_modules=["q_proj", "v_proj"])
         model = peft.get_peft_model(model, lora)
