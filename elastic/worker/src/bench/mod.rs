@@ -14,6 +14,7 @@ mod rank;
 mod resilience;
 mod state;
 mod step;
+mod throttle;
 
 use std::{path::PathBuf, process::ExitCode};
 

@@ -1,19 +1,10 @@
 //! `elastic bench resilience`: what peer copies and integrity checks cost, and what rebalancing
 //! gains when one rank is slow.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
-
 use clap::Args;
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
 use serde::Serialize;
 
-use super::{Failure, Job, group::Group, median};
+use super::{Failure, Job, group::Group, median, throttle::throttled};
 
 /// Arguments of `elastic bench resilience`.
 #[derive(Clone, Debug, Args)]
@@ -33,8 +24,8 @@ struct Row {
     ratio: f64,
 }
 
-/// A quarter of the period in which slow ranks are paused and resumed.
-const QUARTER: Duration = Duration::from_millis(5);
+/// Each rank's share of a CPU. Two CPUs are enough, and a waiting rank's time goes to nobody else.
+const QUOTAS: [f64; 4] = [0.4, 0.4, 0.4, 0.2];
 /// Seconds and steps after which a slow rank has been detected.
 const DETECTION: (f64, u32) = (10.0, 5);
 
@@ -93,31 +84,6 @@ fn compare(
     Ok(groups.iter().enumerate().map(row).collect())
 }
 
-/// Three ranks run for two quarters of the time and the fourth for one, at most two at once. So
-/// two CPUs are enough, and a waiting rank's time goes to nobody else.
 fn throttled_step(group: &mut Group) -> Result<f64, String> {
-    const RUNNING: [&[usize]; 4] = [&[0, 2], &[0, 2], &[1, 3], &[1]];
-    let (processes, done) = (group.processes(), AtomicBool::new(false));
-    let only = |running: &[usize]| {
-        for (signal, runs) in [(Signal::SIGSTOP, false), (Signal::SIGCONT, true)] {
-            for (_, id) in
-                processes.iter().enumerate().filter(|(rank, _)| running.contains(rank) == runs)
-            {
-                // A rank that has ended fails the step.
-                let _ = kill(Pid::from_raw(id.cast_signed()), signal);
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for running in RUNNING.iter().cycle().take_while(|_| !done.load(Ordering::Relaxed)) {
-                only(running);
-                std::thread::sleep(QUARTER);
-            }
-            only(&[0, 1, 2, 3]);
-        });
-        let stepped = group.steps(1);
-        done.store(true, Ordering::Relaxed);
-        Ok(stepped?.0)
-    })
+    throttled(&group.processes(), &QUOTAS, || Ok(group.steps(1)?.0))
 }
