@@ -158,6 +158,18 @@ fn a_quarantined_checkpoint_does_not_fail_later_verifications() {
     );
 }
 
+#[test]
+fn a_job_that_reads_notices_gets_one_from_the_harness_and_none_from_its_own_source() {
+    let chaos = Chaos::new(Some("none"));
+    chaos.write("real-notice", "");
+    let one = "--nodes=2 --faults=preempt --every=100ms --count=1 --timeout=1m";
+    let json = chaos.run(&format!("{one} --elastic.preemption_notice=file:real-notice"), &[]);
+    assert_eq!(json["faults"][0]["detail"], "the node exited within its notice");
+    let log = fs::read_to_string(folder(&json).join("run/run.log")).expect("a log");
+    assert!(log.contains("preemption-notice exists): leaving within"), "{log}");
+    assert!(!log.contains("real-notice"), "{log}");
+}
+
 const ONE_KILL: &str = "--nodes=1 --faults=kill-worker --every=100ms --count=1";
 
 #[test]

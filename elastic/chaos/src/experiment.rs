@@ -30,6 +30,8 @@ pub struct Experiment {
     pub sdc_check_interval: u64,
     /// Whether results are meant to be bit-identical.
     pub exact: bool,
+    /// Whether the job reads preemption notices. Otherwise a preemption begins with SIGTERM.
+    pub notices: bool,
     /// The job's timeouts.
     pub timeouts: Timeouts,
     /// The longest wait for a step, or for a fault's phase.

@@ -25,8 +25,9 @@ use crate::{
     subnet::Subnet,
 };
 
-/// A file in a node's fault folder.
+/// Files in a node's fault folder.
 pub(crate) const FLIP: &str = "flip-gradient";
+pub(crate) const NOTICE: &str = "preemption-notice";
 
 const POLL: Duration = Duration::from_millis(20);
 const REQUEUE_DELAY: Duration = Duration::from_secs(1);
@@ -126,11 +127,14 @@ impl<'a> LocalJob<'a> {
             }
         };
         let (base, cluster) = (Arc::clone(&self.experiment.command), self.cluster.clone());
-        let replacements = Arc::clone(&self.replacements);
+        let (replacements, notices) = (Arc::clone(&self.replacements), self.experiment.notices);
         let command = move |node| {
             let (mut command, folder) = (base(node), cluster.folder());
             let faults = fault_folder(folder, Some(node));
+            let notice =
+                format!("--elastic.preemption_notice=file:{}", faults.join(NOTICE).display());
             command
+                .args(notices.then_some(notice))
                 .args(["--node-id", &name(&replacements, node)])
                 .args(Place::arguments(&places, node))
                 .args(&arguments)

@@ -4,7 +4,7 @@ use std::{
     fs, io,
     os::{fd::OwnedFd, unix::fs::FileExt},
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use job::command::Event;
@@ -14,7 +14,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::{Injected, create, hits};
 use crate::{
     Process,
-    local_job::{FLIP, LocalJob},
+    local_job::{FLIP, LocalJob, NOTICE},
     nodes::node_index,
     proxy::{BOTH, Condition, Way},
     scenario::{Fault, Kind, Time},
@@ -125,8 +125,9 @@ impl Effect {
                 }
                 if (fault.kind == Kind::Preempt || fault.notice.is_some()) && job.is_running(node) {
                     job.begin_outage(node);
-                    send(job.cluster.agent(&job.name(node)), SIGTERM);
-                    timed(or(fault.notice, DEFAULT_NOTICE), State::Warned { node, down })
+                    let notice = or(fault.notice, DEFAULT_NOTICE);
+                    warn(job, node, notice)?;
+                    timed(notice, State::Warned { node, down })
                 } else {
                     timed(down, State::Down(kill(job, node..node + 1, result)))
                 }
@@ -313,8 +314,22 @@ fn kill(job: &mut LocalJob, nodes: std::ops::Range<usize>, result: &mut Injected
     nodes.collect()
 }
 
+/// Announces a preemption in the way that the job would learn of a real one.
+fn warn(job: &LocalJob, node: usize, notice: Duration) -> Result<(), String> {
+    if !job.experiment.notices {
+        send(job.cluster.agent(&job.name(node)), SIGTERM);
+        return Ok(());
+    }
+    let path = job.switch(Some(node), NOTICE);
+    let (partial, deadline) = (path.with_extension("partial"), SystemTime::now() + notice);
+    fs::write(&partial, humantime::format_rfc3339_millis(deadline).to_string())
+        .and_then(|()| fs::rename(&partial, &path))
+        .map_err(|error| format!("cannot create {}: {error}", path.display()))
+}
+
 /// Ends a preemption notice.
 fn reclaim(job: &LocalJob, node: usize, result: &mut Injected) {
+    _ = fs::remove_file(job.switch(Some(node), NOTICE));
     match job.cluster.kill_node(&job.name(node)) {
         0 => result.set(true, "the node exited within its notice"),
         _ => result.set(true, "the node was killed before it had left"),

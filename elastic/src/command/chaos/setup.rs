@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     cli::ChaosArgs,
-    command::{print::print_line, uncreatable},
+    command::{print::print_line, run::preemption, uncreatable},
     config::{Config, Resolved, schema::Reduction},
     launch::{die_with_launcher, gpus, stop_signals},
 };
@@ -46,6 +46,7 @@ pub(super) fn prepare(
     let gpus = if config.uses_gpus() { gpus::assign(most as u32, workers) } else { Ok(Vec::new()) };
     let gpus = gpus.map_err(|why| why.replace("--standalone", "--nodes"))?;
     let timeouts = config.timeouts().map_err(|error| error.to_string())?;
+    let notices = preemption::Source::new(config)?.is_some();
     pin_trajectory(config, nodes as u32)?;
     let parent = Path::new(&config.job.dump_folder);
     let folder = new_folder(parent).map_err(|error| uncreatable(parent, &error))?;
@@ -71,6 +72,7 @@ pub(super) fn prepare(
         min_nodes,
         sdc_check_interval: config.elastic.sdc_check_interval,
         exact: config.elastic.reduction == Reduction::Ordered,
+        notices,
         timeouts,
         timeout: args.timeout.map_or(timeouts.long_phase(), |time| time.0),
         reference_nodes,
@@ -95,12 +97,13 @@ fn pin_trajectory(config: &mut Config, nodes: u32) -> Result<(), String> {
     Ok(())
 }
 
-/// Keeps the job away from the real job's checkpoints, outputs and ports.
+/// Keeps the job away from the real job's checkpoints, outputs, ports and preemption notices.
 fn confine(config: &mut Config) {
     let default = Config::default();
     config.checkpoint.folder = default.checkpoint.folder;
     config.metrics.save_tb_folder = default.metrics.save_tb_folder;
     config.metrics.prometheus_listen = None;
+    (config.elastic.preemption_notice, config.elastic.preemption_endpoint) = (None, None);
     config.profiling.save_traces_folder = default.profiling.save_traces_folder;
 }
 

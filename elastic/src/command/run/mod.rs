@@ -9,7 +9,7 @@ pub(crate) mod join_line;
 mod logs;
 mod metrics;
 mod pace;
-mod preemption;
+pub(super) mod preemption;
 mod progress;
 mod restart;
 pub(super) mod script;

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const HORIZON: Duration = Duration::from_secs(15 * 60);
 
 /// Where notices come from.
-pub(super) struct Source(Kind);
+pub(crate) struct Source(Kind);
 
 enum Kind {
     Cloud(Box<Metadata>),
@@ -33,7 +33,7 @@ struct Notice {
 
 impl Source {
     /// Checks the keys, without contacting anything. Returns `None` if notices are off.
-    pub(super) fn new(config: &Config) -> Result<Option<Self>, String> {
+    pub(crate) fn new(config: &Config) -> Result<Option<Self>, String> {
         let name = config.elastic.preemption_notice.as_deref();
         let endpoint = config.elastic.preemption_endpoint.as_deref();
         if let Some(provider) = name.and_then(Provider::named) {
