@@ -233,7 +233,13 @@ impl Incidents {
         match self.doing {
             Doing::Startup => self.accounting.startup += spent,
             _ => {
-                self.accounting.abort += spent;
+                // A join or a leave waits for the step in progress, which counts.
+                match self.open_incident().is_some_and(|open| {
+                    !open.failure && open.sealed.is_none() && seal.restore.step() > open.committed
+                }) {
+                    true => self.accounting.productive += spent,
+                    false => self.accounting.abort += spent,
+                }
                 self.doing = Doing::Restoring;
             }
         }

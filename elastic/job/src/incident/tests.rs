@@ -129,6 +129,19 @@ fn obs_1_each_part_of_an_incident_has_its_kind() {
 }
 
 #[test]
+fn obs_1_the_step_that_a_join_waits_for_is_productive_unless_it_is_abandoned() {
+    for (restore, kind) in [(2, "productive"), (1, "abort")] {
+        let mut state = job();
+        state.apply(plan(&state, false, false, 0, [0; 3]));
+        state.apply(seal(&state, 0, 0));
+        state.apply(resume(&state, 1, 100, [0; 4]));
+        state.apply(plan(&state, false, false, 1, [100; 3]));
+        state.apply(seal(&state, restore, 30_100));
+        check(&state, &[("startup", 100), (kind, 30_000)]);
+    }
+}
+
+#[test]
 fn obs_1_a_job_that_fails_while_it_recovers_did_not_produce() {
     let mut state = job();
     state.apply(plan(&state, false, false, 0, [0; 3]));

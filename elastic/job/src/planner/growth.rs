@@ -45,7 +45,9 @@ pub(super) fn worth(past: &[Arc<Incident>], now: Timestamp, ranks: usize, more: 
     u128::from(*pause) * (ranks + more) < u128::from(expected) * more
 }
 
-/// From the last step before to the first step after, in microseconds.
+/// Microseconds without training. The step that ended before the seal and the first one after it
+/// are useful work.
 fn pause(incident: &Incident) -> Option<u64> {
-    Some(incident.resumed?.0.saturating_sub(incident.noticed.0))
+    let since_seal = incident.resumed?.0.saturating_sub(incident.sealed?.0);
+    Some(since_seal.saturating_sub(incident.timing.step_micros))
 }

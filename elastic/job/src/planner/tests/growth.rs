@@ -256,9 +256,12 @@ fn growth_has_to_be_worth_its_pause() {
     world.follow();
     let one = world.state.incidents().last().expect("a loss").as_ref().clone();
     let incident = |failure: bool, second: u64, pause: u64| {
-        let (noticed, resumed) = (Timestamp(second * 1_000_000), second * 1_000_000 + pause);
-        let resumed = Some(Timestamp(resumed));
-        std::sync::Arc::new(Incident { failure, noticed, resumed, ..one.clone() })
+        // The steps before and after are no part of the pause, however long they are.
+        let (noticed, mut timing) = (Timestamp(second * 1_000_000), one.timing);
+        timing.step_micros = 30_000_000;
+        let sealed = Some(Timestamp(noticed.0 + timing.step_micros));
+        let resumed = Some(Timestamp(noticed.0 + 2 * timing.step_micros + pause));
+        std::sync::Arc::new(Incident { failure, noticed, sealed, resumed, timing, ..one.clone() })
     };
     let past = [
         incident(true, 1, 500_000),
