@@ -21,7 +21,7 @@ use crate::{
     plan::Timestamp,
     planner::{self, Decision, Effect, Heard, Limits, Observed, View},
     report::{NodeReport, WorkerState},
-    state::{JobState, Node, Standing},
+    state::{JobState, Standing},
     trust::Reputation,
     voters,
 };
@@ -156,8 +156,7 @@ impl Leader {
         report: NodeReport,
         at: Moment,
     ) -> Hearing {
-        let known = state.nodes.get(&report.node);
-        if let Some((cause, refused)) = known.and_then(|node| fenced(node, &report))
+        if let Some((cause, refused)) = fenced(state, &report)
             && beat.from.is_some()
         {
             return Hearing::Fenced { cause, refused };
@@ -423,7 +422,11 @@ impl Leader {
 const ASKING: Duration = Duration::from_micros(5);
 
 /// Why the group went on without a process start that still speaks, and whether for good.
-fn fenced(node: &Node, report: &NodeReport) -> Option<(String, bool)> {
+fn fenced(state: &JobState, report: &NodeReport) -> Option<(String, bool)> {
+    let Some(node) = state.nodes.get(&report.node) else {
+        let forgotten = report.incarnation.is_some_and(|own| state.has_forgotten(own));
+        return forgotten.then(|| ("it was evicted earlier".into(), false));
+    };
     if node.boot == report.boot || node.standing.is_quarantined() {
         return node.fenced().map(|(cause, refused)| (cause.to_owned(), refused));
     }
@@ -441,7 +444,7 @@ fn ready(report: &NodeReport) -> (u64, Vec<WorkerId>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Era, spec::JobSpec};
+    use crate::{Era, Incarnation, command::Command, spec::JobSpec};
 
     fn node(name: &str) -> NodeId {
         NodeId::new(name).expect("a good name")
@@ -487,6 +490,40 @@ mod tests {
         assert_eq!(round(&mut leader, other, "n2", 250), Some(2));
         assert_eq!(round(&mut leader, own, "n1", 300), None);
         assert_eq!(round(&mut leader, own, "n1", 400), Some(2), "the other one is silent");
+    }
+
+    #[test]
+    fn departed_nodes_are_forgotten_but_stay_fenced() {
+        let mut state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
+        for number in 1..=4096 {
+            let NodeReport { node, store, boot, address, slots, pid, .. } =
+                report(&format!("n{number}"));
+            let (incarnation, cause, at) = (Incarnation(number), String::new(), Timestamp(0));
+            state.apply(Command::Admit {
+                node: node.clone(),
+                store,
+                boot,
+                address,
+                slots,
+                pid,
+                at,
+            });
+            match number {
+                1 => {}
+                2 => _ = state.apply(Command::Refuse { node, incarnation, cause, at }),
+                _ => _ = state.apply(Command::Evict { node, incarnation, cause, at }),
+            }
+        }
+        assert_eq!(state.nodes.len(), 1024 + 3);
+        let known = ["n1", "n2", "n3", "n4095"].map(|name| state.nodes.contains_key(&node(name)));
+        assert_eq!(known, [true, true, false, true]);
+        let is_fenced = [Some(3), None, Some(4097)].map(|own| {
+            let report = NodeReport { incarnation: own.map(Incarnation), ..report("n3") };
+            let beat = Beat { from: Some(report.store), sent_micros: 0 };
+            let heard = Leader::new(node("n1"), at(0)).hear(&state, beat, report, at(0));
+            matches!(heard, Hearing::Fenced { .. })
+        });
+        assert_eq!(is_fenced, [true, false, false]);
     }
 
     #[test]

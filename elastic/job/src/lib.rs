@@ -132,6 +132,8 @@ pub mod activity;
 pub mod admission;
 pub mod codec;
 pub mod command;
+mod crash_loop;
+mod departed;
 pub mod divergence;
 pub mod entry;
 pub mod estimate;

@@ -144,7 +144,7 @@ pub struct JobState {
     pub founded: Timestamp,
     /// What the job is doing.
     pub phase: Phase,
-    /// Every node ever admitted under its name, newest incarnation.
+    /// The newest incarnation under each name. Of departed nodes, about a thousand are kept.
     pub nodes: BTreeMap<NodeId, Node>,
     /// The last incarnation that was given out.
     pub incarnations: u64,
@@ -407,9 +407,7 @@ impl JobState {
                 if !self.incidents.resume(generation, at, timing) {
                     return Vec::new();
                 }
-                if step > self.furthest {
-                    self.failures_in_a_row = 0;
-                }
+                self.count_recovery(step);
                 self.preemptions_in_a_row = 0;
                 self.committed = self.committed.max(step);
                 let last = self.incidents().last();
@@ -508,6 +506,7 @@ impl JobState {
         let (incarnation, address) = (new.incarnation, new.address);
         self.incarnations = incarnation.0;
         self.nodes.insert(node.clone(), new);
+        self.forget_departed();
         events.push(Event::NodeAdmitted { node, incarnation, address, at });
         events
     }
@@ -585,13 +584,7 @@ impl JobState {
         }
         let mesh = plan.members.iter().map(|m| m.worker.node.clone()).collect::<Vec<_>>();
         self.committed = self.committed.max(plan.reached);
-        if self.committed > self.furthest {
-            self.furthest = self.committed;
-            self.failures_in_a_row = 0;
-        }
-        if plan.failure {
-            self.failures_in_a_row += 1;
-        }
+        self.count_failure(&plan);
         self.incidents.plan(&plan, self.committed);
         let event = Event::Planned {
             era: plan.era,

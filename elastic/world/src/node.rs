@@ -125,7 +125,7 @@ impl World {
             total_steps: Step(settings.steps),
             sharding: settings.sharding,
             parallel: settings.parallel,
-            max_failures: 1_000,
+            max_failures: self.max_failures,
             max_preemptions: 1_000,
             exact: true,
             checkpoints: true,

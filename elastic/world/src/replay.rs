@@ -30,6 +30,8 @@ pub struct Replay {
     pub settings: Settings,
     /// Its timeouts.
     pub timeouts: Timeouts,
+    /// `elastic.max_failures`.
+    pub max_failures: u32,
     /// `elastic.peer_copies`.
     pub peer_copies: bool,
     /// Whether training continues during a save.
@@ -112,6 +114,7 @@ impl<'a> Player<'a> {
     fn new(replay: &'a Replay) -> Self {
         let mut world = World::new(replay.seed, replay.settings.clone(), replay.timeouts);
         (world.peer_copies, world.saves_in_background) = (replay.peer_copies, replay.async_saves);
+        world.set_max_failures(replay.max_failures);
         world.exact.extend([
             (Phase::Starting, replay.startup),
             (Phase::Saving, replay.save),
@@ -273,6 +276,7 @@ mod tests {
             settings,
             timeouts: Timeouts::derive(Duration::from_millis(1200), Duration::from_secs(60))
                 .unwrap(),
+            max_failures: 10,
             peer_copies,
             async_saves: true,
             save: 30 * S,
@@ -282,6 +286,18 @@ mod tests {
             length: 600 * S,
             seed: 1,
         }
+    }
+
+    #[test]
+    fn twelve_nodes_that_are_lost_within_a_step_do_not_end_the_job() {
+        let mut replay = replay(false);
+        (replay.settings.nodes, replay.settings.max_nodes) = (20, 20);
+        (replay.settings.micro_batches, replay.settings.sharding) =
+            (Some(20), Sharding::Replicated);
+        let removal = |node| ((100 + 2 * node as Micros) * S, node, Change::Remove);
+        replay.changes = (0..12).map(removal).collect();
+        let result = replay.run().unwrap();
+        assert!(result.steps > 10 && result.steps_redone == 0, "{result:?}");
     }
 
     #[test]

@@ -149,6 +149,7 @@ pub struct World {
     pub(crate) phases: BTreeMap<activity::Phase, Micros>,
     pub(crate) divergence: Option<job::divergence::Divergence>,
     pub(crate) saves_in_background: bool,
+    pub(crate) max_failures: u32,
     /// Whether shards without a replica have a copy on another node.
     pub peer_copies: bool,
     /// Phases that take exactly this long on every rank.
@@ -193,6 +194,7 @@ impl World {
             divergence: None,
             peer_copies: !seed.is_multiple_of(5),
             saves_in_background: !seed.is_multiple_of(3),
+            max_failures: 1_000,
             exact: BTreeMap::new(),
             requeued: false,
             save_minutes: None,
@@ -225,6 +227,12 @@ impl World {
     /// Sets `checkpoint.interval_minutes`. Call it before the first [`World::step`].
     pub fn set_save_interval(&mut self, interval: Micros) {
         self.save_minutes = Some(interval as f64 / 60e6);
+        self.create_job();
+    }
+
+    /// Sets `elastic.max_failures`. Call it before the first [`World::step`].
+    pub fn set_max_failures(&mut self, max_failures: u32) {
+        self.max_failures = max_failures;
         self.create_job();
     }
 

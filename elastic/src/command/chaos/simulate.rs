@@ -80,10 +80,12 @@ pub(super) fn run(args: &ChaosArgs, config: &Config) -> Result<Exit, Failure> {
         _ if config.elastic.peer_copies == PeerCopies::Off => "checkpoint",
         _ => "peer",
     };
-    let passed = rows.iter().all(|row| row["error"].is_null());
+    // The other rows are alternatives, which may well fail.
+    let own = rows.iter().find(|row| row["tier"] == own);
+    let passed = own.is_some_and(|row| row["error"].is_null());
     let json = json!({
         "verdict": if passed { "pass" } else { "fail" },
-        "goodput": rows.iter().find(|row| row["tier"] == own).map(|row| &row["goodput"]),
+        "goodput": own.map(|row| &row["goodput"]),
         "faults": scenario.faults,
         "seed": scenario.seed,
         "simulations": rows,
@@ -130,6 +132,7 @@ fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Repl
     Ok(Replay {
         settings,
         timeouts: config.timeouts().map_err(|error| error.to_string())?,
+        max_failures: config.elastic.max_failures,
         peer_copies: false,
         async_saves: config.checkpoint.async_mode != AsyncMode::Disabled,
         save: micros(times.save_time),

@@ -59,6 +59,11 @@ fn steps_that_are_trained_again_forgive_no_failure() {
         assert_eq!(fail(&mut state, 299), round);
         resume(&mut state, 250);
     }
+    // Losses on the way there that cost no step are forgiven, but nothing else is.
+    for reached in 260..280 {
+        assert_eq!(fail(&mut state, reached), 4);
+        resume(&mut state, reached);
+    }
     // Until one day it gets beyond.
     assert_eq!(fail(&mut state, 400), 1);
     resume(&mut state, 400);
@@ -227,6 +232,16 @@ fn preemptions_count_apart_from_failures_and_a_committed_step_forgives_them() {
     world.step(11);
     world.act();
     assert_eq!(world.state.preemptions_in_a_row, 0);
+}
+
+#[test]
+fn a_wave_of_losses_is_one_failure() {
+    let mut world = World::training(4, |spec| spec.max_failures = 1);
+    for number in 2..=4 {
+        world.kill_worker(number);
+        world.follow();
+    }
+    assert_eq!((world.members(), world.state.failures_in_a_row), (vec![1], 1));
 }
 
 #[test]

@@ -1,0 +1,49 @@
+//! Which failures count against `elastic.max_failures`.
+//!
+//! The limit ends a job that cannot get past some step. It must not end one that loses many nodes
+//! in one wave, or that loses nodes at its usual rate during the hours after a rollback.
+
+use crate::{
+    Step,
+    plan::{Plan, Restore},
+    state::JobState,
+};
+
+impl JobState {
+    /// Counts a plan that is about to replace the current one.
+    pub(crate) fn count_failure(&mut self, plan: &Plan) {
+        if self.committed > self.furthest {
+            self.furthest = self.committed;
+            self.failures_in_a_row = 0;
+        }
+        if plan.failure && !self.continues_wave(plan) {
+            self.failures_in_a_row += 1;
+        }
+    }
+
+    /// Counts the first step of a generation.
+    pub(crate) fn count_recovery(&mut self, step: Step) {
+        let is_live = matches!(self.seal.as_ref().map(|s| &s.restore), Some(Restore::Live { .. }));
+        let lost_nothing = self.incidents().last().is_some_and(|incident| {
+            incident.failure && incident.to == self.generation() && step > incident.committed
+        });
+        if step > self.furthest {
+            self.failures_in_a_row = 0;
+        } else if is_live && lost_nothing {
+            self.failures_in_a_row = self.failures_in_a_row.saturating_sub(1);
+        }
+    }
+
+    /// Whether the plan only drops more of a mesh that has not recovered from its last loss. A wave
+    /// has at most one plan for each rank, and a worker that is restarted and fails again is none.
+    fn continues_wave(&self, plan: &Plan) -> bool {
+        let (Some(previous), Some(incident)) = (&self.plan, self.incidents().last()) else {
+            return false;
+        };
+        let lost_node = previous.members.iter().any(|member| !self.is_current(&member.worker));
+        previous.failure
+            && incident.resumed.is_none()
+            && plan.generation.0 <= incident.from.0 + incident.mesh_before.len() as u64
+            && (lost_node || plan.members.len() < previous.members.len())
+    }
+}
