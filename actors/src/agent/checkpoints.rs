@@ -188,7 +188,7 @@ pub fn verify(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<
             Some(path) => format!("{} (moved to {})", bad.reason, path.display()),
             None => bad.reason.to_string(),
         },
-        None => "it is not among the committed checkpoints of the folder".into(),
+        None => "it was quarantined earlier, or the ledger no longer lists it".into(),
     }))
 }
 

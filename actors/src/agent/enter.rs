@@ -93,6 +93,15 @@ pub(super) async fn enter(
             let _ = notices.try_send(Notice::Warning(line));
             return Ok(ControlFlow::Break(Outcome::Left));
         }
+        Err(
+            FolderError::NotWritable { source, .. }
+            | FolderError::Checkpoint(dcp::Error::Io { source, .. }),
+        ) if dcp::storage::is_transient(&source) => {
+            let path = options.checkpoint_folder.display();
+            let line = format!("cannot use {path}: {source}; check the mount, or try again");
+            let _ = notices.try_send(Notice::Warning(line));
+            return Ok(ControlFlow::Break(Outcome::Left));
+        }
         Err(error) => return Err(Error::Checkpoints(error.to_string())),
     };
     dcp::storage::outlast_outages();

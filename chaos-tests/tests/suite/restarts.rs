@@ -74,6 +74,23 @@ fn res_1_a_copied_folder_does_not_lead_into_the_original_job() {
 }
 
 #[test]
+fn res_1_a_node_rejoins_with_a_full_folder_and_may_be_requeued_with_a_failing_one() {
+    let mut job = Job::fake();
+    job.start(AB, "a", "--training.steps 100000");
+    job.trains(AB);
+    job.terminate("b");
+    job.exit(&["b"], 75);
+    let mut command = job.command("b", "a", "--training.steps 100000");
+    command.env(dcp::fault::VARIABLE, job.path(""));
+    job.write(dcp::fault::FAILING, "");
+    job.spawn("b", &mut command);
+    assert_says(&job.exit(&["b"], 75), "Input/output error");
+    fs::rename(job.path(dcp::fault::FAILING), job.path(dcp::fault::FULL)).expect("a file");
+    job.spawn("b", &mut command);
+    job.trains(&["b"]);
+}
+
+#[test]
 fn res_1_a_failed_job_resumes_once_the_cause_is_gone() {
     let mut job = Job::fake();
     let mut command = job.command("a", "a", "--max-failures 1");

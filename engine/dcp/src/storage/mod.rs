@@ -50,11 +50,9 @@ pub fn bytes_transferred() -> u64 {
     TRANSFERRED.load(Ordering::Relaxed)
 }
 
-/// Retries a read for about 30 s while it fails as it does when a file server fails over.
-///
-/// # Errors
-/// The last error, or the first one of another kind.
-pub fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+/// Whether a file system fails like this while its server fails over.
+#[must_use]
+pub fn is_transient(error: &io::Error) -> bool {
     use rustix::io::Errno;
     const TRANSIENT: [Errno; 7] = [
         Errno::IO,
@@ -65,11 +63,17 @@ pub fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         Errno::HOSTDOWN,
         Errno::SHUTDOWN,
     ];
+    Errno::from_io_error(error).is_some_and(|errno| TRANSIENT.contains(&errno))
+}
+
+/// Retries a read for about 30 s while its error [`is_transient`].
+///
+/// # Errors
+/// The last error, or the first one of another kind.
+pub fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for attempt in 0..35 {
         match read() {
-            Err(error)
-                if Errno::from_io_error(&error).is_some_and(|errno| TRANSIENT.contains(&errno)) =>
-            {
+            Err(error) if is_transient(&error) => {
                 tracing::warn!(%error, attempt, "retrying a read");
                 std::thread::sleep(std::time::Duration::from_millis(1_000.min(20 << attempt)));
             }
