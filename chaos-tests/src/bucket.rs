@@ -35,6 +35,8 @@ pub enum Fault {
     LoseResponse(usize),
     /// Answers the next request with this status, without forwarding it.
     Once(u16),
+    /// Reports success for every conditional write, as older stores do.
+    Unconditional,
 }
 
 /// A server with one bucket, named `bucket`. Dropping it ends the server.
@@ -179,8 +181,13 @@ impl Proxy {
                 length = value.trim().parse().map_err(io::Error::other)?;
             }
         }
+        let is_conditional = head.to_lowercase().contains("if-none-match:");
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
+        if is_conditional && matches!(self.state().fault, Fault::Unconditional) {
+            let accepted = "HTTP/1.1 200 OK\r\nConnection: close\r\nETag: \"0\"";
+            return write!(client, "{accepted}\r\nContent-Length: 0\r\n\r\n");
+        }
         let (forwards, error) = self.decide(&head);
         let response = if forwards { self.forward(&head, &body)? } else { Vec::new() };
         let Some(status) = error else { return client.write_all(&response) };

@@ -185,6 +185,7 @@ fn what_cannot_work_in_a_bucket_is_refused() {
         ("copied", None, Fault::None, "initial_load_path s3://bucket/copied/step-7"),
         ("run?key=secret", None, Fault::None, "put credentials into the environment"),
         ("run", None, Fault::Once(403), "403 Forbidden"),
+        ("run", None, Fault::Unconditional, "ignores conditional writes"),
     ] {
         fleet.prefix = prefix;
         fleet.setup.arguments = argument.into_iter().map(String::from).collect();

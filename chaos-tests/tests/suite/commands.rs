@@ -53,7 +53,7 @@ impl Job {
         )
     }
 
-    fn new(keys: &str) -> Self {
+    pub(crate) fn new(keys: &str) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let job = Self { folder, nodes: BTreeMap::new(), addresses: BTreeMap::new() };
         let common = "training.local_batch_size = 1\ntraining.seq_len = 64";

@@ -19,6 +19,7 @@ mod eras;
 mod file_systems;
 mod finetune;
 mod hugging_face;
+mod large_model;
 mod leader_costs;
 mod leftovers;
 mod lifecycle;
