@@ -209,6 +209,8 @@ fn worlds_that_were_wrong_once() {
     check(storm, PINNED);
     // GN-4: all ranks are replaced while their nodes still renew their leases.
     check(long::scenario, [1891, 5377, 9930]);
+    // STOP-1: a standby with a stale shard displaces a rank whose first step is not reported yet.
+    check(long::scenario, [5785]);
 }
 
 #[test]

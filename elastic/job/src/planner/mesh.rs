@@ -122,12 +122,13 @@ fn different_parts_first(state: &JobState, view: &View, members: &mut Vec<Member
     let mesh = state.mesh();
     let places: BTreeMap<&WorkerRef, u32> = workers_of_plan(state).zip(0..).collect();
     let mut copies: BTreeMap<Shard, usize> = BTreeMap::new();
+    // One rank's step shows that all have their shards, and that those of standbys are stale.
+    let trained = is_training(state, view);
     let mut copy = |member: &Member| -> usize {
-        let report = view.worker(state, &member.worker);
-        let trained = report.and_then(|report| report.progress);
-        let shard = match trained.filter(|progress| progress.generation == state.generation()) {
-            Some(_) => places.get(&member.worker).map(|rank| mesh.shard(*rank)),
-            None => report
+        let shard = match trained {
+            true => places.get(&member.worker).map(|rank| mesh.shard(*rank)),
+            false => view
+                .worker(state, &member.worker)
                 .and_then(|report| report.sealed.as_ref())
                 .filter(|sealed| sealed.position.step().is_some())
                 .map(|sealed| sealed.shard),
@@ -141,6 +142,19 @@ fn different_parts_first(state: &JobState, view: &View, members: &mut Vec<Member
         members.drain(..).map(|member| (copy(&member), member)).collect();
     keyed.sort_by_key(|(copy, _)| *copy);
     members.extend(keyed.into_iter().map(|(_, member)| member));
+}
+
+/// Whether the newest generation has committed a step, or has nothing left to
+/// compute.
+pub(super) fn is_training(state: &JobState, view: &View) -> bool {
+    let generation = state.generation();
+    state.plan.as_ref().is_some_and(|plan| {
+        plan.members.iter().any(|member| {
+            view.worker(state, &member.worker).is_some_and(|report| {
+                report.progress.is_some_and(|progress| progress.generation == generation)
+            })
+        })
+    })
 }
 
 /// How many nodes the members are on.

@@ -15,7 +15,8 @@ use crate::{
         growth::{settled, worth},
         handover::{self, Save},
         mesh::{
-            can_save, distinct_nodes, is_leaving, mesh, ready, savers, wanted, workers_of_plan,
+            can_save, distinct_nodes, is_leaving, is_training, mesh, ready, savers, wanted,
+            workers_of_plan,
         },
         stragglers,
     },
@@ -273,7 +274,8 @@ fn cause(
     let known: BTreeSet<&WorkerRef> = workers_of_plan(state).collect();
     let joiners: Vec<&Member> =
         wanted.iter().filter(|member| !known.contains(&member.worker)).collect();
-    if joiners.is_empty() {
+    // STOP-1: nobody joins at the price of a rollback.
+    if joiners.is_empty() || !handover::hold_every_shard(state, view, plan, wanted) {
         return Cause::None;
     }
     if !settled(state, view, limits) {
@@ -366,19 +368,6 @@ fn why_lost(state: &JobState, view: &View, worker: &WorkerRef) -> String {
         },
         None => format!("node {name}"),
     }
-}
-
-/// Whether the newest generation has committed a step, or has nothing left to
-/// compute.
-fn is_training(state: &JobState, view: &View) -> bool {
-    let generation = state.generation();
-    state.plan.as_ref().is_some_and(|plan| {
-        plan.members.iter().any(|member| {
-            view.worker(state, &member.worker).is_some_and(|report| {
-                report.progress.is_some_and(|progress| progress.generation == generation)
-            })
-        })
-    })
 }
 
 /// The newest step that is known to be applied in the newest generation. When
