@@ -25,6 +25,13 @@ impl Sharded {
         Ok(Self { portion: portion.clone(), buffers })
     }
 
+    /// Uninitialized memory.
+    pub(crate) fn empty(portion: &Portion, device: Device) -> Result<Self, Error> {
+        let empty = |range| Flat::for_range(range, Kind::Float, device);
+        let buffers = portion.ranges().iter().map(empty).collect::<Result<_, _>>()?;
+        Ok(Self { portion: portion.clone(), buffers })
+    }
+
     pub(crate) fn portion(&self) -> &Portion {
         &self.portion
     }

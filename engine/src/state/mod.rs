@@ -78,13 +78,24 @@ pub(crate) struct Tensors {
 }
 
 impl Tensors {
-    fn zeros([portion, base]: &[Portion; 2], device: Device) -> Result<Self, model::Error> {
-        let zeros = || Sharded::zeros(portion, device);
+    fn zeros(portions: &[Portion; 2], device: Device) -> Result<Self, model::Error> {
+        Self::allocate(portions, |portion| Sharded::zeros(portion, device))
+    }
+
+    /// Uninitialized memory.
+    fn empty(portions: &[Portion; 2], device: Device) -> Result<Self, model::Error> {
+        Self::allocate(portions, |portion| Sharded::empty(portion, device))
+    }
+
+    fn allocate(
+        [portion, base]: &[Portion; 2],
+        new: impl Fn(&Portion) -> Result<Sharded, model::Error>,
+    ) -> Result<Self, model::Error> {
         Ok(Self {
-            weights: zeros()?,
-            exp_avg: zeros()?,
-            exp_avg_sq: zeros()?,
-            base: Sharded::zeros(base, device)?,
+            weights: new(portion)?,
+            exp_avg: new(portion)?,
+            exp_avg_sq: new(portion)?,
+            base: new(base)?,
         })
     }
 

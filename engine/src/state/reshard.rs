@@ -225,13 +225,14 @@ impl Engine {
     }
 
     /// Memory for a new shard. The rank's own goes beside the old one if both fit the GPU.
+    /// The sources cover the whole layout, so the transfer writes every element.
     fn allocate_incoming(&self, shard: Shard) -> Result<Tensors, Error> {
         let (portion, device) = (self.placement.portions(shard), self.state.device);
         if device.is_cuda() && shard == self.target() {
             let round = Flat::piece_len(device)
                 .min(3 * portion[0].len().max(self.state.held().len()) + portion[1].len());
             let reserve = Flat::empty(TRANSFER_BUFFERS * round, Kind::Float, device);
-            match reserve.and_then(|_reserve| Tensors::zeros(&portion, device)).map_err(Error::from)
+            match reserve.and_then(|_reserve| Tensors::empty(&portion, device)).map_err(Error::from)
             {
                 Err(error) if error.is_out_of_memory() => {
                     tracing::info!(
@@ -242,7 +243,7 @@ impl Engine {
                 allocated => return allocated,
             }
         }
-        Ok(Tensors::zeros(&portion, Device::Cpu)?)
+        Ok(Tensors::empty(&portion, Device::Cpu)?)
     }
 
     /// The elements of each source.
