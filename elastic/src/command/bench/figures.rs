@@ -27,7 +27,10 @@ impl Figures {
     ) -> Option<Self> {
         let samples: Vec<&Sample> = samples.iter().filter(|sample| sample.kind == kind).collect();
         let net = |sample: &&Sample| {
-            sample.gross().saturating_sub(quiet.get(&sample.ranks).copied().unwrap_or_default())
+            // With long steps, the smaller mesh makes only one or two before the node is back.
+            let normal = quiet.get(&sample.ranks).or(quiet.values().next_back());
+            let step = normal.map_or(sample.stepping, |normal| sample.stepping.min(*normal));
+            sample.gross().saturating_sub(step)
         };
         let net = sorted(samples.iter().map(net));
         let mut phases = Vec::new();
@@ -125,10 +128,12 @@ mod tests {
         let spent: Vec<Micros> = phases.iter().map(|(_, spent)| *spent).collect();
         assert_eq!(spent, [10, 20, 30, 43, 7, 50]);
         assert_eq!(spent.iter().sum::<Micros>(), sample.gross());
-        let quiet = BTreeMap::from([(3, 60), (4, 1)]);
-        let figures = Figures::of(Kind::Node, std::slice::from_ref(&sample), &quiet).unwrap();
-        assert_eq!(figures.net, [100]);
-        assert!(figures.met());
-        assert_eq!(Figures::of(Kind::Worker, &[sample], &quiet), None);
+        for (quiet, net) in [(&[(3, 40), (4, 1)][..], 120), (&[(3, 900)], 110), (&[(4, 30)], 130)] {
+            let quiet = quiet.iter().copied().collect();
+            let figures = Figures::of(Kind::Node, std::slice::from_ref(&sample), &quiet).unwrap();
+            assert_eq!(figures.net, [net]);
+            assert!(figures.met());
+        }
+        assert_eq!(Figures::of(Kind::Worker, &[sample], &BTreeMap::new()), None);
     }
 }
