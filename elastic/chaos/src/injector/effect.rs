@@ -4,7 +4,7 @@ use std::{
     fs, io,
     os::{fd::OwnedFd, unix::fs::FileExt},
     path::{Path, PathBuf},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use job::command::Event;
@@ -321,7 +321,8 @@ fn warn(job: &LocalJob, node: usize, notice: Duration) -> Result<(), String> {
         return Ok(());
     }
     let path = job.switch(Some(node), NOTICE);
-    let (partial, deadline) = (path.with_extension("partial"), SystemTime::now() + notice);
+    let partial = path.with_extension("partial");
+    let deadline = UNIX_EPOCH + Duration::from_micros(actors::clock::timestamp().0) + notice;
     fs::write(&partial, humantime::format_rfc3339_millis(deadline).to_string())
         .and_then(|()| fs::rename(&partial, &path))
         .map_err(|error| format!("cannot create {}: {error}", path.display()))
