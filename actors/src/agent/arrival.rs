@@ -22,6 +22,7 @@ use super::{
     knocking::Knocking,
     pulse,
     restart::{self, Found, Policy},
+    storage::{self, WriteError},
     tokens,
 };
 use crate::control_group::Store;
@@ -79,6 +80,16 @@ impl Arrival<'_> {
             _ if found.era > stored.era && found.has_ended => false,
             _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
         };
+        // The nodes of a finished job exit before they elect a leader, who would do this.
+        if resumes && matches!(stored.phase, Phase::Finished(_)) {
+            match storage::publish(self.folder, stored) {
+                Ok(()) => {}
+                Err(WriteError::Other(why)) => self.tell(why),
+                Err(WriteError::Unrecorded(why)) => {
+                    return Ok(Route::Ended(Outcome::Failed(why, false)));
+                }
+            }
+        }
         if resumes && !self.policy.differs(&found.job) {
             return Ok(Route::Stored);
         }
@@ -237,9 +248,9 @@ impl Arrival<'_> {
 
     /// The group may have committed a checkpoint that its leader did not live to publish.
     fn publish_latest(&self, job: &JobState) {
-        if let Some((step, record)) = job.checkpoints.last_key_value()
+        if let Some(record) = job.checkpoints.values().next_back()
             && self.folder.stage_dir(&record.stage).exists("").unwrap_or(false)
-            && let Err(why) = checkpoints::publish(self.folder, *step, record)
+            && let Err(why) = checkpoints::roll_forward(self.folder, &job.checkpoints)
         {
             self.tell(why);
         }

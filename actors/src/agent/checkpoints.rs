@@ -1,7 +1,10 @@
 //! The leader's work on the checkpoint folder (LG-2). Blocking; each function
 //! can be repeated after a crash at any point.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use dcp::{
     Folder, ShardIndex,
@@ -76,13 +79,22 @@ pub fn recorded(commits: Vec<Commit>) -> BTreeMap<Step, CheckpointRecord> {
 ///
 /// # Errors
 /// When a newer era was begun, or the folder cannot be read or written.
+#[deprecated(note = "use `roll_forward`, which keeps older unpublished checkpoints")]
 pub fn publish(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<PathBuf, String> {
-    let commit = commit_of(step, record)?;
-    write_record(folder, record.era, &commit)?;
-    let path = folder.publish(&commit).map_err(|error| error.to_string())?;
+    let path = record_one(folder, step, record)?;
     // Saves of earlier steps that somebody did not live to complete.
     folder.recover().map_err(|error| error.to_string())?;
     Ok(path)
+}
+
+fn record_one(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<PathBuf, String> {
+    let commit = commit_of(step, record)?;
+    // A node that was paused may name a checkpoint that has long been deleted.
+    let staged = folder.stage_dir(&commit.stage).exists("").map_err(|error| error.to_string())?;
+    if staged || folder.holds(&commit).map_err(|error| error.to_string())? {
+        write_record(folder, record.era, &commit)?;
+    }
+    folder.publish(&commit).map_err(|error| error.to_string())
 }
 
 fn write_record(folder: &Folder, era: Era, commit: &Commit) -> Result<(), String> {
@@ -105,7 +117,7 @@ pub fn discard(
     stage.remove("").map_err(|error| format!("cannot remove a failed save: {error}"))
 }
 
-/// Publishes what an earlier leader committed and may not have published.
+/// Publishes what is committed, and removes the saves that never will be.
 ///
 /// # Errors
 /// As [`publish`].
@@ -113,16 +125,35 @@ pub fn roll_forward(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
 ) -> Result<(), String> {
+    record_pending(folder, records)?;
+    folder.recover().map(|_| ()).map_err(|error| error.to_string())
+}
+
+/// Oldest first, because an unrecorded save behind a recorded one is removed as abandoned.
+pub(super) fn record_pending(
+    folder: &Folder,
+    records: &BTreeMap<Step, CheckpointRecord>,
+) -> Result<(), String> {
     // An old checkpoint that is gone must not keep a newer one from being published.
     let mut published = Ok(());
-    for (step, record) in records {
-        let there = folder.holds(&commit_of(*step, record)?).map_err(|error| error.to_string())?;
-        if !there {
-            published = published.and(publish(folder, *step, record).map(drop));
-        }
+    for (step, record) in records.iter().skip(records.len() - count_pending(folder, records)?) {
+        published = record_one(folder, *step, record).and(published);
     }
-    published?;
-    folder.recover().map(|_| ()).map_err(|error| error.to_string())
+    published
+}
+
+/// The number of checkpoints that follow the last one that the ledger has.
+pub(super) fn count_pending(
+    folder: &Folder,
+    records: &BTreeMap<Step, CheckpointRecord>,
+) -> Result<usize, String> {
+    let history = folder.history().map_err(|error| error.to_string())?;
+    let stages = history.iter().filter_map(|(_, record)| match record {
+        Record::Commit(commit) => Some(&commit.stage),
+        _ => None,
+    });
+    let stages: BTreeSet<_> = stages.collect();
+    Ok(records.values().rev().take_while(|record| !stages.contains(&record.stage)).count())
 }
 
 /// Why a checkpoint did not pass its verification.
@@ -216,7 +247,16 @@ pub(super) fn predecessor(folder: &Folder, step: Step) -> Option<(Step, Checkpoi
 /// # Errors
 /// When a newer era was begun, or the folder cannot be read or changed.
 pub fn retire(folder: &Folder, era: Era, keep_latest_k: u32) -> Result<(), String> {
-    match folder.retire(keep_latest_k as usize, era.0) {
+    retired(folder.retire(keep_latest_k as usize, era.0))
+}
+
+/// Deletes the checkpoints up to and including `step`.
+pub(super) fn retire_through(folder: &Folder, era: Era, step: Step) -> Result<(), String> {
+    retired(folder.retire_through(step.0, era.0))
+}
+
+fn retired(result: Result<Vec<u64>, FolderError>) -> Result<(), String> {
+    match result {
         Err(FolderError::Overtaken { era }) => Err(overtaken(era)),
         retired => retired.map(|_| ()).map_err(|error| error.to_string()),
     }

@@ -378,9 +378,6 @@ impl EraState {
     }
 
     fn feed(&mut self, myself: &ActorRef<Message>, processes: &Processes, input: Input) {
-        if let Input::Storage(result) = &input {
-            self.storage.on_result(result);
-        }
         for effect in self.core.handle(input, clock::moment()) {
             self.perform(myself, processes, effect);
         }

@@ -63,21 +63,22 @@ pub enum Task {
         shards: Vec<ShardSaved>,
         at: Timestamp,
     },
-    EnsurePublished(Step, CheckpointRecord),
+    EnsurePublished(Arc<JobState>, Step, CheckpointRecord),
     /// Reads the record's files and compares their digests.
     CheckFiles(Step, CheckpointRecord),
     /// Reads a whole checkpoint, and quarantines it if it is damaged.
     Examine(Step, CheckpointRecord),
     /// Quarantines a checkpoint for this reason.
-    Quarantine(Step, CheckpointRecord, String),
+    Quarantine(Arc<JobState>, Step, CheckpointRecord, String),
 }
 
 /// A change that an agent completes before it exits.
 pub enum Write {
-    Publish(Step, CheckpointRecord),
+    /// Records whatever this state has committed and the ledger lacks.
+    Publish(Arc<JobState>),
     Retire {
         era: Era,
-        keep: u32,
+        through: Step,
         verified: Vec<Step>,
     },
     Discard {
@@ -85,12 +86,24 @@ pub enum Write {
         generation: Generation,
         step: Step,
     },
-    /// Records whatever this state has committed and the ledger lacks.
-    RollForward(Arc<JobState>),
+}
+
+/// A write makes earlier ones of its kind unnecessary.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WriteKind {
+    Publish,
+    Retire,
+    Discard(Generation, Step),
+}
+
+pub enum WriteError {
+    /// The ledger lacks the job's newest checkpoint.
+    Unrecorded(String),
+    Other(String),
 }
 
 pub enum TaskResult {
-    Written(Result<(), String>),
+    Written(WriteKind, Result<(), WriteError>),
     Looked { sight: Result<Sight, String>, peers: Vec<SocketAddr> },
     Pulsed(Result<Pulse, String>),
     FilesChecked { intact: bool },
@@ -99,7 +112,7 @@ pub enum TaskResult {
 
 /// A result that only a leader needs.
 pub enum LeaderResult {
-    Assembled(Step, Result<Option<Command>, String>),
+    Assembled(Step, Generation, Result<Option<Command>, String>),
     Published(Step, bool),
     /// Also the checkpoint before it in the folder.
     Examined(Step, Result<(), Doubt>, Option<(Step, CheckpointRecord)>),
@@ -109,7 +122,7 @@ impl Task {
     pub fn run(self, shared: &impl SharedFolder) -> TaskResult {
         let folder = shared.folder();
         match self {
-            Self::Write(write) => TaskResult::Written(write.run(folder)),
+            Self::Write(write) => TaskResult::Written(write.kind(), write.run(folder)),
             Self::Look { from, peers_of } => TaskResult::Looked {
                 sight: ledger::look(folder, from)
                     .map(|sight| Sight { pulse: shared.read_pulse(), ..sight }),
@@ -126,9 +139,11 @@ impl Task {
                 if result.is_err() {
                     let _ = checkpoints::discard(folder, era, generation, step);
                 }
-                TaskResult::Leader(LeaderResult::Assembled(step, result))
+                TaskResult::Leader(LeaderResult::Assembled(step, generation, result))
             }
-            Self::EnsurePublished(step, record) => {
+            Self::EnsurePublished(job, step, record) => {
+                // Older checkpoints go first. `Write::Publish` reports their errors.
+                let _ = checkpoints::record_pending(folder, &job.checkpoints);
                 let published = checkpoints::ensure_published(folder, step, &record).is_ok();
                 TaskResult::Leader(LeaderResult::Published(step, published))
             }
@@ -146,11 +161,14 @@ impl Task {
                 }
                 TaskResult::FilesChecked { intact: checked.is_ok() }
             }
-            Self::Quarantine(step, record, why) => TaskResult::Leader(LeaderResult::Examined(
-                step,
-                checkpoints::quarantine(folder, step, &record).and(Err(Doubt::Damaged(why))),
-                checkpoints::predecessor(folder, step),
-            )),
+            Self::Quarantine(job, step, record, why) => {
+                let _ = checkpoints::record_pending(folder, &job.checkpoints);
+                TaskResult::Leader(LeaderResult::Examined(
+                    step,
+                    checkpoints::quarantine(folder, step, &record).and(Err(Doubt::Damaged(why))),
+                    checkpoints::predecessor(folder, step),
+                ))
+            }
             Self::Examine(step, record) => TaskResult::Leader(LeaderResult::Examined(
                 step,
                 checkpoints::verify(folder, step, &record),
@@ -161,27 +179,42 @@ impl Task {
 }
 
 impl Write {
-    fn run(self, folder: &Folder) -> Result<(), String> {
+    pub(super) fn kind(&self) -> WriteKind {
+        match *self {
+            Self::Publish(_) => WriteKind::Publish,
+            Self::Retire { .. } => WriteKind::Retire,
+            Self::Discard { generation, step, .. } => WriteKind::Discard(generation, step),
+        }
+    }
+
+    fn run(self, folder: &Folder) -> Result<(), WriteError> {
         match self {
-            Self::Publish(step, record) => checkpoints::publish(folder, step, &record).map(drop),
-            Self::Retire { era, keep, verified } => {
+            Self::Publish(job) => publish(folder, &job),
+            Self::Retire { era, through, verified } => {
                 verified.into_iter().for_each(|step| folder.mark_verified(step.0));
-                checkpoints::retire(folder, era, keep)
+                checkpoints::retire_through(folder, era, through).map_err(WriteError::Other)
             }
             Self::Discard { era, generation, step } => {
-                checkpoints::discard(folder, era, generation, step)
-            }
-            Self::RollForward(job) => {
-                let published = checkpoints::roll_forward(folder, &job.checkpoints);
-                match &job.phase {
-                    Phase::Finished(report) => {
-                        published.and(checkpoints::finish(folder, job.era, report.step))
-                    }
-                    _ => published,
-                }
+                checkpoints::discard(folder, era, generation, step).map_err(WriteError::Other)
             }
         }
     }
+}
+
+pub(super) fn publish(folder: &Folder, job: &JobState) -> Result<(), WriteError> {
+    let published = checkpoints::roll_forward(folder, &job.checkpoints);
+    if let (Err(why), Some(step)) = (&published, job.checkpoints.keys().next_back())
+        && checkpoints::count_pending(folder, &job.checkpoints) != Ok(0)
+        && !matches!(ledger::newer_era(folder, job.era), Ok(Some(_)))
+    {
+        let why = format!("cannot record the checkpoint of step {step} in the ledger: {why}");
+        return Err(WriteError::Unrecorded(why));
+    }
+    let finished = match &job.phase {
+        Phase::Finished(report) => checkpoints::finish(folder, job.era, report.step),
+        _ => Ok(()),
+    };
+    published.and(finished).map_err(WriteError::Other)
 }
 
 impl NewEra {

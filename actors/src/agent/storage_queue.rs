@@ -31,8 +31,6 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct StorageQueue {
     folder: Arc<Folder>,
     tasks: VecDeque<Task>,
-    /// Ledger writes keep their order: publishing a checkpoint removes older unpublished ones.
-    writing: bool,
     reads: u32,
     read_at: Duration,
     pulsed_at: Duration,
@@ -47,15 +45,11 @@ type Work = Box<dyn FnOnce() -> TaskResult + Send>;
 impl StorageQueue {
     pub(super) fn new(folder: Arc<Folder>) -> Self {
         let (tasks, read_at, pulsed_at, announced, peers) = Default::default();
-        Self { folder, tasks, writing: false, reads: 0, read_at, pulsed_at, announced, peers }
+        Self { folder, tasks, reads: 0, read_at, pulsed_at, announced, peers }
     }
 
     pub(super) fn push(&mut self, task: Task) {
         self.tasks.push_back(task);
-    }
-
-    pub(super) fn on_result(&mut self, result: &TaskResult) {
-        self.writing &= !matches!(result, TaskResult::Written(_));
     }
 
     /// The blocking work of the next task that is due.
@@ -64,7 +58,6 @@ impl StorageQueue {
         let due = self.tasks.iter().position(|task| self.is_due(task, agent, now))?;
         let (task, folder) = (self.tasks.remove(due)?, Arc::clone(&self.folder));
         match task {
-            Task::Write(_) => self.writing = true,
             Task::Pulse(_) => return Some(self.pulse(task, agent, now)),
             Task::Look { from, .. } if folder.is_bucket() => {
                 return Some(self.look(from, agent, now));
@@ -77,7 +70,6 @@ impl StorageQueue {
     fn is_due(&self, task: &Task, agent: &Agent, now: Duration) -> bool {
         match task {
             _ if !self.folder.is_bucket() => true,
-            Task::Write(_) => !self.writing,
             Task::Pulse(_) => now >= self.pulsed_at + BUCKET_INTERVAL,
             Task::Look { .. } if agent.leads() || now >= agent.lease_until() => true,
             Task::Look { .. } => {

@@ -38,6 +38,30 @@ fn res_1_new_hosts_resume_after_a_stop_and_after_a_crash() {
 }
 
 #[test]
+fn lg_2_an_unrecorded_checkpoint_is_retried_and_is_never_a_success() {
+    let (mut job, flags) = (Job::fake(), "--checkpoint.interval 100");
+    job.write("pace", "50000");
+    job.start(&["a"], "a", flags);
+    job.trains(&["a"]);
+    let [first, last] = [100, 400].map(|step| job.path(&format!("outputs/checkpoint/step-{step}")));
+    for obstacle in [&first, &last] {
+        fs::create_dir_all(obstacle.join("notes")).unwrap();
+    }
+    job.write("pace", "10000");
+    job.wait("a warning", |job| job.read("a.out").contains("step 100 in the ledger").then_some(()));
+    job.write("pace", "200000");
+    fs::remove_dir_all(first).unwrap();
+    job.wait("the retry", |job| (job.checkpoints() == [100]).then_some(()));
+
+    job.write("pace", "0");
+    assert_says(&job.exit(&["a"], 1), "step-400 is in the way");
+    assert_says(&job.run(&["a"], flags, 1), "step-400 is in the way");
+    fs::remove_dir_all(last).unwrap();
+    job.run(&["a"], flags, 0);
+    assert_eq!(job.checkpoints(), [100, 200, 300, 400]);
+}
+
+#[test]
 fn res_1_the_printed_join_line_outlives_its_first_node_and_its_era() {
     let mut job = Job::fake();
     let mut first = job.command("a", "a", "");

@@ -17,6 +17,7 @@ mod peers;
 mod preemption;
 mod restarts;
 mod scripted;
+mod slow_storage;
 
 use std::{
     collections::VecDeque,

@@ -205,7 +205,7 @@ impl Leader {
     }
 
     fn observed(&self) -> Observed<'_> {
-        Observed { view: &self.view, health: &self.health }
+        Observed { view: &self.view, health: &self.health, verifying: &self.verifying }
     }
 
     /// Begins a quorum round for the beats that wait; one round serves them all,

@@ -18,11 +18,11 @@ use job::{
     timeouts::Timeouts,
 };
 
-use super::{Effect, RaftCall};
+use super::{Effect, RaftCall, writes::Writes};
 use crate::{
     agent::{
         Notice,
-        storage::{Task, Write},
+        storage::{Task, Write, WriteError, WriteKind},
     },
     control_group::Status,
 };
@@ -48,8 +48,7 @@ pub(super) struct Context {
     pub(super) effects: Vec<Effect>,
     /// Messages to this agent itself, handled before the current input's effects are returned.
     pub(super) loopback: VecDeque<AgentMessage>,
-    /// Writes to the checkpoint folder that are in flight.
-    pub(super) writes: usize,
+    pub(super) writes: Writes,
 }
 
 impl Context {
@@ -110,7 +109,30 @@ impl Context {
     }
 
     pub(super) fn write(&mut self, write: Write) {
-        self.writes += 1;
-        self.emit(Effect::Storage(Task::Write(write)));
+        if let Some(write) = self.writes.push(write) {
+            self.emit(Effect::Storage(Task::Write(write)));
+        }
+    }
+
+    /// Records in the ledger whatever the job has committed.
+    pub(super) fn publish(&mut self) {
+        self.write(Write::Publish(Arc::clone(&self.job)));
+    }
+
+    pub(super) fn on_written(&mut self, kind: WriteKind, result: Result<(), WriteError>) {
+        let before = self.writes.unrecorded.take_if(|_| kind == WriteKind::Publish);
+        match result {
+            Ok(()) => {}
+            Err(WriteError::Other(why)) => self.warn(why),
+            Err(WriteError::Unrecorded(why)) => {
+                if before.is_none() {
+                    self.warn(format!("{why}; retrying"));
+                }
+                self.writes.unrecorded = Some(why);
+            }
+        }
+        if let Some(next) = self.writes.finish(kind) {
+            self.write(next);
+        }
     }
 }

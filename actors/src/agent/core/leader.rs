@@ -1,7 +1,7 @@
 //! The leader's tasks: collecting heartbeats, proposing the planner's decisions, and completing
 //! checkpoints. All of this state is rebuilt from heartbeats after an election.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use job::{
     Generation, NodeId, Step, StoreId,
@@ -15,7 +15,8 @@ use job::{
 };
 
 use super::{
-    Context, Effect, RaftCall, RaftResult, deadline::Deadlines, verification::Verifications,
+    Context, Effect, RaftCall, RaftResult, commits::Commits, deadline::Deadlines,
+    verification::Verifications,
 };
 use crate::agent::{
     Notice,
@@ -30,8 +31,9 @@ pub(super) struct Leadership {
     planner: Leader,
     nodes: BTreeMap<NodeId, Reported>,
     verifications: Verifications,
-    /// The outcome of an assembly and when to propose it again, until it no longer applies.
-    proposal: Option<(Command, Duration)>,
+    commits: Commits,
+    /// The earliest retry of a failed write to the ledger.
+    republish_at: Duration,
     /// Commits the predecessor of a damaged checkpoint again. The job may have retired it, while
     /// the folder kept it because the damage came to light before the deletion.
     fallback: Option<Command>,
@@ -54,12 +56,13 @@ struct Reported {
 impl Leadership {
     /// Also finishes what the previous leader may have left half done.
     pub(super) fn take_over(cx: &mut Context) -> Self {
-        cx.write(Write::RollForward(Arc::clone(&cx.job)));
+        cx.publish();
         Self {
             planner: Leader::new(cx.me.node.clone(), cx.at),
             nodes: BTreeMap::new(),
             verifications: Verifications::new(cx.raft.term),
-            proposal: None,
+            commits: Commits::default(),
+            republish_at: cx.now(),
             fallback: None,
             last_work: cx.now(),
             next_round: cx.now(),
@@ -84,10 +87,10 @@ impl Leadership {
         }
         self.deadlines.tick(cx);
         self.verifications.tick(cx, &mut self.planner);
-        if let Some((command, _)) = self.proposal.take_if(|(_, due)| cx.now() >= *due)
-            && !(*cx.job).clone().apply(command.clone()).is_empty()
-        {
-            self.propose(cx, command);
+        self.commits.poll(cx);
+        if cx.writes.unrecorded.is_some() && cx.now() >= self.republish_at {
+            self.republish_at = cx.now() + cx.timeouts.budget;
+            cx.publish();
         }
         let members =
             Members { voters: &cx.raft.voters, learners: &cx.raft.learners, leader: cx.raft.id };
@@ -148,16 +151,18 @@ impl Leadership {
         if known.is_some_and(|known| known.sent_micros > sent_micros) {
             return false;
         }
-        // A shard counts as saved once its index is here.
+        // A shard counts as saved once its index is here, and those of the worker's earlier saves.
         let (mut indexes, mut missing) = (Indexes::new(), false);
         for worker in &mut report.workers {
+            let mut complete = true;
             worker.saved.retain_mut(|shard| {
                 let has_index = !shard.index.is_empty()
                     || known.is_some_and(|known| known.indexes.contains_key(&key(shard)));
                 indexes.extend(has_index.then(|| (key(shard), std::mem::take(&mut shard.index))));
-                missing |= !has_index;
-                has_index
+                complete &= has_index;
+                complete
             });
+            missing |= !complete;
         }
         let beat = Beat { from: Some(store).filter(|store| *store != cx.me.store), sent_micros };
         let hearing = self.planner.hear(&cx.job, beat, report, cx.at);
@@ -203,33 +208,18 @@ impl Leadership {
 
     pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
         self.planner.applied(event, cx.at);
-        // Repeating it now could bring back a checkpoint that has been found damaged since.
-        self.proposal.take_if(|(command, _)| match (command, event) {
-            (
-                Command::CommitCheckpoint { step, .. },
-                Event::CheckpointCommitted { step: committed, .. },
-            ) => *step <= *committed,
-            (_, event) => matches!(event, Event::JobFailed { .. }),
-        });
+        self.commits.on_event(cx, event);
         match event {
             Event::Planned { .. } => self.deadlines.on_planned(cx.now()),
             Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
                 _ = self.nodes.remove(node)
             }
-            Event::CheckpointCommitted { step, .. } => {
-                if let Some(record) = cx.job.checkpoints.get(step).cloned() {
-                    cx.write(Write::Publish(*step, record));
-                }
-            }
-            Event::CheckpointRetired { .. } => {
+            Event::CheckpointCommitted { .. } => cx.publish(),
+            Event::CheckpointRetired { step } => {
                 let verified =
                     self.planner.view().verified.iter().filter(|(_, found)| found.is_ok());
                 let verified = verified.map(|(step, _)| *step).collect();
-                cx.write(Write::Retire {
-                    era: cx.job.era,
-                    keep: cx.job.spec.keep_latest_k,
-                    verified,
-                });
+                cx.write(Write::Retire { era: cx.job.era, through: *step, verified });
             }
             _ => {}
         }
@@ -237,18 +227,9 @@ impl Leadership {
 
     pub(super) fn on_storage(&mut self, cx: &mut Context, result: LeaderResult) {
         match result {
-            LeaderResult::Assembled(_, Ok(None)) => {}
-            LeaderResult::Assembled(_, Ok(Some(commit))) => self.propose(cx, commit),
-            LeaderResult::Assembled(step, Err(why)) if step == cx.job.spec.total_steps => {
-                let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
-                self.propose(cx, Command::Fail { why, final_: false, at: cx.at.clock });
-            }
-            LeaderResult::Assembled(step, Err(why)) => {
-                cx.warn(format!("checkpoint of step {step} was not completed: {why}"));
-                // A stop or a handover may be waiting for it.
-                if !cx.job.checkpoints.contains_key(&step) {
-                    self.planner.verified(step, Err(why));
-                }
+            LeaderResult::Assembled(step, generation, result) => {
+                let command = result.unwrap_or_else(|why| self.on_failed_assembly(cx, step, why));
+                self.commits.on_assembled(cx, (step, generation), command);
             }
             LeaderResult::Published(step, published) => {
                 self.verifications.on_published(cx, step, published)
@@ -268,9 +249,17 @@ impl Leadership {
         }
     }
 
-    fn propose(&mut self, cx: &mut Context, command: Command) {
-        cx.propose(command.clone());
-        self.proposal = Some((command, cx.now() + cx.timeouts.budget));
+    fn on_failed_assembly(&mut self, cx: &mut Context, step: Step, why: String) -> Option<Command> {
+        if step == cx.job.spec.total_steps {
+            let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
+            return Some(Command::Fail { why, final_: false, at: cx.at.clock });
+        }
+        cx.warn(format!("checkpoint of step {step} was not completed: {why}"));
+        // A stop or a handover may be waiting for it.
+        if !cx.job.checkpoints.contains_key(&step) {
+            self.planner.verified(step, Err(why));
+        }
+        None
     }
 
     /// Inputs that queued up while this process was not running come before its `late` tick.
@@ -305,6 +294,7 @@ impl Leadership {
                         shard.index =
                             indexes.get(&key(shard)).copied().cloned().unwrap_or_default();
                     }
+                    self.commits.on_assembling(cx, (step, generation));
                     cx.emit(Effect::Storage(Task::Assemble {
                         era,
                         generation,

@@ -4,6 +4,7 @@
 //! the leader the job, with what they should be. The `NodeAgent` actor and the simulator drive
 //! the same core. This module is public for the simulator only.
 
+mod commits;
 mod context;
 mod deadline;
 mod findings;
@@ -15,6 +16,7 @@ mod shutdown;
 mod verification;
 mod watchdog;
 mod workers;
+mod writes;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -77,10 +79,10 @@ pub struct Agent {
 impl Agent {
     #[must_use]
     pub fn new(Setup { me, timeouts, job, raft, recorded, entropy }: Setup, at: Moment) -> Self {
-        let (links, effects, loopback) = Default::default();
+        let (links, effects, loopback, writes) = Default::default();
         Self {
             workers: Workers::new(me.slots, recorded),
-            cx: Context { me, timeouts, job, raft, links, at, effects, loopback, writes: 0 },
+            cx: Context { me, timeouts, job, raft, links, at, effects, loopback, writes },
             leadership: None,
             quorum: Quorum::new(at.now),
             verifier: Verifier::default(),
@@ -267,10 +269,7 @@ impl Agent {
 
     fn on_storage(&mut self, result: TaskResult) {
         match result {
-            TaskResult::Written(result) => {
-                self.cx.writes -= 1;
-                result.unwrap_or_else(|why| self.cx.warn(why));
-            }
+            TaskResult::Written(kind, result) => self.cx.on_written(kind, result),
             TaskResult::Looked { sight, .. } => {
                 let stays = !self.shutdown.is_leaving() && !self.shutdown.has_begun();
                 if self.quorum.on_look(&mut self.cx, sight, stays) {

@@ -9,7 +9,7 @@ use job::{
 };
 
 use super::{Context, Effect, Workers};
-use crate::agent::{Ended, Outcome, storage::Write};
+use crate::agent::{Ended, Outcome};
 
 #[derive(Default)]
 pub(super) struct Shutdown {
@@ -28,7 +28,7 @@ struct Exit {
     began: Duration,
     /// Workers may exit by themselves, and ledger writes are awaited.
     graceful: bool,
-    /// The leader has yet to check that the ledger records how the job ended.
+    /// This is the leader, which checks that the ledger records how the job ended.
     concludes: bool,
 }
 
@@ -99,13 +99,16 @@ impl Shutdown {
             workers.tell_all(cx, &ToWorker::End);
         }
         let concludes = leads && matches!(outcome, Some(Outcome::Finished | Outcome::Stopped));
+        if concludes {
+            cx.publish();
+        }
         self.exit =
             Some(Exit { outcome, speaks: speaks(cx, leads), began: cx.now(), graceful, concludes });
     }
 
     /// Exits once nothing is left to wait for.
     pub(super) fn poll(&mut self, cx: &mut Context, workers: &Workers, leads: bool) {
-        let Some(exit) = &mut self.exit else { return };
+        let Some(exit) = &self.exit else { return };
         if exit.outcome.is_none() {
             self.exited = true;
             return cx.emit(Effect::Exit(None));
@@ -115,14 +118,11 @@ impl Shutdown {
         if waited >= grace {
             workers.kill_all(cx);
         }
-        if cx.writes == 0 && std::mem::take(&mut exit.concludes) {
-            cx.write(Write::RollForward(Arc::clone(&cx.job)));
-        }
         // A leader that exited first would leave the others without the news. One that only
         // leaves must go at once: it decides nothing any more (LIVE-1).
         let informs =
             exit.graceful && exit.outcome != Some(Outcome::Left) && leads && !cx.links.is_empty();
-        let writes = exit.graceful && cx.writes > 0;
+        let writes = exit.graceful && !cx.writes.is_empty();
         if (informs || !workers.is_empty()) && waited < grace + cx.timeouts.budget
             || writes && waited < cx.timeouts.long_phase()
         {
@@ -132,6 +132,11 @@ impl Shutdown {
         if writes {
             let why = "a write to the ledger (commit log) hangs: check the checkpoint folder";
             outcome = Some(Outcome::Failed(why.into(), false));
+        } else if let Some(why) = &cx.writes.unrecorded
+            && exit.concludes
+        {
+            let why = format!("{why}; fix that and run the same command on these nodes");
+            outcome = Some(Outcome::Failed(why, false));
         }
         if let Some(outcome) = &mut outcome {
             report_loss(cx, workers, outcome);

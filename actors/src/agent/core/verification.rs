@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    sync::Arc,
     time::Duration,
 };
 
@@ -57,9 +58,10 @@ impl Verifications {
     /// A checkpoint with a `taint` is quarantined without being read (SDC-1).
     pub(super) fn start(&mut self, cx: &mut Context, step: Step, taint: Option<String>) {
         let Some(record) = cx.job.checkpoints.get(&step).cloned() else { return };
+        let job = Arc::clone(&cx.job);
         let (task, state) = match taint {
-            Some(why) => (Task::Quarantine(step, record.clone(), why), State::Examining),
-            None => (Task::EnsurePublished(step, record.clone()), State::Publishing),
+            Some(why) => (Task::Quarantine(job, step, record.clone(), why), State::Examining),
+            None => (Task::EnsurePublished(job, step, record.clone()), State::Publishing),
         };
         cx.emit(Effect::Storage(task));
         self.rounds.insert(step, Round { generation: cx.job.generation(), record, state });

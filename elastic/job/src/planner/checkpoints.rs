@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::{
     Era, Generation, Step,
     command::Command,
-    planner::{Decision, Effect, View},
+    planner::{Decision, Effect, Observed, View},
     report::{SaveFailed, ShardSaved},
     state::JobState,
 };
@@ -13,7 +13,7 @@ use crate::{
 /// A save: which step, begun by which generation.
 type Save = (Step, Era, Generation);
 
-pub(super) fn decide(state: &JobState, view: &View) -> Decision {
+pub(super) fn decide(state: &JobState, view: &Observed) -> Decision {
     let mut decision = Decision::default();
     for ((step, era, generation), shards) in saved(view) {
         let complete = shards.values().next().is_some_and(|any| any.ranks as usize == shards.len());
@@ -30,25 +30,30 @@ pub(super) fn decide(state: &JobState, view: &View) -> Decision {
     decision
 }
 
-/// Old ones go once the newest was read through (CKPT-1): while it may be damaged, what
-/// came before is all that there is.
-fn retire(state: &JobState, view: &View, decision: &mut Decision) {
-    let keep = state.spec.keep_latest_k as usize;
-    let surplus = state.checkpoints.len().saturating_sub(keep);
-    let newest = state.checkpoints.keys().next_back().filter(|_| keep > 0 && surplus > 0);
-    let Some(newest) = newest.copied() else { return };
-    match view.verified.get(&newest) {
-        None => decision.effects.push(Effect::Verify(newest)),
-        Some(Err(why)) => {
-            decision.commands.push(Command::Distrust { step: newest, why: why.clone() });
-        }
-        Some(Ok(())) => {
-            let oldest_kept = state.checkpoints.keys().nth(surplus);
-            if !oldest_kept.is_some_and(|step| is_healthy(state, view, *step)) {
-                return;
+/// A checkpoint displaces old ones once it, or a newer one, is verified (CKPT-1). Verifying may take
+/// longer than the interval between saves, so one runs at a time and skips to the newest.
+fn retire(state: &JobState, view: &Observed, decision: &mut Decision) {
+    let (keep, steps) = (state.spec.keep_latest_k as usize, state.checkpoints.keys().copied());
+    let displacing = steps.clone().skip(keep).enumerate();
+    let Some((_, newest)) = displacing.clone().next_back().filter(|_| keep > 0) else { return };
+    if !view.verified.contains_key(&newest)
+        && !view.verifying.iter().any(|step| state.checkpoints.contains_key(step))
+    {
+        decision.effects.push(Effect::Verify(newest));
+    }
+    for (displaced, step) in displacing.rev() {
+        match view.verified.get(&step) {
+            None => {}
+            Some(Err(why)) => {
+                return decision.commands.push(Command::Distrust { step, why: why.clone() });
             }
-            let oldest = state.checkpoints.keys().take(surplus);
-            decision.commands.extend(oldest.map(|step| Command::Retire { step: *step }));
+            Some(Ok(())) => {
+                let oldest_kept = steps.clone().nth(displaced + 1);
+                if oldest_kept.is_some_and(|step| is_healthy(state, view, step)) {
+                    let oldest = steps.take(displaced + 1);
+                    return decision.commands.extend(oldest.map(|step| Command::Retire { step }));
+                }
+            }
         }
     }
 }

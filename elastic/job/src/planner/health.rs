@@ -1,9 +1,12 @@
 //! The leader's view together with the workers' [`Health`], and the response to corruption (SDC-1).
 
-use std::{collections::BTreeMap, ops::Deref};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+};
 
 use crate::{
-    NodeId, Token,
+    NodeId, Step, Token,
     command::Command,
     health::{Health, NodeHealth},
     integrity::{Corruption, QUARANTINED},
@@ -17,6 +20,8 @@ pub(crate) struct Observed<'a> {
     pub(crate) view: &'a View,
     /// From the same heartbeats as [`View::heard`].
     pub(crate) health: &'a BTreeMap<NodeId, NodeHealth>,
+    /// Checkpoints that are being verified.
+    pub(crate) verifying: &'a BTreeSet<Step>,
 }
 
 impl Deref for Observed<'_> {

@@ -166,7 +166,8 @@ pub struct Decision {
 /// Decides. `entropy` becomes the key of a planned generation.
 #[must_use]
 pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
-    decide_observed(state, &Observed { view, health: &BTreeMap::new() }, limits, entropy)
+    let observed = Observed { view, health: &BTreeMap::new(), verifying: &BTreeSet::new() };
+    decide_observed(state, &observed, limits, entropy)
 }
 
 /// [`decide`] with the workers' health.

@@ -1,5 +1,7 @@
 //! Deletes old checkpoints, never the last good one.
 
+use std::sync::Arc;
+
 use super::record::{live, newest_era, next_seq};
 use super::{Commit, Error, Folder, Record, step_key};
 
@@ -24,56 +26,73 @@ impl Folder {
         if keep_latest_k == 0 {
             return Ok(Vec::new());
         }
-        let mut retired = Vec::new();
-        let mut recorded = Ok(());
-        for _ in 0..ATTEMPTS {
-            recorded = self.record_retired(keep_latest_k, era, &mut retired);
-            if !matches!(recorded, Err(Error::Taken { .. })) {
-                break;
-            }
-        }
-        // What has its record goes, whatever became of the others.
-        for commit in &retired {
-            self.delete(commit)?;
-        }
-        recorded.map(|()| retired.iter().map(|commit| commit.step).collect())
+        let held = self.held(era)?;
+        self.retire_oldest(&held, held.len().saturating_sub(keep_latest_k), era)
     }
 
-    /// Appends a record for each surplus checkpoint.
-    fn record_retired(
-        &self,
-        keep: usize,
-        era: u32,
-        retired: &mut Vec<Commit>,
-    ) -> Result<(), Error> {
-        let records = self.history()?;
-        if let Some(era) = newest_era(&records).filter(|newest| *newest > era) {
-            return Err(Error::Overtaken { era });
-        }
-        // Quarantined ones are gone already and do not count.
-        let mut live = live(&records);
-        for commit in live.clone().into_values() {
-            if !self.root.exists(&self.key_of(commit))? || self.is_marked(commit)? {
-                live.remove(&commit.step);
+    /// Like [`retire`](Self::retire), but deletes the checkpoints up to and including `step`,
+    /// however many were committed since.
+    ///
+    /// # Errors
+    /// As [`retire`](Self::retire).
+    pub fn retire_through(&self, step: u64, era: u32) -> Result<Vec<u64>, Error> {
+        let held = self.held(era)?;
+        self.retire_oldest(&held, held.partition_point(|commit| commit.step <= step), era)
+    }
+
+    /// The committed checkpoints, oldest first. Quarantined ones are gone already.
+    fn held(&self, era: u32) -> Result<Vec<Commit>, Error> {
+        let mut held = Vec::new();
+        for commit in live(&self.history_of(era)?).into_values() {
+            if self.root.exists(&self.key_of(commit))? && !self.is_marked(commit)? {
+                held.push(commit.clone());
             }
         }
-        let surplus = live.len().saturating_sub(keep);
-        if surplus == 0 || !self.any_verifies(live.values().rev().take(keep))? {
-            return Ok(());
+        Ok(held)
+    }
+
+    fn history_of(&self, era: u32) -> Result<Arc<Vec<(u64, Record)>>, Error> {
+        let records = self.history()?;
+        match newest_era(&records).filter(|newest| *newest > era) {
+            Some(era) => Err(Error::Overtaken { era }),
+            None => Ok(records),
         }
-        let surplus = live.values().take(surplus).copied();
-        (next_seq(&records)..).zip(surplus).try_for_each(|(seq, commit)| {
-            self.append(seq, &Record::Retire { step: commit.step })?;
-            retired.push(commit.clone());
-            Ok(())
-        })
+    }
+
+    fn retire_oldest(&self, held: &[Commit], count: usize, era: u32) -> Result<Vec<u64>, Error> {
+        let (surplus, kept) = held.split_at(count);
+        let mut retired = Vec::new();
+        if !surplus.is_empty() && self.any_verifies(kept)? {
+            for commit in surplus {
+                if self.record_retired(commit, era)? {
+                    self.delete(commit)?;
+                    retired.push(commit.step);
+                }
+            }
+        }
+        Ok(retired)
+    }
+
+    /// Returns false if someone else has retired it.
+    fn record_retired(&self, commit: &Commit, era: u32) -> Result<bool, Error> {
+        let mut attempts = 1..ATTEMPTS;
+        loop {
+            let records = self.history_of(era)?;
+            if live(&records).get(&commit.step) != Some(&commit) {
+                return Ok(false);
+            }
+            match self.append(next_seq(&records), &Record::Retire { step: commit.step }) {
+                Err(Error::Taken { .. }) if attempts.next().is_some() => {}
+                appended => return appended.map(|()| true),
+            }
+        }
     }
 
     /// Whether one is good. That one cannot be read says nothing about it.
-    fn any_verifies<'a>(
-        &self,
-        commits: impl Iterator<Item = &'a &'a Commit>,
-    ) -> Result<bool, Error> {
+    fn any_verifies(&self, commits: &[Commit]) -> Result<bool, Error> {
+        // Those that need not be read again come first.
+        let mut commits: Vec<_> = commits.iter().rev().collect();
+        commits.sort_by_cached_key(|commit| !self.verified().contains(&commit.step));
         for commit in commits {
             match self.verify(commit) {
                 Ok(_) => return Ok(true),

@@ -1,0 +1,76 @@
+//! Proposes assembled checkpoints in step order (LG-2).
+//!
+//! Assemblies run concurrently and may end in any order, but the job rejects a checkpoint that is
+//! older than its newest one.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use job::{
+    Generation, Step,
+    command::{Command, Event},
+};
+
+use super::Context;
+
+/// With more saves than this in the queue, the oldest no longer holds back the others.
+const MAX_QUEUED: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct Commits(BTreeMap<(Step, Generation), Save>);
+
+#[derive(Debug)]
+enum Save {
+    Assembling { since: Duration },
+    Assembled { command: Box<Command>, propose_at: Duration },
+}
+
+impl Commits {
+    pub(super) fn on_assembling(&mut self, cx: &Context, save: (Step, Generation)) {
+        self.0.insert(save, Save::Assembling { since: cx.now() });
+    }
+
+    pub(super) fn on_assembled(
+        &mut self,
+        cx: &mut Context,
+        save: (Step, Generation),
+        command: Option<Command>,
+    ) {
+        match command.map(Box::new) {
+            Some(command) => self.0.insert(save, Save::Assembled { command, propose_at: cx.now() }),
+            None => self.0.remove(&save),
+        };
+        self.poll(cx);
+    }
+
+    pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
+        match event {
+            // A repeated proposal could bring back a checkpoint that has been found damaged since.
+            Event::CheckpointCommitted { step, .. } => self.0.retain(|save, _| save.0 > *step),
+            Event::JobFailed { .. } => self.0.clear(),
+            _ => return,
+        }
+        self.poll(cx);
+    }
+
+    /// Proposes the oldest save, and repeats that until the proposal no longer applies.
+    pub(super) fn poll(&mut self, cx: &mut Context) {
+        while self.0.len() > MAX_QUEUED {
+            self.0.pop_first();
+        }
+        while let Some(mut oldest) = self.0.first_entry() {
+            match oldest.get_mut() {
+                Save::Assembling { since } if cx.since(*since) < cx.timeouts.step => return,
+                Save::Assembled { propose_at, .. } if cx.now() < *propose_at => return,
+                Save::Assembled { command, propose_at } if applies(cx, command) => {
+                    *propose_at = cx.now() + cx.timeouts.budget;
+                    return cx.propose(Command::clone(command));
+                }
+                _ => oldest.remove(),
+            };
+        }
+    }
+}
+
+fn applies(cx: &Context, command: &Command) -> bool {
+    !(*cx.job).clone().apply(command.clone()).is_empty()
+}
