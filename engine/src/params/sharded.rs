@@ -20,9 +20,9 @@ impl Sharded {
     }
 
     pub(crate) fn zeros(portion: &Portion, device: Device) -> Result<Self, Error> {
-        let zeros = |range| Flat::for_range(range, Kind::Float, device)?.filled(0.0);
-        let buffers = portion.ranges().iter().map(zeros).collect::<Result<_, _>>()?;
-        Ok(Self { portion: portion.clone(), buffers })
+        let Self { portion, buffers } = Self::empty(portion, device)?;
+        let buffers = buffers.into_iter().map(|flat| flat.filled(0.0)).collect::<Result<_, _>>()?;
+        Ok(Self { portion, buffers })
     }
 
     /// Uninitialized memory.
