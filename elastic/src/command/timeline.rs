@@ -37,6 +37,15 @@ impl Phases {
         }
     }
 
+    /// Leaves out the step that a join or a leave waited for, which was useful work.
+    fn of_pause(incident: &Incident) -> Self {
+        let phases = Self::of(incident);
+        match !incident.failure && incident.restore > Some(incident.committed) {
+            true => Self { stop: 0.0, total: phases.total - phases.stop, ..phases },
+            false => phases,
+        }
+    }
+
     fn pause(&self) -> f64 {
         (self.total - self.first_step).max(0.0)
     }
@@ -44,7 +53,7 @@ impl Phases {
 
 /// How training went on after an incident.
 pub(super) fn sentence(incident: &Incident) -> String {
-    let phases = Phases::of(incident);
+    let phases = Phases::of_pause(incident);
     let redone = match incident.steps_redone {
         0 => String::new(),
         1 => ", 1 step is redone".into(),
@@ -81,7 +90,7 @@ pub(super) fn table<'a>(incidents: impl Iterator<Item = &'a Incident>) -> String
         "a step"
     );
     for incident in incidents {
-        let phases = Phases::of(incident);
+        let phases = Phases::of_pause(incident);
         let noticed = std::time::UNIX_EPOCH + std::time::Duration::from_micros(incident.noticed.0);
         let _ = writeln!(
             text,
@@ -168,5 +177,10 @@ mod tests {
         let expected = "2026-12-17T06:15:30Z 2 > 1 21 live 1 49 1 20 12 16 612 ! lost worker 7 of \
                         node n2 (SIGKILL)";
         assert_eq!(row.join(" "), expected);
+
+        let (sealed, resumed) = (Some(at(30_001)), Some(at(30_641)));
+        let join =
+            Incident { failure: false, restore: Some(Step(23)), sealed, resumed, ..incident };
+        assert!(sentence(&join).starts_with("resumed after 29 ms"), "{}", sentence(&join));
     }
 }
