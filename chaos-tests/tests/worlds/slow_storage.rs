@@ -11,7 +11,7 @@ fn recorded(job: &Script) -> Vec<u64> {
         Record::Commit(commit) => Some(commit.step),
         _ => None,
     };
-    job.world.ledger().unwrap().into_iter().filter_map(step).collect()
+    job.world.ledger().expect("a ledger").into_iter().filter_map(step).collect()
 }
 
 #[test]
