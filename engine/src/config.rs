@@ -79,6 +79,8 @@ pub struct Options {
     pub rebalance: bool,
     /// A rank that has been slow for this long asks to be replaced.
     pub replace_straggler_after: Option<Duration>,
+    /// How long a step waits for one sample from a file system. The default is an hour.
+    pub read_timeout: Option<Duration>,
 }
 
 /// AdamW (arXiv 1711.05101), Adam (arXiv 1412.6980) or SGD.

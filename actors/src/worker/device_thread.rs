@@ -296,6 +296,7 @@ impl Device {
         let error = match error {
             TrainerError::Aborted => return Failure::Aborted,
             TrainerError::Damaged(why) => return Failure::Damaged(why),
+            TrainerError::Fatal(why) if self.trainer.failed_on_data() => return Failure::Data(why),
             TrainerError::Fatal(why) => return Failure::Fatal(why),
             TrainerError::Collective(error) => error,
         };

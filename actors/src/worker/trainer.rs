@@ -155,6 +155,12 @@ pub trait Trainer {
         Ok(())
     }
 
+    /// Whether the [`TrainerError::Fatal`] that was just returned came from reading or recording
+    /// samples, and left the state intact. The node then hands that state over before it exits.
+    fn failed_on_data(&self) -> bool {
+        false
+    }
+
     /// Peer copies, slow ranks and corruption. It is polled after each operation.
     fn health(&self) -> Health {
         Health::default()

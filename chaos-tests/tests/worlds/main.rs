@@ -13,6 +13,7 @@ mod endings;
 mod faults;
 mod invariants;
 mod long;
+mod lost_data;
 mod peers;
 mod preemption;
 mod restarts;

@@ -31,8 +31,8 @@ pub(crate) struct Script {
     pub(crate) world: World,
     /// The highest step that any rank has applied.
     pub(crate) applied: u64,
+    pub(crate) events: Vec<Event>,
     seed: u64,
-    events: Vec<Event>,
     chronicle: Chronicle,
     invariants: Vec<Box<dyn Invariant>>,
 }

@@ -244,4 +244,6 @@ pub enum FromWorker {
     Crashed(String),
     /// Its findings changed.
     Health(Health),
+    /// It cannot get its samples, but can still hand over or save its state.
+    OutOfData(String),
 }

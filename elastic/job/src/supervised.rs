@@ -166,6 +166,7 @@ impl Supervised {
             | FromWorker::Activity(_)
             | FromWorker::Crashed(_)
             | FromWorker::Health(_)
+            | FromWorker::OutOfData(_)
             | FromWorker::Validated { .. } => return Urgency::Routine,
         }
         Urgency::Now

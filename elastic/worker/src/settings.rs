@@ -117,8 +117,10 @@ pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Opt
     options.sdc_check_interval = elastic.sdc_check_interval;
     options.detect_stragglers = elastic.stragglers != Stragglers::Off;
     options.rebalance = matches!(elastic.stragglers, Stragglers::Rebalance | Stragglers::Replace);
-    options.replace_straggler_after = (elastic.stragglers == Stragglers::Replace)
-        .then(|| Duration::from_secs_f64(elastic.step_timeout_s));
+    let step_timeout = Duration::from_secs_f64(elastic.step_timeout_s);
+    options.replace_straggler_after =
+        (elastic.stragglers == Stragglers::Replace).then_some(step_timeout);
+    options.read_timeout = Some(step_timeout);
     Ok(options)
 }
 

@@ -66,6 +66,8 @@ pub(crate) struct EngineTrainer {
     rank: usize,
     bit_flips: BitFlips,
     failed_starts: u32,
+    /// The latest engine call could not read the dataset or write the sample ledger.
+    failed_on_data: bool,
 }
 
 /// Builds the trainer, and the engine as far as the global batch is known.
@@ -106,6 +108,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         rank: 0,
         bit_flips: BitFlips::from_environment(),
         failed_starts: 0,
+        failed_on_data: false,
     };
     if let Some(micro_batches) = start.spec.micro_batches {
         trainer.engine = Some(trainer.new_engine(micro_batches)?);
@@ -136,7 +139,10 @@ impl EngineTrainer {
         &mut self,
         call: impl FnOnce(&mut Engine) -> Result<T, engine::Error>,
     ) -> Result<T, TrainerError> {
-        call(self.engine()?).map_err(|error| self.failed(error))
+        use engine::Error::{Data, Ledger, Tokens};
+        let result = call(self.engine()?);
+        self.failed_on_data = matches!(result, Err(Data(_) | Ledger(_) | Tokens(_)));
+        result.map_err(|error| self.failed(error))
     }
 
     fn failed(&self, error: engine::Error) -> TrainerError {
@@ -299,6 +305,10 @@ impl Trainer for EngineTrainer {
         deadline: Instant,
     ) -> Result<(), TrainerError> {
         self.call(|engine| engine.check_integrity(mesh, abort, deadline))
+    }
+
+    fn failed_on_data(&self) -> bool {
+        self.failed_on_data
     }
 
     fn health(&self) -> Health {

@@ -216,6 +216,13 @@ impl World {
         }
     }
 
+    /// A node's worker can no longer read its samples.
+    pub fn break_dataset(&mut self, node: usize) {
+        if let Some(worker) = self.worker_on(node) {
+            self.workers[worker].device.has_no_data = true;
+        }
+    }
+
     /// A node that has left starts again.
     pub fn bring_back(&mut self, node: usize) {
         if std::mem::take(&mut self.nodes[node].left) {

@@ -6,7 +6,7 @@
 //!
 //! Samples are shuffled over a whole dataset, so consecutive reads hit unrelated shards and an LRU
 //! cache would download a shard per sample. Instead, a [`Prefetcher`] fetches the byte ranges of
-//! the upcoming samples from a bucket, and the [`Cache`] only holds splits that fit completely.
+//! the upcoming samples, and the [`Cache`] only holds splits that fit completely.
 
 mod cache;
 mod corpus;
@@ -22,5 +22,5 @@ pub use corpus::Corpus;
 pub use folder::Folder;
 pub use manifest::Split;
 pub use mixture::Mixture;
-pub use prefetch::Prefetcher;
+pub use prefetch::{Prefetcher, WaitError};
 pub use tokens::{Error, TokenFile};

@@ -1,4 +1,5 @@
-//! Fetches samples before they are needed, so that a slow or throttling bucket delays no step.
+//! Fetches samples before they are needed, so that slow storage delays no step, and storage that
+//! hangs blocks no thread that holds training state.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -10,15 +11,25 @@ use std::{
 
 use crate::Error;
 
-/// Concurrent requests.
-const THREADS: usize = 16;
-/// How long [`Prefetcher::wait`] waits for one sample.
-const MAX_OUTAGE: Duration = Duration::from_secs(3600);
 const ABORT_POLL: Duration = Duration::from_millis(20);
 
 /// Holds the bytes of the samples that were last requested, and no others.
 #[derive(Debug)]
 pub struct Prefetcher(Arc<Shared>);
+
+/// Why [`Prefetcher::wait`] gave up.
+#[derive(Debug, PartialEq, Eq)]
+pub enum WaitError {
+    /// The caller asked for it.
+    Aborted,
+    /// A sample did not arrive in time.
+    TimedOut {
+        /// The sample.
+        sample: u64,
+        /// The error of the latest read, if it failed.
+        last_error: Option<String>,
+    },
+}
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -34,6 +45,7 @@ struct State {
     in_flight: HashSet<u64>,
     /// `None` after an error that retrying does not cure.
     done: HashMap<u64, Option<Vec<u8>>>,
+    last_error: Option<String>,
     closed: bool,
 }
 
@@ -43,10 +55,11 @@ impl Prefetcher {
     /// # Errors
     /// When a thread cannot start.
     pub fn start(
+        threads: usize,
         fetch: impl Fn(u64) -> Result<Vec<u8>, Error> + Clone + Send + 'static,
     ) -> io::Result<Self> {
         let prefetcher = Self(Arc::default());
-        for _ in 0..THREADS {
+        for _ in 0..threads {
             let (shared, fetch) = (Arc::clone(&prefetcher.0), fetch.clone());
             thread::Builder::new().name("data-prefetch".into()).spawn(move || shared.run(fetch))?;
         }
@@ -67,25 +80,34 @@ impl Prefetcher {
         self.0.queued.notify_all();
     }
 
-    /// Waits until the requested `samples` have arrived or failed. Returns false on `abort`.
-    pub fn wait(&self, samples: &[u64], abort: &dyn Fn() -> bool) -> bool {
-        for sample in samples {
+    /// Waits until the requested `samples` have arrived or failed.
+    ///
+    /// # Errors
+    /// On `abort`, or after waiting `timeout` for one sample.
+    pub fn wait(
+        &self,
+        samples: &[u64],
+        timeout: Duration,
+        abort: &dyn Fn() -> bool,
+    ) -> Result<(), WaitError> {
+        for &sample in samples {
             let started = Instant::now();
             loop {
                 let state = self.0.lock();
-                if state.done.contains_key(sample) {
+                if state.done.contains_key(&sample) {
                     break;
+                }
+                if started.elapsed() > timeout {
+                    let last_error = state.last_error.clone();
+                    return Err(WaitError::TimedOut { sample, last_error });
                 }
                 drop(self.0.fetched.wait_timeout(state, ABORT_POLL));
                 if abort() {
-                    return false;
-                }
-                if started.elapsed() > MAX_OUTAGE {
-                    return true;
+                    return Err(WaitError::Aborted);
                 }
             }
         }
-        true
+        Ok(())
     }
 
     /// A sample that has arrived. Otherwise the caller reads it, and so learns of any error.
@@ -127,6 +149,10 @@ impl Shared {
             }
             let mut state = self.lock();
             state.in_flight.remove(&sample);
+            state.last_error = transient.map(|error| match error {
+                Error::Io { source, .. } => source.to_string(),
+                error => error.to_string(),
+            });
             if !state.wanted.contains(&sample) {
                 continue;
             }
@@ -152,7 +178,7 @@ mod tests {
         static SERVED: AtomicU64 = AtomicU64::new(0);
         static REFUSED: AtomicU64 = AtomicU64::new(0);
         let fail = |kind: io::ErrorKind| Err(Error::Io { path: "".into(), source: kind.into() });
-        let prefetcher = Prefetcher::start(move |sample| match sample {
+        let prefetcher = Prefetcher::start(2, move |sample| match sample {
             404 => fail(io::ErrorKind::NotFound),
             _ if DOWN.load(SeqCst) => {
                 REFUSED.fetch_add(1, SeqCst);
@@ -165,14 +191,18 @@ mod tests {
         })
         .expect("threads");
         prefetcher.request(&[1, 2, 2, 3, 404]);
-        assert!(prefetcher.wait(&[1, 2, 3, 404], &|| false));
+        let long = Duration::from_secs(600);
+        assert_eq!(prefetcher.wait(&[1, 2, 3, 404], long, &|| false), Ok(()));
         assert_eq!(prefetcher.get(404), None);
         DOWN.store(true, SeqCst);
         prefetcher.request(&[2, 3, 4]);
-        assert!(prefetcher.wait(&[2, 3], &|| true));
-        assert!(!prefetcher.wait(&[4], &|| REFUSED.load(SeqCst) > 1));
+        assert_eq!(prefetcher.wait(&[2, 3], long, &|| true), Ok(()));
+        let retried = || REFUSED.load(SeqCst) > 1;
+        assert_eq!(prefetcher.wait(&[4], long, &retried), Err(WaitError::Aborted));
+        let late = WaitError::TimedOut { sample: 4, last_error: Some("other error".into()) };
+        assert_eq!(prefetcher.wait(&[3, 4], Duration::ZERO, &|| false), Err(late));
         DOWN.store(false, SeqCst);
-        assert!(prefetcher.wait(&[4], &|| false));
+        assert_eq!(prefetcher.wait(&[4], long, &|| false), Ok(()));
         assert_eq!([1, 3, 4].map(|it| prefetcher.get(it)), [None, Some(vec![3]), Some(vec![4])]);
         assert_eq!(SERVED.load(SeqCst), 4);
     }

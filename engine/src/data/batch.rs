@@ -167,18 +167,18 @@ impl Batches {
         mixture.files().iter().map(fingerprint).zip(mixture.counts(end))
     }
 
-    /// For data in a bucket, requests the `micro_batches` of each coming step, and waits for those
-    /// of `step`. Returns false on `abort`.
+    /// Requests the `micro_batches` of each coming step, and waits for those of `step`.
     pub(crate) fn prefetch(
         &self,
         step: Step,
         micro_batches: impl Fn(Step) -> Vec<u32>,
+        timeout: Option<Duration>,
         abort: &dyn Fn() -> bool,
-    ) -> bool {
+    ) -> Result<(), crate::Error> {
         let samples = |step| {
             micro_batches(step).into_iter().flat_map(|index| self.sample_ids(step, index)).collect()
         };
-        self.timed(|| self.reader.prefetch((step.0..).map(Step).map(samples), abort))
+        self.timed(|| self.reader.prefetch((step.0..).map(Step).map(samples), timeout, abort))
     }
 
     fn timed<T>(&self, read: impl FnOnce() -> T) -> T {
@@ -277,14 +277,14 @@ impl Validation {
         Ok(self.reader.read(self.sample_ids(index))?)
     }
 
-    /// For data in a bucket, requests the `upcoming` micro-batches and waits for the first. Returns
-    /// false on `abort`.
+    /// Requests the `upcoming` micro-batches and waits for the first.
     pub(crate) fn prefetch(
         &self,
         upcoming: impl Iterator<Item = u64>,
+        timeout: Option<Duration>,
         abort: &dyn Fn() -> bool,
-    ) -> bool {
-        self.reader.prefetch(upcoming.map(|index| self.sample_ids(index)), abort)
+    ) -> Result<(), crate::Error> {
+        self.reader.prefetch(upcoming.map(|index| self.sample_ids(index)), timeout, abort)
     }
 
     fn sample_ids(&self, index: u64) -> Vec<u64> {

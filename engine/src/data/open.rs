@@ -4,7 +4,7 @@ use datasets::{Corpus, Mixture, Split};
 use job::Step;
 
 use super::{Batches, Validation, batch::Sizes};
-use crate::{Engine, Error, model};
+use crate::{Engine, Error};
 
 impl Engine {
     /// Uses data that is already open, instead of opening the configured path at the first
@@ -22,21 +22,18 @@ impl Engine {
         Ok(Validation::of_mixture(self.mixture(Split::Validation)?, self.sizes())?)
     }
 
-    /// Moves to the batch of `step`, and waits for this rank's part of it if that is in a bucket.
+    /// Moves to the batch of `step`, and waits for this rank's part of it.
     pub(crate) fn seek_data(&mut self, step: Step, abort: &dyn Fn() -> bool) -> Result<(), Error> {
         let cursor = self.cursor_after(step);
         self.batches.as_mut().ok_or(Error::NotEntered)?.seek(step, &cursor);
         let (parallel, batches) = (self.place()?, self.batches.as_ref().ok_or(Error::NotEntered)?);
-        // An integrity check may come at any step, and must not wait for the bucket either.
+        // An integrity check may come at any step, and must not wait for storage either.
         let recomputes = self.checks_integrity() && parallel.mesh.degree() > 1;
         let micro_batches = |step| {
             let checked = recomputes.then(|| self.checked_micro_batch(step));
             parallel.turns().into_iter().flatten().chain(checked).collect()
         };
-        if !batches.prefetch(step, micro_batches, abort) {
-            return Err(model::Error::Aborted.into());
-        }
-        Ok(())
+        batches.prefetch(step, micro_batches, self.options.read_timeout, abort)
     }
 
     fn mixture(&self, split: Split) -> Result<Mixture, Error> {

@@ -1,23 +1,28 @@
 //! Reads the samples of a mixture, which are numbered through its datasets in order.
 
-use std::{ops::Range, sync::Arc};
+use std::{io, ops::Range, sync::Arc, time::Duration};
 
-use datasets::{Mixture, Prefetcher, TokenFile, tokens};
+use datasets::{Mixture, Prefetcher, TokenFile, WaitError, tokens};
 use sha2::{Digest, Sha256};
 
 use super::batch::{Batch, Error};
+use crate::model;
 
 /// Steps that are prefetched: half an hour at 30 s each. A resize discards most of them, so a
 /// deeper window would cause a larger burst of requests.
 const PREFETCH_STEPS: usize = 64;
 /// Limits the prefetched samples to about 64 MiB.
 const PREFETCH_TOKENS: usize = 16 << 20;
+/// Concurrent reads from a bucket, and from a file system.
+const BUCKET_THREADS: usize = 16;
+const FILE_THREADS: usize = 2;
+/// A bucket fails for all nodes alike, so none gains by giving up early.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
 pub(super) struct Reader {
     samples: Arc<Samples>,
-    /// Only for data in a bucket.
-    prefetcher: Option<Prefetcher>,
+    prefetcher: Prefetcher,
 }
 
 #[derive(Debug)]
@@ -37,13 +42,11 @@ impl Reader {
             ranges.push(start..start + samples_in(file, seq_len, needed)?);
         }
         let samples = Arc::new(Samples { mixture, seq_len, ranges });
-        let remote = samples.mixture.files().iter().find(|file| file.is_remote());
-        let prefetcher = remote.map(|file| {
-            let samples = Arc::clone(&samples);
-            Prefetcher::start(move |sample| samples.fetch(sample))
-                .map_err(|source| tokens::Error::Io { path: file.path().to_owned(), source })
-        });
-        Ok(Self { prefetcher: prefetcher.transpose()?, samples })
+        let threads = if samples.is_remote() { BUCKET_THREADS } else { FILE_THREADS };
+        let source = Arc::clone(&samples);
+        let prefetcher = Prefetcher::start(threads, move |sample| source.fetch(sample))
+            .map_err(|source| samples.failed(0, source))?;
+        Ok(Self { prefetcher, samples })
     }
 
     pub(super) fn mixture(&self) -> &Mixture {
@@ -55,26 +58,34 @@ impl Reader {
         &self.samples.ranges
     }
 
-    /// Requests the samples of the coming `steps`, and waits for those of the first. Returns false
-    /// on `abort`.
+    /// Requests the samples of the coming `steps`, and waits for those of the first. A file
+    /// system may take `file_timeout` for one sample.
     pub(super) fn prefetch(
         &self,
         mut steps: impl Iterator<Item = Vec<u64>>,
+        file_timeout: Option<Duration>,
         abort: &dyn Fn() -> bool,
-    ) -> bool {
-        let Some(prefetcher) = &self.prefetcher else { return true };
+    ) -> Result<(), crate::Error> {
         let now = steps.next().unwrap_or_default();
         let later =
             steps.take(PREFETCH_STEPS).flatten().take(PREFETCH_TOKENS / self.samples.seq_len);
-        prefetcher.request(&now.iter().copied().chain(later).collect::<Vec<_>>());
-        prefetcher.wait(&now, abort)
+        self.prefetcher.request(&now.iter().copied().chain(later).collect::<Vec<_>>());
+        let timeout = file_timeout.filter(|_| !self.samples.is_remote()).unwrap_or(BUCKET_TIMEOUT);
+        self.prefetcher.wait(&now, timeout, abort).map_err(|error| match error {
+            WaitError::Aborted => model::Error::Aborted.into(),
+            WaitError::TimedOut { sample, last_error } => {
+                let cause = last_error.as_deref().unwrap_or("the read hangs");
+                let why = format!("no data for {} s: {cause}", timeout.as_secs_f64());
+                self.samples.failed(sample, io::Error::new(io::ErrorKind::TimedOut, why)).into()
+            }
+        })
     }
 
     pub(super) fn read(&self, samples: Vec<u64>) -> Result<Batch, tokens::Error> {
         let mut ids = Vec::with_capacity(samples.len() * (self.samples.seq_len + 1));
         let mut hash = Sha256::new();
         for &sample in &samples {
-            let bytes = match self.prefetcher.as_ref().and_then(|ahead| ahead.get(sample)) {
+            let bytes = match self.prefetcher.get(sample) {
                 Some(bytes) => bytes,
                 None => self.samples.fetch(sample)?,
             };
@@ -92,6 +103,14 @@ impl Samples {
         let dataset = self.ranges.partition_point(|range| range.end <= sample);
         let first = (sample - self.ranges[dataset].start) * self.seq_len as u64;
         (&self.mixture.files()[dataset], first)
+    }
+
+    fn is_remote(&self) -> bool {
+        self.mixture.files().iter().any(TokenFile::is_remote)
+    }
+
+    fn failed(&self, sample: u64, source: io::Error) -> tokens::Error {
+        tokens::Error::Io { path: self.locate(sample).0.path().to_owned(), source }
     }
 
     fn fetch(&self, sample: u64) -> Result<Vec<u8>, tokens::Error> {
@@ -118,8 +137,6 @@ fn samples_in(tokens: &TokenFile, seq_len: usize, needed: u64) -> Result<u64, Er
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use job::tokens::Width;
 
     use super::*;
@@ -130,14 +147,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         write(file.path(), Width::One, 256, &(0..256).collect::<Vec<_>>());
         let tokens = TokenFile::open(file.path()).expect("sound");
-        let samples = Reader::new(tokens.into(), 1, 1).expect("enough text").samples;
-        // A local file stands in for the bucket.
-        let source = Arc::clone(&samples);
-        let prefetcher = Prefetcher::start(move |sample| source.fetch(sample)).ok();
-        let (reader, started) = (Reader { samples, prefetcher }, Instant::now());
-        assert!(reader.prefetch((0..).map(|step| vec![step]), &|| false));
-        let (window, hangs) = (Vec::from_iter(0..=64), || started.elapsed().as_secs() > 30);
-        assert!(reader.prefetcher.as_ref().expect("threads").wait(&window, &hangs));
+        let reader = Reader::new(tokens.into(), 1, 1).expect("enough text");
+        reader.prefetch((0..).map(|step| vec![step]), None, &|| false).expect("readable");
+        let window = Vec::from_iter(0..=64);
+        assert_eq!(reader.prefetcher.wait(&window, Duration::from_secs(30), &|| false), Ok(()));
         file.as_file().set_len(0).expect("writable");
         assert_eq!(reader.read(window).expect("prefetched").ids[128..], [64, 65]);
         assert!(reader.read(vec![65]).is_err());

@@ -49,9 +49,8 @@ impl Engine {
         // a batch of their own.
         for round in 0..count.div_ceil(degree) {
             let index = round * degree + own_index;
-            if !validation.prefetch((index..count).step_by(degree as usize), abort) {
-                return Err(model::Error::Aborted.into());
-            }
+            let upcoming = (index..count).step_by(degree as usize);
+            validation.prefetch(upcoming, self.options.read_timeout, abort)?;
             let mut pass = match index < count {
                 true => {
                     let ids = validation.batch(index)?.ids;

@@ -24,7 +24,7 @@ use job::{
     Step, StoreId, WorkerId,
     command::Event,
     leader::Moment,
-    message::{AgentMessage, ToWorker},
+    message::{AgentMessage, FromWorker, ToWorker},
     report::{NodeReport, WorkerReport},
     state::{JobState, Node, Phase},
     supervised::Urgency,
@@ -316,6 +316,10 @@ impl Agent {
         if matches!(event, WorkerEvent::Spawned { .. }) {
             let first = if self.shutdown.has_begun() { ToWorker::End } else { self.quorum.lease() };
             self.cx.emit(Effect::Tell(worker, first));
+        }
+        if let WorkerEvent::Message(FromWorker::OutOfData(why)) = &event {
+            self.shutdown.give_up(&mut self.cx, why);
+            self.heartbeat();
         }
         if self.workers.on_event(&mut self.cx, worker, event) == Urgency::Now {
             self.heartbeat();

@@ -16,6 +16,8 @@ pub(super) struct Shutdown {
     leaving: bool,
     /// With a preemption deadline: when the step in progress is to be abandoned.
     abandon_at: Option<Duration>,
+    /// Why the node leaves, if nobody asked it to.
+    fault: Option<String>,
     stop_job: bool,
     exit: Option<Exit>,
     exited: bool,
@@ -40,6 +42,15 @@ impl Shutdown {
     pub(super) fn leave_by(&mut self, abandon_at: Duration) {
         self.leaving = true;
         self.abandon_at = Some(self.abandon_at.map_or(abandon_at, |known| known.min(abandon_at)));
+    }
+
+    /// Leaves without losing state, because this node cannot compute another step (STOP-1).
+    pub(super) fn give_up(&mut self, cx: &mut Context, why: &str) {
+        if self.fault.is_none() {
+            cx.warn(format!("{why}; this node hands over or saves its state, and leaves"));
+            self.fault = Some(why.into());
+        }
+        self.leave_by(cx.now());
     }
 
     pub(super) fn abandon_at(&self) -> Option<Duration> {
@@ -140,6 +151,9 @@ impl Shutdown {
         }
         if let Some(outcome) = &mut outcome {
             report_loss(cx, workers, outcome);
+            if let (Outcome::Left | Outcome::Stopped, Some(why)) = (&outcome, &self.fault) {
+                *outcome = Outcome::Fenced(format!("its worker cannot run: {why}"));
+            }
         }
         self.exited = true;
         let state = (cx.raft.applied > 0).then(|| Arc::clone(&cx.job));

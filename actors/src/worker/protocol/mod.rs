@@ -72,6 +72,8 @@ enum State {
     AwaitingWriter(Duration),
     /// A synchronous save is being written.
     Flushing,
+    /// It has no data, and keeps its connections until the plan for its node's departure.
+    OutOfData,
     /// After a fatal error or an exit.
     Halted,
 }
@@ -120,6 +122,8 @@ struct Held {
     prepared: bool,
     /// The generation in which the state was reached.
     lineage: Option<(Era, Generation)>,
+    /// The step of the latest restore that did not need live state.
+    loaded: Step,
     /// The verdict of the newest applied step.
     verdict: Option<Vec<u8>>,
 }
@@ -140,6 +144,7 @@ impl Protocol {
                 shard: Shard::WHOLE,
                 prepared: false,
                 lineage: None,
+                loaded: Step(0),
                 verdict: None,
             },
             writing: false,
@@ -272,7 +277,13 @@ impl Protocol {
         }
         let (generation, rank) = self.place().unwrap_or_default();
         match failure {
-            Failure::Fatal(why) => return self.halt(why),
+            // STOP-1: steps that may be unsaved are handed over. Without any, the error counts as a
+            // failure, which bounds the restarts of a job whose data is damaged.
+            Failure::Data(why) if self.held.step != self.held.loaded => {
+                self.state = State::OutOfData;
+                return self.report(FromWorker::OutOfData(why));
+            }
+            Failure::Fatal(why) | Failure::Data(why) => return self.halt(why),
             Failure::Damaged(why) => self.report(FromWorker::Unloadable { generation, why }),
             Failure::Aborted => self.accuse(None, "the step was aborted"),
             Failure::Collective { peer, reason, operations, stuck } => {
@@ -331,8 +342,8 @@ impl Protocol {
             State::AwaitingWriter(since) if !self.writing && !hurried => self.snapshot(*since),
             State::AwaitingWriter(_) if aborted || hurried => self.leave(),
             State::Flushing if !self.writing => self.after_save(),
-            // The write goes on in the background.
-            State::Flushing if aborted || replanned => self.leave(),
+            // A write goes on in the background.
+            State::Flushing | State::OutOfData if aborted || replanned => self.leave(),
             _ => {}
         }
     }

@@ -77,6 +77,8 @@ pub enum Failure {
     },
     /// The checkpoint is damaged.
     Damaged(String),
+    /// The rank cannot get its samples. Its state is intact.
+    Data(String),
     /// A retry would fail in the same way.
     Fatal(String),
 }

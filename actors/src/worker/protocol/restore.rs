@@ -87,6 +87,7 @@ impl Protocol {
         }
         if matches!(*from, Restore::Initial | Restore::Checkpoint { .. }) {
             self.save_timer.reset(self.now);
+            self.held.loaded = step;
         }
         self.held.step = step;
         self.held.lineage = Some((member.plan.era, member.plan.generation));

@@ -19,6 +19,8 @@ use crate::world::{Event, Seen};
 pub(crate) struct Device {
     /// Its current or next local work never ends.
     pub(crate) hangs: bool,
+    /// Its reads of samples fail.
+    pub(crate) has_no_data: bool,
     pub(super) built: bool,
     /// Identifies the wait in progress.
     pub(super) ticket: u64,
@@ -251,6 +253,9 @@ impl World {
             Operation::Prepare => {
                 if let Some(divergence) = self.divergence.filter(|found| step >= found.last) {
                     return Err(Failure::Fatal(divergence.to_string()));
+                }
+                if worker.device.has_no_data {
+                    return Err(Failure::Data("the dataset cannot be read".into()));
                 }
                 // After a load, the first step creates the copies.
                 worker.device.shards.commit();
