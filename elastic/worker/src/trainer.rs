@@ -444,7 +444,10 @@ impl Trainer for EngineTrainer {
         check_divergence(step.map(|step| Divergence { first: step, last: step }))?;
         let (first, last) = (mesh.rank() == 0, self.last);
         let seed = self.config.training.seed;
-        let digests = self.call(|engine| engine.digests(mesh, deadline))?;
+        // Only rank 0 reports digests, and as a replica it needs no other rank for them.
+        let digests = (first || self.shard() != Shard::WHOLE)
+            .then(|| self.call(|engine| engine.digests_abortable(mesh, abort, deadline)))
+            .transpose()?;
         let speaks =
             !self.config.sft.enable && self.engine()?.parameter_count() <= SAMPLE_PARAMETERS;
         if speaks {
@@ -461,7 +464,7 @@ impl Trainer for EngineTrainer {
             loss_sha256: String::new(),
             sample: String::new(),
         };
-        if first {
+        if let Some(digests) = digests.filter(|_| first) {
             report.weights_sha256 = hex::encode(digests.weights_sha256);
             report.state_sha256 = hex::encode(digests.state_sha256);
             report.loss_sha256 = hex::encode(digests.loss_sha256);

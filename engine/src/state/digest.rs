@@ -12,10 +12,30 @@
 //!   state, so that it survives restarts.
 
 use job::Step;
-use sha2::{Digest, Sha256};
+use ring::digest::{Context, SHA256};
 pub use trajectory::{LossChain, ParseChainError};
 
 use crate::layout::{Layout, Param};
+
+/// ring's SHA-256: on CPUs without SHA instructions it is about twice as fast as the `sha2` crate's,
+/// and one thread has to hash 16 bytes for each parameter.
+pub(super) struct Sha256(Context);
+
+impl Sha256 {
+    pub(super) fn new() -> Self {
+        Self(Context::new(&SHA256))
+    }
+
+    fn update(&mut self, bytes: impl AsRef<[u8]>) {
+        self.0.update(bytes.as_ref());
+    }
+
+    pub(super) fn finalize(self) -> [u8; 32] {
+        let mut digest = [0; 32];
+        digest.copy_from_slice(self.0.finish().as_ref());
+        digest
+    }
+}
 
 /// `weights_sha256` of a flat buffer of weights.
 ///
@@ -23,7 +43,7 @@ use crate::layout::{Layout, Param};
 /// When the buffer is not of the layout.
 #[must_use]
 pub fn weights_sha256(layout: &Layout, weights: &[f32]) -> [u8; 32] {
-    hash_params(layout, &[weights]).finalize().into()
+    hash_params(layout, &[weights]).finalize()
 }
 
 /// `state_sha256` of flat buffers of weights and moments at a step.
@@ -41,8 +61,9 @@ pub fn state_sha256(
     finish_state(hash_params(layout, &[weights, exp_avg, exp_avg_sq]), step)
 }
 
-pub(super) fn finish_state(hash: Sha256, step: Step) -> [u8; 32] {
-    hash.chain_update((step.0 as i64).to_le_bytes()).finalize().into()
+pub(super) fn finish_state(mut hash: Sha256, step: Step) -> [u8; 32] {
+    hash.update((step.0 as i64).to_le_bytes());
+    hash.finalize()
 }
 
 /// Adds f32 values to a hash as little-endian bytes.

@@ -4,12 +4,14 @@ use std::time::Instant;
 
 use job::plan::Shard;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use tch::Device;
 use transport::collective::Communicator;
 
-use super::{digest, transfer::Transfer};
-use crate::{Engine, Error, parallel::sharding::Portion, params::sharded::Sharded};
+use super::{
+    digest::{self, Sha256},
+    transfer::Transfer,
+};
+use crate::{Engine, Error, model, parallel::sharding::Portion, params::sharded::Sharded};
 
 /// Digests that anyone can recompute with PyTorch; see [`crate::digest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +51,19 @@ impl Engine {
         comm: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<Digests, Error> {
+        self.digests_abortable(comm, &|| false, deadline)
+    }
+
+    /// [`Self::digests`], polling `abort` between tensors.
+    ///
+    /// # Errors
+    /// As [`Self::digests`], and [`Error::Model`] on `abort`.
+    pub fn digests_abortable(
+        &mut self,
+        comm: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<Digests, Error> {
         let mut gather = self.start_gather(comm, deadline)?;
         let progress = self.progress().ok_or(Error::Fresh)?;
         let (layout, is_replica) = (&self.layout, self.shard() == Some(Shard::WHOLE));
@@ -61,6 +76,7 @@ impl Engine {
             for (tensor, is_weights) in
                 self.state.tensors.all().into_iter().zip([true, false, false])
             {
+                model::Error::poll(abort)?;
                 let gathered =
                     if is_replica { None } else { gather.run(tensor, &lanes, 1, Device::Cpu)? };
                 let Some(whole) = gathered.as_ref().or(is_replica.then_some(tensor)) else {
@@ -76,7 +92,7 @@ impl Engine {
             }
         }
         let digests = Digests {
-            weights_sha256: weights.finalize().into(),
+            weights_sha256: weights.finalize(),
             state_sha256: digest::finish_state(state, progress.step),
             loss_sha256: progress.loss_chain.bytes(),
         };
