@@ -126,9 +126,15 @@ impl Job {
     /// Waits until nodes exit with `code`, and returns their output.
     #[track_caller]
     pub(crate) fn exit(&mut self, nodes: &[&str], code: i32) -> String {
+        self.exit_with_any(nodes, &[code])
+    }
+
+    #[track_caller]
+    pub(crate) fn exit_with_any(&mut self, nodes: &[&str], codes: &[i32]) -> String {
         for node in nodes {
             let status = self.wait("exit", |job| job.nodes.get_mut(*node)?.try_wait().ok()?);
-            assert_eq!(status.code(), Some(code), "{node}\n{}", self.report());
+            let expected = status.code().is_some_and(|code| codes.contains(&code));
+            assert!(expected, "{node}: {status}, not {codes:?}\n{}", self.report());
         }
         nodes.iter().map(|node| self.read(&format!("{node}.out"))).collect()
     }

@@ -25,7 +25,8 @@ fn kill_join_stop_and_restart(sharding: &str) {
     job.start(&["e"], "a", &flags);
     job.trains(&["e"]);
     JOINED.iter().for_each(|node| job.terminate(node));
-    eprintln!("{}", job.exit(&JOINED, 130));
+    // If a step ends between two signals, the first node leaves before the job stops.
+    eprintln!("{}", job.exit_with_any(&JOINED, &[75, 130]));
     let reached = job.steps("a").len() as u64;
     assert_eq!(job.checkpoints(), [reached]);
 

@@ -1,6 +1,6 @@
 //! Preemption notices with a deadline (STOP-1), and checkpoints by time.
 
-use job::{activity::Phase, spec::Sharding};
+use job::{activity::Phase, command::Event, spec::Sharding};
 use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};
@@ -39,6 +39,35 @@ fn stop_1_a_step_is_finished_only_if_the_deadline_leaves_time_for_it() {
         assert_eq!(steps_after(seed, &[120, 120, 120]), 1, "seed={seed}");
         assert_eq!(steps_after(seed, &[15]), 0, "seed={seed}");
         assert_eq!(steps_after(seed, &[15, 120]), 0, "seed={seed}");
+    }
+}
+
+#[test]
+fn stop_1_signals_that_come_a_moment_apart_are_followed_by_a_save_without_resharding() {
+    for seed in 0..24 {
+        let min_nodes = 1 + seed as u32 % 3;
+        let settings =
+            Settings { min_nodes, step_micros: 30 * SECOND, ..endless(4, Sharding::Zero3) };
+        let mut job = Script::new(seed, settings);
+        job.until(|job| job.mesh().len() == 4);
+        job.train(2);
+        job.wait(SECOND);
+        let mesh = job.mesh();
+        job.events.clear();
+        // Either all nodes leave, or just too many.
+        let leavers = if seed % 2 == 0 { 4 } else { 5 - min_nodes as usize };
+        for node in 0..leavers {
+            job.world.drain((node + seed as usize) % 4);
+            job.wait(SECOND / 4);
+        }
+        let is_seal = |event: &Event| matches!(event, Event::Sealed { .. });
+        assert!(!job.events.iter().any(is_seal), "seed={seed}: a step takes at least 15 s");
+        assert_eq!(job.seal(), job.applied, "seed={seed}");
+        let job_state = job.world.truth().expect("a job");
+        let savers: Vec<_> = job_state.sealed_members.iter().map(|worker| &worker.node).collect();
+        let before: Vec<_> = mesh.iter().map(|node| job.world.name(*node)).collect();
+        assert_eq!(savers, before, "seed={seed}");
+        assert_eq!(job.checkpoint(), job.applied, "seed={seed}");
     }
 }
 

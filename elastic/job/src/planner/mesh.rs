@@ -40,12 +40,26 @@ pub(super) fn wanted(state: &JobState, view: &Observed) -> Vec<Member> {
 /// The ranks that save the state, leaving ones included: the current mesh if it is intact, so
 /// that no shard has to move.
 pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
+    if let Some(members) = outgoing(state, view) {
+        return members;
+    }
     let able: BTreeSet<Member> = able(state, view).into_iter().collect();
     let current = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
     match !current.is_empty() && current.iter().all(|member| able.contains(member)) {
         true => current.to_vec(),
         false => best(state, view, ready(state, view), true),
     }
+}
+
+/// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.
+pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
+    state.plan.as_ref().filter(|plan| !plan.members.is_empty() && !plan.failure)?;
+    if state.is_sealed() || state.sealed_members.is_empty() {
+        return None;
+    }
+    let able = able(state, view);
+    let able: BTreeMap<_, _> = able.iter().map(|member| (&member.worker, member)).collect();
+    state.sealed_members.iter().map(|worker| able.get(worker).copied().cloned()).collect()
 }
 
 fn best(state: &JobState, view: &Observed, ready: Vec<Member>, with_leavers: bool) -> Vec<Member> {

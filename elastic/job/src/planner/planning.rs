@@ -15,8 +15,8 @@ use crate::{
         growth::{settled, worth},
         handover::{self, Save},
         mesh::{
-            can_save, distinct_nodes, is_leaving, is_training, mesh, ready, savers, wanted,
-            workers_of_plan,
+            can_save, distinct_nodes, is_leaving, is_training, mesh, outgoing, ready, savers,
+            wanted, workers_of_plan,
         },
         stragglers,
     },
@@ -106,15 +106,13 @@ pub(super) fn decide(
 
 /// What the next generation would do, its ranks, and whether they are enough for that.
 fn next_mesh(state: &JobState, view: &Observed) -> (Purpose, Vec<Member>, bool) {
-    let can_train =
-        |ranks: &[Member]| distinct_nodes(ranks) >= state.spec.min_nodes.max(1) as usize;
     if state.phase == Phase::Stopping {
         let savers = savers(state, view);
-        let enough = can_train(&savers) || (!savers.is_empty() && can_save(state, view));
+        let enough = can_train(state, &savers) || (!savers.is_empty() && can_save(state, view));
         return (Purpose::SaveAndStop, savers, enough);
     }
     let heirs = wanted(state, view);
-    let enough = can_train(&heirs);
+    let enough = can_train(state, &heirs);
     if handover::must_save(state, view, if enough { &heirs } else { &[] }) {
         let savers = savers(state, view);
         if !savers.is_empty() {
@@ -122,6 +120,19 @@ fn next_mesh(state: &JobState, view: &Observed) -> (Purpose, Vec<Member>, bool) 
         }
     }
     (Purpose::Train, heirs, enough)
+}
+
+fn can_train(state: &JobState, ranks: &[Member]) -> bool {
+    distinct_nodes(ranks) >= state.spec.min_nodes.max(1) as usize
+}
+
+/// STOP-1: signals reach nodes a moment apart, so the first leaver may already be planned out when
+/// it turns out that training cannot go on. Sealing that plan would put a resharding, and on GPUs
+/// a start of NCCL, between the signal and the save.
+fn saves_instead(state: &JobState, view: &Observed, plan: &Plan, next: Purpose) -> bool {
+    (plan.purpose, next) == (Purpose::Train, Purpose::SaveAndStop)
+        && outgoing(state, view).is_some()
+        && (state.phase == Phase::Stopping || !can_train(state, &wanted(state, view)))
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
@@ -243,6 +254,9 @@ fn cause(
         return because(Stop::Now, true, "a tensor connection broke between live ranks".into());
     }
     let save = handover::save(state, view);
+    if saves_instead(state, view, plan, purpose) {
+        return because(Stop::AtStepBoundary, false, "saving instead of resharding".into());
+    }
     if !state.is_sealed() || save == Some(Save::Pending) {
         return Cause::None;
     }

@@ -387,9 +387,9 @@ fn who_leaves_after_another_saves_what_it_took_over() {
     let mut world = World::training(2, |_| ());
     world.report(1).leaving = true;
     check(&mut world, &["leave n1", "plan 2 [n2] at the boundary: n1 leaves"]);
-    world.report(2).leaving = true;
-    check(&mut world, &["leave n2", "stop", "... waiting for 1 of 1 ranks to stop"]);
     world.seal_members(|_| Position::Open(Step(11)));
+    world.follow();
+    world.report(2).leaving = true;
     world.follow();
     assert_eq!(world.state.plan.as_ref().map(|plan| plan.purpose), Some(Purpose::SaveAndStop));
     let generation = world.state.generation().0;
@@ -403,6 +403,16 @@ fn who_leaves_after_another_saves_what_it_took_over() {
     world.checkpoint(12);
     world.follow();
     assert_eq!(world.state.phase, Phase::Stopped);
+}
+
+#[test]
+fn stop_1_a_leaver_that_is_not_sealed_out_yet_takes_part_in_the_save() {
+    let mut world = World::training(2, |_| ());
+    world.report(1).leaving = true;
+    check(&mut world, &["leave n1", "plan 2 [n2] at the boundary: n1 leaves"]);
+    world.report(2).leaving = true;
+    let plan = "plan 3 [n1 n2] at the boundary to save: saving instead of resharding";
+    check(&mut world, &["leave n2", "stop", plan]);
 }
 
 #[test]
