@@ -15,6 +15,18 @@ use crate::{
     trajectory::{STEPS, quiet},
 };
 
+/// `prepare`, with `abort` polled only between units. The wait for the samples before them polls
+/// as often as their reads happen to take.
+fn prepare_polling(
+    engine: &mut Engine,
+    comm: &mut dyn Communicator,
+    abort: &dyn Fn() -> bool,
+) -> Result<Vec<u8>, Box<Error>> {
+    let computes = Cell::new(false);
+    let abort = || computes.get() && abort();
+    Ok(engine.prepare_observed(comm, &abort, &|_| computes.set(true), deadline())?)
+}
+
 #[test]
 fn a_step_is_whole_or_not_at_all() {
     // ST-1, ST-3
@@ -35,7 +47,7 @@ fn a_step_is_whole_or_not_at_all() {
         polls.set(polls.get() + 1);
         polls.get() > 9
     };
-    let aborted = engine.prepare(&mut comm, &abort, deadline()).unwrap_err();
+    let aborted = prepare_polling(&mut engine, &mut comm, &abort).unwrap_err();
     assert!(aborted.is_abort() && aborted.peer().is_none());
     assert_eq!((engine.position(), engine.is_prepared()), (Some(Step(0)), false));
 
@@ -156,7 +168,7 @@ fn the_next_weights_travel_while_a_unit_is_computed() {
             }
             polls.get() > 6
         };
-        assert!(engine.prepare(comm, &abort, deadline()).unwrap_err().is_abort());
+        assert!(prepare_polling(&mut engine, comm, &abort).unwrap_err().is_abort());
         while engine.position() != Some(Step(STEPS)) {
             step(&mut engine, comm);
         }
@@ -190,7 +202,7 @@ fn gradients_are_summed_while_others_are_computed() {
                 }
                 false
             };
-            engine.prepare(comm, &abort, deadline()).unwrap();
+            prepare_polling(&mut engine, comm, &abort).unwrap();
             assert_eq!((polls.get(), ended.sums.load(Ordering::Relaxed)), (passes, 4));
         });
     }
