@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
@@ -144,7 +144,8 @@ pub struct ResumeTiming {
 pub struct FinalReport {
     /// Steps applied.
     pub step: Step,
-    /// Training loss of the last step.
+    /// Training loss of the last step; NaN if the job finished right after a restore.
+    #[serde(deserialize_with = "nan_if_null")]
     pub loss: f32,
     /// Loss over the validation split, when there is one.
     pub validation_loss: Option<f64>,
@@ -258,5 +259,32 @@ impl NodeReport {
     #[must_use]
     pub fn worker_ref(&self, worker: WorkerId) -> Option<WorkerRef> {
         Some(WorkerRef { node: self.node.clone(), incarnation: self.incarnation?, worker })
+    }
+}
+
+/// JSON has no NaN, and serde writes `null` for it.
+fn nan_if_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f32, D::Error> {
+    match deserializer.is_human_readable() {
+        true => Ok(Option::deserialize(deserializer)?.unwrap_or(f32::NAN)),
+        false => f32::deserialize(deserializer),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{codec, command::Event};
+
+    #[test]
+    fn a_final_report_without_a_loss_reads_back() {
+        let line = r#"{"kind":"job_finished","at":1,"report":{"step":4,"loss":null,
+            "weights_sha256":"w","state_sha256":"s","loss_sha256":"l","sample":""}}"#;
+        let Ok(Event::JobFinished { report, .. }) = serde_json::from_str(line) else {
+            panic!("the event is unreadable");
+        };
+        assert!(report.loss.is_nan());
+        let report = FinalReport { loss: 1.5, ..report };
+        assert_eq!(codec::decode(&codec::encode(&report)).ok(), Some(report.clone()));
+        assert_eq!(serde_json::from_value(serde_json::json!(report)).ok(), Some(report));
     }
 }
