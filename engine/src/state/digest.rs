@@ -17,8 +17,8 @@ pub use trajectory::{LossChain, ParseChainError};
 
 use crate::layout::{Layout, Param};
 
-/// ring's SHA-256: on CPUs without SHA instructions it is about twice as fast as the `sha2` crate's,
-/// and one thread has to hash 16 bytes for each parameter.
+/// ring's SHA-256, which unlike the `sha2` crate's has vector code for CPUs without SHA
+/// instructions. One thread has to hash 16 bytes for each parameter.
 pub(super) struct Sha256(Context);
 
 impl Sha256 {
