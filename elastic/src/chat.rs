@@ -1,61 +1,28 @@
-//! Turns instructions and conversations into tokens, and marks the responses among them.
+//! Formats prompts with a job's chat template.
 
-mod template;
-mod tojson;
+use std::path::Path;
 
-use std::{ops::Range, path::Path};
-
-use minijinja::Value;
-
-use self::template::Template;
-use crate::{
-    config::{Config, decode, schema::PromptStyle},
-    hugging_face::assets::{self, Assets},
-    tokenizer::Tokenizer,
-};
-
-/// The model's chat template, if it is not in `tokenizer_config.json`.
-const TEMPLATE_FILE: &str = "chat_template.jinja";
-
-const NO_TEMPLATE: &str = "the model has no chat template: use its instruction-tuned version, or \
-                           set sft.chat_template to a Jinja file";
-
-/// One record of a fine-tuning dataset.
-pub(crate) enum Example {
-    Instruction(Instruction),
-    Conversation { messages: Vec<Value>, tools: Option<Value> },
-}
-
-/// An Alpaca record. A missing field is empty.
-#[derive(Default)]
-pub(crate) struct Instruction {
-    pub(crate) system: String,
-    pub(crate) instruction: String,
-    pub(crate) input: String,
-    pub(crate) output: String,
-}
-
-/// A text, and the byte ranges of the responses in it.
-#[derive(Default)]
-struct Rendered {
-    text: String,
-    responses: Vec<Range<usize>>,
-}
+use crate::{config::Config, tokenizer::Tokenizer};
 
 /// Formats prompts as the `[sft]` keys of a job say.
-pub struct Prompter<'a> {
-    tokenizer: &'a Tokenizer,
-    /// Alpaca's prompt is used without one.
-    template: Option<Template>,
-    style: PromptStyle,
-}
+pub struct Prompter<'a>(config::chat::Prompter<'a>);
 
-/// `sft.chat_template`, as the file that it replaces among the model's.
-pub(crate) fn custom_template(config: &Config) -> Result<Assets, String> {
-    let Some(path) = &config.sft.chat_template else { return Ok(Assets::new()) };
-    let text = std::fs::read(path).and_then(|bytes| decode(&bytes));
-    let text = text.map_err(|error| format!("sft.chat_template: cannot read {path}: {error}"))?;
-    Ok([(TEMPLATE_FILE.into(), text.into_bytes())].into())
+impl<'a> Prompter<'a> {
+    /// Reads the chat template.
+    ///
+    /// # Errors
+    /// When it is invalid, or required and missing.
+    pub fn new(config: &Config, tokenizer: &'a Tokenizer) -> Result<Self, String> {
+        config::chat::Prompter::new(&config.widen(), tokenizer).map(Self)
+    }
+
+    /// The tokens after which the model answers `instruction`.
+    ///
+    /// # Errors
+    /// When the template or the tokenizer refuses it.
+    pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>, String> {
+        self.0.prompt(instruction)
+    }
 }
 
 /// Points `config` at the tokenizer and the template in a job's checkpoint folder, through a local
@@ -67,132 +34,8 @@ pub fn use_job_assets(
     config: &mut Config,
     checkpoint_folder: &Path,
 ) -> Result<tempfile::TempDir, String> {
-    let copy = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let files = assets::read(&checkpoint_folder.join(assets::FOLDER))?;
-    if !files.is_empty() {
-        assets::write(copy.path(), files).map_err(|error| error.to_string())?;
-        config.model.hf_assets_path = Some(copy.path().display().to_string());
-        config.sft.chat_template = None;
-    }
+    let mut current = config.widen();
+    let copy = config::chat::use_job_assets(&mut current, checkpoint_folder)?;
+    *config = Config::narrow(&current).map_err(|error| error.to_string())?;
     Ok(copy)
-}
-
-impl<'a> Prompter<'a> {
-    /// Reads the chat template.
-    ///
-    /// # Errors
-    /// When it is invalid, or required and missing.
-    pub fn new(config: &Config, tokenizer: &'a Tokenizer) -> Result<Self, String> {
-        let style = config.sft.prompt_style;
-        if style == PromptStyle::Alpaca {
-            return Ok(Self { tokenizer, template: None, style });
-        }
-        let folder = config.model.hf_assets_path.as_deref().map(Path::new);
-        let mut files = folder.map(assets::read).transpose()?.unwrap_or_default();
-        files.extend(custom_template(config)?);
-        let template = Template::find(&files)?;
-        if template.is_none() && style == PromptStyle::Chat {
-            return Err(format!("sft.prompt_style = \"chat\", but {NO_TEMPLATE}"));
-        }
-        Ok(Self { tokenizer, template, style })
-    }
-
-    /// The tokens after which the model answers `instruction`.
-    ///
-    /// # Errors
-    /// When the template or the tokenizer refuses it.
-    pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>, String> {
-        let record = Instruction { instruction: instruction.into(), ..Instruction::default() };
-        let Some(template) = &self.template else {
-            return self.tokenizer.prompt(&record.alpaca()).map_err(|error| error.to_string());
-        };
-        let tokens = self.tokenize(&template.render(&record.messages(), None, true)?)?;
-        Ok(tokens.into_iter().map(|(id, _)| id.into()).collect())
-    }
-
-    /// Everything besides the tokenizer that the tokens depend on; `None` for Alpaca's prompt.
-    pub(crate) fn stamp(&self) -> Option<&str> {
-        self.template.as_ref().map(|template| template.stamp.as_str())
-    }
-
-    /// The sequences of an example. Each token comes with whether it is part of a response.
-    pub(crate) fn encode(&self, example: &Example) -> Result<Vec<Vec<(u32, bool)>>, String> {
-        let texts = match (example, &self.template) {
-            (Example::Instruction(record), _) if record.output.is_empty() => Vec::new(),
-            (Example::Instruction(record), None) => return Ok(vec![self.encode_alpaca(record)?]),
-            (Example::Instruction(record), Some(template)) => {
-                let mut messages = record.messages();
-                messages.push(message("assistant", &record.output));
-                template.render_responses(&messages, None)?
-            }
-            (Example::Conversation { messages, tools }, Some(template)) => {
-                template.render_responses(messages, tools.as_ref())?
-            }
-            (_, None) if self.style == PromptStyle::Alpaca => {
-                return Err(
-                    "it is a conversation, which sft.prompt_style = \"alpaca\" cannot format"
-                        .into(),
-                );
-            }
-            (_, None) => return Err(format!("it is a conversation, but {NO_TEMPLATE}")),
-        };
-        texts.iter().map(|text| self.tokenize(text)).collect()
-    }
-
-    fn encode_alpaca(&self, record: &Instruction) -> Result<Vec<(u32, bool)>, String> {
-        let encode =
-            |text: &str| self.tokenizer.encode_one(text).map_err(|error| error.to_string());
-        let (bos, eos) = (self.tokenizer.bos(), self.tokenizer.eos());
-        let prompt = bos.into_iter().chain(encode(&record.alpaca())?);
-        let response = encode(&record.output)?.into_iter().chain(eos.or(bos));
-        Ok(prompt.map(|id| (id, false)).chain(response.map(|id| (id, true))).collect())
-    }
-
-    fn tokenize(&self, rendered: &Rendered) -> Result<Vec<(u32, bool)>, String> {
-        let tokens = self
-            .tokenizer
-            .encode_with_offsets(&rendered.text)
-            .map_err(|error| error.to_string())?;
-        // Some tokenizers give whitespace an empty range at its end.
-        let is_response = |token: Range<usize>| {
-            let mut spans = rendered.responses.iter();
-            spans.any(|span| {
-                token.end > span.start && (token.start < span.end || token.end == span.end)
-            })
-        };
-        Ok(tokens.into_iter().map(|(id, bytes)| (id, is_response(bytes))).collect())
-    }
-}
-
-impl Instruction {
-    /// The messages before the response.
-    fn messages(&self) -> Vec<Value> {
-        let system = (!self.system.is_empty()).then(|| message("system", &self.system));
-        let user = message("user", &paragraphs(&self.instruction, &self.input));
-        system.into_iter().chain([user]).collect()
-    }
-
-    fn alpaca(&self) -> String {
-        let (context, input) = match self.input.as_str() {
-            "" => ("", String::new()),
-            input => (
-                ", paired with an input that provides further context",
-                format!("### Input:\n{input}\n\n"),
-            ),
-        };
-        let prompt = format!(
-            "Below is an instruction that describes a task{context}. Write a response that \
-             appropriately completes the request.\n\n### Instruction:\n{}\n\n{input}### Response:\n",
-            self.instruction
-        );
-        paragraphs(&self.system, &prompt)
-    }
-}
-
-pub(crate) fn message(role: &str, content: &str) -> Value {
-    Value::from_pairs([("role", role), ("content", content)])
-}
-
-fn paragraphs(first: &str, second: &str) -> String {
-    [first, second].join(if first.is_empty() || second.is_empty() { "" } else { "\n\n" })
 }

@@ -1,25 +1,25 @@
-//! The command line. A new command is one variant of [`Command`] and one arm in
-//! [`crate::command::dispatch`].
+//! The released command line, which [`crate::command::dispatch`] runs. These types do not grow:
+//! the program attaches newer commands and flags to them privately.
 
 mod chaos;
 mod ckpt;
-mod collectives;
 mod finetune;
 pub(crate) mod torchrun;
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use common::exit::EXIT_CODES;
+use config::{ConfigError, Context, Resolved, reference};
 use job::NodeId;
 
 pub use crate::command::{doctor::DoctorArgs, torchrun::TorchrunArgs};
-use crate::config::{ConfigError, Context, Resolved, reference};
-use crate::exit::EXIT_CODES;
+pub use bench::{BenchDataArgs, CheckpointArgs, CollectivesArgs, ControlArgs, RecoveryArgs};
 pub use chaos::{ChaosArgs, DashboardArgs, ReportArgs};
-pub use ckpt::{CkptCommand, ExportDtype, FromHfArgs, HfModel, ShowArgs, ToHfArgs};
-pub use collectives::CollectivesArgs;
-pub(crate) use collectives::{Backend, Op};
+pub use ckpt::{CkptCommand, FromHfArgs, HfModel, ShowArgs, ToHfArgs};
+pub use config::schema::ExportDtype;
 pub use finetune::FinetuneArgs;
+pub use prepare::PrepareArgs;
 
 const START_HERE: &str = "\
 Start here:
@@ -393,30 +393,6 @@ pub enum DataCommand {
     Prepare(PrepareArgs),
 }
 
-/// Arguments of `elastic data prepare`.
-#[derive(Clone, Debug, Args)]
-pub struct PrepareArgs {
-    /// Files, folders, bucket URLs, or - for standard input, read in this order.
-    #[arg(value_name = "TEXT", required = true)]
-    pub texts: Vec<PathBuf>,
-    /// Folder or bucket URL for the dataset.
-    #[arg(long, value_name = "DIR")]
-    pub out: PathBuf,
-    /// Fraction of each input that is held out for validation, from 0 to below 1.
-    #[arg(long, value_name = "SHARE", default_value_t = 0.05, value_parser = share)]
-    pub validation_fraction: f64,
-    /// A tokenizer.json, a folder with one, a model on the Hugging Face Hub, or byte: one token
-    /// per byte, which is the default.
-    #[arg(long, value_name = "FILE")]
-    pub tokenizer: Option<PathBuf>,
-    /// Field or column that holds the text.
-    #[arg(long, value_name = "KEY", default_value = "text")]
-    pub text_key: String,
-    /// Vocabulary size of pre-tokenized input, if its tokenizer is not available.
-    #[arg(long, value_name = "N", conflicts_with = "tokenizer")]
-    pub vocab_size: Option<u64>,
-}
-
 /// Benchmarks.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
@@ -457,84 +433,6 @@ pub enum BenchCommand {
     Data(BenchDataArgs),
 }
 
-/// Arguments of `elastic bench data`.
-#[derive(Clone, Debug, Args)]
-#[non_exhaustive]
-pub struct BenchDataArgs {
-    /// Plain text files. They are split into documents of about 4 kB.
-    #[arg(value_name = "TEXT", required = true)]
-    pub texts: Vec<PathBuf>,
-    /// A tokenizer.json, a folder with one, or a model on the Hugging Face Hub.
-    #[arg(long, value_name = "FILE")]
-    pub tokenizer: PathBuf,
-    /// A Python with the tokenizers package.
-    #[arg(long, value_name = "PROGRAM", default_value = "python3")]
-    pub python: PathBuf,
-    /// Runs of each program. The median is reported.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
-    pub rounds: u32,
-}
-
-/// Arguments of `elastic bench control`.
-#[derive(Clone, Debug, Args)]
-pub struct ControlArgs {
-    /// Job sizes in nodes.
-    #[arg(
-        long,
-        value_name = "N,…",
-        value_delimiter = ',',
-        default_values_t = [64, 1024, 4096, 16384],
-        value_parser = clap::value_parser!(u32).range(8..=16384)
-    )]
-    pub nodes: Vec<u32>,
-    /// Write the results to this JSON file.
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
-}
-
-/// Arguments of `elastic bench recovery`.
-#[derive(Clone, Debug, Args)]
-pub struct RecoveryArgs {
-    /// TOML configuration file. The default is a small model with short steps.
-    #[arg(value_name = "CONFIG")]
-    pub config: Option<PathBuf>,
-    /// Number of kills of each kind: a worker, a node and the leader.
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    pub rounds: u32,
-    /// Number of nodes.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(3..=64))]
-    pub nodes: u32,
-    /// Dataset folder written by `elastic data prepare` (training.dataset_path).
-    #[arg(long, value_name = "DIR")]
-    pub dataset: Option<PathBuf>,
-    /// Write the results to this JSON file.
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
-    /// Arguments `--section.key value`, taken out before the others are parsed.
-    #[arg(skip)]
-    pub overrides: Vec<String>,
-}
-
-/// Arguments of `elastic bench checkpoint`.
-#[derive(Clone, Debug, Args)]
-pub struct CheckpointArgs {
-    /// Folders to benchmark, such as a RAM disk and a disk.
-    #[arg(long, value_name = "DIR", default_values = ["/dev/shm", "."])]
-    pub dir: Vec<PathBuf>,
-    /// Size of the float32 state in MiB.
-    #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u64).range(16..=1 << 20))]
-    pub size: u64,
-    /// Number of rounds. Medians are reported.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    pub rounds: u32,
-    /// Python interpreter with torch. Without it, PyTorch is not measured.
-    #[arg(long, value_name = "FILE", env = "ELASTIC_TEST_PYTHON")]
-    pub python: Option<PathBuf>,
-    /// Write the results to this JSON file.
-    #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
-}
-
 /// Arguments that go to elastic-worker as they are.
 #[derive(Clone, Debug, Args)]
 #[command(disable_help_flag = true)]
@@ -550,7 +448,12 @@ impl RunArgs {
     ///
     /// # Errors
     /// Everything that is wrong, each with its place.
-    pub fn resolve(&self) -> Result<Resolved, ConfigError> {
+    pub fn resolve(&self) -> Result<crate::config::Resolved, ConfigError> {
+        crate::config::Resolved::narrow(self.load()?)
+    }
+
+    /// [`Self::resolve`], with the keys that the released type lacks.
+    pub(crate) fn load(&self) -> Result<Resolved, ConfigError> {
         let context = Context { fresh: self.fresh, trains: !self.print_config, ranks: None };
         Resolved::load_for(self.config.as_deref(), &self.keys(), context)
     }
@@ -601,12 +504,5 @@ fn seconds(text: &str) -> Result<u64, String> {
     match number.parse::<u64>().ok().and_then(|number| number.checked_mul(*size)) {
         Some(seconds) if seconds > 0 => Ok(seconds),
         _ => Err("must be a positive time in s, m, h or d, such as 12h".into()),
-    }
-}
-
-fn share(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(share) if (0.0..1.0).contains(&share) => Ok(share),
-        _ => Err("must be a number from 0 to below 1".into()),
     }
 }

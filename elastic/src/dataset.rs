@@ -1,44 +1,13 @@
-//! What the commands and the workers need to know about `training.dataset_path`.
+//! Describes the dataset at `training.dataset_path`.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
-use datasets::{Folder, mixture};
-use job::tokens::{DATASET_FILE, Dataset};
+pub use config::dataset::{describe, explain};
 
 use crate::config::Config;
-
-/// The `dataset.json` of a dataset, or of the first one of a mixture, and its folder.
-///
-/// # Errors
-/// When it cannot be read or parsed.
-pub fn describe(spec: &Path) -> io::Result<(Dataset, Folder)> {
-    let folder = Folder::at(&mixture::parse(spec)?[0].1)?;
-    Ok((serde_json::from_slice(&folder.read(DATASET_FILE)?)?, folder))
-}
 
 /// `training.dataset_cache_folder` or its default.
 #[must_use]
 pub fn cache_folder(config: &Config) -> PathBuf {
-    if let Some(folder) = &config.training.dataset_cache_folder {
-        return folder.into();
-    }
-    let xdg = std::env::var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty());
-    let cache = xdg.map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(".cache")));
-    cache.unwrap_or_else(std::env::temp_dir).join("elastic/datasets")
-}
-
-/// The message for a dataset that does not open.
-#[must_use]
-pub fn explain(error: &datasets::Error) -> String {
-    match error {
-        datasets::Error::Io { path, .. } if error.is_missing() => format!(
-            "no dataset: {} does not exist; set training.dataset_path to your data files, or to \
-             the folder written by `elastic data prepare TEXT --out DIR`",
-            path.display()
-        ),
-        _ => error.to_string(),
-    }
+    config::dataset::cache_folder(&config.widen())
 }

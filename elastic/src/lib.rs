@@ -4,20 +4,26 @@
 //! Start with [`config`] for what a job is, [`cli`] for what can be asked, and
 //! [`command`] for how it is done.
 
-#![cfg_attr(not(feature = "bench"), allow(dead_code, unused_imports))]
-
 pub mod chat;
 pub mod cli;
 pub mod command;
 pub mod config;
-mod console;
 pub mod dataset;
-pub mod exit;
 mod http;
-pub mod hugging_face;
 mod launch;
-pub mod log;
-pub mod machine;
+
+use common::console;
 #[doc(hidden)]
-pub mod scratch;
-pub mod tokenizer;
+pub use common::scratch;
+pub use common::{exit, log, machine};
+
+/// Reading, writing and comparing the `config.json` of a Hugging Face model.
+pub mod hugging_face {
+    pub use ::config::model_json::differing;
+    pub use hub::{config, is_tied, name, tokenizer_files as tokenizer};
+}
+
+/// Text to token ids and back: one token per byte, or the `tokenizer.json` of any model.
+pub mod tokenizer {
+    pub use hub::tokenizer::{Error, FileTokenizer, Tokenizer};
+}

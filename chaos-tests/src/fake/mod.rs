@@ -25,7 +25,7 @@ use std::{
 };
 
 use actors::worker::{Applied, Factory, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
-use elastic::config::{Config, schema::AsyncMode};
+use config::{Config, schema::AsyncMode};
 use job::{
     Step, Token, codec,
     pipeline::{Action, Pass},

@@ -11,7 +11,7 @@ use std::{
 use chaos_tests::harness::program;
 use serde_json::Value;
 
-/// Crate and what it may use of the workspace.
+/// Crate and what it may use of the workspace. No crate here uses the CLI or the test crates.
 const ARROWS: &[(&str, &[&str])] = &[
     ("job", &[]),
     ("dcp", &[]),
@@ -24,14 +24,52 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("world", &["job", "dcp", "actors"]),
     ("report", &["job", "actors"]),
     ("chaos", &["job", "dcp", "actors", "report"]),
-    ("elastic", &["datasets", "job", "transport", "dcp", "actors", "world", "report", "chaos"]),
-    ("worker", &["datasets", "elastic", "actors", "engine", "transport", "job", "dcp"]),
-    ("own-model", &["worker", "engine"]),
+    ("common", &["job", "transport", "actors"]),
+    ("hub", &["job", "dcp", "datasets", "common"]),
+    ("config", &["job", "dcp", "datasets", "actors", "common", "hub"]),
+    ("prepare", &["job", "dcp", "datasets", "common", "hub", "config"]),
     (
-        "python",
-        &["elastic", "actors", "trajectory", "transport", "job", "dcp", "workspace-features"],
+        "bench",
+        &[
+            "job",
+            "transport",
+            "dcp",
+            "datasets",
+            "actors",
+            "world",
+            "report",
+            "chaos",
+            "common",
+            "hub",
+            "config",
+            "prepare",
+        ],
     ),
-    ("examples", &["elastic", "worker", "engine", "transport", "dcp", "job"]),
+    (
+        "elastic",
+        &[
+            "job",
+            "transport",
+            "dcp",
+            "datasets",
+            "actors",
+            "world",
+            "report",
+            "chaos",
+            "common",
+            "hub",
+            "config",
+            "prepare",
+            "bench",
+        ],
+    ),
+    (
+        "worker",
+        &["job", "transport", "dcp", "datasets", "engine", "actors", "common", "hub", "config"],
+    ),
+    ("own-model", &["worker", "engine"]),
+    ("python", &["job", "transport", "dcp", "trajectory", "actors", "common", "config"]),
+    ("examples", &["worker", "engine", "transport", "dcp", "job"]),
 ];
 
 /// Test crates, which may use everything.
@@ -68,12 +106,13 @@ fn workspace_features_resolves_the_features_of_the_whole_workspace() {
 }
 
 #[test]
-fn the_worker_does_not_depend_on_the_simulator() {
+fn workers_build_neither_the_cli_nor_the_simulator_nor_arrow() {
     let uses = |package| {
-        cargo(&format!("tree --prefix=none --edges=no-dev --package={package}"))
-            .contains("\nworld ")
+        let tree = cargo(&format!("tree --prefix=none --edges=no-dev --package={package}"));
+        ["elastic", "world", "parquet"]
+            .map(|name| tree.lines().any(|line| line.starts_with(&format!("{name} "))))
     };
-    assert_eq!(["elastic", "worker"].map(uses), [true, false]);
+    assert_eq!(["elastic", "worker", "python"].map(uses), [[true; 3], [false; 3], [false; 3]]);
 }
 
 #[test]

@@ -55,7 +55,7 @@ def build_wheel(
     os.environ["LIBTORCH"] = libtorch() or sys.exit("install torch 2.11, or set LIBTORCH")
     profile = "--profile=" + os.environ.get("ELASTIC_CARGO_PROFILE", "release")
     command = ["cargo", "build", "--locked", "--bins", "--message-format=json-render-diagnostics"]
-    packages = [f"--package={name}" for name in ("workspace-features", "elastic", "worker")]
+    packages = [f"--package={name}" for name in ("elastic", "worker")]
     messages = map(json.loads, subprocess.check_output([*command, profile, *packages]).splitlines())
     built = {m["target"]["name"]: m["executable"] for m in messages if m.get("executable")}
     BIN.mkdir(exist_ok=True)

@@ -17,7 +17,7 @@ use std::{
 };
 
 use actors::worker::{Factory, Settings, Start, Trainer};
-use elastic::config::Config;
+use config::Config;
 use pyo3::{exceptions::PyValueError, prelude::*};
 
 use replica::{Call, Replica};
@@ -38,7 +38,7 @@ struct Worker {
 impl Worker {
     #[new]
     fn new() -> PyResult<Self> {
-        elastic::log::to(std::io::stderr);
+        common::log::to(std::io::stderr);
         let (replica, calls) = Replica::new();
         let (started, start) = mpsc::channel();
         std::thread::Builder::new().name("worker".into()).spawn(|| {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use actors::worker::{Applied, Trainer};
-use elastic::config::Config;
+use config::Config;
 use job::{Era, Generation, JobId, Token};
 use transport::collective::Solo;
 

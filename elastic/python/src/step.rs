@@ -127,7 +127,7 @@ impl ScriptTrainer {
             self.attempt(Task::OnStep { step: step.0, loss, grad_norm, lr });
         }
         let (memory, memory_total) =
-            gpu_memory.unwrap_or_else(|| (elastic::machine::most_used(), self.host_memory));
+            gpu_memory.unwrap_or_else(|| (common::machine::most_used(), self.host_memory));
         Applied {
             step,
             loss,

@@ -3,7 +3,7 @@
 use std::{path::Path, time::Instant};
 
 use actors::worker::{Applied, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
-use elastic::config::Config;
+use config::Config;
 use job::{
     Step, Token,
     divergence::Divergence,
@@ -80,7 +80,7 @@ impl ScriptTrainer {
             failed: None,
             ledger: None,
             staging: None,
-            host_memory: elastic::machine::memory().unwrap_or(0),
+            host_memory: common::machine::memory().unwrap_or(0),
             gpu: None,
         })
     }

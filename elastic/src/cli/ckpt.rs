@@ -3,7 +3,8 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
+use config::schema::ExportDtype;
 use job::model::Family;
 
 /// Checkpoints.
@@ -155,15 +156,6 @@ pub struct HfModel {
     /// Model flavor, as in model.flavor.
     #[arg(long, alias = "model_flavor", value_name = "NAME")]
     pub model_flavor: Option<String>,
-}
-
-/// Types that models are exported in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[allow(missing_docs, reason = "PyTorch's names")]
-pub enum ExportDtype {
-    Float32,
-    Float16,
-    Bfloat16,
 }
 
 #[cfg(test)]

@@ -2,22 +2,19 @@
 
 use std::sync::LazyLock;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 use clap_complete::Shell;
+use config::{Key, schema::KEYS, value::Kind};
 
-use super::{RemoteArgs, print};
-use crate::{
-    cli::Cli,
-    config::{Key, schema::KEYS, value::Kind},
-    exit::Exit,
-};
+use super::{command_line, print};
+use crate::exit::Exit;
 
 /// The flags of [`KEYS`]; clap wants static names.
 static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| KEYS.iter().map(Key::full_name).collect());
 
 pub(super) fn run(shell: Shell) -> Exit {
     // Keys are taken out of the command line before clap parses it, so clap learns them here.
-    let mut command = RemoteArgs::add_to(Cli::command())
+    let mut command = command_line()
         .mut_subcommand("run", with_keys)
         .mut_subcommand("plan", with_keys)
         .mut_subcommand("chaos", with_keys)

@@ -1,7 +1,9 @@
 //! `elastic config`.
 
+use config::import::import;
+
 use super::{fail, print};
-use crate::{cli::ConfigCommand, config::import::import, exit::Exit};
+use crate::{cli::ConfigCommand, exit::Exit};
 
 pub(super) fn run(command: &ConfigCommand) -> Exit {
     let ConfigCommand::Import { file } = command;

@@ -6,13 +6,11 @@ use std::{
 };
 
 use clap::Args;
+use config::{Config, python, query, schema::Device};
 use transport::collective::{Gpu, Libraries};
 
 use super::{bytes, counted, fail, print};
-use crate::{
-    config::{Config, python, query, schema::Device},
-    exit::Exit,
-};
+use crate::exit::Exit;
 
 /// Arguments of `elastic doctor`.
 #[derive(Clone, Debug, Args)]

@@ -1,9 +1,10 @@
 //! `elastic finetune`: `elastic run` with LitGPT's flags and defaults for fine-tuning.
 
+use config::import::finetune_keys;
+
 use super::{dispatch, fail, parse};
 use crate::{
     cli::{Command, FinetuneArgs, RunArgs},
-    config::import::finetune_keys,
     exit::Exit,
     launch,
 };

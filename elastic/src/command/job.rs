@@ -4,16 +4,16 @@
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
 use actors::{
-    agent::{AdminError, Request, Response, Status, request},
+    agent::{AdminError, Request, Response, Status},
     clock,
     observer::{COLLECTIVE_BROKE, LogReader},
 };
+use common::process::ask;
 use job::{command::Event, incident::Incident, message::Broken, plan::Member, state::Phase};
 use report::node_folders;
 
 use super::{
-    fail,
-    print::{print, print_line},
+    fail, print, print_line,
     remote::{Remote, RemoteArgs},
     status_json::{StatusJson, job_state, node_state},
     timeline,
@@ -24,17 +24,6 @@ use crate::{
 };
 
 const WATCH: Duration = Duration::from_millis(500);
-
-/// Asks the agent of one node's folder.
-///
-/// # Errors
-/// When none answers.
-pub(crate) fn ask(folder: &Path, what: &Request) -> Result<Response, AdminError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let unreachable =
-        |error| AdminError::Unreachable { folder: folder.display().to_string(), error };
-    runtime.map_err(unreachable)?.block_on(request(folder, what))
-}
 
 /// Asks any agent of the job in a dump folder.
 pub(super) fn ask_any(dump: &Path, what: &Request) -> Result<Response, String> {

@@ -1,20 +1,16 @@
 //! What the commands do. Each is a function from its arguments to an [`Exit`];
 //! failures are one line on standard error that says what to do.
 
-#[cfg(feature = "bench")]
-mod bench;
 mod chaos;
 mod checkpoint;
 mod completions;
 mod config;
-mod data;
 pub(crate) mod doctor;
 mod finetune;
 mod init;
 mod job;
 mod page;
 mod plan;
-mod print;
 mod remote;
 mod run;
 mod status_health;
@@ -24,21 +20,17 @@ mod token;
 pub mod worker;
 
 use std::ffi::OsString;
-use std::fmt;
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs};
-use crate::config::split_arguments;
 use crate::exit::Exit;
-pub(crate) use job::ask;
-pub(crate) use print::{bytes, counted, grouped, print};
+use ::config::split_arguments;
+pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
 use remote::RemoteArgs;
 pub use run::script::run_as_worker;
-pub(crate) use run::{
-    FOUNDER, join_line, leave_weights, script::THIS_PROGRAM, start_anew, torchrun, uncreatable,
-};
+pub(crate) use run::{FOUNDER, join_line, leave_weights, start_anew, torchrun, uncreatable};
 
 /// Runs the command line of this process.
 #[must_use]
@@ -87,11 +79,9 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Token(command) => token::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Ckpt(command) => checkpoint::run(command),
-        Command::Data(DataCommand::Prepare(args)) => data::prepare(&args),
+        Command::Data(DataCommand::Prepare(args)) => prepare::prepare(&args),
         Command::Generate(args) => worker::exec(&["generate"], &args.arguments),
-        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Recovery(args)) => bench::recovery(&args),
-        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Checkpoint(args)) => bench::checkpoint(&args),
         Command::Bench(BenchCommand::Step(args)) => {
             worker::exec(&["bench", "step"], &args.arguments)
@@ -111,32 +101,25 @@ fn dispatch_with(cli: Cli, remote: &RemoteArgs) -> Exit {
         Command::Bench(BenchCommand::Overhead(args)) => {
             worker::exec(&["bench", "overhead"], &args.arguments)
         }
-        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Collectives(args)) => bench::collectives(&args),
-        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Control(args)) => bench::control(&args),
-        #[cfg(feature = "bench")]
         Command::Bench(BenchCommand::Data(args)) => bench::data(&args),
-        #[cfg(not(feature = "bench"))]
-        Command::Bench(_) => fail(Exit::Usage, &"this needs the Cargo feature `bench`"),
         Command::Completions { shell } => completions::run(shell),
     }
 }
 
-/// Reports a failure. An indented line is one to paste, and is left as it is.
-pub(crate) fn fail(exit: Exit, error: &dyn fmt::Display) -> Exit {
-    for line in error.to_string().lines() {
-        let who = if line.starts_with(' ') { "" } else { "elastic: " };
-        crate::console::err(&format!("{who}{line}"));
-    }
-    exit
+/// Every command and flag. The types of [`crate::cli`] are released and cannot grow, so a newer
+/// flag or subcommand is a private clap type, like [`RemoteArgs`]: attach it here, and read it from
+/// the matches in [`parse`].
+fn command_line() -> clap::Command {
+    RemoteArgs::add_to(Cli::command())
 }
 
 fn parse(arguments: Vec<OsString>) -> Result<(Cli, RemoteArgs), Exit> {
     let arguments = arguments.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>();
     let arguments = arguments
         .map_err(|argument| fail(Exit::Usage, &format!("argument {argument:?} is not UTF-8")))?;
-    let arguments = crate::config::fold_arguments(arguments);
+    let arguments = ::config::fold_arguments(arguments);
     // Only these take keys; other commands may have dots in their arguments.
     let command: Vec<&str> = arguments.iter().skip(1).take(2).map(String::as_str).collect();
     let is_run = command.first() == Some(&"run");
@@ -151,7 +134,7 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, RemoteArgs), Exit> {
     if !dropped.is_empty() {
         eprintln!("elastic: note: these torchrun flags have no effect: {}", dropped.join(", "));
     }
-    let matches = RemoteArgs::add_to(Cli::command()).try_get_matches_from(rest);
+    let matches = command_line().try_get_matches_from(rest);
     let parsed =
         matches.and_then(|found| Ok((Cli::from_arg_matches(&found)?, RemoteArgs::of(&found)?)));
     let (mut cli, remote) = parsed.map_err(|error| {
@@ -194,7 +177,7 @@ fn foreign_flag(error: &clap::Error) -> Option<String> {
 }
 
 fn print_config(args: &RunArgs) -> Exit {
-    match args.resolve() {
+    match args.load() {
         Ok(resolved) => {
             resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
             print(&resolved.print());

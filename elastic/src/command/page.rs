@@ -11,7 +11,7 @@ use std::{
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
 use report::Journal;
 
-use super::{fail, job::no_job, print::print_line};
+use super::{fail, job::no_job, print_line};
 use crate::{
     cli::{DashboardArgs, ReportArgs},
     exit::Exit,

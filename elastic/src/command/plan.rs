@@ -1,19 +1,13 @@
 //! `elastic plan`: what a mesh of so many nodes costs, before anything runs.
 
+use config::{Config, Context, Field, Resolved, memory_parts};
 use job::{
     estimate::{Run, best_interval, goodput, tree_cost},
     mesh::Mesh,
 };
 
-use super::{
-    fail, print,
-    print::{bytes, grouped},
-};
-use crate::{
-    cli::PlanArgs,
-    config::{Config, Context, Field, Resolved, memory_parts},
-    exit::Exit,
-};
+use super::{bytes, fail, grouped, print};
+use crate::{cli::PlanArgs, exit::Exit};
 
 /// Runs the command.
 pub(super) fn plan(args: &PlanArgs) -> Exit {
@@ -200,10 +194,8 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::{
-        cli::{Cli, Command},
-        config::split_arguments,
-    };
+    use crate::cli::{Cli, Command};
+    use config::split_arguments;
 
     fn plan_of(arguments: &[&str]) -> Result<String, String> {
         let all = ["elastic", "plan"].iter().chain(arguments).map(|text| (*text).to_owned());

@@ -14,11 +14,10 @@ use actors::agent::{
     restart,
 };
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use config::Config;
 use dcp::{Dir, Folder};
 use tokio::runtime::{Builder, Runtime};
 use transport::control::JoinToken;
-
-use crate::config::Config;
 
 const COMMANDS: [&str; 4] = ["status", "events", "drain", "stop"];
 

@@ -2,7 +2,7 @@
 
 use actors::agent::{Request, Response, TokenLine, TokenRequest};
 
-use super::{fail, job::ask_any, print::print_line};
+use super::{fail, job::ask_any, print_line};
 use crate::{cli::TokenCommand, exit::Exit};
 
 pub(super) fn run(command: &TokenCommand) -> Exit {

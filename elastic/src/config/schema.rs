@@ -1,610 +1,252 @@
-//! The one table of all keys. Types, defaults, ranges, help, parsing, printing,
-//! the command line and the identity of a job follow from it: a new key is one
-//! row here and the code that honours it.
+//! The released sections and keys. Programs build these structs with literals, so they never
+//! change. [`KEYS`] describes every key, including newer ones.
 
-use job::model::Scores;
+use config::schema::ExportDtype;
+pub use config::schema::{
+    AsyncMode, ComputePrecision, DecayType, Device, KEYS, Key, MaskType, Modules, Name, NameList,
+    OptimizerName, Parts, PeerCopies, PipelineSchedule, Precision, PromptStyle, RecomputeMode,
+    Reduction, Reshard, RotateMethod, SECTIONS, Scope, Selective, ShardingMode, Skips, Stragglers,
+    TensorTransport,
+};
+use job::model::{BaseFormat, Float8Recipe, Scores};
 
-use super::value::{Allowed, Field, Kind, Value};
-use crate::cli::ExportDtype;
-use Allowed::{Above, Anything, AutoOr, Below, Integers, NonEmpty, Reals};
-use job::model::{BaseFormat, Float8Recipe};
-
-/// Whose decision a key is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
-    /// Part of the trajectory (TRAJ-1): fixed when the job is founded.
-    Identity,
-    /// One value for the whole job, the founder's, that changes no result.
-    Job,
-    /// Each node's own.
-    Node,
-}
-
-/// One row of the schema.
-pub struct Key {
-    /// The table in the file.
-    pub section: &'static str,
-    /// The name within the table.
-    pub name: &'static str,
-    /// Whose decision it is.
-    pub scope: Scope,
-    /// Jobs were founded before the key existed: with its default it says nothing.
-    pub came_later: bool,
-    /// What is written.
-    pub kind: Kind,
-    /// Whether it may be left without a value.
-    pub optional: bool,
-    /// The only values, if they are few.
-    pub choices: &'static [&'static str],
-    /// The range.
-    pub allowed: Allowed,
-    pub(super) help: &'static [&'static str],
-    pub(super) get: fn(&Config) -> Value,
-    /// `false` when the value is of another kind.
-    pub(super) set: fn(&mut Config, &Value) -> bool,
-}
-
-/// Behind a scope: [`Key::came_later`].
-macro_rules! later {
-    () => {
-        true
-    };
-}
-
-macro_rules! schema {
-    ($(
-        $(#[doc = $about:literal])+
-        $section:ident: $Section:ident {$(
-            $(#[doc = $help:literal])+
-            $key:ident $(in $table:literal)?: $type:ty = $default:expr,
-                $allowed:expr, $scope:ident $($later:ident)?;
-        )+}
-    )+) => {
+macro_rules! frozen {
+    ($($section:ident: $Section:ident { $($key:ident: $type:ty,)+ })+) => {
         $(
-            $(#[doc = $about])+
+            #[doc = concat!("The section `[", stringify!($section), "]`.")]
             #[derive(Clone, Debug, PartialEq)]
             pub struct $Section {$(
-                $(#[doc = $help])+
+                #[doc = concat!("See `", stringify!($key), "` in `elastic run --help`.")]
                 pub $key: $type,
             )+}
         )+
 
-        /// The configuration of a job. Its JSON form goes through the same
-        /// checks as a file.
+        /// The configuration of a job. Its JSON form goes through the same checks as a file.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Config {$(
-            $(#[doc = $about])+
+            #[doc = concat!("The section `[", stringify!($section), "]`.")]
             pub $section: $Section,
         )+}
 
-        impl Default for Config {
-            fn default() -> Self {
-                Self {$($section: $Section {$($key: $default,)+},)+}
+        impl Config {
+            /// The internal configuration, with defaults for newer keys.
+            pub(crate) fn widen(&self) -> config::Config {
+                let mut current = config::Config::default();
+                $($(current.$section.$key.clone_from(&self.$section.$key);)+)+
+                current
+            }
+
+            /// The released keys of `current`.
+            pub(super) fn project(current: &config::Config) -> Self {
+                Self {$($section: $Section {$($key: current.$section.$key.clone(),)+},)+}
             }
         }
-
-        /// The sections in the order in which they are printed, with their help.
-        pub static SECTIONS: &[(&str, &[&str])] = &[$((stringify!($section), &[$($about),+]),)+];
-
-        /// Every key, section by section.
-        pub static KEYS: &[Key] = &[$($(Key {
-            section: stringify!($section),
-            name: concat!($($table, ".",)? stringify!($key)),
-            scope: Scope::$scope,
-            came_later: false $(|| $later!())?,
-            kind: <$type as Field>::KIND,
-            optional: <$type as Field>::OPTIONAL,
-            choices: <$type as Field>::CHOICES,
-            allowed: $allowed,
-            help: &[$($help),+],
-            get: |config| config.$section.$key.to_value(),
-            set: |config, value| match <$type as Field>::from_value(value) {
-                Some(value) => {
-                    config.$section.$key = value;
-                    true
-                }
-                None => false,
-            },
-        },)+)+];
     };
 }
 
-pub use super::{
-    extensions::{NameList, PromptStyle},
-    skips::Skips,
-    types::*,
-};
-
-const MAX: i64 = i64::MAX;
-
-schema! {
-    /// The job's description and output folder.
+frozen! {
     job: Job {
-        /// Output folder for logs, metrics, node state and checkpoints.
-        dump_folder: String = "./outputs".into(), NonEmpty, Node;
-        /// Free-form description, stored with the job's configuration.
-        description: String = "default job".into(), Anything, Node;
-        /// Let a restart change the dataset, or keys that affect the results, such as the learning
-        /// rate and the batch size.
-        reconfigure: bool = false, Anything, Node;
-        /// Python script that calls elastic.fit. `elastic run train.py` sets it.
-        script: Option<String> = None, NonEmpty, Node;
-        /// Arguments of the script, quoted as in a shell. `elastic run train.py -- ARGS` sets it.
-        script_args: String = String::new(), Anything, Node;
-        /// Identifies the script's data and hyperparameters. The script reports it, so leave this
-        /// unset.
-        script_fingerprint: Option<String> = None, NonEmpty, Identity later;
+        dump_folder: String,
+        description: String,
+        reconfigure: bool,
+        script: Option<String>,
+        script_args: String,
+        script_fingerprint: Option<String>,
     }
-    /// Model architecture and size. Unset sizes come from model.pretrained, or from the flavor.
     model: Model {
-        /// Hugging Face model to start from: a hub name, a cache snapshot or a folder. It sets
-        /// architecture, sizes, weights and tokenizer.
-        pretrained: Option<String> = None, NonEmpty, Node;
-        /// Branch, tag or commit of model.pretrained; main if unset. The job is pinned to its
-        /// commit.
-        revision: Option<String> = None, NonEmpty, Job;
-        /// Accept a model.pretrained whose config.json has dropout, and train it without.
-        disable_dropout: bool = false, Anything, Node;
-        /// Architecture: llama2, llama3, llama4, mistral, qwen2, qwen3, qwen3_moe, deepseek_v3,
-        /// gpt_oss, gpt2, or a custom one in elastic.worker_bin.
-        name: Name = Name("llama3".into()), NonEmpty, Identity;
-        /// Model size: a torchtitan flavor such as 8B, an OpenAI size for gpt2, or byte-1M.
-        flavor: Name = Name("byte-1M".into()), NonEmpty, Identity;
-        /// Hidden size.
-        dim: Option<u32> = None, Integers(1, 1 << 20), Identity later;
-        /// Number of transformer layers.
-        n_layers: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Number of attention (query) heads.
-        n_heads: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Number of key/value heads, for grouped-query attention.
-        n_kv_heads: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Size of an attention head. It is dim / n_heads if the flavor has none.
-        head_dim: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Intermediate size of the feed-forward layers.
-        hidden_dim: Option<u32> = None, Integers(1, 1 << 24), Identity later;
-        /// Vocabulary size.
-        vocab_size: Option<u32> = None, Integers(1, 1 << 31), Identity later;
-        /// Epsilon of the normalization layers.
-        norm_eps: Option<f64> = None, Above(0.0, 1.0), Identity later;
-        /// Base frequency of RoPE.
-        rope_theta: Option<f64> = None, Above(1.0, f64::MAX), Identity later;
-        /// Factor of Llama 3.1 RoPE scaling; 1 disables it.
-        rope_scaling_factor: Option<f64> = None, Reals(1.0, 1e6), Identity later;
-        /// low_freq_factor of RoPE scaling; 1 if unset.
-        rope_low_freq_factor: Option<f64> = None, Above(0.0, 1e6), Identity later;
-        /// high_freq_factor of RoPE scaling; 4 if unset.
-        rope_high_freq_factor: Option<f64> = None, Above(0.0, 1e6), Identity later;
-        /// Context length before RoPE scaling; 8192 if unset. 0 scales all frequencies, which is
-        /// linear scaling.
-        rope_original_seq_len: Option<u32> = None, Integers(0, 1 << 31), Identity later;
-        /// Token whose input embedding gets no gradient, like pad_token_id in transformers.
-        padding_idx: Option<u32> = None, Integers(0, 1 << 31), Identity later;
-        /// Size of the learned position embedding (gpt2).
-        max_seq_len: Option<u32> = None, Integers(1, 1 << 24), Identity later;
-        /// Tie the output projection to the token embedding.
-        enable_weight_tying: Option<bool> = None, Anything, Identity later;
-        /// Routed experts in each mixture-of-experts layer; 0 makes the model dense.
-        num_experts: Option<u32> = None, Integers(0, 4096), Identity later;
-        /// Routed experts for each token.
-        top_k: Option<u32> = None, Integers(1, 4096), Identity later;
-        /// Intermediate size of an expert.
-        moe_inter_dim: Option<u32> = None, Integers(1, 1 << 24), Identity later;
-        /// Experts that every token passes.
-        num_shared_experts: Option<u32> = None, Integers(0, 4096), Identity later;
-        /// Layers with experts, as indexes or Python slices: "3:", "1::2" or "0,4".
-        moe_layers: Option<String> = None, Anything, Identity later;
-        /// Function from the router's logits to scores.
-        score_func: Option<Scores> = None, Anything, Identity later;
-        /// Normalize the scores of a token's experts to a sum of 1.
-        route_norm: Option<bool> = None, Anything, Identity later;
-        /// Factor on the scores, after route_norm.
-        route_scale: Option<f64> = None, Above(0.0, 1e6), Identity later;
-        /// Number of expert groups for group-limited routing.
-        num_expert_groups: Option<u32> = None, Integers(1, 4096), Identity later;
-        /// Number of those groups that a token may use.
-        num_limited_groups: Option<u32> = None, Integers(1, 4096), Identity later;
-        /// Update of the load-balancing expert bias in each step; 0 disables it.
-        load_balance_coeff: Option<f64> = None, Reals(0.0, 1.0), Identity later;
-        /// Weight of the auxiliary load-balancing loss; 0 disables it.
-        aux_loss_coeff: Option<f64> = None, Reals(0.0, 1e6), Identity later;
-        /// Size of the compressed keys and values of multi-head latent attention (MLA); 0
-        /// disables MLA.
-        kv_lora_rank: Option<u32> = None, Integers(0, 1 << 20), Identity later;
-        /// Size of MLA's compressed queries; 0 leaves them uncompressed.
-        q_lora_rank: Option<u32> = None, Integers(0, 1 << 20), Identity later;
-        /// The part of head_dim that RoPE rotates in MLA.
-        qk_rope_head_dim: Option<u32> = None, Integers(2, 1 << 16), Identity later;
-        /// Size of a value head in MLA.
-        v_head_dim: Option<u32> = None, Integers(1, 1 << 16), Identity later;
-        /// Tokens in the sliding attention window; 0 disables it.
-        sliding_window: Option<u32> = None, Integers(0, 1 << 31), Identity later;
-        /// Layers with that window, written like moe_layers.
-        sliding_layers: Option<String> = None, Anything, Identity later;
-        /// Layers with RoPE attend within chunks of this many tokens; 0 disables that.
-        attention_chunk_size: Option<u32> = None, Integers(0, 1 << 31), Identity later;
-        /// Layers without RoPE, written like moe_layers.
-        nope_layers: Option<String> = None, Anything, Identity later;
-        /// Strength of Llama 4's attention temperature in layers without RoPE; 0 disables it.
-        attn_scale: Option<f64> = None, Reals(0.0, 1e6), Identity later;
-        /// Positions between increases of that temperature.
-        floor_scale: Option<u32> = None, Integers(1, 1 << 31), Identity later;
-        /// Apply an RMSNorm without weights to queries and keys in layers with RoPE.
-        qk_l2_norm: Option<bool> = None, Anything, Identity later;
-        /// Factor of YaRN RoPE scaling; 1 disables it.
-        yarn_factor: Option<f64> = None, Reals(1.0, 1e6), Identity later;
-        /// Context length before YaRN.
-        yarn_original_seq_len: Option<u32> = None, Integers(1, 1 << 31), Identity later;
-        /// YaRN keeps frequencies with more rotations than this in the original context.
-        yarn_beta_fast: Option<f64> = None, Above(0.0, 1e6), Identity later;
-        /// YaRN fully scales frequencies with fewer rotations than this.
-        yarn_beta_slow: Option<f64> = None, Above(0.0, 1e6), Identity later;
-        /// Round YaRN's two limits to whole frequency indexes.
-        yarn_truncate: Option<bool> = None, Anything, Identity later;
-        /// YaRN's mscale, as in transformers.
-        yarn_mscale: Option<f64> = None, Reals(0.0, 1e6), Identity later;
-        /// YaRN's mscale_all_dim, as in transformers.
-        yarn_mscale_all_dim: Option<f64> = None, Reals(0.0, 1e6), Identity later;
-        /// Attention mask. block_causal keeps attention within each document, as delimited by the
-        /// tokenizer's EOS or BOS token.
-        attn_mask_type: MaskType = MaskType::Causal, Anything, Identity later;
-        /// Sizes of a custom model. elastic.worker_bin reports them at start-up, so leave this
-        /// unset.
-        footprint: Option<String> = None, NonEmpty, Identity later;
-        /// Hugging Face folder with tokenizer.json and config.json, and the weights for
-        /// checkpoint.initial_load_in_hf.
-        hf_assets_path: Option<String> = None, NonEmpty, Node;
-        /// `["quantize.linear.float8"]` computes the linear layers in float8.
-        converters: NameList = NameList::default(), Anything, Identity later;
+        pretrained: Option<String>,
+        revision: Option<String>,
+        disable_dropout: bool,
+        name: Name,
+        flavor: Name,
+        dim: Option<u32>,
+        n_layers: Option<u32>,
+        n_heads: Option<u32>,
+        n_kv_heads: Option<u32>,
+        head_dim: Option<u32>,
+        hidden_dim: Option<u32>,
+        vocab_size: Option<u32>,
+        norm_eps: Option<f64>,
+        rope_theta: Option<f64>,
+        rope_scaling_factor: Option<f64>,
+        rope_low_freq_factor: Option<f64>,
+        rope_high_freq_factor: Option<f64>,
+        rope_original_seq_len: Option<u32>,
+        padding_idx: Option<u32>,
+        max_seq_len: Option<u32>,
+        enable_weight_tying: Option<bool>,
+        num_experts: Option<u32>,
+        top_k: Option<u32>,
+        moe_inter_dim: Option<u32>,
+        num_shared_experts: Option<u32>,
+        moe_layers: Option<String>,
+        score_func: Option<Scores>,
+        route_norm: Option<bool>,
+        route_scale: Option<f64>,
+        num_expert_groups: Option<u32>,
+        num_limited_groups: Option<u32>,
+        load_balance_coeff: Option<f64>,
+        aux_loss_coeff: Option<f64>,
+        kv_lora_rank: Option<u32>,
+        q_lora_rank: Option<u32>,
+        qk_rope_head_dim: Option<u32>,
+        v_head_dim: Option<u32>,
+        sliding_window: Option<u32>,
+        sliding_layers: Option<String>,
+        attention_chunk_size: Option<u32>,
+        nope_layers: Option<String>,
+        attn_scale: Option<f64>,
+        floor_scale: Option<u32>,
+        qk_l2_norm: Option<bool>,
+        yarn_factor: Option<f64>,
+        yarn_original_seq_len: Option<u32>,
+        yarn_beta_fast: Option<f64>,
+        yarn_beta_slow: Option<f64>,
+        yarn_truncate: Option<bool>,
+        yarn_mscale: Option<f64>,
+        yarn_mscale_all_dim: Option<f64>,
+        attn_mask_type: MaskType,
+        footprint: Option<String>,
+        hf_assets_path: Option<String>,
+        converters: NameList,
     }
-    /// Supervised fine-tuning on instructions or conversations.
     sft: Sft {
-        /// Read training.dataset_path as Alpaca records or chat messages.
-        enable: bool = false, Anything, Node;
-        /// chat uses the model's chat template, and alpaca the Alpaca prompt. auto prefers the
-        /// template.
-        prompt_style: PromptStyle = PromptStyle::Auto, Anything, Node;
-        /// Jinja file to use instead of the model's chat template.
-        chat_template: Option<String> = None, NonEmpty, Node;
-        /// Compute the loss on responses only.
-        mask_prompt: bool = true, Anything, Node;
-        /// Put several examples into a sequence. They do not attend to each other.
-        packing: bool = true, Anything, Node;
-        /// Fraction of the examples that is held out for validation.
-        val_split_fraction: f64 = 0.0, Below(0.0, 1.0), Node;
+        enable: bool,
+        prompt_style: PromptStyle,
+        chat_template: Option<String>,
+        mask_prompt: bool,
+        packing: bool,
+        val_split_fraction: f64,
     }
-    /// Low-rank adapters (LoRA) over frozen weights.
     lora: Lora {
-        /// Rank of the adapters; 0 trains the whole model.
-        r: u32 = 0, Integers(0, 1 << 16), Identity later;
-        /// An adapter's output is scaled by alpha / r.
-        alpha: f64 = 16.0, Above(0.0, f64::MAX), Identity later;
-        /// Dropout probability of an adapter's input.
-        dropout: f64 = 0.0, Below(0.0, 1.0), Identity later;
-        /// Linear layers that get adapters, as transformers or torchtitan names them. all-linear is
-        /// all but the output head.
-        target_modules: NameList = NameList(vec!["q_proj".into(), "v_proj".into()]),
-            Anything, Identity later;
-        /// Make checkpoint.last_save_in_hf export a merged model instead of a PEFT adapter.
-        merge: bool = false, Anything, Job;
+        r: u32,
+        alpha: f64,
+        dropout: f64,
+        target_modules: NameList,
+        merge: bool,
     }
-    /// Quantized frozen weights (QLoRA), and the settings of the float8 converter.
     quantize: Quantize {
-        /// Format of the frozen matrices under LoRA. nf4-dq adds double quantization.
-        base: BaseFormat = BaseFormat::Plain, Anything, Identity later;
-        /// How operands are scaled; tensorwise if unset.
-        recipe_name in "linear.float8": Option<Float8Recipe> = None, Anything, Identity later;
-        /// Layers whose name contains one of these are not converted. auto_filter_small_kn matches
-        /// small matrices.
-        filter_fqns in "linear.float8": NameList = NameList::default(), Anything, Identity later;
-        /// All-gather sharded weights in float8, with tensorwise scaling. It does not affect the
-        /// results.
-        enable_fsdp_float8_all_gather in "linear.float8": bool = false, Anything, Job;
-        /// Multiply the float8 values in float32, for devices without float8 matmuls.
-        emulate in "linear.float8": bool = false, Anything, Identity later;
+        base: BaseFormat,
+        recipe_name: Option<Float8Recipe>,
+        filter_fqns: NameList,
+        enable_fsdp_float8_all_gather: bool,
+        emulate: bool,
     }
-    /// The optimizer.
     optimizer: Optimizer {
-        /// AdamW uses decoupled weight decay. Adam and SGD add it to the gradient.
-        name: OptimizerName = OptimizerName::AdamW, Anything, Identity;
-        /// Peak learning rate.
-        lr: f64 = 8e-4, Reals(0.0, f64::MAX), Identity;
-        /// Decay rate of Adam's first moment.
-        beta1: f64 = 0.9, Below(0.0, 1.0), Identity;
-        /// Decay rate of Adam's second moment.
-        beta2: f64 = 0.95, Below(0.0, 1.0), Identity;
-        /// Epsilon in Adam's denominator.
-        eps: f64 = 1e-8, Above(0.0, f64::MAX), Identity;
-        /// Weight decay.
-        weight_decay: f64 = 0.1, Reals(0.0, f64::MAX), Identity;
-        /// Momentum of SGD.
-        momentum: f64 = 0.0, Below(0.0, 1.0), Identity later;
+        name: OptimizerName,
+        lr: f64,
+        beta1: f64,
+        beta2: f64,
+        eps: f64,
+        weight_decay: f64,
+        momentum: f64,
     }
-    /// Warmup-stable-decay learning rate schedule.
     lr_scheduler: LrScheduler {
-        /// Number of linear warmup steps.
-        warmup_steps: u64 = 200, Integers(0, MAX), Identity;
-        /// Length of the schedule; training.steps if unset. Set it to keep the schedule when
-        /// training.steps changes later.
-        total_steps: Option<u64> = None, Integers(1, MAX), Identity;
-        /// Fraction of the schedule spent decaying. If unset, the decay starts right after the
-        /// warmup.
-        decay_ratio: Option<f64> = None, Reals(0.0, 1.0), Identity;
-        /// Shape of the decay.
-        decay_type: DecayType = DecayType::Linear, Anything, Identity;
-        /// Final learning rate, as a fraction of the peak.
-        min_lr_factor: f64 = 0.0, Reals(0.0, 1.0), Identity;
+        warmup_steps: u64,
+        total_steps: Option<u64>,
+        decay_ratio: Option<f64>,
+        decay_type: DecayType,
+        min_lr_factor: f64,
     }
-    /// Dataset, batch sizes, precision and number of steps.
     training: Training {
-        /// A prepared dataset or raw files, by path or bucket URL. "0.7:web,0.3:code" is a weighted
-        /// mixture.
-        dataset_path: String = "./data".into(), NonEmpty, Node;
-        /// Field or column that holds the text in raw files.
-        dataset_text_key: String = "text".into(), NonEmpty, Node;
-        /// Folder for tokenized raw files and for shards from buckets. If unset,
-        /// ~/.cache/elastic/datasets.
-        dataset_cache_folder: Option<String> = None, NonEmpty, Node;
-        /// Disk space in GB for shards from buckets. Splits that do not fit are streamed.
-        dataset_cache_gb: f64 = 10.0, Reals(0.0, 1e6), Node;
-        /// Sequences per micro-batch. It is also the micro-batch size of pipeline parallelism.
-        local_batch_size: u32 = 8, Integers(1, 1 << 20), Identity;
-        /// Sequences per step, kept by gradient accumulation. -1 means local_batch_size × initial
-        /// data-parallel degree × pipeline stages.
-        global_batch_size: i64 = -1, AutoOr(1, 1 << 31), Identity;
-        /// Sequence length in tokens.
-        seq_len: u32 = 2048, Integers(1, 1 << 24), Identity;
-        /// Maximum gradient norm; inf disables gradient clipping.
-        max_norm: f64 = 1.0, Above(0.0, f64::INFINITY), Identity;
-        /// Number of optimizer steps to train for.
-        steps: u64 = 10_000, Integers(1, MAX), Job;
-        /// Number of passes over the dataset. It sets training.steps, or lowers it if that is set.
-        epochs: Option<f64> = None, Above(0.0, 1e6), Job;
-        /// Dtype of master weights, optimizer state and reduced gradients.
-        dtype: Precision = Precision::Float32, Anything, Identity;
-        /// Compute dtype of the forward and backward passes. Gradients accumulate in float32.
-        mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
-        /// On GPUs, keep master weights and optimizer state in host memory and run the
-        /// optimizer on the CPU.
-        enable_cpu_offload: bool = false, Anything, Node;
-        /// Seed for weight initialization and data order.
-        seed: u64 = 42, Integers(0, MAX), Identity;
-        /// A step with a non-finite loss or gradient is skipped. After this many in a row, the run
-        /// has diverged.
-        max_non_finite_steps: u32 = 10, Integers(1, 1 << 30), Job;
-        /// How often a diverged run may return to a healthy checkpoint and skip the batches since.
-        /// Entries of skip_batches count.
-        max_rollbacks: u32 = 0, Integers(0, 1000), Job;
-        /// Data to leave out: "500:20,900:5" skips 20 global batches after step 500 and 5 after
-        /// step 900. Rollbacks add entries.
-        skip_batches: Skips = Skips(Vec::new()), Anything, Job;
+        dataset_path: String,
+        dataset_text_key: String,
+        dataset_cache_folder: Option<String>,
+        dataset_cache_gb: f64,
+        local_batch_size: u32,
+        global_batch_size: i64,
+        seq_len: u32,
+        max_norm: f64,
+        steps: u64,
+        epochs: Option<f64>,
+        dtype: Precision,
+        mixed_precision_param: ComputePrecision,
+        enable_cpu_offload: bool,
+        seed: u64,
+        max_non_finite_steps: u32,
+        max_rollbacks: u32,
+        skip_batches: Skips,
     }
-    /// Data, tensor, context and pipeline parallelism. The data-parallel degree follows the
-    /// number of live nodes.
     parallelism: Parallelism {
-        /// none is DDP. zero1 shards optimizer state, zero2 also gradients, zero3 (FSDP,
-        /// FULL_SHARD) also weights. hybrid is HSDP.
-        sharding: ShardingMode = ShardingMode::None, Anything, Job;
-        /// Number of HSDP replicas, with zero2 or zero3. -1 derives it from the shard degree.
-        data_parallel_replicate_degree: i64 = 1, AutoOr(1, 1 << 20), Job;
-        /// Number of ranks that FSDP shards over. -1 uses all ranks of a replica. If sharding is
-        /// unset, a written degree selects it; 1 is DDP.
-        data_parallel_shard_degree: i64 = -1, AutoOr(1, 1 << 20), Job;
-        /// Whether FSDP frees gathered weights after the forward pass. default does so unless
-        /// pipeline parallelism is on.
-        fsdp_reshard_after_forward: Reshard = Reshard::Default, Anything, Job;
-        /// Gradient bucket size in MiB for DDP and ZeRO-1. Buckets are reduced while the backward
-        /// pass continues.
-        bucket_cap_mb: u32 = 25, Integers(0, 1 << 20), Job;
-        /// Tensor-parallel (TP) degree, including sequence parallelism. A TP group is placed on
-        /// one node when it fits.
-        tensor_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
-        /// With TP, all-gather the logits instead of computing the loss on vocabulary shards.
-        disable_loss_parallel: bool = false, Anything, Identity later;
-        /// Expert-parallel (EP) degree: the number of data-parallel ranks that divide the experts.
-        /// With TP it must be 1 or the TP degree.
-        expert_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
-        /// Context-parallel (CP) degree: the number of ranks that each sequence is split over.
-        context_parallel_degree: u32 = 1, Integers(1, 1 << 12), Identity later;
-        /// allgather collects all keys and values at once. alltoall (ring attention) needs less
-        /// memory. The results are identical.
-        context_parallel_rotate_method: RotateMethod = RotateMethod::AllGather, Anything, Job;
-        /// Number of pipeline-parallel (PP) stages. It shrinks while there are too few ranks for
-        /// one pipeline.
-        pipeline_parallel_degree: u32 = 1, Integers(1, 1 << 12), Job;
-        /// Pipeline schedule. It does not affect the results.
-        pipeline_parallel_schedule: PipelineSchedule = PipelineSchedule::OneForwardOneBackward,
-            Anything, Job;
-        /// Layers per virtual stage of Interleaved1F1B. If unset, each rank has two virtual
-        /// stages.
-        pipeline_parallel_layers_per_stage: Option<u32> = None, Integers(1, 1 << 16), Job;
-        /// Modules of each pipeline stage, such as `[["tok_embeddings", "layers.0"], …]`. If
-        /// empty, layers are split evenly.
-        module_fqns_per_model_part: Modules = Modules(Vec::new()), Anything, Job;
-        /// Number of layers that the embedding counts as when stages are balanced.
-        pipeline_parallel_first_stage_less_layers: u32 = 1, Integers(0, 1 << 16), Job;
-        /// Number of layers that the output head counts as when stages are balanced.
-        pipeline_parallel_last_stage_less_layers: u32 = 1, Integers(0, 1 << 16), Job;
+        sharding: ShardingMode,
+        data_parallel_replicate_degree: i64,
+        data_parallel_shard_degree: i64,
+        fsdp_reshard_after_forward: Reshard,
+        bucket_cap_mb: u32,
+        tensor_parallel_degree: u32,
+        disable_loss_parallel: bool,
+        expert_parallel_degree: u32,
+        context_parallel_degree: u32,
+        context_parallel_rotate_method: RotateMethod,
+        pipeline_parallel_degree: u32,
+        pipeline_parallel_schedule: PipelineSchedule,
+        pipeline_parallel_layers_per_stage: Option<u32>,
+        module_fqns_per_model_part: Modules,
+        pipeline_parallel_first_stage_less_layers: u32,
+        pipeline_parallel_last_stage_less_layers: u32,
     }
-    /// Activation checkpointing saves memory by recomputing activations. It does not affect the
-    /// results.
     activation_checkpoint: ActivationCheckpoint {
-        /// full recomputes every layer, selective follows selective_ac_option, and memory_budget
-        /// recomputes enough to meet the budget.
-        mode: RecomputeMode = RecomputeMode::None, Anything, Job;
-        /// A number n recomputes every n-th layer. op recomputes the norms and gating of every
-        /// layer, but no matmuls.
-        selective_ac_option: Selective = Selective::Every(2), Anything, Job;
-        /// Fraction of the activations to keep in memory_budget mode.
-        memory_budget: f64 = 0.5, Reals(0.0, 1.0), Job;
+        mode: RecomputeMode,
+        selective_ac_option: Selective,
+        memory_budget: f64,
     }
-    /// Checkpoints in the PyTorch Distributed Checkpoint (DCP) format.
     checkpoint: Checkpoint {
-        /// Save checkpoints and resume from them.
-        enable: bool = true, Anything, Job;
-        /// Checkpoint folder that all nodes share, absolute or relative to job.dump_folder, or an
-        /// s3://, gs:// or az:// URL.
-        folder: String = "checkpoint".into(), NonEmpty, Node;
-        /// Steps between checkpoints.
-        interval: u64 = 500, Integers(1, MAX), Job;
-        /// Also save when this many minutes have passed since the previous save.
-        interval_minutes: Option<f64> = None, Above(0.0, 1e6), Job;
-        /// async stages state in host memory and writes in the background. async_with_pinned_mem
-        /// pins that memory on GPU nodes. disabled blocks.
-        async_mode: AsyncMode = AsyncMode::Async, Anything, Node;
-        /// Number of checkpoints to keep; 0 keeps all.
-        keep_latest_k: u32 = 10, Integers(0, 1 << 20), Job;
-        /// Also save after the first step, to find storage problems early.
-        enable_first_step_checkpoint: bool = false, Anything, Job;
-        /// Save the initial weights as step-0 and exit.
-        create_seed_checkpoint: bool = false, Anything, Job;
-        /// Checkpoint, or folder of checkpoints, to initialize a new job from. It is copied into
-        /// checkpoint.folder.
-        initial_load_path: Option<String> = None, NonEmpty, Job;
-        /// Load only the weights of the initial checkpoint, and start at step 0.
-        initial_load_model_only: bool = true, Anything, Job;
-        /// The initial checkpoint is a Hugging Face model. Its path defaults to
-        /// model.hf_assets_path.
-        initial_load_in_hf: bool = false, Anything, Job;
-        /// Step to load from initial_load_path; -1 is the latest. With --fresh and no path, it
-        /// selects one of this job's checkpoints.
-        load_step: i64 = -1, AutoOr(0, MAX), Job;
-        /// Parts of the initial checkpoint to skip. Learning rate and data position follow the
-        /// step, which is in train_state.
-        exclude_from_loading: Parts = Parts(Vec::new()), Anything, Job;
-        /// After the last step, also export the weights to export-N.
-        last_save_model_only: bool = false, Anything, Job;
-        /// After the last step, also export the weights in Hugging Face format.
-        last_save_in_hf: bool = false, Anything, Job;
-        /// Dtype of the exported weights.
-        export_dtype: ExportDtype = ExportDtype::Float32, Anything, Job;
+        enable: bool,
+        folder: String,
+        interval: u64,
+        interval_minutes: Option<f64>,
+        async_mode: AsyncMode,
+        keep_latest_k: u32,
+        enable_first_step_checkpoint: bool,
+        create_seed_checkpoint: bool,
+        initial_load_path: Option<String>,
+        initial_load_model_only: bool,
+        initial_load_in_hf: bool,
+        load_step: i64,
+        exclude_from_loading: Parts,
+        last_save_model_only: bool,
+        last_save_in_hf: bool,
+        export_dtype: ExportDtype,
     }
-    /// Loss on held-out data.
     validation: Validation {
-        /// Validate during training.
-        enable: bool = false, Anything, Job;
-        /// Steps between validations; the last step always validates.
-        freq: u64 = 10, Integers(1, MAX), Job;
-        /// Batches per validation; -1 uses the whole validation set.
-        steps: i64 = -1, AutoOr(1, MAX), Job;
+        enable: bool,
+        freq: u64,
+        steps: i64,
     }
-    /// Logging, TensorBoard and Prometheus.
     metrics: Metrics {
-        /// Steps between log lines; the first step always logs.
-        log_freq: u64 = 10, Integers(1, MAX), Node;
-        /// HOST:PORT on which to serve /metrics for Prometheus. With --standalone, only the first
-        /// node serves it.
-        prometheus_listen: Option<String> = None, NonEmpty, Node;
-        /// Write event files for TensorBoard.
-        enable_tensorboard: bool = false, Anything, Node;
-        /// TensorBoard folder, relative to job.dump_folder.
-        save_tb_folder: String = "tb".into(), NonEmpty, Node;
+        log_freq: u64,
+        prometheus_listen: Option<String>,
+        enable_tensorboard: bool,
+        save_tb_folder: String,
     }
-    /// Profiler traces.
     profiling: Profiling {
-        /// Write Chrome traces of compute and communication.
-        enable_profiling: bool = false, Anything, Node;
-        /// Trace folder, relative to job.dump_folder. The files are iteration_N/rankR_trace.json.
-        save_traces_folder: String = "profile_traces".into(), NonEmpty, Node;
-        /// Steps between traces.
-        profile_freq: u64 = 10, Integers(1, MAX), Node;
-        /// Number of steps in each trace.
-        profiler_active: u64 = 1, Integers(1, 1 << 20), Node;
+        enable_profiling: bool,
+        save_traces_folder: String,
+        profile_freq: u64,
+        profiler_active: u64,
     }
-    /// Collective communication.
     comm: Comm {
-        /// Timeout for creating the NCCL communicators, at start-up and after each
-        /// membership change.
-        init_timeout_seconds: f64 = 600.0, Above(0.0, 1e9), Node;
+        init_timeout_seconds: f64,
     }
-    /// Membership, fault tolerance and devices.
     elastic: Elastic {
-        /// Minimum number of nodes. With fewer, the job waits.
-        min_nodes: u32 = 1, Integers(1, 1 << 16), Job;
-        /// Maximum number of training nodes. Additional nodes stand by as spares.
-        max_nodes: u32 = 1024, Integers(1, 1 << 16), Job;
-        /// Number of worker processes on this node, one per GPU.
-        nproc_per_node: u32 = 1, Integers(1, 1024), Node;
-        /// The job fails after this many failures without a committed step between them.
-        max_failures: u32 = 10, Integers(1, 1 << 20), Job;
-        /// The job fails after this many preemptions or drains without a committed step between
-        /// them. They do not count as failures.
-        max_preemptions: u32 = 1000, Integers(1, 1 << 20), Job;
-        /// Where to poll for this machine's preemption notice: aws, gcp, azure or file:PATH. Off if
-        /// unset.
-        preemption_notice: Option<String> = None, NonEmpty, Node;
-        /// URL of the instance metadata service, instead of the provider's standard address.
-        preemption_endpoint: Option<String> = None, NonEmpty, Node;
-        /// Time allowed for detecting and replacing an unresponsive node. Heartbeat, lease and
-        /// election timeouts derive from it.
-        failure_budget_ms: u64 = 1200, Integers(1, 3_600_000), Job;
-        /// A rank without progress for this long counts as hung.
-        /// Phases outside a step, such as loading and saving, get ten times as long.
-        step_timeout_s: f64 = 60.0, Above(0.0, 86_400.0), Job;
-        /// Keep a copy of each shard in another node's host memory, so that losing a node causes
-        /// no rollback. auto does so where memory allows.
-        peer_copies: PeerCopies = PeerCopies::Auto, Anything, Job;
-        /// This node's zone or rack. Peer copies go to another one where possible.
-        failure_domain: Option<String> = None, NonEmpty, Node;
-        /// report names a slow rank, rebalance also gives it fewer micro-batches, and replace also
-        /// swaps or drops its node when that is faster.
-        stragglers: Stragglers = Stragglers::Replace, Anything, Job;
-        /// Most steps between checks for silent data corruption; saves are checked too. 0 or
-        /// reduction = fast turns the checks off.
-        sdc_check_interval: u64 = 128, Integers(0, MAX), Job;
-        /// ordered gives bit-identical results on any mesh. fast uses NCCL's own reductions
-        /// and the fastest attention kernels instead.
-        reduction: Reduction = Reduction::Ordered, Anything, Identity;
-        /// CPU threads that each worker computes with. Results can depend on it, so it is fixed
-        /// for the job.
-        compute_threads: u32 = 1, Integers(1, 1024), Identity later;
-        /// Transport of the host backend within a machine. auto uses shared memory when
-        /// available. It does not affect NCCL.
-        tensor_transport: TensorTransport = TensorTransport::Auto, Anything, Node;
-        /// Encrypt tensor traffic between machines with AES-256-GCM. CPU training only: NCCL
-        /// traffic cannot be encrypted.
-        encrypt_tensors: bool = false, Anything, Job;
-        /// Training device. auto uses GPUs if the driver and libtorch support them, and the CPU
-        /// otherwise. cuda fails without GPUs.
-        device: Device = Device::Auto, Anything, Node;
-        /// Path of the worker program. It defaults to elastic-worker next to elastic.
-        worker_bin: Option<String> = None, NonEmpty, Node;
+        min_nodes: u32,
+        max_nodes: u32,
+        nproc_per_node: u32,
+        max_failures: u32,
+        max_preemptions: u32,
+        preemption_notice: Option<String>,
+        preemption_endpoint: Option<String>,
+        failure_budget_ms: u64,
+        step_timeout_s: f64,
+        peer_copies: PeerCopies,
+        failure_domain: Option<String>,
+        stragglers: Stragglers,
+        sdc_check_interval: u64,
+        reduction: Reduction,
+        compute_threads: u32,
+        tensor_transport: TensorTransport,
+        encrypt_tensors: bool,
+        device: Device,
+        worker_bin: Option<String>,
     }
-}
-
-impl Key {
-    /// `section.name`.
-    #[must_use]
-    pub fn full_name(&self) -> String {
-        format!("{}.{}", self.section, self.name)
-    }
-
-    /// The help in one line.
-    #[must_use]
-    pub fn help(&self) -> String {
-        one_line(self.help)
-    }
-
-    /// The range or the choices, as text.
-    #[must_use]
-    pub fn range(&self) -> String {
-        if !self.choices.is_empty() {
-            self.choices.join(" | ")
-        } else if self.kind == Kind::Bool {
-            "true | false".into()
-        } else {
-            self.allowed.to_string()
-        }
-    }
-
-    /// The key of that name.
-    #[must_use]
-    pub fn find(full_name: &str) -> Option<&'static Self> {
-        let (section, name) = full_name.split_once('.')?;
-        KEYS.iter().find(|key| key.section == section && key.name == name)
-    }
-}
-
-/// Joins the lines of a doc comment.
-pub(super) fn one_line(lines: &[&str]) -> String {
-    lines.iter().map(|line| line.trim()).collect::<Vec<_>>().join(" ")
 }

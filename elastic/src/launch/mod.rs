@@ -6,7 +6,8 @@ pub(crate) mod slurm;
 mod standalone;
 mod voices;
 
-pub(crate) use standalone::{die_with_launcher, standalone};
+pub(crate) use common::process::die_with_launcher;
+pub(crate) use standalone::standalone;
 
 /// Set for the nodes of a standalone group: their launcher speaks for them.
 pub(crate) const STANDALONE: &str = "ELASTIC_STANDALONE";

@@ -12,6 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::process::die_with_launcher;
+use config::Config;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -22,7 +24,6 @@ use super::{STANDALONE, STANDALONE_CUDA, gpus::VISIBLE_DEVICES, voices::Voices};
 use crate::{
     cli::RunArgs,
     command::{FOUNDER, counted, fail, grouped, join_line, leave_weights, start_anew, uncreatable},
-    config::Config,
     console,
     exit::Exit,
 };
@@ -253,7 +254,7 @@ impl Group<'_> {
         );
         for node in self.nodes.iter().filter(|node| node.child.is_some()) {
             let folder = self.folder.join("nodes").join(&node.name);
-            if crate::command::ask(&folder, &actors::agent::Request::Stop).is_ok() {
+            if common::process::ask(&folder, &actors::agent::Request::Stop).is_ok() {
                 return;
             }
         }
@@ -401,21 +402,4 @@ fn count_interrupts() -> nix::Result<()> {
         unsafe { sigaction(signal, &action)? };
     }
     Ok(())
-}
-
-/// The kernel ends the child when this thread, the launcher's main one, ends. A
-/// process group of its own keeps Ctrl-C for the launcher to pass on.
-pub(crate) fn die_with_launcher(command: &mut Command) {
-    let parent = nix::unistd::getpid();
-    // SAFETY: only async-signal-safe system calls on plain values.
-    unsafe {
-        command.pre_exec(move || {
-            nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
-            nix::unistd::setpgid(nix::unistd::Pid::from_raw(0), nix::unistd::Pid::from_raw(0))?;
-            if nix::unistd::getppid() != parent {
-                return Err(std::io::Error::from_raw_os_error(nix::libc::ESRCH));
-            }
-            Ok(())
-        });
-    }
 }

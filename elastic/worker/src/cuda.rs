@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use elastic::{config::schema, machine};
+use common::machine;
+use config::schema;
 use engine::Device;
 use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT};
 

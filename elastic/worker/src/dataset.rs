@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use datasets::{Cache, Corpus, mixture};
-use elastic::{
-    config::Config,
+use config::{
+    Config,
     dataset::{cache_folder, describe, explain},
 };
+use datasets::{Cache, Corpus, mixture};
 use engine::model::Boundary;
 use job::tokens::{DATASET_FILE, Tokenizer};
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use elastic::config::Config;
+use config::Config;
 use engine::model::registry;
 use job::model::Footprint;
 

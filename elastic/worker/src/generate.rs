@@ -7,13 +7,10 @@ use std::{
 };
 
 use clap::Args;
+use config::{Config, chat::Prompter, schema::MaskType};
 use dcp::{Dir, Folder};
-use elastic::{
-    chat::Prompter,
-    config::{Config, schema::MaskType},
-    tokenizer::Tokenizer,
-};
 use engine::{Engine, config::Parallelism};
+use hub::tokenizer::Tokenizer;
 use job::tokens::TOKENIZER_FILE;
 
 use crate::settings::{engine_config, options, shape};
@@ -86,7 +83,7 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
     // There is one document, and the dataset may be elsewhere.
     config.model.attn_mask_type = MaskType::Causal;
     let _assets =
-        config.sft.enable.then(|| elastic::chat::use_job_assets(&mut config, job)).transpose()?;
+        config.sft.enable.then(|| config::chat::use_job_assets(&mut config, job)).transpose()?;
     let tokenizer = tokenizer(arguments, &config)?;
     let Arguments { prompt, tokens, temperature, seed, .. } = arguments;
     let (echo, prompt) = match config.sft.enable && !arguments.raw {
@@ -138,7 +135,7 @@ fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String
         config.model.hf_assets_path.as_ref().map(|it| Path::new(it).join(TOKENIZER_FILE));
     let known = match &arguments.tokenizer {
         Some(name) => Tokenizer::open(name).map(Some),
-        None if elastic::dataset::describe(dataset).is_ok() => Tokenizer::of_dataset(dataset),
+        None if config::dataset::describe(dataset).is_ok() => Tokenizer::of_dataset(dataset),
         None => match of_model.filter(|file| file.exists()) {
             Some(file) => Tokenizer::open(&file).map(Some),
             None => Ok((shape(config)?.vocab_size == 256).then_some(Tokenizer::Byte)),

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 
 use actors::worker::{Factory, Settings, Start, Trainer};
 use clap::{Parser, Subcommand};
-use elastic::config::split_arguments;
+use config::split_arguments;
 use engine::model::{Family, registry};
 
 /// The commands that need libtorch. Without a command it is a worker of `elastic run`.
@@ -78,6 +78,6 @@ impl Factory for EngineFactory {
 fn run() -> ExitCode {
     cuda::prepare();
     engine::keep_memory();
-    elastic::log::with(std::io::stderr, profile::layer());
+    common::log::with(std::io::stderr, profile::layer());
     actors::worker::run(EngineFactory)
 }

@@ -1,6 +1,6 @@
 //! The one message for a failed allocation: what was asked for, and which keys reduce it.
 
-use elastic::config::{Config, schema::ComputePrecision};
+use config::{Config, schema::ComputePrecision};
 use engine::config::{Recompute, Sharding};
 
 /// Bytes of one parameter: master weight, two moments and gradient, all float32.

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use elastic::config::Config;
+use config::Config;
 use serde_json::{Value, json};
 use tracing::{
     Subscriber,

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use elastic::config::{
+use config::{
     Config,
     schema::{self, Stragglers},
 };

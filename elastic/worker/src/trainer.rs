@@ -8,9 +8,11 @@ use std::{
 };
 
 use actors::worker::{Applied, Monitor, Settings, Snapshot, Start, Trainer, TrainerError};
+use common::machine;
+use config::Config;
 use dcp::staging::Buffers;
-use elastic::{config::Config, machine, tokenizer::Tokenizer};
 use engine::{Device, Engine};
+use hub::tokenizer::Tokenizer;
 use job::{
     NodeId, Step, Token,
     divergence::Divergence,

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use chaos::{Check, Error, Experiment, Outcome, Verdict};
 
-use super::{counted, fail, page, print::print_line};
+use super::{counted, fail, page, print_line};
 use crate::{
     cli::{ChaosArgs, RunArgs},
     exit::Exit,
@@ -24,7 +24,7 @@ pub(super) fn run(args: &ChaosArgs) -> Exit {
 fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
     let ChaosArgs { config, dump_folder, overrides, .. } = args.clone();
     let run = RunArgs { config, dump_folder, overrides, ..RunArgs::default() };
-    let mut resolved = run.resolve().map_err(|error| usage(error.to_string()))?;
+    let mut resolved = run.load().map_err(|error| usage(error.to_string()))?;
     args.json.iter().chain(&args.report).try_for_each(|path| check_output(path)).map_err(usage)?;
     if args.simulation.simulate {
         #[cfg(not(feature = "bench"))]

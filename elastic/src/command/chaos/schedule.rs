@@ -5,11 +5,9 @@ use chaos::{
     scenario::{Fault, Kind, MAX_FAULTS, Phase},
     trace::Trace,
 };
+use config::{Config, schema::Reduction};
 
-use crate::{
-    cli::ChaosArgs,
-    config::{Config, schema::Reduction},
-};
+use crate::cli::ChaosArgs;
 
 /// One of each default fault.
 const DEFAULT_COUNT: usize = 16;

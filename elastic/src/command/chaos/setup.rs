@@ -12,12 +12,12 @@ use std::{
 };
 
 use chaos::{Experiment, Scenario, scenario::MAX_NODES};
+use config::{Config, Resolved, schema::Reduction};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     cli::ChaosArgs,
-    command::{print::print_line, run::preemption, uncreatable},
-    config::{Config, Resolved, schema::Reduction},
+    command::{print_line, run::preemption, uncreatable},
     launch::{die_with_launcher, gpus, stop_signals},
 };
 

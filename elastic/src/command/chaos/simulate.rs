@@ -4,6 +4,10 @@ use chaos::{
     Scenario,
     scenario::{Fault, Kind, Time},
 };
+use config::{
+    Config,
+    schema::{AsyncMode, PeerCopies},
+};
 use job::{mesh::Parallel, spec::Sharding};
 use rayon::prelude::*;
 use serde_json::json;
@@ -13,14 +17,7 @@ use world::{
 };
 
 use super::{Failure, print_line, schedule, tiers, usage, write_json};
-use crate::{
-    cli::ChaosArgs,
-    config::{
-        Config,
-        schema::{AsyncMode, PeerCopies},
-    },
-    exit::Exit,
-};
+use crate::{cli::ChaosArgs, exit::Exit};
 
 /// Where lost shards come from: name, sharding and peer copies.
 const TIERS: [(&str, Sharding, bool); 3] = [

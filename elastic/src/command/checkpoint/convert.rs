@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use common::print::{bytes, counted, grouped};
 use dcp::convert::{
     self, Difference, Report, Source, TorchFile, cast, diff, to_dcp, to_safetensors, to_torch,
 };
@@ -10,7 +11,6 @@ use dcp::value::shown;
 use dcp::{Checkpoint, Dtype};
 
 use crate::cli::{CkptCommand, ExportDtype};
-use crate::command::print::{bytes, counted, grouped};
 use crate::command::{fail, print};
 use crate::exit::Exit;
 

@@ -4,10 +4,12 @@
 use std::path::PathBuf;
 
 use actors::agent::restart::exclusively;
+use config::Config;
 use dcp::{
     Dir, Folder,
     convert::{cast, to_dcp},
 };
+use hub::CONFIG_FILE;
 
 use super::{
     Error, Selected,
@@ -15,11 +17,7 @@ use super::{
     hugging_face::to_hf,
     is_model, lora, newest,
 };
-use crate::{
-    cli::{HfModel, ToHfArgs},
-    config::Config,
-    hugging_face::CONFIG_FILE,
-};
+use crate::cli::{HfModel, ToHfArgs};
 
 /// Bytes of a file of weights, as Hugging Face's programs cut them.
 const FILE: u64 = 5_000_000_000;

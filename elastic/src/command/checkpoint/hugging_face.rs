@@ -2,7 +2,13 @@
 
 use std::path::Path;
 
+use config::{Config, Field};
 use dcp::convert::{Progress, Report, Views, cast, to_dcp_with, to_safetensors_folder};
+use hub::{
+    CONFIG_FILE, Files,
+    assets::{self, Assets},
+    weights::{self, Names},
+};
 use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
 
 use super::{
@@ -12,13 +18,7 @@ use super::{
 };
 use crate::{
     cli::{ExportDtype, FromHfArgs, HfModel, ToHfArgs},
-    config::{Config, Field},
     console,
-    hugging_face::{
-        self, CONFIG_FILE, Files,
-        assets::{self, Assets},
-        weights::{self, Names},
-    },
     tokenizer::Tokenizer,
 };
 
@@ -36,7 +36,7 @@ pub(super) fn to_hf(args: &ToHfArgs, progress: Progress<'_>) -> Result<Report, E
     let mut files = with_given_assets(files, &args.model)?;
     let shape = match job.as_ref().and_then(|job| Some((job, job.description().ok()?))) {
         Some((job, model)) => {
-            hugging_face::check_exportable(&model).map_err(about(&path))?;
+            config::model_json::check_exportable(&model).map_err(about(&path))?;
             describe(job, &model, args.export_dtype, &mut files);
             model.shape
         }
@@ -62,7 +62,7 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
     let failed = about(&args.source);
     let locate = |files| match args.source.is_file() || dcp::storage::is_url(&args.source) {
         true => Ok(args.source.clone()),
-        false => hugging_face::locate(&args.source.to_string_lossy(), None, files).map_err(&failed),
+        false => hub::locate(&args.source.to_string_lossy(), None, files).map_err(&failed),
     };
     // An unsupported model is refused before its weights are downloaded.
     let files = assets::read(&locate(Files::Assets)?).map_err(&failed)?;
@@ -78,7 +78,7 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
 
 fn with_given_assets(files: Assets, model: &HfModel) -> Result<Assets, Error> {
     let Some(given) = &model.hf_assets_path else { return Ok(files) };
-    let folder = hugging_face::assets_folder(&given.to_string_lossy()).map_err(about(given))?;
+    let folder = hub::assets_folder(&given.to_string_lossy()).map_err(about(given))?;
     Ok(assets::overlay(files, assets::read(&folder).map_err(about(given))?))
 }
 
@@ -87,7 +87,7 @@ fn describe(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, files:
     let tokenizer = Tokenizer::of_dataset(Path::new(&job.training.dataset_path)).ok().flatten();
     match &tokenizer {
         _ if assets::has_tokenizer(files) => {}
-        Some(tokenizer) => files.extend(hugging_face::tokenizer(tokenizer)),
+        Some(tokenizer) => files.extend(hub::tokenizer_files(tokenizer)),
         None => console::err(&format!(
             "elastic: note: the export has no tokenizer, because none was found in {}: name one \
              with --hf-assets-path",
@@ -98,8 +98,8 @@ fn describe(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, files:
         (dtype.unwrap_or(ExportDtype::Float32).text(), job.training.seq_len as usize);
     let config = files
         .get(CONFIG_FILE)
-        .and_then(|source| hugging_face::updated_config(source, model, context, &dtype))
-        .unwrap_or_else(|| hugging_face::new_config(model, context, &dtype, tokenizer.as_ref()));
+        .and_then(|source| config::model_json::updated_config(source, model, context, &dtype))
+        .unwrap_or_else(|| hub::new_config(model, context, &dtype, tokenizer.as_ref()));
     files.insert(CONFIG_FILE.into(), config);
 }
 
@@ -108,14 +108,14 @@ fn describe(job: &Config, model: &Pretrained, dtype: Option<ExportDtype>, files:
 fn shape(model: &HfModel, files: &mut Assets, source: &Path) -> Result<Shape, Error> {
     if let Some(bytes) = files.get_mut(CONFIG_FILE) {
         let file = model.hf_assets_path.as_deref().unwrap_or(source).join(CONFIG_FILE);
-        hugging_face::import_config(bytes).map_err(about(&file))?;
-        let config = hugging_face::parse(bytes).map_err(about(&file))?;
-        let name = hugging_face::name(&config).map_err(about(&file))?.into();
+        hub::import_config(bytes).map_err(about(&file))?;
+        let config = hub::parse(bytes).map_err(about(&file))?;
+        let name = hub::name(&config).map_err(about(&file))?.into();
         let heads = ["num_attention_heads", "n_head"].iter().find_map(|key| config[key].as_u64());
         let Some(heads) = heads else {
             return Ok(job::model::hugging_face::read(&config).map_err(about(&file))?.shape);
         };
-        let enable_weight_tying = hugging_face::is_tied(&config);
+        let enable_weight_tying = hub::is_tied(&config);
         return Ok(Shape {
             name,
             n_heads: heads as usize,

@@ -6,10 +6,12 @@ use std::{
     path::Path,
 };
 
+use config::{BASE_FOLDER, Config};
 use dcp::{
     Checkpoint, Dir, Dtype, Region,
     convert::{self, Progress, Report, Source, Tensor, cast, to_safetensors, write_files},
 };
+use hub::{CONFIG_FILE, assets, is_commit};
 use rayon::prelude::*;
 use serde_json::json;
 
@@ -18,11 +20,7 @@ use super::{
     convert::{chosen, dtype, verified},
     whole,
 };
-use crate::{
-    cli::ExportDtype,
-    config::{BASE_FOLDER, Config},
-    hugging_face::{CONFIG_FILE, assets, is_commit, weights::Names},
-};
+use crate::cli::ExportDtype;
 
 /// Written last, so it marks an export as complete.
 pub(super) const ADAPTER_CONFIG: &str = "adapter_config.json";
@@ -157,7 +155,7 @@ pub(super) fn to_peft(
         return Err(convert::Error::Exists(target.to_owned()).into());
     }
     let model = UpProjections::new(&job, &adapters).map_err(&refused)?;
-    let renamed = Names::of(&job).map_err(&refused)?.export(&model)?;
+    let renamed = config::weights::names(&job).map_err(&refused)?.export(&model)?;
     let peft = Peft::new(&model, &renamed)?;
     let mut files = assets::of_checkpoint(&path).map_err(&refused)?;
     // transformers would take the folder for a whole model.

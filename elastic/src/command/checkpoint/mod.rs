@@ -15,12 +15,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use common::print::{bytes, counted, grouped};
 use dcp::folder::{Commit, live};
 use dcp::storage::is_url;
 use dcp::value::shown;
 use dcp::{Checkpoint, Dir, Folder};
 
-use super::print::{bytes, counted, grouped};
 use super::{fail, print};
 use crate::cli::CkptCommand;
 use crate::exit::Exit;

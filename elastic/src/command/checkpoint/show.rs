@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use common::print::{bytes, counted};
 use dcp::convert::digests;
 use dcp::digest::SUMS;
 use dcp::value::shown;
@@ -10,7 +11,6 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use crate::cli::ShowArgs;
-use crate::command::print::{bytes, counted};
 use crate::command::{fail, print};
 use crate::exit::Exit;
 

@@ -6,19 +6,16 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use config::{
+    Config, Resolved,
+    chat::Prompter,
+    dataset::{describe, explain},
+};
 use datasets::{Corpus, Split, TokenFile, mixture};
 use job::tokens::{Header, TOKENIZER_FILE};
+use prepare::{cache, examples};
 
-use crate::{
-    chat::Prompter,
-    command::data::{cache, examples},
-    config::{Config, Resolved},
-    console,
-    dataset::{describe, explain},
-    exit::Exit,
-    launch::STANDALONE,
-    tokenizer::Tokenizer,
-};
+use crate::{console, exit::Exit, launch::STANDALONE, tokenizer::Tokenizer};
 
 /// Prepares the data, and sets the keys that follow from it.
 pub(super) fn prepare(resolved: &mut Resolved) -> Result<(), (Exit, String)> {

@@ -11,11 +11,12 @@ use std::{
 };
 
 use actors::agent::{Options, restart};
+use config::Config;
 use dcp::{Dir, Folder};
 use job::timeouts::Timeouts;
 
 use super::initial;
-use crate::{config::Config, console};
+use crate::console;
 
 /// In the checkpoint folder of a job that `--fresh` started.
 const MARKER: &str = "ledger/.fresh";

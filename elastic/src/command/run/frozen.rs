@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use config::{BASE_FOLDER, Config};
 use dcp::{
     Checkpoint, Dir, Folder,
     convert::{Source, Tensor},
@@ -14,7 +15,6 @@ use crate::{
         bytes,
         checkpoint::{Selected, is_model},
     },
-    config::{BASE_FOLDER, Config},
     console,
 };
 

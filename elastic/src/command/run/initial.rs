@@ -11,10 +11,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use config::Config;
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
     convert::{Source, Tensor, cast, to_dcp_with},
     folder::{Commit, stage_name},
+};
+use hub::{
+    CONFIG_FILE, Files,
+    assets::{self, Assets},
+    weights,
 };
 use job::model::{Declaration, Outline};
 
@@ -24,13 +30,7 @@ use crate::{
         bytes,
         checkpoint::{Selected, is_model, newest},
     },
-    config::Config,
     console,
-    hugging_face::{
-        self, CONFIG_FILE, Files,
-        assets::{self, Assets},
-        weights::{self, Names},
-    },
 };
 
 /// The size of the files that a large initial checkpoint is sharded into.
@@ -78,7 +78,7 @@ fn keep_assets(config: &Config, mut files: Assets, folder: &Folder) -> Result<()
     if let Some(path) = &config.model.hf_assets_path {
         files = assets::overlay(files, assets::read(Path::new(path))?);
     }
-    files.extend(crate::chat::custom_template(config)?);
+    files.extend(config::chat::custom_template(config)?);
     assets::write(&folder.root().join(assets::FOLDER), files).map_err(text)
 }
 
@@ -141,7 +141,7 @@ fn source(config: &Config, earlier: Option<PathBuf>) -> Result<Option<PathBuf>, 
     if let (Some(name), None, true) =
         (&config.model.pretrained, &keys.initial_load_path, keys.initial_load_in_hf)
     {
-        let folder = hugging_face::locate(name, config.model.revision.as_deref(), Files::All);
+        let folder = hub::locate(name, config.model.revision.as_deref(), Files::All);
         return folder.map(Some).map_err(|why| format!("model.pretrained = {name:?}: {why}"));
     }
     let folder = match (&keys.initial_load_path, &config.model.hf_assets_path) {
@@ -176,17 +176,17 @@ fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>,
         is_trained.then(|| stage(config, source, folder)).transpose()
     };
     if config.checkpoint.initial_load_in_hf {
-        let names = Names::of(config)?;
+        let names = config::weights::names(config)?;
         let weights = weights::open(path)?;
         let imported = names.import(&*weights).map_err(text)?;
-        store(&weights::with_balance_biases(&imported, config)?)
+        store(&config::weights::with_balance_biases(&imported, config)?)
     } else {
         let checkpoint = Checkpoint::open(path).map_err(text)?;
         checkpoint.verify().map_err(text)?;
         let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
         match frozen::has_adapters(&checkpoint) {
             true => store(&checkpoint),
-            false => store(&weights::with_balance_biases(&checkpoint, config)?),
+            false => store(&config::weights::with_balance_biases(&checkpoint, config)?),
         }
     }
 }
@@ -273,12 +273,12 @@ fn step(source: &dyn Source) -> Result<u64, String> {
 
 /// A Hugging Face model says what it is, if it has its `config.json`.
 fn same_model(json: &[u8], config: &Config) -> Result<(), String> {
-    let model = hugging_face::parse(json).and_then(|json| job::model::hugging_face::read(&json));
+    let model = hub::parse(json).and_then(|json| job::model::hugging_face::read(&json));
     let model = model.map_err(|why| format!("{CONFIG_FILE}: {why}"))?;
     if let Some(warning) = config.dropout_warning(&model) {
         console::err(&format!("elastic: note: {warning}"));
     }
-    let other = hugging_face::conflicts(&model, &config.description()?);
+    let other = config::model_json::conflicts(&model, &config.description()?);
     if other.is_empty() {
         return Ok(());
     }

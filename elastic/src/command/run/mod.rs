@@ -31,13 +31,14 @@ use transport::control::JoinToken;
 
 pub(crate) use fresh::start_anew;
 
+use config::{
+    Config, Resolved,
+    schema::{Device, Reduction, Scope, TensorTransport},
+};
+
 use super::{checkpoint::export, fail};
 use crate::{
     cli::RunArgs,
-    config::{
-        Config, Resolved,
-        schema::{Device, Reduction, Scope, TensorTransport},
-    },
     console,
     exit::Exit,
     launch::{self, STANDALONE, STANDALONE_CUDA},
@@ -48,7 +49,7 @@ pub(super) fn run(args: RunArgs) -> Exit {
     if let Err(error) = console::detach() {
         return fail(Exit::Failed, &format!("cannot start a thread: {error}"));
     }
-    let mut resolved = match args.resolve() {
+    let mut resolved = match args.load() {
         Ok(resolved) => resolved,
         Err(error) => return fail(Exit::Usage, &error),
     };
@@ -442,7 +443,7 @@ fn difference(mine: &str, theirs: &str) -> String {
     };
     let differences = mine.difference(&theirs);
     let identity = differences.iter().filter(|difference| {
-        crate::config::Key::find(&difference.key).is_some_and(|key| key.scope == Scope::Identity)
+        config::Key::find(&difference.key).is_some_and(|key| key.scope == Scope::Identity)
     });
     let lines: Vec<String> = identity.map(ToString::to_string).collect();
     let mut text = lines.join(", ");

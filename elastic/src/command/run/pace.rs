@@ -5,10 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use config::Config;
 use job::{Generation, mesh::Mesh, report::Progress, state::JobState};
 
 use super::progress::clock;
-use crate::config::Config;
 
 /// Measures from one line to the next.
 pub(super) struct Pace {

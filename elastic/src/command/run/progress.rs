@@ -7,6 +7,7 @@ use std::{
 };
 
 use actors::agent::{Ended, Notice, Outcome};
+use config::{Config, schema::ComputePrecision};
 use job::{
     NodeId, Step,
     command::Event,
@@ -20,7 +21,6 @@ use tokio::sync::mpsc;
 use super::{join_line, pace::Pace, restart::Restart, tensorboard::Board};
 use crate::{
     command::timeline,
-    config::{Config, schema::ComputePrecision},
     console::{self, out as say},
     launch::STANDALONE,
 };

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use actors::agent::restart::{Policy, Previous, Revision};
+use config::{Config, RECONFIGURE, Resolved};
 use job::{
     divergence::Divergence,
     state::{JobState, Phase},
 };
 
 use super::{dataset, proposal};
-use crate::config::{Config, RECONFIGURE, Resolved};
 
 #[derive(Clone)]
 pub(super) struct Restart {

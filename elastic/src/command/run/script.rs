@@ -10,13 +10,10 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use crate::config::python;
+use config::python;
 
 /// The descriptors of the agent's stdout and stderr, as `OUT,ERR`. A worker's own go to its log.
 pub(super) const CONSOLE: &str = "ELASTIC_CONSOLE_FDS";
-
-/// This program, even if its file is replaced while the job runs.
-pub(crate) const THIS_PROGRAM: &str = "/proc/self/exe";
 
 /// Lets workers inherit this process's stdout and stderr.
 pub(super) fn share_console() -> Result<(String, String), String> {

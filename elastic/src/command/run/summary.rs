@@ -4,10 +4,11 @@
 use std::{path::Path, time::Duration};
 
 use actors::agent::{Ended, Outcome};
+use config::Config;
 use job::{NodeId, incident::Incident, state::Phase};
 use serde::Serialize;
 
-use crate::{command::timeline::Phases, config::Config};
+use crate::command::timeline::Phases;
 
 #[derive(Debug, Serialize)]
 struct Summary<'a> {

@@ -12,10 +12,10 @@ use std::{
 };
 
 use actors::clock;
+use config::Config;
 use job::{Generation, plan::Timestamp};
 
 use super::pace::Measured;
-use crate::config::Config;
 
 /// The event files of this node.
 pub(super) struct Board {

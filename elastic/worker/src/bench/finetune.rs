@@ -7,7 +7,8 @@ use std::{
 };
 
 use clap::Args;
-use elastic::{config::Config, exit::Exit, scratch::Scratch};
+use common::{exit::Exit, scratch::Scratch};
+use config::Config;
 use job::tokens::{Header, TRAIN_FILE, Width};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use elastic::config::Config;
+use config::Config;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// They end with this.

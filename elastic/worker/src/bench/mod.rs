@@ -19,7 +19,8 @@ mod throttle;
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, Subcommand};
-use elastic::{config::Config, exit::Exit};
+use common::exit::Exit;
+use config::Config;
 
 use crate::dataset;
 

@@ -15,8 +15,8 @@ use std::{
 };
 
 use clap::Args;
-use elastic::config::{Config, Resolved};
-use elastic::scratch::Scratch;
+use common::scratch::Scratch;
+use config::{Config, Resolved};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,

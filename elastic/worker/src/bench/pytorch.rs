@@ -2,14 +2,14 @@
 
 use std::{path::Path, process::Command};
 
-use elastic::config::{Config, schema::ComputePrecision};
+use config::{Config, schema::ComputePrecision};
 use serde_json::json;
 
 use super::group::Group;
 use crate::settings;
 
 /// The models, as they judge our checkpoints too.
-const MODELS: &str = include_str!("../../../../chaos-tests/oracles/models.py");
+const MODELS: &str = include_str!("models.py");
 const SCRIPT: &str = include_str!("pytorch.py");
 
 /// How PyTorch spreads a model over ranks.

@@ -10,7 +10,8 @@ use std::{
 };
 
 use clap::Args;
-use elastic::{config::Config, machine};
+use common::machine;
+use config::Config;
 use engine::{Device, Engine};
 use job::{
     Era, Generation, JobId, NodeId, Token,

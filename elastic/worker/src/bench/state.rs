@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Instant};
 
 use clap::Args;
-use elastic::scratch::Scratch;
+use common::scratch::Scratch;
 use serde::Serialize;
 
 use super::{

@@ -55,7 +55,7 @@ const WARM_UP: usize = 2;
 
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
     let Arguments { job, ranks, steps, python, compile, vs } = arguments;
-    let folder = elastic::scratch::Scratch::new()?;
+    let folder = common::scratch::Scratch::new()?;
     // What PyTorch calls so, and the part of the parameters that a rank updates.
     let sides = match ranks {
         1 => vec![("NO_SHARD", How::Eager, 1)],
@@ -75,7 +75,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
                 overrides,
                 &[&format!("--parallelism.sharding={sharding}"), &format!("--{change}")],
             )?;
-            let sizes = |of: &elastic::config::Config| {
+            let sizes = |of: &config::Config| {
                 (
                     of.micro_batches(),
                     of.training.local_batch_size,
@@ -85,7 +85,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
             };
             if sizes(&changed) != sizes(&config) {
                 return Err(Failure(
-                    elastic::exit::Exit::Usage,
+                    common::exit::Exit::Usage,
                     format!(
                         "--vs {change} changes the model or the batch: measure it in a run of its own"
                     ),

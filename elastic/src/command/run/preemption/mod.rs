@@ -6,10 +6,11 @@ mod file;
 use std::{path::PathBuf, time::Duration};
 
 use actors::{agent::Wish, clock};
+use config::Config;
 use time::OffsetDateTime;
 use tokio::sync::mpsc;
 
-use crate::{config::Config, console};
+use crate::console;
 use cloud::{Metadata, Provider};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

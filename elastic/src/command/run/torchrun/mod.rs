@@ -25,7 +25,9 @@ use tokio::{
 pub use args::TorchrunArgs;
 pub(super) use supervisor::supervise;
 
-use crate::{command::fail, config::Config, console, exit::Exit, launch::stop_signals};
+use config::Config;
+
+use crate::{command::fail, console, exit::Exit, launch::stop_signals};
 
 pub(crate) fn run(args: TorchrunArgs) -> Exit {
     match start(args) {

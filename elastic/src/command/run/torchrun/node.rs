@@ -52,7 +52,7 @@ impl Node {
         args.local_addr.get_or_insert_with(|| host.to_string());
 
         let overrides = [
-            format!("--elastic.worker_bin={}", script::THIS_PROGRAM),
+            format!("--elastic.worker_bin={}", common::process::THIS_PROGRAM),
             format!("--elastic.failure_budget_ms={}", args.failure_budget_ms),
             format!("--training.steps={}", supervisor::LAST_STEP),
             // A micro-batch for every possible node, or the planner would leave some out.
@@ -72,7 +72,7 @@ impl Node {
             overrides: overrides.into(),
             ..RunArgs::default()
         };
-        let mut options = options(&run, &run.resolve().map_err(|error| error.to_string())?)?;
+        let mut options = options(&run, &run.load().map_err(|error| error.to_string())?)?;
         if endpoint.is_none() {
             (options.founds, options.join) = (true, Vec::new());
         }

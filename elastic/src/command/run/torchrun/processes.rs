@@ -12,6 +12,7 @@ use std::{
 };
 
 use actors::worker::{AGENT_FD, LIFELINE_FD};
+use config::python;
 use nix::{
     libc,
     sys::signal::{Signal, killpg},
@@ -20,7 +21,7 @@ use nix::{
 use serde::{Deserialize, Serialize};
 
 use super::{TorchrunArgs, supervisor::ARGUMENTS};
-use crate::{command::run::script::CONSOLE, config::python, launch::gpus::VISIBLE_DEVICES};
+use crate::{command::run::script::CONSOLE, launch::gpus::VISIBLE_DEVICES};
 
 /// Time between the signal to stop and SIGKILL, as in torchrun.
 pub(super) const GRACE: Duration = Duration::from_secs(30);

@@ -13,6 +13,7 @@ use std::{
 };
 
 use actors::worker::{Applied, Factory, Settings, Snapshot, Start, Trainer, TrainerError};
+use config::Config;
 use job::{
     NodeId, Step, Token, codec,
     plan::{Shard, Source},
@@ -27,7 +28,6 @@ use super::{
     TorchrunArgs,
     processes::{Console, Peer, Processes},
 };
-use crate::config::Config;
 
 /// The environment variable with the [`TorchrunArgs`] as JSON.
 pub(super) const ARGUMENTS: &str = "ELASTIC_TORCHRUN";

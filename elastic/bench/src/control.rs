@@ -1,0 +1,127 @@
+//! `elastic bench control`: how the control plane grows. Nothing here runs on other
+//! machines: a world in this process loses nodes, and its planner is the real one.
+
+use std::fmt::Write as _;
+
+use common::{
+    exit::Exit,
+    print::{fail, print},
+};
+use serde::Serialize;
+use world::scale::{self, Figures, LINK, Traffic};
+
+use super::failed;
+use crate::ControlArgs;
+
+/// Nodes that share a switch and a supply.
+const RACK: u32 = 64;
+
+/// Runs the benchmark.
+pub fn control(args: &ControlArgs) -> Exit {
+    let measured = measure(args).and_then(|rows| {
+        print(&text(&rows));
+        args.json.as_ref().map_or(Ok(()), |path| {
+            let json = serde_json::to_vec_pretty(&rows).map_err(|error| error.to_string())?;
+            std::fs::write(path, json)
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))
+        })
+    });
+    match measured.map_err(failed) {
+        Ok(()) => Exit::Finished,
+        Err((exit, why)) => fail(exit, &why),
+    }
+}
+
+/// One loss.
+#[derive(Serialize)]
+struct Row {
+    nodes: usize,
+    lost: usize,
+    planned_ms: f64,
+    sealed_ms: f64,
+    heard_ms: f64,
+    node_messages: u64,
+    node_bytes: u64,
+    leader_messages: u64,
+    leader_bytes: u64,
+    planner_ms: f64,
+    planner_longest_ms: f64,
+    planner_decisions: u32,
+}
+
+fn measure(args: &ControlArgs) -> Result<Vec<Row>, String> {
+    let mut rows = Vec::new();
+    for nodes in &args.nodes {
+        let mut losses = vec![1, RACK, nodes / 3];
+        losses.retain(|lost| *lost <= nodes / 3);
+        losses.dedup();
+        for lost in losses {
+            rows.push(Row::of(&scale::measure(*nodes as usize, lost as usize)?));
+        }
+    }
+    Ok(rows)
+}
+
+impl Row {
+    fn of(figures: &Figures) -> Self {
+        let ms = |spent: std::time::Duration| (spent.as_secs_f64() * 1e4).round() / 10.0;
+        let Traffic { messages: node_messages, bytes: node_bytes } = figures.node;
+        let Traffic { messages: leader_messages, bytes: leader_bytes } = figures.leader;
+        Self {
+            nodes: figures.nodes,
+            lost: figures.lost,
+            planned_ms: ms(figures.planned),
+            sealed_ms: ms(figures.sealed),
+            heard_ms: ms(figures.heard),
+            node_messages,
+            node_bytes,
+            leader_messages,
+            leader_bytes,
+            planner_ms: ms(figures.planner),
+            planner_longest_ms: ms(figures.longest),
+            planner_decisions: figures.decisions,
+        }
+    }
+}
+
+fn text(rows: &[Row]) -> String {
+    let mut text = format!(
+        "Time from killing nodes to the sealed plan without them, simulated on links of {} \
+         Gbit/s;\nmessages and bytes until every node has that plan; and the planner's real time \
+         on one core.\n\n",
+        LINK * 8 / 1_000_000_000
+    );
+    let _ = writeln!(
+        text,
+        "{:>6}{:>7}{:>10}{:>9}{:>10}{:>11}{:>9}{:>13}{:>9}{:>12}{:>9}",
+        "nodes",
+        "lost",
+        "plan ms",
+        "seal ms",
+        "heard ms",
+        "msgs/node",
+        "KiB",
+        "msgs/leader",
+        "MiB",
+        "planner ms",
+        "longest"
+    );
+    for row in rows {
+        let _ = writeln!(
+            text,
+            "{:>6}{:>7}{:>10}{:>9}{:>10}{:>11}{:>9.1}{:>13}{:>9.1}{:>12}{:>9}",
+            row.nodes,
+            row.lost,
+            row.planned_ms,
+            row.sealed_ms,
+            row.heard_ms,
+            row.node_messages,
+            row.node_bytes as f64 / 1024.0,
+            row.leader_messages,
+            row.leader_bytes as f64 / f64::from(1 << 20),
+            row.planner_ms,
+            row.planner_longest_ms,
+        );
+    }
+    text
+}

@@ -1,0 +1,119 @@
+//! `elastic bench data`: preparation against `encode_batch` of Python's `tokenizers`.
+//!
+//! elastic is timed as a whole process, with its writes. Python's time leaves out its start-up, and
+//! it writes nothing. Both must produce the same tokens.
+
+use std::{
+    error::Error,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, BufWriter, Read, Write},
+    path::{Path, PathBuf},
+    process::Command,
+    time::Instant,
+};
+
+use common::{
+    exit::Exit,
+    print::{bytes, fail, grouped, print_line},
+};
+use datasets::{Split, TokenFile};
+use nix::sys::resource::{UsageWho, getrusage};
+use prepare::MAX_RECORD_BYTES;
+
+use crate::BenchDataArgs;
+
+const SCRIPT: &str = include_str!("data.py");
+const DOCUMENT_BYTES: usize = 4000;
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// Runs the benchmark.
+pub fn data(args: &BenchDataArgs) -> Exit {
+    if args.tokenizer == Path::new("byte") {
+        return fail(
+            Exit::Usage,
+            &"--tokenizer byte has no Python counterpart: pass a tokenizer.json",
+        );
+    }
+    measure(args).map_or_else(|error| fail(Exit::Failed, &error), |()| Exit::Finished)
+}
+
+fn measure(args: &BenchDataArgs) -> Result<()> {
+    let scratch = common::scratch::Scratch::new()?;
+    let [corpus, large, out] = ["a.jsonl", "b.jsonl", "out"].map(|name| scratch.path().join(name));
+    let prepare = |input: &Path| -> Result<f64> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["data", "prepare", "--validation-fraction=0", "--tokenizer"]);
+        command.arg(&args.tokenizer).arg("--out").arg(&out).arg(input);
+        let started = Instant::now();
+        // With one shard, the header holds the digest of all tokens.
+        run(command.env("ELASTIC_SHARD_TOKENS", u64::MAX.to_string()))?;
+        Ok(started.elapsed().as_secs_f64())
+    };
+
+    // The peak is over all children so far, so Python runs last.
+    for (path, copies) in [(&corpus, 1), (&large, 10)] {
+        write_corpus(path, &args.texts, copies)?;
+        prepare(path)?;
+        let peak = bytes(getrusage(UsageWho::RUSAGE_CHILDREN)?.max_rss() as u64 * 1024);
+        print_line(&format!("peak memory {peak} for {} of input", bytes(path.metadata()?.len())));
+    }
+
+    let mut record = b"{\"text\": \"".chain(io::repeat(b'a').take(2 * MAX_RECORD_BYTES as u64));
+    let size = bytes(io::copy(&mut record, &mut File::create(&large)?)?);
+    let started = Instant::now();
+    if !prepare(&large).is_err_and(|error| error.to_string().contains("larger than the limit")) {
+        return Err("an oversized record was not refused for its size".into());
+    }
+    print_line(&format!("a record of {size} is refused in {:.2?}", started.elapsed()));
+
+    let (mut ours, mut theirs, mut tokens) = (Vec::new(), Vec::new(), 0);
+    for _ in 0..args.rounds {
+        ours.push(prepare(&corpus)?);
+        let header = *TokenFile::open_split(&out, Split::Train)?.header();
+        let printed = run(Command::new(&args.python).args(["-c", SCRIPT]).args([&corpus, &out]))?;
+        let seconds = printed.trim().strip_suffix(&hex::encode(header.payload_sha256));
+        theirs.push(seconds.ok_or("Python produced different tokens")?.trim().parse()?);
+        tokens = header.count;
+    }
+    let threads = rayon::current_num_threads();
+    print_line(&format!("{} identical tokens, on {threads} threads", grouped(tokens)));
+    let megabytes = fs::metadata(&corpus)?.len() as f64 / 1e6;
+    let [ours, theirs] = [("elastic", ours), ("Python", theirs)].map(|(name, mut seconds)| {
+        seconds.sort_by(f64::total_cmp);
+        let median = seconds[seconds.len() / 2];
+        print_line(&format!("{name:8}{median:8.2} s{:8.1} MB/s", megabytes / median));
+        median
+    });
+    print_line(&format!("elastic is {:.2} times as fast", theirs / ours));
+    Ok(())
+}
+
+fn write_corpus(path: &Path, texts: &[PathBuf], copies: usize) -> Result<()> {
+    let mut corpus = BufWriter::new(File::create(path)?);
+    for text in std::iter::repeat_n(texts, copies).flatten() {
+        let failed = |error| format!("cannot read {}: {error}", text.display());
+        let mut lines = BufReader::new(File::open(text).map_err(failed)?);
+        while !lines.fill_buf().map_err(failed)?.is_empty() {
+            let mut document = Vec::new();
+            while document.len() < DOCUMENT_BYTES && lines.read_until(b'\n', &mut document)? > 0 {}
+            writeln!(
+                corpus,
+                "{}",
+                serde_json::json!({"text": String::from_utf8_lossy(&document)})
+            )?;
+        }
+    }
+    Ok(corpus.flush()?)
+}
+
+/// The standard output of a command that succeeds.
+fn run(command: &mut Command) -> Result<String> {
+    let name = command.get_program().display().to_string();
+    let output = command.output().map_err(|error| format!("{name}: {error}"))?;
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{name} failed: {}", errors.lines().last().unwrap_or_default()).into());
+    }
+    Ok(String::from_utf8(output.stdout)?)
+}

@@ -1,0 +1,142 @@
+//! `elastic bench recovery`: how long training stands still when something is
+//! killed. A group of nodes on this machine trains; in turns a worker, a whole
+//! node and the node that leads are killed, and everything is timed from
+//! outside, on the one clock of this machine: from `kill(2)` to the first step
+//! that the survivors commit, less what a step takes anyway on as many ranks.
+//! Steps on the smaller mesh share the machine with the start of what was
+//! killed, the first of them like the others.
+//!
+//! `elastic bench step` is the worker's: it needs the model. `elastic bench
+//! checkpoint`, `elastic bench collectives` and `elastic bench control` have modules of
+//! their own.
+
+mod args;
+mod checkpoint;
+mod collectives;
+mod control;
+mod data;
+mod figures;
+mod group;
+mod record;
+mod round;
+mod table;
+
+use std::path::Path;
+
+pub use args::{BenchDataArgs, CheckpointArgs, ControlArgs, RecoveryArgs};
+pub use collectives::args::CollectivesArgs;
+pub use collectives::collectives;
+use common::print::{fail, print};
+use common::{exit::Exit, scratch::Scratch};
+use config::{Config, Resolved};
+pub use control::control;
+pub use data::data;
+use figures::{Figures, quiet_steps};
+use group::Group;
+use round::{Kind, Sample};
+
+pub use checkpoint::checkpoint;
+
+/// Small steps, no checkpoint within a run: only recovery shows.
+const CONFIG: &str = include_str!("recovery.toml");
+
+/// Runs the benchmark.
+pub fn recovery(args: &RecoveryArgs) -> Exit {
+    match measure(args) {
+        Ok(()) => Exit::Finished,
+        Err((exit, why)) => fail(exit, &why),
+    }
+}
+
+type Failure = (Exit, String);
+
+fn failed(why: String) -> Failure {
+    (Exit::Failed, why)
+}
+
+fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
+    let folder = Scratch::new().map_err(failed)?;
+    let config = configuration(args, folder.path())?;
+    let file = folder.path().join("bench.toml");
+    std::fs::write(&file, config.print())
+        .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
+    let mut group =
+        Group::start(folder.path(), &file, args.nodes).map_err(|why| failed(folder.keep(&why)))?;
+    let measured = rounds(args, &mut group);
+    group.end();
+    let samples = match measured {
+        Ok(samples) => samples,
+        Err(why) => return Err(failed(folder.keep(&why))),
+    };
+    let quiet = quiet_steps(group.record());
+    let figures: Vec<Figures> =
+        Kind::ALL.iter().filter_map(|kind| Figures::of(*kind, &samples, &quiet)).collect();
+    print(&table::text(args.nodes, &quiet, &figures));
+    if let Some(path) = &args.json {
+        table::write_json(path, &figures).map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Every kind in turn, so that what changes during the run changes for all.
+fn rounds(args: &RecoveryArgs, group: &mut Group) -> Result<Vec<Sample>, String> {
+    let mut samples = Vec::new();
+    let began = std::time::Instant::now();
+    group
+        .wait_for("first step", record::Record::newest_step)
+        .map_err(|why| format!("the group did not start to train: {why}"))?;
+    eprintln!("elastic: the first step was committed after {} ms", began.elapsed().as_millis());
+
+    for number in 0..args.rounds {
+        for kind in Kind::ALL {
+            let name = format!("round {}/{}, {kind}", number + 1, args.rounds);
+            let sample = round::run(group, kind, number, args.rounds)
+                .map_err(|why| format!("{name}: {why}"))?;
+            eprintln!(
+                "elastic: {name} of {}: a step after {} ms",
+                sample.victim,
+                sample.gross() / 1000
+            );
+            samples.push(sample);
+        }
+    }
+    Ok(samples)
+}
+
+/// The built-in or given configuration, in a folder of its own and without end.
+fn configuration(args: &RecoveryArgs, folder: &Path) -> Result<Resolved, Failure> {
+    let usage = |why: String| (Exit::Usage, why);
+    let file = match &args.config {
+        Some(file) => file.clone(),
+        None => {
+            let file = folder.join("default.toml");
+            std::fs::write(&file, CONFIG)
+                .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
+            file
+        }
+    };
+    let mut resolved =
+        Resolved::load(Some(&file), &args.overrides).map_err(|error| usage(error.to_string()))?;
+    let config: &mut Config = &mut resolved.config;
+    if let Some(dataset) = &args.dataset {
+        config.training.dataset_path = dataset.display().to_string();
+    }
+    let dataset = std::path::absolute(&config.training.dataset_path)
+        .map_err(|error| usage(format!("{}: {error}", config.training.dataset_path)))?;
+    if !dataset.join("dataset.json").is_file() {
+        return Err(usage(format!(
+            "no dataset in {}: make one with `elastic data prepare TEXT --out DIR`, and name it with --dataset DIR",
+            dataset.display()
+        )));
+    }
+    config.training.dataset_path = dataset.display().to_string();
+    config.job.dump_folder = folder.join("run").display().to_string();
+    config.checkpoint.folder = "checkpoint".into();
+    config.training.steps = ENDLESS;
+    config.elastic.min_nodes = 1;
+    config.elastic.max_nodes = args.nodes;
+    Ok(resolved)
+}
+
+/// More steps than any run gets to.
+const ENDLESS: u64 = 1_000_000_000;

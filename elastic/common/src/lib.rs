@@ -1,0 +1,13 @@
+//! Process-level utilities that the CLI, the workers and the tools share: exit codes, console
+//! output, logging, and what the machine has.
+//!
+//! This crate is internal. The `elastic` crate re-exports its stable items.
+
+pub mod console;
+pub mod exit;
+pub mod log;
+pub mod machine;
+pub mod print;
+pub mod process;
+pub mod scratch;
+pub mod text;

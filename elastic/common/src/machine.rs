@@ -1,0 +1,67 @@
+//! What this machine has, and what this process took of it.
+
+use std::{fs, path::Path};
+
+use transport::collective::{Gpu, Libraries};
+
+/// Bytes of memory and swap, or of memory alone where a control group has a limit; none where
+/// the system does not say.
+#[must_use]
+pub fn memory() -> Option<u64> {
+    let table = fs::read_to_string("/proc/meminfo").ok()?;
+    let all = value(&table, "MemTotal:")? + value(&table, "SwapTotal:").unwrap_or(0);
+    Some(limit().map_or(all, |limit| limit.min(all)))
+}
+
+/// The least of what this process's control groups allow (cgroups 2): those of containers and
+/// of Slurm's steps.
+fn limit() -> Option<u64> {
+    const ROOT: &str = "/sys/fs/cgroup";
+    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let own = Path::new(ROOT).join(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
+    let groups = own.ancestors().take_while(|group| group.starts_with(ROOT));
+    let limit = |group: &Path| fs::read_to_string(group.join("memory.max")).ok();
+    groups.filter_map(limit).filter_map(|text| text.trim().parse().ok()).min()
+}
+
+/// Most bytes of memory that this process had so far; 0 where the system does not say.
+#[must_use]
+pub fn most_used() -> u64 {
+    value(&fs::read_to_string("/proc/self/status").unwrap_or_default(), "VmHWM:").unwrap_or(0)
+}
+
+/// Bytes of memory that are this process's alone now; 0 where the system does not say.
+#[must_use]
+pub fn private() -> u64 {
+    value(&fs::read_to_string("/proc/self/status").unwrap_or_default(), "RssAnon:").unwrap_or(0)
+}
+
+/// A value of one of the system's tables, in bytes.
+fn value(table: &str, key: &str) -> Option<u64> {
+    let value = table.lines().find_map(|line| line.strip_prefix(key))?;
+    let kibibytes: u64 = value.trim().trim_end_matches(" kB").parse().ok()?;
+    Some(1024 * kibibytes)
+}
+
+/// Whether the CUDA driver shows this process a GPU.
+#[must_use]
+pub fn has_gpu() -> bool {
+    Gpu::count(&Libraries::default()).is_ok_and(|count| count > 0)
+}
+
+/// Bytes of memory of the smallest among the first `count` visible GPUs.
+pub fn gpu_memory(count: u32) -> Option<u64> {
+    let gpus = Gpu::list(&Libraries::default()).ok()?;
+    gpus.iter().take(count as usize).map(|gpu| gpu.memory).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_has_less_than_its_machine() {
+        let (all, most) = (memory().expect("Linux says"), most_used());
+        assert!(private() <= most && most < all && most > 0, "{most} of {all}");
+    }
+}

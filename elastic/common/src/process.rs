@@ -1,0 +1,53 @@
+//! Finding, starting and querying the other processes of a job.
+
+use std::{
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use actors::agent::{AdminError, Request, Response, request};
+use nix::sys::signal::Signal;
+
+/// This program, even if its file is replaced while the job runs.
+pub const THIS_PROGRAM: &str = "/proc/self/exe";
+
+/// File name of the worker program.
+pub const WORKER: &str = "elastic-worker";
+
+/// Where the worker program is if the configuration names none: beside this
+/// program.
+///
+/// # Errors
+/// When the path of this program is unknown, which needs a broken `/proc`.
+pub fn beside() -> std::io::Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name(WORKER))
+}
+
+/// The kernel ends the child when this thread, the launcher's main one, ends. A
+/// process group of its own keeps Ctrl-C for the launcher to pass on.
+pub fn die_with_launcher(command: &mut Command) {
+    let parent = nix::unistd::getpid();
+    // SAFETY: only async-signal-safe system calls on plain values.
+    unsafe {
+        command.pre_exec(move || {
+            nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+            nix::unistd::setpgid(nix::unistd::Pid::from_raw(0), nix::unistd::Pid::from_raw(0))?;
+            if nix::unistd::getppid() != parent {
+                return Err(std::io::Error::from_raw_os_error(nix::libc::ESRCH));
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Asks the agent of one node's folder.
+///
+/// # Errors
+/// When none answers.
+pub fn ask(folder: &Path, what: &Request) -> Result<Response, AdminError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let unreachable =
+        |error| AdminError::Unreachable { folder: folder.display().to_string(), error };
+    runtime.map_err(unreachable)?.block_on(request(folder, what))
+}

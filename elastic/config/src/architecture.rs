@@ -1,0 +1,113 @@
+//! From the `[model]` keys for experts and attention to what the engine computes.
+
+use hub::weights;
+use job::model::{Extensions, Family, Features, Scores, hugging_face::Pretrained};
+use serde_json::json;
+
+use super::{
+    Config, Key, Resolved,
+    value::{Value, choices},
+};
+
+choices!(Scores { Scores::Softmax = "softmax", Scores::Sigmoid = "sigmoid" });
+
+impl Config {
+    /// The flavor of a built-in model, with the keys that override it.
+    pub fn description(&self) -> Result<Pretrained, String> {
+        let shape = self.shape()?;
+        let mut keys = Features::of(&shape, self.training.seq_len as usize).keys();
+        let written = self.written_features();
+        keys.extend(written.iter().map(|(key, value)| (key.clone(), json!(value))));
+        let features: Features =
+            serde_json::from_value(keys.into()).map_err(|error| error.to_string())?;
+        let is_unset = |switch: &&str| written.iter().all(|(key, _)| key != switch);
+        for (key, value) in &written {
+            if let Some(switch) = features.disabled_by(key).filter(is_unset) {
+                return Err(format!(
+                    "model.{key} = {value} has no effect without model.{switch}: set that too"
+                ));
+            }
+        }
+        Ok(Pretrained::new(shape, features))
+    }
+
+    /// The experts and attention variants of a built-in model.
+    pub(super) fn architecture(&self) -> Result<Extensions, String> {
+        let Pretrained { shape, features, .. } = self.description()?;
+        let extensions = features.extensions(&shape, self.training.seq_len as usize);
+        let mut extensions = extensions.map_err(|error| error.to_string())?;
+        if let Some(moe) = &mut extensions.moe {
+            moe.expert_parallel = self.expert_batches() > 1;
+        }
+        Ok(extensions)
+    }
+
+    fn written_features(&self) -> Vec<(String, Value)> {
+        let written = |(name, _): (String, _)| {
+            let value = (Key::find(&format!("model.{name}"))?.get)(self);
+            (value != Value::Unset).then_some((name, value))
+        };
+        Features::default().keys().into_iter().filter_map(written).collect()
+    }
+
+    /// The first rule about them that the other keys break.
+    pub(super) fn check_architecture(&self) -> Result<(), String> {
+        if self.is_foreign() {
+            return self.written_features().first().map_or(Ok(()), |(key, _)| {
+                Err(format!(
+                    "model.{key} is for built-in models, and {} is not one",
+                    self.model.name.0
+                ))
+            });
+        }
+        let (attention, context) =
+            (self.architecture()?.attention, self.parallelism.context_parallel_degree);
+        if context > 1 && (attention.sinks || attention.local.is_some()) {
+            let what = if attention.sinks {
+                "attention sinks"
+            } else {
+                "an attention window or chunk shorter than training.seq_len"
+            };
+            return Err(format!(
+                "parallelism.context_parallel_degree = {context} is not implemented for a model \
+                 with {what}: use tensor parallelism instead"
+            ));
+        }
+        if let Some(step) =
+            self.model.load_balance_coeff.filter(|step| *step > 0.0 && self.uses_lora())
+        {
+            return Err(format!(
+                "model.load_balance_coeff = {step}: LoRA freezes the expert bias, so leave it unset"
+            ));
+        }
+        if self.checkpoint.last_save_in_hf {
+            crate::model_json::check_exportable(&self.description()?)
+                .map_err(|why| format!("checkpoint.last_save_in_hf: {why}"))?;
+        }
+        Ok(())
+    }
+}
+
+impl Resolved {
+    /// Applies the flavor's attention mask, and warns of an export that will be inexact.
+    pub(super) fn complete_architecture(&mut self) -> Result<(), String> {
+        let config = &self.config;
+        // A fault of the model itself is reported later.
+        let Some(family) = config.shape().ok().and_then(|shape| Family::named(&shape.name).ok())
+        else {
+            return Ok(());
+        };
+        let is_balanced = config.moe().is_some_and(|moe| moe.load_balance_coeff.is_some());
+        if is_balanced && config.checkpoint.last_save_in_hf && !config.uses_lora() {
+            self.notes.extend(weights::lost_bias_warning(family));
+        }
+        if family.block_causal.contains(&config.model.flavor.0.as_str()) {
+            self.derive(
+                "model.attn_mask_type",
+                &Value::Text("block_causal".into()),
+                "model.flavor",
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,182 @@
+//! A Jinja chat template, in the environment that transformers gives it.
+
+use std::collections::BTreeMap;
+
+use common::text::decode;
+use hub::{assets::Assets, parse, tokenizer::SPECIAL_FILE};
+use minijinja::{Environment, Error, ErrorKind, Value, context, syntax::SyntaxConfig};
+use serde_json::Value as Json;
+
+use super::{Rendered, TEMPLATE_FILE, message, tojson::tojson};
+
+/// transformers' names for the usual template, and for the one of conversations with tools.
+const DEFAULT: &str = "default";
+const TOOL_USE: &str = "tool_use";
+
+/// Surrounds the output of a `generation` block. It consists of Unicode noncharacters.
+const MARKER: &str = "\u{fdd0}\u{fdef}\u{fdd0}";
+
+/// What `strftime_now` prints: the default date of Llama 3's template. Every node and every restart
+/// must get the same tokens.
+const DATE: [(&str, &str); 10] = [
+    ("%Y", "2024"),
+    ("%m", "07"),
+    ("%b", "Jul"),
+    ("%B", "July"),
+    ("%d", "26"),
+    ("%-d", "26"),
+    ("%A", "Friday"),
+    ("%H", "00"),
+    ("%M", "00"),
+    ("%S", "00"),
+];
+
+pub(super) struct Template {
+    environment: Environment<'static>,
+    /// The sources and the special tokens.
+    pub(super) stamp: String,
+}
+
+impl Template {
+    /// The template among a model's files.
+    pub(super) fn find(files: &Assets) -> Result<Option<Self>, String> {
+        let mut keys = serde_json::Map::new();
+        for name in ["chat_template.json", "special_tokens_map.json", SPECIAL_FILE] {
+            let json = files.get(name).map(|bytes| parse(bytes)).transpose();
+            if let Some(Json::Object(object)) = json.map_err(|why| format!("{name}: {why}"))? {
+                keys.extend(object.into_iter().filter(|(_, value)| !value.is_null()));
+            }
+        }
+        let sources = sources(files, keys.get("chat_template").unwrap_or(&Json::Null))?;
+        if !sources.contains_key(DEFAULT) {
+            return Ok(None);
+        }
+        keys.retain(|key, _| key.ends_with("_token"));
+        let stamp = serde_json::json!([sources, keys]).to_string();
+        let invalid = |error| format!("the chat template is invalid: {error}");
+        let mut environment = environment().map_err(invalid)?;
+        for (name, source) in sources {
+            environment.add_template_owned(name, translate(&source)).map_err(invalid)?;
+        }
+        for (key, token) in keys {
+            if let Some(text) = token.get("content").unwrap_or(&token).as_str() {
+                environment.add_global(key, text);
+            }
+        }
+        Ok(Some(Self { environment, stamp }))
+    }
+
+    /// `apply_chat_template`. The responses are the template's `generation` blocks.
+    pub(super) fn render(
+        &self,
+        messages: &[Value],
+        tools: Option<&Value>,
+        add_generation_prompt: bool,
+    ) -> Result<Rendered, String> {
+        let variables = context! {
+            messages => Value::from(messages),
+            tools => Value::from(tools.cloned()),
+            documents => Value::from(()),
+            add_generation_prompt => add_generation_prompt,
+        };
+        let template = tools.and_then(|_| self.environment.get_template(TOOL_USE).ok());
+        let template = template.map_or_else(|| self.environment.get_template(DEFAULT), Ok);
+        let marked = template.and_then(|template| template.render(variables));
+        let marked = marked.map_err(|error| format!("the chat template fails: {error}"))?;
+        let mut rendered = Rendered::default();
+        for (part, is_response) in marked.split(MARKER).zip([false, true].into_iter().cycle()) {
+            let start = rendered.text.len();
+            rendered.text += part;
+            rendered.responses.extend(is_response.then_some(start..start + part.len()));
+        }
+        Ok(rendered)
+    }
+
+    /// The texts to train on. Without `generation` blocks, a response is what an assistant message
+    /// adds to the generation prompt before it.
+    ///
+    /// A template may rewrite earlier turns, as Qwen3's drops their reasoning. Then a new text
+    /// begins, so that each response is trained in the context that it has during inference.
+    pub(super) fn render_responses(
+        &self,
+        messages: &[Value],
+        tools: Option<&Value>,
+    ) -> Result<Vec<Rendered>, String> {
+        let whole = self.render(messages, tools, false)?;
+        if !whole.responses.is_empty() {
+            return Ok(vec![whole]);
+        }
+        let is_response = |index: &usize| {
+            messages[*index].get_attr("role").is_ok_and(|role| role.as_str() == Some("assistant"))
+        };
+        let mut texts: Vec<Rendered> = Vec::new();
+        for index in (1..messages.len()).filter(is_response) {
+            let mut prompt = self.render(&messages[..index], tools, true)?.text;
+            let text = self.render(&messages[..=index], tools, false)?.text;
+            if !text.starts_with(&prompt) {
+                // The template treats a final question differently. The response begins where
+                // the text departs from that of another response.
+                let other = [&messages[..index], &[message("assistant", "\u{fdd1}")][..]].concat();
+                prompt = self.render(&other, tools, false)?.text;
+            }
+            let start = prompt.bytes().zip(text.bytes()).take_while(|(a, b)| a == b).count();
+            let continued = texts.pop_if(|last| text.starts_with(&last.text));
+            let mut responses = continued.unwrap_or_default().responses;
+            responses.push(start..text.len());
+            texts.push(Rendered { text, responses });
+        }
+        if let Some(last) = texts.last_mut().filter(|last| whole.text.starts_with(&last.text)) {
+            last.text = whole.text;
+        }
+        Ok(texts)
+    }
+}
+
+/// The templates by name. Files win over the `inline` ones.
+fn sources(files: &Assets, inline: &Json) -> Result<BTreeMap<&'static str, String>, String> {
+    let mut sources = BTreeMap::new();
+    for (name, file) in
+        [(DEFAULT, TEMPLATE_FILE), (TOOL_USE, "additional_chat_templates/tool_use.jinja")]
+    {
+        let source = match (files.get(file), inline) {
+            (Some(bytes), _) => Some(decode(bytes).map_err(|error| format!("{file}: {error}"))?),
+            _ if files.contains_key(TEMPLATE_FILE) => None,
+            (_, Json::Array(all)) => all
+                .iter()
+                .find(|it| it["name"] == name)
+                .and_then(|it| it["template"].as_str())
+                .map(Into::into),
+            _ => inline.as_str().filter(|_| name == DEFAULT).map(Into::into),
+        };
+        sources.extend(source.map(|source| (name, source)));
+    }
+    Ok(sources)
+}
+
+fn environment() -> Result<Environment<'static>, Error> {
+    let mut environment = Environment::new();
+    environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()?);
+    environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
+    environment.add_filter("tojson", tojson);
+    environment.add_filter("generation", |text: String| format!("{MARKER}{text}{MARKER}"));
+    environment.add_function("raise_exception", |why: String| {
+        Err::<String, _>(Error::new(ErrorKind::InvalidOperation, why))
+    });
+    environment.add_function("strftime_now", |format: String| {
+        DATE.iter().fold(format, |text, (code, value)| text.replace(code, value))
+    });
+    Ok(environment)
+}
+
+/// Turns transformers' `generation` blocks into filter blocks, and normalizes newlines as Jinja does.
+fn translate(source: &str) -> String {
+    let tags = source.split("{%").map(|part| {
+        let tag = part.split_once("%}").unwrap_or_default().0;
+        match tag.trim_matches(['-', '+']).trim() {
+            "generation" => part.replacen("generation", "filter generation", 1),
+            "endgeneration" => part.replacen("endgeneration", "endfilter", 1),
+            _ => part.to_owned(),
+        }
+    });
+    tags.collect::<Vec<_>>().join("{%").replace("\r\n", "\n")
+}

@@ -1,0 +1,71 @@
+//! Which device this node trains on, and with it which collective backend.
+
+use std::path::PathBuf;
+
+use common::machine;
+use common::process;
+
+use super::{Config, model::query, schema::Device};
+
+impl Config {
+    /// Replaces `elastic.device = "auto"` by `cpu` or `cuda`. Only the worker program knows
+    /// whether its libtorch supports CUDA, so it is asked if the driver sees a GPU.
+    ///
+    /// Returns a note for the user if a GPU stays unused.
+    pub fn resolve_device(&mut self) -> Option<String> {
+        if self.elastic.device != Device::Auto {
+            return None;
+        }
+        self.elastic.device = Device::Cpu;
+        if !machine::has_gpu() {
+            return None;
+        }
+        let why = match self.worker_program().and_then(|worker| query(&worker, &["device"])) {
+            Ok([device, _]) if device == "cuda" => {
+                self.elastic.device = Device::Cuda;
+                return None;
+            }
+            Ok([_, why]) if why.is_empty() => "the worker cannot use this machine's GPU".into(),
+            Ok([_, why]) => why,
+            Err(why) => {
+                let why = why.lines().next().unwrap_or_default();
+                format!("this machine has a GPU, but the worker's `device` command failed ({why})")
+            }
+        };
+        Some(format!("elastic.device = \"auto\" selects the CPU: {why}"))
+    }
+
+    /// Whether training runs on GPUs, after [`Self::resolve_device`].
+    pub fn uses_gpus(&self) -> bool {
+        self.elastic.device == Device::Cuda
+    }
+
+    /// The backend that carries tensors, after [`Self::resolve_device`].
+    pub fn backend(&self) -> &'static str {
+        if self.uses_gpus() { "nccl" } else { "host" }
+    }
+
+    /// Checks that the backend can encrypt tensors if the job asks for it. Workers call this
+    /// too, because a joining node takes the setting from the job.
+    ///
+    /// # Errors
+    /// If `elastic.encrypt_tensors` is set and the device is `cuda`.
+    pub fn check_encryption(&self) -> Result<(), String> {
+        if self.elastic.encrypt_tensors && self.uses_gpus() {
+            return Err("elastic.encrypt_tensors = true is not possible on GPUs, because NCCL \
+                        sends tensors unencrypted: set it to false and encrypt at the network \
+                        level, or set elastic.device = \"cpu\""
+                .into());
+        }
+        Ok(())
+    }
+
+    /// The path of the worker program.
+    pub fn worker_program(&self) -> Result<PathBuf, String> {
+        match &self.elastic.worker_bin {
+            Some(path) => Ok(path.into()),
+            None if self.is_script() => Ok(process::THIS_PROGRAM.into()),
+            None => process::beside().map_err(|error| format!("cannot find this program: {error}")),
+        }
+    }
+}

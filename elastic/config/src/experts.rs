@@ -1,0 +1,237 @@
+//! Expert parallelism, and the costs of a model with experts.
+//!
+//! The mesh's tensor dimension divides the experts. Without TP, its ranks are data-parallel for
+//! the rest of the model, as in torchtitan: each computes one local batch of a micro-batch.
+
+use job::{
+    estimate::{Run, Traffic},
+    mesh::Mesh,
+    model::{Moe, Outline},
+    recompute::Keeps,
+};
+
+use super::Config;
+
+impl Config {
+    /// The sequences of a micro-batch, over all ranks that compute it together.
+    #[must_use]
+    pub fn micro_batch_size(&self) -> u32 {
+        self.training.local_batch_size.saturating_mul(self.expert_batches())
+    }
+
+    /// The local batches in a micro-batch.
+    pub fn expert_batches(&self) -> u32 {
+        let keys = &self.parallelism;
+        if keys.tensor_parallel_degree == 1 { keys.expert_parallel_degree } else { 1 }
+    }
+
+    pub(super) fn moe(&self) -> Option<Moe> {
+        self.architecture().ok()?.moe
+    }
+
+    /// The first rule about `expert_parallel_degree` that the keys break.
+    pub(super) fn check_experts(&self) -> Result<(), String> {
+        let (keys, training) = (&self.parallelism, &self.training);
+        let (degree, tensor) = (keys.expert_parallel_degree, keys.tensor_parallel_degree);
+        if degree == 1 {
+            return Ok(());
+        }
+        let refuse =
+            |why: &str| Err(format!("parallelism.expert_parallel_degree = {degree}: {why}"));
+        let Some(moe) = self.moe() else { return refuse("the model has no experts") };
+        if tensor > 1 && tensor != degree {
+            return refuse(&format!(
+                "with TP it must be 1 or {tensor}, because the TP group divides the experts"
+            ));
+        }
+        let (batches, context) =
+            (i64::from(self.expert_batches()), i64::from(keys.context_parallel_degree));
+        let shards =
+            if self.sharding().cuts_gradients() { keys.data_parallel_shard_degree } else { -1 };
+        let multiples = [
+            ("model.num_experts", moe.num_experts as i64, i64::from(degree)),
+            ("parallelism.data_parallel_shard_degree", shards, batches),
+            (
+                "training.global_batch_size",
+                training.global_batch_size,
+                batches * i64::from(training.local_batch_size),
+            ),
+            (
+                "training.seq_len",
+                training.seq_len.into(),
+                batches * if context > 1 { 2 * context } else { 1 },
+            ),
+        ];
+        match multiples.into_iter().find(|(_, value, unit)| *value > 0 && value % unit != 0) {
+            Some((key, value, unit)) => {
+                refuse(&format!("{key} = {value} must be a multiple of {unit}"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The parameters of the experts that a token does not pass.
+    fn inactive_parameters(&self) -> usize {
+        let count = |(moe, outline): (Moe, Outline)| {
+            let experts =
+                outline.blocks.iter().flatten().filter(|param| Moe::is_expert(&param.name));
+            let each: usize = experts.map(|param| param.shape[1..].iter().product::<usize>()).sum();
+            each * (moe.num_experts - moe.top_k)
+        };
+        self.moe().zip(self.outline().ok()).map_or(0, count)
+    }
+
+    /// FLOPs of forward and backward for one token, from the active parameters, as in torchtitan.
+    pub fn flops_per_token(&self) -> f64 {
+        let (seq_len, Ok(model)) = (self.training.seq_len as usize, self.footprint()) else {
+            return 0.0;
+        };
+        let latent = self.architecture().ok().and_then(|model| model.attention.latent);
+        // Value heads of latent attention are smaller than query heads.
+        let narrower = latent
+            .zip(self.shape().ok())
+            .map_or(0, |(latent, shape)| model.facts.queries - shape.n_heads * latent.v_head_dim);
+        model.flops_per_token(seq_len)
+            - 6.0 * (self.inactive_parameters() + model.layers * narrower * seq_len) as f64
+    }
+
+    /// One line on the experts, if there are any.
+    pub fn describe_experts(&self) -> Option<String> {
+        let (moe, ranks) = (self.moe()?, self.parallel().tensor);
+        let active = self.footprint().ok()?.parameters - self.inactive_parameters();
+        let mut text = format!(
+            "top {} of {} in {} layers, {} active parameters",
+            moe.top_k,
+            moe.num_experts,
+            moe.layers.len(),
+            common::print::grouped(active as u64)
+        );
+        if ranks > 1 {
+            text += &format!(", divided over the mesh's tp {ranks}");
+        }
+        Some(text)
+    }
+
+    /// [`Run::traffic`], with the all-to-alls of evenly loaded experts.
+    pub fn traffic(&self, run: &Run, mesh: Mesh) -> Traffic {
+        let mut traffic = run.traffic(mesh);
+        let Some(moe) = self.moe().filter(|_| mesh.tensor > 1) else { return traffic };
+        let (ranks, stages) = (f64::from(mesh.tensor), f64::from(mesh.stages));
+        let keeps = run.recompute.blocks(&run.model, mesh.tensor);
+        let passes: f64 = moe
+            .layers
+            .iter()
+            .map(|layer| if matches!(keeps[*layer], Keeps::Input) { 3.0 } else { 2.0 })
+            .sum();
+        let tokens =
+            f64::from(run.turns(mesh)) * f64::from(run.local_batch) * f64::from(run.seq_len)
+                / f64::from(mesh.context)
+                / ranks;
+        let row = run.model.facts.dim as f64 * f64::from(run.compute_bytes);
+        let to_others = (ranks - 1.0) / ranks;
+        let mut added = 2.0 * passes / stages * tokens * moe.top_k as f64 * row * to_others;
+        if moe.expert_parallel {
+            // In place of TP's activations, the replicated float32 gradients are all-reduced.
+            let model = &run.model;
+            let copied =
+                model.embedding.copied + model.layers * model.block.copied + model.head.copied;
+            let shards = if run.sharding.is_sharded() { mesh.cuts() } else { 1 };
+            added +=
+                2.0 * 4.0 * copied as f64 / stages / f64::from(shards) * to_others - traffic.tensor;
+        }
+        traffic.tensor += added;
+        traffic.to_other_nodes +=
+            added * f64::from(mesh.tensor.saturating_sub(run.node)) / (ranks - 1.0);
+        traffic
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use job::model::Features;
+
+    use super::{
+        super::{Key, schema::MaskType},
+        *,
+    };
+
+    fn load(keys: &str) -> Result<Config, String> {
+        let arguments: Vec<_> = keys.split_whitespace().map(|key| format!("--{key}")).collect();
+        Config::load(None, &arguments).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn every_feature_is_a_key() {
+        for name in Features::default().keys().keys() {
+            assert!(
+                Key::find(&format!("model.{name}")).is_some_and(|key| key.came_later),
+                "{name}"
+            );
+        }
+    }
+
+    /// The figures are those of torchtitan 0.2.2's `get_nparams_and_flops` at 2048 tokens.
+    #[test]
+    fn flavors_have_the_parameters_and_flops_of_torchtitan() {
+        for (name, flavor, parameters, flops) in [
+            ("qwen3", "debugmodel_moe", 315_758_848, 708.61e6),
+            ("qwen3", "30B-A3B", 30_532_122_624, 23083.04e6),
+            ("qwen3", "235B-A22B", 235_093_634_560, 148335.30e6),
+            ("deepseek_v3", "debugmodel", 33_014_016, 542.93e6),
+            ("deepseek_v3", "16B", 15_706_484_224, 16407.30e6),
+            ("deepseek_v3", "236B", 235_741_434_880, 155308.06e6),
+            ("deepseek_v3", "671B", 671_026_404_352, 250455.93e6),
+            ("llama4", "debugmodel", 15_017_216, 75.16e6),
+            ("llama4", "17bx16e", 107_769_861_120, 102870.25e6),
+            ("llama4", "17bx128e", 400_711_848_960, 102941.03e6),
+            ("gpt_oss", "debugmodel", 183_397_920, 981.26e6),
+            ("gpt_oss", "20b", 20_914_757_184, 24065.76e6),
+            ("gpt_oss", "120b", 116_829_156_672, 34420.98e6),
+        ] {
+            let config = load(&format!("model.name={name} model.flavor={flavor}")).unwrap();
+            let biases = config.moe().map(|moe| moe.layers.len() * moe.num_experts).unwrap();
+            assert_eq!(
+                config.footprint().unwrap().parameters - biases,
+                parameters,
+                "{name} {flavor}"
+            );
+            let error: f64 = config.flops_per_token() / flops - 1.0;
+            assert!(error.abs() < 1e-4, "{name} {flavor}");
+        }
+    }
+
+    #[test]
+    fn expert_parallel_ranks_are_data_parallel_ranks() {
+        let config = load(
+            "model.name=deepseek_v3 model.flavor=16B parallelism.expert_parallel_degree=4 \
+             parallelism.data_parallel_shard_degree=8 training.global_batch_size=64",
+        )
+        .unwrap();
+        assert_eq!((config.parallel().shards, config.parallel().tensor), (2, 4));
+        assert_eq!((config.micro_batch_size(), config.micro_batches()), (32, Some(2)));
+        assert_eq!(config.model.attn_mask_type, MaskType::BlockCausal);
+    }
+
+    #[test]
+    fn what_cannot_work_is_refused_with_the_reason() {
+        for (keys, expected) in [
+            ("llama4 EP=3", "model.num_experts = 8 must be a multiple of 3"),
+            ("llama4 EP=4 parallelism.tensor_parallel_degree=2", "must be 1 or 2"),
+            ("llama4 EP=2 training.global_batch_size=8", "= 8 must be a multiple of 16"),
+            ("llama4 EP=4 parallelism.data_parallel_shard_degree=2", "= 2 must be a multiple of 4"),
+            ("llama4 model.top_k=9", "model.top_k = 9: must be from 1 to 8"),
+            ("llama4 model.moe_layers=7", "must list indexes below 4"),
+            ("llama4 model.yarn_factor=2", "combined with model.rope_scaling_factor"),
+            ("llama3 model.top_k=2", "no effect without model.num_experts"),
+            ("gpt_oss parallelism.context_parallel_degree=2", "attention sinks"),
+            ("mistral model.sliding_window=8 parallelism.context_parallel_degree=2", "window"),
+            ("deepseek_v3 model.flavor=16B checkpoint.last_save_in_hf", "score_func = \"softmax\""),
+            ("flux", "Python"),
+        ] {
+            let keys =
+                format!("model.name={keys}").replace("EP", "parallelism.expert_parallel_degree");
+            let why = load(&keys).unwrap_err();
+            assert!(why.contains(expected), "{keys}: {why}");
+        }
+    }
+}

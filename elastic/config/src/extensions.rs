@@ -1,0 +1,363 @@
+//! From the keys for LoRA, quantization and experts to the model's [`Extensions`].
+
+mod frozen;
+
+use std::path::{Path, PathBuf};
+
+use job::model::{BaseFormat, Declaration, Extensions, Float8, Float8Recipe, Lora, Outline};
+
+use super::{
+    Config, Key, Resolved,
+    schema::KEYS,
+    value::{Field, Kind, Value, choices},
+};
+
+/// The frozen weights of a LoRA job, within its checkpoint folder.
+pub const BASE_FOLDER: &str = "base";
+
+/// torchtitan's name of the converter, and its earlier one.
+const FLOAT8: [&str; 2] = ["quantize.linear.float8", "float8"];
+
+/// transformers' names of linear layers, and ours.
+const MODULES: [(&str, &str); 12] = [
+    ("q_proj", "wq"),
+    ("k_proj", "wk"),
+    ("v_proj", "wv"),
+    ("o_proj", "wo"),
+    ("gate_proj", "w1"),
+    ("down_proj", "w2"),
+    ("up_proj", "w3"),
+    ("q_a_proj", "wq_a"),
+    ("q_b_proj", "wq_b"),
+    ("kv_a_proj_with_mqa", "wkv_a"),
+    ("kv_b_proj", "wkv_b"),
+    ("lm_head", "output"),
+];
+
+/// A list of names: a TOML array, or text with commas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NameList(pub Vec<String>);
+
+impl Field for NameList {
+    const KIND: Kind = Kind::Text;
+
+    fn from_value(value: &Value) -> Option<Self> {
+        match value {
+            Value::Text(text) => {
+                let names =
+                    text.split(',').map(|name| name.trim_matches([' ', '[', ']', '"', '\'']));
+                let is_name = |name: &&str| !["", "none", "None", "unset"].contains(name);
+                Some(Self(names.filter(is_name).map(Into::into).collect()))
+            }
+            Value::List(items) => {
+                items.iter().map(String::from_value).collect::<Option<_>>().map(Self)
+            }
+            _ => None,
+        }
+    }
+
+    fn to_value(&self) -> Value {
+        Value::List(self.0.iter().map(Field::to_value).collect())
+    }
+}
+
+/// How instructions and conversations become text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PromptStyle {
+    /// The chat template if there is one, and otherwise Alpaca's prompt.
+    Auto,
+    /// The chat template.
+    Chat,
+    /// Alpaca's prompt.
+    Alpaca,
+}
+
+choices!(PromptStyle {
+    PromptStyle::Auto = "auto",
+    PromptStyle::Chat = "chat",
+    PromptStyle::Alpaca = "alpaca",
+});
+
+choices!(BaseFormat {
+    BaseFormat::Plain = "none",
+    BaseFormat::Nf4 = "nf4" | "bnb.nf4",
+    BaseFormat::Nf4Double = "nf4-dq" | "bnb.nf4-dq",
+});
+
+choices!(Float8Recipe {
+    Float8Recipe::Tensorwise = "tensorwise",
+    Float8Recipe::Rowwise = "rowwise",
+    Float8Recipe::RowwiseWithGwHp = "rowwise_with_gw_hp",
+});
+
+impl Config {
+    /// Among the frozen weights, marks a job that began with the adapters of another one.
+    pub const CONTINUED_FILE: &str = "continued";
+
+    /// What the model has beyond its shape.
+    ///
+    /// # Errors
+    /// One line that names a key which the model cannot have.
+    pub fn extensions(&self) -> Result<Extensions, String> {
+        let mut extensions =
+            if self.is_foreign() { Extensions::default() } else { self.architecture()? };
+        extensions.lora = self.uses_lora().then(|| self.lora_settings()).transpose()?;
+        extensions.float8 = self.uses_float8().then(|| self.float8_settings());
+        Ok(extensions)
+    }
+
+    /// The parameters of a built-in model, without adapters.
+    ///
+    /// # Errors
+    /// As [`Self::shape`] and [`Self::extensions`].
+    pub fn outline(&self) -> Result<Outline, String> {
+        let (shape, architecture) = (self.shape()?, self.architecture()?);
+        let outline = shape.outline().and_then(|dense| architecture.apply(&shape, dense));
+        outline.map_err(|error| error.to_string())
+    }
+
+    /// The parameters that are trained and saved: the adapters, or else the whole model.
+    pub fn trained_outline(&self) -> Result<Outline, String> {
+        let whole = self.outline()?;
+        if self.uses_lora() { self.lora_settings()?.adapters(&whole) } else { Ok(whole) }
+    }
+
+    /// Whether the job trains adapters.
+    #[must_use]
+    pub fn uses_lora(&self) -> bool {
+        self.lora.r > 0
+    }
+
+    /// Whether a new job takes its weights from a checkpoint or a pretrained model.
+    #[must_use]
+    pub fn loads_weights(&self) -> bool {
+        let keys = &self.checkpoint;
+        keys.initial_load_path.is_some() || keys.initial_load_in_hf || keys.load_step >= 0
+    }
+
+    /// Where a LoRA job with this checkpoint folder has its frozen weights, unless they are random.
+    #[must_use]
+    pub fn base_weights(&self, checkpoint_folder: &Path) -> Option<PathBuf> {
+        (self.uses_lora() && self.loads_weights()).then(|| checkpoint_folder.join(BASE_FOLDER))
+    }
+
+    /// Whether the trained state of step 0 follows from the seed, although the model is pretrained.
+    #[must_use]
+    pub fn starts_with_new_adapters(&self, checkpoint_folder: &Path) -> bool {
+        let continues =
+            |base: PathBuf| dcp::Dir::at(&base).and_then(|dir| dir.exists(Self::CONTINUED_FILE));
+        self.base_weights(checkpoint_folder).is_some_and(|base| {
+            self.checkpoint.initial_load_in_hf || matches!(continues(base), Ok(false))
+        })
+    }
+
+    fn uses_float8(&self) -> bool {
+        self.model.converters.0.iter().any(|name| FLOAT8.contains(&name.as_str()))
+    }
+
+    pub(super) fn lora_settings(&self) -> Result<Lora, String> {
+        let (keys, mut lora) = (&self.lora, Lora::default());
+        (lora.r, lora.alpha, lora.dropout) = (keys.r as usize, keys.alpha, keys.dropout);
+        lora.base = self.quantize.base;
+        for name in &keys.target_modules.0 {
+            if name == "all-linear" {
+                let blocks = self.outline()?.blocks;
+                let modules = blocks.iter().flatten().filter_map(Declaration::linear_module);
+                lora.target_modules.extend(modules.map(String::from));
+            } else {
+                let bare = name.trim_start_matches("self_attn.").trim_start_matches("mlp.");
+                let known = MODULES.iter().find(|(theirs, _)| *theirs == bare);
+                lora.target_modules.push(known.map_or(name.as_str(), |(_, ours)| ours).into());
+            }
+        }
+        lora.target_modules.sort();
+        lora.target_modules.dedup();
+        Ok(lora)
+    }
+
+    fn float8_settings(&self) -> Float8 {
+        let (keys, mut float8) = (&self.quantize, Float8::default());
+        float8.recipe = keys.recipe_name.unwrap_or_default();
+        float8.filter_fqns.clone_from(&keys.filter_fqns.0);
+        (float8.all_gather, float8.emulate) = (keys.enable_fsdp_float8_all_gather, keys.emulate);
+        float8
+    }
+
+    /// The first rule about LoRA or float8 that the keys break.
+    pub(super) fn check_extensions(&self) -> Result<(), String> {
+        if let Some(name) =
+            self.model.converters.0.iter().find(|name| !FLOAT8.contains(&name.as_str()))
+        {
+            return Err(format!(
+                "model.converters has {name:?}: only {:?} is supported",
+                FLOAT8[0]
+            ));
+        }
+        match (self.uses_lora(), self.uses_float8()) {
+            (true, true) => {
+                Err("model.converters: float8 needs trained weights, and lora.r freezes \
+                                 them: use quantize.base instead"
+                    .into())
+            }
+            (true, false) => self.check_lora(),
+            _ if self.quantize.base != BaseFormat::Plain => Err(format!(
+                "quantize.base = {} needs LoRA, because quantized weights cannot be trained: set lora.r",
+                self.quantize.base.to_value()
+            )),
+            (false, true) => self.check_float8(),
+            (false, false) => Ok(()),
+        }
+    }
+
+    fn check_lora(&self) -> Result<(), String> {
+        if self.is_foreign() {
+            return Err(format!(
+                "lora.r: LoRA is for built-in models, and {} is not one",
+                self.model.name.0
+            ));
+        }
+        // A fault of the model itself is reported elsewhere.
+        let Ok(whole) = self.outline() else { return Ok(()) };
+        self.lora_settings()?.adapters(&whole)?;
+        if self.checkpoint.last_save_in_hf {
+            self.check_lora_export(self.lora.merge)
+                .map_err(|why| format!("checkpoint.last_save_in_hf: {why}"))?;
+        }
+        Ok(())
+    }
+
+    /// Whether the adapters can be exported, `merged` or for PEFT.
+    pub fn check_lora_export(&self, merged: bool) -> Result<(), String> {
+        if !self.loads_weights() {
+            return Err("the frozen weights are random, so there is no model for the adapters: \
+                        set model.pretrained"
+                .into());
+        }
+        if !merged && self.model.name.0 == "gpt2" {
+            return Err("transformers fuses the projections of GPT-2, so PEFT cannot load these \
+                        adapters: merge them, with lora.merge or `elastic ckpt to-hf`"
+                .into());
+        }
+        Ok(())
+    }
+
+    fn check_float8(&self) -> Result<(), String> {
+        let (float8, training) = (self.float8_settings(), &self.training);
+        let tokens = u64::from(training.seq_len / self.parallelism.context_parallel_degree)
+            * u64::from(training.local_batch_size);
+        if float8.all_gather && float8.recipe != Float8Recipe::Tensorwise {
+            return Err(format!(
+                "quantize.linear.float8.enable_fsdp_float8_all_gather needs tensorwise scaling, but \
+                 recipe_name is {}",
+                float8.recipe.to_value()
+            ));
+        }
+        if !float8.emulate && !tokens.is_multiple_of(16) {
+            return Err(format!(
+                "float8 matmuls need a multiple of 16 tokens, but a micro-batch has {tokens} on \
+                 each rank: change training.seq_len"
+            ));
+        }
+        let converts =
+            |whole: Outline| whole.units().skip(1).flatten().any(|param| float8.converts(&param));
+        if self.outline().map(converts) == Ok(false) {
+            return Err("model.converters: no linear layer would use float8: each one matches \
+                        quantize.linear.float8.filter_fqns, or has a size that 16 does not divide"
+                .into());
+        }
+        Ok(())
+    }
+}
+
+impl Resolved {
+    /// Handles the keys of features that are off.
+    pub(super) fn complete_extensions(&mut self) -> Result<(), String> {
+        let default = Config::default();
+        let changed = |prefix: &str| -> Vec<&'static Key> {
+            let keys = KEYS.iter().filter(|key| key.full_name().starts_with(prefix));
+            keys.filter(|key| (key.get)(&self.config) != (key.get)(&default)).collect()
+        };
+        let switches = [
+            ("lora.", "lora.r", self.config.uses_lora()),
+            ("sft.", "sft.enable", self.config.sft.enable),
+        ];
+        for (prefix, switch, is_on) in switches {
+            if let Some(key) = changed(prefix).first().filter(|_| !is_on) {
+                return Err(format!(
+                    "{} has no effect without {switch}: set that too",
+                    key.full_name()
+                ));
+            }
+        }
+        // torchtitan's files have these keys whether or not they use float8. They must not
+        // become part of the job's identity.
+        let unused = changed("quantize.linear.float8.");
+        if !self.config.uses_float8() {
+            for key in unused {
+                (key.set)(&mut self.config, &(key.get)(&default));
+                self.notes
+                    .push(format!("{} has no effect: model.converters is empty", key.full_name()));
+            }
+        }
+        let sft = &self.config.sft;
+        if sft.chat_template.is_some() && sft.prompt_style == PromptStyle::Alpaca {
+            return Err(
+                "sft.chat_template has no effect with sft.prompt_style = \"alpaca\": remove one"
+                    .into(),
+            );
+        }
+        if sft.enable
+            && !self.origins.contains_key("training.seq_len")
+            && let Some(positions) = self.config.shape().ok().and_then(|shape| shape.max_seq_len)
+        {
+            self.config.training.seq_len = default.training.seq_len.min(positions as u32);
+        }
+        if self.config.training.epochs.is_some() && !self.origins.contains_key("training.steps") {
+            self.config.training.steps =
+                self.config.lr_scheduler.total_steps.unwrap_or(u32::MAX.into());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(keys: &str) -> Result<Config, String> {
+        let flags: Vec<_> = keys.split_whitespace().map(|key| format!("--{key}")).collect();
+        Config::load(None, &flags).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn impossible_combinations_are_refused_with_the_reason() {
+        for (keys, reason) in [
+            ("quantize.base=nf4", "needs LoRA"),
+            ("lora.alpha=4", "no effect without lora.r"),
+            ("sft.no_packing", "no effect without sft.enable"),
+            ("lora.r=4 lora.target_modules=qkv", "linear layers are attention.wk"),
+            ("lora.r=4 checkpoint.last_save_in_hf", "frozen weights are random"),
+            ("lora.r=4 model.converters=float8", "float8 needs trained weights"),
+            ("model.converters=quantize.linear.mx", "only \"quantize.linear.float8\""),
+            ("model.converters=float8 training.seq_len=3", "a micro-batch has 24"),
+            ("model.converters=float8 F.filter_fqns=layers,output", "no linear layer"),
+            (
+                "model.converters=float8 F.recipe_name=rowwise F.enable_fsdp_float8_all_gather",
+                "needs tensorwise",
+            ),
+            ("training.epochs=2", "needs training.global_batch_size"),
+        ] {
+            let error = load(&keys.replace("F.", "quantize.linear.float8.")).unwrap_err();
+            assert!(error.contains(reason), "{keys}: {error}");
+        }
+    }
+
+    #[test]
+    fn unused_float8_keys_do_not_change_a_jobs_identity() {
+        let digest = |keys: &str| load(keys).unwrap().digest();
+        let (filter, on) = ("quantize.linear.float8.filter_fqns=output", "model.converters=float8");
+        assert_eq!(digest(filter), digest(""));
+        assert_ne!(digest(&format!("{on} {filter}")), digest(on));
+    }
+}

@@ -1,0 +1,153 @@
+//! The settings of `litgpt finetune`, from its YAML file or from the flags of `elastic finetune`.
+
+use std::path::Path;
+
+use common::machine;
+
+use super::{Import, litgpt, plain, resolve::canonical, source};
+use crate::value::Value;
+
+/// LitGPT's switches, their defaults, and the layers that they give adapters.
+const TARGETS: [(&str, bool, &str); 6] = [
+    ("lora_query", true, "q_proj"),
+    ("lora_key", false, "k_proj"),
+    ("lora_value", true, "v_proj"),
+    ("lora_projection", false, "o_proj"),
+    ("lora_mlp", false, "gate_proj,up_proj,down_proj"),
+    ("lora_head", false, "lm_head"),
+];
+
+/// Converts the settings that pretraining does not have.
+pub(super) fn convert(import: &mut Import) -> Result<(), String> {
+    if !import.take_if("lora_r", "0") && import.peek("lora_r").is_some() {
+        import.default_to("lora_dropout", "0.05");
+        import.rename(
+            "lora_",
+            &[("r", "lora.r"), ("alpha", "lora.alpha"), ("dropout", "lora.dropout")],
+        )?;
+        let mut targets = Vec::new();
+        for (switch, default, modules) in TARGETS {
+            targets.extend(import.take(switch)?.unwrap_or(default).then_some(modules));
+        }
+        import.set("lora.target_modules", targets.join(","))?;
+    }
+    if import.peek("train.max_steps").is_none() {
+        import.default_to("train.epochs", "5");
+    }
+    import.rename("", &[("quantize", "quantize.base"), ("train.epochs", "training.epochs")])?;
+    import.take_if("data", "JSON");
+    import.take_if("data.class_path", "litgpt.data.JSON");
+    import.take_if("data.init_args.ignore_index", "-100");
+    import.default_to("data.init_args.val_split_fraction", "0.05");
+    import.rename(
+        "data.init_args.",
+        &[
+            ("json_path", "training.dataset_path"),
+            ("mask_prompt", "sft.mask_prompt"),
+            ("prompt_style", "sft.prompt_style"),
+            ("val_split_fraction", "sft.val_split_fraction"),
+        ],
+    )?;
+    import.skip("data.init_args.num_workers", "there are no data loader processes");
+    import.skip("eval.max_new_tokens", "validation generates no text");
+    import.set("sft.enable", true)?;
+    import.set("validation.enable", import.get("sft.val_split_fraction") != Some(0.0))?;
+    import.set("checkpoint.last_save_in_hf", true)
+}
+
+/// Our `--section.key=value` arguments for LitGPT's `flags`, and notes on what was left out. Keys
+/// that the user's own arguments have `given` are not repeated.
+pub fn finetune_keys(
+    flags: &[(String, String)],
+    given: &[String],
+) -> Result<(Vec<String>, Vec<String>), String> {
+    let given = source::arguments(given).map_err(|error| error.to_string())?;
+    let given =
+        |key: &str| given.iter().find(|it| canonical(&it.key) == key).map(|it| it.value.clone());
+    let mut import = read_flags(flags)?;
+    // Other defaults depend on these.
+    for (theirs, ours) in [
+        ("lora_r", "lora.r"),
+        ("train.max_steps", "training.steps"),
+        ("data.init_args.json_path", "training.dataset_path"),
+        ("data.init_args.val_split_fraction", "sft.val_split_fraction"),
+    ] {
+        import.theirs.extend(given(ours).map(|value| (theirs.into(), value)));
+    }
+    let model = import
+        .peek("checkpoint_dir")
+        .ok_or("name the model: elastic finetune MODEL --data FILE")?;
+    if import.peek("data.init_args.json_path").is_none() {
+        return Err(
+            "give the examples with --data FILE; datasets are not downloaded by name".into()
+        );
+    }
+    if let Some(devices @ ("auto" | "-1")) = import.peek("devices").as_deref() {
+        return Err(format!("--devices {devices}: give the number of GPUs of a node"));
+    }
+    import.default_to("lora_r", "8");
+    let is_full = import.peek("lora_r").as_deref() == Some("0");
+    import.default_to("train.learning_rate", if is_full { "2e-5" } else { "2e-4" });
+    import.default_to("out_dir", if is_full { "out/finetune/full" } else { "out/finetune/lora" });
+    import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
+    import.default_to("logger_name", "tensorboard");
+    litgpt::convert(&mut import)?;
+    if Path::new(&model).is_dir() {
+        import.set("model.pretrained", model)?;
+    }
+    if given("checkpoint.enable") == Some(Value::Bool(false)) {
+        import.set("checkpoint.last_save_in_hf", false)?;
+    }
+    if let Some((flag, _)) =
+        flags.iter().find(|(flag, _)| import.theirs.contains_key(&yaml_key(flag)))
+    {
+        let mode = if is_full && flag.starts_with("lora_") { " without LoRA" } else { "" };
+        return Err(format!("--{flag} is not supported{mode}: see `elastic finetune --help`"));
+    }
+    import.skip_rest();
+    let keys = import.ours.iter().filter(|(key, _)| given(key).is_none());
+    Ok((keys.map(|(key, value)| format!("--{key}={}", plain(value))).collect(), import.skipped))
+}
+
+/// The flags, over the file of `--config`.
+fn read_flags(flags: &[(String, String)]) -> Result<Import, String> {
+    let mut import = Import::default();
+    for (_, file) in flags.iter().filter(|(flag, _)| flag == "config") {
+        let text = source::text(Path::new(file)).map_err(|error| error.to_string())?;
+        import.read(&text).map_err(|why| format!("{file}: {why}"))?;
+    }
+    for (flag, text) in flags {
+        let is_path =
+            text.contains(['.', '/']) && !text.starts_with("litgpt.") || Path::new(text).exists();
+        let (key, value) = match flag.as_str() {
+            "config" => continue,
+            "data" if is_path => (yaml_key("data.json_path"), Value::Text(text.clone())),
+            "checkpoint_dir" | "out_dir" | "data.json_path" => {
+                (yaml_key(flag), Value::Text(text.clone()))
+            }
+            _ if text == "null" => (yaml_key(flag), Value::Unset),
+            _ => (yaml_key(flag), Value::guess(text.trim_matches(['[', ']']))),
+        };
+        match value {
+            Value::Unset => drop(import.theirs.remove(&key)),
+            Value::List(items) if key.ends_with(".betas") => {
+                import.theirs.extend((0..).map(|n| format!("{key}.{n}")).zip(items))
+            }
+            value => drop(import.theirs.insert(key, value)),
+        }
+    }
+    Ok(import)
+}
+
+/// On the command line, `init_args` is optional.
+fn yaml_key(flag: &str) -> String {
+    match flag.split_once('.') {
+        Some((class @ ("data" | "optimizer"), name))
+            if name != "class_path" && !name.contains('.') =>
+        {
+            format!("{class}.init_args.{name}")
+        }
+        _ if flag == "train.learning_rate" => "optimizer.init_args.lr".into(),
+        _ => flag.into(),
+    }
+}

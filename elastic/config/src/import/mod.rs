@@ -1,0 +1,284 @@
+//! Converts the YAML configuration of Accelerate or LitGPT to TOML. A converter takes the keys
+//! that it understands; all that remain are reported.
+
+mod accelerate;
+mod finetune;
+mod litgpt;
+
+use std::{collections::BTreeMap, fmt::Write, path::Path};
+
+use yaml_rust2::{Yaml, YamlLoader};
+
+pub use self::finetune::finetune_keys;
+use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
+
+/// The TOML text, and one line for each setting that was not carried over.
+pub fn import(file: &Path) -> Result<(String, Vec<String>), String> {
+    let text = source::text(file).map_err(|error| error.to_string())?;
+    convert(&text).map_err(|why| format!("{}: {why}", file.display()))
+}
+
+fn convert(text: &str) -> Result<(String, Vec<String>), String> {
+    let mut import = Import::default();
+    import.read(text)?;
+    let has = |prefixes: &[&str]| {
+        import.theirs.keys().any(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)))
+    };
+    let tool = if has(&["distributed_type", "compute_environment"]) {
+        accelerate::convert(&mut import)?;
+        "Accelerate"
+    } else if has(&["train.", "model_config.", "checkpoint_dir", "out_dir"]) {
+        litgpt::convert(&mut import)?;
+        "LitGPT"
+    } else {
+        return Err("this is not a YAML configuration of Accelerate (with distributed_type) or \
+                    LitGPT (with a train section); a torchtitan file needs no import, pass it as \
+                    --job.config_file"
+            .into());
+    };
+    import.skip_rest();
+    Ok((import.toml(tool), import.skipped))
+}
+
+#[derive(Default)]
+struct Import {
+    /// The keys that are not converted yet, without the null ones.
+    theirs: BTreeMap<String, Value>,
+    ours: BTreeMap<&'static str, Value>,
+    skipped: Vec<String>,
+}
+
+impl Import {
+    fn read(&mut self, text: &str) -> Result<(), String> {
+        match &YamlLoader::load_from_str(text).map_err(|why| format!("invalid YAML: {why}"))?[..] {
+            [document] => self.flatten("", document),
+            all => return Err(format!("expected one YAML document, found {}", all.len())),
+        }
+        Ok(())
+    }
+
+    fn skip_rest(&mut self) {
+        for key in self.theirs.clone().keys() {
+            self.skip(key, "no equivalent");
+        }
+    }
+
+    fn flatten(&mut self, key: &str, yaml: &Yaml) {
+        let child = |name: &str| if key.is_empty() { name.into() } else { format!("{key}.{name}") };
+        match yaml {
+            Yaml::Hash(map) => {
+                map.iter()
+                    .for_each(|(name, value)| self.flatten(&child(&plain(&scalar(name))), value));
+            }
+            Yaml::Array(items) => {
+                (0..).zip(items).for_each(|(n, item)| self.flatten(&child(&format!("{n}")), item));
+            }
+            Yaml::Null => {}
+            value => drop(self.theirs.insert(key.into(), scalar(value))),
+        }
+    }
+
+    fn default_to(&mut self, key: &str, value: &str) {
+        self.theirs.entry(key.into()).or_insert_with(|| Value::guess(value));
+    }
+
+    fn take<T: Field>(&mut self, key: &str) -> Result<Option<T>, String> {
+        let typed = |value| {
+            T::from_value(&value).ok_or_else(|| format!("{key} = {value}: must be {}", T::KIND))
+        };
+        self.theirs.remove(key).map(typed).transpose()
+    }
+
+    /// The value of one of their keys, as text without quotes.
+    fn peek(&self, key: &str) -> Option<String> {
+        self.theirs.get(key).map(plain)
+    }
+
+    /// Takes a key if it has this value.
+    fn take_if(&mut self, key: &str, value: &str) -> bool {
+        let matches = self.peek(key).is_some_and(|found| found.eq_ignore_ascii_case(value));
+        matches && self.theirs.remove(key).is_some()
+    }
+
+    /// Carries over keys that have the same meaning here.
+    fn rename(&mut self, prefix: &str, pairs: &[(&str, &'static str)]) -> Result<(), String> {
+        for (theirs, ours) in pairs {
+            let theirs = format!("{prefix}{theirs}");
+            if let Some(value) = self.theirs.remove(&theirs) {
+                self.set(ours, plain(&value)).map_err(|why| format!("{theirs} becomes {why}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets one of our keys, checked like a flag.
+    fn set(&mut self, name: &'static str, text: impl ToString) -> Result<(), String> {
+        let key = Key::find(name).ok_or_else(|| format!("there is no key {name}"))?;
+        let (value, mut config) =
+            (Value::from_argument(&text.to_string(), key.kind, false), Config::default());
+        resolve::set(&mut config, key, &value, &Origin::Default)
+            .map_err(|_| format!("{name} = {value}, which must be {}", resolve::expected(key)))?;
+        self.ours.insert(name, (key.get)(&config));
+        Ok(())
+    }
+
+    fn get<T: Field>(&self, ours: &str) -> Option<T> {
+        T::from_value(self.ours.get(ours)?)
+    }
+
+    fn skip(&mut self, key: &str, why: &str) {
+        if let Some(value) = self.theirs.remove(key) {
+            self.skipped.push(format!("{key} = {value}: {why}").replace(char::is_control, " "));
+        }
+    }
+
+    fn toml(&self, tool: &str) -> String {
+        let mut text = format!("# Imported from {tool}.\n");
+        for line in &self.skipped {
+            let _ = writeln!(text, "# Not carried over: {line}");
+        }
+        let mut section = "";
+        for key in KEYS {
+            let Some(value) = self.ours.get(key.full_name().as_str()) else { continue };
+            if std::mem::replace(&mut section, key.section) != key.section {
+                let _ = writeln!(text, "\n[{section}]");
+            }
+            let _ = writeln!(text, "{} = {value}", key.name);
+        }
+        text
+    }
+}
+
+fn scalar(yaml: &Yaml) -> Value {
+    match yaml {
+        Yaml::Boolean(value) => Value::Bool(*value),
+        Yaml::Integer(value) => Value::Integer(*value),
+        Yaml::Real(_) => yaml.as_f64().map_or(Value::Unset, Value::Real),
+        // Both tools read YAML 1.1, which has more spellings of booleans and numbers.
+        Yaml::String(text) => match text.to_lowercase().as_str() {
+            "yes" | "on" | "true" => Value::Bool(true),
+            "no" | "off" | "false" => Value::Bool(false),
+            _ => text.replace('_', "").parse().map_or_else(|_| text.to_value(), Value::Integer),
+        },
+        _ => Value::Unset,
+    }
+}
+
+fn plain(value: &Value) -> String {
+    String::from_value(value).unwrap_or_else(|| value.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Imports, loads the result, and compares it with the configuration of `flags`.
+    #[track_caller]
+    fn check(yaml: &str, flags: &str, skipped: &[&str]) {
+        let (toml, lines) = convert(yaml).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, &toml).unwrap();
+        let flags: Vec<_> = flags.split_whitespace().map(|flag| format!("--{flag}")).collect();
+        let found = Config::load(Some(file.path()), &[]).unwrap();
+        assert_eq!(found.difference(&Config::load(None, &flags).unwrap()), [], "{toml}");
+        assert_eq!(
+            lines.iter().map(|line| line.split([' ', ':']).next().unwrap()).collect::<Vec<_>>(),
+            skipped
+        );
+    }
+
+    #[test]
+    fn accelerate_with_megatron() {
+        check(
+            "distributed_type: MEGATRON_LM\nmixed_precision: bf16\nnum_machines: 2\n\
+             num_processes: 16\nuse_cpu: false\ntpu_env: []\nmegatron_lm_config: {\
+             megatron_lm_gradient_clipping: 0.5, megatron_lm_num_micro_batches: 4, \
+             megatron_lm_pp_degree: 2, megatron_lm_tp_degree: 4, \
+             megatron_lm_recompute_activations: true, megatron_lm_sequence_parallelism: true, \
+             megatron_lm_use_distributed_optimizer: true}",
+            "training.mixed_precision_param=bf16 elastic.min_nodes=2 elastic.nproc_per_node=8 \
+             training.max_norm=0.5 parallelism.pipeline_parallel_degree=2 parallelism.sharding=zero1 \
+             parallelism.tensor_parallel_degree=4 activation_checkpoint.mode=selective \
+             activation_checkpoint.selective_ac_option=op",
+            &["model,", "megatron_lm_config.megatron_lm_num_micro_batches"],
+        );
+    }
+
+    #[test]
+    fn accelerate_with_fsdp() {
+        for (theirs, ours) in [
+            ("fsdp_version: 2", "zero3"),
+            ("fsdp_sharding_strategy: 2", "zero2"),
+            ("fsdp_sharding_strategy: HYBRID_SHARD", "hybrid"),
+            ("fsdp_reshard_after_forward: NO_SHARD", "none"),
+            ("fsdp_reshard_after_forward: false", "zero2"),
+        ] {
+            check(
+                &format!(
+                    "distributed_type: FSDP\nmixed_precision: 'no'\nfsdp_config: {{{theirs}, \
+                     fsdp_offload_params: yes, fsdp_activation_checkpointing: true, new: 1}}"
+                ),
+                &format!(
+                    "parallelism.sharding={ours} training.enable_cpu_offload activation_checkpoint.mode=full"
+                ),
+                &["model,", "fsdp_config.new"],
+            );
+        }
+    }
+
+    #[test]
+    fn litgpt_with_its_defaults() {
+        check(
+            "model_name: tiny-llama-1.1b\nmodel_config:\ndevices: 8\ndata: TinyLlama\n\
+             train: {max_tokens: 1_048_576_000, min_lr: 1e-4, epochs: }\n\
+             optimizer: {class_path: torch.optim.AdamW, init_args: {lr: 4e-4, betas: [0.8, 0.9]}}",
+            "model.name=llama2 model.flavor=TinyLlama-1.1B job.dump_folder=out/pretrain \
+             optimizer.lr=4e-4 optimizer.beta1=0.8 optimizer.beta2=0.9 optimizer.weight_decay=0.01 \
+             lr_scheduler.warmup_steps=2000 lr_scheduler.decay_type=cosine \
+             lr_scheduler.min_lr_factor=0.25 training.steps=1000 training.global_batch_size=512 \
+             training.local_batch_size=4 training.mixed_precision_param=bf16 \
+             parallelism.sharding=hybrid checkpoint.interval=1000 validation.enable \
+             validation.freq=1000 validation.steps=100 metrics.log_freq=1 \
+             metrics.enable_tensorboard elastic.nproc_per_node=8",
+            &["data"],
+        );
+    }
+
+    #[test]
+    fn litgpt_with_qlora() {
+        let yaml = "checkpoint_dir: checkpoints/some/model\nquantize: bnb.nf4-dq\nlora_r: 32\n\
+                    lora_value: false\nlora_head: true\ntrain: {epochs: 2}\n\
+                    data: {class_path: litgpt.data.JSON, init_args: {json_path: a.json}}";
+        let (toml, skipped) = convert(yaml).unwrap();
+        assert_eq!(skipped.len(), 1, "only the logger: {skipped:?}");
+        for part in [
+            "[sft]\nenable = true",
+            "[lora]\nr = 32\ndropout = 0.05\ntarget_modules = [\"q_proj\", \"lm_head\"]",
+            "base = \"nf4-dq\"",
+            "dataset_path = \"a.json\"",
+            "epochs = 2.0",
+        ] {
+            assert!(toml.contains(part), "{part}\n{toml}");
+        }
+    }
+
+    #[test]
+    fn bad_input_is_refused_with_its_cause() {
+        for (yaml, cause) in [
+            ("a: [", "invalid YAML"),
+            ("a: 1", "not a YAML configuration of Accelerate"),
+            ("distributed_type: FSDP\nnum_machines: 2\nnum_processes: 3", "not a multiple"),
+            ("train: {micro_batch_size: 0}", "train.micro_batch_size becomes"),
+        ] {
+            let error = convert(yaml).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+        // The result must not train the default model in place of an unknown one.
+        assert!(
+            convert("model_name: pythia-14m\nout_dir: o")
+                .unwrap()
+                .0
+                .contains("\nname = \"pythia-14m\"")
+        );
+    }
+}

@@ -1,0 +1,153 @@
+//! The configuration: TOML with torchtitan's sections and names, and the
+//! section `[elastic]`. Start with [`schema`], the one table of all keys; a
+//! file and the command line become assignments in `source`, and `resolve`
+//! turns them into a checked [`Config`].
+//!
+//! Only keys that are honoured exist. torchtitan's other keys are known by
+//! name, so that a file written for it is either taken or refused with a reason.
+//!
+//! This crate is internal, so its [`Config`] can grow. `elastic::config` is the stable interface.
+
+mod architecture;
+mod change;
+pub mod chat;
+mod check;
+pub mod dataset;
+mod device;
+mod error;
+mod experts;
+mod extensions;
+mod identity;
+pub mod import;
+mod load;
+#[cfg(test)]
+mod manual;
+mod memory;
+mod model;
+pub mod model_json;
+mod parallel;
+mod parts;
+mod peers;
+mod pretrained;
+mod print;
+mod resolve;
+pub mod schema;
+mod script;
+mod skips;
+mod source;
+mod start;
+#[cfg(test)]
+mod tests;
+mod torchtitan;
+mod torchtitan_file;
+mod types;
+pub mod value;
+pub mod weights;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use actors::worker::Settings;
+use job::report::Digests;
+use job::timeouts::{Inconsistent, Timeouts};
+
+pub use change::RECONFIGURE;
+pub use error::{ConfigError, Origin, Problem};
+pub use extensions::BASE_FOLDER;
+pub use identity::Difference;
+pub use load::Context;
+pub use memory::memory_parts;
+pub use model::query;
+pub use print::reference;
+pub use resolve::Resolved;
+pub use schema::{Config, Key, Scope};
+pub use script::{fold_arguments, python};
+pub use source::split_arguments;
+pub use value::Field;
+
+impl Config {
+    /// Reads a file, if there is one, and applies arguments (`--section.key
+    /// value`, `--section.key=value`) over it.
+    ///
+    /// # Errors
+    /// Everything that is wrong, each with its place.
+    pub fn load(file: Option<&Path>, overrides: &[String]) -> Result<Self, ConfigError> {
+        Resolved::load(file, overrides).map(|resolved| resolved.config)
+    }
+
+    /// All time limits.
+    ///
+    /// # Errors
+    /// When budget and step limit do not fit together; a loaded configuration
+    /// has none.
+    pub fn timeouts(&self) -> Result<Timeouts, Inconsistent> {
+        Timeouts::derive(
+            Duration::from_millis(self.elastic.failure_budget_ms),
+            Duration::from_secs_f64(self.elastic.step_timeout_s),
+        )
+    }
+
+    /// How a worker with these digests paces itself.
+    ///
+    /// # Errors
+    /// As [`Self::timeouts`].
+    pub fn worker_settings(&self, digests: Digests) -> Result<Settings, String> {
+        let timeouts = self.timeouts().map_err(|error| error.to_string())?;
+        let Self { checkpoint, validation, .. } = self;
+        Ok(Settings {
+            digests,
+            checkpoint_interval: checkpoint.interval,
+            checkpoint_first: checkpoint.enable_first_step_checkpoint,
+            checkpoint_async: checkpoint.async_mode != schema::AsyncMode::Disabled,
+            validation_freq: if validation.enable { validation.freq } else { 0 },
+            step: timeouts.step,
+            connect: timeouts.connect,
+            fence: timeouts.fence,
+        })
+    }
+
+    /// The timeout for creating NCCL communicators.
+    #[must_use]
+    pub fn init_timeout(&self) -> Duration {
+        Duration::from_secs_f64(self.comm.init_timeout_seconds)
+    }
+
+    /// Micro-batches of a step; `None` takes one for each stage of the pipelines that found
+    /// the job (DATA-2).
+    #[must_use]
+    pub fn micro_batches(&self) -> Option<u32> {
+        let global = u64::try_from(self.training.global_batch_size).ok()?;
+        u32::try_from(global / u64::from(self.micro_batch_size())).ok()
+    }
+
+    /// The step after which the job is finished. A seed checkpoint is a job without steps.
+    pub fn last_step(&self) -> job::Step {
+        job::Step(if self.checkpoint.create_seed_checkpoint { 0 } else { self.training.steps })
+    }
+
+    /// Length of the learning-rate schedule.
+    #[must_use]
+    pub fn schedule_steps(&self) -> u64 {
+        self.lr_scheduler.total_steps.unwrap_or(self.training.steps)
+    }
+
+    /// The checkpoint folder: within the dump folder unless it is absolute or a URL.
+    #[must_use]
+    pub fn checkpoint_folder(&self) -> PathBuf {
+        let folder = Path::new(&self.checkpoint.folder);
+        if dcp::storage::is_url(folder) {
+            return folder.to_owned();
+        }
+        Path::new(&self.job.dump_folder).join(folder)
+    }
+}
+
+impl Resolved {
+    /// Like [`Config::load`], with the origin of each key.
+    ///
+    /// # Errors
+    /// Everything that is wrong, each with its place.
+    pub fn load(file: Option<&Path>, overrides: &[String]) -> Result<Self, ConfigError> {
+        Self::load_for(file, overrides, Context::default())
+    }
+}

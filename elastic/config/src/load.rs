@@ -1,0 +1,131 @@
+//! Loads a user's configuration, and derives the keys that follow from others. The result is
+//! explicit: its JSON and printed forms mean the same without the files that it came from.
+
+use std::path::{Path, PathBuf};
+
+use dcp::{Dir, Folder};
+
+use super::{
+    Config, ConfigError, Key, Origin, Problem, Resolved, pretrained, resolve,
+    source::{self, Assignment},
+    torchtitan_file,
+    value::Value,
+};
+
+/// What the command says about the job.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Context {
+    /// A job that exists in the checkpoint folder is not resumed.
+    pub fresh: bool,
+    /// The job will read its dataset.
+    pub trains: bool,
+    /// The number of ranks, if it is not that of `elastic.min_nodes` nodes.
+    pub ranks: Option<u32>,
+}
+
+impl Context {
+    /// The configuration of the job that would be resumed.
+    pub(super) fn job(self, config: &Config) -> Option<Config> {
+        if self.fresh { None } else { Config::recorded(&config.checkpoint_folder()) }
+    }
+}
+
+impl Config {
+    /// The configuration in the ledger of a checkpoint folder.
+    pub fn recorded(folder: &Path) -> Option<Self> {
+        let folder = Folder::look(Dir::at(folder).ok()?);
+        serde_json::from_value(actors::agent::restart::recorded_config(&folder)?).ok()
+    }
+}
+
+impl Resolved {
+    /// [`Self::load`] for a command.
+    pub fn load_for(
+        file: Option<&Path>,
+        overrides: &[String],
+        context: Context,
+    ) -> Result<Self, ConfigError> {
+        let mut arguments = source::arguments(overrides)?;
+        let torchtitan = take_config_file(&mut arguments);
+        let mut files = file.into_iter().chain(torchtitan.iter().map(PathBuf::as_path));
+        let read = |path| super::script::as_file(path).map_or_else(|| source::read(path), Ok);
+        let file = files.next().map(read).transpose()?.unwrap_or_default();
+        if let Some(second) = files.next() {
+            let why =
+                format!("--job.config_file {}: give only one configuration file", second.display());
+            return Err(Problem::Conflict(why).into());
+        }
+        let layers = [file, arguments];
+        if context.trains {
+            check_dataset_name(&layers)?;
+        }
+        let mut resolved = match torchtitan.first() {
+            Some(path) => torchtitan_file::resolve(path, layers, context)?,
+            None => resolve::assign_all(&layers)?,
+        };
+        resolved.apply_script().map_err(Problem::Conflict)?;
+        resolved.complete(context).map_err(Problem::Conflict)?;
+        let mut resolved = resolve::checked(resolved)?;
+        resolved.config.ask_worker(context).map_err(Problem::Conflict)?;
+        resolve::checked(resolved)
+    }
+
+    fn complete(&mut self, context: Context) -> Result<(), String> {
+        let degrees = [
+            "parallelism.data_parallel_shard_degree",
+            "parallelism.data_parallel_replicate_degree",
+        ];
+        if let Some(written) = degrees.into_iter().find(|key| self.origins.contains_key(*key)) {
+            let keys = &self.config.parallelism;
+            let sharding =
+                match (keys.data_parallel_replicate_degree, keys.data_parallel_shard_degree) {
+                    (_, 1) => "none",
+                    (-1, _) if written == degrees[1] => "none",
+                    _ => "zero3",
+                };
+            self.derive("parallelism.sharding", &Value::Text(sharding.into()), written)?;
+        }
+        pretrained::apply(self, context)?;
+        self.complete_extensions()
+    }
+
+    pub(super) fn get(&self, name: &str) -> Value {
+        Key::find(name).map_or(Value::Unset, |key| (key.get)(&self.config))
+    }
+
+    /// Sets a key that the user left unset. It takes the origin of the key that it follows `from`.
+    pub(super) fn derive(&mut self, name: &str, value: &Value, from: &str) -> Result<(), String> {
+        let key = Key::find(name).ok_or_else(|| format!("there is no key {name}"))?;
+        if !self.origins.contains_key(name) {
+            let origin = self.origins.get(from).cloned().unwrap_or(Origin::Default);
+            resolve::set(&mut self.config, key, value, &origin)
+                .map_err(|error| error.to_string())?;
+            self.origins.insert(name.to_owned(), origin);
+        }
+        Ok(())
+    }
+}
+
+fn take_config_file(arguments: &mut Vec<Assignment>) -> Vec<PathBuf> {
+    let given = arguments.extract_if(.., |argument| argument.key == "job.config_file");
+    let paths = given.filter_map(|argument| match argument.value {
+        Value::Text(path) if !path.is_empty() => Some(path.into()),
+        _ => None,
+    });
+    paths.collect()
+}
+
+/// A job that names a dataset must not train on whatever is at the default path.
+#[expect(clippy::result_large_err, reason = "a public error type, returned once at start")]
+fn check_dataset_name(layers: &[Vec<Assignment>]) -> Result<(), Problem> {
+    let find = |key: &str| layers.iter().flatten().rfind(|given| given.key == key);
+    match (find("training.dataset"), find("training.dataset_path")) {
+        (Some(Assignment { value: Value::Text(name), origin, .. }), None) if name != "c4_test" => {
+            Err(Problem::Conflict(format!(
+                "{origin}: training.dataset = {name:?}: datasets are not downloaded by name; set \
+                 training.dataset_path to its files"
+            )))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,159 @@
+//! Fills the `[model]` keys from a Hugging Face model. The resolved configuration holds sizes and
+//! a revision, so that neither workers nor the job's identity depend on a path or on the hub.
+
+use std::path::{Path, PathBuf};
+
+use dcp::storage::is_url;
+use hub::{CONFIG_FILE, Files, assets, is_commit, weights};
+use job::model::{Features, PRETRAINED, hugging_face::Pretrained};
+
+use super::{
+    Config, Key, Resolved, Scope,
+    load::Context,
+    schema::KEYS,
+    value::{Field, Value},
+};
+
+pub(super) fn apply(resolved: &mut Resolved, context: Context) -> Result<(), String> {
+    match resolved.config.model.pretrained.clone() {
+        Some(name) => named(resolved, &name, context)
+            .map_err(|why| format!("model.pretrained = {name:?}: {why}")),
+        None if resolved.config.model.revision.is_some() => {
+            Err("model.revision needs model.pretrained".into())
+        }
+        None => from_initial_checkpoint(resolved, context),
+    }?;
+    resolved.complete_architecture()
+}
+
+impl Config {
+    /// Says that the model has dropout, unless the user has agreed to train without it.
+    pub fn dropout_warning(&self, model: &Pretrained) -> Option<String> {
+        (!model.dropout.is_empty() && !self.model.disable_dropout).then(|| {
+            format!(
+                "{CONFIG_FILE} has {}, but dropout is not implemented",
+                model.dropout.join(", ")
+            )
+        })
+    }
+}
+
+fn named(resolved: &mut Resolved, name: &str, context: Context) -> Result<(), String> {
+    let asked = resolved.config.model.revision.clone();
+    let job = context.job(&resolved.config).filter(|job| {
+        job.model.pretrained.as_deref() == Some(name)
+            && (!asked.as_deref().is_some_and(is_commit) || asked == job.model.revision)
+    });
+    let pinned = job.as_ref().and_then(|job| job.model.revision.clone());
+    if let (Some(asked), Some(pinned)) = (&asked, &pinned)
+        && asked != pinned
+    {
+        resolved.notes.push(format!("model.revision = {asked:?}: the job stays at {pinned}"));
+    }
+    let copy = if pinned.is_some() { job_copy(&resolved.config)? } else { None };
+    let folder = match copy {
+        Some(folder) => folder,
+        None => hub::locate(name, pinned.as_deref().or(asked.as_deref()), Files::Assets)?,
+    };
+    let model = hub::read(&folder)?;
+    if let Some(warning) = resolved.config.dropout_warning(&model) {
+        return Err(format!("{warning}: add --model.disable_dropout to train without it"));
+    }
+
+    let path = Value::Text(folder.to_string_lossy().into_owned());
+    for (key, value) in
+        [("model.flavor", Value::Text(PRETRAINED.into())), ("model.hf_assets_path", path)]
+    {
+        if resolved.origins.remove(key).is_some() && resolved.get(key) != value {
+            resolved.notes.push(format!("{key} has no effect: model.pretrained replaces it"));
+        }
+        resolved.derive(key, &value, "model.pretrained")?;
+    }
+    derive_shape(resolved, &model, "model.pretrained")?;
+    let padding_idx = model.padding_idx.map(|id| id as u64).to_value();
+    resolved.derive("model.padding_idx", &padding_idx, "model.pretrained")?;
+    check_overrides(resolved, &model)?;
+
+    let is_chosen = resolved.origins.contains_key("checkpoint.initial_load_in_hf");
+    let Config { model: keys, checkpoint, .. } = &mut resolved.config;
+    keys.revision = pinned.or_else(|| Some(weights::revision(&folder)));
+    if !is_chosen && checkpoint.initial_load_path.is_none() && checkpoint.load_step < 0 {
+        checkpoint.initial_load_in_hf = job.is_none_or(|job| job.checkpoint.initial_load_in_hf);
+    }
+    Ok(())
+}
+
+/// A local folder with the job's copy of the model's assets, if it has one.
+fn job_copy(config: &Config) -> Result<Option<PathBuf>, String> {
+    let mut folder = config.checkpoint_folder().join(assets::FOLDER);
+    if is_url(&folder) {
+        let files = assets::read(&folder)?;
+        folder = Path::new(&config.job.dump_folder).join(assets::FOLDER);
+        assets::write(&folder, files).map_err(|error| error.to_string())?;
+    }
+    Ok(folder.join(CONFIG_FILE).exists().then_some(folder))
+}
+
+fn derive_shape(resolved: &mut Resolved, model: &Pretrained, from: &str) -> Result<(), String> {
+    resolved.derive("model.name", &model.shape.name.to_value(), from)?;
+    let (mut keys, defaults) = (crate::model_json::model_keys(model), Features::default().keys());
+    keys.retain(|(key, value)| defaults.get(key) != Some(&serde_json::json!(value)));
+    keys.iter().try_for_each(|(key, value)| resolved.derive(&format!("model.{key}"), value, from))
+}
+
+/// Written sizes win over the model's, for example to extend its context.
+fn check_overrides(resolved: &mut Resolved, theirs: &Pretrained) -> Result<(), String> {
+    let name = &resolved.config.model.name.0;
+    if !crate::model_json::same_type(name, &theirs.shape.name) {
+        return Err(format!(
+            "it is a {}, but model.name is {name:?}: leave that unset",
+            theirs.shape.name
+        ));
+    }
+    let overridden =
+        crate::model_json::differences(theirs, &resolved.config.description()?).join(", ");
+    if !overridden.is_empty() {
+        resolved.notes.push(format!("the configuration overrides the model's {overridden}"));
+    }
+    Ok(())
+}
+
+/// Without a flavor, unset sizes come from the `config.json` of the initial checkpoint.
+fn from_initial_checkpoint(resolved: &mut Resolved, context: Context) -> Result<(), String> {
+    let config = &resolved.config;
+    let Some((from, folder)) = initial_folder(config) else { return Ok(()) };
+    if resolved.origins.contains_key("model.flavor") || config.is_foreign() {
+        return Ok(());
+    }
+    // An existing job keeps its sizes, whatever has become of the folder.
+    if let Some(job) = context.job(config).filter(|job| initial_folder(job).is_some()) {
+        let is_size = |key: &&Key| {
+            key.section == "model" && key.scope == Scope::Identity && key.name != "attn_mask_type"
+        };
+        let mut sizes = KEYS.iter().filter(is_size);
+        return sizes.try_for_each(|key| resolved.derive(&key.full_name(), &(key.get)(&job), from));
+    }
+    if !folder.join(CONFIG_FILE).exists() {
+        return Ok(());
+    }
+    let theirs = hub::read(&folder)?;
+    if config
+        .description()
+        .is_ok_and(|ours| crate::model_json::conflicts(&theirs, &ours).is_empty())
+    {
+        return Ok(());
+    }
+    resolved.derive("model.flavor", &Value::Text(PRETRAINED.into()), from)?;
+    derive_shape(resolved, &theirs, from)
+}
+
+/// The key that names the initial checkpoint, and its value.
+fn initial_folder(config: &Config) -> Option<(&'static str, PathBuf)> {
+    match (&config.checkpoint.initial_load_path, &config.model.hf_assets_path) {
+        (Some(path), _) => Some(("checkpoint.initial_load_path", path.into())),
+        (None, Some(path)) if config.checkpoint.initial_load_in_hf => {
+            Some(("model.hf_assets_path", path.into()))
+        }
+        _ => None,
+    }
+}

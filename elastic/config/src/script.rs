@@ -1,0 +1,144 @@
+//! Jobs that a Python script defines by calling `elastic.fit`.
+//!
+//! The script runs once up to that call, and its arguments become keys of the configuration.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use super::{
+    Config, Key, Origin, Resolved, resolve, schema::KEYS, source::Assignment, value::Value,
+};
+
+/// Names the interpreter. The `elastic` command of the Python package sets it to its own.
+const PYTHON: &str = "ELASTIC_PYTHON";
+
+/// Features of the engine that are on by default.
+const TURNED_OFF: [(&str, &str); 2] =
+    [("elastic.sdc_check_interval", "0"), ("elastic.stragglers", "off")];
+
+/// The Python interpreter for users' scripts.
+pub fn python() -> OsString {
+    std::env::var_os(PYTHON).unwrap_or_else(|| "python3".into())
+}
+
+/// The configuration that a path stands for, if it is a script.
+pub(super) fn as_file(path: &Path) -> Option<Vec<Assignment>> {
+    let text = path.to_str().filter(|path| path.ends_with(".py"))?;
+    let (value, origin) = (Value::Text(text.into()), Origin::CommandLine(text.into()));
+    Some(vec![Assignment { key: "job.script".into(), value, origin }])
+}
+
+/// Rewrites `train.py -- ARGUMENTS` as `train.py --job.script_args=ARGUMENTS`.
+pub fn fold_arguments(mut arguments: Vec<String>) -> Vec<String> {
+    if arguments.get(1).is_some_and(|command| command == "run" || command == "chaos")
+        && let Some(at) = arguments.iter().position(|argument| argument == "--")
+        && arguments[..at].iter().any(|argument| argument.ends_with(".py"))
+        && let Ok(joined) = shlex::try_join(arguments[at + 1..].iter().map(String::as_str))
+    {
+        arguments.truncate(at);
+        arguments.push(format!("--job.script_args={joined}"));
+    }
+    arguments
+}
+
+fn applies(key: &Key) -> bool {
+    let among = |names: &str| names.split(' ').any(|name| name == key.name);
+    match key.section {
+        "job" | "validation" | "metrics" | "comm" => true,
+        "elastic" => !among(
+            "compute_threads worker_bin peer_copies failure_domain stragglers sdc_check_interval",
+        ),
+        "training" => among(
+            "steps local_batch_size global_batch_size max_norm seed max_non_finite_steps \
+             max_rollbacks skip_batches",
+        ),
+        "checkpoint" => among(
+            "enable folder interval interval_minutes async_mode keep_latest_k \
+             enable_first_step_checkpoint",
+        ),
+        _ => false,
+    }
+}
+
+impl Config {
+    /// Whether a Python script defines the model and the data.
+    pub fn is_script(&self) -> bool {
+        self.job.script.is_some()
+    }
+}
+
+impl Resolved {
+    /// Sets the keys that the script gives and the user left unset.
+    pub(super) fn apply_script(&mut self) -> Result<(), String> {
+        let Some(script) = self.config.job.script.clone() else {
+            return match self.config.job.script_args.is_empty() {
+                true => Ok(()),
+                false => Err("job.script_args needs job.script".into()),
+            };
+        };
+        // A launcher has done all this for its nodes.
+        if self.config.job.script_fingerprint.is_some() {
+            return Ok(());
+        }
+        let foreign = KEYS.iter().filter(|key| !applies(key)).map(Key::full_name);
+        let foreign: Vec<String> = foreign.filter(|key| self.origins.contains_key(key)).collect();
+        if !foreign.is_empty() {
+            return Err(format!(
+                "{}: only for the built-in engine. {script} defines its own model, optimizer and \
+                 data, and every rank holds all of the model",
+                foreign.join(", ")
+            ));
+        }
+        let (line, keys) = self.describe(&script)?;
+        let keys = keys.iter().map(|(key, value)| (key.as_str(), value.as_str())).chain(TURNED_OFF);
+        let arguments: Vec<String> = keys.map(|(key, value)| format!("--{key}={value}")).collect();
+        let origin = Origin::File(script.into(), line);
+        for given in super::source::arguments(&arguments).map_err(|error| error.to_string())? {
+            let key = Key::find(&given.key).ok_or_else(|| format!("no key {}", given.key))?;
+            resolve::set(&mut self.config, key, &given.value, &origin)
+                .map_err(|error| error.to_string())?;
+            self.origins.entry(given.key).or_insert_with(|| origin.clone());
+        }
+        Ok(())
+    }
+
+    /// The line of the call to `fit`, and the keys that follow from it.
+    fn describe(&self, script: &str) -> Result<(usize, BTreeMap<String, String>), String> {
+        std::fs::read(script).map_err(|error| format!("cannot read {script}: {error}"))?;
+        let python = python();
+        let request = serde_json::json!([self.config, self.origins.keys().collect::<Vec<_>>()]);
+        let mut command = Command::new(&python);
+        command.args(["-u", "-m", "_elastic.describe", &request.to_string()]);
+        let install = format!("install elastic-train (`make wheel`), or set {PYTHON}");
+        let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
+        let output = output
+            .map_err(|error| format!("cannot start {}: {error}: {install}", python.display()))?;
+        // The package prints a blank line before it runs the script.
+        match &output.stdout[..] {
+            [] => Err(format!("{} cannot load the package: {install}", python.display())),
+            b"\n" if output.status.success() => Err(format!(
+                "{script} did not call elastic.fit; for a script with its own training loop, use \
+                 `elastic torchrun`"
+            )),
+            b"\n" => Err(format!("{script} failed before training began ({})", output.status)),
+            json => serde_json::from_slice(json).map_err(|error| format!("{script}: {error}")),
+        }
+    }
+
+    /// The keys that the script gave, as arguments. A node that gets them need not ask again.
+    pub fn script_keys(&self) -> Vec<String> {
+        let script = self.config.job.script.as_deref().map(Path::new);
+        let given = self.origins.iter().filter(
+            |(_, origin)| matches!(origin, Origin::File(file, _) if Some(file.as_path()) == script),
+        );
+        let argument = |(key, _): (&String, _)| match self.get(key) {
+            Value::Text(text) => format!("--{key}={text}"),
+            value => format!("--{key}={value}"),
+        };
+        given.map(argument).collect()
+    }
+}

@@ -1,0 +1,111 @@
+//! The small files of a model: configuration, tokenizer and chat templates. A job keeps a copy
+//! next to its checkpoints, so that restarts and exports do not depend on the source.
+
+use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
+
+use dcp::{Dir, convert::write_files, storage::is_url};
+
+/// The job's copy, within the checkpoint folder.
+pub const FOLDER: &str = "hf_assets";
+
+const NAMES: [&str; 11] = [
+    "added_tokens.json",
+    "chat_template.jinja",
+    "chat_template.json",
+    "config.json",
+    "generation_config.json",
+    "merges.txt",
+    "special_tokens_map.json",
+    "tokenizer.json",
+    "tokenizer.model",
+    "tokenizer_config.json",
+    "vocab.json",
+];
+const TEMPLATES: &str = "additional_chat_templates";
+/// Bytes of one file.
+const LIMIT: u64 = 256 << 20;
+
+/// File contents by name.
+pub type Assets = BTreeMap<String, Vec<u8>>;
+
+pub(super) fn is_asset(name: &str) -> bool {
+    NAMES.contains(&name)
+        || Path::new(name).parent() == Some(Path::new(TEMPLATES)) && name.ends_with(".jinja")
+}
+
+/// The assets at a path or URL; none if there is no such folder.
+pub fn read(folder: &Path) -> Result<Assets, String> {
+    if !is_url(folder) && !folder.is_dir() {
+        return Ok(Assets::new());
+    }
+    let dir = Dir::at(folder).map_err(|error| error.to_string())?;
+    let names = list(&dir).map_err(|error| error.to_string())?;
+    let file = |name: String| {
+        let bytes = match is_url(folder) {
+            true => dir.read(&name, LIMIT).map_err(|error| error.to_string())?,
+            false => read_file(&folder.join(&name))?,
+        };
+        Ok((name, bytes))
+    };
+    names.into_iter().map(file).collect()
+}
+
+/// The assets in a checkpoint, or else those of the job that saved it.
+pub fn of_checkpoint(path: &Path) -> Result<Assets, String> {
+    match (read(path)?, path.parent()) {
+        (own, Some(job)) if own.is_empty() => read(&job.join(FOLDER)),
+        (own, _) => Ok(own),
+    }
+}
+
+/// Whether the files include a tokenizer.
+pub fn has_tokenizer(assets: &Assets) -> bool {
+    ["tokenizer.json", "tokenizer.model", "vocab.json"]
+        .iter()
+        .any(|name| assets.contains_key(*name))
+}
+
+/// The files of `over`, completed from `base`, without mixing two tokenizers.
+pub fn overlay(mut base: Assets, over: Assets) -> Assets {
+    if has_tokenizer(&over) {
+        base.retain(|name, _| name == "config.json" || name == "generation_config.json");
+    }
+    base.extend(over);
+    base
+}
+
+/// Reads a local file, following symbolic links.
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    let failed = |error| format!("cannot read {}: {error}", path.display());
+    let metadata = path.metadata().map_err(failed)?;
+    if !metadata.is_file() || metadata.len() > LIMIT {
+        return Err(format!("{} must be a file of at most {} MiB", path.display(), LIMIT >> 20));
+    }
+    fs::read(path).map_err(failed)
+}
+
+/// Replaces the assets at a path or URL.
+pub fn write(folder: &Path, assets: Assets) -> Result<(), dcp::Error> {
+    let dir = Dir::at(folder)?;
+    for stale in list(&dir)?.iter().filter(|name| !assets.contains_key(*name)) {
+        dir.remove(stale)?;
+    }
+    if assets.is_empty() {
+        return Ok(());
+    }
+    dir.make()?;
+    write_files(&dir, &Vec::from_iter(assets))?;
+    dir.sync()
+}
+
+fn list(dir: &Dir) -> Result<Vec<String>, dcp::Error> {
+    let mut names = match dir.list() {
+        Err(dcp::Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Vec::new(),
+        names => names?,
+    };
+    if names.iter().any(|name| name == TEMPLATES) {
+        names.extend(dir.join(TEMPLATES).list()?.iter().map(|name| format!("{TEMPLATES}/{name}")));
+    }
+    names.retain(|name| is_asset(name));
+    Ok(names)
+}

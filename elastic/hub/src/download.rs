@@ -1,0 +1,394 @@
+//! Downloads from the Hugging Face hub into the cache that its Python client also uses.
+//!
+//! `hf-hub` provides the API, the URLs and the cache layout. Its own downloader has no timeout,
+//! retry or checksum, and fails on mirrors that send the ETag only for HEAD requests.
+
+use std::{
+    env,
+    fs::{self, File},
+    io::{self, Write},
+    path::{Component, Path, PathBuf},
+    time::Duration,
+};
+
+use common::{console, print::bytes};
+use hf_hub::{
+    Cache, Repo, RepoType,
+    api::{
+        RepoInfo,
+        tokio::{Api, ApiBuilder},
+    },
+};
+use hub_reqwest::{Client, RequestBuilder, Response, StatusCode, header, redirect::Policy};
+use sha2::{Digest, Sha256};
+use tokio::runtime::Runtime;
+
+use super::{CONFIG_FILE, assets::is_asset, weights};
+
+/// Attempts for a request, or for a download that makes no progress.
+const ATTEMPTS: u32 = 5;
+const PARALLEL_DOWNLOADS: usize = 4;
+/// Downloads of this many bytes are announced.
+const LARGE: u64 = 50_000_000;
+
+/// Which files of a model are needed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Files {
+    /// Configuration, tokenizer and chat templates.
+    Assets,
+    /// Also the weights.
+    All,
+}
+
+/// Whether a revision is a full commit hash, rather than a branch or tag.
+pub fn is_commit(revision: &str) -> bool {
+    revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Whether a text has the form `MODEL` or `OWNER/MODEL`.
+pub(super) fn is_name(text: &str) -> bool {
+    let is_valid = |part: &str| {
+        part.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && part.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    };
+    text.splitn(2, '/').all(is_valid)
+}
+
+/// The snapshot folder of a model, after downloading the `files` that it lacks.
+pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathBuf, String> {
+    if !is_relative(revision) {
+        return Err(format!("{revision:?} is not a branch, tag or commit"));
+    }
+    let cache = Cache::new(cache_folder()?);
+    let is_true = |value: String| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase());
+    let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
+    if let Some(offline) = offline.into_iter().find(|key| variable(key).is_some_and(is_true)) {
+        return cached(&cache, name, revision).ok_or_else(|| {
+            format!(
+                "there is no such folder, {offline} is set, and revision {revision} is not in the \
+                 cache {}: download it with `hf download {name}`",
+                cache.path().display()
+            )
+        });
+    }
+    // The caller may be on a thread of another runtime.
+    let fetch = || Hub::new(&cache, name)?.fetch(revision, files);
+    std::thread::scope(|scope| joined(scope.spawn(fetch))).map_err(|failure| failure.why)
+}
+
+fn cached(cache: &Cache, name: &str, revision: &str) -> Option<PathBuf> {
+    let model = cache.repo(repo(name, revision));
+    if is_commit(revision) {
+        return Some(model.pointer_path(revision)).filter(|path| path.join(CONFIG_FILE).exists());
+    }
+    Some(model.get(CONFIG_FILE)?.parent()?.to_owned())
+}
+
+struct Hub<'a> {
+    cache: &'a Cache,
+    name: &'a str,
+    endpoint: String,
+    token: Option<String>,
+    api: Api,
+    /// Does not follow redirects to the CDN, whose ETags are not the hub's.
+    metadata: Client,
+    timeout: Duration,
+    runtime: Runtime,
+}
+
+struct Failure {
+    why: String,
+    transient: bool,
+}
+
+impl<'a> Hub<'a> {
+    fn new(cache: &'a Cache, name: &'a str) -> Result<Self, Failure> {
+        let endpoint = variable("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".into());
+        let (endpoint, token) = (endpoint.trim_end_matches('/').to_owned(), token());
+        let api = ApiBuilder::from_cache(cache.clone()).with_endpoint(endpoint.clone());
+        let api = api.with_token(token.clone()).build().map_err(|error| error.to_string())?;
+        let same_origin = Policy::custom(|attempt| {
+            let before = attempt.previous();
+            let stays = before.iter().all(|url| url.origin() == attempt.url().origin());
+            if stays && before.len() < 10 { attempt.follow() } else { attempt.stop() }
+        });
+        let metadata = Client::builder().redirect(same_origin).build()?;
+        let seconds = variable("HF_HUB_DOWNLOAD_TIMEOUT").and_then(|text| text.parse().ok());
+        let timeout = Duration::from_secs(seconds.unwrap_or(10));
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(PARALLEL_DOWNLOADS)
+            .enable_all()
+            .build()?;
+        Ok(Self { cache, name, endpoint, token, api, metadata, timeout, runtime })
+    }
+
+    fn fetch(&self, revision: &str, files: Files) -> Result<PathBuf, Failure> {
+        let info = match cached(self.cache, self.name, revision) {
+            None => retry(|| 0, || self.info(revision))?,
+            Some(folder) => match self.info(revision) {
+                Ok(info) => info,
+                Err(Failure { why, .. }) => {
+                    console::err(&format!("elastic: note: using the cached {}: {why}", self.name));
+                    return Ok(folder);
+                }
+            },
+        };
+        let (commit, model) = (&info.sha, self.cache.repo(repo(self.name, revision)));
+        if !is_commit(commit) {
+            return Err(format!("{} names the invalid commit {commit:?}", self.endpoint).into());
+        }
+        let folder = model.pointer_path(commit);
+        let listed: Vec<String> = info.siblings.into_iter().map(|file| file.rfilename).collect();
+        let assets = listed.iter().filter(|name| is_asset(name) && is_relative(name));
+        self.download_all(commit, &assets.cloned().collect::<Vec<_>>())?;
+        if cached(self.cache, self.name, revision).as_ref() != Some(&folder) {
+            // Only offline mode reads the ref, and the cache may be read-only.
+            let _ = model.create_ref(commit);
+        }
+        if files == Files::All {
+            let entry = weights::entry(|name| listed.iter().any(|listed| listed == name))?;
+            self.download_all(commit, &[entry.to_owned()])?;
+            self.download_all(commit, &weights::shards(&folder, entry)?)?;
+        }
+        Ok(folder)
+    }
+
+    fn info(&self, revision: &str) -> Result<RepoInfo, Failure> {
+        let request = self.api.repo(repo(self.name, revision)).info_request();
+        self.wait(self.send(request)?.json())
+    }
+
+    fn download_all(&self, commit: &str, names: &[String]) -> Result<(), Failure> {
+        let download = |name: &String| {
+            let failed = |Failure { why, .. }| format!("cannot download {name}: {why}").into();
+            self.download(commit, name).map_err(failed)
+        };
+        std::thread::scope(|scope| {
+            let shares = names.chunks(names.len().div_ceil(PARALLEL_DOWNLOADS).max(1));
+            let threads: Vec<_> = shares
+                .map(|share| scope.spawn(move || share.iter().try_for_each(download)))
+                .collect();
+            threads.into_iter().try_for_each(joined)
+        })
+    }
+
+    fn download(&self, commit: &str, name: &str) -> Result<(), Failure> {
+        let repo = repo(self.name, commit);
+        let model = self.cache.repo(repo.clone());
+        let link = model.pointer_path(commit).join(name);
+        if link.exists() {
+            return Ok(());
+        }
+        let url = self.api.repo(repo.clone()).url(name);
+        let (etag, size) = retry(|| 0, || self.head(&url))?;
+        let blob = model.blob_path(&etag);
+        let lock = self.cache.path().join(format!(".locks/{}/{etag}.lock", repo.folder_name()));
+        [&link, &blob, &lock]
+            .iter()
+            .filter_map(|path| path.parent())
+            .try_for_each(fs::create_dir_all)?;
+        let lock = File::create(lock)?;
+        lock.lock()?;
+        if !blob.exists() {
+            if size >= LARGE {
+                console::err(&format!(
+                    "elastic: downloading {}/{name} ({})",
+                    self.name,
+                    bytes(size)
+                ));
+            }
+            let partial = blob.with_extension("incomplete");
+            let file = File::options().create(true).append(true).open(&partial)?;
+            let length = || file.metadata().map_or(0, |metadata| metadata.len());
+            retry(length, || self.append(&url, &file, size))?;
+            if length() != size || !matches_etag(&partial, &etag)? {
+                fs::remove_file(&partial)?;
+                return Err("its size or SHA-256 differs from the hub's: try again"
+                    .to_owned()
+                    .into());
+            }
+            file.sync_all()?;
+            fs::rename(&partial, &blob)?;
+        }
+        if !link.exists() {
+            // The link may be dangling.
+            let _ = fs::remove_file(&link);
+            let up = "../".repeat(1 + name.split('/').count());
+            std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), &link)?;
+        }
+        Ok(())
+    }
+
+    /// The ETag and size of a file.
+    fn head(&self, url: &str) -> Result<(String, u64), Failure> {
+        let mut request = self.metadata.head(url).header(header::ACCEPT_ENCODING, "identity");
+        if let Some(token) = &self.token {
+            request = request.bearer_auth(token);
+        }
+        let response = self.send(request)?;
+        let header = |names: [&str; 2]| {
+            names.into_iter().find_map(|name| response.headers().get(name)?.to_str().ok())
+        };
+        let etag = header(["x-linked-etag", "etag"])
+            .map(|etag| etag.trim_start_matches("W/").replace('"', ""))
+            .filter(|etag| is_name(etag) && !etag.contains('/'));
+        let size = header(["x-linked-size", "content-length"]).and_then(|size| size.parse().ok());
+        etag.zip(size).ok_or_else(|| format!("{url} has no ETag or size: check HF_ENDPOINT").into())
+    }
+
+    /// Downloads the rest of a file.
+    fn append(&self, url: &str, mut file: &File, size: u64) -> Result<(), Failure> {
+        let mut done = file.metadata()?.len();
+        if done >= size {
+            return Ok(());
+        }
+        let request = self.api.client().get(url).header(header::RANGE, format!("bytes={done}-"));
+        let mut response = self.send(request)?;
+        if response.status() != StatusCode::PARTIAL_CONTENT {
+            file.set_len(0)?;
+            done = 0;
+        }
+        while done < size {
+            let chunk = self.wait(response.chunk())?;
+            let chunk = chunk.ok_or_else(|| transient(format!("got {done} of {size} bytes")))?;
+            file.write_all(&chunk)?;
+            done += chunk.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn send(&self, request: RequestBuilder) -> Result<Response, Failure> {
+        let response = self.wait(async { request.send().await })?;
+        let (status, endpoint) = (response.status(), &self.endpoint);
+        let code = response.headers().get("x-error-code").and_then(|code| code.to_str().ok());
+        let access = match self.token {
+            Some(_) => "check that HF_TOKEN is valid and has access",
+            None => "set HF_TOKEN",
+        };
+        let advice = match (status.as_u16(), code) {
+            (..400, _) => return Ok(response),
+            (408 | 429 | 500.., _) => {
+                return Err(transient(format!("{endpoint} answers {status}")));
+            }
+            (_, Some("GatedRepo")) => {
+                format!(
+                    "the model is gated; accept its terms at {endpoint}/{} and {access}",
+                    self.name
+                )
+            }
+            (_, Some("RevisionNotFound")) => "the model has no such model.revision".into(),
+            (_, Some("EntryNotFound")) => "the model has no such file".into(),
+            _ => format!("no folder or public model has this name; if it is private, {access}"),
+        };
+        Err(format!("{endpoint} answers {status}: {advice}").into())
+    }
+
+    fn wait<T>(&self, future: impl Future<Output = hub_reqwest::Result<T>>) -> Result<T, Failure> {
+        let Self { endpoint, timeout, .. } = self;
+        match self.runtime.block_on(async { tokio::time::timeout(*timeout, future).await }) {
+            Ok(result) => result.map_err(Failure::from).map_err(|Failure { why, transient }| {
+                Failure { why: format!("the request to {endpoint} failed: {why}"), transient }
+            }),
+            Err(_) => Err(transient(format!(
+                "{endpoint} is silent for {timeout:?} (HF_HUB_DOWNLOAD_TIMEOUT)"
+            ))),
+        }
+    }
+}
+
+/// Retries transient failures with exponential backoff, which starts over after `progress`.
+fn retry<T>(
+    progress: impl Fn() -> u64,
+    attempt: impl Fn() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let (mut failures, mut furthest) = (0, progress());
+    loop {
+        let failure = match attempt() {
+            Err(failure) if failure.transient => failure,
+            result => return result,
+        };
+        failures = if progress() > furthest { 1 } else { failures + 1 };
+        furthest = furthest.max(progress());
+        if failures == ATTEMPTS {
+            return Err(failure);
+        }
+        std::thread::sleep(Duration::from_millis(500 << failures));
+    }
+}
+
+/// The ETag of a large file is its SHA-256.
+fn matches_etag(path: &Path, etag: &str) -> io::Result<bool> {
+    if etag.len() != 64 {
+        return Ok(true);
+    }
+    let mut hash = Sha256::new();
+    io::copy(&mut io::BufReader::with_capacity(1 << 20, File::open(path)?), &mut hash)?;
+    Ok(hex::encode(hash.finalize()) == etag)
+}
+
+fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn repo(name: &str, revision: &str) -> Repo {
+    Repo::with_revision(name.into(), RepoType::Model, revision.into())
+}
+
+/// Whether a path stays inside the folder that it is joined to.
+pub(super) fn is_relative(path: &str) -> bool {
+    Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
+}
+
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.trim().is_empty())
+}
+
+fn path_variable(name: &str) -> Option<PathBuf> {
+    variable(name).map(|path| super::expand_home(&path))
+}
+
+fn home() -> Option<PathBuf> {
+    let caches =
+        || path_variable("XDG_CACHE_HOME").or_else(|| Some(env::home_dir()?.join(".cache")));
+    path_variable("HF_HOME").or_else(|| Some(caches()?.join("huggingface")))
+}
+
+fn cache_folder() -> Result<PathBuf, String> {
+    let folder = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(path_variable);
+    let folder = folder.or_else(|| Some(home()?.join("hub")));
+    folder.ok_or_else(|| "there is no home folder for the cache: set HF_HOME".into())
+}
+
+fn token() -> Option<String> {
+    let file = || path_variable("HF_TOKEN_PATH").or_else(|| Some(home()?.join("token")));
+    let token = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(variable);
+    let token = token.or_else(|| fs::read_to_string(file()?).ok())?;
+    Some(token.trim().to_owned()).filter(|token| !token.is_empty())
+}
+
+fn transient(why: String) -> Failure {
+    Failure { why, transient: true }
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self { why, transient: false }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        let cache = cache_folder().unwrap_or_default();
+        format!("cannot write to the cache {} (HF_HUB_CACHE): {error}", cache.display()).into()
+    }
+}
+
+impl From<hub_reqwest::Error> for Failure {
+    fn from(error: hub_reqwest::Error) -> Self {
+        let mut cause: &dyn std::error::Error = &error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        Self { why: cause.to_string(), transient: !error.is_builder() }
+    }
+}

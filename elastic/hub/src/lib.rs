@@ -1,0 +1,159 @@
+//! Hugging Face models: downloads from the hub, and their `config.json`, weights and tokenizer.
+//!
+//! This crate is internal. The `elastic` crate re-exports its stable items.
+
+pub mod assets;
+mod download;
+pub mod tokenizer;
+pub mod weights;
+
+use std::path::{Path, PathBuf};
+
+use common::text::decode;
+use job::{
+    model::{
+        Family, Features, Shape,
+        hugging_face::{self as format, Pretrained},
+    },
+    tokens::TOKENIZER_FILE,
+};
+use serde_json::{Value, json};
+
+use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
+pub use download::{Files, is_commit};
+
+/// The file that describes a model.
+pub const CONFIG_FILE: &str = "config.json";
+
+/// The local folder of a model, which `name` gives as a folder or else as a hub name.
+pub fn locate(name: &str, revision: Option<&str>, files: Files) -> Result<PathBuf, String> {
+    let path = expand_home(name);
+    if !path.exists() {
+        return match download::is_name(name)
+            && !revision.is_some_and(|given| given.starts_with(weights::LOCAL))
+        {
+            true => download::snapshot(name, revision.unwrap_or("main"), files),
+            false => Err("there is no such folder (a hub name has the form OWNER/MODEL)".into()),
+        };
+    }
+    if !path.is_dir() {
+        return Err(format!("it is a file: give the folder with {CONFIG_FILE}"));
+    }
+    if !path.join(CONFIG_FILE).exists() && path.join("snapshots").is_dir() {
+        return Err("give the model's hub name, or one of the folders in snapshots/".into());
+    }
+    match revision.map(|asked| (asked, weights::revision(&path))) {
+        Some((asked, found)) if asked != found => {
+            Err(format!("the folder holds revision {found}, but model.revision is {asked}"))
+        }
+        _ => Ok(path),
+    }
+}
+
+/// A local folder with the configuration and tokenizer of a hub model or folder.
+pub fn assets_folder(name: &str) -> Result<PathBuf, String> {
+    locate(name, None, Files::Assets)
+}
+
+fn expand_home(path: &str) -> PathBuf {
+    let expanded = || Some(std::env::home_dir()?.join(path.strip_prefix("~/")?));
+    expanded().unwrap_or_else(|| path.into())
+}
+
+/// Reads the `config.json` of a folder.
+pub fn read(folder: &Path) -> Result<Pretrained, String> {
+    let file = folder.join(CONFIG_FILE);
+    format::read(&read_json(&file)?).map_err(|why| format!("{}: {why}", file.display()))
+}
+
+fn read_json(file: &Path) -> Result<Value, String> {
+    parse(&assets::read_file(file)?).map_err(|why| format!("{}: {why}", file.display()))
+}
+
+/// Parses a JSON object.
+pub fn parse(bytes: &[u8]) -> Result<Value, String> {
+    let text = decode(bytes).map_err(|error| error.to_string())?;
+    let object = serde_json::from_str(&text).map_err(|why| format!("not a JSON object: {why}"))?;
+    Ok(Value::Object(object))
+}
+
+/// The file for a model that was trained on sequences of `context` tokens.
+#[must_use]
+pub fn config(
+    shape: &Shape,
+    context: usize,
+    dtype: &str,
+    tokenizer: Option<&Tokenizer>,
+) -> Vec<u8> {
+    new_config(&flavor(shape, context), context, dtype, tokenizer)
+}
+
+/// A flavor of this shape with its default features.
+pub fn flavor(shape: &Shape, context: usize) -> Pretrained {
+    Pretrained::new(shape.clone(), Features::of(shape, context))
+}
+
+/// [`config`] for a model whose experts or attention may differ from its flavor's.
+pub fn new_config(
+    model: &Pretrained,
+    context: usize,
+    dtype: &str,
+    tokenizer: Option<&Tokenizer>,
+) -> Vec<u8> {
+    let shape = &model.shape;
+    let mut config = json!({
+        "torch_dtype": dtype,
+        "bos_token_id": tokenizer.and_then(Tokenizer::bos),
+        "eos_token_id": tokenizer.and_then(|known| known.eos().or(known.bos())),
+    });
+    if shape.max_seq_len.is_none() {
+        config["max_position_embeddings"] = json!(context);
+    }
+    let family = Family::named(&shape.name).unwrap_or(job::model::FAMILIES[0]);
+    pretty(&family.hugging_face.describe(model, config))
+}
+
+/// Makes a `config.json` describe the weights that [`weights::open`] gives.
+pub fn import_config(file: &mut Vec<u8>) -> Result<(), String> {
+    let config = parse(file)?;
+    format::check_quantization(&config)?;
+    let imported = format::imported(&config);
+    if imported != config {
+        *file = pretty(&imported);
+    }
+    Ok(())
+}
+
+/// JSON as transformers formats it.
+pub fn pretty(config: &Value) -> Vec<u8> {
+    format!("{config:#}\n").into_bytes()
+}
+
+/// Our name for the model that a `config.json` is of.
+///
+/// # Errors
+/// One line on an architecture that is none of ours.
+pub fn name(config: &Value) -> Result<&'static str, String> {
+    format::family(config).map(|family| family.name)
+}
+
+/// Whether the output projection is the embedding; of GPT-2 it is where nothing is said.
+#[must_use]
+pub fn is_tied(config: &Value) -> bool {
+    let said = config.get("tie_word_embeddings").and_then(Value::as_bool);
+    said.unwrap_or(name(config) == Ok("gpt2"))
+}
+
+/// The files of a tokenizer; none for bytes.
+#[must_use]
+pub fn tokenizer_files(tokenizer: &Tokenizer) -> Vec<(String, Vec<u8>)> {
+    let Some(json) = tokenizer.json() else { return Vec::new() };
+    let token = |id: Option<u32>| id.and_then(|id| tokenizer.token(id));
+    let special = json!({
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "bos_token": token(tokenizer.bos()),
+        "eos_token": token(tokenizer.eos().or(tokenizer.bos())),
+    });
+    let special = serde_json::to_vec_pretty(&special).unwrap_or_default();
+    vec![(TOKENIZER_FILE.into(), json.to_vec()), (SPECIAL_FILE.into(), special)]
+}

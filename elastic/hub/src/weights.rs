@@ -1,0 +1,143 @@
+//! The weight files of a model folder, and the names of their tensors.
+
+use std::{collections::BTreeSet, fs::File, os::unix::fs::FileExt, path::Path};
+
+use dcp::{
+    Checkpoint,
+    convert::{
+        Error, Source, Views, WeightFiles, experts,
+        hugging_face::{Family as Layout, Renamed, from_hf_with, to_hf_with},
+    },
+};
+use job::model::{Block, Family, Moe};
+use sha2::{Digest, Sha256};
+
+use super::{download, read_json};
+
+/// The files that hold or list the weights, in transformers' order of preference.
+const ENTRIES: [&str; 4] = [
+    "model.safetensors",
+    "model.safetensors.index.json",
+    "pytorch_model.bin",
+    "pytorch_model.bin.index.json",
+];
+
+/// The prefix of a local model's revision.
+pub(super) const LOCAL: &str = "local-";
+
+/// Bytes at the end of each weight file that identify a local model.
+const SAMPLE: u64 = 1 << 20;
+
+/// Translates between our tensor names and those of transformers.
+pub struct Names {
+    /// The architecture.
+    pub family: &'static Family,
+    /// The number of attention heads.
+    pub heads: u64,
+    /// Whether the output projection is the embedding.
+    pub tied: bool,
+}
+
+impl Names {
+    /// A Hugging Face model under our names.
+    pub fn import<'a>(&self, source: &'a dyn Source) -> Result<Renamed<'a>, Error> {
+        from_hf_with(source, self.layout(), self.family.hugging_face.layer_tensors, self.tied)
+    }
+
+    /// Our model under the names of transformers.
+    pub fn export<'a>(&self, source: &'a dyn Source) -> Result<Views<'a>, Error> {
+        experts::unstack(to_hf_with(source, self.layout(), self.family.hugging_face.layer_tensors)?)
+    }
+
+    fn layout(&self) -> Layout {
+        match self.family.block {
+            Block::Llama { interleaved_rope: true, .. }
+                if !self.family.interleaved_in_hugging_face =>
+            {
+                Layout::Llama3 { heads: self.heads }
+            }
+            Block::Llama { .. } => Layout::Qwen3,
+            Block::Gpt2 => Layout::Gpt2,
+        }
+    }
+}
+
+/// What to say when load-balancing biases are exported, if the family's format has none.
+pub fn lost_bias_warning(family: &Family) -> Option<String> {
+    let mut names = family.hugging_face.layer_tensors.iter().flat_map(|row| row.1);
+    (!names.any(|name| Moe::is_balance_bias(name))).then(|| {
+        format!(
+            "transformers' {} has no expert bias, so the exported model may choose other experts: \
+             for an exact export, train with model.load_balance_coeff = 0 and model.aux_loss_coeff",
+            family.name
+        )
+    })
+}
+
+fn stacked(source: impl Source + 'static) -> Result<Box<dyn Source>, String> {
+    Ok(Box::new(experts::stack(source).map_err(|error| error.to_string())?))
+}
+
+/// Opens and verifies the language model in a folder. It is dequantized, and experts are stacked.
+pub fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
+    let missing = match local_entry(folder) {
+        Ok(entry) => {
+            let paths: Vec<_> =
+                shards(folder, entry)?.iter().map(|name| folder.join(name)).collect();
+            return stacked(WeightFiles::open(&paths).map_err(|error| error.to_string())?);
+        }
+        Err(missing) => missing,
+    };
+    // A URL, a single file, or the output of PyTorch's sharded writer.
+    match Checkpoint::open(folder).and_then(|weights| weights.verify().map(|_| weights)) {
+        Ok(weights) => stacked(weights),
+        Err(dcp::Error::NoIndex(_)) if folder.exists() => Err(missing),
+        Err(dcp::Error::NoIndex(_)) => Err("there is no such folder".into()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+pub(super) fn entry(exists: impl Fn(&str) -> bool) -> Result<&'static str, String> {
+    let entry = ENTRIES.into_iter().find(|name| exists(name));
+    entry.ok_or_else(|| format!("it has no weights: expected one of {}", ENTRIES.join(", ")))
+}
+
+fn local_entry(folder: &Path) -> Result<&'static str, String> {
+    entry(|name| folder.join(name).symlink_metadata().is_ok())
+}
+
+/// The files that an index lists, or `entry` itself if it is no index.
+pub(super) fn shards(folder: &Path, entry: &str) -> Result<Vec<String>, String> {
+    if !entry.ends_with(".json") {
+        return Ok(vec![entry.to_owned()]);
+    }
+    let index = read_json(&folder.join(entry))?;
+    let names = index["weight_map"].as_object().and_then(|map| {
+        let names =
+            map.values().map(|name| name.as_str().filter(|name| download::is_relative(name)));
+        names.collect::<Option<BTreeSet<_>>>()
+    });
+    let names =
+        names.ok_or_else(|| format!("{entry}: weight_map must name files in the folder"))?;
+    Ok(names.into_iter().map(str::to_owned).collect())
+}
+
+/// Identifies a model wherever it is stored: by the commit of a cache snapshot, or else by a hash
+/// of samples of its weights.
+pub fn revision(folder: &Path) -> String {
+    let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
+    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    if download::is_commit(&name) {
+        return name.into_owned();
+    }
+    let sample = |name: &String| {
+        let file = File::open(folder.join(name)).ok()?;
+        let length = file.metadata().ok()?.len();
+        let mut bytes = vec![0; length.min(SAMPLE) as usize];
+        file.read_exact_at(&mut bytes, length.saturating_sub(SAMPLE)).ok().map(|()| bytes)
+    };
+    // Only the node that creates the job needs the weights, and `open` reports their faults.
+    let names = local_entry(&folder).and_then(|entry| shards(&folder, entry)).unwrap_or_default();
+    let hash = names.iter().filter_map(sample).fold(Sha256::new(), Sha256::chain_update);
+    format!("{LOCAL}{:.16}", hex::encode(hash.finalize()))
+}

@@ -1,0 +1,106 @@
+//! Prepares the raw files that `training.dataset_path` names, once for each cache folder.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use config::{Config, dataset::cache_folder};
+use datasets::{Split, TokenFile};
+use hub::tokenizer::Tokenizer;
+
+use super::{
+    Error, Recipe, SHARD_TOKENS, build,
+    input::{self, Entry, Input, Listing},
+    note,
+    staging::Staging,
+    summary,
+};
+
+/// The default of `elastic data prepare`. It also applies without `validation.enable`, so that
+/// this key does not change the training data.
+const VALIDATION_FRACTION: f64 = 0.05;
+
+/// Whether `path` names something other than a prepared dataset.
+pub fn is_raw(path: &Path) -> Result<bool, Error> {
+    if TokenFile::open_split(path, Split::Train).is_ok() {
+        return Ok(false);
+    }
+    let paths = input::expand(path)?.1;
+    match input::inspect(&paths[0]) {
+        Ok(Entry::Folder(names)) if paths[0] == path => {
+            Ok(!input::is_dataset(&names) && names.iter().any(|name| !name.starts_with('.')))
+        }
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(Error::read(path)(error)),
+    }
+}
+
+/// The folder with the dataset of the raw files at `path`. `tokenizer` is the model's.
+pub fn prepared(
+    path: &Path,
+    config: &Config,
+    tokenizer: Option<Tokenizer>,
+) -> Result<PathBuf, Error> {
+    let model_vocab = config.shape().map_or(0, |shape| shape.vocab_size as u64);
+    let tokenizer = tokenizer.or((model_vocab == 256).then_some(Tokenizer::Byte));
+    let recipe = Recipe {
+        vocab_size: tokenizer.as_ref().map_or(model_vocab, Tokenizer::vocab_size),
+        tokenizer,
+        text_key: config.training.dataset_text_key.clone(),
+        validation_fraction: VALIDATION_FRACTION,
+        shard_tokens: SHARD_TOKENS,
+    };
+    let stamp = |inputs: &[Input]| recipe.stamps(inputs).remove(inputs.len());
+    get_or_build(path, config, stamp, |listing, staging, out| {
+        note(&format!("tokenizing {}", path.display()));
+        listing.report();
+        let dataset = build(&recipe, &listing.inputs, staging).map_err(|error| match error {
+            Error::NoTokenizer => Error::input(
+                path,
+                "holds text, but the model has no tokenizer: set model.hf_assets_path to a folder \
+                 with its tokenizer.json",
+            ),
+            error => error,
+        })?;
+        note(&summary(out, &dataset));
+        Ok(())
+    })
+}
+
+/// The cache's folder that `stamp` names. If it has no dataset, `build` publishes one there.
+pub(super) fn get_or_build(
+    path: &Path,
+    config: &Config,
+    stamp: impl FnOnce(&[Input]) -> String,
+    build: impl FnOnce(&Listing, Staging, &Path) -> Result<(), Error>,
+) -> Result<PathBuf, Error> {
+    let cache = cache_folder(config);
+    let cache = std::path::absolute(&cache).map_err(Error::write(&cache))?;
+    let listing = input::list(&[path.to_owned()], &cache)?;
+    if let Some(pipe) = listing.inputs.iter().find(|input| input.bytes.is_none()) {
+        let what =
+            "is a pipe, which a restart cannot read again: use a file, or `elastic data prepare`";
+        return Err(Error::input(&pipe.path, what));
+    }
+    let out = cache.join("prepared").join(stamp(&listing.inputs));
+    let is_ready = || {
+        let check = |split| TokenFile::open_split(&out, split)?.check_complete();
+        Split::ALL.into_iter().try_for_each(check).is_ok()
+    };
+    if is_ready() {
+        return Ok(out);
+    }
+    let unusable = |why: &dyn std::fmt::Display| {
+        Error::input(&cache, format!("cannot be used ({why}): set training.dataset_cache_folder"))
+    };
+    let staging = Staging::lock(&out).map_err(|error| unusable(&error))?;
+    if !staging.is_locked() {
+        return Err(unusable(&"its file system has no locks"));
+    }
+    if !is_ready() {
+        build(&listing, staging, &out)?;
+    }
+    Ok(out)
+}

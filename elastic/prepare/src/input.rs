@@ -1,0 +1,256 @@
+//! Expands files, folders, patterns and URLs into a list of inputs. None is kept open.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufReader, Read},
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use common::print::counted;
+use datasets::{Folder, Split};
+use dcp::storage::{Object, is_url};
+use job::tokens::DATASET_FILE;
+
+use super::{Error, format::Format, note};
+
+const STDIN: &str = "/dev/stdin";
+/// Stops symlink loops.
+const MAX_DEPTH: usize = 32;
+/// Bytes per request to a bucket.
+const REQUEST_BYTES: usize = 16 << 20;
+
+/// A file, pipe or object.
+pub(super) struct Input {
+    pub(super) path: PathBuf,
+    /// Set by a prefix such as `csv:`.
+    pub(super) format: Option<Format>,
+    /// `None` for a pipe.
+    pub(super) bytes: Option<u64>,
+    /// Changes when the input does.
+    pub(super) stamp: String,
+}
+
+/// What the arguments expand to.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) inputs: Vec<Input>,
+    /// Entries of folders that are empty or hold no data.
+    ignored: Vec<PathBuf>,
+    /// An entry of a folder that is named like an evaluation split.
+    evaluation: Option<PathBuf>,
+    out: Option<PathBuf>,
+}
+
+/// Lists the inputs in the order given, and folders by name. The folder `out` is left out.
+pub(super) fn list(arguments: &[PathBuf], out: &Path) -> Result<Listing, Error> {
+    let mut listing = Listing { out: resolved(out), ..Listing::default() };
+    let mut indexes = Vec::new();
+    for argument in arguments {
+        let (format, paths) = expand(argument)?;
+        for path in paths {
+            if is_index(&path) {
+                indexes.push(path);
+                continue;
+            }
+            let before = listing.inputs.len();
+            listing.add(&path, format, 0)?;
+            if listing.inputs.len() == before {
+                return Err(Error::input(&path, "is empty: it holds no data"));
+            }
+        }
+    }
+    for tokens in indexes.iter().map(|index| index.with_extension("bin")) {
+        if !listing.inputs.iter().any(|input| input.path == tokens) {
+            listing.add(&tokens, None, 0)?;
+        }
+    }
+    Ok(listing)
+}
+
+/// Splits off a format prefix, and resolves `-`, a Megatron path prefix or a glob pattern.
+pub(super) fn expand(argument: &Path) -> Result<(Option<Format>, Vec<PathBuf>), Error> {
+    let Some(text) = argument.to_str().filter(|_| !argument.exists()) else {
+        return Ok((None, vec![argument.to_owned()]));
+    };
+    let prefixed = text.split_once(':').and_then(|(name, rest)| Some((Format::named(name)?, rest)));
+    let (format, text) = prefixed.map_or((None, text), |(format, rest)| (Some(format), rest));
+    let mut paths = Vec::new();
+    if text == "-" {
+        paths.push(STDIN.into());
+    } else if Path::new(&format!("{text}.idx")).exists() {
+        paths.push(format!("{text}.bin").into());
+    } else if !Path::new(text).exists() {
+        let options =
+            glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+        let matches = glob::glob_with(text, options).into_iter().flatten();
+        paths = matches
+            .collect::<Result<_, _>>()
+            .map_err(io::Error::other)
+            .map_err(Error::read(argument))?;
+    }
+    Ok((format, if paths.is_empty() { vec![text.into()] } else { paths }))
+}
+
+impl Listing {
+    /// Tells the user what was left out, and what perhaps should have been.
+    pub(super) fn report(&self) {
+        if let Some(first) = self.ignored.first() {
+            let files = counted(self.ignored.len(), "file");
+            note(&format!("skipped {files} without training data, such as {}", first.display()));
+        }
+        if let Some(path) = &self.evaluation {
+            note(&format!(
+                "{} is read as training data: to leave it out, name only the other files",
+                path.display()
+            ));
+        }
+    }
+
+    fn add(&mut self, path: &Path, format: Option<Format>, depth: usize) -> Result<(), Error> {
+        if depth > MAX_DEPTH {
+            return Err(Error::input(path, "is nested too deeply: is there a symlink loop?"));
+        }
+        match inspect(path).map_err(Error::read(path))? {
+            Entry::File { bytes: Some(0), .. } => self.ignored.push(path.to_owned()),
+            Entry::File { bytes, version } => {
+                if resolved(path).is_some_and(|it| {
+                    it.ends_with(DATASET_FILE) && it.parent() == self.out.as_deref()
+                }) {
+                    return Err(Error::input(path, "would be overwritten: choose another --out"));
+                }
+                let stamp =
+                    format!("{:?}", (resolved(path), path.file_name(), format, bytes, version));
+                self.inputs.push(Input { path: path.to_owned(), format, bytes, stamp });
+            }
+            Entry::Folder(_) if resolved(path) == self.out => {
+                if depth == 0 {
+                    return Err(Error::input(path, "is also the output: choose another folder"));
+                }
+            }
+            Entry::Folder(names) => {
+                let is_prepared = is_dataset(&names);
+                for name in names.iter().filter(|name| !name.starts_with('.')) {
+                    let (path, name) = (path.join(name), name.to_lowercase());
+                    let is_train = name.starts_with("train") && name.ends_with(".tok");
+                    if is_metadata(&name) || is_prepared && !is_train {
+                        self.ignored.push(path);
+                    } else if !is_index(&path) {
+                        self.add(&path, format, depth + 1)?;
+                        let mut words = name.split(|c: char| !c.is_alphabetic());
+                        if words.any(|word| ["test", "val", "valid", "validation"].contains(&word))
+                        {
+                            self.evaluation = Some(path);
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a folder with these entries is a prepared dataset, or what is left of one.
+pub(super) fn is_dataset(names: &[String]) -> bool {
+    let mut files = Split::ALL.into_iter().flat_map(|it| [it.file().into(), it.shard_file(0)]);
+    files.any(|file| names.contains(&file))
+}
+
+fn is_index(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "idx")
+}
+
+/// What Hugging Face datasets, Spark and nanoGPT keep beside the data.
+fn is_metadata(name: &str) -> bool {
+    const STEMS: [&str; 8] = [
+        "readme",
+        "license",
+        "dataset_info",
+        "dataset_infos",
+        "dataset_dict",
+        "_success",
+        "_metadata",
+        "_common_metadata",
+    ];
+    STEMS.contains(&name.split('.').next().unwrap_or_default())
+        || ["state.json", "meta.pkl"].contains(&name)
+        || name.starts_with("cache-") && name.ends_with(".arrow")
+}
+
+fn resolved(path: &Path) -> Option<PathBuf> {
+    if is_url(path) { Some(path.to_owned()) } else { path.canonicalize().ok() }
+}
+
+/// What a path or URL names.
+pub(super) enum Entry {
+    File {
+        bytes: Option<u64>,
+        version: String,
+    },
+    /// The sorted names in it.
+    Folder(Vec<String>),
+}
+
+pub(super) fn inspect(path: &Path) -> io::Result<Entry> {
+    if is_url(path) {
+        return inspect_url(path);
+    }
+    let metadata = fs::metadata(path)?;
+    if metadata.is_dir() {
+        let name = |entry: io::Result<fs::DirEntry>| {
+            let name = entry?.file_name().into_string();
+            name.map_err(|name| io::Error::other(format!("rename {name:?}, which is not UTF-8")))
+        };
+        let mut names = fs::read_dir(path)?.map(name).collect::<io::Result<Vec<_>>>()?;
+        names.sort();
+        return Ok(Entry::Folder(names));
+    }
+    Ok(if metadata.is_file() && path != Path::new(STDIN) {
+        let version = format!("{}.{}", metadata.mtime(), metadata.mtime_nsec());
+        Entry::File { bytes: Some(metadata.len()), version }
+    } else {
+        Entry::File { bytes: None, version: uuid::Uuid::new_v4().to_string() }
+    })
+}
+
+fn inspect_url(url: &Path) -> io::Result<Entry> {
+    let names = Folder::at(url)?.storage().list("")?;
+    if !names.is_empty() {
+        return Ok(Entry::Folder(names));
+    }
+    let object = open_object(url)?;
+    Ok(Entry::File { bytes: Some(object.len()), version: object.version().unwrap_or_default() })
+}
+
+/// Opens a file or URL for reads at any position.
+pub(super) fn open_object(path: &Path) -> io::Result<Box<dyn Object>> {
+    let (folder, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::NotFound)?;
+    Folder::at(folder)?.open(&name.to_string_lossy())
+}
+
+impl Input {
+    pub(super) fn open(&self) -> io::Result<Box<dyn Read>> {
+        Ok(if is_url(&self.path) {
+            let download = Download { object: open_object(&self.path)?, at: 0 };
+            Box::new(BufReader::with_capacity(REQUEST_BYTES, download))
+        } else if self.path == Path::new(STDIN) {
+            Box::new(io::stdin())
+        } else {
+            Box::new(File::open(&self.path)?)
+        })
+    }
+}
+
+struct Download {
+    object: Box<dyn Object>,
+    at: u64,
+}
+
+impl Read for Download {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = into.len().min((self.object.len() - self.at) as usize);
+        self.object.read_at(self.at, &mut into[..count])?;
+        self.at += count as u64;
+        Ok(count)
+    }
+}

@@ -1,0 +1,107 @@
+//! Reads named fields from the records of a file. It knows nothing of tokens or documents.
+
+mod columnar;
+mod csv;
+mod json;
+mod json_scanner;
+
+use std::path::Path;
+
+use serde_json::Value;
+
+pub(super) use self::csv::is_csv;
+use super::{Error, content::Content};
+
+/// The largest record. A few copies of it are in memory at once.
+pub const MAX_RECORD_BYTES: usize = 64 << 20;
+
+/// A format with records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Table {
+    Json,
+    Csv,
+    Parquet,
+    ArrowFile,
+    ArrowStream,
+}
+
+/// Where a record is, counting from 1.
+#[derive(Clone, Copy)]
+pub(super) enum Place {
+    Line(u64),
+    Row(u64),
+}
+
+impl Place {
+    pub(super) fn error(self, path: &Path, what: impl Into<String>) -> Error {
+        let place = match self {
+            Self::Line(number) => format!("line {number}"),
+            Self::Row(number) => format!("row {number}"),
+        };
+        Error::Record { path: path.to_owned(), place, what: what.into() }
+    }
+}
+
+/// Receives a record's value for each requested field, null where it has none.
+pub(super) type Sink<'a> = &'a mut dyn FnMut(Place, Vec<Value>) -> Result<(), Error>;
+
+/// Reads all records in order. The file must have at least one of `fields`.
+pub(super) fn read(
+    table: Table,
+    content: Content,
+    fields: &[&str],
+    sink: Sink,
+) -> Result<(), Error> {
+    match table {
+        Table::Json => json::read(content, fields, &mut |place, values, _| sink(place, values)),
+        Table::Csv => csv::read(content, fields, sink),
+        Table::Parquet => columnar::read_parquet(content, fields, sink),
+        Table::ArrowFile => columnar::read_arrow_file(content, fields, sink),
+        Table::ArrowStream => columnar::read_arrow_stream(content, fields, sink),
+    }
+}
+
+/// A [`Sink`] that also receives the text of a JSON record, which is empty in other formats.
+pub(super) type JsonSink<'a> = &'a mut dyn FnMut(Place, Vec<Value>, &[u8]) -> Result<(), Error>;
+
+/// [`read`] for a [`JsonSink`].
+pub(super) fn read_with_json(
+    table: Table,
+    content: Content,
+    fields: &[&str],
+    sink: JsonSink,
+) -> Result<(), Error> {
+    match table {
+        Table::Json => json::read(content, fields, sink),
+        _ => read(table, content, fields, &mut |place, values| sink(place, values, &[])),
+    }
+}
+
+fn is_named(name: &str, field: &str) -> bool {
+    name.trim().eq_ignore_ascii_case(field)
+}
+
+/// The index of each field in `names`. The exact spelling wins over another letter case.
+fn select(names: &[String], fields: &[&str]) -> Result<Vec<Option<usize>>, String> {
+    let find = |field: &&str| {
+        let exact = names.iter().position(|name| name == field);
+        exact.or_else(|| names.iter().position(|name| is_named(name, field)))
+    };
+    let indexes: Vec<_> = fields.iter().map(find).collect();
+    if indexes.iter().any(Option::is_some) {
+        return Ok(indexes);
+    }
+    let names: Vec<_> = names.iter().take(20).map(|name| format!("{name:.40}")).collect();
+    Err(match fields {
+        [field] => format!(
+            "has no {field:?}, only {names:?}: select one with --text-key or training.dataset_text_key"
+        ),
+        _ => format!("has none of the fields {fields:?}, only {names:?}: rename them"),
+    })
+}
+
+fn too_large() -> String {
+    format!("is larger than the limit of {} MiB for a record: split it", MAX_RECORD_BYTES >> 20)
+}
+
+const NOT_UTF8: &str = "is not UTF-8: convert the file to UTF-8";

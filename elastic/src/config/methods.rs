@@ -1,0 +1,151 @@
+//! The released methods of [`Config`], forwarded to the internal configuration.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use actors::worker::Settings;
+use job::{
+    NodeId,
+    estimate::Run,
+    mesh::{Deal, Mesh, Parallel},
+    model::{Extensions, Footprint, Outline, Shape},
+    peers::Host,
+    pipeline::Schedule,
+    recompute::Recompute,
+    report::Digests,
+    spec::Sharding,
+    timeouts::{Inconsistent, Timeouts},
+};
+
+use super::Config;
+
+macro_rules! forward {
+    ($($(#[$meta:meta])+ fn $name:ident(&self $(, $argument:ident: $type:ty)*) -> $result:ty;)+) => {
+        impl Config {$(
+            $(#[$meta])+
+            pub fn $name(&self $(, $argument: $type)*) -> $result {
+                self.widen().$name($($argument),*)
+            }
+        )+}
+    };
+}
+
+forward! {
+    /// SHA-256 over the keys that determine the results.
+    #[must_use]
+    fn digest(&self) -> [u8; 32];
+    /// All time limits.
+    ///
+    /// # Errors
+    /// When budget and step limit do not fit together; a loaded configuration
+    /// has none.
+    fn timeouts(&self) -> Result<Timeouts, Inconsistent>;
+    /// How a worker with these digests paces itself.
+    ///
+    /// # Errors
+    /// As [`Self::timeouts`].
+    fn worker_settings(&self, digests: Digests) -> Result<Settings, String>;
+    /// The timeout for creating NCCL communicators.
+    #[must_use]
+    fn init_timeout(&self) -> Duration;
+    /// Micro-batches of a step; `None` takes one for each stage of the pipelines that found
+    /// the job (DATA-2).
+    #[must_use]
+    fn micro_batches(&self) -> Option<u32>;
+    /// Length of the learning-rate schedule.
+    #[must_use]
+    fn schedule_steps(&self) -> u64;
+    /// The checkpoint folder: within the dump folder unless it is absolute or a URL.
+    #[must_use]
+    fn checkpoint_folder(&self) -> PathBuf;
+    /// Checks that the backend can encrypt tensors if the job asks for it. Workers call this
+    /// too, because a joining node takes the setting from the job.
+    ///
+    /// # Errors
+    /// If `elastic.encrypt_tensors` is set and the device is `cuda`.
+    fn check_encryption(&self) -> Result<(), String>;
+    /// The sequences of a micro-batch, over all ranks that compute it together.
+    #[must_use]
+    fn micro_batch_size(&self) -> u32;
+    /// Experts, adapters, quantization and other additions to the model's shape.
+    ///
+    /// # Errors
+    /// One line that names a key which the model cannot have.
+    fn extensions(&self) -> Result<Extensions, String>;
+    /// The parameters of a built-in model, without adapters.
+    ///
+    /// # Errors
+    /// As [`Self::shape`] and [`Self::extensions`].
+    fn outline(&self) -> Result<Outline, String>;
+    /// Whether the job trains adapters.
+    #[must_use]
+    fn uses_lora(&self) -> bool;
+    /// Whether a new job takes its weights from a checkpoint or a pretrained model.
+    #[must_use]
+    fn loads_weights(&self) -> bool;
+    /// Where a LoRA job with this checkpoint folder has its frozen weights, unless they are random.
+    #[must_use]
+    fn base_weights(&self, checkpoint_folder: &Path) -> Option<PathBuf>;
+    /// Whether the trained state of step 0 follows from the seed, although the model is pretrained.
+    #[must_use]
+    fn starts_with_new_adapters(&self, checkpoint_folder: &Path) -> bool;
+    /// The bytes of a checkpoint, and the peak memory of a rank on a CPU.
+    ///
+    /// # Errors
+    /// As [`Self::cost`].
+    fn planned_bytes(&self, mesh: Mesh) -> Result<(f64, f64), String>;
+    /// Checks that the workers on this machine fit into its memory when `nodes` nodes train,
+    /// `here` of them on this machine. With `elastic.device = "cuda"` it checks the GPUs too.
+    ///
+    /// # Errors
+    /// One line with the sizes and the keys that help.
+    fn check_memory(&self, nodes: u32, here: u32) -> Result<(), String>;
+    /// The model's shape, where it is known here.
+    ///
+    /// # Errors
+    /// One line that names what is unknown or does not go together.
+    fn shape(&self) -> Result<Shape, String>;
+    /// A flavor's shape, with the sizes that `[model]` overrides.
+    ///
+    /// # Errors
+    /// One line that names a key without a meaning for the model.
+    fn sized(&self, shape: Shape) -> Result<Shape, String>;
+    /// The model's sizes, for planning a mesh.
+    ///
+    /// # Errors
+    /// As [`Self::shape`].
+    fn footprint(&self) -> Result<Footprint, String>;
+    /// How training state is sharded.
+    #[must_use]
+    fn sharding(&self) -> Sharding;
+    /// The order of a pipeline's passes.
+    #[must_use]
+    fn schedule(&self) -> Schedule;
+    /// The requested parallelism. Without a degree of its own, a hybrid group is
+    /// as large as a node has workers.
+    #[must_use]
+    fn parallel(&self) -> Parallel;
+    /// Which blocks use activation checkpointing.
+    #[must_use]
+    fn recompute(&self) -> Recompute;
+    /// What the cost of a run on a mesh depends on.
+    ///
+    /// # Errors
+    /// As of [`Self::footprint`].
+    fn cost(&self, mesh: Mesh) -> Result<Run, String>;
+    /// How blocks are assigned to pipeline stages.
+    #[must_use]
+    fn deal(&self) -> Deal;
+    /// Describes this machine to the other ranks of `mesh`.
+    ///
+    /// # Errors
+    /// When the model cannot be described.
+    fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String>;
+    /// Checks a job that begins with so many nodes, of which some are on this machine.
+    ///
+    /// # Errors
+    /// One line with the numbers and what to set instead.
+    fn check_start(&self, nodes: u32, here: u32) -> Result<(), String>;
+}
