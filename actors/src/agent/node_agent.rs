@@ -123,7 +123,9 @@ impl Host {
             path: folder.display().to_string(),
             error,
         };
-        let recorder = Recorder::open(&folder, options.node.clone()).map_err(file)?;
+        let recorder =
+            Recorder::configured(&folder, options.node.clone(), &options.proposal.config)
+                .map_err(file)?;
         let (ended, end) = oneshot::channel();
         let beat = options.timeouts.beat;
         let mut committed = group.state();

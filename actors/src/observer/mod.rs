@@ -22,9 +22,6 @@ pub use background::BackgroundWriter;
 pub use place::Place;
 pub use rotation::LogReader;
 
-/// A log is rotated once it has this size.
-const SEGMENT_BYTES: u64 = 32 << 20;
-
 /// The node's record files.
 #[derive(Debug)]
 pub struct Recorder {
@@ -87,11 +84,18 @@ impl Recorder {
     /// # Errors
     /// Names the file.
     pub fn open(folder: &Path, node: NodeId) -> io::Result<Self> {
+        Self::configured(folder, node, "")
+    }
+
+    /// [`Self::open`], with logs that rotate if the JSON `config` sets `metrics.rotate_mib`.
+    pub(crate) fn configured(folder: &Path, node: NodeId, config: &str) -> io::Result<Self> {
+        let config: serde_json::Value = serde_json::from_str(config).unwrap_or_default();
+        let max_bytes = config["metrics"]["rotate_mib"].as_u64().map_or(u64::MAX, |mib| mib << 20);
         Ok(Self {
             node,
-            events: open(folder, "events.jsonl")?,
+            events: open(folder, "events.jsonl", max_bytes)?,
             newest: newest_step(&folder.join(METRICS)),
-            metrics: open(folder, METRICS)?,
+            metrics: open(folder, METRICS, max_bytes)?,
         })
     }
 
@@ -159,9 +163,9 @@ fn tail(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn open(folder: &Path, name: &'static str) -> io::Result<BackgroundWriter> {
+fn open(folder: &Path, name: &'static str, max_bytes: u64) -> io::Result<BackgroundWriter> {
     let path = folder.join(name);
-    let file = rotation::LogWriter::open(&path, SEGMENT_BYTES).map_err(|error| {
+    let file = rotation::LogWriter::open(&path, max_bytes).map_err(|error| {
         io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display()))
     })?;
     BackgroundWriter::new(name, file)
