@@ -1,0 +1,14 @@
+//! Code that uses the whole public API of each release. It is compiled and never run.
+//!
+//! An error here means that a change breaks programs written against a release: undo the change,
+//! and leave these files alone. The comment at the end of each line names the item. `record.py`
+//! adds a release, and `exceptions` lists what was broken before this check existed.
+
+#![allow(warnings, clippy::all, reason = "generated code, which also uses deprecated items")]
+
+use std::{
+    fmt::Debug,
+    panic::{RefUnwindSafe, UnwindSafe},
+};
+
+include!("27db1be.rs");
