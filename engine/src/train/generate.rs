@@ -9,10 +9,12 @@ use crate::{Engine, Error, device::Flat, model::Chain, params::sharded::Sharded,
 
 impl Engine {
     /// Logits after each of at most `training.seq_len` tokens,
-    /// `[tokens, vocab_size]` in C order. The weights must be gathered.
+    /// `[tokens, vocab_size]` in C order. A sharded rank needs all weights: from
+    /// [`Self::gather`], or left by a forward pass since the last update.
     ///
     /// # Errors
-    /// [`Error::Fresh`], or [`Error::Model`] for tokens that the model cannot take.
+    /// [`Error::Fresh`], [`Error::Shard`] when weights are missing, or [`Error::Model`] for tokens
+    /// that the model cannot take.
     pub fn logits(&self, ids: &[i64]) -> Result<Vec<f32>, Error> {
         self.progress().ok_or(Error::Fresh)?;
         let logits = self.whole()?.logits(ids)?;
@@ -23,10 +25,10 @@ impl Engine {
     /// At most `count` tokens after those of `prompt`, of which there is at least one;
     /// fewer when `end` comes, which is left out. The model sees the last
     /// `training.seq_len` tokens. At `temperature` 0 each is the likeliest one, above it
-    /// is drawn, and the same seed draws the same text. The weights must be gathered.
+    /// is drawn, and the same seed draws the same text.
     ///
     /// # Errors
-    /// [`Error::Fresh`], or [`Error::Model`] for tokens that the model cannot take.
+    /// As [`Self::logits`], which needs the same weights.
     pub fn generate(
         &self,
         prompt: &[i64],
@@ -53,10 +55,14 @@ impl Engine {
 
     /// The model with all weights on this rank, and tensor-parallel shards joined.
     fn whole(&self) -> Result<Chain, Error> {
+        let gathered;
         let weights = match (&self.state.unsharded, self.state.shard()) {
             (Some(unsharded), _) => unsharded,
             (None, Shard::WHOLE) => &self.state.tensors.weights,
-            (None, held) => return Err(Error::Shard { held, needed: Shard::WHOLE }),
+            (None, held) => {
+                gathered = self.state.compute.trained.whole()?;
+                gathered.as_ref().ok_or(Error::Shard { held, needed: Shard::WHOLE })?
+            }
         };
         let device = self.config.device.torch();
         let mut tensors = Vec::new();

@@ -4,7 +4,7 @@ use std::{cell::Cell, sync::atomic::Ordering, time::Instant};
 
 use engine::{
     Config, Engine, Error,
-    config::{Reshard, Sharding},
+    config::{Dtype, Reshard, Sharding},
 };
 use job::{Step, shares::Shares};
 use transport::collective::{Communicator, Solo};
@@ -224,4 +224,33 @@ fn generation_repeats_with_its_seed() {
     assert_eq!(likeliest(1), likeliest(2));
     let end = drawn.iter().position(|token| *token == drawn[20]).unwrap();
     assert_eq!(text(1, Some(drawn[20])), drawn[..end]);
+}
+
+#[test]
+fn logits_use_the_weights_that_a_forward_pass_gathered() {
+    let folder = tempfile::tempdir().unwrap();
+    dataset(folder.path(), 20_000);
+    for (sharding, reshard, dtype) in [
+        (Sharding::Zero1, Reshard::Default, Dtype::Float32),
+        (Sharding::Zero3, Reshard::Default, Dtype::Bfloat16),
+        (Sharding::Zero3, Reshard::Always, Dtype::Float32),
+    ] {
+        let mut config = Config { sharding, ..config(folder.path()) };
+        (config.parallelism.reshard_after_forward, config.training.dtype) = (reshard, dtype);
+        mesh(token(1), 2, |comm| {
+            let logits = |engine: &Engine| match engine.logits(&[1, 2, 3]) {
+                Err(Error::Shard { .. }) => None,
+                logits => Some(logits.unwrap()),
+            };
+            let mut engine = enter(&config, comm);
+            engine.initialize();
+            step(&mut engine, comm);
+            let stale = logits(&engine);
+            engine.evaluate(comm, Some(1), &|| false, deadline()).unwrap();
+            let kept = logits(&engine);
+            engine.gather(comm, deadline()).unwrap();
+            let expected = (reshard != Reshard::Always).then(|| logits(&engine).unwrap());
+            assert_eq!((stale, kept), (None, expected), "{sharding:?} {reshard:?}");
+        });
+    }
 }

@@ -19,7 +19,7 @@ use crate::{
     model::{self, Chain},
     parallel::{
         groups::Comms,
-        sharding::{Placement, cuts_within},
+        sharding::{Placement, Portion, cuts_within},
     },
     params::{base::Base, sharded::Sharded},
 };
@@ -92,6 +92,24 @@ impl Buckets {
 
     pub(crate) fn buckets(&self) -> impl ExactSizeIterator<Item = Range<usize>> {
         self.buckets.iter().map(|bucket| bucket.range.clone())
+    }
+
+    /// All weights of the model, if every bucket is still gathered and computes the same results
+    /// as the master weights.
+    pub(crate) fn whole(&self) -> Result<Option<Sharded>, model::Error> {
+        let has_biases = self.layout().params().iter().any(|param| param.balance_step.is_some());
+        let is_exact = self.scales.is_empty() && (self.kind == Kind::Float || !has_biases);
+        if !is_exact || !self.buckets().eq(self.placement.buckets(Shard::WHOLE)) {
+            return Ok(None);
+        }
+        let mut buffers = Vec::new();
+        for bucket in &self.buckets {
+            let (Status::Ready, Some(buffer)) = (&bucket.status, &bucket.buffer) else {
+                return Ok(None);
+            };
+            buffers.push(Flat::of(&buffer.tensor().f_to_kind(Kind::Float)?)?);
+        }
+        Ok(Some(Sharded::new(Portion::new(self.buckets()), buffers)))
     }
 
     /// The bucket of a unit that is in this stage and has parameters.
