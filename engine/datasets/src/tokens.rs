@@ -8,6 +8,7 @@
 use std::{
     fmt,
     io::{self, ErrorKind, Write},
+    panic::{RefUnwindSafe, UnwindSafe},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
@@ -101,6 +102,10 @@ pub struct TokenFile {
     /// The folder of a [`crate::Cache`] that may have the shards.
     pub(crate) cache: OnceLock<PathBuf>,
 }
+
+// Reads change it only through `OnceLock`s, which a panic leaves unset.
+impl UnwindSafe for TokenFile {}
+impl RefUnwindSafe for TokenFile {}
 
 pub(crate) struct Shard {
     name: String,

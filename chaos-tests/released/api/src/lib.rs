@@ -12,3 +12,4 @@ use std::{
 };
 
 include!("27db1be.rs");
+include!("9c79ed2.rs");
