@@ -1,16 +1,18 @@
-//! Compatibility with the released commit 9c79ed2, whose programs wrote the fixtures in
-//! `released/`.
+//! Compatibility with the released commits 9c79ed2 and 27db1be, whose programs wrote the fixtures
+//! in `released/`. `released/fixtures.py` runs the jobs, so that it can run them with any build.
 
 use std::{
-    collections::BTreeSet,
     fs,
+    net::{TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::Command,
 };
 
 use chaos_tests::harness::{History, elastic, program};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use crate::commands::{Job, TOKEN, assert_says};
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
@@ -18,10 +20,6 @@ fn fixture(name: &str) -> PathBuf {
 
 fn read(path: PathBuf) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"))
-}
-
-fn json(text: &str) -> Value {
-    serde_json::from_str(text).expect("JSON")
 }
 
 /// The standard output of a command that must succeed.
@@ -33,84 +31,94 @@ fn stdout(command: &mut Command) -> String {
     out.into_owned()
 }
 
-/// What `fixtures.py` observes of the current build.
-fn observe(what: &str) -> String {
-    let programs = elastic().with_file_name("");
-    stdout(Command::new("python3").arg(fixture("fixtures.py")).arg(what).arg(programs))
+/// An action of `fixtures.py` on the current build.
+fn check(action: &str) -> Command {
+    let mut python = Command::new("python3");
+    python.arg("-B").arg(fixture("fixtures.py")).arg(action).arg(elastic().with_file_name(""));
+    python
 }
 
-/// A folder with `data` and `outputs` of a sharded job on three nodes, stopped at `STOPPED_AT`.
-fn stopped_job() -> TempDir {
+/// Trains a stopped job from step `from` to its recorded digests at step `to`. Returns its folder,
+/// and the era in which it resumed.
+#[track_caller]
+fn resume(name: &str, micro_batches: u32, from: u64, to: u64) -> (TempDir, Option<u64>) {
     let folder = tempfile::tempdir().expect("a folder");
-    let archive = fixture("stopped-job.tar.gz");
-    stdout(Command::new("tar").args(["--no-same-owner", "-xmf"]).arg(archive).current_dir(&folder));
-    folder
+    stdout(check("digests").args([name, "--folder"]).arg(folder.path()));
+    let history = History::read(&folder.path().join("outputs"));
+    // Training from the start would give the same digests.
+    let seal = history.of("sealed").find(|seal| seal["tier"] == "checkpoint").expect("a restore");
+    assert_eq!(seal["restore"], from, "{seal}");
+    history.check(micro_batches, to);
+    let summary: Value = serde_json::from_str(&read(folder.path().join("summary.json"))).unwrap();
+    assert!(summary["outcome"] == "finished" && summary["final_step"] == to, "{summary}");
+    (folder, seal["era"].as_u64())
 }
 
-const STOPPED_AT: u64 = 12;
-
-/// Trains the stopped job to its end, and returns the era in which it finished.
-fn resume(folder: &Path, arguments: &[&str]) -> Option<u64> {
-    let outputs = folder.join("outputs");
-    let seals_before = History::read(&outputs).tiers().len();
-    let mut run = Command::new(elastic());
-    run.arg("run").arg(fixture("job.toml")).args(arguments).current_dir(folder);
-    let said = stdout(run.args(["--parallelism.sharding=FULL_SHARD", "--summary=summary.json"]));
-
-    let history = History::read(&outputs);
-    let seal = history.of("sealed").nth(seals_before).expect("a new generation");
-    assert!(seal["tier"] == "checkpoint" && seal["restore"] == STOPPED_AT, "{seal}\n{said}");
-    history.check(5, 120);
-    let summary = json(&read(folder.join("summary.json")));
-    assert!(summary["outcome"] == "finished" && summary["final_step"] == 120, "{summary}");
-    let recorded = json(&read(fixture("digests.json")));
-    let canary = &history.of("digests_recorded").last().expect("a canary digest")["arithmetic"];
-    // Another kind of CPU rounds differently.
-    if *canary == recorded["canary"] {
-        for (name, digest) in recorded["stopped-job"].as_object().expect("digests") {
-            assert_eq!(summary[name], *digest, "TRAJ-1: {name}");
-        }
-    }
-    seal["era"].as_u64()
+/// DATA-1 over the sample logs of both builds.
+#[track_caller]
+fn replay(folder: &TempDir, steps: u64) {
+    let mut python = Command::new("python3");
+    python.arg(fixture("../oracles/replay.py")).current_dir(folder);
+    stdout(python.args(["outputs", &format!("--final-step={steps}")]));
 }
 
 #[test]
 fn a_stopped_job_resumes_from_its_raft_stores() {
-    let job = stopped_job();
-    assert_eq!(resume(job.path(), &["--standalone=3", "--min-nodes=3"]), Some(0));
-    // DATA-1 over the sample logs of both builds.
-    let replay = fixture("../oracles/replay.py");
-    stdout(
-        Command::new("python3").arg(replay).args(["outputs", "--final-step=120"]).current_dir(&job),
-    );
+    let (folder, era) = resume("9c79ed2-sharded", 5, 12, 120);
+    assert_eq!(era, Some(0));
+    replay(&folder, 120);
 }
 
 #[test]
 fn a_stopped_job_resumes_from_its_ledger_alone_on_fewer_nodes() {
-    let job = stopped_job();
-    fs::remove_dir_all(job.path().join("outputs/nodes")).expect("the node folders");
-    assert_eq!(resume(job.path(), &["--standalone=2", "--reform"]), Some(1));
+    assert_eq!(resume("9c79ed2-ledger-only", 5, 12, 120).1, Some(1));
 }
 
 #[test]
-#[ignore = "needs the kind of CPU that recorded them; `make test` probes for it"]
+fn a_stopped_sharded_job_with_a_sharded_dataset_resumes() {
+    let (folder, era) = resume("27db1be-sharded", 5, 11, 60);
+    assert_eq!(era, Some(0));
+    replay(&folder, 60);
+}
+
+#[test]
+fn a_stopped_lora_job_resumes_from_its_base_folder() {
+    resume("27db1be-lora", 2, 7, 40);
+}
+
+#[test]
+fn a_stopped_fit_job_resumes() {
+    let _ = program("libelastic_native.so");
+    resume("27db1be-fit", 2, 7, 40);
+}
+
+#[test]
 fn traj_1_float32_digests_equal_the_recorded_ones() {
-    let (recorded, found) = (json(&read(fixture("digests.json"))), json(&observe("digests")));
-    let layouts = recorded["layouts"].as_object().expect("layouts");
-    let changed: Vec<_> =
-        layouts.keys().filter(|name| found["layouts"][name] != layouts[*name]).collect();
-    assert!(changed.is_empty(), "other digests for {changed:?}");
-    assert_eq!(found["canary"], recorded["canary"]);
+    stdout(check("digests").arg("--layouts"));
+}
+
+/// The baseline kernels have no fused multiply-add. This also shows that the choice of kernels
+/// takes effect, on machines that would choose the pinned ones anyway.
+#[test]
+fn traj_1_another_rounding_fails_the_digest_check() {
+    let output = check("digests").args(["sgd", "--kernels=baseline"]).output().unwrap();
+    assert_says(&String::from_utf8_lossy(&output.stderr), "sgd ended with other digests");
+    assert!(!output.status.success());
 }
 
 #[test]
-fn flags_keys_json_fields_and_metrics_still_exist() {
-    let (recorded, found) = (read(fixture("interface.txt")), observe("interface"));
-    let found: BTreeSet<&str> = found.lines().collect();
-    let missing: Vec<&str> = recorded.lines().filter(|line| !found.contains(line)).collect();
-    assert!(missing.is_empty(), "{missing:#?}");
+#[ignore = "campaign: the same layouts on the default code paths, for one kind of CPU"]
+fn campaign_traj_1_unpinned_digests_equal_those_of_9c79ed2() {
+    eprint!("{}", stdout(&mut check("native")));
 }
 
+/// Also replays the stored chaos scenarios.
+#[test]
+fn flags_keys_json_fields_metrics_routes_and_python_names_still_exist() {
+    stdout(&mut check("interface"));
+}
+
+/// Both sides of the comparison come from the current build, so new keys do not affect it.
 #[test]
 fn config_values_are_still_accepted_and_defaults_are_unchanged() {
     let values = |arguments: &[&str]| -> Vec<String> {
@@ -118,9 +126,41 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    assert_eq!(values(&[&fixture("defaults.toml").to_string_lossy()]), defaults);
+    for file in ["defaults.toml", "27db1be/defaults.toml"] {
+        assert_eq!(values(&[&fixture(file).to_string_lossy()]), defaults, "{file}");
+    }
     for choice in read(fixture("choices.txt")).lines() {
         values(&[choice]);
+    }
+}
+
+/// A deliberate change: 9c79ed2 exited with 2. The node sleeps through its minute of retries.
+#[test]
+fn a_node_that_reaches_nobody_exits_with_75() {
+    // A client's port refuses connections, and no other test's job can take it.
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let client = TcpStream::connect(server.local_addr().unwrap()).expect("a connection");
+    let job = Job::fake();
+    let mut run = Command::new(elastic());
+    run.args(["run", "job.toml", "--listen=127.0.0.1:0", "--elastic.failure_budget_ms=1000"]);
+    run.args(["--token", TOKEN, "--join", &client.local_addr().unwrap().to_string()]);
+    let output = run.current_dir(job.path("")).output().unwrap();
+    assert_says(&String::from_utf8_lossy(&output.stderr), "cannot join the job");
+    assert_eq!(output.status.code(), Some(75));
+}
+
+/// A deliberate change: 9c79ed2 ignored such values, and trained another model.
+#[test]
+fn an_unsupported_value_in_config_json_is_refused() {
+    let model = tempfile::tempdir().expect("a folder");
+    for (is_causal, code) in [(true, 0), (false, 2)] {
+        let config = json!({"model_type": "llama", "is_causal": is_causal});
+        fs::write(model.path().join("config.json"), config.to_string()).unwrap();
+        let mut run = Command::new(elastic());
+        run.args(["run", "--print-config", "--model.pretrained"]).arg(model.path());
+        let output = run.output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((output.status.code(), said.contains("is_causal")), (Some(code), !is_causal));
     }
 }
 
@@ -135,9 +175,11 @@ fn example_programs_work_unchanged() {
     let sums: Vec<_> = table.lines().skip(1).map(|line| line.split(' ').next_back()).collect();
     assert_eq!(sums, [sums[0]; 5], "{table}");
 
-    let job = stopped_job();
+    let job = tempfile::tempdir().expect("a folder");
+    let archive = fixture("stopped-job.tar.gz");
+    stdout(Command::new("tar").args(["--no-same-owner", "-xmf"]).arg(archive).current_dir(&job));
     let mut reader = Command::new(program("read_checkpoint"));
-    reader.arg(job.path().join(format!("outputs/checkpoint/step-{STOPPED_AT}")));
-    assert!(stdout(&mut reader).ends_with(&format!("step {STOPPED_AT}\n")));
+    reader.arg(job.path().join("outputs/checkpoint/step-12"));
+    assert!(stdout(&mut reader).ends_with("step 12\n"));
     assert!(stdout(reader.arg("tok_embeddings.weight")).contains("4096 elements"));
 }
