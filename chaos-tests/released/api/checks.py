@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from product import INTERNAL
 from rust_syntax import Generics, Json, Printer, angled, qualifiers, variant
 
 # rustdoc gives the path of a definition, which may be in a private module. The public path of
@@ -47,7 +48,8 @@ class Api:
                     self.items[definition(crate, int(id))] = (crate, item)
         self.paths: dict[Definition, list[str]] = defaultdict(list)
         for name, crate in crates.items():
-            self.walk(name, definition(crate, crate["root"]))
+            if name not in INTERNAL:
+                self.walk(name, definition(crate, crate["root"]))
         for defined, paths in self.paths.items():
             paths.sort(key=lambda path: (not path.startswith(f"{defined[1]}::"), len(path), path))
 

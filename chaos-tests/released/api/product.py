@@ -6,6 +6,9 @@ from pathlib import Path
 
 from rust_syntax import Json
 
+# Of these, only what another crate re-exports is promised.
+INTERNAL = {"bench", "common", "config", "hub", "prepare"}
+
 
 def metadata(folder: Path) -> Json:
     command = ["cargo", "metadata", "--no-deps", "--format-version=1"]
