@@ -17,6 +17,9 @@ use tokio::{
 /// stays below.
 const MAX_ENVELOPE: usize = 32 << 20;
 
+/// Explains a message that does not decode.
+pub(crate) const OTHER_BUILD: &str = "elastic and its worker program must be of one build";
+
 /// Splits a connected stream into a sender and a receiver of messages.
 #[must_use]
 pub(crate) fn split<O: Serialize, I: DeserializeOwned>(

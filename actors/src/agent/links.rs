@@ -12,7 +12,7 @@ use transport::control::{Control, LinkEvent};
 
 use super::{
     Notice,
-    core::{Agent, Input},
+    core::{Agent, AnyInput, Input, InputExt},
     discovery, enter,
 };
 use crate::clock;
@@ -49,22 +49,22 @@ impl Links {
         &mut self,
         event: LinkEvent,
         notices: &mpsc::Sender<Notice>,
-    ) -> Option<Input> {
+    ) -> Option<AnyInput> {
         match event {
             LinkEvent::Up { peer } => {
                 tracing::debug!(peer = %peer.node, "link up");
                 self.other_releases.remove(&peer.addr);
                 self.linked.insert(peer.store, peer.addr);
-                return Some(Input::LinkUp(peer.store, peer.node));
+                return Some(Input::LinkUp(peer.store, peer.node).into());
             }
             LinkEvent::Down { peer, reason } => {
                 tracing::debug!(peer = %peer.node, %reason, "link down");
                 self.linked.remove(&peer.store);
-                return Some(Input::LinkDown(peer.store));
+                return Some(Input::LinkDown(peer.store).into());
             }
-            LinkEvent::Reset { peer, boot } => return Some(Input::PeerDied(peer, boot)),
+            LinkEvent::Reset { peer, boot } => return Some(Input::PeerDied(peer, boot).into()),
             LinkEvent::Frame { from, bytes, .. } => match codec::decode(&bytes) {
-                Ok(message) => return Some(Input::Peer(from, message)),
+                Ok(message) => return Some(InputExt::Peer(from, message).into()),
                 Err(error) => tracing::warn!(%error, "a peer's message is malformed"),
             },
             LinkEvent::Refused { addr, reason } => {

@@ -39,7 +39,8 @@ mod worker_process;
 use std::{net::SocketAddr, ops::ControlFlow, path::PathBuf, sync::Arc};
 
 use job::{
-    NodeId, command::Event, report::Progress, spec::JobSpec, state::JobState, timeouts::Timeouts,
+    NodeId, command::Event, failure::FailureKind, report::Progress, spec::JobSpec, state::JobState,
+    timeouts::Timeouts,
 };
 
 use crate::observer::Place;
@@ -215,6 +216,22 @@ pub struct Ended {
     pub speaks: bool,
 }
 
+/// [`Ended`], and what has been added to it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Ending {
+    /// How the agent ended.
+    pub ended: Ended,
+    /// The kind of the cause of an [`Outcome::Fenced`], [`Outcome::Refused`] or [`Outcome::Failed`].
+    pub kind: FailureKind,
+}
+
+impl Ending {
+    fn of_no_kind(ended: Ended) -> Self {
+        Self { ended, kind: FailureKind::Other }
+    }
+}
+
 /// Why an agent ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -298,6 +315,19 @@ pub async fn run_with(
     wishes: tokio::sync::mpsc::Receiver<Wish>,
     notices: tokio::sync::mpsc::Sender<Notice>,
 ) -> Result<Ended, Error> {
+    serve(options, policy, wishes, notices).await.map(|ending| ending.ended)
+}
+
+/// [`run_with`], which also returns the kind of a failure.
+///
+/// # Errors
+/// As [`run`].
+pub async fn serve(
+    options: Options,
+    policy: &dyn restart::Policy,
+    wishes: tokio::sync::mpsc::Receiver<Wish>,
+    notices: tokio::sync::mpsc::Sender<Notice>,
+) -> Result<Ending, Error> {
     Place::change(|place| place.node = Some(options.node.clone()));
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
     let mut occasion = enter::Occasion::Start;
@@ -314,16 +344,21 @@ pub async fn run_with(
         let entered = match entered {
             ControlFlow::Continue(entered) => entered,
             ControlFlow::Break(outcome) => {
-                return Ok(Ended { outcome, state: None, speaks: options.founds });
+                return Ok(Ending::of_no_kind(Ended {
+                    outcome,
+                    state: None,
+                    speaks: options.founds,
+                }));
             }
         };
         let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
         let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
-        let Some(ended) = served.await? else {
+        let Some(ending) = served.await? else {
             occasion = enter::Occasion::NewEra;
             continue;
         };
-        let Some(state) = ended.state.clone() else { return Ok(ended) };
+        let ended = &ending.ended;
+        let Some(state) = ended.state.clone() else { return Ok(ending) };
         let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
         if ended.speaks {
             let record = move || restart::record_end(&folder, &state, boot);
@@ -331,7 +366,7 @@ pub async fn run_with(
             let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
         }
         if !retries {
-            return Ok(ended);
+            return Ok(ending);
         }
         occasion = enter::Occasion::Retry;
     }

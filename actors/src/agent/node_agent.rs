@@ -4,7 +4,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use job::{WorkerId, codec, command::Event, message::FromWorker, state::JobState};
+use job::{
+    WorkerId, codec,
+    command::Event,
+    ext::{Envelope, FromWorkerExt},
+    message::FromWorker,
+    state::JobState,
+};
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
@@ -13,8 +19,11 @@ use tokio::{
 use transport::control::{Control, Lane, LinkEvent, TurnedAway};
 
 use super::{
-    Ended, Error, Notice, Options, Outcome, Wish, admin,
-    core::{Agent, Effect, Identity, Input, Record, Setup, WorkerEvent},
+    Ended, Ending, Error, Notice, Options, Outcome, Wish, admin,
+    core::{
+        Agent, AnyEffect, AnyInput, Effect, EffectExt, Identity, Input, InputExt, Record, Setup,
+        WorkerEvent,
+    },
     enter::Entered,
     links::Links,
     processes::{self, Processes},
@@ -45,6 +54,7 @@ pub(super) enum Message {
     /// Comes before the worker's events.
     Spawned(WorkerId, WorkerHandle),
     Worker(WorkerId, WorkerEvent),
+    WorkerExt(WorkerId, FromWorkerExt),
     /// A child actor stopped, or failed with this error.
     ActorEnded(ActorId, Option<String>),
     Admin(admin::Request, oneshot::Sender<admin::Response>),
@@ -58,7 +68,7 @@ struct State {
     era: Option<(Box<EraState>, oneshot::Sender<Box<EraState>>)>,
     processes: Processes,
     /// Inputs for the next era. Workers are suspended until then, so they send few.
-    backlog: Vec<Input>,
+    backlog: Vec<AnyInput>,
 }
 
 pub(super) struct EraState {
@@ -103,7 +113,7 @@ impl Host {
         entered: Entered,
         wishes: Arc<Mutex<mpsc::Receiver<Wish>>>,
         notices: mpsc::Sender<Notice>,
-    ) -> Result<Option<Ended>, Error> {
+    ) -> Result<Option<Ending>, Error> {
         let Entered {
             store,
             boot,
@@ -244,14 +254,15 @@ impl Host {
             Ok(mut era) => {
                 // No result of this era may reach the next.
                 era.tasks.shutdown().await;
-                let ended = era.exit.take().flatten();
+                let kind = era.core.failure_kind();
+                let ended = era.exit.take().flatten().map(|ended| Ending { ended, kind });
                 self.0 = ended.is_none().then_some((running, era.core));
                 ended
             }
             // The actor failed, which killed its workers. The job recovers as from the loss of the node.
             Err(_) => {
                 let outcome = Outcome::Fenced("its agent panicked".into());
-                Some(Ended { outcome, state: None, speaks: false })
+                Some(Ending::of_no_kind(Ended { outcome, state: None, speaks: false }))
             }
         };
         feeders.shutdown().await;
@@ -295,8 +306,13 @@ impl Actor for NodeAgent {
                 ),
                 None,
             ) => {}
-            (Message::Worker(worker, event), None) => backlog.push(Input::Worker(worker, event)),
-            (Message::Core(wish @ Input::Wish(_)), None) => backlog.push(wish),
+            (Message::Worker(worker, event), None) => {
+                backlog.push(Input::Worker(worker, event).into())
+            }
+            (Message::WorkerExt(worker, message), None) => {
+                backlog.push(InputExt::Worker(worker, message).into())
+            }
+            (Message::Core(wish @ Input::Wish(_)), None) => backlog.push(wish.into()),
             (_, None) => {}
         }
         if let Some((era, ended)) = era.take_if(|(era, _)| era.exit.is_some()) {
@@ -345,19 +361,22 @@ impl EraState {
             Place::change(|place| place.generation = generation);
             // Before the core answers a request for a token.
             self.gate.keep(&self.control, &snapshot.state, clock::timestamp());
-            self.feed(myself, processes, Input::State(Arc::new(snapshot.state.clone())));
+            self.feed(myself, processes, Input::State(Arc::new(snapshot.state.clone())).into());
         }
     }
 
-    fn input(&mut self, message: Message) -> Option<Input> {
-        match message {
+    fn input(&mut self, message: Message) -> Option<AnyInput> {
+        let input = match message {
             Message::Core(input) => {
                 if let Input::Storage(TaskResult::Looked { peers, .. }) = &input {
                     self.links.hints.clone_from(peers);
                 }
                 Some(input)
             }
-            Message::Link(event) => self.links.on_event(event, &self.notices),
+            Message::Link(event) => return self.links.on_event(event, &self.notices),
+            Message::WorkerExt(worker, message) => {
+                return Some(InputExt::Worker(worker, message).into());
+            }
             Message::Applied(entry) => Some(match &*entry {
                 Applied::Events { index, events } => Input::Applied(*index, events.clone()),
                 Applied::Restored { index } => Input::Applied(*index, Vec::new()),
@@ -376,11 +395,12 @@ impl EraState {
             | Message::Spawned(..)
             | Message::ActorEnded(..)
             | Message::Panicked(_) => None,
-        }
+        };
+        input.map(Envelope::Base)
     }
 
-    fn feed(&mut self, myself: &ActorRef<Message>, processes: &Processes, input: Input) {
-        for effect in self.core.handle(input, clock::moment()) {
+    fn feed(&mut self, myself: &ActorRef<Message>, processes: &Processes, input: AnyInput) {
+        for effect in self.core.handle_any(input, clock::moment()) {
             self.perform(myself, processes, effect);
         }
         while let Some(work) = self.storage.pop(&self.core) {
@@ -389,11 +409,24 @@ impl EraState {
     }
 
     /// Never blocks. A full lane or notice queue drops the message.
-    fn perform(&mut self, myself: &ActorRef<Message>, processes: &Processes, effect: Effect) {
+    fn perform(&mut self, myself: &ActorRef<Message>, processes: &Processes, effect: AnyEffect) {
         match effect {
-            Effect::Send(peer, message) => {
+            Envelope::Base(effect) => self.perform_base(myself, processes, effect),
+            Envelope::Ext(EffectExt::Send(peer, message)) => {
                 _ = self.control.send(peer, Lane::Control, codec::encode(&message).into())
             }
+            Envelope::Ext(EffectExt::Tell(worker, message)) => {
+                if let Some(process) = processes.get(worker) {
+                    process.send(message);
+                }
+            }
+        }
+    }
+
+    fn perform_base(&mut self, myself: &ActorRef<Message>, processes: &Processes, effect: Effect) {
+        match effect {
+            // Replaced by their counterparts in `EffectExt`.
+            Effect::Send(..) | Effect::Tell(..) => {}
             Effect::Flush => _ = myself.send_message(Message::Core(Input::Flushed)),
             Effect::Raft(call) => {
                 if let Some(pending) = call.start(&self.group) {
@@ -406,11 +439,6 @@ impl EraState {
             Effect::Storage(task) => self.storage.push(task),
             Effect::Spawn { worker, slot } => {
                 processes::spawn(&self.options, &self.core, worker, slot, myself.clone())
-            }
-            Effect::Tell(worker, message) => {
-                if let Some(process) = processes.get(worker) {
-                    process.send(message);
-                }
             }
             Effect::Kill(worker) => processes.get(worker).into_iter().for_each(WorkerHandle::kill),
             Effect::BeginEra(era) => {

@@ -13,6 +13,7 @@ use dcp::{
 use job::{
     Era, Step,
     divergence::Divergence,
+    failure::{FailureKind, legacy},
     state::{JobState, Phase, hex},
     timeouts::Timeouts,
 };
@@ -181,19 +182,16 @@ pub(super) fn find(folder: &Folder, stored: Option<&JobState>) -> Result<Option<
         dataset: settings.dataset,
         checkpoint: None,
         finished: ledger::finished(&records),
-        divergence: end.and_then(|end| Divergence::find_in(&end.failure?)),
+        divergence: end.and_then(|end| end.kind()?.divergence()),
         is_member: stored.is_some(),
     };
     let current = stored.filter(|stored| stored.era == era);
     if let Some(state) = current {
         job.config.clone_from(&state.spec.config);
         job.dataset = job.dataset.or(state.digests.map(|digests| hex(&digests.dataset)));
-        match &state.phase {
-            Phase::Finished(report) => job.finished = Some(report.step),
-            Phase::Failed { why, .. } => {
-                job.divergence = job.divergence.or(Divergence::find_in(why));
-            }
-            _ => {}
+        job.divergence = job.divergence.or(state.failure().and_then(FailureKind::divergence));
+        if let Phase::Finished(report) = &state.phase {
+            job.finished = Some(report.step);
         }
     }
     let changed_at = (!settings.changes.is_empty()).then_some(settings.step);
@@ -210,6 +208,8 @@ struct End {
     /// The agents at that time. A heartbeat of any other one means that the job runs again.
     boots: Vec<u64>,
     failure: Option<String>,
+    /// Of the failure. Older releases wrote none.
+    kind: Option<FailureKind>,
 }
 
 impl End {
@@ -218,6 +218,10 @@ impl End {
     fn read(folder: &Folder, era: Era) -> Option<Self> {
         let end: Self = serde_json::from_slice(&sidecar::read(folder, Self::NAME)?).ok()?;
         (end.era == era).then_some(end)
+    }
+
+    fn kind(&self) -> Option<FailureKind> {
+        self.kind.or_else(|| self.failure.as_deref().map(legacy::fatal_error))
     }
 }
 
@@ -229,7 +233,7 @@ pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
         Phase::Stopped | Phase::Finished(_) => None,
     };
     let boots = job.nodes.values().map(|node| node.boot).chain([boot]).collect();
-    let end = serde_json::json!(End { era: job.era, boots, failure });
+    let end = serde_json::json!(End { era: job.era, boots, failure, kind: job.failure() });
     if let Err(error) = sidecar::write(folder, End::NAME, end.to_string().as_bytes()) {
         tracing::warn!(%error, "cannot record the end of the job");
     }
@@ -292,4 +296,31 @@ pub fn is_of_another_job(node_folder: &std::path::Path, folder: &Folder) -> bool
     let path = super::home::current(node_folder).join(super::home::IDENTITY);
     transport::control::Identity::load(&path)
         .is_ok_and(|identity| ledger::owner(folder) != Ok(Some(identity.job())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn div_1_a_restart_goes_by_the_recorded_kind_and_else_by_the_text() {
+        const TEXT: &str = "training diverged: the loss or gradient was not finite from step 12 to step 31. Advice";
+        let dir = tempfile::tempdir().unwrap();
+        let folder = Folder::open(dir.path()).unwrap();
+        let (job, config_digest, ca_pin) = Default::default();
+        let genesis =
+            Genesis { job, config_digest, seed: 1, ca_pin, config: serde_json::Value::Null };
+        folder.append(0, &Record::Genesis(genesis)).unwrap();
+        let found = |fields: &str| {
+            let end = format!(r#"{{"era":0,"boots":[1],{fields}}}"#);
+            sidecar::write(&folder, End::NAME, end.as_bytes()).unwrap();
+            let found = find(&folder, None).unwrap().unwrap();
+            assert!(found.has_ended, "{end}");
+            found.job.divergence
+        };
+        let diverged = Some(Divergence { first: Step(12), last: Step(31) });
+        assert_eq!(found(&format!(r#""failure":"{TEXT}""#)), diverged, "an older release's");
+        assert_eq!(found(&format!(r#""failure":"{TEXT}","kind":"script""#)), None);
+        assert_eq!(found(r#""failure":"a","kind":{"diverged":{"first":12,"last":31}}"#), diverged);
+    }
 }

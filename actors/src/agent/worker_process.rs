@@ -10,7 +10,8 @@ use std::{
 
 use job::{
     WorkerId,
-    message::{FromWorker, ToWorker},
+    ext::{AnyFromWorker, AnyToWorker, Envelope},
+    message::ToWorker,
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -35,9 +36,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) enum Message {
-    Send(ToWorker),
+    Send(AnyToWorker),
     Kill,
-    FromWorker(FromWorker),
+    FromWorker(AnyFromWorker),
     PipeClosed,
     Dying,
     Died(std::io::Result<ExitStatus>),
@@ -50,7 +51,7 @@ pub(super) struct State {
     agent: ActorRef<node_agent::Message>,
     pid: u32,
     pidfd: OwnedFd,
-    outbox: mpsc::Sender<ToWorker>,
+    outbox: mpsc::Sender<AnyToWorker>,
     oom: OomMonitor,
     log: PathBuf,
 }
@@ -77,7 +78,7 @@ impl Handle {
         let _ = self.actor.send_message(Message::Panic);
     }
 
-    pub(super) fn send(&self, message: ToWorker) {
+    pub(super) fn send(&self, message: AnyToWorker) {
         let _ = self.actor.send_message(Message::Send(message));
     }
 
@@ -105,7 +106,7 @@ impl WorkerProcess {
             .map_err(|error| error.to_string())?;
         let prepared =
             prepare(started, oom, worker, log, agent).map_err(|error| error.to_string())?;
-        prepared.state.outbox.try_send(start).map_err(|error| error.to_string())?;
+        prepared.state.outbox.try_send(start.into()).map_err(|error| error.to_string())?;
         let spawned = Actor::spawn_linked(None, Self, prepared, supervisor).await;
         spawned.map(drop).map_err(|error| error.to_string())
     }
@@ -113,7 +114,7 @@ impl WorkerProcess {
 
 pub(super) struct Prepared {
     state: State,
-    receiver: pipe::Receiver<FromWorker>,
+    receiver: pipe::Receiver<AnyFromWorker>,
     child: Child,
     lifeline: Lifeline,
 }
@@ -138,8 +139,8 @@ fn prepare(
             return Err(error);
         }
     };
-    let (mut sender, receiver) = pipe::split::<ToWorker, FromWorker>(stream);
-    let (outbox, mut messages) = mpsc::channel::<ToWorker>(OUTBOX);
+    let (mut sender, receiver) = pipe::split::<AnyToWorker, AnyFromWorker>(stream);
+    let (outbox, mut messages) = mpsc::channel::<AnyToWorker>(OUTBOX);
     tokio::spawn(async move {
         while let Some(message) = messages.recv().await {
             if sender.send(&message).await.is_err() {
@@ -168,7 +169,9 @@ impl Actor for WorkerProcess {
         state.tell(WorkerEvent::Spawned { pid: state.pid, log: state.log.display().to_string() });
         let mailbox = myself.clone();
         tokio::spawn(async move {
-            while let Ok(Some(message)) = receiver.receive().await {
+            let unreadable =
+                |error: &std::io::Error| tracing::error!(%error, "{}", pipe::OTHER_BUILD);
+            while let Ok(Some(message)) = receiver.receive().await.inspect_err(unreadable) {
                 if mailbox.send_message(Message::FromWorker(message)).is_err() {
                     return;
                 }
@@ -206,7 +209,13 @@ impl Actor for WorkerProcess {
             Message::Kill => state.kill(),
             Message::FromWorker(message) => {
                 state.oom.sample(state.pid, clock::now());
-                state.tell(WorkerEvent::Message(message));
+                match message {
+                    Envelope::Base(message) => state.tell(WorkerEvent::Message(message)),
+                    Envelope::Ext(message) => {
+                        let message = node_agent::Message::WorkerExt(state.worker, message);
+                        let _ = state.agent.send_message(message);
+                    }
+                }
             }
             // A worker without a pipe cannot be told anything (LIVE-2).
             Message::PipeClosed => state.kill(),

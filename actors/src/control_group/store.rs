@@ -31,9 +31,10 @@ const TRUNCATED: &str = "truncated";
 /// The version of the tables and of every bincode type in them; the first four bytes of the
 /// identity record.
 ///
-/// bincode has no field tags, so any change to a stored type needs a new version. Keep the old
+/// Commands and state that are added through [`job::ext`] leave stored bytes valid, and need no new
+/// version. bincode has no field tags, so any other change to a stored type does. Keep the old
 /// type, convert older stores in `Store::identify`, and add `tests/format-N.txt`. Nodes also
-/// send these types to each other, so raise `transport::control::PROTOCOL` too.
+/// send these types to each other, so raise `transport::control::PROTOCOL` in both cases.
 pub(super) const FORMAT: u32 = 1;
 
 /// A log of some hundred entries needs no more; the default is 1 GiB.

@@ -10,6 +10,7 @@ use std::{
 
 use job::{
     Token,
+    failure::legacy,
     health::Health,
     message::FromWorker,
     pipeline::Action,
@@ -25,7 +26,7 @@ use super::{
     Factory, Start, Trainer, TrainerError,
     checkpoint_writer::Write,
     driver::{Driver, Mesh},
-    protocol::{Failure, Input, Operation, Output},
+    protocol::{AnyInput, Failure, Input, InputExt, Operation, Output},
     rank,
     stage::Schedule,
 };
@@ -97,7 +98,7 @@ impl DeviceThread {
             let mut device = None;
             let served = catch_unwind(AssertUnwindSafe(|| match self.build(factory) {
                 Ok(built) => device.insert(built).serve(),
-                Err(why) => driver.handle(Input::Done(Err(Failure::Fatal(why)))),
+                Err(why) => driver.handle(InputExt::Failed(legacy::build_error(&why), why)),
             }));
             if let Err(panic) = served {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -137,7 +138,10 @@ impl Device {
     fn serve(&mut self) {
         while let Ok(operation) = self.thread.operations.recv() {
             crate::breakpoint::pass(operation.phase());
-            let result = self.run(operation).map_err(|error| self.failure(error));
+            let result = match self.run(operation) {
+                Ok(output) => Input::Done(Ok(output)).into(),
+                Err(error) => self.failure(error),
+            };
             let driver = &self.thread.driver;
             driver.monitor.end_step();
             driver.wait_for_agent();
@@ -147,7 +151,7 @@ impl Device {
                 self.health.clone_from(&health);
                 driver.report(FromWorker::Health(health));
             }
-            driver.handle(Input::Done(result));
+            driver.handle(result);
         }
     }
 
@@ -292,14 +296,19 @@ impl Device {
         Token { job: self.thread.start.spec.job, era: plan.era, generation: plan.generation }
     }
 
-    fn failure(&self, error: TrainerError) -> Failure {
-        let error = match error {
-            TrainerError::Aborted => return Failure::Aborted,
-            TrainerError::Damaged(why) => return Failure::Damaged(why),
-            TrainerError::Fatal(why) if self.trainer.failed_on_data() => return Failure::Data(why),
-            TrainerError::Fatal(why) => return Failure::Fatal(why),
-            TrainerError::Collective(error) => error,
+    fn failure(&mut self, error: TrainerError) -> AnyInput {
+        let failure = match error {
+            TrainerError::Fatal(why) => {
+                return InputExt::Failed(self.trainer.failure_kind(&why), why).into();
+            }
+            TrainerError::Aborted => Failure::Aborted,
+            TrainerError::Damaged(why) => Failure::Damaged(why),
+            TrainerError::Collective(error) => self.collective_failure(&error),
         };
+        Input::Done(Err(failure)).into()
+    }
+
+    fn collective_failure(&self, error: &Collective) -> Failure {
         tracing::info!(%error, "collective ended");
         let records = self.thread.driver.mesh().recorder.records();
         let last = &records[records.len().saturating_sub(LAST_OPERATIONS)..];

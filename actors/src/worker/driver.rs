@@ -8,14 +8,17 @@ use std::{
     time::Duration,
 };
 
-use job::message::FromWorker;
+use job::{
+    ext::{AnyFromWorker, Envelope},
+    message::FromWorker,
+};
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 use transport::collective::{AbortHandle, Recorder, State};
 
 use super::{
     Monitor,
-    protocol::{Effect, Input, Operation, Protocol, Sample},
+    protocol::{AnyInput, Effect, EffectExt, Operation, Protocol, Sample},
     rank,
 };
 use crate::{clock, observer::Place};
@@ -28,7 +31,7 @@ pub(super) struct Driver {
     protocol: Mutex<Protocol>,
     mesh: Mutex<Mesh>,
     operations: blocking::Sender<Operation>,
-    reports: mpsc::Sender<FromWorker>,
+    reports: mpsc::Sender<AnyFromWorker>,
     rank: ActorRef<rank::Message>,
     pub(super) monitor: Monitor,
 }
@@ -45,7 +48,7 @@ impl Driver {
     pub(super) fn new(
         protocol: Protocol,
         operations: blocking::Sender<Operation>,
-        reports: mpsc::Sender<FromWorker>,
+        reports: mpsc::Sender<AnyFromWorker>,
         rank: ActorRef<rank::Message>,
     ) -> Self {
         Self {
@@ -58,29 +61,36 @@ impl Driver {
         }
     }
 
-    pub(super) fn handle(&self, input: Input) {
+    pub(super) fn handle(&self, input: impl Into<AnyInput>) {
         let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
-        for effect in protocol.handle(input, clock::now()) {
+        for effect in protocol.handle_any(input.into(), clock::now()) {
             match effect {
-                Effect::Report(FromWorker::Activity(activity)) => {
-                    self.tell_rank(rank::Message::Sampled(activity));
-                }
-                Effect::Report(report) => self.report(report),
-                Effect::Run(operation) => {
-                    if matches!(operation, Operation::Connect { .. }) {
-                        self.monitor.set_aborted(false);
-                    }
-                    // The device thread is gone only while the process exits.
-                    let _ = self.operations.send(operation);
-                }
-                Effect::Abort(reason) => {
-                    self.monitor.set_aborted(true);
-                    if let Some(handle) = &self.mesh().abort {
-                        handle.abort(reason);
-                    }
-                }
-                Effect::Exit(code) => self.tell_rank(rank::Message::Exit(code)),
+                Envelope::Base(effect) => self.perform(effect),
+                Envelope::Ext(EffectExt::Report(report)) => self.report(report),
             }
+        }
+    }
+
+    fn perform(&self, effect: Effect) {
+        match effect {
+            Effect::Report(FromWorker::Activity(activity)) => {
+                self.tell_rank(rank::Message::Sampled(activity));
+            }
+            Effect::Report(report) => self.report(report),
+            Effect::Run(operation) => {
+                if matches!(operation, Operation::Connect { .. }) {
+                    self.monitor.set_aborted(false);
+                }
+                // The device thread is gone only while the process exits.
+                let _ = self.operations.send(operation);
+            }
+            Effect::Abort(reason) => {
+                self.monitor.set_aborted(true);
+                if let Some(handle) = &self.mesh().abort {
+                    handle.abort(reason);
+                }
+            }
+            Effect::Exit(code) => self.tell_rank(rank::Message::Exit(code)),
         }
     }
 
@@ -89,12 +99,15 @@ impl Driver {
         let _ = self.rank.send_message(message);
     }
 
-    pub(super) fn report(&self, report: FromWorker) {
+    pub(super) fn report(&self, report: impl Into<AnyFromWorker>) {
+        let report = report.into();
         match &report {
-            FromWorker::Step(progress) => Place::change(|place| place.step = Some(progress.step)),
-            FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. }
-                if self.is_congested() =>
-            {
+            Envelope::Base(FromWorker::Step(progress)) => {
+                Place::change(|place| place.step = Some(progress.step))
+            }
+            Envelope::Base(
+                FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. },
+            ) if self.is_congested() => {
                 return;
             }
             _ => {}

@@ -26,10 +26,17 @@ use std::{
     time::Duration,
 };
 
-use job::{NodeId, WorkerId, message::ToWorker, report::Digests, spec::JobSpec};
+use job::{
+    NodeId, WorkerId,
+    ext::{AnyToWorker, Envelope},
+    message::ToWorker,
+    report::Digests,
+    spec::JobSpec,
+};
 
 use crate::lifeline;
 
+pub use job::failure::FailureKind;
 pub use monitor::Monitor;
 pub use trainer::{Applied, Snapshot, Trainer, TrainerError};
 
@@ -152,7 +159,8 @@ struct Tensors {
 }
 
 /// The first message as a value.
-fn start_of(message: ToWorker) -> Option<(Start, Tensors, Duration)> {
+fn start_of(message: AnyToWorker) -> Option<(Start, Tensors, Duration)> {
+    let Envelope::Base(message) = message else { return None };
     match message {
         ToWorker::Start {
             spec,

@@ -12,6 +12,8 @@ use std::{
 
 use job::{
     activity::Activity,
+    ext::{AnyFromWorker, AnyToWorker, Envelope, FromWorkerExt},
+    failure::FailureKind,
     message::{FromWorker, ToWorker},
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
@@ -23,11 +25,14 @@ use super::{
     checkpoint_writer::CheckpointWriter,
     device_thread::DeviceThread,
     driver::{Driver, REPORT_QUEUE},
-    protocol::{BEATS_PER_SAMPLE, Input, Protocol},
+    protocol::{BEATS_PER_SAMPLE, Input, InputExt, Protocol},
     stage::{self, Schedule, Stage},
     start_of,
 };
-use crate::{observer::Place, pipe};
+use crate::{
+    observer::Place,
+    pipe::{self, OTHER_BUILD},
+};
 
 /// The exit code of a Rust program that panicked.
 const PANICKED: i32 = 101;
@@ -39,9 +44,6 @@ const LAST_REPORT: Duration = Duration::from_millis(100);
 /// one by one.
 const SAMPLES_PER_PORT_REPORT: u64 = 3;
 
-/// The two programs share their messages' layout.
-const OTHER_BUILD: &str = "elastic and its worker program must be of one build";
-
 struct Rank {
     exit: mpsc::Sender<i32>,
 }
@@ -50,13 +52,13 @@ struct Arguments {
     start: Start,
     listener: Listener,
     address: SocketAddr,
-    reports: mpsc::Sender<FromWorker>,
+    reports: mpsc::Sender<AnyFromWorker>,
     beat: Duration,
     spawn: Box<dyn FnOnce(DeviceThread) -> std::io::Result<()> + Send>,
 }
 
 pub(super) enum Message {
-    Agent(ToWorker),
+    Agent(AnyToWorker),
     Sampled(Activity),
     StartStages(Vec<Schedule>, blocking::SyncSender<()>),
     /// The device thread panicked.
@@ -86,7 +88,7 @@ pub(super) async fn serve(stream: UnixStream, factory: impl Factory) -> ExitCode
 async fn run(stream: UnixStream, factory: impl Factory) -> Result<i32, ActorProcessingErr> {
     stream.set_nonblocking(true)?;
     let stream = tokio::net::UnixStream::from_std(stream)?;
-    let (mut to_agent, mut from_agent) = pipe::split::<FromWorker, ToWorker>(stream);
+    let (mut to_agent, mut from_agent) = pipe::split::<AnyFromWorker, AnyToWorker>(stream);
     let first = from_agent.receive().await.map_err(|error| format!("{OTHER_BUILD}: {error}"))?;
     let (start, tensors, beat) =
         first.and_then(start_of).ok_or("the agent's first message is not a start")?;
@@ -94,7 +96,8 @@ async fn run(stream: UnixStream, factory: impl Factory) -> Result<i32, ActorProc
     let listener = match Listener::bind(tensors.bind) {
         Ok(listener) => listener,
         Err(error) => {
-            to_agent.send(&FromWorker::Fatal(format!("no port for tensors: {error}"))).await?;
+            let why = format!("no port for tensors: {error}");
+            to_agent.send(&FromWorkerExt::Failed(FailureKind::Other, why).into()).await?;
             tokio::time::sleep(Duration::from_secs(1)).await;
             return Ok(1);
         }
@@ -193,12 +196,15 @@ impl Actor for Rank {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             Message::Agent(message) => {
-                if let ToWorker::Plan { plan, rank } = &message {
+                if let Envelope::Base(ToWorker::Plan { plan, rank }) = &message {
                     Place::change(|place| {
                         (place.generation, place.rank) = (Some(plan.generation), *rank)
                     });
                 }
-                driver.handle(Input::Agent(message));
+                match message {
+                    Envelope::Base(message) => driver.handle(Input::Agent(message)),
+                    Envelope::Ext(message) => driver.handle(InputExt::Agent(message)),
+                }
             }
             Message::Sampled(activity) => match driver.monitor.active_stage() {
                 Some(stage) => _ = stage.send_message(stage::Message::Sampled(activity)),

@@ -1,7 +1,7 @@
 //! Worlds whose job does not simply finish: it diverges (DIV-1), or is stopped (RES-1).
 
 use dcp::folder::live;
-use job::{Step, command::Event, divergence::Divergence, state::Phase};
+use job::{Step, command::Event, divergence::Divergence, failure::FailureKind, state::Phase};
 use world::{Random, Seen, Settings, World};
 
 use crate::{END, settings, timeouts};
@@ -46,6 +46,41 @@ fn div_1_a_diverged_job_fails_and_keeps_a_healthy_checkpoint() {
         let kept: Vec<u64> = live(&world.ledger().expect("a ledger")).into_keys().collect();
         assert!(kept[0] + 1 < first, "seed={seed}: {kept:?} are kept, and {divergence}");
     }
+}
+
+/// The first eviction or job failure after all trainers have returned this error, and its kind.
+fn outcome(kind: Option<FailureKind>, why: &str) -> (&'static str, Option<FailureKind>) {
+    let mut world = world(0, &mut Random::new(0));
+    world.fail_from(Step(9), kind, why);
+    loop {
+        world.step();
+        assert!(world.now() < END, "{}", world.standing());
+        for seen in world.take_seen() {
+            let Seen::Fact { event, state, .. } = seen else { continue };
+            let kind = state.kind_of(&event);
+            match event {
+                Event::JobFailed { .. } => return ("the job fails", kind),
+                Event::NodeEvicted { .. } => return ("a node is evicted", kind),
+                _ => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn div_1_the_kind_of_an_error_decides_and_its_text_only_without_one() {
+    use FailureKind::{Diverged, Other, Script};
+    let divergence = Divergence { first: Step(7), last: Step(9) };
+    let text = divergence.to_string();
+    for kind in [Diverged(divergence), Script] {
+        assert_eq!(outcome(Some(kind), "reworded"), ("the job fails", Some(kind)));
+    }
+    assert_eq!(outcome(Some(Script), &text), ("the job fails", Some(Script)));
+    for lookalike in [&text, "the script failed", "quarantined"] {
+        assert_eq!(outcome(Some(Other), lookalike), ("a node is evicted", Some(Other)));
+    }
+    assert_eq!(outcome(None, &text), ("the job fails", Some(Diverged(divergence))));
+    assert_eq!(outcome(None, "no memory"), ("a node is evicted", Some(Other)));
 }
 
 #[test]

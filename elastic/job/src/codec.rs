@@ -36,13 +36,21 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// # Errors
 /// When the bytes are short, long, over the limit or of another type.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let what = std::any::type_name::<T>();
-    match bincode::serde::decode_from_slice(bytes, CONFIG) {
-        Ok((value, used)) if used == bytes.len() => Ok(value),
-        Ok((_, used)) => Err(DecodeError {
-            what,
-            detail: format!("{} bytes left over after {used}", bytes.len() - used),
+    match decode_prefix(bytes)? {
+        (value, []) => Ok(value),
+        (_, rest) => Err(DecodeError {
+            what: std::any::type_name::<T>(),
+            detail: format!("{} bytes left over after {}", rest.len(), bytes.len() - rest.len()),
         }),
-        Err(error) => Err(DecodeError { what, detail: error.to_string() }),
+    }
+}
+
+/// Decodes the message that `bytes` start with, and returns the rest.
+pub(crate) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
+    match bincode::serde::decode_from_slice(bytes, CONFIG) {
+        Ok((value, used)) => Ok((value, &bytes[used..])),
+        Err(error) => {
+            Err(DecodeError { what: std::any::type_name::<T>(), detail: error.to_string() })
+        }
     }
 }

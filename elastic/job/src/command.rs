@@ -1,4 +1,6 @@
 //! What the leader proposes and what then is a fact.
+//!
+//! These enums are frozen. New commands go into [`crate::ext`].
 
 use std::{net::SocketAddr, sync::Arc};
 

@@ -23,6 +23,9 @@ impl JobState {
         self.latest_workers().for_each(|worker| _ = gone.remove(&worker.incarnation));
         let surplus: BTreeSet<_> = gone.into_iter().rev().skip(KEPT).collect();
         self.nodes.retain(|_, node| !surplus.contains(&node.incarnation));
+        let mut removals = std::mem::take(&mut self.ext_mut().removals);
+        removals.retain(|name, _| self.nodes.contains_key(name));
+        self.ext_mut().removals = removals;
     }
 
     /// Whether an incarnation without a record has lost it, rather than not got it yet.

@@ -2,13 +2,16 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use crate::Step;
 
 const PREFIX: &str = "training diverged: the loss or gradient was not finite from step ";
 
-/// Consecutive non-finite steps. A trainer reports them as a fatal error with this text, which
-/// fails the job instead of evicting the node, and becomes the job's recorded failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Consecutive non-finite steps. A trainer reports them as a fatal error of the kind
+/// [`Diverged`](crate::failure::FailureKind::Diverged), which fails the job instead of evicting
+/// the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Divergence {
     /// The first non-finite step.
     pub first: Step,
@@ -19,10 +22,9 @@ pub struct Divergence {
 impl Divergence {
     /// The divergence that an error message reports, if any.
     #[must_use]
+    #[deprecated(note = "use `JobState::failure` and `FailureKind::divergence`")]
     pub fn find_in(message: &str) -> Option<Self> {
-        let (first, rest) = message.split_once(PREFIX)?.1.split_once(" to step ")?;
-        let last = rest.split(|c: char| !c.is_ascii_digit()).next()?;
-        Some(Self { first: Step(first.parse().ok()?), last: Step(last.parse().ok()?) })
+        crate::failure::legacy::fatal_error(message).divergence()
     }
 
     /// Whether a finite step followed this checkpoint. The checkpoint just before `first` holds

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Incarnation, NodeId,
     command::{Command, Event},
+    ext::{AnyCommand, CommandExt, Envelope},
+    failure::FailureKind,
     plan::{Member, Plan, Timestamp},
     state::JobState,
 };
@@ -29,6 +31,13 @@ enum Packed {
         at: Timestamp,
     },
     Plan(Next),
+    Ext(CommandExt),
+    EvictWithKind {
+        gone: Vec<Incarnation>,
+        kind: FailureKind,
+        cause: String,
+        at: Timestamp,
+    },
 }
 
 /// A plan that follows another one.
@@ -48,25 +57,45 @@ impl Entry {
     /// Packs commands for nodes that have this state.
     #[must_use]
     pub fn new(state: &JobState, commands: Vec<Command>) -> Self {
+        Self::of_any(state, commands.into_iter().map(Envelope::Base).collect())
+    }
+
+    /// [`Self::new`], also for the commands of [`crate::ext`].
+    #[must_use]
+    pub fn of_any(state: &JobState, commands: Vec<AnyCommand>) -> Self {
         let mut packed: Vec<Packed> = Vec::with_capacity(1);
         // As it will be when the plan is applied.
         let mut next: Option<JobState> = None;
-        let plans = commands.iter().any(|command| matches!(command, Command::Plan(_)));
+        let is_plan = |command: &AnyCommand| matches!(command, Envelope::Base(Command::Plan(_)));
+        let plans = commands.iter().any(is_plan);
         for command in commands {
-            if plans && !matches!(command, Command::Plan(_)) {
-                next.get_or_insert_with(|| state.clone()).apply(command.clone());
+            if plans && !is_plan(&command) {
+                next.get_or_insert_with(|| state.clone()).apply_any(command.clone());
             }
             match command {
-                Command::Evict { incarnation, cause, at, .. } => {
-                    match alike(&mut packed, &cause, at) {
+                Envelope::Base(Command::Evict { incarnation, cause, at, .. }) => {
+                    match alike(&mut packed, None, &cause, at) {
                         Some(gone) => gone.push(incarnation),
                         None => packed.push(Packed::Evict { gone: vec![incarnation], cause, at }),
                     }
                 }
-                Command::Plan(plan) => {
+                Envelope::Ext(CommandExt::WithKind(
+                    kind,
+                    Command::Evict { incarnation, cause, at, .. },
+                )) => match alike(&mut packed, Some(kind), &cause, at) {
+                    Some(gone) => gone.push(incarnation),
+                    None => packed.push(Packed::EvictWithKind {
+                        gone: vec![incarnation],
+                        kind,
+                        cause,
+                        at,
+                    }),
+                },
+                Envelope::Base(Command::Plan(plan)) => {
                     packed.push(Packed::Plan(Next::new(next.as_ref().unwrap_or(state), plan)));
                 }
-                command => packed.push(Packed::Command(command)),
+                Envelope::Base(command) => packed.push(Packed::Command(command)),
+                Envelope::Ext(command) => packed.push(Packed::Ext(command)),
             }
         }
         Self(packed)
@@ -76,38 +105,52 @@ impl Entry {
     pub(crate) fn apply(self, state: &mut JobState) -> Vec<Event> {
         let mut events = Vec::new();
         for packed in self.0 {
-            match packed {
-                Packed::Command(command) => events.extend(state.apply(command)),
-                Packed::Evict { gone, cause, at } => {
-                    for (node, incarnation) in named(state, &gone) {
-                        let cause = cause.clone();
-                        let evict = Command::Evict { node, incarnation, cause, at };
-                        events.extend(state.apply(evict));
-                    }
+            events.extend(match packed {
+                Packed::Command(command) => state.apply(command),
+                Packed::Ext(command) => state.apply_any(command.into()).unwrap_or_default(),
+                Packed::Evict { gone, cause, at } => evict_all(state, &gone, None, &cause, at),
+                Packed::EvictWithKind { gone, kind, cause, at } => {
+                    evict_all(state, &gone, Some(kind), &cause, at)
                 }
-                Packed::Plan(next) => {
-                    if let Some(plan) = next.unpack(state) {
-                        events.extend(state.apply(Command::Plan(plan)));
-                    }
-                }
-            }
+                Packed::Plan(next) => match next.unpack(state) {
+                    Some(plan) => state.apply(Command::Plan(plan)),
+                    None => Vec::new(),
+                },
+            });
         }
         events
     }
 }
 
+fn evict_all(
+    state: &mut JobState,
+    gone: &[Incarnation],
+    kind: Option<FailureKind>,
+    cause: &str,
+    at: Timestamp,
+) -> Vec<Event> {
+    let gone = named(state, gone);
+    let evict = |(node, incarnation)| {
+        state.apply_with_kind(Command::Evict { node, incarnation, cause: cause.into(), at }, kind)
+    };
+    gone.into_iter().flat_map(evict).collect()
+}
+
 /// Who goes for the same reason, among those that go one after the other.
 fn alike<'a>(
     packed: &'a mut [Packed],
+    kind: Option<FailureKind>,
     cause: &str,
     at: Timestamp,
 ) -> Option<&'a mut Vec<Incarnation>> {
-    let evictions = packed.iter_mut().rev().map_while(|packed| match packed {
-        Packed::Evict { gone, cause, at } => Some((gone, cause, *at)),
-        Packed::Command(_) | Packed::Plan(_) => None,
+    let mut evictions = packed.iter_mut().rev().map_while(|packed| match packed {
+        Packed::Evict { gone, cause, at } => Some((gone, (None, cause.as_str(), *at))),
+        Packed::EvictWithKind { gone, kind, cause, at } => {
+            Some((gone, (Some(*kind), cause.as_str(), *at)))
+        }
+        Packed::Command(_) | Packed::Ext(_) | Packed::Plan(_) => None,
     });
-    let mut alike = evictions.filter(|(_, same, then)| *same == cause && *then == at);
-    alike.next().map(|(gone, ..)| gone)
+    evictions.find(|(_, reason)| *reason == (kind, cause, at)).map(|(gone, _)| gone)
 }
 
 /// The nodes of these process starts. Who is there no more has been replaced.
@@ -282,7 +325,8 @@ mod tests {
         let first = plan(&state, 1..=5_000);
         state.apply(first);
         let next = plan(&state, (1..=5_000).filter(|node| *node != 77));
-        let entry = Entry::new(&state, vec![evict(77, "gone"), next]);
+        let lost = evict(77, "gone").with_kind(FailureKind::Other);
+        let entry = Entry::of_any(&state, vec![lost, next.into()]);
         let bytes = codec::encode(&entry).len();
         assert!(bytes < 300, "{bytes} bytes");
         assert_eq!(entry.apply(&mut state).len(), 2);

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Generation, NodeId, Step,
+    ext::StateExt,
     plan::{Plan, Restore, Seal, Timestamp},
     report::ResumeTiming,
 };
@@ -132,6 +133,10 @@ pub struct Incidents {
     doing: Doing,
     mark: Option<Timestamp>,
     mesh: Vec<NodeId>,
+    /// Not about incidents: this is the one part of `JobState` that can gain a field without
+    /// breaking released programs. See `JobState::ext`.
+    #[serde(skip)]
+    pub(crate) ext: StateExt,
 }
 
 impl Incidents {

@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, Step, Token, state::Standing};
+use crate::{NodeId, Step, Token};
 
 /// Begins the cause of a refusal that holds for the node's name, not only for its process.
 pub const QUARANTINED: &str = "quarantined";
@@ -92,12 +92,6 @@ impl fmt::Display for Corruption {
             false => write!(f, "differs between {nodes}, and there is no majority")?,
         }
         write!(f, "; steps after {trusted} are discarded")
-    }
-}
-
-impl Standing {
-    pub(crate) fn is_quarantined(&self) -> bool {
-        matches!(self, Self::Refused(cause) if cause.starts_with(QUARANTINED))
     }
 }
 

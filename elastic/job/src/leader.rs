@@ -15,11 +15,11 @@ use std::{
 use crate::{
     Era, Generation, NodeId, Step, StoreId, WorkerId,
     command::Event,
+    failure::{FailureKind, legacy},
     health::NodeHealth,
-    links,
     news::{Awaited, News},
     plan::Timestamp,
-    planner::{self, Decision, Effect, Heard, Limits, Observed, View},
+    planner::{self, Decision, DecisionExt, Effect, Heard, Limits, Observed, View},
     report::{NodeReport, WorkerState},
     state::{JobState, Standing},
     trust::Reputation,
@@ -77,6 +77,7 @@ pub struct Members<'a> {
 pub struct Leader {
     view: View,
     health: BTreeMap<NodeId, NodeHealth>,
+    failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     /// Beats to answer after the next quorum round.
     waiting: Vec<Beat>,
     /// A quorum round is under way.
@@ -126,6 +127,7 @@ impl Leader {
         Self {
             view,
             health: BTreeMap::new(),
+            failures: BTreeMap::new(),
             waiting: Vec::new(),
             reading: false,
             next_round: now,
@@ -181,6 +183,7 @@ impl Leader {
             self.view.quiet_since = at.now;
         }
         self.health.remove(&name);
+        self.failures.remove(&name);
         self.view.heard.insert(name, heard);
         self.waiting.push(beat);
         match news {
@@ -197,6 +200,14 @@ impl Leader {
         }
     }
 
+    /// Takes the kinds of the fatal errors in the heartbeat that was just accepted. Without them,
+    /// they are guessed from the texts.
+    pub fn hear_failures(&mut self, node: &NodeId, failures: Vec<(WorkerId, FailureKind)>) {
+        if !failures.is_empty() {
+            self.failures.insert(node.clone(), failures);
+        }
+    }
+
     /// Why a checkpoint must not be used even if its files are intact (SDC-1).
     #[must_use]
     pub fn taint(&self, state: &JobState, step: Step) -> Option<String> {
@@ -205,7 +216,12 @@ impl Leader {
     }
 
     fn observed(&self) -> Observed<'_> {
-        Observed { view: &self.view, health: &self.health, verifying: &self.verifying }
+        Observed {
+            view: &self.view,
+            health: &self.health,
+            failures: &self.failures,
+            verifying: &self.verifying,
+        }
     }
 
     /// Begins a quorum round for the beats that wait; one round serves them all,
@@ -245,17 +261,33 @@ impl Leader {
         }
     }
 
-    /// Takes note of what became a fact.
+    /// [`Self::applied_in`] for a host that names no failure kinds.
     pub fn applied(&mut self, event: &Event, at: Moment) {
+        let kind = match event {
+            Event::NodeEvicted { cause, .. } | Event::NodeRefused { cause, .. } => {
+                Some(legacy::removal(cause))
+            }
+            _ => None,
+        };
+        self.on_event(event, kind, at);
+    }
+
+    /// Takes note of an event that led to `state`.
+    pub fn applied_in(&mut self, state: &JobState, event: &Event, at: Moment) {
+        self.on_event(event, state.kind_of(event), at);
+    }
+
+    fn on_event(&mut self, event: &Event, kind: Option<FailureKind>, at: Moment) {
         match event {
-            Event::NodeEvicted { node, cause, .. } | Event::NodeRefused { node, cause, .. } => {
+            Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
                 self.view.evicted_at = at.now;
-                if cause.starts_with(links::BROKEN) {
+                if kind == Some(FailureKind::BrokenLinks) {
                     self.reputation.broke(node, at.now);
                 }
                 // Whoever speaks under this name next speaks for itself.
                 let heard = self.view.heard.remove(node);
                 self.health.remove(node);
+                self.failures.remove(node);
                 if heard.is_some_and(|heard| !ready(&heard.report).1.is_empty()) {
                     self.view.quiet_since = at.now;
                 }
@@ -296,8 +328,7 @@ impl Leader {
         }
     }
 
-    /// Asks the planner. None while a proposal is under way; what is decided is
-    /// to be proposed, and each effect to be carried out once.
+    /// [`Self::decide_any`] for a host that knows only [`crate::command::Command`].
     pub fn decide(
         &mut self,
         state: &JobState,
@@ -305,6 +336,20 @@ impl Leader {
         at: Moment,
         entropy: [u8; 32],
     ) -> Option<Decision> {
+        let decision = self.decide_any(state, limits, at, entropy)?.into_base();
+        self.proposing = !decision.commands.is_empty();
+        Some(decision)
+    }
+
+    /// Asks the planner. None while a proposal is under way; what is decided is
+    /// to be proposed, and each effect to be carried out once.
+    pub fn decide_any(
+        &mut self,
+        state: &JobState,
+        limits: &Limits,
+        at: Moment,
+        entropy: [u8; 32],
+    ) -> Option<DecisionExt> {
         if self.proposing {
             return None;
         }
@@ -427,7 +472,7 @@ fn fenced(state: &JobState, report: &NodeReport) -> Option<(String, bool)> {
         let forgotten = report.incarnation.is_some_and(|own| state.has_forgotten(own));
         return forgotten.then(|| ("it was evicted earlier".into(), false));
     };
-    if node.boot == report.boot || node.standing.is_quarantined() {
+    if node.boot == report.boot || state.is_quarantined(&report.node) {
         return node.fenced().map(|(cause, refused)| (cause.to_owned(), refused));
     }
     // It may never hear from the log that it is a member no more.
@@ -493,6 +538,16 @@ mod tests {
     }
 
     #[test]
+    fn a_driver_that_knows_only_released_messages_carries_heartbeats() {
+        use crate::ext::{AnyAgentMessage, Heartbeat};
+        for health in [Vec::new(), vec![(WorkerId(1), Default::default())]] {
+            let beat =
+                AnyAgentMessage::from(Heartbeat { health, ..Heartbeat::new(5, report("n1")) });
+            assert_eq!(beat.clone().into_base().map(AnyAgentMessage::from_base), Some(beat));
+        }
+    }
+
+    #[test]
     fn departed_nodes_are_forgotten_but_stay_fenced() {
         let mut state = JobState::found(JobSpec::plain(), Era(0), Timestamp(0));
         for number in 1..=4096 {
@@ -511,10 +566,14 @@ mod tests {
             match number {
                 1 => {}
                 2 => _ = state.apply(Command::Refuse { node, incarnation, cause, at }),
-                _ => _ = state.apply(Command::Evict { node, incarnation, cause, at }),
+                _ => {
+                    let evict = Command::Evict { node, incarnation, cause, at };
+                    state.apply_any(evict.with_kind(FailureKind::Other));
+                }
             }
         }
         assert_eq!(state.nodes.len(), 1024 + 3);
+        assert_eq!(state.ext().removals.len(), 1024 + 1);
         let known = ["n1", "n2", "n3", "n4095"].map(|name| state.nodes.contains_key(&node(name)));
         assert_eq!(known, [true, true, false, true]);
         let is_fenced = [Some(3), None, Some(4097)].map(|own| {

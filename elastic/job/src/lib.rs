@@ -40,6 +40,9 @@
 //! of models, [`recompute`] what their blocks keep, [`estimate`] what a mesh costs, and
 //! [`tokens`] the dataset's files.
 //!
+//! New messages, commands and replicated state go into [`ext`]. Why something ended is a
+//! [`failure::FailureKind`].
+//!
 //! # Example
 //!
 //! A node's first beat makes it a member:
@@ -137,6 +140,8 @@ mod departed;
 pub mod divergence;
 pub mod entry;
 pub mod estimate;
+pub mod ext;
+pub mod failure;
 pub mod health;
 pub mod ids;
 pub mod incident;

@@ -1,5 +1,7 @@
 //! Messages between processes. Between agents they travel in the control lane,
 //! between an agent and its worker over their socket pair.
+//!
+//! These enums are frozen. New messages go into [`crate::ext`].
 
 use std::net::SocketAddr;
 

@@ -118,8 +118,9 @@ pub fn muster(
 /// that came after that view, memory may not descend from the checkpoints, and is not used.
 pub fn inherit_history(new: &mut JobState, old: &JobState) {
     // SDC-1: a quarantine outlasts the era.
-    for (name, node) in old.nodes.iter().filter(|(_, node)| node.standing.is_quarantined()) {
+    for (name, node) in old.nodes.iter().filter(|(name, _)| old.is_quarantined(name)) {
         new.nodes.insert(name.clone(), Node { incarnation: Incarnation(0), ..node.clone() });
+        new.record_removal(name, Incarnation(0), old.removal(name));
     }
     let Some(last) = old.chain.last().map(|link| (link.era, link.generation)) else { return };
     let is_behind = new.checkpoints.values().any(|saved| (saved.era, saved.generation) > last);

@@ -159,7 +159,7 @@ pub struct FinalReport {
     pub sample: String,
 }
 
-/// Starts a fatal error that the user's script caused. It fails the job instead of evicting the node.
+/// Starts the text of a failure of the kind [`Script`](crate::failure::FailureKind::Script).
 pub const SCRIPT_FAILED: &str = "the script failed";
 
 /// Life of a worker process as its agent sees it.

@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, Token,
     admission::{FOUNDING, MOST_TOKENS, TokenChange, TokenRecord},
-    command::{Command, Event, STOPPED},
+    command::{Command, Event},
     entry::Entry,
+    failure::{FailureKind, legacy},
     incident::{Incident, Incidents},
     mesh::Mesh,
     plan::{Plan, Restore, Seal, Timestamp, WorkerRef},
@@ -133,7 +134,7 @@ pub struct ChainLink {
 /// checkpoint that is still under way can refer to.
 const CHAIN_LIMIT: usize = 4096;
 
-/// The replicated state.
+/// The replicated state. These fields are frozen; newer ones are in [`Self::ext`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct JobState {
     /// What was fixed at founding.
@@ -330,6 +331,15 @@ impl JobState {
     /// Applies one command. Returns what became a fact, in order; empty when
     /// the command does not fit the state.
     pub fn apply(&mut self, command: Command) -> Vec<Event> {
+        self.apply_with_kind(command, None)
+    }
+
+    /// `kind` is that of an eviction, a refusal or a failure, if the command names one.
+    pub(crate) fn apply_with_kind(
+        &mut self,
+        command: Command,
+        kind: Option<FailureKind>,
+    ) -> Vec<Event> {
         match command {
             Command::Admit { node, store, boot, address, slots, pid, at } => {
                 let incarnation = Incarnation(self.incarnations + 1);
@@ -349,7 +359,7 @@ impl JobState {
                 self.admit(node, known, at)
             }
             Command::Evict { node, incarnation, cause, at } => {
-                self.evict(node, incarnation, cause, at)
+                self.evict(node, incarnation, kind, cause, at)
             }
             Command::Leave { node, incarnation, at } => self.leave(node, incarnation, at),
             Command::RecordDigests { digests, at } => {
@@ -367,6 +377,7 @@ impl JobState {
                 match self.live_incarnation(&node, incarnation) {
                     Some(known) => {
                         known.standing = Standing::Refused(cause.clone());
+                        self.record_removal(&node, incarnation, kind);
                         vec![Event::NodeRefused { node, incarnation, cause, at }]
                     }
                     None => Vec::new(),
@@ -466,6 +477,7 @@ impl JobState {
             Command::Fail { why, final_, at } if self.is_going() => {
                 self.incidents.end(at);
                 self.phase = Phase::Failed { why: why.clone(), final_ };
+                self.ext_mut().failure = kind;
                 vec![Event::JobFailed { why, final_, at }]
             }
             Command::StopJob { .. }
@@ -515,15 +527,17 @@ impl JobState {
         &mut self,
         name: NodeId,
         incarnation: Incarnation,
+        kind: Option<FailureKind>,
         cause: String,
         at: Timestamp,
     ) -> Vec<Event> {
         match self.live_incarnation(&name, incarnation) {
             Some(node) => {
                 node.standing = Standing::Gone(cause.clone());
-                vec![match cause == STOPPED {
-                    true => Event::NodeLeaving { node: name, incarnation, at },
-                    false => Event::NodeEvicted { node: name, incarnation, cause, at },
+                self.record_removal(&name, incarnation, kind);
+                vec![match kind.unwrap_or_else(|| legacy::removal(&cause)) {
+                    FailureKind::JobStopped => Event::NodeLeaving { node: name, incarnation, at },
+                    _ => Event::NodeEvicted { node: name, incarnation, cause, at },
                 }]
             }
             None => Vec::new(),
@@ -673,10 +687,10 @@ impl StateMachine for JobState {
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        crate::codec::encode(self)
+        self.to_snapshot()
     }
 
     fn restore(bytes: &[u8]) -> Result<Self, String> {
-        crate::codec::decode(bytes).map_err(|error| error.to_string())
+        Self::from_snapshot(bytes)
     }
 }

@@ -6,7 +6,7 @@
 use std::{fmt, time::Instant};
 
 use actors::worker::TrainerError;
-use job::{codec, report::SCRIPT_FAILED};
+use job::{codec, failure::FailureKind, report::SCRIPT_FAILED};
 use serde::{Deserialize, Serialize};
 use transport::collective::Communicator;
 
@@ -88,7 +88,8 @@ impl ScriptTrainer {
                 true => format!("node {node}"),
                 false => format!("nodes {node} and {other}"),
             };
-            return Err(fatal(format!("{SCRIPT_FAILED} on {nodes} {task}: {}", raised.summary)));
+            let why = format!("{SCRIPT_FAILED} on {nodes} {task}: {}", raised.summary);
+            return Err(self.fail_job(FailureKind::Script, why));
         }
         // The others keep their state, or no copy of it might be left.
         if self.rank == first {

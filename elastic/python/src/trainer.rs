@@ -7,6 +7,7 @@ use config::Config;
 use job::{
     Step, Token,
     divergence::Divergence,
+    failure::FailureKind,
     plan::{Shard, Source},
     report::{Digests, FinalReport, SCRIPT_FAILED},
     shares::Shares,
@@ -56,6 +57,8 @@ pub(crate) struct ScriptTrainer {
     pub(crate) modified: bool,
     /// An exception that the other ranks have yet to hear of.
     pub(crate) failed: Option<Failed>,
+    /// The kind of the fatal error that is being returned.
+    failure: FailureKind,
     pub(crate) ledger: Option<Ledger>,
     pub(crate) staging: Option<dcp::staging::Buffers>,
     pub(crate) host_memory: u64,
@@ -78,6 +81,7 @@ impl ScriptTrainer {
             progress: None,
             modified: false,
             failed: None,
+            failure: FailureKind::Other,
             ledger: None,
             staging: None,
             host_memory: common::machine::memory().unwrap_or(0),
@@ -113,13 +117,20 @@ impl ScriptTrainer {
         self.progress.unwrap_or_else(|| restart("the training state is incomplete"))
     }
 
-    fn check_divergence(&self, limit: u64) -> Result<()> {
+    /// An error that fails the job, and not only this node.
+    pub(crate) fn fail_job(&mut self, kind: FailureKind, error: impl ToString) -> TrainerError {
+        self.failure = kind;
+        fatal(error)
+    }
+
+    fn check_divergence(&mut self, limit: u64) -> Result<()> {
         let Some(Progress { step, non_finite, .. }) = self.progress else { return Ok(()) };
         if non_finite < limit {
             return Ok(());
         }
         let first = Step(step.next().0.saturating_sub(non_finite));
-        Err(fatal(Divergence { first, last: step }))
+        let divergence = Divergence { first, last: step };
+        Err(self.fail_job(FailureKind::Diverged(divergence), divergence))
     }
 }
 
@@ -131,6 +142,10 @@ pub(crate) fn restart(why: &str) -> ! {
 impl Trainer for ScriptTrainer {
     fn set_monitor(&mut self, monitor: Monitor) {
         self.replica.monitor = Some(monitor);
+    }
+
+    fn failure_kind(&mut self, _: &str) -> FailureKind {
+        std::mem::take(&mut self.failure)
     }
 
     fn position(&self) -> Option<Step> {
@@ -250,10 +265,11 @@ impl Trainer for ScriptTrainer {
         let [weights, state] = self.digests()?;
         let all = mesh.all_gather_bytes(&weights, weights.len(), deadline)?;
         if let Some(rank) = all.iter().position(|other| *other != all[0]) {
-            return Err(fatal(format!(
+            let why = format!(
                 "{SCRIPT_FAILED}: ranks 0 and {rank} ended with different weights. Only the \
                  optimizer and after_update may change the model, in the same way on every rank"
-            )));
+            );
+            return Err(self.fail_job(FailureKind::Script, why));
         }
         let Progress { step, loss, loss_chain, .. } = self.progress();
         if self.rank == 0 {

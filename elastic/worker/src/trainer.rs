@@ -16,6 +16,7 @@ use hub::tokenizer::Tokenizer;
 use job::{
     NodeId, Step, Token,
     divergence::Divergence,
+    failure::FailureKind,
     health::Health,
     mesh::{Mesh, Parallel},
     pipeline::Action,
@@ -68,8 +69,8 @@ pub(crate) struct EngineTrainer {
     rank: usize,
     bit_flips: BitFlips,
     failed_starts: u32,
-    /// The latest engine call could not read the dataset or write the sample ledger.
-    failed_on_data: bool,
+    /// The kind of the fatal error that is being returned.
+    failure: FailureKind,
 }
 
 /// Builds the trainer, and the engine as far as the global batch is known.
@@ -110,7 +111,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         rank: 0,
         bit_flips: BitFlips::from_environment(),
         failed_starts: 0,
-        failed_on_data: false,
+        failure: FailureKind::Other,
     };
     if let Some(micro_batches) = start.spec.micro_batches {
         trainer.engine = Some(trainer.new_engine(micro_batches)?);
@@ -143,7 +144,10 @@ impl EngineTrainer {
     ) -> Result<T, TrainerError> {
         use engine::Error::{Data, Ledger, Tokens};
         let result = call(self.engine()?);
-        self.failed_on_data = matches!(result, Err(Data(_) | Ledger(_) | Tokens(_)));
+        self.failure = match result {
+            Err(Data(_) | Ledger(_) | Tokens(_)) => FailureKind::Data,
+            _ => FailureKind::Other,
+        };
         result.map_err(|error| self.failed(error))
     }
 
@@ -166,6 +170,16 @@ impl EngineTrainer {
         }
     }
 
+    /// DIV-1: this error fails the job.
+    fn check_divergence(&mut self, divergence: Option<Divergence>) -> Result<(), TrainerError> {
+        let Some(divergence) = divergence else { return Ok(()) };
+        self.failure = FailureKind::Diverged(divergence);
+        Err(TrainerError::Fatal(format!(
+            "{divergence}. A restart resumes from the last healthy checkpoint: lower optimizer.lr \
+             with --job.reconfigure, or raise training.max_rollbacks to skip those batches"
+        )))
+    }
+
     /// Reports progress, and says whether the generation is over.
     fn abort_poll(&self) -> impl Fn() -> bool + use<> {
         let monitor = self.monitor.clone();
@@ -177,15 +191,6 @@ impl EngineTrainer {
     fn validation_batches(&self) -> Option<u64> {
         u64::try_from(self.config.validation.steps).ok()
     }
-}
-
-/// DIV-1: the planner recognizes this error, and fails the job.
-fn check_divergence(divergence: Option<Divergence>) -> Result<(), TrainerError> {
-    let Some(divergence) = divergence else { return Ok(()) };
-    Err(TrainerError::Fatal(format!(
-        "{divergence}. A restart resumes from the last healthy checkpoint: lower optimizer.lr with \
-         --job.reconfigure, or raise training.max_rollbacks to skip those batches"
-    )))
 }
 
 /// Process ids come again.
@@ -295,7 +300,7 @@ impl Trainer for EngineTrainer {
         if let Some(divergence) = self.engine()?.divergence(limit) {
             // A faulty device looks like divergence.
             self.check_integrity(mesh, abort, deadline)?;
-            return check_divergence(Some(divergence));
+            return self.check_divergence(Some(divergence));
         }
         self.call(|engine| engine.before_step(mesh, abort, deadline))
     }
@@ -309,8 +314,8 @@ impl Trainer for EngineTrainer {
         self.call(|engine| engine.check_integrity(mesh, abort, deadline))
     }
 
-    fn failed_on_data(&self) -> bool {
-        self.failed_on_data
+    fn failure_kind(&mut self, _: &str) -> FailureKind {
+        std::mem::take(&mut self.failure)
     }
 
     fn health(&self) -> Health {
@@ -436,14 +441,15 @@ impl Trainer for EngineTrainer {
     ) -> Result<FinalReport, TrainerError> {
         self.check_integrity(mesh, abort, deadline)?;
         // No later step can show that the last non-finite ones were isolated.
-        check_divergence(self.engine()?.divergence(1))?;
+        let divergence = self.engine()?.divergence(1);
+        self.check_divergence(divergence)?;
         let validation_loss = match self.config.validation.enable {
             true => self.validate(mesh, abort, deadline)?,
             false => None,
         };
         let step =
             self.position().filter(|_| validation_loss.is_some_and(|loss| !loss.is_finite()));
-        check_divergence(step.map(|step| Divergence { first: step, last: step }))?;
+        self.check_divergence(step.map(|step| Divergence { first: step, last: step }))?;
         let (first, last) = (mesh.rank() == 0, self.last);
         let seed = self.config.training.seed;
         // Only rank 0 reports digests, and as a replica it needs no other rank for them.

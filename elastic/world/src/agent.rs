@@ -7,13 +7,15 @@ use std::{
 };
 
 use actors::{
-    agent::core::{self, Effect, Identity, Input, RaftCall, RaftFuture, RaftResult, Setup},
+    agent::core::{
+        self, AnyInput, Effect, EffectExt, Identity, Input, RaftCall, RaftFuture, RaftResult, Setup,
+    },
     control_group::{
         Applied, AppliedReceiver, Error, Founding, Handle, Options, Outbound, Status, Stepped,
         VirtualDisk,
     },
 };
-use job::{Step, leader::Moment, timeouts::Timeouts};
+use job::{Step, ext::Envelope, leader::Moment, timeouts::Timeouts};
 use tokio::sync::watch;
 
 use crate::replica::{Facts, Replica};
@@ -25,6 +27,7 @@ const EVENTS: usize = 1024;
 pub(crate) enum Do {
     /// Any effect but a Raft call.
     Effect(Box<Effect>),
+    Ext(Box<EffectExt>),
     Raft(Vec<Outbound>),
     /// Step the Raft member soon.
     Turn,
@@ -95,9 +98,9 @@ impl Agent {
         Self { fixed_members: true, ..self }
     }
 
-    pub(crate) fn handle(&mut self, input: Input, at: Moment, todo: &mut Vec<Do>) {
+    pub(crate) fn handle(&mut self, input: impl Into<AnyInput>, at: Moment, todo: &mut Vec<Do>) {
         let (decisions, began) = (self.core.decisions(), self.fixed_members.then(Instant::now));
-        let effects = self.core.handle(input, at);
+        let effects = self.core.handle_any(input.into(), at);
         if let Some(began) = began.filter(|_| self.core.decisions() > decisions) {
             let spent = began.elapsed();
             self.planning.decisions += 1;
@@ -105,6 +108,13 @@ impl Agent {
             self.planning.longest = self.planning.longest.max(spent);
         }
         for effect in effects {
+            let effect = match effect {
+                Envelope::Base(effect) => effect,
+                Envelope::Ext(effect) => {
+                    todo.push(Do::Ext(Box::new(effect)));
+                    continue;
+                }
+            };
             match effect {
                 Effect::Raft(RaftCall::Change(_)) if self.fixed_members => {}
                 Effect::Raft(call) => {

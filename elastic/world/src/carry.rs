@@ -8,7 +8,7 @@ use std::{
 
 use actors::{
     agent::{
-        core::{Effect, Identity, Input},
+        core::{Effect, EffectExt, Identity, Input, InputExt},
         storage::{self, TaskResult},
     },
     control_group::Outbound,
@@ -16,7 +16,8 @@ use actors::{
 use job::{
     StoreId, WorkerId,
     activity::Phase,
-    message::{AgentMessage, ToWorker},
+    ext::{AgentMessageExt, Envelope},
+    message::ToWorker,
     plan::WorkerRef,
     state::JobState,
 };
@@ -25,7 +26,7 @@ use crate::{
     agent::Do,
     queue::Micros,
     worker::{Happening, PIPE, Worker},
-    world::{Event, Mail, Task, World},
+    world::{Event, Mail, Seen, Task, World},
 };
 
 /// Work on the checkpoint folder, which another thread does.
@@ -42,10 +43,42 @@ impl World {
         let Some(agent) = &self.nodes[node].agent else { return };
         match what {
             Do::Effect(effect) => self.perform(node, *effect),
+            Do::Ext(effect) => self.perform_ext(node, *effect),
             Do::Raft(messages) => messages.into_iter().for_each(|m| self.carry(node, m)),
             Do::Turn => self.ask_turn(node),
             Do::Facts(index, facts) => self.note(agent.core.job().era, index, facts),
         }
+    }
+
+    fn perform_ext(&mut self, node: usize, effect: EffectExt) {
+        let Some(agent) = &self.nodes[node].agent else { return };
+        let (boot, era) = (agent.core.me().boot, agent.core.job().era);
+        match effect {
+            EffectExt::Send(to, message) => {
+                if let Envelope::Ext(AgentMessageExt::Heartbeat(beat)) = &message {
+                    let shards = beat.report.workers.iter().flat_map(|worker| &worker.saved);
+                    self.nodes[node].costs.indexes_sent +=
+                        shards.filter(|shard| !shard.index.is_empty()).count() as u64;
+                }
+                if let Some(peer) = self.member(era, to.raft_id()) {
+                    self.send(node, (peer, to), Mail::Agent(Box::new(message)));
+                }
+            }
+            EffectExt::Tell(id, order) => {
+                if let Some(worker) = self.worker_of(boot, id) {
+                    if let Envelope::Base(ToWorker::Lease { until_micros }) = order {
+                        self.leases.insert(worker, Duration::from_micros(until_micros));
+                    }
+                    self.later(PIPE, Event::Worker(worker, Happening::Order(order)));
+                }
+            }
+            _ => self.unperformed(),
+        }
+    }
+
+    /// An effect was added to the shipped code, and not to the simulator.
+    pub(crate) fn unperformed(&mut self) {
+        self.seen.push(Seen::Broken("the simulator does not perform an effect".into()));
     }
 
     fn perform(&mut self, node: usize, effect: Effect) {
@@ -54,18 +87,6 @@ impl World {
             (agent.core.me(), Arc::clone(agent.core.job()));
         let mount = Arc::clone(&self.nodes[node].mount);
         match effect {
-            Effect::Send(to, message) => {
-                if let AgentMessage::Beat { report, .. } | AgentMessage::HealthBeat { report, .. } =
-                    &message
-                {
-                    let shards = report.workers.iter().flat_map(|worker| &worker.saved);
-                    self.nodes[node].costs.indexes_sent +=
-                        shards.filter(|shard| !shard.index.is_empty()).count() as u64;
-                }
-                if let Some(peer) = self.member(job.era, to.raft_id()) {
-                    self.send(node, (peer, to), Mail::Agent(Box::new(message)));
-                }
-            }
             Effect::Flush => {
                 let after = self.random.range(200, 8_000);
                 self.input_later(after, (node, boot), Input::Flushed);
@@ -104,16 +125,9 @@ impl World {
                     &job,
                 );
             }
-            Effect::Tell(id, order) => {
-                if let Some(worker) = self.worker_of(boot, id) {
-                    if let ToWorker::Lease { until_micros } = order {
-                        self.leases.insert(worker, Duration::from_micros(until_micros));
-                    }
-                    self.later(PIPE, Event::Worker(worker, Happening::Order(order)));
-                }
-            }
             Effect::Kill(id) => self.worker_of(boot, id).into_iter().for_each(|w| self.exit(w)),
             Effect::Exit(ended) => self.ended(node, ended.map(|ended| ended.outcome)),
+            Effect::Send(..) | Effect::Tell(..) => self.unperformed(),
             Effect::Raft(_) | Effect::Reply(..) | Effect::Notice(_) | Effect::Record(_) => {}
         }
     }
@@ -190,7 +204,7 @@ impl World {
                 }
                 self.ask_turn(node);
             }
-            Mail::Agent(message) => self.input(node, Input::Peer(sender, *message)),
+            Mail::Agent(message) => self.input(node, InputExt::Peer(sender, *message)),
         }
     }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use actors::{
     agent::{
         Outcome, checkpoints,
-        core::{self, Identity, Input},
+        core::{self, AnyInput, Identity, Input},
         ledger,
     },
     control_group::{Founding, VirtualDisk},
@@ -65,7 +65,7 @@ pub(crate) struct Node {
     pub(crate) home: Option<Home>,
     pub(crate) agent: Option<Box<Agent>>,
     /// Between two eras: the previous core, and the inputs for the next.
-    pub(crate) between_eras: Option<(Box<core::Agent>, Vec<Input>)>,
+    pub(crate) between_eras: Option<(Box<core::Agent>, Vec<AnyInput>)>,
     /// The boot ids that the current process had in earlier eras.
     pub(crate) former_boots: Vec<u64>,
     pub(crate) mount: Arc<Mount>,
@@ -393,7 +393,7 @@ impl World {
                 true => self.random.range(10_000, 600_000),
                 false => self.random.range(100, 5_000),
             };
-            self.later(after, Event::Worker(worker, Happening::Order(ToWorker::End)));
+            self.later(after, Event::Worker(worker, Happening::Order(ToWorker::End.into())));
         }
     }
 

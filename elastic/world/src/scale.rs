@@ -10,14 +10,15 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use actors::{
-    agent::core::{Effect, Identity, Input, WorkerEvent},
+    agent::core::{AnyInput, Effect, EffectExt, Identity, Input, InputExt, WorkerEvent},
     control_group::{Founding, VirtualDisk},
 };
 use job::{
     Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec,
     command::{Command, Event},
+    ext::{AnyAgentMessage, Envelope, Heartbeat},
     leader::Moment,
-    message::{AgentMessage, FromWorker, ToWorker},
+    message::{FromWorker, ToWorker},
     plan::{Member, Plan, Purpose, Restore, Seal, Shard, Stop, Timestamp, WorkerRef},
     replicated::StateMachine,
     report::{Digests, NodeReport, Position, Progress, ResumeTiming, Sealed, Usage, WorkerReport},
@@ -84,7 +85,7 @@ enum Happens {
     Tick(usize),
     Decide(usize),
     Raft { to: usize, bytes: Vec<u8> },
-    Told { to: usize, from: usize, message: AgentMessage },
+    Told { to: usize, from: usize, message: AnyAgentMessage },
     Worker { node: usize, worker: WorkerId, message: FromWorker },
     Reset { at: usize, lost: usize },
     Beat { node: usize, again: bool },
@@ -278,7 +279,7 @@ impl Scale {
                 self.ask_turn(to, 0);
             }
             Happens::Told { to, from, message } => {
-                self.input(to, Input::Peer(self.members[from].store, message));
+                self.input(to, InputExt::Peer(self.members[from].store, message));
             }
             Happens::Worker { node, worker, message } => {
                 self.input(node, Input::Worker(worker, WorkerEvent::Message(message)));
@@ -316,7 +317,7 @@ impl Scale {
         Moment { now: Duration::from_micros(self.now), clock: Timestamp(self.now) }
     }
 
-    fn input(&mut self, node: usize, input: Input) {
+    fn input(&mut self, node: usize, input: impl Into<AnyInput>) {
         let (at, mut todo) = (self.moment(), Vec::new());
         self.agents[node].handle(input, at, &mut todo);
         todo.into_iter().for_each(|what| self.carry_out(node, what));
@@ -337,14 +338,15 @@ impl Scale {
                     facts.events.iter().for_each(|event| self.fact(node, event, &facts.state));
                 }
             }
+            Do::Ext(effect) => self.perform_ext(node, *effect),
             Do::Turn => self.ask_turn(node, 0),
             Do::Effect(effect) => self.perform(node, *effect),
         }
     }
 
-    fn perform(&mut self, node: usize, effect: Effect) {
+    fn perform_ext(&mut self, node: usize, effect: EffectExt) {
         match effect {
-            Effect::Send(to, message) => {
+            EffectExt::Send(to, message) => {
                 let Some(to) = self.by_raft.get(&to.raft_id()).copied() else { return };
                 self.count_beat(&message);
                 if to < VOTERS {
@@ -352,6 +354,17 @@ impl Scale {
                     self.later(after, Happens::Told { to, from: node, message });
                 }
             }
+            EffectExt::Tell(worker, Envelope::Base(ToWorker::Plan { plan, .. })) => {
+                let message = FromWorker::Sealed(sealed(plan.generation));
+                let after = self.random.range(100, 2_000);
+                self.later(after, Happens::Worker { node, worker, message });
+            }
+            _ => {}
+        }
+    }
+
+    fn perform(&mut self, node: usize, effect: Effect) {
+        match effect {
             Effect::Flush => self.later(5_000, Happens::Decide(node)),
             Effect::Storage(task) => self.input(node, Input::Storage(task.run(&*self.mount))),
             Effect::Spawn { worker, .. } => {
@@ -372,11 +385,6 @@ impl Scale {
                     2,
                     Happens::Worker { node, worker, message: FromWorker::Step(progress(FIRST)) },
                 );
-            }
-            Effect::Tell(worker, ToWorker::Plan { plan, .. }) => {
-                let message = FromWorker::Sealed(sealed(plan.generation));
-                let after = self.random.range(100, 2_000);
-                self.later(after, Happens::Worker { node, worker, message });
             }
             _ => {}
         }
@@ -399,7 +407,7 @@ impl Scale {
         }
     }
 
-    fn count_beat(&mut self, message: &AgentMessage) {
+    fn count_beat(&mut self, message: &AnyAgentMessage) {
         self.beats.messages += 1;
         self.beats.bytes += codec::encode(message).len() as u64;
     }
@@ -468,7 +476,7 @@ impl Scale {
             dead_peers: Vec::new(),
             workers: vec![self.workers[node].clone()],
         };
-        let message = AgentMessage::Beat { sent_micros: self.now, report };
+        let message = Heartbeat::new(self.now, report).into();
         self.count_beat(&message);
         let after = self.latency();
         self.later(after, Happens::Told { to, from: node, message });

@@ -7,14 +7,15 @@ use std::{
     time::Duration,
 };
 
-use actors::agent::core::Input;
+use actors::agent::core::{AnyInput, Input, InputExt};
 use dcp::folder::Record;
 use job::{
     Era, Generation, Step, StoreId, activity,
     command::Event as Fact,
+    ext::AnyAgentMessage,
+    failure::FailureKind,
     leader::Moment,
     mesh::Parallel,
-    message::AgentMessage,
     plan::{Timestamp, WorkerRef},
     spec::Sharding,
     state::{JobState, Phase},
@@ -121,7 +122,7 @@ pub(crate) enum Event {
     Turn(usize),
     Synced { node: usize, boot: u64, count: usize },
     Tick { node: usize, boot: u64 },
-    Input { node: usize, boot: u64, input: Box<Input> },
+    Input { node: usize, boot: u64, input: Box<AnyInput> },
     Mail { to: StoreId, from: usize, sender: StoreId, mail: Mail },
     Work { node: usize, boot: u64, number: u64 },
     Worker(usize, Happening),
@@ -130,7 +131,7 @@ pub(crate) enum Event {
 #[derive(Clone)]
 pub(crate) enum Mail {
     Raft(Vec<u8>),
-    Agent(Box<AgentMessage>),
+    Agent(Box<AnyAgentMessage>),
 }
 
 /// Work on the checkpoint folder that is under way, or its outcome.
@@ -148,6 +149,8 @@ pub struct World {
     /// The longest length of each phase that does not have its default.
     pub(crate) phases: BTreeMap<activity::Phase, Micros>,
     pub(crate) divergence: Option<job::divergence::Divergence>,
+    /// The arguments of [`Self::fail_from`].
+    pub(crate) fatal: Option<(job::Step, Option<FailureKind>, String)>,
     pub(crate) saves_in_background: bool,
     pub(crate) max_failures: u32,
     /// Whether shards without a replica have a copy on another node.
@@ -192,6 +195,7 @@ impl World {
             timeouts,
             phases: BTreeMap::new(),
             divergence: None,
+            fatal: None,
             peer_copies: !seed.is_multiple_of(5),
             saves_in_background: !seed.is_multiple_of(3),
             max_failures: 1_000,
@@ -256,6 +260,14 @@ impl World {
     /// Makes these steps non-finite. The trainer gives up after the last of them.
     pub fn diverge(&mut self, divergence: job::divergence::Divergence) {
         self.divergence = Some(divergence);
+        let kind = FailureKind::Diverged(divergence);
+        self.fail_from(divergence.last, Some(kind), &divergence.to_string());
+    }
+
+    /// Makes every trainer that has applied `step` return a fatal error. Without a kind, workers
+    /// report it as those of older releases do.
+    pub fn fail_from(&mut self, step: job::Step, kind: Option<FailureKind>, why: &str) {
+        self.fatal = Some((step, kind, why.into()));
     }
 
     /// What checkpoints have cost a node since its agent started.
@@ -333,8 +345,13 @@ impl World {
     }
 
     /// An input for one process start of an agent.
-    pub(crate) fn input_later(&mut self, after: Micros, (node, boot): (usize, u64), input: Input) {
-        self.later(after, Event::Input { node, boot, input: Box::new(input) });
+    pub(crate) fn input_later(
+        &mut self,
+        after: Micros,
+        (node, boot): (usize, u64),
+        input: impl Into<AnyInput>,
+    ) {
+        self.later(after, Event::Input { node, boot, input: Box::new(input.into()) });
     }
 
     pub(crate) fn confused(&mut self, worker: usize, what: &str) {
@@ -364,7 +381,11 @@ impl World {
             Event::Mail { to, from, sender, mail } => self.deliver(to, (from, sender), mail),
             Event::Input { node, boot, input }
                 if self.nodes[node].former_boots.contains(&boot)
-                    && matches!(*input, Input::Worker(..) | Input::Wish(_)) =>
+                    && matches!(
+                        *input,
+                        AnyInput::Base(Input::Worker(..) | Input::Wish(_))
+                            | AnyInput::Ext(InputExt::Worker(..))
+                    ) =>
             {
                 if let Some((_, backlog)) = &mut self.nodes[node].between_eras {
                     backlog.push(*input);
@@ -408,7 +429,7 @@ impl World {
         }
     }
 
-    pub(crate) fn input(&mut self, node: usize, input: Input) {
+    pub(crate) fn input(&mut self, node: usize, input: impl Into<AnyInput>) {
         self.with(node, |agent, at, todo| agent.handle(input, at, todo));
     }
 

@@ -5,10 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::{
-    Generation, Step,
-    command::{Command, Event},
-};
+use job::{Generation, Step, command::Event, ext::AnyCommand};
 
 use super::Context;
 
@@ -21,7 +18,7 @@ pub(super) struct Commits(BTreeMap<(Step, Generation), Save>);
 #[derive(Debug)]
 enum Save {
     Assembling { since: Duration },
-    Assembled { command: Box<Command>, propose_at: Duration },
+    Assembled { command: Box<AnyCommand>, propose_at: Duration },
 }
 
 impl Commits {
@@ -33,7 +30,7 @@ impl Commits {
         &mut self,
         cx: &mut Context,
         save: (Step, Generation),
-        command: Option<Command>,
+        command: Option<AnyCommand>,
     ) {
         match command.map(Box::new) {
             Some(command) => self.0.insert(save, Save::Assembled { command, propose_at: cx.now() }),
@@ -63,7 +60,7 @@ impl Commits {
                 Save::Assembled { propose_at, .. } if cx.now() < *propose_at => return,
                 Save::Assembled { command, propose_at } if applies(cx, command) => {
                     *propose_at = cx.now() + cx.timeouts.budget;
-                    return cx.propose(Command::clone(command));
+                    return cx.propose(AnyCommand::clone(command));
                 }
                 _ => oldest.remove(),
             };
@@ -71,6 +68,6 @@ impl Commits {
     }
 }
 
-fn applies(cx: &Context, command: &Command) -> bool {
-    !(*cx.job).clone().apply(command.clone()).is_empty()
+fn applies(cx: &Context, command: &AnyCommand) -> bool {
+    (*cx.job).clone().apply_any(command.clone()).is_some()
 }

@@ -9,16 +9,15 @@ use std::{
 
 use job::{
     NodeId, StoreId, WorkerId,
-    command::Command,
     entry::Entry,
+    ext::{AnyAgentMessage, AnyCommand, AnyToWorker},
     leader::Moment,
-    message::AgentMessage,
     plan::WorkerRef,
     state::{JobState, Node},
     timeouts::Timeouts,
 };
 
-use super::{Effect, RaftCall, writes::Writes};
+use super::{AnyEffect, Effect, EffectExt, RaftCall, writes::Writes};
 use crate::{
     agent::{
         Notice,
@@ -45,9 +44,9 @@ pub(super) struct Context {
     pub(super) raft: Status,
     pub(super) links: BTreeMap<StoreId, NodeId>,
     pub(super) at: Moment,
-    pub(super) effects: Vec<Effect>,
+    pub(super) effects: Vec<AnyEffect>,
     /// Messages to this agent itself, handled before the current input's effects are returned.
-    pub(super) loopback: VecDeque<AgentMessage>,
+    pub(super) loopback: VecDeque<AnyAgentMessage>,
     pub(super) writes: Writes,
 }
 
@@ -74,18 +73,23 @@ impl Context {
     }
 
     pub(super) fn emit(&mut self, effect: Effect) {
-        self.effects.push(effect);
+        self.effects.push(effect.into());
     }
 
     pub(super) fn warn(&mut self, line: impl Into<String>) {
         self.emit(Effect::Notice(Notice::Warning(line.into())));
     }
 
-    pub(super) fn send(&mut self, to: StoreId, message: AgentMessage) {
+    pub(super) fn send(&mut self, to: StoreId, message: impl Into<AnyAgentMessage>) {
+        let message = message.into();
         match to == self.me.store {
             true => self.loopback.push_back(message),
-            false => self.emit(Effect::Send(to, message)),
+            false => self.effects.push(AnyEffect::Ext(EffectExt::Send(to, message))),
         }
+    }
+
+    pub(super) fn tell(&mut self, worker: WorkerId, message: impl Into<AnyToWorker>) {
+        self.effects.push(AnyEffect::Ext(EffectExt::Tell(worker, message.into())));
     }
 
     /// The leader, if it is this agent or linked to it.
@@ -94,18 +98,20 @@ impl Context {
         stores.find(|store| Some(store.raft_id()) == self.raft.leader).copied()
     }
 
-    pub(super) fn send_to_leader(&mut self, message: AgentMessage) {
+    pub(super) fn send_to_leader(&mut self, message: impl Into<AnyAgentMessage>) {
         if let Some(leader) = self.leader() {
             self.send(leader, message);
         }
     }
 
-    pub(super) fn broadcast(&mut self, message: &AgentMessage) {
-        self.effects.extend(self.links.keys().map(|peer| Effect::Send(*peer, message.clone())));
+    pub(super) fn broadcast(&mut self, message: impl Into<AnyAgentMessage>) {
+        let message = message.into();
+        let sends = self.links.keys().map(|peer| EffectExt::Send(*peer, message.clone()));
+        self.effects.extend(sends.map(AnyEffect::Ext));
     }
 
-    pub(super) fn propose(&mut self, command: Command) {
-        self.emit(Effect::Raft(RaftCall::Propose(Entry::new(&self.job, vec![command]))));
+    pub(super) fn propose(&mut self, command: impl Into<AnyCommand>) {
+        self.emit(Effect::Raft(RaftCall::Propose(Entry::of_any(&self.job, vec![command.into()]))));
     }
 
     pub(super) fn write(&mut self, write: Write) {

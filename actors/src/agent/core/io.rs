@@ -6,6 +6,7 @@ use job::{
     Era, NodeId, StoreId, WorkerId,
     command::Event,
     entry::Entry,
+    ext::{AnyAgentMessage, AnyToWorker, Envelope, FromWorkerExt},
     leader::Beat,
     message::{AgentMessage, Broken, FromWorker, ToWorker},
     reforming::{Begun, Pulse},
@@ -85,6 +86,44 @@ pub enum Effect {
     /// The last effect. `None` continues in a newer era, with the same workers: see
     /// [`Agent::inherit`](super::Agent::inherit).
     Exit(Option<Ended>),
+}
+
+/// Extends [`Input`], which is frozen (see [`job::ext`]).
+#[non_exhaustive]
+pub enum InputExt {
+    /// Replaces [`Input::Peer`].
+    Peer(StoreId, AnyAgentMessage),
+    Worker(WorkerId, FromWorkerExt),
+}
+
+/// Extends [`Effect`], which is frozen.
+#[non_exhaustive]
+pub enum EffectExt {
+    /// Replaces [`Effect::Send`].
+    Send(StoreId, AnyAgentMessage),
+    /// Replaces [`Effect::Tell`].
+    Tell(WorkerId, AnyToWorker),
+}
+
+pub type AnyInput = Envelope<Input, InputExt>;
+pub type AnyEffect = Envelope<Effect, EffectExt>;
+
+impl From<InputExt> for AnyInput {
+    fn from(input: InputExt) -> Self {
+        Self::Ext(input)
+    }
+}
+
+/// What a driver that knows only [`Effect`] can perform of this one.
+pub(super) fn into_base(effect: AnyEffect) -> Option<Effect> {
+    match effect {
+        Envelope::Base(effect) => Some(effect),
+        Envelope::Ext(EffectExt::Send(to, message)) => Some(Effect::Send(to, message.into_base()?)),
+        Envelope::Ext(EffectExt::Tell(to, Envelope::Base(message))) => {
+            Some(Effect::Tell(to, message))
+        }
+        Envelope::Ext(_) => None,
+    }
 }
 
 /// An attempt to recover from quorum loss (LG-3).

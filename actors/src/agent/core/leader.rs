@@ -7,11 +7,16 @@ use job::{
     Generation, NodeId, Step, StoreId,
     command::{Command, Event},
     entry::Entry,
-    health::NodeHealth,
+    ext::{
+        AgentMessageExt, AnyAgentMessage, AnyCommand,
+        Envelope::{Base, Ext},
+        Heartbeat,
+    },
+    failure::FailureKind,
     leader::{Beat, Hearing, Leader, Members},
     message::AgentMessage,
     planner::{self, Limits},
-    report::{NodeReport, ShardSaved},
+    report::ShardSaved,
 };
 
 use super::{
@@ -105,33 +110,32 @@ impl Leadership {
         &mut self,
         cx: &mut Context,
         from: StoreId,
-        message: AgentMessage,
+        message: AnyAgentMessage,
     ) -> bool {
         match message {
-            AgentMessage::Beat { sent_micros, report } if report.store == from => {
-                return self.on_heartbeat(cx, sent_micros, report, Vec::new());
+            Ext(AgentMessageExt::Heartbeat(beat)) if beat.report.store == from => {
+                return self.on_heartbeat(cx, *beat);
             }
-            AgentMessage::HealthBeat { sent_micros, report, health } if report.store == from => {
-                return self.on_heartbeat(cx, sent_micros, report, health);
-            }
-            AgentMessage::Verified { id, intact } => {
+            Base(AgentMessage::Verified { id, intact }) => {
                 return self.verifications.on_answer(cx, &mut self.planner, id, intact);
             }
-            AgentMessage::Drain(node, incarnation) => {
+            Base(AgentMessage::Drain(node, incarnation)) => {
                 cx.propose(Command::Leave { node, incarnation, at: cx.at.clock })
             }
-            AgentMessage::Tokens(change) => cx.propose(Command::ChangeTokens(change)),
-            AgentMessage::Sealing(generation) => {
+            Base(AgentMessage::Tokens(change)) => cx.propose(Command::ChangeTokens(change)),
+            Base(AgentMessage::Sealing(generation)) => {
                 self.planner.extend_seal(generation, cx.now());
                 if self.deadlines.has_expired() {
                     cx.send(from, AgentMessage::Hurry(generation));
                 }
             }
-            AgentMessage::AbandonIn(time) => {
+            Base(AgentMessage::AbandonIn(time)) => {
                 self.deadlines.insert(from, cx.now().saturating_add(time))
             }
-            AgentMessage::Working => self.last_work = cx.now(),
-            AgentMessage::Stalled(generation) if cx.since(self.last_work) > cx.timeouts.step => {
+            Base(AgentMessage::Working) => self.last_work = cx.now(),
+            Base(AgentMessage::Stalled(generation))
+                if cx.since(self.last_work) > cx.timeouts.step =>
+            {
                 cx.send(from, AgentMessage::TimedOut(generation));
             }
             _ => {}
@@ -139,13 +143,8 @@ impl Leadership {
         false
     }
 
-    fn on_heartbeat(
-        &mut self,
-        cx: &mut Context,
-        sent_micros: u64,
-        mut report: NodeReport,
-        health: NodeHealth,
-    ) -> bool {
+    fn on_heartbeat(&mut self, cx: &mut Context, heartbeat: Heartbeat) -> bool {
+        let Heartbeat { sent_micros, mut report, health, failures, .. } = heartbeat;
         let (store, boot, name) = (report.store, report.boot, report.node.clone());
         let known = self.nodes.get(&name).filter(|known| known.boot == boot);
         if known.is_some_and(|known| known.sent_micros > sent_micros) {
@@ -167,10 +166,15 @@ impl Leadership {
         let beat = Beat { from: Some(store).filter(|store| *store != cx.me.store), sent_micros };
         let hearing = self.planner.hear(&cx.job, beat, report, cx.at);
         if let Hearing::Fenced { cause, refused } = hearing {
-            cx.send(store, AgentMessage::Fenced { boot, cause, refused });
+            // A refusal may hold for the name. An eviction concerns one process.
+            let is_recorded =
+                refused || cx.job.nodes.get(&name).is_some_and(|node| node.boot == boot);
+            let kind = cx.job.removal(&name).filter(|_| is_recorded).unwrap_or_default();
+            cx.send(store, AgentMessageExt::Fenced { boot, kind, cause, refused });
             return false;
         }
         self.planner.hear_health(&name, health);
+        self.planner.hear_failures(&name, failures);
         let known = self.nodes.entry(name).or_default();
         for (key, index) in indexes.iter_mut().filter(|(_, index)| index.is_empty()) {
             *index = known.indexes.remove(key).unwrap_or_default();
@@ -207,7 +211,7 @@ impl Leadership {
     }
 
     pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
-        self.planner.applied(event, cx.at);
+        self.planner.applied_in(&cx.job, event, cx.at);
         self.commits.on_event(cx, event);
         match event {
             Event::Planned { .. } => self.deadlines.on_planned(cx.now()),
@@ -228,7 +232,10 @@ impl Leadership {
     pub(super) fn on_storage(&mut self, cx: &mut Context, result: LeaderResult) {
         match result {
             LeaderResult::Assembled(step, generation, result) => {
-                let command = result.unwrap_or_else(|why| self.on_failed_assembly(cx, step, why));
+                let command = match result {
+                    Ok(command) => command.map(Base),
+                    Err(why) => self.on_failed_assembly(cx, step, why),
+                };
                 self.commits.on_assembled(cx, (step, generation), command);
             }
             LeaderResult::Published(step, published) => {
@@ -249,10 +256,16 @@ impl Leadership {
         }
     }
 
-    fn on_failed_assembly(&mut self, cx: &mut Context, step: Step, why: String) -> Option<Command> {
+    fn on_failed_assembly(
+        &mut self,
+        cx: &mut Context,
+        step: Step,
+        why: String,
+    ) -> Option<AnyCommand> {
         if step == cx.job.spec.total_steps {
             let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
-            return Some(Command::Fail { why, final_: false, at: cx.at.clock });
+            let failure = Command::Fail { why, final_: false, at: cx.at.clock };
+            return Some(failure.with_kind(FailureKind::Other));
         }
         cx.warn(format!("checkpoint of step {step} was not completed: {why}"));
         // A stop or a handover may be waiting for it.
@@ -269,15 +282,16 @@ impl Leadership {
         }
         self.verifications.discard_stale(cx, &mut self.planner);
         let limits = Limits::from(&cx.timeouts);
-        let Some(mut decision) = self.planner.decide(&cx.job, &limits, cx.at, entropy) else {
+        let Some(mut decision) = self.planner.decide_any(&cx.job, &limits, cx.at, entropy) else {
             return;
         };
         self.decisions += 1;
-        if decision.commands.iter().any(|command| matches!(command, Command::Distrust { .. })) {
-            decision.commands.extend(self.fallback.clone());
+        if decision.commands.iter().any(|command| matches!(command, Base(Command::Distrust { .. })))
+        {
+            decision.commands.extend(self.fallback.clone().map(Base));
         }
         if !decision.commands.is_empty() {
-            cx.emit(Effect::Raft(RaftCall::Decide(Entry::new(&cx.job, decision.commands))));
+            cx.emit(Effect::Raft(RaftCall::Decide(Entry::of_any(&cx.job, decision.commands))));
         }
         for effect in decision.effects {
             match effect {
@@ -306,8 +320,9 @@ impl Leadership {
             }
         }
         if decision.waiting != self.waiting {
-            cx.effects
-                .extend(decision.waiting.clone().map(|line| Effect::Notice(Notice::Waiting(line))));
+            if let Some(line) = &decision.waiting {
+                cx.emit(Effect::Notice(Notice::Waiting(line.clone())));
+            }
             self.waiting = decision.waiting;
         }
     }

@@ -23,6 +23,12 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use job::{
     Step, StoreId, WorkerId,
     command::Event,
+    ext::{
+        AgentMessageExt, AnyAgentMessage,
+        Envelope::{Base, Ext},
+        Heartbeat,
+    },
+    failure::FailureKind,
     leader::Moment,
     message::{AgentMessage, FromWorker, ToWorker},
     report::{NodeReport, WorkerReport},
@@ -38,7 +44,10 @@ use crate::{
 };
 use context::Context;
 pub use context::Identity;
-pub use io::{Effect, Input, NewEra, RaftCall, RaftFuture, RaftResult, Record, WorkerEvent};
+pub use io::{
+    AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, NewEra, RaftCall, RaftFuture,
+    RaftResult, Record, WorkerEvent,
+};
 use leader::Leadership;
 use quorum::Quorum;
 pub use requests::Request;
@@ -107,12 +116,25 @@ impl Agent {
         }
     }
 
+    /// [`Self::handle_any`] for a driver that knows only [`Input`] and [`Effect`].
     pub fn handle(&mut self, input: Input, at: Moment) -> Vec<Effect> {
+        self.handle_any(input.into(), at).into_iter().filter_map(io::into_base).collect()
+    }
+
+    pub fn handle_any(&mut self, input: AnyInput, at: Moment) -> Vec<AnyEffect> {
         if self.shutdown.has_exited() {
             return Vec::new();
         }
         self.cx.at = at;
-        self.dispatch(input);
+        match input {
+            Base(input) => self.dispatch(input),
+            Ext(InputExt::Peer(from, message)) => self.on_message(from, message),
+            Ext(InputExt::Worker(worker, message)) => {
+                if self.workers.on_ext(&mut self.cx, worker, message) == Urgency::Now {
+                    self.heartbeat();
+                }
+            }
+        }
         while let Some(message) = self.cx.loopback.pop_front() {
             self.on_message(self.cx.me.store, message);
         }
@@ -152,7 +174,9 @@ impl Agent {
                 // A whole rack may fail at once: one heartbeat reports all of it.
                 self.decide_soon(true);
             }
-            Input::Peer(from, message) => self.on_message(from, message),
+            Input::Peer(from, message) => {
+                self.on_message(from, AnyAgentMessage::from_base(message))
+            }
             Input::Worker(worker, event) => self.on_worker(worker, event),
             Input::Wish(wish) => {
                 match wish {
@@ -287,20 +311,26 @@ impl Agent {
         }
     }
 
-    fn on_message(&mut self, from: StoreId, message: AgentMessage) {
+    fn on_message(&mut self, from: StoreId, message: AnyAgentMessage) {
         match message {
-            AgentMessage::Answer { sent_micros, pulse } => {
+            Base(AgentMessage::Answer { sent_micros, pulse }) => {
                 self.quorum.on_answer(&self.cx, sent_micros, pulse);
                 self.workers.tell_all(&mut self.cx, &self.quorum.lease());
             }
-            AgentMessage::Orphan { reaches } => self.quorum.on_orphan(&self.cx, from, reaches),
-            AgentMessage::Fenced { boot, cause, refused } if boot == self.cx.me.boot => {
-                self.end(Some(self.shutdown.evicted(&cause, refused)));
+            Base(AgentMessage::Orphan { reaches }) => {
+                self.quorum.on_orphan(&self.cx, from, reaches)
             }
-            AgentMessage::TimedOut(generation) => self.workers.time_out(&mut self.cx, generation),
-            AgentMessage::Hurry(generation) => self.workers.hurry(&mut self.cx, generation),
-            AgentMessage::ResendIndexes => self.workers.resend_indexes(),
-            AgentMessage::Verify { id, step, record } => {
+            Ext(AgentMessageExt::Fenced { boot, kind, cause, refused })
+                if boot == self.cx.me.boot =>
+            {
+                self.end_as(kind, Some(self.shutdown.evicted(kind, &cause, refused)));
+            }
+            Base(AgentMessage::TimedOut(generation)) => {
+                self.workers.time_out(&mut self.cx, generation)
+            }
+            Base(AgentMessage::Hurry(generation)) => self.workers.hurry(&mut self.cx, generation),
+            Base(AgentMessage::ResendIndexes) => self.workers.resend_indexes(),
+            Base(AgentMessage::Verify { id, step, record }) => {
                 self.verifier.on_request(&mut self.cx, from, id, step, record);
             }
             message => {
@@ -315,7 +345,7 @@ impl Agent {
     fn on_worker(&mut self, worker: WorkerId, event: WorkerEvent) {
         if matches!(event, WorkerEvent::Spawned { .. }) {
             let first = if self.shutdown.has_begun() { ToWorker::End } else { self.quorum.lease() };
-            self.cx.emit(Effect::Tell(worker, first));
+            self.cx.tell(worker, first);
         }
         if let WorkerEvent::Message(FromWorker::OutOfData(why)) = &event {
             self.shutdown.give_up(&mut self.cx, why);
@@ -335,23 +365,26 @@ impl Agent {
         }
         let (job, me) = (&self.cx.job, self.cx.myself());
         self.was_admitted |= me.is_some();
-        let outcome = match (&job.phase, me) {
-            (Phase::Finished(_), _) => Some(Outcome::Finished),
-            (Phase::Stopped, Some(_)) => Some(Outcome::Stopped),
+        let ending = match (&job.phase, me) {
+            (Phase::Finished(_), _) => Some((None, Outcome::Finished)),
+            (Phase::Stopped, Some(_)) => Some((None, Outcome::Stopped)),
             (Phase::Failed { why, final_ }, _) if *final_ || me.is_some() => {
-                Some(Outcome::Failed(why.clone(), *final_))
+                Some((job.failure(), Outcome::Failed(why.clone(), *final_)))
             }
             (_, Some(me)) => {
-                me.fenced().map(|(cause, refused)| self.shutdown.evicted(cause, refused))
+                me.fenced().zip(job.removal(&self.cx.me.node)).map(|((cause, refused), kind)| {
+                    (Some(kind), self.shutdown.evicted(kind, cause, refused))
+                })
             }
             (_, None) if self.was_admitted => {
-                Some(self.shutdown.evicted("another process joined with this node's id", false))
+                let cause = "another process joined with this node's id";
+                Some((None, self.shutdown.evicted(FailureKind::Other, cause, false)))
             }
             (_, None) => None,
         };
         let works = job.is_going() && me.is_some_and(Node::is_live);
-        if outcome.is_some() {
-            self.end(outcome);
+        if let Some((kind, outcome)) = ending {
+            self.end_as(kind.unwrap_or_default(), Some(outcome));
         } else if works && !self.shutdown.is_leaving() && !self.quorum.is_overtaken() {
             self.workers.fill(&mut self.cx);
         }
@@ -376,15 +409,13 @@ impl Agent {
             dead_peers: self.cx.job.still_live(&mut self.dead),
             workers: self.workers.reports(leader.is_some()),
         };
-        let (sent_micros, health) = (micros(self.cx.now()), self.workers.health());
-        let beat = match health.is_empty() {
-            true => AgentMessage::Beat { sent_micros, report },
-            false => AgentMessage::HealthBeat { sent_micros, report, health },
-        };
+        let mut beat = Heartbeat::new(micros(self.cx.now()), report);
+        beat.health = self.workers.health();
+        beat.failures = self.workers.failures(&beat.report.workers);
         match leader {
-            Some(leader) if leader == store => self.on_message(store, beat),
+            Some(leader) if leader == store => self.on_message(store, beat.into()),
             Some(leader) => self.cx.send(leader, beat),
-            None if self.cx.raft.leader.is_none() => self.cx.broadcast(&beat),
+            None if self.cx.raft.leader.is_none() => self.cx.broadcast(beat),
             None => {}
         }
     }
@@ -406,7 +437,11 @@ impl Agent {
     }
 
     fn end(&mut self, outcome: Option<Outcome>) {
-        self.shutdown.begin(&mut self.cx, &self.workers, self.leadership.is_some(), outcome);
+        self.end_as(FailureKind::Other, outcome);
+    }
+
+    fn end_as(&mut self, kind: FailureKind, outcome: Option<Outcome>) {
+        self.shutdown.begin(&mut self.cx, &self.workers, self.leadership.is_some(), outcome, kind);
     }
 }
 
@@ -447,6 +482,12 @@ impl Agent {
     #[must_use]
     pub fn is_exiting(&self) -> bool {
         self.shutdown.has_begun()
+    }
+
+    /// The kind of the outcome in [`Effect::Exit`].
+    #[must_use]
+    pub fn failure_kind(&self) -> FailureKind {
+        self.shutdown.kind()
     }
 
     /// A dump of everything that the agent keeps besides the replicated state.

@@ -165,7 +165,7 @@ impl Quorum {
         let alone =
             self.monitor.alone(&cx.me.node, &cx.job, &cx.timeouts, self.answered(cx), cx.now());
         let Some(Alone { reaches, begins }) = alone else { return };
-        cx.broadcast(&AgentMessage::Orphan { reaches });
+        cx.broadcast(AgentMessage::Orphan { reaches });
         let Some((era, members)) = begins else { return };
         let names: Vec<&str> = members.iter().map(NodeId::as_str).collect();
         cx.warn(format!("quorum lost: starting era {era} with {}", names.join(", ")));

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use job::{
-    command::LEFT,
+    failure::FailureKind,
     message::ToWorker,
     state::{Node, Phase},
 };
@@ -26,6 +26,7 @@ pub(super) struct Shutdown {
 struct Exit {
     /// `None` continues in a newer era.
     outcome: Option<Outcome>,
+    kind: FailureKind,
     speaks: bool,
     began: Duration,
     /// Workers may exit by themselves, and ledger writes are awaited.
@@ -82,9 +83,13 @@ impl Shutdown {
         self.exited
     }
 
+    pub(super) fn kind(&self) -> FailureKind {
+        self.exit.as_ref().map_or(FailureKind::Other, |exit| exit.kind)
+    }
+
     /// The outcome when the job goes on without this process start.
-    pub(super) fn evicted(&self, cause: &str, refused: bool) -> Outcome {
-        match (refused, self.leaving || cause == LEFT) {
+    pub(super) fn evicted(&self, kind: FailureKind, cause: &str, refused: bool) -> Outcome {
+        match (refused, self.leaving || kind == FailureKind::Left) {
             (true, _) => Outcome::Refused(cause.into()),
             (false, true) => Outcome::Left,
             (false, false) => Outcome::Fenced(cause.into()),
@@ -97,6 +102,7 @@ impl Shutdown {
         workers: &Workers,
         leads: bool,
         outcome: Option<Outcome>,
+        kind: FailureKind,
     ) {
         if let Some(exit) = &mut self.exit {
             exit.graceful &= outcome != Some(Outcome::Interrupted);
@@ -113,13 +119,19 @@ impl Shutdown {
         if concludes {
             cx.publish();
         }
-        self.exit =
-            Some(Exit { outcome, speaks: speaks(cx, leads), began: cx.now(), graceful, concludes });
+        self.exit = Some(Exit {
+            outcome,
+            kind,
+            speaks: speaks(cx, leads),
+            began: cx.now(),
+            graceful,
+            concludes,
+        });
     }
 
     /// Exits once nothing is left to wait for.
     pub(super) fn poll(&mut self, cx: &mut Context, workers: &Workers, leads: bool) {
-        let Some(exit) = &self.exit else { return };
+        let Some(exit) = &mut self.exit else { return };
         if exit.outcome.is_none() {
             self.exited = true;
             return cx.emit(Effect::Exit(None));
@@ -142,7 +154,7 @@ impl Shutdown {
         let mut outcome = exit.outcome.clone();
         if writes {
             let why = "a write to the ledger (commit log) hangs: check the checkpoint folder";
-            outcome = Some(Outcome::Failed(why.into(), false));
+            (outcome, exit.kind) = (Some(Outcome::Failed(why.into(), false)), FailureKind::Other);
         } else if let Some(why) = &cx.writes.unrecorded
             && exit.concludes
         {
@@ -153,6 +165,7 @@ impl Shutdown {
             report_loss(cx, workers, outcome);
             if let (Outcome::Left | Outcome::Stopped, Some(why)) = (&outcome, &self.fault) {
                 *outcome = Outcome::Fenced(format!("its worker cannot run: {why}"));
+                exit.kind = FailureKind::Data;
             }
         }
         self.exited = true;

@@ -7,6 +7,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use job::{
     Generation, Step, WorkerId,
     activity::Activity,
+    ext::FromWorkerExt,
+    failure::{FailureKind, legacy},
     health::NodeHealth,
     message::{AgentMessage, FromWorker, ToWorker},
     report::{SaveFailed, WorkerReport, WorkerState},
@@ -52,6 +54,8 @@ struct Slot {
     restart_at: Duration,
     backoff: Backoff,
     failed_starts: u32,
+    /// The latest fatal error that a worker reported from it.
+    failure: Option<(WorkerId, FailureKind)>,
 }
 
 #[derive(Debug)]
@@ -108,7 +112,7 @@ impl Workers {
     }
 
     pub(super) fn tell_all(&self, cx: &mut Context, message: &ToWorker) {
-        self.running.keys().for_each(|id| cx.emit(Effect::Tell(*id, message.clone())));
+        self.running.keys().for_each(|id| cx.tell(*id, message.clone()));
     }
 
     pub(super) fn kill_all(&self, cx: &mut Context) {
@@ -131,6 +135,18 @@ impl Workers {
             }
         }
         reports
+    }
+
+    /// The kind of each fatal error in `reports`.
+    pub(super) fn failures(&self, reports: &[WorkerReport]) -> Vec<(WorkerId, FailureKind)> {
+        let fatal = reports.iter().filter(|report| matches!(report.state, WorkerState::Fatal(_)));
+        let kind = |report: &WorkerReport| {
+            let mut failures = self.slots.iter().filter_map(|slot| slot.failure);
+            failures
+                .find(|(id, _)| *id == report.worker)
+                .unwrap_or((report.worker, FailureKind::Other))
+        };
+        fatal.map(kind).collect()
     }
 
     pub(super) fn health(&self) -> NodeHealth {
@@ -162,7 +178,7 @@ impl Workers {
                 if let ToWorker::Plan { plan, .. } = &order {
                     worker.unanswered = Some(plan.generation);
                 }
-                cx.emit(Effect::Tell(*id, order));
+                cx.tell(*id, order);
             }
         }
         self.lost.reconcile(&cx.job, |id| cx.worker_ref(id));
@@ -200,7 +216,7 @@ impl Workers {
     pub(super) fn hurry(&self, cx: &mut Context, generation: Generation) {
         for (id, worker) in &self.running {
             if worker.unanswered == Some(generation) && worker.watchdog.has_samples() {
-                cx.emit(Effect::Tell(*id, ToWorker::Hurry));
+                cx.tell(*id, ToWorker::Hurry);
             }
         }
     }
@@ -214,7 +230,7 @@ impl Workers {
                 cx.warn(format!(
                     "{stall}, and no rank is making progress (elastic.step_timeout_s): reconnecting"
                 ));
-                cx.emit(Effect::Tell(*id, ToWorker::TimedOut(generation)));
+                cx.tell(*id, ToWorker::TimedOut(generation));
             }
         }
     }
@@ -230,6 +246,10 @@ impl Workers {
             return Urgency::Routine;
         };
         match event {
+            // From a worker of an older release.
+            WorkerEvent::Message(FromWorker::Fatal(why)) => {
+                return self.on_ext(cx, id, FromWorkerExt::Failed(legacy::fatal_error(&why), why));
+            }
             WorkerEvent::Message(message) => return self.on_message(cx, id, message),
             WorkerEvent::Spawned { pid, log } => {
                 let mut worker = Worker {
@@ -298,6 +318,27 @@ impl Workers {
         self.lost.push(report);
     }
 
+    /// While a worker is `rejoining`, its messages belong to the previous era.
+    pub(super) fn on_ext(
+        &mut self,
+        cx: &mut Context,
+        id: WorkerId,
+        message: FromWorkerExt,
+    ) -> Urgency {
+        match message {
+            FromWorkerExt::Failed(kind, why) => {
+                if let Some(slot) = self.slots.iter_mut().find(|slot| slot.worker == Some(id)) {
+                    slot.failure = Some((id, kind));
+                }
+                self.on_message(cx, id, FromWorker::Fatal(why))
+            }
+            message => {
+                tracing::warn!(?message, "unhandled message");
+                Urgency::Routine
+            }
+        }
+    }
+
     fn on_message(&mut self, cx: &mut Context, id: WorkerId, mut message: FromWorker) -> Urgency {
         let Some(worker) = self.running.get_mut(&id) else { return Urgency::Routine };
         worker.heard = cx.now();
@@ -325,7 +366,8 @@ impl Workers {
                 self.pace.on_step(&progress, cx.now());
                 (self.reached, self.recorded) = (progress.step, self.recorded.max(progress.step));
                 let rank = worker.known.rank_in(progress.generation);
-                cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
+                cx.effects
+                    .extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress)).into()));
                 if rank == Some(0) {
                     cx.emit(Effect::Notice(Notice::Stepped {
                         progress,

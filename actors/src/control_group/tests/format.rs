@@ -7,6 +7,8 @@ use job::{
     codec,
     command::Command,
     entry::Entry,
+    ext::CommandExt,
+    failure::FailureKind,
     plan::{Purpose, Restore, Stop},
     reforming::Pulse,
     spec::Sharding,
@@ -35,7 +37,18 @@ fn schema() -> String {
     }
     // An enum comes before the types that contain it.
     trace!(SocketAddr, Sharding, Stop, Purpose, Restore, TokenChange, Standing, Phase);
-    trace!(Command, Entry, JobState, Founding, Identity, Client, Pulse, dcp::FileDigest);
+    trace!(
+        FailureKind,
+        Command,
+        CommandExt,
+        Entry,
+        JobState,
+        Founding,
+        Identity,
+        Client,
+        Pulse,
+        dcp::FileDigest
+    );
     // Private enums: each pass over their owner reaches one more variant.
     while tracer.check_incomplete_enum("Doing").is_some() {
         trace!(JobState);
@@ -58,10 +71,16 @@ fn stored_types_change_only_with_the_format_version() {
     let name = format!("src/control_group/tests/format-{FORMAT}.txt");
     let pinned = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(&name));
     let schema = schema();
-    assert!(
-        pinned.is_ok_and(|pinned| pinned == schema),
-        "the stored types differ from {name}: see `store::FORMAT`. They are now:\n{schema}"
-    );
+    let pinned = pinned.unwrap_or_default();
+    for old in pinned.lines() {
+        // An enum may gain variants at its end.
+        let grown =
+            old.strip_suffix("}}").filter(|_| old.contains("{ENUM:")).map(|old| format!("{old},"));
+        let reads_old =
+            |new: &str| new == old || grown.as_ref().is_some_and(|grown| new.starts_with(grown));
+        assert!(schema.lines().any(reads_old), "this changed, see `store::FORMAT`:\n{old}");
+    }
+    assert!(pinned == schema, "types or variants were added: write this to {name}:\n{schema}");
     let bytes = codec::encode(&(0x0102_u32, Some("a")));
     assert_eq!(bytes, [2, 1, 0, 0, 1, 1, 0, 0, 0, 0, 0, 0, 0, b'a'], "bincode's configuration");
 }

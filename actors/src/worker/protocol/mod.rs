@@ -14,6 +14,8 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use job::{
     Era, Generation, Step,
     activity::{Activity, Phase},
+    ext::{AnyFromWorker, Envelope, FromWorkerExt, ToWorkerExt},
+    failure::{FailureKind, legacy},
     message::{Broken, FromWorker, ToWorker},
     plan::{Plan, Restore, Shard, Stop},
     report::{Position, ResumeTiming, Sealed},
@@ -58,6 +60,31 @@ pub enum Effect {
     /// Aborts the compute and the collectives of the current generation.
     Abort(String),
     Exit(i32),
+}
+
+/// Extends [`Input`], which is frozen (see [`job::ext`]).
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum InputExt {
+    Agent(ToWorkerExt),
+    /// The running operation ended with a fatal error. Replaces [`Failure::Fatal`].
+    Failed(FailureKind, String),
+}
+
+/// Extends [`Effect`], which is frozen.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum EffectExt {
+    Report(FromWorkerExt),
+}
+
+pub type AnyInput = Envelope<Input, InputExt>;
+pub type AnyEffect = Envelope<Effect, EffectExt>;
+
+impl From<InputExt> for AnyInput {
+    fn from(input: InputExt) -> Self {
+        Self::Ext(input)
+    }
 }
 
 #[derive(Debug)]
@@ -110,7 +137,7 @@ pub struct Protocol {
     save_timer: save_timer::SaveTimer,
     operations: u64,
     now: Duration,
-    effects: Vec<Effect>,
+    effects: Vec<AnyEffect>,
 }
 
 /// The training state, as far as the protocol has to know it.
@@ -154,9 +181,38 @@ impl Protocol {
         }
     }
 
-    /// `now` is on the clock that leases use.
+    /// [`Self::handle_any`] for a driver that knows only [`Input`] and [`Effect`].
     pub fn handle(&mut self, input: Input, now: Duration) -> Vec<Effect> {
+        let into_base = |effect| match effect {
+            Envelope::Base(effect) => Some(effect),
+            Envelope::Ext(EffectExt::Report(FromWorkerExt::Failed(_, why))) => {
+                Some(Effect::Report(FromWorker::Fatal(why)))
+            }
+            Envelope::Ext(_) => None,
+        };
+        self.handle_any(input.into(), now).into_iter().filter_map(into_base).collect()
+    }
+
+    /// `now` is on the clock that leases use.
+    pub fn handle_any(&mut self, input: AnyInput, now: Duration) -> Vec<AnyEffect> {
         self.now = now;
+        match input {
+            Envelope::Base(input) => self.dispatch(input),
+            Envelope::Ext(InputExt::Agent(message)) => {
+                tracing::warn!(?message, "unhandled message")
+            }
+            Envelope::Ext(InputExt::Failed(FailureKind::Data, why)) => {
+                self.on_failure(Failure::Data(why), None)
+            }
+            Envelope::Ext(InputExt::Failed(kind, why)) => {
+                self.on_failure(Failure::Fatal(why), Some(kind))
+            }
+        }
+        self.advance();
+        std::mem::take(&mut self.effects)
+    }
+
+    fn dispatch(&mut self, input: Input) {
         match input {
             Input::Built(settings, address) => {
                 (self.settings, self.state) = (Some(settings), State::Idle);
@@ -164,15 +220,13 @@ impl Protocol {
             }
             Input::Agent(message) => self.on_message(message),
             Input::Done(Ok(output)) => self.on_output(output),
-            Input::Done(Err(failure)) => self.on_failure(failure),
+            Input::Done(Err(failure)) => self.on_failure(failure, None),
             Input::Written(report) => {
                 self.writing = false;
                 self.report(report);
             }
             Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
         }
-        self.advance();
-        std::mem::take(&mut self.effects)
     }
 
     fn on_message(&mut self, message: ToWorker) {
@@ -269,7 +323,8 @@ impl Protocol {
         }
     }
 
-    fn on_failure(&mut self, failure: Failure) {
+    /// `kind` is that of a [`Failure::Fatal`], if the driver names it.
+    fn on_failure(&mut self, failure: Failure, kind: Option<FailureKind>) {
         match self.state {
             State::Halted => return,
             State::Running(Operation::Snapshot { .. }) => self.writing = false,
@@ -283,7 +338,10 @@ impl Protocol {
                 self.state = State::OutOfData;
                 return self.report(FromWorker::OutOfData(why));
             }
-            Failure::Fatal(why) | Failure::Data(why) => return self.halt(why),
+            Failure::Data(why) => return self.halt_as(FailureKind::Data, why),
+            Failure::Fatal(why) => {
+                return self.halt_as(kind.unwrap_or_else(|| legacy::fatal_error(&why)), why);
+            }
             Failure::Damaged(why) => self.report(FromWorker::Unloadable { generation, why }),
             Failure::Aborted => self.accuse(None, "the step was aborted"),
             Failure::Collective { peer, reason, operations, stuck } => {
@@ -411,7 +469,7 @@ impl Protocol {
 
     fn run(&mut self, operation: Operation) {
         self.operations += 1;
-        self.effects.push(Effect::Run(operation.clone()));
+        self.effects.push(Effect::Run(operation.clone()).into());
         self.state = State::Running(operation);
     }
 
@@ -434,13 +492,17 @@ impl Protocol {
     fn abort(&mut self, reason: String) {
         if let Some(member) = self.member.as_mut().filter(|member| !member.aborted) {
             member.aborted = true;
-            self.effects.push(Effect::Abort(reason));
+            self.effects.push(Effect::Abort(reason).into());
         }
     }
 
-    /// Closes the communicators, so that no peer waits for this rank, and does nothing more.
     fn halt(&mut self, why: String) {
-        self.report(FromWorker::Fatal(why));
+        self.halt_as(FailureKind::Other, why);
+    }
+
+    /// Closes the communicators, so that no peer waits for this rank, and does nothing more.
+    fn halt_as(&mut self, kind: FailureKind, why: String) {
+        self.report(FromWorkerExt::Failed(kind, why));
         if self.member.take().is_some() {
             self.run(Operation::Leave);
         }
@@ -449,11 +511,14 @@ impl Protocol {
 
     fn exit(&mut self, code: i32) {
         self.state = State::Halted;
-        self.effects.push(Effect::Exit(code));
+        self.effects.push(Effect::Exit(code).into());
     }
 
-    fn report(&mut self, message: FromWorker) {
-        self.effects.push(Effect::Report(message));
+    fn report(&mut self, message: impl Into<AnyFromWorker>) {
+        self.effects.push(match message.into() {
+            Envelope::Base(message) => Effect::Report(message).into(),
+            Envelope::Ext(message) => Envelope::Ext(EffectExt::Report(message)),
+        });
     }
 }
 

@@ -10,6 +10,8 @@ use std::{cell::LazyCell, collections::BTreeMap};
 
 use crate::{
     command::Command,
+    ext::AnyCommand,
+    failure::FailureKind,
     plan::Member,
     planner::{Limits, View},
     report::{Digests, WorkerReport, WorkerState},
@@ -17,7 +19,7 @@ use crate::{
 };
 
 /// Nodes that do not fit.
-pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
+pub(super) fn decide(state: &JobState, view: &View) -> Vec<AnyCommand> {
     let Some(common) = &state.digests else { return Vec::new() };
     misfits(state, view, common, || is_binding(state, view))
 }
@@ -29,7 +31,7 @@ pub(super) enum Canary {
     /// A node that has not reported yet may still compute the recorded digest.
     Undecided,
     /// The nodes disagree on the new digest; the minority is refused.
-    Split(Vec<Command>),
+    Split(Vec<AnyCommand>),
     /// All nodes compute this new digest; the text tells the user.
     Changed(Digests, String),
 }
@@ -81,7 +83,7 @@ fn misfits(
     view: &View,
     common: &Digests,
     binding: impl FnOnce() -> bool,
-) -> Vec<Command> {
+) -> Vec<AnyCommand> {
     let binding = LazyCell::new(binding);
     let mut commands = Vec::new();
     for (name, node, heard) in view.live(state) {
@@ -106,9 +108,14 @@ fn misfits(
             ),
         };
         if what == What::Arithmetic && !state.spec.exact {
-            commands.push(Command::Tolerate { node: node_id, incarnation, cause, at });
+            commands.push(Command::Tolerate { node: node_id, incarnation, cause, at }.into());
         } else {
-            commands.push(Command::Refuse { node: node_id, incarnation, cause, at });
+            let kind = match what {
+                What::Dataset => FailureKind::Other,
+                What::Arithmetic => FailureKind::CanaryMismatch,
+            };
+            commands
+                .push(Command::Refuse { node: node_id, incarnation, cause, at }.with_kind(kind));
         }
     }
     commands

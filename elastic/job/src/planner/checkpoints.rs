@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::{
     Era, Generation, Step,
     command::Command,
-    planner::{Decision, Effect, Observed, View},
+    planner::{DecisionExt, Effect, Observed, View},
     report::{SaveFailed, ShardSaved},
     state::JobState,
 };
@@ -13,8 +13,8 @@ use crate::{
 /// A save: which step, begun by which generation.
 type Save = (Step, Era, Generation);
 
-pub(super) fn decide(state: &JobState, view: &Observed) -> Decision {
-    let mut decision = Decision::default();
+pub(super) fn decide(state: &JobState, view: &Observed) -> DecisionExt {
+    let mut decision = DecisionExt::default();
     for ((step, era, generation), shards) in saved(view) {
         let complete = shards.values().next().is_some_and(|any| any.ranks as usize == shards.len());
         if complete
@@ -32,7 +32,7 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> Decision {
 
 /// A checkpoint displaces old ones once it, or a newer one, is verified (CKPT-1). Verifying may take
 /// longer than the interval between saves, so one runs at a time and skips to the newest.
-fn retire(state: &JobState, view: &Observed, decision: &mut Decision) {
+fn retire(state: &JobState, view: &Observed, decision: &mut DecisionExt) {
     let (keep, steps) = (state.spec.keep_latest_k as usize, state.checkpoints.keys().copied());
     let displacing = steps.clone().skip(keep).enumerate();
     let Some((_, newest)) = displacing.clone().next_back().filter(|_| keep > 0) else { return };
@@ -45,13 +45,15 @@ fn retire(state: &JobState, view: &Observed, decision: &mut Decision) {
         match view.verified.get(&step) {
             None => {}
             Some(Err(why)) => {
-                return decision.commands.push(Command::Distrust { step, why: why.clone() });
+                return decision.propose(Command::Distrust { step, why: why.clone() });
             }
             Some(Ok(())) => {
                 let oldest_kept = steps.clone().nth(displaced + 1);
                 if oldest_kept.is_some_and(|step| is_healthy(state, view, step)) {
                     let oldest = steps.take(displaced + 1);
-                    return decision.commands.extend(oldest.map(|step| Command::Retire { step }));
+                    return decision
+                        .commands
+                        .extend(oldest.map(|step| Command::Retire { step }.into()));
                 }
             }
         }

@@ -2,17 +2,18 @@
 
 use crate::{
     command::Command,
-    divergence::Divergence,
+    ext::AnyCommand,
+    failure::FailureKind,
     planner::{
         Observed, View, checkpoints,
         handover::{self, Save},
         mesh::can_save,
     },
-    report::{SCRIPT_FAILED, SaveFailed, WorkerState},
+    report::SaveFailed,
     state::{JobState, Phase},
 };
 
-pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
+pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
     let at = view.clock;
     if state.failures_in_a_row > state.spec.max_failures {
         let last = state.plan.as_ref().map_or("", |plan| &plan.reason);
@@ -21,7 +22,7 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
              {}), the last one: {last}",
             state.failures_in_a_row, state.spec.max_failures
         );
-        return vec![Command::Fail { why, final_: true, at }];
+        return vec![Command::Fail { why, final_: true, at }.with_kind(FailureKind::Other)];
     }
     let save = handover::save(state, view);
     // STOP-1: the state is saved first.
@@ -33,40 +34,38 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
             "{} nodes left without a committed step between them (elastic.max_preemptions = {})",
             state.preemptions_in_a_row, state.spec.max_preemptions
         );
-        return vec![Command::Fail { why, final_: true, at }];
+        return vec![Command::Fail { why, final_: true, at }.with_kind(FailureKind::Other)];
     }
-    if let Some(why) = fatal(state, view) {
-        return vec![Command::Fail { why, final_: true, at }];
+    if let Some((kind, why)) = fatal(state, view) {
+        return vec![Command::Fail { why, final_: true, at }.with_kind(kind)];
     }
     if let Some(why) = last_save_failed(state, view) {
-        return vec![Command::Fail { why, final_: false, at }];
+        return vec![Command::Fail { why, final_: false, at }.with_kind(FailureKind::Other)];
     }
     let Some(plan) = state.plan.as_ref() else {
         return match state.phase {
-            Phase::Stopping => vec![Command::Stopped { at }],
+            Phase::Stopping => vec![Command::Stopped { at }.into()],
             _ => Vec::new(),
         };
     };
     if state.phase == Phase::Stopping {
         let saved = save == Some(Save::Done);
         if saved || (plan.members.is_empty() && !can_save(state, view)) {
-            return vec![Command::Stopped { at }];
+            return vec![Command::Stopped { at }.into()];
         }
     }
-    finished(state, view).into_iter().collect()
+    finished(state, view).into_iter().map(Into::into).collect()
 }
 
 /// DIV-1: divergence is the job's failure, not that of the node that reports it. So is a
 /// failure of the user's script.
-pub(super) fn diverged(state: &JobState, view: &View) -> Option<Command> {
-    let ends_job = |why: &str| Divergence::find_in(why).is_some() || why.starts_with(SCRIPT_FAILED);
-    let heard = view.live(state).filter_map(|(_, _, heard)| heard);
-    heard.flat_map(|heard| &heard.report.workers).find_map(|worker| match &worker.state {
-        WorkerState::Fatal(why) if state.is_going() && ends_job(why) => {
-            Some(Command::Fail { why: why.clone(), final_: true, at: view.clock })
-        }
-        _ => None,
-    })
+pub(super) fn job_failure(state: &JobState, view: &Observed) -> Option<AnyCommand> {
+    let heard = view.live(state).filter_map(|(name, _, heard)| Some((name, heard?)));
+    let mut errors = heard.flat_map(|(name, heard)| {
+        heard.report.workers.iter().filter_map(move |worker| view.fatal_error(name, worker))
+    });
+    let (kind, why) = errors.find(|(kind, _)| state.is_going() && kind.fails_job())?;
+    Some(Command::Fail { why: why.into(), final_: true, at: view.clock }.with_kind(kind))
 }
 
 /// ST-4: every rank applied the last step, the last checkpoint is committed,
@@ -111,14 +110,13 @@ fn last_save_failed(state: &JobState, view: &View) -> Option<String> {
 
 /// Before anything was ever trained, a worker that cannot run means that the
 /// job cannot: the configuration or the data are wrong.
-fn fatal(state: &JobState, view: &View) -> Option<String> {
+fn fatal(state: &JobState, view: &Observed) -> Option<(FailureKind, String)> {
     if state.has_trained() {
         return None;
     }
     view.heard.iter().find_map(|(node, heard)| {
-        heard.report.workers.iter().find_map(|worker| match &worker.state {
-            WorkerState::Fatal(why) => Some(format!("worker on node {node}: {why}")),
-            _ => None,
-        })
+        let (kind, why) =
+            heard.report.workers.iter().find_map(|worker| view.fatal_error(node, worker))?;
+        Some((kind, format!("worker on node {node}: {why}")))
     })
 }

@@ -6,12 +6,15 @@ use std::{
 };
 
 use crate::{
-    NodeId, Step, Token,
+    NodeId, Step, Token, WorkerId,
     command::Command,
+    ext::AnyCommand,
+    failure::{FailureKind, legacy},
     health::{Health, NodeHealth},
     integrity::{Corruption, QUARANTINED},
     plan::{Shard, WorkerRef},
     planner::View,
+    report::{WorkerReport, WorkerState},
     state::JobState,
 };
 
@@ -20,6 +23,8 @@ pub(crate) struct Observed<'a> {
     pub(crate) view: &'a View,
     /// From the same heartbeats as [`View::heard`].
     pub(crate) health: &'a BTreeMap<NodeId, NodeHealth>,
+    /// The kinds of the fatal errors in those heartbeats.
+    pub(crate) failures: &'a BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     /// Checkpoints that are being verified.
     pub(crate) verifying: &'a BTreeSet<Step>,
 }
@@ -39,6 +44,18 @@ impl<'a> Observed<'a> {
         self.worker(state, worker).map(|_| health)
     }
 
+    /// The fatal error of a worker on `node`, if it has one.
+    pub(super) fn fatal_error<'w>(
+        &self,
+        node: &NodeId,
+        worker: &'w WorkerReport,
+    ) -> Option<(FailureKind, &'w str)> {
+        let WorkerState::Fatal(why) = &worker.state else { return None };
+        let named =
+            self.failures.get(node).into_iter().flatten().find(|(id, _)| *id == worker.worker);
+        Some((named.map_or_else(|| legacy::fatal_error(why), |(_, kind)| *kind), why))
+    }
+
     /// The shards of a worker that reports them.
     pub(super) fn shards(&self, state: &JobState, worker: &WorkerRef) -> &'a [Shard] {
         self.health(state, worker).map_or(&[], |health| &health.shards)
@@ -56,7 +73,7 @@ impl<'a> Observed<'a> {
 }
 
 /// Removes the nodes that a check has outvoted.
-pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
+pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
     let Some(found) = view.corruption(state) else { return Vec::new() };
     let refuse = |node: &NodeId| {
         Some(Command::Refuse {
@@ -67,7 +84,7 @@ pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
                  another --node-id"
             ),
             at: view.clock,
-        })
+        }.with_kind(FailureKind::Quarantined))
     };
     let outvoted = found.mismatch.nodes.iter().filter(|_| found.mismatch.outvoted);
     // Starting over could throw away weeks, so that is for the user to decide.
@@ -84,5 +101,8 @@ pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
         final_: true,
         at: view.clock,
     });
-    outvoted.filter_map(refuse).chain(failure).collect()
+    outvoted
+        .filter_map(refuse)
+        .chain(failure.map(|failure| failure.with_kind(FailureKind::Other)))
+        .collect()
 }

@@ -5,6 +5,8 @@ use std::{cell::LazyCell, collections::BTreeSet};
 use crate::{
     NodeId,
     command::{Command, LEFT, STOPPED},
+    ext::AnyCommand,
+    failure::FailureKind,
     planner::{
         Heard, Limits, View, certainly_dead, handover,
         mesh::{self, workers_of_plan},
@@ -14,7 +16,7 @@ use crate::{
     trust::Trust,
 };
 
-pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Command> {
+pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<AnyCommand> {
     let dead = certainly_dead(view);
     let training: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| workers_of_plan(state).map(|worker| &worker.node).collect());
@@ -34,6 +36,7 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
                 _ => None,
             })
         });
+        let mut kind = FailureKind::Other;
         let cause = if !dead.is_empty() && dead.contains(&(name.clone(), node.boot)) {
             "its process is gone: connection reset, reconnect refused".to_owned()
         } else if suspected {
@@ -48,18 +51,16 @@ pub(super) fn deaths(state: &JobState, view: &View, limits: &Limits) -> Vec<Comm
             && has_left(state, view, &training, name)
             && !may_vote(view, node)
         {
+            kind = FailureKind::Left;
             LEFT.to_owned()
         } else {
             continue;
         };
-        let exited = state.phase == Phase::Stopped && cause != LEFT;
-        let cause = if exited { STOPPED.to_owned() } else { cause };
-        commands.push(Command::Evict {
-            node: name.clone(),
-            incarnation: node.incarnation,
-            cause,
-            at: view.clock,
-        });
+        let exited = state.phase == Phase::Stopped && kind != FailureKind::Left;
+        let (kind, cause) =
+            if exited { (FailureKind::JobStopped, STOPPED.to_owned()) } else { (kind, cause) };
+        let (node, incarnation, at) = (name.clone(), node.incarnation, view.clock);
+        commands.push(Command::Evict { node, incarnation, cause, at }.with_kind(kind));
     }
     commands
 }
@@ -101,7 +102,7 @@ fn may_vote(view: &View, node: &Node) -> bool {
     view.voters.as_ref().is_none_or(|voters| voters.contains(&node.store.raft_id()))
 }
 
-pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
+pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<AnyCommand> {
     let at = view.clock;
     let mut commands = Vec::new();
     // Who asked for the stop is on its way out: a start before it is gone would
@@ -127,15 +128,16 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
             Some(node) if node.boot == report.boot => {
                 if node.standing == Standing::Active && report.leaving {
                     let incarnation = node.incarnation;
-                    commands.push(Command::Leave { node: report.node.clone(), incarnation, at });
+                    commands
+                        .push(Command::Leave { node: report.node.clone(), incarnation, at }.into());
                     leaving.insert(&report.node);
                 }
                 if node.is_live() && report.stop_job {
-                    commands.push(Command::StopJob { at });
+                    commands.push(Command::StopJob { at }.into());
                 }
                 continue;
             }
-            Some(node) if node.standing.is_quarantined() => continue,
+            Some(_) if state.is_quarantined(&report.node) => continue,
             // The name is taken by a live node with another store.
             Some(node) if node.is_live() && node.store != report.store => continue,
             _ => {}
@@ -145,25 +147,31 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         if report.leaving || report.incarnation.is_some() {
             continue;
         }
-        commands.push(Command::Admit {
-            node: report.node.clone(),
-            store: report.store,
-            boot: report.boot,
-            address: report.address,
-            slots: report.slots,
-            pid: report.pid,
-            at,
-        });
+        commands.push(
+            Command::Admit {
+                node: report.node.clone(),
+                store: report.store,
+                boot: report.boot,
+                address: report.address,
+                slots: report.slots,
+                pid: report.pid,
+                at,
+            }
+            .into(),
+        );
         if stopped {
-            commands.push(Command::Start { at });
+            commands.push(Command::Start { at }.into());
         }
         if state.phase == Phase::Stopped && !arrives {
             // RES-1: they exited as they were told to, so they are not to be missed later.
-            commands.extend(state.live_nodes().map(|(name, node)| Command::Evict {
-                node: name.clone(),
-                incarnation: node.incarnation,
-                cause: STOPPED.into(),
-                at,
+            commands.extend(state.live_nodes().map(|(name, node)| {
+                Command::Evict {
+                    node: name.clone(),
+                    incarnation: node.incarnation,
+                    cause: STOPPED.into(),
+                    at,
+                }
+                .with_kind(FailureKind::JobStopped)
             }));
         }
         arrives = true;
@@ -172,7 +180,7 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         !leaving.is_empty() && state.live_nodes().all(|(name, _)| leaving.contains(name));
     // What the last ones know would be lost with them: the job saves and stops.
     if nobody_stays && !arrives && state.phase == Phase::Running {
-        commands.push(Command::StopJob { at });
+        commands.push(Command::StopJob { at }.into());
     }
     commands
 }

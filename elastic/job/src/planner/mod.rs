@@ -20,6 +20,7 @@ use std::{
 use crate::{
     Era, Generation, NodeId, Step,
     command::Command,
+    ext::AnyCommand,
     plan::{Timestamp, WorkerRef},
     report::{NodeReport, ShardSaved, WorkerReport},
     state::{JobState, Node},
@@ -163,25 +164,40 @@ pub struct Decision {
     pub waiting: Option<String>,
 }
 
-/// Decides. `entropy` becomes the key of a planned generation.
-#[must_use]
-pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
-    let observed = Observed { view, health: &BTreeMap::new(), verifying: &BTreeSet::new() };
-    decide_observed(state, &observed, limits, entropy)
+/// A [`Decision`] that can hold the commands of [`crate::ext`].
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct DecisionExt {
+    /// To be proposed together, in order.
+    pub commands: Vec<AnyCommand>,
+    /// To be done by the shell.
+    pub effects: Vec<Effect>,
+    /// For people: what the job waits for.
+    pub waiting: Option<String>,
 }
 
-/// [`decide`] with the workers' health.
+/// Decides. `entropy` becomes the key of a planned generation.
+///
+/// It sees neither health nor failure kinds. Agents use [`crate::leader::Leader::decide_any`].
+#[must_use]
+pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
+    let (health, failures, verifying) = (&BTreeMap::new(), &BTreeMap::new(), &BTreeSet::new());
+    decide_observed(state, &Observed { view, health, failures, verifying }, limits, entropy)
+        .into_base()
+}
+
+/// [`decide`] with the workers' health and failure kinds.
 pub(crate) fn decide_observed(
     state: &JobState,
     view: &Observed,
     limits: &Limits,
     entropy: [u8; 32],
-) -> Decision {
-    let mut decision = Decision::default();
+) -> DecisionExt {
+    let mut decision = DecisionExt::default();
     if !state.is_going() && !state.can_start() {
         return decision;
     }
-    if let Some(failure) = ending::diverged(state, view) {
+    if let Some(failure) = ending::job_failure(state, view) {
         return vec![failure].into();
     }
     let mut next = state.clone();
@@ -237,17 +253,32 @@ impl View {
     }
 }
 
-impl Decision {
+impl DecisionExt {
+    pub(crate) fn into_base(self) -> Decision {
+        let commands = self.commands.into_iter().filter_map(AnyCommand::into_base).collect();
+        Decision { commands, effects: self.effects, waiting: self.waiting }
+    }
+
+    fn propose(&mut self, command: impl Into<AnyCommand>) {
+        self.commands.push(command.into());
+    }
+
     /// Takes over a partial decision; commands that do not fit the state as it
     /// will be after the earlier ones are dropped.
     fn add(&mut self, next: &mut JobState, other: Self) {
         for command in other.commands {
-            if !next.apply(command.clone()).is_empty() {
+            if next.apply_any(command.clone()).is_some() {
                 self.commands.push(command);
             }
         }
         self.effects.extend(other.effects);
         self.waiting = self.waiting.take().or(other.waiting);
+    }
+}
+
+impl<C: Into<AnyCommand>> From<Vec<C>> for DecisionExt {
+    fn from(commands: Vec<C>) -> Self {
+        Self { commands: commands.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 }
 

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use crate::{
     Step,
     command::Command,
+    failure::FailureKind,
     links,
     mesh::Mesh,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        Decision, Limits, Observed, View,
+        DecisionExt, Limits, Observed, View,
         agreement::{self, Canary},
         cover,
         growth::{settled, worth},
@@ -31,8 +32,8 @@ pub(super) fn decide(
     view: &Observed,
     limits: &Limits,
     entropy: [u8; 32],
-) -> Decision {
-    let mut decision = Decision::default();
+) -> DecisionExt {
+    let mut decision = DecisionExt::default();
     let (purpose, wanted, enough) = next_mesh(state, view);
     let nodes = distinct_nodes(&wanted);
     if !enough {
@@ -45,11 +46,14 @@ pub(super) fn decide(
             return decision;
         }
         Cause::Evict(workers, cause) => {
-            decision.commands.extend(workers.into_iter().map(|worker| Command::Evict {
-                node: worker.node,
-                incarnation: worker.incarnation,
-                cause: cause.clone(),
-                at: view.clock,
+            decision.commands.extend(workers.into_iter().map(|worker| {
+                Command::Evict {
+                    node: worker.node,
+                    incarnation: worker.incarnation,
+                    cause: cause.clone(),
+                    at: view.clock,
+                }
+                .with_kind(FailureKind::BrokenLinks)
             }));
             return decision;
         }
@@ -60,7 +64,7 @@ pub(super) fn decide(
     }
     // Whom the others do not agree with is turned away before the first plan.
     if let Some(digests) = agreement::common(state, view, &wanted) {
-        decision.commands.push(Command::RecordDigests { digests, at: view.clock });
+        decision.propose(Command::RecordDigests { digests, at: view.clock });
         return decision;
     }
     let members = if enough { wanted } else { Vec::new() };
@@ -72,7 +76,7 @@ pub(super) fn decide(
         }
         Canary::Split(refusals) => return refusals.into(),
         Canary::Changed(digests, note) => {
-            decision.commands.push(Command::RecordDigests { digests, at: view.clock });
+            decision.propose(Command::RecordDigests { digests, at: view.clock });
             cause.reason += &format!("; {note}");
         }
     }
@@ -86,7 +90,7 @@ pub(super) fn decide(
         Some(mesh) => cause.reason + &arrangement(state, view, mesh, &members),
         None => cause.reason,
     };
-    decision.commands.push(Command::Plan(Plan {
+    decision.propose(Command::Plan(Plan {
         era: state.era,
         generation: state.generation().next(),
         members,

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     Step,
     command::Command,
+    failure::FailureKind,
     plan::{Plan, Purpose, Restore, Seal, Shard, Source, Stop, WorkerRef},
-    planner::{Decision, Effect, Limits, Observed, View},
+    planner::{DecisionExt, Effect, Limits, Observed, View},
     report::{Position, ResumeTiming, Sealed, WorkerReport, WorkerState},
     state::JobState,
 };
 
-pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Decision {
-    let mut decision = Decision::default();
+pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> DecisionExt {
+    let mut decision = DecisionExt::default();
     let Some(plan) = state.plan.as_ref().filter(|plan| !plan.members.is_empty()) else {
         return decision;
     };
@@ -31,16 +32,19 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
             .filter(|sealed| sealed.generation == plan.generation);
         let Some(answer) = answer else {
             if view.now.saturating_sub(view.planned_since) > patience && !view.late {
-                decision.commands.push(Command::Evict {
-                    node: member.worker.node.clone(),
-                    incarnation: member.worker.incarnation,
-                    cause: format!(
-                        "its worker did not seal generation {} within {} ms",
-                        plan.generation,
-                        patience.as_millis()
-                    ),
-                    at: view.clock,
-                });
+                decision.propose(
+                    Command::Evict {
+                        node: member.worker.node.clone(),
+                        incarnation: member.worker.incarnation,
+                        cause: format!(
+                            "its worker did not seal generation {} within {} ms",
+                            plan.generation,
+                            patience.as_millis()
+                        ),
+                        at: view.clock,
+                    }
+                    .with_kind(FailureKind::Other),
+                );
             }
             continue;
         };
@@ -62,7 +66,7 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
         return decision;
     };
     match restore(state, view, plan, &answers) {
-        Choice::Restore(restore, why) => decision.commands.push(Command::Seal(Seal {
+        Choice::Restore(restore, why) => decision.propose(Command::Seal(Seal {
             generation: plan.generation,
             restore,
             reason: format!("{why}; {proof}"),
@@ -72,7 +76,7 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
             decision.effects.push(Effect::Verify(step));
             decision.waiting = Some(format!("verifying the checkpoint of step {step}"));
         }
-        Choice::Distrust(step, why) => decision.commands.push(Command::Distrust { step, why }),
+        Choice::Distrust(step, why) => decision.propose(Command::Distrust { step, why }),
     }
     decision
 }

@@ -25,8 +25,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use actors::agent::{Error as AgentError, Options, Outcome, Proposal, Script};
-use job::NodeId;
+use actors::{
+    agent::{Error as AgentError, Options, Outcome, Proposal, Script},
+    control_group::{self, StoreError},
+};
+use job::{NodeId, failure::FailureKind};
 use transport::control::JoinToken;
 
 pub(crate) use fresh::start_anew;
@@ -214,8 +217,9 @@ async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
         }
         Err(why) => return fail(Exit::Usage, &why),
     };
-    let ended = actors::agent::run_with(options, &policy, wishes, notices).await;
-    let ended = ended.map_err(|error| explain(&error, &folder));
+    let ending = actors::agent::serve(options, &policy, wishes, notices).await;
+    let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
+    let ended = ending.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
     if let Some(scraped) = scraped {
         scraped.abort();
     }
@@ -233,7 +237,7 @@ async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
     // The launcher of a group speaks for its nodes.
     let alone = std::env::var_os(STANDALONE).is_none();
     if ended.speaks {
-        progress::farewell(&ended, config);
+        progress::farewell(&ended, kind, config);
     }
     match &ended.outcome {
         Outcome::Finished if alone && ended.speaks => leave_weights(config),
@@ -244,19 +248,9 @@ async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
         Outcome::Fenced(why) => {
             fail(Exit::Fenced, &format!("node {node} was fenced: {why}; start it again to rejoin"))
         }
-        // The job goes on, and the scheduler should find it another machine.
-        Outcome::Refused(why) if why.starts_with(job::integrity::QUARANTINED) => {
-            fail(Exit::Left, &format!("node {node} is {why}"))
-        }
-        Outcome::Refused(why) if config.is_script() && why.contains("canary") => {
-            let why = format!(
-                "node {node} was refused by the job: its script, packages, thread count, initial \
-                 weights or hardware differ from the other nodes'. To apply a change, restart all nodes"
-            );
-            fail(Exit::DoNotRequeue, &why)
-        }
         Outcome::Refused(why) => {
-            fail(Exit::DoNotRequeue, &format!("node {node} was refused by the job: {why}"))
+            let (exit, line) = refusal(&node, kind, why, config.is_script());
+            fail(exit, &line)
         }
         Outcome::Failed(why, final_) => {
             let exit = if *final_ { Exit::DoNotRequeue } else { Exit::Failed };
@@ -266,6 +260,20 @@ async fn serve(args: &RunArgs, resolved: &Resolved, options: Options) -> Exit {
             }
         }
     }
+}
+
+/// The exit code and the message of a node that the job refused.
+fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Exit, String) {
+    let why = match kind {
+        // The job goes on, and the scheduler should find it another machine.
+        FailureKind::Quarantined => return (Exit::Left, format!("node {node} is {why}")),
+        FailureKind::CanaryMismatch if is_script => {
+            "its script, packages, thread count, initial weights or hardware differ from the other \
+             nodes'. To apply a change, restart all nodes"
+        }
+        _ => why,
+    };
+    (Exit::DoNotRequeue, format!("node {node} was refused by the job: {why}"))
 }
 
 /// At the end of a job: the weights alone, if they are asked for.
@@ -309,7 +317,7 @@ fn command_line(args: &RunArgs) -> String {
 /// A store in use is a running job: say how to join it.
 fn explain(error: &AgentError, folder: &Path) -> String {
     match (error, join_line::printable(folder)) {
-        (AgentError::Group(_), Some(line)) if error.to_string().contains("in use") => {
+        (AgentError::Group(control_group::Error::Store(StoreError::InUse { .. })), Some(line)) => {
             format!("{error}; the job is running, to add a node:\n  {}", line.trim())
         }
         _ => error.to_string(),
@@ -523,4 +531,20 @@ fn absolute(path: &Path) -> Result<PathBuf, String> {
 /// A folder that the configuration names and nobody can have.
 pub(crate) fn uncreatable(folder: &Path, error: &std::io::Error) -> String {
     format!("cannot create {}: {error}: choose another job.dump_folder", folder.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kind_of_a_refusal_decides_the_exit_code_and_the_advice() {
+        let node = NodeId::new("a").unwrap();
+        let refuse = |kind, why| refusal(&node, kind, why, true);
+        assert_eq!(refuse(FailureKind::Quarantined, "reworded").0, Exit::Left);
+        assert!(refuse(FailureKind::CanaryMismatch, "reworded").1.contains("its script"));
+        let (exit, line) = refuse(FailureKind::Other, "quarantined canary");
+        assert_eq!(exit, Exit::DoNotRequeue);
+        assert_eq!(line, "node a was refused by the job: quarantined canary");
+    }
 }

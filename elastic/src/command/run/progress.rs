@@ -11,7 +11,7 @@ use config::{Config, schema::ComputePrecision};
 use job::{
     NodeId, Step,
     command::Event,
-    divergence::Divergence,
+    failure::FailureKind,
     incident::Incident,
     report::Progress,
     state::{JobState, Phase},
@@ -160,7 +160,7 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         Event::CheckpointDistrusted { step, why } => {
             Some(format!("! checkpoint of step {step} quarantined: {why}"))
         }
-        Event::NodeEvicted { node, cause, .. } if cause == job::command::LEFT => {
+        Event::NodeEvicted { node, .. } if state.kind_of(event) == Some(FailureKind::Left) => {
             Some(format!("- node {node} left"))
         }
         // Of a node that trained, the plan without it tells the same.
@@ -178,7 +178,7 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         Event::ReformingSet(reforming) if !reforming.automatic => {
             Some(format!("! recovery from quorum loss is not automatic: {}", reforming.why))
         }
-        Event::JobFailed { why, .. } => Some(format!("! {}", Divergence::find_in(why)?)),
+        Event::JobFailed { .. } => Some(format!("! {}", state.kind_of(event)?.divergence()?)),
         Event::JobStopping { .. } => Some("- the job is saving a checkpoint and stopping".into()),
         _ => None,
     }
@@ -190,14 +190,10 @@ fn trains(state: &JobState, node: &NodeId) -> bool {
 }
 
 /// The last lines of a run.
-pub(super) fn farewell(ended: &Ended, config: &Config) {
+pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     let Some(state) = &ended.state else { return };
     let mut text = String::new();
-    let divergence = match &ended.outcome {
-        Outcome::Failed(why, _) => Divergence::find_in(why),
-        _ => None,
-    };
-    let healthy = |step: &&Step| divergence.is_none_or(|found| found.is_healthy(**step));
+    let healthy = |step: &&Step| kind.divergence().is_none_or(|found| found.is_healthy(**step));
     let newest = state.checkpoints.keys().rfind(healthy);
     let newest = newest.map(|step| config.checkpoint_folder().join(format!("step-{step}")));
     let newest = newest.map(|folder| folder.display().to_string());

@@ -4,10 +4,7 @@ use std::path::Path;
 
 use actors::agent::restart::{Policy, Previous, Revision};
 use config::{Config, RECONFIGURE, Resolved};
-use job::{
-    divergence::Divergence,
-    state::{JobState, Phase},
-};
+use job::{failure::FailureKind, state::JobState};
 
 use super::{dataset, proposal};
 
@@ -125,7 +122,7 @@ impl Policy for Restart {
     }
 
     fn retries(&self, job: &JobState) -> bool {
-        matches!(&job.phase, Phase::Failed { why, .. } if Divergence::find_in(why).is_some())
+        matches!(job.failure(), Some(FailureKind::Diverged(_)))
             && serde_json::from_str(&job.spec.config).is_ok_and(|job| may_roll_back(&job))
     }
 }

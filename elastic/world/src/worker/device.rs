@@ -251,8 +251,8 @@ impl World {
             }
             Operation::Restore(from) => self.restore(w, &from)?,
             Operation::Prepare => {
-                if let Some(divergence) = self.divergence.filter(|found| step >= found.last) {
-                    return Err(Failure::Fatal(divergence.to_string()));
+                if let Some((.., why)) = self.fatal.as_ref().filter(|(from, ..)| step >= *from) {
+                    return Err(Failure::Fatal(why.clone()));
                 }
                 if worker.device.has_no_data {
                     return Err(Failure::Data("the dataset cannot be read".into()));

@@ -7,16 +7,23 @@ mod saves;
 mod shards;
 
 use actors::{
-    agent::core::{Input as AgentInput, WorkerEvent},
+    agent::core::{Input as AgentInput, InputExt as AgentInputExt, WorkerEvent},
     worker::{
         Settings,
-        protocol::{BEATS_PER_SAMPLE, Effect, Input, Protocol, SaveId},
+        protocol::{
+            AnyInput, BEATS_PER_SAMPLE, Effect, EffectExt, Failure, Input, InputExt, Protocol,
+            SaveId,
+        },
     },
 };
 use job::{
     Era, Generation, Step,
     activity::Phase,
-    message::{FromWorker, ToWorker},
+    ext::{
+        AnyToWorker,
+        Envelope::{Base, Ext},
+    },
+    message::FromWorker,
     plan::WorkerRef,
     report::Digests,
     state::JobState,
@@ -70,7 +77,7 @@ pub struct Place {
 /// What happens to a worker process.
 pub(crate) enum Happening {
     Built,
-    Order(ToWorker),
+    Order(AnyToWorker),
     Sample,
     /// The wait with this ticket is over.
     Wake(u64),
@@ -131,7 +138,8 @@ impl World {
                 let address = address(worker.node);
                 self.drive(w, Input::Built(self.worker_settings(), address));
             }
-            Happening::Order(order) => self.drive(w, Input::Agent(order)),
+            Happening::Order(Base(order)) => self.drive(w, Input::Agent(order)),
+            Happening::Order(Ext(order)) => self.drive_any(w, InputExt::Agent(order).into()),
             Happening::Sample => {
                 self.drive(w, Input::Sample(self.sample(w)));
                 let interval = (self.timeouts.beat * BEATS_PER_SAMPLE).as_micros() as Micros;
@@ -164,13 +172,38 @@ impl World {
         {
             self.tell_agent(w, WorkerEvent::Message(FromWorker::Health(health)), PIPE);
         }
-        let now = self.clock(self.workers[w].node);
-        for effect in self.workers[w].protocol.handle(input, now) {
+        match (input, &self.fatal) {
+            // As the device thread asks the trainer.
+            (Input::Done(Err(Failure::Fatal(why))), Some((_, Some(kind), _))) => {
+                self.drive_any(w, InputExt::Failed(*kind, why).into());
+            }
+            (input, _) => self.drive_any(w, input.into()),
+        }
+    }
+
+    fn drive_any(&mut self, w: usize, input: AnyInput) {
+        let Worker { node, boot, ref id, .. } = self.workers[w];
+        let (id, now) = (id.worker, self.clock(node));
+        let protocol = &mut self.workers[w].protocol;
+        let effects = match (input, &self.fatal) {
+            // A worker of an older release.
+            (Base(input), Some((_, None, _))) => {
+                protocol.handle(input, now).into_iter().map(Base).collect()
+            }
+            (input, _) => protocol.handle_any(input, now),
+        };
+        for effect in effects {
             match effect {
-                Effect::Report(report) => self.tell_agent(w, WorkerEvent::Message(report), PIPE),
-                Effect::Run(operation) => self.run(w, operation),
-                Effect::Abort(_) => self.abort(w),
-                Effect::Exit(_) => self.exit(w),
+                Base(Effect::Report(report)) => {
+                    self.tell_agent(w, WorkerEvent::Message(report), PIPE)
+                }
+                Base(Effect::Run(operation)) => self.run(w, operation),
+                Base(Effect::Abort(_)) => self.abort(w),
+                Base(Effect::Exit(_)) => self.exit(w),
+                Ext(EffectExt::Report(report)) => {
+                    self.input_later(PIPE, (node, boot), AgentInputExt::Worker(id, report))
+                }
+                Ext(_) => self.unperformed(),
             }
         }
     }

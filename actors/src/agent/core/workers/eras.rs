@@ -11,7 +11,7 @@ use job::{
     supervised::{Lost, Supervised},
 };
 
-use super::{Context, Effect, Worker, Workers};
+use super::{Context, Worker, Workers};
 
 pub(super) const OBSOLETE: &str = "the new era starts from a checkpoint";
 
@@ -23,7 +23,7 @@ impl Workers {
                 && worker.timed_out < sealed.generation
             {
                 worker.timed_out = sealed.generation;
-                cx.emit(Effect::Tell(*id, ToWorker::TimedOut(sealed.generation)));
+                cx.tell(*id, ToWorker::TimedOut(sealed.generation));
             }
         }
     }
@@ -49,7 +49,7 @@ impl Workers {
             } else if let Some((address, digests)) = address.zip(digests) {
                 worker.rejoining = Some(FromWorker::Ready { address, digests });
                 let plan = Box::new(empty_plan(cx));
-                cx.emit(Effect::Tell(*id, ToWorker::Plan { plan, rank: None }));
+                cx.tell(*id, ToWorker::Plan { plan, rank: None });
             }
         }
     }

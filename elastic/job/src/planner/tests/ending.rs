@@ -204,6 +204,26 @@ fn a_crash_loop_ends_the_job() {
 }
 
 #[test]
+fn div_1_a_failure_that_only_quotes_a_divergence_is_none() {
+    let mut world = World::training(2, |spec| spec.max_failures = 0);
+    let quote = crate::divergence::Divergence { first: Step(3), last: Step(9) }.to_string();
+    world.worker(2).state = WorkerState::Lost(format!("panic: {quote}"));
+    world.follow();
+    let phase = &world.state.phase;
+    assert!(matches!(phase, Phase::Failed { why, .. } if why.contains(&quote)), "{phase:?}");
+    assert_eq!(world.state.failure(), Some(crate::failure::FailureKind::Other));
+}
+
+#[test]
+fn div_1_a_host_without_failure_kinds_still_fails_a_diverged_job() {
+    let mut world = World::training(2, |_| {});
+    let why = crate::divergence::Divergence { first: Step(3), last: Step(9) }.to_string();
+    world.worker(2).state = WorkerState::Fatal(why.clone());
+    let decision = decide(&world.state, &world.view, &LIMITS, [7; 32]);
+    assert_eq!(decision.commands, [Command::Fail { why, final_: true, at: world.view.clock }]);
+}
+
+#[test]
 fn preemptions_count_apart_from_failures_and_a_committed_step_forgives_them() {
     let mut world = World::training(4, |spec| (spec.max_failures, spec.max_preemptions) = (1, 2));
     for node in [4, 3] {

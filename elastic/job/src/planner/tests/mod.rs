@@ -232,25 +232,29 @@ impl World {
         assert_eq!(events.len(), 1, "step {step} is official");
     }
 
-    pub(super) fn decide(&self) -> Decision {
-        decide(&self.state, &self.view, &LIMITS, [7; 32])
+    pub(super) fn decide(&self) -> DecisionExt {
+        let (health, failures, verifying) = (&BTreeMap::new(), &BTreeMap::new(), &BTreeSet::new());
+        let observed = Observed { view: &self.view, health, failures, verifying };
+        decide_observed(&self.state, &observed, &LIMITS, [7; 32])
     }
 
     /// Makes one decision a fact, as the leader's shell does. Applying it once
     /// more changes nothing (level-triggered).
-    pub(super) fn act(&mut self) -> Decision {
+    pub(super) fn act(&mut self) -> DecisionExt {
         let decision = self.decide();
         let before = self.state.generation();
         for command in decision.commands.clone() {
-            assert!(!self.state.apply(command.clone()).is_empty(), "{command:?} does not fit");
-            if let Command::Evict { node, .. } | Command::Refuse { node, .. } = command {
+            assert!(self.state.apply_any(command.clone()).is_some(), "{command:?} does not fit");
+            if let Some(Command::Evict { node, .. } | Command::Refuse { node, .. }) =
+                command.into_base()
+            {
                 self.view.evicted_at = self.view.now;
                 self.view.heard.remove(&node);
             }
         }
         for command in &decision.commands {
-            let events = self.state.clone().apply(command.clone());
-            assert!(events.is_empty(), "{command:?} twice: {events:?}");
+            let events = self.state.clone().apply_any(command.clone());
+            assert!(events.is_none(), "{command:?} twice: {events:?}");
         }
         if self.state.generation() != before {
             self.view.planned_since = self.view.now;
@@ -281,7 +285,8 @@ pub(super) fn check(world: &mut World, expected: &[&str]) {
     assert_eq!(lines, expected);
 }
 
-fn lines(decision: &Decision) -> Vec<String> {
+fn lines(decision: &DecisionExt) -> Vec<String> {
+    let decision = decision.clone().into_base();
     let commands = decision.commands.iter().map(line);
     let effects = decision.effects.iter().map(|effect| match effect {
         Effect::Assemble { generation, step, shards, .. } => {

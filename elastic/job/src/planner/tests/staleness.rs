@@ -138,6 +138,8 @@ fn gn_5_a_seal_never_goes_behind_a_committed_checkpoint() {
     let decided = world.decide();
     // Meanwhile the save of step 10 is complete.
     world.checkpoint(10);
-    assert!(decided.commands.iter().all(|command| world.state.apply(command.clone()).is_empty()));
+    assert!(
+        decided.commands.iter().all(|command| world.state.apply_any(command.clone()).is_none())
+    );
     check(&mut world, &["verify 10", "... verifying the checkpoint of step 10"]);
 }

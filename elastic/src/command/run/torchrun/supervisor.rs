@@ -16,6 +16,7 @@ use actors::worker::{Applied, Factory, Settings, Snapshot, Start, Trainer, Train
 use config::Config;
 use job::{
     NodeId, Step, Token, codec,
+    failure::FailureKind,
     plan::{Shard, Source},
     report::{Digests, FinalReport, SCRIPT_FAILED},
     shares::Shares,
@@ -60,6 +61,8 @@ struct Supervisor {
     folder: PathBuf,
     step: Option<Step>,
     restarts: u32,
+    /// The kind of the fatal error that is being returned.
+    failure: FailureKind,
     /// The next step starts the script, on every node.
     starts: bool,
     processes: Option<Processes>,
@@ -90,6 +93,7 @@ impl Factory for SupervisorFactory {
             folder: start.dump_folder.join("nodes").join(start.node.as_str()),
             step: None,
             restarts: 0,
+            failure: FailureKind::Other,
             starts: true,
             processes: None,
         };
@@ -171,6 +175,10 @@ impl Supervisor {
 }
 
 impl Trainer for Supervisor {
+    fn failure_kind(&mut self, _: &str) -> FailureKind {
+        std::mem::take(&mut self.failure)
+    }
+
     fn position(&self) -> Option<Step> {
         self.step
     }
@@ -212,6 +220,7 @@ impl Trainer for Supervisor {
         if let Status::Failed(_, why) = &status {
             let limit = self.args.max_restarts;
             if self.restarts >= limit {
+                self.failure = FailureKind::Script;
                 return Err(fatal(format!("{SCRIPT_FAILED} {why} (--max-restarts is {limit})")));
             }
             (self.restarts, self.starts) = (self.restarts + 1, true);

@@ -1,0 +1,114 @@
+//! Why a worker, a node or a job ended.
+//!
+//! A [`FailureKind`] travels beside each message, from where the failure arises to where it is
+//! decided on. The message is for the user only. [`legacy`] is the one place that parses it.
+
+pub mod legacy;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Incarnation, NodeId,
+    command::Event,
+    divergence::Divergence,
+    state::{JobState, Phase},
+};
+
+/// What decisions and exit codes may depend on. It is stored both by index and by name, so
+/// variants are only appended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum FailureKind {
+    /// Gets no special treatment. A worker's failure of this kind evicts its node.
+    #[default]
+    Other,
+    /// The loss or gradient stayed non-finite. Fails the job (DIV-1).
+    Diverged(Divergence),
+    /// The user's script is at fault. Fails the job.
+    Script,
+    /// Samples cannot be read or recorded. The training state is intact, and the node hands it
+    /// over before it exits (STOP-1).
+    Data,
+    /// An integrity check outvoted the node. Its name stays refused (SDC-1).
+    Quarantined,
+    /// The node computes another canary digest than the job (CG).
+    CanaryMismatch,
+    /// The node's tensor connections kept breaking (LS-2).
+    BrokenLinks,
+    /// The node left as it was asked to.
+    Left,
+    /// The node exited because the job stopped (RES-1).
+    JobStopped,
+}
+
+impl FailureKind {
+    /// The non-finite steps, if training diverged.
+    #[must_use]
+    pub fn divergence(self) -> Option<Divergence> {
+        match self {
+            Self::Diverged(divergence) => Some(divergence),
+            _ => None,
+        }
+    }
+
+    /// Whether a worker's failure is the job's, and not that of its node.
+    pub(crate) fn fails_job(self) -> bool {
+        matches!(self, Self::Diverged(_) | Self::Script)
+    }
+}
+
+impl JobState {
+    /// Why the job failed, if it has.
+    #[must_use]
+    pub fn failure(&self) -> Option<FailureKind> {
+        let Phase::Failed { why, .. } = &self.phase else { return None };
+        Some(self.ext().failure.unwrap_or_else(|| legacy::fatal_error(why)))
+    }
+
+    /// Why the newest incarnation of a node was evicted or refused, if it was.
+    #[must_use]
+    pub fn removal(&self, name: &NodeId) -> Option<FailureKind> {
+        let node = self.nodes.get(name)?;
+        Some(self.removal_of(name, node.incarnation, node.fenced()?.0))
+    }
+
+    /// The kind of an eviction, a refusal or a job failure that led to this state.
+    #[must_use]
+    pub fn kind_of(&self, event: &Event) -> Option<FailureKind> {
+        match event {
+            Event::NodeEvicted { node, incarnation, cause, .. }
+            | Event::NodeRefused { node, incarnation, cause, .. } => {
+                Some(self.removal_of(node, *incarnation, cause))
+            }
+            Event::JobFailed { why, .. } => {
+                Some(self.ext().failure.unwrap_or_else(|| legacy::fatal_error(why)))
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_quarantined(&self, name: &NodeId) -> bool {
+        self.removal(name) == Some(FailureKind::Quarantined)
+    }
+
+    pub(crate) fn record_removal(
+        &mut self,
+        name: &NodeId,
+        incarnation: Incarnation,
+        kind: Option<FailureKind>,
+    ) {
+        if let Some(kind) = kind {
+            self.ext_mut().removals.insert(name.clone(), (incarnation, kind));
+        }
+    }
+
+    fn removal_of(&self, name: &NodeId, incarnation: Incarnation, cause: &str) -> FailureKind {
+        match self.ext().removals.get(name) {
+            Some((removed, kind)) if *removed == incarnation => *kind,
+            _ => legacy::removal(cause),
+        }
+    }
+}
