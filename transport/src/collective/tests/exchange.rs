@@ -2,11 +2,13 @@
 
 use std::{
     io::IoSlice,
-    net::{TcpListener, TcpStream},
     time::{Duration, Instant},
 };
 
-use super::token;
+use super::{
+    encryption::{connection, encrypted},
+    token,
+};
 use crate::collective::AbortHandle;
 use crate::collective::host::wire::{
     exchange::Wire,
@@ -57,17 +59,13 @@ impl Sink for Portions {
 /// Rank 1 has sent one frame, whole, and sends nothing more.
 #[track_caller]
 fn check(bytes: usize, portion: usize) {
-    check_stream(bytes, portion, None);
-    check_stream(bytes, portion, Some([[1; 32], [2; 32]]));
+    check_stream(bytes, portion, connection().map(|socket| Stream::new(socket, None)));
+    check_stream(bytes, portion, encrypted());
 }
 
 #[track_caller]
-fn check_stream(bytes: usize, portion: usize, keys: Option<[[u8; 32]; 2]>) {
-    let server = TcpListener::bind("127.0.0.1:0").unwrap();
-    let stream = TcpStream::connect(server.local_addr().unwrap()).unwrap();
-    let (peer, _) = server.accept().unwrap();
-    let mut peer = Stream::new(peer, keys.map(|[own, other]| [other, own])).unwrap();
-    stream.set_nonblocking(true).unwrap();
+fn check_stream(bytes: usize, portion: usize, [stream, mut peer]: [Stream; 2]) {
+    peer.socket().set_nonblocking(false).unwrap();
     let body: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
     let header = Header::new(Op::Broadcast, token(1), 0, bytes).encode();
     let all = [&header[..], &body].concat();
@@ -75,7 +73,7 @@ fn check_stream(bytes: usize, portion: usize, keys: Option<[[u8; 32]; 2]>) {
 
     let link = Link::new(Party { token: token(1), own: 0, peer: 1, at: 1, size: 2 });
     let mut wire = Wire {
-        peers: vec![None, Some((Stream::new(stream, keys).unwrap(), link))],
+        peers: vec![None, Some((stream, link))],
         names: vec![0, 1],
         abort: AbortHandle::new().unwrap(),
         segment: None,

@@ -198,7 +198,7 @@ fn pair(generations: [u64; 2]) -> [HostMesh; 2] {
     let mesh = |rank: usize, stream: TcpStream| {
         stream.set_nonblocking(true).unwrap();
         let mut streams = vec![None, None];
-        streams[1 - rank] = Some(stream::Stream::new(stream, None).unwrap());
+        streams[1 - rank] = Some(stream::Stream::new(stream, None));
         HostMesh::new(
             token(generations[rank]),
             rank,

@@ -18,6 +18,7 @@ use super::{
     dial::{Party, Wake, write_at_once},
     handshake::{ANSWER, CONFIRM, HELLO, Hello, Key, nonce, stale},
     listener::{Count, PATIENCE, Shared},
+    tls::{self, Seeds},
 };
 use crate::collective::host::wire::stream::Stream;
 
@@ -77,7 +78,7 @@ enum Fate {
     Stays,
     Leaves(Option<Count>),
     /// As this rank, with these keys if the mesh is encrypted.
-    Enters(usize, Option<[[u8; 32]; 2]>),
+    Enters(usize, Option<Seeds>),
 }
 
 impl Expected {
@@ -287,9 +288,8 @@ impl Acceptor {
             Some(expected) if expected.open && expected.fits(&hello) => {
                 match expected.key.confirmed(&guest.hello, &answer, &guest.confirm) {
                     true => {
-                        let keys = expected.key.streams(&guest.hello, &answer);
-                        let keys = expected.encrypted.then_some(keys);
-                        Fate::Enters(hello.from as usize, keys.map(|[other, own]| [own, other]))
+                        let seeds = || expected.key.seeds(&guest.hello, &answer);
+                        Fate::Enters(hello.from as usize, expected.encrypted.then(seeds))
                     }
                     false => Fate::Leaves(Some(Count::Strangers)),
                 }
@@ -298,15 +298,16 @@ impl Acceptor {
         }
     }
 
-    fn enter(&mut self, at: usize, rank: usize, keys: Option<[[u8; 32]; 2]>) {
+    fn enter(&mut self, at: usize, rank: usize, keys: Option<Seeds>) {
         let guest = self.guests.swap_remove(at);
+        // The thread that forms the mesh runs the TLS handshake.
+        let Ok(tls) = keys.map(tls::server).transpose() else { return };
         if let Some(expected) = self.shared.lock().expecting(&guest.hello)
             && expected.open
-            && let Ok(stream) = Stream::new(guest.stream, keys)
         {
             // The latest counts: its dialler gave earlier ones up.
             expected.arrived.retain(|(from, _)| *from != rank);
-            expected.arrived.push((rank, stream));
+            expected.arrived.push((rank, Stream::new(guest.stream, tls)));
             expected.arrivals.wake();
             self.shared.count(Count::Welcomed);
         }

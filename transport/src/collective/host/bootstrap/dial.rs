@@ -1,5 +1,6 @@
 //! The dialling side: this rank calls every higher one, all at once, again and
 //! again until each has answered, while the lower ones arrive at the listener.
+//! The same loop runs the TLS handshakes of both, under its deadline and abort handle.
 
 use std::{
     io::{self, Read},
@@ -16,7 +17,10 @@ use rustix::{
     net::{AddressFamily, SendFlags, SocketFlags, SocketType, sockopt},
 };
 
-use super::handshake::{ANSWER, Answer, HELLO, Hello, Key, nonce};
+use super::{
+    handshake::{ANSWER, Answer, HELLO, Hello, Key, nonce},
+    tls,
+};
 use crate::collective::{
     AbortHandle, Error, Listener,
     host::wire::{exchange::Wire, path, stream::Stream},
@@ -91,22 +95,32 @@ pub(crate) fn connect(
         abort.check()?;
         parent.as_deref_mut().map_or(Ok(()), Wire::check_alive)?;
         arrivals.clear();
-        for (rank, stream) in listener.arrived(party.token)? {
+        let mut new = listener.arrived(party.token)?;
+        for call in &mut calls {
+            new.extend(call.proceed(party)?.map(|stream| (call.rank, stream)));
+        }
+        for (rank, stream) in new {
+            configure(stream.socket()).map_err(|errno| Error::system("setsockopt", errno))?;
             streams[rank] = Some(stream);
         }
-        let mut next = deadline;
-        for call in &mut calls {
-            if let Some(stream) = call.proceed(party)? {
-                streams[call.rank] = Some(stream);
-            }
-            if let Stage::Pause { until } = call.stage {
-                next = next.min(until);
+        for (rank, slot) in streams.iter_mut().enumerate() {
+            match slot.as_mut().map_or(Ok(()), Stream::handshake) {
+                Ok(()) | Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(errno) => {
+                    *slot = None;
+                    calls
+                        .iter_mut()
+                        .filter(|call| call.rank == rank)
+                        .for_each(|call| call.pause(&errno));
+                }
             }
         }
-        let missing = |&rank: &usize| rank != party.rank && streams[rank].is_none();
+        let pending = |stream: &Stream| stream.handshake_interest().is_some();
+        let missing =
+            |&rank: &usize| rank != party.rank && streams[rank].as_ref().is_none_or(pending);
         let mut waiting_for = (0..size).filter(missing).peekable();
         if waiting_for.peek().is_none() {
-            break;
+            return Ok(());
         }
         let now = Instant::now();
         if now >= deadline {
@@ -116,13 +130,13 @@ pub(crate) fn connect(
             let late = || Error::Deadline { op: "connect", waiting_for };
             return Err(refused.and_then(Error::exhausted).unwrap_or_else(late));
         }
+        let next = calls.iter().fold(deadline, |next, call| match call.stage {
+            Stage::Pause { until } => next.min(until),
+            _ => next,
+        });
         let timeout = next.saturating_duration_since(now);
-        wait(&calls, arrivals, parent.as_deref(), abort, timeout)?;
+        wait(&calls, streams, arrivals, parent.as_deref(), abort, timeout)?;
     }
-    for stream in streams.iter().flatten() {
-        configure(stream.socket()).map_err(|errno| Error::system("setsockopt", errno))?;
-    }
-    Ok(())
 }
 
 /// Writes a message that a fresh connection's buffer holds whole.
@@ -132,6 +146,7 @@ pub(crate) fn write_at_once(stream: &TcpStream, message: &[u8]) -> bool {
 
 fn wait(
     calls: &[Call],
+    streams: &[Option<Stream>],
     arrivals: &Wake,
     parent: Option<&Wire>,
     abort: &AbortHandle,
@@ -141,6 +156,9 @@ fn wait(
     set.push(PollFd::new(abort, PollFlags::IN));
     set.push(PollFd::new(arrivals, PollFlags::IN));
     set.extend(parent.into_iter().flat_map(Wire::ends));
+    for stream in streams.iter().flatten() {
+        set.extend(stream.handshake_interest().map(|events| PollFd::new(stream, events)));
+    }
     for call in calls {
         match &call.stage {
             Stage::Connecting(stream) => set.push(PollFd::new(stream, PollFlags::OUT)),
@@ -246,8 +264,9 @@ impl Call {
     ) -> Result<Option<Stream>, Error> {
         match party.key.read(hello, answer) {
             Answer::Genuine(confirm) if write_at_once(&stream, &confirm) => {
-                let keys = party.encrypted.then(|| party.key.streams(hello, answer));
-                Stream::new(stream, keys).map(Some)
+                let tls = party.encrypted.then(|| tls::client(party.key.seeds(hello, answer)));
+                let tls = tls.transpose().map_err(|error| Error::system("TLS", error))?;
+                Ok(Some(Stream::new(stream, tls)))
             }
             Answer::Genuine(_) => {
                 self.pause(&"it takes no confirmation");

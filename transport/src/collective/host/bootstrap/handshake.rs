@@ -8,14 +8,15 @@
 //!
 //! MACs are HMAC-SHA256 under the generation's key. All three have fixed sizes,
 //! so a stranger's bytes decide about no allocation (SEC-1); the third keeps a
-//! recorded hello from being of use. Where what travels afterwards is encrypted, its keys
-//! come from the same secret and both nonces.
+//! recorded hello from being of use. In an encrypted mesh a [TLS handshake](super::tls)
+//! follows, so only holders of the key reach rustls.
 
 use hmac::{Hmac, Mac};
 use job::{Era, Generation, JobId, Token};
 use sha2::Sha256;
 use uuid::Uuid;
 
+use super::tls::Seeds;
 use crate::collective::Error;
 
 pub(crate) const HELLO: usize = 120;
@@ -24,6 +25,8 @@ pub(crate) const CONFIRM: usize = 32;
 
 const MAGIC: [u8; 8] = *b"elasmesh";
 const VERSION: u16 = 1;
+/// Marks a hello that TLS follows. 1 was an earlier record format, and is refused.
+const TLS: u8 = 2;
 const NONCE: usize = 32;
 const MAC: usize = 32;
 
@@ -139,9 +142,9 @@ impl Key {
         self.sign(b"elastic mesh confirm", &[hello, answer])
     }
 
-    /// The keys of what follows: for the dialler's bytes, and for the acceptor's.
-    pub(crate) fn streams(&self, hello: &[u8; HELLO], answer: &[u8; ANSWER]) -> [[u8; MAC]; 2] {
-        let labels: [&[u8]; 2] = [b"elastic mesh dialler", b"elastic mesh acceptor"];
+    /// The TLS keys of the connection that began with this hello and answer.
+    pub(crate) fn seeds(&self, hello: &[u8; HELLO], answer: &[u8; ANSWER]) -> Seeds {
+        let labels: [&[u8]; 2] = [b"elastic mesh tls client", b"elastic mesh tls server"];
         labels.map(|label| self.sign(label, &[hello, answer]))
     }
 
@@ -168,7 +171,7 @@ impl Hello {
         let mut to = [0; HELLO];
         to[..8].copy_from_slice(&MAGIC);
         to[8..10].copy_from_slice(&VERSION.to_le_bytes());
-        to[10] = u8::from(self.encrypted);
+        to[10] = if self.encrypted { TLS } else { 0 };
         to[12..16].copy_from_slice(&self.token.era.0.to_le_bytes());
         to[16..24].copy_from_slice(&self.token.generation.0.to_le_bytes());
         to[24..40].copy_from_slice(self.token.job.0.as_bytes());
@@ -185,12 +188,15 @@ impl Hello {
     pub(crate) fn decode(from: &[u8; HELLO]) -> Option<Self> {
         let short = |at: usize| u32::from_le_bytes(from[at..at + 4].try_into().unwrap_or_default());
         let long = u64::from_le_bytes(from[16..24].try_into().ok()?);
-        if from[..8] != MAGIC || from[8..10] != VERSION.to_le_bytes() {
+        if from[..8] != MAGIC
+            || from[8..10] != VERSION.to_le_bytes()
+            || ![0, TLS].contains(&from[10])
+        {
             return None;
         }
         let job = JobId(Uuid::from_bytes(from[24..40].try_into().ok()?));
         let token = Token { job, era: Era(short(12)), generation: Generation(long) };
-        let encrypted = from[10] == 1;
+        let encrypted = from[10] == TLS;
         Some(Self { token, from: short(40), to: short(44), size: short(48), encrypted })
     }
 }

@@ -182,7 +182,7 @@ impl Listener {
         self
     }
 
-    /// Connections are encrypted, with AES-256-GCM under keys of their own. All ranks of a
+    /// Connections use mutual TLS 1.3 with AES-256-GCM. All ranks of a
     /// mesh have to agree on it: who does not is a stranger to the others.
     #[must_use]
     pub fn encrypted(mut self) -> Self {

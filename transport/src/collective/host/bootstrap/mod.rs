@@ -4,3 +4,4 @@ pub(crate) mod accept;
 pub(crate) mod dial;
 pub(crate) mod handshake;
 pub(crate) mod listener;
+pub(crate) mod tls;
