@@ -1,18 +1,10 @@
 //! Faults: what is done to which process.
 
-use std::{
-    fs,
-    path::Path,
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use nix::sys::signal::{
-    Signal::{self, SIGCONT, SIGKILL, SIGSTOP},
-    kill,
-};
+use chaos::{Target, Victim};
 
-use super::{Random, Run, send};
+use super::{Random, Run};
 
 /// What happens to one node, or to two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,42 +34,27 @@ impl Run {
     /// When it met nobody, or nothing commits within half a minute.
     #[track_caller]
     pub fn inject(&mut self, fault: Fault, random: &mut Random) {
-        let mut order = self.wait("two nodes", RECOVERY, |run| {
-            Some(run.nodes_with_worker()).filter(|nodes| nodes.len() > 1)
+        let victim = if fault == Fault::Leader { Victim::Leader } else { Victim::Any };
+        let (group, turn) = (&self.group, random.below(usize::MAX));
+        let nodes = self.expect(group.choose(victim, turn, RECOVERY));
+        let (first, before, started) = (&nodes[0], self.step(), Instant::now());
+        let planned = (fault == Fault::Pair).then(|| self.history().generation());
+        self.expect(match fault {
+            Fault::Worker => group.kill(first, Target::Worker),
+            Fault::Agent | Fault::Leader | Fault::Pair => group.kill(first, Target::Agent),
+            Fault::Both => group.kill(first, Target::Node),
+            Fault::Fresh => group.lose_disk(first, RECOVERY),
         });
-        random.shuffle(&mut order);
-        let first = match fault {
-            Fault::Leader => self.wait("leader", RECOVERY, Self::leader),
-            _ => order[0].clone(),
-        };
-        let second = if order[0] == first { order[1].clone() } else { order[0].clone() };
-        let before = self.step();
-        let started = Instant::now();
-        let hit = match fault {
-            Fault::Worker => send(self.worker(&first), SIGKILL),
-            Fault::Agent | Fault::Leader => send(self.agent(&first), SIGKILL),
-            Fault::Both => self.cluster.kill_node(&first) > 1,
-            Fault::Fresh => self.lose_disk(&first),
-            Fault::Pair => {
-                let planned = self.history().generation();
-                let hit = send(self.agent(&first), SIGKILL);
-                self.wait("plan after the first loss", RECOVERY, |run| {
-                    (run.history().generation() > planned).then_some(())
-                });
-                hit & send(self.worker(&second), SIGKILL)
-            }
-        };
-        assert!(hit, "{fault:?} of {first} met nobody\n{}", self.report());
+        if let Some(planned) = planned {
+            let replanned = || (self.history().generation() > planned).then_some(());
+            self.expect(group.wait("plan after the first loss", RECOVERY, replanned));
+            self.expect(group.kill(&nodes[1], Target::Worker));
+        }
         // A step in flight may still be applied by all; the ones after it need
         // a new generation.
-        self.wait_step(before + 3, RECOVERY);
-        eprintln!(
-            "  {:6.2} s: {fault:?} of {first}{} at step {before}, step {} after {:.0} ms",
-            self.age(),
-            if fault == Fault::Pair { format!(" and {second}") } else { String::new() },
-            before + 3,
-            started.elapsed().as_secs_f64() * 1e3,
-        );
+        self.expect(group.wait_step(before + 3, RECOVERY));
+        let (age, took) = (self.age(), started.elapsed());
+        eprintln!("  {age:6.2} s: {fault:?} of {first} at step {before}, recovered in {took:.0?}");
     }
 
     /// Waits until all nodes compute again and the control group has its voters.
@@ -128,29 +105,6 @@ impl Run {
     /// Nodes whose agent and worker both run.
     #[must_use]
     pub fn nodes_with_worker(&self) -> Vec<String> {
-        let names = (1..=self.setup.nodes).map(|node| format!("n{node}"));
-        names.filter(|node| self.worker(node).is_some()).collect()
+        self.group.cluster().nodes_with_worker()
     }
-
-    /// SIGKILL to an agent whose disk is lost with it. The launcher is held until
-    /// the disk is empty, so that nothing of the old store comes back.
-    fn lose_disk(&self, node: &str) -> bool {
-        let launcher = self.launcher();
-        let hold = |signal: Signal| launcher.is_some_and(|pid| kill(pid, signal).is_ok());
-        let held = hold(SIGSTOP);
-        let hit = self.cluster.kill_node(node) > 0;
-        let folder = self.folder().join("nodes").join(node);
-        let emptied = empty(&folder);
-        held & hold(SIGCONT) & hit & emptied
-    }
-}
-
-fn empty(folder: &Path) -> bool {
-    for _ in 0..100 {
-        if fs::remove_dir_all(folder).is_ok() || !folder.exists() {
-            return true;
-        }
-        sleep(Duration::from_millis(2));
-    }
-    false
 }

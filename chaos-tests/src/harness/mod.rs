@@ -13,7 +13,7 @@ use std::{
     fs,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus},
+    process::{Command, ExitStatus},
     sync::{
         Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU32, Ordering},
@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use chaos::{Cluster, Nodes};
+use chaos::{Cluster, Group, Nodes};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -69,19 +69,11 @@ pub struct Setup {
 pub struct Run {
     /// How it was started last.
     pub setup: Setup,
-    cluster: Cluster,
-    launcher: Option<Launcher>,
+    group: Group,
     places: Vec<Place>,
     began: Instant,
     // One at a time under `cargo test`; nextest schedules by `.config/nextest.toml`.
     _alone: Option<MutexGuard<'static, ()>>,
-}
-
-/// What runs the nodes.
-#[derive(Debug)]
-enum Launcher {
-    Standalone(Child),
-    Each(Nodes),
 }
 
 /// `--summary` of the first node, as far as tests read it.
@@ -110,8 +102,6 @@ pub struct Digests {
 
 static ALONE: Mutex<()> = Mutex::new(());
 static RUNS: AtomicU32 = AtomicU32::new(0);
-
-const POLL: Duration = Duration::from_millis(5);
 
 /// Seconds that a fact may take from its time stamp until a node has recorded it: the
 /// group's logs are on disk before.
@@ -168,8 +158,8 @@ impl Run {
             .join(format!("elastic-chaos-{}", std::process::id()))
             .join(format!("{number}-{}", setup.name));
         fs::create_dir_all(&folder).expect("a folder for the run");
-        let (launcher, places, began) = (None, Vec::new(), Instant::now());
-        Self { setup, cluster: Cluster::new(folder), launcher, places, began, _alone: alone }
+        let group = Group::new(Cluster::new(folder));
+        Self { setup, group, places: Vec::new(), began: Instant::now(), _alone: alone }
     }
 
     /// Gives the same command again, after the group ended.
@@ -177,15 +167,14 @@ impl Run {
     /// # Panics
     /// When the launcher still runs.
     pub fn launch(&mut self) {
-        assert!(self.launcher.is_none(), "the launcher still runs");
+        assert!(!self.group.is_launched(), "the launcher still runs");
         if let Some((_, time)) = &self.setup.fake {
             self.pace(*time);
         }
-        self.launcher = Some(if self.places.is_empty() {
+        if self.places.is_empty() {
             let mut command = command(&self.setup, self.folder(), &[]);
-            command.args(["--standalone", &self.setup.nodes.to_string()]);
             command.arg("--summary").arg(self.folder().join("summary.json"));
-            Launcher::Standalone(command.spawn().expect("elastic starts"))
+            self.group.launch(command, self.setup.nodes).expect("elastic starts");
         } else {
             let (setup, folder, places) =
                 (self.setup.clone(), self.folder().to_owned(), self.places.clone());
@@ -194,10 +183,12 @@ impl Run {
                 command.args(["--node-id", &format!("n{}", index + 1)]);
                 command.args(Place::arguments(&places, index)).args(["--token", TOKEN]);
                 command.arg("--summary").arg(folder.join(summary(index)));
+                Cluster::new(folder.clone()).adopt(&mut command);
                 command
             };
-            Launcher::Each(Nodes::start(self.places.len(), self.places.len(), Box::new(node)))
-        });
+            let count = self.places.len();
+            self.group.supervise(Nodes::start(count, count, Box::new(node)));
+        }
     }
 
     /// What is left of the steps takes no time (the fake trainer's).
@@ -214,31 +205,31 @@ impl Run {
     /// The dump folder.
     #[must_use]
     pub fn folder(&self) -> &Path {
-        self.cluster.folder()
+        self.group.cluster().folder()
     }
 
     /// Every process of this run.
     #[must_use]
     pub fn processes(&self) -> Vec<Process> {
-        self.cluster.processes()
+        self.group.cluster().processes()
     }
 
     /// Dead children of this run's processes that their parents did not wait for.
     #[must_use]
     pub fn zombies(&self) -> Vec<Pid> {
-        self.cluster.zombies()
+        self.group.cluster().zombies()
     }
 
     /// The agent of a node, when it runs.
     #[must_use]
     pub fn agent(&self, node: &str) -> Option<Process> {
-        self.cluster.agent(node)
+        self.group.cluster().agent(node)
     }
 
     /// A worker of a node, when one runs.
     #[must_use]
     pub fn worker(&self, node: &str) -> Option<Process> {
-        self.cluster.workers(node).into_iter().next()
+        self.group.cluster().workers(node).into_iter().next()
     }
 
     /// What `elastic status --json` prints.
@@ -271,7 +262,7 @@ impl Run {
     /// The newest step that any rank applied.
     #[must_use]
     pub fn step(&self) -> u64 {
-        self.cluster.step()
+        self.group.cluster().step()
     }
 
     /// Waits until `seen` gives something.
@@ -280,44 +271,18 @@ impl Run {
     /// When it does not within `limit`, or the launcher ended.
     #[track_caller]
     pub fn wait<T>(&mut self, what: &str, limit: Duration, seen: impl Fn(&Self) -> Option<T>) -> T {
-        let until = Instant::now() + limit;
-        loop {
-            if let Some(found) = seen(self) {
-                return found;
-            }
-            if let Some(status) = self.launcher.as_mut().and_then(Launcher::ended) {
-                // What was waited for may have come with the end.
-                if let Some(found) = seen(self) {
-                    return found;
-                }
-                panic!("the run ended with {status} before {what}\n{}", self.report());
-            }
-            assert!(
-                Instant::now() < until,
-                "no {what} within {} s\n{}",
-                limit.as_secs_f64(),
-                self.report()
-            );
-            std::thread::sleep(POLL);
-        }
+        self.expect(self.group.wait(what, limit, || seen(self)))
     }
 
     /// Waits until some rank applied `step`.
     #[track_caller]
     pub fn wait_step(&mut self, step: u64, limit: Duration) {
-        self.wait(&format!("step {step}"), limit, |run| (run.step() >= step).then_some(()));
+        self.expect(self.group.wait_step(step, limit));
     }
 
     /// SIGKILL to everything, the launcher first, as a power cut does.
     pub fn kill_all(&mut self) {
-        if let Some(mut launcher) = self.launcher.take() {
-            launcher.kill();
-        }
-        assert!(
-            self.cluster.kill_everything(),
-            "processes survive SIGKILL: {:?}",
-            self.processes()
-        );
+        assert!(self.group.kill_all(), "processes survive SIGKILL: {:?}", self.processes());
     }
 
     /// Waits for the launcher's end.
@@ -326,21 +291,9 @@ impl Run {
     /// When it does not end within `limit`.
     #[track_caller]
     pub fn end(&mut self, limit: Duration) -> ExitStatus {
-        let until = Instant::now() + limit;
-        loop {
-            let launcher = self.launcher.as_mut().expect("the launcher runs");
-            if let Some(status) = launcher.ended() {
-                self.launcher = None;
-                return status;
-            }
-            assert!(
-                Instant::now() < until,
-                "no end within {} s\n{}",
-                limit.as_secs(),
-                self.report()
-            );
-            std::thread::sleep(POLL);
-        }
+        assert!(self.group.is_launched(), "no launcher runs");
+        let status = self.group.end(limit);
+        self.expect(status)
     }
 
     /// Waits for a successful end: exit code 0, a summary, every step trained,
@@ -409,10 +362,7 @@ impl Run {
     /// The pid of the `--standalone` launcher, while it runs.
     #[must_use]
     pub fn launcher(&self) -> Option<Pid> {
-        match &self.launcher {
-            Some(Launcher::Standalone(child)) => Some(Pid::from_raw(child.id() as i32)),
-            Some(Launcher::Each(_)) | None => None,
-        }
+        self.group.launcher()
     }
 
     /// Seconds since the first start.
@@ -429,26 +379,15 @@ impl Run {
             self.age(),
             self.folder().display(),
             self.processes(),
-            self.cluster.last_output(30),
+            self.group.cluster().last_output(30),
         )
     }
-}
 
-impl Launcher {
-    fn ended(&mut self) -> Option<ExitStatus> {
-        match self {
-            Self::Standalone(child) => child.try_wait().ok().flatten(),
-            Self::Each(nodes) => nodes.ended(),
-        }
-    }
-
-    fn kill(&mut self) {
-        match self {
-            Self::Standalone(child) => {
-                let _ = child.kill();
-                let _ = child.wait();
-            }
-            Self::Each(nodes) => nodes.kill(),
+    #[track_caller]
+    fn expect<T>(&self, result: Result<T, String>) -> T {
+        match result {
+            Ok(value) => value,
+            Err(why) => panic!("{why}\n{}", self.report()),
         }
     }
 }
@@ -476,7 +415,6 @@ fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
         .args(&setup.arguments)
         .envs(setup.environment.iter().map(|(key, value)| (key, value)))
         .process_group(0);
-    Cluster::new(folder.to_owned()).adopt(&mut command);
     if let Some((program, _)) = &setup.fake {
         command
             .arg(format!("--elastic.worker_bin={}", program.display()))
@@ -506,10 +444,7 @@ const TOKEN: &str = "E1.00112233445566778899aabbccddeeff";
 impl Drop for Run {
     fn drop(&mut self) {
         let failing = std::thread::panicking();
-        if let Some(mut launcher) = self.launcher.take() {
-            launcher.kill();
-        }
-        self.cluster.kill_everything();
+        self.group.kill_all();
         if failing {
             eprintln!("the run's folder is kept: {}", self.folder().display());
         } else {

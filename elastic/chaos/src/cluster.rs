@@ -10,7 +10,7 @@ use std::{
 use actors::agent::{Request, Response};
 use nix::{sys::signal::Signal::SIGKILL, unistd::Pid};
 
-use crate::{Process, Role, process, record};
+use crate::{Process, Role, nodes::node_index, process, record};
 
 const OUTPUT: &str = "run.log";
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,6 +19,18 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct Cluster {
     folder: PathBuf,
+}
+
+/// Which processes of a node are killed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Target {
+    /// One worker.
+    Worker,
+    /// The agent.
+    Agent,
+    /// The agent and all workers.
+    Node,
 }
 
 impl Cluster {
@@ -95,9 +107,40 @@ impl Cluster {
 
     /// Kills a node's agent and workers, and returns how many there were.
     pub fn kill_node(&self, node: &str) -> usize {
-        let processes = self.node(node);
-        processes.iter().for_each(|process| _ = process.signal(SIGKILL));
-        processes.len()
+        self.kill(&[node], Target::Node).0
+    }
+
+    /// Sends SIGKILL. Returns to how many processes, and when in microseconds since the Unix epoch.
+    pub(crate) fn kill(&self, nodes: &[impl AsRef<str>], target: Target) -> (usize, u64) {
+        let find = |node: &str| match target {
+            Target::Worker => Vec::from_iter(self.workers(node).pop()),
+            Target::Agent => Vec::from_iter(self.agent(node)),
+            Target::Node => self.node(node),
+        };
+        // Found first, so that no node lives to react to the loss of another.
+        let found: Vec<_> = nodes.iter().flat_map(|node| find(node.as_ref())).collect();
+        let at = actors::clock::timestamp().0;
+        (found.iter().filter(|process| process.signal(SIGKILL)).count(), at)
+    }
+
+    /// The nodes whose agent and worker both run, in order.
+    #[must_use]
+    pub fn nodes_with_worker(&self) -> Vec<String> {
+        let all = self.processes();
+        let has_worker = |agent| all.iter().any(|p| p.role == Role::Worker && p.parent == agent);
+        let name = |process: &Process| match &process.role {
+            Role::Agent(name) if has_worker(process.pid) => Some(name.clone()),
+            _ => None,
+        };
+        let mut nodes: Vec<_> = all.iter().filter_map(name).collect();
+        nodes.sort_by_key(|name| node_index(name));
+        nodes
+    }
+
+    /// The Raft leader, as this node sees it.
+    pub(crate) fn leader(&self, node: &str) -> Option<String> {
+        let Response::Status(status) = self.ask(node, &Request::Status)? else { return None };
+        Some(status.leader?.to_string())
     }
 
     /// Kills every process, including leaked ones. Returns whether all are gone.

@@ -2,14 +2,16 @@
 //! project's system tests.
 //!
 //! [`Experiment::run`] runs a job under a [`Scenario`], runs it again without faults, and checks
-//! the guarantees. Tests that need finer control use its parts: [`Nodes`] supervises agents,
-//! [`Cluster`] finds and kills their processes, [`proxy`] is the network between them, and
-//! [`History`] reads what they logged.
+//! the guarantees. Tests and benchmarks that need finer control use its parts: [`Group`] launches
+//! a job, kills a victim and waits for the recovery, [`Nodes`] supervises agents, [`Cluster`] finds
+//! and kills their processes, [`proxy`] is the network between them, and [`History`] reads what
+//! they logged.
 
 mod checks;
 mod cluster;
 mod experiment;
 mod goodput;
+mod group;
 mod injector;
 mod local_job;
 mod nodes;
@@ -25,8 +27,9 @@ mod text;
 pub mod trace;
 
 pub use checks::{Check, Verdict};
-pub use cluster::Cluster;
+pub use cluster::{Cluster, Target};
 pub use experiment::{Error, Experiment, Outcome};
+pub use group::{Group, Victim};
 pub use injector::Injected;
 pub use nodes::{Commands, Nodes, Place};
 pub use process::{Process, Role, processes, send};

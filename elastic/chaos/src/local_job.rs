@@ -10,10 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::{
-    agent::{Request, Response},
-    observer::LogReader,
-};
+use actors::{agent::Request, observer::LogReader};
 use job::{command::Event, report::FinalReport};
 use report::Events;
 use serde::Deserialize;
@@ -299,10 +296,7 @@ impl<'a> LocalJob<'a> {
 
     /// The leader, as this node sees it.
     pub(crate) fn leader(&self, node: usize) -> Option<usize> {
-        match self.cluster.ask(&self.name(node), &Request::Status)? {
-            Response::Status(status) => node_index(status.leader?.as_str()),
-            _ => None,
-        }
+        node_index(&self.cluster.leader(&self.name(node))?)
     }
 
     pub(crate) fn network(&self) -> Option<&Network> {

@@ -216,12 +216,15 @@ impl History {
 /// The newest step in the records of any node. Reads only the files' ends: it is
 /// asked many times a second.
 pub(super) fn newest_step(dump: &Path) -> u64 {
-    let newest = node_folders(dump).into_iter().filter_map(|folder| {
-        let text = tail(&folder.join("metrics.jsonl"))?;
-        let steps = text.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
-        steps.map(|line| line.step).max()
-    });
-    newest.max().unwrap_or(0)
+    let newest = node_folders(dump).into_iter().filter_map(|folder| newest_line(&folder));
+    newest.map(|line| line.step).max().unwrap_or(0)
+}
+
+/// The last step in the record of the node with this folder.
+pub(super) fn newest_line(node: &Path) -> Option<Line> {
+    let text = tail(&node.join("metrics.jsonl"))?;
+    let lines = text.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
+    lines.max_by_key(|line| (line.generation, line.step))
 }
 
 const TAIL: u64 = 2048;

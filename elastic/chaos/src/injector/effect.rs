@@ -8,12 +8,12 @@ use std::{
 };
 
 use job::command::Event;
-use nix::sys::signal::Signal::{SIGKILL, SIGTERM};
+use nix::sys::signal::Signal::SIGTERM;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::{Injected, create, hits};
 use crate::{
-    Process,
+    Process, Target,
     local_job::{FLIP, LocalJob, NOTICE},
     nodes::node_index,
     proxy::{BOTH, Condition, Way},
@@ -114,7 +114,7 @@ impl Effect {
             }
             (_, None) => instant,
             (Kind::KillWorker, Some(node)) => {
-                if send(job.cluster.workers(&job.name(node)).pop(), SIGKILL) {
+                if job.cluster.kill(&[job.name(node)], Target::Worker).0 > 0 {
                     result.set(true, "killed 1 process");
                 }
                 instant
@@ -304,9 +304,8 @@ pub(super) fn latest_shard(job: &LocalJob) -> Option<(u64, PathBuf)> {
 /// Kills nodes and keeps them down.
 fn kill(job: &mut LocalJob, nodes: std::ops::Range<usize>, result: &mut Injected) -> Vec<usize> {
     nodes.clone().for_each(|node| job.begin_outage(node));
-    // Found first, so that no node lives to react to the loss of another.
-    let found: Vec<_> = nodes.clone().flat_map(|node| job.cluster.node(&job.name(node))).collect();
-    match found.iter().filter(|process| process.signal(SIGKILL)).count() {
+    let names: Vec<_> = nodes.clone().map(|node| job.name(node)).collect();
+    match job.cluster.kill(&names, Target::Node).0 {
         0 => {}
         1 => result.set(true, "killed 1 process"),
         count => result.set(true, format!("killed {count} processes")),
