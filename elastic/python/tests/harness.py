@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import signal
 import socket
 import subprocess
 import time
@@ -58,48 +57,15 @@ class Process:
         self.child.wait()
 
 
-class Job(Process):
-    """A local job that is held before each step, so that it cannot outrun the test."""
+def run(nodes: int, *arguments: object, elastic: Path = ELASTIC, **env: str) -> Process:
+    flags = [PATIENT, f"--standalone={nodes}", "--dump-folder=outputs"]
+    return Process(elastic, "run", *flags, *arguments, **env)
 
-    def __init__(self, nodes: int, *arguments: object, elastic: Path = ELASTIC) -> None:
-        self.elastic, self.gate = elastic, Path("computing")
-        self.gate.touch()
-        flags = [f"--standalone={nodes}", "--dump-folder=outputs", "--summary=summary.json"]
-        super().__init__(elastic, "run", PATIENT, *flags, *arguments, ELASTIC_FAULT_BREAKPOINTS=".")
 
-    def status(self) -> Any:
-        answer = subprocess.run([self.elastic, "status", "--json"], capture_output=True)
-        return json.loads(answer.stdout or '{"workers": [], "step": 0}')
-
-    def ranks(self) -> list[Any]:
-        workers = (worker for worker in self.status()["workers"] if worker["rank"] is not None)
-        return sorted(workers, key=lambda worker: worker["rank"])
-
-    def train_on(self, count: int) -> None:
-        """Advances until exactly `count` ranks have applied a new step."""
-        start = self.status()["step"] + 1
-
-        def reached() -> bool:
-            self.gate.write_text("")
-            return [(rank["step"] or 0) > start for rank in self.ranks()] == [True] * count
-
-        self.until(reached, interval=0.7)
-
-    def kill_worker(self) -> None:
-        os.kill(self.ranks()[0]["pid"], signal.SIGKILL)
-
-    def finish(self, code: int = 0) -> str:
-        self.gate.unlink()
-        return super().finish(code)
-
-    def summary(self) -> Any:
-        return json.loads(Path("summary.json").read_text())
-
-    def kill_and_resize(self, nodes: int) -> None:
-        """Kills rank 0, waits for its return, and drains the last node."""
-        self.train_on(nodes)
-        self.kill_worker()
-        self.train_on(nodes)
-        drain = Process(self.elastic, "drain", f"n{nodes}")
-        self.train_on(nodes - 1)
-        drain.finish()
+def chaos(*arguments: object, elastic: Path = ELASTIC) -> tuple[Any, str]:
+    """Runs a job through a resize and a kill. Returns the verdict and the nodes' output."""
+    flags = [f"--scenario={SCRIPTS}/resize_and_kill.toml", "--reference-nodes=1", "--json=out.json"]
+    Process(elastic, "chaos", PATIENT, "--elastic.min_nodes=2", *flags, *arguments).finish()
+    result = json.loads(Path("out.json").read_text())
+    assert all(fault["took_effect"] for fault in result["faults"]), result
+    return result, Path(result["folder"], "run/run.log").read_text()

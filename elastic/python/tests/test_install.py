@@ -1,5 +1,6 @@
 """The wheel, `elastic init` and `elastic doctor`."""
 
+import json
 import os
 import shutil
 import socket
@@ -9,12 +10,12 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from harness import ELASTIC, ROOT, Job, Process, weights
+from harness import ELASTIC, ROOT, Process, chaos, run, weights
 
 
 def test_init_writes_a_job_that_trains_and_overwrites_nothing() -> None:
     Process(ELASTIC, "init").finish()
-    assert "finished: step 2" in Job(1, "job.toml", "--training.steps=2").finish()
+    assert "finished: step 2" in run(1, "job.toml", "--training.steps=2").finish()
     Path("job.toml").write_text("mine")
     assert "job.toml exists" in Process(ELASTIC, "init").finish(2)
     assert Path("job.toml").read_text() == "mine"
@@ -40,18 +41,26 @@ def new_environment() -> Path:
     return Path("venv/bin").absolute()
 
 
+def check_the_worker_uses_this_torch(elastic: Path, file: str) -> None:
+    # The worker stops before its first step, and writes to this file.
+    gate = Path("computing")
+    gate.write_text("")
+    job = run(1, file, "--fresh", elastic=elastic, ELASTIC_FAULT_BREAKPOINTS=".")
+    job.until(gate.read_bytes)
+    [worker] = json.loads(subprocess.check_output([elastic, "status", "--json"]))["workers"]
+    maps = Path(f"/proc/{worker['pid']}/maps").read_text()
+    assert os.path.realpath(sysconfig.get_path("purelib")) + "/torch/lib/libtorch_cpu" in maps
+    gate.unlink()
+    job.finish()
+
+
 def train_the_starter_jobs(programs: Path) -> None:
     elastic = programs / "elastic"
     Process(elastic, "init").finish()
     Process(elastic, "doctor", "--listen=127.0.0.1:0").finish()
     for file in ("job.toml", "train.py"):
-        job = Job(4, file, "--fresh", "--min-nodes=4", elastic=elastic)
-        job.train_on(4)
-        maps = Path(f"/proc/{job.ranks()[0]['pid']}/maps").read_text()
-        assert os.path.realpath(sysconfig.get_path("purelib")) + "/torch/lib/libtorch_cpu" in maps
-        job.kill_worker()
-        output = job.finish()
-        assert "1 failure" in output
+        check_the_worker_uses_this_torch(elastic, file)
+        _, output = chaos("--duration=1h", file, elastic=elastic)
     assert weights(output) == weights(Process(programs / "python", "train.py").finish())
 
 

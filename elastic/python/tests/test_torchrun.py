@@ -78,7 +78,7 @@ def test_membership_changes_restart_the_script_and_count_no_failure() -> None:
         assert node.finish().count("world 2") == 1
 
 
-def test_one_of_two_nodes_continues_without_the_first() -> None:
+def test_campaign_one_of_two_nodes_continues_without_the_first() -> None:
     group = Group("--nnodes=1:2", *SHELL, WAIT)
     first, second = group.first(), group.add()
     wait_for_world([first, second])

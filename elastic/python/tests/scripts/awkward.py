@@ -1,5 +1,6 @@
 """A job whose digest depends on every rule for equal results."""
 
+import os
 import random
 import sys
 from typing import Any
@@ -57,10 +58,10 @@ elastic.fit(
     optimizer,
     Noisy(),
     loss,
-    steps=200,
+    steps=int(os.environ.get("STEPS", "200")),
     global_batch_size=14,
     local_batch_size=2,
-    scheduler=torch.optim.lr_scheduler.MultiStepLR(optimizer, [3, 150], 0.5),
+    scheduler=torch.optim.lr_scheduler.MultiStepLR(optimizer, [3, 17], 0.5),
     max_norm=1.0,
     validation=Noisy(),
     state={"ema": ema},

@@ -75,17 +75,21 @@ class DeviceReplica:
         return 0.0, 0, None
 
     def open_tensor(self, name: str, on_host: bool) -> Record:
-        self.copy = c_float(download(self.weight))
+        self.copy, self.on_host = c_float(download(self.weight)), on_host
         host = Record(address=ctypes.addressof(self.copy), nbytes=4, gpu=None)
         return host if on_host else self.weight
 
+    def end_load(self, step: int) -> None:
+        if self.on_host:
+            self.weight = upload(self.copy.value)
+
     def on_end(self) -> None:
-        os.mkdir(f"weight-{download(self.weight):.0f}")
+        os.makedirs(f"weight-{download(self.weight):.0f}", exist_ok=True)
 
 
 assert launch.current
 if launch.current.worker:
     launch.current.worker.serve(DeviceReplica())
-keys = {"job.script_fingerprint": "double", "elastic.device": "cuda", "training.steps": "100"}
+keys = {"job.script_fingerprint": "double", "elastic.device": "cuda", "training.steps": "99999"}
 keys |= {"training.global_batch_size": "7", "training.local_batch_size": "1"}
 print(json.dumps([1, keys]), file=launch.current.stdout, flush=True)
