@@ -4,11 +4,12 @@ use std::process::Command;
 
 use chaos_tests::harness::{program, programs};
 
-fn pytest(file: &str, selection: &str) {
+fn pytest(files: &[&str], selection: &str) {
     let _ = ["elastic", "elastic-worker", "libelastic_native.so"].map(program);
     let python = std::env::var_os("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
     let status = Command::new(python)
-        .args(["-m", "pytest", "-p", "no:cacheprovider", file, "-k", selection])
+        .args(["-m", "pytest", "-p", "no:cacheprovider", "-k", selection])
+        .args(files)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../elastic/python/tests"))
         .env("ELASTIC_TEST_PROGRAMS", programs())
         .env_remove("LD_LIBRARY_PATH")
@@ -16,40 +17,36 @@ fn pytest(file: &str, selection: &str) {
     assert!(status.expect("Python starts").success());
 }
 
+/// In one process, which imports torch once.
 #[test]
 fn fit() {
-    pytest("test_fit.py", "not campaign");
-}
-
-#[test]
-fn run() {
-    pytest("test_run.py", "not campaign");
+    pytest(&["test_fit.py", "test_run.py"], "not campaign");
 }
 
 #[test]
 fn torchrun() {
-    pytest("test_torchrun.py", "not campaign");
+    pytest(&["test_torchrun.py"], "not campaign");
 }
 
 #[test]
 fn install() {
-    pytest("test_install.py", "not campaign");
+    pytest(&["test_install.py"], "not campaign");
 }
 
 #[test]
 #[ignore = "imports torch dozens of times"]
 fn campaign_run() {
-    pytest("test_run.py", "campaign");
+    pytest(&["test_run.py"], "campaign");
 }
 
 #[test]
 #[ignore = "imports torch dozens of times"]
 fn campaign_torchrun() {
-    pytest("test_torchrun.py", "campaign");
+    pytest(&["test_torchrun.py"], "campaign");
 }
 
 #[test]
 #[ignore = "builds the wheel twice"]
 fn campaign_install() {
-    pytest("test_install.py", "campaign");
+    pytest(&["test_install.py"], "campaign");
 }

@@ -16,24 +16,24 @@ mod collectives;
 mod control;
 mod data;
 mod figures;
-mod group;
 mod record;
 mod round;
 mod table;
 
-use std::path::Path;
+use std::{os::unix::process::CommandExt, path::Path, process::Command};
 
 pub use args::{BenchDataArgs, CheckpointArgs, ControlArgs, RecoveryArgs};
+use chaos::{Cluster, Group};
 pub use collectives::args::CollectivesArgs;
 pub use collectives::collectives;
 use common::print::{fail, print};
-use common::{exit::Exit, scratch::Scratch};
+use common::{exit::Exit, process::die_with_launcher, scratch::Scratch};
 use config::{Config, Resolved};
 pub use control::control;
 pub use data::data;
 use figures::{Figures, quiet_steps};
-use group::Group;
-use round::{Kind, Sample};
+use record::Record;
+use round::{Kind, PATIENCE, Sample};
 
 pub use checkpoint::checkpoint;
 
@@ -60,15 +60,16 @@ fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
     let file = folder.path().join("bench.toml");
     std::fs::write(&file, config.print())
         .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
-    let mut group =
-        Group::start(folder.path(), &file, args.nodes).map_err(|why| failed(folder.keep(&why)))?;
-    let measured = rounds(args, &mut group);
-    group.end();
-    let samples = match measured {
-        Ok(samples) => samples,
-        Err(why) => return Err(failed(folder.keep(&why))),
-    };
-    let quiet = quiet_steps(group.record());
+    let mut group = Group::new(Cluster::new(config.config.job.dump_folder.into()));
+    // This very program, even if its file was replaced meanwhile.
+    let mut command = Command::new("/proc/self/exe");
+    die_with_launcher(command.arg0("elastic").arg("run").arg(&file));
+    std::fs::create_dir(group.cluster().folder())
+        .and_then(|()| group.launch(command, args.nodes))
+        .map_err(|error| failed(format!("cannot start the group's launcher: {error}")))?;
+    let samples = rounds(args, &group).map_err(|why| failed(folder.keep(&why)))?;
+    group.kill_all();
+    let quiet = quiet_steps(&Record::read(&group));
     let figures: Vec<Figures> =
         Kind::ALL.iter().filter_map(|kind| Figures::of(*kind, &samples, &quiet)).collect();
     print(&table::text(args.nodes, &quiet, &figures));
@@ -79,18 +80,19 @@ fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
 }
 
 /// Every kind in turn, so that what changes during the run changes for all.
-fn rounds(args: &RecoveryArgs, group: &mut Group) -> Result<Vec<Sample>, String> {
+fn rounds(args: &RecoveryArgs, group: &Group) -> Result<Vec<Sample>, String> {
     let mut samples = Vec::new();
     let began = std::time::Instant::now();
     group
-        .wait_for("first step", record::Record::newest_step)
+        .wait_step(1, PATIENCE)
         .map_err(|why| format!("the group did not start to train: {why}"))?;
     eprintln!("elastic: the first step was committed after {} ms", began.elapsed().as_millis());
 
+    let mut generation = group.settle(args.nodes as usize, 0, PATIENCE)?;
     for number in 0..args.rounds {
         for kind in Kind::ALL {
             let name = format!("round {}/{}, {kind}", number + 1, args.rounds);
-            let sample = round::run(group, kind, number, args.rounds)
+            let sample = round::run(group, args, kind, number, &mut generation)
                 .map_err(|why| format!("{name}: {why}"))?;
             eprintln!(
                 "elastic: {name} of {}: a step after {} ms",

@@ -1,21 +1,17 @@
 //! One kill and what follows it.
 
-use std::{
-    fmt,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{fmt, time::Duration};
 
-use actors::agent::Status;
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use chaos::{Group, Target, Victim};
 
 use super::{
+    RecoveryArgs,
     figures::quiet_step,
-    group::{Group, pids},
     record::{Micros, Record},
 };
+
+/// A group that is not back at full strength by then never will be.
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,18 +54,6 @@ impl Kind {
             Self::Leader => 2000,
         })
     }
-
-    /// Whom it meets in a round: in turns, so that every rank is met.
-    fn victim(self, nodes: &[Status], round: u32) -> Option<&Status> {
-        let leader = nodes.iter().find_map(|status| status.leader.clone())?;
-        let followers: Vec<&Status> = nodes.iter().filter(|s| s.node != leader).collect();
-        let turn = round as usize;
-        match self {
-            Self::Worker => nodes.get(turn % nodes.len()),
-            Self::Node => followers.get(turn % followers.len().max(1)).copied(),
-            Self::Leader => nodes.iter().find(|status| status.node == leader),
-        }
-    }
 }
 
 impl fmt::Display for Kind {
@@ -105,42 +89,32 @@ impl Sample {
 }
 
 /// Kills at a moment of a step that moves on from round to round, then waits
-/// until all nodes train quietly again.
+/// until all nodes train quietly again. `before` follows the generation in which they do.
 pub(super) fn run(
-    group: &mut Group,
+    group: &Group,
+    args: &RecoveryArgs,
     kind: Kind,
     round: u32,
-    rounds: u32,
+    before: &mut u64,
 ) -> Result<Sample, String> {
-    let before = group.settle()?;
-    let statuses = group.statuses()?;
-    let victim = kind.victim(&statuses, round).ok_or("the group has no leader")?;
-    let step = quiet_step(group.record(), before).unwrap_or_default();
-    let newest = group.record().newest_step();
-    group.wait_for("next step", |record| (record.newest_step() > newest).then_some(()))?;
-    if group.record().newest_plan().is_none_or(|(generation, _)| generation != before) {
-        return Err("a node was lost before it was killed".into());
-    }
-    std::thread::sleep(Duration::from_micros(
-        step * u64::from(2 * round + 1) / u64::from(2 * rounds),
-    ));
-    let killed = now();
-    let targets = match kind {
-        Kind::Worker => victim.workers.iter().map(|worker| worker.pid).collect(),
-        Kind::Node | Kind::Leader => pids(victim),
+    let (victim, target) = match kind {
+        Kind::Worker => (Victim::Any, Target::Worker),
+        Kind::Node => (Victim::Follower, Target::Node),
+        Kind::Leader => (Victim::Leader, Target::Node),
     };
-    for pid in targets {
-        send_kill(pid)?;
+    let victim = group.choose(victim, round as usize, PATIENCE)?.swap_remove(0);
+    let step = quiet_step(&Record::read(group), *before).unwrap_or_default();
+    group.wait_step(group.cluster().step() + 1, PATIENCE)?;
+    let offset = step * u64::from(2 * round + 1) / u64::from(2 * args.rounds);
+    std::thread::sleep(Duration::from_micros(offset));
+    let killed = group.kill(&victim, target)?;
+    let after = group.settle(args.nodes as usize, *before, PATIENCE)?;
+    let before = std::mem::replace(before, after);
+    match sample(&Record::read(group), kind, victim, before, killed) {
+        Some(sample) if sample.planned > killed => Ok(sample),
+        Some(_) => Err("a node was lost before it was killed".into()),
+        None => Err("the nodes' events do not record the recovery".into()),
     }
-    group.wait_for("step after the kill", |record| record.first_step_after(before))?;
-    group.wait_for("return of the node", |record| {
-        let (generation, plan) = record.newest_plan()?;
-        (generation > before && plan.ranks == statuses.len()).then_some(())
-    })?;
-    group.settle()?;
-    let victim = victim.node.to_string();
-    sample(group.record(), kind, victim, before, killed)
-        .ok_or_else(|| "the nodes' events do not record the recovery".into())
 }
 
 fn sample(
@@ -165,16 +139,4 @@ fn sample(
         stepping: timing.step_micros,
         stepped,
     })
-}
-
-fn send_kill(pid: u32) -> Result<(), String> {
-    let target = i32::try_from(pid).map_err(|_| format!("{pid} is not a process id"))?;
-    kill(Pid::from_raw(target), Signal::SIGKILL)
-        .map_err(|error| format!("cannot kill process {pid}: {error}"))
-}
-
-#[expect(clippy::disallowed_methods, reason = "events are recorded by the wall clock")]
-fn now() -> Micros {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
