@@ -154,7 +154,7 @@ fn a_peer_that_stalls_in_the_tls_handshake_is_named_at_the_deadline() {
 }
 
 #[test]
-fn a_full_connection_takes_the_rest_later() {
+fn a_full_connection_takes_the_rest_later_also_across_a_key_update() {
     let [mut sender, mut receiver] = encrypted();
     let sent: Vec<u8> = (0..20_000_000_u32).map(|at| (at % 251) as u8).collect();
     let (mut gone, mut seen) = (0, vec![0; sent.len()]);
@@ -167,6 +167,10 @@ fn a_full_connection_takes_the_rest_later() {
             Err(errno) => {
                 assert_eq!(errno, Errno::AGAIN);
                 full += usize::from(sender.is_halfway());
+                // As rustls does by itself after 2^24 records.
+                if let (1, Stream::Tls(tls)) = (full, &mut sender) {
+                    tls.connection.refresh_traffic_keys().unwrap();
+                }
             }
         }
         let end = (got + 100_003).min(seen.len());
@@ -177,6 +181,11 @@ fn a_full_connection_takes_the_rest_later() {
     }
     assert!(full > 0, "the connection was never full");
     assert!(seen == sent && !receiver.has_unread() && !sender.is_halfway());
+    // The receiver's key update precedes its next record.
+    assert_eq!(receiver.write(&[IoSlice::new(b"back")]), Ok(4));
+    sender.socket().set_nonblocking(false).unwrap();
+    assert_eq!(sender.read(&mut [IoSliceMut::new(&mut seen[..4])]), Ok(4));
+    assert_eq!(&seen[..4], b"back");
 }
 
 #[test]

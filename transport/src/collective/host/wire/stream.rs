@@ -27,7 +27,7 @@ pub(crate) enum Stream {
 /// frame, so a truncated stream is a lost peer.
 pub(crate) struct Tls {
     socket: BufReader<TcpStream>,
-    connection: Connection,
+    pub(crate) connection: Connection,
     /// Plaintext bytes that rustls has encrypted, and the socket has not taken completely.
     queued: usize,
     /// rustls rejected what it received.
