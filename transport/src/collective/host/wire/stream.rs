@@ -5,6 +5,7 @@ use std::{
     io::{self, BufReader, IoSlice, IoSliceMut, Read, Write},
     net::TcpStream,
     os::fd::{AsFd, BorrowedFd},
+    panic::{RefUnwindSafe, UnwindSafe},
 };
 
 use rustix::{
@@ -33,6 +34,11 @@ pub(crate) struct Tls {
     /// rustls rejected what it received.
     failed: bool,
 }
+
+// `HostMesh` is unwind-safe in its public API. rustls's trait objects lack the markers, but its
+// state changes only through `&mut`.
+impl UnwindSafe for Tls {}
+impl RefUnwindSafe for Tls {}
 
 /// Writes without raising SIGPIPE.
 struct Sender<'a>(&'a TcpStream);
