@@ -108,7 +108,11 @@ impl Door {
         let mut callers: Vec<OwnedFd> = Vec::new();
         let mut refused: Option<Error> = None;
         loop {
-            wire.check_alive()?;
+            // A peer that waits for a rank without file descriptors may time out first.
+            wire.check_alive().map_err(|error| match error {
+                Error::PeerLost { .. } => refused.take().unwrap_or(error),
+                error => error,
+            })?;
             to_call.retain(|neighbour| {
                 let proof = key.proof(round, rank, &neighbour.name);
                 let called = call(neighbour, rank, &proof, files);
