@@ -107,16 +107,18 @@ fn stored(key: &Key, value: Value) -> Value {
     value
 }
 
-/// `{"section": {"key": value}}`, with every key.
+/// `{"section": {"key": value}}`, with every released key, and the added ones that are set.
 impl Serialize for Config {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(SECTIONS.iter().map(|(section, _)| {
+        let default = Self::default();
+        let is_written = |key: &Key| !key.is_added || (key.get)(self) != (key.get)(&default);
+        serializer.collect_map(SECTIONS.iter().filter_map(|(section, _)| {
             let keys: BTreeMap<_, _> = KEYS
                 .iter()
-                .filter(|key| key.section == *section)
+                .filter(|key| key.section == *section && is_written(key))
                 .map(|key| (key.name, stored(key, (key.get)(self))))
                 .collect();
-            (section, keys)
+            (!keys.is_empty()).then_some((section, keys))
         }))
     }
 }

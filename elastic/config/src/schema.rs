@@ -37,16 +37,25 @@ pub struct Key {
     pub choices: &'static [&'static str],
     /// The range.
     pub allowed: Allowed,
+    /// The key is left out of JSON while it has its default, so that older workers still start.
+    pub(super) is_added: bool,
     pub(super) help: &'static [&'static str],
     pub(super) get: fn(&Config) -> Value,
     /// `false` when the value is of another kind.
     pub(super) set: fn(&mut Config, &Value) -> bool,
 }
 
-/// Behind a scope: [`Key::came_later`].
-macro_rules! later {
+/// The word behind a row's scope. `later` is [`Key::came_later`]. `added` also means that
+/// released workers do not know the key, and every new row needs it.
+macro_rules! age {
     () => {
-        true
+        0
+    };
+    (later) => {
+        1
+    };
+    (added) => {
+        2
     };
 }
 
@@ -56,7 +65,7 @@ macro_rules! schema {
         $section:ident: $Section:ident {$(
             $(#[doc = $help:literal])+
             $key:ident $(in $table:literal)?: $type:ty = $default:expr,
-                $allowed:expr, $scope:ident $($later:ident)?;
+                $allowed:expr, $scope:ident $($age:ident)?;
         )+}
     )+) => {
         $(
@@ -92,7 +101,8 @@ macro_rules! schema {
             section: stringify!($section),
             name: concat!($($table, ".",)? stringify!($key)),
             scope: Scope::$scope,
-            came_later: false $(|| $later!())?,
+            came_later: age!($($age)?) >= 1,
+            is_added: age!($($age)?) == 2,
             kind: <$type as Field>::KIND,
             optional: <$type as Field>::OPTIONAL,
             choices: <$type as Field>::CHOICES,
@@ -501,7 +511,7 @@ schema! {
         save_tb_folder: String = "tb".into(), NonEmpty, Node;
         /// Size in MiB at which metrics.jsonl and events.jsonl rotate, to NAME.000001.jsonl and so
         /// on. Unset, each stays one file.
-        rotate_mib: Option<u32> = None, Integers(1, 1 << 20), Node;
+        rotate_mib: Option<u32> = None, Integers(1, 1 << 20), Node added;
     }
     /// Profiler traces.
     profiling: Profiling {
