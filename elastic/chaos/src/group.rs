@@ -17,7 +17,8 @@ use nix::{
 
 use crate::{Cluster, Nodes, Target, nodes::node_name, record::newest_line};
 
-const POLL: Duration = Duration::from_millis(5);
+/// The shortest and the longest pause between polls.
+const POLL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 
 /// A local job that the caller drives. Errors say what did not happen. Dropping it kills all of
 /// its processes.
@@ -99,14 +100,15 @@ impl Group {
         let began = Instant::now();
         loop {
             // Read first: what is awaited may come with the end.
-            let ended = self.ended();
+            let (ended, polled) = (self.ended(), Instant::now());
             match (seen(), ended) {
                 (Some(found), _) => return Ok(found),
                 (_, Some(status)) => {
                     return Err(format!("the run ended with {status} before {what}"));
                 }
                 _ if began.elapsed() > limit => return Err(format!("no {what} within {limit:?}")),
-                _ => std::thread::sleep(POLL),
+                // A poll that reads whole logs must leave the CPU to the job.
+                _ => std::thread::sleep((polled.elapsed() * 10).clamp(POLL.0, POLL.1)),
             }
         }
     }
