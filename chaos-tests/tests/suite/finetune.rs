@@ -130,8 +130,8 @@ fn tokens_and_masks_are_those_of_transformers() {
 }
 
 #[test]
-#[ignore = "needs the Hugging Face hub; `make test` probes for that"]
-fn a_published_model_is_fine_tuned() {
+#[ignore = "trains 135M parameters from the Hugging Face hub"]
+fn campaign_a_published_model_is_fine_tuned() {
     let (user, model) = (User::new(10), "HuggingFaceTB/SmolLM2-135M-Instruct");
     user.train_through_a_kill(&format!(
         "finetune {model} --data alpaca.json --train.max_steps 3 --train.global_batch_size 1 \

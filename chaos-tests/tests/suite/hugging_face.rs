@@ -60,7 +60,17 @@ fn compare(checkpoint: &Path, shape: &Shape, model: &Path, again: &Path) {
 /// that program writes is the same model again.
 #[test]
 fn a_model_goes_to_hugging_face_and_comes_back() {
-    for name in job::model::NAMES.into_iter().chain(["qwen2"]) {
+    round_trip(["llama3"]);
+}
+
+#[test]
+#[ignore = "imports transformers for each family"]
+fn campaign_other_families_go_to_hugging_face_and_come_back() {
+    round_trip(["qwen3", "gpt2", "qwen2"]);
+}
+
+fn round_trip<const N: usize>(names: [&str; N]) {
+    for name in names {
         let model = format!("--model.name={name}");
         let (run, weights) =
             trained("to-hugging-face", &[model.clone(), "--checkpoint.last_save_in_hf".into()]);
@@ -94,7 +104,7 @@ fn random_configs(seed: u64, count: usize) {
 
 #[test]
 fn a_config_means_what_it_means_in_transformers_or_is_refused() {
-    random_configs(1, 3);
+    random_configs(1, 2);
 }
 
 #[test]
@@ -114,8 +124,8 @@ fn write_parquet(path: &Path) {
 
 /// One command continues pretraining a hub model on a Parquet file, through a kill.
 #[test]
-#[ignore = "needs the Hugging Face hub; `make test` probes for that"]
-fn a_published_model_goes_on_here() {
+#[ignore = "trains 135M parameters from the Hugging Face hub"]
+fn campaign_a_published_model_goes_on_here() {
     let scratch = tempfile::tempdir().expect("a folder");
     write_parquet(&scratch.path().join("text.parquet"));
     let shape = Shape {

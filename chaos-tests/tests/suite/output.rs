@@ -44,12 +44,10 @@ fn logs_rotate_and_three_old_ones_are_kept() {
 fn the_metrics_log_rotates_only_on_request() {
     for (arguments, rotates) in [("", false), ("--metrics.rotate_mib 1", true)] {
         let mut job = Job::fake();
-        job.write("pace", "0");
         fs::create_dir_all(job.path("outputs/nodes/a")).expect("a folder");
         let log = fs::File::create(job.path("outputs/nodes/a/metrics.jsonl")).expect("a log");
         log.set_len(33 << 20).expect("a sparse file");
-        job.start(&["a"], "a", arguments);
-        job.exit(&["a"], 0);
+        job.run(&["a"], &format!("--training.steps 2 {arguments}"), 0);
         assert_eq!(job.path("outputs/nodes/a/metrics.000001.jsonl").exists(), rotates);
     }
 }

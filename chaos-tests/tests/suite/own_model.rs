@@ -14,7 +14,7 @@ fn own(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup {
         "--model.dim=48".to_owned(),
     ];
     all.extend(arguments.iter().map(ToString::to_string));
-    Setup { arguments: all, ..real(name, nodes) }
+    Setup { arguments: all, steps: 30, ..real(name, nodes) }
 }
 
 #[test]

@@ -12,15 +12,15 @@ const FULL_SHARD: &str = "--parallelism.sharding=FULL_SHARD";
 
 /// Each with the size of its smallest mesh.
 const LAYOUTS: [(&[&str], u32); 4] = [
-    (&["--parallelism.sharding=zero1"], 1),
     (&[FULL_SHARD], 1),
+    (&["--parallelism.sharding=zero1"], 1),
     (&["--parallelism.pipeline_parallel_degree=4"], 1),
     (&[FULL_SHARD, "--parallelism.tensor_parallel_degree=2"], 2),
 ];
 
-fn kill_one_by_one(kills: usize) {
+fn kill_one_by_one(kills: usize, layouts: &[(&[&str], u32)]) {
     let mut random = Random::seeded();
-    for (arguments, smallest) in LAYOUTS {
+    for &(arguments, smallest) in layouts {
         let mut run = Run::start(setup("peers", 4, arguments));
         let (mut generation, mut mesh) = trains(&mut run, 0, 4);
         run.settle_voters();
@@ -44,13 +44,13 @@ fn kill_one_by_one(kills: usize) {
 
 #[test]
 fn peer_1_single_kills_read_no_checkpoint_in_the_engine() {
-    kill_one_by_one(2);
+    kill_one_by_one(2, &LAYOUTS[..1]);
 }
 
 #[test]
 #[ignore = "long: `make test-all` runs it"]
 fn campaign_peer_1_twenty_kills_of_each_layout() {
-    kill_one_by_one(20);
+    kill_one_by_one(20, &LAYOUTS);
 }
 
 #[test]

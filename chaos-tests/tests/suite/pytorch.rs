@@ -4,15 +4,17 @@ use std::{path::Path, process::Command};
 
 use chaos_tests::harness::{Digests, Run};
 
-/// Reads the last checkpoint of a finished run with `dcp_to_torch`, and with
-/// `torch.distributed.checkpoint.load` in one process and in two.
+/// `dcp_to_torch`, and `torch.distributed.checkpoint.load` in one process and in two.
+pub(crate) const READERS: [&[&str]; 3] = [&[], &["--processes", "1"], &["--processes", "2"]];
+
+/// Reads the last checkpoint of a finished run with each of `readers`.
 #[track_caller]
-pub(crate) fn check_digests(run: &Run, digests: &Digests) {
+pub(crate) fn check_digests(run: &Run, digests: &Digests, readers: &[&[&str]]) {
     let python = std::env::var_os("ELASTIC_TEST_PYTHON")
         .expect("ELASTIC_TEST_PYTHON names a Python with torch 2.11: see `make venv`");
     let oracle = Path::new(env!("CARGO_MANIFEST_DIR")).join("oracles/digest.py");
     let checkpoint = run.folder().join(format!("checkpoint/step-{}", run.setup.steps));
-    for how in [&[][..], &["--processes", "1"], &["--processes", "2"]] {
+    for &how in readers {
         let output = Command::new(&python)
             .arg(&oracle)
             .arg(&checkpoint)

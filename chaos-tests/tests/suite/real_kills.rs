@@ -38,7 +38,8 @@ fn traj_1_another_seed_shows_in_the_engine() {
 }
 
 #[test]
-fn traj_1_a_dozen_kills_do_not_show_in_the_engine() {
+#[ignore = "trains for a minute"]
+fn campaign_traj_1_a_dozen_kills_do_not_show_in_the_engine() {
     use Fault::{Agent, Both, Fresh, Leader, Pair, Worker};
     let mut faults =
         [Worker, Worker, Agent, Agent, Both, Both, Leader, Leader, Fresh, Fresh, Fresh, Pair];
@@ -70,7 +71,7 @@ fn traj_1_a_dozen_kills_do_not_show_in_the_engine() {
     history.check_shared();
     assert!(history.shares_seen(3).contains(&vec![2, 1, 1]), "uneven shares at three nodes");
     assert_eq!(&digests, expected);
-    pytorch::check_digests(&run, &digests);
+    pytorch::check_digests(&run, &digests, &pytorch::READERS);
 }
 
 #[test]

@@ -73,7 +73,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 ];
 
 /// Test crates, which may use everything.
-const UNRESTRICTED: [&str; 3] = ["chaos-tests", "gpu-tests", "workspace-features"];
+const UNRESTRICTED: [&str; 4] = ["chaos-tests", "gpu-tests", "released-api", "workspace-features"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().expect("the workspace")
@@ -195,6 +195,23 @@ fn no_words_from_elsewhere() {
     }
     eprintln!("tidy: {} files", files.len());
     assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// Moving tests to `make test-all` must not leave a guarantee without one in `make test`.
+#[test]
+fn every_guarantee_has_a_test_that_is_no_campaign() {
+    let mut files = Vec::new();
+    collect(&root(), &mut files);
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    let code: String = files.iter().flat_map(fs::read_to_string).collect();
+    let protocol = fs::read_to_string(root().join("docs/protocol.md")).unwrap();
+    let table = protocol.lines().skip_while(|line| !line.starts_with("| Label |")).skip(2);
+    let labels: Vec<&str> = table.map_while(|row| row.split('|').nth(1)).map(str::trim).collect();
+    let untested = labels
+        .iter()
+        .filter(|label| !code.contains(&format!("fn {}_", label.to_lowercase().replace('-', "_"))));
+    assert_eq!(untested.collect::<Vec<_>>(), [&""; 0]);
+    assert!(labels.contains(&"TRAJ-1"), "{labels:?}");
 }
 
 const TEXTS: [&str; 6] = ["rs", "toml", "md", "py", "sh", "yml"];

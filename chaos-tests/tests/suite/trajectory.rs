@@ -54,7 +54,8 @@ fn traj_1_kills_at_random_moments_do_not_show() {
 }
 
 #[test]
-fn traj_1_neither_nodes_nor_sharding_show_in_the_engine() {
+#[ignore = "the tests with kills cover these layouts"]
+fn campaign_traj_1_neither_nodes_nor_sharding_show_in_the_engine() {
     let zero1 = || vec!["--parallelism.sharding=zero1".to_owned()];
     let with = |name, keys: &[&str]| {
         let arguments = keys.iter().map(|key| format!("--parallelism.{key}")).collect();
@@ -125,39 +126,40 @@ fn with_lost_partners(setup: Setup) -> Digests {
     digests
 }
 
+/// Compares a quiet job on the smallest mesh with one of `nodes` nodes that loses ranks, and
+/// returns their digests.
+#[track_caller]
+fn survives_losses(degrees: &[&str], nodes: u32, keys: &[&str]) -> Digests {
+    let with = |name, nodes, keys: &[&str]| {
+        let arguments = degrees.iter().chain(keys).map(|key| format!("--parallelism.{key}"));
+        Setup { arguments: arguments.collect(), steps: SPLIT_STEPS, ..real(name, nodes) }
+    };
+    let expected = Run::reference(with("real-split-quiet", 1 << degrees.len(), &[]), LIMIT);
+    assert_eq!(with_lost_partners(with("real-split-kill", nodes, keys)), expected, "{keys:?}");
+    expected
+}
+
+const TP: &str = "tensor_parallel_degree=2";
+const CP: &str = "context_parallel_degree=2";
+
 #[test]
 fn traj_1_lost_parts_of_matrices_do_not_show() {
-    let with = |name, nodes, keys: &[&str]| {
-        let pairs = ["--parallelism.tensor_parallel_degree=2".to_owned()];
-        let others = keys.iter().map(|key| format!("--parallelism.{key}"));
-        Setup {
-            arguments: pairs.into_iter().chain(others).collect(),
-            steps: SPLIT_STEPS,
-            ..real(name, nodes)
-        }
-    };
-    let expected = quietly(with("real-tp-quiet", 2, &[]));
+    let digests = survives_losses(&[TP], 5, &["sharding=FULL_SHARD"]);
     let unsplit = quietly(Setup { steps: SPLIT_STEPS, ..real("real-unsplit", 1) });
-    assert_ne!(expected, unsplit, "another order of additions");
-    for setup in [
-        with("real-tp-kill", 4, &[]),
-        with("real-tp-shard-kill", 5, &["sharding=FULL_SHARD"]),
-        with("real-tp-pipeline-kill", 8, &["pipeline_parallel_degree=2"]),
-    ] {
-        let name = setup.name;
-        assert_eq!(with_lost_partners(setup), expected, "{name}");
-    }
+    assert_ne!(digests, unsplit, "another order of additions");
 }
 
 #[test]
 fn traj_1_lost_parts_of_sequences_do_not_show() {
-    let with = |name, nodes| {
-        let degrees = ["context_parallel_degree=2", "tensor_parallel_degree=2"];
-        let arguments = degrees.iter().map(|key| format!("--parallelism.{key}")).collect();
-        Setup { arguments, steps: SPLIT_STEPS, ..real(name, nodes) }
-    };
-    let expected = quietly(with("real-cp-quiet", 4));
-    assert_eq!(with_lost_partners(with("real-cp-kill", 8)), expected);
+    survives_losses(&[CP], 4, &[]);
+}
+
+#[test]
+#[ignore = "runs jobs of eight nodes"]
+fn campaign_traj_1_other_tensor_parallel_meshes_survive_losses() {
+    survives_losses(&[TP], 4, &[]);
+    survives_losses(&[TP], 8, &["pipeline_parallel_degree=2"]);
+    survives_losses(&[CP, TP], 8, &[]);
 }
 
 #[test]
@@ -173,7 +175,7 @@ fn traj_1_a_lost_shard_does_not_show_in_the_engine() {
     eprintln!("zero1: tiers {:?}, {} steps redone", history.tiers(), history.redone());
     assert!(history.tiers().contains(&"checkpoint"), "a third of the moments was lost");
     assert_eq!(&digests, expected);
-    pytorch::check_digests(&run, &digests);
+    pytorch::check_digests(&run, &digests, &pytorch::READERS[1..2]);
 }
 
 /// Only a peer copy has what these ranks lose, and the mesh is smaller until they come back.

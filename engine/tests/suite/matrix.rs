@@ -135,7 +135,7 @@ fn check_meshes(every: usize) {
 
 #[test]
 fn fixed_degrees_have_the_same_bits_on_every_mesh() {
-    check_fixed_degrees(53);
+    check_fixed_degrees(107);
 }
 
 #[test]

@@ -282,7 +282,8 @@ fn check_gradients(checkpoint: &Path, expected: &Path) {
 }
 
 #[test]
-fn one_micro_batch_follows_pytorch() {
+#[ignore = "a campaign: make test-all"]
+fn campaign_one_micro_batch_follows_pytorch() {
     check(|_| {}, 1e-6);
 }
 
@@ -292,7 +293,8 @@ fn eight_micro_batches_follow_pytorch() {
 }
 
 #[test]
-fn other_architectures_follow_pytorch() {
+#[ignore = "a campaign: make test-all"]
+fn campaign_other_architectures_follow_pytorch() {
     for name in ["qwen3", "gpt2"] {
         check(|config| config.model = registry::find(name, "byte-1M").unwrap(), 1e-5);
     }

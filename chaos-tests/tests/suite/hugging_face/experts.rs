@@ -58,10 +58,12 @@ fn traj_1_experts_are_resharded_after_a_kill_in_the_engine() {
     assert_eq!(digests(run), digests(Run::start(quiet)));
 }
 
-fn the_debug_flavors_learn(sizes: &str) {
+#[test]
+#[ignore = "trains 316 million parameters"]
+fn campaign_the_debug_flavors_learn() {
     for (name, flavor) in FAMILIES {
         let flags = format!(
-            "--model.name={name} --model.flavor={flavor} {sizes} --checkpoint.enable=false \
+            "--model.name={name} --model.flavor={flavor} --checkpoint.enable=false \
              --lr_scheduler.warmup_steps=1 --optimizer.lr=3e-3 --elastic.failure_budget_ms=10000"
         );
         let arguments = flags.split_whitespace().map(String::from).collect();
@@ -71,15 +73,4 @@ fn the_debug_flavors_learn(sizes: &str) {
         let losses: Vec<_> = run.history().steps.iter().map(|line| line.loss).collect();
         assert!(losses[5] < losses[0] - 1.0, "{name}: {losses:?}");
     }
-}
-
-#[test]
-fn narrowed_debug_flavors_learn() {
-    the_debug_flavors_learn("--model.n_layers=2 --model.moe_inter_dim=32 --model.vocab_size=2048");
-}
-
-#[test]
-#[ignore = "trains 316 million parameters"]
-fn campaign_whole_debug_flavors_learn() {
-    the_debug_flavors_learn("");
 }

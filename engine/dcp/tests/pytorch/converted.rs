@@ -15,9 +15,6 @@ use serde_json::{Map, Value as Json, json};
 
 use crate::support::{Tensor, sha256};
 
-/// Random checkpoints.
-const CASES: u64 = 240;
-
 /// Runs the referee; its output.
 #[track_caller]
 fn referee(arguments: &[&Path]) -> String {
@@ -108,15 +105,25 @@ fn save_random(random: &mut Random, folder: &Path) {
 }
 
 #[test]
-fn pytorch_loads_random_checkpoints_in_one_to_four_processes() {
+fn ckpt_2_pytorch_loads_random_checkpoints_in_two_processes() {
+    load_random_checkpoints(20, &["2"]);
+}
+
+#[test]
+#[ignore = "starts PyTorch ten times"]
+fn campaign_pytorch_loads_random_checkpoints_in_one_to_four_processes() {
+    load_random_checkpoints(240, &["1", "2", "3", "4"]);
+}
+
+fn load_random_checkpoints(cases: usize, worlds: &[&str]) {
     let scratch = tempfile::tempdir().unwrap();
     let mut random = Random(0x5eed);
-    for n in 0..CASES {
+    for n in 0..cases {
         save_random(&mut random, &scratch.path().join(format!("{n:04}")));
     }
-    for world in ["1", "2", "3", "4"] {
+    for world in worlds {
         let said = referee(&[Path::new("cases"), scratch.path(), Path::new(world)]);
-        assert!(said.contains(&format!("{CASES} cases in {world} processes")), "{said}");
+        assert!(said.contains(&format!("{cases} cases in {world} processes")), "{said}");
     }
 }
 

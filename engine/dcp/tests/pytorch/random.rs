@@ -10,11 +10,6 @@ use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 
 #[test]
-fn random_checkpoints_of_pytorch_read_back() {
-    read_back(12);
-}
-
-#[test]
 #[ignore = "long: `make test-all` runs it"]
 fn campaign_random_checkpoints_of_pytorch_read_back() {
     read_back(60);
