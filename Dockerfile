@@ -8,7 +8,7 @@ WORKDIR /src
 COPY . .
 ARG CUDA=
 # The worker looks for libtorch where the build found it.
-RUN make build DEPS=/opt/elastic CUDA=$CUDA && rm -rf /opt/elastic/downloads
+RUN make programs DEPS=/opt/elastic CUDA=$CUDA && rm -rf /opt/elastic/downloads
 
 FROM debian:bookworm-slim
 RUN apt-get update \

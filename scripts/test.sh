@@ -1,30 +1,51 @@
 #!/usr/bin/env bash
 # Builds and runs tests with nextest. Start it through make, which sets the environment.
 #
-#   test.sh [--all] [--minio] [--package CRATE] [NAME...]
+#   test.sh [--all] [--minio] [--lint] [--no-run] [--package CRATE | --changed COMMIT] [NAME...]
 #
-#   --all      also run the ignored tests whose name starts with `campaign_`; implies --minio
+#   --all      also run the tests whose name starts with `campaign_`; implies --minio
 #   --minio    run the tests of buckets again, against MinIO instead of moto
+#   --lint     run scripts/lint.sh beside the tests
+#   --no-run   only build and install
 #   --package  only this crate, without doc tests
+#   --changed  only the tests near what differs from COMMIT, the simulation and one job
 #   NAME       only tests whose name contains it, without doc tests
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. scripts/phase.sh
 
-all='' minio='' package=''
+SMOKE='test(=worlds) | test(=peers::peer_1_single_kills_read_no_checkpoint_in_the_engine)'
+
+all='' minio='' lint='' run=1 packages=() filter='all()'
 while [ $# -gt 0 ]; do
     case $1 in
-    --all) all=1 minio=1 && shift ;;
-    --minio) minio=1 && shift ;;
-    --package) package=$2 && shift 2 ;;
+    --all) all=1 minio=1 ;;
+    --minio) minio=1 ;;
+    --lint) lint=1 ;;
+    --no-run) run='' ;;
+    --package) packages=("$2") && shift ;;
+    --changed)
+        near=$(python3 scripts/changed.py "$2") && shift || exit
+        packages=(chaos-tests) filter=$SMOKE
+        while read -r package tests; do
+            [ -z "$package" ] || { packages+=("$package") && filter+=" | ($tests)"; }
+        done <<<"$near"
+        echo "test: running $filter"
+        ;;
     *) break ;;
     esac
+    shift
 done
 names=("$@")
-targets=(--workspace --tests)
-[ -z "$package" ] || targets=(--package workspace-features --package "$package" --tests)
+targets=(--workspace)
+[ ${#packages[@]} = 0 ] || targets=(--package=workspace-features "${packages[@]/#/--package=}")
 
 # Whether one of these crates is being tested.
-selected() { [ -z "$package" ] || [[ " $* " == *" $package "* ]]; }
+selected() {
+    local package
+    for package in "${packages[@]}"; do [[ " $* " != *" $package "* ]] || return 0; done
+    [ ${#packages[@]} = 0 ]
+}
 
 export PATH=$PATH:$(realpath -m "$DEPS")/tools/bin
 if ! cargo nextest --version >/dev/null 2>&1; then
@@ -43,37 +64,42 @@ mkdir -p "$CARGO_TARGET_DIR"
 pwd -P >"$stamp"
 
 venv=''
+trap wait EXIT
 if selected chaos-tests dcp engine gpu-tests nccl-double; then
-    scripts/venv.sh &
+    phase "Python environment (during the build)" scripts/venv.sh &
     venv=$!
-    trap wait EXIT
 fi
-if [ -z "$package" ]; then
-    cargo build --workspace --lib --bins --tests
-elif selected chaos-tests gpu-tests; then
-    cargo build --workspace --lib --bins
-fi
-cargo nextest run "${targets[@]}" --no-run
+# With this list, nextest does not wait for cargo's lock, which clippy and the doc tests hold.
+binaries=$(mktemp "$CARGO_TARGET_DIR/binaries.XXXX")
+trap 'wait; rm -f "$binaries"' EXIT
+build() {
+    if [ ${#packages[@]} = 0 ]; then
+        cargo build --workspace --lib --bins --tests --timings || return
+    elif selected chaos-tests gpu-tests; then
+        cargo build --workspace --lib --bins || return
+    fi
+    cargo nextest list "${targets[@]}" --tests --list-type=binaries-only \
+        --message-format=json >"$binaries"
+}
+phase "build" build
 [ -z "$venv" ] || wait "$venv"
+[ -n "$run" ] || exit 0
 
 # Short, because the paths of Unix sockets are limited to 108 bytes.
 TMPDIR=$(mktemp -d "${TMPDIR:-/tmp}/e.XXXX")
-# Two slots a CPU: see .config/nextest.toml.
-export TMPDIR NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((2 * $(nproc)))}
+# Four slots per CPU: see .config/nextest.toml.
+export TMPDIR NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((4 * $(nproc)))}
 
-# A test that needs something of the machine is marked as ignored, and runs in a second
-# pass if its probe succeeds.
-ordinary='all()' ignored='none()' skipped=()
-[ -z "$all" ] || ignored='test(/(^|::)campaign_/)'
+# Campaigns, and tests that need something of the machine, are ignored by plain `cargo test`.
+# Here every test runs unless the filter excludes it.
+filter="($filter)" skipped=()
+[ -n "$all" ] || filter+=' - test(/(^|::)campaign_/)'
 needs() {
     local test=$1 what=$2 name wanted=$((${#names[@]} == 0))
     shift 2
     for name in "${names[@]}"; do [[ $test != *"$name"* ]] || wanted=1; done
-    [ "$wanted" = 1 ] || return 0
-    if "$@" >/dev/null 2>&1; then
-        ignored+=" | test(=$test)"
-    else
-        ordinary+=" - test(=$test)"
+    if [ "$wanted" = 1 ] && ! "$@" >/dev/null 2>&1; then
+        filter+=" - test(=$test)"
         skipped+=("$test: needs $what")
     fi
 }
@@ -96,40 +122,46 @@ if selected chaos-tests; then
         "root and loop devices" mounts_images
     needs partitions::gen_2_unplugged_nodes_come_back "root and network namespaces" \
         unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'
-    for test in hugging_face::a_published_model_goes_on_here finetune::a_published_model_is_fine_tuned; do
-        needs "$test" "the Hugging Face hub" \
-            "$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/smollm2"
-    done
     for test in a_million_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text \
         the_dashboard_follows_a_job_and_serves_nothing_else \
         the_report_of_a_chaos_run_shows_its_verdict_faults_and_incidents; do
         needs "page::$test" "Chromium, on PATH or in CHROMIUM" "${CHROMIUM:-chromium}" --version
     done
-    needs released::traj_1_float32_digests_equal_the_recorded_ones \
-        "the kind of CPU that recorded them" \
-        python3 chaos-tests/released/fixtures.py same-cpu "$CARGO_TARGET_DIR/debug"
+fi
+if [ -n "$all" ] && selected chaos-tests; then
+    for test in hugging_face::campaign_a_published_model_goes_on_here \
+        finetune::campaign_a_published_model_is_fine_tuned; do
+        needs "$test" "the Hugging Face hub" \
+            "$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/smollm2"
+    done
 fi
 
+# Most tests wait more than they compute, so these take the CPU time that is left over.
+background() {
+    local failed=0
+    if [ ${#packages[@]} = 0 ] && [ ${#names[@]} = 0 ]; then
+        phase "doc tests (during the tests)" nice -n 19 cargo test --quiet --workspace --doc ||
+            failed=1
+    fi
+    [ -z "$lint" ] || phase "lints (during the tests)" nice -n 19 scripts/lint.sh || failed=1
+    return "$failed"
+}
+background >"$TMPDIR/background.log" 2>&1 &
+beside=$!
+
 failed=0
-second=(--run-ignored only --filterset "$ignored" "${names[@]}")
-extra=$(cargo nextest list "${targets[@]}" --cargo-quiet "${second[@]}" | grep -c . || true)
-# NAME may match in the second pass only.
-[ "$extra" = 0 ] || export NEXTEST_NO_TESTS=pass
-cargo nextest run "${targets[@]}" --filterset "$ordinary" "${names[@]}" || failed=1
-if [ "$extra" != 0 ]; then
-    cargo nextest run "${targets[@]}" "${second[@]}" || failed=1
-fi
+nextest=(cargo nextest run --binaries-metadata "$binaries" --run-ignored all)
+phase "tests" "${nextest[@]}" --filterset "$filter" "${names[@]}" || failed=1
 if [ -n "$minio" ]; then
     if program=$(scripts/tool.sh minio minio-server); then
-        ELASTIC_TEST_MINIO=$program cargo nextest run "${targets[@]}" --no-tests pass \
-            --filterset 'test(s3) | test(bucket)' "${names[@]}" || failed=1
+        ELASTIC_TEST_MINIO=$program phase "tests against MinIO" "${nextest[@]}" --no-tests pass \
+            --filterset "($filter) & (test(s3) | test(bucket))" "${names[@]}" || failed=1
     else
         skipped+=("MinIO: needs minio or micromamba on PATH")
     fi
 fi
-if [ -z "$package" ] && [ ${#names[@]} = 0 ]; then
-    cargo test --workspace --doc || failed=1
-fi
+wait "$beside" || failed=1
+cat "$TMPDIR/background.log"
 for line in "${skipped[@]}"; do echo "test: SKIPPED $line"; done
 if [ "$failed" = 1 ]; then
     echo "test: failed; the tests' files are kept in $TMPDIR" >&2
