@@ -6,11 +6,9 @@ cd "$(dirname "$0")/.." || exit
 
 failed=0
 cargo fmt --all --check || failed=1
-# This also compiles the fixtures of the released API. The filter allows released types to be
-# exhaustive, and no others.
-cargo clippy --workspace --all-targets --keep-going --message-format=json -- --deny warnings \
-    --force-warn clippy::exhaustive_enums --force-warn clippy::exhaustive_structs |
-    "$VENV/bin/python" -B chaos-tests/released/api/exhaustive.py || failed=1
+# This also compiles the fixtures of the released API.
+cargo clippy --workspace --all-targets --keep-going -- --deny warnings || failed=1
+"$VENV/bin/python" -B chaos-tests/released/api/added.py || failed=1
 export RUFF_NO_CACHE=true
 "$VENV/bin/ruff" check || failed=1
 "$VENV/bin/ruff" format --check || failed=1

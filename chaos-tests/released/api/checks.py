@@ -39,8 +39,9 @@ class Unnameable(Exception):
 
 
 class Api:
-    def __init__(self, crates: dict[str, Json]) -> None:
+    def __init__(self, crates: dict[str, Json], recorded: set[str]) -> None:
         self.crates = crates
+        self.released = {line.rpartition("; // ")[2] for line in recorded}
         self.items: dict[Definition, tuple[Json, Json]] = {}
         for crate in crates.values():
             for id, item in crate["index"].items():
@@ -54,10 +55,15 @@ class Api:
             paths.sort(key=lambda path: (not path.startswith(f"{defined[1]}::"), len(path), path))
 
     def walk(self, path: str, defined: Definition) -> None:
+        if defined in self.items and self.is_internal(path, self.items[defined][1]):
+            return
         self.paths[defined].append(path)
         if defined[0] == "module" and defined in self.items:
             for name, member in self.members(*self.items[defined]):
                 self.walk(f"{path}::{name}", member)
+
+    def is_internal(self, label: str, item: Json) -> bool:
+        return {"other": "#[doc(hidden)]"} in item["attrs"] and label not in self.released
 
     def members(self, crate: Json, module: Json) -> Iterator[tuple[str, Definition]]:
         for member in children(crate, module["inner"]["module"]["items"]):
@@ -121,7 +127,7 @@ class Items:
     """The checks of one crate."""
 
     def __init__(self, api: Api, crate: Json) -> None:
-        self.crate = crate
+        self.api, self.crate = api, crate
         self.printer = Printer(partial(api.resolve, crate))
 
     def checks(self, path: str, first_path: str, item: Json) -> Iterator[Check]:
@@ -141,7 +147,7 @@ class Items:
 
     def alias(self, path: str, first_path: str, of: Json) -> str:
         generics = self.printer.generics(of["generics"])
-        same = self.printer.type(of["type"]) if "type" in of else first_path + generics.applied
+        same = self.printer.pointee(of["type"]) if "type" in of else first_path + generics.applied
         # An alias need not declare the bounds that its associated types imply.
         implied = re.findall(r"<(\w+) as ([\w:]+)>", same)
         generics += Generics(predicates=tuple(f"{name}: {bound}" for name, bound in implied))
@@ -199,7 +205,9 @@ class Items:
         required = [each for each in members if not is_provided(each)]
         yield f"{path} (required items)", partial(self.implement, path, of, required)
         if required != members:
-            yield f"{path} (all items)", partial(self.implement, path, of, members)
+            # The result of a stub cannot stand for an `impl Trait` within another type.
+            stubs = [each for each in members if each in required or not nests_impl(each)]
+            yield f"{path} (all items)", partial(self.implement, path, of, stubs)
 
     def implement(self, path: str, of: Json, members: list[Json]) -> str:
         """Implements a trait for a type that is assumed to have its supertraits."""
@@ -238,6 +246,8 @@ class Items:
     ) -> Iterator[Check]:
         name, (kind, of) = raw(item["name"]), variant(item["inner"])
         label, path = f"{label}::{name}", f"{owner}::{name}"
+        if self.api.is_internal(label, item):
+            return
         if kind == "function":
             yield label, partial(call, printer, generics, path, of)
         elif kind == "assoc_const":
@@ -257,9 +267,8 @@ class Items:
                 elif definition(self.crate, of["trait"]["id"])[-1] not in UNCHECKED_TRAITS:
                     owner, generics, bound = self.implemented(of)
                     bounds[owner, generics].append(bound)
-            except Unnameable as error:
-                if of["trait"] is None:
-                    print(f"not checked: the methods of {error}", file=sys.stderr)
+            except Unnameable:
+                continue
         for (owner, generics), traits in bounds.items():
             predicate = f"{owner}: {' + '.join(sorted(traits))}"
             yield f"{owner} (traits)", partial(implies, generics, predicate)
@@ -343,6 +352,11 @@ def implies(generics: Generics, predicate: str) -> str:
 def is_provided(member: Json) -> bool:
     kind, of = variant(member["inner"])
     return bool(of[{"function": "has_body", "assoc_const": "value", "assoc_type": "type"}[kind]])
+
+
+def nests_impl(member: Json) -> bool:
+    output = member["inner"].get("function", {}).get("sig", {}).get("output") or {}
+    return "impl_trait" not in output and "'impl_trait'" in repr(output)
 
 
 def raw(name: str) -> str:

@@ -1,13 +1,25 @@
-"""Which crates of a workspace have an API that is promised to users."""
+"""Which crates of a workspace have an API that is promised to users, and what that API is."""
 
 import json
+import os
 import subprocess
+import tempfile
 from pathlib import Path
 
 from rust_syntax import Json
 
 # Of these, only what another crate re-exports is promised.
-INTERNAL = {"bench", "common", "config", "hub", "prepare"}
+INTERNAL = {"appender", "bench", "common", "config", "hub", "prepare"}
+HERE = Path(__file__).resolve().parent
+FORMAT_VERSION = 57
+# As a variable of cargo's, RUSTC_BOOTSTRAP would rebuild the dependencies.
+RUSTDOC = """#!/bin/sh
+RUSTC_BOOTSTRAP=1 exec rustdoc "$@" -Z unstable-options --output-format json --document-hidden-items
+"""
+
+
+class OtherFormat(Exception):
+    """rustdoc's JSON is not stable, so only one Rust version will do."""
 
 
 def metadata(folder: Path) -> Json:
@@ -25,3 +37,31 @@ def libraries(workspace: Json) -> dict[str, str]:
         for target in package["targets"]
         if "lib" in target["kind"] and not any(map(Path(target["src_path"]).is_relative_to, exempt))
     }
+
+
+def document(source: Path) -> list[Path]:
+    """Writes rustdoc's JSON for the product's libraries, and returns the files."""
+    workspace = metadata(source)
+    with tempfile.TemporaryDirectory() as folder:
+        rustdoc = Path(folder, "rustdoc")
+        rustdoc.write_text(RUSTDOC)
+        rustdoc.chmod(0o755)
+        command = ["cargo", "doc", "--quiet", "--workspace", "--lib", "--no-deps"]
+        command += ["--exclude=released-api", "--exclude=chaos-tests", "--exclude=gpu-tests"]
+        subprocess.run(command, cwd=source, env=os.environ | {"RUSTDOC": str(rustdoc)}, check=True)
+    names = libraries(workspace).values()
+    return [Path(workspace["target_directory"], "doc", f"{name}.json") for name in names]
+
+
+def load(files: list[Path]) -> dict[str, Json]:
+    """rustdoc's JSON by crate."""
+    crates = {file.stem: json.loads(file.read_text()) for file in sorted(files)}
+    if versions := {crate["format_version"] for crate in crates.values()} - {FORMAT_VERSION}:
+        raise OtherFormat(f"rustdoc wrote format {versions}, not {FORMAT_VERSION}: use Rust 1.95")
+    return crates
+
+
+def recorded_lines(without: Path | None = None) -> set[str]:
+    """The lines of the releases' fixtures. Each check ends in a comment with its label."""
+    files = [file for file in (HERE / "src").glob("*.rs") if file != without]
+    return {line for file in files for line in file.read_text().splitlines()}
