@@ -7,10 +7,13 @@
 pub mod agent;
 pub mod breakpoint;
 pub mod clock;
+mod compat;
 pub mod control_group;
 mod lifeline;
 pub mod observer;
 #[doc(hidden)]
 pub mod open_files;
 mod pipe;
+#[doc(hidden)]
+pub mod unstable;
 pub mod worker;

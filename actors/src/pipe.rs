@@ -1,10 +1,9 @@
-//! Envelopes over the socket pair between an agent and its worker. Its end is
+//! Messages over the socket pair between an agent and its worker. Its end is
 //! death noticed at once (LS-3).
 
 use std::{io, marker::PhantomData};
 
-use job::codec;
-use serde::{Serialize, de::DeserializeOwned};
+use job::unstable::Frame;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{
@@ -13,18 +12,16 @@ use tokio::{
     },
 };
 
-/// The largest envelope. Shard indexes are the biggest; one of 100,000 entries
+/// The largest message. Shard indexes are the biggest; one of 100,000 entries
 /// stays below.
-const MAX_ENVELOPE: usize = 32 << 20;
+const MAX_FRAME: usize = 32 << 20;
 
 /// Explains a message that does not decode.
 pub(crate) const OTHER_BUILD: &str = "elastic and its worker program must be of one build";
 
 /// Splits a connected stream into a sender and a receiver of messages.
 #[must_use]
-pub(crate) fn split<O: Serialize, I: DeserializeOwned>(
-    stream: UnixStream,
-) -> (Sender<O>, Receiver<I>) {
+pub(crate) fn split<O: Frame, I: Frame>(stream: UnixStream) -> (Sender<O>, Receiver<I>) {
     let (read, write) = stream.into_split();
     (Sender { write, message: PhantomData }, Receiver { read, message: PhantomData })
 }
@@ -43,16 +40,16 @@ pub(crate) struct Receiver<I> {
     message: PhantomData<fn() -> I>,
 }
 
-impl<O: Serialize> Sender<O> {
+impl<O: Frame> Sender<O> {
     /// Sends one message.
     ///
     /// # Errors
     /// When the other side is gone.
-    pub(crate) async fn send(&mut self, message: &O) -> io::Result<()> {
-        let body = codec::encode(message);
+    pub(crate) async fn send(&mut self, message: O) -> io::Result<()> {
+        let body = message.encode();
         let length = u32::try_from(body.len())
             .ok()
-            .filter(|length| *length as usize <= MAX_ENVELOPE)
+            .filter(|length| *length as usize <= MAX_FRAME)
             .ok_or_else(|| io::Error::other("message too large for the worker's pipe"))?;
         let mut frame = Vec::with_capacity(4 + body.len());
         frame.extend_from_slice(&length.to_le_bytes());
@@ -61,7 +58,7 @@ impl<O: Serialize> Sender<O> {
     }
 }
 
-impl<I: DeserializeOwned> Receiver<I> {
+impl<I: Frame> Receiver<I> {
     /// Receives one message; `None` when the other side is gone. Not
     /// cancel-safe: give it a task of its own.
     ///
@@ -76,11 +73,11 @@ impl<I: DeserializeOwned> Receiver<I> {
             Err(error) => return Err(error),
         }
         let length = u32::from_le_bytes(length) as usize;
-        if length > MAX_ENVELOPE {
-            return Err(io::Error::other(format!("envelope of {length} bytes is over the limit")));
+        if length > MAX_FRAME {
+            return Err(io::Error::other(format!("message of {length} bytes is over the limit")));
         }
         let mut body = vec![0; length];
         self.read.read_exact(&mut body).await?;
-        codec::decode(&body).map(Some).map_err(io::Error::other)
+        I::decode(&body).map(Some).map_err(io::Error::other)
     }
 }

@@ -13,14 +13,16 @@ use tokio::{sync::mpsc, time};
 use transport::control::{Control, JoinToken};
 
 use super::{
-    Error, Notice, Options, Outcome, checkpoints,
+    Error, Options, Outcome, checkpoints,
     enter::control,
     found::Founder,
     founder_lock::{FounderLock, WAITING},
     home,
     join::{Admission, Joiner},
     knocking::Knocking,
-    ledger, pulse,
+    ledger,
+    notice::Notice,
+    pulse,
     restart::{self, Found, Policy},
     storage::{self, WriteError},
     tokens,

@@ -12,8 +12,11 @@ use std::{
 
 use dcp::folder::{Commit, Error as FolderError};
 use job::{
-    Era, StoreId, codec, command::Event, message::Welcome, replicated::StateMachine,
+    Era, StoreId, codec,
+    message::Welcome,
+    replicated::StateMachine,
     state::JobState,
+    unstable::{Event, ReplicatedJob},
 };
 use tokio::sync::{broadcast, mpsc};
 use transport::control::{
@@ -22,12 +25,14 @@ use transport::control::{
 };
 
 use super::{
-    Error, Notice, Options, Outcome,
+    Error, Options, Outcome,
     arrival::{Arrival, Route},
     founder_lock::{FounderLock, WAITING},
     home,
     join::Admission,
-    meeting, remote,
+    meeting,
+    notice::Notice,
+    remote,
     restart::{self, Policy},
     tokens::Gatekeeper,
 };
@@ -45,7 +50,7 @@ pub(super) struct Entered {
     pub(super) address: SocketAddr,
     pub(super) control: Control,
     pub(super) links: LinkEvents,
-    pub(super) group: Group<JobState>,
+    pub(super) group: Group<ReplicatedJob>,
     pub(super) applied: broadcast::Receiver<Arc<Applied<Event>>>,
     pub(super) folder: PathBuf,
     pub(super) checkpoints: Arc<dcp::Folder>,
@@ -193,25 +198,24 @@ pub(super) async fn enter(
     let (group, applied) = ControlGroup::start(group_options, store, founding, outbound)?;
     tokio::spawn(carry(outbox, endpoint.clone(), group.clone()));
 
-    let state = group.state().borrow().clone();
-    check_configuration(options, &state.state)?;
+    let state = Arc::clone(&group.state().borrow().state.0);
+    check_configuration(options, &state)?;
     if let Err(error) = meeting::leave(&checkpoints, &options.node, address) {
         let root = checkpoints.root().display();
         let line = format!("cannot record this node's address in {root}: {error}");
         let _ = notices.try_send(Notice::Warning(line));
     }
-    let authority = Authority::from_pem(&state.state.spec.authority).map_err(control)?;
-    let token: JoinToken = state.state.spec.join_secret.parse().map_err(control)?;
+    let authority = Authority::from_pem(&state.spec.authority).map_err(control)?;
+    let token: JoinToken = state.spec.join_secret.parse().map_err(control)?;
     let pinned = token.pinned(authority.fingerprint()).to_string();
     let (asks, questions) = mpsc::channel(JOINERS);
     let mut gate = Gatekeeper::new(authority, asks);
-    gate.keep(&endpoint, &state.state, clock::timestamp());
+    gate.keep(&endpoint, &state, clock::timestamp());
     tokio::spawn(welcome(questions, group.clone(), folder.clone()));
 
-    let shared = Arc::new(state.state.clone());
     let _ = notices.try_send(match founded || options.join.is_empty() && is_member {
-        true => Notice::Founded { address, token: pinned, state: shared },
-        false => Notice::Joined { state: shared },
+        true => Notice::Founded { address, token: pinned, state },
+        false => Notice::Joined { state },
     });
     Ok(ControlFlow::Continue(Entered {
         store: id,
@@ -372,7 +376,11 @@ pub(super) async fn resolve(name: &str) -> Vec<SocketAddr> {
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Answers joiners: any member can, the founding snapshot is the same everywhere.
-async fn welcome(mut questions: mpsc::Receiver<JoinAsk>, group: Group<JobState>, folder: PathBuf) {
+async fn welcome(
+    mut questions: mpsc::Receiver<JoinAsk>,
+    group: Group<ReplicatedJob>,
+    folder: PathBuf,
+) {
     while let Some(ask) = questions.recv().await {
         // The gate limits how many are answered at a time.
         if !ask.request.opaque.is_empty() {
@@ -380,7 +388,7 @@ async fn welcome(mut questions: mpsc::Receiver<JoinAsk>, group: Group<JobState>,
             continue;
         }
         let snapshot = group.state().borrow().clone();
-        let job = &snapshot.state;
+        let job = &snapshot.state.0;
         let request = &ask.request;
         // Without a leader nobody finds out that the one before is gone, and its disk may be
         // one of those for which the group has to be formed again (LG-3).
@@ -408,7 +416,11 @@ async fn welcome(mut questions: mpsc::Receiver<JoinAsk>, group: Group<JobState>,
 }
 
 /// Carries Raft's messages to the links.
-async fn carry(mut outbox: mpsc::Receiver<Outbound>, control: Control, group: Group<JobState>) {
+async fn carry(
+    mut outbox: mpsc::Receiver<Outbound>,
+    control: Control,
+    group: Group<ReplicatedJob>,
+) {
     while let Some(message) = outbox.recv().await {
         let peer = control.peers().into_iter().find(|peer| peer.store.raft_id() == message.to);
         let lane = if message.snapshot { Lane::Bulk } else { Lane::Raft };

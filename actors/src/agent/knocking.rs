@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::{sync::mpsc, sync::watch, task::JoinSet, time};
 
-use super::{Notice, Options, pulse::BUCKET_DELAY};
+use super::{Options, notice::Notice, pulse::BUCKET_DELAY};
 
 /// Being let in by then needs no line. A first answer is waited for as long again.
 const SOON: Duration = Duration::from_millis(900);

@@ -11,9 +11,9 @@ use tokio::sync::mpsc;
 use transport::control::{Control, LinkEvent};
 
 use super::{
-    Notice,
-    core::{Agent, AnyInput, Input, InputExt},
+    core::{Agent, io::Input},
     discovery, enter,
+    notice::Notice,
 };
 use crate::clock;
 
@@ -49,22 +49,22 @@ impl Links {
         &mut self,
         event: LinkEvent,
         notices: &mpsc::Sender<Notice>,
-    ) -> Option<AnyInput> {
+    ) -> Option<Input> {
         match event {
             LinkEvent::Up { peer } => {
                 tracing::debug!(peer = %peer.node, "link up");
                 self.other_releases.remove(&peer.addr);
                 self.linked.insert(peer.store, peer.addr);
-                return Some(Input::LinkUp(peer.store, peer.node).into());
+                return Some(Input::LinkUp(peer.store, peer.node));
             }
             LinkEvent::Down { peer, reason } => {
                 tracing::debug!(peer = %peer.node, %reason, "link down");
                 self.linked.remove(&peer.store);
-                return Some(Input::LinkDown(peer.store).into());
+                return Some(Input::LinkDown(peer.store));
             }
             LinkEvent::Reset { peer, boot } => return Some(Input::PeerDied(peer, boot).into()),
             LinkEvent::Frame { from, bytes, .. } => match codec::decode(&bytes) {
-                Ok(message) => return Some(InputExt::Peer(from, message).into()),
+                Ok(message) => return Some(Input::Peer(from, message)),
                 Err(error) => tracing::warn!(%error, "a peer's message is malformed"),
             },
             LinkEvent::Refused { addr, reason } => {

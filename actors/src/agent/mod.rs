@@ -22,12 +22,14 @@ pub mod ledger;
 mod links;
 mod meeting;
 mod node_agent;
+pub(crate) mod notice;
 mod oom;
 mod processes;
 mod pulse;
 mod reforming;
 pub mod remote;
 pub mod restart;
+pub(crate) mod serve;
 mod sidecar;
 mod spawner;
 #[doc(hidden)]
@@ -37,15 +39,11 @@ mod tokens;
 mod voice;
 mod worker_process;
 
-use std::{net::SocketAddr, ops::ControlFlow, path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
-use job::{
-    NodeId, command::Event, failure::FailureKind, report::Progress, spec::JobSpec, state::JobState,
-    timeouts::Timeouts,
-};
+use job::{NodeId, failure::FailureKind, spec::JobSpec, state::JobState, timeouts::Timeouts};
 
-use crate::observer::Place;
-
+pub use crate::compat::agent::{Notice, run, run_with, serve};
 pub use admin::{
     AdminError, Request, Response, Status, TokenLine, TokenRequest, WorkerStatus, request,
 };
@@ -160,52 +158,6 @@ impl Proposal {
     }
 }
 
-/// Something worth a line for the person who watches.
-#[derive(Clone, Debug)]
-pub enum Notice {
-    /// The control endpoint stands: others join with this.
-    Founded {
-        /// Where this node listens.
-        address: SocketAddr,
-        /// The join token, with the authority's fingerprint.
-        token: String,
-        /// The job.
-        state: Arc<JobState>,
-    },
-    /// This node is a member of a running job.
-    Joined {
-        /// The job.
-        state: Arc<JobState>,
-    },
-    /// A step of rank 0 on this node.
-    Stepped {
-        /// The step.
-        progress: Progress,
-        /// The job.
-        state: Arc<JobState>,
-    },
-    /// A validation of rank 0 on this node.
-    Validated {
-        /// After this step.
-        step: job::Step,
-        /// Mean loss.
-        loss: f64,
-    },
-    /// A committed fact.
-    Event {
-        /// The fact.
-        event: Event,
-        /// The job after it.
-        state: Arc<JobState>,
-        /// Whether this node speaks for the group now: it leads.
-        leads: bool,
-    },
-    /// What a leading node waits for, when that changes.
-    Waiting(String),
-    /// Something that went wrong here without ending anything.
-    Warning(String),
-}
-
 /// How an agent ended.
 #[derive(Clone, Debug)]
 pub struct Ended {
@@ -290,86 +242,4 @@ pub enum Wish {
     EndNow,
     /// Leave before the machine is preempted, at this time of [`crate::clock::now`].
     LeaveBy(std::time::Duration),
-}
-
-/// Runs an agent to its end. `wishes` comes from signals, `notices` goes to the
-/// person who watches; a watcher that does not keep up misses notices.
-///
-/// # Errors
-/// When the agent could not start; each is one line that says what to do.
-pub async fn run(
-    options: Options,
-    wishes: tokio::sync::mpsc::Receiver<Wish>,
-    notices: tokio::sync::mpsc::Sender<Notice>,
-) -> Result<Ended, Error> {
-    let policy = restart::SameDigest(options.clone());
-    run_with(options, &policy, wishes, notices).await
-}
-
-/// [`run`], with a policy for the settings of a job that is restarted.
-///
-/// # Errors
-/// As [`run`].
-pub async fn run_with(
-    options: Options,
-    policy: &dyn restart::Policy,
-    wishes: tokio::sync::mpsc::Receiver<Wish>,
-    notices: tokio::sync::mpsc::Sender<Notice>,
-) -> Result<Ended, Error> {
-    serve(options, policy, wishes, notices).await.map(|ending| ending.ended)
-}
-
-/// [`run_with`], which also returns the kind of a failure.
-///
-/// # Errors
-/// As [`run`].
-pub async fn serve(
-    options: Options,
-    policy: &dyn restart::Policy,
-    wishes: tokio::sync::mpsc::Receiver<Wish>,
-    notices: tokio::sync::mpsc::Sender<Notice>,
-) -> Result<Ending, Error> {
-    Place::change(|place| place.node = Some(options.node.clone()));
-    crate::open_files::raise_limit();
-    let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
-    let mut occasion = enter::Occasion::Start;
-    let mut agent = node_agent::Host::default();
-    loop {
-        let entered = tokio::select! {
-            biased;
-            entered = enter::enter(&options, policy, occasion, &notices) => entered?,
-            // A node outside the job has nothing to hand over.
-            Some(_) = async { wishes.lock().await.recv().await } => {
-                ControlFlow::Break(Outcome::Left)
-            }
-        };
-        let entered = match entered {
-            ControlFlow::Continue(entered) => entered,
-            ControlFlow::Break(outcome) => {
-                return Ok(Ending::of_no_kind(Ended {
-                    outcome,
-                    state: None,
-                    speaks: options.founds,
-                }));
-            }
-        };
-        let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
-        let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
-        let Some(ending) = served.await? else {
-            occasion = enter::Occasion::NewEra;
-            continue;
-        };
-        let ended = &ending.ended;
-        let Some(state) = ended.state.clone() else { return Ok(ending) };
-        let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
-        if ended.speaks {
-            let record = move || restart::record_end(&folder, &state, boot);
-            let recorded = tokio::task::spawn_blocking(record);
-            let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
-        }
-        if !retries {
-            return Ok(ending);
-        }
-        occasion = enter::Occasion::Retry;
-    }
 }

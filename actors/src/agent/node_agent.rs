@@ -6,10 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use job::{
     WorkerId, codec,
-    command::Event,
-    ext::{Envelope, FromWorkerExt},
-    message::FromWorker,
-    state::JobState,
+    unstable::{Event, FromWorker, JobSettings, ReplicatedJob},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::{
@@ -19,14 +16,15 @@ use tokio::{
 use transport::control::{Control, Lane, LinkEvent, TurnedAway};
 
 use super::{
-    Ended, Ending, Error, Notice, Options, Outcome, Wish, admin,
+    Ended, Ending, Error, Options, Outcome, Wish, admin,
     core::{
-        Agent, AnyEffect, AnyInput, Effect, EffectExt, Identity, Input, InputExt, Record, Setup,
-        WorkerEvent,
+        Agent, Identity, Setup,
+        io::{Effect, Input, Record, WorkerEvent},
     },
     enter::Entered,
     history::HistoryWriter,
     links::Links,
+    notice::Notice,
     processes::{self, Processes},
     reforming,
     storage::TaskResult,
@@ -47,8 +45,6 @@ pub(super) enum Message {
     /// Begins an era. Its state is returned when its core exits.
     Begin(Box<EraState>, oneshot::Sender<Box<EraState>>),
     Core(Input),
-    /// The result of a storage task.
-    Stored(Box<AnyInput>),
     Link(LinkEvent),
     Applied(Arc<Applied<Event>>),
     /// The Raft member's status changed.
@@ -57,7 +53,6 @@ pub(super) enum Message {
     /// Comes before the worker's events.
     Spawned(WorkerId, WorkerHandle),
     Worker(WorkerId, WorkerEvent),
-    WorkerExt(WorkerId, FromWorkerExt),
     /// A child actor stopped, or failed with this error.
     ActorEnded(ActorId, Option<String>),
     Admin(admin::Request, oneshot::Sender<admin::Response>),
@@ -71,15 +66,15 @@ struct State {
     era: Option<(Box<EraState>, oneshot::Sender<Box<EraState>>)>,
     processes: Processes,
     /// Inputs for the next era. Workers are suspended until then, so they send few.
-    backlog: Vec<AnyInput>,
+    backlog: Vec<Input>,
 }
 
 pub(super) struct EraState {
     core: Agent,
     options: Options,
     control: Control,
-    group: Group<JobState>,
-    committed: watch::Receiver<Arc<Snapshot<JobState>>>,
+    group: Group<ReplicatedJob>,
+    committed: watch::Receiver<Arc<Snapshot<ReplicatedJob>>>,
     checkpoints: Arc<dcp::Folder>,
     storage: StorageQueue,
     links: Links,
@@ -137,9 +132,9 @@ impl Host {
             path: folder.display().to_string(),
             error,
         };
+        let rotate_mib = JobSettings::parse(&options.proposal.config).rotate_mib;
         let recorder =
-            Recorder::configured(&folder, options.node.clone(), &options.proposal.config)
-                .map_err(file)?;
+            Recorder::configured(&folder, options.node.clone(), rotate_mib).map_err(file)?;
         let (ended, end) = oneshot::channel();
         let beat = options.timeouts.beat;
         let mut committed = group.state();
@@ -147,7 +142,7 @@ impl Host {
         let setup = Setup {
             me: Identity { node, store, boot, address, slots, pid },
             timeouts: options.timeouts,
-            job: Arc::new(committed.borrow_and_update().state.clone()),
+            job: Arc::clone(&committed.borrow_and_update().state.0),
             raft: group.status().borrow().clone(),
             recorded: recorder.newest(),
             entropy,
@@ -315,13 +310,8 @@ impl Actor for NodeAgent {
                 ),
                 None,
             ) => {}
-            (Message::Worker(worker, event), None) => {
-                backlog.push(Input::Worker(worker, event).into())
-            }
-            (Message::WorkerExt(worker, message), None) => {
-                backlog.push(InputExt::Worker(worker, message).into())
-            }
-            (Message::Core(wish @ Input::Wish(_)), None) => backlog.push(wish.into()),
+            (Message::Worker(worker, event), None) => backlog.push(Input::Worker(worker, event)),
+            (Message::Core(wish @ Input::Wish(_)), None) => backlog.push(wish),
             (_, None) => {}
         }
         if let Some((era, ended)) = era.take_if(|(era, _)| era.exit.is_some()) {
@@ -356,9 +346,9 @@ impl EraState {
         self.catch_up(myself, processes);
         let maintains = matches!(message, Message::Tick | Message::Applied(_));
         if matches!(message, Message::Tick) {
-            self.feed(myself, processes, InputExt::Store(self.group.store_error()).into());
+            self.feed(myself, processes, Input::Store(self.group.store_error()));
             if let Some(why) = dcp::storage::take_outage() {
-                self.feed(myself, processes, InputExt::Outage(why).into());
+                self.feed(myself, processes, Input::Outage(why));
             }
         }
         if let Some(input) = self.input(message) {
@@ -371,28 +361,24 @@ impl EraState {
 
     fn catch_up(&mut self, myself: &ActorRef<Message>, processes: &Processes) {
         if self.committed.has_changed().unwrap_or(false) {
-            let snapshot = Arc::clone(&self.committed.borrow_and_update());
-            let generation = snapshot.state.plan.as_ref().map(|plan| plan.generation);
+            let job = Arc::clone(&self.committed.borrow_and_update().state.0);
+            let generation = job.plan.as_ref().map(|plan| plan.generation);
             Place::change(|place| place.generation = generation);
             // Before the core answers a request for a token.
-            self.gate.keep(&self.control, &snapshot.state, clock::timestamp());
-            self.feed(myself, processes, Input::State(Arc::new(snapshot.state.clone())).into());
+            self.gate.keep(&self.control, &job, clock::timestamp());
+            self.feed(myself, processes, Input::State(job));
         }
     }
 
-    fn input(&mut self, message: Message) -> Option<AnyInput> {
-        let input = match message {
-            Message::Core(input) => Some(input),
-            Message::Stored(input) => {
-                if let Envelope::Base(Input::Storage(TaskResult::Looked { peers, .. })) = &*input {
+    fn input(&mut self, message: Message) -> Option<Input> {
+        match message {
+            Message::Core(input) => {
+                if let Input::Storage(TaskResult::Looked { peers, .. }) = &input {
                     self.links.hints.clone_from(peers);
                 }
-                return Some(*input);
+                Some(input)
             }
-            Message::Link(event) => return self.links.on_event(event, &self.notices),
-            Message::WorkerExt(worker, message) => {
-                return Some(InputExt::Worker(worker, message).into());
-            }
+            Message::Link(event) => self.links.on_event(event, &self.notices),
             Message::Applied(entry) => Some(match &*entry {
                 Applied::Events { index, events } => Input::Applied(*index, events.clone()),
                 Applied::Restored { index } => Input::Applied(*index, Vec::new()),
@@ -411,41 +397,29 @@ impl EraState {
             | Message::Spawned(..)
             | Message::ActorEnded(..)
             | Message::Panicked(_) => None,
-        };
-        input.map(Envelope::Base)
+        }
     }
 
-    fn feed(&mut self, myself: &ActorRef<Message>, processes: &Processes, input: AnyInput) {
-        for effect in self.core.handle_any(input, clock::moment()) {
+    fn feed(&mut self, myself: &ActorRef<Message>, processes: &Processes, input: Input) {
+        for effect in self.core.on_input(input, clock::moment()) {
             self.perform(myself, processes, effect);
         }
         while let Some(work) = self.storage.pop(&self.core) {
-            self.offload(myself, move || Message::Stored(Box::new(work())));
+            self.offload(myself, move || Message::Core(work()));
         }
     }
 
     /// Never blocks. A full lane or notice queue drops the message.
-    fn perform(&mut self, myself: &ActorRef<Message>, processes: &Processes, effect: AnyEffect) {
+    fn perform(&mut self, myself: &ActorRef<Message>, processes: &Processes, effect: Effect) {
         match effect {
-            Envelope::Base(effect) => self.perform_base(myself, processes, effect),
-            Envelope::Ext(EffectExt::Send(peer, message)) => {
+            Effect::Send(peer, message) => {
                 _ = self.control.send(peer, Lane::Control, codec::encode(&message).into())
             }
-            Envelope::Ext(EffectExt::Explosion(rise, lasts)) => {
-                self.recorder.explosion(rise, lasts, self.core.job().checkpoint_before_rise())
-            }
-            Envelope::Ext(EffectExt::Tell(worker, message)) => {
+            Effect::Tell(worker, message) => {
                 if let Some(process) = processes.get(worker) {
                     process.send(message);
                 }
             }
-        }
-    }
-
-    fn perform_base(&mut self, myself: &ActorRef<Message>, processes: &Processes, effect: Effect) {
-        match effect {
-            // Replaced by their counterparts in `EffectExt`.
-            Effect::Send(..) | Effect::Tell(..) => {}
             Effect::Flush => _ = myself.send_message(Message::Core(Input::Flushed)),
             Effect::Raft(call) => {
                 if let Some(pending) = call.start(&self.group) {
@@ -484,7 +458,7 @@ impl EraState {
             Effect::Reply(id, result) => self.replies.answer(id, result),
             Effect::Notice(notice) => _ = self.notices.try_send(notice),
             Effect::Record(Record::Event(era, index, event)) => {
-                self.recorder.event(era, index, &event)
+                self.recorder.committed(era, index, &event)
             }
             Effect::Record(Record::Step(rank, progress)) => {
                 let applied = self.core.step_just_applied(progress.step);

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use job::{WorkerId, message::ToWorker, spec::JobSpec};
+use job::{WorkerId, spec::JobSpec, unstable::ToWorker};
 use ractor::{ActorId, ActorRef};
 
 use super::{
     Options,
-    core::{Agent, WorkerEvent},
+    core::{Agent, io::WorkerEvent},
     enter,
     node_agent::Message,
     spawner::Program,

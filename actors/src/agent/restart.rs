@@ -79,7 +79,7 @@ pub struct Revision {
 }
 
 /// The policy of [`run`](super::run): it compares digests only.
-pub(super) struct SameDigest(pub(super) super::Options);
+pub(crate) struct SameDigest(pub(crate) super::Options);
 
 impl Policy for SameDigest {
     fn dataset(&self, _: &str) -> Option<String> {

@@ -16,7 +16,7 @@ use job::{
 
 use super::{
     checkpoints::{self, Doubt},
-    core::{AnyInput, Input, InputExt, NewEra},
+    core::{NewEra, io::Input},
     ledger::{self, Contest, Founder},
     meeting, pulse,
 };
@@ -119,24 +119,34 @@ pub enum LeaderResult {
 }
 
 impl Task {
-    /// Runs the task, and returns the core's input. Unlike [`Self::run`], it keeps the shards of a
-    /// save whose index may be written later.
-    pub fn perform(self, shared: &impl SharedFolder) -> AnyInput {
+    /// Runs the task, and returns the core's input.
+    #[doc(hidden)]
+    pub fn execute(self, shared: &impl SharedFolder) -> Input {
+        match self.attempt(shared) {
+            Ok(result) => Input::Storage(result),
+            Err((step, generation, why)) => Input::AssemblyInterrupted(step, generation, why),
+        }
+    }
+
+    /// Unlike [`Self::run`], it keeps the shards of a save whose index may be written later, and
+    /// returns that save as an error.
+    pub(crate) fn attempt(
+        self,
+        shared: &impl SharedFolder,
+    ) -> Result<TaskResult, (Step, Generation, String)> {
         let Self::Assemble { era, generation, step, shards, at } = self else {
-            return Input::Storage(self.run(shared)).into();
+            return Ok(self.run(shared));
         };
         let folder = shared.folder();
         let result = match checkpoints::try_assemble(folder, era, generation, step, &shards, at) {
             Ok(command) => Ok(command),
-            Err(Doubt::Unread(why)) => {
-                return InputExt::AssemblyInterrupted(step, generation, why).into();
-            }
+            Err(Doubt::Unread(why)) => return Err((step, generation, why)),
             Err(Doubt::Damaged(why)) => {
                 let _ = checkpoints::discard(folder, era, generation, step);
                 Err(why)
             }
         };
-        Input::Storage(TaskResult::Leader(LeaderResult::Assembled(step, generation, result))).into()
+        Ok(TaskResult::Leader(LeaderResult::Assembled(step, generation, result)))
     }
 
     pub fn run(self, shared: &impl SharedFolder) -> TaskResult {

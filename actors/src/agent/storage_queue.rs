@@ -11,7 +11,7 @@ use std::{
 use dcp::Folder;
 
 use super::{
-    core::{Agent, AnyInput, Input},
+    core::{Agent, io::Input},
     meeting,
     pulse::BUCKET_INTERVAL,
     storage::{Task, TaskResult},
@@ -40,7 +40,7 @@ pub(super) struct StorageQueue {
     peers: Arc<Mutex<(Vec<SocketAddr>, Duration)>>,
 }
 
-type Work = Box<dyn FnOnce() -> AnyInput + Send>;
+type Work = Box<dyn FnOnce() -> Input + Send>;
 
 impl StorageQueue {
     pub(super) fn new(folder: Arc<Folder>) -> Self {
@@ -64,7 +64,7 @@ impl StorageQueue {
             }
             _ => {}
         }
-        Some(Box::new(move || task.perform(&*folder)))
+        Some(Box::new(move || task.execute(&*folder)))
     }
 
     fn is_due(&self, task: &Task, agent: &Agent, now: Duration) -> bool {
@@ -88,7 +88,7 @@ impl StorageQueue {
         }
         let (folder, address) = (Arc::clone(&self.folder), agent.me().address);
         Box::new(move || {
-            let result = task.perform(&*folder);
+            let result = task.execute(&*folder);
             if announces && let Err(error) = meeting::announce_leader(&folder, address) {
                 tracing::warn!(%error, "cannot record the leader's address");
             }
@@ -111,7 +111,7 @@ impl StorageQueue {
                 }
                 peers.clone_from(&cache.0);
             }
-            Input::Storage(result).into()
+            Input::Storage(result)
         })
     }
 }

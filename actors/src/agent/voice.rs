@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::{
     Wish,
     admin::{Request, Response, Status, WorkerStatus},
-    core::{self, Agent, Input},
+    core::{self, Agent, io::Input},
     tokens::Gatekeeper,
 };
 use crate::{clock, observer::tokens_per_s};

@@ -10,15 +10,14 @@ use std::{
 
 use job::{
     WorkerId,
-    ext::{AnyFromWorker, AnyToWorker, Envelope},
-    message::ToWorker,
+    unstable::{FromWorker, ToWorker},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    core::WorkerEvent,
+    core::io::WorkerEvent,
     node_agent,
     oom::OomMonitor,
     spawner::{self, Program, Started},
@@ -36,9 +35,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) enum Message {
-    Send(AnyToWorker),
+    Send(ToWorker),
     Kill,
-    FromWorker(AnyFromWorker),
+    FromWorker(FromWorker),
     PipeClosed,
     Dying,
     Died(std::io::Result<ExitStatus>),
@@ -51,7 +50,7 @@ pub(super) struct State {
     agent: ActorRef<node_agent::Message>,
     pid: u32,
     pidfd: OwnedFd,
-    outbox: mpsc::Sender<AnyToWorker>,
+    outbox: mpsc::Sender<ToWorker>,
     oom: OomMonitor,
     log: PathBuf,
 }
@@ -78,7 +77,7 @@ impl Handle {
         let _ = self.actor.send_message(Message::Panic);
     }
 
-    pub(super) fn send(&self, message: AnyToWorker) {
+    pub(super) fn send(&self, message: ToWorker) {
         let _ = self.actor.send_message(Message::Send(message));
     }
 
@@ -106,7 +105,7 @@ impl WorkerProcess {
             .map_err(|error| error.to_string())?;
         let prepared =
             prepare(started, oom, worker, log, agent).map_err(|error| error.to_string())?;
-        prepared.state.outbox.try_send(start.into()).map_err(|error| error.to_string())?;
+        prepared.state.outbox.try_send(start).map_err(|error| error.to_string())?;
         let spawned = Actor::spawn_linked(None, Self, prepared, supervisor).await;
         spawned.map(drop).map_err(|error| error.to_string())
     }
@@ -114,7 +113,7 @@ impl WorkerProcess {
 
 pub(super) struct Prepared {
     state: State,
-    receiver: pipe::Receiver<AnyFromWorker>,
+    receiver: pipe::Receiver<FromWorker>,
     child: Child,
     lifeline: Lifeline,
 }
@@ -139,11 +138,11 @@ fn prepare(
             return Err(error);
         }
     };
-    let (mut sender, receiver) = pipe::split::<AnyToWorker, AnyFromWorker>(stream);
-    let (outbox, mut messages) = mpsc::channel::<AnyToWorker>(OUTBOX);
+    let (mut sender, receiver) = pipe::split::<ToWorker, FromWorker>(stream);
+    let (outbox, mut messages) = mpsc::channel::<ToWorker>(OUTBOX);
     tokio::spawn(async move {
         while let Some(message) = messages.recv().await {
-            if sender.send(&message).await.is_err() {
+            if sender.send(message).await.is_err() {
                 return;
             }
         }
@@ -209,13 +208,7 @@ impl Actor for WorkerProcess {
             Message::Kill => state.kill(),
             Message::FromWorker(message) => {
                 state.oom.sample(state.pid, clock::now());
-                match message {
-                    Envelope::Base(message) => state.tell(WorkerEvent::Message(message)),
-                    Envelope::Ext(message) => {
-                        let message = node_agent::Message::WorkerExt(state.worker, message);
-                        let _ = state.agent.send_message(message);
-                    }
-                }
+                state.tell(WorkerEvent::Message(message));
             }
             // A worker without a pipe cannot be told anything (LIVE-2).
             Message::PipeClosed => state.kill(),

@@ -16,8 +16,8 @@ use std::{
 
 use appender::{Appender, LogFile};
 use job::{
-    Era, NodeId, Step, command::Event, explosion::Rise, incident::LastStep, message::Broken,
-    plan::Timestamp, report::Progress,
+    Era, NodeId, Step, incident::LastStep, message::Broken, plan::Timestamp, report::Progress,
+    unstable::Event,
 };
 use serde::Serialize;
 
@@ -91,17 +91,6 @@ struct BrokenLine<'a> {
     broken: &'a Broken,
 }
 
-#[derive(Serialize)]
-struct ExplosionLine<'a> {
-    seen: u64,
-    seen_by: &'a NodeId,
-    kind: &'static str,
-    #[serde(flatten)]
-    rise: Rise,
-    /// The checkpoint from before it.
-    checkpoint: Option<Step>,
-}
-
 const TURNED_AWAY: &str = "turned_away";
 
 /// The kind of a record of [`Recorder::broke`].
@@ -118,14 +107,17 @@ impl Recorder {
                 io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display()))
             })?;
         }
-        Self::configured(folder, node, "")
+        Self::configured(folder, node, None)
     }
 
-    /// [`Self::open`], with logs that rotate if the JSON `config` sets `metrics.rotate_mib`.
+    /// [`Self::open`], with logs that rotate at `rotate_mib`.
     /// The files need not be writable yet.
-    pub(crate) fn configured(folder: &Path, node: NodeId, config: &str) -> io::Result<Self> {
-        let config: serde_json::Value = serde_json::from_str(config).unwrap_or_default();
-        let max_bytes = config["metrics"]["rotate_mib"].as_u64().map_or(u64::MAX, |mib| mib << 20);
+    pub(crate) fn configured(
+        folder: &Path,
+        node: NodeId,
+        rotate_mib: Option<u64>,
+    ) -> io::Result<Self> {
+        let max_bytes = rotate_mib.map_or(u64::MAX, |mib| mib << 20);
         let open = |name, gap| {
             let path = folder.join(name);
             Appender::file(&path, rotation::LogWriter::new(&path, max_bytes), gap)
@@ -153,7 +145,7 @@ impl Recorder {
     }
 
     /// Records a committed event.
-    pub fn event(&mut self, era: Era, index: u64, event: &Event) {
+    pub(crate) fn committed(&mut self, era: Era, index: u64, event: &Event) {
         let (log, seen_by) = (era.0, &self.node);
         let line = EventLine { log, index, seen: clock::timestamp().0, seen_by, event };
         write(&self.events, &line);
@@ -173,13 +165,6 @@ impl Recorder {
     pub fn broke(&mut self, broken: &Broken) {
         let (seen, node) = (clock::timestamp().0, &self.node);
         write(&self.events, &BrokenLine { seen, node, kind: COLLECTIVE_BROKE, broken });
-    }
-
-    /// Records that the loss has exploded or, unless that `lasts`, recovered (DIV-2).
-    pub(crate) fn explosion(&mut self, rise: Rise, lasts: bool, checkpoint: Option<Step>) {
-        let kind = if lasts { "loss_exploded" } else { "loss_recovered" };
-        let (seen, seen_by) = (clock::timestamp().0, &self.node);
-        write(&self.events, &ExplosionLine { seen, seen_by, kind, rise, checkpoint });
     }
 
     /// Records a step of a rank on this node.
@@ -254,7 +239,7 @@ mod tests {
         let name = |name| NodeId::new(name).expect("a good name");
         let mut recorder = Recorder::open(folder.path(), name("n1")).expect("a writable folder");
         let (incarnation, at) = (Incarnation(2), Timestamp(3));
-        recorder.event(Era(0), 7, &Event::NodeLeaving { node: name("n2"), incarnation, at });
+        recorder.committed(Era(0), 7, &Event::NodeLeaving { node: name("n2"), incarnation, at });
         drop(recorder);
         let line = std::fs::read_to_string(folder.path().join("events.jsonl")).expect("a record");
         assert_eq!(line.matches("\"node\":").count(), 1, "{line}");

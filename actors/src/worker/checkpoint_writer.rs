@@ -10,7 +10,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::{
     driver::Driver,
-    protocol::{Input, SaveId},
+    protocol::{SaveId, io::Input},
     trainer::Snapshot,
 };
 
@@ -53,7 +53,7 @@ impl Actor for CheckpointWriter {
         });
         // The training state is intact, so a panic costs only this save.
         let written = written.await.unwrap_or_else(|_| Err("the writing thread panicked".into()));
-        self.0.handle(Input::Written(save.report(written, stall)));
+        self.0.handle(Input::Written(save.report(written, stall).into()));
         Ok(())
     }
 }

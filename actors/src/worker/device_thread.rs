@@ -12,9 +12,9 @@ use job::{
     Token,
     failure::legacy,
     health::Health,
-    message::FromWorker,
     pipeline::Action,
     plan::{Plan, Purpose, Restore},
+    unstable::FromWorker,
 };
 use ractor::ActorRef;
 use transport::collective::{
@@ -26,7 +26,7 @@ use super::{
     background::{Connected, Dialer, mesh_spec},
     checkpoint_writer::Write,
     driver::{Driver, Mesh},
-    protocol::{AnyInput, Failure, Input, InputExt, Operation, Output},
+    protocol::{Failure, Operation, Output, io::Input},
     rank,
     stage::Schedule,
 };
@@ -100,7 +100,7 @@ impl DeviceThread {
             let mut device = None;
             let served = catch_unwind(AssertUnwindSafe(|| match self.build(factory) {
                 Ok(built) => device.insert(built).serve(),
-                Err(why) => driver.handle(InputExt::Failed(legacy::build_error(&why), why)),
+                Err(why) => driver.handle(Input::Failed(legacy::build_error(&why), why)),
             }));
             if let Err(panic) = served {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -122,7 +122,7 @@ impl DeviceThread {
         let (mut trainer, settings) = factory.build(&self.start)?;
         trainer.set_monitor(self.driver.monitor.clone());
         if self.share_connector(&*trainer) {
-            self.driver.handle(InputExt::ConnectsInBackground);
+            self.driver.handle(Input::ConnectsInBackground);
         }
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
@@ -154,7 +154,7 @@ impl Device {
         while let Ok(operation) = self.thread.operations.recv() {
             crate::breakpoint::pass(operation.phase());
             let result = match self.run(operation) {
-                Ok(output) => Input::Done(Ok(output)).into(),
+                Ok(output) => Input::Done(Ok(output)),
                 Err(error) => self.failure(error),
             };
             let driver = &self.thread.driver;
@@ -169,7 +169,7 @@ impl Device {
             let rise = self.trainer.loss_rise();
             if self.trainer.position().is_some() && std::mem::replace(&mut self.rise, rise) != rise
             {
-                driver.report(job::ext::FromWorkerExt::LossRise(rise));
+                driver.report(FromWorker::LossRise(rise));
             }
             driver.handle(result);
         }
@@ -258,10 +258,10 @@ impl Device {
             Operation::Apply(verdict) | Operation::CatchUp(verdict) => {
                 let applied = trainer.apply(&verdict)?;
                 if trainer.skipped_spike() {
-                    driver.report(job::ext::FromWorkerExt::SpikeSkipped(applied.step));
+                    driver.report(FromWorker::SpikeSkipped(applied.step));
                 }
                 if let Some(tokens) = trainer.tokens_seen() {
-                    driver.report(job::ext::FromWorkerExt::TokensSeen(applied.step, tokens));
+                    driver.report(FromWorker::TokensSeen(applied.step, tokens));
                 }
                 tracing::debug!(
                     step = applied.step.0,
@@ -335,16 +335,16 @@ impl Device {
         Ok(Output::Done)
     }
 
-    fn failure(&mut self, error: TrainerError) -> AnyInput {
+    fn failure(&mut self, error: TrainerError) -> Input {
         let failure = match error {
             TrainerError::Fatal(why) => {
-                return InputExt::Failed(self.trainer.failure_kind(&why), why).into();
+                return Input::Failed(self.trainer.failure_kind(&why), why);
             }
             TrainerError::Aborted => Failure::Aborted,
             TrainerError::Damaged(why) => Failure::Damaged(why),
             TrainerError::Collective(error) => self.collective_failure(&error),
         };
-        Input::Done(Err(failure)).into()
+        Input::Done(Err(failure))
     }
 
     fn collective_failure(&self, error: &Collective) -> Failure {

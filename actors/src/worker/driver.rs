@@ -8,11 +8,7 @@ use std::{
     time::Duration,
 };
 
-use job::{
-    ext::{AnyFromWorker, Envelope},
-    message::FromWorker,
-    plan::Plan,
-};
+use job::{plan::Plan, unstable::FromWorker};
 use ractor::ActorRef;
 use tokio::sync::mpsc;
 use transport::collective::{AbortHandle, Recorder, State};
@@ -20,7 +16,10 @@ use transport::collective::{AbortHandle, Recorder, State};
 use super::{
     Monitor,
     background::{Connecting, Dialer},
-    protocol::{AnyInput, Effect, EffectExt, Operation, Protocol, Sample},
+    protocol::{
+        Operation, Protocol, Sample,
+        io::{Effect, Input},
+    },
     rank,
 };
 use crate::{clock, observer::Place};
@@ -35,7 +34,7 @@ pub(super) struct Driver {
     leavers: Mutex<Vec<u32>>,
     background: Mutex<Background>,
     operations: blocking::Sender<Operation>,
-    reports: mpsc::Sender<AnyFromWorker>,
+    reports: mpsc::Sender<FromWorker>,
     rank: ActorRef<rank::Message>,
     pub(super) monitor: Monitor,
 }
@@ -58,7 +57,7 @@ impl Driver {
     pub(super) fn new(
         protocol: Protocol,
         operations: blocking::Sender<Operation>,
-        reports: mpsc::Sender<AnyFromWorker>,
+        reports: mpsc::Sender<FromWorker>,
         rank: ActorRef<rank::Message>,
     ) -> Self {
         Self {
@@ -67,29 +66,15 @@ impl Driver {
             leavers: Mutex::default(),
             background: Mutex::default(),
             operations,
+            monitor: Monitor::new(reports.downgrade()),
             reports,
             rank,
-            monitor: Monitor::new(),
         }
     }
 
-    pub(super) fn handle(&self, input: impl Into<AnyInput>) {
+    pub(super) fn handle(&self, input: Input) {
         let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
-        for effect in protocol.handle_any(input.into(), clock::now()) {
-            match effect {
-                Envelope::Base(effect) => self.perform(effect),
-                Envelope::Ext(EffectExt::Report(report)) => self.report(report),
-                Envelope::Ext(EffectExt::Leavers(ranks)) => *self.leavers() = ranks,
-                Envelope::Ext(EffectExt::Connect { plan, rank, timeout }) => {
-                    self.connect(plan, rank, timeout)
-                }
-                Envelope::Ext(EffectExt::CancelConnect) => {
-                    if let Some(connecting) = &self.background().connecting {
-                        connecting.abort.abort("the background connect was cancelled");
-                    }
-                }
-            }
-        }
+        protocol.on_input(input, clock::now()).into_iter().for_each(|effect| self.perform(effect));
     }
 
     fn connect(&self, plan: Arc<Plan>, rank: u32, timeout: Duration) {
@@ -130,6 +115,13 @@ impl Driver {
                 }
             }
             Effect::Exit(code) => self.tell_rank(rank::Message::Exit(code)),
+            Effect::Leavers(ranks) => *self.leavers() = ranks,
+            Effect::Connect { plan, rank, timeout } => self.connect(plan, rank, timeout),
+            Effect::CancelConnect => {
+                if let Some(connecting) = &self.background().connecting {
+                    connecting.abort.abort("the background connect was cancelled");
+                }
+            }
         }
     }
 
@@ -138,15 +130,12 @@ impl Driver {
         let _ = self.rank.send_message(message);
     }
 
-    pub(super) fn report(&self, report: impl Into<AnyFromWorker>) {
-        let report = report.into();
+    pub(super) fn report(&self, report: FromWorker) {
         match &report {
-            Envelope::Base(FromWorker::Step(progress)) => {
-                Place::change(|place| place.step = Some(progress.step))
-            }
-            Envelope::Base(
-                FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. },
-            ) if self.is_congested() => {
+            FromWorker::Step(progress) => Place::change(|place| place.step = Some(progress.step)),
+            FromWorker::Beat | FromWorker::Activity(_) | FromWorker::TurnedAway { .. }
+                if self.is_congested() =>
+            {
                 return;
             }
             _ => {}

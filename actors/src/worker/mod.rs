@@ -27,13 +27,7 @@ use std::{
     time::Duration,
 };
 
-use job::{
-    NodeId, WorkerId,
-    ext::{AnyToWorker, Envelope},
-    message::ToWorker,
-    report::Digests,
-    spec::JobSpec,
-};
+use job::{NodeId, WorkerId, report::Digests, spec::JobSpec, unstable::ToWorker};
 
 use crate::lifeline;
 
@@ -160,8 +154,7 @@ struct Tensors {
 }
 
 /// The first message as a value.
-fn start_of(message: AnyToWorker) -> Option<(Start, Tensors, Duration)> {
-    let Envelope::Base(message) = message else { return None };
+fn start_of(message: ToWorker) -> Option<(Start, Tensors, Duration)> {
     match message {
         ToWorker::Start {
             spec,

@@ -1,14 +1,22 @@
 //! How a trainer shows that it is making progress (LIVE-3).
 
-use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
-use job::pipeline::Action;
+use job::{pipeline::Action, unstable::FromWorker};
 use ractor::ActorRef;
+use tokio::sync::mpsc;
 
 use super::stage;
+use crate::clock;
+
+/// The least time between two console lines about a task.
+const TASK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reports a trainer's progress to the watchdog and to the pipeline stage actors.
 ///
@@ -16,11 +24,13 @@ use super::stage;
 #[derive(Clone, Debug)]
 pub struct Monitor(Arc<Shared>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Shared {
     count: AtomicU64,
     aborted: AtomicBool,
     stages: Mutex<Stages>,
+    /// The way to the agent, and when the next line about a task is due.
+    console: Mutex<(mpsc::WeakSender<FromWorker>, Duration)>,
 }
 
 #[derive(Debug, Default)]
@@ -31,13 +41,34 @@ struct Stages {
 }
 
 impl Monitor {
-    pub(super) fn new() -> Self {
-        Self(Arc::default())
+    pub(super) fn new(reports: mpsc::WeakSender<FromWorker>) -> Self {
+        let (count, aborted, stages) = Default::default();
+        Self(Arc::new(Shared {
+            count,
+            aborted,
+            stages,
+            console: Mutex::new((reports, Duration::ZERO)),
+        }))
     }
 
     /// Some work was finished.
     pub fn progress(&self) {
         self.0.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// [`Self::progress`] of a long task, in bytes. The console shows it at once, and then at
+    /// intervals, as in "`task`: 1.0 of 32.0 GB". Only one rank should call it.
+    #[doc(hidden)]
+    pub fn task_progress(&self, task: &str, done: u64, total: u64) {
+        self.progress();
+        let (reports, due) = &mut *self.0.console.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = clock::now();
+        if now >= *due
+            && let Some(reports) = reports.upgrade()
+        {
+            *due = now + TASK_INTERVAL;
+            let _ = reports.try_send(FromWorker::TaskProgress { task: task.into(), done, total });
+        }
     }
 
     /// The next action of [`Trainer::schedule`](super::Trainer::schedule) begins.

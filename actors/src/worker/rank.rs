@@ -13,9 +13,8 @@ use std::{
 use job::{
     Era, Generation,
     activity::Activity,
-    ext::{AnyFromWorker, AnyToWorker, Envelope, FromWorkerExt},
     failure::FailureKind,
-    message::{FromWorker, ToWorker},
+    unstable::{FromWorker, ToWorker},
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::sync::mpsc;
@@ -26,7 +25,7 @@ use super::{
     checkpoint_writer::CheckpointWriter,
     device_thread::DeviceThread,
     driver::{Driver, REPORT_QUEUE},
-    protocol::{BEATS_PER_SAMPLE, Input, InputExt, Protocol},
+    protocol::{BEATS_PER_SAMPLE, Protocol, io::Input},
     stage::{self, Schedule, Stage},
     start_of,
 };
@@ -53,13 +52,13 @@ struct Arguments {
     start: Start,
     listener: Listener,
     address: SocketAddr,
-    reports: mpsc::Sender<AnyFromWorker>,
+    reports: mpsc::Sender<FromWorker>,
     beat: Duration,
     spawn: Box<dyn FnOnce(DeviceThread) -> std::io::Result<()> + Send>,
 }
 
 pub(super) enum Message {
-    Agent(AnyToWorker),
+    Agent(ToWorker),
     Sampled(Activity),
     /// An attempt in the background has ended.
     Connected(Era, Generation, bool),
@@ -95,16 +94,16 @@ pub(super) async fn serve(stream: UnixStream, factory: impl Factory) -> ExitCode
 
 async fn run(
     stream: UnixStream,
-    reports: mpsc::Sender<AnyFromWorker>,
-    mut outbox: mpsc::Receiver<AnyFromWorker>,
+    reports: mpsc::Sender<FromWorker>,
+    mut outbox: mpsc::Receiver<FromWorker>,
     factory: impl Factory,
 ) -> Result<i32, ActorProcessingErr> {
     stream.set_nonblocking(true)?;
     let stream = tokio::net::UnixStream::from_std(stream)?;
-    let (mut to_agent, mut from_agent) = pipe::split::<AnyFromWorker, AnyToWorker>(stream);
+    let (mut to_agent, mut from_agent) = pipe::split::<FromWorker, ToWorker>(stream);
     tokio::spawn(async move {
         while let Some(report) = outbox.recv().await {
-            if to_agent.send(&report).await.is_err() {
+            if to_agent.send(report).await.is_err() {
                 return;
             }
         }
@@ -117,7 +116,7 @@ async fn run(
         Ok(listener) => listener,
         Err(error) => {
             let why = format!("no port for tensors: {error}");
-            reports.send(FromWorkerExt::Failed(FailureKind::Other, why).into()).await?;
+            reports.send(FromWorker::Failed(FailureKind::Other, why)).await?;
             tokio::time::sleep(Duration::from_secs(1)).await;
             return Ok(1);
         }
@@ -208,22 +207,19 @@ impl Actor for Rank {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             Message::Agent(message) => {
-                if let Envelope::Base(ToWorker::Plan { plan, rank }) = &message {
+                if let ToWorker::Plan { plan, rank } = &message {
                     Place::change(|place| {
                         (place.generation, place.rank) = (Some(plan.generation), *rank)
                     });
                 }
-                match message {
-                    Envelope::Base(message) => driver.handle(Input::Agent(message)),
-                    Envelope::Ext(message) => driver.handle(InputExt::Agent(message)),
-                }
+                driver.handle(Input::Agent(message));
             }
             Message::Sampled(activity) => match driver.monitor.active_stage() {
                 Some(stage) => _ = stage.send_message(stage::Message::Sampled(activity)),
                 None => driver.report(FromWorker::Activity(activity)),
             },
             Message::Connected(era, generation, succeeded) => {
-                driver.handle(InputExt::Connected(era, generation, succeeded))
+                driver.handle(Input::Connected(era, generation, succeeded))
             }
             Message::StartStages(schedules, started) => {
                 let mut stages = Vec::new();

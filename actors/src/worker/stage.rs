@@ -8,8 +8,8 @@ use std::{fmt, sync::Arc};
 
 use job::{
     activity::Activity,
-    message::FromWorker,
     pipeline::{Action, Pass},
+    unstable::FromWorker,
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use job::{Era, Generation, Step, command::Event, plan::Restore};
-use world::{History, Micros, Seen};
+use job::{Era, Generation, Step, plan::Restore, unstable::Event};
+use world::{History, Micros, unstable::Seen};
 
 #[derive(Default)]
 pub(crate) struct Chronicle {

@@ -2,10 +2,10 @@
 
 use dcp::folder::live;
 use job::{
-    Step, command::Event, divergence::Divergence, failure::FailureKind, spec::Sharding,
-    state::Phase,
+    Step, divergence::Divergence, failure::FailureKind, spec::Sharding, state::Phase,
+    unstable::Event,
 };
-use world::{Random, Seen, Settings, World};
+use world::{Random, Settings, World, unstable::Seen};
 
 use crate::{
     END,
@@ -27,7 +27,7 @@ fn run(world: &mut World, seed: u64, done: impl Fn(&Event) -> bool) {
     loop {
         world.step();
         assert!(world.now() < END, "seed={seed}\n{}", world.standing());
-        for seen in world.take_seen() {
+        for seen in world.observe() {
             let Seen::Fact { event, .. } = seen else { continue };
             let blames =
                 matches!(event, Event::NodeEvicted { .. } | Event::Planned { failure: true, .. });
@@ -62,9 +62,9 @@ fn outcome(kind: Option<FailureKind>, why: &str) -> (&'static str, Option<Failur
     loop {
         world.step();
         assert!(world.now() < END, "{}", world.standing());
-        for seen in world.take_seen() {
+        for seen in world.observe() {
             let Seen::Fact { event, state, .. } = seen else { continue };
-            let kind = state.kind_of(&event);
+            let kind = event.failure_kind(&state);
             match event {
                 Event::JobFailed { .. } => return ("the job fails", kind),
                 Event::NodeEvicted { .. } => return ("a node is evicted", kind),

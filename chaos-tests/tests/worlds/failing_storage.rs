@@ -1,6 +1,6 @@
 //! Worlds in which the checkpoint folder and the nodes' disks fill up, in any phase (STORE-1).
 
-use job::{command::Event, spec::Sharding};
+use job::{Step, activity::Phase, spec::Sharding, unstable::Event};
 use world::{Micros, Random, Settings, World};
 
 use crate::{
@@ -21,7 +21,18 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         save_every: random.range(3, 50),
         ..endless(nodes, sharding)
     };
-    let (about, mut next) = (format!("{settings:?}"), random.range(0, 3 * SECOND));
+    // Some trainers stop early, after a validation and on a step that they have just saved.
+    let saves = settings.save_every / 8 + 1;
+    let early_stop = (seed % 5 == 1).then_some(Step(saves * 2));
+    let settings =
+        Settings { save_every: early_stop.map_or(settings.save_every, |_| saves), ..settings };
+    let mut world = World::new(seed, settings.clone(), timeouts());
+    if let Some(step) = early_stop {
+        world.stop_early_at(step);
+        world.set_phase_length(Phase::Validating, SECOND);
+    }
+    let (about, mut next) =
+        (format!("{settings:?}, early stop: {early_stop:?}"), random.range(0, 3 * SECOND));
     let faults = move |world: &mut World| {
         if world.now() < next {
             return None;
@@ -45,7 +56,7 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         Some(format!("full until {until}: folder {folder}, disks {full:?}; wish {wish} on {node}"))
     };
     Scenario {
-        world: World::new(seed, settings, timeouts()),
+        world,
         about,
         faults: Box::new(faults),
         invariants: invariants::of_failing_storage(),
@@ -110,4 +121,40 @@ fn store_1_a_node_without_a_disk_follows_a_new_leader() {
         job.train(2);
         assert!(job.mesh().contains(&full), "seed={seed}");
     }
+}
+
+#[test]
+fn store_1_a_save_that_fails_before_an_early_stop_is_repeated() {
+    // Seed 0 saves synchronously, and seed 1 in the background.
+    for seed in 0..2 {
+        let mut job = Script::new(seed, Settings { save_every: 10, ..endless(3, Sharding::Zero3) });
+        job.world.set_phase_length(Phase::Validating, 4 * SECOND);
+        job.world.stop_early_at(Step(10));
+        job.until(|job| job.applied == 9);
+        job.world.fill_folder(job.world.now() + 15 * SECOND);
+        let end = job.event(|event| match event {
+            Event::JobFinished { report, .. } => Some(Ok(report.step)),
+            Event::JobFailed { why, .. } => Some(Err(why)),
+            _ => None,
+        });
+        assert_eq!(end, Ok(Step(10)), "seed={seed}");
+        let state = job.world.truth().expect("a job");
+        assert_eq!(job.world.checkpoint(state, Step(10)).map(|saved| saved.steps()), Ok(10));
+    }
+}
+
+#[test]
+fn st_4_the_final_digests_wait_for_the_last_checkpoint() {
+    let mut job = Script::new(1, Settings { steps: 3, ..endless(2, Sharding::Zero3) });
+    job.until(|job| job.applied == 3);
+    job.until(|job| (0..2).all(|node| job.world.costs(node).shards_written == 1));
+    // The index cannot be written. A finish would take no time in this world.
+    job.world.fill_folder(job.world.now() + SECOND / 2);
+    job.wait(SECOND / 3);
+    let has_finished = |job: &Script| {
+        job.world.soft_state(0).is_some_and(|state| state.contains("finished: Some"))
+    };
+    assert!(!has_finished(&job));
+    assert_eq!(job.checkpoint(), 3);
+    job.until(|job| job.world.is_finished());
 }

@@ -1,6 +1,6 @@
 //! The history that a job reports is the one that happened (OBS-1).
 
-use job::{command::Event, reforming::LOST_QUORUM, spec::Sharding};
+use job::{reforming::LOST_QUORUM, spec::Sharding, unstable::Event};
 use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};

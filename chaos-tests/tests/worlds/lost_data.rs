@@ -1,6 +1,6 @@
 //! Nodes that can no longer read their samples leave without losing a step (STOP-1).
 
-use job::command::Event;
+use job::unstable::Event;
 use world::{Random, Settings};
 
 use crate::{

@@ -32,7 +32,7 @@ use std::{
 };
 
 use job::{mesh::Parallel, spec::Sharding, timeouts::Timeouts};
-use world::{Micros, Random, Seen, Settings, World};
+use world::{Micros, Random, Settings, World, unstable::Seen};
 
 use chronicle::Chronicle;
 use faults::Faults;
@@ -145,7 +145,7 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
         if let Some(fault) = faults(&mut world) {
             note(world.now(), format!("! {fault}"));
         }
-        for seen in world.take_seen() {
+        for seen in world.observe() {
             chronicle.see(world.now(), &seen);
             match &seen {
                 Seen::Fact { era, event, .. } => note(world.now(), format!("{era} {event:?}")),
@@ -171,7 +171,7 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
         }
         if ends {
             let era = world.truth().map_or_else(Default::default, |state| state.era);
-            let last = world.truth().map_or_else(Default::default, |state| state.spec.total_steps);
+            let last = world.last_step();
             return Ok((world.now(), chronicle.line(era).at(era, last).to_string()));
         }
         if watches {

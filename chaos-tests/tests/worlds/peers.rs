@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use job::{
     activity::Phase,
-    command::Event,
     peers::{Host, Partners, Policy},
     spec::Sharding,
+    unstable::Event,
 };
 use world::{Random, Settings};
 

@@ -1,6 +1,6 @@
 //! Preemption notices with a deadline (STOP-1), and checkpoints by time.
 
-use job::{activity::Phase, command::Event, spec::Sharding};
+use job::{activity::Phase, spec::Sharding, unstable::Event};
 use world::Settings;
 
 use crate::scripted::{SECOND, Script, endless};

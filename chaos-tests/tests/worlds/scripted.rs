@@ -1,7 +1,7 @@
 //! A world that a test drives itself, under the safety invariants.
 
-use job::{command::Event, mesh::Parallel, spec::Sharding};
-use world::{Micros, Seen, Settings, World};
+use job::{mesh::Parallel, spec::Sharding, unstable::Event};
+use world::{Micros, Settings, World, unstable::Seen};
 
 use crate::{
     chronicle::Chronicle,
@@ -51,7 +51,7 @@ impl Script {
         while !done(self) {
             assert!(self.world.now() < limit, "seed={seed}\n{}", self.world.standing());
             self.world.step();
-            for seen in self.world.take_seen() {
+            for seen in self.world.observe() {
                 self.chronicle.see(self.world.now(), &seen);
                 for invariant in &mut self.invariants {
                     let held = invariant.see(&self.world, &self.chronicle, &seen);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use chaos::{Group, History};
-use job::{command::Event, report::ResumeTiming};
+use job::{report::ResumeTiming, unstable::Event};
 
 /// Microseconds since the Unix epoch, on this machine's clock.
 pub(super) type Micros = u64;

@@ -9,8 +9,8 @@ use std::{
 
 use dcp::{Checkpoint, Dir, Folder, folder::live};
 use job::{
-    command::Event,
     report::{CHECKSUM_TAG, FinalReport},
+    unstable::Event,
 };
 use report::node_folders;
 use serde::{Deserialize, Serialize};

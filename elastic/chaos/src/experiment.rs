@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{command::Event, timeouts::Timeouts};
+use job::{timeouts::Timeouts, unstable::Event};
 use serde::Serialize;
 
 use crate::{

@@ -11,8 +11,8 @@ use std::{
 };
 
 use actors::{agent::Request, observer::LogReader};
-use job::{command::Event, report::FinalReport};
-use report::Events;
+use job::{report::FinalReport, unstable::Event};
+use report::unstable::Events;
 use serde::Deserialize;
 
 use crate::{

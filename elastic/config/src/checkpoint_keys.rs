@@ -89,6 +89,36 @@ mod tests {
     }
 
     #[test]
+    fn agents_read_the_values_that_the_schema_has() {
+        use std::time::Duration;
+
+        use job::unstable::JobSettings;
+        let parse = |config: Config| JobSettings::parse(&serde_json::to_string(&config).unwrap());
+        let mut config = Config::default();
+        let checkpoint_folder = config.checkpoint.folder.clone();
+        assert_eq!(
+            parse(config.clone()),
+            JobSettings { checkpoint_folder, ..JobSettings::DEFAULT }
+        );
+        let expected = JobSettings {
+            checkpoint_folder: "s3://b/c".into(),
+            save_interval: Some(Duration::from_secs(90)),
+            permanent_interval: 1000,
+            recovery: !config.checkpoint.recovery,
+            background_connect: !config.elastic.background_connect,
+            storage_timeout: Duration::from_secs(7),
+            rotate_mib: Some(3),
+        };
+        let Config { checkpoint, elastic, metrics, .. } = &mut config;
+        (checkpoint.folder, checkpoint.interval_minutes) = ("s3://b/c".into(), Some(1.5));
+        (checkpoint.permanent_interval, checkpoint.recovery) = (Some(1000), expected.recovery);
+        (elastic.background_connect, elastic.storage_timeout_s) =
+            (expected.background_connect, 7.0);
+        metrics.rotate_mib = Some(3);
+        assert_eq!(parse(config), expected);
+    }
+
+    #[test]
     fn a_restart_keeps_permanent_checkpoints_unless_it_reconfigures() {
         let job = load(&["permanent_interval=1000"]).unwrap();
         for (interval, is_kept) in [("500", true), ("2000", false), ("unset", false)] {

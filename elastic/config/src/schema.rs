@@ -2,7 +2,7 @@
 //! the command line and the identity of a job follow from it: a new key is one
 //! row here and the code that honours it.
 
-use job::model::Scores;
+use job::{model::Scores, unstable::JobSettings};
 
 use super::value::{Allowed, Field, Kind, Value};
 use Allowed::{Above, Anything, AutoOr, Below, Integers, NonEmpty, Reals};
@@ -510,7 +510,7 @@ schema! {
         interval_minutes: Option<f64> = None, Above(0.0, 1e6), Job;
         /// Also save checkpoints that time and rotate themselves, to shorten rollbacks.
         /// interval_minutes replaces them.
-        recovery: bool = true, Anything, Job added;
+        recovery: bool = JobSettings::DEFAULT.recovery, Anything, Job added;
         /// async writes in the background, from memory that GPUs pin if they can.
         /// async_with_pinned_mem fails if they cannot. disabled blocks.
         async_mode: AsyncMode = AsyncMode::Async, Anything, Node;
@@ -633,7 +633,7 @@ schema! {
         /// once without a rollback.
         max_peer_copies: u32 = job::peers::DEFAULT_COPIES, Integers(1, 8), Job added;
         /// Create the NCCL communicators for a join or a departure while the old mesh still trains.
-        background_connect: bool = true, Anything, Job added;
+        background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job added;
         /// This node's zone or rack. Peer copies go to another one where possible.
         failure_domain: Option<String> = None, NonEmpty, Node;
         /// report names a slow rank, rebalance also gives it fewer micro-batches, and replace also

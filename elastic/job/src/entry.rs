@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Incarnation, NodeId,
-    command::{Command, Event},
-    ext::{AnyCommand, CommandExt, Envelope},
+    explosion::Rise,
     failure::FailureKind,
     plan::{Member, Plan, Timestamp},
     state::JobState,
+    unstable::{Command, Event},
 };
 
 /// What [`JobState`] takes from the log.
@@ -31,13 +31,23 @@ enum Packed {
         at: Timestamp,
     },
     Plan(Next),
-    Ext(CommandExt),
+    Ext(Annotated),
     EvictWithKind {
         gone: Vec<Incarnation>,
         kind: FailureKind,
         cause: String,
         at: Timestamp,
     },
+}
+
+/// How the log stores the fields that [`Command`] skips, and the first command that was added.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename = "CommandExt")]
+#[doc(hidden)]
+pub enum Annotated {
+    WithKind(FailureKind, Command),
+    Recovery(Command),
+    LossRise(Option<Rise>),
 }
 
 /// A plan that follows another one.
@@ -55,48 +65,44 @@ struct Next {
 
 impl Entry {
     /// Packs commands for nodes that have this state.
+    #[doc(hidden)]
     #[must_use]
-    pub fn new(state: &JobState, commands: Vec<Command>) -> Self {
-        Self::of_any(state, commands.into_iter().map(Envelope::Base).collect())
-    }
-
-    /// [`Self::new`], also for the commands of [`crate::ext`].
-    #[must_use]
-    pub fn of_any(state: &JobState, commands: Vec<AnyCommand>) -> Self {
+    pub fn pack(state: &JobState, commands: Vec<Command>) -> Self {
         let mut packed: Vec<Packed> = Vec::with_capacity(1);
         // As it will be when the plan is applied.
         let mut next: Option<JobState> = None;
-        let is_plan = |command: &AnyCommand| matches!(command, Envelope::Base(Command::Plan(_)));
+        let is_plan = |command: &Command| matches!(command, Command::Plan(_));
         let plans = commands.iter().any(is_plan);
         for command in commands {
             if plans && !is_plan(&command) {
-                next.get_or_insert_with(|| state.clone()).apply_any(command.clone());
+                next.get_or_insert_with(|| state.clone()).execute(command.clone());
             }
-            match command {
-                Envelope::Base(Command::Evict { incarnation, cause, at, .. }) => {
-                    match alike(&mut packed, None, &cause, at) {
-                        Some(gone) => gone.push(incarnation),
-                        None => packed.push(Packed::Evict { gone: vec![incarnation], cause, at }),
+            let item = match command {
+                Command::Evict { incarnation, cause, at, kind, .. } => {
+                    if let Some(gone) = alike(&mut packed, kind, &cause, at) {
+                        gone.push(incarnation);
+                        continue;
+                    }
+                    let gone = vec![incarnation];
+                    match kind {
+                        Some(kind) => Packed::EvictWithKind { gone, kind, cause, at },
+                        None => Packed::Evict { gone, cause, at },
                     }
                 }
-                Envelope::Ext(CommandExt::WithKind(
-                    kind,
-                    Command::Evict { incarnation, cause, at, .. },
-                )) => match alike(&mut packed, Some(kind), &cause, at) {
-                    Some(gone) => gone.push(incarnation),
-                    None => packed.push(Packed::EvictWithKind {
-                        gone: vec![incarnation],
-                        kind,
-                        cause,
-                        at,
-                    }),
-                },
-                Envelope::Base(Command::Plan(plan)) => {
-                    packed.push(Packed::Plan(Next::new(next.as_ref().unwrap_or(state), plan)));
+                Command::Plan(plan) => {
+                    Packed::Plan(Next::new(next.as_ref().unwrap_or(state), plan))
                 }
-                Envelope::Base(command) => packed.push(Packed::Command(command)),
-                Envelope::Ext(command) => packed.push(Packed::Ext(command)),
-            }
+                Command::Refuse { kind: Some(kind), .. }
+                | Command::Fail { kind: Some(kind), .. } => {
+                    Packed::Ext(Annotated::WithKind(kind, command))
+                }
+                Command::CommitCheckpoint { recovery: true, .. } => {
+                    Packed::Ext(Annotated::Recovery(command))
+                }
+                Command::LossRise(rise) => Packed::Ext(Annotated::LossRise(rise)),
+                command => Packed::Command(command),
+            };
+            packed.push(item);
         }
         Self(packed)
     }
@@ -105,35 +111,35 @@ impl Entry {
     pub(crate) fn apply(self, state: &mut JobState) -> Vec<Event> {
         let mut events = Vec::new();
         for packed in self.0 {
-            events.extend(match packed {
-                Packed::Command(command) => state.apply(command),
-                Packed::Ext(command) => state.apply_any(command.into()).unwrap_or_default(),
-                Packed::Evict { gone, cause, at } => evict_all(state, &gone, None, &cause, at),
-                Packed::EvictWithKind { gone, kind, cause, at } => {
-                    evict_all(state, &gone, Some(kind), &cause, at)
-                }
-                Packed::Plan(next) => match next.unpack(state) {
-                    Some(plan) => state.apply(Command::Plan(plan)),
-                    None => Vec::new(),
-                },
-            });
+            let commands = packed.unpack(state).into_iter();
+            events.extend(commands.filter_map(|command| state.execute(command)).flatten());
         }
         events
     }
 }
 
-fn evict_all(
-    state: &mut JobState,
-    gone: &[Incarnation],
-    kind: Option<FailureKind>,
-    cause: &str,
-    at: Timestamp,
-) -> Vec<Event> {
-    let gone = named(state, gone);
-    let evict = |(node, incarnation)| {
-        state.apply_with_kind(Command::Evict { node, incarnation, cause: cause.into(), at }, kind)
-    };
-    gone.into_iter().flat_map(evict).collect()
+impl Packed {
+    fn unpack(self, state: &JobState) -> Vec<Command> {
+        let evict = |gone: &[Incarnation], kind, cause: &str, at| {
+            let evict = |(node, incarnation)| Command::Evict {
+                node,
+                incarnation,
+                cause: cause.into(),
+                at,
+                kind,
+            };
+            named(state, gone).into_iter().map(evict).collect()
+        };
+        match self {
+            Self::Command(command) => vec![command],
+            Self::Ext(Annotated::WithKind(kind, command)) => vec![command.with_kind(kind)],
+            Self::Ext(Annotated::Recovery(command)) => vec![command.for_recovery()],
+            Self::Ext(Annotated::LossRise(rise)) => vec![Command::LossRise(rise)],
+            Self::Evict { gone, cause, at } => evict(&gone, None, &cause, at),
+            Self::EvictWithKind { gone, kind, cause, at } => evict(&gone, Some(kind), &cause, at),
+            Self::Plan(next) => next.unpack(state).map(Command::Plan).into_iter().collect(),
+        }
+    }
 }
 
 /// Who goes for the same reason, among those that go one after the other.
@@ -211,7 +217,7 @@ mod tests {
     use super::*;
     use crate::{
         Era, Generation, Step, StoreId, WorkerId, codec,
-        plan::{Purpose, Stop, WorkerRef},
+        plan::{Purpose, Restore, Seal, Stop, WorkerRef},
         shares::Shares,
         spec::JobSpec,
     };
@@ -227,7 +233,7 @@ mod tests {
         let spec = JobSpec { max_nodes: 10_000, micro_batches: Some(64), ..JobSpec::plain() };
         let mut state = JobState::found(spec, Era(0), AT);
         for node in 1..=nodes {
-            state.apply(Command::Admit {
+            state.execute(Command::Admit {
                 node: name(node),
                 store: StoreId(uuid::Uuid::from_u128(u128::from(node))),
                 boot: node,
@@ -272,15 +278,19 @@ mod tests {
 
     fn evict(node: u64, cause: &str) -> Command {
         let (node, incarnation) = (name(node), Incarnation(node));
-        Command::Evict { node, incarnation, cause: cause.into(), at: AT }
+        Command::Evict { node, incarnation, cause: cause.into(), at: AT, kind: None }
     }
 
     /// The same facts and the same state as without packing.
     #[track_caller]
     fn check(state: &mut JobState, commands: Vec<Command>) {
-        let bytes = codec::encode(&Entry::new(state, commands.clone()));
+        let bytes = codec::encode(&Entry::pack(state, commands.clone()));
         let mut expected = state.clone();
-        let events = commands.into_iter().flat_map(|command| expected.apply(command)).collect();
+        let events = commands
+            .into_iter()
+            .filter_map(|command| expected.execute(command))
+            .flatten()
+            .collect();
         let entry: Entry = codec::decode(&bytes).expect("its own bytes");
         // Evictions that follow one another are told by their causes.
         let sorted = |events: Vec<Event>| {
@@ -308,12 +318,42 @@ mod tests {
     }
 
     #[test]
+    fn the_fields_that_a_command_skips_pass_through_the_log() {
+        let mut state = job(3);
+        let (first, generation) = (plan(&state, 1..=3), Generation(1));
+        let seal = Seal { generation, restore: Restore::Initial, reason: String::new(), at: AT };
+        let (node, incarnation, kind) = (name(1), Incarnation(1), Some(FailureKind::Quarantined));
+        let commands = vec![
+            first,
+            Command::Seal(seal),
+            Command::CommitCheckpoint {
+                era: Era(0),
+                generation,
+                step: Step(1),
+                stage: "a".into(),
+                files: Vec::new(),
+                stall_micros: 0,
+                at: AT,
+                recovery: true,
+            },
+            Command::LossRise(Some(Rise { exploded: Some(Step(9)), ..Rise::new(Step(2), 1.0) })),
+            Command::Refuse { node, incarnation, cause: String::new(), at: AT, kind },
+            evict(2, "").with_kind(FailureKind::Left),
+            Command::Fail { why: String::new(), final_: true, at: AT, kind },
+        ];
+        check(&mut state, commands);
+        assert!(state.is_recovery_checkpoint(Step(1)) && state.loss_explosion().is_some());
+        let kinds = [state.removal(&name(1)), state.removal(&name(2)), state.failure()];
+        assert_eq!(kinds, [kind, Some(FailureKind::Left), kind]);
+    }
+
+    #[test]
     fn a_plan_for_another_state_is_none() {
         let mut state = job(6);
         let first = plan(&state, 1..=6);
-        state.apply(first);
-        let late = Entry::new(&state, vec![plan(&state, 1..=5)]);
-        state.apply(evict(2, "gone"));
+        state.execute(first);
+        let late = Entry::pack(&state, vec![plan(&state, 1..=5)]);
+        state.execute(evict(2, "gone"));
         assert!(late.clone().apply(&mut state).is_empty(), "a member is gone");
         let mut other = job(6);
         assert!(late.apply(&mut other).is_empty(), "the plan before is missing");
@@ -323,10 +363,10 @@ mod tests {
     fn a_loss_is_told_in_few_bytes_however_many_are_left() {
         let mut state = job(5_000);
         let first = plan(&state, 1..=5_000);
-        state.apply(first);
+        state.execute(first);
         let next = plan(&state, (1..=5_000).filter(|node| *node != 77));
         let lost = evict(77, "gone").with_kind(FailureKind::Other);
-        let entry = Entry::of_any(&state, vec![lost, next.into()]);
+        let entry = Entry::pack(&state, vec![lost, next]);
         let bytes = codec::encode(&entry).len();
         assert!(bytes < 300, "{bytes} bytes");
         assert_eq!(entry.apply(&mut state).len(), 2);

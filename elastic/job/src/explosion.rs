@@ -8,7 +8,11 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    NodeId, Step, WorkerId, divergence::Divergence, ext::CommandExt, planner::View, state::JobState,
+    NodeId, Step, WorkerId,
+    divergence::Divergence,
+    planner::View,
+    state::JobState,
+    unstable::{Command, Event},
 };
 
 /// A run of steps with a high loss. It is an explosion once it has lasted.
@@ -74,6 +78,18 @@ impl JobState {
         let mut all = self.checkpoints.keys().copied();
         all.rfind(|step| steps.is_healthy(*step) && !self.is_recovery_checkpoint(*step))
     }
+
+    /// Returns an event if an explosion begins or ends.
+    pub(crate) fn set_rise(&mut self, rise: Option<Rise>) -> Option<Event> {
+        let before = self.loss_explosion();
+        self.ext_mut().rise = rise;
+        let checkpoint = self.checkpoint_before_rise();
+        match self.loss_explosion() {
+            now if now == before => None,
+            Some(rise) => Some(Event::LossExploded { rise, checkpoint }),
+            None => before.map(|rise| Event::LossRecovered { rise, checkpoint }),
+        }
+    }
 }
 
 /// The command that brings the state up to date with the rank that has got furthest.
@@ -81,7 +97,7 @@ pub(crate) fn update(
     state: &JobState,
     view: &View,
     rises: &BTreeMap<NodeId, NodeRises>,
-) -> Option<CommandExt> {
+) -> Option<Command> {
     if !state.is_going() || rises.is_empty() && state.ext().rise.is_none() {
         return None;
     }
@@ -95,5 +111,5 @@ pub(crate) fn update(
     let (_, newest) = reached.max_by_key(|(reached, _)| *reached)?;
     let mut reported = rises.get(&newest.node).into_iter().flatten();
     let rise = reported.find(|(worker, _)| *worker == newest.worker).map(|(_, rise)| *rise);
-    (rise != state.ext().rise).then_some(CommandExt::LossRise(rise))
+    (rise != state.ext().rise).then_some(Command::LossRise(rise))
 }

@@ -14,16 +14,16 @@ use std::{
 
 use crate::{
     Era, Generation, NodeId, Step, StoreId, WorkerId,
-    command::Event,
     explosion::{self, NodeRises},
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     health::NodeHealth,
     news::{Awaited, News},
     plan::Timestamp,
-    planner::{self, Decision, DecisionExt, Effect, Heard, Limits, Observed, View},
+    planner::{self, Effect, Heard, Limits, Observed, View},
     report::{NodeReport, WorkerState},
     state::{JobState, Standing},
     trust::Reputation,
+    unstable::{Decision, Event, JobSettings},
     voters,
 };
 
@@ -215,12 +215,12 @@ impl Leader {
         }
     }
 
-    /// Takes [`crate::ext::Heartbeat::trains_on`] of the heartbeat that was just accepted.
+    /// Takes `trains_on` of the heartbeat that was just accepted.
     pub fn hear_trains_on(&mut self, node: &NodeId, trains_on: bool) {
         self.training_on.extend(trains_on.then(|| node.clone()));
     }
 
-    /// Takes [`crate::ext::Heartbeat::rises`] of the heartbeat that was just accepted.
+    /// Takes the `rises` of the heartbeat that was just accepted.
     pub fn hear_rises(&mut self, node: &NodeId, rises: NodeRises) {
         self.rises.extend((!rises.is_empty()).then(|| (node.clone(), rises)));
     }
@@ -228,17 +228,18 @@ impl Leader {
     /// Why a checkpoint must not be used even if its files are intact (SDC-1).
     #[must_use]
     pub fn taint(&self, state: &JobState, step: Step) -> Option<String> {
-        let found = self.observed().corruption(state)?;
+        let found = self.observed(&JobSettings::DEFAULT).corruption(state)?.clone();
         (step > found.trusted).then(|| found.to_string())
     }
 
-    fn observed(&self) -> Observed<'_> {
+    fn observed<'a>(&'a self, settings: &'a JobSettings) -> Observed<'a> {
         Observed {
             view: &self.view,
             health: &self.health,
             failures: &self.failures,
             training_on: &self.training_on,
             verifying: &self.verifying,
+            settings,
         }
     }
 
@@ -279,23 +280,10 @@ impl Leader {
         }
     }
 
-    /// [`Self::applied_in`] for a host that names no failure kinds.
-    pub fn applied(&mut self, event: &Event, at: Moment) {
-        let kind = match event {
-            Event::NodeEvicted { cause, .. } | Event::NodeRefused { cause, .. } => {
-                Some(legacy::removal(cause))
-            }
-            _ => None,
-        };
-        self.on_event(event, kind, at);
-    }
-
-    /// Takes note of an event that led to `state`.
-    pub fn applied_in(&mut self, state: &JobState, event: &Event, at: Moment) {
-        self.on_event(event, state.kind_of(event), at);
-    }
-
-    fn on_event(&mut self, event: &Event, kind: Option<FailureKind>, at: Moment) {
+    /// Takes a committed event, and its [`Event::failure_kind`].
+    #[doc(hidden)]
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub fn on_event(&mut self, event: &Event, kind: Option<FailureKind>, at: Moment) {
         match event {
             Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
                 self.view.evicted_at = at.now;
@@ -332,7 +320,22 @@ impl Leader {
             Event::CheckpointRetired { step } => {
                 self.view.verified.remove(step);
             }
-            _ => {}
+            Event::DigestsRecorded { .. }
+            | Event::NodeTolerated { .. }
+            | Event::ReformingSet(_)
+            | Event::TokenAdded { .. }
+            | Event::TokenRevoked { .. }
+            | Event::NodeHeldBack { .. }
+            | Event::NodeLeaving { .. }
+            | Event::Sealed { .. }
+            | Event::CheckpointDistrusted { .. }
+            | Event::JobStopping { .. }
+            | Event::JobStopped { .. }
+            | Event::JobStarted { .. }
+            | Event::JobFinished { .. }
+            | Event::JobFailed { .. }
+            | Event::LossExploded { .. }
+            | Event::LossRecovered { .. } => {}
         }
     }
 
@@ -348,28 +351,17 @@ impl Leader {
         }
     }
 
-    /// [`Self::decide_any`] for a host that knows only [`crate::command::Command`].
-    pub fn decide(
+    /// Asks the planner. None while a proposal is under way; what is decided is
+    /// to be proposed, and each effect to be carried out once.
+    #[doc(hidden)]
+    pub fn next_decision(
         &mut self,
         state: &JobState,
+        settings: &JobSettings,
         limits: &Limits,
         at: Moment,
         entropy: [u8; 32],
     ) -> Option<Decision> {
-        let decision = self.decide_any(state, limits, at, entropy)?.into_base();
-        self.proposing = !decision.commands.is_empty();
-        Some(decision)
-    }
-
-    /// Asks the planner. None while a proposal is under way; what is decided is
-    /// to be proposed, and each effect to be carried out once.
-    pub fn decide_any(
-        &mut self,
-        state: &JobState,
-        limits: &Limits,
-        at: Moment,
-        entropy: [u8; 32],
-    ) -> Option<DecisionExt> {
         if self.proposing {
             return None;
         }
@@ -379,10 +371,11 @@ impl Leader {
         let rise = explosion::update(state, &self.view, &self.rises);
         let mut next = std::borrow::Cow::Borrowed(state);
         if let Some(rise) = &rise {
-            next.to_mut().apply_any(rise.clone().into());
+            next.to_mut().execute(rise.clone());
         }
-        let mut decision = planner::decide_observed(&next, &self.observed(), limits, entropy);
-        decision.commands.splice(..0, rise.map(Into::into));
+        let mut decision =
+            planner::decide_observed(&next, &self.observed(settings), limits, entropy);
+        decision.commands.splice(..0, rise);
         self.proposing = !decision.commands.is_empty();
         // Only saves that are still reported as failed need to be remembered.
         let discarded = std::mem::take(&mut self.discarded);

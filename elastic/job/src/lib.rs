@@ -40,8 +40,8 @@
 //! of models, [`recompute`] what their blocks keep, [`estimate`] what a mesh costs, and
 //! [`tokens`] the dataset's files.
 //!
-//! New messages, commands and replicated state go into [`ext`]. Why something ended is a
-//! [`failure::FailureKind`].
+//! The commands, events and messages named here are the released ones. The product runs on those
+//! in the `unstable` module, where new ones go. Why something ended is a [`failure::FailureKind`].
 //!
 //! # Example
 //!
@@ -135,14 +135,13 @@ pub mod activity;
 pub mod admission;
 pub mod clock;
 pub mod codec;
-pub mod command;
+mod compat;
 mod crash_loop;
 mod departed;
 pub mod divergence;
 pub mod entry;
 pub mod estimate;
 pub mod explosion;
-pub mod ext;
 pub mod failure;
 pub mod health;
 pub mod ids;
@@ -151,7 +150,6 @@ pub mod integrity;
 pub mod leader;
 pub mod links;
 pub mod mesh;
-pub mod message;
 pub mod model;
 mod news;
 pub mod optimizer;
@@ -169,6 +167,7 @@ pub mod scatter;
 pub mod shares;
 pub mod spec;
 pub mod state;
+mod state_ext;
 pub mod storage;
 pub mod stragglers;
 pub mod supervised;
@@ -176,7 +175,10 @@ pub mod timeouts;
 pub mod tokens;
 pub mod tree;
 pub mod trust;
+#[doc(hidden)]
+pub mod unstable;
 pub mod voters;
 pub mod witness;
 
+pub use compat::{command, ext, message};
 pub use ids::{Era, Generation, Incarnation, JobId, NodeId, Rank, Step, StoreId, Token, WorkerId};

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::{
     Step,
-    command::{Command, Event},
     plan::Timestamp,
     state::{JobState, Phase},
 };
@@ -51,16 +50,11 @@ impl JobState {
         self.checkpoints.values().any(|saved| saved.stage == stage)
     }
 
-    /// Applies a [`Command::CommitCheckpoint`], and marks the checkpoint.
-    pub(crate) fn commit_recovery_checkpoint(&mut self, command: Command) -> Vec<Event> {
-        let events = self.apply(command);
-        if let [Event::CheckpointCommitted { stage, .. }] = &events[..] {
-            let mut marks = std::mem::take(&mut self.ext_mut().recovery);
-            marks.insert(0, stage.clone());
-            marks.retain(|stage| self.holds_stage(stage));
-            self.ext_mut().recovery = marks;
-        }
-        events
+    pub(crate) fn mark_for_recovery(&mut self, stage: &str) {
+        let mut marks = std::mem::take(&mut self.ext_mut().recovery);
+        marks.insert(0, stage.into());
+        marks.retain(|stage| self.holds_stage(stage));
+        self.ext_mut().recovery = marks;
     }
 
     /// The checkpoint of a stop is a regular one, even if it had already been saved for recovery.

@@ -15,17 +15,15 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, Token,
     admission::{FOUNDING, MOST_TOKENS, TokenChange, TokenRecord},
-    command::{Command, Event},
-    entry::Entry,
     failure::{FailureKind, legacy},
     incident::{Incident, Incidents},
     mesh::Mesh,
     plan::{Plan, Restore, Seal, Timestamp, WorkerRef},
     reforming::Reforming,
-    replicated::StateMachine,
     report::{Digests, FinalReport},
     shares::Shares,
     spec::JobSpec,
+    unstable::{Command, Event},
 };
 
 /// Where a node stands.
@@ -328,18 +326,17 @@ impl JobState {
         self.has_run() && !self.latest_workers().any(|worker| self.is_current(worker))
     }
 
-    /// Applies one command. Returns what became a fact, in order; empty when
-    /// the command does not fit the state.
-    pub fn apply(&mut self, command: Command) -> Vec<Event> {
-        self.apply_with_kind(command, None)
+    /// Applies a command. Returns its events, which may be none, or `None` if the command does not
+    /// fit the state and changed nothing.
+    #[doc(hidden)]
+    pub fn execute(&mut self, command: Command) -> Option<Vec<Event>> {
+        let is_new_rise = matches!(command, Command::LossRise(rise) if rise != self.ext().rise);
+        let events = self.change(command);
+        self.keep_checkpoint_of_stop();
+        (is_new_rise || !events.is_empty()).then_some(events)
     }
 
-    /// `kind` is that of an eviction, a refusal or a failure, if the command names one.
-    pub(crate) fn apply_with_kind(
-        &mut self,
-        command: Command,
-        kind: Option<FailureKind>,
-    ) -> Vec<Event> {
+    fn change(&mut self, command: Command) -> Vec<Event> {
         match command {
             Command::Admit { node, store, boot, address, slots, pid, at } => {
                 let incarnation = Incarnation(self.incarnations + 1);
@@ -358,7 +355,7 @@ impl JobState {
                 };
                 self.admit(node, known, at)
             }
-            Command::Evict { node, incarnation, cause, at } => {
+            Command::Evict { node, incarnation, cause, at, kind } => {
                 self.evict(node, incarnation, kind, cause, at)
             }
             Command::Leave { node, incarnation, at } => self.leave(node, incarnation, at),
@@ -373,7 +370,7 @@ impl JobState {
                 let (dataset, arithmetic) = (hex(&digests.dataset), hex(&digests.arithmetic));
                 vec![Event::DigestsRecorded { dataset, arithmetic, at }]
             }
-            Command::Refuse { node, incarnation, cause, at } => {
+            Command::Refuse { node, incarnation, cause, at, kind } => {
                 match self.live_incarnation(&node, incarnation) {
                     Some(known) => {
                         known.standing = Standing::Refused(cause.clone());
@@ -425,7 +422,16 @@ impl JobState {
                 let incident = last.filter(|last| last.resumed == Some(at)).cloned();
                 vec![Event::Resumed { era: self.era, generation, step, timing, incident, at }]
             }
-            Command::CommitCheckpoint { era, generation, step, stage, files, stall_micros, at } => {
+            Command::CommitCheckpoint {
+                era,
+                generation,
+                step,
+                stage,
+                files,
+                stall_micros,
+                at,
+                recovery,
+            } => {
                 // What a newer one has overtaken may be cleared away already.
                 let newest = self.checkpoints.keys().next_back();
                 let overtaken = newest.is_some_and(|newest| *newest >= step);
@@ -444,6 +450,9 @@ impl JobState {
                 };
                 self.checkpoints.insert(step, record);
                 self.ext_mut().saved = Some((step, at));
+                if recovery {
+                    self.mark_for_recovery(&stage);
+                }
                 vec![Event::CheckpointCommitted { step, stage, at }]
             }
             Command::Retire { step } => match self.checkpoints.remove(&step) {
@@ -478,12 +487,13 @@ impl JobState {
                 self.phase = Phase::Finished(report.clone());
                 vec![Event::JobFinished { report, at }]
             }
-            Command::Fail { why, final_, at } if self.is_going() => {
+            Command::Fail { why, final_, at, kind } if self.is_going() => {
                 self.incidents.end(at);
                 self.phase = Phase::Failed { why: why.clone(), final_ };
                 self.ext_mut().failure = kind;
                 vec![Event::JobFailed { why, final_, at }]
             }
+            Command::LossRise(rise) => self.set_rise(rise).into_iter().collect(),
             Command::StopJob { .. }
             | Command::Stopped { .. }
             | Command::Start { .. }
@@ -675,22 +685,4 @@ impl JobState {
 #[must_use]
 pub fn hex(digest: &[u8; 32]) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-impl StateMachine for JobState {
-    /// Commands that were decided together become facts together.
-    type Command = Entry;
-    type Event = Event;
-
-    fn apply(&mut self, entry: Entry) -> Vec<Event> {
-        entry.apply(self)
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        self.to_snapshot()
-    }
-
-    fn restore(bytes: &[u8]) -> Result<Self, String> {
-        Self::from_snapshot(bytes)
-    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{plan::Timestamp, spec::JobSpec, state::JobState};
+use crate::{plan::Timestamp, state::JobState};
 
 /// The default of `elastic.storage_timeout_s`. With 30 s steps and the default checkpoint
 /// interval, waiting this long costs half as much as the average rollback.
@@ -12,16 +12,6 @@ pub const DEFAULT_TIMEOUT_S: f64 = 3600.0;
 
 /// The longest reason that travels in a heartbeat, in characters.
 const MAX_REASON: usize = 600;
-
-impl JobSpec {
-    /// How long a write that the job cannot do without is retried.
-    #[must_use]
-    pub fn storage_timeout(&self) -> Duration {
-        let config: serde_json::Value = serde_json::from_str(&self.config).unwrap_or_default();
-        let seconds = config["elastic"]["storage_timeout_s"].as_f64().unwrap_or(DEFAULT_TIMEOUT_S);
-        Duration::try_from_secs_f64(seconds).unwrap_or_default()
-    }
-}
 
 /// A write that has failed and has not succeeded since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

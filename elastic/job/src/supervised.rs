@@ -3,10 +3,10 @@
 
 use crate::{
     Generation, WorkerId,
-    message::{FromWorker, ToWorker},
     plan::WorkerRef,
     report::{ShardSaved, WorkerReport, WorkerState},
     state::JobState,
+    unstable::{FromWorker, ToWorker},
 };
 
 /// Durable shards that are reported at most: older saves were overtaken.
@@ -69,9 +69,9 @@ impl Supervised {
         known.map(|(_, rank)| *rank)
     }
 
-    /// What the committed state says and the worker, called `name` there, has not
-    /// heard.
-    pub fn orders(&mut self, state: &JobState, name: &WorkerRef) -> Vec<ToWorker> {
+    /// The plan and the seal that the worker, called `name` in `state`, has not been told.
+    #[doc(hidden)]
+    pub fn catch_up(&mut self, state: &JobState, name: &WorkerRef) -> Vec<ToWorker> {
         let mut orders = Vec::new();
         let Some(plan) = state.plan.as_ref().filter(|_| self.report.state == WorkerState::Ready)
         else {
@@ -121,7 +121,8 @@ impl Supervised {
     }
 
     /// Takes a message into the report.
-    pub fn hear(&mut self, message: FromWorker) -> Urgency {
+    #[doc(hidden)]
+    pub fn on_message(&mut self, message: FromWorker) -> Urgency {
         let report = &mut self.report;
         match message {
             FromWorker::Ready { address, digests } => {
@@ -159,15 +160,9 @@ impl Supervised {
                 report.unloadable = Some((generation, why));
             }
             FromWorker::Finished(finished) => report.finished = Some(finished),
-            FromWorker::Fatal(why) => report.state = WorkerState::Fatal(why),
-            FromWorker::Beat
-            | FromWorker::TurnedAway { .. }
-            | FromWorker::Broke(_)
-            | FromWorker::Activity(_)
-            | FromWorker::Crashed(_)
-            | FromWorker::Health(_)
-            | FromWorker::OutOfData(_)
-            | FromWorker::Validated { .. } => return Urgency::Routine,
+            FromWorker::Failed(_, why) => report.state = WorkerState::Fatal(why),
+            // The agent handles all other messages.
+            _ => return Urgency::Routine,
         }
         Urgency::Now
     }

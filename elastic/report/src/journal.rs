@@ -9,7 +9,7 @@ use std::{
 };
 
 use actors::observer::{HISTORY_FILE, LogReader, read_history};
-use job::{command::Event, incident::History};
+use job::{incident::History, unstable::Event};
 use serde::Deserialize;
 
 use crate::About;

@@ -4,11 +4,19 @@
 //! a screen, and [`html`] embeds that in a self-contained page. Nothing here talks to a job.
 
 mod about;
+mod compat;
 mod journal;
 mod page;
 mod view;
 
 pub use about::About;
-pub use journal::{Events, Journal, latest_history, node_folders};
+pub use compat::Events;
+pub use journal::{Journal, latest_history, node_folders};
 pub use page::{html, json, redact};
 pub use view::View;
+
+/// Not a stable interface: see `job::unstable`.
+#[doc(hidden)]
+pub mod unstable {
+    pub use crate::journal::Events;
+}

@@ -8,7 +8,7 @@ use actors::{
     observer::{COLLECTIVE_BROKE, LogReader},
 };
 use common::process::ask;
-use job::{command::Event, incident::Incident, message::Broken, plan::Member, state::Phase};
+use job::{incident::Incident, message::Broken, plan::Member, state::Phase, unstable::Event};
 use report::node_folders;
 
 use super::{
@@ -341,8 +341,9 @@ fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
         for line in text.lines() {
             let Ok(value) = serde_json::from_str::<serde_json::Value>(line) else { continue };
             let number = |field: &str| value.get(field).and_then(serde_json::Value::as_u64);
-            // Every node records these.
+            // Older releases recorded these on every node, without an index.
             if let Some(kind @ ("loss_exploded" | "loss_recovered")) = value["kind"].as_str()
+                && number("index").is_none()
                 && !explosions.insert((kind.to_owned(), number("first"), number("exploded")))
             {
                 continue;

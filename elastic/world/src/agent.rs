@@ -1,21 +1,19 @@
 //! The real agent core, together with a Raft member that the simulator steps.
 
 use std::{
-    sync::Arc,
     task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
 
 use actors::{
-    agent::core::{
-        self, AnyInput, Effect, EffectExt, Identity, Input, RaftCall, RaftFuture, RaftResult, Setup,
-    },
+    agent::core::{self, Identity, RaftCall, RaftFuture, RaftResult, Setup},
     control_group::{
         Applied, AppliedReceiver, Error, Founding, Handle, Options, Outbound, Status, Stepped,
         VirtualDisk,
     },
+    unstable::agent::{Effect, Input},
 };
-use job::{Step, ext::Envelope, leader::Moment, timeouts::Timeouts};
+use job::{Step, leader::Moment, timeouts::Timeouts};
 use tokio::sync::watch;
 
 use crate::replica::{Facts, Replica};
@@ -27,7 +25,6 @@ const EVENTS: usize = 1024;
 pub(crate) enum Do {
     /// Any effect but a Raft call.
     Effect(Box<Effect>),
-    Ext(Box<EffectExt>),
     Raft(Vec<Outbound>),
     /// Step the Raft member soon.
     Turn,
@@ -74,7 +71,7 @@ impl Agent {
         };
         let (member, group, applied) =
             Stepped::<Replica>::start(options, disk, founding, me.boot, at.now)?;
-        let job = Arc::clone(&group.state().borrow().state.0);
+        let job = group.state().borrow().state.job();
         let raft = group.status().borrow().clone();
         let setup = Setup { me, timeouts, job, raft, recorded: Step(0), entropy: || [0; 32] };
         let (core, (planning, calls, results)) = (core::Agent::new(setup, at), Default::default());
@@ -98,9 +95,9 @@ impl Agent {
         Self { fixed_members: true, ..self }
     }
 
-    pub(crate) fn handle(&mut self, input: impl Into<AnyInput>, at: Moment, todo: &mut Vec<Do>) {
+    pub(crate) fn handle(&mut self, input: Input, at: Moment, todo: &mut Vec<Do>) {
         let (decisions, began) = (self.core.decisions(), self.fixed_members.then(Instant::now));
-        let effects = self.core.handle_any(input.into(), at);
+        let effects = self.core.on_input(input, at);
         if let Some(began) = began.filter(|_| self.core.decisions() > decisions) {
             let spent = began.elapsed();
             self.planning.decisions += 1;
@@ -108,13 +105,6 @@ impl Agent {
             self.planning.longest = self.planning.longest.max(spent);
         }
         for effect in effects {
-            let effect = match effect {
-                Envelope::Base(effect) => effect,
-                Envelope::Ext(effect) => {
-                    todo.push(Do::Ext(Box::new(effect)));
-                    continue;
-                }
-            };
             match effect {
                 Effect::Raft(RaftCall::Change(_)) if self.fixed_members => {}
                 Effect::Raft(call) => {
@@ -147,7 +137,7 @@ impl Agent {
     }
 
     fn catch_up(&mut self, at: Moment, todo: &mut Vec<Do>) {
-        let mut inputs = vec![Input::State(Arc::clone(&self.group.state().borrow().state.0))];
+        let mut inputs = vec![Input::State(self.group.state().borrow().state.job())];
         while let Ok(entry) = self.applied.try_recv() {
             if let Applied::Events { index, events } = &*entry {
                 todo.push(Do::Facts(*index, events.clone()));

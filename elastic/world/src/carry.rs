@@ -7,33 +7,30 @@ use std::{
 };
 
 use actors::{
-    agent::{
-        core::{AnyInput, Effect, EffectExt, Identity, Input, InputExt},
-        storage,
-    },
+    agent::{core::Identity, storage},
     control_group::Outbound,
+    unstable::agent::{Effect, Input},
 };
 use job::{
     StoreId, WorkerId,
     activity::Phase,
-    ext::{AgentMessageExt, Envelope},
-    message::ToWorker,
     plan::WorkerRef,
     state::JobState,
+    unstable::{AgentMessage, ToWorker},
 };
 
 use crate::{
     agent::Do,
     queue::Micros,
     worker::{Happening, PIPE, Worker},
-    world::{Event, Mail, Seen, Task, World},
+    world::{Event, Mail, Task, World},
 };
 
 /// Work on the checkpoint folder, which another thread does.
 pub(crate) type Work = Box<dyn FnOnce() -> Done + Send>;
 
 pub(crate) enum Done {
-    Task(Box<AnyInput>),
+    Task(Box<Input>),
     /// The first state of a new era.
     Claimed(Result<Box<JobState>, String>),
 }
@@ -43,42 +40,10 @@ impl World {
         let Some(agent) = &self.nodes[node].agent else { return };
         match what {
             Do::Effect(effect) => self.perform(node, *effect),
-            Do::Ext(effect) => self.perform_ext(node, *effect),
             Do::Raft(messages) => messages.into_iter().for_each(|m| self.carry(node, m)),
             Do::Turn => self.ask_turn(node),
             Do::Facts(index, facts) => self.note(agent.core.job().era, index, facts),
         }
-    }
-
-    fn perform_ext(&mut self, node: usize, effect: EffectExt) {
-        let Some(agent) = &self.nodes[node].agent else { return };
-        let (boot, era) = (agent.core.me().boot, agent.core.job().era);
-        match effect {
-            EffectExt::Send(to, message) => {
-                if let Envelope::Ext(AgentMessageExt::Heartbeat(beat)) = &message {
-                    let shards = beat.report.workers.iter().flat_map(|worker| &worker.saved);
-                    self.nodes[node].costs.indexes_sent +=
-                        shards.filter(|shard| !shard.index.is_empty()).count() as u64;
-                }
-                if let Some(peer) = self.member(era, to.raft_id()) {
-                    self.send(node, (peer, to), Mail::Agent(Box::new(message)));
-                }
-            }
-            EffectExt::Tell(id, order) => {
-                if let Some(worker) = self.worker_of(boot, id) {
-                    if let Envelope::Base(ToWorker::Lease { until_micros }) = order {
-                        self.leases.insert(worker, Duration::from_micros(until_micros));
-                    }
-                    self.later(PIPE, Event::Worker(worker, Happening::Order(order)));
-                }
-            }
-            _ => self.unperformed(),
-        }
-    }
-
-    /// An effect was added to the shipped code, and not to the simulator.
-    pub(crate) fn unperformed(&mut self) {
-        self.seen.push(Seen::Broken("the simulator does not perform an effect".into()));
     }
 
     fn perform(&mut self, node: usize, effect: Effect) {
@@ -98,7 +63,7 @@ impl World {
                 self.offload(
                     (node, boot),
                     reading,
-                    Box::new(move || Done::Task(Box::new(task.perform(&*mount)))),
+                    Box::new(move || Done::Task(Box::new(task.execute(&*mount)))),
                 );
             }
             Effect::BeginEra(era) => {
@@ -127,7 +92,24 @@ impl World {
             }
             Effect::Kill(id) => self.worker_of(boot, id).into_iter().for_each(|w| self.exit(w)),
             Effect::Exit(ended) => self.ended(node, ended.map(|ended| ended.outcome)),
-            Effect::Send(..) | Effect::Tell(..) => self.unperformed(),
+            Effect::Send(to, message) => {
+                if let AgentMessage::Heartbeat(beat) = &message {
+                    let shards = beat.report.workers.iter().flat_map(|worker| &worker.saved);
+                    self.nodes[node].costs.indexes_sent +=
+                        shards.filter(|shard| !shard.index.is_empty()).count() as u64;
+                }
+                if let Some(peer) = self.member(job.era, to.raft_id()) {
+                    self.send(node, (peer, to), Mail::Agent(Box::new(message)));
+                }
+            }
+            Effect::Tell(id, order) => {
+                if let Some(worker) = self.worker_of(boot, id) {
+                    if let ToWorker::Lease { until_micros } = order {
+                        self.leases.insert(worker, Duration::from_micros(until_micros));
+                    }
+                    self.later(PIPE, Event::Worker(worker, Happening::Order(order)));
+                }
+            }
             Effect::Raft(_) | Effect::Reply(..) | Effect::Notice(_) | Effect::Record(_) => {}
         }
     }
@@ -204,7 +186,7 @@ impl World {
                 }
                 self.ask_turn(node);
             }
-            Mail::Agent(message) => self.input(node, InputExt::Peer(sender, *message)),
+            Mail::Agent(message) => self.input(node, Input::Peer(sender, *message)),
         }
     }
 
@@ -218,9 +200,7 @@ impl World {
         };
         let input = match done {
             Done::Task(input) => *input,
-            Done::Claimed(state) => {
-                Input::EraChanged(state.map(|state| self.begin(node, &state))).into()
-            }
+            Done::Claimed(state) => Input::EraChanged(state.map(|state| self.begin(node, &state))),
         };
         self.input(node, input);
     }

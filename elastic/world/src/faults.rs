@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actors::agent::{Wish, core::Input};
+use actors::{agent::Wish, unstable::agent::Input};
 use job::{Incarnation, NodeId, StoreId};
 
 use crate::{

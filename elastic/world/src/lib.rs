@@ -14,6 +14,7 @@
 
 mod agent;
 mod carry;
+mod compat;
 mod faults;
 mod history;
 mod links;
@@ -27,9 +28,16 @@ mod storage;
 mod worker;
 mod world;
 
+pub use compat::Seen;
 pub use history::History;
 pub use links::{Cut, Nodes, nodes};
 pub use queue::Micros;
 pub use random::Random;
 pub use worker::{Place, Worker};
-pub use world::{Costs, Seen, Settings, World};
+pub use world::{Costs, Settings, World};
+
+/// Not a stable interface: see `job::unstable`.
+#[doc(hidden)]
+pub mod unstable {
+    pub use crate::world::Seen;
+}

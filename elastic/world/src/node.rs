@@ -5,15 +5,16 @@ use std::{sync::Arc, time::Duration};
 use actors::{
     agent::{
         Outcome, checkpoints,
-        core::{self, AnyInput, Identity, Input},
+        core::{self, Identity},
         ledger,
     },
     control_group::{Founding, VirtualDisk},
+    unstable::agent::Input,
 };
 use dcp::folder::Genesis;
 use job::{
-    Era, JobId, NodeId, Step, StoreId, message::ToWorker, plan::Timestamp,
-    replicated::StateMachine, spec::JobSpec, state::JobState,
+    Era, JobId, NodeId, Step, StoreId, plan::Timestamp, replicated::StateMachine, spec::JobSpec,
+    state::JobState, unstable::ToWorker,
 };
 
 use crate::{
@@ -65,7 +66,7 @@ pub(crate) struct Node {
     pub(crate) home: Option<Home>,
     pub(crate) agent: Option<Box<Agent>>,
     /// Between two eras: the previous core, and the inputs for the next.
-    pub(crate) between_eras: Option<(Box<core::Agent>, Vec<AnyInput>)>,
+    pub(crate) between_eras: Option<(Box<core::Agent>, Vec<Input>)>,
     /// The boot ids that the current process had in earlier eras.
     pub(crate) former_boots: Vec<u64>,
     pub(crate) mount: Arc<Mount>,
@@ -403,7 +404,7 @@ impl World {
                 true => self.random.range(10_000, 600_000),
                 false => self.random.range(100, 5_000),
             };
-            self.later(after, Event::Worker(worker, Happening::Order(ToWorker::End.into())));
+            self.later(after, Event::Worker(worker, Happening::Order(ToWorker::End)));
         }
     }
 

@@ -6,9 +6,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::{NodeId, activity::Phase, command::Event as Fact, state, timeouts::Timeouts};
+use job::{NodeId, activity::Phase, state, timeouts::Timeouts, unstable::Event as Fact};
 
-use crate::{Micros, Nodes, Seen, Settings, World, worker::Happening, world::Event};
+use crate::{
+    Micros, Nodes, Settings, World,
+    worker::Happening,
+    world::{Event, Seen},
+};
 
 /// The most nodes at once.
 pub const MAX_NODES: usize = Nodes::BITS as usize;
@@ -183,7 +187,7 @@ impl<'a> Player<'a> {
                 self.skip(end);
             } else {
                 self.world.step();
-                self.world.take_seen().into_iter().try_for_each(|seen| self.observe(seen))?;
+                self.world.observe().into_iter().try_for_each(|seen| self.observe(seen))?;
             }
         }
         Ok(())

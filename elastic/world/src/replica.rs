@@ -2,11 +2,16 @@
 
 use std::sync::Arc;
 
-use job::{command::Event, entry::Entry, replicated::StateMachine, state::JobState};
+use job::{
+    entry::Entry,
+    replicated::StateMachine,
+    state::JobState,
+    unstable::{Event, ReplicatedJob},
+};
 
 /// [`JobState`], which tells each fact together with the state that it led to.
 #[derive(Clone, Debug)]
-pub(crate) struct Replica(pub(crate) Arc<JobState>);
+pub(crate) struct Replica(pub(crate) ReplicatedJob);
 
 /// What became true by one entry of the log.
 #[derive(Clone, Debug)]
@@ -17,20 +22,26 @@ pub(crate) struct Facts {
     pub(crate) state: Arc<JobState>,
 }
 
+impl Replica {
+    pub(crate) fn job(&self) -> Arc<JobState> {
+        Arc::clone(&self.0.0)
+    }
+}
+
 impl StateMachine for Replica {
     type Command = Entry;
     type Event = Facts;
 
     fn apply(&mut self, entry: Entry) -> Vec<Facts> {
-        let events = StateMachine::apply(Arc::make_mut(&mut self.0), entry);
-        vec![Facts { events, state: Arc::clone(&self.0) }]
+        let events = self.0.apply(entry);
+        vec![Facts { events, state: self.job() }]
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        StateMachine::snapshot(&*self.0)
+        self.0.snapshot()
     }
 
     fn restore(bytes: &[u8]) -> Result<Self, String> {
-        JobState::restore(bytes).map(|state| Self(Arc::new(state)))
+        ReplicatedJob::restore(bytes).map(Self)
     }
 }

@@ -10,15 +10,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use actors::{
-    agent::core::{AnyInput, Effect, EffectExt, Identity, Input, InputExt, WorkerEvent},
+    agent::core::Identity,
     control_group::{Founding, VirtualDisk},
+    unstable::agent::{Effect, Input, WorkerEvent},
 };
 use job::{
     Era, Generation, Incarnation, JobId, NodeId, Step, StoreId, WorkerId, codec,
-    command::{Command, Event},
-    ext::{AnyAgentMessage, Envelope, Heartbeat},
     leader::Moment,
-    message::{FromWorker, ToWorker},
     plan::{Member, Plan, Purpose, Restore, Seal, Shard, Stop, Timestamp, WorkerRef},
     replicated::StateMachine,
     report::{Digests, NodeReport, Position, Progress, ResumeTiming, Sealed, Usage, WorkerReport},
@@ -27,6 +25,7 @@ use job::{
     state::JobState,
     supervised::Supervised,
     timeouts::Timeouts,
+    unstable::{AgentMessage, Command, Event, FromWorker, Heartbeat, ToWorker},
 };
 
 use crate::{
@@ -85,7 +84,7 @@ enum Happens {
     Tick(usize),
     Decide(usize),
     Raft { to: usize, bytes: Vec<u8> },
-    Told { to: usize, from: usize, message: AnyAgentMessage },
+    Told { to: usize, from: usize, message: AgentMessage },
     Worker { node: usize, worker: WorkerId, message: FromWorker },
     Reset { at: usize, lost: usize },
     Beat { node: usize, again: bool },
@@ -279,7 +278,7 @@ impl Scale {
                 self.ask_turn(to, 0);
             }
             Happens::Told { to, from, message } => {
-                self.input(to, InputExt::Peer(self.members[from].store, message));
+                self.input(to, Input::Peer(self.members[from].store, message));
             }
             Happens::Worker { node, worker, message } => {
                 self.input(node, Input::Worker(worker, WorkerEvent::Message(message)));
@@ -317,7 +316,7 @@ impl Scale {
         Moment { now: Duration::from_micros(self.now), clock: Timestamp(self.now) }
     }
 
-    fn input(&mut self, node: usize, input: impl Into<AnyInput>) {
+    fn input(&mut self, node: usize, input: Input) {
         let (at, mut todo) = (self.moment(), Vec::new());
         self.agents[node].handle(input, at, &mut todo);
         todo.into_iter().for_each(|what| self.carry_out(node, what));
@@ -338,15 +337,14 @@ impl Scale {
                     facts.events.iter().for_each(|event| self.fact(node, event, &facts.state));
                 }
             }
-            Do::Ext(effect) => self.perform_ext(node, *effect),
             Do::Turn => self.ask_turn(node, 0),
             Do::Effect(effect) => self.perform(node, *effect),
         }
     }
 
-    fn perform_ext(&mut self, node: usize, effect: EffectExt) {
+    fn perform(&mut self, node: usize, effect: Effect) {
         match effect {
-            EffectExt::Send(to, message) => {
+            Effect::Send(to, message) => {
                 let Some(to) = self.by_raft.get(&to.raft_id()).copied() else { return };
                 self.count_beat(&message);
                 if to < VOTERS {
@@ -354,17 +352,11 @@ impl Scale {
                     self.later(after, Happens::Told { to, from: node, message });
                 }
             }
-            EffectExt::Tell(worker, Envelope::Base(ToWorker::Plan { plan, .. })) => {
+            Effect::Tell(worker, ToWorker::Plan { plan, .. }) => {
                 let message = FromWorker::Sealed(sealed(plan.generation));
                 let after = self.random.range(100, 2_000);
                 self.later(after, Happens::Worker { node, worker, message });
             }
-            _ => {}
-        }
-    }
-
-    fn perform(&mut self, node: usize, effect: Effect) {
-        match effect {
             Effect::Flush => self.later(5_000, Happens::Decide(node)),
             Effect::Storage(task) => self.input(node, Input::Storage(task.run(&*self.mount))),
             Effect::Spawn { worker, .. } => {
@@ -407,7 +399,7 @@ impl Scale {
         }
     }
 
-    fn count_beat(&mut self, message: &AnyAgentMessage) {
+    fn count_beat(&mut self, message: &AgentMessage) {
         self.beats.messages += 1;
         self.beats.bytes += codec::encode(message).len() as u64;
     }
@@ -527,8 +519,8 @@ fn sealed(generation: Generation) -> Sealed {
 
 fn worker(node: usize, generation: Generation) -> WorkerReport {
     let mut known = Supervised::new(WorkerId(1), 0, 1);
-    known.hear(FromWorker::Ready { address: address(node), digests: DIGESTS });
-    known.hear(FromWorker::Step(progress(generation)));
+    known.on_message(FromWorker::Ready { address: address(node), digests: DIGESTS });
+    known.on_message(FromWorker::Step(progress(generation)));
     known.report
 }
 
@@ -576,7 +568,7 @@ fn training(members: &[Identity]) -> JobState {
         let incarnation = Incarnation(number);
         let worker = WorkerRef { node: node.clone(), incarnation, worker: WorkerId(1) };
         plan.members.push(Member { worker, slot: 0, pid: 1, address });
-        state.apply(Command::Admit { node, store, boot, address, slots: 1, pid: 1, at });
+        state.execute(Command::Admit { node, store, boot, address, slots: 1, pid: 1, at });
     }
     let timing = ResumeTiming { generation: FIRST, ..ResumeTiming::default() };
     let (restore, reason) = (Restore::Initial, String::new());
@@ -586,7 +578,7 @@ fn training(members: &[Identity]) -> JobState {
         Command::Seal(Seal { generation: FIRST, restore, reason, at }),
         Command::Resume { generation: FIRST, step: STEP, timing, at },
     ] {
-        state.apply(command);
+        state.execute(command);
     }
     state
 }

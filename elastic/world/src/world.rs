@@ -7,12 +7,10 @@ use std::{
     time::Duration,
 };
 
-use actors::agent::core::{AnyInput, Input, InputExt};
+use actors::unstable::agent::Input;
 use dcp::folder::Record;
 use job::{
     Era, Generation, Step, StoreId, activity,
-    command::Event as Fact,
-    ext::AnyAgentMessage,
     failure::FailureKind,
     leader::Moment,
     mesh::Parallel,
@@ -20,6 +18,7 @@ use job::{
     spec::Sharding,
     state::{JobState, Phase},
     timeouts::Timeouts,
+    unstable::{AgentMessage, Event as Fact},
 };
 
 use crate::{
@@ -62,46 +61,34 @@ pub struct Settings {
 
 /// Something that a test may want to know.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
 pub enum Seen {
-    /// A fact of an era, and the state after the entry that it came with.
+    /// An event, and the state after the log entry that it came with.
     Fact {
-        /// The era.
         era: Era,
-        /// The fact.
         event: Fact,
-        /// The state.
         state: Arc<JobState>,
     },
     /// A worker has the state with which its generation begins.
     Began {
-        /// Its number.
         worker: usize,
-        /// Its place then.
         at: Place,
-        /// Its state then.
         state: History,
     },
-    /// A worker applied a step.
+    /// A worker applied a step. The first rank had `voted` for it then, and this one had checked
+    /// its lease at `leased`.
     Applied {
-        /// Its number.
         worker: usize,
-        /// Its place then.
         at: Place,
-        /// Its state then.
         state: History,
-        /// When the first rank voted for it.
         voted: Micros,
-        /// When it had looked at its lease.
         leased: Micros,
     },
-    /// An era was begun by a node.
     EraBegun {
-        /// The era.
         era: Era,
-        /// The node's number.
         node: usize,
     },
-    /// What must be impossible whatever was decided.
+    /// Something that must be impossible, whatever was decided.
     Broken(String),
 }
 
@@ -122,7 +109,7 @@ pub(crate) enum Event {
     Turn(usize),
     Synced { node: usize, boot: u64, count: usize },
     Tick { node: usize, boot: u64 },
-    Input { node: usize, boot: u64, input: Box<AnyInput> },
+    Input { node: usize, boot: u64, input: Box<Input> },
     Mail { to: StoreId, from: usize, sender: StoreId, mail: Mail },
     Work { node: usize, boot: u64, number: u64 },
     Worker(usize, Happening),
@@ -131,7 +118,7 @@ pub(crate) enum Event {
 #[derive(Clone)]
 pub(crate) enum Mail {
     Raft(Vec<u8>),
-    Agent(Box<AnyAgentMessage>),
+    Agent(Box<AgentMessage>),
 }
 
 /// Work on the checkpoint folder that is under way, or its outcome.
@@ -151,6 +138,8 @@ pub struct World {
     pub(crate) divergence: Option<job::divergence::Divergence>,
     /// The arguments of [`Self::fail_from`].
     pub(crate) fatal: Option<(job::Step, Option<FailureKind>, String)>,
+    /// The argument of [`Self::stop_early_at`].
+    pub(crate) early_stop: Option<Step>,
     pub(crate) saves_in_background: bool,
     pub(crate) max_failures: u32,
     /// Whether shards without a replica have a copy on another node.
@@ -215,6 +204,7 @@ impl World {
             phases: BTreeMap::new(),
             divergence: None,
             fatal: None,
+            early_stop: None,
             peer_copies: !seed.is_multiple_of(5),
             max_peer_copies: job::peers::DEFAULT_COPIES,
             peer_capacity: u32::MAX,
@@ -305,6 +295,19 @@ impl World {
         self.connects_in_background &= kind.is_some();
     }
 
+    /// Makes every trainer end training once it has applied `step`, as a script's callback can.
+    #[doc(hidden)]
+    pub fn stop_early_at(&mut self, step: Step) {
+        self.early_stop = Some(step);
+    }
+
+    /// The step at which the job is to finish.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_step(&self) -> Step {
+        Step(self.settings.steps).min(self.early_stop.unwrap_or(Step(u64::MAX)))
+    }
+
     /// What checkpoints have cost a node since its agent started.
     #[must_use]
     pub fn costs(&self, node: usize) -> Costs {
@@ -329,7 +332,7 @@ impl World {
         self.truth().is_some_and(|state| matches!(state.phase, Phase::Finished(_)))
     }
 
-    /// A worker by its number in [`Seen`].
+    /// A worker by its number in [`Seen`](crate::Seen).
     #[must_use]
     pub fn worker(&self, number: usize) -> &Worker {
         &self.workers[number]
@@ -360,7 +363,8 @@ impl World {
     }
 
     /// What happened since the last call.
-    pub fn take_seen(&mut self) -> Vec<Seen> {
+    #[doc(hidden)]
+    pub fn observe(&mut self) -> Vec<Seen> {
         std::mem::take(&mut self.seen)
     }
 
@@ -380,13 +384,8 @@ impl World {
     }
 
     /// An input for one process start of an agent.
-    pub(crate) fn input_later(
-        &mut self,
-        after: Micros,
-        (node, boot): (usize, u64),
-        input: impl Into<AnyInput>,
-    ) {
-        self.later(after, Event::Input { node, boot, input: Box::new(input.into()) });
+    pub(crate) fn input_later(&mut self, after: Micros, (node, boot): (usize, u64), input: Input) {
+        self.later(after, Event::Input { node, boot, input: Box::new(input) });
     }
 
     pub(crate) fn confused(&mut self, worker: usize, what: &str) {
@@ -416,11 +415,7 @@ impl World {
             Event::Mail { to, from, sender, mail } => self.deliver(to, (from, sender), mail),
             Event::Input { node, boot, input }
                 if self.nodes[node].former_boots.contains(&boot)
-                    && matches!(
-                        *input,
-                        AnyInput::Base(Input::Worker(..) | Input::Wish(_))
-                            | AnyInput::Ext(InputExt::Worker(..))
-                    ) =>
+                    && matches!(*input, Input::Worker(..) | Input::Wish(_)) =>
             {
                 if let Some((_, backlog)) = &mut self.nodes[node].between_eras {
                     backlog.push(*input);
@@ -456,7 +451,7 @@ impl World {
                 let agent = self.nodes[node].agent.as_ref();
                 let error = agent.and_then(|agent| agent.group.store_error());
                 if self.full_disks.contains_key(&node) {
-                    self.input(node, actors::agent::core::InputExt::Store(error));
+                    self.input(node, Input::Store(error));
                 }
                 self.input(node, Input::Tick);
                 let beat = self.timeouts.beat.as_micros() as Micros;
@@ -469,7 +464,7 @@ impl World {
         }
     }
 
-    pub(crate) fn input(&mut self, node: usize, input: impl Into<AnyInput>) {
+    pub(crate) fn input(&mut self, node: usize, input: Input) {
         self.with(node, |agent, at, todo| agent.handle(input, at, todo));
     }
 

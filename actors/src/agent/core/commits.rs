@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use job::{Generation, Step, command::Event, ext::AnyCommand};
+use job::{Generation, Step, unstable::Command};
 
 use super::Context;
 
@@ -18,7 +18,7 @@ pub(super) struct Commits(BTreeMap<(Step, Generation), Save>);
 #[derive(Debug)]
 enum Save {
     Assembling { since: Duration },
-    Assembled { command: Box<AnyCommand>, propose_at: Duration },
+    Assembled { command: Box<Command>, propose_at: Duration },
 }
 
 impl Commits {
@@ -30,7 +30,7 @@ impl Commits {
         &mut self,
         cx: &mut Context,
         save: (Step, Generation),
-        command: Option<AnyCommand>,
+        command: Option<Command>,
     ) {
         match command.map(Box::new) {
             Some(command) => self.0.insert(save, Save::Assembled { command, propose_at: cx.now() }),
@@ -39,14 +39,14 @@ impl Commits {
         self.poll(cx);
     }
 
-    pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
-        match event {
-            // A repeated proposal could bring back a checkpoint that has been found damaged since.
-            Event::CheckpointCommitted { step, .. } => self.0.retain(|save, _| save.0 > *step),
-            Event::JobFailed { .. } => self.0.clear(),
-            _ => return,
-        }
+    /// A repeated proposal could bring back a checkpoint that has been found damaged since.
+    pub(super) fn on_committed(&mut self, cx: &mut Context, step: Step) {
+        self.0.retain(|save, _| save.0 > step);
         self.poll(cx);
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
     }
 
     /// Proposes the oldest save, and repeats that until the proposal no longer applies.
@@ -60,7 +60,7 @@ impl Commits {
                 Save::Assembled { propose_at, .. } if cx.now() < *propose_at => return,
                 Save::Assembled { command, propose_at } if applies(cx, command) => {
                     *propose_at = cx.now() + cx.timeouts.budget;
-                    return cx.propose(AnyCommand::clone(command));
+                    return cx.propose(Command::clone(command));
                 }
                 _ => oldest.remove(),
             };
@@ -68,6 +68,6 @@ impl Commits {
     }
 }
 
-fn applies(cx: &Context, command: &AnyCommand) -> bool {
-    (*cx.job).clone().apply_any(command.clone()).is_some()
+fn applies(cx: &Context, command: &Command) -> bool {
+    (*cx.job).clone().execute(command.clone()).is_some()
 }

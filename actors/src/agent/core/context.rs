@@ -10,19 +10,21 @@ use std::{
 use job::{
     NodeId, StoreId, WorkerId,
     entry::Entry,
-    ext::{AnyAgentMessage, AnyCommand, AnyToWorker},
     leader::Moment,
     plan::WorkerRef,
     state::{JobState, Node},
     timeouts::Timeouts,
+    unstable::{AgentMessage, Command, JobSettings, ToWorker},
 };
 
 use super::{
-    AnyEffect, Effect, EffectExt, RaftCall, storage_errors::StorageErrors, writes::Writes,
+    io::{Effect, RaftCall},
+    storage_errors::StorageErrors,
+    writes::Writes,
 };
 use crate::{
     agent::{
-        Notice,
+        notice::Notice,
         storage::{Task, Write, WriteError, WriteKind},
     },
     control_group::Status,
@@ -51,11 +53,11 @@ pub(super) struct Context {
     /// Its `clock` is the job's.
     pub(super) at: Moment,
     pub(super) time: super::timekeeper::Timekeeper,
-    pub(super) effects: Vec<AnyEffect>,
+    pub(super) effects: Vec<Effect>,
     /// Messages to this agent itself, handled before the current input's effects are returned.
-    pub(super) loopback: VecDeque<AnyAgentMessage>,
+    pub(super) loopback: VecDeque<AgentMessage>,
     pub(super) writes: Writes,
-    pub(super) storage_timeout: Duration,
+    pub(super) settings: JobSettings,
     pub(super) errors: StorageErrors,
     /// Recent lines of [`Self::warn_rarely`], and when they were printed.
     pub(super) warned: VecDeque<(String, Duration)>,
@@ -84,7 +86,7 @@ impl Context {
     }
 
     pub(super) fn emit(&mut self, effect: Effect) {
-        self.effects.push(effect.into());
+        self.effects.push(effect);
     }
 
     pub(super) fn warn(&mut self, line: impl Into<String>) {
@@ -102,16 +104,16 @@ impl Context {
         }
     }
 
-    pub(super) fn send(&mut self, to: StoreId, message: impl Into<AnyAgentMessage>) {
+    pub(super) fn send(&mut self, to: StoreId, message: impl Into<AgentMessage>) {
         let message = message.into();
         match to == self.me.store {
             true => self.loopback.push_back(message),
-            false => self.effects.push(AnyEffect::Ext(EffectExt::Send(to, message))),
+            false => self.emit(Effect::Send(to, message)),
         }
     }
 
-    pub(super) fn tell(&mut self, worker: WorkerId, message: impl Into<AnyToWorker>) {
-        self.effects.push(AnyEffect::Ext(EffectExt::Tell(worker, message.into())));
+    pub(super) fn tell(&mut self, worker: WorkerId, message: ToWorker) {
+        self.emit(Effect::Tell(worker, message));
     }
 
     /// The leader, if it is this agent or linked to it.
@@ -120,20 +122,20 @@ impl Context {
         stores.find(|store| Some(store.raft_id()) == self.raft.leader).copied()
     }
 
-    pub(super) fn send_to_leader(&mut self, message: impl Into<AnyAgentMessage>) {
+    pub(super) fn send_to_leader(&mut self, message: impl Into<AgentMessage>) {
         if let Some(leader) = self.leader() {
             self.send(leader, message);
         }
     }
 
-    pub(super) fn broadcast(&mut self, message: impl Into<AnyAgentMessage>) {
+    pub(super) fn broadcast(&mut self, message: impl Into<AgentMessage>) {
         let message = message.into();
-        let sends = self.links.keys().map(|peer| EffectExt::Send(*peer, message.clone()));
-        self.effects.extend(sends.map(AnyEffect::Ext));
+        let sends = self.links.keys().map(|peer| Effect::Send(*peer, message.clone()));
+        self.effects.extend(sends);
     }
 
-    pub(super) fn propose(&mut self, command: impl Into<AnyCommand>) {
-        self.emit(Effect::Raft(RaftCall::Propose(Entry::of_any(&self.job, vec![command.into()]))));
+    pub(super) fn propose(&mut self, command: Command) {
+        self.emit(Effect::Raft(RaftCall::Propose(Entry::pack(&self.job, vec![command]))));
     }
 
     pub(super) fn write(&mut self, write: Write) {

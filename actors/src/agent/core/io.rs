@@ -4,22 +4,22 @@ use std::{collections::BTreeSet, pin::Pin, sync::Arc};
 
 use job::{
     Era, Generation, NodeId, Step, StoreId, WorkerId,
-    command::Event,
     entry::Entry,
-    ext::{AnyAgentMessage, AnyToWorker, Envelope, FromWorkerExt},
     leader::Beat,
-    message::{AgentMessage, Broken, FromWorker, ToWorker},
+    message::Broken,
     reforming::{Begun, Pulse},
     replicated::StateMachine,
     report::Progress,
     state::JobState,
+    unstable::{AgentMessage, Event, FromWorker, ToWorker},
     voters::Change,
 };
 
 use super::Request;
 use crate::{
     agent::{
-        Ended, Notice, Wish,
+        Ended, Wish,
+        notice::Notice,
         storage::{Task, TaskResult},
     },
     control_group::{Handle, Status},
@@ -48,6 +48,12 @@ pub enum Input {
     Request(u64, Request),
     /// Answers [`Effect::BeginEra`] and [`Effect::EnterEra`].
     EraChanged(Result<(), String>),
+    /// Before each tick: why the Raft store cannot be written, if it cannot.
+    Store(Option<String>),
+    /// A request to the bucket is still being retried.
+    Outage(String),
+    /// The index of this save could not be written, and its shards are intact.
+    AssemblyInterrupted(Step, Generation, String),
 }
 
 #[derive(Debug)]
@@ -86,52 +92,6 @@ pub enum Effect {
     /// The last effect. `None` continues in a newer era, with the same workers: see
     /// [`Agent::inherit`](super::Agent::inherit).
     Exit(Option<Ended>),
-}
-
-/// Extends [`Input`], which is frozen (see [`job::ext`]).
-#[non_exhaustive]
-pub enum InputExt {
-    /// Replaces [`Input::Peer`].
-    Peer(StoreId, AnyAgentMessage),
-    Worker(WorkerId, FromWorkerExt),
-    /// Before each tick: why the Raft store cannot be written, if it cannot.
-    Store(Option<String>),
-    /// A request to the bucket is still being retried.
-    Outage(String),
-    /// The index of this save could not be written, and its shards are intact.
-    AssemblyInterrupted(Step, Generation, String),
-}
-
-/// Extends [`Effect`], which is frozen.
-#[non_exhaustive]
-pub enum EffectExt {
-    /// Replaces [`Effect::Send`].
-    Send(StoreId, AnyAgentMessage),
-    /// Replaces [`Effect::Tell`].
-    Tell(WorkerId, AnyToWorker),
-    /// Records that the loss has exploded or, with `false`, recovered.
-    Explosion(job::explosion::Rise, bool),
-}
-
-pub type AnyInput = Envelope<Input, InputExt>;
-pub type AnyEffect = Envelope<Effect, EffectExt>;
-
-impl From<InputExt> for AnyInput {
-    fn from(input: InputExt) -> Self {
-        Self::Ext(input)
-    }
-}
-
-/// What a driver that knows only [`Effect`] can perform of this one.
-pub(super) fn into_base(effect: AnyEffect) -> Option<Effect> {
-    match effect {
-        Envelope::Base(effect) => Some(effect),
-        Envelope::Ext(EffectExt::Send(to, message)) => Some(Effect::Send(to, message.into_base()?)),
-        Envelope::Ext(EffectExt::Tell(to, Envelope::Base(message))) => {
-            Some(Effect::Tell(to, message))
-        }
-        Envelope::Ext(_) => None,
-    }
 }
 
 /// An attempt to recover from quorum loss (LG-3).

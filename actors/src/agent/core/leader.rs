@@ -5,27 +5,24 @@ use std::{collections::BTreeMap, time::Duration};
 
 use job::{
     Generation, NodeId, Step, StoreId,
-    command::{Command, Event},
     entry::Entry,
-    ext::{
-        AgentMessageExt, AnyAgentMessage, AnyCommand, CommandExt,
-        Envelope::{Base, Ext},
-        Heartbeat,
-    },
     failure::FailureKind,
     leader::{Beat, Hearing, Leader, Members},
-    message::AgentMessage,
     planner::{self, Limits},
     report::ShardSaved,
     storage::{Retry, StorageError},
+    unstable::{AgentMessage, Command, Event, Heartbeat},
 };
 
 use super::{
-    Context, Effect, RaftCall, RaftResult, commits::Commits, deadline::Deadlines,
+    Context,
+    commits::Commits,
+    deadline::Deadlines,
+    io::{Effect, RaftCall, RaftResult},
     verification::Verifications,
 };
 use crate::agent::{
-    Notice,
+    notice::Notice,
     storage::{LeaderResult, Task, Write},
 };
 
@@ -137,35 +134,43 @@ impl Leadership {
         &mut self,
         cx: &mut Context,
         from: StoreId,
-        message: AnyAgentMessage,
+        message: AgentMessage,
     ) -> bool {
         match message {
-            Ext(AgentMessageExt::Heartbeat(beat)) if beat.report.store == from => {
+            AgentMessage::Heartbeat(beat) if beat.report.store == from => {
                 return self.on_heartbeat(cx, *beat);
             }
-            Base(AgentMessage::Verified { id, intact }) => {
+            AgentMessage::Verified { id, intact } => {
                 return self.verifications.on_answer(cx, &mut self.planner, id, intact);
             }
-            Base(AgentMessage::Drain(node, incarnation)) => {
+            AgentMessage::Drain(node, incarnation) => {
                 cx.propose(Command::Leave { node, incarnation, at: cx.at.clock })
             }
-            Base(AgentMessage::Tokens(change)) => cx.propose(Command::ChangeTokens(change)),
-            Base(AgentMessage::Sealing(generation)) => {
+            AgentMessage::Tokens(change) => cx.propose(Command::ChangeTokens(change)),
+            AgentMessage::Sealing(generation) => {
                 self.planner.extend_seal(generation, cx.now());
                 if self.deadlines.has_expired() {
                     cx.send(from, AgentMessage::Hurry(generation));
                 }
             }
-            Base(AgentMessage::AbandonIn(time)) => {
+            AgentMessage::AbandonIn(time) => {
                 self.deadlines.insert(from, cx.now().saturating_add(time))
             }
-            Base(AgentMessage::Working) => self.last_work = cx.now(),
-            Base(AgentMessage::Stalled(generation))
-                if cx.since(self.last_work) > cx.timeouts.step =>
-            {
+            AgentMessage::Working => self.last_work = cx.now(),
+            AgentMessage::Stalled(generation) if cx.since(self.last_work) > cx.timeouts.step => {
                 cx.send(from, AgentMessage::TimedOut(generation));
             }
-            _ => {}
+            AgentMessage::Heartbeat(_)
+            | AgentMessage::Stalled(_)
+            | AgentMessage::Answer { .. }
+            | AgentMessage::Fenced { .. }
+            | AgentMessage::TimedOut(_)
+            | AgentMessage::ResendIndexes
+            | AgentMessage::Verify { .. }
+            | AgentMessage::Hurry(_)
+            | AgentMessage::StorageError(_)
+            | AgentMessage::Clock { .. }
+            | AgentMessage::Orphan { .. } => {}
         }
         false
     }
@@ -180,7 +185,8 @@ impl Leadership {
             recovery_saves,
             trains_on,
             rises,
-            ..
+            // `Context::hear_time` has taken it.
+            clock: _,
         } = heartbeat;
         let (store, boot, name) = (report.store, report.boot, report.node.clone());
         let known = self.nodes.get(&name).filter(|known| known.boot == boot);
@@ -207,7 +213,7 @@ impl Leadership {
             let is_recorded =
                 refused || cx.job.nodes.get(&name).is_some_and(|node| node.boot == boot);
             let kind = cx.job.removal(&name).filter(|_| is_recorded).unwrap_or_default();
-            cx.send(store, AgentMessageExt::Fenced { boot, kind, cause, refused });
+            cx.send(store, AgentMessage::Fenced { boot, kind, cause, refused });
             return false;
         }
         self.planner.hear_health(&name, health);
@@ -220,7 +226,7 @@ impl Leadership {
         }
         *known = Reported { boot, sent_micros, indexes, storage_error, recovery_saves };
         if let Some(error) = self.storage_error.clone() {
-            cx.send(store, AgentMessageExt::StorageError(error));
+            cx.send(store, AgentMessage::StorageError(error));
         }
         if missing {
             cx.send(store, AgentMessage::ResendIndexes);
@@ -252,15 +258,18 @@ impl Leadership {
         }
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
-        self.planner.applied_in(&cx.job, event, cx.at);
-        self.commits.on_event(cx, event);
+        self.planner.on_event(event, event.failure_kind(&cx.job), cx.at);
         match event {
             Event::Planned { .. } => self.deadlines.on_planned(cx.now()),
             Event::NodeEvicted { node, .. } | Event::NodeRefused { node, .. } => {
                 _ = self.nodes.remove(node)
             }
-            Event::CheckpointCommitted { .. } => cx.publish(),
+            Event::CheckpointCommitted { step, .. } => {
+                self.commits.on_committed(cx, *step);
+                cx.publish();
+            }
             // CKPT-3: older checkpoints outlast this one.
             Event::CheckpointRetired { step }
                 if cx.job.checkpoints.range(..step).next().is_some() =>
@@ -273,7 +282,29 @@ impl Leadership {
                 let verified = verified.map(|(step, _)| *step).collect();
                 cx.write(Write::Retire { era: cx.job.era, through: *step, verified });
             }
-            _ => {}
+            Event::JobFailed { .. } => self.commits.clear(),
+            Event::LossExploded { rise, checkpoint } => cx.warn(match checkpoint {
+                Some(step) => format!("{rise}. The checkpoint of step {step} is kept"),
+                None => format!("{rise}. There is no checkpoint from before"),
+            }),
+            Event::LossRecovered { rise, .. } => {
+                cx.warn(format!("the loss has recovered from its rise at step {}", rise.first))
+            }
+            Event::NodeAdmitted { .. }
+            | Event::DigestsRecorded { .. }
+            | Event::NodeTolerated { .. }
+            | Event::ReformingSet(_)
+            | Event::TokenAdded { .. }
+            | Event::TokenRevoked { .. }
+            | Event::NodeHeldBack { .. }
+            | Event::NodeLeaving { .. }
+            | Event::Sealed { .. }
+            | Event::Resumed { .. }
+            | Event::CheckpointDistrusted { .. }
+            | Event::JobStopping { .. }
+            | Event::JobStopped { .. }
+            | Event::JobStarted { .. }
+            | Event::JobFinished { .. } => {}
         }
     }
 
@@ -284,8 +315,8 @@ impl Leadership {
                 let is_recovery =
                     nodes.any(|node| node.recovery_saves.contains(&(generation, step)));
                 let command = match result {
-                    Ok(Some(command)) if is_recovery => Some(CommandExt::Recovery(command).into()),
-                    Ok(command) => command.map(Base),
+                    Ok(Some(command)) if is_recovery => Some(Command::from(command).for_recovery()),
+                    Ok(command) => command.map(Command::from),
                     Err(why) => self.on_failed_assembly(cx, step, why),
                 };
                 self.commits.on_assembled(cx, (step, generation), command);
@@ -302,6 +333,7 @@ impl Leadership {
                     files: record.files,
                     stall_micros: 0,
                     at: cx.at.clock,
+                    recovery: false,
                 });
                 self.verifications.on_examined(cx, &mut self.planner, step, result)
             }
@@ -319,7 +351,7 @@ impl Leadership {
         let save = (step, generation);
         let previous = self.reassembly.filter(|(known, ..)| *known == save);
         let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), MAX_RETRY_PAUSE);
-        if cx.since(retry.since) >= cx.storage_timeout {
+        if cx.since(retry.since) >= cx.settings.storage_timeout {
             cx.write(Write::Discard { era: cx.job.era, generation, step });
             return self.on_storage(cx, LeaderResult::Assembled(step, generation, Err(why)));
         }
@@ -334,13 +366,13 @@ impl Leadership {
 
     /// STORE-1: nodes exit when the job ends, so it ends only once the ledger has its checkpoints.
     /// Until the storage timeout, removes the end from `commands`.
-    fn await_ledger(&mut self, cx: &Context, commands: &mut Vec<AnyCommand>) {
-        let ends = |command: &AnyCommand| {
-            matches!(command, Base(Command::Finish { .. } | Command::Stopped { .. }))
-        };
+    fn await_ledger(&mut self, cx: &Context, commands: &mut Vec<Command>) {
+        let ends =
+            |command: &Command| matches!(command, Command::Finish { .. } | Command::Stopped { .. });
         if cx.writes.is_recorded() || !commands.iter().any(ends) {
             self.ending_since = None;
-        } else if cx.since(*self.ending_since.get_or_insert(cx.now())) < cx.storage_timeout {
+        } else if cx.since(*self.ending_since.get_or_insert(cx.now())) < cx.settings.storage_timeout
+        {
             commands.retain(|command| !ends(command));
             if commands.is_empty() {
                 self.planner.proposal_ended();
@@ -348,16 +380,11 @@ impl Leadership {
         }
     }
 
-    fn on_failed_assembly(
-        &mut self,
-        cx: &mut Context,
-        step: Step,
-        why: String,
-    ) -> Option<AnyCommand> {
+    fn on_failed_assembly(&mut self, cx: &mut Context, step: Step, why: String) -> Option<Command> {
         if step == cx.job.spec.total_steps {
             let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
-            let failure = Command::Fail { why, final_: false, at: cx.at.clock };
-            return Some(failure.with_kind(FailureKind::Other));
+            let kind = Some(FailureKind::Other);
+            return Some(Command::Fail { why, final_: false, at: cx.at.clock, kind });
         }
         cx.on_save_error(step, format!("checkpoint of step {step} was not completed: {why}"));
         // A stop or a handover may be waiting for it.
@@ -374,18 +401,18 @@ impl Leadership {
         }
         self.verifications.discard_stale(cx, &mut self.planner);
         let limits = Limits::from(&cx.timeouts);
-        let Some(mut decision) = self.planner.decide_any(&cx.job, &limits, cx.at, entropy) else {
+        let decision = self.planner.next_decision(&cx.job, &cx.settings, &limits, cx.at, entropy);
+        let Some(mut decision) = decision else {
             return;
         };
         self.decisions += 1;
         self.await_ledger(cx, &mut decision.commands);
         cx.date_plans(&mut decision.commands);
-        if decision.commands.iter().any(|command| matches!(command, Base(Command::Distrust { .. })))
-        {
-            decision.commands.extend(self.fallback.clone().map(Base));
+        if decision.commands.iter().any(|command| matches!(command, Command::Distrust { .. })) {
+            decision.commands.extend(self.fallback.clone());
         }
         if !decision.commands.is_empty() {
-            cx.emit(Effect::Raft(RaftCall::Decide(Entry::of_any(&cx.job, decision.commands))));
+            cx.emit(Effect::Raft(RaftCall::Decide(Entry::pack(&cx.job, decision.commands))));
         }
         for effect in decision.effects {
             match effect {

@@ -9,12 +9,12 @@ use std::{sync::Arc, time::Duration};
 use job::{
     NodeId, StoreId,
     leader::Beat,
-    message::{AgentMessage, ToWorker},
     reforming::Pulse,
+    unstable::{AgentMessage, ToWorker},
     witness::{Alone, Sight, Witness},
 };
 
-use super::{Context, Effect, NewEra};
+use super::{Context, NewEra, io::Effect};
 use crate::{
     agent::{Outcome, storage::Task},
     clock::micros,

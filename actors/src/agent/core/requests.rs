@@ -6,11 +6,11 @@ use std::time::Duration;
 use job::{
     Incarnation, NodeId,
     admission::TokenChange,
-    message::AgentMessage,
     state::{JobState, Standing},
+    unstable::AgentMessage,
 };
 
-use super::{Context, Effect};
+use super::{Context, io::Effect};
 use crate::agent::admin::LONGEST_ANSWER;
 
 const MAX_PENDING: usize = 16;

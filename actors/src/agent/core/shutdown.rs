@@ -4,11 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use job::{
     failure::FailureKind,
-    message::ToWorker,
     state::{Node, Phase},
+    unstable::ToWorker,
 };
 
-use super::{Context, Effect, Workers, deadline::Notice};
+use super::{Context, Workers, deadline::Notice, io::Effect};
 use crate::agent::{Ended, Outcome};
 
 #[derive(Default)]

@@ -94,7 +94,7 @@ impl Context {
         }
         let is_alone =
             self.errors.outlived_at.is_some_and(|at| self.since(at) > self.timeouts.step);
-        (is_alone || self.store_error_age() >= Some(self.storage_timeout))
+        (is_alone || self.store_error_age() >= Some(self.settings.storage_timeout))
             .then(|| format!("cannot write {why}"))
     }
 

@@ -6,20 +6,18 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use job::{
     Step, StoreId,
     clock::JobClock,
-    command::Command,
-    ext::{
-        AgentMessageExt, AnyAgentMessage, AnyCommand,
-        Envelope::{Base, Ext},
-    },
     incident::{History, LastStep},
     leader::Moment,
-    message::AgentMessage,
     state::JobState,
+    unstable::{AgentMessage, Command},
 };
 
-use super::{Agent, Context, Effect, Record};
+use super::{
+    Agent, Context,
+    io::{Effect, Record},
+};
 use crate::{
-    agent::{Ended, Notice},
+    agent::{Ended, notice::Notice},
     control_group::Role,
 };
 
@@ -51,19 +49,19 @@ impl Context {
     }
 
     /// Takes what a message says about the job's time.
-    pub(super) fn hear_time(&mut self, from: StoreId, message: &AnyAgentMessage) {
+    pub(super) fn hear_time(&mut self, from: StoreId, message: &AgentMessage) {
         let now = self.now();
         match message {
-            Base(AgentMessage::Answer { .. }) => self.time.clock.on_answer(),
-            Ext(AgentMessageExt::Clock { sent_micros, reading }) => {
+            AgentMessage::Answer { .. } => self.time.clock.on_answer(),
+            AgentMessage::Clock { sent_micros, reading } => {
                 self.time.clock.on_leader(*reading, Duration::from_micros(*sent_micros), now);
             }
-            Ext(AgentMessageExt::Heartbeat(beat)) if from != self.me.store => {
+            AgentMessage::Heartbeat(beat) if from != self.me.store => {
                 let Some(theirs) = beat.clock else { return };
                 if self.time.clock.on_heartbeat(from, theirs, now) && self.raft.role == Role::Leader
                 {
                     let (sent_micros, reading) = (beat.sent_micros, self.time.clock.reading(now));
-                    self.send(from, AgentMessageExt::Clock { sent_micros, reading });
+                    self.send(from, AgentMessage::Clock { sent_micros, reading });
                 }
             }
             _ => return,
@@ -73,10 +71,10 @@ impl Context {
 
     /// Tells a plan when training stopped. The planner knows only what this leader has seen since
     /// its election.
-    pub(super) fn date_plans(&self, commands: &mut [AnyCommand]) {
+    pub(super) fn date_plans(&self, commands: &mut [Command]) {
         let Some(last) = self.time.clock.last_step() else { return };
         for command in commands {
-            let Base(Command::Plan(plan)) = command else { continue };
+            let Command::Plan(plan) = command else { continue };
             plan.last_step = last.at.max(self.job.incidents.until()).min(plan.at);
             if plan.failure && self.time.clock.is_before_start(plan.last_step) {
                 plan.noticed = plan.last_step;
@@ -98,7 +96,7 @@ impl Agent {
         clock.on_step(last, now);
     }
 
-    /// The time and token total of a [`Record::Step`] that was just returned.
+    /// The time and token total of a `Record::Step` that was just returned.
     #[must_use]
     pub fn step_just_applied(&self, step: Step) -> LastStep {
         self.cx.step_just_applied(step)
@@ -135,17 +133,15 @@ impl Agent {
         let mut effects = std::mem::take(&mut self.cx.effects);
         for effect in &mut effects {
             match effect {
-                Base(Effect::Record(Record::Step(_, progress))) => {
+                Effect::Record(Record::Step(_, progress)) => {
                     let step = self.step_just_applied(progress.step);
                     self.cx.time.clock.on_step(Some(step), self.cx.now());
                 }
-                Base(Effect::Notice(Notice::Stepped { progress, state })) => {
+                Effect::Notice(Notice::Stepped { progress, state }) => {
                     *state = Arc::new(self.job_at(Some(self.step_just_applied(progress.step))));
                 }
-                Base(Effect::BeginEra(era)) => {
-                    era.previous = Arc::new(self.job_at(self.last_step()))
-                }
-                Base(Effect::Exit(Some(Ended { state: Some(state), .. }))) => {
+                Effect::BeginEra(era) => era.previous = Arc::new(self.job_at(self.last_step())),
+                Effect::Exit(Some(Ended { state: Some(state), .. })) => {
                     *state = Arc::new(self.job_now());
                 }
                 _ => {}

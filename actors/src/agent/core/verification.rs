@@ -11,11 +11,11 @@ use std::{
 
 use dcp::FileDigest;
 use job::{
-    Generation, Step, StoreId, codec, leader::Leader, message::AgentMessage,
-    state::CheckpointRecord,
+    Generation, Step, StoreId, codec, leader::Leader, state::CheckpointRecord,
+    unstable::AgentMessage,
 };
 
-use super::{Context, Effect};
+use super::{Context, io::Effect};
 use crate::agent::{checkpoints::Doubt, storage::Task};
 
 /// Checkpoints that are verified at a time, and requests that a node queues or remembers.

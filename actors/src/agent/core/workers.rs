@@ -1,33 +1,30 @@
 //! The node's device slots: starting workers, relaying plans to them, and supervising them.
 
 mod eras;
+mod messages;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use job::{
     Generation, Step, WorkerId,
     activity::Activity,
-    ext::{FromWorkerExt, ToWorkerExt},
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     health::NodeHealth,
-    message::{AgentMessage, FromWorker, ToWorker},
-    report::{SaveFailed, WorkerReport, WorkerState},
+    report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
+    unstable::{AgentMessage, FromWorker, ToWorker},
 };
 
 use super::{
-    Context, Effect, Record, WorkerEvent,
+    Context,
     deadline::Pace,
     findings::Findings,
+    io::{Effect, WorkerEvent},
     watchdog::{Health, Watchdog},
 };
-use crate::agent::Notice;
 
 /// Workers in a row that may exit before they are ready.
 const MAX_FAILED_STARTS: u32 = 6;
-
-/// Recovery checkpoints that may be waiting for their commit.
-const MAX_RECOVERY_SAVES: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Workers {
@@ -71,8 +68,10 @@ struct Worker {
     heard: Duration,
     watchdog: Watchdog,
     findings: Findings,
-    /// Workers of older releases do not understand [`ToWorkerExt::Leavers`].
+    /// Workers of older releases do not understand [`ToWorker::Leavers`].
     hands_over: bool,
+    /// The newest checkpoint in its latest [`ToWorker::Outlook`], once it has asked for one.
+    outlook: Option<Step>,
     /// The plan that it has yet to answer.
     unanswered: Option<Generation>,
     /// Its `Ready` message, held back until it has left the previous era.
@@ -194,14 +193,17 @@ impl Workers {
     pub(super) fn reconcile(&mut self, cx: &mut Context) {
         for (id, worker) in &mut self.running {
             let Some(name) = cx.worker_ref(*id) else { continue };
-            for order in worker.known.orders(&cx.job, &name) {
+            for order in worker.known.catch_up(&cx.job, &name) {
                 if let ToWorker::Plan { plan, .. } = &order {
                     worker.unanswered = Some(plan.generation);
                 }
                 if worker.hands_over && matches!(order, ToWorker::Seal { .. }) {
-                    cx.tell(*id, ToWorkerExt::Leavers(cx.job.leavers().into()));
+                    cx.tell(*id, ToWorker::Leavers(cx.job.leavers().into()));
                 }
                 cx.tell(*id, order);
+            }
+            if worker.outlook.is_some_and(|saved| saved != newest_checkpoint(cx)) {
+                worker.tell_outlook(cx);
             }
         }
         self.lost.reconcile(&cx.job, |id| cx.worker_ref(id));
@@ -269,10 +271,6 @@ impl Workers {
             return Urgency::Routine;
         };
         match event {
-            // From a worker of an older release.
-            WorkerEvent::Message(FromWorker::Fatal(why)) => {
-                return self.on_ext(cx, id, FromWorkerExt::Failed(legacy::fatal_error(&why), why));
-            }
             WorkerEvent::Message(message) => return self.on_message(cx, id, message),
             WorkerEvent::Spawned { pid, log } => {
                 let mut worker = Worker {
@@ -283,6 +281,7 @@ impl Workers {
                     watchdog: Watchdog::default(),
                     findings: Findings::default(),
                     hands_over: false,
+                    outlook: None,
                     unanswered: None,
                     rejoining: None,
                     timed_out: Generation(0),
@@ -341,123 +340,15 @@ impl Workers {
         };
         self.lost.push(report);
     }
-
-    /// While a worker is `rejoining`, its messages belong to the previous era.
-    pub(super) fn on_ext(
-        &mut self,
-        cx: &mut Context,
-        id: WorkerId,
-        message: FromWorkerExt,
-    ) -> Urgency {
-        match message {
-            FromWorkerExt::TokensSeen(step, tokens) => {
-                cx.time.on_tokens_seen(step, tokens);
-                Urgency::Routine
-            }
-            FromWorkerExt::RecoverySave(..)
-                if self.running.get(&id).is_none_or(|worker| worker.rejoining.is_some()) =>
-            {
-                Urgency::Routine
-            }
-            FromWorkerExt::RecoverySave(generation, step) => {
-                self.recovery_saves.retain(|save| *save != (generation, step));
-                self.recovery_saves.insert(0, (generation, step));
-                self.recovery_saves.truncate(MAX_RECOVERY_SAVES);
-                Urgency::Routine
-            }
-            FromWorkerExt::AskOutlook => {
-                let saved = cx.job.checkpoints.keys().next_back().copied().unwrap_or_default();
-                let between_rollbacks = cx.job.time_between_rollbacks(cx.at.clock);
-                cx.tell(id, ToWorkerExt::Outlook { saved, between_rollbacks });
-                Urgency::Routine
-            }
-            FromWorkerExt::ConnectedInBackground(took) => {
-                tracing::info!(?took, "communicators were created in the background");
-                self.pace.on_connected_in_background(took);
-                Urgency::Routine
-            }
-            FromWorkerExt::LossRise(rise) => {
-                self.running.entry(id).and_modify(|worker| worker.findings.rise = rise);
-                Urgency::Routine
-            }
-            FromWorkerExt::SpikeSkipped(step) => {
-                let worker = self.running.get(&id);
-                if worker.and_then(|of| of.known.rank_in(cx.job.generation())) == Some(0) {
-                    cx.warn(format!("step {step} skipped as a spike (training.spike_sigma)"));
-                }
-                Urgency::Routine
-            }
-            FromWorkerExt::HandsOver => {
-                self.running.entry(id).and_modify(|worker| worker.hands_over = true);
-                Urgency::Routine
-            }
-            FromWorkerExt::Failed(kind, why) => {
-                if let Some(slot) = self.slots.iter_mut().find(|slot| slot.worker == Some(id)) {
-                    slot.failure = Some((id, kind));
-                }
-                self.on_message(cx, id, FromWorker::Fatal(why))
-            }
-            FromWorkerExt::SaveInterrupted(step, why) => {
-                let seconds = cx.storage_timeout.as_secs_f64();
-                let line = format!(
-                    "checkpoint of step {step} is not saved yet: {why}; holding the state and \
-                     retrying for {seconds} s (elastic.storage_timeout_s)"
-                );
-                cx.on_save_error(step, line);
-                Urgency::Routine
-            }
-            message => {
-                tracing::warn!(?message, "unhandled message");
-                Urgency::Routine
-            }
-        }
-    }
-
-    fn on_message(&mut self, cx: &mut Context, id: WorkerId, mut message: FromWorker) -> Urgency {
-        let Some(worker) = self.running.get_mut(&id) else { return Urgency::Routine };
-        worker.heard = cx.now();
-        if !worker.accept(cx.job.era, &message) {
-            return Urgency::Routine;
-        }
-        match message {
-            FromWorker::Activity(activity) => {
-                self.worked |= worker.watch(cx, activity);
-                return Urgency::Routine;
-            }
-            FromWorker::Health(health) => {
-                worker.findings.update(cx, worker.known.rank_in(cx.job.generation()), health);
-                return Urgency::Now;
-            }
-            FromWorker::Sealed(ref sealed) => {
-                worker.unanswered.take_if(|generation| *generation <= sealed.generation);
-            }
-            FromWorker::Saved(ref mut shard) => {
-                self.pace.on_saved(shard.step, cx.now());
-                let index = std::mem::take(&mut shard.index);
-                self.indexes.insert((id, shard.generation, shard.step), (index, false));
-            }
-            FromWorker::Step(progress) => {
-                self.pace.on_step(&progress, cx.now());
-                (self.reached, self.recorded) = (progress.step, self.recorded.max(progress.step));
-                let rank = worker.known.rank_in(progress.generation);
-                cx.effects
-                    .extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress)).into()));
-                if rank == Some(0) {
-                    cx.emit(Effect::Notice(Notice::Stepped {
-                        progress,
-                        state: Arc::clone(&cx.job),
-                    }));
-                }
-            }
-            FromWorker::Restored(timing) => self.pace.on_restored(&timing, cx.now()),
-            FromWorker::Crashed(ref why) => worker.cause = Some(why.clone()),
-            ref other => announce(cx, worker.known.rank_in(cx.job.generation()), other),
-        }
-        worker.known.hear(message)
-    }
 }
 
 impl Worker {
+    fn tell_outlook(&mut self, cx: &mut Context) {
+        let saved = *self.outlook.insert(newest_checkpoint(cx));
+        let between_rollbacks = cx.job.time_between_rollbacks(cx.at.clock);
+        cx.tell(self.known.report.worker, ToWorker::Outlook { saved, between_rollbacks });
+    }
+
     /// Returns whether the worker is a rank at work.
     fn watch(&mut self, cx: &mut Context, activity: Activity) -> bool {
         let health = self.watchdog.sample(activity, &cx.timeouts, cx.now());
@@ -491,30 +382,8 @@ impl Worker {
     }
 }
 
-/// Passes on what only users and logs need to know.
-fn announce(cx: &mut Context, rank: Option<u32>, message: &FromWorker) {
-    match message {
-        &FromWorker::TurnedAway { strangers, stale, late, crowded } => {
-            let counts =
-                [("strangers", strangers), ("stale", stale), ("late", late), ("crowded", crowded)];
-            cx.emit(Effect::Record(Record::Rejected(counts)));
-        }
-        &FromWorker::Validated { step, loss } => {
-            cx.emit(Effect::Notice(Notice::Validated { step, loss }))
-        }
-        FromWorker::SaveFailed(SaveFailed { step, why, .. }) => {
-            cx.on_save_error(*step, format!("checkpoint of step {step} was not saved: {why}"))
-        }
-        FromWorker::Broke(broken) => cx.emit(Effect::Record(Record::Broke(broken.clone()))),
-        FromWorker::Accuses { generation, why, .. } => {
-            tracing::info!(generation = generation.0, why, "a collective broke")
-        }
-        FromWorker::Unloadable { generation, why } => {
-            tracing::warn!(generation = generation.0, why, "a checkpoint cannot be loaded")
-        }
-        FromWorker::Fatal(why) => tracing::error!(rank, why, "worker cannot run"),
-        _ => {}
-    }
+fn newest_checkpoint(cx: &Context) -> Step {
+    cx.job.checkpoints.keys().next_back().copied().unwrap_or_default()
 }
 
 /// Restarts of a worker: at once after a long life, later and later after short

@@ -5,14 +5,13 @@ use std::{fs, net::SocketAddr, path::Path};
 use job::{
     admission::TokenChange,
     codec,
-    command::Command,
-    entry::Entry,
-    ext::CommandExt,
+    entry::{Annotated, Entry},
     failure::FailureKind,
     plan::{Purpose, Restore, Stop},
     reforming::Pulse,
     spec::Sharding,
     state::{JobState, Phase, Standing},
+    unstable::Command,
 };
 use serde_reflection::{Format, Tracer, TracerConfig};
 
@@ -40,7 +39,7 @@ fn schema() -> String {
     trace!(
         FailureKind,
         Command,
-        CommandExt,
+        Annotated,
         Entry,
         JobState,
         Founding,

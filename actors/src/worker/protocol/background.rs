@@ -7,17 +7,16 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use job::{
     Era, Generation,
-    ext::{Envelope, FromWorkerExt},
     plan::{Plan, Purpose, Stop},
-    spec::JobSpec,
+    unstable::FromWorker,
 };
 
-use super::{EffectExt, Operation, Protocol, State};
+use super::{Operation, Protocol, State, io::Effect};
 
 #[derive(Debug, Default)]
 pub(super) struct Background {
     /// The same on all ranks.
-    enabled: bool,
+    pub(super) enabled: bool,
     /// A step has hung beside an attempt, so this worker makes no more.
     has_hung: bool,
     attempt: Option<Attempt>,
@@ -33,11 +32,6 @@ struct Attempt {
 }
 
 impl Background {
-    pub(super) fn enable(&mut self, spec: &JobSpec) {
-        let config: serde_json::Value = serde_json::from_str(&spec.config).unwrap_or_default();
-        self.enabled = config["elastic"]["background_connect"].as_bool().unwrap_or(true);
-    }
-
     /// After a failure there is no step to hide behind, and a save may need no communicators.
     fn applies_to(&self, plan: &Plan) -> bool {
         self.enabled && (plan.stop, plan.purpose) == (Stop::AtStepBoundary, Purpose::Train)
@@ -76,12 +70,12 @@ impl Protocol {
         self.background.attempt =
             Some(Attempt { plan: Arc::clone(&plan), began, took, succeeded: None });
         let timeout = settings.connect;
-        self.effects.push(Envelope::Ext(EffectExt::Connect { plan, rank, timeout }));
+        self.effects.push(Effect::Connect { plan, rank, timeout });
     }
 
     pub(super) fn cancel_background(&mut self) {
         if self.background.attempt.take().is_some() {
-            self.effects.push(Envelope::Ext(EffectExt::CancelConnect));
+            self.effects.push(Effect::CancelConnect);
         }
     }
 
@@ -132,7 +126,7 @@ impl Protocol {
             return self.leave();
         }
         match self.background.attempt.take_if(|_| all) {
-            Some(Attempt { took, .. }) => self.report(FromWorkerExt::ConnectedInBackground(took)),
+            Some(Attempt { took, .. }) => self.report(FromWorker::ConnectedInBackground(took)),
             None => self.cancel_background(),
         }
         self.run(Operation::StartBackend);
@@ -143,17 +137,17 @@ impl Protocol {
 mod tests {
     use job::{
         Incarnation, JobId, NodeId, Step, WorkerId,
-        message::ToWorker,
         plan::{Member, Restore, Seal, Shard, Timestamp, WorkerRef},
         report::Digests,
         shares::Shares,
-        spec::Sharding,
+        spec::{JobSpec, Sharding},
+        unstable::ToWorker,
     };
 
     use super::*;
     use crate::worker::{
         Settings,
-        protocol::{Input, InputExt, Output},
+        protocol::{Output, io::Input},
     };
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -200,7 +194,7 @@ mod tests {
             authority: String::new(),
             join_secret: String::new(),
         });
-        protocol.handle_any(InputExt::ConnectsInBackground.into(), SECOND);
+        protocol.on_input(Input::ConnectsInBackground, SECOND);
         let settings = Settings {
             digests: Digests { dataset: [0; 32], arithmetic: [0; 32] },
             checkpoint_interval: 0,
@@ -225,7 +219,7 @@ mod tests {
             done(),
             Input::Done(Ok(Output::Restored(Some(Step(0))))),
         ] {
-            protocol.handle(input, SECOND);
+            protocol.on_input(input, SECOND);
         }
         assert!(matches!(protocol.state, State::Running(Operation::Prepare)), "{protocol:?}");
         protocol
@@ -233,13 +227,13 @@ mod tests {
 
     fn voting(config: &str) -> Protocol {
         let mut protocol = computing(config);
-        protocol.handle(Input::Done(Ok(Output::Ballot(Vec::new()))), SECOND);
+        protocol.on_input(Input::Done(Ok(Output::Ballot(Vec::new()))), SECOND);
         protocol
     }
 
     fn connects(protocol: &mut Protocol, plan: Input) -> bool {
-        let effects = protocol.handle_any(plan.into(), SECOND);
-        effects.iter().any(|effect| matches!(effect, Envelope::Ext(EffectExt::Connect { .. })))
+        let effects = protocol.on_input(plan, SECOND);
+        effects.iter().any(|effect| matches!(effect, Effect::Connect { .. }))
     }
 
     #[test]
@@ -257,7 +251,7 @@ mod tests {
         for (now, tries_again) in [(5 * SECOND, false), (20 * SECOND, true)] {
             let mut protocol = voting("{}");
             assert!(connects(&mut protocol, plan(2, Stop::AtStepBoundary)));
-            protocol.handle(Input::Agent(ToWorker::TimedOut(Generation(1))), now);
+            protocol.on_input(Input::Agent(ToWorker::TimedOut(Generation(1))), now);
             assert!(!protocol.background.is_running());
             assert_eq!(connects(&mut protocol, plan(3, Stop::AtStepBoundary)), tries_again);
         }

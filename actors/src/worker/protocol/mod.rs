@@ -1,46 +1,36 @@
 //! The worker's side of the protocol, without I/O: plans, seals, votes and leases.
 //!
-//! A driver passes each [`Input`] to [`Protocol::handle`] and performs the [`Effect`]s in order.
+//! A driver passes each input to `Protocol::on_input` and performs the effects in order.
 //! The worker process and the simulator are the two drivers. One [`Operation`] runs at a time.
 //! This module is public for the simulator only.
 
 mod background;
+pub(crate) mod io;
 mod operation;
 mod restore;
 mod save_timer;
 mod steps;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use job::{
     Era, Generation, Step,
     activity::{Activity, Phase},
-    ext::{AnyFromWorker, Envelope, FromWorkerExt, ToWorkerExt},
     failure::{FailureKind, legacy},
-    message::{Broken, FromWorker, ToWorker},
+    message::Broken,
     plan::{Plan, Restore, Shard, Stop},
-    report::{Position, ResumeTiming, Sealed},
+    report::{Position, ResumeTiming, SaveFailed, Sealed},
     spec::JobSpec,
     storage::Retry,
+    unstable::{FromWorker, JobSettings, ToWorker},
 };
 
 use super::{FENCED, STUCK, Settings};
+pub use crate::compat::protocol::{AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt};
 pub use operation::{Failure, Operation, Output, SaveId};
 
-/// Heartbeat intervals between two [`Input::Sample`]s.
+/// Heartbeat intervals between two samples.
 pub const BEATS_PER_SAMPLE: u32 = 3;
-
-#[derive(Debug)]
-pub enum Input {
-    /// The trainer is built, and accepts tensor connections at this address.
-    Built(Settings, SocketAddr),
-    Agent(ToWorker),
-    /// The running operation ended.
-    Done(Result<Output, Failure>),
-    /// The background write ended, with this report.
-    Written(FromWorker),
-    Sample(Sample),
-}
 
 /// What the driver sees of the running operation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,56 +42,6 @@ pub struct Sample {
     pub in_collective: bool,
     /// The backend connects peers on first use and takes long to abort, as NCCL does.
     pub lazy_backend: bool,
-}
-
-#[derive(Debug)]
-pub enum Effect {
-    Report(FromWorker),
-    /// Answered by [`Input::Done`].
-    Run(Operation),
-    /// Aborts the compute and the collectives of the current generation.
-    Abort(String),
-    Exit(i32),
-}
-
-/// Extends [`Input`], which is frozen (see [`job::ext`]).
-#[derive(Debug)]
-#[non_exhaustive]
-pub enum InputExt {
-    Agent(ToWorkerExt),
-    /// The running operation ended with a fatal error. Replaces [`Failure::Fatal`].
-    Failed(FailureKind, String),
-    /// The driver performs [`EffectExt::Connect`]. Comes before [`Input::Built`].
-    ConnectsInBackground,
-    /// The [`EffectExt::Connect`] of this generation has ended, and whether it succeeded.
-    Connected(Era, Generation, bool),
-}
-
-/// Extends [`Effect`], which is frozen.
-#[derive(Debug)]
-#[non_exhaustive]
-pub enum EffectExt {
-    Report(FromWorkerExt),
-    /// The leaving ranks of the generation that is entered next.
-    Leavers(Vec<u32>),
-    /// Creates a generation's communicators beside the running operations (GN-6). Answered by
-    /// [`InputExt::Connected`]. Unless it is cancelled, [`Operation::StartBackend`] takes them.
-    Connect {
-        plan: Arc<Plan>,
-        rank: u32,
-        timeout: Duration,
-    },
-    /// Aborts the latest [`Self::Connect`], and discards its communicators.
-    CancelConnect,
-}
-
-pub type AnyInput = Envelope<Input, InputExt>;
-pub type AnyEffect = Envelope<Effect, EffectExt>;
-
-impl From<InputExt> for AnyInput {
-    fn from(input: InputExt) -> Self {
-        Self::Ext(input)
-    }
 }
 
 #[derive(Debug)]
@@ -120,6 +60,8 @@ enum State {
     Flushing,
     /// That write failed, and is repeated at this time (STORE-1).
     AwaitingRetry(Duration),
+    /// The last save is written, and [`Operation::Finish`] waits for its commit until this time.
+    AwaitingCommit(Duration),
     /// It has no data, and keeps its connections until the plan for its node's departure.
     OutOfData,
     /// After a fatal error or an exit.
@@ -159,6 +101,7 @@ struct Membership {
 #[derive(Debug)]
 pub struct Protocol {
     spec: JobSpec,
+    job: JobSettings,
     settings: Option<Settings>,
     state: State,
     member: Option<Membership>,
@@ -169,13 +112,18 @@ pub struct Protocol {
     writing: bool,
     /// The latest write failed, and has not been reported as a failed save.
     interrupted: bool,
+    /// A failed write of the step that is held. It is reported once training goes on, because the
+    /// trainer may still stop here, and the leader discards a save that is reported.
+    failed_save: Option<SaveFailed>,
+    /// The step of the job's newest checkpoint, once the agent has told it.
+    committed: Option<Step>,
     background: background::Background,
     save_timer: save_timer::SaveTimer,
     /// Of the save that training has stopped for.
     save_kind: save_timer::Kind,
     operations: u64,
     now: Duration,
-    effects: Vec<AnyEffect>,
+    effects: Vec<io::Effect>,
 }
 
 /// The training state, as far as the protocol has to know it.
@@ -198,11 +146,13 @@ struct Held {
 impl Protocol {
     #[must_use]
     pub fn new(spec: JobSpec) -> Self {
+        let job = JobSettings::parse(&spec.config);
         Self {
             background: background::Background::default(),
-            save_timer: save_timer::SaveTimer::new(&spec),
+            save_timer: save_timer::SaveTimer::new(&job, spec.checkpoints),
             save_kind: save_timer::Kind::Regular,
             spec,
+            job,
             settings: None,
             state: State::Starting,
             member: None,
@@ -219,68 +169,39 @@ impl Protocol {
             },
             writing: false,
             interrupted: false,
+            failed_save: None,
+            committed: None,
             operations: 0,
             now: Duration::ZERO,
             effects: Vec::new(),
         }
     }
 
-    /// [`Self::handle_any`] for a driver that knows only [`Input`] and [`Effect`].
-    pub fn handle(&mut self, input: Input, now: Duration) -> Vec<Effect> {
-        let into_base = |effect| match effect {
-            Envelope::Base(effect) => Some(effect),
-            Envelope::Ext(EffectExt::Report(FromWorkerExt::Failed(_, why))) => {
-                Some(Effect::Report(FromWorker::Fatal(why)))
-            }
-            Envelope::Ext(_) => None,
-        };
-        self.handle_any(input.into(), now).into_iter().filter_map(into_base).collect()
-    }
-
-    /// `now` is on the clock that leases use.
-    pub fn handle_any(&mut self, input: AnyInput, now: Duration) -> Vec<AnyEffect> {
+    /// Returns the effects that the driver is to perform. `now` is on the clock that leases use.
+    #[doc(hidden)]
+    pub fn on_input(&mut self, input: io::Input, now: Duration) -> Vec<io::Effect> {
+        use io::Input;
         self.now = now;
-        match input {
-            Envelope::Base(input) => self.dispatch(input),
-            Envelope::Ext(InputExt::Agent(ToWorkerExt::Outlook { saved, between_rollbacks })) => {
-                if let Some(member) = &self.member {
-                    self.save_timer.on_outlook(saved, between_rollbacks, &member.plan);
-                }
-            }
-            Envelope::Ext(InputExt::Agent(ToWorkerExt::Leavers(ranks))) => {
-                self.effects.push(Envelope::Ext(EffectExt::Leavers(ranks)))
-            }
-            Envelope::Ext(InputExt::Agent(message)) => {
-                tracing::warn!(?message, "unhandled message")
-            }
-            Envelope::Ext(InputExt::ConnectsInBackground) => self.background.enable(&self.spec),
-            Envelope::Ext(InputExt::Connected(era, generation, succeeded)) => {
-                self.background.on_end((era, generation), succeeded, now)
-            }
-            Envelope::Ext(InputExt::Failed(FailureKind::Data, why)) => {
-                self.on_failure(Failure::Data(why), None)
-            }
-            Envelope::Ext(InputExt::Failed(kind, why)) => {
-                self.on_failure(Failure::Fatal(why), Some(kind))
-            }
-        }
-        self.advance();
-        std::mem::take(&mut self.effects)
-    }
-
-    fn dispatch(&mut self, input: Input) {
         match input {
             Input::Built(settings, address) => {
                 (self.settings, self.state) = (Some(settings), State::Idle);
-                self.report(FromWorkerExt::HandsOver);
+                self.report(FromWorker::HandsOver);
                 self.report(FromWorker::Ready { address, digests: settings.digests });
             }
             Input::Agent(message) => self.on_message(message),
             Input::Done(Ok(output)) => self.on_output(output),
             Input::Done(Err(failure)) => self.on_failure(failure, None),
+            Input::Failed(FailureKind::Data, why) => self.on_failure(Failure::Data(why), None),
+            Input::Failed(kind, why) => self.on_failure(Failure::Fatal(why), Some(kind)),
             Input::Written(report) => self.on_written(report),
             Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
+            Input::ConnectsInBackground => self.background.enabled = self.job.background_connect,
+            Input::Connected(era, generation, succeeded) => {
+                self.background.on_end((era, generation), succeeded, now)
+            }
         }
+        self.advance();
+        std::mem::take(&mut self.effects)
     }
 
     fn on_message(&mut self, message: ToWorker) {
@@ -316,6 +237,13 @@ impl Protocol {
                 self.abort("the worker is exiting".into());
                 self.exit(0);
             }
+            ToWorker::Outlook { saved, between_rollbacks } => {
+                self.committed = Some(saved);
+                if let Some(member) = &self.member {
+                    self.save_timer.on_outlook(saved, between_rollbacks, &member.plan);
+                }
+            }
+            ToWorker::Leavers(ranks) => self.effects.push(io::Effect::Leavers(ranks)),
             ToWorker::Start { .. } => {}
         }
     }
@@ -422,6 +350,9 @@ impl Protocol {
 
     /// Ends whichever wait is over.
     fn advance(&mut self) {
+        if let Some(failed) = self.failed_save.take() {
+            self.defer_or_report(failed);
+        }
         let replanned = self.unanswered.is_some();
         let aborted = self.is_aborted();
         let hurried = self.member.as_ref().is_some_and(|member| member.hurried);
@@ -459,12 +390,18 @@ impl Protocol {
             State::AwaitingWriter(_) if aborted || hurried => self.leave(),
             State::Flushing if !self.writing => self.on_flushed(),
             // A write goes on in the background.
-            State::Flushing | State::AwaitingRetry(_) | State::OutOfData
+            State::Flushing
+            | State::AwaitingRetry(_)
+            | State::AwaitingCommit(_)
+            | State::OutOfData
                 if aborted || replanned =>
             {
                 self.leave()
             }
             State::AwaitingRetry(due) if self.now >= *due => self.snapshot(self.now),
+            State::AwaitingCommit(limit) if self.now >= *limit || !self.awaits_commit() => {
+                self.run(Operation::Finish)
+            }
             _ => {}
         }
     }
@@ -541,7 +478,7 @@ impl Protocol {
 
     fn run(&mut self, operation: Operation) {
         self.operations += 1;
-        self.effects.push(Effect::Run(operation.clone()).into());
+        self.effects.push(io::Effect::Run(operation.clone()));
         self.state = State::Running(operation);
     }
 
@@ -564,7 +501,7 @@ impl Protocol {
     fn abort(&mut self, reason: String) {
         if let Some(member) = self.member.as_mut().filter(|member| !member.aborted) {
             member.aborted = true;
-            self.effects.push(Effect::Abort(reason).into());
+            self.effects.push(io::Effect::Abort(reason));
         }
     }
 
@@ -574,7 +511,7 @@ impl Protocol {
 
     /// Closes the communicators, so that no peer waits for this rank, and does nothing more.
     fn halt_as(&mut self, kind: FailureKind, why: String) {
-        self.report(FromWorkerExt::Failed(kind, why));
+        self.report(FromWorker::Failed(kind, why));
         self.cancel_background();
         if self.member.take().is_some() {
             self.run(Operation::Leave);
@@ -584,14 +521,11 @@ impl Protocol {
 
     fn exit(&mut self, code: i32) {
         self.state = State::Halted;
-        self.effects.push(Effect::Exit(code).into());
+        self.effects.push(io::Effect::Exit(code));
     }
 
-    fn report(&mut self, message: impl Into<AnyFromWorker>) {
-        self.effects.push(match message.into() {
-            Envelope::Base(message) => Effect::Report(message).into(),
-            Envelope::Ext(message) => Envelope::Ext(EffectExt::Report(message)),
-        });
+    fn report(&mut self, message: FromWorker) {
+        self.effects.push(io::Effect::Report(message));
     }
 }
 

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use job::{
     Step,
-    ext::FromWorkerExt,
-    message::FromWorker,
     plan::{Purpose, Restore, Seal},
+    unstable::FromWorker,
 };
 
 use super::{Operation, Protocol, save_timer::Kind};
@@ -120,7 +119,7 @@ impl Protocol {
         let (timing, purpose, revalidates) =
             (member.timing, member.plan.purpose, member.revalidates);
         self.report(FromWorker::Restored(timing));
-        self.report(FromWorkerExt::AskOutlook);
+        self.report(FromWorker::AskOutlook);
         match purpose {
             Purpose::Train if revalidates => self.proceed(Operation::Validate),
             Purpose::Train if self.held.step < self.spec.total_steps => self.next_step(),

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use job::{Step, plan::Plan, recovery, spec::JobSpec, storage::Retry};
+use job::{Step, plan::Plan, recovery, storage::Retry, unstable::JobSettings};
 
 /// Sent instead of an age while a write is in progress: a timed save never waits for one.
 const WRITING: u64 = u64::MAX;
@@ -51,15 +51,11 @@ pub(super) struct SaveTimer {
 }
 
 impl SaveTimer {
-    pub(super) fn new(spec: &JobSpec) -> Self {
-        let config: serde_json::Value = serde_json::from_str(&spec.config).unwrap_or_default();
-        let keys = &config["checkpoint"];
-        let minutes = keys["interval_minutes"].as_f64();
-        let interval = minutes.and_then(|minutes| Duration::try_from_secs_f64(minutes * 60.0).ok());
+    pub(super) fn new(settings: &JobSettings, checkpoints: bool) -> Self {
         Self {
-            interval,
-            saves_for_recovery: spec.checkpoints && keys["recovery"].as_bool().unwrap_or(true),
-            may_postpone: dcp::storage::is_url(keys["folder"].as_str().unwrap_or("").as_ref()),
+            interval: settings.save_interval,
+            saves_for_recovery: checkpoints && settings.recovery,
+            may_postpone: dcp::storage::is_url(settings.checkpoint_folder.as_ref()),
             ..Self::default()
         }
     }

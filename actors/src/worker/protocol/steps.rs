@@ -4,11 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use job::{
     Step,
-    ext::FromWorkerExt,
-    message::FromWorker,
     plan::Purpose,
-    report::{Progress, ResumeTiming},
+    report::{Progress, ResumeTiming, SaveFailed},
     storage::Retry,
+    unstable::FromWorker,
 };
 
 use super::{Operation, Protocol, SaveId, State, save_timer::Kind};
@@ -23,10 +22,25 @@ impl Protocol {
             member.mark = self.now;
         }
         match self.held.step >= self.last_step() {
-            true => self.proceed(Operation::Finish),
+            true => self.finish(),
             false if self.trains_until_connected() => self.run(Operation::Prepare),
             false => self.proceed(Operation::Prepare),
         }
+    }
+
+    /// The final digests may take minutes, so the last checkpoint is committed first (ST-4). The
+    /// wait is short: the leader learns of an early stop only from the report, and a rank that is
+    /// ahead must not time out in a collective.
+    fn finish(&mut self) {
+        let patience = self.settings.map_or(Duration::ZERO, |settings| settings.step / 4);
+        match self.awaits_commit() {
+            true => self.state = State::AwaitingCommit(self.now + patience),
+            false => self.proceed(Operation::Finish),
+        }
+    }
+
+    pub(super) fn awaits_commit(&self) -> bool {
+        self.spec.checkpoints && self.committed.is_some_and(|saved| saved < self.held.step)
     }
 
     fn last_step(&self) -> Step {
@@ -38,9 +52,12 @@ impl Protocol {
     pub(super) fn stop_early(&mut self) {
         let Some(member) = &mut self.member else { return };
         member.stopped_early = true;
-        match member.saved == Some(self.held.step) {
-            true => self.state = State::Flushing,
-            false => self.save(Kind::Regular),
+        if member.saved != Some(self.held.step) {
+            return self.save(Kind::Regular);
+        }
+        self.state = State::Flushing;
+        if let Some(failed) = self.failed_save.take() {
+            self.on_failed_write(failed);
         }
     }
 
@@ -100,9 +117,9 @@ impl Protocol {
         (self.writing, self.interrupted) = (true, false);
         self.save_timer.on_snapshot(save.step, self.save_kind, Arc::clone(&member.plan), self.now);
         if self.save_kind == Kind::Recovery {
-            self.report(FromWorkerExt::RecoverySave(save.generation, save.step));
+            self.report(FromWorker::RecoverySave(save.generation, save.step));
         }
-        self.report(FromWorkerExt::AskOutlook);
+        self.report(FromWorker::AskOutlook);
         self.run(Operation::Snapshot { save, waited: self.now.saturating_sub(waiting_since) });
     }
 
@@ -120,28 +137,42 @@ impl Protocol {
         purpose == Some(Purpose::SaveAndStop) || self.held.step >= self.last_step()
     }
 
-    /// STORE-1: a failed last save is repeated by its rank alone, from the unchanged state. Any
-    /// other is replaced by a save of a later step.
     pub(super) fn on_written(&mut self, report: FromWorker) {
         self.writing = false;
-        let FromWorker::SaveFailed(failed) = &report else {
-            self.save_timer.on_written(false, self.now);
-            return self.report(report);
-        };
-        self.save_timer.on_written(true, self.now);
+        self.save_timer.on_written(matches!(report, FromWorker::SaveFailed(_)), self.now);
+        match report {
+            FromWorker::SaveFailed(failed) => self.on_failed_write(failed),
+            report => self.report(report),
+        }
+    }
+
+    /// STORE-1: a failed last save is repeated by its rank alone, from the unchanged state. Any
+    /// other is replaced by a save of a later step.
+    fn on_failed_write(&mut self, failed: SaveFailed) {
         // The result may overtake that of the snapshot.
         let waits =
             matches!(self.state, State::Flushing | State::Running(Operation::Snapshot { .. }));
         let (is_last, longest) = (self.is_last_save(), self.max_retry_pause());
         if let Some(member) = self.member.as_mut().filter(|_| waits && is_last) {
             let retry = *member.retry.insert(Retry::after(member.retry, self.now, longest));
-            if self.now.saturating_sub(retry.since) < self.spec.storage_timeout() {
+            if self.now.saturating_sub(retry.since) < self.job.storage_timeout {
                 self.interrupted = true;
-                let (step, why) = (failed.step, failed.why.clone());
-                return self.report(FromWorkerExt::SaveInterrupted(step, why));
+                return self.report(FromWorker::SaveInterrupted(failed.step, failed.why));
             }
         }
-        self.report(report);
+        self.defer_or_report(failed);
+    }
+
+    /// Keeps a failed save for as long as an early stop can make it the last one.
+    pub(super) fn defer_or_report(&mut self, failed: SaveFailed) {
+        let is_own = self.member.as_ref().is_some_and(|member| {
+            (member.plan.era, member.plan.generation) == (failed.era, failed.generation)
+        });
+        let may_stop = failed.step == self.held.step && !self.held.prepared && !self.is_last_save();
+        match is_own && may_stop {
+            true => self.failed_save = Some(failed),
+            false => self.report(FromWorker::SaveFailed(failed)),
+        }
     }
 
     pub(super) fn on_flushed(&mut self) {

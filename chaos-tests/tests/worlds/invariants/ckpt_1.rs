@@ -1,8 +1,8 @@
 //! CKPT-1: a checkpoint exists when every share is durable, it holds the official
 //! state of its step, and damage is never loaded.
 
-use job::{command::Event, plan::Restore};
-use world::{Seen, World};
+use job::{plan::Restore, unstable::Event};
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

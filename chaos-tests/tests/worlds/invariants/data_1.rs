@@ -3,7 +3,7 @@
 //! official one all of them.
 
 use job::Step;
-use world::{Seen, World};
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;
@@ -30,7 +30,7 @@ impl Invariant for EachStepOnce {
 
     fn end(&mut self, world: &World, chronicle: &Chronicle) -> Result<(), String> {
         let Some(state) = world.truth() else { return Ok(()) };
-        let last: Step = state.spec.total_steps;
+        let last: Step = world.last_step();
         let official = chronicle.line(state.era).at(state.era, last);
         let saved = world.checkpoint(state, last)?;
         match saved == official {

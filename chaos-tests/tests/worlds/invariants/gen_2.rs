@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use dcp::folder::Record;
 use job::Era;
-use world::{Micros, Seen, World};
+use world::{Micros, World, unstable::Seen};
 
 use super::Invariant;
 use crate::{LEASE, WATCH, chronicle::Chronicle};

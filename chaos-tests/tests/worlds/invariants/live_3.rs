@@ -1,11 +1,8 @@
 //! LIVE-3: slow is not dead. On a working network, no healthy node is evicted and no generation
 //! of healthy ranks fails, however long a phase takes.
 
-use job::{
-    Generation,
-    command::{Event, LEFT},
-};
-use world::{Seen, World};
+use job::{Generation, command::LEFT, unstable::Event};
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -15,13 +15,13 @@ mod stop_1;
 mod store_1;
 mod val_1;
 
-use world::{Micros, Seen, World};
+use world::{Micros, World, unstable::Seen};
 
 use crate::chronicle::Chronicle;
 
 /// A promise, watched in a running world.
 pub(crate) trait Invariant {
-    /// Its label in ARCHITECTURE.md.
+    /// Its label in docs/protocol.md.
     fn label(&self) -> &'static str;
 
     /// Something happened; an error says how that breaks the promise.

@@ -1,7 +1,7 @@
 //! OBS-1: a job has one history, whatever its hosts' clocks say and whichever era it is in.
 
 use job::{Era, plan::Timestamp};
-use world::{Seen, World};
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -2,8 +2,8 @@
 //! from it.
 
 use dcp::folder::live;
-use job::{Era, Step, command::Event};
-use world::{Seen, World};
+use job::{Era, Step, unstable::Event};
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use job::command::Event;
-use world::{Micros, Seen, World};
+use job::unstable::Event;
+use world::{Micros, World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

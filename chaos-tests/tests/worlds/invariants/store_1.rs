@@ -2,8 +2,8 @@
 //! only with its checkpoint in the ledger.
 
 use dcp::folder::live;
-use job::command::Event;
-use world::{Seen, World};
+use job::unstable::Event;
+use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;

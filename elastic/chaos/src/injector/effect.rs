@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use job::command::Event;
+use job::unstable::Event;
 use nix::sys::signal::Signal::SIGTERM;
 use rustix::{
     io::Errno,

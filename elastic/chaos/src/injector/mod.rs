@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::command::Event;
+use job::unstable::Event;
 
 use crate::{
     Random, ScenarioExt,

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Incarnation, NodeId,
-    command::Event,
     divergence::Divergence,
     state::{JobState, Phase},
+    unstable::Event,
 };
 
 /// What decisions and exit codes may depend on. It is stored both by index and by name, so
@@ -60,6 +60,23 @@ impl FailureKind {
     }
 }
 
+impl Event {
+    /// The kind of an eviction, a refusal or a job failure that led to `state`.
+    #[must_use]
+    pub fn failure_kind(&self, state: &JobState) -> Option<FailureKind> {
+        match self {
+            Self::NodeEvicted { node, incarnation, cause, .. }
+            | Self::NodeRefused { node, incarnation, cause, .. } => {
+                Some(state.removal_of(node, *incarnation, cause))
+            }
+            Self::JobFailed { why, .. } => {
+                Some(state.ext().failure.unwrap_or_else(|| legacy::fatal_error(why)))
+            }
+            _ => None,
+        }
+    }
+}
+
 impl JobState {
     /// Why the job failed, if it has.
     #[must_use]
@@ -73,21 +90,6 @@ impl JobState {
     pub fn removal(&self, name: &NodeId) -> Option<FailureKind> {
         let node = self.nodes.get(name)?;
         Some(self.removal_of(name, node.incarnation, node.fenced()?.0))
-    }
-
-    /// The kind of an eviction, a refusal or a job failure that led to this state.
-    #[must_use]
-    pub fn kind_of(&self, event: &Event) -> Option<FailureKind> {
-        match event {
-            Event::NodeEvicted { node, incarnation, cause, .. }
-            | Event::NodeRefused { node, incarnation, cause, .. } => {
-                Some(self.removal_of(node, *incarnation, cause))
-            }
-            Event::JobFailed { why, .. } => {
-                Some(self.ext().failure.unwrap_or_else(|| legacy::fatal_error(why)))
-            }
-            _ => None,
-        }
     }
 
     pub(crate) fn is_quarantined(&self, name: &NodeId) -> bool {

@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     Era, Step, StoreId, codec,
-    command::{Command, LEFT},
+    command::{Command, Event, LEFT},
     entry::Entry,
     ext::AnyCommand,
     plan::Timestamp,

@@ -9,17 +9,16 @@
 use std::{cell::LazyCell, collections::BTreeMap};
 
 use crate::{
-    command::Command,
-    ext::AnyCommand,
     failure::FailureKind,
     plan::Member,
     planner::{Limits, View},
     report::{Digests, WorkerReport, WorkerState},
     state::{JobState, hex},
+    unstable::Command,
 };
 
 /// Nodes that do not fit.
-pub(super) fn decide(state: &JobState, view: &View) -> Vec<AnyCommand> {
+pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
     let Some(common) = &state.digests else { return Vec::new() };
     misfits(state, view, common, || is_binding(state, view))
 }
@@ -31,7 +30,7 @@ pub(super) enum Canary {
     /// A node that has not reported yet may still compute the recorded digest.
     Undecided,
     /// The nodes disagree on the new digest; the minority is refused.
-    Split(Vec<AnyCommand>),
+    Split(Vec<Command>),
     /// All nodes compute this new digest; the text tells the user.
     Changed(Digests, String),
 }
@@ -83,7 +82,7 @@ fn misfits(
     view: &View,
     common: &Digests,
     binding: impl FnOnce() -> bool,
-) -> Vec<AnyCommand> {
+) -> Vec<Command> {
     let binding = LazyCell::new(binding);
     let mut commands = Vec::new();
     for (name, node, heard) in view.live(state) {
@@ -108,14 +107,19 @@ fn misfits(
             ),
         };
         if what == What::Arithmetic && !state.spec.exact {
-            commands.push(Command::Tolerate { node: node_id, incarnation, cause, at }.into());
+            commands.push(Command::Tolerate { node: node_id, incarnation, cause, at });
         } else {
             let kind = match what {
                 What::Dataset => FailureKind::Other,
                 What::Arithmetic => FailureKind::CanaryMismatch,
             };
-            commands
-                .push(Command::Refuse { node: node_id, incarnation, cause, at }.with_kind(kind));
+            commands.push(Command::Refuse {
+                node: node_id,
+                incarnation,
+                cause,
+                at,
+                kind: Some(kind),
+            });
         }
     }
     commands

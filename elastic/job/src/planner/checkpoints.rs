@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use crate::{
     Era, Generation, Step,
-    command::Command,
-    planner::{DecisionExt, Effect, Observed, View},
+    planner::{Effect, Observed, View},
     report::{SaveFailed, ShardSaved},
     state::JobState,
+    unstable::{Command, Decision},
 };
 
 /// A save: which step, begun by which generation.
 type Save = (Step, Era, Generation);
 
-pub(super) fn decide(state: &JobState, view: &Observed) -> DecisionExt {
-    let mut decision = DecisionExt::default();
+pub(super) fn decide(state: &JobState, view: &Observed) -> Decision {
+    let mut decision = Decision::default();
     for ((step, era, generation), shards) in saved(view) {
         let complete = shards.values().next().is_some_and(|any| any.ranks as usize == shards.len());
         if complete
@@ -35,7 +35,7 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> DecisionExt {
 
 /// CKPT-3: a recovery checkpoint goes once there are two newer checkpoints of any kind. If no
 /// older one remains, one of those is verified first (CKPT-1).
-fn rotate(state: &JobState, view: &Observed, decision: &mut DecisionExt) {
+fn rotate(state: &JobState, view: &Observed, decision: &mut Decision) {
     let steps = state.checkpoints.keys().copied();
     let Some(second) = steps.clone().nth_back(1) else { return };
     let older = steps.clone().take_while(|step| *step < second);
@@ -43,7 +43,7 @@ fn rotate(state: &JobState, view: &Observed, decision: &mut DecisionExt) {
     if old.is_empty() || !is_healthy(state, view, second) {
         return;
     }
-    let retire = |step: &Step| Command::Retire { step: *step }.into();
+    let retire = |step: &Step| Command::Retire { step: *step };
     if old.first() != state.checkpoints.keys().next() {
         return decision.commands.extend(old.iter().map(retire));
     }
@@ -65,10 +65,10 @@ fn rotate(state: &JobState, view: &Observed, decision: &mut DecisionExt) {
 
 /// A checkpoint displaces old ones once it, or a newer one, is verified (CKPT-1). Verifying may take
 /// longer than the interval between saves, so one runs at a time and skips to the newest.
-fn retire(state: &JobState, view: &Observed, decision: &mut DecisionExt) {
+fn retire(state: &JobState, view: &Observed, decision: &mut Decision) {
     let (keep, steps) = (state.spec.keep_latest_k as usize, state.checkpoints.keys().copied());
     // These neither count nor go (DIV-2).
-    let mut held = state.permanent_checkpoints();
+    let mut held = state.permanent(view.settings.permanent_interval);
     held.extend(state.checkpoint_before_rise());
     let steps = steps.filter(|step| !held.contains(step));
     let all = steps.clone();
@@ -91,9 +91,7 @@ fn retire(state: &JobState, view: &Observed, decision: &mut DecisionExt) {
                 if oldest_kept.is_some_and(|step| is_healthy(state, view, step)) {
                     let through = steps.clone().nth(displaced);
                     let oldest = all.take_while(|step| Some(*step) <= through);
-                    return decision
-                        .commands
-                        .extend(oldest.map(|step| Command::Retire { step }.into()));
+                    return decision.commands.extend(oldest.map(|step| Command::Retire { step }));
                 }
             }
         }

@@ -2,8 +2,6 @@
 
 use crate::{
     Step,
-    command::Command,
-    ext::AnyCommand,
     failure::FailureKind,
     planner::{
         Observed, View, checkpoints,
@@ -15,9 +13,10 @@ use crate::{
         WorkerState::{self, Ready, Starting},
     },
     state::{JobState, Phase},
+    unstable::Command,
 };
 
-pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
+pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
     let at = view.clock;
     if state.failures_in_a_row > state.spec.max_failures {
         let last = state.plan.as_ref().map_or("", |plan| &plan.reason);
@@ -26,7 +25,7 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
              {}), the last one: {last}",
             state.failures_in_a_row, state.spec.max_failures
         );
-        return vec![Command::Fail { why, final_: true, at }.with_kind(FailureKind::Other)];
+        return vec![Command::Fail { why, final_: true, at, kind: Some(FailureKind::Other) }];
     }
     let save = handover::save(state, view);
     // STOP-1: the state is saved first.
@@ -38,38 +37,38 @@ pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
             "{} nodes left without a committed step between them (elastic.max_preemptions = {})",
             state.preemptions_in_a_row, state.spec.max_preemptions
         );
-        return vec![Command::Fail { why, final_: true, at }.with_kind(FailureKind::Other)];
+        return vec![Command::Fail { why, final_: true, at, kind: Some(FailureKind::Other) }];
     }
     if let Some(command) = fatal(state, view) {
         return vec![command];
     }
     if let Some(why) = last_save_failed(state, view) {
-        return vec![Command::Fail { why, final_: false, at }.with_kind(FailureKind::Other)];
+        return vec![Command::Fail { why, final_: false, at, kind: Some(FailureKind::Other) }];
     }
     let Some(plan) = state.plan.as_ref() else {
         return match state.phase {
-            Phase::Stopping => vec![Command::Stopped { at }.into()],
+            Phase::Stopping => vec![Command::Stopped { at }],
             _ => Vec::new(),
         };
     };
     if state.phase == Phase::Stopping {
         let saved = save == Some(Save::Done);
         if saved || (plan.members.is_empty() && !can_save(state, view)) {
-            return vec![Command::Stopped { at }.into()];
+            return vec![Command::Stopped { at }];
         }
     }
-    finished(state, view).into_iter().map(Into::into).collect()
+    finished(state, view).into_iter().collect()
 }
 
 /// DIV-1: divergence is the job's failure, not that of the node that reports it. So is a
 /// failure of the user's script.
-pub(super) fn job_failure(state: &JobState, view: &Observed) -> Option<AnyCommand> {
+pub(super) fn job_failure(state: &JobState, view: &Observed) -> Option<Command> {
     let heard = view.live(state).filter_map(|(name, _, heard)| Some((name, heard?)));
     let mut errors = heard.flat_map(|(name, heard)| {
         heard.report.workers.iter().filter_map(move |worker| view.fatal_error(name, worker))
     });
     let (kind, why) = errors.find(|(kind, _)| state.is_going() && kind.fails_job())?;
-    Some(Command::Fail { why: why.into(), final_: true, at: view.clock }.with_kind(kind))
+    Some(Command::Fail { why: why.into(), final_: true, at: view.clock, kind: Some(kind) })
 }
 
 /// The configured last step, or the earlier one at which a rank's script stopped training.
@@ -129,7 +128,7 @@ fn last_save_failed(state: &JobState, view: &View) -> Option<String> {
 /// Before anything was trained, a worker that cannot run means that the job cannot: the
 /// configuration or the data are wrong. But if it failed to start where another node's worker
 /// did start, the fault is its node's.
-fn fatal(state: &JobState, view: &Observed) -> Option<AnyCommand> {
+fn fatal(state: &JobState, view: &Observed) -> Option<Command> {
     if state.has_trained() {
         return None;
     }
@@ -146,13 +145,13 @@ fn fatal(state: &JobState, view: &Observed) -> Option<AnyCommand> {
     if worker.address.is_none() {
         if others().any(|other| !other.workers.is_empty() && all_are(other, &[Ready])) {
             let (incarnation, cause) = (node.incarnation, format!("its worker cannot run: {why}"));
-            let refusal = Command::Refuse { node: name.clone(), incarnation, cause, at };
-            return Some(refusal.with_kind(FailureKind::Other));
+            let kind = Some(FailureKind::Other);
+            return Some(Command::Refuse { node: name.clone(), incarnation, cause, at, kind });
         }
         if others().any(|other| !other.leaving && all_are(other, &[Starting, Ready])) {
             return None;
         }
     }
     let why = format!("worker on node {name}: {why}");
-    Some(Command::Fail { why, final_: true, at }.with_kind(kind))
+    Some(Command::Fail { why, final_: true, at, kind: Some(kind) })
 }

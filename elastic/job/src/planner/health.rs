@@ -7,8 +7,6 @@ use std::{
 
 use crate::{
     NodeId, Step, Token, WorkerId,
-    command::Command,
-    ext::AnyCommand,
     failure::{FailureKind, legacy},
     health::{Health, NodeHealth},
     integrity::{Corruption, QUARANTINED},
@@ -16,6 +14,7 @@ use crate::{
     planner::View,
     report::{WorkerReport, WorkerState},
     state::JobState,
+    unstable::{Command, JobSettings},
 };
 
 /// All that the leader has heard.
@@ -29,6 +28,7 @@ pub(crate) struct Observed<'a> {
     pub(crate) training_on: &'a BTreeSet<NodeId>,
     /// Checkpoints that are being verified.
     pub(crate) verifying: &'a BTreeSet<Step>,
+    pub(crate) settings: &'a JobSettings,
 }
 
 impl Deref for Observed<'_> {
@@ -80,7 +80,7 @@ impl<'a> Observed<'a> {
 }
 
 /// Removes the nodes that a check has outvoted.
-pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
+pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
     let Some(found) = view.corruption(state) else { return Vec::new() };
     let refuse = |node: &NodeId| {
         Some(Command::Refuse {
@@ -91,7 +91,8 @@ pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
                  another --node-id"
             ),
             at: view.clock,
-        }.with_kind(FailureKind::Quarantined))
+            kind: Some(FailureKind::Quarantined),
+        })
     };
     let outvoted = found.mismatch.nodes.iter().filter(|_| found.mismatch.outvoted);
     // Starting over could throw away weeks, so that is for the user to decide.
@@ -107,9 +108,7 @@ pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<AnyCommand> {
         ),
         final_: true,
         at: view.clock,
+        kind: Some(FailureKind::Other),
     });
-    outvoted
-        .filter_map(refuse)
-        .chain(failure.map(|failure| failure.with_kind(FailureKind::Other)))
-        .collect()
+    outvoted.filter_map(refuse).chain(failure).collect()
 }

@@ -4,8 +4,7 @@ use std::{cell::LazyCell, collections::BTreeSet};
 
 use crate::{
     NodeId,
-    command::{Command, LEFT, STOPPED},
-    ext::AnyCommand,
+    command::LEFT,
     failure::FailureKind,
     planner::{
         Heard, Limits, Observed, View, certainly_dead, handover,
@@ -14,9 +13,13 @@ use crate::{
     report::WorkerState,
     state::{JobState, Node, Phase, Standing},
     trust::Trust,
+    unstable::Command,
 };
 
-pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<AnyCommand> {
+/// Why the agents of a job that has stopped are gone.
+const STOPPED: &str = "the job stopped";
+
+pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<Command> {
     let dead = certainly_dead(view);
     let training: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| workers_of_plan(state).map(|worker| &worker.node).collect());
@@ -62,7 +65,7 @@ pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
         let (kind, cause) =
             if exited { (FailureKind::JobStopped, STOPPED.to_owned()) } else { (kind, cause) };
         let (node, incarnation, at) = (name.clone(), node.incarnation, view.clock);
-        commands.push(Command::Evict { node, incarnation, cause, at }.with_kind(kind));
+        commands.push(Command::Evict { node, incarnation, cause, at, kind: Some(kind) });
     }
     commands
 }
@@ -104,7 +107,7 @@ fn may_vote(view: &View, node: &Node) -> bool {
     view.voters.as_ref().is_none_or(|voters| voters.contains(&node.store.raft_id()))
 }
 
-pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<AnyCommand> {
+pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
     let at = view.clock;
     let mut commands = Vec::new();
     // Who asked for the stop is on its way out: a start before it is gone would
@@ -130,12 +133,11 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<AnyCommand> {
             Some(node) if node.boot == report.boot => {
                 if node.standing == Standing::Active && report.leaving {
                     let incarnation = node.incarnation;
-                    commands
-                        .push(Command::Leave { node: report.node.clone(), incarnation, at }.into());
+                    commands.push(Command::Leave { node: report.node.clone(), incarnation, at });
                     leaving.insert(&report.node);
                 }
                 if node.is_live() && report.stop_job {
-                    commands.push(Command::StopJob { at }.into());
+                    commands.push(Command::StopJob { at });
                 }
                 continue;
             }
@@ -162,18 +164,16 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<AnyCommand> {
             .into(),
         );
         if stopped {
-            commands.push(Command::Start { at }.into());
+            commands.push(Command::Start { at });
         }
         if state.phase == Phase::Stopped && !arrives {
             // RES-1: they exited as they were told to, so they are not to be missed later.
-            commands.extend(state.live_nodes().map(|(name, node)| {
-                Command::Evict {
-                    node: name.clone(),
-                    incarnation: node.incarnation,
-                    cause: STOPPED.into(),
-                    at,
-                }
-                .with_kind(FailureKind::JobStopped)
+            commands.extend(state.live_nodes().map(|(name, node)| Command::Evict {
+                node: name.clone(),
+                incarnation: node.incarnation,
+                cause: STOPPED.into(),
+                at,
+                kind: Some(FailureKind::JobStopped),
             }));
         }
         arrives = true;
@@ -182,7 +182,7 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<AnyCommand> {
         !leaving.is_empty() && state.live_nodes().all(|(name, _)| leaving.contains(name));
     // What the last ones know would be lost with them: the job saves and stops.
     if nobody_stays && !arrives && state.phase == Phase::Running {
-        commands.push(Command::StopJob { at }.into());
+        commands.push(Command::StopJob { at });
     }
     commands
 }

@@ -19,13 +19,12 @@ use std::{
 
 use crate::{
     Era, Generation, NodeId, Step,
-    command::Command,
-    ext::AnyCommand,
     plan::{Timestamp, WorkerRef},
     report::{NodeReport, ShardSaved, WorkerReport},
     state::{JobState, Node},
     timeouts::Timeouts,
     trust::Trust,
+    unstable::{self as live, Command},
 };
 
 mod agreement;
@@ -44,6 +43,7 @@ mod stragglers;
 #[cfg(test)]
 mod tests;
 
+pub use crate::compat::planner::{Decision, DecisionExt, decide};
 pub(crate) use health::Observed;
 pub(crate) use planning::first_of;
 
@@ -128,7 +128,7 @@ impl From<&Timeouts> for Limits {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Merge the shards' indexes into the checkpoint's own and then propose
-    /// [`Command::CommitCheckpoint`].
+    /// `CommitCheckpoint`.
     Assemble {
         /// Era of the save.
         era: Era,
@@ -153,47 +153,14 @@ pub enum Effect {
     Verify(Step),
 }
 
-/// What to do now, and what the job is waiting for.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Decision {
-    /// To be proposed together, in order.
-    pub commands: Vec<Command>,
-    /// To be done by the shell.
-    pub effects: Vec<Effect>,
-    /// For people: what the job waits for.
-    pub waiting: Option<String>,
-}
-
-/// A [`Decision`] that can hold the commands of [`crate::ext`].
-#[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
-pub struct DecisionExt {
-    /// To be proposed together, in order.
-    pub commands: Vec<AnyCommand>,
-    /// To be done by the shell.
-    pub effects: Vec<Effect>,
-    /// For people: what the job waits for.
-    pub waiting: Option<String>,
-}
-
 /// Decides. `entropy` becomes the key of a planned generation.
-///
-/// It sees neither health nor failure kinds. Agents use [`crate::leader::Leader::decide_any`].
-#[must_use]
-pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
-    let (health, failures, verifying) = (&BTreeMap::new(), &BTreeMap::new(), &BTreeSet::new());
-    let observed = Observed { view, health, failures, training_on: &BTreeSet::new(), verifying };
-    decide_observed(state, &observed, limits, entropy).into_base()
-}
-
-/// [`decide`] with the workers' health and failure kinds.
 pub(crate) fn decide_observed(
     state: &JobState,
     view: &Observed,
     limits: &Limits,
     entropy: [u8; 32],
-) -> DecisionExt {
-    let mut decision = DecisionExt::default();
+) -> live::Decision {
+    let mut decision = live::Decision::default();
     if !state.is_going() && !state.can_start() {
         return decision;
     }
@@ -253,21 +220,16 @@ impl View {
     }
 }
 
-impl DecisionExt {
-    pub(crate) fn into_base(self) -> Decision {
-        let commands = self.commands.into_iter().filter_map(AnyCommand::into_base).collect();
-        Decision { commands, effects: self.effects, waiting: self.waiting }
-    }
-
-    fn propose(&mut self, command: impl Into<AnyCommand>) {
-        self.commands.push(command.into());
+impl live::Decision {
+    fn propose(&mut self, command: Command) {
+        self.commands.push(command);
     }
 
     /// Takes over a partial decision; commands that do not fit the state as it
     /// will be after the earlier ones are dropped.
     fn add(&mut self, next: &mut JobState, other: Self) {
         for command in other.commands {
-            if next.apply_any(command.clone()).is_some() {
+            if next.execute(command.clone()).is_some() {
                 self.commands.push(command);
             }
         }
@@ -276,13 +238,7 @@ impl DecisionExt {
     }
 }
 
-impl<C: Into<AnyCommand>> From<Vec<C>> for DecisionExt {
-    fn from(commands: Vec<C>) -> Self {
-        Self { commands: commands.into_iter().map(Into::into).collect(), ..Self::default() }
-    }
-}
-
-impl From<Vec<Command>> for Decision {
+impl From<Vec<Command>> for live::Decision {
     fn from(commands: Vec<Command>) -> Self {
         Self { commands, ..Self::default() }
     }

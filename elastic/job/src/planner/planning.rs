@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use crate::{
     Step,
-    command::Command,
     failure::FailureKind,
     links,
     mesh::Mesh,
     plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
-        DecisionExt, Limits, Observed, View,
+        Limits, Observed, View,
         agreement::{self, Canary},
         cover,
         growth::{grows, settled},
@@ -25,6 +24,7 @@ use crate::{
     shares::Shares,
     state::{JobState, Phase, Standing},
     trust::Trust,
+    unstable::{Command, Decision},
 };
 
 pub(super) fn decide(
@@ -32,8 +32,8 @@ pub(super) fn decide(
     view: &Observed,
     limits: &Limits,
     entropy: [u8; 32],
-) -> DecisionExt {
-    let mut decision = DecisionExt::default();
+) -> Decision {
+    let mut decision = Decision::default();
     let (purpose, wanted, enough) = next_mesh(state, view);
     let nodes = distinct_nodes(&wanted);
     if !enough {
@@ -46,14 +46,12 @@ pub(super) fn decide(
             return decision;
         }
         Cause::Evict(workers, cause) => {
-            decision.commands.extend(workers.into_iter().map(|worker| {
-                Command::Evict {
-                    node: worker.node,
-                    incarnation: worker.incarnation,
-                    cause: cause.clone(),
-                    at: view.clock,
-                }
-                .with_kind(FailureKind::BrokenLinks)
+            decision.commands.extend(workers.into_iter().map(|worker| Command::Evict {
+                node: worker.node,
+                incarnation: worker.incarnation,
+                cause: cause.clone(),
+                at: view.clock,
+                kind: Some(FailureKind::BrokenLinks),
             }));
             return decision;
         }

@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use crate::{
-    command::Command,
     planner::{Limits, Observed, View, handover::is_complete},
     reforming::Reforming,
     report::WorkerState,
     spec::SELF_MANAGED,
     state::JobState,
+    unstable::Command,
 };
 
 pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {

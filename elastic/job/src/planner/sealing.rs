@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     Step,
-    command::Command,
     failure::FailureKind,
     plan::{Plan, Purpose, Restore, Seal, Shard, Source, Stop, WorkerRef},
-    planner::{DecisionExt, Effect, Limits, Observed, View},
+    planner::{Effect, Limits, Observed, View},
     report::{Position, ResumeTiming, Sealed, WorkerReport, WorkerState},
     state::JobState,
+    unstable::{Command, Decision},
 };
 
-pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> DecisionExt {
-    let mut decision = DecisionExt::default();
+pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Decision {
+    let mut decision = Decision::default();
     let Some(plan) = state.plan.as_ref().filter(|plan| !plan.members.is_empty()) else {
         return decision;
     };
@@ -32,19 +32,17 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
             .filter(|sealed| sealed.generation == plan.generation);
         let Some(answer) = answer else {
             if view.now.saturating_sub(view.planned_since) > patience && !view.late {
-                decision.propose(
-                    Command::Evict {
-                        node: member.worker.node.clone(),
-                        incarnation: member.worker.incarnation,
-                        cause: format!(
-                            "its worker did not seal generation {} within {} ms",
-                            plan.generation,
-                            patience.as_millis()
-                        ),
-                        at: view.clock,
-                    }
-                    .with_kind(FailureKind::Other),
-                );
+                decision.propose(Command::Evict {
+                    node: member.worker.node.clone(),
+                    incarnation: member.worker.incarnation,
+                    cause: format!(
+                        "its worker did not seal generation {} within {} ms",
+                        plan.generation,
+                        patience.as_millis()
+                    ),
+                    at: view.clock,
+                    kind: Some(FailureKind::Other),
+                });
             }
             continue;
         };

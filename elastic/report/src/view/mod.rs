@@ -6,7 +6,7 @@ mod wall_time;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{NodeId, command::Event, mesh::Mesh};
+use job::{NodeId, mesh::Mesh, unstable::Event};
 use serde::Serialize;
 
 use crate::{About, Journal, journal::Step};
@@ -93,6 +93,7 @@ impl<'a> View<'a> {
         !["stopped", "finished", "failed"].contains(&self.state)
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn event(&mut self, event: &'a Event) {
         match event {
             Event::Planned { mesh, shares, .. } => {
@@ -117,7 +118,21 @@ impl<'a> View<'a> {
             Event::JobFailed { why, .. } => {
                 (self.state, self.error) = ("failed", Some(why.as_str()))
             }
-            _ => {}
+            Event::NodeAdmitted { .. }
+            | Event::NodeEvicted { .. }
+            | Event::DigestsRecorded { .. }
+            | Event::NodeRefused { .. }
+            | Event::NodeTolerated { .. }
+            | Event::ReformingSet(_)
+            | Event::TokenAdded { .. }
+            | Event::TokenRevoked { .. }
+            | Event::NodeHeldBack { .. }
+            | Event::NodeLeaving { .. }
+            | Event::Resumed { .. }
+            | Event::JobStopping { .. }
+            | Event::JobStarted { .. }
+            | Event::LossExploded { .. }
+            | Event::LossRecovered { .. } => {}
         }
     }
 

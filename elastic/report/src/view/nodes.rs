@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{NodeId, command::Event};
+use job::{NodeId, unstable::Event};
 use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -22,6 +22,7 @@ pub(super) struct Nodes<'a> {
 }
 
 impl<'a> Nodes<'a> {
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn event(&mut self, era: u32, event: &'a Event) {
         match event {
             Event::NodeAdmitted { node, at, .. } => {
@@ -49,7 +50,22 @@ impl<'a> Nodes<'a> {
             | Event::JobFailed { at, .. } => {
                 self.remove_all(at.0, "");
             }
-            _ => {}
+            Event::DigestsRecorded { .. }
+            | Event::NodeTolerated { .. }
+            | Event::ReformingSet(_)
+            | Event::TokenAdded { .. }
+            | Event::TokenRevoked { .. }
+            | Event::NodeHeldBack { .. }
+            | Event::NodeLeaving { .. }
+            | Event::Sealed { .. }
+            | Event::Resumed { .. }
+            | Event::CheckpointCommitted { .. }
+            | Event::CheckpointRetired { .. }
+            | Event::CheckpointDistrusted { .. }
+            | Event::JobStopping { .. }
+            | Event::JobStarted { .. }
+            | Event::LossExploded { .. }
+            | Event::LossRecovered { .. } => {}
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{command::Event, incident::History, reforming::LOST_QUORUM};
+use job::{incident::History, reforming::LOST_QUORUM, unstable::Event};
 use serde::Serialize;
 
 use super::MAX_ROWS;
@@ -60,6 +60,7 @@ struct Incident<'a> {
 }
 
 impl<'a> WallTime<'a> {
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn event(&mut self, event: &'a Event) {
         match event {
             Event::NodeAdmitted { at, .. } | Event::JobStarted { at }
@@ -133,7 +134,23 @@ impl<'a> WallTime<'a> {
                 self.continue_to(at.0);
                 self.doing = Doing::Stopped;
             }
-            _ => {}
+            Event::NodeAdmitted { .. }
+            | Event::NodeEvicted { .. }
+            | Event::DigestsRecorded { .. }
+            | Event::NodeRefused { .. }
+            | Event::NodeTolerated { .. }
+            | Event::ReformingSet(_)
+            | Event::TokenAdded { .. }
+            | Event::TokenRevoked { .. }
+            | Event::NodeHeldBack { .. }
+            | Event::NodeLeaving { .. }
+            | Event::CheckpointCommitted { .. }
+            | Event::CheckpointRetired { .. }
+            | Event::CheckpointDistrusted { .. }
+            | Event::JobStopping { .. }
+            | Event::JobStarted { .. }
+            | Event::LossExploded { .. }
+            | Event::LossRecovered { .. } => {}
         }
     }
 

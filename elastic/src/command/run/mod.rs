@@ -249,7 +249,7 @@ async fn serve(
         }
         Err(why) => return fail(Exit::Usage, &why),
     };
-    let ending = actors::agent::serve(options, &policy, wishes, notices).await;
+    let ending = actors::unstable::serve(options, &policy, wishes, notices).await;
     let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
     let refused = ending.as_ref().err().map(|error| unfit::exit_of(config, error));
     let mut ended = ending.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));

@@ -6,15 +6,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::agent::{Ended, Notice, Outcome};
+use actors::{
+    agent::{Ended, Outcome},
+    unstable::Notice,
+};
+use common::print::bytes;
 use config::{Config, schema::ComputePrecision};
 use job::{
     NodeId, Step,
-    command::Event,
     failure::FailureKind,
     incident::Incident,
     report::Progress,
     state::{JobState, Phase},
+    unstable::Event,
 };
 use tokio::sync::mpsc;
 
@@ -130,6 +134,9 @@ pub(super) async fn print(
                 wait = Some(Wait { what, due });
             }
             Notice::Warning(what) => console::err(&format!("elastic: {what}")),
+            Notice::TaskProgress { task, done, total } => {
+                say(&format!("{task}: {} of {}", bytes(done), bytes(total)))
+            }
         }
     }
 }
@@ -176,6 +183,7 @@ async fn next(notices: &mut mpsc::Receiver<Notice>, wait: &mut Option<Wait>) -> 
     notices.recv().await
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn describe(event: &Event, state: &JobState) -> Option<String> {
     match event {
         Event::Planned { generation, mesh, reason, failure, .. } => {
@@ -191,7 +199,7 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         Event::CheckpointDistrusted { step, why } => {
             Some(format!("! checkpoint of step {step} quarantined: {why}"))
         }
-        Event::NodeEvicted { node, .. } if state.kind_of(event) == Some(FailureKind::Left) => {
+        Event::NodeEvicted { node, .. } if event.failure_kind(state) == Some(FailureKind::Left) => {
             Some(format!("- node {node} left"))
         }
         // Of a node that trained, the plan without it tells the same.
@@ -211,14 +219,27 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         }
         Event::JobFailed { why, .. } => {
             // The advice follows at the end, unless the job rolls back.
-            state
-                .kind_of(event)?
+            event
+                .failure_kind(state)?
                 .divergence()
                 .and(why.split(". ").next())
                 .map(|of| format!("! {of}"))
         }
         Event::JobStopping { .. } => Some("- the job is saving a checkpoint and stopping".into()),
-        _ => None,
+        Event::NodeAdmitted { .. }
+        | Event::NodeEvicted { .. }
+        | Event::DigestsRecorded { .. }
+        | Event::ReformingSet(_)
+        | Event::TokenAdded { .. }
+        | Event::TokenRevoked { .. }
+        | Event::NodeLeaving { .. }
+        | Event::Sealed { .. }
+        | Event::CheckpointRetired { .. }
+        | Event::JobStopped { .. }
+        | Event::JobStarted { .. }
+        | Event::JobFinished { .. }
+        | Event::LossExploded { .. }
+        | Event::LossRecovered { .. } => None,
     }
 }
 

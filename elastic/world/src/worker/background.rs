@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actors::worker::protocol::InputExt;
+use actors::unstable::worker::Input;
 use job::{Era, Generation, activity::Phase};
 
 use super::{Happening, Micros, World};
@@ -69,7 +69,7 @@ impl World {
         let (background, Background(of, _)) = (&mut self.workers[w].device.background, from);
         if *background == Some(from) {
             *background = Some(Background(of, Stage::Ended(succeeded)));
-            self.drive_any(w, InputExt::Connected(of.0, of.1, succeeded).into());
+            self.drive(w, Input::Connected(of.0, of.1, succeeded));
         }
     }
 

@@ -2,9 +2,12 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use actors::worker::{
-    Applied,
-    protocol::{Failure, Input, Operation, Output, Sample},
+use actors::{
+    unstable::worker::Input,
+    worker::{
+        Applied,
+        protocol::{Failure, Operation, Output, Sample},
+    },
 };
 use job::{
     activity::Phase,
@@ -277,6 +280,9 @@ impl World {
             Operation::Prepare => {
                 if let Some((.., why)) = self.fatal.as_ref().filter(|(from, ..)| step >= *from) {
                     return Err(Failure::Fatal(why.clone()));
+                }
+                if self.early_stop.is_some_and(|last| step >= last) {
+                    return Ok(Output::Done);
                 }
                 if worker.device.has_no_data {
                     return Err(Failure::Data("the dataset cannot be read".into()));

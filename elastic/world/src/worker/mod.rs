@@ -8,26 +8,22 @@ mod saves;
 mod shards;
 
 use actors::{
-    agent::core::{Input as AgentInput, InputExt as AgentInputExt, WorkerEvent},
+    unstable::{
+        agent::{Input as AgentInput, WorkerEvent},
+        worker::{Effect, Input},
+    },
     worker::{
         Settings,
-        protocol::{
-            AnyInput, BEATS_PER_SAMPLE, Effect, EffectExt, Failure, Input, InputExt, Protocol,
-            SaveId,
-        },
+        protocol::{BEATS_PER_SAMPLE, Failure, Protocol, SaveId},
     },
 };
 use job::{
     Era, Generation, Step,
     activity::Phase,
-    ext::{
-        AnyToWorker,
-        Envelope::{Base, Ext},
-    },
-    message::FromWorker,
     plan::WorkerRef,
     report::Digests,
     state::JobState,
+    unstable::{FromWorker, ToWorker},
 };
 
 use crate::{
@@ -79,7 +75,7 @@ pub struct Place {
 /// What happens to a worker process.
 pub(crate) enum Happening {
     Built,
-    Order(AnyToWorker),
+    Order(ToWorker),
     Sample,
     /// The wait with this ticket is over.
     Wake(u64),
@@ -141,12 +137,11 @@ impl World {
                 worker.device.built = true;
                 let address = address(worker.node);
                 if self.connects_in_background {
-                    self.drive_any(w, InputExt::ConnectsInBackground.into());
+                    self.drive(w, Input::ConnectsInBackground);
                 }
                 self.drive(w, Input::Built(self.worker_settings(), address));
             }
-            Happening::Order(Base(order)) => self.drive(w, Input::Agent(order)),
-            Happening::Order(Ext(order)) => self.drive_any(w, InputExt::Agent(order).into()),
+            Happening::Order(order) => self.drive(w, Input::Agent(order)),
             Happening::Sample => {
                 self.drive(w, Input::Sample(self.sample(w)));
                 let interval = (self.timeouts.beat * BEATS_PER_SAMPLE).as_micros() as Micros;
@@ -193,47 +188,40 @@ impl World {
         {
             self.tell_agent(w, WorkerEvent::Message(FromWorker::Health(health)), PIPE);
         }
-        match (input, &self.fatal) {
+        let input = match (input, &self.fatal) {
             // As the device thread asks the trainer.
             (Input::Done(Err(Failure::Fatal(why))), Some((_, Some(kind), _))) => {
-                self.drive_any(w, InputExt::Failed(*kind, why).into());
+                Input::Failed(*kind, why)
             }
-            (input, _) => self.drive_any(w, input.into()),
+            (input, _) => input,
+        };
+        let now = self.clock(self.workers[w].node);
+        for effect in self.workers[w].protocol.on_input(input, now) {
+            match effect {
+                Effect::Report(report) => self.report(w, report),
+                Effect::Run(operation) => self.run(w, operation),
+                Effect::Abort(_) => self.abort(w),
+                Effect::Exit(_) => self.exit(w),
+                Effect::Leavers(ranks) => self.workers[w].device.shards.leavers = ranks,
+                Effect::Connect { plan, timeout, .. } => {
+                    self.connect_in_background(w, (plan.era, plan.generation), timeout)
+                }
+                Effect::CancelConnect => self.cancel_background(w),
+            }
         }
     }
 
-    fn drive_any(&mut self, w: usize, input: AnyInput) {
-        let Worker { node, boot, ref id, .. } = self.workers[w];
-        let (id, now) = (id.worker, self.clock(node));
-        let protocol = &mut self.workers[w].protocol;
-        let effects = match (input, &self.fatal) {
-            // A worker of an older release.
-            (Base(input), Some((_, None, _))) => {
-                protocol.handle(input, now).into_iter().map(Base).collect()
-            }
-            (input, _) => protocol.handle_any(input, now),
+    fn report(&mut self, w: usize, report: FromWorker) {
+        if let FromWorker::Validated { step, .. } = report {
+            self.validated.insert(step.0);
+        }
+        let report = match self.fatal {
+            // A worker of an older release has only the first release's messages.
+            Some((_, None, _)) => job::message::FromWorker::try_from(report).ok().map(Into::into),
+            _ => Some(report),
         };
-        for effect in effects {
-            match effect {
-                Base(Effect::Report(report)) => {
-                    if let FromWorker::Validated { step, .. } = report {
-                        self.validated.insert(step.0);
-                    }
-                    self.tell_agent(w, WorkerEvent::Message(report), PIPE)
-                }
-                Base(Effect::Run(operation)) => self.run(w, operation),
-                Base(Effect::Abort(_)) => self.abort(w),
-                Base(Effect::Exit(_)) => self.exit(w),
-                Ext(EffectExt::Report(report)) => {
-                    self.input_later(PIPE, (node, boot), AgentInputExt::Worker(id, report))
-                }
-                Ext(EffectExt::Leavers(ranks)) => self.workers[w].device.shards.leavers = ranks,
-                Ext(EffectExt::Connect { plan, timeout, .. }) => {
-                    self.connect_in_background(w, (plan.era, plan.generation), timeout)
-                }
-                Ext(EffectExt::CancelConnect) => self.cancel_background(w),
-                Ext(_) => self.unperformed(),
-            }
+        if let Some(report) = report {
+            self.tell_agent(w, WorkerEvent::Message(report), PIPE);
         }
     }
 

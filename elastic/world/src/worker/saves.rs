@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actors::worker::protocol::{Input, SaveId};
+use actors::{unstable::worker::Input, worker::protocol::SaveId};
 use dcp::{ShardWriter, Value};
 
 use super::{History, World};
@@ -18,7 +18,7 @@ impl World {
         self.memory.set_full(false);
         self.nodes[self.workers[w].node].costs.shards_written += 1;
         let report = save.report(written.map_err(|error| error.to_string()), Duration::ZERO);
-        self.drive(w, Input::Written(report));
+        self.drive(w, Input::Written(report.into()));
     }
 
     /// A killed process leaves nothing of its shard, or a part of it.

@@ -5,10 +5,10 @@
 
 use job::{
     Era, Generation, Step,
-    message::{FromWorker, ToWorker},
     plan::{Plan, Purpose, Stop},
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised},
+    unstable::{FromWorker, ToWorker},
 };
 
 use super::{Context, Worker, Workers};
@@ -65,14 +65,16 @@ impl Worker {
             FromWorker::SaveFailed(failed) => failed.era == era,
             FromWorker::Sealed(sealed) if sealed.generation == Generation(0) => {
                 if let Some(ready) = self.rejoining.take() {
-                    self.known.hear(ready);
+                    self.known.on_message(ready);
                 }
                 true
             }
             FromWorker::Activity(_)
             | FromWorker::Health(_)
             | FromWorker::Crashed(_)
-            | FromWorker::Fatal(_) => true,
+            | FromWorker::LossRise(_)
+            | FromWorker::SaveInterrupted(..)
+            | FromWorker::Failed(..) => true,
             _ => self.rejoining.is_none(),
         }
     }

@@ -133,7 +133,7 @@ fn a_worker_that_never_gets_ready_delays_a_new_canary_digest_by_one_step_timeout
 fn a_running_job_keeps_its_canary_digest() {
     let mut world = trained();
     let replace = Command::RecordDigests { digests: digests(1, 9), at: world.view.clock };
-    assert_eq!(world.state.apply(replace), []);
+    assert_eq!(world.state.execute(replace), None);
     (1..=3).for_each(|number| world.worker(number).digests = Some(digests(1, 9)));
     world.follow();
     assert_eq!((world.state.digests, world.members()), (Some(digests(1, 3)), vec![]));

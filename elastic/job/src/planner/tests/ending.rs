@@ -38,7 +38,7 @@ fn steps_that_are_trained_again_forgive_no_failure() {
         let plan = state.plan.clone().expect("it trained");
         let generation = plan.generation.next();
         let (reached, failure) = (Step(reached), true);
-        state.apply(Command::Plan(Plan { generation, reached, failure, ..plan }));
+        state.execute(Command::Plan(Plan { generation, reached, failure, ..plan }));
         state.failures_in_a_row
     };
     let resume = |state: &mut JobState, restore: u64| {
@@ -49,10 +49,10 @@ fn steps_that_are_trained_again_forgive_no_failure() {
             receivers: Vec::new(),
             verdict: None,
         };
-        state.apply(Command::Seal(Seal { generation, restore, reason: String::new(), at }));
+        state.execute(Command::Seal(Seal { generation, restore, reason: String::new(), at }));
         let step = state.committed.next();
         let timing = ResumeTiming::default();
-        state.apply(Command::Resume { generation, step, timing, at });
+        state.execute(Command::Resume { generation, step, timing, at });
     };
     // It dies at step 300 whenever it comes there.
     for round in 1..=3 {
@@ -103,6 +103,7 @@ fn lg_2_a_save_of_an_older_generation_counts_when_its_step_is_official() {
     check(13, &[]);
     let mut state = World::training(2, |_| ()).state;
     let commit = |generation, step| Command::CommitCheckpoint {
+        recovery: false,
         era: Era(1),
         generation: Generation(generation),
         step: Step(step),
@@ -111,9 +112,9 @@ fn lg_2_a_save_of_an_older_generation_counts_when_its_step_is_official() {
         stall_micros: 0,
         at: Timestamp(0),
     };
-    assert!(state.apply(commit(2, 10)).is_empty(), "generation 2 does not exist");
-    assert!(!state.apply(commit(1, 10)).is_empty());
-    assert!(state.apply(commit(1, 8)).is_empty(), "its shards may be cleared away");
+    assert!(state.execute(commit(2, 10)).is_none(), "generation 2 does not exist");
+    assert!(state.execute(commit(1, 10)).is_some());
+    assert!(state.execute(commit(1, 8)).is_none(), "its shards may be cleared away");
 }
 
 #[test]
@@ -246,7 +247,10 @@ fn div_1_a_host_without_failure_kinds_still_fails_a_diverged_job() {
     let why = crate::divergence::Divergence { first: Step(3), last: Step(9) }.to_string();
     world.worker(2).state = WorkerState::Fatal(why.clone());
     let decision = decide(&world.state, &world.view, &LIMITS, [7; 32]);
-    assert_eq!(decision.commands, [Command::Fail { why, final_: true, at: world.view.clock }]);
+    assert_eq!(
+        decision.commands,
+        [crate::command::Command::Fail { why, final_: true, at: world.view.clock }]
+    );
 }
 
 #[test]
@@ -257,7 +261,7 @@ fn preemptions_count_apart_from_failures_and_a_committed_step_forgives_them() {
         world.act();
     }
     assert_eq!((world.state.failures_in_a_row, world.state.preemptions_in_a_row), (0, 2));
-    let mut stormy = World { state: world.state.clone(), view: world.view.clone() };
+    let mut stormy = world.clone();
     stormy.report(2).leaving = true;
     stormy.follow();
     // STOP-1: it saves first.
@@ -296,7 +300,7 @@ fn a_committed_step_forgives_the_failures_before_it() {
     world.state.failures_in_a_row = 2;
     world.state.furthest = Step(10);
     world.kill_worker(2);
-    let mut failed = World { state: world.state.clone(), view: world.view.clone() };
+    let mut failed = world.clone();
     failed.follow();
     assert!(matches!(failed.state.phase, Phase::Failed { .. }));
     world.state.failures_in_a_row = 1;

@@ -52,8 +52,8 @@ fn data_2_the_first_degree_freezes_the_global_batch() {
         let shares = Some(crate::shares::Shares::even(total, 2));
         Command::Plan(Plan { generation: plan.generation.next(), shares, ..plan.clone() })
     };
-    assert!(world.state.clone().apply(other(3)).is_empty());
-    assert!(!world.state.clone().apply(other(2)).is_empty());
+    assert!(world.state.clone().execute(other(3)).is_none());
+    assert!(world.state.clone().execute(other(2)).is_some());
 }
 
 #[test]

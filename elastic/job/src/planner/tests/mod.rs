@@ -14,11 +14,16 @@ use crate::{
     spec::{JobSpec, Sharding},
     state::Phase,
 };
+use crate::{
+    health::{Health, NodeHealth},
+    unstable::{Decision, JobSettings},
+};
 
 mod agreement;
 mod ending;
 mod failures;
 mod growth;
+mod handover;
 mod reforming;
 mod sealing;
 mod staleness;
@@ -37,9 +42,12 @@ const LAST: u64 = 100;
 
 /// A job and what its leader, `n1`, has heard. A node's boot is its number,
 /// plus 100 for each further process start.
+#[derive(Clone)]
 pub(super) struct World {
     pub(super) state: JobState,
     pub(super) view: View,
+    pub(super) health: BTreeMap<NodeId, NodeHealth>,
+    pub(super) training_on: BTreeSet<NodeId>,
 }
 
 pub(super) fn id(number: u64) -> NodeId {
@@ -73,7 +81,7 @@ impl World {
             now,
             clock: micros(now),
         };
-        Self { state, view }
+        Self { state, view, health: BTreeMap::new(), training_on: BTreeSet::new() }
     }
 
     /// `nodes` nodes trained up to step 10 in generation 1.
@@ -220,7 +228,8 @@ impl World {
 
     pub(super) fn checkpoint(&mut self, step: u64) {
         let link = *self.state.chain.last().expect("something was trained");
-        let events = self.state.apply(Command::CommitCheckpoint {
+        let events = self.state.execute(Command::CommitCheckpoint {
+            recovery: false,
             era: link.era,
             generation: link.generation,
             step: Step(step),
@@ -229,32 +238,31 @@ impl World {
             stall_micros: 0,
             at: self.view.clock,
         });
-        assert_eq!(events.len(), 1, "step {step} is official");
+        assert!(events.is_some(), "step {step} is official");
     }
 
-    pub(super) fn decide(&self) -> DecisionExt {
-        let (health, failures, verifying) = (&BTreeMap::new(), &BTreeMap::new(), &BTreeSet::new());
-        let training_on = &Default::default();
-        let observed = Observed { view: &self.view, health, failures, training_on, verifying };
+    pub(super) fn decide(&self) -> Decision {
+        let Self { view, health, training_on, .. } = self;
+        let (failures, verifying) = &Default::default();
+        let settings = &JobSettings::parse(&self.state.spec.config);
+        let observed = Observed { view, health, failures, training_on, verifying, settings };
         decide_observed(&self.state, &observed, &LIMITS, [7; 32])
     }
 
     /// Makes one decision a fact, as the leader's shell does. Applying it once
     /// more changes nothing (level-triggered).
-    pub(super) fn act(&mut self) -> DecisionExt {
+    pub(super) fn act(&mut self) -> Decision {
         let decision = self.decide();
         let before = self.state.generation();
         for command in decision.commands.clone() {
-            assert!(self.state.apply_any(command.clone()).is_some(), "{command:?} does not fit");
-            if let Some(Command::Evict { node, .. } | Command::Refuse { node, .. }) =
-                command.into_base()
-            {
+            assert!(self.state.execute(command.clone()).is_some(), "{command:?} does not fit");
+            if let Command::Evict { node, .. } | Command::Refuse { node, .. } = command {
                 self.view.evicted_at = self.view.now;
                 self.view.heard.remove(&node);
             }
         }
         for command in &decision.commands {
-            let events = self.state.clone().apply_any(command.clone());
+            let events = self.state.clone().execute(command.clone());
             assert!(events.is_none(), "{command:?} twice: {events:?}");
         }
         if self.state.generation() != before {
@@ -286,8 +294,7 @@ pub(super) fn check(world: &mut World, expected: &[&str]) {
     assert_eq!(lines, expected);
 }
 
-fn lines(decision: &DecisionExt) -> Vec<String> {
-    let decision = decision.clone().into_base();
+fn lines(decision: &Decision) -> Vec<String> {
     let commands = decision.commands.iter().map(line);
     let effects = decision.effects.iter().map(|effect| match effect {
         Effect::Assemble { generation, step, shards, .. } => {
@@ -354,6 +361,7 @@ fn line(command: &Command) -> String {
         Command::Start { .. } => "start".into(),
         Command::Finish { report, .. } => format!("finish at {}", report.step),
         Command::Fail { why, .. } => format!("fail: {why}"),
+        Command::LossRise(rise) => format!("rise: {rise:?}"),
     }
 }
 

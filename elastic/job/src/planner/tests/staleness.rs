@@ -19,7 +19,8 @@ fn gen_1_commands_of_a_deposed_leader_change_nothing() {
     };
     let incarnation = world.state.nodes[&id(3)].incarnation;
     let (node, at) = (id(3), world.view.clock);
-    let evict = Command::Evict { node: node.clone(), incarnation, cause: "late".into(), at };
+    let evict =
+        Command::Evict { node: node.clone(), incarnation, cause: "late".into(), at, kind: None };
     let leave = Command::Leave { node, incarnation, at };
     world.start(3);
     world.follow();
@@ -57,8 +58,8 @@ fn gen_1_commands_of_a_deposed_leader_change_nothing() {
     ];
     for command in stale {
         let mut state = world.state.clone();
-        let events = state.apply(command.clone());
-        assert!(events.is_empty(), "{command:?}: {events:?}");
+        let events = state.execute(command.clone());
+        assert!(events.is_none(), "{command:?}: {events:?}");
         assert_eq!(state, world.state, "{command:?}");
     }
 }
@@ -138,8 +139,6 @@ fn gn_5_a_seal_never_goes_behind_a_committed_checkpoint() {
     let decided = world.decide();
     // Meanwhile the save of step 10 is complete.
     world.checkpoint(10);
-    assert!(
-        decided.commands.iter().all(|command| world.state.apply_any(command.clone()).is_none())
-    );
+    assert!(decided.commands.iter().all(|command| world.state.execute(command.clone()).is_none()));
     check(&mut world, &["verify 10", "... verifying the checkpoint of step 10"]);
 }

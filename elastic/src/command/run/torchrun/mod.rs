@@ -21,10 +21,11 @@ use std::{
 };
 
 use actors::agent::{
-    Notice, Options, Outcome, Proposal, Wish,
+    Options, Outcome, Proposal, Wish,
     restart::{Policy, Previous, Revision},
 };
-use job::{command::Event, state::JobState};
+use actors::unstable::Notice;
+use job::{state::JobState, unstable::Event};
 use nix::sys::signal::Signal;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -137,8 +138,8 @@ async fn serve(
         std::future::pending().await
     };
     tokio::select! {
-        ended = actors::agent::run_with(options, &policy, wishes, notices) => {
-            Ok(ended.map_err(|error| error.to_string())?.outcome)
+        ending = actors::unstable::serve(options, &policy, wishes, notices) => {
+            Ok(ending.map_err(|error| error.to_string())?.ended.outcome)
         }
         why = timed_out => Ok(Outcome::Failed(why, false)),
     }

@@ -22,9 +22,9 @@ use actors::agent::{Ended, Options, Outcome};
 use config::Config;
 use job::{
     NodeId,
-    command::Event,
     plan::Timestamp,
     state::{JobState, Phase},
+    unstable::Event,
 };
 
 use self::{

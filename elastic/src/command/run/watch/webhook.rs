@@ -12,8 +12,8 @@ use std::{
 
 use actors::agent::{Request, Response};
 use job::{
-    command::Event,
     state::{JobState, Phase},
+    unstable::Event,
 };
 use reqwest::Url;
 use serde_json::json;
@@ -27,7 +27,7 @@ pub(super) const URL: &str = "ELASTIC_WEBHOOK_URL";
 
 /// Slack takes one message a second.
 const PACE: Duration = Duration::from_secs(1);
-/// How often the leader looks for the conditions that have no event.
+/// How often the leader looks for storage errors, which are not replicated.
 const POLL: Duration = Duration::from_secs(5);
 /// The least time between two alerts about failing storage, which may flap.
 const STORAGE_PAUSE: Duration = Duration::from_secs(600);
@@ -67,14 +67,14 @@ impl Alerts {
         let leads = Arc::new(AtomicBool::new(false));
         let (theirs, is_on) = (outbox.clone(), Arc::clone(&leads));
         let poll = move || {
-            let mut conditions = Conditions::default();
+            let mut storage = Storage::default();
             while theirs.stays_open(POLL) {
                 if is_on.load(Ordering::Relaxed)
                     && let Ok(Response::Status(status)) =
                         common::process::ask(&folder, &Request::Status)
+                    && let Some(alert) = storage.change(&status.job, Instant::now())
                 {
-                    let changes = conditions.changes(&status.job, Instant::now());
-                    changes.into_iter().for_each(|alert| theirs.push(alert));
+                    theirs.push(alert);
                 }
             }
         };
@@ -99,6 +99,7 @@ impl Alerts {
         self.outbox.closer()
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn describe(&mut self, event: &Event, state: &JobState) -> Option<(&'static str, String)> {
         Some(match event {
             Event::Planned { reason, mesh, failure: true, .. } => {
@@ -123,7 +124,7 @@ impl Alerts {
             Event::CheckpointDistrusted { step, why } => {
                 ("checkpoint_damaged", format!("the checkpoint of step {step} is damaged: {why}"))
             }
-            Event::JobFailed { why, .. } if state.kind_of(event)?.divergence().is_some() => {
+            Event::JobFailed { why, .. } if event.failure_kind(state)?.divergence().is_some() => {
                 ("divergence", why.clone())
             }
             Event::JobFailed { why, .. } => ("failed", format!("the job failed: {why}")),
@@ -136,44 +137,53 @@ impl Alerts {
                 "finished",
                 format!("finished at step {} with loss {:.5}", report.step, report.loss),
             ),
-            _ => return None,
+            // The end of a job has an alert of its own.
+            Event::LossExploded { rise, .. } if state.is_going() => {
+                ("divergence", rise.to_string())
+            }
+            Event::LossRecovered { .. } => ("loss_recovered", "the loss is back down".into()),
+            Event::NodeAdmitted { .. }
+            | Event::NodeEvicted { .. }
+            | Event::DigestsRecorded { .. }
+            | Event::NodeRefused { .. }
+            | Event::NodeTolerated { .. }
+            | Event::ReformingSet(_)
+            | Event::TokenAdded { .. }
+            | Event::TokenRevoked { .. }
+            | Event::NodeHeldBack { .. }
+            | Event::NodeLeaving { .. }
+            | Event::Planned { .. }
+            | Event::Sealed { .. }
+            | Event::CheckpointCommitted { .. }
+            | Event::CheckpointRetired { .. }
+            | Event::JobStopping { .. }
+            | Event::JobStarted { .. }
+            | Event::LossExploded { .. } => return None,
         })
     }
 }
 
-/// What has been reported of the conditions in an agent's status.
+/// What has been reported of the storage error in an agent's status.
 #[derive(Default)]
-struct Conditions {
-    storage_fails: bool,
-    storage_reported: Option<Instant>,
-    has_exploded: bool,
+struct Storage {
+    fails: bool,
+    reported: Option<Instant>,
 }
 
-impl Conditions {
-    fn changes(&mut self, job: &JobState, now: Instant) -> Vec<Alert> {
-        let mut alerts = Vec::new();
-        let is_muted = self.storage_reported.is_some_and(|at| now < at + STORAGE_PAUSE);
-        match (job.storage_error(), self.storage_fails) {
+impl Storage {
+    fn change(&mut self, job: &JobState, now: Instant) -> Option<Alert> {
+        let is_muted = self.reported.is_some_and(|at| now < at + STORAGE_PAUSE);
+        match (job.storage_error(), self.fails) {
             (Some(error), false) if !is_muted => {
-                (self.storage_fails, self.storage_reported) = (true, Some(now));
-                alerts.push(("storage_failing", error.why.clone()));
+                (self.fails, self.reported) = (true, Some(now));
+                Some(Alert::new("storage_failing", error.why.clone(), job))
             }
             (None, true) => {
-                self.storage_fails = false;
-                alerts.push(("storage_recovered", "writes succeed again".into()));
+                self.fails = false;
+                Some(Alert::new("storage_recovered", "writes succeed again".into(), job))
             }
-            _ => {}
+            _ => None,
         }
-        // The end of a job has an alert of its own.
-        if job.phase == Phase::Running {
-            let explosion = job.loss_explosion();
-            match (explosion, std::mem::replace(&mut self.has_exploded, explosion.is_some())) {
-                (Some(rise), false) => alerts.push(("divergence", rise.to_string())),
-                (None, true) => alerts.push(("loss_recovered", "the loss is back down".into())),
-                _ => {}
-            }
-        }
-        alerts.into_iter().map(|(event, message)| Alert::new(event, message, job)).collect()
     }
 }
 

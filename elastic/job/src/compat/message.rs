@@ -1,7 +1,7 @@
 //! Messages between processes. Between agents they travel in the control lane,
 //! between an agent and its worker over their socket pair.
 //!
-//! These enums are frozen. New messages go into [`crate::ext`].
+//! These are the released forms, which are frozen.
 
 use std::net::SocketAddr;
 

@@ -1,30 +1,5 @@
-//! Where messages, Raft commands and replicated state grow.
-//!
-//! The types in [`message`](crate::message), [`command`](crate::command) and
-//! [`state`](crate::state) are frozen: released programs match on them, and bincode has no field
-//! tags. Each has a companion here, and an [`Envelope`] carries either.
-//!
-//! | To add | Append to | Handle it in |
-//! |---|---|---|
-//! | A worker's message | [`FromWorkerExt`] | `Workers::on_ext` (`actors::agent::core`) |
-//! | A message to a worker | [`ToWorkerExt`] | `Protocol::handle_any` (`actors::worker::protocol`) |
-//! | A message between agents | [`AgentMessageExt`] | `Agent::on_message` or `Leadership::on_message` |
-//! | Something in every heartbeat | [`Heartbeat`] | `Leadership::on_heartbeat` |
-//! | A Raft command | [`CommandExt`] | [`JobState::apply_any`] |
-//! | Replicated state | [`StateExt`] | Read it with [`JobState::ext`] |
-//!
-//! The functions that send or propose take either type, and the simulator carries both. The inputs
-//! and effects of the agent core and of the worker protocol grow in the same way, through their
-//! `InputExt` and `EffectExt`.
-//!
-//! - Append variants. Never reorder, remove or change a released one.
-//! - A field of [`StateExt`] is stored by name, and has its default in an older snapshot.
-//! - Raise `transport::control::PROTOCOL` once in a release that changes what agents exchange.
-//! - A worker of an older release exits on a [`ToWorkerExt`] that it does not know. Send one only
-//!   when its feature is in use.
-
-mod envelope;
-mod state;
+//! The commands and messages that were released after those in [`command`](crate::command) and
+//! [`message`](crate::message). An [`Envelope`] carries either kind. They are frozen too.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,15 +9,16 @@ use crate::{
     Generation, Step, WorkerId,
     command::Command,
     explosion::{NodeRises, Rise},
-    failure::{FailureKind, legacy},
+    failure::FailureKind,
     health::NodeHealth,
     message::{AgentMessage, FromWorker, ToWorker},
     report::NodeReport,
     storage::StorageError,
+    unstable as live,
 };
 
-pub use envelope::Envelope;
-pub use state::StateExt;
+pub use super::envelope::Envelope;
+pub use crate::state_ext::StateExt;
 
 /// Any message from a worker to its agent.
 pub type AnyFromWorker = Envelope<FromWorker, FromWorkerExt>;
@@ -121,8 +97,7 @@ pub enum AgentMessageExt {
     },
 }
 
-/// What a node tells the leader in each heartbeat interval. It is never stored and never reaches
-/// a worker, so it can gain fields.
+/// What a node tells the leader in each heartbeat interval.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Heartbeat {
@@ -184,56 +159,21 @@ impl Command {
     }
 }
 
-impl AnyCommand {
-    /// What is left of it for a program that knows only [`Command`].
-    pub(crate) fn into_base(self) -> Option<Command> {
-        match self {
-            Self::Base(command)
-            | Self::Ext(CommandExt::WithKind(_, command) | CommandExt::Recovery(command)) => {
-                Some(command)
-            }
-            Self::Ext(CommandExt::LossRise(_)) => None,
-        }
-    }
-}
-
 impl AnyAgentMessage {
     /// For a driver that knows only [`AgentMessage`]: what it can carry of this.
     #[must_use]
     pub fn into_base(self) -> Option<AgentMessage> {
-        Some(match self {
-            Self::Base(message) => message,
-            Self::Ext(AgentMessageExt::Clock { .. }) => return None,
-            Self::Ext(AgentMessageExt::Heartbeat(beat)) => {
-                let Heartbeat { sent_micros, report, health, .. } = *beat;
-                match health.is_empty() {
-                    true => AgentMessage::Beat { sent_micros, report },
-                    false => AgentMessage::HealthBeat { sent_micros, report, health },
-                }
-            }
-            Self::Ext(AgentMessageExt::Fenced { boot, cause, refused, .. }) => {
-                AgentMessage::Fenced { boot, cause, refused }
-            }
-            Self::Ext(AgentMessageExt::StorageError(_)) => return None,
-        })
+        match self {
+            Self::Base(message) => Some(message),
+            Self::Ext(message) => live::AgentMessage::from(message).try_into().ok(),
+        }
     }
 
     /// A message from such a driver, in the form that has replaced it.
     #[must_use]
     pub fn from_base(message: AgentMessage) -> Self {
-        match message {
-            AgentMessage::Beat { sent_micros, report } => {
-                Heartbeat::new(sent_micros, report).into()
-            }
-            AgentMessage::HealthBeat { sent_micros, report, health } => {
-                Heartbeat { health, ..Heartbeat::new(sent_micros, report) }.into()
-            }
-            AgentMessage::Fenced { boot, cause, refused } => {
-                AgentMessageExt::Fenced { boot, kind: legacy::removal(&cause), cause, refused }
-                    .into()
-            }
-            message => message.into(),
-        }
+        let live = live::AgentMessage::from(message.clone());
+        live.try_into().unwrap_or(Self::Base(message))
     }
 }
 

@@ -1,13 +1,11 @@
-//! The part of the replicated state that can grow, and the commands that change it.
+//! The part of the replicated state that can grow.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AnyCommand, CommandExt, Envelope};
 use crate::{
     Incarnation, NodeId, Step, codec,
-    command::Event,
     explosion::Rise,
     failure::FailureKind,
     plan::{Plan, Timestamp},
@@ -81,28 +79,6 @@ impl JobState {
 
     pub(crate) fn ext_mut(&mut self) -> &mut StateExt {
         &mut self.incidents.ext
-    }
-
-    /// Applies a command. Returns its events, which may be none, or `None` if the command does
-    /// not fit the state and changed nothing.
-    pub fn apply_any(&mut self, command: AnyCommand) -> Option<Vec<Event>> {
-        let fitted = |events: Vec<Event>| (!events.is_empty()).then_some(events);
-        match command {
-            Envelope::Base(command) => {
-                let events = self.apply(command);
-                self.keep_checkpoint_of_stop();
-                fitted(events)
-            }
-            Envelope::Ext(CommandExt::Recovery(command)) => {
-                fitted(self.commit_recovery_checkpoint(command))
-            }
-            Envelope::Ext(CommandExt::LossRise(rise)) => {
-                (std::mem::replace(&mut self.ext_mut().rise, rise) != rise).then(Vec::new)
-            }
-            Envelope::Ext(CommandExt::WithKind(kind, command)) => {
-                fitted(self.apply_with_kind(command, Some(kind)))
-            }
-        }
     }
 
     pub(crate) fn to_snapshot(&self) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! What the leader proposes and what then is a fact.
 //!
-//! These enums are frozen. New commands go into [`crate::ext`].
+//! These are the released forms, which are frozen.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -17,9 +17,6 @@ use crate::{
 
 /// Why a node that was told to leave is gone.
 pub const LEFT: &str = "it left";
-
-/// Why the agents of a job that has stopped are gone.
-pub(crate) const STOPPED: &str = "the job stopped";
 
 /// An imperative: valid or refused by [`crate::state::JobState::apply`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]

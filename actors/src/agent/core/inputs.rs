@@ -1,0 +1,382 @@
+//! Passes each input to the part of the core that it concerns.
+
+use std::sync::Arc;
+
+use job::{
+    StoreId, WorkerId,
+    failure::FailureKind,
+    leader::Moment,
+    report::NodeReport,
+    state::{Node, Phase, Standing},
+    supervised::Urgency,
+    unstable::{AgentMessage, Event, FromWorker, Heartbeat, ToWorker},
+};
+
+use super::{
+    Agent, Identity, Leadership,
+    io::{Effect, Input, RaftCall, RaftResult, Record, WorkerEvent},
+};
+use crate::{
+    agent::{Outcome, Wish, notice::Notice, storage::TaskResult},
+    clock::micros,
+    control_group::{Role, Status},
+};
+
+impl Agent {
+    /// Returns the effects that the driver is to perform, in order.
+    #[doc(hidden)]
+    pub fn on_input(&mut self, input: Input, at: Moment) -> Vec<Effect> {
+        if self.shutdown.has_exited() {
+            return Vec::new();
+        }
+        self.cx.set_time(at.now);
+        self.dispatch(input);
+        while let Some(message) = self.cx.loopback.pop_front() {
+            self.on_message(self.cx.me.store, message);
+        }
+        self.shutdown.poll(&mut self.cx, &self.workers, self.leadership.is_some());
+        self.date_effects();
+        std::mem::take(&mut self.cx.effects)
+    }
+
+    fn dispatch(&mut self, input: Input) {
+        match input {
+            Input::Tick => self.tick(),
+            Input::Flushed => {
+                if self.flush.take() == Some(true) {
+                    self.heartbeat();
+                }
+                self.decide();
+            }
+            Input::State(job) => self.cx.job = job,
+            Input::Applied(index, events) => self.on_applied(index, events),
+            Input::RaftStatus(status) => self.on_status(status),
+            Input::Raft(result) => self.on_raft(result),
+            Input::Storage(result) => self.on_storage(result),
+            Input::LinkUp(store, node) => {
+                self.cx.emit(Effect::Raft(RaftCall::Reachable(store)));
+                self.cx.links.insert(store, node);
+                self.dead.retain(|(dead, _)| *dead != store);
+                self.heartbeat();
+            }
+            Input::LinkDown(store) => {
+                self.cx.links.remove(&store);
+                self.cx.emit(Effect::Raft(RaftCall::Unreachable(store)));
+            }
+            Input::PeerDied(store, boot) => {
+                if self.cx.raft.leader == Some(store.raft_id()) {
+                    self.cx.emit(Effect::Raft(RaftCall::LeaderDied(store)));
+                }
+                self.dead.insert((store, boot));
+                // A whole rack may fail at once: one heartbeat reports all of it.
+                self.decide_soon(true);
+            }
+            Input::Peer(from, message) => self.on_message(from, message),
+            Input::Worker(worker, event) => self.on_worker(worker, event),
+            Input::Wish(wish) => {
+                match wish {
+                    Wish::EndNow => self.end(Some(Outcome::Interrupted)),
+                    Wish::StopJob => self.shutdown.stop_job(),
+                    // A node that is not a member has nothing to hand over.
+                    Wish::Leave | Wish::LeaveBy(_) if self.cx.myself().is_none() => {
+                        self.end(Some(Outcome::Left))
+                    }
+                    Wish::Leave => self.shutdown.leave(),
+                    Wish::LeaveBy(deadline) => self.shutdown.leave_by(&self.cx, deadline),
+                }
+                self.heartbeat();
+            }
+            Input::Request(id, request) => self.requests.submit(&mut self.cx, id, request),
+            Input::EraChanged(result) => {
+                self.quorum.attempt_ended(&self.cx);
+                match result {
+                    Ok(()) => self.end(None),
+                    Err(why) => tracing::warn!(why, "this node is in no newer era yet"),
+                }
+            }
+            Input::Outage(why) => self.cx.on_folder(Some(why)),
+            Input::Store(error) => self.on_store(error),
+            Input::AssemblyInterrupted(step, generation, why) => {
+                if let Some(leadership) = &mut self.leadership {
+                    leadership.on_interrupted_assembly(&mut self.cx, step, generation, why);
+                }
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        let late = self.is_late();
+        if self.cx.since(self.next_tick) > self.cx.timeouts.lease {
+            self.quorum.woke(&self.cx);
+        }
+        self.next_tick = self.cx.now() + self.cx.timeouts.beat;
+        if self.shutdown.has_begun() {
+            return;
+        }
+        if let Some(at) = self.shutdown.abandon_at(&self.cx, &self.workers) {
+            self.cx.send_to_leader(AgentMessage::AbandonIn(at.saturating_sub(self.cx.now())));
+        }
+        if self.quorum.suspends_workers(&self.cx) {
+            self.workers.suspend(&mut self.cx);
+        }
+        self.cx.check_saved();
+        self.workers.tick(&mut self.cx, late);
+        self.reconcile();
+        self.requests.retry(&mut self.cx);
+        if let Some(outcome) = self.quorum.tick(&mut self.cx, self.shutdown.is_leaving()) {
+            self.end(Some(outcome));
+        }
+        self.heartbeat();
+        if let Some(leadership) = &mut self.leadership {
+            leadership.tick(&mut self.cx, late);
+        }
+        self.decide();
+    }
+
+    /// Whether this process was not running, so that it must not blame others for silence.
+    fn is_late(&self) -> bool {
+        self.cx.timeouts.is_late(self.next_tick, self.cx.now())
+    }
+
+    fn on_applied(&mut self, index: u64, events: Vec<Event>) {
+        self.cx.on_commit();
+        for event in events {
+            self.cx.emit(Effect::Record(Record::Event(self.cx.job.era, index, event.clone())));
+            if let Some(leadership) = &mut self.leadership {
+                leadership.on_event(&mut self.cx, &event);
+            }
+            let (state, leads) = (Arc::clone(&self.cx.job), self.leads());
+            self.cx.emit(Effect::Notice(Notice::Event { event, state, leads }));
+        }
+        self.requests.answer(&mut self.cx);
+        self.reconcile();
+        self.decide();
+    }
+
+    fn on_status(&mut self, status: Status) {
+        self.cx.raft = status;
+        if let Some(failure) = self.cx.raft.failure.clone() {
+            return self.on_raft_failure(&failure);
+        }
+        let term = self.cx.raft.term;
+        match (self.cx.raft.role == Role::Leader, self.leads()) {
+            (true, false) => {
+                tracing::info!(term, "this node leads the job");
+                self.leadership = Some(Leadership::take_over(&mut self.cx));
+                self.heartbeat();
+            }
+            (false, true) => {
+                tracing::info!(term, "this node leads the job no more");
+                self.leadership = None;
+            }
+            _ => {}
+        }
+    }
+
+    fn on_raft_failure(&mut self, failure: &str) {
+        let why = format!("the Raft member on this node failed: {failure}");
+        self.leadership = None;
+        // This node's fault is not the job's while other nodes live.
+        if self.cx.job.live_nodes().all(|(name, _)| *name == self.cx.me.node) {
+            return self.end(Some(Outcome::Failed(why, false)));
+        }
+        self.cx.warn(why);
+        self.end(Some(Outcome::Fenced("its Raft member failed".into())));
+    }
+
+    /// STORE-1: a node without a store leaves gracefully, unless the group cannot commit that.
+    fn on_store(&mut self, error: Option<String>) {
+        let Some(why) = self.cx.on_store(error).filter(|_| !self.shutdown.has_begun()) else {
+            return;
+        };
+        self.shutdown.give_up(&mut self.cx, &why);
+        let is_heard = self.cx.myself().is_some_and(|me| me.standing == Standing::Leaving);
+        let patience = if is_heard { self.cx.timeouts.long_phase() } else { self.cx.timeouts.join };
+        if self.cx.store_error_age() > Some(self.cx.settings.storage_timeout + patience) {
+            self.on_raft_failure(&format!("{why} (elastic.storage_timeout_s has passed)"));
+        }
+    }
+
+    fn on_raft(&mut self, result: RaftResult) {
+        if let RaftResult::ReadBarrier { beats, passed: true } = &result {
+            self.quorum.grant_leases(&mut self.cx, beats);
+        }
+        if let Some(leadership) = &mut self.leadership {
+            leadership.on_raft(&mut self.cx, &result);
+        }
+        // A rejected proposal would be rejected again at once, so it waits for the next tick.
+        if matches!(result, RaftResult::Decided { passed: true }) {
+            self.decide();
+        }
+    }
+
+    fn on_storage(&mut self, result: TaskResult) {
+        match result {
+            TaskResult::Written(kind, result) => {
+                self.cx.on_written(kind, result);
+                self.cx.check_saved();
+                if self.leadership.as_ref().is_some_and(Leadership::awaits_ledger) {
+                    self.decide();
+                }
+            }
+            TaskResult::Looked { sight, .. } => {
+                let stays = !self.shutdown.is_leaving() && !self.shutdown.has_begun();
+                if self.quorum.on_look(&mut self.cx, sight, stays) {
+                    self.workers.suspend(&mut self.cx);
+                }
+            }
+            TaskResult::Pulsed(pulse) => self.quorum.on_pulse_written(&mut self.cx, pulse),
+            TaskResult::FilesChecked { intact } => self.verifier.on_checked(&mut self.cx, intact),
+            TaskResult::Leader(result) => {
+                if let Some(leadership) = &mut self.leadership {
+                    leadership.on_storage(&mut self.cx, result);
+                }
+                self.decide();
+            }
+        }
+    }
+
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn on_message(&mut self, from: StoreId, message: AgentMessage) {
+        self.cx.hear_time(from, &message);
+        match message {
+            AgentMessage::Answer { sent_micros, pulse } => {
+                self.quorum.on_answer(&self.cx, sent_micros, pulse);
+                self.workers.tell_all(&mut self.cx, &self.quorum.lease());
+            }
+            AgentMessage::Orphan { reaches } => self.quorum.on_orphan(&self.cx, from, reaches),
+            AgentMessage::Fenced { boot, kind, cause, refused } => {
+                if boot == self.cx.me.boot {
+                    self.end_as(kind, Some(self.shutdown.evicted(kind, &cause, refused)));
+                }
+            }
+            AgentMessage::StorageError(error) => self.cx.on_storage_error_elsewhere(error),
+            AgentMessage::TimedOut(generation) => self.workers.time_out(&mut self.cx, generation),
+            AgentMessage::Hurry(generation) => self.workers.hurry(&mut self.cx, generation),
+            AgentMessage::ResendIndexes => self.workers.resend_indexes(),
+            AgentMessage::Verify { id, step, record } => {
+                self.verifier.on_request(&mut self.cx, from, id, step, record);
+            }
+            // `hear_time` has taken it.
+            AgentMessage::Clock { .. } => {}
+            AgentMessage::Heartbeat(_)
+            | AgentMessage::Drain(..)
+            | AgentMessage::Tokens(_)
+            | AgentMessage::Sealing(_)
+            | AgentMessage::Working
+            | AgentMessage::Stalled(_)
+            | AgentMessage::Verified { .. }
+            | AgentMessage::AbandonIn(_) => {
+                let Some(leadership) = &mut self.leadership else { return };
+                if leadership.on_message(&mut self.cx, from, message) {
+                    self.decide_soon(false);
+                }
+            }
+        }
+    }
+
+    fn on_worker(&mut self, worker: WorkerId, event: WorkerEvent) {
+        if matches!(event, WorkerEvent::Spawned { .. }) {
+            let first = if self.shutdown.has_begun() { ToWorker::End } else { self.quorum.lease() };
+            self.cx.tell(worker, first);
+        }
+        if let WorkerEvent::Message(FromWorker::OutOfData(why)) = &event {
+            self.shutdown.give_up(&mut self.cx, &format!("its worker cannot run: {why}"));
+            self.heartbeat();
+        }
+        if self.workers.on_event(&mut self.cx, worker, event) == Urgency::Now {
+            self.heartbeat();
+        }
+    }
+
+    fn reconcile(&mut self) {
+        if self.shutdown.has_begun() {
+            return;
+        }
+        if !self.quorum.is_overtaken() {
+            self.workers.reconcile(&mut self.cx);
+        }
+        let (job, me) = (&self.cx.job, self.cx.myself());
+        self.was_admitted |= me.is_some();
+        let ending = match (&job.phase, me) {
+            (Phase::Finished(_), _) => Some((None, Outcome::Finished)),
+            (Phase::Stopped, Some(_)) => Some((None, Outcome::Stopped)),
+            (Phase::Failed { why, final_ }, _) if *final_ || me.is_some() => {
+                Some((job.failure(), Outcome::Failed(why.clone(), *final_)))
+            }
+            (_, Some(me)) => {
+                me.fenced().zip(job.removal(&self.cx.me.node)).map(|((cause, refused), kind)| {
+                    (Some(kind), self.shutdown.evicted(kind, cause, refused))
+                })
+            }
+            (_, None) if self.was_admitted => {
+                let cause = "another process joined with this node's id";
+                Some((None, self.shutdown.evicted(FailureKind::Other, cause, false)))
+            }
+            (_, None) => None,
+        };
+        let works = job.is_going() && me.is_some_and(Node::is_live);
+        if let Some((kind, outcome)) = ending {
+            self.end_as(kind.unwrap_or_default(), Some(outcome));
+        } else if works && !self.shutdown.is_leaving() && !self.quorum.is_overtaken() {
+            self.workers.fill(&mut self.cx);
+        }
+    }
+
+    /// Reports to the leader, or to every peer while no leader is known.
+    fn heartbeat(&mut self) {
+        let Identity { node, store, boot, address, slots, pid } = self.cx.me.clone();
+        // A learner never times out: once removed from the group, it learns of no new leader.
+        let is_stale = self.cx.raft.role == Role::Learner
+            && self.quorum.unanswered_for(&self.cx) > self.cx.timeouts.reform;
+        let leader = self.cx.leader().filter(|_| !is_stale);
+        let report = NodeReport {
+            node,
+            store,
+            boot,
+            incarnation: self.cx.myself().map(|me| me.incarnation),
+            address,
+            slots,
+            pid,
+            leaving: self.shutdown.is_leaving(),
+            stop_job: self.shutdown.stops_job(),
+            recorded: self.workers.recorded(),
+            shared: self.quorum.shares_folder(),
+            dead_peers: self.cx.job.still_live(&mut self.dead),
+            workers: self.workers.reports(leader.is_some()),
+        };
+        let beat = Heartbeat {
+            sent_micros: micros(self.cx.now()),
+            clock: Some(self.cx.time.clock.reading(self.cx.now())),
+            health: self.workers.health(),
+            failures: self.workers.failures(&report.workers),
+            storage_error: self.cx.errors.own().cloned(),
+            recovery_saves: self.workers.recovery_saves(),
+            trains_on: self.shutdown.trains_on(&self.cx, &self.workers),
+            rises: self.workers.rises(),
+            report,
+        };
+        match leader {
+            Some(leader) if leader == store => self.on_message(store, beat.into()),
+            Some(leader) => self.cx.send(leader, beat),
+            None if is_stale || self.cx.raft.leader.is_none() => self.cx.broadcast(beat),
+            None => {}
+        }
+    }
+
+    /// Decides once for all queued inputs: a decision looks at every node.
+    fn decide_soon(&mut self, with_heartbeat: bool) {
+        if self.flush.is_none() {
+            self.cx.emit(Effect::Flush);
+        }
+        *self.flush.get_or_insert(false) |= with_heartbeat;
+    }
+
+    fn decide(&mut self) {
+        let (late, retired) =
+            (self.is_late(), self.shutdown.has_begun() || self.quorum.is_overtaken());
+        if let Some(leadership) = self.leadership.as_mut().filter(|_| !retired) {
+            leadership.decide(&mut self.cx, late, (self.entropy)());
+        }
+    }
+}

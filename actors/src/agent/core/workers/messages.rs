@@ -1,0 +1,122 @@
+//! What the agent does with each message of a worker.
+
+use std::sync::Arc;
+
+use job::{WorkerId, report::SaveFailed, supervised::Urgency, unstable::FromWorker};
+
+use super::{Context, Workers};
+use crate::agent::{
+    core::io::{Effect, Record},
+    notice::Notice,
+};
+
+/// Recovery checkpoints that may be waiting for their commit.
+const MAX_RECOVERY_SAVES: usize = 4;
+
+impl Workers {
+    /// Acts on a message, and then takes it into the worker's report.
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub(super) fn on_message(
+        &mut self,
+        cx: &mut Context,
+        id: WorkerId,
+        mut message: FromWorker,
+    ) -> Urgency {
+        let Some(worker) = self.running.get_mut(&id) else { return Urgency::Routine };
+        worker.heard = cx.now();
+        if !worker.accept(cx.job.era, &message) {
+            return Urgency::Routine;
+        }
+        let rank = worker.known.rank_in(cx.job.generation());
+        match message {
+            FromWorker::Activity(activity) => {
+                self.worked |= worker.watch(cx, activity);
+                return Urgency::Routine;
+            }
+            FromWorker::Health(health) => {
+                worker.findings.update(cx, rank, health);
+                return Urgency::Now;
+            }
+            FromWorker::Sealed(ref sealed) => {
+                worker.unanswered.take_if(|generation| *generation <= sealed.generation);
+            }
+            FromWorker::Saved(ref mut shard) => {
+                self.pace.on_saved(shard.step, cx.now());
+                let index = std::mem::take(&mut shard.index);
+                self.indexes.insert((id, shard.generation, shard.step), (index, false));
+            }
+            FromWorker::Step(progress) => {
+                self.pace.on_step(&progress, cx.now());
+                (self.reached, self.recorded) = (progress.step, self.recorded.max(progress.step));
+                let rank = worker.known.rank_in(progress.generation);
+                cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
+                if rank == Some(0) {
+                    let state = Arc::clone(&cx.job);
+                    cx.emit(Effect::Notice(Notice::Stepped { progress, state }));
+                }
+            }
+            FromWorker::Restored(timing) => self.pace.on_restored(&timing, cx.now()),
+            FromWorker::Crashed(ref why) => worker.cause = Some(why.clone()),
+            FromWorker::TokensSeen(step, tokens) => cx.time.on_tokens_seen(step, tokens),
+            FromWorker::RecoverySave(generation, step) => {
+                self.recovery_saves.retain(|save| *save != (generation, step));
+                self.recovery_saves.insert(0, (generation, step));
+                self.recovery_saves.truncate(MAX_RECOVERY_SAVES);
+            }
+            FromWorker::AskOutlook => worker.tell_outlook(cx),
+            FromWorker::HandsOver => worker.hands_over = true,
+            FromWorker::ConnectedInBackground(took) => {
+                tracing::info!(?took, "communicators were created in the background");
+                self.pace.on_connected_in_background(took);
+            }
+            FromWorker::LossRise(rise) => worker.findings.rise = rise,
+            FromWorker::Failed(kind, ref why) => {
+                tracing::error!(rank, why, "worker cannot run");
+                self.slots[worker.known.report.slot as usize].failure = Some((id, kind));
+            }
+            FromWorker::SpikeSkipped(step) if rank == Some(0) => {
+                cx.warn(format!("step {step} skipped as a spike (training.spike_sigma)"));
+            }
+            FromWorker::SaveInterrupted(step, ref why) => {
+                let seconds = cx.settings.storage_timeout.as_secs_f64();
+                let line = format!(
+                    "checkpoint of step {step} is not saved yet: {why}; holding the state and \
+                     retrying for {seconds} s (elastic.storage_timeout_s)"
+                );
+                cx.on_save_error(step, line);
+            }
+            FromWorker::SaveFailed(SaveFailed { step, ref why, .. }) => {
+                cx.on_save_error(step, format!("checkpoint of step {step} was not saved: {why}"))
+            }
+            FromWorker::TurnedAway { strangers, stale, late, crowded } => {
+                let counts = [
+                    ("strangers", strangers),
+                    ("stale", stale),
+                    ("late", late),
+                    ("crowded", crowded),
+                ];
+                cx.emit(Effect::Record(Record::Rejected(counts)));
+            }
+            FromWorker::Validated { step, loss } => {
+                cx.emit(Effect::Notice(Notice::Validated { step, loss }))
+            }
+            FromWorker::TaskProgress { ref task, done, total } => {
+                cx.emit(Effect::Notice(Notice::TaskProgress { task: task.clone(), done, total }))
+            }
+            FromWorker::Broke(ref broken) => cx.emit(Effect::Record(Record::Broke(broken.clone()))),
+            FromWorker::Accuses { generation, ref why, .. } => {
+                tracing::info!(generation = generation.0, why, "a collective broke")
+            }
+            FromWorker::Unloadable { generation, ref why } => {
+                tracing::warn!(generation = generation.0, why, "a checkpoint cannot be loaded")
+            }
+            FromWorker::Ready { .. }
+            | FromWorker::Beat
+            | FromWorker::Resumed(_)
+            | FromWorker::Finished(_)
+            | FromWorker::OutOfData(_)
+            | FromWorker::SpikeSkipped(_) => {}
+        }
+        worker.known.on_message(message)
+    }
+}

@@ -1,0 +1,46 @@
+//! What an agent tells the program that runs it.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use job::{Step, report::Progress, state::JobState, unstable::Event};
+
+/// Something for the console, the trackers or the webhook.
+#[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+pub enum Notice {
+    /// This node has created the job. Others join it at `address` with `token`.
+    Founded {
+        address: SocketAddr,
+        token: String,
+        state: Arc<JobState>,
+    },
+    Joined {
+        state: Arc<JobState>,
+    },
+    /// A step of rank 0 on this node.
+    Stepped {
+        progress: Progress,
+        state: Arc<JobState>,
+    },
+    /// A validation of rank 0 on this node.
+    Validated {
+        step: Step,
+        loss: f64,
+    },
+    /// A committed event and the state after it, and whether this node is the leader.
+    Event {
+        event: Event,
+        state: Arc<JobState>,
+        leads: bool,
+    },
+    /// What the leader waits for, when that changes.
+    Waiting(String),
+    /// Something went wrong on this node without ending anything.
+    Warning(String),
+    /// How many bytes of a long task a worker on this node has done.
+    TaskProgress {
+        task: String,
+        done: u64,
+        total: u64,
+    },
+}

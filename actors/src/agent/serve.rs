@@ -1,0 +1,65 @@
+//! An agent's life, from era to era.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use tokio::sync::mpsc;
+
+use super::{
+    Ended, Ending, Error, Options, Outcome, Wish, enter, node_agent, notice::Notice, restart,
+};
+use crate::observer::Place;
+
+/// Runs an agent to its end. A receiver of `notices` that does not keep up misses some.
+///
+/// # Errors
+/// When the agent could not start.
+pub async fn serve(
+    options: Options,
+    policy: &dyn restart::Policy,
+    wishes: mpsc::Receiver<Wish>,
+    notices: mpsc::Sender<Notice>,
+) -> Result<Ending, Error> {
+    Place::change(|place| place.node = Some(options.node.clone()));
+    crate::open_files::raise_limit();
+    let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
+    let mut occasion = enter::Occasion::Start;
+    let mut agent = node_agent::Host::default();
+    loop {
+        let entered = tokio::select! {
+            biased;
+            entered = enter::enter(&options, policy, occasion, &notices) => entered?,
+            // A node outside the job has nothing to hand over.
+            Some(_) = async { wishes.lock().await.recv().await } => {
+                ControlFlow::Break(Outcome::Left)
+            }
+        };
+        let entered = match entered {
+            ControlFlow::Continue(entered) => entered,
+            ControlFlow::Break(outcome) => {
+                return Ok(Ending::of_no_kind(Ended {
+                    outcome,
+                    state: None,
+                    speaks: options.founds,
+                }));
+            }
+        };
+        let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
+        let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
+        let Some(ending) = served.await? else {
+            occasion = enter::Occasion::NewEra;
+            continue;
+        };
+        let ended = &ending.ended;
+        let Some(state) = ended.state.clone() else { return Ok(ending) };
+        let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
+        if ended.speaks {
+            let record = move || restart::record_end(&folder, &state, boot);
+            let recorded = tokio::task::spawn_blocking(record);
+            let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
+        }
+        if !retries {
+            return Ok(ending);
+        }
+        occasion = enter::Occasion::Retry;
+    }
+}

@@ -1,0 +1,118 @@
+//! The released ways to run an agent.
+
+use std::{net::SocketAddr, pin::pin, sync::Arc};
+
+use job::{command::Event, report::Progress, state::JobState};
+
+use crate::{
+    agent::{Ended, Ending, Error, Options, Wish, restart},
+    unstable::{self, Notice as LiveNotice},
+};
+
+/// Something worth a line for the person who watches.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// The control endpoint stands: others join with this.
+    Founded {
+        /// Where this node listens.
+        address: SocketAddr,
+        /// The join token, with the authority's fingerprint.
+        token: String,
+        /// The job.
+        state: Arc<JobState>,
+    },
+    /// This node is a member of a running job.
+    Joined {
+        /// The job.
+        state: Arc<JobState>,
+    },
+    /// A step of rank 0 on this node.
+    Stepped {
+        /// The step.
+        progress: Progress,
+        /// The job.
+        state: Arc<JobState>,
+    },
+    /// A validation of rank 0 on this node.
+    Validated {
+        /// After this step.
+        step: job::Step,
+        /// Mean loss.
+        loss: f64,
+    },
+    /// A committed fact.
+    Event {
+        /// The fact.
+        event: Event,
+        /// The job after it.
+        state: Arc<JobState>,
+        /// Whether this node speaks for the group now: it leads.
+        leads: bool,
+    },
+    /// What a leading node waits for, when that changes.
+    Waiting(String),
+    /// Something that went wrong here without ending anything.
+    Warning(String),
+}
+
+pub(super) fn released(notice: LiveNotice) -> Option<Notice> {
+    Some(job::map_variants!(notice, LiveNotice => Notice,
+        [
+            Founded { address, token, state }, Joined { state }, Stepped { progress, state },
+            Validated { step, loss }, Waiting(line), Warning(line),
+        ]
+        LiveNotice::Event { event, state, leads } =>
+            Notice::Event { event: event.try_into().ok()?, state, leads },
+        _ => return None,
+    ))
+}
+
+/// Runs an agent to its end. `wishes` comes from signals, `notices` goes to the
+/// person who watches; a watcher that does not keep up misses notices.
+///
+/// # Errors
+/// When the agent could not start; each is one line that says what to do.
+pub async fn run(
+    options: Options,
+    wishes: tokio::sync::mpsc::Receiver<Wish>,
+    notices: tokio::sync::mpsc::Sender<Notice>,
+) -> Result<Ended, Error> {
+    let policy = restart::SameDigest(options.clone());
+    run_with(options, &policy, wishes, notices).await
+}
+
+/// [`run`], with a policy for the settings of a job that is restarted.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(
+    options: Options,
+    policy: &dyn restart::Policy,
+    wishes: tokio::sync::mpsc::Receiver<Wish>,
+    notices: tokio::sync::mpsc::Sender<Notice>,
+) -> Result<Ended, Error> {
+    serve(options, policy, wishes, notices).await.map(|ending| ending.ended)
+}
+
+/// [`run_with`], which also returns the kind of a failure.
+///
+/// # Errors
+/// As [`run`].
+pub async fn serve(
+    options: Options,
+    policy: &dyn restart::Policy,
+    wishes: tokio::sync::mpsc::Receiver<Wish>,
+    notices: tokio::sync::mpsc::Sender<Notice>,
+) -> Result<Ending, Error> {
+    let (sender, mut live) = tokio::sync::mpsc::channel(notices.max_capacity());
+    let forward = |notice| _ = released(notice).map(|notice| notices.try_send(notice));
+    let mut agent = pin!(unstable::serve(options, policy, wishes, sender));
+    let ending = loop {
+        tokio::select! {
+            ending = &mut agent => break ending,
+            Some(notice) = live.recv() => forward(notice),
+        }
+    };
+    std::iter::from_fn(|| live.try_recv().ok()).for_each(forward);
+    ending
+}

@@ -1,0 +1,207 @@
+//! The agent core in released inputs and effects. The live types of the same names document them.
+
+#![allow(missing_docs, reason = "only reachable through a hidden module")]
+
+use std::sync::Arc;
+
+use job::{
+    Era, Generation, NodeId, Step, StoreId, WorkerId,
+    command::Event,
+    ext::{AnyAgentMessage, AnyToWorker, Envelope, FromWorkerExt},
+    leader::Moment,
+    map_variants,
+    message::{AgentMessage, Broken, FromWorker, ToWorker},
+    reforming::Begun,
+    report::Progress,
+    state::JobState,
+};
+
+use crate::{
+    agent::{
+        Ended, Notice, Wish,
+        core::{Agent, NewEra, RaftCall, RaftResult, Request},
+        storage::{SharedFolder, Task, TaskResult},
+    },
+    control_group::Status,
+    observer::Recorder,
+    unstable::agent::{
+        Effect as LiveEffect, Input as LiveInput, Record as LiveRecord,
+        WorkerEvent as LiveWorkerEvent,
+    },
+};
+
+pub enum Input {
+    Tick,
+    Flushed,
+    State(Arc<JobState>),
+    Applied(u64, Vec<Event>),
+    RaftStatus(Status),
+    Raft(RaftResult),
+    Storage(TaskResult),
+    LinkUp(StoreId, NodeId),
+    LinkDown(StoreId),
+    PeerDied(StoreId, u64),
+    Peer(StoreId, AgentMessage),
+    Worker(WorkerId, WorkerEvent),
+    Wish(Wish),
+    Request(u64, Request),
+    EraChanged(Result<(), String>),
+}
+
+#[derive(Debug)]
+pub enum WorkerEvent {
+    Spawned { pid: u32, log: String },
+    NotSpawned(String),
+    Message(FromWorker),
+    Dying(String),
+    Exited(String),
+    NotLoaded(String),
+}
+
+pub enum Effect {
+    Send(StoreId, AgentMessage),
+    Flush,
+    Raft(RaftCall),
+    Storage(Task),
+    Spawn { worker: WorkerId, slot: u32 },
+    Tell(WorkerId, ToWorker),
+    Kill(WorkerId),
+    BeginEra(NewEra),
+    EnterEra(Begun),
+    Reply(u64, Result<(), &'static str>),
+    Notice(Notice),
+    Record(Record),
+    Exit(Option<Ended>),
+}
+
+/// Extends [`Input`].
+#[non_exhaustive]
+pub enum InputExt {
+    Peer(StoreId, AnyAgentMessage),
+    Worker(WorkerId, FromWorkerExt),
+    Store(Option<String>),
+    Outage(String),
+    AssemblyInterrupted(Step, Generation, String),
+}
+
+/// Extends [`Effect`].
+#[non_exhaustive]
+pub enum EffectExt {
+    Send(StoreId, AnyAgentMessage),
+    Tell(WorkerId, AnyToWorker),
+    Explosion(job::explosion::Rise, bool),
+}
+
+pub type AnyInput = Envelope<Input, InputExt>;
+pub type AnyEffect = Envelope<Effect, EffectExt>;
+
+impl From<InputExt> for AnyInput {
+    fn from(input: InputExt) -> Self {
+        Self::Ext(input)
+    }
+}
+
+/// A line for the node's event and metrics files.
+pub enum Record {
+    Event(Era, u64, Event),
+    Step(u32, Progress),
+    Broke(Broken),
+    Rejected([(&'static str, u64); 4]),
+}
+
+impl Agent {
+    /// [`Self::handle_any`] for a driver that knows only [`Input`] and [`Effect`].
+    pub fn handle(&mut self, input: Input, at: Moment) -> Vec<Effect> {
+        let base = |effect| match effect {
+            Envelope::Base(effect) => Some(effect),
+            Envelope::Ext(EffectExt::Send(to, message)) => {
+                Some(Effect::Send(to, AnyAgentMessage::into_base(message)?))
+            }
+            Envelope::Ext(EffectExt::Tell(to, Envelope::Base(message))) => {
+                Some(Effect::Tell(to, message))
+            }
+            Envelope::Ext(_) => None,
+        };
+        self.handle_any(input.into(), at).into_iter().filter_map(base).collect()
+    }
+
+    pub fn handle_any(&mut self, input: AnyInput, at: Moment) -> Vec<AnyEffect> {
+        let before = self.job().loss_explosion();
+        let effects = self.on_input(live(input), at).into_iter().filter_map(released);
+        // The released events do not include explosions.
+        let now = self.job().loss_explosion();
+        let change = now.or(before).filter(|_| now != before);
+        let explosion = change.map(|rise| Envelope::Ext(EffectExt::Explosion(rise, now.is_some())));
+        explosion.into_iter().chain(effects).collect()
+    }
+}
+
+impl Task {
+    /// Runs the task, and returns the core's input. Unlike [`Self::run`], it keeps the shards of a
+    /// save whose index may be written later.
+    pub fn perform(self, shared: &impl SharedFolder) -> AnyInput {
+        match self.attempt(shared) {
+            Ok(result) => Input::Storage(result).into(),
+            Err((step, generation, why)) => {
+                InputExt::AssemblyInterrupted(step, generation, why).into()
+            }
+        }
+    }
+}
+
+impl Recorder {
+    /// Records a committed event.
+    pub fn event(&mut self, era: Era, index: u64, event: &Event) {
+        self.committed(era, index, &event.clone().into());
+    }
+}
+
+fn live(input: AnyInput) -> LiveInput {
+    match input {
+        Envelope::Base(input) => map_variants!(input, Input => LiveInput,
+            [
+                Tick, Flushed, State(job), RaftStatus(status), Raft(result), Storage(result),
+                LinkUp(store, node), LinkDown(store), PeerDied(store, boot), Wish(wish),
+                Request(id, request), EraChanged(result),
+            ]
+            Input::Applied(index, events) =>
+                LiveInput::Applied(index, events.into_iter().map(Into::into).collect()),
+            Input::Peer(from, message) => LiveInput::Peer(from, message.into()),
+            Input::Worker(worker, event) => LiveInput::Worker(worker, map_variants!(
+                event, WorkerEvent => LiveWorkerEvent,
+                [Spawned { pid, log }, NotSpawned(why), Dying(why), Exited(why), NotLoaded(why)]
+                WorkerEvent::Message(message) => LiveWorkerEvent::Message(message.into()),
+            )),
+        ),
+        Envelope::Ext(input) => map_variants!(input, InputExt => LiveInput,
+            [Store(error), Outage(why), AssemblyInterrupted(step, generation, why)]
+            InputExt::Peer(from, message) => LiveInput::Peer(from, message.into()),
+            InputExt::Worker(worker, message) =>
+                LiveInput::Worker(worker, LiveWorkerEvent::Message(message.into())),
+        ),
+    }
+}
+
+#[allow(unreachable_patterns, reason = "an effect that is added later has no released form")]
+fn released(effect: LiveEffect) -> Option<AnyEffect> {
+    Some(Envelope::Base(map_variants!(effect, LiveEffect => Effect,
+        [
+            Flush, Raft(call), Storage(task), Spawn { worker, slot }, Kill(worker), BeginEra(era),
+            EnterEra(begun), Reply(id, result), Exit(ended),
+        ]
+        LiveEffect::Send(to, message) =>
+            return Some(Envelope::Ext(EffectExt::Send(to, message.try_into().ok()?))),
+        LiveEffect::Tell(to, message) =>
+            return Some(Envelope::Ext(EffectExt::Tell(to, message.try_into().ok()?))),
+        LiveEffect::Notice(notice) => Effect::Notice(super::agent::released(notice)?),
+        LiveEffect::Record(record) => Effect::Record(map_variants!(record, LiveRecord => Record,
+            [Step(rank, progress), Broke(broken), Rejected(counts)]
+            LiveRecord::Event(era, index, event) => Record::Event(era, index, event.try_into().ok()?),
+            _ => return None,
+        )),
+        _ => return None,
+    )))
+}
+
+#[cfg(test)]
+mod tests;

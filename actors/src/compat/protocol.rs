@@ -1,0 +1,117 @@
+//! The worker protocol in released inputs and effects. The live types of the same names document
+//! them.
+
+#![allow(missing_docs, reason = "only reachable through a hidden module")]
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use job::{
+    Era, Generation,
+    ext::{Envelope, FromWorkerExt, ToWorkerExt},
+    failure::FailureKind,
+    map_variants,
+    message::{FromWorker, ToWorker},
+    plan::Plan,
+};
+
+use crate::{
+    unstable::worker::{Effect as LiveEffect, Input as LiveInput},
+    worker::{
+        Settings,
+        protocol::{Failure, Operation, Output, Protocol, Sample},
+    },
+};
+
+#[derive(Debug)]
+pub enum Input {
+    Built(Settings, SocketAddr),
+    Agent(ToWorker),
+    Done(Result<Output, Failure>),
+    Written(FromWorker),
+    Sample(Sample),
+}
+
+#[derive(Debug)]
+pub enum Effect {
+    Report(FromWorker),
+    Run(Operation),
+    Abort(String),
+    Exit(i32),
+}
+
+/// Extends [`Input`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum InputExt {
+    Agent(ToWorkerExt),
+    Failed(FailureKind, String),
+    ConnectsInBackground,
+    Connected(Era, Generation, bool),
+}
+
+/// Extends [`Effect`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum EffectExt {
+    Report(FromWorkerExt),
+    Leavers(Vec<u32>),
+    Connect { plan: Arc<Plan>, rank: u32, timeout: Duration },
+    CancelConnect,
+}
+
+pub type AnyInput = Envelope<Input, InputExt>;
+pub type AnyEffect = Envelope<Effect, EffectExt>;
+
+impl From<InputExt> for AnyInput {
+    fn from(input: InputExt) -> Self {
+        Self::Ext(input)
+    }
+}
+
+impl Protocol {
+    /// [`Self::handle_any`] for a driver that knows only [`Input`] and [`Effect`].
+    pub fn handle(&mut self, input: Input, now: Duration) -> Vec<Effect> {
+        let base = |effect| match effect {
+            Envelope::Base(effect) => Some(effect),
+            Envelope::Ext(EffectExt::Report(FromWorkerExt::Failed(_, why))) => {
+                Some(Effect::Report(FromWorker::Fatal(why)))
+            }
+            Envelope::Ext(_) => None,
+        };
+        self.handle_any(input.into(), now).into_iter().filter_map(base).collect()
+    }
+
+    /// `now` is on the clock that leases use.
+    pub fn handle_any(&mut self, input: AnyInput, now: Duration) -> Vec<AnyEffect> {
+        self.on_input(live(input), now).into_iter().filter_map(released).collect()
+    }
+}
+
+fn live(input: AnyInput) -> LiveInput {
+    match input {
+        Envelope::Base(input) => map_variants!(input, Input => LiveInput,
+            [Built(settings, address), Done(result), Sample(sample)]
+            Input::Agent(message) => LiveInput::Agent(message.into()),
+            Input::Written(report) => LiveInput::Written(report.into()),
+        ),
+        Envelope::Ext(input) => map_variants!(input, InputExt => LiveInput,
+            [Failed(kind, why), ConnectsInBackground, Connected(era, generation, succeeded)]
+            InputExt::Agent(message) => LiveInput::Agent(message.into()),
+        ),
+    }
+}
+
+#[allow(unreachable_patterns, reason = "an effect that is added later has no released form")]
+fn released(effect: LiveEffect) -> Option<AnyEffect> {
+    Some(Envelope::Base(map_variants!(effect, LiveEffect => Effect,
+        [Run(operation), Abort(reason), Exit(code)]
+        LiveEffect::Report(report) => match report.try_into().ok()? {
+            Envelope::Base(report) => Effect::Report(report),
+            Envelope::Ext(report) => return Some(Envelope::Ext(EffectExt::Report(report))),
+        },
+        other => return Some(Envelope::Ext(map_variants!(other, LiveEffect => EffectExt,
+            [Leavers(ranks), Connect { plan, rank, timeout }, CancelConnect]
+            _ => return None,
+        ))),
+    )))
+}

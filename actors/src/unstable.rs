@@ -1,0 +1,15 @@
+//! The inputs, effects and notices of a running job. Like [`job::unstable`], nothing here is a
+//! stable interface, and the enums are exhaustive.
+
+pub use crate::agent::notice::Notice;
+pub use crate::agent::serve::serve;
+
+/// What drives the agent core, through `Agent::on_input`.
+pub mod agent {
+    pub use crate::agent::core::io::{Effect, Input, Record, WorkerEvent};
+}
+
+/// What drives the worker protocol, through `Protocol::on_input`.
+pub mod worker {
+    pub use crate::worker::protocol::io::{Effect, Input};
+}

@@ -1,0 +1,52 @@
+//! What goes into the worker protocol and what comes out.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use job::{
+    Era, Generation,
+    failure::FailureKind,
+    plan::Plan,
+    unstable::{FromWorker, ToWorker},
+};
+
+use super::{Failure, Operation, Output, Sample};
+use crate::worker::Settings;
+
+#[derive(Debug)]
+pub enum Input {
+    /// The driver performs [`Effect::Connect`]. Comes before [`Self::Built`].
+    ConnectsInBackground,
+    /// The trainer is built, and accepts tensor connections at this address.
+    Built(Settings, SocketAddr),
+    Agent(ToWorker),
+    /// The running operation ended.
+    Done(Result<Output, Failure>),
+    /// The running operation, or building the trainer, ended with a fatal error.
+    Failed(FailureKind, String),
+    /// The background write ended, with this report.
+    Written(FromWorker),
+    Sample(Sample),
+    /// The [`Effect::Connect`] of this generation has ended, and whether it succeeded.
+    Connected(Era, Generation, bool),
+}
+
+#[derive(Debug)]
+pub enum Effect {
+    Report(FromWorker),
+    /// Answered by [`Input::Done`] or [`Input::Failed`].
+    Run(Operation),
+    /// Aborts the compute and the collectives of the current generation.
+    Abort(String),
+    Exit(i32),
+    /// The leaving ranks of the generation that is entered next.
+    Leavers(Vec<u32>),
+    /// Creates a generation's communicators beside the running operations (GN-6). Answered by
+    /// [`Input::Connected`]. Unless it is cancelled, [`Operation::StartBackend`] takes them.
+    Connect {
+        plan: Arc<Plan>,
+        rank: u32,
+        timeout: Duration,
+    },
+    /// Aborts the latest [`Self::Connect`], and discards its communicators.
+    CancelConnect,
+}

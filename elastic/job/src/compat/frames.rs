@@ -1,0 +1,83 @@
+//! The bytes on a worker's pipe: a released message as its release encoded it, and a newer one in
+//! a second envelope.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{
+    ext::{Envelope, FromWorkerExt, ToWorkerExt},
+    message::{FromWorker, ToWorker},
+};
+use crate::{
+    codec::{self, DecodeError},
+    unstable::{self as live, Frame},
+};
+
+type Wire<B, X, L> = Envelope<B, Envelope<X, L>>;
+
+fn encode<B, X, L>(message: L) -> Vec<u8>
+where
+    B: Serialize,
+    X: Serialize,
+    L: Serialize + TryInto<Envelope<B, X>, Error = L>,
+{
+    codec::encode::<Wire<B, X, L>>(&match message.try_into() {
+        Ok(Envelope::Base(base)) => Envelope::Base(base),
+        Ok(Envelope::Ext(ext)) => Envelope::Ext(Envelope::Base(ext)),
+        Err(newer) => Envelope::Ext(Envelope::Ext(newer)),
+    })
+}
+
+fn decode<B: Into<L>, X: Into<L>, L>(bytes: &[u8]) -> Result<L, DecodeError>
+where
+    Wire<B, X, L>: DeserializeOwned,
+{
+    Ok(match codec::decode::<Wire<B, X, L>>(bytes)? {
+        Envelope::Base(base) => base.into(),
+        Envelope::Ext(Envelope::Base(ext)) => ext.into(),
+        Envelope::Ext(Envelope::Ext(newer)) => newer,
+    })
+}
+
+impl Frame for live::ToWorker {
+    fn encode(self) -> Vec<u8> {
+        encode::<ToWorker, ToWorkerExt, _>(self)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        decode::<ToWorker, ToWorkerExt, _>(bytes)
+    }
+}
+
+impl Frame for live::FromWorker {
+    fn encode(self) -> Vec<u8> {
+        encode::<FromWorker, FromWorkerExt, _>(self)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        decode::<FromWorker, FromWorkerExt, _>(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ext::AnyFromWorker, failure::FailureKind, unstable::FromWorker as Live};
+
+    #[test]
+    fn released_messages_keep_their_bytes_and_older_programs_reject_newer_ones() {
+        let failed = Live::Failed(FailureKind::Script, "a".into());
+        let newer = Live::TaskProgress { task: "b".into(), done: 1, total: 2 };
+        for (message, released) in [
+            (Live::Beat, Some(AnyFromWorker::from(FromWorker::Beat))),
+            (failed, Some(FromWorkerExt::Failed(FailureKind::Script, "a".into()).into())),
+            (newer, None),
+        ] {
+            let bytes = message.clone().encode();
+            assert_eq!(codec::decode(&bytes).ok(), released);
+            assert_eq!(Live::decode(&bytes).unwrap(), message);
+        }
+        let why = "the script failed: twice";
+        let fatal = Live::decode(&codec::encode(&FromWorker::Fatal(why.into()))).unwrap();
+        assert_eq!(fatal, Live::Failed(FailureKind::Script, why.into()));
+    }
+}

@@ -1,0 +1,71 @@
+//! What a world shows to hosts that know only the released events.
+
+use std::sync::Arc;
+
+use job::{Era, command::Event as Fact, state::JobState};
+
+use crate::{History, Micros, Place, World, unstable::Seen as LiveSeen};
+
+/// Something that a test may want to know.
+#[derive(Clone, Debug)]
+pub enum Seen {
+    /// A fact of an era, and the state after the entry that it came with.
+    Fact {
+        /// The era.
+        era: Era,
+        /// The fact.
+        event: Fact,
+        /// The state.
+        state: Arc<JobState>,
+    },
+    /// A worker has the state with which its generation begins.
+    Began {
+        /// Its number.
+        worker: usize,
+        /// Its place then.
+        at: Place,
+        /// Its state then.
+        state: History,
+    },
+    /// A worker applied a step.
+    Applied {
+        /// Its number.
+        worker: usize,
+        /// Its place then.
+        at: Place,
+        /// Its state then.
+        state: History,
+        /// When the first rank voted for it.
+        voted: Micros,
+        /// When it had looked at its lease.
+        leased: Micros,
+    },
+    /// An era was begun by a node.
+    EraBegun {
+        /// The era.
+        era: Era,
+        /// The node's number.
+        node: usize,
+    },
+    /// What must be impossible whatever was decided.
+    Broken(String),
+}
+
+impl World {
+    /// What happened since the last call.
+    pub fn take_seen(&mut self) -> Vec<Seen> {
+        self.observe().into_iter().filter_map(released).collect()
+    }
+}
+
+#[allow(unreachable_patterns, reason = "a variant that is added later has no released form")]
+fn released(seen: LiveSeen) -> Option<Seen> {
+    Some(job::map_variants!(seen, LiveSeen => Seen,
+        [
+            Began { worker, at, state }, Applied { worker, at, state, voted, leased },
+            EraBegun { era, node }, Broken(what),
+        ]
+        LiveSeen::Fact { era, event, state } => Seen::Fact { era, event: event.try_into().ok()?, state },
+        _ => return None,
+    ))
+}
