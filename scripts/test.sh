@@ -120,6 +120,8 @@ if selected chaos-tests; then
         "mount namespaces" mounts_tmpfs
     needs bad_machine::live_1_a_node_whose_disk_breaks_or_is_full_is_replaced \
         "root and loop devices" mounts_images
+    needs watching::a_restarted_container_repeats_no_alert_and_no_command "user namespaces" \
+        unshare --user --map-root-user --pid --mount-proc --kill-child true
     needs partitions::gen_2_unplugged_nodes_come_back "root and network namespaces" \
         unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'
     for test in a_million_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text \

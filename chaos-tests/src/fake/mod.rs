@@ -32,6 +32,7 @@ use actors::worker::{
 use config::{Config, schema::AsyncMode};
 use job::{
     Step, Token, codec,
+    divergence::Divergence,
     pipeline::{Action, Pass},
     plan::{Shard, Source},
     report::{Digests, FinalReport},
@@ -63,6 +64,10 @@ pub const SAVE_MICROS: &str = "ELASTIC_FAKE_SAVE_MICROS";
 /// Environment variable that makes the host mesh sparse, as it is beside NCCL.
 pub const SPARSE: &str = "ELASTIC_FAKE_SPARSE";
 
+/// Environment variable with what follows the first save: `stop` ends training at the saved step,
+/// and `diverge` reports a divergence a few steps later.
+pub const AFTER_SAVE: &str = "ELASTIC_FAKE_AFTER_SAVE";
+
 /// Builds the trainer of a `fake-worker` process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FakeFactory;
@@ -91,6 +96,8 @@ impl Factory for FakeFactory {
             pace: std::env::var_os(PACE).map(PathBuf::from),
             loading: duration(LOAD_MICROS)?,
             save: duration(SAVE_MICROS)?,
+            after_save: std::env::var(AFTER_SAVE).unwrap_or_default(),
+            saved: None,
             state: None,
             prepared: None,
             place: None,
@@ -117,6 +124,9 @@ struct FakeTrainer {
     pace: Option<PathBuf>,
     loading: Duration,
     save: Duration,
+    after_save: String,
+    /// The step of the latest snapshot.
+    saved: Option<u64>,
     state: Option<State>,
     prepared: Option<Sum>,
     place: Option<(u32, Shares)>,
@@ -216,6 +226,10 @@ impl Trainer for FakeTrainer {
         if std::env::var_os(SPARSE).is_some() { Topology::Sparse } else { Topology::Full }
     }
 
+    fn stops_early(&self) -> bool {
+        self.after_save == "stop" && self.saved.is_some()
+    }
+
     fn prepare(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -224,6 +238,10 @@ impl Trainer for FakeTrainer {
     ) -> Result<Vec<u8>, TrainerError> {
         let (rank, shares) = self.place()?;
         let state = self.state()?;
+        if self.after_save == "diverge" && self.saved.is_some_and(|saved| state.step > saved + 20) {
+            let step = Step(state.step);
+            return Err(fatal(Divergence { first: step, last: step }.to_string()));
+        }
         let own = shares.of(rank as usize);
         let mut leaves = Vec::with_capacity(own.len());
         for micro_batch in own.clone() {
@@ -348,6 +366,7 @@ impl Trainer for FakeTrainer {
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot>, TrainerError> {
         let (_, shares) = self.place()?;
         let state = self.state()?.clone();
+        self.saved = Some(state.step);
         Ok(Box::new(checkpoint::Copied { state, ranks: shares.ranks() as u64, time: self.save }))
     }
 

@@ -1,6 +1,6 @@
 //! The same command resumes (RES-1), and no setting is ignored (RES-2).
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use chaos_tests::fake;
 use serde_json::Value;
@@ -11,6 +11,7 @@ use crate::{
 };
 
 const AB: &[&str] = &["a", "b"];
+const NO_REGULAR_SAVES: &str = "--training.steps 1000000 --checkpoint.interval 1000000";
 
 #[test]
 fn res_1_a_stop_and_a_restart_are_no_failure() {
@@ -35,6 +36,26 @@ fn res_1_new_hosts_resume_after_a_stop_and_after_a_crash() {
     assert!(job.steps("f")[0]["step"].as_u64() > Some(saved));
     assert_eq!(job.digest("e"), quiet().state);
     assert_says(&job.run(&["g"], "--min-nodes 2", 0), "finished at step 400");
+}
+
+/// Runs node `a` past its first save, which is a recovery checkpoint, until it exits with `code`.
+pub(crate) fn run_past_recovery_save(job: &mut Job, after_save: &str, code: i32) {
+    let mut command = job.command("a", "a", NO_REGULAR_SAVES);
+    job.spawn("a", command.env(fake::AFTER_SAVE, after_save));
+    // The shortest interval of recovery checkpoints.
+    std::thread::sleep(Duration::from_secs(120));
+    job.exit(&["a"], code);
+}
+
+#[test]
+#[ignore = "the first recovery checkpoint takes two minutes"]
+fn campaign_new_hosts_do_not_return_to_a_recovery_checkpoint_after_a_divergence() {
+    let mut job = Job::fake();
+    run_past_recovery_save(&mut job, "diverge", 3);
+    assert_eq!(job.checkpoints().len(), 1);
+    job.start(&["b"], "b", NO_REGULAR_SAVES);
+    job.trains(&["b"]);
+    assert_eq!(job.steps("b")[0]["step"], 1);
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::{
     STEPS,
     commands::{Job, assert_says},
     quiet,
+    restarts::run_past_recovery_save,
 };
 
 const SECRET: &str = "secret-of-the-webhook";
@@ -223,9 +224,63 @@ fn the_command_gets_each_checkpoint_once_and_permanent_ones_stay() {
     job.wait("a deletion", |job| (exists(job, 300) && !exists(job, 220)).then_some(()));
     assert_eq!([80, 100, 120, 200].map(|step| exists(&job, step)), [false, true, false, true]);
     job.kill_all();
-    let steps: Vec<u64> = job.read("steps").lines().flat_map(str::parse).collect();
+    let steps = noted_steps(&job);
     assert_eq!(steps[..7], [20, 40, 60, 80, 100, 110, 120]);
     assert!(steps.is_sorted_by(|a, b| a < b), "{steps:?}");
+}
+
+/// A job whose `checkpoint.command` appends each step to the file `steps`.
+fn job_with_command() -> Job {
+    let job = Job::fake();
+    job.write("note.sh", r#"echo "$ELASTIC_CHECKPOINT_STEP" >>steps"#);
+    add_keys(&job, "checkpoint.command = 'sh note.sh'");
+    job
+}
+
+fn noted_steps(job: &Job) -> Vec<u64> {
+    job.read("steps").lines().flat_map(str::parse).collect()
+}
+
+#[test]
+#[ignore = "the first recovery checkpoint takes two minutes"]
+fn campaign_the_command_gets_a_last_checkpoint_that_was_saved_for_recovery() {
+    let mut job = job_with_command();
+    run_past_recovery_save(&mut job, "stop", 0);
+    assert_eq!(job.checkpoints().len(), 1);
+    assert_eq!(noted_steps(&job), job.checkpoints());
+}
+
+/// Starts node `a` with the PID 1, as in a container.
+fn start_in_container(job: &mut Job, server: &Server, flags: &str) {
+    let node = job.command("a", "a", flags);
+    let mut command = Command::new("unshare");
+    command.args(["--user", "--map-root-user", "--pid", "--mount-proc", "--kill-child"]);
+    command.arg(node.get_program()).args(node.get_args()).current_dir(job.path(""));
+    command.envs(node.get_envs().filter_map(|(key, value)| Some((key, value?))));
+    server.receive(&mut command);
+    let log = || fs::File::options().append(true).open(job.path("a.out")).unwrap();
+    command.stdin(Stdio::null()).stdout(log()).stderr(log());
+    job.spawn("a", &mut command);
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn a_restarted_container_repeats_no_alert_and_no_command() {
+    let (mut job, server) = (job_with_command(), Server::start());
+    let flags = "--training.steps 100000 --checkpoint.interval 1 --checkpoint.keep_latest_k 0";
+    job.write("pace", "2000");
+    start_in_container(&mut job, &server, flags);
+    // The node leads again before it has replayed a log of this length.
+    for count in [50, 100, 150] {
+        job.wait("checkpoints", |job| (noted_steps(job).len() > count).then_some(()));
+    }
+    job.write("pace", "20000");
+    job.stop(&["a"]);
+    start_in_container(&mut job, &server, flags);
+    job.stop(&["a"]);
+    let steps = noted_steps(&job);
+    assert!(steps.is_sorted_by(|a, b| a < b), "{steps:?}");
+    assert_eq!(server.alerts("stopped").len(), 2);
 }
 
 /// The Python of the environment with wandb, MLflow and LitGPT.
