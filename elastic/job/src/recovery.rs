@@ -63,9 +63,10 @@ impl JobState {
         events
     }
 
-    /// The checkpoint of a stop is a regular one, even if it had already been saved for recovery.
-    pub(crate) fn keep_checkpoint_of_stop(&mut self) {
-        if let (Phase::Stopped, Some(saved)) = (&self.phase, self.checkpoints.values().next_back())
+    /// The checkpoint with which a job ends is a regular one, even if it was saved for recovery.
+    pub(crate) fn promote_last_checkpoint(&mut self) {
+        if let Phase::Stopped | Phase::Finished(_) = self.phase
+            && let Some(saved) = self.checkpoints.values().next_back()
         {
             self.incidents.ext.recovery.retain(|stage| *stage != saved.stage);
         }

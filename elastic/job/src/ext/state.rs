@@ -90,7 +90,7 @@ impl JobState {
         match command {
             Envelope::Base(command) => {
                 let events = self.apply(command);
-                self.keep_checkpoint_of_stop();
+                self.promote_last_checkpoint();
                 fitted(events)
             }
             Envelope::Ext(CommandExt::Recovery(command)) => {

@@ -8,6 +8,7 @@ use std::{
 
 use config::Config;
 use dcp::{Dir, Folder, folder::Commit};
+use job::{Step, command::Event, state::JobState};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
@@ -22,9 +23,38 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// A checkpoint that the job has committed. The ledger records it a little later.
 pub(super) struct Saved {
-    pub(super) job: String,
-    pub(super) step: u64,
-    pub(super) stage: String,
+    job: String,
+    step: u64,
+    stage: String,
+}
+
+/// Selects the checkpoints that the command runs for: each regular one, once.
+#[derive(Default)]
+pub(super) struct Trigger {
+    /// The newest recovery checkpoint. It becomes a regular one if the job ends with it.
+    skipped: Option<(Step, String)>,
+}
+
+impl Trigger {
+    /// `state` may already include later events.
+    pub(super) fn on_event(&mut self, event: &Event, state: &JobState) -> Option<Saved> {
+        let newest = state.checkpoints.last_key_value();
+        let newest = newest.map(|(step, record)| (*step, record.stage.clone()));
+        let is_recovery = |(step, _): &(Step, String)| state.is_recovery_checkpoint(*step);
+        let due = match event {
+            Event::CheckpointCommitted { step, stage, .. } => {
+                self.skipped = None;
+                Some((*step, stage.clone()))
+            }
+            Event::JobFinished { .. } | Event::JobStopped { .. } => {
+                self.skipped.take().filter(|skipped| newest.as_ref() == Some(skipped))
+            }
+            _ => None,
+        };
+        self.skipped = newest.filter(is_recovery).or(self.skipped.take());
+        let (step, stage) = due.filter(|due| !is_recovery(due))?;
+        Some(Saved { job: state.spec.job.to_string(), step: step.0, stage })
+    }
 }
 
 pub(super) struct AfterCheckpoint {

@@ -28,7 +28,7 @@ use job::{
 };
 
 use self::{
-    command::{AfterCheckpoint, Saved},
+    command::{AfterCheckpoint, Trigger},
     mlflow::Mlflow,
     outbox::{Closer, Outbox, warn},
     tracker::{End, Entry, Point, Run},
@@ -65,6 +65,7 @@ struct Destinations {
     name: String,
     alerts: Option<Alerts>,
     command: Option<Outbox<AfterCheckpoint>>,
+    trigger: Trigger,
     wandb: Option<Outbox<Wandb>>,
     mlflow: Option<Outbox<Mlflow>>,
     /// Set while this node logs to the trackers.
@@ -95,6 +96,7 @@ impl Watch {
         Ok(Self(Arc::new(Mutex::new(Destinations {
             alerts: Alerts::start(&name, node.as_str(), folder.to_owned())?,
             command: command.map(Outbox::start).transpose()?,
+            trigger: Trigger::default(),
             wandb: wandb.map(Outbox::start).transpose()?,
             mlflow: mlflow.map(Outbox::start).transpose()?,
             node: node.clone(),
@@ -126,13 +128,12 @@ impl Watch {
                     to.end(End::Moved);
                 }
             }
-            Event::CheckpointCommitted { step, stage, .. } if leads => {
-                to.check_records(state);
-                let command = to.command.as_ref().filter(|_| !state.is_recovery_checkpoint(*step));
-                let (job, stage) = (state.spec.job.to_string(), stage.clone());
-                command.inspect(|command| command.push(Saved { job, step: step.0, stage }));
-            }
+            Event::CheckpointCommitted { .. } if leads => to.check_records(state),
             _ => {}
+        }
+        // Followers keep track too, because any of them may lead when the job ends.
+        if let Some(saved) = to.trigger.on_event(event, state).filter(|_| leads) {
+            to.command.as_ref().inspect(|command| command.push(saved));
         }
     }
 
