@@ -197,7 +197,7 @@ pub enum Notice {
         event: Event,
         /// The job after it.
         state: Arc<JobState>,
-        /// Whether this node speaks for the group now: it leads.
+        /// Whether this node speaks for the group now: it leads, and is not replaying its log.
         leads: bool,
     },
     /// What a leading node waits for, when that changes.

@@ -86,6 +86,8 @@ pub struct Agent {
     flush: Option<bool>,
     next_tick: Duration,
     was_admitted: bool,
+    /// Whether the events are past the admission of this boot ID. Earlier ones are not news.
+    has_replayed: bool,
     entropy: fn() -> [u8; 32],
 }
 
@@ -121,6 +123,7 @@ impl Agent {
             flush: None,
             next_tick: at.now,
             was_admitted: false,
+            has_replayed: false,
             entropy,
         }
     }
@@ -267,12 +270,21 @@ impl Agent {
 
     fn on_applied(&mut self, index: u64, events: Vec<Event>) {
         self.cx.on_commit();
+        // The state may be ahead of the events, so a leader waits for the event of its admission.
+        // A follower may get that in a snapshot instead.
+        self.has_replayed |= self.cx.myself().is_some_and(|me| {
+            let admits_me = |event: &Event| match event {
+                Event::NodeAdmitted { incarnation, .. } => *incarnation == me.incarnation,
+                _ => false,
+            };
+            !self.leads() || events.iter().any(admits_me)
+        });
         for event in events {
             self.cx.emit(Effect::Record(Record::Event(self.cx.job.era, index, event.clone())));
             if let Some(leadership) = &mut self.leadership {
                 leadership.on_event(&mut self.cx, &event);
             }
-            let (state, leads) = (Arc::clone(&self.cx.job), self.leads());
+            let (state, leads) = (Arc::clone(&self.cx.job), self.leads() && self.has_replayed);
             self.cx.emit(Effect::Notice(Notice::Event { event, state, leads }));
         }
         self.requests.answer(&mut self.cx);

@@ -117,9 +117,6 @@ impl Watch {
     /// Takes a committed event.
     pub(super) fn on_event(&self, event: &Event, state: &JobState, leads: bool) {
         let to = &mut *self.lock();
-        // A restarted node applies its stored log again before it is admitted.
-        let is_admitted = state.nodes.get(&to.node).is_some_and(|it| it.pid == std::process::id());
-        let leads = leads && is_admitted;
         to.alerts.iter_mut().for_each(|alerts| alerts.on_event(event, state, leads));
         match event {
             Event::Sealed { .. } => {
