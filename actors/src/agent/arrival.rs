@@ -256,7 +256,7 @@ impl Arrival<'_> {
     fn publish_latest(&self, job: &JobState) {
         if let Some(record) = job.checkpoints.values().next_back()
             && self.folder.stage_dir(&record.stage).exists("").unwrap_or(false)
-            && let Err(why) = checkpoints::roll_forward(self.folder, &job.checkpoints)
+            && let Err(why) = checkpoints::roll_job_forward(self.folder, job)
         {
             self.tell(why);
         }

@@ -18,7 +18,7 @@ use job::{
     state::{CheckpointRecord, JobState},
 };
 
-use super::ledger::{append_once, newer_era, overtaken};
+use super::ledger::{Marks, append_once, append_unless, newer_era, overtaken};
 
 /// Merges the shards' indexes into the checkpoint's own, durably, and says what
 /// to propose: the checkpoint exists once that is committed. Nothing, when a newer
@@ -103,27 +103,39 @@ pub fn recorded(commits: Vec<Commit>) -> BTreeMap<Step, CheckpointRecord> {
 /// When a newer era was begun, or the folder cannot be read or written.
 #[deprecated(note = "use `roll_forward`, which keeps older unpublished checkpoints")]
 pub fn publish(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<PathBuf, String> {
-    let path = record_one(folder, step, record)?;
+    let path = record_one(folder, step, record, None)?;
     // Saves of earlier steps that somebody did not live to complete.
     folder.recover().map_err(|error| error.to_string())?;
     Ok(path)
 }
 
-fn record_one(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<PathBuf, String> {
+fn record_one(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+    marks: Option<&Marks>,
+) -> Result<PathBuf, String> {
     let commit = commit_of(step, record)?;
     // A node that was paused may name a checkpoint that has long been deleted.
     let staged = folder.stage_dir(&commit.stage).exists("").map_err(|error| error.to_string())?;
     if staged || folder.holds(&commit).map_err(|error| error.to_string())? {
-        write_record(folder, record.era, &commit)?;
+        write_record(folder, record.era, &commit, marks)?;
     }
     folder.publish(&commit).map_err(|error| error.to_string())
 }
 
-fn write_record(folder: &Folder, era: Era, commit: &Commit) -> Result<(), String> {
+fn write_record(
+    folder: &Folder,
+    era: Era,
+    commit: &Commit,
+    marks: Option<&Marks>,
+) -> Result<(), String> {
     crate::breakpoint::Point::Committing.pass();
     let same =
         |known: &Record| matches!(known, Record::Commit(known) if known.stage == commit.stage);
-    append_once(folder, era, &Record::Commit(commit.clone()), same)
+    append_unless(folder, era, &Record::Commit(commit.clone()), marks, |records| {
+        Ok(records.iter().any(|(_, known)| same(known)))
+    })
 }
 
 /// Removes what was written of a save that can never be complete.
@@ -148,7 +160,13 @@ pub fn roll_forward(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
 ) -> Result<(), String> {
-    record_pending(folder, records)?;
+    record_pending(folder, records, None)?;
+    folder.recover().map(|_| ()).map_err(|error| error.to_string())
+}
+
+/// [`roll_forward`], which also records which checkpoints are recovery checkpoints.
+pub(super) fn roll_job_forward(folder: &Folder, job: &JobState) -> Result<(), String> {
+    record_pending(folder, &job.checkpoints, Some(&Marks::of(job)))?;
     folder.recover().map(|_| ()).map_err(|error| error.to_string())
 }
 
@@ -156,11 +174,12 @@ pub fn roll_forward(
 pub(super) fn record_pending(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
+    marks: Option<&Marks>,
 ) -> Result<(), String> {
     // An old checkpoint that is gone must not keep a newer one from being published.
     let mut published = Ok(());
     for (step, record) in records.iter().skip(records.len() - count_pending(folder, records)?) {
-        published = record_one(folder, *step, record).and(published);
+        published = record_one(folder, *step, record, marks).and(published);
     }
     published
 }
@@ -205,10 +224,11 @@ pub(super) fn ensure_published(
     folder: &Folder,
     step: Step,
     record: &CheckpointRecord,
+    marks: Option<&Marks>,
 ) -> Result<(), Doubt> {
     let commit = commit_of(step, record).map_err(Doubt::Damaged)?;
     if !folder.holds(&commit)? {
-        write_record(folder, record.era, &commit).map_err(Doubt::Unread)?;
+        write_record(folder, record.era, &commit, marks).map_err(Doubt::Unread)?;
         folder.publish(&commit)?;
     }
     Ok(())
@@ -229,7 +249,7 @@ pub(super) fn check_files(
 /// # Errors
 /// Says what is wrong with it, or that it could not be read.
 pub fn verify(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<(), Doubt> {
-    ensure_published(folder, step, record)?;
+    ensure_published(folder, step, record, None)?;
     // What was sound once may be damaged by now.
     folder.forget();
     let newest = folder.newest()?;
@@ -251,7 +271,7 @@ pub(super) fn quarantine(
     step: Step,
     record: &CheckpointRecord,
 ) -> Result<(), Doubt> {
-    ensure_published(folder, step, record)?;
+    ensure_published(folder, step, record, None)?;
     folder.quarantine(&commit_of(step, record).map_err(Doubt::Damaged)?)?;
     Ok(())
 }

@@ -13,7 +13,7 @@ use std::{
 use dcp::folder::{Commit, Error as FolderError};
 use job::{
     Era, StoreId, codec, command::Event, message::Welcome, replicated::StateMachine,
-    state::JobState,
+    state::JobState, unstable::recovery,
 };
 use tokio::sync::{broadcast, mpsc};
 use transport::control::{
@@ -147,7 +147,10 @@ pub(super) async fn enter(
     let stored = (is_member && occasion != Occasion::NewEra).then(|| store.states::<JobState>());
     let stored = stored.transpose().map_err(|error| Error::Group(error.into()))?;
     // CKPT-1: the commit index is stored lazily, and a checkpoint is complete once it is logged.
-    let stored = stored.map(|(known, all)| JobState { checkpoints: all.checkpoints, ..known });
+    let stored = stored.map(|(mut known, all)| {
+        recovery::set_marks(&mut known, recovery::marks(&all).to_vec());
+        JobState { checkpoints: all.checkpoints, ..known }
+    });
     let stored = stored.as_ref();
     let arrival = Arrival {
         options,

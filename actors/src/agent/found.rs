@@ -163,7 +163,8 @@ impl Founder<'_> {
         commits: Vec<Commit>,
         authority: &Authority,
     ) -> Result<Admission, Error> {
-        let state = state.going_on(checkpoints::recorded(commits));
+        let mut state = state.going_on(checkpoints::recorded(commits));
+        ledger::load_marks(self.folder, &mut state);
         let identity = Identity::found(authority, self.options.node.clone(), self.store);
         let (job, founder) = (state.spec.job, self.store.raft_id());
         let founding = Founding { job, founder, state: StateMachine::snapshot(&state) };

@@ -1,6 +1,7 @@
 //! Whose folder it is, and which era is the newest (LG-1, LG-3). Blocking; each
 //! function can be repeated after a crash at any point.
 
+mod marks;
 mod restore;
 
 use dcp::{
@@ -18,6 +19,7 @@ use job::{
 use transport::control::JoinToken;
 
 use super::{checkpoints, restart::Settings};
+pub(super) use marks::{Marks, load_marks, record_promotion};
 pub(super) use restore::restore;
 
 /// The job that a folder belongs to, if there is one.
@@ -250,19 +252,36 @@ pub fn append_once(
     record: &Record,
     same: impl Fn(&Record) -> bool,
 ) -> Result<(), String> {
-    loop {
-        let records = folder.history().map_err(|error| error.to_string())?;
+    append_unless(folder, era, record, None, |records| {
         // A job that was extended finishes once more.
         let is_finish = matches!(record, Record::Finish { .. });
-        let relevant = if is_finish { of_latest_era(&records) } else { &records };
-        if relevant.iter().any(|(_, known)| same(known)) {
+        let relevant = if is_finish { of_latest_era(records) } else { records };
+        Ok(relevant.iter().any(|(_, known)| same(known)))
+    })
+}
+
+/// Appends a record of an era, unless the records before it make that unnecessary.
+pub(super) fn append_unless(
+    folder: &Folder,
+    era: Era,
+    record: &Record,
+    note: Option<&Marks>,
+    is_unnecessary: impl Fn(&[(u64, Record)]) -> Result<bool, String>,
+) -> Result<(), String> {
+    loop {
+        let records = folder.history().map_err(|error| error.to_string())?;
+        if is_unnecessary(&records)? {
             return Ok(());
         }
         // LG-1: what is appended next to a newer era is appended by nobody.
         if let Some(newer) = newest_era(&records).filter(|newer| *newer > era.0) {
             return Err(overtaken(newer));
         }
-        match folder.append(next_seq(&records), record) {
+        let appended = match note {
+            Some(note) => folder.append_with_note(next_seq(&records), record, note),
+            None => folder.append(next_seq(&records), record),
+        };
+        match appended {
             Ok(()) => return Ok(()),
             Err(FolderError::Taken { .. }) => {}
             Err(error) => return Err(error.to_string()),

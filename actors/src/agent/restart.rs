@@ -19,7 +19,12 @@ use job::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Proposal, founder_lock::FounderLock, ledger, pulse, sidecar};
+use super::{
+    Proposal,
+    founder_lock::FounderLock,
+    ledger::{self, Marks},
+    pulse, sidecar,
+};
 
 /// Decides what a node's settings mean for an existing job.
 pub trait Policy: Send + Sync {
@@ -150,7 +155,12 @@ impl Settings {
         genesis: &Genesis,
     ) -> Result<Self, String> {
         for (seq, record) in records.iter().rev() {
-            if matches!(record, Record::Genesis(_) | Record::Reform { .. })
+            let has_settings = match record {
+                // One without founders was inferred from a commit, and shares its number and note.
+                Record::Reform { founders, .. } => !founders.is_empty(),
+                record => matches!(record, Record::Genesis(_)),
+            };
+            if has_settings
                 && let Some(settings) = folder.note(*seq).map_err(|error| error.to_string())?
             {
                 return Ok(settings);
@@ -197,8 +207,9 @@ pub(super) struct Found {
     pub(super) has_ended: bool,
     /// The checkpoint at which the settings last changed.
     changed_at: Option<u64>,
-    /// Recovery checkpoints. Their steps depend on timing, so a diverged run never returns to one.
-    recovery: Vec<u64>,
+    /// The staging names of a diverged job's recovery checkpoints. Their steps depend on timing,
+    /// so it never returns to one.
+    recovery: Vec<String>,
 }
 
 impl Found {
@@ -206,7 +217,7 @@ impl Found {
     /// (generation 0) is not blamed for a divergence, nor the one at which its settings changed.
     pub(super) fn is_usable(&self, commit: &Commit) -> bool {
         let Some(divergence) = self.job.divergence else { return true };
-        divergence.is_healthy(Step(commit.step)) && !self.recovery.contains(&commit.step)
+        divergence.is_healthy(Step(commit.step)) && !self.recovery.contains(&commit.stage)
             || commit.generation == 0
             || self.changed_at == Some(commit.step) && commit.step < divergence.first.0
     }
@@ -243,10 +254,12 @@ pub(super) fn find(folder: &Folder, stored: Option<&JobState>) -> Result<Option<
         }
     }
     let changed_at = (!settings.changes.is_empty()).then_some(settings.step);
-    let recovery = stored.iter().flat_map(|job| {
-        job.checkpoints.keys().filter(|step| job.is_recovery_checkpoint(**step)).map(|step| step.0)
-    });
-    let mut found = Found { era, job, has_ended, changed_at, recovery: recovery.collect() };
+    let marks = match job.divergence {
+        Some(_) => Marks::read(folder, &records)?.or_else(|| stored.map(Marks::of)),
+        None => None,
+    };
+    let recovery = marks.map(|marks| marks.recovery).unwrap_or_default();
+    let mut found = Found { era, job, has_ended, changed_at, recovery };
     let usable = live(&records).into_values().rfind(|commit| found.is_usable(commit));
     found.job.checkpoint = usable.map(|commit| Step(commit.step));
     Ok(Some(found))

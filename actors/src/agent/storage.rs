@@ -17,7 +17,7 @@ use job::{
 use super::{
     checkpoints::{self, Doubt},
     core::{AnyInput, Input, InputExt, NewEra},
-    ledger::{self, Contest, Founder},
+    ledger::{self, Contest, Founder, Marks},
     meeting, pulse,
 };
 
@@ -163,8 +163,9 @@ impl Task {
             }
             Self::EnsurePublished(job, step, record) => {
                 // Older checkpoints go first. `Write::Publish` reports their errors.
-                let _ = checkpoints::record_pending(folder, &job.checkpoints);
-                let published = checkpoints::ensure_published(folder, step, &record).is_ok();
+                let marks = Some(&Marks::of(&job));
+                let _ = checkpoints::record_pending(folder, &job.checkpoints, marks);
+                let published = checkpoints::ensure_published(folder, step, &record, marks).is_ok();
                 TaskResult::Leader(LeaderResult::Published(step, published))
             }
             Self::CheckFiles(step, record) => {
@@ -182,7 +183,8 @@ impl Task {
                 TaskResult::FilesChecked { intact: checked.is_ok() }
             }
             Self::Quarantine(job, step, record, why) => {
-                let _ = checkpoints::record_pending(folder, &job.checkpoints);
+                let _ =
+                    checkpoints::record_pending(folder, &job.checkpoints, Some(&Marks::of(&job)));
                 TaskResult::Leader(LeaderResult::Examined(
                     step,
                     checkpoints::quarantine(folder, step, &record).and(Err(Doubt::Damaged(why))),
@@ -226,7 +228,7 @@ impl Write {
 
 pub(super) fn publish(folder: &Folder, job: &JobState) -> Result<(), WriteError> {
     let restored = ledger::restore(folder, job).map_err(|error| error.to_string());
-    let published = restored.and_then(|()| checkpoints::roll_forward(folder, &job.checkpoints));
+    let published = restored.and_then(|()| checkpoints::roll_job_forward(folder, job));
     if let (Err(why), Some(step)) = (&published, job.checkpoints.keys().next_back())
         && checkpoints::count_pending(folder, &job.checkpoints) != Ok(0)
         && !matches!(ledger::newer_era(folder, job.era), Ok(Some(_)))
@@ -234,6 +236,7 @@ pub(super) fn publish(folder: &Folder, job: &JobState) -> Result<(), WriteError>
         let why = format!("cannot record the checkpoint of step {step} in the ledger: {why}");
         return Err(WriteError::Unrecorded(why));
     }
+    let published = published.and_then(|()| ledger::record_promotion(folder, job));
     let finished = match &job.phase {
         Phase::Finished(report) => checkpoints::finish(folder, job.era, report.step),
         _ => Ok(()),
@@ -260,7 +263,9 @@ impl NewEra {
         let founder = Founder { nodes, address: address.to_string(), ca_pin };
         match ledger::reform(shared.folder(), self.era, &founder)? {
             Contest::Won { checkpoints } => {
-                Ok(ledger::succeed(&self.previous, self.era, authority, checkpoints, at))
+                let mut job = ledger::succeed(&self.previous, self.era, authority, checkpoints, at);
+                ledger::load_marks(shared.folder(), &mut job);
+                Ok(job)
             }
             Contest::Lost(_) => Err("another node started the new era first".into()),
         }

@@ -176,6 +176,8 @@ pub mod timeouts;
 pub mod tokens;
 pub mod tree;
 pub mod trust;
+#[doc(hidden)]
+pub mod unstable;
 pub mod voters;
 pub mod witness;
 

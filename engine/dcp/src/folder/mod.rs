@@ -268,7 +268,11 @@ impl Folder {
     /// [`Error::Taken`] when someone else appended that number: read again.
     /// [`Error::Occupied`] for a commit that could never be published.
     pub fn append(&self, expected_seq: u64, record: &Record) -> Result<(), Error> {
-        if let Record::Commit(commit @ Commit { step, stage, .. }) = record
+        self.append_entry(expected_seq, &Entry { record: record.clone(), note: None })
+    }
+
+    fn append_entry(&self, expected_seq: u64, entry: &Entry) -> Result<(), Error> {
+        if let Record::Commit(commit @ Commit { step, stage, .. }) = &entry.record
             && self.root.storage().renames()
             && self.root.exists(&step_key(*step))?
             // Else it may be this very checkpoint, committed and published meanwhile.
@@ -279,13 +283,13 @@ impl Folder {
         {
             return Err(Error::Occupied { path: self.step(*step), stage: stage.clone() });
         }
-        self.write_record(expected_seq, &Entry { record: record.clone(), note: None })
+        self.write_record(expected_seq, entry)
     }
 
     /// Appends a record with a further field `note`, which readers of records ignore.
     ///
     /// # Errors
-    /// [`Error::Taken`] when someone else appended that number.
+    /// As [`append`](Self::append).
     pub fn append_with_note(
         &self,
         expected_seq: u64,
@@ -294,7 +298,7 @@ impl Folder {
     ) -> Result<(), Error> {
         let path = ledger::path(&self.ledger, expected_seq);
         let note = serde_json::to_value(note).map_err(|source| Error::Record { path, source })?;
-        self.write_record(expected_seq, &Entry { record: record.clone(), note: Some(note) })
+        self.append_entry(expected_seq, &Entry { record: record.clone(), note: Some(note) })
     }
 
     /// Commits and publishes a checkpoint from outside the job. It may be in its stage, or in its
