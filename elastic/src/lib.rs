@@ -27,3 +27,13 @@ pub mod hugging_face {
 pub mod tokenizer {
     pub use hub::tokenizer::{Error, FileTokenizer, Tokenizer};
 }
+
+/// Items for this workspace's programs. They may change in any release.
+#[doc(hidden)]
+pub mod unstable {
+    /// [`command::main`](crate::command::main), with every exit code of the command.
+    #[must_use]
+    pub fn main() -> std::process::ExitCode {
+        crate::command::run_command_line().code()
+    }
+}

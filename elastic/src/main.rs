@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    elastic::command::run_as_worker().unwrap_or_else(|| elastic::command::main().into())
+    elastic::command::run_as_worker().unwrap_or_else(elastic::unstable::main)
 }

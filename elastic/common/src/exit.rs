@@ -1,9 +1,6 @@
 //! How the command ends, for people, shell scripts and cluster schedulers.
 
-use std::{
-    process::ExitCode,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::process::ExitCode;
 
 /// The exit codes of `elastic`. They are an interface: a code never changes its
 /// meaning.
@@ -45,23 +42,16 @@ Exit codes:
   77   this node cannot take part, but the job can go on; replace or repair the machine
   130  the job was stopped (SIGINT, SIGTERM, elastic stop); restart it to resume";
 
-/// The exit code of [`node_unfit`]. The value is `EX_NOPERM`.
-const NODE_UNFIT: u8 = 77;
-
-static IS_UNFIT: AtomicBool = AtomicBool::new(false);
-
-/// Ends this node, and not the job. [`Exit`] cannot gain a variant, so callers see
-/// [`Exit::DoNotRequeue`], and only the process exits with 77.
+/// What the functions that return an [`Exit`] report where the command exits with 77.
 #[doc(hidden)]
+#[deprecated(note = "it no longer changes the exit code of the process: use `Exit::DoNotRequeue`")]
 #[must_use]
 pub fn node_unfit() -> Exit {
-    IS_UNFIT.store(true, Ordering::Relaxed);
     Exit::DoNotRequeue
 }
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
-        let is_unfit = exit == Exit::DoNotRequeue && IS_UNFIT.load(Ordering::Relaxed);
-        Self::from(if is_unfit { NODE_UNFIT } else { exit as u8 })
+        Self::from(exit as u8)
     }
 }

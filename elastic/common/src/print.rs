@@ -2,8 +2,6 @@
 
 use std::{fmt, io::Write};
 
-use crate::exit::Exit;
-
 /// Writes to standard output. Whoever reads it may stop early, as `head` does;
 /// that ends the output, not the command.
 pub fn print(text: &str) {
@@ -17,7 +15,7 @@ pub fn print_line(text: &str) {
 }
 
 /// Reports a failure. An indented line is one to paste, and is left as it is.
-pub fn fail(exit: Exit, error: &dyn fmt::Display) -> Exit {
+pub fn fail<T>(exit: T, error: &dyn fmt::Display) -> T {
     for line in error.to_string().lines() {
         let who = if line.starts_with(' ') { "" } else { "elastic: " };
         crate::console::err(&format!("{who}{line}"));

@@ -3,7 +3,7 @@
 use clap::{Arg, ArgMatches};
 use config::import::{finetune_keys, litgpt_names, pretrain_keys};
 
-use super::{dispatch_with, fail, parse, print};
+use super::{Status, dispatch_with, fail, parse, print};
 use crate::{
     cli::{Command, FinetuneArgs, RunArgs},
     exit::Exit,
@@ -77,11 +77,11 @@ pub(super) fn pretrain_command() -> clap::Command {
 }
 
 /// Runs `elastic pretrain`.
-pub(super) fn pretrain(matches: &ArgMatches) -> Exit {
+pub(super) fn pretrain(matches: &ArgMatches) -> Status {
     let arguments: Vec<String> = matches.get_many("MODEL").into_iter().flatten().cloned().collect();
     if arguments == ["list"] {
         print(&String::from_iter(litgpt_names().map(|name| format!("{name}\n"))));
-        return Exit::Finished;
+        return Exit::Finished.into();
     }
     let is_theirs = |name: &str| {
         PRETRAIN_NAMES.contains(&name) || PRETRAIN_PREFIXES.iter().any(|it| name.starts_with(it))
@@ -90,7 +90,7 @@ pub(super) fn pretrain(matches: &ArgMatches) -> Exit {
 }
 
 /// Runs `elastic finetune`. With `full`, all weights are trained by default.
-pub(super) fn run(args: FinetuneArgs, full: bool) -> Exit {
+pub(super) fn run(args: FinetuneArgs, full: bool) -> Status {
     let flags = Vec::from_iter(full.then(|| ("lora_r".to_owned(), "0".to_owned())));
     run_as(args.arguments, flags, |_| false, "checkpoint_dir", finetune_keys)
 }
@@ -102,7 +102,7 @@ fn run_as(
     is_theirs: fn(&str) -> bool,
     model: &str,
     translate: Translate,
-) -> Exit {
+) -> Status {
     let mut rest = vec!["elastic".into(), "run".into()];
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
@@ -116,7 +116,7 @@ fn run_as(
         let value = inline.strip_prefix('=').map(str::to_owned);
         match value.or_else(|| arguments.next_if(|next| !next.starts_with("--"))) {
             Some(value) => flags.push((name, value)),
-            None => return fail(Exit::Usage, &format!("{flag} needs a value")),
+            None => return fail(Exit::Usage, &format!("{flag} needs a value")).into(),
         }
     }
     let (mut cli, added) = match parse(rest) {
@@ -127,7 +127,8 @@ fn run_as(
         // The model stands where `run` has its file.
         flags.extend(run.config.take().map(|name| (model.into(), name.display().to_string())));
         if let Err(why) = complete(run, &flags, translate) {
-            return fail(if hub::was_unavailable() { Exit::Left } else { Exit::Usage }, &why);
+            return fail(if hub::was_unavailable() { Exit::Left } else { Exit::Usage }, &why)
+                .into();
         }
     }
     dispatch_with(cli, &added)

@@ -6,6 +6,7 @@ mod checkpoint;
 mod completions;
 mod config;
 pub(crate) mod doctor;
+mod exit_status;
 mod finetune;
 mod init;
 mod job;
@@ -30,6 +31,7 @@ use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs, WorkerArgs};
 use crate::exit::Exit;
 use ::config::split_arguments;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
+use exit_status::Status;
 use remote::RemoteArgs;
 use run::examples::ExamplesArgs;
 pub use run::script::run_as_worker;
@@ -37,9 +39,14 @@ pub(crate) use run::{
     FOUNDER, join_line, leave_weights, start_anew, time_to_finish, torchrun, uncreatable,
 };
 
-/// Runs the command line of this process.
+/// Runs the command line of this process. Where the `elastic` program exits with 77, this returns
+/// [`Exit::DoNotRequeue`].
 #[must_use]
 pub fn main() -> Exit {
+    run_command_line().to_exit()
+}
+
+pub(crate) fn run_command_line() -> Status {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         let payload = panic.payload();
@@ -54,13 +61,13 @@ pub fn main() -> Exit {
         Ok((cli, added)) => dispatch_with(cli, &added),
         Err(exit) => exit,
     };
-    std::panic::catch_unwind(run).unwrap_or(Exit::Failed)
+    std::panic::catch_unwind(run).unwrap_or(Exit::Failed.into())
 }
 
 /// Runs one command.
 #[must_use]
 pub fn dispatch(cli: Cli) -> Exit {
-    dispatch_with(cli, &Added::default())
+    dispatch_with(cli, &Added::default()).to_exit()
 }
 
 /// The flags that the types of [`crate::cli`] lack.
@@ -71,28 +78,29 @@ struct Added {
     plan: plan::FormatArgs,
 }
 
-fn dispatch_with(cli: Cli, added: &Added) -> Exit {
-    match run_command(cli, added) {
+fn dispatch_with(cli: Cli, added: &Added) -> Status {
+    let status = run_command(cli, added);
+    match status.to_exit() {
         // Wherever the model was needed, a scheduler should try again.
-        Exit::Usage | Exit::DoNotRequeue if hub::was_unavailable() => Exit::Left,
-        exit => exit,
+        Exit::Usage | Exit::DoNotRequeue if hub::was_unavailable() => Exit::Left.into(),
+        _ => status,
     }
 }
 
-fn run_command(cli: Cli, Added { remote, examples, plan }: &Added) -> Exit {
-    match cli.command {
+fn run_command(cli: Cli, Added { remote, examples, plan }: &Added) -> Status {
+    let exit = match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => match examples.print_examples {
             Some(count) => run::examples::print(&args, count),
-            None => run::run(*args),
+            None => return run::run(*args),
         },
         Command::Status(args) => job::status(&args, remote),
         Command::Events(args) => job::events(&args, remote),
         Command::Torchrun(args) => torchrun::run(*args),
         Command::Init { folder } => init::run(&folder),
         Command::Doctor(args) => doctor::run(&args),
-        Command::Finetune(args) => finetune::run(args, false),
-        Command::FinetuneFull(args) => finetune::run(args, true),
+        Command::Finetune(args) => return finetune::run(args, false),
+        Command::FinetuneFull(args) => return finetune::run(args, true),
         Command::Plan(args) => plan::plan(&args, plan),
         Command::Chaos(args) => chaos::run(&args),
         Command::Dashboard(args) => page::dashboard(&args),
@@ -128,7 +136,8 @@ fn run_command(cli: Cli, Added { remote, examples, plan }: &Added) -> Exit {
         Command::Bench(BenchCommand::Control(args)) => bench::control(&args),
         Command::Bench(BenchCommand::Data(args)) => bench::data(&args),
         Command::Completions { shell } => completions::run(shell),
-    }
+    };
+    exit.into()
 }
 
 /// Every command and flag. The types of [`crate::cli`] are released and cannot grow, so a newer
@@ -148,15 +157,15 @@ fn command_line() -> clap::Command {
 }
 
 /// Runs the command if it is one that [`Command`] lacks.
-fn run_added(matches: &ArgMatches) -> Option<Exit> {
+fn run_added(matches: &ArgMatches) -> Option<Status> {
     match matches.subcommand()? {
         ("pretrain", args) => Some(finetune::pretrain(args)),
-        ("ckpt", args) => Some(checkpoint::AddedCommand::from_arg_matches(args).ok()?.run()),
+        ("ckpt", args) => Some(checkpoint::AddedCommand::from_arg_matches(args).ok()?.run().into()),
         _ => None,
     }
 }
 
-fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Exit> {
+fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Status> {
     let arguments = arguments.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>();
     let arguments = arguments
         .map_err(|argument| fail(Exit::Usage, &format!("argument {argument:?} is not UTF-8")))?;
@@ -169,9 +178,9 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Exit> {
             split_arguments(arguments)
         }
         ["accelerate", first] if !matches!(first, "-h" | "--help") => {
-            return Err(torchrun::accelerate::exec(&arguments[2..]));
+            return Err(torchrun::accelerate::exec(&arguments[2..]).into());
         }
-        ["bench", "scale"] => return Err(worker::exec(&[], &arguments[1..])),
+        ["bench", "scale"] => return Err(worker::exec(&[], &arguments[1..]).into()),
         _ => (arguments, Vec::new()),
     };
     let (rest, dropped) =

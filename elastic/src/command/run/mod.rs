@@ -50,7 +50,7 @@ use config::{
     schema::{Device, Reduction, Scope, TensorTransport},
 };
 
-use super::{checkpoint::export_patiently, fail};
+use super::{Status, checkpoint::export_patiently, fail};
 use crate::{
     cli::RunArgs,
     console,
@@ -59,16 +59,16 @@ use crate::{
 };
 
 /// Runs this node, or a group of nodes.
-pub(super) fn run(args: RunArgs) -> Exit {
+pub(super) fn run(args: RunArgs) -> Status {
     if let Err(error) = console::detach() {
-        return fail(Exit::Failed, &format!("cannot start a thread: {error}"));
+        return fail(Exit::Failed, &format!("cannot start a thread: {error}")).into();
     }
     let mut resolved = match args.load() {
         Ok(resolved) => resolved,
-        Err(error) => return fail(Exit::Usage, &error),
+        Err(error) => return fail(Exit::Usage, &error).into(),
     };
     if let Err(why) = super::worker::check_engine(&resolved.config) {
-        return fail(Exit::Usage, &why);
+        return fail(Exit::Usage, &why).into();
     }
     if std::env::var_os(STANDALONE).is_none() {
         resolved.notes.extend(resolved.config.resolve_device());
@@ -81,22 +81,26 @@ pub(super) fn run(args: RunArgs) -> Exit {
         resolved.config.elastic.device = if cuda { Device::Cuda } else { Device::Cpu };
     }
     if let Err(why) = resolved.config.check_encryption() {
-        return fail(Exit::Usage, &why);
+        return fail(Exit::Usage, &why).into();
     }
     if let Err(why) = preemption::Source::new(&resolved.config) {
-        return fail(Exit::Usage, &why);
+        return fail(Exit::Usage, &why).into();
     }
     if let Some(Err(error)) = args.token.as_deref().map(str::parse::<JoinToken>) {
-        return fail(Exit::Usage, &error);
+        return fail(Exit::Usage, &error).into();
     }
     if let Err((exit, why)) = dataset::prepare(&mut resolved, args.fresh) {
         let exit = fail(exit, &why);
-        return if args.standalone.is_some() { exit } else { unfit::exit(&resolved.config, exit) };
+        return if args.standalone.is_some() {
+            exit.into()
+        } else {
+            unfit::exit(&resolved.config, exit)
+        };
     }
     match args.standalone {
         Some(nodes) => {
             let overrides = [args.overrides, resolved.script_keys()].concat();
-            standalone(&RunArgs { overrides, ..args }, &resolved.config, nodes)
+            standalone(&RunArgs { overrides, ..args }, &resolved.config, nodes).into()
         }
         None => node(&args, &resolved),
     }
@@ -144,11 +148,11 @@ fn cannot_train(args: &RunArgs, config: &Config, node: &NodeId, why: String) -> 
     }
 }
 
-fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
+fn node(args: &RunArgs, resolved: &Resolved) -> Status {
     let config = &resolved.config;
     let options = match options(args, resolved) {
         Ok(options) => options,
-        Err(why) => return fail(Exit::Usage, &why),
+        Err(why) => return fail(Exit::Usage, &why).into(),
     };
     if let Err(exit) = assign_gpus(args, config, &options.node, 1, options.slots) {
         return unfit::exit(config, exit);
@@ -166,12 +170,12 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
     if args.fresh
         && let Err(why) = fresh::prepare_node(config, &options)
     {
-        return fail(Exit::Usage, &why);
+        return fail(Exit::Usage, &why).into();
     }
     if options.founds
         && let Err(why) = initial::prefetch(config).and_then(|()| initial::replace_purged(config))
     {
-        return fail(Exit::Usage, &why);
+        return fail(Exit::Usage, &why).into();
     }
     let folder = node_folder(config, &options.node);
     if let Err(why) = logs::start(&folder) {
@@ -181,7 +185,7 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
         && std::env::var_os(join_line::GENERATED_TOKEN).is_none()
         && let Err(why) = join_line::mark_given(&folder)
     {
-        return fail(Exit::Usage, &why);
+        return fail(Exit::Usage, &why).into();
     }
     // On a small machine a second thread costs time that steps need: they wake each other.
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -192,11 +196,13 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Exit {
         .build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
-        Err(error) => return fail(Exit::Failed, &format!("cannot start the runtime: {error}")),
+        Err(error) => {
+            return fail(Exit::Failed, &format!("cannot start the runtime: {error}")).into();
+        }
     };
     let watch = match watch::Watch::start(config, &options, &folder) {
         Ok(watch) => watch,
-        Err(why) => return fail(Exit::Usage, &why),
+        Err(why) => return fail(Exit::Usage, &why).into(),
     };
     let exit = runtime.block_on(serve(args, resolved, options, &watch));
     runtime.block_on(watch.finish(signals::next()));
@@ -216,16 +222,18 @@ async fn serve(
     resolved: &Resolved,
     options: Options,
     watch: &watch::Watch,
-) -> Exit {
+) -> Status {
     let config = &resolved.config;
     let (notices, lines) = tokio::sync::mpsc::channel(NOTICES);
     let preemption = match preemption::Source::new(config) {
         Ok(source) => source,
-        Err(why) => return fail(Exit::Usage, &why),
+        Err(why) => return fail(Exit::Usage, &why).into(),
     };
     let (wishes, preempted) = match signals::wishes(preemption) {
         Ok(wishes) => wishes,
-        Err(error) => return fail(Exit::Failed, &format!("cannot listen for signals: {error}")),
+        Err(error) => {
+            return fail(Exit::Failed, &format!("cannot listen for signals: {error}")).into();
+        }
     };
     let folder = node_folder(config, &options.node);
     let started = std::time::Instant::now();
@@ -247,7 +255,7 @@ async fn serve(
         Ok(listener) => {
             listener.map(|listener| tokio::spawn(metrics::serve(listener, folder.clone())))
         }
-        Err(why) => return fail(Exit::Usage, &why),
+        Err(why) => return fail(Exit::Usage, &why).into(),
     };
     let ending = actors::agent::serve(options, &policy, wishes, notices).await;
     let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
@@ -270,7 +278,7 @@ async fn serve(
     };
     let ended = match ended {
         Ok(ended) => ended,
-        Err(why) => return fail(refused.unwrap_or(Exit::Usage), &why),
+        Err(why) => return fail(refused.unwrap_or(Exit::Usage.into()), &why),
     };
     // The launcher of a group speaks for its nodes.
     let alone = std::env::var_os(STANDALONE).is_none();
@@ -284,12 +292,12 @@ async fn serve(
     // Its weights are not exported either.
     if let Some(why) = explosion::verdict(&ended, config) {
         return if ended.speaks || alone {
-            fail(Exit::DoNotRequeue, &why)
+            fail(Exit::DoNotRequeue, &why).into()
         } else {
-            Exit::DoNotRequeue
+            Exit::DoNotRequeue.into()
         };
     }
-    match &ended.outcome {
+    let exit = match &ended.outcome {
         Outcome::Finished if alone && ended.speaks => match leave_weights(config) {
             Exit::Finished => success,
             exit => exit,
@@ -310,8 +318,8 @@ async fn serve(
             fail(Exit::Fenced, &format!("node {node} was fenced: {why}; start it again to rejoin"))
         }
         Outcome::Refused(why) => {
-            let (exit, line) = refusal(&node, kind, why, config.is_script());
-            fail(exit, &line)
+            let (status, line) = refusal(&node, kind, why, config.is_script());
+            return fail(status, &line);
         }
         Outcome::Failed(why, final_) => {
             let exit = if *final_ { Exit::DoNotRequeue } else { Exit::Failed };
@@ -320,7 +328,8 @@ async fn serve(
                 false => exit,
             }
         }
-    }
+    };
+    exit.into()
 }
 
 /// Whether nobody asked this node for the stop, so that a scheduler should start it again: it had
@@ -331,17 +340,17 @@ fn is_preempted(job: &JobState, node: &NodeId, had_notice: bool) -> bool {
 }
 
 /// The exit code and the message of a node that the job refused.
-fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Exit, String) {
+fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Status, String) {
     let why = match kind {
         // The job goes on, and the scheduler should find it another machine.
-        FailureKind::Quarantined => return (Exit::Left, format!("node {node} is {why}")),
+        FailureKind::Quarantined => return (Exit::Left.into(), format!("node {node} is {why}")),
         FailureKind::CanaryMismatch if is_script => {
             "its script, packages, thread count, initial weights or hardware differ from the other \
              nodes'. To apply a change, restart all nodes"
         }
         _ => why,
     };
-    (common::exit::node_unfit(), format!("node {node} was refused by the job: {why}"))
+    (Status::NodeUnfit, format!("node {node} was refused by the job: {why}"))
 }
 
 /// At the end of a job: the weights alone, if they are asked for.
@@ -644,10 +653,10 @@ mod tests {
     fn the_kind_of_a_refusal_decides_the_exit_code_and_the_advice() {
         let node = NodeId::new("a").unwrap();
         let refuse = |kind, why| refusal(&node, kind, why, true);
-        assert_eq!(refuse(FailureKind::Quarantined, "reworded").0, Exit::Left);
+        assert_eq!(refuse(FailureKind::Quarantined, "reworded").0, Exit::Left.into());
         assert!(refuse(FailureKind::CanaryMismatch, "reworded").1.contains("its script"));
         let (exit, line) = refuse(FailureKind::Other, "quarantined canary");
-        assert_eq!(exit, Exit::DoNotRequeue);
+        assert_eq!(exit, Status::NodeUnfit);
         assert_eq!(line, "node a was refused by the job: quarantined canary");
     }
 }

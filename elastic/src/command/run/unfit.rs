@@ -5,25 +5,24 @@ use actors::{
     agent::{Error as AgentError, restart},
     control_group::{self, StoreError},
 };
-use common::exit::node_unfit;
 use config::Config;
 use nix::libc;
 
-use crate::{console, exit::Exit, launch::STANDALONE};
+use crate::{command::Status, console, exit::Exit, launch::STANDALONE};
 
 /// The exit for a problem with this machine's GPUs, disks or mounts. If the job runs on other
 /// machines, they do not have the problem.
-pub(super) fn exit(config: &Config, otherwise: Exit) -> Exit {
+pub(super) fn exit(config: &Config, otherwise: Exit) -> Status {
     let ends_job = matches!(otherwise, Exit::Usage | Exit::DoNotRequeue);
     if !ends_job || std::env::var_os(STANDALONE).is_some() || is_running(config) != Some(true) {
-        return otherwise;
+        return otherwise.into();
     }
     console::err("elastic: the job is running on other nodes: repair or replace this one");
-    node_unfit()
+    Status::NodeUnfit
 }
 
 /// The exit of an agent that did not start.
-pub(super) fn exit_of(config: &Config, error: &AgentError) -> Exit {
+pub(super) fn exit_of(config: &Config, error: &AgentError) -> Status {
     let store = match error {
         AgentError::File { error, .. } => return exit_of_write(config, error),
         AgentError::Group(control_group::Error::Store(error)) => error,
@@ -33,23 +32,23 @@ pub(super) fn exit_of(config: &Config, error: &AgentError) -> Exit {
                 Err(dcp::folder::Error::NotWritable { source, .. }) => {
                     exit_of_write(config, &source)
                 }
-                _ => Exit::Usage,
+                _ => Exit::Usage.into(),
             };
         }
-        _ => return Exit::Usage,
+        _ => return Exit::Usage.into(),
     };
     match store {
         StoreError::Io { source, .. } => exit_of_write(config, source),
-        StoreError::Database { .. } => Exit::Left,
-        StoreError::InUse { .. } => Exit::Usage,
+        StoreError::Database { .. } => Exit::Left.into(),
+        StoreError::InUse { .. } => Exit::Usage.into(),
         StoreError::Damaged { .. } | StoreError::Format { .. } => exit(config, Exit::Usage),
     }
 }
 
 /// A full or failing disk may work at the next start.
-fn exit_of_write(config: &Config, error: &std::io::Error) -> Exit {
+fn exit_of_write(config: &Config, error: &std::io::Error) -> Status {
     match error.raw_os_error() {
-        Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG | libc::EIO) => Exit::Left,
+        Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG | libc::EIO) => Exit::Left.into(),
         _ => exit(config, Exit::Usage),
     }
 }
