@@ -88,8 +88,9 @@ impl Spent {
         match retry {
             Retry::Never => None,
             Retry::Backoff => {
+                let pause = job::unstable::backoff(Duration::from_secs(1), MAX_WAIT, self.failures);
                 self.failures += 1;
-                (self.failures < ATTEMPTS).then(|| Duration::from_millis(500 << self.failures))
+                (self.failures < ATTEMPTS).then_some(pause)
             }
             Retry::After(wait) => {
                 self.waited = self.waited.saturating_add(wait);

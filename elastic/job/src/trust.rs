@@ -8,11 +8,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{NodeId, Step};
+use crate::{NodeId, Step, unstable::backoff};
 
-/// Doublings of the time apart: what is repaired after days is tried within
-/// minutes.
-const DOUBLINGS: u32 = 7;
+/// Caps the time apart, so that a node that is repaired after days is tried within minutes.
+const MAX_FACTOR: u32 = 128;
 
 /// Steps of a stay in the mesh that are worth the pauses of coming and going.
 pub const PROOF: u64 = 16;
@@ -49,7 +48,7 @@ struct Setbacks {
 impl Setbacks {
     /// `base` the first time, and doubles.
     fn pause(self, base: Duration) -> Duration {
-        base * 2_u32.pow(self.times.saturating_sub(1).min(DOUBLINGS))
+        backoff(base, base * MAX_FACTOR, self.times.saturating_sub(1))
     }
 
     fn lasts(self, base: Duration, now: Duration) -> bool {

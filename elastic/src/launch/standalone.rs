@@ -49,7 +49,7 @@ struct Node {
     voice: Option<JoinHandle<()>>,
     starts: u32,
     born: Instant,
-    pause: Duration,
+    short_lives: u32,
     start_at: Instant,
     ended: Option<Exit>,
 }
@@ -96,7 +96,7 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
         voice: None,
         starts: 0,
         born: now,
-        pause: Duration::ZERO,
+        short_lives: 0,
         start_at: now,
         ended: None,
     };
@@ -311,13 +311,10 @@ impl Node {
             self.ended = final_;
             return;
         }
-        let short = self.born.elapsed() < SHORT_LIFE;
-        self.pause = match (short, self.pause) {
-            (false, _) => Duration::ZERO,
-            (true, Duration::ZERO) => Duration::from_millis(100),
-            (true, pause) => (pause * 2).min(LONGEST_PAUSE),
-        };
-        self.start_at = Instant::now() + self.pause;
+        self.short_lives = if self.born.elapsed() < SHORT_LIFE { self.short_lives + 1 } else { 0 };
+        let pause = |n| job::unstable::backoff(Duration::from_millis(100), LONGEST_PAUSE, n);
+        let pause = self.short_lives.checked_sub(1).map_or(Duration::ZERO, pause);
+        self.start_at = Instant::now() + pause;
         let how = match (status.signal(), status.code()) {
             (Some(signal), _) => format!("was killed by signal {signal}"),
             (None, Some(code)) => format!("exited with code {code}"),

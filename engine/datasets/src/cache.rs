@@ -41,7 +41,8 @@ impl Cache {
             for attempt in 0..ATTEMPTS {
                 let Err(error) = self.fill(&self.select(&corpus)) else { return };
                 tracing::warn!(%error, folder = %self.folder.display(), "cannot cache the dataset");
-                thread::sleep(Duration::from_secs(1 << attempt));
+                let pause = job::unstable::backoff(Duration::from_secs(1), Duration::MAX, attempt);
+                thread::sleep(pause);
             }
         });
         if let Err(error) = spawned {

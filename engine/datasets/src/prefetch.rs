@@ -12,6 +12,7 @@ use std::{
 use crate::Error;
 
 const ABORT_POLL: Duration = Duration::from_millis(20);
+const PAUSES: (Duration, Duration) = (Duration::from_millis(40), Duration::from_millis(5120));
 
 /// Holds the bytes of the samples that were last requested, and no others.
 #[derive(Debug)]
@@ -164,10 +165,10 @@ impl Shared {
         while let Some(sample) = self.next() {
             let result = fetch(sample);
             let transient = result.as_ref().err().filter(|error| error.is_transient());
-            failures = if transient.is_some() { 8.min(failures + 1) } else { 0 };
+            failures = if transient.is_some() { failures + 1 } else { 0 };
             if let Some(error) = transient {
                 tracing::warn!(%error, "retrying a dataset read");
-                thread::sleep(Duration::from_millis(20 << failures));
+                thread::sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, failures - 1));
             }
             let mut state = self.lock();
             state.in_flight.remove(&sample);

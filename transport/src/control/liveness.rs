@@ -181,13 +181,11 @@ enum Outcome {
 }
 
 async fn watch(addr: SocketAddr, own: [u8; NAME], peer: [u8; NAME]) -> Outcome {
-    let mut seen = false;
-    let mut pause = PAUSES.0;
+    let (mut seen, mut retries) = (false, 0);
     loop {
         match timeout(PATIENCE, greet(addr, own)).await {
             Ok(Ok((stream, answer))) if answer == peer => {
-                seen = true;
-                pause = PAUSES.0;
+                (seen, retries) = (true, 0);
                 ended(stream).await;
                 continue;
             }
@@ -197,8 +195,8 @@ async fn watch(addr: SocketAddr, own: [u8; NAME], peer: [u8; NAME]) -> Outcome {
             }
             Ok(Err(_)) | Err(_) => {}
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSES.1);
+        sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, retries)).await;
+        retries += 1;
     }
 }
 

@@ -530,15 +530,9 @@ impl Backoff {
 
     /// How long to wait before the next start.
     fn after(&mut self, life: Duration) -> Duration {
-        if life >= Self::LONG_LIFE {
-            self.short_lives = 0;
-            return Duration::ZERO;
-        }
-        self.short_lives = (self.short_lives + 1).min(10);
-        match self.short_lives {
-            0..=2 => Duration::ZERO,
-            more => (Duration::from_millis(250) * 2u32.pow(more - 3)).min(Self::LONGEST_PAUSE),
-        }
+        self.short_lives = if life < Self::LONG_LIFE { self.short_lives + 1 } else { 0 };
+        let Some(retry) = self.short_lives.checked_sub(3) else { return Duration::ZERO };
+        job::unstable::backoff(Duration::from_millis(250), Self::LONGEST_PAUSE, retry)
     }
 }
 

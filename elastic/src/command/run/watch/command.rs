@@ -8,7 +8,7 @@ use std::{
 
 use config::Config;
 use dcp::{Dir, Folder, folder::Commit};
-use job::{Step, command::Event, state::JobState};
+use job::{Step, command::Event, state::JobState, unstable::backoff};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
@@ -106,9 +106,9 @@ impl AfterCheckpoint {
 
     /// Waits until the checkpoint can be read under its final name.
     fn published(&self, folder: &Folder, saved: &Saved, status: &Status) -> Result<Commit, String> {
-        let (began, mut pause) = (Instant::now(), POLL);
+        let began = Instant::now();
         let limit = self.config.elastic.storage_timeout_s.max(MAX_PAUSE.as_secs_f64());
-        loop {
+        for pause in (0..).map(|retry| backoff(POLL, MAX_PAUSE, retry)) {
             let mut commits = folder.commits().unwrap_or_default();
             // Checkpoints are recorded in order.
             let has_newer = commits.keys().any(|step| *step > saved.step);
@@ -118,10 +118,10 @@ impl AfterCheckpoint {
                     return Err(format!("it was deleted before its turn: {KEEP_MORE}"));
                 }
                 _ if began.elapsed().as_secs_f64() < limit && status.sleep(pause) => {}
-                _ => return Err("it did not appear in the checkpoint folder".into()),
+                _ => break,
             }
-            pause = MAX_PAUSE.min(pause * 2);
         }
+        Err("it did not appear in the checkpoint folder".into())
     }
 
     fn wait(&self, child: &mut Child, status: &Status) -> Result<ExitStatus, String> {

@@ -161,8 +161,8 @@ impl<S: Sink> Outbox<S> {
                 if warned.replace(why.clone()).is_none() {
                     warn(&format!("{name}: {why}; retrying, and training continues"));
                 }
-                let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1));
-                let is_closed = status.wait_for(Stage::Closed, pause.min(MAX_PAUSE));
+                let pause = job::unstable::backoff(FIRST_PAUSE, MAX_PAUSE, attempt - 1);
+                let is_closed = status.wait_for(Stage::Closed, pause);
                 result = sink.deliver(&batch, status);
                 if is_closed && matches!(result, Err(Failure::Transient(_))) {
                     return;

@@ -74,7 +74,7 @@ pub(crate) struct Wake(OwnedFd);
 struct Call {
     rank: usize,
     address: SocketAddr,
-    pause: Duration,
+    retries: u32,
     stage: Stage,
     /// Why this machine opened no socket for it.
     refused: Option<Errno>,
@@ -117,7 +117,7 @@ pub(crate) fn connect(
         .map(|(&rank, _)| Call {
             rank,
             address: party.addresses[rank],
-            pause: PAUSES.0,
+            retries: 0,
             stage: Stage::Pause { until: Instant::now() },
             refused: None,
         })
@@ -321,8 +321,8 @@ impl Call {
 
     fn pause(&mut self, why: &dyn std::fmt::Display) {
         tracing::trace!(rank = self.rank, address = %self.address, %why, "calling again");
-        self.stage = Stage::Pause { until: Instant::now() + self.pause };
-        self.pause = (self.pause * 2).min(PAUSES.1);
+        let until = Instant::now() + job::unstable::backoff(PAUSES.0, PAUSES.1, self.retries);
+        (self.stage, self.retries) = (Stage::Pause { until }, self.retries + 1);
     }
 }
 
