@@ -348,13 +348,35 @@ mod tests {
         Founder { nodes: vec![name.into()], address, ca_pin }
     }
 
-    fn genesis() -> Genesis {
+    pub(super) fn genesis() -> Genesis {
         Genesis {
             job: uuid::Uuid::nil().to_string(),
             config_digest: "c".into(),
             seed: 1,
             ca_pin: String::new(),
             config: serde_json::Value::Null,
+        }
+    }
+
+    pub(super) fn spec() -> job::spec::JobSpec {
+        job::spec::JobSpec {
+            job: JobId(uuid::Uuid::nil()),
+            config: String::new(),
+            config_digest: [0; 32],
+            min_nodes: 1,
+            max_nodes: 1,
+            micro_batches: None,
+            total_steps: job::Step(10),
+            sharding: job::spec::Sharding::Replicated,
+            parallel: job::mesh::Parallel::default(),
+            max_failures: 10,
+            max_preemptions: 10,
+            exact: true,
+            checkpoints: true,
+            keep_latest_k: 0,
+            encrypt_tensors: false,
+            authority: "key".into(),
+            join_secret: "the first of all".into(),
         }
     }
 
@@ -441,26 +463,7 @@ mod tests {
 
     #[test]
     fn lg_3_members_enter_the_next_era_without_a_token() {
-        let spec = job::spec::JobSpec {
-            job: JobId(uuid::Uuid::nil()),
-            config: String::new(),
-            config_digest: [0; 32],
-            min_nodes: 1,
-            max_nodes: 1,
-            micro_batches: None,
-            total_steps: job::Step(10),
-            sharding: job::spec::Sharding::Replicated,
-            parallel: job::mesh::Parallel::default(),
-            max_failures: 10,
-            max_preemptions: 10,
-            exact: true,
-            checkpoints: true,
-            keep_latest_k: 0,
-            encrypt_tensors: false,
-            authority: "key".into(),
-            join_secret: "the first of all".into(),
-        };
-        let mut old = JobState::found(spec, Era(0), Timestamp(0));
+        let mut old = JobState::found(spec(), Era(0), Timestamp(0));
         (old.failures_in_a_row, old.furthest) = (3, job::Step(9));
         old.tokens.clear();
         let next = succeed(&old, Era(1), "another key".into(), Vec::new(), Timestamp(5));

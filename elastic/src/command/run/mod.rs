@@ -614,6 +614,17 @@ pub(crate) fn uncreatable(folder: &Path, error: &std::io::Error) -> String {
 mod tests {
     use super::*;
 
+    pub(super) fn spec() -> job::spec::JobSpec {
+        let spec = serde_json::json!({
+            "job": uuid::Uuid::nil(), "config": "", "config_digest": vec![0; 32], "min_nodes": 1,
+            "max_nodes": 2, "total_steps": 1, "sharding": job::spec::Sharding::Replicated,
+            "parallel": job::mesh::Parallel::default(), "max_failures": 1, "max_preemptions": 1,
+            "exact": true, "checkpoints": true, "keep_latest_k": 1, "encrypt_tensors": false,
+            "authority": "", "join_secret": "",
+        });
+        serde_json::from_value(spec).unwrap()
+    }
+
     #[test]
     fn a_node_that_joins_during_the_save_of_preempted_nodes_is_preempted_too() {
         use job::{Era, Incarnation, StoreId, command::Command, plan::Timestamp};
@@ -627,16 +638,8 @@ mod tests {
             pid: 1,
             at,
         };
-        let spec = serde_json::json!({
-            "job": uuid::Uuid::nil(), "config": "", "config_digest": vec![0; 32], "min_nodes": 1,
-            "max_nodes": 2, "total_steps": 1, "sharding": job::spec::Sharding::Replicated,
-            "parallel": job::mesh::Parallel::default(), "max_failures": 1, "max_preemptions": 1,
-            "exact": true, "checkpoints": true, "keep_latest_k": 1, "encrypt_tensors": false,
-            "authority": "", "join_secret": "",
-        });
-        let spec: job::spec::JobSpec = serde_json::from_value(spec).unwrap();
         for a_leaves in [false, true] {
-            let mut job = JobState::found(spec.clone(), Era(0), at);
+            let mut job = JobState::found(spec(), Era(0), at);
             job.apply(admit(&a));
             if a_leaves {
                 job.apply(Command::Leave { node: a.clone(), incarnation: Incarnation(1), at });

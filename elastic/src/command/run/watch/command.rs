@@ -143,3 +143,46 @@ impl AfterCheckpoint {
 }
 
 const KEEP_MORE: &str = "raise checkpoint.keep_latest_k or checkpoint.interval";
+
+#[cfg(test)]
+mod tests {
+    use job::{
+        Era, Generation, plan::Timestamp, state::CheckpointRecord, unstable::recovery::set_marks,
+    };
+
+    use super::*;
+
+    #[test]
+    fn the_last_checkpoint_triggers_the_command_once() {
+        let (at, stage) = (Timestamp(0), "0-1-5".to_owned());
+        let mut regular = JobState::found(crate::command::run::tests::spec(), Era(0), at);
+        let record = CheckpointRecord {
+            era: Era(0),
+            generation: Generation(1),
+            stage: stage.clone(),
+            files: Vec::new(),
+            micro_batches: None,
+        };
+        regular.checkpoints.insert(Step(5), record);
+        let mut marked = regular.clone();
+        set_marks(&mut marked, vec![stage.clone()]);
+        let commit = Event::CheckpointCommitted { step: Step(5), stage, at };
+        let (start, stop) = (Event::JobStarted { at }, Event::JobStopped { at });
+        for (notices, expected) in [
+            (vec![(&commit, &regular), (&stop, &regular)], vec![0]),
+            (vec![(&commit, &marked), (&stop, &regular), (&stop, &regular)], vec![1]),
+            // This node came after the commit.
+            (vec![(&start, &marked), (&stop, &regular)], vec![1]),
+            (vec![(&start, &regular), (&stop, &regular)], vec![]),
+            // The state is ahead of the events.
+            (vec![(&start, &marked), (&commit, &regular), (&stop, &regular)], vec![1]),
+        ] {
+            let mut trigger = Trigger::default();
+            let triggers = |index: &usize| {
+                let (event, state) = notices[*index];
+                trigger.on_event(event, state).is_some()
+            };
+            assert_eq!(Vec::from_iter((0..notices.len()).filter(triggers)), expected);
+        }
+    }
+}
