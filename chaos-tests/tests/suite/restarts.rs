@@ -214,7 +214,8 @@ fn res_2_learning_rate_batch_and_data_change_without_repeating_a_sample() {
     assert_eq!((samples.len(), BTreeSet::from_iter(samples.values()).len()), (120, 120));
     let lr = |step: usize| job.steps("a")[step]["learning_rate"].as_f64().expect("a rate");
     assert!((10.0..11.0).contains(&(lr(20) / lr(19))));
-    let note = (1..20).find_map(|seq| job.ledger().note::<Value>(seq).ok()?).expect("a record");
+    let mut notes = (1..20).filter_map(|seq| job.ledger().note::<Value>(seq).ok()?);
+    let note = notes.find(|note| note["config"].is_object()).expect("a record");
     assert_eq!(note["step"], 20);
     assert_says(&note["changes"].to_string(), "optimizer.lr changes from 0.0008 to 0.008");
 

@@ -6,7 +6,7 @@ use crate::{
     Step,
     command::{Command, Event},
     plan::Timestamp,
-    state::{JobState, Phase},
+    state::JobState,
 };
 
 /// Assumed to have passed between two rollbacks before the job began.
@@ -65,9 +65,7 @@ impl JobState {
 
     /// The checkpoint with which a job ends is a regular one, even if it was saved for recovery.
     pub(crate) fn promote_last_checkpoint(&mut self) {
-        if let Phase::Stopped | Phase::Finished(_) = self.phase
-            && let Some(saved) = self.checkpoints.values().next_back()
-        {
+        if let Some(saved) = self.checkpoints.values().next_back() {
             self.incidents.ext.recovery.retain(|stage| *stage != saved.stage);
         }
     }

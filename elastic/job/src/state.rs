@@ -465,6 +465,7 @@ impl JobState {
                 self.phase = Phase::Stopped;
                 self.preemptions_in_a_row = 0;
                 self.incidents.end(at);
+                self.promote_last_checkpoint();
                 vec![Event::JobStopped { at }]
             }
             Command::Start { at } if self.can_start() => {
@@ -476,6 +477,7 @@ impl JobState {
                 self.committed = self.committed.max(report.step);
                 self.incidents.end(at);
                 self.phase = Phase::Finished(report.clone());
+                self.promote_last_checkpoint();
                 vec![Event::JobFinished { report, at }]
             }
             Command::Fail { why, final_, at } if self.is_going() => {

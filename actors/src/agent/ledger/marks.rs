@@ -146,7 +146,7 @@ mod tests {
             let folder = Folder::open(dir.path()).unwrap();
             let mut job = saved_job(&folder, 0);
             job.phase = Phase::Stopping;
-            job.apply_any(end.into());
+            job.apply(end);
             assert!(!job.is_recovery_checkpoint(Step(5)));
             let records = [(); 2].map(|()| {
                 assert!(storage::publish(&folder, &job).is_ok());

@@ -88,11 +88,7 @@ impl JobState {
     pub fn apply_any(&mut self, command: AnyCommand) -> Option<Vec<Event>> {
         let fitted = |events: Vec<Event>| (!events.is_empty()).then_some(events);
         match command {
-            Envelope::Base(command) => {
-                let events = self.apply(command);
-                self.promote_last_checkpoint();
-                fitted(events)
-            }
+            Envelope::Base(command) => fitted(self.apply(command)),
             Envelope::Ext(CommandExt::Recovery(command)) => {
                 fitted(self.commit_recovery_checkpoint(command))
             }
