@@ -15,7 +15,7 @@ cd "$copy"
 # Cargo knows a package by its place in the workspace: in one folder with the real ones,
 # broken crates would pass for them.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$OLDPWD/target}/broken-rules
-patch --quiet --strip 1 --no-backup-if-mismatch <"$RULES"
+git apply "$RULES"
 cargo test --package chaos-tests --test worlds --no-run
 
 simulate() {

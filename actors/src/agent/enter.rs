@@ -16,7 +16,7 @@ use job::{
     message::Welcome,
     replicated::StateMachine,
     state::JobState,
-    unstable::{Event, ReplicatedJob},
+    unstable::{Event, ReplicatedJob, recovery},
 };
 use tokio::sync::{broadcast, mpsc};
 use transport::control::{
@@ -152,7 +152,10 @@ pub(super) async fn enter(
     let stored = (is_member && occasion != Occasion::NewEra).then(|| store.states::<JobState>());
     let stored = stored.transpose().map_err(|error| Error::Group(error.into()))?;
     // CKPT-1: the commit index is stored lazily, and a checkpoint is complete once it is logged.
-    let stored = stored.map(|(known, all)| JobState { checkpoints: all.checkpoints, ..known });
+    let stored = stored.map(|(mut known, all)| {
+        recovery::set_marks(&mut known, recovery::marks(&all).to_vec());
+        JobState { checkpoints: all.checkpoints, ..known }
+    });
     let stored = stored.as_ref();
     let arrival = Arrival {
         options,

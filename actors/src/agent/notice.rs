@@ -27,7 +27,8 @@ pub enum Notice {
         step: Step,
         loss: f64,
     },
-    /// A committed event and the state after it, and whether this node is the leader.
+    /// A committed event and the state after it, and whether this node leads and is not
+    /// replaying its log.
     Event {
         event: Event,
         state: Arc<JobState>,

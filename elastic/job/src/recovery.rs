@@ -2,11 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    Step,
-    plan::Timestamp,
-    state::{JobState, Phase},
-};
+use crate::{Step, plan::Timestamp, state::JobState};
 
 /// Assumed to have passed between two rollbacks before the job began.
 const PRIOR: Duration = Duration::from_secs(4 * 3600);
@@ -57,10 +53,9 @@ impl JobState {
         self.ext_mut().recovery = marks;
     }
 
-    /// The checkpoint of a stop is a regular one, even if it had already been saved for recovery.
-    pub(crate) fn keep_checkpoint_of_stop(&mut self) {
-        if let (Phase::Stopped, Some(saved)) = (&self.phase, self.checkpoints.values().next_back())
-        {
+    /// The checkpoint with which a job ends is a regular one, even if it was saved for recovery.
+    pub(crate) fn promote_last_checkpoint(&mut self) {
+        if let Some(saved) = self.checkpoints.values().next_back() {
             self.incidents.ext.recovery.retain(|stage| *stage != saved.stage);
         }
     }

@@ -332,7 +332,6 @@ impl JobState {
     pub fn execute(&mut self, command: Command) -> Option<Vec<Event>> {
         let is_new_rise = matches!(command, Command::LossRise(rise) if rise != self.ext().rise);
         let events = self.change(command);
-        self.keep_checkpoint_of_stop();
         (is_new_rise || !events.is_empty()).then_some(events)
     }
 
@@ -474,6 +473,7 @@ impl JobState {
                 self.phase = Phase::Stopped;
                 self.preemptions_in_a_row = 0;
                 self.incidents.end(at);
+                self.promote_last_checkpoint();
                 vec![Event::JobStopped { at }]
             }
             Command::Start { at } if self.can_start() => {
@@ -485,6 +485,7 @@ impl JobState {
                 self.committed = self.committed.max(report.step);
                 self.incidents.end(at);
                 self.phase = Phase::Finished(report.clone());
+                self.promote_last_checkpoint();
                 vec![Event::JobFinished { report, at }]
             }
             Command::Fail { why, final_, at, kind } if self.is_going() => {

@@ -76,6 +76,8 @@ pub struct Agent {
     flush: Option<bool>,
     next_tick: Duration,
     was_admitted: bool,
+    /// Whether the events are past the admission of this boot ID. Earlier ones are not news.
+    has_replayed: bool,
     entropy: fn() -> [u8; 32],
 }
 
@@ -111,6 +113,7 @@ impl Agent {
             flush: None,
             next_tick: at.now,
             was_admitted: false,
+            has_replayed: false,
             entropy,
         }
     }

@@ -7,9 +7,10 @@
 mod command;
 mod event;
 mod message;
+pub mod recovery;
 mod settings;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobState};
 
@@ -47,4 +48,10 @@ impl StateMachine for ReplicatedJob {
     fn restore(bytes: &[u8]) -> Result<Self, String> {
         JobState::from_snapshot(bytes).map(|state| Self(Arc::new(state)))
     }
+}
+
+/// Exponential backoff: `first` at retry 0, doubling with each retry up to `longest`.
+#[must_use]
+pub fn backoff(first: Duration, longest: Duration, retry: u32) -> Duration {
+    first.saturating_mul(2_u32.saturating_pow(retry)).min(longest)
 }

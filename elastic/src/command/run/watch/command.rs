@@ -8,6 +8,11 @@ use std::{
 
 use config::Config;
 use dcp::{Dir, Folder, folder::Commit};
+use job::{
+    Step,
+    state::JobState,
+    unstable::{Event, backoff},
+};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
@@ -22,9 +27,38 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 /// A checkpoint that the job has committed. The ledger records it a little later.
 pub(super) struct Saved {
-    pub(super) job: String,
-    pub(super) step: u64,
-    pub(super) stage: String,
+    job: String,
+    step: u64,
+    stage: String,
+}
+
+/// Selects the checkpoints that the command runs for: each regular one, once.
+#[derive(Default)]
+pub(super) struct Trigger {
+    /// The newest recovery checkpoint. It becomes a regular one if the job ends with it.
+    skipped: Option<(Step, String)>,
+}
+
+impl Trigger {
+    /// `state` may already include later events.
+    pub(super) fn on_event(&mut self, event: &Event, state: &JobState) -> Option<Saved> {
+        let newest = state.checkpoints.last_key_value();
+        let newest = newest.map(|(step, record)| (*step, record.stage.clone()));
+        let is_recovery = |(step, _): &(Step, String)| state.is_recovery_checkpoint(*step);
+        let due = match event {
+            Event::CheckpointCommitted { step, stage, .. } => {
+                self.skipped = None;
+                Some((*step, stage.clone()))
+            }
+            Event::JobFinished { .. } | Event::JobStopped { .. } => {
+                self.skipped.take().filter(|skipped| newest.as_ref() == Some(skipped))
+            }
+            _ => None,
+        };
+        self.skipped = newest.filter(is_recovery).or(self.skipped.take());
+        let (step, stage) = due.filter(|due| !is_recovery(due))?;
+        Some(Saved { job: state.spec.job.to_string(), step: step.0, stage })
+    }
 }
 
 pub(super) struct AfterCheckpoint {
@@ -76,9 +110,9 @@ impl AfterCheckpoint {
 
     /// Waits until the checkpoint can be read under its final name.
     fn published(&self, folder: &Folder, saved: &Saved, status: &Status) -> Result<Commit, String> {
-        let (began, mut pause) = (Instant::now(), POLL);
+        let began = Instant::now();
         let limit = self.config.elastic.storage_timeout_s.max(MAX_PAUSE.as_secs_f64());
-        loop {
+        for pause in (0..).map(|retry| backoff(POLL, MAX_PAUSE, retry)) {
             let mut commits = folder.commits().unwrap_or_default();
             // Checkpoints are recorded in order.
             let has_newer = commits.keys().any(|step| *step > saved.step);
@@ -88,10 +122,10 @@ impl AfterCheckpoint {
                     return Err(format!("it was deleted before its turn: {KEEP_MORE}"));
                 }
                 _ if began.elapsed().as_secs_f64() < limit && status.sleep(pause) => {}
-                _ => return Err("it did not appear in the checkpoint folder".into()),
+                _ => break,
             }
-            pause = MAX_PAUSE.min(pause * 2);
         }
+        Err("it did not appear in the checkpoint folder".into())
     }
 
     fn wait(&self, child: &mut Child, status: &Status) -> Result<ExitStatus, String> {
@@ -113,3 +147,46 @@ impl AfterCheckpoint {
 }
 
 const KEEP_MORE: &str = "raise checkpoint.keep_latest_k or checkpoint.interval";
+
+#[cfg(test)]
+mod tests {
+    use job::{
+        Era, Generation, plan::Timestamp, state::CheckpointRecord, unstable::recovery::set_marks,
+    };
+
+    use super::*;
+
+    #[test]
+    fn the_last_checkpoint_triggers_the_command_once() {
+        let (at, stage) = (Timestamp(0), "0-1-5".to_owned());
+        let mut regular = JobState::found(crate::command::run::tests::spec(), Era(0), at);
+        let record = CheckpointRecord {
+            era: Era(0),
+            generation: Generation(1),
+            stage: stage.clone(),
+            files: Vec::new(),
+            micro_batches: None,
+        };
+        regular.checkpoints.insert(Step(5), record);
+        let mut marked = regular.clone();
+        set_marks(&mut marked, vec![stage.clone()]);
+        let commit = Event::CheckpointCommitted { step: Step(5), stage, at };
+        let (start, stop) = (Event::JobStarted { at }, Event::JobStopped { at });
+        for (notices, expected) in [
+            (vec![(&commit, &regular), (&stop, &regular)], vec![0]),
+            (vec![(&commit, &marked), (&stop, &regular), (&stop, &regular)], vec![1]),
+            // This node came after the commit.
+            (vec![(&start, &marked), (&stop, &regular)], vec![1]),
+            (vec![(&start, &regular), (&stop, &regular)], vec![]),
+            // The state is ahead of the events.
+            (vec![(&start, &marked), (&commit, &regular), (&stop, &regular)], vec![1]),
+        ] {
+            let mut trigger = Trigger::default();
+            let triggers = |index: &usize| {
+                let (event, state) = notices[*index];
+                trigger.on_event(event, state).is_some()
+            };
+            assert_eq!(Vec::from_iter((0..notices.len()).filter(triggers)), expected);
+        }
+    }
+}
