@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-RELEASE = HERE / "27db1be"
+# The fixtures of 9c79ed2 are in this folder, and those of each later release in its own.
+RELEASES = [HERE / "27db1be", HERE / "2e5bf5e"]
 TIMEOUT_S = 300
 # A spurious failure on a busy machine would cost time, and change which JSON fields appear.
 PATIENT = "--elastic.failure_budget_ms=6000"
@@ -44,19 +45,22 @@ class Elastic:
         default_factory=lambda: dict(os.environ, HF_HUB_OFFLINE="1")
     )
 
-    def __call__(self, *arguments: str, program: str = "elastic", or_code: int = 0) -> str:
-        command = [str(self.programs / program), *arguments]
-        done = subprocess.run(
-            command,
+    def run(self, *arguments: str, program: str = "elastic") -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [str(self.programs / program), *arguments],
             cwd=self.folder,
             env=self.environment,
             capture_output=True,
             text=True,
             timeout=TIMEOUT_S,
         )
+
+    def __call__(self, *arguments: str, program: str = "elastic", or_code: int = 0) -> str:
+        """The standard output of a command that must succeed."""
+        done = self.run(*arguments, program=program)
         if done.returncode not in (0, or_code):
             said = done.stdout + done.stderr
-            raise RuntimeError(f"{command} exited with {done.returncode}:\n{said}")
+            raise RuntimeError(f"{done.args} exited with {done.returncode}:\n{said}")
         return done.stdout
 
     @contextlib.contextmanager

@@ -1,14 +1,15 @@
 """Records what the programs of a release do, and checks a later build against that.
 
-The fixtures in this folder were recorded with commit 9c79ed2, and those in 27db1be/ with that
-commit. tests/suite/released.rs runs the checks. Never record a fixture again to make a test pass.
+The fixtures in this folder were recorded with commit 9c79ed2, and those in a folder that is named
+after a commit with that commit. tests/suite/released.rs runs the checks. Never record a fixture
+again to make a test pass.
 The keys and join tokens in the archives belong to those throwaway jobs.
 
   interface    check commands, flags, keys, JSON fields, metrics, routes and the Python API
   digests      check the digests of the named jobs, or of all, on pinned code paths
   native       check the unpinned digests of 9c79ed2, on the kind of machine that recorded them
-  add-machine  record this machine's own pinned digests; give it the programs of 27db1be
-  record       write the fixtures in 27db1be/, except for aliases.txt
+  add-machine  record this machine's own pinned digests; give it the programs of --release
+  record       write the archives, digests, interface and defaults of the newest release
 """
 
 import argparse
@@ -22,19 +23,20 @@ from typing import Any
 
 import interface
 import jobs
-from driver import HERE, RELEASE, Elastic
+from driver import HERE, RELEASES, Elastic
 
-DIGESTS = RELEASE / "digests.json"
 ADVICE = """\
-TRAJ-1: {names} ended with other digests than 27db1be did on
+TRAJ-1: {names} ended with other digests than {release} did on
   {recorded}
 This machine is
   {machine}
-To tell a regression from a new kind of machine, build 27db1be here, and check its programs:
-  python3 chaos-tests/released/fixtures.py digests OLD/target/debug --source OLD
+To tell a regression from a new kind of machine, build {release} here, and check its programs:
+  python3 chaos-tests/released/fixtures.py digests OLD/target/debug \\
+    --source OLD --release {release}
 If they pass, this build changed the rounding: fix that. If they fail too, this machine rounds
 differently despite the pins. Record its digests with those programs, and commit digests.json:
-  python3 chaos-tests/released/fixtures.py add-machine OLD/target/debug --source OLD
+  python3 chaos-tests/released/fixtures.py add-machine OLD/target/debug \\
+    --source OLD --release {release}
 See "Released digests" in docs/arithmetic.md."""
 
 
@@ -52,9 +54,13 @@ def required_arguments(line: str) -> tuple[str, set[str]] | None:
     return (match[1], set(re.findall(r"\w+", match[2]))) if match else None
 
 
+def recorded_interface(releases: list[Path]) -> set[str]:
+    files = [folder / "interface.txt" for folder in (HERE, *releases)]
+    return {line for file in files for line in file.read_text().splitlines()}
+
+
 def check_interface(elastic: Elastic) -> None:
-    files = [HERE / "interface.txt", RELEASE / "interface.txt"]
-    recorded = {line for file in files for line in file.read_text().splitlines()}
+    recorded = recorded_interface(RELEASES)
     observed = interface.observe(elastic)
     required = dict(filter(None, map(required_arguments, observed)))
     missing = set()
@@ -69,10 +75,14 @@ def check_interface(elastic: Elastic) -> None:
 
 def check_digests(elastic: Elastic, names: list[str]) -> None:
     """A machine without a record of its own must reproduce the first record."""
-    records, here = json.loads(DIGESTS.read_text()), machine()
-    recorded = here if here in records else next(iter(records))
-    if changed := [it for it in names if jobs.digests(elastic, it) != records[recorded][it]]:
-        sys.exit(ADVICE.format(names=", ".join(changed), recorded=recorded, machine=here))
+    here = machine()
+    for release in RELEASES:
+        records = json.loads((release / "digests.json").read_text())
+        recorded = here if here in records else next(iter(records))
+        own = [name for name in names if jobs.recorded_by(name) == release.name]
+        if changed := [it for it in own if jobs.digests(elastic, it) != records[recorded][it]]:
+            facts = {"release": release.name, "recorded": recorded, "machine": here}
+            sys.exit(ADVICE.format(names=", ".join(changed), **facts))
 
 
 def check_native(elastic: Elastic) -> None:
@@ -88,27 +98,30 @@ def check_native(elastic: Elastic) -> None:
         sys.exit(f"TRAJ-1: other digests than 9c79ed2's for {', '.join(changed)}")
 
 
-def add_machine(elastic: Elastic) -> None:
-    records: dict[str, Any] = json.loads(DIGESTS.read_text()) if DIGESTS.exists() else {}
+def add_machine(elastic: Elastic, release: str) -> None:
+    file = HERE / release / "digests.json"
+    records: dict[str, Any] = json.loads(file.read_text()) if file.exists() else {}
     if machine() in records:
-        sys.exit(f"{DIGESTS} has this machine already: other digests on it are a regression")
-    records[machine()] = {name: jobs.digests(elastic, name) for name in jobs.NAMES}
-    DIGESTS.write_text(json.dumps(records, indent=2) + "\n")
+        sys.exit(f"{file} has this machine already: other digests on it are a regression")
+    names = [name for name in jobs.NAMES if jobs.recorded_by(name) == release]
+    records[machine()] = {name: jobs.digests(elastic, name) for name in names}
+    file.write_text(json.dumps(records, indent=2) + "\n")
 
 
 def record(elastic: Elastic) -> None:
-    if DIGESTS.exists():
-        sys.exit(f"{RELEASE} is recorded already")
+    newest = RELEASES[-1]
+    if (newest / "digests.json").exists():
+        sys.exit(f"{newest} is recorded already")
     jobs.record_stopped_jobs(elastic)
-    add_machine(elastic)
-    interface.record_scenarios(elastic)
-    lines = interface.observe(elastic) - set((HERE / "interface.txt").read_text().splitlines())
+    add_machine(elastic, newest.name)
+    elastic.remove("model")
+    lines = interface.observe(elastic) - recorded_interface(RELEASES[:-1])
     steady = sorted(line for line in lines if not line.startswith(interface.UNSTEADY))
-    (RELEASE / "interface.txt").write_text("\n".join(steady) + "\n")
+    (newest / "interface.txt").write_text("\n".join(steady) + "\n")
     values = (
         line.partition("#")[0].strip() for line in elastic("run", "--print-config").split("\n")
     )
-    (RELEASE / "defaults.toml").write_text("\n".join(filter(None, values)) + "\n")
+    (newest / "defaults.toml").write_text("\n".join(filter(None, values)) + "\n")
 
 
 def main() -> None:
@@ -121,10 +134,13 @@ def main() -> None:
     parser.add_argument("programs", type=Path, help="folder with elastic and elastic-worker")
     parser.add_argument("names", nargs="*", help=f"some of: {' '.join(jobs.NAMES)}")
     parser.add_argument("--layouts", action="store_true", help="the new jobs, not the stopped ones")
+    parser.add_argument("--release", choices=[it.name for it in RELEASES], help="only its jobs")
     parser.add_argument("--source", type=Path, default=HERE / "../..", help="their checkout")
     parser.add_argument("--folder", type=Path, help="work here, and keep the last job's files")
     parser.add_argument("--kernels", choices=["avx2", "baseline"], default="avx2")
     arguments = parser.parse_args()
+    if arguments.action == "add-machine" and not arguments.release:
+        parser.error("add-machine needs --release")
     with tempfile.TemporaryDirectory() as scratch:
         paths = (arguments.programs, arguments.source, arguments.folder or Path(scratch))
         programs, source, folder = (path.resolve() for path in paths)
@@ -136,11 +152,12 @@ def main() -> None:
                 check_interface(elastic)
             case "digests":
                 names = [*jobs.LAYOUTS] if arguments.layouts else jobs.NAMES
+                names = [it for it in names if arguments.release in (None, jobs.recorded_by(it))]
                 check_digests(elastic, arguments.names or names)
             case "native":
                 check_native(elastic)
             case "add-machine":
-                add_machine(elastic)
+                add_machine(elastic, arguments.release)
             case _:
                 record(elastic)
 

@@ -4,16 +4,17 @@ import ast
 import contextlib
 import json
 import re
-import shutil
 import socket
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
 from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
-from driver import HERE, PATIENT, RELEASE, TIMEOUT_S, Elastic
+from driver import HERE, PATIENT, RELEASES, TIMEOUT_S, Elastic
 from jobs import SHARDED, SHORT
 
 ENDLESS = 1_000_000
@@ -71,7 +72,7 @@ def aliases(elastic: Elastic) -> Iterator[str]:
     """
     elastic("ckpt", "to-hf", "outputs/checkpoint", "model")
     defaults = set(keys(elastic, "run"))
-    for line in (RELEASE / "aliases.txt").read_text().splitlines():
+    for line in "".join((it / "aliases.txt").read_text() for it in RELEASES).splitlines():
         *arguments, last = line.split()
         if last == "--print-config":
             # The revision of a local model is a digest of its weights, which depend on the CPU.
@@ -86,6 +87,8 @@ def aliases(elastic: Elastic) -> Iterator[str]:
 def python_api(package: Path) -> Iterator[str]:
     """The public names of the package. They are read from its source, without importing torch."""
     modules = {path.stem: ast.parse(path.read_text()).body for path in package.glob("*.py")}
+    for path in package.glob("*/__init__.py"):
+        modules[path.parent.name] = ast.parse(path.read_text()).body
     origins: dict[str, str | None] = {}
     for node in modules["__init__"]:
         if isinstance(node, ast.ImportFrom):
@@ -156,6 +159,9 @@ def running_job(elastic: Elastic) -> Iterator[str]:
             if is_complete or time.monotonic() > deadline:
                 break
             time.sleep(0.05)
+        node = ["--node-id=unfit", "--listen=127.0.0.1:0", "--training.dataset_path=missing"]
+        unfit = elastic.run("run", str(HERE / "job.toml"), PATIENT, *node)
+        yield f"exit code of a node that lacks the dataset of a running job: {unfit.returncode}"
     yield f"prometheus {response}"
     yield from (f"metric {name}" for name in re.findall(r"# TYPE (.*)", metrics))
     for name, labels in re.findall(r"^(\w+)\{(.*)\}", metrics, re.MULTILINE):
@@ -182,6 +188,50 @@ def finished_job(elastic: Elastic) -> Iterator[str]:
                 yield from fields(log, record)
 
 
+@contextlib.contextmanager
+def webhook(elastic: Elastic) -> Iterator[list[Any]]:
+    """Collects the alerts of the jobs that run meanwhile."""
+    alerts: list[Any] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            alerts.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response_only(204)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        elastic.environment["ELASTIC_WEBHOOK_URL"] = f"http://127.0.0.1:{server.server_port}"
+        yield alerts
+        del elastic.environment["ELASTIC_WEBHOOK_URL"]
+        server.shutdown()
+
+
+def exploded_job(elastic: Elastic) -> Iterator[str]:
+    keys = """--optimizer.lr=160 --optimizer.weight_decay=0 --lr_scheduler.warmup_steps=400
+        --training.max_high_loss_steps=10 --training.steps=30 --checkpoint.interval=2
+        --checkpoint.async_mode=disabled --summary=summary.json"""
+    with webhook(elastic) as alerts:
+        code = elastic.run(*elastic.new_job(1), *keys.split()).returncode
+    yield f"exit code of a job whose loss exploded: {code}"
+    yield from events(elastic)
+    yield from fields("summary", elastic.read("summary.json"))
+    for alert in alerts:
+        yield from fields(f"webhook {alert['event']}", alert)
+
+
+def exit_codes(elastic: Elastic) -> Iterator[str]:
+    table = elastic("--help").partition("Exit codes:")[2]
+    yield from (f"exit code {code}" for code in re.findall(r"^  (\d+) ", table, re.MULTILINE))
+    for line in ("run --no-such-flag", "run --training.steps=x", "status --dump-folder=missing"):
+        yield f"exit code of {line}: {elastic.run(*line.split()).returncode}"
+
+
+def plan(elastic: Elastic) -> Iterator[str]:
+    cluster = ["--nodes=4", "--gpus-per-node=8"]
+    yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, SHARDED)))
+
+
 def chaos(elastic: Elastic, steps: int, *faults: str) -> Any:
     """Runs `elastic chaos`, and returns its JSON. It must pass, unless one step is all it has."""
     elastic.new_job(1)
@@ -191,17 +241,9 @@ def chaos(elastic: Elastic, steps: int, *faults: str) -> Any:
     return elastic.read("chaos.json")
 
 
-def record_scenarios(elastic: Elastic) -> None:
-    faults = ["--faults=kill-worker@computing,add-node,remove-node", "--count=3", "--every=1ms"]
-    result = chaos(elastic, ENDLESS, "--nodes=2", "--seed=1", *faults)
-    shutil.copy(elastic.folder / result["scenario"], RELEASE / "scenario.toml")
-    result = chaos(elastic, 1, "--nodes=3", "--seed=1", "--count=32", "--every=1m")
-    shutil.copy(elastic.folder / result["scenario"], RELEASE / "every-fault.toml")
-
-
 def every_fault(elastic: Elastic) -> Iterator[str]:
     """How a stored scenario with all kinds of faults is read. The job ends before they fire."""
-    result = chaos(elastic, 1, f"--scenario={RELEASE / 'every-fault.toml'}")
+    result = chaos(elastic, 1, f"--scenario={HERE / '27db1be/every-fault.toml'}")
     tables = (elastic.folder / result["scenario"]).read_text().split("[[fault]]")
     for index, table in enumerate(tables):
         yield from (f"scenario table {index}: {line}" for line in table.splitlines() if line)
@@ -209,7 +251,7 @@ def every_fault(elastic: Elastic) -> Iterator[str]:
 
 def chaos_run(elastic: Elastic) -> Iterator[str]:
     """Replays the stored scenario, and looks at its result and its dashboard."""
-    result = chaos(elastic, ENDLESS, f"--scenario={RELEASE / 'scenario.toml'}")
+    result = chaos(elastic, ENDLESS, f"--scenario={HERE / '27db1be/scenario.toml'}")
     yield from fields("chaos", result)
     for fault in result["faults"]:
         yield f"chaos fault {fault['kind']} on {fault['node']}: took effect: {fault['took_effect']}"
@@ -232,7 +274,7 @@ def simulation(elastic: Elastic) -> Iterator[str]:
     yield from fields("chaos --simulate", elastic.read("chaos.json"))
 
 
-# Which of these appear depends on timing.
+# Which of these appear depends on timing. `status.status` and `status.agents` are internal.
 UNSTEADY = (
     "chaos --simulate.simulations[].recoveries.",
     "chaos.recoveries.",
@@ -242,9 +284,8 @@ UNSTEADY = (
     "event collective_broke.",
     "event reforming_set.",
     "event turned_away.",
-    "status.agents[].health[]",
-    "status.agents[].job.",
-    "status.status.health[]",
+    "status.agents[].",
+    "status.status.",
 )
 
 
@@ -252,5 +293,6 @@ def observe(elastic: Elastic) -> set[str]:
     parts = [flags(elastic, "elastic"), flags(elastic, "elastic-worker"), config(elastic)]
     parts += [python_api(elastic.source / "elastic/python/package/elastic")]
     parts += [running_job(elastic), finished_job(elastic), aliases(elastic)]
+    parts += [exploded_job(elastic), exit_codes(elastic), plan(elastic)]
     parts += [chaos_run(elastic), every_fault(elastic), simulation(elastic)]
     return {line for part in parts for line in part}

@@ -1,12 +1,17 @@
 """The jobs whose digests are recorded: new ones in each layout, and stopped ones."""
 
+import contextlib
 import json
+import os
 import shutil
+import signal
 import subprocess
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from driver import HERE, PATIENT, RELEASE, Elastic, standalone
+from driver import HERE, PATIENT, RELEASES, Elastic, standalone
 
 SHORT = "--training.steps=6"
 SHARDED = "--parallelism.sharding=FULL_SHARD"
@@ -46,6 +51,9 @@ class Stopped:
     command: list[str]
     lost: tuple[str, ...] = ()
 
+    def programs(self, elastic: Elastic) -> Elastic:
+        return elastic.with_python() if self.command[1].endswith(".py") else elastic
+
 
 OLDEST = ["run", str(HERE / "job.toml"), SHARDED]
 LORA = """finetune model --data=alpaca.json --out_dir=outputs --lora_r=2 --lora_mlp=true
@@ -58,20 +66,37 @@ STOPPED = {
         HERE / "stopped-job.tar.gz", [*OLDEST, "--standalone=2", "--reform"], ("outputs/nodes",)
     ),
     "27db1be-sharded": Stopped(
-        RELEASE / "sharded.tar.gz",
+        HERE / "27db1be/sharded.tar.gz",
         ["run", "job.toml", SHARDED, "--training.steps=60", "--checkpoint.keep_latest_k=1"]
         + [*standalone(3), PATIENT],
     ),
     "27db1be-lora": Stopped(
-        RELEASE / "lora.tar.gz", [*LORA.split(), SHARDED, *standalone(2), PATIENT]
+        HERE / "27db1be/lora.tar.gz", [*LORA.split(), SHARDED, *standalone(2), PATIENT]
     ),
     "27db1be-fit": Stopped(
-        RELEASE / "fit.tar.gz",
+        HERE / "27db1be/fit.tar.gz",
         ["run", "fit_job.py", "--checkpoint.interval=5", "--elastic.device=cpu"]
         + [*standalone(1), PATIENT],
     ),
+    "2e5bf5e-muon": Stopped(
+        HERE / "2e5bf5e/muon.tar.gz", ["run", "muon.toml", *standalone(2), PATIENT]
+    ),
+    "2e5bf5e-sharded-fit": Stopped(
+        HERE / "2e5bf5e/sharded-fit.tar.gz",
+        ["run", "sharded_fit.py", "--checkpoint.interval=1000", "--checkpoint.keep_latest_k=0"]
+        + ["--elastic.device=cpu", *standalone(2), PATIENT],
+    ),
+    "2e5bf5e-hf": Stopped(
+        HERE / "2e5bf5e/hf.tar.gz",
+        ["run", "hf_trainer.py", "--elastic.device=cpu", *standalone(1), PATIENT],
+    ),
 }
 NAMES = [*LAYOUTS, *STOPPED]
+
+
+def recorded_by(name: str) -> str:
+    """The release whose programs gave a job's digests."""
+    return "2e5bf5e" if name.startswith("2e5bf5e") else "27db1be"
 
 
 def digests(elastic: Elastic, name: str) -> dict[str, str]:
@@ -83,34 +108,39 @@ def digests(elastic: Elastic, name: str) -> dict[str, str]:
     elastic.remove("outputs", "data", "cache")
     elastic.unpack(job.archive)
     elastic.remove(*job.lost)
-    return (elastic.with_python() if "fit_job.py" in job.command else elastic).train(*job.command)
+    return job.programs(elastic).train(*job.command)
 
 
-def store(elastic: Elastic, name: str, *inputs: str) -> None:
-    """Starts a job of `STOPPED`, stops it, and archives it with its inputs."""
+@contextlib.contextmanager
+def storing(elastic: Elastic, name: str, *inputs: str) -> Iterator[None]:
+    """Enters when a job of `STOPPED` has a checkpoint. Stops and archives it on exit."""
     job = STOPPED[name]
     elastic.remove("outputs")
-    with elastic.running(*job.command):
-        pass
+    with job.programs(elastic).running(*job.command):
+        yield
     tar = ["tar", "--create", "--gzip", "--numeric-owner", "--exclude=*.log", "--exclude=tb"]
     tar += ["--exclude=join-line", "--exclude=*.sock", "--file", str(job.archive)]
     subprocess.run([*tar, "outputs", *inputs], cwd=elastic.folder, check=True)
 
 
 def record_stopped_jobs(elastic: Elastic) -> None:
-    shutil.copy(HERE / "job.toml", elastic.folder)
-    shutil.copy(HERE / "../../LICENSE-APACHE", elastic.folder / "text.txt")
-    elastic.environment["ELASTIC_SHARD_TOKENS"] = "4096"
-    elastic("data", "prepare", "text.txt", "--out=data")
-    del elastic.environment["ELASTIC_SHARD_TOKENS"]
-    store(elastic, "27db1be-sharded", "job.toml", "data")
+    for name in ("muon.toml", "hf_trainer.py", "sharded_fit.py"):
+        shutil.copy(RELEASES[-1] / name, elastic.folder)
+    elastic.unpack(HERE / "stopped-job.tar.gz", "data")
+    with storing(elastic, "2e5bf5e-muon", "muon.toml", "data"):
+        pass
 
-    # The model is not archived: the job resumes from its `base` folder.
-    elastic("ckpt", "to-hf", "outputs/checkpoint", "model")
-    records = [{"instruction": f"Double {n}.", "output": f"It is {2 * n}."} for n in range(10)]
-    (elastic.folder / "alpaca.json").write_text(json.dumps(records))
-    store(elastic, "27db1be-lora", "alpaca.json")
-    elastic.remove("model")
+    elastic.environment["STEP_SECONDS"] = "0.3"
+    with storing(elastic, "2e5bf5e-hf", "hf_trainer.py"):
+        pass
 
-    shutil.copy(HERE / "fit_job.py", elastic.folder)
-    store(elastic.with_python(), "27db1be-fit", "fit_job.py")
+    # The first checkpoint is a recovery checkpoint, which takes two minutes. With it and the
+    # eviction of a killed node, the Raft log has commands that 27db1be lacks.
+    elastic.environment["STEP_SECONDS"] = "4"
+    with storing(elastic, "2e5bf5e-sharded-fit", "sharded_fit.py"):
+        status = json.loads(elastic("status", "--json", "--dump-folder=outputs"))
+        follower = next(it for it in status["nodes"] if it["id"] != status["job"]["leader"])
+        os.kill(follower["pid"], signal.SIGKILL)
+        while sum(event["kind"] == "resumed" for event in elastic.events()) < 2:
+            time.sleep(1)
+    del elastic.environment["STEP_SECONDS"]

@@ -1,5 +1,5 @@
-//! Compatibility with the released commits 9c79ed2 and 27db1be, whose programs wrote the fixtures
-//! in `released/`. `released/fixtures.py` runs the jobs, so that it can run them with any build.
+//! Compatibility with the released commits 9c79ed2, 27db1be and 2e5bf5e, whose programs wrote the
+//! fixtures in `released/`. `released/fixtures.py` runs the jobs, so that it can use any build.
 
 use std::{
     fs,
@@ -93,6 +93,34 @@ fn a_stopped_fit_job_resumes() {
 }
 
 #[test]
+fn a_stopped_muon_job_resumes() {
+    assert_eq!(resume("2e5bf5e-muon", 4, 12, 60).1, Some(0));
+}
+
+/// Its Raft log has a recovery checkpoint at step 27, and an eviction with a kind.
+#[test]
+fn a_stopped_sharded_fit_job_resumes_from_its_raft_stores() {
+    let _ = program("libelastic_native.so");
+    let (folder, era) = resume("2e5bf5e-sharded-fit", 2, 29, 78);
+    assert_eq!(era, Some(0));
+    let summary: Value = serde_json::from_str(&read(folder.path().join("summary.json"))).unwrap();
+    assert_says(&summary["incidents"][0].to_string(), "lost node n2 (its process is gone");
+    // The job keeps all regular checkpoints.
+    let is_kept = |step| folder.path().join(format!("outputs/checkpoint/step-{step}")).exists();
+    assert_eq!([27, 29, 78].map(is_kept), [false, true, true]);
+}
+
+#[test]
+fn a_stopped_hf_job_resumes() {
+    let _ = program("libelastic_native.so");
+    let (folder, _) = resume("2e5bf5e-hf", 2, 6, 20);
+    let log: Vec<Value> = serde_json::from_str(&read(folder.path().join("history.json"))).unwrap();
+    let evaluations = log.iter().filter(|entry| entry["eval_loss"].is_number());
+    let steps: Vec<_> = evaluations.filter_map(|entry| entry["step"].as_u64()).collect();
+    assert!(steps.ends_with(&[10, 15, 20]), "{log:?}");
+}
+
+#[test]
 fn traj_1_float32_digests_equal_the_recorded_ones() {
     stdout(check("digests").arg("--layouts"));
 }
@@ -114,7 +142,7 @@ fn campaign_traj_1_unpinned_digests_equal_those_of_9c79ed2() {
 
 /// Also replays the stored chaos scenarios.
 #[test]
-fn flags_keys_json_fields_metrics_routes_and_python_names_still_exist() {
+fn flags_keys_json_fields_metrics_routes_exit_codes_and_python_names_still_exist() {
     stdout(&mut check("interface"));
 }
 
@@ -126,7 +154,7 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    for file in ["defaults.toml", "27db1be/defaults.toml"] {
+    for file in ["defaults.toml", "27db1be/defaults.toml", "2e5bf5e/defaults.toml"] {
         assert_eq!(values(&[&fixture(file).to_string_lossy()]), defaults, "{file}");
     }
     for choice in read(fixture("choices.txt")).lines() {
