@@ -359,6 +359,14 @@ pub async fn serve(
             occasion = enter::Occasion::NewEra;
             continue;
         };
+        // A node that was suspended may read its eviction after the others have finished.
+        if matches!(ending.ended.outcome, Outcome::Fenced(_))
+            && is_finished(Arc::clone(&folder), options.timeouts.budget).await
+        {
+            _ = notices
+                .try_send(Notice::Warning("the ledger says that the job is finished".into()));
+            return Ok(Ending::of_no_kind(Ended { outcome: Outcome::Finished, ..ending.ended }));
+        }
         let ended = &ending.ended;
         let Some(state) = ended.state.clone() else { return Ok(ending) };
         let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
@@ -372,4 +380,10 @@ pub async fn serve(
         }
         occasion = enter::Occasion::Retry;
     }
+}
+
+/// Whether the ledger records the job's end, as far as it can be read within `limit`.
+async fn is_finished(folder: Arc<dcp::Folder>, limit: std::time::Duration) -> bool {
+    let sight = tokio::task::spawn_blocking(move || ledger::look(&folder, 0));
+    matches!(tokio::time::timeout(limit, sight).await, Ok(Ok(Ok(sight))) if sight.finished)
 }

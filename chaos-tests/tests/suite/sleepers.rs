@@ -4,9 +4,14 @@
 use std::{fs, time::Duration};
 
 use chaos_tests::harness::{Run, Setup, wall_clock};
+use dcp::folder::Record;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 
-use crate::{LIMIT, commands::Job, fake, quiet};
+use crate::{
+    LIMIT, STEPS,
+    commands::{Job, assert_says},
+    fake, quiet,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -99,18 +104,41 @@ fn gen_1_a_sleeper_that_wakes_in_a_step_is_not_seen() {
     check("wake-in-step", Wakes::InAStep);
 }
 
-#[test]
-fn a_node_that_sleeps_through_the_end_reports_no_stale_results() {
+/// Node `c` sleeps while the others evict it and finish. `end` returns when they have.
+#[track_caller]
+fn check_missed_end(end: impl FnOnce(&mut Job)) {
     let mut job = Job::fake();
     job.write("pace", "30000");
     job.start(&["a", "b", "c"], "a", "--min-nodes 2");
     job.trains(&["a", "b", "c"]);
     job.signal("c", SIGSTOP);
     job.write("pace", "0");
-    job.exit(&["a", "b"], 0);
+    end(&mut job);
     job.signal("c", SIGCONT);
     let said = job.exit(&["c"], 0);
-    assert!(said.contains("the ledger says that the job is finished"), "{said}");
     let summary: serde_json::Value = serde_json::from_str(&job.read("c.json")).expect("JSON");
-    assert!(summary["outcome"] == "finished" && summary["final_step"].is_null(), "{summary}");
+    assert_eq!(summary["outcome"], "finished");
+    // Its socket may hold the whole rest of the Raft log, with the true results.
+    if summary["final_step"] != STEPS {
+        assert_says(&said, "the ledger says that the job is finished");
+        assert!(summary["final_step"].is_null(), "{summary}");
+    }
+}
+
+#[test]
+fn a_node_that_sleeps_through_the_end_reports_no_stale_results() {
+    check_missed_end(|job| drop(job.exit(&["a", "b"], 0)));
+}
+
+/// It wakes before its connections time out, so it reads what was sent to it meanwhile.
+#[test]
+fn a_node_that_reads_its_eviction_after_the_end_exits_as_finished() {
+    check_missed_end(|job| {
+        job.wait("end in the ledger", |job| {
+            let records = job.ledger().records().ok()?;
+            records.iter().any(|(_, record)| matches!(record, Record::Finish { .. })).then_some(())
+        });
+        job.kill("a");
+        job.kill("b");
+    });
 }
