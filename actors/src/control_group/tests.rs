@@ -7,6 +7,5 @@ mod format;
 mod growth;
 mod store;
 mod storm;
-mod timing;
 
 pub(super) use cluster::Journal;

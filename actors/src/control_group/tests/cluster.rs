@@ -65,6 +65,13 @@ impl Cluster {
         }
     }
 
+    /// No election timeout passes before a test gives up, so each election has another cause.
+    pub(super) fn without_timeouts() -> Self {
+        let mut cluster = Self::new();
+        cluster.options.election_ticks = 100_000;
+        cluster
+    }
+
     /// A founder and `n - 1` members that joined it, all voters.
     pub(super) async fn of(n: usize) -> (Self, Vec<u64>) {
         Self::new().grown(n).await

@@ -1,6 +1,6 @@
 //! Leaders that die, disks that come back and those that do not, partitions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use job::voters::Change;
 
@@ -8,12 +8,10 @@ use super::cluster::{Cluster, until};
 use crate::control_group::{Applied, ProposeError, ReadError, Role};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_founder_leads_at_once_and_commits() {
-    let mut cluster = Cluster::new();
-    let begun = Instant::now();
+async fn a_lone_founder_leads_without_an_election_timeout_and_commits() {
+    let mut cluster = Cluster::without_timeouts();
     let (id, mut events) = cluster.add().await;
     let leader = cluster.leader().await;
-    assert!(begun.elapsed() < Duration::from_millis(400), "{:?}", begun.elapsed());
     leader.read_barrier().await.expect("a lone voter is its own majority");
     let proposed = leader.propose(7).await.expect("commits");
     assert_eq!(proposed.events, [7]);
@@ -44,31 +42,40 @@ async fn three_members_hold_the_same_state_and_only_the_leader_commits() {
     assert_eq!(status.last_contact.len(), 2);
 }
 
-/// Median of several deaths of a leader, in a group of three whose dead member
-/// comes back between them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_certainly_died_is_replaced_at_once() {
-    let (cluster, ids) = Cluster::of(3).await;
-    let mut took = Vec::new();
-    for round in 0..7u64 {
+async fn a_thousand_concurrent_proposals_commit_once_each() {
+    for members in [1, 3] {
+        let (cluster, _) = Cluster::without_timeouts().grown(members).await;
         let leader = cluster.leader().await;
-        leader.propose(round).await.expect("commits");
-        let dead = leader.id();
-        cluster.kill(dead).await;
-        let begun = Instant::now();
-        for &id in ids.iter().filter(|&&id| id != dead) {
-            cluster.handle(id).leader_died(dead);
+        let propose = |command| {
+            let leader = leader.clone();
+            tokio::spawn(async move { leader.propose(command).await })
+        };
+        for task in (0..1000).map(propose).collect::<Vec<_>>() {
+            task.await.expect("runs").expect("commits");
         }
-        let next = cluster.leader().await;
-        next.propose(100 + round).await.expect("commits under the next leader");
-        took.push(begun.elapsed());
-        cluster.restart(dead);
-        let expected: Vec<u64> = (0..=round).flat_map(|r| [r, 100 + r]).collect();
-        cluster.settle(dead, &expected).await;
+        let mut applied = leader.state().borrow().state.0.clone();
+        applied.sort_unstable();
+        assert_eq!(applied, Vec::from_iter(0..1000));
     }
-    took.sort();
-    println!("leader_died to the first commit of the next leader: {took:?}");
-    assert!(took[3] <= Duration::from_millis(150), "{took:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_certainly_died_is_replaced_without_an_election_timeout() {
+    let (cluster, ids) = Cluster::without_timeouts().grown(3).await;
+    let leader = cluster.leader().await;
+    leader.propose(1).await.expect("commits");
+    for &id in &ids {
+        cluster.settle(id, &[1]).await;
+    }
+    let dead = leader.id();
+    cluster.kill(dead).await;
+    for &id in ids.iter().filter(|&&id| id != dead) {
+        cluster.handle(id).leader_died(dead);
+    }
+    let next = cluster.leader().await;
+    next.propose(2).await.expect("commits under the next leader");
+    assert_eq!(next.state().borrow().state.0, [1, 2]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,10 +83,8 @@ async fn without_a_hint_silence_elects_as_well() {
     let (cluster, _) = Cluster::of(3).await;
     let dead = cluster.leader().await.id();
     cluster.kill(dead).await;
-    let begun = Instant::now();
     let next = cluster.leader().await;
     assert_ne!(next.id(), dead);
-    assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

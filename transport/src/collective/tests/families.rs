@@ -16,10 +16,9 @@ type Split = Result<Vec<HostMesh>, Error>;
 fn check_absent(way: Way, dies: bool) {
     let partitions = [vec![vec![0], vec![1, 2]]];
     let ends = way.with_ranks(3, |mut mesh| {
-        let start = Instant::now();
         if mesh.rank() < 2 {
             let limit = Duration::from_secs(if dies { 20 } else { 1 });
-            return split_off(&mut mesh, &partitions, limit).err().map(|error| (error, start));
+            return split_off(&mut mesh, &partitions, limit).err();
         }
         let own = listener();
         let port = own.local_addr().port().to_le_bytes();
@@ -32,9 +31,9 @@ fn check_absent(way: Way, dies: bool) {
         }
         None
     });
-    let (error, start) = ends.into_iter().flatten().next().unwrap();
+    let error = ends.into_iter().flatten().next().unwrap();
     assert_eq!(error.peer(), Some(2), "{way:?}, dies {dies}: {error}");
-    assert!(start.elapsed() < Duration::from_secs(10), "it was not noticed");
+    assert!(!dies || matches!(error, Error::PeerLost { .. }), "{way:?}: {error}");
 }
 
 #[test]

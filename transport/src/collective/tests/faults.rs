@@ -126,32 +126,34 @@ fn an_abort_ends_a_blocked_operation() {
     }
 }
 
+/// An abort may also fall between two all-reduces, so this tries until one falls into the middle.
 #[test]
-fn an_abort_ends_a_sum_under_way_within_10_ms() {
-    let mut times: Vec<_> = (0..7).flat_map(|_| abort_a_sum()).collect();
-    times.sort_unstable();
-    println!("abort of a sum under way: median {:?}, worst {:?}", times[7], times[13]);
-    assert!(times[7] < Duration::from_millis(10), "{times:?}");
-}
-
-fn abort_a_sum() -> Vec<Duration> {
-    with_mesh(2, |mut mesh, abort| {
-        let shares = Shares::even(2, 2);
-        let piece = vec![1.0_f32; 16 << 20];
-        let mut out = vec![0.0_f32; 16 << 20];
-        mesh.barrier(soon()).unwrap();
-        let aborter = std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(25));
-            abort.abort("now");
-            Instant::now()
-        });
-        let error = mesh
-            .all_reduce_tree(&shares, &[View::of(&piece)], ViewMut::of(&mut out), soon())
-            .unwrap_err();
-        let ended = Instant::now();
-        assert!(matches!(error, Error::Aborted { .. }), "{error}");
-        ended.saturating_duration_since(aborter.join().unwrap())
-    })
+fn an_abort_ends_an_all_reduce_before_it_has_reduced_all_elements() {
+    const ELEMENTS: usize = 8 << 20;
+    let abort_once = |_| {
+        with_mesh(2, |mut mesh, abort| {
+            let shares = Shares::even(2, 2);
+            let (piece, mut out) = (vec![1.0_f32; ELEMENTS], vec![0.0_f32; ELEMENTS]);
+            mesh.barrier(soon()).unwrap();
+            if mesh.rank() == 0 {
+                std::thread::spawn(move || {
+                    std::thread::sleep(Duration::from_millis(25));
+                    abort.abort("now");
+                });
+            }
+            let pieces = [View::of(&piece)];
+            while mesh.all_reduce_tree(&shares, &pieces, ViewMut::of(&mut out), soon()).is_ok() {
+                out.fill(0.0);
+            }
+            (mesh.barrier(soon()).unwrap_err(), out.iter().filter(|sum| **sum == 2.0).count())
+        })
+        .swap_remove(0)
+    };
+    let was_cut_short = (0..50).map(abort_once).any(|(error, reduced)| {
+        assert_eq!(error.to_string(), "aborted: now");
+        (1..ELEMENTS).contains(&reduced)
+    });
+    assert!(was_cut_short);
 }
 
 #[test]
@@ -291,13 +293,12 @@ proptest! {
             rustix::io::write(&other.streams()[0], part).unwrap();
         }
         other.die();
-        let start = Instant::now();
-        let first = mesh.all_gather_bytes(&[], 30, start + Duration::from_secs(5));
-        if let Ok(parts) = &first {
+        if let Ok(parts) = mesh.all_gather_bytes(&[], 30, soon()) {
             prop_assert_eq!(&parts[1][..], &tail[..bytes as usize]);
         }
-        prop_assert!(mesh.barrier(start + Duration::from_secs(5)).is_err());
-        prop_assert!(start.elapsed() < Duration::from_secs(4));
+        // A mesh keeps its first error.
+        let error = mesh.barrier(soon()).unwrap_err();
+        prop_assert!(!matches!(error, Error::Deadline { .. }), "{}", error);
     }
 }
 

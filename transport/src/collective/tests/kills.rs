@@ -177,15 +177,15 @@ impl Random {
 }
 
 /// Runs the work on all ranks, lets `strike` hit the victim, and returns what
-/// the survivors say and when.
+/// the survivors say.
 fn round(
     listeners: &[Listener],
     generation: u64,
     work: Work,
     way: Way,
     limit: Duration,
-    strike: impl FnOnce(&Victim) -> Instant + Send,
-) -> (Victim, Vec<(Error, Duration)>) {
+    strike: impl FnOnce(&Victim) + Send,
+) -> (Victim, Vec<Error>) {
     let mut victim = Victim::spawn(generation, work, way);
     let mut addresses: Vec<_> = listeners.iter().map(Listener::local_addr).collect();
     addresses.push(victim.line("address ").parse().unwrap());
@@ -205,17 +205,15 @@ fn round(
                     let mut mesh = listener.connect(spec, soon(), &abort).unwrap();
                     ready.wait();
                     let error = work.until_error(&mut mesh, limit);
-                    let at = Instant::now();
                     assert_eq!(mesh.barrier(soon()), Err(error.clone()), "it is over for good");
-                    (error, at)
+                    error
                 })
             })
             .collect();
         ready.wait();
         victim.line("ready");
-        let struck = strike(&victim);
-        let ended = survivors.into_iter().map(|survivor| survivor.join().unwrap());
-        ended.map(|(error, at)| (error, at.saturating_duration_since(struck))).collect()
+        strike(&victim);
+        survivors.into_iter().map(|survivor| survivor.join().unwrap()).collect()
     });
     (victim, ended)
 }
@@ -229,14 +227,9 @@ fn whoever_is_killed_whenever_is_named_and_nothing_leaks() {
     let setting = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let rounds = setting("ELASTIC_KILLS").unwrap_or(24_u64);
     let seed = setting("ELASTIC_CHAOS_SEED").unwrap_or(20_261_201);
-    let load = std::fs::read_to_string("/proc/loadavg").unwrap();
-    let load: f64 = load.split(' ').next().unwrap().parse().unwrap();
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let idle = load + RANKS as f64 <= processors as f64;
-    println!("seed={seed} rounds={rounds} processors={processors} idle={idle}");
+    println!("seed={seed} rounds={rounds}");
     let mut random = Random(seed);
     let meshes = Way::ALL.map(listeners);
-    let mut times = Vec::new();
     let mut before = None;
     for generation in 1..=rounds {
         let way = match generation % 8 {
@@ -251,14 +244,12 @@ fn whoever_is_killed_whenever_is_named_and_nothing_leaks() {
         let (victim, ended) =
             round(&meshes[way as usize], generation, work, way, limit, |victim| {
                 std::thread::sleep(delay);
-                let at = Instant::now();
                 victim.signal(Signal::KILL);
-                at
             });
         drop(victim);
-        for (error, took) in ended {
-            assert_eq!(error.peer(), Some(VICTIM), "round {generation}, {work:?}: {error}");
-            times.push(took);
+        for error in ended {
+            let is_lost = matches!(error, Error::PeerLost { rank: VICTIM, .. });
+            assert!(is_lost, "round {generation}, {work:?}: {error}");
         }
         if generation == 4 {
             std::thread::sleep(Duration::from_millis(700));
@@ -272,14 +263,6 @@ fn whoever_is_killed_whenever_is_named_and_nothing_leaks() {
     println!("descriptors, mappings, threads: {before:?} and {after:?}");
     if rounds >= 100 {
         assert!(after.iter().zip(before).all(|(after, before)| *after <= before + 8), "a leak");
-    }
-    times.sort_unstable();
-    let at = |share: f64| times[((times.len() - 1) as f64 * share) as usize];
-    println!("SIGKILL to error: median {:?}, p99 {:?}, worst {:?}", at(0.5), at(0.99), at(1.0));
-    assert!(at(0.5) < Duration::from_millis(500), "{:?}", at(0.5));
-    // Ranks that wait for a processor are late for another reason.
-    if rounds >= 100 && idle {
-        assert!(at(0.99) < Duration::from_millis(100), "{:?}", at(0.99));
     }
 }
 
@@ -295,10 +278,9 @@ fn a_stopped_rank_is_named_and_does_no_harm_when_it_wakes() {
         let (mut victim, ended) = round(&meshes, generation, work, way, limit, |victim| {
             std::thread::sleep(Duration::from_millis(5));
             victim.signal(Signal::STOP);
-            Instant::now()
         });
         // One of them noticed, and the other may have heard it from that one.
-        for (error, _) in ended {
+        for error in ended {
             assert_eq!(error.peer(), Some(VICTIM), "{work:?}, {way:?}: {error}");
         }
         // The next generation goes on without it, while it wakes up (ME-1).

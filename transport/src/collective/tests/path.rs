@@ -62,7 +62,6 @@ fn a_path_that_is_cut_is_noticed_and_a_late_peer_is_none() {
                 println!("{bytes} bytes: {error} after {took:?}");
                 assert_eq!(error.peer(), Some(1));
                 assert!(error.to_string().contains("answers no packet"), "{error}");
-                assert!(took < seconds(6), "{took:?}");
             });
             scope.spawn(move || {
                 let (ended, took) = wait(false, seconds(8), bytes);

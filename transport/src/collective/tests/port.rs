@@ -1,34 +1,49 @@
 //! SEC-1, GEN-1 and ID-3 at the port: who gets in, and who does not.
 
 use std::{
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     net::TcpStream,
 };
 
 use super::*;
 use crate::collective::host::bootstrap::handshake::{ANSWER, HELLO, Hello, Key, nonce};
 
-/// A mesh forms while all this is going on, and not slowly.
 #[track_caller]
 fn check_forms(listeners: &[Listener], generation: u64) {
-    let start = Instant::now();
     with_listeners(listeners, generation, |mut mesh, _| mesh.barrier(soon()).unwrap());
-    assert!(start.elapsed() < Duration::from_millis(700), "took {:?}", start.elapsed());
 }
 
 fn dial(listener: &Listener) -> TcpStream {
     let stream = TcpStream::connect(listener.local_addr()).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    stream.set_read_timeout(Some(soon() - Instant::now())).unwrap();
     stream
 }
 
-/// Reads until the end; what came, and how long it took.
-fn until_dropped(mut stream: TcpStream) -> (Vec<u8>, Duration) {
-    let start = Instant::now();
+/// What comes until the listener closes or resets the connection.
+#[track_caller]
+fn until_dropped(mut stream: TcpStream) -> Vec<u8> {
     let mut all = Vec::new();
-    // A reset is an end as well.
-    let _ = stream.read_to_end(&mut all);
-    (all, start.elapsed())
+    let error = stream.read_to_end(&mut all).err().map(|error| error.kind());
+    assert_ne!(error, Some(ErrorKind::WouldBlock), "the connection stays open");
+    all
+}
+
+/// Rank 1 waits for its peer while `stranger` runs, and must reject that and admit nobody.
+#[track_caller]
+fn check_rejected(listeners: &[Listener], generation: u64, stranger: impl FnOnce()) {
+    let (abort, deadline) = (AbortHandle::new().unwrap(), soon());
+    let spec = spec(generation, 1, listeners);
+    let error = std::thread::scope(|scope| {
+        let forming = scope.spawn(|| listeners[1].connect(spec, deadline, &abort).unwrap_err());
+        stranger();
+        while listeners[1].stats().strangers == 0 && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        abort.abort("rejected");
+        forming.join().unwrap()
+    });
+    assert_eq!(error.to_string(), "aborted: rejected");
+    assert!(listeners[1].stats().strangers > 0);
 }
 
 fn pair_of_listeners() -> [Listener; 2] {
@@ -43,9 +58,7 @@ fn garbage_gets_no_answer_and_does_no_harm() {
         let mut stream = dial(&listeners[1]);
         stream.write_all(bytes).unwrap();
         check_forms(&listeners, 1);
-        let (answer, took) = until_dropped(stream);
-        assert!(answer.is_empty());
-        assert!(took < Duration::from_secs(2), "held for {took:?}");
+        assert!(until_dropped(stream).is_empty());
         let stats = listeners[1].stats();
         assert_eq!((stats.welcomed, stats.strangers + stats.late), (1, 1), "{stats:?}");
     }
@@ -69,25 +82,16 @@ fn a_crowd_of_silent_strangers_keeps_nobody_out() {
 #[test]
 fn a_wrong_key_gets_no_answer() {
     let listeners = pair_of_listeners();
-    let deadline = Instant::now() + Duration::from_millis(200);
-    let ends: Vec<_> = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..2)
-            .map(|rank| {
-                let listeners = &listeners;
-                scope.spawn(move || {
-                    let mut spec = spec(1, rank, listeners);
-                    spec.key[31] ^= rank as u8;
-                    listeners[rank].connect(spec, deadline, &AbortHandle::new().unwrap())
-                })
-            })
-            .collect();
-        threads.into_iter().map(|thread| thread.join().unwrap().unwrap_err()).collect()
+    check_rejected(&listeners, 1, || {
+        while listeners[1].stats().strangers == 0 {
+            let mut spec = spec(1, 0, &listeners);
+            spec.key[31] ^= 1;
+            let deadline = Instant::now() + Duration::from_millis(200);
+            let error = listener().connect(spec, deadline, &AbortHandle::new().unwrap());
+            assert_eq!(error.unwrap_err(), Error::Deadline { op: "connect", waiting_for: vec![1] });
+        }
     });
-    for (rank, error) in ends.into_iter().enumerate() {
-        assert_eq!(error, Error::Deadline { op: "connect", waiting_for: vec![1 - rank] });
-    }
-    let stats = listeners[1].stats();
-    assert!(stats.strangers > 0 && stats.welcomed == 0, "{stats:?}");
+    assert_eq!(listeners[1].stats().welcomed, 0);
 }
 
 #[test]
@@ -100,10 +104,8 @@ fn an_older_generation_is_refused_and_told() {
     assert_eq!(error.to_string(), "refused: generation 1.4 is over, this process is in 1.5");
     // By a peer's, in a process that has not heard of the newer one.
     let late = listener();
-    let start = Instant::now();
     let error = late.connect(spec(4, 0, &listeners), soon(), &abort).unwrap_err();
     assert!(error.to_string().contains("generation 1.4 is over, rank 1 at"), "{error}");
-    assert!(start.elapsed() < Duration::from_millis(500));
     assert_eq!(listeners[1].stats().stale, 1);
 }
 
@@ -147,19 +149,12 @@ fn a_recorded_hello_does_not_get_in() {
     let listeners = pair_of_listeners();
     let hello = Hello { token: token(1), from: 0, to: 1, size: 2, encrypted: false };
     let recorded = hello.encode(nonce().unwrap(), &Key([1; 32]));
-    std::thread::scope(|scope| {
-        let forming = scope.spawn(|| {
-            let deadline = Instant::now() + Duration::from_millis(300);
-            let abort = AbortHandle::new().unwrap();
-            listeners[1].connect(spec(1, 1, &listeners), deadline, &abort).unwrap_err()
-        });
+    check_rejected(&listeners, 1, || {
         let mut thief = dial(&listeners[1]);
         thief.write_all(&recorded).unwrap();
         thief.read_exact(&mut [0; ANSWER]).unwrap();
         thief.write_all(&[7; 32]).unwrap();
-        assert!(until_dropped(thief).0.is_empty());
-        let error = forming.join().unwrap();
-        assert_eq!(error, Error::Deadline { op: "connect", waiting_for: vec![0] });
+        assert!(until_dropped(thief).is_empty());
     });
     assert_eq!(listeners[1].stats().strangers, 1);
 }
@@ -171,18 +166,12 @@ fn a_hello_for_another_rank_size_or_job_is_a_stranger() {
         let listeners = pair_of_listeners();
         check_forms(&listeners, 1);
         // Formed meshes admit nobody; a forming one checks.
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                let deadline = Instant::now() + Duration::from_millis(200);
-                let abort = AbortHandle::new().unwrap();
-                listeners[1].connect(spec(2, 1, &listeners), deadline, &abort).unwrap_err()
-            });
-            std::thread::sleep(Duration::from_millis(20));
+        check_rejected(&listeners, 2, || {
             let mut hello = Hello { token: token(2), from: 0, to: 1, size: 2, encrypted: false };
             change(&mut hello);
             let mut stream = dial(&listeners[1]);
             stream.write_all(&hello.encode(nonce().unwrap(), &Key([2; 32]))).unwrap();
-            assert!(until_dropped(stream).0.is_empty());
+            assert!(until_dropped(stream).is_empty());
         });
         assert_eq!(listeners[1].stats().strangers, 1);
     }

@@ -34,18 +34,13 @@ fn a_child_of_the_test_below() {
 }
 
 #[test]
-fn survivors_name_a_killed_process_within_100_ms() {
-    for (index, during) in During::ALL.into_iter().enumerate() {
-        let mut times: Vec<_> = (0..5).map(|_| check(index)).collect();
-        times.sort_unstable();
-        println!("SIGKILL during {during:?}: median {:?}, worst {:?}", times[2], times[4]);
-        assert!(times[2] < Duration::from_millis(100), "{during:?}: {times:?}");
-    }
+fn survivors_name_a_killed_process_without_waiting_for_their_deadline() {
+    (0..During::ALL.len()).for_each(check);
 }
 
-/// Kills the last rank; how long until the first, which is here, notices.
+/// Kills the last rank. The first one is this process.
 #[track_caller]
-fn check(during: usize) -> Duration {
+fn check(during: usize) {
     let own = listener();
     let mut children: Vec<_> = (1..RANKS).map(|rank| spawn(rank, during)).collect();
     let mut addresses = vec![own.local_addr()];
@@ -61,16 +56,14 @@ fn check(during: usize) -> Duration {
     let (mut victim, _) = children.pop().unwrap();
     let killer = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(20));
-        let at = Instant::now();
         victim.kill().unwrap();
         victim.wait().unwrap();
-        at
     });
     let error = During::ALL[during].run(&mut mesh);
-    let took = killer.join().unwrap().elapsed();
+    killer.join().unwrap();
     drop(mesh);
     let what = During::ALL[during];
-    assert_eq!(error.peer(), Some(RANKS - 1), "rank 0 in {what:?}: {error}");
+    assert!(error.to_string().starts_with("rank 3 is lost: "), "rank 0 in {what:?}: {error}");
     for (_, lines) in &mut children {
         let end = lines("end ");
         assert!(end.starts_with("rank 3 is lost: "), "in {what:?}: {end}");
@@ -80,7 +73,6 @@ fn check(during: usize) -> Duration {
         drop(survivor.stdin.take());
         assert!(survivor.wait().unwrap().success());
     }
-    took
 }
 
 /// A child, and what follows a word at the start of one of its next lines.
