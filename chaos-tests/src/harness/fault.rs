@@ -23,7 +23,7 @@ pub enum Fault {
     Pair,
 }
 
-/// Longest time from a fault to a committed step (LIVE-1), on a busy machine.
+/// The longest time without progress after a fault (LIVE-1).
 const RECOVERY: Duration = Duration::from_secs(30);
 
 impl Run {
@@ -31,12 +31,12 @@ impl Run {
     /// one line about it.
     ///
     /// # Panics
-    /// When it met nobody, or nothing commits within half a minute.
+    /// When it met nobody, or the job makes no progress.
     #[track_caller]
     pub fn inject(&mut self, fault: Fault, random: &mut Random) {
         let victim = if fault == Fault::Leader { Victim::Leader } else { Victim::Any };
         let (group, turn) = (&self.group, random.below(usize::MAX));
-        let nodes = self.expect(group.choose(victim, turn, RECOVERY));
+        let nodes = self.patiently(RECOVERY, |limit| group.choose(victim, turn, limit));
         let (first, before, started) = (&nodes[0], self.step(), Instant::now());
         let planned = (fault == Fault::Pair).then(|| self.history().generation());
         self.expect(match fault {
@@ -47,12 +47,12 @@ impl Run {
         });
         if let Some(planned) = planned {
             let replanned = || (self.history().generation() > planned).then_some(());
-            self.expect(group.wait("plan after the first loss", RECOVERY, replanned));
+            self.patiently(RECOVERY, |limit| group.wait("plan after the loss", limit, replanned));
             self.expect(group.kill(&nodes[1], Target::Worker));
         }
         // A step in flight may still be applied by all; the ones after it need
         // a new generation.
-        self.expect(group.wait_step(before + 3, RECOVERY));
+        self.patiently(RECOVERY, |limit| group.wait_step(before + 3, limit));
         let (age, took) = (self.age(), started.elapsed());
         eprintln!("  {age:6.2} s: {fault:?} of {first} at step {before}, recovered in {took:.0?}");
     }
@@ -60,7 +60,7 @@ impl Run {
     /// Waits until all nodes compute again and the control group has its voters.
     ///
     /// # Panics
-    /// When that takes longer than half a minute.
+    /// When the job makes no progress.
     #[track_caller]
     pub fn settle(&mut self) {
         self.settle_mesh(self.setup.nodes as usize);
@@ -70,16 +70,16 @@ impl Run {
     /// Waits until every node has applied a few steps. The founder may begin without the others.
     ///
     /// # Panics
-    /// When that takes longer than half a minute.
+    /// When the job makes no progress.
     #[track_caller]
     pub fn wait_for_all_nodes(&mut self) {
-        self.expect(self.group.settle(self.setup.nodes as usize, 0, RECOVERY));
+        self.patiently(RECOVERY, |limit| self.group.settle(self.setup.nodes as usize, 0, limit));
     }
 
     /// Waits until at least so many nodes compute.
     ///
     /// # Panics
-    /// When that takes longer than half a minute.
+    /// When the job makes no progress.
     #[track_caller]
     pub fn settle_mesh(&mut self, least: usize) {
         self.wait("mesh", RECOVERY, |run| {
@@ -93,7 +93,7 @@ impl Run {
     /// disk leave a majority.
     ///
     /// # Panics
-    /// When that takes longer than half a minute.
+    /// When the job makes no progress.
     #[track_caller]
     pub fn settle_voters(&mut self) {
         self.wait("voters", RECOVERY, |run| {

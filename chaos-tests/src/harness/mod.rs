@@ -2,10 +2,12 @@
 //! signals, files as users have them. Start with [`Run::start`].
 //!
 //! These are test fixtures around the [`chaos`] library, and panic with what they saw. A run's
-//! folder stays when its test fails, and its processes never do.
+//! folder stays when its test fails, and its processes never do. The `limit` of a wait is a period
+//! of [`Patience`]: it starts again while the job makes progress.
 
 mod cache;
 mod fault;
+mod patience;
 mod programs;
 
 use std::{
@@ -31,6 +33,7 @@ pub use chaos::{
     shared_memory, wall_clock,
 };
 pub use fault::Fault;
+pub use patience::Patience;
 #[expect(deprecated, reason = "kept for existing callers")]
 pub use programs::release;
 pub use programs::{dataset, elastic, program, programs};
@@ -104,10 +107,6 @@ pub struct Digests {
 
 static ALONE: Mutex<()> = Mutex::new(());
 static RUNS: AtomicU32 = AtomicU32::new(0);
-
-/// Seconds that a fact may take from its time stamp until a node has recorded it: the
-/// group's logs are on disk before.
-const WRITTEN: f64 = 0.1;
 
 /// File of a run with the time of its micro-batches.
 const PACE: &str = "pace";
@@ -273,13 +272,13 @@ impl Run {
     /// When it does not within `limit`, or the launcher ended.
     #[track_caller]
     pub fn wait<T>(&mut self, what: &str, limit: Duration, seen: impl Fn(&Self) -> Option<T>) -> T {
-        self.expect(self.group.wait(what, limit, || seen(self)))
+        self.patiently(limit, |limit| self.group.wait(what, limit, || seen(self)))
     }
 
     /// Waits until some rank applied `step`.
     #[track_caller]
     pub fn wait_step(&mut self, step: u64, limit: Duration) {
-        self.expect(self.group.wait_step(step, limit));
+        self.patiently(limit, |limit| self.group.wait_step(step, limit));
     }
 
     /// SIGKILL to everything, the launcher first, as a power cut does.
@@ -294,7 +293,7 @@ impl Run {
     #[track_caller]
     pub fn end(&mut self, limit: Duration) -> ExitStatus {
         assert!(self.group.is_launched(), "no launcher runs");
-        let status = self.group.end(limit);
+        let status = Patience::new(self.folder(), limit).repeat(|limit| self.group.end(limit));
         self.expect(status)
     }
 
@@ -329,8 +328,8 @@ impl Run {
         }
     }
 
-    /// Checks that the seconds by kind add up to the time between the first and the
-    /// last fact that the nodes recorded, within one percent (OBS-1).
+    /// Checks that the seconds by kind add up to the job's time, within one percent (OBS-1).
+    /// Nodes record an event some time after it happened, so that time has two bounds.
     ///
     /// # Panics
     /// Otherwise.
@@ -338,16 +337,16 @@ impl Run {
     pub fn check_accounting(&self) {
         let (history, accounting) = (self.history(), self.summary().accounting);
         let seen = |line: &Value| line["seen"].as_f64().expect("a time") / 1e6;
-        let first = history.events.first().expect("the founding is recorded");
-        let last = history.of("job_finished").next().expect("the end is recorded");
-        let (wall, counted) = (seen(last) - seen(&first.line), accounting.values().sum::<f64>());
-        eprintln!("{}: {counted:.3} of {wall:.3} s are accounted for", self.setup.name);
-        // The job's clock starts at the founding, between the launch and the first event.
         let now = std::time::UNIX_EPOCH.elapsed().expect("a clock after 1970").as_secs_f64();
-        let founding = (seen(&first.line) - (now - self.age())).max(0.0);
-        let tolerance = 0.01 * wall + WRITTEN;
-        let excess = counted - wall;
-        assert!((-tolerance..=founding + tolerance).contains(&excess), "OBS-1: {accounting:?}");
+        let launched = now - self.age();
+        let founded = seen(&history.events.first().expect("the founding is recorded").line);
+        let last_step = history.steps.iter().filter(|line| line.step == self.setup.steps);
+        let trained = last_step.map(|line| line.seen).min().expect("the last step") as f64 / 1e6;
+        let finished = seen(history.of("job_finished").next().expect("the end is recorded"));
+        let bounds = 0.99 * (trained - founded)..=1.01 * (finished - launched);
+        let counted = accounting.values().sum::<f64>();
+        eprintln!("{}: {counted:.3} of {bounds:.3?} s are accounted for", self.setup.name);
+        assert!(bounds.contains(&counted), "OBS-1: {accounting:?}");
     }
 
     /// The summary of a node that saw the job finish, or else of any.
@@ -389,6 +388,11 @@ impl Run {
             self.processes(),
             self.group.cluster().last_output(30),
         )
+    }
+
+    #[track_caller]
+    fn patiently<T>(&self, limit: Duration, wait: impl FnMut(Duration) -> Result<T, String>) -> T {
+        self.expect(Patience::new(self.folder(), limit).repeat(wait))
     }
 
     #[track_caller]

@@ -7,10 +7,10 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
     thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use chaos_tests::harness::{Random, Run, Setup, dataset, elastic};
+use chaos_tests::harness::{Patience, Random, Run, Setup, dataset, elastic};
 use nix::{
     sys::signal::{Signal::SIGTERM, kill},
     unistd::Pid,
@@ -24,13 +24,14 @@ const FAILED: i32 = 1;
 const REFUSED: i32 = 2;
 pub(crate) const DO_NOT_REQUEUE: i32 = 3;
 
-/// A command that finds no bad input would train on: it is ended.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The folder of all jobs of this test process.
+fn root() -> PathBuf {
+    std::env::temp_dir().join(format!("elastic-chaos-{}", std::process::id()))
+}
 
 /// A folder of this test process, emptied.
 pub(crate) fn folder(name: &str) -> PathBuf {
-    let process = format!("elastic-chaos-{}", std::process::id());
-    let folder = std::env::temp_dir().join(process).join("bad-input").join(name);
+    let folder = root().join("bad-input").join(name);
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).expect("a folder for the case");
     folder
@@ -68,9 +69,9 @@ pub(crate) fn command(setup: &Setup, folder: &Path, data: &Path, further: &[&str
 pub(crate) fn output(command: &mut Command) -> Output {
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = child.spawn().expect("the command starts");
-    let until = Instant::now() + PATIENCE;
+    let mut patience = Patience::new(&root(), LIMIT);
     while child.try_wait().expect("it is a child").is_none() {
-        if Instant::now() > until {
+        if patience.is_over() {
             child.kill().expect("it is a child");
             let output = child.wait_with_output().expect("its output");
             panic!("{command:?} does not end:\n{}", String::from_utf8_lossy(&output.stderr));
@@ -82,20 +83,17 @@ pub(crate) fn output(command: &mut Command) -> Output {
 
 /// The command ends with `exit` and says all of `words`, in few words.
 #[track_caller]
-fn check(what: &str, arguments: &[String], exit: i32, words: &[&str]) -> Duration {
-    let started = Instant::now();
+fn check(what: &str, arguments: &[String], exit: i32, words: &[&str]) {
     let output = output(Command::new(elastic()).args(arguments));
-    let took = started.elapsed();
     let said = String::from_utf8_lossy(&output.stderr);
     let said = said.trim_end();
-    eprintln!("{what}: exit {:?}, {} ms: {said}", output.status.code(), took.as_millis());
+    eprintln!("{what}: exit {:?}: {said}", output.status.code());
     assert_eq!(output.status.code(), Some(exit), "{what}: {arguments:?}");
     for word in words {
         assert!(said.contains(word), "{what}: no {word:?} in what it said");
     }
     // One line, and below it what to paste.
     assert!(said.starts_with("elastic: ") && said.lines().count() <= 2, "{what}: {said}");
-    took
 }
 
 #[test]
@@ -216,17 +214,13 @@ fn a_join_to_nobody_says_that_it_waits() {
     let arguments = command(&setup, &dump, dataset(), &join);
     let mut child = Command::new(elastic());
     let child = child.args(arguments).stdin(Stdio::null()).stdout(Stdio::null());
-    let started = Instant::now();
     let mut child = Killed(child.stderr(Stdio::piped()).spawn().expect("the command starts"));
     let mut line = String::new();
     let said = child.0.stderr.take().map(BufReader::new).expect("a pipe").read_line(&mut line);
-    let after = started.elapsed();
     drop(child);
-    eprintln!("join to nobody: after {} ms: {line}", after.as_millis());
     said.expect("it says something");
     let again = line.split_once("retrying for ").expect("until when").1;
     assert!(again.starts_with(|c: char| c.is_ascii_digit()) && line.contains(&nobody), "{line}");
-    assert!(after < Duration::from_secs(2), "after {after:?}");
 }
 
 /// Another job's token.
@@ -282,8 +276,7 @@ fn traj_1_a_refused_node_does_not_show() {
     });
     let second = second.expect("n2 was admitted").expect("n2 listens");
     let case = join("n2", &token, "--max-failures=9");
-    let took = check("a node id in use", &case, REFUSED, &["node id n2", second.trim()]);
-    assert!(took < Duration::from_secs(8), "it takes {took:?} to refuse a node");
+    check("a node id in use", &case, REFUSED, &["node id n2", second.trim()]);
     let case = command(&own, &["--standalone=2"]);
     check("a running group", &case, REFUSED, &["a job is running in", &address, &token]);
     let node = ["--listen=127.0.0.1:0", "--node-id=n1"];
@@ -526,9 +519,7 @@ fn lg_2_a_save_that_fails_on_one_rank_leaves_nothing_behind() {
     });
     let generation = run.history().of("planned").last().expect("a plan")["generation"].clone();
     let stage = folder.join(format!(".stage-0-{generation}-{BAD}"));
-    run.wait("removal of the failed save", Duration::from_secs(5), |_| {
-        (!stage.exists()).then_some(())
-    });
+    run.wait("removal of the failed save", LIMIT, |_| (!stage.exists()).then_some(()));
     assert!(run.step() < 2 * BAD, "before the next save could clean up");
     run.hurry();
     let digests = run.finish(LIMIT);

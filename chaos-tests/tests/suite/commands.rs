@@ -7,12 +7,12 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use chaos_tests::{
     fake,
-    harness::{History, dataset, elastic, program},
+    harness::{History, Patience, dataset, elastic, program},
 };
 use dcp::{Dir, Folder, folder::live};
 use nix::{
@@ -187,12 +187,12 @@ impl Job {
 
     #[track_caller]
     pub(crate) fn wait<T>(&mut self, what: &str, seen: impl Fn(&mut Self) -> Option<T>) -> T {
-        let until = Instant::now() + LIMIT / 2;
+        let mut patience = Patience::new(self.folder.path(), LIMIT);
         loop {
             if let Some(found) = seen(self) {
                 return found;
             }
-            assert!(Instant::now() < until, "no {what}\n{}", self.report());
+            assert!(!patience.is_over(), "no {what}\n{}", self.report());
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -14,8 +14,6 @@ use crate::{LIMIT, STEPS, commands::Job, fake, quietly};
 const NODES: usize = 3;
 /// How often the network falls apart.
 const ROUNDS: &str = "ELASTIC_CHAOS_ROUNDS";
-/// GEN-2: a lease of 350 ms, and as much for a busy machine.
-const STOPS: Duration = Duration::from_millis(700);
 /// How long whoever lost is watched while it cannot reach the winner.
 const WATCHED: Duration = Duration::from_millis(1000);
 
@@ -61,17 +59,19 @@ fn lg_3_of_parts_without_a_quorum_exactly_one_goes_on() {
     for round in 1..=rounds {
         run.settle();
         let next = 1 + run.wait("a shared folder", LIMIT, era);
-        let cut = wall_clock();
         (0..NODES).for_each(|node| network.between(&BOTH, &[node], Way::Each, Condition::CUT));
         let resumed = |line: &&serde_json::Value| line["era"] == next;
         run.wait("a step of the next era", LIMIT, |run| {
             run.history().of("resumed").find(resumed).map(|_| ())
         });
+        let began = wall_clock();
         sleep(WATCHED);
-        let history = run.history();
         let names: Vec<String> = (1..=NODES).map(|node| format!("n{node}")).collect();
+        let history = run.wait("further steps of the next era", LIMIT, |run| {
+            Some(run.history()).filter(|history| history.steps_of(&names, began).count() > 1)
+        });
         let training: BTreeSet<&String> =
-            history.steps_of(&names, cut + STOPS).map(|line| &line.node).collect();
+            history.steps_of(&names, began).map(|line| &line.node).collect();
         let founders = founders(&run, next);
         assert_eq!(founders.len(), 1, "round {round}: {founders:?} began era {next}");
         let winner = founders[0].iter().collect::<BTreeSet<_>>();

@@ -8,7 +8,7 @@ use std::{
 
 use chaos_tests::{
     fake::{LOAD_MICROS, PROCESSOR},
-    harness::{Run, Setup, elastic, send},
+    harness::{Patience, Run, Setup, elastic, send},
 };
 use nix::sys::signal::{
     Signal::{SIGINT, SIGKILL, SIGTERM},
@@ -85,7 +85,7 @@ fn traj_1_a_stop_and_a_start_do_not_show() {
             }
             _ => ask(&run, &["stop"]),
         }
-        let status = run.end(Duration::from_secs(30));
+        let status = run.end(LIMIT);
         let saved = run.history().checkpoints().last().copied();
         eprintln!("{how}: exit {:?} at step {}, checkpoint {saved:?}", status.code(), run.step());
         assert_eq!(status.code(), Some(130), "{}", run.report());
@@ -125,7 +125,7 @@ fn traj_1_a_stop_below_min_nodes_saves_what_is_left() {
         run.history().of("planned").last()?["mesh"].as_array()?.is_empty().then_some(())
     });
     ask(&run, &["stop"]);
-    let status = run.end(Duration::from_secs(30));
+    let status = run.end(LIMIT);
     let saved = run.history().checkpoints().last().copied();
     eprintln!("stop-below: exit {:?} at step {}, checkpoint {saved:?}", status.code(), run.step());
     assert_eq!(status.code(), Some(130), "{}", run.report());
@@ -142,16 +142,13 @@ fn live_2_the_launcher_takes_everything_with_it() {
     let mut run = Run::start(fake("launcher", 3, 5));
     run.wait_step(5, LIMIT);
     kill(run.launcher().expect("the launcher runs"), SIGKILL).expect("it takes a signal");
-    let status = run.end(Duration::from_secs(5));
-    let started = Instant::now();
+    run.end(LIMIT);
+    let mut patience = Patience::new(run.folder(), LIMIT);
     while !run.processes().is_empty() {
-        assert!(started.elapsed() < Duration::from_secs(3), "orphans: {:?}", run.processes());
+        assert!(!patience.is_over(), "orphans: {:?}", run.processes());
         std::thread::sleep(Duration::from_millis(5));
     }
-    eprintln!(
-        "launcher: {status}, nothing left after {:.0} ms",
-        started.elapsed().as_secs_f64() * 1e3
-    );
+    assert!(run.step() < run.setup.steps, "the nodes went on without their launcher");
 }
 
 #[test]
@@ -160,7 +157,7 @@ fn live_2_a_worker_ends_with_its_agent() {
     run.wait_for_all_nodes();
     let worker = run.worker("n2").expect("a worker");
     assert!(send(run.agent("n2"), SIGKILL), "n2 runs");
-    run.wait("end of the worker", Duration::from_secs(2), |run| {
+    run.wait("end of the worker", LIMIT, |run| {
         run.processes().iter().all(|process| process.pid != worker.pid).then_some(())
     });
     run.settle();

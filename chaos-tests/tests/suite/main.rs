@@ -66,7 +66,7 @@ use std::{sync::OnceLock, time::Duration};
 
 use chaos_tests::harness::{Digests, Run, Setup, program};
 
-/// Longest time for a run of this suite, on a busy machine.
+/// The longest time for which a job may make no progress.
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Steps of a run of the fake trainer.

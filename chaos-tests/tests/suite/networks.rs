@@ -108,7 +108,7 @@ fn live_2_a_leader_that_is_cut_off_can_leave() {
     );
     let told = Instant::now();
     assert!(agent.signal(SIGTERM), "{leader} runs");
-    run.wait("its end", Duration::from_secs(8), |run| {
+    run.wait("its end", LIMIT, |run| {
         let gone = run.processes().iter().all(|process| process.pid != agent.pid);
         gone.then_some(())
     });

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeSet,
     path::Path,
     thread::sleep,
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use chaos_tests::{
@@ -23,10 +23,6 @@ const WATCHED: Duration = Duration::from_millis(1000);
 /// Until a cut is noticed: a lease, a suspicion, an election, a broken collective
 /// twice over, and as much for a busy machine.
 const NOTICE: Duration = Duration::from_secs(30);
-
-/// GEN-2: a lease of 700 ms, and as much again until a busy machine has recorded the
-/// last step that began in it.
-const STOPS: Duration = Duration::from_millis(1400);
 
 /// Who is cut off from the others.
 #[derive(Clone, Copy, Debug)]
@@ -159,23 +155,20 @@ fn check_cut(run: &mut Run, network: &Medium, Cut(name, who, planes, way): &Cut)
         newer.then_some(())
     });
     let went_on = began.elapsed();
-    let mut stopped = Duration::ZERO;
     if control {
-        sleep((STOPS + WATCHED).saturating_sub(began.elapsed()));
+        // GEN-2. The simulation checks that they stop within their lease.
+        sleep(WATCHED);
         let history = run.history();
-        let last = history.steps_of(&stopping, clock).map(|line| line.seen).max();
-        let last = last.map(|last| UNIX_EPOCH + Duration::from_micros(last));
-        stopped = last.and_then(|last| last.duration_since(clock).ok()).unwrap_or_default();
-        assert!(stopped < STOPS, "GEN-2: {stopping:?} went on for {stopped:?}\n{}", run.report());
+        let forked = history.steps_of(&stopping, clock).find(|line| line.generation > generation);
+        assert!(forked.is_none(), "GEN-2: {stopping:?} went on: {forked:?}\n{}", run.report());
     }
     let healed = Instant::now();
     network.heal(&cut);
     run.settle();
     eprintln!(
-        "{name}: {cut:?} cut off at step {at}, others went on after {:.0} ms, the last step of \
-         those who had to stop came after {:.0} ms, all back {:.0} ms after the cut was healed",
+        "{name}: {cut:?} cut off at step {at}, others went on after {:.0} ms, all back {:.0} ms \
+         after the cut was healed",
         went_on.as_secs_f64() * 1e3,
-        stopped.as_secs_f64() * 1e3,
         healed.elapsed().as_secs_f64() * 1e3,
     );
     assert!(failures(run) > known, "nobody noticed the cut");

@@ -1,16 +1,11 @@
 //! STEP-1, CKPT-1: a death in each phase of a step, of a recovery and of a
 //! checkpoint. Every phase is counted as hit, and the bits are those of a quiet run.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use chaos_tests::{
     fake::{Point, TRAPS},
-    harness::{Run, Setup, send},
+    harness::{Patience, Run, Setup, send},
 };
 use job::trust::PROOF;
 use nix::sys::signal::Signal::SIGKILL;
@@ -140,9 +135,9 @@ fn ckpt_1_a_leader_dies_while_it_commits_and_while_it_retires() {
         run.settle_mesh(3);
         let leader = run.wait("leader", SOON, Run::leader);
         let agent = run.agent(&leader).expect("it runs");
-        let until = Instant::now() + SOON;
+        let mut patience = Patience::new(run.folder(), SOON);
         while !work.is_going_on(&run) {
-            assert!(Instant::now() < until, "no {work:?}: {}", run.report());
+            assert!(!patience.is_over(), "no {work:?}: {}", run.report());
             std::thread::sleep(Duration::from_micros(200));
         }
         let hit = agent.signal(SIGKILL);

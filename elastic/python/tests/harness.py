@@ -16,7 +16,10 @@ SCRIPTS = Path(__file__).with_name("scripts")
 EXAMPLES = ROOT / "examples/python"
 PROGRAMS = Path(os.environ.get("ELASTIC_TEST_PROGRAMS", ROOT / "target/debug"))
 ELASTIC = PROGRAMS / "elastic"
-TIMEOUT = 400
+# Seconds for which a job may make no progress.
+PATIENCE = 300
+# A job may train for ever without doing what a test waits for.
+MAX_PERIODS = 4
 # Importing torch on every node starves the heartbeats of a small machine.
 PATIENT = "--elastic.failure_budget_ms=6000"
 
@@ -37,6 +40,16 @@ def weights(output: str) -> str:
     return str(re.findall(r"weights sha256 (\w{64})", output)[-1])
 
 
+def logged() -> int:
+    """The bytes of steps and events that jobs have logged below the current folder."""
+    total = 0
+    for folder, _, names in os.walk("."):
+        for name in {"metrics.jsonl", "events.jsonl"}.intersection(names):
+            with contextlib.suppress(FileNotFoundError):
+                total += Path(folder, name).stat().st_size
+    return total
+
+
 class Process:
     started: ClassVar[list["Process"]] = []
 
@@ -51,13 +64,29 @@ class Process:
         return self.log.read_text()
 
     def until(self, condition: Callable[[], object], interval: float = 0.05) -> None:
-        deadline = time.monotonic() + TIMEOUT
-        while not condition():
-            assert self.child.poll() is None and time.monotonic() < deadline, self.output()
-            time.sleep(interval)
+        """Fails if the process exits first, or after a whole period without progress."""
+        progress = self.progress()
+        for _ in range(MAX_PERIODS):
+            deadline = time.monotonic() + PATIENCE
+            while True:
+                has_exited = self.child.poll() is not None
+                if condition():
+                    return
+                assert not has_exited, self.output()
+                if time.monotonic() >= deadline:
+                    break
+                time.sleep(interval)
+            before, progress = progress, self.progress()
+            assert progress != before, f"no progress for {PATIENCE} s:\n{self.output()}"
+        raise AssertionError(f"still waiting after {MAX_PERIODS} periods:\n{self.output()}")
+
+    def progress(self) -> tuple[int, int]:
+        """Scripts without an agent only print."""
+        return logged(), self.log.stat().st_size
 
     def finish(self, code: int = 0) -> str:
-        assert self.child.wait(TIMEOUT) == code, self.output()
+        self.until(lambda: self.child.poll() is not None, 0.02)
+        assert self.child.returncode == code, self.output()
         return self.output()
 
     def kill(self) -> None:

@@ -17,7 +17,7 @@ use job::model::Footprint;
 pub(crate) const DEFAULTS: Options =
     Options { fast: false, cpu_offload: false, pinned_staging: false, muon: false, z_loss: 0.0 };
 
-/// The longest time for a job on a busy machine.
+/// The longest time for which a job may make no progress.
 pub(crate) const LIMIT: Duration = Duration::from_secs(240);
 
 /// A model of the family with two layers.

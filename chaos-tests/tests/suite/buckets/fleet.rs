@@ -5,13 +5,13 @@ use std::{
     fs,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use chaos_tests::{
     bucket::Bucket,
     fake,
-    harness::{Digests, History, Setup, dataset, elastic},
+    harness::{Digests, History, Patience, Setup, dataset, elastic},
 };
 use dcp::{Folder, folder::Record};
 use serde_json::Value;
@@ -144,12 +144,12 @@ impl Fleet {
 
     #[track_caller]
     pub(super) fn wait<T>(&mut self, what: &str, seen: impl Fn(&mut Self) -> Option<T>) -> T {
-        let until = Instant::now() + LIMIT;
+        let mut patience = Patience::new(self.root.path(), LIMIT);
         loop {
             if let Some(found) = seen(self) {
                 return found;
             }
-            assert!(Instant::now() < until, "timed out waiting for {what}");
+            assert!(!patience.is_over(), "timed out waiting for {what}");
             std::thread::sleep(Duration::from_millis(200));
         }
     }

@@ -7,12 +7,12 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use chaos_tests::{
     fake,
-    harness::{Digests, History, dataset, elastic, program},
+    harness::{Digests, History, Patience, dataset, elastic, program},
 };
 use serde_json::Value;
 
@@ -157,9 +157,9 @@ impl Nodes {
                 .collect::<Vec<_>>()
         };
         if !self.children.is_empty() || nodes.exists() {
-            let until = Instant::now() + LIMIT;
+            let mut patience = Patience::new(&self.folder, LIMIT);
             let mut found = addresses();
-            while found.is_empty() && Instant::now() < until {
+            while found.is_empty() && !patience.is_over() {
                 std::thread::sleep(POLL);
                 found = addresses();
             }
@@ -250,12 +250,12 @@ impl Nodes {
 
     #[track_caller]
     pub(crate) fn wait<T>(&mut self, what: &str, seen: impl Fn(&Self) -> Option<T>) -> T {
-        let until = Instant::now() + LIMIT;
+        let mut patience = Patience::new(&self.folder, LIMIT);
         loop {
             if let Some(found) = seen(self) {
                 return found;
             }
-            assert!(Instant::now() < until, "no {what}\n{}", self.report());
+            assert!(!patience.is_over(), "no {what}\n{}", self.report());
             std::thread::sleep(POLL * 5);
         }
     }
@@ -269,7 +269,7 @@ impl Nodes {
     /// Waits for a node's end: its exit code and what it said.
     #[track_caller]
     pub(crate) fn ended(&mut self, node: &str) -> (Option<i32>, String) {
-        let until = Instant::now() + LIMIT;
+        let mut patience = Patience::new(&self.folder, LIMIT);
         loop {
             let child = self.children.get_mut(node).expect("the node was started");
             if let Some(status) = child.try_wait().expect("it is a child") {
@@ -277,7 +277,7 @@ impl Nodes {
                 let said = fs::read_to_string(self.log(node)).unwrap_or_default();
                 return (status.code(), said);
             }
-            assert!(Instant::now() < until, "{node} does not end\n{}", self.report());
+            assert!(!patience.is_over(), "{node} does not end\n{}", self.report());
             std::thread::sleep(POLL);
         }
     }
