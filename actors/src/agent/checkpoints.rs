@@ -133,6 +133,12 @@ fn write_record(
     crate::breakpoint::Point::Committing.pass();
     let same =
         |known: &Record| matches!(known, Record::Commit(known) if known.stage == commit.stage);
+    // A caller without the job's state must not erase the marks of the other checkpoints.
+    let previous = match marks {
+        Some(_) => None,
+        None => Marks::read(folder, &folder.history().map_err(|error| error.to_string())?)?,
+    };
+    let marks = marks.or(previous.as_ref());
     append_unless(folder, era, &Record::Commit(commit.clone()), marks, |records| {
         Ok(records.iter().any(|(_, known)| same(known)))
     })

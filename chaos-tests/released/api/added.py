@@ -24,22 +24,23 @@ def can_grow(item: Json) -> bool:
 
 
 def main() -> None:
+    recorded = recorded_lines()
     try:
-        api = Api(load(document(HERE)), recorded_lines())
+        api = Api(load(document(HERE)), recorded)
     except OtherFormat as error:
-        print(f"lint: SKIPPED the check for new public items: {error}")
-        return
+        sys.exit(f"error: cannot check for new public items: {error}")
     listed = {line for line in LIST.read_text().splitlines() if not line.startswith("#")}
-    new = {label for label, _ in api.checks()} - api.released
+    # A new variant, field or trait changes the line of its type.
+    new = {label for label, line in api.lines() if line not in recorded}
     errors = [
-        f"`{label}` is a new public item: move it to an `unstable` module, or list it in {LIST}"
+        f"`{label}` is public, and new or extended: use an `unstable` module, or list it in {LIST}"
         for label in sorted(new - listed)
     ]
     errors += [f"{LIST} lists `{label}`, which is no new item" for label in sorted(listed - new)]
     errors += [
         f"mark the new public type `{paths[0]}` #[non_exhaustive]"
         for defined, paths in api.paths.items()
-        if set(paths) <= listed and defined in api.items and not can_grow(api.items[defined][1])
+        if not set(paths) & api.released and defined in api.items and not can_grow(api.items[defined][1])
     ]
     sys.exit("\n".join(f"error: {error}" for error in errors) or None)
 

@@ -92,11 +92,11 @@ class Api:
         return name if path in PRELUDE else path
 
     def lines(self) -> list[tuple[str, str]]:
-        """Label and code of every check, sorted by label."""
+        """Label and line of every check, sorted by label."""
         lines = set()
         for label, code in self.checks():
             try:
-                lines.add((label, code()))
+                lines.add((label, f"const _: () = {{ {code()} }}; // {label}"))
             except Unnameable as error:
                 print(f"not checked: {label}: {error} has no public path", file=sys.stderr)
         return sorted(lines)

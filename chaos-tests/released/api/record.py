@@ -27,11 +27,7 @@ def main() -> None:
     known = recorded_lines(without=fixture)
     listed = exceptions.read_text().splitlines() if exceptions.exists() else []
     broken = {line.split(": ")[0] for line in listed}
-    lines = [
-        f"const _: () = {{ {code} }}; // {label}"
-        for label, code in Api(crates, known).lines()
-        if label not in broken
-    ]
+    lines = [line for label, line in Api(crates, known).lines() if label not in broken]
     lines = [line for line in lines if line not in known]
     header = f"// The public API of {args.name}, written by record.py. Do not edit."
     fixture.write_text("\n".join([header, *lines, ""]))

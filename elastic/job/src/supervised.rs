@@ -161,8 +161,23 @@ impl Supervised {
             }
             FromWorker::Finished(finished) => report.finished = Some(finished),
             FromWorker::Failed(_, why) => report.state = WorkerState::Fatal(why),
-            // The agent handles all other messages.
-            _ => return Urgency::Routine,
+            FromWorker::Beat
+            | FromWorker::TurnedAway { .. }
+            | FromWorker::Broke(_)
+            | FromWorker::Activity(_)
+            | FromWorker::Crashed(_)
+            | FromWorker::Health(_)
+            | FromWorker::OutOfData(_)
+            | FromWorker::Validated { .. }
+            | FromWorker::SaveInterrupted(..)
+            | FromWorker::TokensSeen(..)
+            | FromWorker::RecoverySave(..)
+            | FromWorker::AskOutlook
+            | FromWorker::HandsOver
+            | FromWorker::ConnectedInBackground(_)
+            | FromWorker::LossRise(_)
+            | FromWorker::SpikeSkipped(_)
+            | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }
         Urgency::Now
     }

@@ -335,18 +335,20 @@ fn records(dump: &Path) -> Vec<String> {
 
 fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut lines: BTreeMap<(u64, u64, u64), String> = BTreeMap::new();
-    let mut explosions = std::collections::BTreeSet::new();
+    let mut explosions = BTreeMap::new();
     for text in logs {
         let mut within = (0, 0, 0);
         for line in text.lines() {
             let Ok(value) = serde_json::from_str::<serde_json::Value>(line) else { continue };
             let number = |field: &str| value.get(field).and_then(serde_json::Value::as_u64);
             // Older releases recorded these on every node, without an index.
-            if let Some(kind @ ("loss_exploded" | "loss_recovered")) = value["kind"].as_str()
-                && number("index").is_none()
-                && !explosions.insert((kind.to_owned(), number("first"), number("exploded")))
-            {
-                continue;
+            if let Some(kind @ ("loss_exploded" | "loss_recovered")) = value["kind"].as_str() {
+                let key = (kind.to_owned(), number("first"), number("exploded"));
+                if number("index").is_none() {
+                    explosions.entry(key).or_insert(Some((number("seen"), line.to_owned())));
+                    continue;
+                }
+                explosions.insert(key, None);
             }
             // What only this node saw has no place in the log.
             let Some(index) = number("index") else {
@@ -360,6 +362,8 @@ fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
             lines.entry(within).or_insert_with(|| line.to_owned());
         }
     }
+    let unindexed = explosions.into_values().flatten();
+    lines.extend(unindexed.map(|(seen, line)| ((u64::MAX, seen.unwrap_or_default(), 0), line)));
     lines.into_values().collect()
 }
 

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use job::health::Health;
+use job::{health::Health, unstable::backoff};
 
 use super::Context;
 
 /// Step timeouts for which a slow worker stands by the first time. Trying it again costs two
 /// reshardings, so the time doubles.
 const STANDBY: u32 = 30;
-const MAX_DOUBLINGS: u32 = 5;
+const MAX_FACTOR: u32 = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
@@ -67,12 +67,13 @@ impl Findings {
 
     /// A standby is not measured, so its slowdown expires (SLOW-1).
     pub(super) fn tick(&mut self, cx: &Context, rank: Option<u32>) {
+        let first = cx.timeouts.step * STANDBY;
         if rank.is_some() {
             self.ranked_at = cx.now();
-        } else if cx.since(self.ranked_at) > cx.timeouts.step * (STANDBY << self.retries)
+        } else if cx.since(self.ranked_at) > backoff(first, first * MAX_FACTOR, self.retries)
             && self.health.as_mut().and_then(|health| health.slowdown.take()).is_some()
         {
-            self.retries = (self.retries + 1).min(MAX_DOUBLINGS);
+            self.retries += 1;
         }
     }
 }

@@ -152,7 +152,7 @@ impl Agent {
         for event in events {
             self.cx.emit(Effect::Record(Record::Event(self.cx.job.era, index, event.clone())));
             if let Some(leadership) = &mut self.leadership {
-                leadership.on_event(&mut self.cx, &event);
+                leadership.on_event(&mut self.cx, &event, self.has_replayed);
             }
             let (state, leads) = (Arc::clone(&self.cx.job), self.leads() && self.has_replayed);
             self.cx.emit(Effect::Notice(Notice::Event { event, state, leads }));

@@ -258,8 +258,9 @@ impl Leadership {
         }
     }
 
+    /// `is_news` is false while a restarted node replays its log.
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event) {
+    pub(super) fn on_event(&mut self, cx: &mut Context, event: &Event, is_news: bool) {
         self.planner.on_event(event, event.failure_kind(&cx.job), cx.at);
         match event {
             Event::Planned { .. } => self.deadlines.on_planned(cx.now()),
@@ -283,6 +284,7 @@ impl Leadership {
                 cx.write(Write::Retire { era: cx.job.era, through: *step, verified });
             }
             Event::JobFailed { .. } => self.commits.clear(),
+            Event::LossExploded { .. } | Event::LossRecovered { .. } if !is_news => {}
             Event::LossExploded { rise, checkpoint } => cx.warn(match checkpoint {
                 Some(step) => format!("{rise}. The checkpoint of step {step} is kept"),
                 None => format!("{rise}. There is no checkpoint from before"),

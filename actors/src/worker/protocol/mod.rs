@@ -19,7 +19,7 @@ use job::{
     failure::{FailureKind, legacy},
     message::Broken,
     plan::{Plan, Restore, Shard, Stop},
-    report::{Position, ResumeTiming, SaveFailed, Sealed},
+    report::{Position, ResumeTiming, Sealed},
     spec::JobSpec,
     storage::Retry,
     unstable::{FromWorker, JobSettings, ToWorker},
@@ -96,6 +96,8 @@ struct Membership {
     saved: Option<Step>,
     /// The trainer has ended training at the step that it holds.
     stopped_early: bool,
+    /// That step was saved before the stop, and a callback may have changed the state since.
+    saved_before_stop: bool,
 }
 
 #[derive(Debug)]
@@ -112,9 +114,6 @@ pub struct Protocol {
     writing: bool,
     /// The latest write failed, and has not been reported as a failed save.
     interrupted: bool,
-    /// A failed write of the step that is held. It is reported once training goes on, because the
-    /// trainer may still stop here, and the leader discards a save that is reported.
-    failed_save: Option<SaveFailed>,
     /// The step of the job's newest checkpoint, once the agent has told it.
     committed: Option<Step>,
     background: background::Background,
@@ -169,7 +168,6 @@ impl Protocol {
             },
             writing: false,
             interrupted: false,
-            failed_save: None,
             committed: None,
             operations: 0,
             now: Duration::ZERO,
@@ -350,9 +348,6 @@ impl Protocol {
 
     /// Ends whichever wait is over.
     fn advance(&mut self) {
-        if let Some(failed) = self.failed_save.take() {
-            self.defer_or_report(failed);
-        }
         let replanned = self.unanswered.is_some();
         let aborted = self.is_aborted();
         let hurried = self.member.as_ref().is_some_and(|member| member.hurried);
@@ -434,6 +429,7 @@ impl Protocol {
             retry: None,
             saved: None,
             stopped_early: false,
+            saved_before_stop: false,
         });
     }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use job::{
     Step,
     plan::Purpose,
-    report::{Progress, ResumeTiming, SaveFailed},
+    report::{Progress, ResumeTiming},
     storage::Retry,
     unstable::FromWorker,
 };
@@ -52,12 +52,10 @@ impl Protocol {
     pub(super) fn stop_early(&mut self) {
         let Some(member) = &mut self.member else { return };
         member.stopped_early = true;
-        if member.saved != Some(self.held.step) {
-            return self.save(Kind::Regular);
-        }
-        self.state = State::Flushing;
-        if let Some(failed) = self.failed_save.take() {
-            self.on_failed_write(failed);
+        member.saved_before_stop = member.saved == Some(self.held.step);
+        match member.saved_before_stop {
+            true => self.state = State::Flushing,
+            false => self.save(Kind::Regular),
         }
     }
 
@@ -137,42 +135,29 @@ impl Protocol {
         purpose == Some(Purpose::SaveAndStop) || self.held.step >= self.last_step()
     }
 
+    /// STORE-1: a failed last save is repeated by its rank alone, from the unchanged state. Any
+    /// other is replaced by a save of a later step or, after an early stop, of a new generation.
     pub(super) fn on_written(&mut self, report: FromWorker) {
         self.writing = false;
-        self.save_timer.on_written(matches!(report, FromWorker::SaveFailed(_)), self.now);
-        match report {
-            FromWorker::SaveFailed(failed) => self.on_failed_write(failed),
-            report => self.report(report),
-        }
-    }
-
-    /// STORE-1: a failed last save is repeated by its rank alone, from the unchanged state. Any
-    /// other is replaced by a save of a later step.
-    fn on_failed_write(&mut self, failed: SaveFailed) {
+        let FromWorker::SaveFailed(failed) = &report else {
+            self.save_timer.on_written(false, self.now);
+            return self.report(report);
+        };
+        self.save_timer.on_written(true, self.now);
         // The result may overtake that of the snapshot.
         let waits =
             matches!(self.state, State::Flushing | State::Running(Operation::Snapshot { .. }));
         let (is_last, longest) = (self.is_last_save(), self.max_retry_pause());
-        if let Some(member) = self.member.as_mut().filter(|_| waits && is_last) {
+        let member = self.member.as_mut().filter(|member| !member.saved_before_stop);
+        if let Some(member) = member.filter(|_| waits && is_last) {
             let retry = *member.retry.insert(Retry::after(member.retry, self.now, longest));
             if self.now.saturating_sub(retry.since) < self.job.storage_timeout {
                 self.interrupted = true;
-                return self.report(FromWorker::SaveInterrupted(failed.step, failed.why));
+                let (step, why) = (failed.step, failed.why.clone());
+                return self.report(FromWorker::SaveInterrupted(step, why));
             }
         }
-        self.defer_or_report(failed);
-    }
-
-    /// Keeps a failed save for as long as an early stop can make it the last one.
-    pub(super) fn defer_or_report(&mut self, failed: SaveFailed) {
-        let is_own = self.member.as_ref().is_some_and(|member| {
-            (member.plan.era, member.plan.generation) == (failed.era, failed.generation)
-        });
-        let may_stop = failed.step == self.held.step && !self.held.prepared && !self.is_last_save();
-        match is_own && may_stop {
-            true => self.failed_save = Some(failed),
-            false => self.report(FromWorker::SaveFailed(failed)),
-        }
+        self.report(report);
     }
 
     pub(super) fn on_flushed(&mut self) {

@@ -53,21 +53,23 @@ impl Invariant for NoFork {
 
     /// What an older era did beside a newer one is nowhere to be found.
     fn end(&mut self, world: &World, _: &Chronicle) -> Result<(), String> {
-        let (mut newest, mut stages) = (0, std::collections::BTreeSet::new());
+        let (mut newest, mut latest) = (0, None);
         for (number, record) in world.ledger()? {
             match record {
                 Record::Reform { era, .. } if era != newest + 1 => {
                     return Err(format!("record {number} begins era {era} after era {newest}"));
                 }
                 Record::Reform { era, .. } => newest = era,
-                // A job that ends with a recovery checkpoint repeats its record.
-                Record::Commit(commit) if !stages.insert(commit.stage.clone()) => {}
+                // A job that ends with a recovery checkpoint repeats its record, once.
+                Record::Commit(commit)
+                    if latest.take_if(|stage| *stage == commit.stage).is_some() => {}
                 Record::Commit(commit) if commit.era != newest => {
                     let own = commit.era;
                     return Err(format!(
                         "record {number} is of era {own}, and era {newest} goes on"
                     ));
                 }
+                Record::Commit(commit) => latest = Some(commit.stage),
                 _ => {}
             }
         }

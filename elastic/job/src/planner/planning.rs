@@ -11,7 +11,7 @@ use crate::{
     planner::{
         Limits, Observed, View,
         agreement::{self, Canary},
-        cover,
+        cover, ending,
         growth::{grows, settled},
         handover::{self, Save},
         mesh::{
@@ -289,7 +289,7 @@ fn cause(
         None if handover::train_on(state, view, &leaving, wanted) => None,
         _ => Some(leave),
     };
-    if let Some(reason) = graceful {
+    if let Some(reason) = graceful.or_else(|| ending::early_stop_unsaved(state, view)) {
         return because(Stop::AtStepBoundary, false, reason);
     }
     if *wanted == plan.members || !is_training(state, view) {

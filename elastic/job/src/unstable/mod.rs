@@ -1,8 +1,9 @@
 //! The vocabulary of a running job: commands, events, messages and settings.
 //!
 //! Nothing here is a stable interface. The enums are exhaustive and their handlers have no wildcard
-//! arms, so the compiler finds every place that must handle a new variant. The released types of
-//! the same names are converted in `crate::compat`, which a new variant does not touch.
+//! arms, so the compiler finds every place that must handle a new variant. Only filters, which look
+//! for particular variants, have them. The released types of the same names are converted in
+//! `crate::compat`, which a new variant does not touch.
 
 mod command;
 mod event;

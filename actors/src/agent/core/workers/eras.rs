@@ -75,7 +75,26 @@ impl Worker {
             | FromWorker::LossRise(_)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Failed(..) => true,
-            _ => self.rejoining.is_none(),
+            FromWorker::Ready { .. }
+            | FromWorker::TurnedAway { .. }
+            | FromWorker::Beat
+            | FromWorker::Sealed(_)
+            | FromWorker::Accuses { .. }
+            | FromWorker::Broke(_)
+            | FromWorker::Restored(_)
+            | FromWorker::Step(_)
+            | FromWorker::Resumed(_)
+            | FromWorker::Unloadable { .. }
+            | FromWorker::Validated { .. }
+            | FromWorker::Finished(_)
+            | FromWorker::OutOfData(_)
+            | FromWorker::TokensSeen(..)
+            | FromWorker::RecoverySave(..)
+            | FromWorker::AskOutlook
+            | FromWorker::HandsOver
+            | FromWorker::ConnectedInBackground(_)
+            | FromWorker::SpikeSkipped(_)
+            | FromWorker::TaskProgress { .. } => self.rejoining.is_none(),
         }
     }
 }
