@@ -17,6 +17,7 @@ mod step;
 mod trainer;
 
 use std::{
+    collections::BTreeMap,
     process::ExitCode,
     sync::{Mutex, PoisonError, mpsc},
 };
@@ -116,6 +117,8 @@ fn await_exit() -> ! {
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("DEFAULT_SEED", Config::default().training.seed)?;
     module.add("NCCL_ENVIRONMENT", transport::collective::NCCL_ENVIRONMENT.to_vec())?;
+    let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
+    module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
     module.add_function(wrap_pyfunction!(train_alone, module)?)?;
     module.add_class::<sharded::Collectives>()?;
     module.add_class::<Worker>()

@@ -31,6 +31,8 @@ mod sharded;
 pub mod spares;
 mod store;
 pub mod transfer;
+#[doc(hidden)]
+pub mod unstable;
 
 pub use balance::ComputeTimer;
 pub use buffer::{Buffer, Rows};

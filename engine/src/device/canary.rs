@@ -3,6 +3,7 @@
 //! before any collective can block that.
 
 use sha2::{Digest, Sha256};
+use shards::unstable::optimizer::ElementWise;
 use tch::{Kind, Tensor};
 
 use super::{Flat, cuda};
@@ -12,7 +13,7 @@ use crate::{
     ffi,
     layout::Declaration,
     model::{Chain, Error, MicroBatch, Recompute, Shape},
-    optimizer::{AdamW, Update, rules::Optimizer},
+    optimizer::{AdamW, Update},
     random::Stream,
 };
 
@@ -87,7 +88,7 @@ fn update(weights: &Flat, gradient: &Flat) -> Result<Vec<f32>, Error> {
     let update = Update { lr: 1e-3, number: 1, scale: 0.5, clip: 0.25, decay: true };
     let zeros = || Flat::empty(weights.len(), Kind::Float, gradient.device())?.filled(0.0);
     let mut state = [weights.to_device(gradient.device())?, zeros()?, zeros()?];
-    Optimizer::apply(&adamw, update, &mut state, gradient.slice(0..gradient.len())?, None)?;
+    ElementWise::Adam(adamw).apply(update, &mut state, gradient, usize::MAX)?;
     Ok(state[0].to_device(tch::Device::Cpu)?.values().to_vec())
 }
 

@@ -1,5 +1,7 @@
 DEFAULT_SEED: int
 NCCL_ENVIRONMENT: list[tuple[str, str]]
+# The optimizers of shard=True, with the names of their state tensors.
+OPTIMIZER_STATE: dict[str, list[str]]
 
 class Worker:
     config: str

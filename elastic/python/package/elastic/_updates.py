@@ -2,8 +2,11 @@
 
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
-from torch.optim import SGD, Adam, AdamW, Optimizer
+from torch.optim import Optimizer
+
+from _elastic.native import OPTIMIZER_STATE
 
 from ._optimizers import members
 
@@ -12,11 +15,11 @@ OPTIONS = ("amsgrad", "maximize", "nesterov", "dampening", "differentiable")
 
 
 class Settings(NamedTuple):
+    optimizer: str
     lr: float
     weight_decay: float
-    betas: tuple[float, float] | None
+    betas: tuple[float, float]
     eps: float
-    decoupled: bool
     momentum: float
 
 
@@ -29,19 +32,20 @@ class Plan(NamedTuple):
 def settings(optimizer: Optimizer, group: dict[str, Any]) -> Settings:
     if option := next((name for name in OPTIONS if group.get(name)), None):
         raise ValueError(f"shard=True does not support {option} in {type(optimizer).__name__}")
+    name = "AdamW" if group.get("decoupled_weight_decay") else type(optimizer).__name__
+    beta1, beta2 = map(float, group.get("betas", (0, 0)))
     lr, decay = float(group["lr"]), float(group["weight_decay"])
-    if type(optimizer) is SGD:
-        return Settings(lr, decay, None, 0.0, False, float(group["momentum"]))
-    decoupled = type(optimizer) is AdamW or bool(group.get("decoupled_weight_decay"))
-    beta1, beta2 = map(float, group["betas"])
-    return Settings(lr, decay, (beta1, beta2), float(group["eps"]), decoupled, 0.0)
+    eps, momentum = float(group.get("eps", 0)), float(group.get("momentum", 0))
+    return Settings(name, lr, decay, (beta1, beta2), eps, momentum)
 
 
 def check_optimizer(optimizer: Optimizer) -> None:
     for one in members(optimizer):
         name = type(one).__name__
-        if type(one) not in (Adam, AdamW, SGD):
-            raise TypeError(f"shard=True needs Adam, AdamW or SGD of torch.optim, not {name}")
+        if name not in OPTIMIZER_STATE or type(one) is not getattr(torch.optim, name):
+            *others, last = OPTIMIZER_STATE
+            choices = f"{', '.join(others)} or {last}"
+            raise TypeError(f"shard=True needs {choices} of torch.optim, not {name}")
         if any(one.state.values()):
             raise ValueError(f"{name} has state already, which shard=True cannot take over")
         if one._optimizer_step_pre_hooks or one._optimizer_step_post_hooks:
@@ -56,8 +60,7 @@ class Updates:
     def __init__(self, optimizer: Optimizer, parameters: list[Tensor]) -> None:
         self.members, self.parameters = members(optimizer), parameters
         self.counts = [0] * len(parameters)
-        only_sgd = all(type(one) is SGD for one in self.members)
-        self.slots = ["momentum_buffer"] if only_sgd else ["exp_avg", "exp_avg_sq"]
+        self.slots = max((OPTIMIZER_STATE[type(one).__name__] for one in self.members), key=len)
         for one in self.members:
             # Otherwise a scheduler warns that it was stepped first.
             one._opt_called = True

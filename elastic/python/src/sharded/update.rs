@@ -4,14 +4,12 @@
 use std::sync::Arc;
 
 use job::Step;
-use pyo3::FromPyObject;
+use pyo3::{exceptions::PyValueError, prelude::*};
 use shards::{
-    Buffer, Result, Sharded, Tensors,
+    Result, Sharded, Tensors,
     layout::Layout,
-    optimizer::{
-        adamw::{AdamW, Update},
-        sgd::Sgd,
-    },
+    optimizer::adamw::Update,
+    unstable::optimizer::{self, Hyperparameters, Row},
 };
 
 use super::Shards;
@@ -20,13 +18,18 @@ use crate::block::Block;
 /// Python's `Settings`, of one parameter group in one step.
 #[derive(FromPyObject)]
 struct Settings {
+    #[pyo3(from_py_with = row)]
+    optimizer: &'static Row,
     lr: f64,
     weight_decay: f64,
-    /// `None` for SGD.
-    betas: Option<(f64, f64)>,
+    betas: (f64, f64),
     eps: f64,
-    decoupled: bool,
     momentum: f64,
+}
+
+fn row(name: &Bound<'_, PyAny>) -> PyResult<&'static Row> {
+    optimizer::find(&name.extract::<String>()?)
+        .ok_or_else(|| PyValueError::new_err(format!("shard=True does not support {name}")))
 }
 
 /// Python's `Plan`.
@@ -65,45 +68,14 @@ impl Plan {
             if number == 0 {
                 continue;
             }
-            let Settings { lr, weight_decay, betas, eps, decoupled, momentum } = self.groups[group];
-            let update = Update { lr, number, scale, clip, decay: true };
+            let Settings { optimizer, lr, weight_decay, betas, eps, momentum } = self.groups[group];
+            let optimizer =
+                (optimizer.build)(&Hyperparameters { betas, eps, weight_decay, momentum });
             let at = |tensor: &Sharded<Block>| tensor.at(&slice.elements);
-            let (mut weights, mut first, gradient) =
-                (at(&tensors.weights)?, at(&tensors.slots[0])?, at(gradient)?);
-            let gpu = Block::kernels(weights.device())?;
-            let Some((beta1, beta2)) = betas else {
-                let sgd = Sgd { momentum, weight_decay };
-                match gpu {
-                    Some(gpu) => gpu.sgd(&sgd, update, [&weights, &first, &gradient])?,
-                    None => sgd.apply(
-                        update,
-                        values(&mut weights)?,
-                        values(&mut first)?,
-                        gradient.view()?.typed()?,
-                    ),
-                }
-                continue;
-            };
-            let (adam, mut second) =
-                (AdamW { beta1, beta2, eps, weight_decay, decoupled }, at(&tensors.slots[1])?);
-            match gpu {
-                Some(gpu) => gpu.adam(&adam, update, [&weights, &first, &second, &gradient])?,
-                None => {
-                    let (first, second) = (values(&mut first)?, values(&mut second)?);
-                    adam.apply(
-                        update,
-                        values(&mut weights)?,
-                        first,
-                        second,
-                        gradient.view()?.typed()?,
-                    );
-                }
-            }
+            let mut buffers = tensors.all().map(at).collect::<Result<Vec<_>>>()?;
+            let update = Update { lr, number, scale, clip, decay: true };
+            optimizer.apply(update, &mut buffers, &at(gradient)?, usize::MAX)?;
         }
         Ok(())
     }
-}
-
-fn values(block: &mut Block) -> Result<&mut [f32]> {
-    Ok(block.view_mut()?.typed()?)
 }

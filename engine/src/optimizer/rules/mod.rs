@@ -1,16 +1,15 @@
 //! What an optimizer declares, and which one each parameter has.
 //!
-//! A new optimizer is a file here that implements [`Optimizer`], and a row in [`ROWS`]. The key
-//! `optimizer.name` offers it under that row's name.
+//! Element-wise optimizers come from the table in [`shards::unstable::optimizer`]. Any other is a
+//! file here that implements [`Optimizer`], and an arm in [`Optimizers::new`].
 
-mod adam;
 mod muon;
-mod sgd;
 
 use std::fmt::Debug;
 
 use dcp::Value;
 use job::optimizer::ParamGroup;
+use shards::unstable::optimizer::{self as table, ElementWise, Hyperparameters, MOMENTS};
 use tch::Tensor;
 
 use super::Update;
@@ -20,26 +19,6 @@ use crate::{
     layout::{Layout, Param},
     model::Error,
 };
-
-const ROWS: &[Row] = &[
-    Row { name: "AdamW", state: MOMENTS, choose: adam::decoupled },
-    Row { name: "Adam", state: MOMENTS, choose: adam::coupled },
-    // Released checkpoints and digests have a second moment of zeros.
-    Row { name: "SGD", state: MOMENTS, choose: sgd::choose },
-    // A matrix's momentum is its first moment, and its second stays zero.
-    Row { name: "Muon", state: MOMENTS, choose: muon::choose },
-];
-
-const MOMENTS: &[&str] = &["exp_avg", "exp_avg_sq"];
-
-struct Row {
-    name: &'static str,
-    /// The names of its state tensors in checkpoints. They have their parameter's shape and start at
-    /// zero. The engine shards, copies, saves and hashes them.
-    state: &'static [&'static str],
-    /// Makes the optimizer of one parameter.
-    choose: fn(&mut Settings) -> Box<dyn Optimizer>,
-}
 
 /// The same elements of the weights and of each state tensor.
 pub(crate) type Buffers = [Flat];
@@ -75,21 +54,21 @@ pub(crate) trait MatrixRule {
     fn direction(&self, matrix: &Tensor) -> Result<Tensor, Error>;
 }
 
-/// What a row chooses by.
+/// What a parameter's optimizer is chosen by.
 struct Settings<'a> {
-    config: &'a config::Optimizer,
     options: &'a Options,
     param: &'a Param,
     group: Option<&'a ParamGroup>,
-    weight_decay: f64,
-    /// The peak learning rate, before the group's factor. A row may change it.
+    hyperparameters: Hyperparameters,
+    /// The peak learning rate, before the group's factor. An optimizer may change it.
     lr: f64,
 }
 
 /// The optimizers of all parameters.
 #[derive(Debug)]
 pub(crate) struct Optimizers {
-    /// See [`Row::state`].
+    /// The names of the state tensors in checkpoints. The engine shards, copies, saves and hashes
+    /// them.
     pub(crate) state: &'static [&'static str],
     /// In declared order.
     chosen: Vec<Chosen>,
@@ -110,8 +89,18 @@ impl Optimizers {
     ) -> Result<Self, config::Error> {
         let invalid = |key, value, rule| config::Error::Invalid { key, value, rule };
         let name = options.optimizer.clone().unwrap_or_else(|| format!("{:?}", config.name));
-        let Some(row) = ROWS.iter().find(|row| row.name.eq_ignore_ascii_case(&name)) else {
-            return Err(invalid("optimizer.name", name, "there is no such optimizer".into()));
+        type Choose<'a> = &'a dyn Fn(&mut Settings) -> Box<dyn Optimizer>;
+        let (state, choose): (_, Choose) = match table::find(&name) {
+            Some(row) => (
+                // SGD's checkpoints and digests have a second moment of zeros.
+                if row.name == "SGD" { MOMENTS } else { row.state },
+                &move |settings| Box::new((row.build)(&settings.hyperparameters)),
+            ),
+            // A matrix's momentum is its first moment, and its second stays zero.
+            None if name.eq_ignore_ascii_case("Muon") => (MOMENTS, &muon::choose),
+            None => {
+                return Err(invalid("optimizer.name", name, "there is no such optimizer".into()));
+            }
         };
         let (params, groups) = (layout.lane(0), &options.param_groups);
         let names: Vec<_> = params.iter().map(Param::key).collect();
@@ -122,12 +111,14 @@ impl Optimizers {
         let choose = |(param, group): (&Param, Option<&ParamGroup>)| {
             let usual = if param.decay { config.weight_decay } else { 0.0 };
             let weight_decay = group.and_then(|group| group.weight_decay).unwrap_or(usual);
-            let mut settings =
-                Settings { config, options, param, group, weight_decay, lr: config.lr };
-            let optimizer = (row.choose)(&mut settings);
+            let config::Optimizer { lr, beta1, beta2, eps, momentum, .. } = *config;
+            let hyperparameters =
+                Hyperparameters { betas: (beta1, beta2), eps, weight_decay, momentum };
+            let mut settings = Settings { options, param, group, hyperparameters, lr };
+            let optimizer = choose(&mut settings);
             Chosen { optimizer, lr: settings.lr * group.map_or(1.0, |group| group.lr_scale) }
         };
-        Ok(Self { state: row.state, chosen: params.iter().zip(groups).map(choose).collect() })
+        Ok(Self { state, chosen: params.iter().zip(groups).map(choose).collect() })
     }
 
     /// That of the parameter with this index in [`Layout::params`].
@@ -147,19 +138,18 @@ impl Chosen {
     }
 }
 
-/// Runs an element-wise update over the weights and two moments on the host, on the compute threads.
-fn on_host(
-    buffers: &mut Buffers,
-    gradient: &Flat,
-    apply: impl Fn([&mut [f32]; 3], &[f32]) + Sync,
-) -> Result<(), Error> {
-    let [weights, first, second] = buffers else { return Err(Error::torch("a moment is missing")) };
-    let length = threads::part_len(gradient.len(), 1);
-    let [weights, first, second] =
-        [weights, first, second].map(|all| all.values_mut::<f32>().chunks_mut(length));
-    let parts = weights.zip(first.zip(second)).zip(gradient.values::<f32>().chunks(length));
-    threads::for_each(parts, |((weights, (first, second)), gradient)| {
-        apply([weights, first, second], gradient)
-    });
-    Ok(())
+impl Optimizer for ElementWise {
+    fn options(&self) -> Vec<(&'static str, Value)> {
+        Self::options(self)
+    }
+
+    fn apply(
+        &self,
+        update: Update,
+        buffers: &mut Buffers,
+        gradient: Flat,
+        _: Option<Flat>,
+    ) -> Result<(), Error> {
+        Ok(Self::apply(self, update, buffers, &gradient, threads::part_len(gradient.len(), 1))?)
+    }
 }

@@ -11,7 +11,7 @@ use dcp::Value;
 use job::optimizer::MuonOptions;
 use tch::{Kind, Tensor};
 
-use super::{Buffers, MatrixRule, Optimizer, Settings, Update, adam};
+use super::{Buffers, ElementWise, MatrixRule, Optimizer, Settings, Update};
 use crate::{device::Flat, model::Error};
 
 /// Of the quintic iteration.
@@ -28,7 +28,7 @@ struct Muon {
 }
 
 pub(super) fn choose(settings: &mut Settings) -> Box<dyn Optimizer> {
-    let Settings { param, group, weight_decay, .. } = *settings;
+    let Settings { param, group, hyperparameters, .. } = *settings;
     let options = settings.options.muon;
     // The biases of stacked experts have two dimensions too.
     let is_layer_weight = param.key().starts_with("layers.") && !param.key().ends_with("bias");
@@ -41,9 +41,9 @@ pub(super) fn choose(settings: &mut Settings) -> Box<dyn Optimizer> {
                 true => 0.2 * (rows.max(columns) as f64).sqrt(),
                 false => (rows as f64 / columns as f64).max(1.0).sqrt(),
             };
-            Box::new(Muon { options, weight_decay, adjustment })
+            Box::new(Muon { options, weight_decay: hyperparameters.weight_decay, adjustment })
         }
-        _ => adam::decoupled(settings),
+        _ => Box::new(ElementWise::adam(&hyperparameters, true)),
     }
 }
 
