@@ -22,6 +22,8 @@ mod resilience;
 mod state;
 mod train;
 pub mod tree;
+#[doc(hidden)]
+pub mod unstable;
 
 pub use config::{Config, Options};
 pub use device::{

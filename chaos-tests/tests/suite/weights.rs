@@ -28,21 +28,33 @@ fn with(name: &'static str, nodes: u32, arguments: &[&str], from: Option<&Path>)
     Run::start(setup)
 }
 
-/// TRAJ-1.
+/// TRAJ-1. `both` is what `auto` means for a large model.
 #[test]
-fn checksums_take_the_place_of_sha256_on_any_mesh() {
-    let [replicated, sharded] = ["NO_SHARD", "FULL_SHARD"].map(|sharding| {
-        let keys = ["elastic.final_digest=checksum", &format!("parallelism.sharding={sharding}")];
-        let arguments = keys.map(|key| format!("--{key}")).into();
+fn checksums_come_beside_sha256_or_in_its_place_on_any_mesh() {
+    let [alone, both] = [("checksum", "NO_SHARD"), ("both", "FULL_SHARD")].map(|(kind, mode)| {
+        let arguments = vec![
+            format!("--elastic.final_digest={kind}"),
+            format!("--parallelism.sharding={mode}"),
+        ];
         let mut run = Run::start(Setup { steps: 2, arguments, ..real("checksums", 2) });
         assert!(run.end(LIMIT).success(), "{}", run.report());
         let summary = run.summary();
-        assert_eq!((summary.weights_sha256, summary.state_sha256), (None, None));
-        [summary.weights_checksum, summary.state_checksum, summary.loss_sha256]
-            .map(|digest| digest.expect("a finished run has digests"))
+        let output = fs::read_to_string(run.folder().join("run.log")).expect("the output");
+        let expected =
+            [("checksum", &summary.weights_checksum), ("sha256", &summary.weights_sha256)]
+                .map(|(kind, digest)| Some(format!("weights {kind} {}", digest.as_ref()?)));
+        let printed = output.lines().filter(|line| line.starts_with("weights "));
+        assert!(printed.eq(expected.iter().flatten()), "{output}");
+        assert!(!output.contains("checksums:"), "{output}");
+        assert_eq!(output.contains("computing sha256: "), kind == "both", "{output}");
+        summary
     });
-    assert_eq!(replicated, sharded);
-    assert_eq!(sharded.map(|digest| digest.len()), [16, 16, 64]);
+    assert_eq!((alone.weights_sha256, alone.state_sha256), (None, None));
+    let lengths = [both.weights_sha256, both.state_sha256].map(|digest| Some(digest?.len()));
+    assert_eq!(lengths, [Some(64); 2]);
+    let sums = [both.weights_checksum, both.state_checksum, both.loss_sha256];
+    assert_eq!(sums, [alone.weights_checksum, alone.state_checksum, alone.loss_sha256]);
+    assert_eq!(sums.map(|digest| digest.unwrap_or_default().len()), [16, 16, 64]);
 }
 
 /// TRAJ-1: however a job came by its state, it goes on with the same bits.

@@ -30,6 +30,13 @@ fn refuse(text: &str, arguments: &[&str], expected: &str) {
 }
 
 #[test]
+fn a_large_model_ends_with_both_kinds_of_digest_by_default() {
+    let kind = Config::default().elastic.final_digest;
+    assert!(kind.has_sha256());
+    assert_eq!([1_000_000_000, 1_000_000_001].map(|size| kind.is_checksum(size)), [false, true]);
+}
+
+#[test]
 fn the_command_line_wins_over_the_file_over_the_default() {
     check("", &[], "training.steps", "10000");
     check("[training]\nsteps = 7", &[], "training.steps", "7");

@@ -400,27 +400,37 @@ choices!(Stragglers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FinalDigest {
-    /// SHA-256 for small models, and checksums for large ones.
+    /// SHA-256 for small models, and both kinds for large ones.
     Auto,
     /// SHA-256, which one rank computes.
     Sha256,
     /// Checksums, to which each rank adds its shard.
     Checksum,
+    /// SHA-256 and checksums.
+    Both,
 }
 choices!(FinalDigest {
     FinalDigest::Auto = "auto",
     FinalDigest::Sha256 = "sha256",
-    FinalDigest::Checksum = "checksum"
+    FinalDigest::Checksum = "checksum",
+    FinalDigest::Both = "both"
 });
 
 impl FinalDigest {
-    /// One rank hashes the state of a model of this size in about a minute.
-    const SHA256_PARAMETERS: usize = 1_000_000_000;
+    /// Above this many trained parameters, `auto` adds checksums.
+    const LARGE_MODEL: usize = 1_000_000_000;
 
     /// Whether a job with so many trained parameters ends with checksums.
     #[must_use]
     pub fn is_checksum(self, parameters: usize) -> bool {
-        self == Self::Checksum || self == Self::Auto && parameters > Self::SHA256_PARAMETERS
+        matches!(self, Self::Checksum | Self::Both)
+            || self == Self::Auto && parameters > Self::LARGE_MODEL
+    }
+
+    /// Whether a job ends with SHA-256 digests.
+    #[must_use]
+    pub fn has_sha256(self) -> bool {
+        self != Self::Checksum
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
     report::{Digests, FinalReport},
     shares::Shares,
     spec::JobSpec,
-    unstable::{Command, Event},
+    unstable::{Command, Event, digests::take_checksums},
 };
 
 /// Where a node stands.
@@ -481,7 +481,8 @@ impl JobState {
                 self.incidents.begin(at);
                 vec![Event::JobStarted { at }]
             }
-            Command::Finish { report, at } if self.is_going() => {
+            Command::Finish { mut report, at } if self.is_going() => {
+                self.ext_mut().checksums = take_checksums(&mut report);
                 self.committed = self.committed.max(report.step);
                 self.incidents.end(at);
                 self.phase = Phase::Finished(report.clone());

@@ -40,6 +40,9 @@ pub struct StateExt {
     /// See [`JobState::loss_explosion`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rise: Option<Rise>,
+    /// The final checksums, if the report of the finished job holds SHA-256 digests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) checksums: Option<[String; 2]>,
     /// See [`JobState::report_storage_error`].
     #[serde(skip)]
     pub(crate) storage_error: Option<StorageError>,

@@ -73,8 +73,8 @@ impl ScriptTrainer {
         if let Some(shards) = &mut self.shards {
             pieces.extend(shards.pieces()?);
         }
-        self.protection.checked.note_save(Some(step));
-        let trusted = self.protection.checked.trusted;
+        self.checked.note_save(Some(step));
+        let trusted = self.checked.trusted;
         let mut objects = Vec::new();
         if self.rank == 0 {
             let counts = [step.0, samples, non_finite].map(|count| Value::Int(count.cast_signed()));
@@ -88,7 +88,7 @@ impl ScriptTrainer {
                 validated.map(|loss| (VALIDATED, Value::Float(loss))),
                 stop.map(|_| (STOPPED, planned)),
                 (stop == Some(Stop::Exit)).then_some((EXITED, Value::Int(1))),
-                (self.checks_integrity() && trusted != step)
+                (self.protection.check_interval > 0 && trusted != step)
                     .then(|| (CHECKED_STEP, Value::Int(trusted.0.cast_signed()))),
             ];
             let required = KEYS.into_iter().zip(counts.into_iter().chain(rest));
@@ -135,6 +135,7 @@ impl ScriptTrainer {
                 fatal(format!("train_state.{} is not a history of the loss", LossMonitor::KEY))
             })?,
         };
+        trajectory::unstable::assume_data(&mut self.losses, self.data_identity);
         let trusted = optional(CHECKED_STEP)?.and_then(count).map_or(progress.step, Step);
         let abort = self.replica.abort_poll();
         if let Some(shards) = &mut self.shards {
@@ -159,7 +160,7 @@ impl ScriptTrainer {
             }
             Ok(())
         })?;
-        self.protection.checked = Checked::new(trusted.min(progress.step), true);
+        self.checked = Checked::new(trusted.min(progress.step), true);
         Ok(progress.step)
     }
 }

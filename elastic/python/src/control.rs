@@ -16,6 +16,7 @@ use job::{
     report::{FinalReport, SCRIPT_FAILED},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use shards::unstable::policy::report_of;
 use transport::collective::Communicator;
 
 use crate::{
@@ -156,7 +157,7 @@ impl ScriptTrainer {
         deadline: Instant,
     ) -> Result<Option<FinalReport>> {
         let all = gather(&self.control.ended, mesh, deadline)?;
-        Ok(all.into_iter().flatten().next().map(|report| self.own_part(report)))
+        Ok(all.into_iter().flatten().next().map(|report| report_of(self.rank, report)))
     }
 
     /// Rank 0 runs `on_end` and the code after `fit`. The job is finished once it reports.
@@ -181,7 +182,7 @@ impl ScriptTrainer {
             }
             self.control.ended = Some(report.clone());
         }
-        Ok(self.own_part(report))
+        Ok(report_of(self.rank, report))
     }
 
     /// Returns how the script failed. It may take as long as it would under plain Python.
@@ -211,13 +212,5 @@ impl ScriptTrainer {
             self.replica.monitor.iter().for_each(Monitor::progress);
             std::thread::sleep(POLL);
         }
-    }
-
-    fn own_part(&self, report: FinalReport) -> FinalReport {
-        if self.rank == 0 {
-            return report;
-        }
-        let [weights_sha256, state_sha256, loss_sha256] = Default::default();
-        FinalReport { validation_loss: None, weights_sha256, state_sha256, loss_sha256, ..report }
     }
 }

@@ -1,4 +1,4 @@
-//! What runs between steps to protect a job: peer copies, integrity checks (SDC-1) and the
+//! A script's side of [`shards::unstable::policy`]: peer copies, integrity checks (SDC-1) and the
 //! balancing of stragglers (SLOW-1).
 
 use std::time::{Duration, Instant};
@@ -11,42 +11,103 @@ use config::{
 use job::{
     NodeId,
     failure::FailureKind,
-    health::Health,
     integrity::{Checksum, Corruption, STATE},
-    peers::Policy,
+    plan::Source,
     report::SCRIPT_FAILED,
+    stragglers::Workload,
 };
-use shards::{Buffer, Checked, Cluster, transfer::all_gather};
+use shards::{
+    Buffer, Checked, Cluster,
+    transfer::all_gather,
+    unstable::policy::{Context, Protection, Rank, Status},
+};
 use transport::collective::Communicator;
 
 use crate::{
     block::Block,
     exceptions::Task,
     replica::Entry,
-    trainer::{Result, ScriptTrainer, failed, fatal},
+    trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
-pub(crate) struct Protection {
-    pub(crate) policy: Policy,
-    /// From `introduce` until the next generation.
-    pub(crate) cluster: Option<Cluster>,
-    pub(crate) checked: Checked,
-    pub(crate) corruption: Option<Corruption>,
-    /// The bytes of this rank's device that it has never used.
-    pub(crate) spare: u64,
-    has_warned: bool,
+pub(crate) fn configure(config: &Config) -> Protection {
+    let keys = &config.elastic;
+    Protection {
+        check_interval: if keys.reduction == Reduction::Ordered {
+            keys.sdc_check_interval
+        } else {
+            0
+        },
+        rebalances: matches!(keys.stragglers, Stragglers::Rebalance | Stragglers::Replace),
+        replace_after: (keys.stragglers == Stragglers::Replace)
+            .then(|| Duration::from_secs_f64(keys.step_timeout_s)),
+        sharding: config.sharding(),
+        cluster: None,
+        corruption: None,
+    }
 }
 
-impl Protection {
-    pub(crate) fn new(config: &Config) -> Self {
-        let (policy, checked) = (config.peer_policy(), Checked::default());
-        Self { policy, cluster: None, checked, corruption: None, spare: 0, has_warned: false }
+impl Rank for ScriptTrainer {
+    type Error = TrainerError;
+
+    fn error(error: shards::Error) -> TrainerError {
+        failed(error)
     }
 
-    /// Notes the compute time of a micro-batch.
-    pub(crate) fn record(&mut self, busy: Duration) {
-        if let Some(timer) = self.cluster.as_mut().and_then(Cluster::timer) {
-            timer.record(busy, true);
+    fn status(&self) -> Result<Status> {
+        let Progress { step, non_finite, loss_chain, .. } = self.progress();
+        let (micro_batches, rise) = (self.shares.total(), self.losses.rise(self.spikes()));
+        Ok(Status { step, micro_batches, non_finite, rise, loss_chain })
+    }
+
+    fn protection(&mut self) -> (&mut Protection, &mut Checked) {
+        (&mut self.protection, &mut self.checked)
+    }
+
+    fn begin_step(&mut self, cx: &mut Context) -> Result<bool> {
+        self.agree_on_callbacks(cx.comm, cx.abort, cx.deadline)?;
+        Ok(!self.control.stopping)
+    }
+
+    fn copy_to_peers(&mut self, sources: &[Source], cx: &mut Context) -> Result<()> {
+        self.stage_shards(cx.comm, (sources, &[]), cx.deadline)?;
+        self.commit_shards()
+    }
+
+    fn integrity_checksums(&mut self, cx: &mut Context) -> Result<Vec<Checksum>> {
+        let mut own = Vec::new();
+        if cx.comm.size() > 1 {
+            own = self.state_checksums()?;
+            own.extend(self.trial_checksum(cx.comm, cx.deadline)?);
+        }
+        Ok(own)
+    }
+
+    fn drop_state(&mut self, Corruption { step, mismatch, .. }: &Corruption) -> Result<()> {
+        if self.shards.is_none() && mismatch.in_state && !mismatch.outvoted {
+            // Far more often the script's doing than a device's.
+            let how = format!("the ranks have different weights or optimizer state at step {step}");
+            return Err(self.ranks_differ(&how));
+        }
+        (self.progress, self.modified) = (None, true);
+        Ok(())
+    }
+
+    fn can_rebalance(&mut self, cx: &mut Context) -> Result<bool> {
+        let length: usize = match &self.shards {
+            Some(shards) => shards.store.held().len(),
+            None => self.replica.call("gradient_length", ())?,
+        };
+        // Unequal shares need more partial sums, at most two on each level of the tree.
+        let needed = 2 * u64::from(self.shares.total().ilog2()) * 4 * length as u64;
+        let fits = all_gather(cx.comm, &(needed <= self.spare_memory), cx.deadline);
+        Ok(!fits.map_err(failed)?.contains(&false))
+    }
+
+    fn assign(&mut self, workload: Workload) {
+        match &mut self.shards {
+            Some(shards) => shards.assign(workload.idle),
+            None => self.shares = workload.shares,
         }
     }
 }
@@ -59,114 +120,27 @@ impl ScriptTrainer {
         }
         let node = NodeId::new(self.node.clone()).map_err(fatal)?;
         let host = config.host(node, self.mesh).map_err(fatal)?;
-        let (policy, detects) =
-            (&self.protection.policy, config.elastic.stragglers != Stragglers::Off);
+        let (policy, detects) = (&self.peers, config.elastic.stragglers != Stragglers::Off);
         let cluster = Cluster::introduce(mesh, (self.mesh, &host), policy, detects, deadline);
         let cluster = self.protection.cluster.insert(cluster.map_err(failed)?);
         let Some(shards) = &mut self.shards else { return Ok(()) };
         shards.connect(mesh, cluster, self.replica.monitor.clone(), deadline).map_err(failed)
     }
 
-    pub(crate) fn report_health(&self) -> Health {
-        let mut health = Health::default();
-        if let Some(shards) = self.shards.as_ref().filter(|_| self.progress.is_some()) {
-            health.shards = shards.store.shards();
+    /// Records the compute time of a micro-batch.
+    pub(crate) fn record_compute_time(&mut self, busy: Duration) {
+        if let Some(timer) = self.protection.cluster.as_mut().and_then(Cluster::timer) {
+            timer.record(busy, true);
         }
-        health.corruption.clone_from(&self.protection.corruption);
-        if let Some(cluster) = &self.protection.cluster {
-            let (elastic, patience) = (&self.config.elastic, self.config.elastic.step_timeout_s);
-            let replaces = elastic.stragglers == Stragglers::Replace;
-            cluster.report(&mut health, replaces.then(|| Duration::from_secs_f64(patience)));
-        }
-        health
     }
 
-    /// Before a step, once no rank has an exception.
-    pub(crate) fn protect(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let unprotected = self.protection.cluster.as_ref().and_then(Cluster::unprotected);
-        if let Some(sources) = unprotected.filter(|_| self.shards.is_some()) {
-            self.stage_shards(mesh, (&sources, &[]), deadline)?;
-            self.commit_shards()?;
-        }
-        let step = self.progress().step;
-        if self.protection.checked.is_due(step, self.config.elastic.sdc_check_interval) {
-            self.compare_ranks(mesh, deadline)?;
-        }
-        self.balance(mesh, deadline)
-    }
-
-    fn balance(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let (step, total) = (self.progress().step, self.shares.total());
-        let Some(cluster) = &mut self.protection.cluster else { return Ok(()) };
-        let moves_work = self.config.elastic.stragglers != Stragglers::Report;
-        let changed = cluster.measure(mesh, deadline).map_err(failed)?;
-        if let Some(mut slowdowns) = changed.filter(|_| moves_work) {
-            // Unequal shares need more partial sums, at most two on each level of the tree.
-            let length: usize = match &self.shards {
-                Some(shards) => shards.store.held().len(),
-                None => self.replica.call("gradient_length", ())?,
-            };
-            let fits = 2 * u64::from(total.ilog2()) * 4 * length as u64 <= self.protection.spare;
-            if all_gather(mesh, &fits, deadline).map_err(failed)?.contains(&false) {
-                tracing::warn!(
-                    "not rebalancing: the other ranks may lack the memory for more work"
-                );
-                slowdowns.fill(job::stragglers::NORMAL);
-            }
-            cluster.rebalance(self.config.sharding(), total, &slowdowns);
-        }
-        match (cluster.workload(step), &mut self.shards) {
-            (Some(workload), Some(shards)) => shards.assign(workload.idle),
-            (Some(workload), None) => self.shares = workload.shares,
-            (None, _) => {}
-        }
-        Ok(())
-    }
-
-    pub(crate) fn checks_integrity(&self) -> bool {
-        let elastic = &self.config.elastic;
-        elastic.sdc_check_interval > 0 && elastic.reduction == Reduction::Ordered
-    }
-
-    /// Compares the state that several ranks hold, and the result of one micro-batch, unless they
-    /// have passed that at this step. Every rank calls it, once none has an exception.
-    pub(crate) fn compare_ranks(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        deadline: Instant,
-    ) -> Result<()> {
-        let (step, before) = (self.progress().step, self.protection.checked);
-        if !self.checks_integrity() || self.protection.cluster.is_none() || !before.is_due(step, 1)
-        {
-            return Ok(());
-        }
-        let mut own = Vec::new();
-        if mesh.size() > 1 {
-            own = self.state_checksums()?;
-            own.extend(self.trial_checksum(mesh, deadline)?);
-        }
-        let Protection { cluster: Some(cluster), checked, .. } = &mut self.protection else {
-            return Ok(());
-        };
-        let Some(corruption) =
-            cluster.compare(mesh, &own, (step, checked), deadline).map_err(failed)?
-        else {
-            return Ok(());
-        };
-        let mismatch = &corruption.mismatch;
-        if self.shards.is_none() && mismatch.in_state && !mismatch.outvoted {
-            // Far more often the script's doing than a device's.
-            let why = format!(
-                "{SCRIPT_FAILED}: the ranks have different weights or optimizer state at step \
-                 {step}. Only the optimizer and after_update may change the model, in the same way \
-                 on every rank"
-            );
-            return Err(self.fail_job(FailureKind::Script, why));
-        }
-        tracing::error!("{corruption}");
-        (self.protection.corruption, self.protection.cluster) = (Some(corruption), None);
-        (self.progress, self.modified) = (None, true);
-        Err(TrainerError::Aborted)
+    /// Fails the job because the script has changed its replicas in different ways.
+    pub(crate) fn ranks_differ(&mut self, how: &str) -> TrainerError {
+        let why = format!(
+            "{SCRIPT_FAILED}: {how}. Only the optimizer and after_update may change the model, in \
+             the same way on every rank"
+        );
+        self.fail_job(FailureKind::Script, why)
     }
 
     fn state_checksums(&mut self) -> Result<Vec<Checksum>> {
@@ -205,7 +179,7 @@ impl ScriptTrainer {
         if first.iter().any(|value| *value != first[0]) {
             let unstable = first.iter().zip(trial(self)?).filter(|(a, b)| *a != b).count();
             if 2 * unstable > first.len() {
-                if self.rank == 0 && !std::mem::replace(&mut self.protection.has_warned, true) {
+                if self.rank == 0 && !std::mem::replace(&mut self.warned_of_nondeterminism, true) {
                     let text = "elastic: warning: the same micro-batch gave two different gradients, \
                                 so results depend on failures, and a faulty device may go unnoticed\n";
                     self.replica.run("show", (text,))?;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use actors::worker::{Applied, Trainer};
 use config::Config;
-use job::{Era, Generation, JobId, Token};
+use job::{Era, Generation, JobId, Token, unstable::FinalDigests};
 use transport::collective::Solo;
 
 use crate::{
@@ -43,15 +43,8 @@ pub(crate) fn train(replica: Replica, config: Config) -> Result<()> {
             trainer.replica.run("log", (format!("validate step {step}  loss {loss:.5}"),))?;
         }
     }
-    let report = trainer.finish(mesh, abort, deadline)?;
-    let validated = report.validation_loss.map(|loss| format!("  validation loss {loss:.5}"));
-    let text = format!(
-        "finished: step {}  loss {:.5}{}\nweights sha256 {}",
-        report.step,
-        report.loss,
-        validated.unwrap_or_default(),
-        report.weights_sha256
-    );
+    let mut report = trainer.finish(mesh, abort, deadline)?;
+    let text = FinalDigests::take(&mut report).finished_lines(&report);
     let warning = exploded.map(|rise| format!("\n! {rise}")).unwrap_or_default();
     Ok(trainer.replica.run("log", (text + &warning,))?)
 }

@@ -3,9 +3,16 @@
 
 use std::time::Instant;
 
-use job::codec;
+use job::{codec, unstable::FinalDigests};
 use sha2::{Digest, Sha256};
-use shards::{Buffer, Checked, transfer::Transfer};
+use shards::{
+    Buffer, Checked,
+    transfer::Transfer,
+    unstable::{
+        digests::{self, Request, SHOWN_BYTES, TASK},
+        policy::Context,
+    },
+};
 use trajectory::spikes::LossMonitor;
 use transport::collective::{Communicator, Dtype};
 
@@ -40,8 +47,7 @@ impl ScriptTrainer {
         let is_first = !lacks && (0..self.rank).all(|rank| receivers.contains(&rank));
         let header = (is_first && !receivers.is_empty())
             .then(|| (self.progress(), self.losses.clone(), skeleton));
-        let own: Offer =
-            (self.protection.checked, Sha256::digest(codec::encode(&list)).into(), header);
+        let own: Offer = (self.checked, Sha256::digest(codec::encode(&list)).into(), header);
         let all = mesh.all_gather_bytes(
             &codec::encode(&(!lacks).then_some(own)),
             HEADER_LIMIT,
@@ -49,8 +55,7 @@ impl ScriptTrainer {
         )?;
         let all = all.iter().map(|bytes| codec::decode::<Option<Offer>>(bytes).map_err(fatal));
         let all = all.collect::<Result<Vec<_>>>()?;
-        self.protection.checked =
-            all.iter().flatten().map(|offer| offer.0).max().unwrap_or_default();
+        self.checked = all.iter().flatten().map(|offer| offer.0).max().unwrap_or_default();
         let Some((_, list, Some((progress, losses, skeleton)))) = all.iter().flatten().next()
         else {
             return Ok(());
@@ -84,16 +89,53 @@ impl ScriptTrainer {
         Ok(())
     }
 
+    /// The digests for the final report. Every rank calls it.
+    pub(crate) fn final_digests(&mut self, cx: &mut Context) -> Result<FinalDigests> {
+        let monitor = self.replica.monitor.clone().filter(|_| self.rank == 0);
+        let progress =
+            &|done, total| monitor.iter().for_each(|of| of.task_progress(TASK, done, total));
+        // With shards, the replicated state is the small part.
+        let [weights, state] =
+            self.hash_replica(cx.abort, if self.shards.is_some() { &|_, _| () } else { progress })?;
+        let all = cx.comm.all_gather_bytes(&weights, weights.len(), cx.deadline)?;
+        if let Some(rank) = all.iter().position(|other| *other != all[0]) {
+            return Err(
+                self.ranks_differ(&format!("ranks 0 and {rank} ended with different weights"))
+            );
+        }
+        let (place, kind) = ((self.mesh, self.progress().step), self.config.elastic.final_digest);
+        let Some(shards) = &mut self.shards else {
+            let sha256 = Some([weights, state].map(hex::encode));
+            return Ok(FinalDigests { sha256, checksums: None });
+        };
+        shards.settle()?;
+        let checksums = kind.is_checksum(shards.store.placement().layout().parameter_count());
+        let request = Request::new(kind.has_sha256(), checksums, progress);
+        digests::compute(&shards.store, place, Some(state), &request, cx).map_err(failed)
+    }
+
     /// SHA-256 of the model's tensors and of all tensors: name, shape and bytes, sorted by name.
-    pub(crate) fn digests(&self) -> Result<[[u8; 32]; 2]> {
+    fn hash_replica(
+        &self,
+        abort: &dyn Fn() -> bool,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<[[u8; 32]; 2]> {
         let (_, entries): (Vec<u8>, Vec<Entry>) = self.replica.call("list_state", ())?;
+        let (mut done, total) = (0, entries.iter().map(|entry| entry.nbytes as u64).sum());
         let mut hashes = [Sha256::new(), Sha256::new()];
         for (entry, block) in entries.iter().zip(self.replica.open(&entries)?) {
-            let block = block.to_device(Block::HOST).map_err(failed)?;
-            for hash in &mut hashes[usize::from(!entry.in_model)..] {
-                hash.update(&entry.name);
-                entry.shape.iter().for_each(|size| hash.update(size.to_le_bytes()));
-                hash.update(block.view()?.host()?);
+            let mut update = |bytes: &[u8]| {
+                hashes[usize::from(!entry.in_model)..].iter_mut().for_each(|of| of.update(bytes));
+            };
+            update(entry.name.as_bytes());
+            entry.shape.iter().for_each(|size| update(&size.to_le_bytes()));
+            for piece in block.pieces().map_err(failed)? {
+                shards::Error::poll(abort).map_err(failed)?;
+                update(piece.to_device(Block::HOST).map_err(failed)?.view()?.host()?);
+                done += piece.len() as u64;
+                if total >= SHOWN_BYTES {
+                    progress(done, total);
+                }
             }
         }
         Ok(hashes.map(|hash| hash.finalize().into()))

@@ -62,7 +62,7 @@ impl ScriptTrainer {
             sums.push(index..index + 1, (), |(), ()| merges += 1);
             let (task, began) = (self.micro_batch(index, merges, &mut consumed)?, Instant::now());
             losses.extend(self.attempt(task));
-            self.protection.record(began.elapsed());
+            self.record_compute_time(began.elapsed());
         }
         self.settle(mesh, deadline)?;
         self.share_positions(mesh, deadline)?;
@@ -110,7 +110,7 @@ impl ScriptTrainer {
         loss_chain.append(loss);
         let clip = trajectory::clip_coefficient(grad_norm, self.config.training.max_norm);
         self.skipped_spike = self.losses.is_spike(self.spikes(), verdict);
-        self.losses.observe(self.spikes(), verdict, 0);
+        self.losses.observe(self.spikes(), verdict, self.data_identity);
         let updates = verdict.updates() && !self.skipped_spike;
         let scale = verdict.scale(1.0).filter(|_| updates);
         let mut planned = Ok(());
@@ -146,7 +146,7 @@ impl ScriptTrainer {
         self.note_stop();
         let (memory, memory_total) =
             gpu_memory.unwrap_or_else(|| (common::machine::most_used(), self.host_memory));
-        self.protection.spare = memory_total.saturating_sub(memory);
+        self.spare_memory = memory_total.saturating_sub(memory);
         Ok(Applied {
             step,
             loss,
@@ -190,6 +190,6 @@ impl ScriptTrainer {
             pieces.extend(codec::decode::<Vec<(TreeNode, Loss)>>(&bytes).map_err(fatal)?);
         }
         let (sum, weight) = tree::combine(total, pieces, add).map_err(fatal)?.unwrap_or_default();
-        Ok(sum / weight as f64)
+        Ok(sum / weight.max(1) as f64)
     }
 }

@@ -13,18 +13,21 @@ use actors::worker::{
 use config::Config;
 use job::{
     Step, Token,
-    divergence::Divergence,
     explosion::Rise,
     failure::FailureKind,
     health::Health,
     mesh::Mesh,
+    peers,
     plan::{Shard, Source},
-    report::{Digests, FinalReport, SCRIPT_FAILED},
+    report::{Digests, FinalReport},
     shares::Shares,
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use shards::{Buffer, Checked};
+use shards::{
+    Buffer, Checked,
+    unstable::policy::{self, Context, Diverged, Protection},
+};
 use trajectory::{
     LossChain,
     ledger::Ledger,
@@ -38,7 +41,7 @@ use crate::{
     control::{Control, Stop},
     data::Order,
     exceptions::Failed,
-    protection::Protection,
+    protection,
     replica::{Raised, Replica},
     sharded::Shards,
 };
@@ -84,6 +87,8 @@ pub(crate) struct ScriptTrainer {
     pub(crate) progress: Option<Progress>,
     /// It belongs to `progress`.
     pub(crate) losses: LossMonitor,
+    /// Identifies the training data. Losses on different data are not compared.
+    pub(crate) data_identity: u64,
     pub(crate) skipped_spike: bool,
     /// The replica no longer has the state that the script gave it.
     pub(crate) modified: bool,
@@ -96,6 +101,11 @@ pub(crate) struct ScriptTrainer {
     pub(crate) host_memory: u64,
     pub(crate) mesh: Mesh,
     pub(crate) protection: Protection,
+    pub(crate) checked: Checked,
+    pub(crate) peers: peers::Policy,
+    /// The bytes of this rank's device that it has never used.
+    pub(crate) spare_memory: u64,
+    pub(crate) warned_of_nondeterminism: bool,
     /// With `shard=True`.
     pub(crate) shards: Option<Shards>,
     /// [`Shards::talk`] of the latest mesh that was connected in the background.
@@ -132,7 +142,12 @@ impl ScriptTrainer {
         Block::kernels(sizes.gpu).map_err(failed)?;
         Ok(Self {
             shards: Shards::of(&replica, total, sizes.gpu)?,
-            protection: Protection::new(&config),
+            protection: protection::configure(&config),
+            checked: Checked::default(),
+            peers: config.peer_policy(),
+            spare_memory: 0,
+            warned_of_nondeterminism: false,
+            data_identity: 0,
             sizes,
             order: replica.call::<Option<Order>>("order", ())?.unwrap_or_default(),
             control: Control::new(&replica)?,
@@ -168,6 +183,8 @@ impl ScriptTrainer {
         let mut trainer =
             Self::new(replica, config).map_err(|why| format!("{why} (see {})", log.display()))?;
         let canary: String = trainer.replica.call("canary", ()).map_err(explain)?;
+        let identity: Option<u64> = trainer.replica.call("data_identity", ()).map_err(explain)?;
+        trainer.data_identity = identity.unwrap_or_default();
         // The configuration identifies the dataset, by its fingerprint.
         let digests = Digests { dataset: [0; 32], arithmetic: Sha256::digest(canary).into() };
         let settings = trainer.config.worker_settings(digests)?;
@@ -208,21 +225,12 @@ impl ScriptTrainer {
         Policy::new(keys.spike_sigma, keys.spike_window, keys.max_high_loss_steps)
     }
 
-    fn check_divergence(
-        &mut self,
-        limit: u64,
-        mesh: &mut dyn Communicator,
-        deadline: Instant,
-    ) -> Result<()> {
-        let Some(Progress { step, non_finite, .. }) = self.progress else { return Ok(()) };
-        if non_finite < limit {
-            return Ok(());
-        }
-        // A faulty device looks like divergence.
-        self.compare_ranks(mesh, deadline)?;
-        let first = Step(step.next().0.saturating_sub(non_finite));
-        let divergence = Divergence { first, last: step };
-        Err(self.fail_job(FailureKind::Diverged(divergence), divergence))
+    fn diverged(&mut self, diverged: Diverged) -> TrainerError {
+        let advice = self.folder.as_ref().map_or("", |_| {
+            ". A restart resumes from the last healthy checkpoint: lower the learning rate, and \
+             run again with --job.reconfigure"
+        });
+        self.fail_job(FailureKind::Diverged(diverged.steps), diverged.message(advice))
     }
 }
 
@@ -267,7 +275,7 @@ impl Trainer for ScriptTrainer {
         }
         self.initialize_shards()?;
         // A replica has passed the canary, but a sharded model needs a mesh to run.
-        self.protection.checked = Checked::new(Step(0), self.shards.is_some());
+        self.checked = Checked::new(Step(0), self.shards.is_some());
         self.progress = Some(Progress { tokens: Some(0), ..Progress::default() });
         Ok(())
     }
@@ -329,7 +337,7 @@ impl Trainer for ScriptTrainer {
     }
 
     fn set_leavers(&mut self, ranks: Vec<u32>) {
-        self.protection.policy.leavers = ranks;
+        self.peers.leavers = ranks;
     }
 
     fn introduce(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
@@ -337,7 +345,8 @@ impl Trainer for ScriptTrainer {
     }
 
     fn health(&self) -> Health {
-        self.report_health()
+        let shards = self.shards.as_ref().filter(|_| self.progress.is_some());
+        self.protection.health(shards.map(|shards| shards.store.shards()).unwrap_or_default())
     }
 
     fn before_step(
@@ -351,15 +360,15 @@ impl Trainer for ScriptTrainer {
             let others: Vec<u32> = (1..mesh.size() as u32).collect();
             self.replicate(mesh, &others, deadline)?;
         }
-        if let Some(rise) = self.loss_rise().filter(|_| self.config.may_roll_back())
-            && let Some(divergence) = rise.divergence()
-        {
-            self.compare_ranks(mesh, deadline)?;
-            return Err(self.fail_job(FailureKind::Diverged(divergence), rise));
-        }
-        self.check_divergence(self.config.training.max_non_finite_steps.into(), mesh, deadline)?;
-        self.agree_on_callbacks(mesh, abort, deadline)?;
-        if self.control.stopping { Ok(()) } else { self.protect(mesh, deadline) }
+        let (limit, may_roll_back) =
+            (self.config.training.max_non_finite_steps, self.config.may_roll_back());
+        policy::before_step(
+            self,
+            limit,
+            may_roll_back,
+            &mut Context { comm: mesh, abort, deadline },
+        )?
+        .map_err(|diverged| self.diverged(diverged))
     }
 
     fn stops_early(&self) -> bool {
@@ -369,11 +378,11 @@ impl Trainer for ScriptTrainer {
     fn check_integrity(
         &mut self,
         mesh: &mut dyn Communicator,
-        _: &dyn Fn() -> bool,
+        abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<()> {
         self.settle(mesh, deadline)?;
-        self.compare_ranks(mesh, deadline)
+        policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })
     }
 
     fn prepare(
@@ -461,36 +470,13 @@ impl Trainer for ScriptTrainer {
         if let Some(report) = self.earlier_end(mesh, deadline)? {
             return Ok(report);
         }
-        self.compare_ranks(mesh, deadline)?;
-        self.check_divergence(1, mesh, deadline)?;
-        let validation_loss = match self.config.validation.enable {
-            true => Some(self.last_validation(mesh, abort, deadline)?),
-            false => None,
-        };
-        let [weights, state] = self.digests()?;
-        let all = mesh.all_gather_bytes(&weights, weights.len(), deadline)?;
-        if let Some(rank) = all.iter().position(|other| *other != all[0]) {
-            let why = format!(
-                "{SCRIPT_FAILED}: ranks 0 and {rank} ended with different weights. Only the \
-                 optimizer and after_update may change the model, in the same way on every rank"
-            );
-            return Err(self.fail_job(FailureKind::Script, why));
-        }
-        let Progress { step, loss, loss_chain, .. } = self.progress();
-        let sharded = self.sharded_digests(mesh, state, abort, deadline)?;
-        let [weights_sha256, state_sha256] =
-            sharded.unwrap_or_else(|| [weights, state].map(hex::encode));
-        let loss_sha256 = hex::encode(loss_chain.bytes());
-        let sample = String::new();
-        let report = FinalReport {
-            step,
-            loss,
-            validation_loss,
-            weights_sha256,
-            state_sha256,
-            loss_sha256,
-            sample,
-        };
+        let validate =
+            self.config.validation.enable.then_some(|of: &mut Self, cx: &mut Context| {
+                of.last_validation(cx.comm, cx.abort, cx.deadline)
+            });
+        let (loss, cx) = (self.progress().loss, &mut Context { comm: mesh, abort, deadline });
+        let report = policy::finish(self, loss, validate, Self::final_digests, cx)?
+            .map_err(|diverged| self.diverged(diverged))?;
         self.end_script(report, mesh, deadline)
     }
 }

@@ -4,6 +4,7 @@ import copy
 import itertools
 import os
 import random
+import re
 import sys
 from typing import Any
 
@@ -84,6 +85,42 @@ def test_a_loss_that_stays_high_is_reported(capsys: Any) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, maximize=True)
     fit(model=model, optimizer=optimizer, steps=90)
     assert "training diverged: the loss had fallen to" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("shard", [False, True])
+def test_a_final_validation_loss_that_is_not_finite_is_a_divergence(shard: bool) -> None:
+    ended: list[bool] = []
+    with pytest.raises(RuntimeError, match="not finite from step 20 to step 20"):
+        fit(
+            validation=torch.full((2, 2), torch.nan), shard=shard, on_end=lambda: ended.append(True)
+        )
+    assert not ended
+
+
+def test_validation_data_without_targets_has_loss_zero(capsys: Any) -> None:
+    def loss(model: nn.Module, batch: Tensor) -> tuple[Tensor, Tensor]:
+        return model(batch).mean(), batch.count_nonzero()
+
+    fit(loss=loss, validation=torch.zeros(2, 2))
+    assert "validation loss 0.00000" in capsys.readouterr().out
+
+
+def test_a_sharded_model_ends_with_either_kind_of_digest_or_both(
+    capsys: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from _elastic import native
+
+    model, train_alone = nn.Linear(2, 1), native.train_alone
+
+    def lines(kind: str) -> list[str]:
+        key = f"--elastic.final_digest={kind}"
+        monkeypatch.setattr(native, "train_alone", lambda of, keys: train_alone(of, [*keys, key]))
+        fit(model=copy.deepcopy(model), shard=True, steps=2)
+        return re.findall("weights .*", capsys.readouterr().out)
+
+    [checksum], [sha256] = lines("checksum"), lines("auto")
+    assert re.fullmatch(r"weights checksum \w{16} weights sha256 \w{64}", f"{checksum} {sha256}")
+    assert lines("both") == [checksum, sha256]
 
 
 def test_a_hook_that_a_forward_pass_installs_once_does_not_pile_up(capsys: Any) -> None:

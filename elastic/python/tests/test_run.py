@@ -90,6 +90,13 @@ def test_campaign_the_code_after_fit_may_outlast_the_timeouts_and_a_rank() -> No
     assert run(3, *flags, SCRIPTS / "ends.py", "--", "slow").finish().count("after fit\n") == 1
 
 
+def test_a_higher_loss_on_new_data_is_no_explosion() -> None:
+    job = ["--training.max_high_loss_steps=3", SCRIPTS / "noisy.py", "--"]
+    run(1, *job, 0.1, 2).finish()
+    output = run(1, "--job.reconfigure", *job, 2, 8).finish()
+    assert "finished: step 8  loss 4.00000" in output and "diverged" not in output
+
+
 def test_campaign_a_lone_rank_survives_one_exception() -> None:
     output = run(1, SCRIPTS / "ends.py", "--", "once").finish()
     assert "OSError" in output

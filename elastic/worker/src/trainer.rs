@@ -14,11 +14,16 @@ use actors::worker::{
 use common::machine;
 use config::{Config, RemoteWeights};
 use dcp::staging::Buffers;
-use engine::{Device, Engine};
+use engine::{
+    Device, Engine,
+    unstable::{
+        Request, TASK, final_digests,
+        policy::{self, Context, Diverged},
+    },
+};
 use hub::tokenizer::Tokenizer;
 use job::{
     NodeId, Step, Token,
-    divergence::Divergence,
     explosion::Rise,
     failure::FailureKind,
     health::Health,
@@ -26,7 +31,7 @@ use job::{
     peers::Policy,
     pipeline::Action,
     plan::{Shard, Source},
-    report::{CHECKSUM_TAG, Digests, FinalReport, Usage},
+    report::{Digests, FinalReport, Usage},
     shares::Shares,
 };
 use transport::collective::{self, Communicator, HostMesh, Topology};
@@ -236,13 +241,12 @@ impl EngineTrainer {
     }
 
     /// DIV-1: this error fails the job.
-    fn check_divergence(&mut self, divergence: Option<Divergence>) -> Result<(), TrainerError> {
-        let Some(divergence) = divergence else { return Ok(()) };
-        self.failure = FailureKind::Diverged(divergence);
-        Err(TrainerError::Fatal(format!(
-            "{divergence}. A restart resumes from the last healthy checkpoint: lower optimizer.lr \
-             with --job.reconfigure, or raise training.max_rollbacks to skip those batches"
-        )))
+    fn diverged(&mut self, diverged: Diverged) -> TrainerError {
+        self.failure = FailureKind::Diverged(diverged.steps);
+        TrainerError::Fatal(diverged.message(
+            ". A restart resumes from the last healthy checkpoint: lower optimizer.lr with \
+             --job.reconfigure, or raise training.max_rollbacks to skip those batches",
+        ))
     }
 
     /// Reports progress, and says whether the generation is over.
@@ -272,29 +276,12 @@ impl EngineTrainer {
     fn validation_batches(&self) -> Option<u64> {
         u64::try_from(self.config.validation.steps).ok()
     }
+}
 
-    /// The digests of weights, state and losses, as rank 0 reports them.
-    fn final_digests(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<Option<[String; 3]>, TrainerError> {
-        let parameters = self.engine()?.layout().parameter_count();
-        if self.config.elastic.final_digest.is_checksum(parameters) {
-            let sums = self.call(|engine| engine.checksums(mesh, abort, deadline))?;
-            let [weights, state] =
-                [sums.weights, sums.state].map(|sum| format!("{CHECKSUM_TAG}{sum:016x}"));
-            let losses = self.engine()?.progress().unwrap_or_default().loss_chain;
-            return Ok(Some([weights, state, hex::encode(losses.bytes())]));
-        }
-        // As a replica, rank 0 needs no other rank.
-        if mesh.rank() > 0 && self.shard() == Shard::WHOLE {
-            return Ok(None);
-        }
-        let all = self.call(|engine| engine.digests_abortable(mesh, abort, deadline))?;
-        Ok(Some([all.weights_sha256, all.state_sha256, all.loss_sha256].map(hex::encode)))
-    }
+fn sample(engine: &mut Engine, seed: u64) -> Option<String> {
+    let tokenizer = Tokenizer::of_dataset(&engine.config().dataset).ok()??;
+    let prompt = tokenizer.prompt("").ok()?;
+    speak(engine, &tokenizer, &prompt, SAMPLE_TOKENS, (SAMPLE_TEMPERATURE, seed)).ok()
 }
 
 /// Process ids come again.
@@ -406,22 +393,12 @@ impl Trainer for EngineTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<(), TrainerError> {
-        let (flips, limit) =
-            (self.bit_flips.poll(), self.config.training.max_non_finite_steps.into());
+        let (flips, cx) = (self.bit_flips.poll(), &mut Context { comm: mesh, abort, deadline });
         self.engine()?.flip_gradient_bits(flips);
-        if let Some(divergence) = self.engine()?.divergence(limit) {
-            // A faulty device looks like divergence.
-            self.check_integrity(mesh, abort, deadline)?;
-            return self.check_divergence(Some(divergence));
-        }
-        if let Some(rise) = self.loss_rise().filter(|_| self.config.may_roll_back())
-            && let Some(divergence) = rise.divergence()
-        {
-            self.check_integrity(mesh, abort, deadline)?;
-            self.failure = FailureKind::Diverged(divergence);
-            return Err(TrainerError::Fatal(rise.to_string()));
-        }
-        self.call(|engine| engine.before_step(mesh, abort, deadline))
+        let (limit, may_roll_back) =
+            (self.config.training.max_non_finite_steps, self.config.may_roll_back());
+        self.call(|engine| policy::before_step(engine, limit, may_roll_back, cx))?
+            .map_err(|diverged| self.diverged(diverged))
     }
 
     fn check_integrity(
@@ -575,46 +552,30 @@ impl Trainer for EngineTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<FinalReport, TrainerError> {
-        self.check_integrity(mesh, abort, deadline)?;
-        // No later step can show that the last non-finite ones were isolated.
-        let divergence = self.engine()?.divergence(1);
-        self.check_divergence(divergence)?;
-        let validation_loss = match self.config.validation.enable {
-            true => self.validate(mesh, abort, deadline)?,
-            false => None,
-        };
-        let step =
-            self.position().filter(|_| validation_loss.is_some_and(|loss| !loss.is_finite()));
-        self.check_divergence(step.map(|step| Divergence { first: step, last: step }))?;
-        let (first, last) = (mesh.rank() == 0, self.last);
-        let seed = self.config.training.seed;
-        let digests = self.final_digests(mesh, abort, deadline)?;
-        let speaks =
-            !self.config.sft.enable && self.engine()?.parameter_count() <= SAMPLE_PARAMETERS;
-        if speaks {
+        let batches = self.validation_batches();
+        let validate =
+            self.config.validation.enable.then_some(|of: &mut Engine, cx: &mut Context| {
+                of.evaluate(cx.comm, batches, cx.abort, cx.deadline)
+            });
+        let (monitor, kind) = (self.monitor.clone(), self.config.elastic.final_digest);
+        let checksums = kind.is_checksum(self.engine()?.layout().parameter_count());
+        let progress =
+            |done, total| monitor.iter().for_each(|of| of.task_progress(TASK, done, total));
+        let request = Request::new(kind.has_sha256(), checksums, &progress);
+        let digests = |of: &mut Engine, cx: &mut Context| final_digests(of, &request, cx);
+        let loss = self.last.map_or(f32::NAN, |last| last.loss);
+        let cx = &mut Context { comm: mesh, abort, deadline };
+        let finished = self.call(|engine| policy::finish(engine, loss, validate, digests, cx))?;
+        let mut report = finished.map_err(|diverged| self.diverged(diverged))?;
+        if !self.config.sft.enable && self.engine()?.parameter_count() <= SAMPLE_PARAMETERS {
             // Text needs the whole model.
             self.call(|engine| engine.gather(mesh, deadline))?;
-        }
-        let engine = self.engine()?;
-        let mut report = FinalReport {
-            step: engine.position().unwrap_or_default(),
-            loss: last.map_or(f32::NAN, |last| last.loss),
-            validation_loss,
-            weights_sha256: String::new(),
-            state_sha256: String::new(),
-            loss_sha256: String::new(),
-            sample: String::new(),
-        };
-        if let Some(digests) = digests.filter(|_| first) {
-            [report.weights_sha256, report.state_sha256, report.loss_sha256] = digests;
-            // Without it a run is as good: whatever is wrong with the tokenizer.
-            let tokenizer = Tokenizer::of_dataset(&engine.config().dataset).ok().flatten();
-            if let Some(tokenizer) = tokenizer.filter(|_| speaks) {
-                let draw = (SAMPLE_TEMPERATURE, seed);
-                let sample = tokenizer.prompt("").ok().and_then(|prompt| {
-                    speak(engine, &tokenizer, &prompt, SAMPLE_TOKENS, draw).ok()
-                });
-                report.sample = sample.unwrap_or_default().trim().to_owned();
+            let seed = self.config.training.seed;
+            if mesh.rank() == 0 {
+                // The run is as good without a sample, whatever is wrong with the tokenizer.
+                report
+                    .sample
+                    .insert_str(0, sample(self.engine()?, seed).unwrap_or_default().trim());
             }
         }
         Ok(report)

@@ -26,7 +26,7 @@ impl Sha256 {
         Self(Context::new(&SHA256))
     }
 
-    fn update(&mut self, bytes: impl AsRef<[u8]>) {
+    pub(crate) fn update(&mut self, bytes: impl AsRef<[u8]>) {
         self.0.update(bytes.as_ref());
     }
 

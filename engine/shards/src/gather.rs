@@ -2,21 +2,23 @@
 
 use std::{ops::Range, time::Instant};
 
-use job::{Step, mesh::Mesh, plan::Shard};
+use job::{Step, mesh::Mesh};
 use transport::collective::Communicator;
 
 use crate::{
-    Buffer, Error, Result, Sharded, Store,
-    digest::{self, Sha256},
-    layout::Param,
+    Buffer, Result, Sharded, Store,
     placement::Portion,
     transfer::Transfer,
+    unstable::{
+        digests::{Request, sha256},
+        policy::Context,
+    },
 };
 
 impl<B: Buffer, P: Copy> Store<B, P> {
-    /// `weights_sha256` and `state_sha256` of the state at `step`; see [`digest`]. All ranks call
-    /// it together; a replica needs no other rank for it. Otherwise rank 0 hashes one parameter at
-    /// a time, and the time until `deadline` is the limit for each.
+    /// `weights_sha256` and `state_sha256` of the state at `step`; see [`crate::digest`]. All ranks call
+    /// it together; a replica needs no other rank for it. Otherwise rank 0 hashes one chunk
+    /// at a time, and the time until `deadline` is the limit for each.
     pub fn digests(
         &self,
         comm: &mut dyn Communicator,
@@ -24,35 +26,8 @@ impl<B: Buffer, P: Copy> Store<B, P> {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<[[u8; 32]; 2]> {
-        // NCCL connects rank 0 to all others now, outside the allocator's cache.
-        B::release_cached_memory(self.compute)?;
-        let mut gather = self.start_gather(comm, mesh, false, deadline);
-        let (layout, is_replica) = (self.placement.layout(), self.shard == Shard::WHOLE);
-        let (mut weights, mut state) = (Sha256::new(), Sha256::new());
-        for (index, param) in digest::hash_order(layout) {
-            digest::update_header(&mut weights, param);
-            digest::update_header(&mut state, param);
-            let parts = (0..layout.lanes()).map(|lane| &layout.lane(lane)[index]);
-            let lanes = Portion::new(parts.filter(|part| !part.is_copy()).map(Param::range));
-            for (number, tensor) in self.tensors.all().enumerate() {
-                Error::poll(abort)?;
-                let gathered =
-                    if is_replica { None } else { gather.run(tensor, &lanes, 1, B::HOST)? };
-                let Some(whole) = gathered.as_ref().or(is_replica.then_some(tensor)) else {
-                    continue;
-                };
-                for run in layout.whole(index) {
-                    let run = whole.at(&run)?.to_device(B::HOST)?;
-                    let values = run.view()?.typed()?;
-                    digest::update_f32(&mut state, values);
-                    if number == 0 {
-                        digest::update_f32(&mut weights, values);
-                    }
-                }
-            }
-        }
-        let digests = [weights.finalize(), digest::finish_state(state, step)];
-        Ok(if is_replica { digests } else { gather.transfer.all_gather(&digests)?[0] })
+        let request = Request::new(true, false, &|_, _| ());
+        sha256(self, (mesh, step), &request, &mut Context { comm, abort, deadline })
     }
 
     /// Prepares to gather trained tensors, or the `frozen` weights. All ranks call it together.
@@ -75,7 +50,7 @@ impl<B: Buffer, P: Copy> Store<B, P> {
 
 /// A series of gathers that all ranks make together.
 pub struct Gather<'a, B: Buffer> {
-    transfer: Transfer<'a, B>,
+    pub(crate) transfer: Transfer<'a, B>,
     /// What each rank contributes: together, every element once.
     owned: Vec<Portion>,
 }

@@ -52,7 +52,10 @@ impl Engine {
         let (total, sharding) = (self.micro_batches(step), self.config.sharding);
         if let Some(parallel) = self.parallel.as_mut().filter(|of| of.shares.total() != total) {
             parallel.assign(Workload::even(parallel.mesh, sharding, total));
-            self.cluster.iter_mut().for_each(|cluster| cluster.rebalance_again(sharding, total));
+            self.protection
+                .cluster
+                .iter_mut()
+                .for_each(|cluster| cluster.rebalance_again(sharding, total));
         }
     }
 }

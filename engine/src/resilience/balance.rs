@@ -50,7 +50,7 @@ impl Engine {
         spare: u64,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let Some(cluster) = &mut self.cluster else { return Ok(()) };
+        let Some(cluster) = &mut self.protection.cluster else { return Ok(()) };
         let gpu = self.config.device.torch().is_cuda().then_some(GpuOptions {
             cpu_offload: self.options.cpu_offload,
             fast_reduction: self.options.reduction == Reduction::Fast,
@@ -63,7 +63,9 @@ impl Engine {
     /// one. All ranks pass the same. It needs [`crate::Options::detect_stragglers`], whose
     /// measurements call it too.
     pub fn rebalance(&mut self, slowdowns: &[u32]) {
-        if let Some((cluster, parallel)) = self.cluster.as_mut().zip(self.parallel.as_ref()) {
+        if let Some((cluster, parallel)) =
+            self.protection.cluster.as_mut().zip(self.parallel.as_ref())
+        {
             cluster.rebalance(self.config.sharding, parallel.shares.total(), slowdowns);
         }
     }

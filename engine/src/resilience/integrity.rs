@@ -9,11 +9,14 @@ use job::{
     Step,
     integrity::{Checksum, STATE},
 };
-use shards::{Buffer, Cluster};
+use shards::{
+    Buffer,
+    unstable::policy::{self, Context},
+};
 use tch::{Device, Kind, Tensor};
-use transport::collective::{Communicator, Reduction};
+use transport::collective::Communicator;
 
-use crate::{Engine, Error, device::Flat, model, state::Store};
+use crate::{Engine, Error, device::Flat, model};
 
 /// Partial checksums that are still on the device, by [`Checksum::order`].
 #[derive(Debug, Default)]
@@ -37,7 +40,7 @@ impl Checksums {
         Ok(())
     }
 
-    fn download(self, slice: u32) -> Result<Vec<Checksum>, model::Error> {
+    pub(super) fn download(self, slice: u32) -> Result<Vec<Checksum>, model::Error> {
         let total = |(order, sums): (u32, Vec<Flat>)| {
             let sums = Flat::concat(&sums, Kind::Int64, Device::Cpu)?.to_device(Device::Cpu)?;
             let value =
@@ -60,33 +63,8 @@ impl Engine {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let step = self.open("check_integrity")?;
-        if !self.checks_integrity()
-            || self.cluster.is_none()
-            || !self.state.store.checked.is_due(step, 1)
-        {
-            return Ok(());
-        }
-        let (mesh, rank) = (self.place()?.mesh, comm.rank());
-        let mut own = Vec::new();
-        if self.cluster.as_ref().is_some_and(Cluster::has_copies) {
-            own = self.state.store.shard_checksums(abort)?;
-        }
-        if mesh.degree() > 1 {
-            let checksums =
-                self.recompute(self.checked_micro_batch(step), comm, abort, deadline)?;
-            comm.synchronize(deadline)?;
-            own.extend(checksums.download((rank % mesh.team()) as u32)?);
-        }
-        let Some(cluster) = &self.cluster else { return Ok(()) };
-        let checked = &mut self.state.store.checked;
-        let Some(corruption) = cluster.compare(comm, &own, (step, checked), deadline)? else {
-            return Ok(());
-        };
-        tracing::error!("{corruption}");
-        (self.corruption, self.cluster) = (Some(corruption), None);
-        self.state.replace(Store::clear);
-        Err(model::Error::Aborted.into())
+        self.open("check_integrity")?;
+        policy::check_integrity(self, &mut Context { comm, abort, deadline })
     }
 
     /// Notes that the state is being saved. If it is unchecked, a check precedes the next step, and
@@ -108,7 +86,7 @@ impl Engine {
     }
 
     pub(crate) fn checks_integrity(&self) -> bool {
-        self.options.sdc_check_interval > 0 && self.options.reduction == Reduction::Ordered
+        self.protection.check_interval > 0
     }
 }
 

@@ -1,4 +1,4 @@
-//! What runs between steps to protect a job: peer copies, integrity checks and load balancing.
+//! The engine's side of [`policy`]: peer copies, integrity checks and load balancing.
 
 pub(crate) mod balance;
 pub(crate) mod integrity;
@@ -7,12 +7,19 @@ use std::time::Instant;
 
 use job::{
     health::Health,
+    integrity::{Checksum, Corruption},
     peers::{Host, Policy},
+    plan::Source,
+    stragglers::Workload,
 };
 pub(crate) use shards::Cluster;
+use shards::{
+    Checked,
+    unstable::policy::{self, Context, Protection, Rank, Status},
+};
 use transport::collective::Communicator;
 
-use crate::{Engine, Error};
+use crate::{Engine, Error, state::Store};
 
 impl Engine {
     /// Tells the other ranks where this one runs, which enables peer copies, integrity checks and
@@ -45,7 +52,7 @@ impl Engine {
         let (place, detects) = ((self.place()?.mesh, host), self.options.detect_stragglers);
         let cluster = Cluster::introduce(comm, place, policy, detects, deadline)?;
         self.copy_threads = cluster.copy_threads().max(self.options.threads.into());
-        self.cluster = Some(cluster);
+        self.protection.cluster = Some(cluster);
         Ok(())
     }
 
@@ -60,25 +67,7 @@ impl Engine {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let step = self.open("before_step")?;
-        self.follow_batch_size(step);
-        let Some(cluster) = &self.cluster else { return Ok(()) };
-        if let Some(sources) = cluster.unprotected() {
-            self.sync(comm, &sources, &[], deadline)?;
-        }
-        if self.state.store.checked.is_due(step, self.options.sdc_check_interval) {
-            self.check_integrity(comm, abort, deadline)?;
-        }
-        let total = self.micro_batches(step);
-        let Some(cluster) = &mut self.cluster else { return Ok(()) };
-        if let Some(slowdowns) = cluster.measure(comm, deadline)?.filter(|_| self.options.rebalance)
-        {
-            cluster.rebalance(self.config.sharding, total, &slowdowns);
-        }
-        if let Some((workload, parallel)) = cluster.workload(step).zip(self.parallel.as_mut()) {
-            parallel.assign(workload);
-        }
-        Ok(())
+        policy::protect(self, &mut Context { comm, abort, deadline })
     }
 
     /// Waits for the background update of the peer copies, as the next step would. For benchmarks.
@@ -90,12 +79,64 @@ impl Engine {
     /// This rank's shards and findings.
     #[must_use]
     pub fn health(&self) -> Health {
-        let mut health = Health::default();
-        health.shards = self.state.store.shards();
-        health.corruption.clone_from(&self.corruption);
-        if let Some(cluster) = &self.cluster {
-            cluster.report(&mut health, self.options.replace_straggler_after);
+        self.protection.health(self.state.store.shards())
+    }
+}
+
+impl Rank for Engine {
+    type Error = Error;
+
+    fn error(error: shards::Error) -> Error {
+        error.into()
+    }
+
+    fn status(&self) -> Result<Status, Error> {
+        let step = self.open("before_step")?;
+        Ok(Status {
+            step,
+            micro_batches: self.micro_batches(step),
+            non_finite: self.cursor.non_finite,
+            rise: self.loss_rise(),
+            loss_chain: self.progress().unwrap_or_default().loss_chain,
+        })
+    }
+
+    fn protection(&mut self) -> (&mut Protection, &mut Checked) {
+        (&mut self.protection, &mut self.state.store.checked)
+    }
+
+    fn begin_step(&mut self, _: &mut Context) -> Result<bool, Error> {
+        self.follow_batch_size(self.open("before_step")?);
+        Ok(true)
+    }
+
+    fn copy_to_peers(&mut self, sources: &[Source], cx: &mut Context) -> Result<(), Error> {
+        self.sync(cx.comm, sources, &[], cx.deadline)
+    }
+
+    fn integrity_checksums(&mut self, cx: &mut Context) -> Result<Vec<Checksum>, Error> {
+        let (step, mesh) = (self.open("check_integrity")?, self.place()?.mesh);
+        let mut own = Vec::new();
+        if self.protection.cluster.as_ref().is_some_and(Cluster::has_copies) {
+            own = self.state.store.shard_checksums(cx.abort)?;
         }
-        health
+        if mesh.degree() > 1 {
+            let index = self.checked_micro_batch(step);
+            let checksums = self.recompute(index, cx.comm, cx.abort, cx.deadline)?;
+            cx.comm.synchronize(cx.deadline)?;
+            own.extend(checksums.download((cx.comm.rank() % mesh.team()) as u32)?);
+        }
+        Ok(own)
+    }
+
+    fn drop_state(&mut self, _: &Corruption) -> Result<(), Error> {
+        self.state.replace(Store::clear);
+        Ok(())
+    }
+
+    fn assign(&mut self, workload: Workload) {
+        if let Some(parallel) = &mut self.parallel {
+            parallel.assign(workload);
+        }
     }
 }

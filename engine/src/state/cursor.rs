@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use dcp::Value;
 use job::{Step, divergence::Divergence, explosion::Rise};
 use serde::{Deserialize, Serialize};
+use shards::unstable::policy;
 use trajectory::{spikes::LossMonitor, vote::Verdict};
 
 use crate::{Engine, data::Batches};
@@ -72,9 +73,7 @@ impl Engine {
     /// A float16 overflow does not count while the loss scale can still shrink.
     #[must_use]
     pub fn divergence(&self, limit: u64) -> Option<Divergence> {
-        let (last, count) = (self.position()?, self.cursor.non_finite);
-        let first = Step(last.next().0.saturating_sub(count));
-        (count >= limit.max(1)).then_some(Divergence { first, last })
+        policy::divergence(self.position()?, self.cursor.non_finite, limit)
     }
 
     /// The run of high losses that training is in, if [`crate::Options::spikes`] looks for them.

@@ -40,7 +40,7 @@ impl Engine {
     }
 
     /// The digests of the state. All ranks call it together; a replica needs no other rank for
-    /// it. Otherwise rank 0 hashes one parameter at a time, and the time until `deadline` is the
+    /// it. Otherwise rank 0 hashes one chunk at a time, and the time until `deadline` is the
     /// limit for each.
     ///
     /// # Errors
@@ -95,7 +95,7 @@ impl Engine {
     }
 
     /// The mesh and the progress, once the rank holds just what its place asks for.
-    fn settled(&mut self, comm: &dyn Communicator) -> Result<(Mesh, Progress), Error> {
+    pub(crate) fn settled(&mut self, comm: &dyn Communicator) -> Result<(Mesh, Progress), Error> {
         self.check_mesh(comm)?;
         let progress = self.progress().ok_or(Error::Fresh)?;
         self.settle()?;

@@ -44,7 +44,7 @@ impl Engine {
     ) -> Result<(), Error> {
         self.check_mesh(comm)?;
         self.discard();
-        let place = (self.place()?.mesh, self.cluster.as_ref());
+        let place = (self.place()?.mesh, self.protection.cluster.as_ref());
         let own = (self.cursor.clone(), self.state.compute.model().upcasts);
         let (cursor, upcasts) = self
             .state
@@ -61,7 +61,9 @@ impl Engine {
     /// [`Error::Model`] when the new shard does not fit the device. The rank is fresh then.
     pub fn commit_sync(&mut self) -> Result<(), Error> {
         let (mesh, rank) = (self.place()?.mesh, self.place()?.rank);
-        Ok(self.state.replace(|store| store.commit_sync((mesh, self.cluster.as_mut()), rank))?)
+        Ok(self
+            .state
+            .replace(|store| store.commit_sync((mesh, self.protection.cluster.as_mut()), rank))?)
     }
 
     /// Plans a rank's part of a reshard as [`Self::sync`] does, and returns the bytes that it would

@@ -25,14 +25,13 @@ use std::{
 
 use job::{
     Step, Token, codec,
-    integrity::Corruption,
     pipeline::Action,
     plan::Shard,
     shares::{Shares, TreeNode, cover},
 };
-use shards::norm;
+use shards::{norm, unstable::policy::Protection};
 use tch::Kind;
-use transport::collective::Communicator;
+use transport::collective::{Communicator, Reduction};
 
 use super::{
     build::{Built, build},
@@ -85,11 +84,9 @@ pub struct Engine {
     gradient: Option<(Sharded, Directions)>,
     /// For the generation entered, if the optimizer needs whole matrices.
     pub(super) matrices: Option<matrices::Plan>,
-    /// From [`Self::introduce`] until the next generation.
-    pub(crate) cluster: Option<Cluster>,
+    pub(crate) protection: Protection,
     /// The threads that update the peer copy.
     pub(crate) copy_threads: usize,
-    pub(crate) corruption: Option<Corruption>,
     pub(crate) flips_bits: bool,
 }
 
@@ -142,6 +139,7 @@ impl Engine {
             if options.cpu_offload { tch::Device::Cpu } else { config.device.torch() };
         let optimizers = Optimizers::new(&config.optimizer, &options, &layout)?;
         let (slots, devices) = (optimizers.state, [state_device, config.device.torch()]);
+        let is_ordered = options.reduction == Reduction::Ordered;
         Ok(Self {
             state: State::fresh(compute, Store::fresh(placement.clone(), slots, devices), base),
             optimizers: Arc::new(optimizers),
@@ -154,9 +152,15 @@ impl Engine {
             parallel: None,
             gradient: None,
             matrices: None,
-            cluster: None,
+            protection: Protection {
+                check_interval: if is_ordered { options.sdc_check_interval } else { 0 },
+                rebalances: options.rebalance,
+                replace_after: options.replace_straggler_after,
+                sharding: config.sharding,
+                cluster: None,
+                corruption: None,
+            },
             copy_threads: 1,
-            corruption: None,
             flips_bits: false,
             options,
             placement,
@@ -300,7 +304,7 @@ impl Engine {
         if self.batches.is_none() {
             self.batches = Some(self.open_batches()?);
         }
-        (self.gradient, self.cluster, self.corruption) = (None, None, None);
+        (self.gradient, self.protection.cluster, self.protection.corruption) = (None, None, None);
         // A gather that broke off ended at some ranks and not at others: in a
         // new generation either all gather or none does.
         self.state.forget_gathered();
@@ -369,7 +373,8 @@ impl Engine {
     ) -> Result<Vec<u8>, Error> {
         let _span = tracing::trace_span!(target: "profile", "compute", name = "prepare").entered();
         let step = self.open("prepare")?;
-        let partners = self.cluster.as_ref().map(Cluster::rounds).unwrap_or_default().to_vec();
+        let partners =
+            self.protection.cluster.as_ref().map(Cluster::rounds).unwrap_or_default().to_vec();
         let (gradient, outputs) =
             self.executor(comm, abort, on_action, deadline)?.run(&partners)?;
         let ballot = codec::encode(&self.ballot(step, &gradient, outputs, comm, deadline)?);
@@ -434,7 +439,7 @@ impl Engine {
             upcoming: VecDeque::new(),
             exchange: None,
             checksums: None,
-            timer: self.cluster.as_mut().and_then(Cluster::timer),
+            timer: self.protection.cluster.as_mut().and_then(Cluster::timer),
             flips_bits: self.flips_bits,
         })
     }

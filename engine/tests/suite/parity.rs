@@ -3,6 +3,7 @@
 //! `ELASTIC_TEST_PYTHON`, as `make venv` and `make test` arrange.
 
 use std::{
+    cell::RefCell,
     ffi::OsStr,
     fs,
     path::{Path, PathBuf},
@@ -11,7 +12,7 @@ use std::{
 };
 
 use engine::{
-    Config, Digests, Engine, StepReport,
+    Config, Digests, Engine, StateChecksums, StepReport,
     config::{LrScheduler, Optimizer, Parallel},
     data::{
         TokenFile,
@@ -21,6 +22,7 @@ use engine::{
     model::{Boundary, Chain, MicroBatch, Recompute, Shape, registry},
     optimizer::{AdamW, Schedule, Update, schedule::Options},
     tree::Counter,
+    unstable::{Request, final_digests, policy::Context},
 };
 use job::{Step, tokens::TRAIN_FILE};
 use serde::Deserialize;
@@ -342,6 +344,32 @@ fn pytorch_computes_our_logits_from_our_checkpoint() {
     assert!(difference <= 1e-5 * largest, "{difference} of {largest}");
 }
 
+/// Chunks that split rows and shards give the same digests, and each one reports progress.
+fn check_streaming(
+    engine: &mut Engine,
+    comm: &mut dyn Communicator,
+    digests: Digests,
+    sums: StateChecksums,
+) {
+    let (rank, reports) = (comm.rank(), RefCell::new(vec![0]));
+    let total = 12 * engine.layout().parameter_count() as u64;
+    let progress = |done, of| {
+        assert_eq!(of, total);
+        reports.borrow_mut().push(done);
+    };
+    let request = Request { chunk: 1001, ..Request::new(true, true, &progress) };
+    let cx = &mut Context { comm, abort: &|| false, deadline: deadline() };
+    let found = final_digests(engine, &request, cx).unwrap();
+    assert_eq!(found.checksums, Some([sums.weights, sums.state].map(|sum| format!("{sum:016x}"))));
+    let reports = reports.into_inner();
+    if rank > 0 {
+        return assert_eq!(reports, [0]);
+    }
+    assert_eq!(found.sha256, Some([digests.weights_sha256, digests.state_sha256].map(hex::encode)));
+    assert_eq!(reports.windows(2).map(|pair| pair[1] - pair[0]).max(), Some(4 * 1001));
+    assert_eq!(reports.last(), Some(&total));
+}
+
 /// Two steps on the ranks of a mesh, whose checkpoint PyTorch reads.
 #[track_caller]
 fn check_digests(mesh: Parallel) {
@@ -358,7 +386,9 @@ fn check_digests(mesh: Parallel) {
         }
         let shard = engine.snapshot(&mut None).unwrap().write(&stage, comm.rank() as u32).unwrap();
         let sums = engine.checksums(comm, &|| false, deadline()).unwrap();
-        (shard, (engine.digests(comm, deadline()).unwrap(), sums))
+        let digests = engine.digests(comm, deadline()).unwrap();
+        check_streaming(&mut engine, comm, digests, sums);
+        (shard, (digests, sums))
     });
     let shards: Vec<_> = saved.iter().map(|(shard, _)| shard.clone()).collect();
     dcp::write_metadata(&stage, &shards).unwrap();

@@ -5,6 +5,8 @@ mod loss_chain;
 pub mod norms;
 pub mod permutation;
 pub mod spikes;
+#[doc(hidden)]
+pub mod unstable;
 pub mod vote;
 
 pub use loss_chain::{LossChain, ParseChainError};

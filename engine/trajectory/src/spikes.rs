@@ -37,7 +37,7 @@ pub struct LossMonitor {
     /// The bits of the smoothed loss, and of its minimum.
     levels: Option<[u32; 2]>,
     /// Identifies the data that those were measured on.
-    data: u64,
+    pub(crate) data: u64,
     /// The count of high steps, and the steps at which it left 0 and reached the patience.
     high: u32,
     first: job::Step,

@@ -6,6 +6,7 @@
 //! `crate::compat`, which a new variant does not touch.
 
 mod command;
+pub(crate) mod digests;
 mod event;
 mod message;
 pub mod recovery;
@@ -16,6 +17,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobState};
 
 pub use command::Command;
+pub use digests::FinalDigests;
 pub use event::Event;
 pub use message::{AgentMessage, Frame, FromWorker, Heartbeat, ToWorker};
 pub use settings::JobSettings;

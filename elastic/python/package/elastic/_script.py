@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -128,9 +129,16 @@ class Script:
     def end_load(self, step: int) -> None:
         self.state.end_load(step)
 
-    def fingerprint(self) -> str:
+    @cached_property
+    def data_fingerprint(self) -> str:
         reseed("fingerprint")
-        return f"{self.data.fingerprint()}, hyperparameters {self.state.fingerprint}{seed_label()}"
+        return self.data.fingerprint()
+
+    def data_identity(self) -> int:
+        return int(digest(self.data_fingerprint)[:16], 16)
+
+    def fingerprint(self) -> str:
+        return f"{self.data_fingerprint}, hyperparameters {self.state.fingerprint}{seed_label()}"
 
     def canary(self) -> str:
         """What must be equal on all workers. It also triggers compilation before the first step."""

@@ -8,9 +8,8 @@ use job::{
     Step,
     failure::FailureKind,
     plan::{Shard, Source},
-    report::{CHECKSUM_TAG, SCRIPT_FAILED},
+    report::SCRIPT_FAILED,
 };
-use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Sharded, Tensors,
     layout::Layout,
@@ -34,7 +33,7 @@ impl Shards {
     }
 
     /// Gives up what the rank's place no longer asks for.
-    pub(super) fn settle(&mut self) -> Result<()> {
+    pub(crate) fn settle(&mut self) -> Result<()> {
         self.store.progress().ok_or(shards::Error::Fresh).map_err(failed)?;
         self.store.narrow(self.target()).map_err(failed)
     }
@@ -167,28 +166,6 @@ impl ScriptTrainer {
             shards.store.commit_sync((self.mesh, self.protection.cluster.as_mut()), self.rank);
         self.progress = self.progress.filter(|_| shards.store.progress().is_some());
         committed.map_err(failed)
-    }
-
-    /// The digests of the trained weights and of the state, given that of the replicated `rest`.
-    pub(crate) fn sharded_digests(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        rest: [u8; 32],
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<Option<[String; 2]>> {
-        let place = (self.mesh, self.progress().step);
-        let Some(shards) = &mut self.shards else { return Ok(None) };
-        shards.settle()?;
-        if self.config.elastic.final_digest.is_checksum(shards.layouts[0].parameter_count()) {
-            let sums = shards.store.checksums(mesh, place, abort, deadline).map_err(failed)?;
-            let state =
-                sums.state.wrapping_add(u64::from_le_bytes(std::array::from_fn(|at| rest[at])));
-            return Ok(Some([sums.weights, state].map(|sum| format!("{CHECKSUM_TAG}{sum:016x}"))));
-        }
-        let [weights, state] =
-            shards.store.digests(mesh, place, abort, deadline).map_err(failed)?;
-        Ok(Some([hex::encode(weights), hex::encode(Sha256::digest([state, rest].concat()))]))
     }
 
     /// Gives the model on rank `to` its trained weights back, one parameter at a time. Every rank

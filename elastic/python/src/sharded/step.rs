@@ -107,7 +107,7 @@ impl ScriptTrainer {
             if let Some((index, loss)) = index.zip(self.wave(task, sink, deadline)?) {
                 losses.push((TreeNode { level: 0, index }, loss));
                 let seconds: f64 = self.replica.call("compute_seconds", ())?;
-                self.protection.record(Duration::try_from_secs_f64(seconds).unwrap_or_default());
+                self.record_compute_time(Duration::try_from_secs_f64(seconds).unwrap_or_default());
             }
         }
         let sums = self.sharded()?.lockstep(|all| all.end_step(deadline))?;

@@ -18,7 +18,7 @@ use job::{
     incident::Incident,
     report::Progress,
     state::{JobState, Phase},
-    unstable::Event,
+    unstable::{Event, FinalDigests},
 };
 use tokio::sync::mpsc;
 
@@ -261,14 +261,7 @@ pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     let newest = newest.map(|folder| folder.display().to_string());
     let mut further = None;
     if let (Outcome::Finished, Phase::Finished(report)) = (&ended.outcome, &state.phase) {
-        text += &format!("finished: step {}  loss {:.5}", report.step, report.loss);
-        if let Some(loss) = report.validation_loss {
-            text += &format!("  validation loss {loss:.5}");
-        }
-        text += &match report.weights_sha256.strip_prefix(job::report::CHECKSUM_TAG) {
-            Some(checksum) => format!("\nweights checksum {checksum}\n"),
-            None => format!("\nweights sha256 {}\n", report.weights_sha256),
-        };
+        text += &format!("{}\n", FinalDigests::of(state).finished_lines(report));
         if !report.sample.is_empty() {
             text += &format!("sample:\n{}\n", indent(&report.sample));
             further = newest.as_ref();

@@ -15,8 +15,8 @@ use config::Config;
 use job::{
     NodeId, Step,
     incident::LastStep,
-    report::CHECKSUM_TAG,
     state::{JobState, Phase},
+    unstable::FinalDigests,
 };
 use serde::Serialize;
 
@@ -30,12 +30,12 @@ struct Summary<'a> {
     job: Option<String>,
     /// What carries this node's tensors: `nccl` or `host`.
     backend: &'static str,
-    weights_sha256: Option<&'a str>,
-    state_sha256: Option<&'a str>,
+    weights_sha256: Option<String>,
+    state_sha256: Option<String>,
     loss_sha256: Option<&'a str>,
-    /// In place of the first two, for a large model.
-    weights_checksum: Option<&'a str>,
-    state_checksum: Option<&'a str>,
+    /// For a large model, or if `elastic.final_digest` asks for them.
+    weights_checksum: Option<String>,
+    state_checksum: Option<String>,
     final_step: Option<u64>,
     final_loss: Option<f32>,
     val_loss: Option<f64>,
@@ -126,8 +126,9 @@ fn summarize<'a>(
         Phase::Finished(report) => Some(report),
         _ => None,
     });
-    let (weights, whole) =
-        report.map(|report| (&*report.weights_sha256, &*report.state_sha256)).unzip();
+    let digests = state.map(FinalDigests::of).unwrap_or_default();
+    let [(weights_sha256, state_sha256), (weights_checksum, state_checksum)] =
+        [digests.sha256, digests.checksums].map(|pair| pair.map(<(_, _)>::from).unzip());
     let accounting = state.map(|state| state.incidents.accounting());
     let wall_s = accounting.map(|accounting| accounting.total() as f64 / 1e6);
     let last = state.and_then(|state| state.incidents.last_step());
@@ -140,10 +141,10 @@ fn summarize<'a>(
         node,
         job: state.map(|state| state.spec.job.to_string()),
         backend: config.backend(),
-        weights_sha256: weights.filter(|digest| !digest.starts_with(CHECKSUM_TAG)),
-        state_sha256: whole.filter(|digest| !digest.starts_with(CHECKSUM_TAG)),
-        weights_checksum: weights.and_then(|digest| digest.strip_prefix(CHECKSUM_TAG)),
-        state_checksum: whole.and_then(|digest| digest.strip_prefix(CHECKSUM_TAG)),
+        weights_sha256,
+        state_sha256,
+        weights_checksum,
+        state_checksum,
         loss_sha256: report.map(|report| report.loss_sha256.as_str()),
         final_step: state.map(|state| final_step(state).0),
         final_loss: report.map(|report| report.loss),

@@ -1,6 +1,8 @@
 //! What the engine and `elastic.fit` share beyond the stable API. It may change in any release.
 
+pub mod digests;
 pub mod optimizer;
+pub mod policy;
 
 /// Runs all parts at once, the first one on this thread.
 pub fn for_each<T: Send>(parts: impl Iterator<Item = T>, work: impl Fn(T) + Sync) {
