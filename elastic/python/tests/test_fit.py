@@ -6,6 +6,7 @@ import os
 import random
 import re
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -121,6 +122,53 @@ def test_a_sharded_model_ends_with_either_kind_of_digest_or_both(
     [checksum], [sha256] = lines("checksum"), lines("auto")
     assert re.fullmatch(r"weights checksum \w{16} weights sha256 \w{64}", f"{checksum} {sha256}")
     assert lines("both") == [checksum, sha256]
+
+
+# What a script does to its model and optimizer during training, and the error's start.
+CHANGES: dict[str, Callable[[Any, Any], object]] = {
+    "0.weight was unfrozen": lambda model, _: model[0].weight.requires_grad_(),
+    "0.bias was unfrozen": lambda model, _: model[0].bias.requires_grad_(),
+    "1.bias was frozen": lambda model, _: model[1].bias.requires_grad_(False),
+    "1.bias was replaced": lambda model, _: setattr(model[1], "bias", nn.Parameter(torch.ones(1))),
+    "extra was added to the model": lambda model, _: setattr(model, "extra", nn.Parameter()),
+    "0.bias was added": lambda model, optimizer: optimizer.add_param_group(
+        {"params": [model[0].bias]}
+    ),
+    "1.bias was removed from the optimizer": lambda _, of: of.param_groups[0]["params"].pop(),
+    "1.bias was moved": lambda _, of: of.add_param_group(
+        {"params": [of.param_groups[0]["params"].pop()]}
+    ),
+}
+
+
+@pytest.mark.parametrize("shard", [False, True])
+@pytest.mark.parametrize(
+    ("where", "change"),
+    [("after_update", change) for change in CHANGES]
+    + [
+        (where, "0.weight was unfrozen")
+        for where in ("after_validation", "on_start", "on_step", "on_validation", "loss")
+    ],
+)
+def test_the_trained_parameters_cannot_change(where: str, change: str, shard: bool) -> None:
+    model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 1))
+    optimizer = torch.optim.SGD([model.get_parameter("0.weight"), *model[1].parameters()])
+
+    def callback(*_: object) -> None:
+        CHANGES[change](model, optimizer)
+
+    def loss(model: nn.Module, batch: Tensor) -> Any:
+        callback()
+        return model(batch).mean()
+
+    job = {"model": model, "optimizer": optimizer, "validation": torch.ones(2, 2), "shard": shard}
+    with pytest.raises(RuntimeError, match=f"^{change} .* learning rate"):
+        fit(**job, steps=1, **{where: loss if where == "loss" else callback})
+
+
+def test_on_end_may_freeze_the_model() -> None:
+    model = nn.Linear(2, 1)
+    fit(model=model, steps=1, on_end=lambda: model.requires_grad_(False))
 
 
 def test_a_hook_that_a_forward_pass_installs_once_does_not_pile_up(capsys: Any) -> None:

@@ -25,6 +25,7 @@ from ._process import reseed, seed_label, setting
 from ._state import Entry, State
 from ._streams import Position, Streams
 from ._tensors import Memory, digest
+from ._trainable import Trainable
 
 Loss = Tensor | tuple[Tensor, int | Tensor]
 
@@ -57,6 +58,7 @@ class Script:
         self.device: torch.device = self.state.parameters[0].device
         self.parameters = [p for p in self.state.parameters if p.requires_grad]
         self.differentiable = [p for p in self.model.parameters() if p.requires_grad]
+        self.trainable = Trainable(self.model, self.state.optimizer)
         self.isolation = Isolation(self.model)
         self.data_seconds = 0.0
         # Whether `fit` ends with `sys.exit(0)`.
@@ -177,6 +179,7 @@ class Script:
 
     def weigh(self, batch: Any, size: int) -> tuple[Tensor, int]:
         result = self.loss(self.model, batch)
+        self.trainable.check()
         mean, weight = result if isinstance(result, tuple) else (result, size)
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             found = f"shape {list(mean.shape)}" if isinstance(mean, Tensor) else type(mean).__name__
@@ -203,6 +206,7 @@ class Script:
             self.callbacks.stop = bool(self.callbacks.stop)
         if applied:
             self.callbacks.call(self.callbacks.after_update, step)
+        self.trainable.check()
         seconds, self.data_seconds = self.data_seconds, 0.0
         return int(seconds * 1e6)
 
@@ -216,6 +220,7 @@ class Script:
     def after_validation(self, step: int, loss: float) -> None:
         reseed(step, "after validation")
         self.callbacks.call(self.callbacks.after_validation, ValidationInfo(step, loss))
+        self.trainable.check()
 
     def report(self, steps: int, callback: Callable[[Any], object] | None, info: object) -> None:
         if callback is not None or self.callbacks.on_start is not None:
@@ -223,6 +228,7 @@ class Script:
             with self.isolation.restoring(keeps_hooks=self.callbacks.logs is None):
                 self.callbacks.report(steps, callback, info)
             self.drop_gradients()
+            self.trainable.check()
 
     def on_step(
         self, step: int, loss: float, norm: float, lr: float, counts: tuple[int, int | None, float]
