@@ -62,7 +62,7 @@ impl Links {
                 self.linked.remove(&peer.store);
                 return Some(Input::LinkDown(peer.store));
             }
-            LinkEvent::Reset { peer, boot } => return Some(Input::PeerDied(peer, boot).into()),
+            LinkEvent::Reset { peer, boot } => return Some(Input::PeerDied(peer, boot)),
             LinkEvent::Frame { from, bytes, .. } => match codec::decode(&bytes) {
                 Ok(message) => return Some(Input::Peer(from, message)),
                 Err(error) => tracing::warn!(%error, "a peer's message is malformed"),

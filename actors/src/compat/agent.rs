@@ -105,7 +105,11 @@ pub async fn serve(
     notices: tokio::sync::mpsc::Sender<Notice>,
 ) -> Result<Ending, Error> {
     let (sender, mut live) = tokio::sync::mpsc::channel(notices.max_capacity());
-    let forward = |notice| _ = released(notice).map(|notice| notices.try_send(notice));
+    let forward = |notice| {
+        if let Some(notice) = released(notice) {
+            let _ = notices.try_send(notice);
+        }
+    };
     let mut agent = pin!(unstable::serve(options, policy, wishes, sender));
     let ending = loop {
         tokio::select! {

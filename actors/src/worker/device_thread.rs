@@ -14,7 +14,7 @@ use job::{
     health::Health,
     pipeline::Action,
     plan::{Plan, Purpose, Restore},
-    unstable::FromWorker,
+    unstable::{FinalChecksums, FromWorker},
 };
 use ractor::ActorRef;
 use transport::collective::{
@@ -287,7 +287,17 @@ impl Device {
                 Output::Validated(trainer.validate(connected(mesh)?, &aborted, deadline)?)
             }
             Operation::Finish => {
-                Output::Finished(trainer.finish(connected(mesh)?, &aborted, deadline)?)
+                let report = trainer.finish(connected(mesh)?, &aborted, deadline)?;
+                if let Some(sums) =
+                    trainer.final_checksums().filter(|_| !report.weights_sha256.is_empty())
+                {
+                    let weights_sha256 = report.weights_sha256.clone();
+                    driver.report(FromWorker::FinalChecksums(FinalChecksums {
+                        weights_sha256,
+                        sums,
+                    }));
+                }
+                Output::Finished(report)
             }
             Operation::Leave => {
                 trainer.leave();

@@ -323,6 +323,13 @@ pub trait Trainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<FinalReport, TrainerError>;
+
+    /// The checksums of the weights and of the state, if the report that [`Self::finish`] has just
+    /// returned holds SHA-256 digests instead.
+    #[doc(hidden)]
+    fn final_checksums(&self) -> Option<[String; 2]> {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -40,7 +40,9 @@ def main() -> None:
     errors += [
         f"mark the new public type `{paths[0]}` #[non_exhaustive]"
         for defined, paths in api.paths.items()
-        if not set(paths) & api.released and defined in api.items and not can_grow(api.items[defined][1])
+        if not set(paths) & api.released
+        and defined in api.items
+        and not can_grow(api.items[defined][1])
     ]
     sys.exit("\n".join(f"error: {error}" for error in errors) or None)
 

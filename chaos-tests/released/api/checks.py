@@ -1,10 +1,10 @@
 """Turns each public item of rustdoc's JSON into Rust code that compiles while the item holds."""
 
 import re
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import TextIO
 
 from product import INTERNAL
 from rust_syntax import Generics, Json, Printer, angled, qualifiers, variant
@@ -91,14 +91,15 @@ class Api:
         path = f"{max(known, key=len, default=default)}::{name}"
         return name if path in PRELUDE else path
 
-    def lines(self) -> list[tuple[str, str]]:
+    def lines(self, log: TextIO | None = None) -> list[tuple[str, str]]:
         """Label and line of every check, sorted by label."""
         lines = set()
         for label, code in self.checks():
             try:
                 lines.add((label, f"const _: () = {{ {code()} }}; // {label}"))
             except Unnameable as error:
-                print(f"not checked: {label}: {error} has no public path", file=sys.stderr)
+                if log:
+                    print(f"not checked: {label}: {error} has no public path", file=log)
         return sorted(lines)
 
     def checks(self) -> Iterator[Check]:
@@ -194,7 +195,11 @@ class Items:
         generics = printer.generics(of["generics"])
         applied = path + generics.applied
         generics += Generics((), (("This", "This"),), (f"This: {applied}",))
-        members = children(self.crate, of["items"])
+        members = [
+            each
+            for each in children(self.crate, of["items"])
+            if not self.api.is_internal(f"{path}::{each['name']}", each)
+        ]
         for member in members:
             yield from self.member(printer, generics, path, f"<This as {applied}>", member)
         if of["bounds"]:

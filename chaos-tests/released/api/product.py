@@ -14,7 +14,8 @@ HERE = Path(__file__).resolve().parent
 FORMAT_VERSION = 57
 # As a variable of cargo's, RUSTC_BOOTSTRAP would rebuild the dependencies.
 RUSTDOC = """#!/bin/sh
-RUSTC_BOOTSTRAP=1 exec rustdoc "$@" -Z unstable-options --output-format json --document-hidden-items
+RUSTC_BOOTSTRAP=1 exec rustdoc "$@" -Z unstable-options --output-format json \\
+    --document-hidden-items --cap-lints allow
 """
 
 

@@ -5,6 +5,7 @@ the labels that exceptions/NAME.txt lists. Do not record a release again to make
 """
 
 import argparse
+import sys
 from pathlib import Path
 
 from checks import Api
@@ -27,7 +28,7 @@ def main() -> None:
     known = recorded_lines(without=fixture)
     listed = exceptions.read_text().splitlines() if exceptions.exists() else []
     broken = {line.split(": ")[0] for line in listed}
-    lines = [line for label, line in Api(crates, known).lines() if label not in broken]
+    lines = [line for label, line in Api(crates, known).lines(sys.stderr) if label not in broken]
     lines = [line for line in lines if line not in known]
     header = f"// The public API of {args.name}, written by record.py. Do not edit."
     fixture.write_text("\n".join([header, *lines, ""]))

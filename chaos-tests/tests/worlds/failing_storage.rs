@@ -123,6 +123,11 @@ fn store_1_a_node_without_a_disk_follows_a_new_leader() {
     }
 }
 
+/// Whether the first node's worker has sent a final report.
+fn has_finished(job: &Script) -> bool {
+    job.world.soft_state(0).is_some_and(|state| state.contains("finished: Some"))
+}
+
 #[test]
 fn store_1_a_save_that_fails_before_an_early_stop_is_repeated() {
     // Seed 0 saves synchronously, and seed 1 in the background.
@@ -133,6 +138,9 @@ fn store_1_a_save_that_fails_before_an_early_stop_is_repeated() {
         job.until(|job| job.applied == 9);
         let trained = job.world.truth().map(JobState::generation);
         job.world.fill_folder(job.world.now() + 30 * SECOND);
+        // Finishing may change the state, as the rest of a script does.
+        job.wait(25 * SECOND);
+        assert!(!has_finished(&job), "seed={seed}");
         let end = job.event(|event| match event {
             Event::JobFinished { report, .. } => Some(Ok(report.step)),
             Event::JobFailed { why, .. } => Some(Err(why)),
@@ -154,9 +162,6 @@ fn st_4_the_final_digests_wait_for_the_last_checkpoint() {
     // The index cannot be written. A finish would take no time in this world.
     job.world.fill_folder(job.world.now() + SECOND / 2);
     job.wait(SECOND / 3);
-    let has_finished = |job: &Script| {
-        job.world.soft_state(0).is_some_and(|state| state.contains("finished: Some"))
-    };
     assert!(!has_finished(&job));
     assert_eq!(job.checkpoint(), 3);
     job.until(|job| job.world.is_finished());

@@ -81,6 +81,7 @@ pub struct Leader {
     failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     training_on: BTreeSet<NodeId>,
     rises: BTreeMap<NodeId, NodeRises>,
+    stops_after_save: Option<(Generation, Step)>,
     /// Beats to answer after the next quorum round.
     waiting: Vec<Beat>,
     /// A quorum round is under way.
@@ -133,6 +134,7 @@ impl Leader {
             failures: BTreeMap::new(),
             training_on: BTreeSet::new(),
             rises: BTreeMap::new(),
+            stops_after_save: None,
             waiting: Vec::new(),
             reading: false,
             next_round: now,
@@ -225,6 +227,12 @@ impl Leader {
         self.rises.extend((!rises.is_empty()).then(|| (node.clone(), rises)));
     }
 
+    /// Takes `stops_after_save` of the heartbeat that was just accepted.
+    #[doc(hidden)]
+    pub fn hear_stop(&mut self, stop: Option<(Generation, Step)>) {
+        self.stops_after_save = self.stops_after_save.max(stop);
+    }
+
     /// Why a checkpoint must not be used even if its files are intact (SDC-1).
     #[must_use]
     pub fn taint(&self, state: &JobState, step: Step) -> Option<String> {
@@ -240,6 +248,7 @@ impl Leader {
             training_on: &self.training_on,
             verifying: &self.verifying,
             settings,
+            stops_after_save: self.stops_after_save,
         }
     }
 

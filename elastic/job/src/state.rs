@@ -23,7 +23,7 @@ use crate::{
     report::{Digests, FinalReport},
     shares::Shares,
     spec::JobSpec,
-    unstable::{Command, Event, digests::take_checksums},
+    unstable::{Command, Event},
 };
 
 /// Where a node stands.
@@ -330,9 +330,13 @@ impl JobState {
     /// fit the state and changed nothing.
     #[doc(hidden)]
     pub fn execute(&mut self, command: Command) -> Option<Vec<Event>> {
-        let is_new_rise = matches!(command, Command::LossRise(rise) if rise != self.ext().rise);
+        let fits_without_event = match &command {
+            Command::LossRise(rise) => *rise != self.ext().rise,
+            Command::RecordChecksums(_) => self.is_going(),
+            _ => false,
+        };
         let events = self.change(command);
-        (is_new_rise || !events.is_empty()).then_some(events)
+        (fits_without_event || !events.is_empty()).then_some(events)
     }
 
     fn change(&mut self, command: Command) -> Vec<Event> {
@@ -481,8 +485,7 @@ impl JobState {
                 self.incidents.begin(at);
                 vec![Event::JobStarted { at }]
             }
-            Command::Finish { mut report, at } if self.is_going() => {
-                self.ext_mut().checksums = take_checksums(&mut report);
+            Command::Finish { report, at } if self.is_going() => {
                 self.committed = self.committed.max(report.step);
                 self.incidents.end(at);
                 self.phase = Phase::Finished(report.clone());
@@ -496,7 +499,12 @@ impl JobState {
                 vec![Event::JobFailed { why, final_, at }]
             }
             Command::LossRise(rise) => self.set_rise(rise).into_iter().collect(),
-            Command::StopJob { .. }
+            Command::RecordChecksums(sums) if self.is_going() => {
+                self.ext_mut().checksums = Some(sums);
+                Vec::new()
+            }
+            Command::RecordChecksums(_)
+            | Command::StopJob { .. }
             | Command::Stopped { .. }
             | Command::Start { .. }
             | Command::Finish { .. }

@@ -177,6 +177,8 @@ impl Supervised {
             | FromWorker::ConnectedInBackground(_)
             | FromWorker::LossRise(_)
             | FromWorker::SpikeSkipped(_)
+            | FromWorker::FinalChecksums(_)
+            | FromWorker::StopsAfterSave(..)
             | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }
         Urgency::Now

@@ -1,9 +1,9 @@
 //! `elastic data prepare`: raw files become a dataset (formats: [`job::tokens`] and
 //! [`datasets::manifest`]).
 //!
-//! [`input`] lists the files and [`content`] decodes them. [`records`], [`text`] and [`shards`]
-//! parse them into a [`feed`], which the [`pipeline`] tokenizes on all cores. [`output`] writes
-//! the shards into a [`staging`] folder, which is published when it is complete. The result
+//! `input` lists the files and `content` decodes them. `records`, `text` and `shards`
+//! parse them into a `feed`, which the `pipeline` tokenizes on all cores. `output` writes
+//! the shards into a `staging` folder, which is published when it is complete. The result
 //! depends neither on the number of cores nor on interruptions.
 //!
 //! Documents follow each other as torchtitan packs them: the token that begins one,

@@ -43,8 +43,8 @@ pub(crate) fn train(replica: Replica, config: Config) -> Result<()> {
             trainer.replica.run("log", (format!("validate step {step}  loss {loss:.5}"),))?;
         }
     }
-    let mut report = trainer.finish(mesh, abort, deadline)?;
-    let text = FinalDigests::take(&mut report).finished_lines(&report);
+    let report = trainer.finish(mesh, abort, deadline)?;
+    let text = FinalDigests::new(&report, trainer.final_checksums()).finished_lines(&report);
     let warning = exploded.map(|rise| format!("\n! {rise}")).unwrap_or_default();
     Ok(trainer.replica.run("log", (text + &warning,))?)
 }

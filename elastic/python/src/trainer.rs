@@ -102,6 +102,8 @@ pub(crate) struct ScriptTrainer {
     pub(crate) mesh: Mesh,
     pub(crate) protection: Protection,
     pub(crate) checked: Checked,
+    /// See [`Trainer::final_checksums`].
+    checksums: Option<[String; 2]>,
     pub(crate) peers: peers::Policy,
     /// The bytes of this rank's device that it has never used.
     pub(crate) spare_memory: u64,
@@ -144,6 +146,7 @@ impl ScriptTrainer {
             shards: Shards::of(&replica, total, sizes.gpu)?,
             protection: protection::configure(&config),
             checked: Checked::default(),
+            checksums: None,
             peers: config.peer_policy(),
             spare_memory: 0,
             warned_of_nondeterminism: false,
@@ -475,8 +478,13 @@ impl Trainer for ScriptTrainer {
                 of.last_validation(cx.comm, cx.abort, cx.deadline)
             });
         let (loss, cx) = (self.progress().loss, &mut Context { comm: mesh, abort, deadline });
-        let report = policy::finish(self, loss, validate, Self::final_digests, cx)?
+        let (report, checksums) = policy::finish(self, loss, validate, Self::final_digests, cx)?
             .map_err(|diverged| self.diverged(diverged))?;
+        self.checksums = checksums;
         self.end_script(report, mesh, deadline)
+    }
+
+    fn final_checksums(&self) -> Option<[String; 2]> {
+        self.checksums.clone()
     }
 }

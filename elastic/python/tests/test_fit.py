@@ -127,10 +127,7 @@ def test_a_sharded_model_ends_with_either_kind_of_digest_or_both(
 # What a script does to its model and optimizer during training, and the error's start.
 CHANGES: dict[str, Callable[[Any, Any], object]] = {
     "0.weight was unfrozen": lambda model, _: model[0].weight.requires_grad_(),
-    "0.bias was unfrozen": lambda model, _: model[0].bias.requires_grad_(),
-    "1.bias was frozen": lambda model, _: model[1].bias.requires_grad_(False),
     "1.bias was replaced": lambda model, _: setattr(model[1], "bias", nn.Parameter(torch.ones(1))),
-    "extra was added to the model": lambda model, _: setattr(model, "extra", nn.Parameter()),
     "0.bias was added": lambda model, optimizer: optimizer.add_param_group(
         {"params": [model[0].bias]}
     ),
@@ -164,6 +161,17 @@ def test_the_trained_parameters_cannot_change(where: str, change: str, shard: bo
     job = {"model": model, "optimizer": optimizer, "validation": torch.ones(2, 2), "shard": shard}
     with pytest.raises(RuntimeError, match=f"^{change} .* learning rate"):
         fit(**job, steps=1, **{where: loss if where == "loss" else callback})
+
+
+def test_a_loss_may_freeze_a_parameter() -> None:
+    def loss(model: Any, batch: Tensor) -> Any:
+        model.bias.requires_grad_(False)
+        return model(batch).mean()
+
+    model = nn.Linear(2, 1)
+    before = copy.deepcopy(model)
+    fit(model=model, loss=loss, steps=2)
+    assert torch.equal(model.bias, before.bias) and not torch.equal(model.weight, before.weight)
 
 
 def test_on_end_may_freeze_the_model() -> None:

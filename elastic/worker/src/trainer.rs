@@ -75,6 +75,8 @@ pub(crate) struct EngineTrainer {
     peak_flops: f64,
     profiler: Option<Profiler>,
     monitor: Option<Monitor>,
+    /// See [`Trainer::final_checksums`].
+    checksums: Option<[String; 2]>,
     node: NodeId,
     mesh: Mesh,
     rank: usize,
@@ -131,6 +133,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
         peak_flops,
         profiler,
         monitor: None,
+        checksums: None,
         node: start.node.clone(),
         mesh: Mesh::SOLO,
         rank: 0,
@@ -566,18 +569,21 @@ impl Trainer for EngineTrainer {
         let loss = self.last.map_or(f32::NAN, |last| last.loss);
         let cx = &mut Context { comm: mesh, abort, deadline };
         let finished = self.call(|engine| policy::finish(engine, loss, validate, digests, cx))?;
-        let mut report = finished.map_err(|diverged| self.diverged(diverged))?;
+        let (mut report, checksums) = finished.map_err(|diverged| self.diverged(diverged))?;
+        self.checksums = checksums;
         if !self.config.sft.enable && self.engine()?.parameter_count() <= SAMPLE_PARAMETERS {
             // Text needs the whole model.
             self.call(|engine| engine.gather(mesh, deadline))?;
             let seed = self.config.training.seed;
             if mesh.rank() == 0 {
                 // The run is as good without a sample, whatever is wrong with the tokenizer.
-                report
-                    .sample
-                    .insert_str(0, sample(self.engine()?, seed).unwrap_or_default().trim());
+                report.sample = sample(self.engine()?, seed).unwrap_or_default().trim().into();
             }
         }
         Ok(report)
+    }
+
+    fn final_checksums(&self) -> Option<[String; 2]> {
+        self.checksums.clone()
     }
 }

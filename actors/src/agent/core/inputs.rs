@@ -363,6 +363,8 @@ impl Agent {
             recovery_saves: self.workers.recovery_saves(),
             trains_on: self.shutdown.trains_on(&self.cx, &self.workers),
             rises: self.workers.rises(),
+            stops_after_save: self.workers.stops_after_save,
+            checksums: self.workers.checksums.clone(),
             report,
         };
         match leader {

@@ -11,7 +11,7 @@ use job::{
     planner::{self, Limits},
     report::ShardSaved,
     storage::{Retry, StorageError},
-    unstable::{AgentMessage, Command, Event, Heartbeat},
+    unstable::{AgentMessage, Command, Event, FinalChecksums, Heartbeat},
 };
 
 use super::{
@@ -65,6 +65,7 @@ struct Reported {
     indexes: Indexes,
     storage_error: Option<StorageError>,
     recovery_saves: Vec<(Generation, Step)>,
+    checksums: Option<FinalChecksums>,
 }
 
 impl Leadership {
@@ -185,6 +186,8 @@ impl Leadership {
             recovery_saves,
             trains_on,
             rises,
+            stops_after_save,
+            checksums,
             // `Context::hear_time` has taken it.
             clock: _,
         } = heartbeat;
@@ -220,11 +223,12 @@ impl Leadership {
         self.planner.hear_failures(&name, failures);
         self.planner.hear_trains_on(&name, trains_on);
         self.planner.hear_rises(&name, rises);
+        self.planner.hear_stop(stops_after_save);
         let known = self.nodes.entry(name).or_default();
         for (key, index) in indexes.iter_mut().filter(|(_, index)| index.is_empty()) {
             *index = known.indexes.remove(key).unwrap_or_default();
         }
-        *known = Reported { boot, sent_micros, indexes, storage_error, recovery_saves };
+        *known = Reported { boot, sent_micros, indexes, storage_error, recovery_saves, checksums };
         if let Some(error) = self.storage_error.clone() {
             cx.send(store, AgentMessage::StorageError(error));
         }
@@ -382,6 +386,16 @@ impl Leadership {
         }
     }
 
+    /// Adds the checksums that belong to a final report among `commands`.
+    fn record_checksums(&self, commands: &mut Vec<Command>) {
+        let sums = commands.iter().find_map(|command| {
+            let Command::Finish { report, .. } = command else { return None };
+            let mut reported = self.nodes.values().filter_map(|node| node.checksums.as_ref());
+            reported.find(|checksums| checksums.weights_sha256 == report.weights_sha256)
+        });
+        commands.splice(..0, sums.map(|found| Command::RecordChecksums(found.sums.clone())));
+    }
+
     fn on_failed_assembly(&mut self, cx: &mut Context, step: Step, why: String) -> Option<Command> {
         if step == cx.job.spec.total_steps {
             let why = format!("the last checkpoint, of step {step}, was not completed: {why}");
@@ -409,6 +423,7 @@ impl Leadership {
         };
         self.decisions += 1;
         self.await_ledger(cx, &mut decision.commands);
+        self.record_checksums(&mut decision.commands);
         cx.date_plans(&mut decision.commands);
         if decision.commands.iter().any(|command| matches!(command, Command::Distrust { .. })) {
             decision.commands.extend(self.fallback.clone());

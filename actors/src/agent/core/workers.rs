@@ -12,7 +12,7 @@ use job::{
     health::NodeHealth,
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
-    unstable::{AgentMessage, FromWorker, ToWorker},
+    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker},
 };
 
 use super::{
@@ -40,6 +40,9 @@ pub(super) struct Workers {
     indexes: BTreeMap<(WorkerId, Generation, Step), (Vec<u8>, bool)>,
     /// The latest recovery checkpoints that workers began in this era.
     recovery_saves: Vec<(Generation, Step)>,
+    /// The latest that workers have reported, for the heartbeat.
+    pub(super) checksums: Option<FinalChecksums>,
+    pub(super) stops_after_save: Option<(Generation, Step)>,
     /// The highest step in the node's records.
     recorded: Step,
     /// The step that a worker applied last.

@@ -29,10 +29,13 @@ impl Protocol {
     }
 
     /// The final digests may take minutes, so the last checkpoint is committed first (ST-4). The
-    /// wait is short: the leader learns of an early stop only from the report, and a rank that is
-    /// ahead must not time out in a collective.
+    /// wait is short: the leader may learn of an early stop only from the report, and a rank that
+    /// is ahead must not time out in a collective. But a save from before the stop may have to be
+    /// repeated, and finishing may change the state.
     fn finish(&mut self) {
-        let patience = self.settings.map_or(Duration::ZERO, |settings| settings.step / 4);
+        let short = self.settings.map_or(Duration::ZERO, |settings| settings.step / 4);
+        let may_repeat = self.member.as_ref().is_some_and(|member| member.saved_before_stop);
+        let patience = if may_repeat { short + self.job.storage_timeout } else { short };
         match self.awaits_commit() {
             true => self.state = State::AwaitingCommit(self.now + patience),
             false => self.proceed(Operation::Finish),
@@ -53,10 +56,12 @@ impl Protocol {
         let Some(member) = &mut self.member else { return };
         member.stopped_early = true;
         member.saved_before_stop = member.saved == Some(self.held.step);
-        match member.saved_before_stop {
-            true => self.state = State::Flushing,
-            false => self.save(Kind::Regular),
+        if !member.saved_before_stop {
+            return self.save(Kind::Regular);
         }
+        let generation = member.plan.generation;
+        self.report(FromWorker::StopsAfterSave(generation, self.held.step));
+        self.state = State::Flushing;
     }
 
     pub(super) fn on_applied(&mut self, applied: &Applied, communication: Duration) {

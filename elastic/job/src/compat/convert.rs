@@ -74,8 +74,10 @@ macro_rules! mirror_envelope {
             type Error = $live;
 
             fn try_from(value: $live) -> Result<Self, $live> {
-                let ext = value.try_into().map(Envelope::Ext);
-                ext.or_else(|other: $live| other.try_into().map(Envelope::Base))
+                match value.try_into() {
+                    Ok(ext) => Ok(Envelope::Ext(ext)),
+                    Err(other) => other.try_into().map(Envelope::Base),
+                }
             }
         }
     )+};

@@ -55,7 +55,15 @@ impl<C: Into<AnyCommand>> From<Vec<C>> for DecisionExt {
 pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32]) -> Decision {
     let (health, failures, training_on, verifying) = &Default::default();
     let settings = &JobSettings::parse(&state.spec.config);
-    let observed = Observed { view, health, failures, training_on, verifying, settings };
+    let observed = Observed {
+        view,
+        health,
+        failures,
+        training_on,
+        verifying,
+        settings,
+        stops_after_save: None,
+    };
     let live::Decision { commands, effects, waiting } =
         planner::decide_observed(state, &observed, limits, entropy);
     Decision { commands: released(commands), effects, waiting }

@@ -108,26 +108,23 @@ fn finished(state: &JobState, view: &View) -> Option<Command> {
 fn last_save_failed(state: &JobState, view: &View) -> Option<String> {
     let (step, why) = match handover::save(state, view) {
         Some(Save::Failed(step, why)) if state.phase == Phase::Stopping => (step, why),
-        _ => lost_last_save(state, view).filter(|(step, _)| !saves_again(state, *step))?,
+        _ => {
+            let step = last_step(state, view);
+            (step, lost_save(state, view, step)?)
+        }
     };
     Some(format!("the last checkpoint, of step {step}, was not saved: {why}"))
 }
 
-/// The reason for a new generation, if the save of an early stop has failed (STORE-1).
-pub(super) fn early_stop_unsaved(state: &JobState, view: &View) -> Option<String> {
-    let (step, why) = lost_last_save(state, view).filter(|(step, _)| saves_again(state, *step))?;
-    Some(format!("step {step} was not saved: {why}"))
+/// The reason for a new generation, if the save that preceded an early stop has failed (STORE-1).
+/// That generation stops first, so all its ranks save the same state, with retries.
+pub(super) fn early_stop_unsaved(state: &JobState, view: &Observed) -> Option<String> {
+    let (_, step) = view.stops_after_save.filter(|(of, _)| *of == state.generation())?;
+    Some(format!("step {step} was not saved: {}", lost_save(state, view, step)?))
 }
 
-/// The generation that trained up to an early stop may have saved before it knew of the stop, and
-/// so without retries. One that restores that step stops first, and all its ranks save together.
-fn saves_again(state: &JobState, last: Step) -> bool {
-    last < state.spec.total_steps
-        && state.seal.as_ref().is_some_and(|seal| seal.restore.step() < last)
-}
-
-fn lost_last_save<'a>(state: &JobState, view: &'a View) -> Option<(Step, &'a str)> {
-    let step = last_step(state, view);
+/// Why the newest generation's save of its last step will never be committed.
+fn lost_save<'a>(state: &JobState, view: &'a View, step: Step) -> Option<&'a str> {
     // A generation that has ended gave up early, and the next one saves again.
     let mut failures = checkpoints::failed(view).into_iter();
     let unwritten =
@@ -136,7 +133,7 @@ fn lost_last_save<'a>(state: &JobState, view: &'a View) -> Option<(Step, &'a str
     let unassembled = view.verified.get(&step).filter(|_| step < state.spec.total_steps);
     let why = unwritten.map(|failed| &failed.why).or_else(|| unassembled?.as_ref().err())?;
     let is_lost = !state.checkpoints.contains_key(&step) && view.accused_since.is_none();
-    is_lost.then_some((step, why.as_str()))
+    is_lost.then_some(why)
 }
 
 /// Before anything was trained, a worker that cannot run means that the job cannot: the

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    NodeId, Step, Token, WorkerId,
+    Generation, NodeId, Step, Token, WorkerId,
     failure::{FailureKind, legacy},
     health::{Health, NodeHealth},
     integrity::{Corruption, QUARANTINED},
@@ -29,6 +29,8 @@ pub(crate) struct Observed<'a> {
     /// Checkpoints that are being verified.
     pub(crate) verifying: &'a BTreeSet<Step>,
     pub(crate) settings: &'a JobSettings,
+    /// The newest generation that has stopped early at a step whose save had begun, and that step.
+    pub(crate) stops_after_save: Option<(Generation, Step)>,
 }
 
 impl Deref for Observed<'_> {

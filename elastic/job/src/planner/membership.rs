@@ -151,18 +151,15 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         if report.leaving || report.incarnation.is_some() {
             continue;
         }
-        commands.push(
-            Command::Admit {
-                node: report.node.clone(),
-                store: report.store,
-                boot: report.boot,
-                address: report.address,
-                slots: report.slots,
-                pid: report.pid,
-                at,
-            }
-            .into(),
-        );
+        commands.push(Command::Admit {
+            node: report.node.clone(),
+            store: report.store,
+            boot: report.boot,
+            address: report.address,
+            slots: report.slots,
+            pid: report.pid,
+            at,
+        });
         if stopped {
             commands.push(Command::Start { at });
         }

@@ -292,7 +292,9 @@ fn cause(
     if let Some(reason) = graceful.or_else(|| ending::early_stop_unsaved(state, view)) {
         return because(Stop::AtStepBoundary, false, reason);
     }
-    if *wanted == plan.members || !is_training(state, view) {
+    // A new mesh after the last step would only repeat the final digests.
+    let is_finishing = || reached(state, view) >= state.spec.total_steps;
+    if *wanted == plan.members || !is_training(state, view) || is_finishing() {
         return Cause::None;
     }
     if let Some(reason) = stragglers::replaced(state, view, wanted) {

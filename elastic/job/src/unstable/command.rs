@@ -112,6 +112,8 @@ pub enum Command {
     },
     /// Records that the loss has risen, exploded or recovered (DIV-2).
     LossRise(Option<Rise>),
+    /// Records the checksums of the final weights and state. Comes just before [`Self::Finish`].
+    RecordChecksums([String; 2]),
 }
 
 impl Command {

@@ -109,13 +109,25 @@ pub struct Heartbeat {
     /// The node is leaving, but its notice leaves time for a step after the one in progress.
     pub trains_on: bool,
     pub rises: NodeRises,
+    pub checksums: Option<FinalChecksums>,
+    /// The latest [`FromWorker::StopsAfterSave`] of this era.
+    pub stops_after_save: Option<(Generation, Step)>,
+}
+
+/// The checksums of a job that also ends with SHA-256 digests.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct FinalChecksums {
+    /// Identifies the final report that they belong to.
+    pub weights_sha256: String,
+    /// Of the weights and of the state.
+    pub sums: [String; 2],
 }
 
 impl Heartbeat {
     /// A heartbeat with nothing but the report.
     #[must_use]
     pub fn new(sent_micros: u64, report: NodeReport) -> Self {
-        let (clock, health, failures, storage_error, recovery_saves, trains_on, rises) =
+        let (clock, health, failures, storage_error, recovery_saves, trains_on, rises, checksums) =
             Default::default();
         Self {
             sent_micros,
@@ -127,6 +139,8 @@ impl Heartbeat {
             recovery_saves,
             trains_on,
             rises,
+            checksums,
+            stops_after_save: None,
         }
     }
 }
@@ -274,4 +288,9 @@ pub enum FromWorker {
         done: u64,
         total: u64,
     },
+    /// Comes before its [`Self::Finished`].
+    FinalChecksums(FinalChecksums),
+    /// Its trainer stops early, at a step whose save had already begun. That save is not retried,
+    /// so the leader must plan a new generation if it fails (STORE-1).
+    StopsAfterSave(Generation, Step),
 }

@@ -6,7 +6,7 @@
 //! `crate::compat`, which a new variant does not touch.
 
 mod command;
-pub(crate) mod digests;
+mod digests;
 mod event;
 mod message;
 pub mod recovery;
@@ -19,7 +19,7 @@ use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobS
 pub use command::Command;
 pub use digests::FinalDigests;
 pub use event::Event;
-pub use message::{AgentMessage, Frame, FromWorker, Heartbeat, ToWorker};
+pub use message::{AgentMessage, FinalChecksums, Frame, FromWorker, Heartbeat, ToWorker};
 pub use settings::JobSettings;
 
 /// What the leader is to do now.

@@ -50,7 +50,7 @@ class Sums:
             if parameters:
                 self.free.append(self.spare())
                 for parameter, slot in zip(parameters, self.free[-1].slots, strict=False):
-                    if parameter.dtype == slot.dtype:
+                    if parameter.dtype == slot.dtype and parameter.requires_grad:
                         register: Any = parameter.register_post_accumulate_grad_hook
                         hooks.enter_context(register(partial(move_gradient, slot)))
             yield

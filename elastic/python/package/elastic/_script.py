@@ -137,7 +137,8 @@ class Script:
         return self.data.fingerprint()
 
     def data_identity(self) -> int:
-        return int(digest(self.data_fingerprint)[:16], 16)
+        # Not the epochs: a new batch size changes their length, and may itself explode the loss.
+        return int(digest(self.data_fingerprint.partition(" in epochs of ")[0])[:16], 16)
 
     def fingerprint(self) -> str:
         return f"{self.data_fingerprint}, hyperparameters {self.state.fingerprint}{seed_label()}"

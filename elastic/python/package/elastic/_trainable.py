@@ -1,4 +1,7 @@
-"""Refuses changes to the trained parameters, since gradients and shards are laid out once."""
+"""Refuses changes to the trained parameters, since gradients and shards are laid out once.
+
+Freezing a parameter is allowed: it then has no gradient, as one that the loss does not use.
+"""
 
 from collections.abc import Iterator
 
@@ -34,19 +37,15 @@ class Trainable:
 
     def changes(self) -> Iterator[tuple[str, str]]:
         names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
-        for p, name in names.items():
-            if p.requires_grad and p not in self.requires_grad:
-                old = self.parameters.get(name)
-                change = "added to the model" if old is None else "replaced"
-                yield name, "unfrozen" if old is p else change
         places = self.current_places()
         for name, p in self.parameters.items():
             if p not in self.places:
                 continue
-            if p not in names:
-                yield name, "removed from the model"
-            elif p in self.requires_grad and not p.requires_grad:
-                yield name, "frozen"
+            if p not in self.requires_grad:
+                if p.requires_grad:
+                    yield name, "unfrozen"
+            elif p not in names:
+                yield name, "replaced" if name in names.values() else "removed from the model"
             elif p not in places:
                 yield name, "removed from the optimizer"
         for p, place in places.items():

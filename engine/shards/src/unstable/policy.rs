@@ -207,15 +207,16 @@ pub fn check_integrity<R: Rank>(rank: &mut R, cx: &mut Context) -> Result<(), R:
     Err(R::error(Error::Aborted))
 }
 
-/// Checks the final state, and returns this rank's report. `loss` is that of the last step.
-/// `validate` returns the same on every rank, and `digests` matters only on rank 0.
+/// Checks the final state, and returns this rank's report and the checksums that it has no room
+/// for. `loss` is that of the last step. `validate` returns the same on every rank, and
+/// `digests` matters only on rank 0.
 pub fn finish<R: Rank>(
     rank: &mut R,
     loss: f32,
     validate: Option<impl FnOnce(&mut R, &mut Context) -> Result<f64, R::Error>>,
     digests: impl FnOnce(&mut R, &mut Context) -> Result<FinalDigests, R::Error>,
     cx: &mut Context,
-) -> Outcome<FinalReport, R> {
+) -> Outcome<(FinalReport, Option<[String; 2]>), R> {
     check_integrity(rank, cx)?;
     let Status { step, non_finite, loss_chain, .. } = rank.status()?;
     // No later step can show that the last non-finite ones were isolated.
@@ -229,7 +230,7 @@ pub fn finish<R: Rank>(
             explosion: None,
         }));
     }
-    let [weights_sha256, state_sha256, sample] = digests(rank, cx)?.into_fields();
+    let ([weights_sha256, state_sha256], checksums) = digests(rank, cx)?.into_fields();
     let loss_sha256 = loss_chain.to_string();
     let report = FinalReport {
         step,
@@ -238,9 +239,9 @@ pub fn finish<R: Rank>(
         weights_sha256,
         state_sha256,
         loss_sha256,
-        sample,
+        sample: String::new(),
     };
-    Ok(Ok(report_of(cx.comm.rank(), report)))
+    Ok(Ok((report_of(cx.comm.rank(), report), checksums)))
 }
 
 /// Only rank 0 reports the job's results.

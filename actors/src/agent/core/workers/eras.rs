@@ -37,6 +37,7 @@ impl Workers {
         self.lost = Lost::default();
         self.indexes.clear();
         self.recovery_saves.clear();
+        self.stops_after_save = None;
         self.slots
             .iter_mut()
             .for_each(|slot| (slot.restart_at, slot.failed_starts) = (cx.now(), 0));
@@ -94,6 +95,8 @@ impl Worker {
             | FromWorker::HandsOver
             | FromWorker::ConnectedInBackground(_)
             | FromWorker::SpikeSkipped(_)
+            | FromWorker::FinalChecksums(_)
+            | FromWorker::StopsAfterSave(..)
             | FromWorker::TaskProgress { .. } => self.rejoining.is_none(),
         }
     }

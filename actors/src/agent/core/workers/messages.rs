@@ -69,6 +69,10 @@ impl Workers {
                 tracing::info!(?took, "communicators were created in the background");
                 self.pace.on_connected_in_background(took);
             }
+            FromWorker::FinalChecksums(ref checksums) => self.checksums = Some(checksums.clone()),
+            FromWorker::StopsAfterSave(generation, step) => {
+                self.stops_after_save = Some((generation, step))
+            }
             FromWorker::LossRise(rise) => worker.findings.rise = rise,
             FromWorker::Failed(kind, ref why) => {
                 tracing::error!(rank, why, "worker cannot run");

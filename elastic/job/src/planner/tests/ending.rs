@@ -161,35 +161,35 @@ fn div_1_nothing_is_retired_until_a_finite_step_follows_a_kept_checkpoint() {
 
 #[test]
 fn a_finished_job_keeps_either_kind_of_digest_or_both() {
-    use crate::unstable::{Event, FinalDigests};
+    use crate::unstable::FinalDigests;
 
     let sha256 = ["a", "b"].map(|digit| digit.repeat(64));
     let sums = ["c", "d"].map(|digit| digit.repeat(16));
     for (has_sha256, has_sums) in [(true, false), (false, true), (true, true)] {
-        for text in ["", "ROMEO:\nchecksums: not these"] {
-            let digests = FinalDigests {
-                sha256: has_sha256.then(|| sha256.clone()),
-                checksums: has_sums.then(|| sums.clone()),
-            };
-            let [weights_sha256, state_sha256, end] = digests.clone().into_fields();
-            let tagged = format!("checksum:{}", sums[0]);
-            assert_eq!(weights_sha256, *if has_sha256 { &sha256[0] } else { &tagged });
-            let shown = FinalReport {
-                step: Step(LAST),
-                loss: 1.0,
-                validation_loss: None,
-                weights_sha256,
-                state_sha256,
-                loss_sha256: String::new(),
-                sample: text.into(),
-            };
-            let report = FinalReport { sample: format!("{text}{end}"), ..shown.clone() };
-            let (mut state, at) = (World::training(2, |_| ()).state, Timestamp(0));
-            let events = state.execute(Command::Finish { report, at });
-            assert_eq!(events, Some(vec![Event::JobFinished { report: shown, at }]));
-            let restored = JobState::from_snapshot(&state.to_snapshot()).expect("a snapshot");
-            assert_eq!(FinalDigests::of(&restored), digests);
+        let digests = FinalDigests {
+            sha256: has_sha256.then(|| sha256.clone()),
+            checksums: has_sums.then(|| sums.clone()),
+        };
+        let ([weights_sha256, state_sha256], beside) = digests.clone().into_fields();
+        let tagged = format!("checksum:{}", sums[0]);
+        assert_eq!(weights_sha256, *if has_sha256 { &sha256[0] } else { &tagged });
+        let report = FinalReport {
+            step: Step(LAST),
+            loss: 1.0,
+            validation_loss: None,
+            weights_sha256,
+            state_sha256,
+            loss_sha256: String::new(),
+            sample: String::new(),
+        };
+        let (mut state, at) = (World::training(2, |_| ()).state, Timestamp(0));
+        for command in
+            beside.map(Command::RecordChecksums).into_iter().chain([Command::Finish { report, at }])
+        {
+            assert!(state.execute(command).is_some());
         }
+        let restored = JobState::from_snapshot(&state.to_snapshot()).expect("a snapshot");
+        assert_eq!(FinalDigests::of(&restored), digests);
     }
 }
 

@@ -293,3 +293,16 @@ fn growth_has_to_be_worth_its_pause() {
     assert!(worth(&past[..2], 10, 1), "one failure says nothing");
     assert!(worth(&[], 10, 1), "nothing is known yet");
 }
+
+#[test]
+fn a_node_that_comes_after_the_last_step_does_not_join() {
+    for (step, members) in [(LAST - 1, vec![1, 2]), (LAST, vec![1])] {
+        let mut world = World::training(1, |spec| spec.micro_batches = Some(2));
+        world.step(step);
+        world.join(2);
+        world.follow();
+        world.pass(3_000);
+        world.follow();
+        assert_eq!(world.members(), members);
+    }
+}

@@ -245,7 +245,15 @@ impl World {
         let Self { view, health, training_on, .. } = self;
         let (failures, verifying) = &Default::default();
         let settings = &JobSettings::parse(&self.state.spec.config);
-        let observed = Observed { view, health, failures, training_on, verifying, settings };
+        let observed = Observed {
+            view,
+            health,
+            failures,
+            training_on,
+            verifying,
+            settings,
+            stops_after_save: None,
+        };
         decide_observed(&self.state, &observed, &LIMITS, [7; 32])
     }
 
@@ -361,6 +369,7 @@ fn line(command: &Command) -> String {
         Command::Start { .. } => "start".into(),
         Command::Finish { report, .. } => format!("finish at {}", report.step),
         Command::Fail { why, .. } => format!("fail: {why}"),
+        Command::RecordChecksums(_) => "checksums".into(),
         Command::LossRise(rise) => format!("rise: {rise:?}"),
     }
 }
