@@ -141,8 +141,9 @@ fn an_abort_ends_an_all_reduce_before_it_has_reduced_all_elements() {
                     abort.abort("now");
                 });
             }
-            let pieces = [View::of(&piece)];
+            let (pieces, deadline) = ([View::of(&piece)], soon());
             while mesh.all_reduce_tree(&shares, &pieces, ViewMut::of(&mut out), soon()).is_ok() {
+                assert!(Instant::now() < deadline, "the abort has no effect");
                 out.fill(0.0);
             }
             (mesh.barrier(soon()).unwrap_err(), out.iter().filter(|sum| **sum == 2.0).count())
