@@ -4,17 +4,15 @@
 mod cases;
 
 use engine::Device;
-use gpu_tests::{Ranks, machine};
+use gpu_tests::Ranks;
 use job::model::{BaseFormat, Extensions, Float8Recipe};
 
 use crate::support::{DEFAULTS, Mesh, config};
 
 /// The digest survives a doubling of the mesh, and the losses are those of CPUs.
-fn check(all: impl IntoIterator<Item = (Extensions, Mesh)>) {
-    let mut ranks = Ranks::spawn(machine::gpus().min(4));
-    for (extensions, mesh) in
-        all.into_iter().filter(|(_, mesh)| 2 * mesh.ranks() <= machine::gpus())
-    {
+fn check(mesh: Mesh, all: impl IntoIterator<Item = Extensions>) {
+    let mut ranks = Ranks::spawn(2 * mesh.ranks());
+    for extensions in all {
         eprintln!("{extensions:?}");
         let mut config = mesh.apply(&config());
         (config.model.n_kv_heads, config.training.local_batch_size) = (4, 2);
@@ -35,24 +33,14 @@ fn check(all: impl IntoIterator<Item = (Extensions, Mesh)>) {
 }
 
 #[test]
-fn traj_1_lora() {
-    let formats = [(BaseFormat::Plain, Mesh::TP), (BaseFormat::Nf4Double, Mesh::SOLO)];
-    check(formats.map(|(base, mesh)| (cases::lora(Extensions::default(), base), mesh)));
+fn traj_1_lora_float8_and_experts() {
+    let lora = cases::lora(Extensions::default(), BaseFormat::Nf4Double);
+    let float8 = cases::float8(Float8Recipe::Tensorwise, false);
+    check(Mesh::SOLO, [lora, float8, cases::gpt_oss(), cases::llama4()]);
 }
 
 #[test]
-fn traj_1_float8() {
-    check([
-        (cases::float8(Float8Recipe::Tensorwise, false), Mesh::SOLO),
-        (cases::float8(Float8Recipe::Rowwise, true), Mesh::TP),
-    ]);
-}
-
-#[test]
-fn traj_1_experts() {
-    check([
-        (cases::deepseek(true), Mesh::TP),
-        (cases::gpt_oss(), Mesh::SOLO),
-        (cases::llama4(), Mesh::SOLO),
-    ]);
+fn traj_1_lora_float8_and_experts_with_tensor_parallelism_on_four_gpus() {
+    let lora = cases::lora(Extensions::default(), BaseFormat::Plain);
+    check(Mesh::TP, [lora, cases::float8(Float8Recipe::Rowwise, true), cases::deepseek(true)]);
 }

@@ -82,16 +82,12 @@ fn traj_1_rounds_and_sums_within_nodes_keep_the_digest() {
     assert_eq!(ranks.digests(), expected);
 }
 
-#[test]
-fn traj_1_async_tensor_parallelism_has_one_digest() {
-    let mut ranks = Ranks::spawn(machine::gpus().min(4));
+fn check_async(meshes: &[(Mesh, Recompute)]) {
+    let mut ranks =
+        Ranks::spawn(meshes.iter().map(|(mesh, _)| mesh.ranks()).max().expect("a mesh"));
     ranks.run(&Request::AsyncTensorParallel(true));
     let expected = ranks.train(&Mesh::TP.apply(&config()), DEFAULTS, 2);
-    let others = [
-        (Mesh { data: 2, ..Mesh::TP }, Recompute::Cheap),
-        (Mesh { pipeline: Some(ZeroBubble), ..Mesh::TP }, Recompute::Every(1)),
-    ];
-    for (mesh, recompute) in others.into_iter().filter(|of| of.0.ranks() <= machine::gpus()) {
+    for &(mesh, recompute) in meshes {
         let mut config = mesh.apply(&config());
         config.training.activation_checkpoint = recompute;
         assert_eq!(ranks.train(&config, DEFAULTS, mesh.ranks()), expected, "{mesh:?}");
@@ -99,7 +95,21 @@ fn traj_1_async_tensor_parallelism_has_one_digest() {
 }
 
 #[test]
-fn traj_1_holds_in_float32_and_float16() {
+fn traj_1_async_tensor_parallelism_has_one_digest() {
+    check_async(&[(Mesh::TP, Recompute::Every(1))]);
+}
+
+#[test]
+fn traj_1_async_tensor_parallelism_has_one_digest_on_four_gpus() {
+    check_async(&[
+        (Mesh { data: 2, ..Mesh::TP }, Recompute::Cheap),
+        (Mesh { pipeline: Some(ZeroBubble), ..Mesh::TP }, Recompute::Every(1)),
+    ]);
+}
+
+#[test]
+#[ignore = "campaign: other dtypes"]
+fn campaign_traj_1_holds_in_float32_and_float16() {
     for dtype in [Dtype::Float32, Dtype::Float16] {
         check(dtype, &[Mesh::fsdp(3), Mesh::data(Replicated, 2), Mesh::PP]);
     }
