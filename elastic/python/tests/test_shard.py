@@ -260,6 +260,11 @@ def test_campaign_a_node_that_computes_other_bits_is_removed(mode: str) -> None:
     flags = ["--min-nodes=2", "--elastic.sdc_check_interval=4", "--checkpoint.interval=4"]
     output = run(3, *flags, FAULTY, "--", mode, "wrong").finish()
     assert "silent data corruption" in output
+    [faulty] = re.findall(r"--node-id.(n\d)", Path(f"faulty-{mode}/agent").read_text())
+    events = list(map(json.loads, Process(ELASTIC, "events", "--json").finish().splitlines()))
+    assert [event["node"] for event in events if event["kind"] == "node_refused"] == [faulty]
+    meshes = [event["mesh"] for event in events if event["kind"] == "planned"]
+    assert set(meshes[-1]) == {"n1", "n2", "n3"} - {faulty}, output
     assert weights(output) == weights(Process(sys.executable, FAULTY, mode, "wrong").finish())
 
 

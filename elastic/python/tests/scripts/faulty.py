@@ -4,6 +4,7 @@ import os
 import sys
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +25,9 @@ def after_update(step: int) -> None:
         if step == 9:
             os.mkdir(f"faulty-{mode}")
             is_faulty = "ELASTIC_AGENT_FD" in os.environ
+            Path(f"faulty-{mode}/agent").write_text(
+                Path(f"/proc/{os.getppid()}/cmdline").read_text()
+            )
 
 
 def loss(model: nn.Module, batch: Tensor) -> Tensor:
