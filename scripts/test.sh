@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
 # Builds and runs tests with nextest. Start it through make, which sets the environment.
 #
-#   test.sh [--all] [--minio] [--lint] [--no-run] [--package CRATE | --changed COMMIT] [NAME...]
+#   test.sh [--all | --campaigns] [--slice SEED] [--minio] [--lint] [--no-run]
+#           [--package CRATE | --changed COMMIT] [NAME...]
 #
-#   --all      also run the tests whose name starts with `campaign_`; implies --minio
+#   --all      also run the campaigns, with scripts/campaigns.py; implies --minio
+#   --campaigns  run only the campaigns
+#   --slice    also run five minutes of campaigns, which SEED chooses
 #   --minio    run the tests of buckets again, against MinIO instead of moto
 #   --lint     run scripts/lint.sh beside the tests
 #   --no-run   only build and install
@@ -16,10 +19,12 @@ cd "$(dirname "$0")/.."
 
 SMOKE='test(=worlds) | test(=peers::peer_1_single_kills_read_no_checkpoint_in_the_engine)'
 
-all='' minio='' lint='' run=1 packages=() filter='all()'
+all='' tests=1 campaigns='' slice=() minio='' lint='' run=1 packages=() filter='all()'
 while [ $# -gt 0 ]; do
     case $1 in
-    --all) all=1 minio=1 ;;
+    --all) all=1 campaigns=1 minio=1 ;;
+    --campaigns) tests='' campaigns=1 ;;
+    --slice) campaigns=1 slice=(--slice "$2") && shift ;;
     --minio) minio=1 ;;
     --lint) lint=1 ;;
     --no-run) run='' ;;
@@ -91,14 +96,13 @@ TMPDIR=$(mktemp -d "${TMPDIR:-/tmp}/e.XXXX")
 export TMPDIR NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((4 * $(nproc)))}
 
 # Campaigns, and tests that need something of the machine, are ignored by plain `cargo test`.
-# Here every test runs unless the filter excludes it.
-filter="($filter)" skipped=()
-[ -n "$all" ] || filter+=' - test(/(^|::)campaign_/)'
+# Here every test runs unless a filter excludes it.
+filter="($filter)" skipped=() no_campaigns=' - test(/(^|::)campaign_/)'
 needs() {
     local test=$1 what=$2 name wanted=$((${#names[@]} == 0))
     shift 2
     for name in "${names[@]}"; do [[ $test != *"$name"* ]] || wanted=1; done
-    if [ "$wanted" = 1 ] && ! "$@" >/dev/null 2>&1; then
+    if [ -n "$tests" ] && [ "$wanted" = 1 ] && ! "$@" >/dev/null 2>&1; then
         filter+=" - test(=$test)"
         skipped+=("$test: needs $what")
     fi
@@ -128,23 +132,15 @@ if selected chaos-tests; then
         needs "page::$test" "Chromium, on PATH or in CHROMIUM" "${CHROMIUM:-chromium}" --version
     done
 fi
-if [ -n "$all" ] && selected chaos-tests; then
-    export ELASTIC_TEST_TOOLS=${ELASTIC_TEST_TOOLS:-$PWD/.venv-tools}
-    for test in watching::campaign_the_real_trackers_show_one_run \
-        litgpt::campaign_litgpt_has_the_same_models_and_logits; do
-        needs "$test" "wandb, MLflow and LitGPT from PyPI" scripts/tools_venv.sh
-    done
-    for test in hugging_face::campaign_a_published_model_goes_on_here \
-        finetune::campaign_a_published_model_is_fine_tuned; do
-        needs "$test" "the Hugging Face hub" \
-            "$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/smollm2"
-    done
+if [ "${ELASTIC_TEST_GPUS:-4}" -lt 4 ]; then
+    filter+=' - test(/_on_four_gpus$/)'
+    skipped+=("*_on_four_gpus: need 4 GPUs, not $ELASTIC_TEST_GPUS")
 fi
 
 # Most tests wait more than they compute, so these take the CPU time that is left over.
 background() {
     local failed=0
-    if [ ${#packages[@]} = 0 ] && [ ${#names[@]} = 0 ]; then
+    if [ -n "$tests" ] && [ ${#packages[@]} = 0 ] && [ ${#names[@]} = 0 ]; then
         phase "doc tests (during the tests)" nice -n 19 cargo test --quiet --workspace --doc ||
             failed=1
     fi
@@ -156,11 +152,20 @@ beside=$!
 
 failed=0
 nextest=(cargo nextest run --binaries-metadata "$binaries" --run-ignored all)
-phase "tests" "${nextest[@]}" --filterset "$filter" "${names[@]}" || failed=1
+if [ -n "$tests" ]; then
+    # With --all, the names may be those of campaigns only.
+    phase "tests" "${nextest[@]}" ${all:+--no-tests warn} --filterset "$filter$no_campaigns" \
+        "${names[@]}" || failed=1
+fi
+if [ -n "$campaigns" ]; then
+    phase "campaigns" python3 -B scripts/campaigns.py "$binaries" ${tests:+--optional} \
+        "${slice[@]}" "${names[@]}" || failed=1
+fi
+[ -z "$all" ] || no_campaigns=''
 if [ -n "$minio" ]; then
     if program=$(scripts/tool.sh minio minio-server); then
         ELASTIC_TEST_MINIO=$program phase "tests against MinIO" "${nextest[@]}" --no-tests pass \
-            --filterset "($filter) & (test(s3) | test(bucket))" "${names[@]}" || failed=1
+            --filterset "($filter$no_campaigns) & (test(s3) | test(bucket))" "${names[@]}" || failed=1
     else
         skipped+=("MinIO: needs minio or micromamba on PATH")
     fi

@@ -1,14 +1,15 @@
-//! Runs the Python package's tests, which are in `elastic/python/tests`.
+//! Runs the Python package's tests, which are in `elastic/python/tests`. `scripts/campaigns.py`
+//! runs their campaigns.
 
 use std::process::Command;
 
 use chaos_tests::harness::{program, programs};
 
-fn pytest(files: &[&str], selection: &str) {
+fn pytest(files: &[&str]) {
     let _ = ["elastic", "elastic-worker", "libelastic_native.so"].map(program);
     let python = std::env::var_os("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
     let status = Command::new(python)
-        .args(["-m", "pytest", "-p", "no:cacheprovider", "-k", selection])
+        .args(["-m", "pytest", "-p", "no:cacheprovider", "-k", "not campaign"])
         .args(files)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../elastic/python/tests"))
         .env("ELASTIC_TEST_PROGRAMS", programs())
@@ -20,39 +21,20 @@ fn pytest(files: &[&str], selection: &str) {
 /// In one process, which imports torch once.
 #[test]
 fn fit() {
-    pytest(&["test_fit.py", "test_hf.py", "test_run.py", "test_shard.py"], "not campaign");
+    pytest(&["test_fit.py", "test_hf.py", "test_run.py", "test_shard.py"]);
 }
 
 #[test]
 fn torchrun() {
-    pytest(&["test_torchrun.py"], "not campaign");
+    pytest(&["test_torchrun.py"]);
 }
 
 #[test]
 fn install() {
-    pytest(&["test_install.py"], "not campaign");
+    pytest(&["test_install.py"]);
 }
 
 #[test]
-#[ignore = "imports torch dozens of times"]
-fn campaign_run() {
-    pytest(&["test_fit.py", "test_run.py", "test_shard.py"], "campaign");
-}
-
-#[test]
-#[ignore = "imports torch dozens of times"]
-fn campaign_torchrun() {
-    pytest(&["test_torchrun.py"], "campaign");
-}
-
-#[test]
-#[ignore = "downloads a model, and imports transformers dozens of times"]
-fn campaign_hf() {
-    pytest(&["test_hf.py"], "campaign");
-}
-
-#[test]
-#[ignore = "builds the wheel twice"]
-fn campaign_install() {
-    pytest(&["test_install.py"], "campaign");
+fn test_tools() {
+    pytest(&["test_harness.py", "../../../scripts/test_slices.py"]);
 }

@@ -182,7 +182,8 @@ fn traj_1_a_lost_shard_does_not_show_in_the_engine() {
 
 /// Only a peer copy has what these ranks lose, and the mesh is smaller until they come back.
 #[test]
-fn traj_1_neither_losses_nor_resizes_of_any_mesh_show_in_the_engine() {
+#[ignore = "campaign: `peers` kills nodes under FULL_SHARD"]
+fn campaign_traj_1_neither_losses_nor_resizes_of_any_mesh_show_in_the_engine() {
     let cases: [(&str, u32, &[&str]); 3] = [
         ("real-zero2-kill", 3, &["sharding=SHARD_GRAD_OP"]),
         ("real-full-shard-kill", 4, &["sharding=FULL_SHARD"]),
