@@ -22,7 +22,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 # A slice is cut off after so many seconds. Its estimates add up to at most SLICE_PLAN, unless its
 # first campaign alone takes longer.
-SLICE_LIMIT = 300
+SLICE_LIMIT = 295
 SLICE_PLAN = 180
 # Outside a slice, a campaign that takes longer has failed.
 CAMPAIGN_LIMIT = 3600
@@ -31,7 +31,7 @@ MARK = "ELASTIC_TEST_CAMPAIGN"
 
 # Rough estimates for two idle cores, by a part of the name. The last match counts.
 SECONDS: dict[str, float] = {
-    ".py::": 25,
+    ".py::": 30,
     "test_campaign_what_accelerate": 10,
     "test_campaign_sft": 70,
     "test_campaign_examples": 120,
@@ -50,10 +50,10 @@ SECONDS: dict[str, float] = {
     "campaign_agent_memory": 290,
     "campaign_peer_1_twenty_kills": 170,
     "campaign_sec_1": 120,
+    "campaign_traj_1_136_workers": 120,
     "published_model": 170,
     "SmolLM2": 290,
     "real_trackers": 170,
-    "campaign_litgpt": 170,
     # These install 5 GB or build the whole workspace again, so no slice has them.
     "on_another_torch": math.inf,
     "test_campaign_an_installation": math.inf,
