@@ -114,7 +114,9 @@ fn campaign_document_masks() {
 #[test]
 #[ignore = "campaign: 3 jobs"]
 fn campaign_expert_parallelism() {
-    const EP: &str = "parallelism.expert_parallel_degree=2 model.top_k=2";
+    // The made-up row counts fill every download of their size, also one of an integrity check.
+    const EP: &str =
+        "parallelism.expert_parallel_degree=2 model.top_k=2 elastic.sdc_check_interval=0";
     // The host reads how many rows each rank sends to each: half of its tokens' two choices.
     for (keys, tokens) in [
         (format!("{EP} model.name=qwen3_moe"), 64),
