@@ -645,8 +645,8 @@ schema! {
         /// ordered gives bit-identical results on any mesh. fast uses NCCL's own reductions
         /// and the fastest attention kernels instead.
         reduction: Reduction = Reduction::Ordered, Anything, Identity;
-        /// One rank computes sha256, which takes minutes for a large model. All ranks compute
-        /// checksum in seconds. auto is sha256, and both above a billion trained parameters.
+        /// One rank computes sha256, and all ranks compute checksum in seconds. auto is sha256, and
+        /// both above a billion trained parameters.
         final_digest: FinalDigest = FinalDigest::Auto, Anything, Job added;
         /// CPU threads that each worker computes with. Results can depend on it, so it is fixed
         /// for the job.
