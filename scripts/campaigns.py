@@ -130,15 +130,16 @@ def choose(campaigns: list[Campaign], seed: str) -> list[Campaign]:
 
 def kill_marked(mark: str) -> None:
     """Kills until none is left, because launchers restart their nodes."""
-    while True:
+    # A process shows no environment during `execve`, so one empty scan proves nothing.
+    empty_scans = 0
+    while empty_scans < 3:
         killed = 0
         for file in Path("/proc").glob("[0-9]*/environ"):
             with contextlib.suppress(OSError):
                 if f"{MARK}={mark}".encode() in file.read_bytes():
                     os.kill(int(file.parent.name), signal.SIGKILL)
                     killed += 1
-        if not killed:
-            return
+        empty_scans = 0 if killed else empty_scans + 1
         time.sleep(0.05)
 
 
