@@ -6,7 +6,9 @@ pub use shards::unstable::{
     policy,
 };
 
-use crate::{Engine, Error};
+use transport::collective::Gpu;
+
+use crate::{Device, Engine, Error, device::cuda};
 
 /// The digests for the final report. All ranks call it together.
 pub fn final_digests(
@@ -17,4 +19,13 @@ pub fn final_digests(
     let (mesh, progress) = engine.settled(cx.comm)?;
     let (store, place) = (&engine.state.store, (mesh, progress.step));
     Ok(shards::unstable::digests::compute(store, place, None, request, cx)?)
+}
+
+/// The GPU of `device`, for communicators that allocate outside libtorch's cache.
+#[must_use]
+pub fn gpu_without_cache(device: Device) -> Option<Gpu> {
+    let Device::Gpu(index) = device else { return None };
+    // A GPU that fails here also fails the probe, which then names it.
+    let _ = device.release_cached_memory();
+    Some(Gpu::clone(&cuda::context(index).ok()?.gpu))
 }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use job::{
     WorkerId, codec,
-    unstable::{Event, FromWorker, JobSettings, ReplicatedJob},
+    unstable::{Event, FromWorker, JobSettings, ReplicatedJob, links::PROBED},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::{
@@ -473,6 +473,7 @@ impl EraState {
                 self.recorder.step_in(self.core.job().era, rank, &progress, applied)
             }
             Effect::Record(Record::Broke(broken)) => self.recorder.broke(&broken),
+            Effect::Record(Record::Probed(probe)) => self.recorder.observed(PROBED, &probe),
             Effect::Record(Record::Rejected(counts)) => {
                 self.recorder.turned_away("tensors", &counts)
             }

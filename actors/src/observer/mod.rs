@@ -85,12 +85,12 @@ struct TurnedAwayLine<'a> {
 }
 
 #[derive(Serialize)]
-struct BrokenLine<'a> {
+struct ObservedLine<'a, T> {
     seen: u64,
     node: &'a NodeId,
     kind: &'static str,
     #[serde(flatten)]
-    broken: &'a Broken,
+    what: &'a T,
 }
 
 #[derive(Serialize)]
@@ -173,8 +173,13 @@ impl Recorder {
     /// Records how a rank on this node saw a generation's collectives end. Other ranks
     /// saw it in their way.
     pub fn broke(&mut self, broken: &Broken) {
+        self.observed(COLLECTIVE_BROKE, broken);
+    }
+
+    /// Records an observation of this node.
+    pub(crate) fn observed(&mut self, kind: &'static str, what: &impl Serialize) {
         let (seen, node) = (clock::timestamp().0, &self.node);
-        write(&self.events, &BrokenLine { seen, node, kind: COLLECTIVE_BROKE, broken });
+        write(&self.events, &ObservedLine { seen, node, kind, what });
     }
 
     pub(crate) fn stacks(&mut self, mut stacks: stacks::Stacks) {

@@ -18,7 +18,8 @@ use job::{
 };
 use ractor::ActorRef;
 use transport::collective::{
-    AbortHandle, Communicator, Error as Collective, HostMesh, Listener, Record, State, blocked,
+    AbortHandle, Communicator, Error as Collective, HostMesh, Listener, Record, State, Topology,
+    blocked,
 };
 
 use super::{
@@ -26,6 +27,7 @@ use super::{
     background::{Connected, Dialer, mesh_spec},
     checkpoint_writer::Write,
     driver::{Driver, Mesh},
+    links::{Context, Links},
     protocol::{Failure, Operation, Output, io::Input},
     rank,
     stage::Schedule,
@@ -65,6 +67,7 @@ struct Device {
     /// Whether the generation trains, or only saves.
     trains: bool,
     stages: Stages,
+    links: Links,
     /// What the agent was last told.
     health: Health,
     rise: Option<job::explosion::Rise>,
@@ -127,6 +130,7 @@ impl DeviceThread {
         }
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
+            links: Links::new(&self.start.spec, settings.step),
             thread: self,
             trainer,
             checkpoints,
@@ -186,7 +190,10 @@ impl Device {
         };
         Ok(match operation {
             Operation::Inspect => Output::Holding(trainer.position(), trainer.shard()),
-            Operation::Connect { plan, rank, timeout } => self.connect(&plan, rank, timeout)?,
+            Operation::Connect { plan, rank, timeout } => {
+                self.links.enter(Arc::clone(&plan));
+                self.connect(&plan, rank, timeout)?
+            }
             Operation::Enter { plan, rank, discard } => self.enter(&plan, rank, discard)?,
             Operation::Agree(flag) => {
                 let flags =
@@ -194,6 +201,10 @@ impl Device {
                 Output::Agreed(flags.iter().all(|flag| *flag == [1]))
             }
             Operation::StartBackend => {
+                if self.trains {
+                    let mesh = connected(self.host.as_mut())?;
+                    self.links.before_backend(&mut Context { mesh, trainer, driver, deadline })?;
+                }
                 let connecting = driver.background().connecting.take();
                 let mesh = match connecting.and_then(|it| Some((it.abort.clone(), it.join()?))) {
                     Some((abort, Connected { mesh, recorder })) => {
@@ -235,8 +246,9 @@ impl Device {
                 Output::Done
             }
             Operation::Prepare => {
-                self.blocked_before = blocked();
                 let mesh = connected(mesh)?;
+                self.links.before_step(&mut Context { mesh, trainer, driver, deadline })?;
+                self.blocked_before = blocked();
                 trainer.before_step(mesh, &aborted, deadline)?;
                 if trainer.stops_early() {
                     return Ok(Output::Done);
@@ -249,9 +261,14 @@ impl Device {
                 Output::Done
             }
             Operation::Vote(mut ballot, save_age) => {
+                let mesh = connected(mesh)?;
+                // On a GPU, the step is only queued so far.
+                mesh.synchronize(deadline)?;
                 ballot.extend(save_age.to_le_bytes());
-                let mut ballots =
-                    connected(mesh)?.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
+                ballot.push(self.links.on_prepared().into());
+                let mut ballots = mesh.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
+                let asking = ballots.iter_mut().filter_map(Vec::pop).max();
+                self.links.is_due = asking == Some(1);
                 let ages = ballots.iter_mut().filter_map(|ballot| {
                     let age = ballot.split_off(ballot.len().checked_sub(size_of::<u64>())?);
                     age.try_into().ok().map(u64::from_le_bytes)
@@ -361,8 +378,14 @@ impl Device {
         Input::Done(Err(failure))
     }
 
-    fn collective_failure(&self, error: &Collective) -> Failure {
+    fn collective_failure(&mut self, error: &Collective) -> Failure {
         tracing::info!(%error, "collective ended");
+        let DeviceThread { driver, start, .. } = &self.thread;
+        if self.trainer.topology() == Topology::Sparse {
+            let diagnosis =
+                self.links.on_failure(error, &start.node).filter(|_| !driver.is_aborted());
+            diagnosis.into_iter().for_each(|found| driver.report(FromWorker::Diagnosed(found)));
+        }
         let records = self.thread.driver.mesh().recorder.records();
         let last = &records[records.len().saturating_sub(LAST_OPERATIONS)..];
         // An abort after a timeout names no peer, but the recorder knows who was missing.

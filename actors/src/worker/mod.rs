@@ -9,6 +9,7 @@ mod background;
 mod checkpoint_writer;
 mod device_thread;
 mod driver;
+mod links;
 mod monitor;
 #[doc(hidden)]
 pub mod protocol;

@@ -14,7 +14,7 @@ use job::{
     report::{FinalReport, Usage},
     shares::Shares,
 };
-use transport::collective::{self, Communicator, HostMesh, Topology};
+use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
 use super::Monitor;
 
@@ -128,6 +128,13 @@ pub trait Trainer {
     /// [`TrainerError`].
     fn connect(&mut self, host: HostMesh) -> Result<Box<dyn Communicator>, TrainerError> {
         Ok(Box::new(host))
+    }
+
+    /// The GPU whose links a probe tests (LINK-1), after freeing its cached memory. It is called
+    /// between steps, on all ranks.
+    #[doc(hidden)]
+    fn gpu_for_probe(&mut self) -> Option<Gpu> {
+        None
     }
 
     /// The slow part of [`Self::connect`], if it can run in the background (GN-6). It is asked for

@@ -106,6 +106,7 @@ mod tests {
             permanent_interval: 1000,
             recovery: !config.checkpoint.recovery,
             background_connect: !config.elastic.background_connect,
+            probe_links: job::unstable::links::Mode::Always,
             storage_timeout: Duration::from_secs(7),
             max_node_failures: 0,
             health_command: Some("true".into()),
@@ -120,7 +121,7 @@ mod tests {
             (expected.background_connect, 7.0);
         (elastic.max_node_failures, elastic.device) = (0, crate::schema::Device::Cuda);
         (elastic.health_command, elastic.health_timeout_s) = (Some("true".into()), 9.0);
-        metrics.rotate_mib = Some(3);
+        (metrics.rotate_mib, elastic.probe_links) = (Some(3), crate::schema::ProbeLinks::Always);
         assert_eq!(parse(config), expected);
     }
 

@@ -647,6 +647,9 @@ schema! {
         max_peer_copies: u32 = job::peers::DEFAULT_COPIES, Integers(1, 8), Job added;
         /// Create the NCCL communicators for a join or a departure while the old mesh still trains.
         background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job added;
+        /// auto tests links between nodes after an NCCL failure or a slowdown. always also tests
+        /// all of them before each mesh trains.
+        probe_links: ProbeLinks = ProbeLinks::Auto, Anything, Job added;
         /// This node's zone or rack. Peer copies go to another one where possible.
         failure_domain: Option<String> = None, NonEmpty, Node;
         /// report names a slow rank, rebalance also gives it fewer micro-batches, and replace also

@@ -396,6 +396,23 @@ choices!(Stragglers {
     Stragglers::Replace = "replace"
 });
 
+/// When the links between nodes are tested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ProbeLinks {
+    /// After a collective failure without a culprit, and when steps may be too slow.
+    Auto,
+    /// Also before each mesh trains.
+    Always,
+    /// Never.
+    Off,
+}
+choices!(ProbeLinks {
+    ProbeLinks::Auto = "auto",
+    ProbeLinks::Always = "always",
+    ProbeLinks::Off = "off"
+});
+
 /// What identifies the final weights and state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

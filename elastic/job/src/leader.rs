@@ -26,7 +26,7 @@ use crate::{
     report::{NodeReport, WorkerState},
     state::{JobState, Standing},
     trust::Reputation,
-    unstable::{Decision, Event, JobSettings},
+    unstable::{Decision, Event, JobSettings, links::Diagnosis},
     voters,
 };
 
@@ -85,6 +85,7 @@ pub struct Leader {
     training_on: BTreeSet<NodeId>,
     rises: BTreeMap<NodeId, NodeRises>,
     stops_after_save: Option<(Generation, Step)>,
+    diagnosis: Option<Diagnosis>,
     /// Beats to answer after the next quorum round.
     waiting: Vec<Beat>,
     /// A quorum round is under way.
@@ -139,6 +140,7 @@ impl Leader {
             training_on: BTreeSet::new(),
             rises: BTreeMap::new(),
             stops_after_save: None,
+            diagnosis: None,
             waiting: Vec::new(),
             reading: false,
             next_round: now,
@@ -240,6 +242,12 @@ impl Leader {
         self.stops_after_save = self.stops_after_save.max(stop);
     }
 
+    /// Takes `diagnosis` of the heartbeat that was just accepted.
+    #[doc(hidden)]
+    pub fn hear_diagnosis(&mut self, diagnosis: Option<Diagnosis>) {
+        diagnosis.into_iter().for_each(|diagnosis| diagnosis.update(&mut self.diagnosis));
+    }
+
     /// Takes `unresponsive` of the heartbeat that was just accepted.
     #[doc(hidden)]
     pub fn hear_unresponsive(&mut self, node: &NodeId, workers: Vec<WorkerId>) {
@@ -275,6 +283,7 @@ impl Leader {
             verifying: &self.verifying,
             settings,
             stops_after_save: self.stops_after_save,
+            diagnosis: self.diagnosis.as_ref(),
             absences: &self.absences,
         }
     }
@@ -325,6 +334,11 @@ impl Leader {
                 self.view.evicted_at = at.now;
                 if kind == Some(FailureKind::BrokenLinks) {
                     self.reputation.broke(node, at.now);
+                    let diagnosis =
+                        self.diagnosis.iter().filter(|of| of.generation == self.planned);
+                    if diagnosis.flat_map(|of| &of.broken).any(|link| link.contains(node)) {
+                        self.reputation.diagnosed(node, at.now);
+                    }
                 }
                 // Whoever speaks under this name next speaks for itself.
                 let heard = self.view.heard.remove(node);
@@ -408,6 +422,9 @@ impl Leader {
         let elapsed = at.now.saturating_sub(self.view.now).min(limits.accusation);
         self.refresh(state, at);
         self.view.trust = self.reputation.trust(self.newest_step, at.now, limits.settle_max);
+        if state.is_sealed() && state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()) {
+            self.view.trust.extend(self.reputation.not_worth_trying(at.now, limits.step));
+        }
         self.absences.durations = absence::advance(state, &self.observed(settings), elapsed);
         // DIV-2: retention and the end of the job must already know of a rise.
         let rise = explosion::update(state, &self.view, &self.rises);

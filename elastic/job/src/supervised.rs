@@ -194,6 +194,8 @@ impl Supervised {
             | FromWorker::SpikeSkipped(_)
             | FromWorker::FinalChecksums(_)
             | FromWorker::StopsAfterSave(..)
+            | FromWorker::Probed(_)
+            | FromWorker::Diagnosed(_)
             | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }
         Urgency::Now

@@ -13,6 +13,9 @@ use crate::{NodeId, Step, unstable::backoff};
 /// Caps the time apart, so that a node that is repaired after days is tried within minutes.
 const MAX_FACTOR: u32 = 128;
 
+/// The same for the time after a diagnosis, which counts in step timeouts.
+const MAX_DIAGNOSED_FACTOR: u32 = 32;
+
 /// Steps of a stay in the mesh that are worth the pauses of coming and going.
 pub const PROOF: u64 = 16;
 
@@ -61,6 +64,8 @@ impl Setbacks {
 pub(crate) struct Reputation {
     /// Evicted for broken connections, and not trained since.
     broken: BTreeMap<NodeId, Setbacks>,
+    /// Named by a diagnosis. Its errors may be intermittent, so training does not clear it.
+    diagnosed: BTreeMap<NodeId, Setbacks>,
     /// Lost soon after they had come, and not proven since.
     short: BTreeMap<NodeId, Setbacks>,
     /// The step at which a node of the mesh came into it.
@@ -71,6 +76,24 @@ impl Reputation {
     /// A node went because its connections broke.
     pub(crate) fn broke(&mut self, node: &NodeId, now: Duration) {
         count(&mut self.broken, node, now);
+    }
+
+    /// LINK-1: the node went because a diagnosis named it.
+    pub(crate) fn diagnosed(&mut self, node: &NodeId, now: Duration) {
+        count(&mut self.diagnosed, node, now);
+    }
+
+    /// The nodes that a job should not try again yet while it trains without them. On GPUs, each
+    /// attempt costs it a probe and two starts of NCCL.
+    pub(crate) fn not_worth_trying(
+        &self,
+        now: Duration,
+        base: Duration,
+    ) -> impl Iterator<Item = (NodeId, Trust)> {
+        let waiting = self.diagnosed.iter().filter(move |(_, last)| {
+            last.lasts(base, now) && now.saturating_sub(last.since) < base * MAX_DIAGNOSED_FACTOR
+        });
+        waiting.map(|(node, _)| (node.clone(), Trust::Apart))
     }
 
     /// A node of the mesh was lost at a step.
@@ -99,7 +122,7 @@ impl Reputation {
         base: Duration,
     ) -> BTreeMap<NodeId, Trust> {
         // Most hosts of a spot fleet never return.
-        for setbacks in [&mut self.broken, &mut self.short] {
+        for setbacks in [&mut self.broken, &mut self.diagnosed, &mut self.short] {
             setbacks
                 .retain(|_, last| now.saturating_sub(last.since) < FORGOTTEN + last.pause(base));
         }
@@ -182,6 +205,18 @@ mod tests {
         assert_eq!(trust(&mut reputation, 40 + PROOF, 41), None);
         stay(&mut reputation, 60, 1, 50);
         assert_eq!(trust(&mut reputation, 61, 50), None, "it counts from the beginning");
+    }
+
+    #[test]
+    fn link_1_a_diagnosed_node_waits_longer_each_time_even_if_it_trains_in_between() {
+        let (mut reputation, minute) = (Reputation::default(), Duration::from_secs(60));
+        for (time, minutes) in (0..).zip([1, 2, 4, 8, 16, 32, 32]) {
+            let now = minute * 100 * time;
+            reputation.hold(&[n2()], Step(0));
+            reputation.diagnosed(&n2(), now);
+            let waits = |after| reputation.not_worth_trying(now + after, minute).count();
+            assert_eq!([waits(minute * minutes - BASE), waits(minute * minutes)], [1, 0]);
+        }
     }
 
     #[test]

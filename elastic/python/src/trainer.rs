@@ -314,6 +314,13 @@ impl Trainer for ScriptTrainer {
         self.make_contact(Box::new(kernels.gpu.connect_with(host, Default::default(), deadline)?))
     }
 
+    fn gpu_for_probe(&mut self) -> Option<collective::Gpu> {
+        let kernels = Block::kernels(self.sizes.gpu).ok()??;
+        // A GPU that fails here also fails the probe, which then names it.
+        let _ = Block::release_cached_memory(self.sizes.gpu);
+        Some(collective::Gpu::clone(&kernels.gpu))
+    }
+
     fn connector(&self) -> Option<Connector> {
         let kernels = Block::kernels(self.sizes.gpu).map_err(|error| error.to_string());
         let (kernels, timeout) = (kernels.transpose()?, self.config.init_timeout());

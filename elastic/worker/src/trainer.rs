@@ -17,7 +17,7 @@ use dcp::staging::Buffers;
 use engine::{
     Device, Engine,
     unstable::{
-        Request, TASK, final_digests,
+        Request, TASK, final_digests, gpu_without_cache,
         policy::{self, Context, Diverged},
     },
 };
@@ -34,7 +34,7 @@ use job::{
     report::{Digests, FinalReport, Usage},
     shares::Shares,
 };
-use transport::collective::{self, Communicator, HostMesh, Topology};
+use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
 use crate::{
     bit_flips::BitFlips,
@@ -51,7 +51,8 @@ const SAMPLE_TOKENS: usize = 240;
 const SAMPLE_PARAMETERS: usize = 10_000_000;
 const SAMPLE_TEMPERATURE: f64 = 0.8;
 
-/// So many NCCL start-ups in a row may fail without a lost peer before the cause counts as local.
+/// So many NCCL start-ups in a row may fail without a lost peer before a rank that has no state
+/// to lose gives up.
 const START_ATTEMPTS: u32 = 3;
 
 /// An engine, once the global batch is known.
@@ -229,10 +230,11 @@ impl EngineTrainer {
             )) => {}
             Err(TrainerError::Collective(error)) if error.peer().is_none() => {
                 self.failed_starts += 1;
-                if self.failed_starts >= START_ATTEMPTS {
+                if self.failed_starts >= START_ATTEMPTS && self.position().is_none() {
                     return Err(TrainerError::Fatal(format!(
                         "NCCL failed to start {START_ATTEMPTS} times in a row: {error}. Run with \
-                         NCCL_DEBUG=INFO to see why, or raise comm.init_timeout_seconds if it is slow"
+                         NCCL_DEBUG=INFO to see why, try NCCL_NVLS_ENABLE=0, or raise \
+                         comm.init_timeout_seconds if it is slow"
                     )));
                 }
             }
@@ -346,6 +348,10 @@ impl Trainer for EngineTrainer {
     fn connect(&mut self, host: HostMesh) -> Result<Box<dyn Communicator>, TrainerError> {
         let (device, reduction) = (self.device, reduction(&self.config));
         self.start_backend(|_, deadline| Ok(engine::connect(device, reduction, host, deadline)?))
+    }
+
+    fn gpu_for_probe(&mut self) -> Option<Gpu> {
+        gpu_without_cache(self.device)
     }
 
     fn connector(&self) -> Option<Connector> {

@@ -71,6 +71,8 @@ pub use host::{
     route::Rehearsal,
     sparse::Topology,
 };
+#[doc(hidden)]
+pub use nccl::Pair;
 pub use nccl::{
     CopyGuard, CopyStream, DeviceAllocator, DeviceBlock, Gpu, GpuProperties, Libraries, Module,
     NCCL_ENVIRONMENT, NcclMesh, Pinned,

@@ -365,6 +365,7 @@ impl Agent {
             dead_peers: self.cx.job.still_live(&mut self.dead),
             workers: self.workers.reports(leader.is_some()),
         };
+        let generation = self.cx.job.generation();
         let beat = Heartbeat {
             sent_micros: micros(self.cx.now()),
             clock: Some(self.cx.time.clock.reading(self.cx.now())),
@@ -375,10 +376,11 @@ impl Agent {
             trains_on: self.shutdown.trains_on(&self.cx, &self.workers),
             rises: self.workers.rises(),
             stops_after_save: self.workers.stops_after_save,
+            diagnosis: self.workers.diagnosis.clone().filter(|of| of.generation == generation),
             checksums: self.workers.checksums.clone(),
             tokens_seen: self.cx.time.latest_tokens_seen(),
             unresponsive: self.workers.unresponsive(&self.cx),
-            generation: self.cx.job.generation(),
+            generation,
             lease_expired: self.cx.now() >= self.quorum.lease_until(),
             report,
         };

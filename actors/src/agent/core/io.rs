@@ -109,6 +109,7 @@ pub enum Record {
     Event(Era, u64, Event),
     Step(u32, Progress),
     Broke(Broken),
+    Probed(job::unstable::links::Probe),
     Rejected([(&'static str, u64); 4]),
     /// Takes the stacks of a waiting rank, which it tolerates, and keeps them in memory.
     SampleStacks(WorkerId),

@@ -203,6 +203,7 @@ impl Leadership {
             trains_on,
             rises,
             stops_after_save,
+            diagnosis,
             checksums,
             tokens_seen,
             mut unresponsive,
@@ -271,6 +272,7 @@ impl Leadership {
         self.planner.hear_trains_on(&name, trains_on);
         self.planner.hear_rises(&name, rises);
         self.planner.hear_stop(stops_after_save);
+        self.planner.hear_diagnosis(diagnosis);
         let known = self.nodes.entry(name).or_default();
         for (key, index) in indexes.iter_mut().filter(|(_, index)| index.is_empty()) {
             *index = known.indexes.remove(key).unwrap_or_default();

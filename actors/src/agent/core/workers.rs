@@ -14,7 +14,7 @@ use job::{
     health::NodeHealth,
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
-    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker},
+    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker, links::Diagnosis},
 };
 
 use super::{
@@ -48,6 +48,7 @@ pub(super) struct Workers {
     /// The latest that workers have reported, for the heartbeat.
     pub(super) checksums: Option<FinalChecksums>,
     pub(super) stops_after_save: Option<(Generation, Step)>,
+    pub(super) diagnosis: Option<Diagnosis>,
     /// The highest step in the node's records.
     recorded: Step,
     /// The step that a worker applied last.

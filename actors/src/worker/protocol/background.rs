@@ -94,7 +94,8 @@ impl Protocol {
     }
 
     /// Whether to take another step although a newer plan waits. Only a plan that just adds ranks
-    /// allows it: then no node has to go, and every rank learns when the attempt ends.
+    /// allows it, or one that has lost them again: then no node has to go, and every rank learns
+    /// when the attempt ends.
     pub(super) fn trains_until_connected(&self) -> bool {
         let (Some(member), Some(Attempt { plan, .. })) = (&self.member, &self.background.attempt)
         else {
@@ -103,7 +104,8 @@ impl Protocol {
         let (old, new) = (&member.plan.members, &plan.members);
         self.background.is_running() && !member.aborted && !member.hurried && {
             let staying: BTreeSet<_> = new.iter().collect();
-            old.len() < new.len() && old.iter().all(|member| staying.contains(member))
+            (old.len() < new.len() || plan.failure)
+                && old.iter().all(|member| staying.contains(member))
         }
     }
 

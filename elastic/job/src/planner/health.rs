@@ -14,7 +14,7 @@ use crate::{
     planner::{View, first_of, mesh},
     report::{SCRIPT_FAILED, WorkerReport, WorkerState},
     state::JobState,
-    unstable::{Command, JobSettings},
+    unstable::{Command, JobSettings, links::Diagnosis},
 };
 
 /// All that the leader has heard.
@@ -31,6 +31,8 @@ pub(crate) struct Observed<'a> {
     pub(crate) settings: &'a JobSettings,
     /// The newest generation that has stopped early at a step whose save had begun, and that step.
     pub(crate) stops_after_save: Option<(Generation, Step)>,
+    /// The newest that any node has reported.
+    pub(crate) diagnosis: Option<&'a Diagnosis>,
     pub(crate) absences: &'a super::absence::Absences,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    Step,
+    NodeId, Step,
     failure::FailureKind,
     links,
     mesh::Mesh,
@@ -24,7 +24,10 @@ use crate::{
     shares::Shares,
     state::{JobState, Phase, Standing},
     trust::Trust,
-    unstable::{Command, Decision},
+    unstable::{
+        Command, Decision,
+        links::{Diagnosis, UNEXPLAINED},
+    },
 };
 
 pub(super) fn decide(
@@ -222,9 +225,6 @@ fn cause(
     let because = |stop, failure, reason: String| {
         Cause::Plan(Because { stop, reason, failure, suspected: false })
     };
-    let failed = |reason, suspected| {
-        Cause::Plan(Because { stop: Stop::Now, reason, failure: true, suspected })
-    };
     let Some(plan) = &state.plan else {
         return match enough {
             true if settled(state, view, limits) => because(
@@ -250,10 +250,12 @@ fn cause(
             return Cause::Waiting(line);
         }
         let suspected = absence::are_suspected(state, view, &lost);
+        let stop = if only_joiners(state, plan, &lost) { Stop::AtStepBoundary } else { Stop::Now };
         let lost = first_of(&lost, "; ", |member| {
             why_lost(state, view, &member.worker) + &stage_of(state, plan, member)
         });
-        return failed(format!("lost {lost}"), suspected);
+        let reason = format!("lost {lost}");
+        return Cause::Plan(Because { stop, reason, failure: true, suspected });
     }
     if plan.members.is_empty() {
         return match enough {
@@ -278,17 +280,23 @@ fn cause(
     let broken =
         view.accused_since.is_some_and(|since| view.now.saturating_sub(since) >= limits.accusation);
     if broken && state.is_sealed() {
-        let cause = match state.failures_in_a_row {
-            times @ PATIENCE_WITH_LINKS.. => {
+        let diagnosis = view.diagnosis.filter(|of| of.generation == plan.generation);
+        let proven = diagnosis.filter(|diagnosis| !diagnosis.broken.is_empty());
+        let cause = match (proven, state.failures_in_a_row) {
+            (Some(diagnosis), _) => format!("{}: {}", links::BROKEN, diagnosis.why),
+            (None, times @ PATIENCE_WITH_LINKS..) => {
                 format!("{} in {times} generations in a row", links::BROKEN)
             }
             _ => format!("{} again", links::BROKEN),
         };
-        let worst = worst_linked(state, view, plan);
+        let worst = worst_linked(state, view, plan, proven);
         if !worst.is_empty() && !view.late {
             return Cause::Evict(worst, cause);
         }
-        return failed("a tensor connection broke between live ranks".into(), state.has_trained());
+        let reason =
+            diagnosis.map_or(UNEXPLAINED.into(), |of| format!("{UNEXPLAINED} ({})", of.why));
+        let suspected = state.has_trained();
+        return Cause::Plan(Because { stop: Stop::Now, reason, failure: true, suspected });
     }
     let name = |member: &&Member| member.worker.node.to_string();
     let returned = BTreeSet::from_iter(absence::returned(state, view));
@@ -354,6 +362,15 @@ fn cause(
         }
         false => Cause::None,
     }
+}
+
+/// GN-6: whether the mesh that still trains has lost nobody, so that it need not abort its step.
+fn only_joiners(state: &JobState, plan: &Plan, lost: &[&Member]) -> bool {
+    let lost: BTreeSet<&WorkerRef> = lost.iter().map(|member| &member.worker).collect();
+    (plan.stop, plan.purpose, &state.phase)
+        == (Stop::AtStepBoundary, Purpose::Train, &Phase::Running)
+        && !state.is_sealed()
+        && state.sealed_members.iter().all(|of| !lost.contains(of) && !is_leaving(state, &of.node))
 }
 
 fn counted(ranks: &[Member], one: &str, many: &str) -> String {
@@ -456,8 +473,13 @@ const PATIENCE_WITH_LINKS: u32 = 2;
 
 /// LS-2: of members that accuse each other and all look alive, those with the most
 /// broken connections go, of equals the one with the higher id, so that no broken
-/// connection is left.
-fn worst_linked(state: &JobState, view: &View, plan: &Plan) -> Vec<WorkerRef> {
+/// connection is left. Links that a diagnosis has `proven` broken need no second failure (LINK-1).
+fn worst_linked(
+    state: &JobState,
+    view: &View,
+    plan: &Plan,
+    proven: Option<&Diagnosis>,
+) -> Vec<WorkerRef> {
     let mut broken: BTreeSet<(usize, usize)> = BTreeSet::new();
     for (rank, member) in plan.members.iter().enumerate() {
         let accused = view.worker(state, &member.worker).and_then(|report| report.accuses);
@@ -472,7 +494,11 @@ fn worst_linked(state: &JobState, view: &View, plan: &Plan) -> Vec<WorkerRef> {
     }
     let on_probation =
         |rank: usize| view.trust.get(&plan.members[rank].worker.node) == Some(&Trust::OnProbation);
-    if state.failures_in_a_row < PATIENCE_WITH_LINKS {
+    if let Some(diagnosis) = proven {
+        let rank =
+            |node: &NodeId| plan.members.iter().position(|member| member.worker.node == *node);
+        broken = diagnosis.broken.iter().filter_map(|[a, b]| rank(a).zip(rank(b))).collect();
+    } else if state.failures_in_a_row < PATIENCE_WITH_LINKS {
         broken.retain(|(a, b)| on_probation(*a) || on_probation(*b));
     }
     let mut worst: Vec<WorkerRef> = Vec::new();

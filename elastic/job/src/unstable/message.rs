@@ -7,6 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use super::links::{Diagnosis, Probe};
 use crate::{
     Generation, Incarnation, NodeId, Step, WorkerId,
     activity::Activity,
@@ -119,6 +120,8 @@ pub struct Heartbeat {
     pub tokens_seen: Option<(Step, u64)>,
     /// The latest [`FromWorker::StopsAfterSave`] of this era.
     pub stops_after_save: Option<(Generation, Step)>,
+    /// The best [`FromWorker::Diagnosed`] of the newest generation.
+    pub diagnosis: Option<Diagnosis>,
     /// Live workers that are silent or hung. The report shows those past their timeout as dying.
     pub unresponsive: Vec<WorkerId>,
     /// The newest generation that the node knows of.
@@ -155,6 +158,7 @@ impl Heartbeat {
             checksums,
             tokens_seen: None,
             stops_after_save: None,
+            diagnosis: None,
             unresponsive: Vec::new(),
             generation: Generation(0),
             lease_expired: false,
@@ -311,4 +315,8 @@ pub enum FromWorker {
     /// Its trainer stops early, at a step whose save had already begun. That save is not retried,
     /// so the leader must plan a new generation if it fails (STORE-1).
     StopsAfterSave(Generation, Step),
+    /// The results of a link probe, from the first rank of each node (LINK-1).
+    Probed(Probe),
+    /// Comes before its [`Self::Accuses`].
+    Diagnosed(Diagnosis),
 }

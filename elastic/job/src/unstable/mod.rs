@@ -9,6 +9,7 @@ mod command;
 mod digests;
 mod event;
 pub mod hosts;
+pub mod links;
 mod message;
 pub mod recovery;
 mod settings;

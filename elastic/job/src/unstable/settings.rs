@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::links::Mode;
 use crate::storage::DEFAULT_TIMEOUT_S;
 
 /// Parsed once from a configuration's JSON. That omits newer keys at their default, so the schema
@@ -20,6 +21,8 @@ pub struct JobSettings {
     pub recovery: bool,
     /// `elastic.background_connect`
     pub background_connect: bool,
+    /// `elastic.probe_links`
+    pub probe_links: Mode,
     /// `elastic.storage_timeout_s`
     pub storage_timeout: Duration,
     /// `elastic.max_node_failures`; 0 is off.
@@ -41,6 +44,7 @@ impl JobSettings {
         permanent_interval: 0,
         recovery: true,
         background_connect: true,
+        probe_links: Mode::Auto,
         storage_timeout: Duration::from_secs(DEFAULT_TIMEOUT_S as u64),
         max_node_failures: 5,
         health_command: None,
@@ -66,6 +70,11 @@ impl JobSettings {
             background_connect: elastic["background_connect"]
                 .as_bool()
                 .unwrap_or(default.background_connect),
+            probe_links: match elastic["probe_links"].as_str() {
+                Some("always") => Mode::Always,
+                Some("off") => Mode::Off,
+                _ => default.probe_links,
+            },
             storage_timeout: time(&elastic["storage_timeout_s"], 1.0)
                 .unwrap_or(default.storage_timeout),
             max_node_failures: elastic["max_node_failures"]

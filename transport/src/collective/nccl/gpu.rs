@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    CopyStream, DeviceAllocator, Module, NcclMesh, Pinned, Sums,
+    CopyStream, DeviceAllocator, Module, NcclMesh, Pair, Pinned, Sums,
     connect::{Former, connect},
     ffi::{Device, Library, Nccl, Stream},
     kernels::Kernels,
@@ -258,6 +258,13 @@ impl Gpu {
             mesh.split_early(partitions, deadline)?;
         }
         Ok(mesh)
+    }
+
+    /// One end of a link test, unless too little memory is free for its communicator.
+    #[doc(hidden)]
+    pub fn pair(&self) -> Result<Option<Pair>, Error> {
+        let has_room = self.free_memory()? >= 2 * COMMUNICATOR_BYTES;
+        has_room.then(|| Pair::new(&self.context)).transpose()
     }
 
     /// Frees the communicators of the mesh that was dropped last, which the next connect does

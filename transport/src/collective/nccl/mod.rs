@@ -44,6 +44,7 @@ mod launch;
 mod memory;
 mod mesh;
 mod ordered;
+mod pair;
 mod rdma;
 mod registry;
 mod resize;
@@ -63,6 +64,7 @@ pub use gpu::{Gpu, GpuProperties, Libraries};
 pub use kernels::Module;
 pub use memory::{DeviceAllocator, DeviceBlock, Pinned};
 pub use mesh::NcclMesh;
+pub use pair::Pair;
 
 /// Variables that a process must set, overriding the user's, before it starts threads.
 ///

@@ -53,6 +53,20 @@ impl Registry {
         lock(&self.comms).append(&mut lock(&earlier.comms));
     }
 
+    /// Begins to create a communicator.
+    pub(super) fn open(
+        &self,
+        begin: impl FnOnce(&Nccl) -> Result<Handle, Error>,
+    ) -> Result<Arc<Comm>, Error> {
+        let comm = Arc::new(Comm::new(Stream::new(&self.context.device)?));
+        let mut comms = lock(&self.comms);
+        self.check()?;
+        comms.push(Arc::clone(&comm));
+        drop(comms);
+        comm.open(|| begin(&self.context.nccl))?;
+        Ok(comm)
+    }
+
     /// Creates a communicator and waits until it and its parent are ready.
     pub(super) fn create(
         &self,
@@ -61,13 +75,7 @@ impl Registry {
         deadline: Instant,
         begin: impl FnOnce(&Nccl) -> Result<Handle, Error>,
     ) -> Result<Arc<Comm>, Error> {
-        let nccl = &self.context.nccl;
-        let comm = Arc::new(Comm::new(Stream::new(&self.context.device)?));
-        let mut comms = lock(&self.comms);
-        self.check()?;
-        comms.push(Arc::clone(&comm));
-        drop(comms);
-        comm.open(|| begin(nccl))?;
+        let (nccl, comm) = (&self.context.nccl, self.open(begin)?);
         self.wait(host, "connect", deadline, || {
             Ok(parent.map_or(Ok(true), |parent| parent.is_ready(nccl))? && comm.is_ready(nccl)?)
         })?;

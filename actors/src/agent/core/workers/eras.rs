@@ -37,7 +37,7 @@ impl Workers {
         self.lost = Lost::default();
         self.indexes.clear();
         self.recovery_saves.clear();
-        self.stops_after_save = None;
+        (self.stops_after_save, self.diagnosis) = (None, None);
         self.slots
             .iter_mut()
             .for_each(|slot| (slot.restart_at, slot.failed_starts) = (cx.now(), 0));
@@ -98,6 +98,8 @@ impl Worker {
             | FromWorker::SpikeSkipped(_)
             | FromWorker::FinalChecksums(_)
             | FromWorker::StopsAfterSave(..)
+            | FromWorker::Probed(_)
+            | FromWorker::Diagnosed(_)
             | FromWorker::TaskProgress { .. } => self.rejoining.is_none(),
         }
     }

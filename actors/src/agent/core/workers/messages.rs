@@ -73,6 +73,17 @@ impl Workers {
             FromWorker::StopsAfterSave(generation, step) => {
                 self.stops_after_save = Some((generation, step))
             }
+            FromWorker::Diagnosed(ref diagnosis) => diagnosis.clone().update(&mut self.diagnosis),
+            FromWorker::Probed(ref probe) => {
+                if rank == Some(0) {
+                    probe
+                        .failures()
+                        .into_iter()
+                        .chain(probe.slow_links())
+                        .for_each(|of| cx.warn(of));
+                }
+                cx.emit(Effect::Record(Record::Probed(probe.clone())));
+            }
             FromWorker::LossRise(rise) => worker.findings.rise = rise,
             FromWorker::Failed(kind, ref why) => {
                 tracing::error!(rank, why, "worker cannot run");

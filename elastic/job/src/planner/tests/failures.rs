@@ -172,6 +172,27 @@ fn ls_2_a_link_that_stays_broken_costs_the_worse_linked_end() {
 }
 
 #[test]
+fn link_1_a_diagnosis_is_shown_and_its_links_need_no_second_failure() {
+    let decide = |generation, broken: &[[u64; 2]]| {
+        let mut world = World::training(4, |_| ());
+        let broken = broken.iter().map(|link| link.map(id)).collect();
+        let (generation, why) = (Generation(generation), "NCCL says no".into());
+        world.diagnosis = Some(crate::unstable::links::Diagnosis { generation, why, broken });
+        world.worker(1).accuses = Some((Generation(1), u32::MAX));
+        world.view.accused_since = Some(world.view.now);
+        world.pass(300);
+        lines(&world.decide())
+    };
+    let replan = "plan 2 [n1 n2 n3 n4] now (failure): a tensor connection broke between live ranks";
+    let evict = |node| [format!("evict {node}: its tensor connections broke: NCCL says no")];
+    assert_eq!(decide(1, &[])[0], format!("{replan} (NCCL says no)"));
+    assert_eq!(decide(1, &[[1, 2], [1, 4]]), evict("n1"));
+    assert_eq!(decide(1, &[[2, 3]]), evict("n3"));
+    assert_eq!(decide(1, &[[2, 2], [2, 3]]), evict("n2"));
+    assert_eq!(decide(0, &[[1, 2]])[0], replan);
+}
+
+#[test]
 fn ls_2_of_halves_without_a_link_one_goes_as_a_whole_and_stays_apart() {
     let mut world = World::training(4, |_| ());
     let halves = |world: &mut World| {

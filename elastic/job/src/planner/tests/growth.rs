@@ -315,3 +315,18 @@ fn a_node_that_comes_after_the_last_step_does_not_join() {
         assert_eq!(world.members(), members);
     }
 }
+
+#[test]
+fn gn_6_the_loss_of_a_joiner_does_not_abort_the_step() {
+    for (lost, stop) in [(3, Stop::AtStepBoundary), (2, Stop::Now)] {
+        let mut world = World::training(2, |spec| spec.micro_batches = Some(6));
+        world.join(3);
+        world.act();
+        world.pass(100);
+        check(&mut world, &["plan 2 [n1 n2 n3] at the boundary: n3 joins"]);
+        world.kill_worker(lost);
+        world.act();
+        let plan = world.state.plan.as_ref().unwrap();
+        assert_eq!((plan.generation, plan.stop, plan.failure), (Generation(3), stop, true));
+    }
+}

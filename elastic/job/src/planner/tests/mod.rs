@@ -54,6 +54,7 @@ pub(super) struct World {
     pub(super) training_on: BTreeSet<NodeId>,
     pub(super) failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     pub(super) absences: super::absence::Absences,
+    pub(super) diagnosis: Option<crate::unstable::links::Diagnosis>,
 }
 
 pub(super) fn id(number: u64) -> NodeId {
@@ -88,7 +89,7 @@ impl World {
             clock: micros(now),
         };
         let (health, training_on, failures, absences) = Default::default();
-        Self { state, view, health, training_on, failures, absences }
+        Self { state, view, health, training_on, failures, absences, diagnosis: None }
     }
 
     /// `nodes` nodes trained up to step 10 in generation 1.
@@ -268,6 +269,7 @@ impl World {
             verifying,
             settings,
             stops_after_save: None,
+            diagnosis: self.diagnosis.as_ref(),
             absences,
         };
         look(&observed)

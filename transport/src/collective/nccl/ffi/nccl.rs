@@ -2,6 +2,7 @@
 //! communicator can be aborted at any time.
 
 use std::{
+    cell::Cell,
     ffi::{CStr, c_char, c_void},
     ptr::null_mut,
     sync::atomic::{AtomicPtr, Ordering::Acquire},
@@ -73,6 +74,7 @@ pub(in super::super) struct Calls<'a> {
     nccl: &'a Nccl,
     comm: *mut ncclComm,
     stream: &'a Stream,
+    started: Cell<bool>,
 }
 
 /// Calls NCCL and makes an error of what is neither success nor still under way.
@@ -268,14 +270,21 @@ impl Nccl {
         Ok(state == SUCCESS)
     }
 
-    /// Queues the calls together.
+    /// Queues the calls together. The first one starts the group, since NCCL before 2.29.7 leaks
+    /// memory for an empty one.
     pub(in super::super) fn group(
         &self,
         handle: &Handle,
         stream: &Stream,
         run: impl FnOnce(&Calls<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        self.grouped(|| run(&Calls { nccl: self, comm: handle.get(), stream }))
+        let calls = Calls { nccl: self, comm: handle.get(), stream, started: Cell::new(false) };
+        let ran = run(&calls);
+        match calls.started.get() {
+            // SAFETY: no arguments; it ends the group that `Calls::start` began.
+            true => ran.and(unsafe { nccl!(self, ncclGroupEnd()) }),
+            false => ran,
+        }
     }
 
     /// Runs calls between `ncclGroupStart` and `ncclGroupEnd`.
@@ -326,6 +335,15 @@ impl Handle {
 }
 
 impl Calls<'_> {
+    fn start(&self) -> Result<&Nccl, Error> {
+        if !self.started.get() {
+            // SAFETY: no arguments; `Nccl::group` ends it.
+            unsafe { nccl!(self.nccl, ncclGroupStart())? };
+            self.started.set(true);
+        }
+        Ok(self.nccl)
+    }
+
     pub(in super::super) fn all_reduce(
         &self,
         buffer: Cuda,
@@ -336,7 +354,10 @@ impl Calls<'_> {
         let (to, dtype, how) = (self.stream.raw().cast(), kind(dtype), operator(how));
         // SAFETY: who made the buffer vouched for its memory.
         unsafe {
-            nccl!(self.nccl, ncclAllReduce(at.cast_const(), at, count, dtype, how, self.comm, to))
+            nccl!(
+                self.start()?,
+                ncclAllReduce(at.cast_const(), at, count, dtype, how, self.comm, to)
+            )
         }
     }
 
@@ -354,7 +375,10 @@ impl Calls<'_> {
         let (dtype, how, root) = (kind(dtype), operator(how), root as i32);
         // SAFETY: as for `all_reduce`; at the root both have one length.
         unsafe {
-            nccl!(self.nccl, ncclReduce(source, target, count, dtype, how, root, self.comm, queue))
+            nccl!(
+                self.start()?,
+                ncclReduce(source, target, count, dtype, how, root, self.comm, queue)
+            )
         }
     }
 
@@ -371,7 +395,10 @@ impl Calls<'_> {
         let (dtype, how) = (kind(dtype), operator(how));
         // SAFETY: as for `all_reduce`; `from` has a part of this length for each rank.
         unsafe {
-            nccl!(self.nccl, ncclReduceScatter(source, target, count, dtype, how, self.comm, queue))
+            nccl!(
+                self.start()?,
+                ncclReduceScatter(source, target, count, dtype, how, self.comm, queue)
+            )
         }
     }
 
@@ -380,7 +407,9 @@ impl Calls<'_> {
         let (source, target) = (own.address as *const c_void, to.address as *mut c_void);
         let (bytes, queue) = (own.bytes, self.stream.raw().cast());
         // SAFETY: as for `all_reduce`; `to` has a part of this length for each rank.
-        unsafe { nccl!(self.nccl, ncclAllGather(source, target, bytes, BYTES, self.comm, queue)) }
+        unsafe {
+            nccl!(self.start()?, ncclAllGather(source, target, bytes, BYTES, self.comm, queue))
+        }
     }
 
     pub(in super::super) fn broadcast(&self, buffer: Cuda, root: usize) -> Result<(), Error> {
@@ -402,7 +431,9 @@ impl Calls<'_> {
         }
         let (at, queue) = (part.address as *const c_void, self.stream.raw().cast());
         // SAFETY: as for `all_reduce`.
-        unsafe { nccl!(self.nccl, ncclSend(at, part.bytes, BYTES, to as i32, self.comm, queue)) }
+        unsafe {
+            nccl!(self.start()?, ncclSend(at, part.bytes, BYTES, to as i32, self.comm, queue))
+        }
     }
 
     pub(in super::super) fn receive(&self, part: Cuda, from: usize) -> Result<(), Error> {
@@ -411,7 +442,9 @@ impl Calls<'_> {
         }
         let (at, queue) = (part.address as *mut c_void, self.stream.raw().cast());
         // SAFETY: as for `all_reduce`.
-        unsafe { nccl!(self.nccl, ncclRecv(at, part.bytes, BYTES, from as i32, self.comm, queue)) }
+        unsafe {
+            nccl!(self.start()?, ncclRecv(at, part.bytes, BYTES, from as i32, self.comm, queue))
+        }
     }
 }
 

@@ -1,0 +1,191 @@
+//! One probe: in each round, pairs of nodes exchange data and all ranks share the results.
+
+use std::time::{Duration, Instant};
+
+use job::{
+    NodeId, codec,
+    plan::Plan,
+    unstable::links::{Link, Probe},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use transport::collective::{self, Communicator, Error, Gpu, View, ViewMut};
+
+use super::survey::{Pair, Rate, Survey, rounds_for};
+
+/// Bytes in each direction of an exchange in host memory, and the number of exchanges.
+const HOST_BYTES: usize = 4 << 20;
+const HOST_EXCHANGES: usize = 4;
+
+/// A busy CPU can slow an exchange down to this many bytes per second.
+const HOST_NOISE: f64 = 100e6;
+const GPU_NOISE: f64 = 5e9;
+
+/// The most that one rank says in a round, and the characters of an error in it.
+const MESSAGE_BYTES: usize = 4096;
+const ERROR_CHARS: usize = 400;
+
+/// The nodes of a plan, numbered in the order of their ranks.
+pub(super) struct Nodes {
+    pub(super) names: Vec<NodeId>,
+    pub(super) ranks: Vec<Vec<usize>>,
+}
+
+impl Nodes {
+    pub(super) fn of(plan: &Plan) -> Self {
+        let mut numbers = std::collections::BTreeMap::new();
+        let (mut names, mut ranks) = (Vec::new(), Vec::new());
+        for (rank, member) in plan.members.iter().enumerate() {
+            let number = *numbers.entry(&member.worker.node).or_insert_with(|| {
+                names.push(member.worker.node.clone());
+                ranks.push(Vec::new());
+                names.len() - 1
+            });
+            ranks[number].push(rank);
+        }
+        Self { names, ranks }
+    }
+
+    pub(super) fn named(&self, (a, b): Pair) -> [NodeId; 2] {
+        [a, b].map(|node| self.names[node].clone())
+    }
+
+    /// Each GPU may have its own network card, so all take part at once.
+    fn pairs_of_ranks(&self, (a, b): Pair) -> Vec<[usize; 2]> {
+        match a == b {
+            true => self.ranks[a].as_chunks().0.to_vec(),
+            false => self.ranks[a].iter().zip(&self.ranks[b]).map(|(a, b)| [*a, *b]).collect(),
+        }
+    }
+}
+
+pub(super) struct Prober<'a> {
+    /// Only its host side is used.
+    pub(super) mesh: &'a mut dyn Communicator,
+    /// Without one, the mesh itself is timed, and a broken link ends it as in any collective.
+    pub(super) gpu: Option<Gpu>,
+    pub(super) nodes: &'a Nodes,
+    /// Of one exchange between GPUs.
+    pub(super) timeout: Duration,
+    pub(super) aborted: &'a dyn Fn() -> bool,
+    pub(super) deadline: Instant,
+}
+
+/// Bytes per second or an error, or nothing if the rank did not take part.
+type Measured = Option<Result<f64, String>>;
+
+impl Prober<'_> {
+    /// Runs the rounds, and then tests doubtful links again. All ranks get the same results.
+    pub(super) fn run(&mut self, rounds: &[Vec<Pair>]) -> Result<(Survey, Probe), Error> {
+        let noise = if self.gpu.is_some() { GPU_NOISE } else { HOST_NOISE };
+        let mut survey = Survey::default();
+        for round in rounds {
+            self.round(round, &mut survey)?;
+        }
+        for round in rounds_for(survey.doubtful(noise)) {
+            self.round(&round, &mut survey)?;
+        }
+        let slow = survey.slow(noise);
+        let link = |(pair, result): (&Pair, &Result<Rate, String>)| Link {
+            nodes: self.nodes.named(*pair),
+            bytes_per_s: result.as_ref().map_or(0.0, |of| of.slowest * of.pairs as f64) as u64,
+            error: result.clone().err(),
+            slow: slow.binary_search(pair).is_ok(),
+        };
+        let links = survey.links.iter().map(link).collect();
+        Ok((survey, Probe { generation: self.mesh.token().generation, links }))
+    }
+
+    fn round(&mut self, links: &[Pair], survey: &mut Survey) -> Result<(), Error> {
+        let (rank, nodes) = (self.mesh.rank(), self.nodes);
+        let mut pairs = links.iter().flat_map(|link| nodes.pairs_of_ranks(*link));
+        let own = pairs.find(|pair| pair.contains(&rank));
+        let all = match self.gpu.clone() {
+            Some(gpu) => {
+                let mut end = None;
+                let all = self.between_gpus(&gpu, own, &mut end);
+                end.map_or(Ok(()), collective::Pair::close)?;
+                all?
+            }
+            None => {
+                let rate = own.map(|[a, b]| self.between_hosts(a + b - rank)).transpose()?;
+                gather(self.mesh, &rate.map(Ok), self.deadline)?
+            }
+        };
+        for link in links {
+            let ends = nodes.pairs_of_ranks(*link).concat();
+            let results = Vec::from_iter(ends.iter().filter_map(|rank| all[*rank].as_ref()));
+            // One end's timeout or error causes the other's, so each node's first is kept.
+            let error = |node: usize| {
+                let error = nodes.ranks[node].iter().find_map(|rank| all[*rank].clone()?.err())?;
+                Some(format!("{}: {error}", nodes.names[node]))
+            };
+            let mut errors = Vec::from_iter([link.0, link.1].into_iter().filter_map(error));
+            errors.dedup();
+            let rates = results.iter().filter_map(|result| result.as_ref().ok().copied());
+            if !errors.is_empty() {
+                survey.record(*link, Err(errors.join("; ")));
+            } else if let Some(slowest) = rates.reduce(f64::min) {
+                survey.record(*link, Ok(Rate { slowest, pairs: results.len() / 2 }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves this rank's communicator in `end`.
+    fn between_gpus(
+        &mut self,
+        gpu: &Gpu,
+        own: Option<[usize; 2]>,
+        end: &mut Option<collective::Pair>,
+    ) -> Result<Vec<Measured>, Error> {
+        let (rank, timeout) = (self.mesh.rank(), self.timeout);
+        let describe = |error| match error {
+            Error::Deadline { .. } => format!("no data in {} s", timeout.as_secs()),
+            error => shortened(&error),
+        };
+        let offer = own.and_then(|[first, _]| {
+            let id = |end: &collective::Pair| if rank == first { end.id() } else { Ok(Vec::new()) };
+            Some(gpu.pair().transpose()?.and_then(|pair| id(end.insert(pair))).map_err(describe))
+        });
+        let offers = gather(self.mesh, &offer, self.deadline)?;
+        let measured = own.and_then(|[first, second]| {
+            Some(match (offers[first].as_ref()?, offers[second].as_ref()?) {
+                (Err(error), _) | (_, Err(error)) => Err(error.clone()),
+                (Ok(id), Ok(_)) => {
+                    let place = (id.as_slice(), usize::from(rank == second));
+                    end.as_ref()?.measure(place, timeout, self.aborted).map_err(describe)
+                }
+            })
+        });
+        gather(self.mesh, &measured, self.deadline)
+    }
+
+    fn between_hosts(&mut self, peer: usize) -> Result<f64, Error> {
+        let (sent, mut received) = (vec![0_u8; HOST_BYTES], vec![0_u8; HOST_BYTES]);
+        let mut fastest = Duration::MAX;
+        for _ in 0..HOST_EXCHANGES {
+            let (send, receive) = ((peer, View::of(&sent)), (peer, ViewMut::of(&mut received)));
+            let began = Instant::now();
+            self.mesh.send_receive(Some(send), Some(receive), self.deadline)?;
+            fastest = fastest.min(began.elapsed());
+        }
+        Ok(HOST_BYTES as f64 / fastest.as_secs_f64())
+    }
+}
+
+pub(super) fn shortened(error: &Error) -> String {
+    error.to_string().chars().take(ERROR_CHARS).collect()
+}
+
+/// Each rank's value, in rank order.
+pub(super) fn gather<T: Serialize + DeserializeOwned>(
+    mesh: &mut dyn Communicator,
+    own: &T,
+    deadline: Instant,
+) -> Result<Vec<T>, Error> {
+    let all = mesh.all_gather_bytes(&codec::encode(own), MESSAGE_BYTES, deadline)?;
+    let decode = |(rank, bytes): (usize, &Vec<u8>)| {
+        codec::decode(bytes).map_err(|error| Error::Protocol { rank, detail: error.to_string() })
+    };
+    all.iter().enumerate().map(decode).collect()
+}
