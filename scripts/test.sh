@@ -68,10 +68,15 @@ fi
 mkdir -p "$CARGO_TARGET_DIR"
 pwd -P >"$stamp"
 
+# The null CUDA runtime is compiled against the Python environment.
+prepare() {
+    scripts/venv.sh || return
+    ! selected gpu-tests || chaos-tests/gpu/null/run.sh --real-nccl true
+}
 venv=''
 trap wait EXIT
 if selected chaos-tests dcp engine gpu-tests nccl-double; then
-    phase "Python environment (during the build)" scripts/venv.sh &
+    phase "Python environment (during the build)" prepare &
     venv=$!
 fi
 # With this list, nextest does not wait for cargo's lock, which clippy and the doc tests hold.

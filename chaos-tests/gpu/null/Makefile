@@ -3,19 +3,37 @@
 
 .DELETE_ON_ERROR:
 
-# The soname keeps the real NCCL out. Triton has the crt/ headers that CUDA's wheel leaves out.
-$(OUT)/libnull.so: $(wildcard *.cpp *.h) $(OUT)/unsupported.o
-	$(CXX) -std=c++17 -Wall -shared -fPIC -isystem $(SITE)/nvidia/cu13/include \
-		-isystem $(SITE)/nvidia/cudnn/include -idirafter $(SITE)/triton/backends/nvidia/include \
-		-Wl,-soname,libnccl.so.2,-Bsymbolic $(filter-out %.h,$^) -o $@.partial
-	for name in libcuda.so.1 libnccl.so.2 libnvidia-ml.so.1; do ln -sf libnull.so $(OUT)/$$name; done
+# Triton has the crt/ headers that CUDA's wheel leaves out.
+flags := -std=c++20 -Wall -fPIC -isystem $(SITE)/nvidia/cu13/include \
+	-isystem $(SITE)/nvidia/cudnn/include -idirafter $(SITE)/triton/backends/nvidia/include
+objects = $(patsubst %.cpp,$(OUT)/%.o,$(1))
+runtime := $(call objects,$(filter-out nccl.cpp,$(wildcard *.cpp))) $(OUT)/unsupported.o
+
+# The soname keeps the real NCCL out.
+$(OUT)/null-nccl/libnull.so: $(OUT)/nccl.o $(OUT)/unsupported-nccl.o $(runtime)
+	mkdir -p $(@D)
+	$(CXX) -shared $^ -Wl,-soname,libnccl.so.2,-Bsymbolic -o $@.partial
+	for name in libcuda.so.1 libnccl.so.2 libnvidia-ml.so.1; do ln -sf libnull.so $(@D)/$$name; done
 	mv $@.partial $@
+
+# The first definition of a function wins, so streams that wait replace the runtime's.
+$(OUT)/real-nccl/libnull.so: $(call objects,$(wildcard real-nccl/*.cpp)) $(runtime)
+	$(CXX) -shared $^ $(SITE)/nvidia/nccl/lib/libnccl.so.2 -Wl,-rpath,$(SITE)/nvidia/nccl/lib \
+		-Wl,-Bsymbolic,--allow-multiple-definition -o $@.partial
+	for name in libcuda.so.1 libnvidia-ml.so.1; do ln -sf libnull.so $(@D)/$$name; done
+	mv $@.partial $@
+
+$(OUT)/%.o: %.cpp
+	mkdir -p $(@D)
+	$(CXX) $(flags) -c $< -o $@
 
 # Any other function that libtorch imports ends the process with its name.
 imports := $(addprefix $(SITE)/torch/lib/lib,torch_cuda.so c10_cuda.so torch_nvshmem.so caffe2_nvrtc.so)
-$(OUT)/unsupported.o: Makefile $(imports)
+$(OUT)/unsupported.o: prefixes := cuda|cublas|cudnn|cu|nvml
+$(OUT)/unsupported-nccl.o: prefixes := nccl|nvml
+$(OUT)/unsupported.o $(OUT)/unsupported-nccl.o:
 	{ nm --dynamic --undefined-only --just-symbols --without-symbol-versions $(imports); \
 	  echo nvmlDeviceGetNvLinkRemoteDeviceType; echo nvmlDeviceGetNvLinkRemotePciInfo_v2; } \
-	| grep -E '^(cuda|cublas|cudnn|cu|nccl|nvml)[A-Z]' | sort -u \
+	| grep -E '^($(prefixes))[A-Z]' | sort -u \
 	| sed 's/.*/void unsupported(const char *); __attribute__((weak)) void &(void) { unsupported("&"); }/' \
 	| $(CC) -fPIC -c -x c - -o $@

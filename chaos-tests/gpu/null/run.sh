@@ -15,18 +15,41 @@
 #     launch STREAM GRID KERNEL    library FUNCTION [M,N,K]    nccl OPERATION [STREAM BYTES]
 #     copy STREAM FROM TO BYTES    memset STREAM BYTES         wait stream|event|device|copy
 #     allocate BY BYTES IN_USE     free BYTES                  pin BYTES       context GPU
+#
+# `run.sh --real-nccl COMMAND` also uses the real NCCL, which must be 2.28.9, on loopback. Its
+# kernels move no data, but wait for their peers. NVLS and InfiniBand are absent.
+#
+#   REAL_NCCL_GPUS_PER_HOST  NCCL uses sockets between groups of this many GPUs, instead of NVLink
+#   REAL_NCCL_WAITING_CALLS  the CUDA calls of NCCL that wait for all kernels on the GPU
+#   REAL_NCCL_DIR            an existing folder for `log`, and for files that inject faults:
+#
+#     fault.GPU  "CALL N ACTION": at NCCL's Nth call of this CUDA function, `kill` or `stop` the
+#                process, `stall` for 5 s, or `fail`. `break` fails every Nth while the file exists.
+#     mute.LINK  transfers never arrive. LINK is a GPU, or a pair such as 0-2, lower number first.
+#     slow.LINK  transfers are limited to the bytes per second in the file
 set -euo pipefail
 
+nccl=null-nccl
+if [ "${1-}" = --real-nccl ]; then nccl=real-nccl && shift; fi
 here=$(cd "$(dirname "$0")" && pwd)
 python=${ELASTIC_TEST_PYTHON:-$here/../../../.venv/bin/python}
 site=$("$python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
-out=$(realpath -m "${CARGO_TARGET_DIR:-$here/../../../target}/null-cuda")
+# Each version has its own folder, because a running job would load a rebuilt library twice.
+version=$({ cat "$here"/{Makefile,*.{h,cpp},*/*.{h,cpp}} && echo "$site"/{torch,nvidia_*}-*; } | sha256sum)
+out=$(realpath -m "${CARGO_TARGET_DIR:-$here/../../../target}/null-cuda/${version::12}")
+library=$out/$nccl/libnull.so
 mkdir -p "$out"
-env -u MAKEFLAGS flock "$out/lock" make --silent -C "$here" SITE="$site" OUT="$out" >&2
+[ -e "$library" ] ||
+    env -u MAKEFLAGS flock "$out/lock" make --silent -C "$here" SITE="$site" OUT="$out" "$library" >&2
 
 # libtorch's run path precedes LD_LIBRARY_PATH, so only a preloaded library can replace CUDA's.
-export LD_PRELOAD=$out/libnull.so LD_LIBRARY_PATH=$out:$site/torch/lib
+export LD_PRELOAD=$library LD_LIBRARY_PATH=$out/$nccl:$site/nvidia/nccl/lib:$site/torch/lib
 export CUDA_VISIBLE_DEVICES=${CUDA_VISIBLE_DEVICES-0,1,2,3,4,5,6,7}
 # libtorch would otherwise reuse kernels that an earlier process compiled.
 export USE_PYTORCH_KERNEL_CACHE=0
+export NCCL_SOCKET_IFNAME=lo NCCL_IB_DISABLE=1 NCCL_RAS_ENABLE=0 NCCL_NET_PLUGIN=none
+# real-nccl/kernel.cpp models no other algorithm or protocol.
+export NCCL_ALGO=Ring NCCL_PROTO=Simple NCCL_P2P_LL_THRESHOLD=0
+# H100s use 32 channels, which take long to connect.
+export NCCL_MAX_NCHANNELS=${NCCL_MAX_NCHANNELS-2} NCCL_MAX_P2P_NCHANNELS=${NCCL_MAX_P2P_NCHANNELS-2}
 exec "$@"

@@ -6,6 +6,7 @@
 //! processes use N real GPUs and have no [`Counters`].
 //!
 //! [`null`] runs whole jobs on the real `libtorch_cuda.so` instead, without values.
+//! [`real_nccl`] adds the real NCCL to that, and injects faults.
 //!
 //! Everything here panics on failure: only tests use it.
 
@@ -18,6 +19,7 @@ mod names;
 pub mod null;
 pub mod protocol;
 mod ranks;
+pub mod real_nccl;
 
 pub use counters::Counters;
 pub use names::Counter;

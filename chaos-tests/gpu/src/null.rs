@@ -5,12 +5,34 @@ use std::{fs, path::Path, process::Command};
 
 use crate::machine::programs;
 
-const VARIABLES: [&str; 4] =
-    ["LD_PRELOAD", "LD_LIBRARY_PATH", "CUDA_VISIBLE_DEVICES", "USE_PYTORCH_KERNEL_CACHE"];
+/// What `run.sh` exports.
+const VARIABLES: [&str; 13] = [
+    "LD_PRELOAD",
+    "LD_LIBRARY_PATH",
+    "CUDA_VISIBLE_DEVICES",
+    "USE_PYTORCH_KERNEL_CACHE",
+    "NCCL_SOCKET_IFNAME",
+    "NCCL_IB_DISABLE",
+    "NCCL_RAS_ENABLE",
+    "NCCL_NET_PLUGIN",
+    "NCCL_ALGO",
+    "NCCL_PROTO",
+    "NCCL_P2P_LL_THRESHOLD",
+    "NCCL_MAX_NCHANNELS",
+    "NCCL_MAX_P2P_NCHANNELS",
+];
 
 /// Builds the runtime, and returns the environment of processes that use it and log into `logs`.
 pub fn environment(logs: &Path) -> Vec<(&'static str, String)> {
+    let mut variables = exported(&[]);
+    variables.push(("NULL_CUDA_LOG", logs.display().to_string()));
+    variables
+}
+
+/// The environment that `run.sh` sets with these options.
+pub(crate) fn exported(options: &[&str]) -> Vec<(&'static str, String)> {
     let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/null/run.sh"))
+        .args(options)
         .arg("printenv")
         .args(VARIABLES)
         .env("CARGO_TARGET_DIR", programs().join(".."))
@@ -19,8 +41,7 @@ pub fn environment(logs: &Path) -> Vec<(&'static str, String)> {
         .expect("run.sh starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let values = String::from_utf8_lossy(&output.stdout);
-    let variables = VARIABLES.into_iter().zip(values.lines().map(String::from));
-    variables.chain([("NULL_CUDA_LOG", logs.display().to_string())]).collect()
+    VARIABLES.into_iter().zip(values.lines().map(String::from)).collect()
 }
 
 /// The log of each process that used a GPU.

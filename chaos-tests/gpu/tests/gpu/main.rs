@@ -18,6 +18,12 @@ mod portable {
     mod trajectory;
 }
 
+/// Jobs on the real NCCL, under faults.
+mod real_nccl {
+    mod job;
+    mod recovery;
+}
+
 /// Tests that need the counters or the fault injection of the doubles.
 mod simulated {
     mod attention;
