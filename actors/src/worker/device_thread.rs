@@ -201,12 +201,14 @@ impl Device {
                 Output::Agreed(flags.iter().all(|flag| *flag == [1]))
             }
             Operation::StartBackend => {
+                let connecting = driver.background().connecting.take();
+                // Before anything can fail, so that no later generation finds them.
+                let ready = connecting.and_then(|it| Some((it.abort.clone(), it.join()?)));
                 if self.trains {
                     let mesh = connected(self.host.as_mut())?;
                     self.links.before_backend(&mut Context { mesh, trainer, driver, deadline })?;
                 }
-                let connecting = driver.background().connecting.take();
-                let mesh = match connecting.and_then(|it| Some((it.abort.clone(), it.join()?))) {
+                let mesh = match ready {
                     Some((abort, Connected { mesh, recorder })) => {
                         driver.arm(&abort);
                         driver.mesh().recorder = recorder;

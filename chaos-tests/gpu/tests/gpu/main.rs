@@ -21,6 +21,7 @@ mod portable {
 /// Jobs on the real NCCL, under faults.
 mod real_nccl {
     mod job;
+    mod links;
     mod recovery;
 }
 
