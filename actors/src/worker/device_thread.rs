@@ -130,7 +130,7 @@ impl DeviceThread {
         }
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
-            links: Links::new(&self.start.spec, settings.step),
+            links: Links::new(&self.start, settings.step),
             thread: self,
             trainer,
             checkpoints,
@@ -206,7 +206,7 @@ impl Device {
                 let ready = connecting.and_then(|it| Some((it.abort.clone(), it.join()?)));
                 if self.trains {
                     let mesh = connected(self.host.as_mut())?;
-                    self.links.before_backend(&mut Context { mesh, trainer, driver, deadline })?;
+                    self.links.before_backend(&mut Context { mesh, trainer, driver })?;
                 }
                 let mesh = match ready {
                     Some((abort, Connected { mesh, recorder })) => {
@@ -249,7 +249,7 @@ impl Device {
             }
             Operation::Prepare => {
                 let mesh = connected(mesh)?;
-                self.links.before_step(&mut Context { mesh, trainer, driver, deadline })?;
+                self.links.before_step(&mut Context { mesh, trainer, driver })?;
                 self.blocked_before = blocked();
                 trainer.before_step(mesh, &aborted, deadline)?;
                 if trainer.stops_early() {
@@ -267,10 +267,9 @@ impl Device {
                 // On a GPU, the step is only queued so far.
                 mesh.synchronize(deadline)?;
                 ballot.extend(save_age.to_le_bytes());
-                ballot.push(self.links.on_prepared().into());
+                ballot.push(self.links.on_prepared(!driver.leavers().is_empty()));
                 let mut ballots = mesh.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
-                let asking = ballots.iter_mut().filter_map(Vec::pop).max();
-                self.links.is_due = asking == Some(1);
+                self.links.on_vote(ballots.iter_mut().filter_map(Vec::pop));
                 let ages = ballots.iter_mut().filter_map(|ballot| {
                     let age = ballot.split_off(ballot.len().checked_sub(size_of::<u64>())?);
                     age.try_into().ok().map(u64::from_le_bytes)

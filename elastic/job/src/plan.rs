@@ -142,6 +142,11 @@ pub enum Restore {
 }
 
 impl Plan {
+    /// Whether its failure ends the mesh that trained, unlike the loss of a joiner.
+    pub(crate) fn breaks_mesh(&self) -> bool {
+        self.failure && self.stop == Stop::Now
+    }
+
     /// Ranks that compute each micro-batch together: stages × context × tensor.
     #[must_use]
     pub fn width(&self) -> u32 {

@@ -51,8 +51,8 @@ const SAMPLE_TOKENS: usize = 240;
 const SAMPLE_PARAMETERS: usize = 10_000_000;
 const SAMPLE_TEMPERATURE: f64 = 0.8;
 
-/// So many NCCL start-ups in a row may fail without a lost peer before a rank that has no state
-/// to lose gives up.
+/// So many NCCL start-ups in a row may fail without a lost peer before a rank gives up, if it
+/// has no state to lose or no other node to blame.
 const START_ATTEMPTS: u32 = 3;
 
 /// An engine, once the global batch is known.
@@ -230,7 +230,8 @@ impl EngineTrainer {
             )) => {}
             Err(TrainerError::Collective(error)) if error.peer().is_none() => {
                 self.failed_starts += 1;
-                if self.failed_starts >= START_ATTEMPTS && self.position().is_none() {
+                let is_alone = self.mesh.ranks() <= self.config.elastic.nproc_per_node;
+                if self.failed_starts >= START_ATTEMPTS && (is_alone || self.position().is_none()) {
                     return Err(TrainerError::Fatal(format!(
                         "NCCL failed to start {START_ATTEMPTS} times in a row: {error}. Run with \
                          NCCL_DEBUG=INFO to see why, try NCCL_NVLS_ENABLE=0, or raise \

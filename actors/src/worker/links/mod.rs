@@ -16,17 +16,17 @@ use std::{
 use job::{
     NodeId,
     plan::Plan,
-    spec::{JobSpec, SELF_MANAGED},
+    spec::SELF_MANAGED,
     unstable::{
         FromWorker, JobSettings,
-        links::{Diagnosis, Mode, Probe, UNEXPLAINED},
+        links::{Diagnosis, Link, Mode, Probe, UNEXPLAINED},
     },
 };
 use serde::{Deserialize, Serialize};
 use transport::collective::{Communicator, Error, Topology};
 
-use super::{Trainer, driver::Driver};
-use pace::Pace;
+use super::{Start, Trainer, driver::Driver};
+use pace::{Pace, Wish};
 use probe::{Nodes, Prober, gather, shortened};
 use survey::{Pair, Survey, rounds_for, tournament};
 
@@ -36,6 +36,9 @@ const THOROUGH_ROUNDS: usize = 32;
 
 /// An exchange may take a sixth of the step timeout, and at least this long.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// More than a round and an abort may take.
+const MIN_PATIENCE: Duration = Duration::from_secs(600);
 
 /// A rank's second error within this time makes its node the culprit.
 const REPEATED: Duration = Duration::from_secs(3600);
@@ -59,12 +62,13 @@ pub(super) struct Context<'a> {
     pub(super) mesh: &'a mut dyn Communicator,
     pub(super) trainer: &'a mut dyn Trainer,
     pub(super) driver: &'a Driver,
-    pub(super) deadline: Instant,
 }
 
 pub(super) struct Links {
     mode: Mode,
     step_timeout: Duration,
+    /// How long a rank waits for the others in a probe. One whose GPU hangs is then named.
+    patience: Duration,
     plan: Option<Arc<Plan>>,
     suspects: Vec<[NodeId; 2]>,
     /// This rank's own error in the last generation.
@@ -75,20 +79,23 @@ pub(super) struct Links {
     pace: Pace,
     step_began: Instant,
     /// Some rank has asked for a probe in the last vote.
-    pub(super) is_due: bool,
+    is_due: bool,
 }
 
 impl Links {
-    pub(super) fn new(spec: &JobSpec, step_timeout: Duration) -> Self {
-        let mode = match spec.total_steps {
+    pub(super) fn new(start: &Start, step_timeout: Duration) -> Self {
+        let settings = JobSettings::parse(&start.config);
+        let patience = MIN_PATIENCE.max(step_timeout * 10);
+        let mode = match start.spec.total_steps {
             SELF_MANAGED => Mode::Off,
-            _ => JobSettings::parse(&spec.config).probe_links,
+            _ => settings.probe_links,
         };
         let (plan, suspects, error, erred_at, missed, pace, is_due) = Default::default();
         let step_began = Instant::now();
         Self {
             mode,
             step_timeout,
+            patience,
             plan,
             suspects,
             error,
@@ -130,7 +137,7 @@ impl Links {
         }
         let (nodes, unexplained) = (Nodes::of(&plan), plan.reason.starts_with(UNEXPLAINED));
         let own = self.hints(&nodes, cx.mesh.rank(), unexplained);
-        let hints = gather(cx.mesh, &own, cx.deadline)?;
+        let hints = gather(cx.mesh, &own, Instant::now() + self.patience)?;
         let (count, first) = (nodes.names.len(), plan.generation.0 as usize);
         let error_of = |node: usize| {
             let errors = nodes.ranks[node].iter().filter_map(|rank| hints[*rank].error.as_ref());
@@ -161,7 +168,10 @@ impl Links {
             return Ok(());
         }
         let (survey, probe) = self.probe(cx, &nodes, &rounds)?;
-        self.suspects.retain(|link| !link.iter().all(|node| nodes.names.contains(node)));
+        let is_tested = |[a, b]: &[NodeId; 2]| {
+            probe.links.iter().any(|Link { nodes, .. }| nodes.contains(a) && nodes.contains(b))
+        };
+        self.suspects.retain(|link| !is_tested(link));
         // If no link works, the cause is the network or the probe, and leaving nodes out is no cure.
         let works = |((a, b), result): (&Pair, &Result<_, _>)| a != b && result.is_ok();
         let is_shared = surveys && count != 2 && !survey.links.iter().any(works);
@@ -170,7 +180,7 @@ impl Links {
             return Ok(());
         };
         // Of the two ends of a link, one that has had an error itself is the worse.
-        let fails = |node: &usize| survey.failed().any(|(a, b)| a == *node || b == *node);
+        let fails = |node: &usize| survey.failed().all(|(a, b)| a == *node || b == *node);
         let worse =
             errors.iter().map(|(node, _)| *node).filter(|_| errors.len() == 1).filter(fails);
         let broken = worse.map(|node| (node, node)).chain(survey.failed()).take(MAX_BROKEN);
@@ -202,24 +212,32 @@ impl Links {
 
     /// Probes if the last vote asked for it. Training works, so the results only inform the user.
     pub(super) fn before_step(&mut self, cx: &mut Context) -> Result<(), Error> {
+        let mut probed = Ok(());
         if let Some(plan) = self.plan.clone().filter(|_| std::mem::take(&mut self.is_due)) {
             let (nodes, began) = (Nodes::of(&plan), Instant::now());
             // Links are compared with each other, which takes three nodes.
             if nodes.names.len() > 2 {
                 let first = cx.trainer.position().unwrap_or_default().0 as usize;
-                self.probe(cx, &nodes, &tournament(nodes.names.len(), first, ROUNDS))?;
+                probed =
+                    self.probe(cx, &nodes, &tournament(nodes.names.len(), first, ROUNDS)).map(drop);
             }
             self.pace.on_probe(began.elapsed(), Instant::now());
         }
         self.step_began = Instant::now();
-        Ok(())
+        probed
     }
 
-    /// Whether this rank's ballot asks for a probe.
-    pub(super) fn on_prepared(&mut self) -> bool {
+    /// The byte that this rank adds to its ballot. A node that is leaving has no time for a probe.
+    pub(super) fn on_prepared(&mut self, has_leavers: bool) -> u8 {
         self.missed = false;
         let now = Instant::now();
-        self.mode != Mode::Off && self.pace.on_step(now - self.step_began, self.step_timeout, now)
+        let wish = self.pace.on_step(now - self.step_began, self.step_timeout, now);
+        (if has_leavers || self.mode == Mode::Off { Wish::NotNow } else { wish }) as u8
+    }
+
+    /// Takes the bytes of all ranks.
+    pub(super) fn on_vote(&mut self, wishes: impl Iterator<Item = u8>) {
+        self.is_due = wishes.max() == Some(Wish::Probe as u8);
     }
 
     fn probe(
@@ -228,14 +246,14 @@ impl Links {
         nodes: &Nodes,
         rounds: &[Vec<Pair>],
     ) -> Result<(Survey, Probe), Error> {
-        let (driver, rank, deadline) = (cx.driver, cx.mesh.rank(), cx.deadline);
+        let (driver, rank, patience) = (cx.driver, cx.mesh.rank(), self.patience);
         let aborted = &|| {
             driver.monitor.progress();
             driver.is_aborted()
         };
         let (gpu, timeout) = (cx.trainer.gpu_for_probe(), MIN_TIMEOUT.max(self.step_timeout / 6));
         let (survey, probe) =
-            Prober { mesh: cx.mesh, gpu, nodes, timeout, aborted, deadline }.run(rounds)?;
+            Prober { mesh: cx.mesh, gpu, nodes, timeout, aborted, patience }.run(rounds)?;
         if !probe.links.is_empty() && nodes.ranks.iter().any(|ranks| ranks[0] == rank) {
             driver.report(FromWorker::Probed(probe.clone()));
         }

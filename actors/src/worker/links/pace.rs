@@ -11,6 +11,14 @@ const SLOWDOWN: f64 = 1.3;
 /// Training lasts at least this many times as long as a probe before the next.
 const PAUSE: u32 = 100;
 
+/// What a rank's ballot says about a probe. The highest wish of all ranks counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wish {
+    Nothing,
+    Probe,
+    NotNow,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     /// The time and the steps of the current window, and its fastest step.
@@ -23,8 +31,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Returns whether this rank asks for a probe. A window lasts at least `length`.
-    pub(super) fn on_step(&mut self, took: Duration, length: Duration, now: Instant) -> bool {
+    /// A window lasts at least `length`.
+    pub(super) fn on_step(&mut self, took: Duration, length: Duration, now: Instant) -> Wish {
         let (time, steps, fastest) = self.window;
         let fastest = fastest.map_or(took, |fastest| fastest.min(took));
         (self.window, self.last) = ((time + took, steps + 1, Some(fastest)), Some(took));
@@ -33,7 +41,11 @@ impl Pace {
             self.baseline = self.baseline.map(|before| before.min(fastest));
             self.window = Default::default();
         }
-        self.is_due && self.not_before.is_none_or(|then| now >= then)
+        match self.is_due {
+            _ if self.not_before.is_some_and(|then| now < then) => Wish::NotNow,
+            true => Wish::Probe,
+            false => Wish::Nothing,
+        }
     }
 
     pub(super) fn on_probe(&mut self, took: Duration, now: Instant) {
@@ -55,7 +67,7 @@ mod tests {
         let mut probes = Vec::new();
         for (step, took) in (1..).zip(steps) {
             now += took;
-            if pace.on_step(took, 10 * second, now) {
+            if pace.on_step(took, 10 * second, now) == Wish::Probe {
                 pace.on_probe(second, now);
                 probes.push(step);
             }

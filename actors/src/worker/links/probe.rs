@@ -20,6 +20,9 @@ const HOST_EXCHANGES: usize = 4;
 const HOST_NOISE: f64 = 100e6;
 const GPU_NOISE: f64 = 5e9;
 
+/// A pair's communicator may take this many exchange timeouts to initialize.
+const START: u32 = 6;
+
 /// The most that one rank says in a round, and the characters of an error in it.
 const MESSAGE_BYTES: usize = 4096;
 const ERROR_CHARS: usize = 400;
@@ -67,7 +70,8 @@ pub(super) struct Prober<'a> {
     /// Of one exchange between GPUs.
     pub(super) timeout: Duration,
     pub(super) aborted: &'a dyn Fn() -> bool,
-    pub(super) deadline: Instant,
+    /// How long the other ranks may take to reach a collective.
+    pub(super) patience: Duration,
 }
 
 /// Bytes per second or an error, or nothing if the rank did not take part.
@@ -108,7 +112,7 @@ impl Prober<'_> {
             }
             None => {
                 let rate = own.map(|[a, b]| self.between_hosts(a + b - rank)).transpose()?;
-                gather(self.mesh, &rate.map(Ok), self.deadline)?
+                gather(self.mesh, &rate.map(Ok), Instant::now() + self.patience)?
             }
         };
         for link in links {
@@ -140,24 +144,26 @@ impl Prober<'_> {
     ) -> Result<Vec<Measured>, Error> {
         let (rank, timeout) = (self.mesh.rank(), self.timeout);
         let describe = |error| match error {
-            Error::Deadline { .. } => format!("no data in {} s", timeout.as_secs()),
+            Error::Deadline { .. } => "timed out".into(),
             error => shortened(&error),
         };
         let offer = own.and_then(|[first, _]| {
             let id = |end: &collective::Pair| if rank == first { end.id() } else { Ok(Vec::new()) };
             Some(gpu.pair().transpose()?.and_then(|pair| id(end.insert(pair))).map_err(describe))
         });
-        let offers = gather(self.mesh, &offer, self.deadline)?;
+        let offers = gather(self.mesh, &offer, Instant::now() + self.patience)?;
         let measured = own.and_then(|[first, second]| {
             Some(match (offers[first].as_ref()?, offers[second].as_ref()?) {
-                (Err(error), _) | (_, Err(error)) => Err(error.clone()),
                 (Ok(id), Ok(_)) => {
                     let place = (id.as_slice(), usize::from(rank == second));
-                    end.as_ref()?.measure(place, timeout, self.aborted).map_err(describe)
+                    end.as_ref()?
+                        .measure(place, (START * timeout, timeout), self.aborted)
+                        .map_err(describe)
                 }
+                _ => Err(offer.clone()?.err()?),
             })
         });
-        gather(self.mesh, &measured, self.deadline)
+        gather(self.mesh, &measured, Instant::now() + self.patience)
     }
 
     fn between_hosts(&mut self, peer: usize) -> Result<f64, Error> {
@@ -166,7 +172,7 @@ impl Prober<'_> {
         for _ in 0..HOST_EXCHANGES {
             let (send, receive) = ((peer, View::of(&sent)), (peer, ViewMut::of(&mut received)));
             let began = Instant::now();
-            self.mesh.send_receive(Some(send), Some(receive), self.deadline)?;
+            self.mesh.send_receive(Some(send), Some(receive), Instant::now() + self.patience)?;
             fastest = fastest.min(began.elapsed());
         }
         Ok(HOST_BYTES as f64 / fastest.as_secs_f64())

@@ -105,7 +105,7 @@ pub(super) fn is_outdated(
     }
     if !state.is_sealed() {
         // Notices come a moment apart, and one resharding serves them all.
-        return !plan.failure;
+        return !plan.breaks_mesh();
     }
     let mut staying = wanted.to_vec();
     staying.retain(|member| !is_leaving(state, &member.worker.node));

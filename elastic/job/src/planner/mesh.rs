@@ -54,7 +54,7 @@ pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
 
 /// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.
 pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
-    state.plan.as_ref().filter(|plan| !plan.members.is_empty() && !plan.failure)?;
+    state.plan.as_ref().filter(|plan| !plan.members.is_empty() && !plan.breaks_mesh())?;
     if state.is_sealed() || state.sealed_members.is_empty() {
         return None;
     }

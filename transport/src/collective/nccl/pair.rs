@@ -16,8 +16,7 @@ use super::{
 };
 use crate::collective::{AbortHandle, Cuda, Error};
 
-/// Bytes in each direction. The first exchange connects the pair, and shows that the link works
-/// however slow it is. The others are timed.
+/// Bytes in each direction. The first exchange connects the pair, and the others are timed.
 const EXCHANGES: [usize; 4] = [1 << 20, TIMED, TIMED, TIMED];
 const TIMED: usize = 32 << 20;
 
@@ -44,11 +43,11 @@ impl Pair {
     }
 
     /// The link's bytes per second in each direction. `rank` is 0 at one end and 1 at the other.
-    /// Each exchange may take `timeout`. If a timed one does not finish, the rate is an upper bound.
+    /// The communicator may take `start` to initialize, and each exchange `timeout`.
     pub fn measure(
         &self,
         (id, rank): (&[u8], usize),
-        timeout: Duration,
+        (start, timeout): (Duration, Duration),
         aborted: &dyn Fn() -> bool,
     ) -> Result<f64, Error> {
         let id = id.try_into().map_err(|_| Error::refused("the peer sent no NCCL id"))?;
@@ -63,7 +62,7 @@ impl Pair {
                 thread.spawn_scoped(scope, run).map_err(|of| Error::system("spawn", of))?;
             // Unlike a clock, this does not advance while the process is stopped.
             let mut waited = Duration::ZERO;
-            loop {
+            while registry.check().is_ok() {
                 match times.recv_timeout(POLL) {
                     Ok(time) => {
                         took.push(time);
@@ -74,19 +73,14 @@ impl Pair {
                 }
                 if aborted() {
                     registry.fail(Error::Aborted { reason: "the link probe was cancelled".into() });
-                } else if waited > timeout {
+                } else if waited > if took.is_empty() { start } else { timeout } {
                     registry.fail(Error::Deadline { op: "probe", waiting_for: Vec::new() });
                 }
             }
             thread.join().unwrap_or_else(|_| Err(Error::refused("the link probe panicked")))
         });
-        // The other end may be the first to time out and abort.
-        let is_timeout =
-            |error: &Error| matches!(error, Error::Deadline { .. }) || error.is_remote();
-        match result.map_err(|error| registry.fail(error)) {
-            Err(error) if took.is_empty() || !is_timeout(&error) => Err(error),
-            _ => Ok(TIMED as f64 / took[1..].iter().min().unwrap_or(&timeout).as_secs_f64()),
-        }
+        result.map_err(|error| registry.fail(error))?;
+        Ok(TIMED as f64 / took.iter().skip(2).min().unwrap_or(&timeout).as_secs_f64())
     }
 
     /// Frees the communicator. That discards undelivered data, so the other end must have finished.
@@ -98,6 +92,7 @@ impl Pair {
     }
 }
 
+/// Sends the time of the initialization, and of each exchange.
 fn exchange(
     registry: &Registry,
     (id, rank): (&[u8; ID], usize),
@@ -114,10 +109,14 @@ fn exchange(
         // An abort ends operations too.
         registry.check()
     };
+    // The receiver outlives this thread.
+    let report = |began: Instant| _ = times.send(began.elapsed());
+    let began = Instant::now();
     device.enter()?;
     let comm = registry.open(|nccl| nccl.connect(id, rank, 2))?;
     wait(&|| comm.is_ready(nccl))?;
     comm.stream.wait_for(&compute.mark()?)?;
+    report(began);
     for bytes in EXCHANGES {
         let began = Instant::now();
         comm.with(|handle| {
@@ -129,8 +128,7 @@ fn exchange(
         wait(&|| comm.is_ready(nccl))?;
         let done = comm.stream.mark()?;
         wait(&|| Ok(done.is_past()? & comm.is_ready(nccl)?))?;
-        // The receiver outlives this thread.
-        let _ = times.send(began.elapsed());
+        report(began);
     }
     Ok(())
 }
