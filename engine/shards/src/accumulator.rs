@@ -104,7 +104,7 @@ impl<B: Buffer> Accumulator<B> {
     /// Takes the current micro-batch's whole gradient, without a copy if it starts a sum.
     pub fn push_whole(&mut self, gradient: B) -> Result<()> {
         let first = self.remaining.start;
-        if gradient.kind() == self.kind && !self.adds(1) {
+        if gradient.kind() == self.kind && (self.counter.held().is_empty() || !self.adds(1)) {
             return self.push(Open { first, sum: gradient }, 1);
         }
         self.put(0, &gradient)?;

@@ -70,11 +70,9 @@ impl<B: Buffer> ReduceScatter<B> {
         comm: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<Option<Self>> {
-        let received: Vec<_> = self.pending.wait()?.into_iter().map(|(_, rows)| rows).collect();
+        let mut received: Vec<_> = self.pending.wait()?.into_iter().map(|(_, rows)| rows).collect();
         let Some((route, at)) = self.ordered else {
-            accumulators[0].put(0, &received[0])?;
-            accumulators[0].close()?;
-            return Ok(None);
+            return accumulators[0].push_whole(received.swap_remove(0)).map(|()| None);
         };
         let hop = &route.hops[at];
         let length = elements(&self.splits, &hop.after).len();

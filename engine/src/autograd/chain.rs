@@ -182,7 +182,7 @@ impl Chain {
         first: usize,
         tensors: Vec<Tensor>,
     ) -> Result<(), Error> {
-        self.weights[unit].bind_from(first, tensors)
+        self.weights[unit].bind_from(first, tensors, self.compute)
     }
 
     /// [`Self::bind`] for frozen parameters.
@@ -367,6 +367,7 @@ impl Chain {
             router_z_loss: self.router_z_loss,
             notes,
             widened,
+            peaks: Default::default(),
             upcasts: self.upcasts,
             overlaps: self.overlaps,
         })

@@ -8,9 +8,6 @@ use transport::collective::{self, View, ViewMut};
 use super::{cuda, fused::Kernels};
 use crate::{ffi, model::Error};
 
-/// cuBLASLt chooses kernels by the alignment of their operands, up to this many bytes.
-const ALIGNMENT: usize = 256;
-
 /// Elements that cross between host and GPU at a time, which bounds pinned memory.
 const STAGED: usize = 16 << 20;
 
@@ -22,6 +19,9 @@ const STAGED: usize = 16 << 20;
 pub(crate) struct Flat(Tensor);
 
 impl Flat {
+    /// cuBLASLt chooses kernels by the alignment of their operands, up to this many bytes.
+    pub(crate) const ALIGNMENT: usize = 256;
+
     /// Uninitialized memory.
     pub(crate) fn empty(length: usize, kind: Kind, device: Device) -> Result<Self, Error> {
         if device == Device::Cpu && length > 0 {
@@ -37,7 +37,7 @@ impl Flat {
         kind: Kind,
         device: Device,
     ) -> Result<Self, Error> {
-        let lead = range.start % (ALIGNMENT / kind.elt_size_in_bytes());
+        let lead = range.start % (Self::ALIGNMENT / kind.elt_size_in_bytes());
         Self::empty(lead + range.len(), kind, device)?.slice(lead..lead + range.len())
     }
 

@@ -55,6 +55,16 @@ DEVICE u32 magnitude(float value) { return __float_as_uint(value) & 0x7fffffff; 
 // non-finite through the inverse scale.
 DEVICE void raise(u32 *amax, u32 bits) { atomicMax(amax, min(bits, 0x7f800000u)); }
 
+// Raises one of 1,024 `peaks`, unless that is null, to the largest magnitude in a warp's bfloat16
+// vectors. Read as bfloat16, the peaks have the amax of all vectors.
+DEVICE void note_peak(u32 *peaks, uint4 raw) {
+  if (!peaks) return;
+  u32 most = 0;
+  EACH(i, 8) most = max(most, magnitude(unpack<Bf16>(raw).at[i]));
+  EACH(k, 5) most = max(most, __shfl_xor_sync(~0u, most, 1 << k));
+  if (threadIdx.x % 32 == 0) raise(peaks + thread_index() / 32 % 1024, most);
+}
+
 // Raises `out[row * step]` to the largest magnitude of each row. One warp per row.
 KERNEL amax_rows(u32 *out, const uint4 *x, u64 rows, u64 width, u64 step) {
   u64 row = thread_index() / 32;
@@ -132,15 +142,20 @@ struct Float8 {
   }
 };
 
-// Writes a matrix with scaled rows, its transpose with scaled columns, or both; an output may be
-// null. A thread transposes 8 x 8 elements in registers. A warp covers 32 x 64, so that it writes
-// whole sectors of both outputs, and a block 128 x 128.
+// A thread transposes 8 x 8 elements in registers. A warp covers 32 x 64, so that it writes whole
+// sectors of a matrix and of its transpose, and a block 128 x 128.
+DEVICE ulonglong2 tile_of_thread(u32 across) {
+  u32 tiles = (across + 15) / 16, t = threadIdx.x;
+  return {blockIdx.x / tiles * 16 + t / 32 % 4 * 4 + t % 4,
+          blockIdx.x % tiles * 16 + t / 128 * 8 + t / 4 % 8};
+}
+
+// Writes a matrix with scaled rows, its transpose with scaled columns, or both; an output may be null.
 KERNEL float8_cast(uint2 *straight, uint2 *transposed, const uint4 *x, u64 rows, u64 width,
                    const float *row_scales, u64 row_step, const float *column_scales,
                    u64 column_step, u64 mantissa) {
-  u32 down = rows / 8, across = width / 8, tiles = (across + 15) / 16, t = threadIdx.x;
-  u64 r = blockIdx.x / tiles * 16 + t / 32 % 4 * 4 + t % 4;
-  u64 c = blockIdx.x % tiles * 16 + t / 128 * 8 + t / 4 % 8;
+  u32 down = rows / 8, across = width / 8;
+  auto [r, c] = tile_of_thread(across);
   if (r >= down || c >= across) return;
   Float8 format(mantissa);
   Floats<8> tile[8];
@@ -154,6 +169,20 @@ KERNEL float8_cast(uint2 *straight, uint2 *transposed, const uint4 *x, u64 rows,
     EACH(i, 8) column.at[i] = tile[i].at[j];
     float scale = __ldg(column_scales + (8 * c + j) * column_step);
     transposed[(8 * c + j) * down + r] = format.pack(column, scale);
+  }
+}
+
+// Transposes a matrix of bytes, in the tiles of `float8_cast`.
+KERNEL float8_transpose(uint2 *out, const uint2 *x, u64 rows, u64 width) {
+  u32 down = rows / 8, across = width / 8;
+  auto [r, c] = tile_of_thread(across);
+  if (r >= down || c >= across) return;
+  uint2 tile[8];
+  EACH(i, 8) tile[i] = __ldg(x + (8 * r + i) * across + c);
+  EACH(j, 8) {
+    u32 words[8], bytes = 0x40 + j % 4 * 0x11;
+    EACH(i, 8) words[i] = j < 4 ? tile[i].x : tile[i].y;
+    out[(8 * c + j) * down + r] = {Float8::gather(words, bytes), Float8::gather(words + 4, bytes)};
   }
 }
 
@@ -303,22 +332,22 @@ DEVICE float sigmoid(float x) {
   return x;
 }
 
-template <class T> DEVICE void swiglu(uint4 *out, const uint4 *gate, const uint4 *value, u64 length) {
-  u64 i = thread_index();
-  if (8 * i >= length) return;
+// Threads beyond the end repeat the last vector, so that `note_peak` has whole warps.
+template <class T>
+DEVICE void swiglu(uint4 *out, const uint4 *gate, const uint4 *value, u64 length, u32 *peaks) {
+  u64 i = min(thread_index(), length / 8 - 1);
   Floats<8> g = unpack<T>(__ldg(gate + i)), v = unpack<T>(__ldg(value + i));
   EACH(k, 8) v.at[k] *= g.at[k] * sigmoid(g.at[k]);
-  out[i] = pack<T>(v);
+  note_peak(peaks, out[i] = pack<T>(v));
 }
 
-KERNELS(swiglu, (uint4 *out, const uint4 *gate, const uint4 *value, u64 length),
-        (out, gate, value, length))
+KERNELS(swiglu, (uint4 *out, const uint4 *gate, const uint4 *value, u64 length, u32 *peaks),
+        (out, gate, value, length, peaks))
 
 template <class T>
 DEVICE void swiglu_backward(uint4 *of_gate, uint4 *of_value, const uint4 *gate, const uint4 *value,
-                            const uint4 *gradient, u64 length) {
-  u64 i = thread_index();
-  if (8 * i >= length) return;
+                            const uint4 *gradient, u64 length, u32 *gate_peaks, u32 *value_peaks) {
+  u64 i = min(thread_index(), length / 8 - 1);
   Floats<8> g = unpack<T>(__ldg(gate + i)), v = unpack<T>(__ldg(value + i));
   Floats<8> d = unpack<T>(__ldg(gradient + i));
   EACH(k, 8) {
@@ -326,14 +355,14 @@ DEVICE void swiglu_backward(uint4 *of_gate, uint4 *of_value, const uint4 *gate, 
     v.at[k] *= scaled * (1.0f + g.at[k] * (1.0f - s));
     g.at[k] *= scaled;
   }
-  of_gate[i] = pack<T>(v);
-  of_value[i] = pack<T>(g);
+  note_peak(gate_peaks, of_gate[i] = pack<T>(v));
+  note_peak(value_peaks, of_value[i] = pack<T>(g));
 }
 
 KERNELS(swiglu_backward,
         (uint4 *of_gate, uint4 *of_value, const uint4 *gate, const uint4 *value,
-         const uint4 *gradient, u64 length),
-        (of_gate, of_value, gate, value, gradient, length))
+         const uint4 *gradient, u64 length, u32 *gate_peaks, u32 *value_peaks),
+        (of_gate, of_value, gate, value, gradient, length, gate_peaks, value_peaks))
 
 // Cross-entropy. The logits are the columns of the vocabulary from `first` on.
 

@@ -66,11 +66,16 @@ pub(crate) fn repeat_heads(x: &Tensor, heads: i64) -> Result<Tensor, Error> {
 }
 
 /// `silu(gate) · value` (SwiGLU, arXiv 2002.05202).
-pub(super) fn gated(gate: &Tensor, value: &Tensor) -> Result<Tensor, Error> {
+pub(super) fn gated(
+    gate: &Tensor,
+    value: &Tensor,
+    peaks: Option<&Tensor>,
+) -> Result<Tensor, Error> {
     if let Some(kernels) = cuda::fused(gate, fused::suits)? {
-        let (out, [a, b]) = (kernels.swiglu(gate, value)?, keep([gate, value])?);
+        let (out, [a, b]) = (kernels.swiglu(gate, value, peaks)?, keep([gate, value])?);
+        let peaks = peaks.map(Tensor::shallow_clone);
         link(&out, &[gate, value], move |gradient| {
-            Ok(kernels.swiglu_backward(&a, &b, gradient)?.into())
+            Ok(kernels.swiglu_backward(&a, &b, gradient, peaks.as_ref())?.into())
         })?;
         return Ok(out);
     }
@@ -235,7 +240,7 @@ mod tests {
     fn gates_norms_and_losses_are_those_of_libtorch() {
         for width in [1, 5, 16, 37, 256] {
             let (x, y) = (some(&[3, 4, width], 0.0) * 20.0, some(&[3, 4, width], 0.3));
-            check(&[x.shallow_clone(), y], |x| gated(&x[0], &x[1]).unwrap());
+            check(&[x.shallow_clone(), y], |x| gated(&x[0], &x[1], None).unwrap());
             let weight = some(&[width], 0.4);
             check(&[x.shallow_clone(), weight], |x| rms_norm(&x[0], &x[1], 1e-5).unwrap());
             let targets = (Tensor::arange(12, (Kind::Int64, Device::Cpu)) * 5).remainder(width);
@@ -250,7 +255,7 @@ mod tests {
         _ = x.get(0).get(3).fill_(f64::NAN);
         let bad = |x: &Tensor| x.isnan().any().int64_value(&[]) == 1;
         assert!(bad(&attention(&x, &x, &x, None).unwrap()));
-        assert!(bad(&gated(&x, &x).unwrap()));
+        assert!(bad(&gated(&x, &x, None).unwrap()));
         let targets = Tensor::zeros([80], (Kind::Int64, Device::Cpu));
         assert!(bad(&cross_entropy(&x.view([80, 16]), &targets, 1.0).unwrap()));
         assert!(bad(&rms_norm(&x, &Tensor::ones([16], (Kind::Float, Device::Cpu)), 0.0).unwrap()));

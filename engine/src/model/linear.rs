@@ -1,32 +1,103 @@
 //! A unit's linear layers: plain, float8 or quantized, with or without an adapter.
 
-use job::model::Split;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use job::model::{Float8Recipe, Split};
 use tch::{Kind, Tensor};
 
 use super::{Error, Unit, batch::upload, matmul::Matmul, weights::Weight};
-use crate::quantize::float8;
+use crate::{
+    device::fused::{self, Kernels},
+    ffi::link,
+    quantize::float8::{self, Peaks},
+};
 
 impl Unit<'_> {
+    /// [`Self::linear`] of each module on one input. Float8 casts that once. In 16 bits on a GPU,
+    /// the backward matmuls add up its gradient, in place of separate additions.
+    pub(super) fn linears(&self, modules: &[&str], x: &Tensor) -> Result<Vec<Tensor>, Error> {
+        let weights: Option<Vec<_>> =
+            modules.iter().map(|module| self.weights.find(module, "weight")).collect();
+        let Some(weights) = weights.filter(|_| self.extensions.lora.is_none() && fused::suits(x))
+        else {
+            let casts = float8::Casts::default();
+            let product =
+                |module| self.product(module, x, self.bias(module, x.kind())?, casts.clone());
+            return modules.iter().copied().map(product).collect();
+        };
+        let (sum, size) = (Arc::new(Mutex::new(None::<Tensor>)), x.size());
+        // Autograd comes here after every product.
+        let (joint, total) = (x.f_detach()?, Arc::clone(&sum));
+        link(&joint, &[x], move |_| {
+            let total = total.lock().unwrap_or_else(PoisonError::into_inner).take();
+            total.iter().map(|total| Ok(total.f_view(&*size)?)).collect()
+        })?;
+        let product = |(module, (_, weight)): (&&str, (usize, &Tensor))| {
+            let (product, sum) = (self.linear(module, &x.f_detach()?)?, Arc::clone(&sum));
+            let (out, weight) = (product.f_detach()?, weight.f_detach()?.f_to_kind(x.kind())?);
+            link(&out, &[&product, &joint], move |gradient| {
+                let rows = gradient.f_flatten(0, -2)?;
+                match &mut *sum.lock().unwrap_or_else(PoisonError::into_inner) {
+                    Some(sum) => _ = sum.f_addmm_(&rows, &weight)?,
+                    first => *first = Some(rows.f_mm(&weight)?),
+                }
+                Ok(vec![gradient.shallow_clone()])
+            })?;
+            Ok(out)
+        };
+        modules.iter().zip(weights).map(product).collect()
+    }
+
+    /// Where SwiGLU's kernels leave the amax for the next products of its gate, value and output
+    /// modules, if those have a use for it.
+    pub(super) fn swiglu_peaks(
+        &self,
+        modules: [&str; 3],
+        x: &Tensor,
+    ) -> Result<Option<Tensor>, Error> {
+        let recipe = self.extensions.float8.as_ref().map(|float8| float8.recipe);
+        if recipe != Some(Float8Recipe::Tensorwise)
+            || x.kind() != Kind::BFloat16
+            || !fused::suits(x)
+        {
+            return Ok(None);
+        }
+        let peaks = Tensor::f_zeros(Kernels::PEAKS, (x.kind(), x.device()))?;
+        let uses = [Peaks::Gradient, Peaks::Gradient, Peaks::Input];
+        for ((module, of), matrix) in modules.into_iter().zip(uses).zip(peaks.f_unbind(0)?) {
+            self.peaks.borrow_mut().insert(module.into(), of(matrix));
+        }
+        Ok(Some(peaks))
+    }
+
     /// `x · weightᵀ + bias`, and what the module's adapter adds.
     pub(super) fn product(
         &self,
         module: &str,
         x: &Tensor,
         bias: Option<Tensor>,
+        casts: float8::Casts,
     ) -> Result<Tensor, Error> {
         let adapter = self.extensions.lora.as_ref().map(|lora| (lora, format!("{module}.lora_A")));
-        let out = self.matmul(module, x, bias)?;
+        let out = self.matmul(module, x, bias, casts)?;
         let Some((lora, down)) = adapter.filter(|(_, down)| self.weights.has(down, "weight"))
         else {
             return Ok(out);
         };
         let (x, kept) = self.dropout(module, x, lora.dropout)?;
         // Both factors go onto the narrowest tensor.
-        let low = self.matmul(&down, &x, None)?.f_mul_scalar(lora.alpha / lora.r as f64 / kept)?;
-        Ok(out.f_add(&self.matmul(&format!("{module}.lora_B"), &low, None)?)?)
+        let plain = |module: &str, x: &Tensor| self.matmul(module, x, None, Default::default());
+        let low = plain(&down, &x)?.f_mul_scalar(lora.alpha / lora.r as f64 / kept)?;
+        Ok(out.f_add(&plain(&format!("{module}.lora_B"), &low)?)?)
     }
 
-    fn matmul(&self, module: &str, x: &Tensor, bias: Option<Tensor>) -> Result<Tensor, Error> {
+    fn matmul(
+        &self,
+        module: &str,
+        x: &Tensor,
+        bias: Option<Tensor>,
+        casts: float8::Casts,
+    ) -> Result<Tensor, Error> {
         let (place, slot, weight) = self.weights.get(module, "weight")?;
         let product = match (weight, self.extensions.float8.as_ref().filter(|_| slot.is_float8)) {
             (Weight::Plain(weight), None) if !self.upcasts => {
@@ -43,9 +114,14 @@ impl Unit<'_> {
                     emulate: settings.emulate,
                     split: slot.split,
                     group: self.peers.tensor.clone(),
-                    weight_scale: slot.exact.as_ref().map(Tensor::shallow_clone),
+                    gathered: slot
+                        .gathered
+                        .as_ref()
+                        .zip(slot.exact.as_ref())
+                        .map(|(values, scale)| [values, scale].map(Tensor::shallow_clone)),
+                    peaks: self.peaks.borrow_mut().remove(module),
                 };
-                linear.apply(x, &weight.f_to_kind(x.kind())?)?
+                linear.apply(x, &weight.f_to_kind(x.kind())?, casts)?
             }
             _ => Matmul::Dense.apply(x, weight, self.upcasts)?,
         };

@@ -94,8 +94,9 @@ impl Model for Llama3 {
 
 /// `w2(silu(w1 x) · w3 x)` of what is normalised.
 fn swiglu(unit: &Unit, module: &str, normed: &Tensor) -> Result<Tensor, Error> {
-    let [gate, value] =
-        unit.gather_linear([&format!("{module}.w1"), &format!("{module}.w3")], normed)?;
-    let inner = unit.cheap(&[&gate, &value], |of| gated(&of[0], &of[1]))?;
-    unit.join(&format!("{module}.w2"), &inner)
+    let [w1, w3, w2] = ["w1", "w3", "w2"].map(|name| format!("{module}.{name}"));
+    let peaks = unit.swiglu_peaks([&w1, &w3, &w2], normed)?;
+    let [gate, value] = unit.gather_linear([&w1, &w3], normed)?;
+    let inner = unit.cheap(&[&gate, &value], move |of| gated(&of[0], &of[1], peaks.as_ref()))?;
+    unit.join(&w2, &inner)
 }

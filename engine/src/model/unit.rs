@@ -3,7 +3,10 @@
 
 pub(crate) mod flash;
 
-use std::cell::OnceCell;
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeMap,
+};
 
 use job::model::{Extensions, Local};
 use tch::{Device, Kind, Tensor};
@@ -17,6 +20,7 @@ use crate::{
     ffi::flash::is_deterministic,
     layout::part_of,
     parallel::{context::attend, tensor::TIME},
+    quantize::float8,
 };
 
 /// A unit at work on one micro-batch. Parameters are named by their module: `wq` has
@@ -41,6 +45,8 @@ pub struct Unit<'a> {
     pub(crate) notes: Notes<'a>,
     /// For each parameter, the float32 copy that [`Self::weight`] made of it.
     pub(crate) widened: Vec<OnceCell<Tensor>>,
+    /// What [`Self::swiglu_peaks`] holds for the next product of each module.
+    pub(crate) peaks: RefCell<BTreeMap<String, float8::Peaks>>,
 }
 
 /// What the forward pass of a unit notes for its backward pass.
@@ -92,7 +98,7 @@ impl Unit<'_> {
     /// # Errors
     /// As [`Self::weight`].
     pub fn linear(&self, module: &str, x: &Tensor) -> Result<Tensor, Error> {
-        self.product(module, x, self.bias(module, x.kind())?)
+        self.product(module, x, self.bias(module, x.kind())?, Default::default())
     }
 
     /// [`Self::linear`], whose outputs are heads: `[batch, time, heads, head_dim]`.
@@ -146,8 +152,7 @@ impl Unit<'_> {
             let products = modules.iter().zip(self.peers.tensor.gather_matmul(x, &weights)?);
             products.map(|(module, product)| self.add_bias(module, product)).collect()
         } else {
-            let x = self.gather(x)?;
-            modules.iter().map(|module| self.linear(module, &x)).collect()
+            self.linears(&modules, &self.gather(x)?)
         };
         // PANIC: one for each module.
         Ok(all?.try_into().expect("one for each module"))
@@ -161,7 +166,10 @@ impl Unit<'_> {
     pub fn join(&self, module: &str, x: &Tensor) -> Result<Tensor, Error> {
         let sum = match self.overlapped_weight(module, x) {
             Some(weight) => self.peers.tensor.matmul_scatter(x, weight)?,
-            None => self.peers.tensor.scatter(&self.product(module, x, None)?, TIME)?,
+            None => self
+                .peers
+                .tensor
+                .scatter(&self.product(module, x, None, Default::default())?, TIME)?,
         };
         self.add_bias(module, sum)
     }

@@ -1,10 +1,10 @@
 //! The parameters of a unit, by the names that its architecture declared.
 
 use job::model::Float8;
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 use super::{Declaration, Error, Split};
-use crate::quantize::nf4::Nf4;
+use crate::quantize::{float8::E4M3, nf4::Nf4};
 
 /// The weights of one unit: the trained ones in declared order, then the frozen ones.
 #[derive(Debug)]
@@ -25,6 +25,8 @@ pub(crate) struct Slot {
     weight: Option<Weight>,
     /// In float32: an expert bias, or the scale of a weight that was all-gathered in float8.
     pub(crate) exact: Option<Tensor>,
+    /// The values of such a weight. `weight` then has no memory, and only receives the gradient.
+    pub(crate) gathered: Option<Tensor>,
 }
 
 #[derive(Debug)]
@@ -47,6 +49,7 @@ impl Weights {
             name: within_unit(param.name),
             weight: None,
             exact: None,
+            gathered: None,
         };
         Self {
             unit,
@@ -57,11 +60,21 @@ impl Weights {
 
     /// Takes one tensor for each trained parameter, as a leaf of autograd graphs.
     pub(crate) fn bind(&mut self, tensors: Vec<Tensor>) -> Result<(), Error> {
-        self.bind_from(0, tensors)
+        self.bind_from(0, tensors, Kind::Float)
     }
 
-    pub(crate) fn bind_from(&mut self, first: usize, tensors: Vec<Tensor>) -> Result<(), Error> {
-        for (slot, tensor) in self.slots[first..].iter_mut().zip(tensors) {
+    /// Tensors in float8 get gradients of `kind`.
+    pub(crate) fn bind_from(
+        &mut self,
+        first: usize,
+        tensors: Vec<Tensor>,
+        kind: Kind,
+    ) -> Result<(), Error> {
+        for (slot, mut tensor) in self.slots[first..].iter_mut().zip(tensors) {
+            slot.gathered = (tensor.kind() == E4M3).then(|| tensor.shallow_clone());
+            if slot.gathered.is_some() {
+                tensor = Tensor::f_empty_strided(tensor.size(), [0, 0], (kind, tensor.device()))?;
+            }
             slot.weight = Some(Weight::Plain(tensor.f_set_requires_grad(true)?));
         }
         Ok(())
@@ -74,7 +87,9 @@ impl Weights {
     }
 
     pub(crate) fn unbind(&mut self) {
-        self.slots.iter_mut().for_each(|slot| (slot.weight, slot.exact) = (None, None));
+        for slot in &mut self.slots {
+            (slot.weight, slot.exact, slot.gathered) = (None, None, None);
+        }
     }
 
     pub(crate) fn is_bound(&self) -> bool {

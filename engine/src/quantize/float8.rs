@@ -2,6 +2,8 @@
 //!
 //! A scale covers all tensor-parallel shards of its operand, and nothing of other micro-batches.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use job::model::{Float8Recipe, Split};
 use tch::{Kind, Tensor};
 use transport::collective::Reduce;
@@ -22,8 +24,33 @@ pub(crate) struct Linear {
     pub(crate) emulate: bool,
     pub(crate) split: Split,
     pub(crate) group: Group,
-    /// If the weight was all-gathered in float8, it holds its values times this scale.
-    pub(crate) weight_scale: Option<Tensor>,
+    /// The weight's values and their scale, if it was all-gathered in float8.
+    pub(crate) gathered: Option<[Tensor; 2]>,
+    pub(crate) peaks: Option<Peaks>,
+}
+
+/// A small matrix that has the amax of an operand once that is computed. For tensorwise scales.
+#[derive(Debug)]
+pub(crate) enum Peaks {
+    Input(Tensor),
+    Gradient(Tensor),
+}
+
+/// The casts of an input and of its transpose. Layers that share the input get clones.
+pub(crate) type Casts = [Cast; 2];
+
+#[derive(Clone, Default)]
+pub(crate) struct Cast(Arc<Mutex<Option<Operand>>>);
+
+impl Cast {
+    fn get_or(&self, cast: impl FnOnce() -> Result<Operand, Error>) -> Result<Operand, Error> {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Operand { values, scale } = kept.take().map_or_else(cast, Ok)?;
+        if Arc::strong_count(&self.0) > 1 {
+            *kept = Some(Operand { values: values.shallow_clone(), scale: scale.clone() });
+        }
+        Ok(Operand { values, scale })
+    }
 }
 
 /// A matrix whose rows are contracted, and the scale that it was multiplied by.
@@ -55,13 +82,26 @@ enum Extent {
 
 impl Linear {
     /// `x · weightᵀ`.
-    pub(crate) fn apply(self, x: &Tensor, weight: &Tensor) -> Result<Tensor, Error> {
+    pub(crate) fn apply(
+        self,
+        x: &Tensor,
+        weight: &Tensor,
+        [straight, transposed]: Casts,
+    ) -> Result<Tensor, Error> {
         let (input, matrix) = (x.f_detach()?, weight.f_detach()?);
         let extent = self.extent(self.split == Split::Columns);
         let rows = input.f_flatten(0, -2)?;
+        let peaks = if let Some(Peaks::Input(peaks)) = &self.peaks { peaks } else { &rows };
         let operands = [
-            cast(&rows, E4M3, self.scale(&rows, E4M3, extent)?)?,
-            self.cast_weight(&matrix, self.scale_of_weight(&matrix, extent)?)?,
+            straight.get_or(|| cast(&rows, E4M3, self.scale(peaks, E4M3, extent)?))?,
+            match &self.gathered {
+                Some([values, scale]) => {
+                    let factor = scale.f_reshape([1, 1])?;
+                    let scale = Scale { inverse: factor.f_reciprocal()?, factor };
+                    Operand { values: values.shallow_clone(), scale }
+                }
+                None => cast(&matrix, E4M3, self.scale(&matrix, E4M3, extent)?)?,
+            },
         ];
         let out = self
             .matmul(&operands, x.kind(), true)?
@@ -70,7 +110,7 @@ impl Linear {
         // A whole tensor's scale is that of its transpose too.
         let scales = (extent == Extent::Tensor).then(|| operands.map(|operand| operand.scale));
         link(&out, &[x, weight], move |gradient| {
-            self.backward(gradient, &input, &matrix, scales.clone())
+            self.backward(gradient, &input, &matrix, scales.clone(), &transposed)
         })?;
         Ok(out)
     }
@@ -81,33 +121,41 @@ impl Linear {
         x: &Tensor,
         weight: &Tensor,
         scales: Option<[Scale; 2]>,
+        transposed_input: &Cast,
     ) -> Result<Vec<Tensor>, Error> {
         let (gradient, input) = (gradient.f_flatten(0, -2)?, x.f_flatten(0, -2)?);
         let (weight, extent) = (weight.f_tr()?, self.extent(self.split == Split::Rows));
         let kind = if self.recipe == Float8Recipe::Tensorwise { E5M2 } else { E4M3 };
-        let scale = self.scale(&gradient, kind, extent)?;
+        let peaks = if let Some(Peaks::Gradient(peaks)) = &self.peaks { peaks } else { &gradient };
+        let scale = self.scale(peaks, kind, extent)?;
         let of_input = |gradient, weight_scale| -> Result<Tensor, Error> {
-            let operands = [gradient, self.cast_weight(&weight, weight_scale)?];
+            let operands = [gradient, self.cast_transposed_weight(&weight, weight_scale)?];
             Ok(self.matmul(&operands, x.kind(), false)?.f_reshape(x.size())?)
         };
         if self.recipe == Float8Recipe::RowwiseWithGwHp {
-            let weight_scale = self.scale_of_weight(&weight, Extent::Tensor)?;
+            let weight_scale = self.scale(&weight, E4M3, Extent::Tensor)?;
             let of_input = of_input(cast(&gradient, kind, scale)?, weight_scale)?;
             return Ok(vec![of_input, gradient.f_tr()?.f_mm(&input)?]);
         }
-        let input = input.f_tr()?;
-        let [input_scale, weight_scale, transposed_scale] = match scales {
-            Some([input, weight]) => [input, weight, scale.clone()],
-            None => [
-                self.scale(&input, E4M3, Extent::Row)?,
-                self.scale_of_weight(&weight, extent)?,
+        let (input_scale, weight_scale, transposed_scale) = match scales {
+            Some([input, weight]) => (Some(input), weight, scale.clone()),
+            None => (
+                None,
+                self.scale(&weight, E4M3, extent)?,
                 self.scale(&gradient.f_tr()?, kind, Extent::Row)?,
-            ],
+            ),
         };
         let [straight, transposed] = cast_both(&gradient, kind, [scale, transposed_scale])?;
         let of_input = of_input(straight, weight_scale)?;
-        let operands = [transposed, cast(&input, E4M3, input_scale)?];
-        Ok(vec![of_input, self.matmul(&operands, x.kind(), false)?])
+        let input = transposed_input.get_or(|| {
+            let input = input.f_tr()?;
+            cast(
+                &input,
+                E4M3,
+                input_scale.map_or_else(|| self.scale(&input, E4M3, Extent::Row), Ok)?,
+            )
+        })?;
+        Ok(vec![of_input, self.matmul(&[transposed, input], x.kind(), false)?])
     }
 
     fn extent(&self, is_sharded: bool) -> Extent {
@@ -118,19 +166,12 @@ impl Linear {
         }
     }
 
-    fn scale_of_weight(&self, weight: &Tensor, extent: Extent) -> Result<Scale, Error> {
-        let Some(scale) = &self.weight_scale else { return self.scale(weight, E4M3, extent) };
-        let factor = scale.f_reshape([1, 1])?;
-        Ok(Scale { inverse: factor.f_reciprocal()?, factor })
-    }
-
-    fn cast_weight(&self, weight: &Tensor, scale: Scale) -> Result<Operand, Error> {
-        if self.weight_scale.is_none() {
-            return cast(weight, E4M3, scale);
-        }
+    fn cast_transposed_weight(&self, weight: &Tensor, scale: Scale) -> Result<Operand, Error> {
+        let Some([values, _]) = &self.gathered else { return cast(weight, E4M3, scale) };
+        // The strides are those that `cast` gives (TRAJ-1).
         let values = match cuda::fused(weight, Kernels::casts)? {
-            Some(kernels) => kernels.cast(weight, E4M3, &scale.factor.f_ones_like()?)?,
-            None => weight.f_to_kind(E4M3)?,
+            Some(kernels) => kernels.transpose(values)?,
+            None => values.f_tr()?,
         };
         Ok(Operand { values, scale })
     }

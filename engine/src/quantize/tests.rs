@@ -62,9 +62,10 @@ fn float8_has_the_outputs_and_gradients_of_torchao() {
                 emulate,
                 split: Split::Rows,
                 group: Group::default(),
-                weight_scale: None,
+                gathered: None,
+                peaks: None,
             };
-            let out = linear.apply(&x, &weight).unwrap();
+            let out = linear.apply(&x, &weight, Default::default()).unwrap();
             (&out * &expected["gradient"]).sum(Kind::Float).backward();
             for (part, ours) in [("out", out), ("x", x.grad()), ("weight", weight.grad())] {
                 let theirs = &expected[&format!("{name}.{part}")];

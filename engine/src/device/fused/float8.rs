@@ -107,6 +107,17 @@ impl Kernels {
         unsafe { self.launch("float8_cast", threads, &arguments) }
     }
 
+    /// The contiguous transpose of a float8 matrix.
+    pub(crate) fn transpose(&self, matrix: &Tensor) -> Result<Tensor> {
+        let (rows, width) = size2(matrix)?;
+        assert!(matrix.kind().elt_size_in_bytes() == 1 && (rows | width).is_multiple_of(VECTOR));
+        let (x, out) = (dense(matrix)?, like(&matrix.f_tr()?, matrix.kind())?);
+        let threads = 256 * rows.div_ceil(TILE) * width.div_ceil(TILE);
+        // SAFETY: checked above.
+        unsafe { self.launch("float8_transpose", threads, &[&out, &x, &rows, &width]) }?;
+        Ok(out)
+    }
+
     /// Whether [`Self::pack`] takes these.
     pub(crate) fn packs(out: &Tensor, master: &Tensor) -> bool {
         (out.kind(), master.kind()) == (Kind::Float8e4m3fn, Kind::Float)

@@ -45,7 +45,7 @@ fn experts(unit: &Unit, moe: &Moe, rows: &Tensor, sorted: &Sorted) -> Result<Ten
     };
     let Some(ClampedSwiglu { alpha, limit }) = moe.clamped else {
         let (gate, up) = (linear("w1", rows)?, linear("w3", rows)?);
-        return linear("w2", &unit.cheap(&[&gate, &up], |of| gated(&of[0], &of[1]))?);
+        return linear("w2", &unit.cheap(&[&gate, &up], |of| gated(&of[0], &of[1], None))?);
     };
     let affine = |name: &str, x: &Tensor| -> Result<Tensor, Error> {
         // Its gradient is accumulated in float32.

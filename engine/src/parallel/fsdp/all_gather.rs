@@ -181,12 +181,12 @@ impl Buckets {
             whole.slice(splits[comm.rank()].clone())?.copy_from(own)?;
             (whole, splits)
         } else {
-            let wire = Wire::new(layout, self.kind, &self.scales);
-            let offset = |element| wire.bytes(&(bucket.range.start..element));
+            let wire = Wire::new(layout, &bucket.range, self.kind, &self.scales);
+            let offset = |element| wire.end(&(bucket.range.start..element));
             let splits: Vec<_> =
                 cuts.iter().map(|cut| offset(cut.start)..offset(cut.end)).collect();
             let bytes = Flat::empty(offset(bucket.range.end), Kind::Uint8, self.device)?;
-            wire.pack(&cuts[comm.rank()], own, &bytes.slice(splits[comm.rank()].clone())?)?;
+            wire.pack(&cuts[comm.rank()], own, &bytes)?;
             (bytes, splits)
         };
         bucket.status = Status::Gathering(comm.start(move |comm| {
@@ -229,15 +229,7 @@ impl Buckets {
 
     pub(super) fn wait(&mut self, index: usize, model: &mut Chain) -> Result<(), Error> {
         match std::mem::replace(&mut self.buckets[index].status, Status::Freed) {
-            Status::Gathering(pending) if self.scales.is_empty() => {
-                self.install(index, pending.wait()?, model)?
-            }
-            Status::Gathering(pending) => {
-                let (bytes, range) = (pending.wait()?, &self.buckets[index].range);
-                let whole = Flat::for_range(range, self.kind, self.device)?;
-                Wire::new(self.layout(), self.kind, &self.scales).unpack(range, &whole, &bytes)?;
-                self.install(index, whole, model)?;
-            }
+            Status::Gathering(pending) => self.install(index, pending.wait()?, model)?,
             status => self.buckets[index].status = status,
         }
         Ok(())
@@ -257,8 +249,12 @@ impl Buckets {
     /// Points the parameters of a bucket's units at `whole`.
     fn bind(&self, index: usize, whole: &Flat, model: &mut Chain) -> Result<(), model::Error> {
         let Range { start, end } = self.buckets[index].range;
-        let values =
-            |slice: &Slice| whole.slice(slice.elements.start - start..slice.elements.end - start);
+        let wire = (whole.kind() == Kind::Uint8)
+            .then(|| Wire::new(self.layout(), &(start..end), self.kind, &self.scales));
+        let values = |slice: &Slice| match &wire {
+            Some(wire) => wire.view(slice, whole),
+            None => whole.slice(slice.elements.start - start..slice.elements.end - start),
+        };
         for unit in (0..model.units()).filter(|unit| self.of_unit(*unit).contains(&index)) {
             let params = self.parameters(unit);
             let [first, end] =

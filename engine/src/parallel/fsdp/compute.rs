@@ -160,8 +160,8 @@ fn contribution(
     };
     let mut values = master.at(&held)?;
     if !is_bias {
-        values =
-            Flat::of(&values.tensor().f_abs()?.f_max()?.f_to_kind(kind)?.f_to_kind(Kind::Float)?)?;
+        let amax = values.tensor().f_norm_scalaropt_dim(f64::INFINITY, [0], false)?;
+        values = Flat::of(&amax.f_to_kind(kind)?.f_to_kind(Kind::Float)?)?;
     }
     values.to_device(device)
 }

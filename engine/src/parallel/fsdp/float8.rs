@@ -1,4 +1,5 @@
-//! The all-gather of a bucket whose matrices travel in float8.
+//! The all-gather of a bucket whose matrices travel in float8. The model computes with the bytes
+//! as they arrive.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -18,76 +19,74 @@ pub(super) struct Wire<'a> {
     kind: Kind,
     /// Of the float8 parameters, by their index in the layout.
     scales: &'a BTreeMap<usize, Tensor>,
+    /// The first byte of each parameter of the bucket.
+    starts: BTreeMap<usize, usize>,
 }
 
 impl<'a> Wire<'a> {
-    pub(super) fn new(layout: &'a Layout, kind: Kind, scales: &'a BTreeMap<usize, Tensor>) -> Self {
-        Self { layout, kind, scales }
+    /// Each parameter is aligned as it is without this all-gather (TRAJ-1): one in float8 as a new
+    /// tensor, and any other as in [`Flat::for_range`].
+    pub(super) fn new(
+        layout: &'a Layout,
+        bucket: &Range<usize>,
+        kind: Kind,
+        scales: &'a BTreeMap<usize, Tensor>,
+    ) -> Self {
+        let (mut wire, mut end) = (Self { layout, kind, scales, starts: BTreeMap::new() }, 0_usize);
+        for slice in layout.slices(bucket) {
+            let lead = match scales.contains_key(&slice.param) {
+                true => 0,
+                false => slice.elements.start * kind.elt_size_in_bytes() % Flat::ALIGNMENT,
+            };
+            wire.starts.insert(slice.param, end.next_multiple_of(Flat::ALIGNMENT) + lead);
+            end = wire.bytes(&slice).end;
+        }
+        wire
     }
 
-    /// The bytes of a range of the layout. Float8 rows have multiples of 16 elements, so the
-    /// other parameters stay aligned.
-    pub(super) fn bytes(&self, range: &Range<usize>) -> usize {
-        self.layout.slices(range).iter().map(|slice| self.size(slice)).sum()
+    /// Where a range from the bucket's start on ends.
+    pub(super) fn end(&self, range: &Range<usize>) -> usize {
+        self.layout.slices(range).last().map_or(0, |slice| self.bytes(slice).end)
     }
 
-    /// Packs the master weights of `range`. They are rounded to the compute dtype first, as they
-    /// are without this all-gather.
+    /// A slice's elements among the bucket's `bytes`. Float8 values are scaled.
+    pub(super) fn view(&self, slice: &Slice, bytes: &Flat) -> Result<Flat, Error> {
+        Flat::of(&bytes.slice(self.bytes(slice))?.tensor().f_view_dtype(self.kind_of(slice))?)
+    }
+
+    /// Packs the master weights of `range` into the bucket's `bytes`. They are rounded to the
+    /// compute dtype first, as they are without this all-gather.
     pub(super) fn pack(
         &self,
         range: &Range<usize>,
         master: &Flat,
         bytes: &Flat,
     ) -> Result<(), Error> {
-        self.each(range, master, bytes, |scale, values, mut packed| {
-            let Some(scale) = scale else { return packed.copy_from(&values) };
+        self.layout.slices(range).iter().try_for_each(|slice| {
+            let Range { start, end } = slice.elements;
+            let values = master.slice(start - range.start..end - range.start)?;
+            let mut packed = self.view(slice, bytes)?;
+            let Some(scale) = self.scales.get(&slice.param) else {
+                return packed.copy_from(&values);
+            };
             let suits =
                 |out: &_| self.kind == Kind::BFloat16 && Kernels::packs(out, values.tensor());
             if let Some(kernels) = cuda::fused(packed.tensor(), suits)? {
                 return Ok(kernels.pack(packed.tensor(), values.tensor(), scale)?);
             }
-            packed.copy_from(&Flat::of(&quantize(
-                &values.tensor().f_to_kind(self.kind)?,
-                scale,
-                E4M3,
-            )?)?)
+            let rounded = values.tensor().f_to_kind(self.kind)?;
+            packed.copy_from(&Flat::of(&quantize(&rounded, scale, E4M3)?)?)
         })
-    }
-
-    /// Widens everything to the compute dtype. Float8 values stay scaled.
-    pub(super) fn unpack(
-        &self,
-        range: &Range<usize>,
-        whole: &Flat,
-        bytes: &Flat,
-    ) -> Result<(), Error> {
-        self.each(range, whole, bytes, |_, mut values, packed| values.copy_from(&packed))
-    }
-
-    fn each(
-        &self,
-        range: &Range<usize>,
-        values: &Flat,
-        bytes: &Flat,
-        visit: impl Fn(Option<&Tensor>, Flat, Flat) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let mut at = 0;
-        for slice in self.layout.slices(range) {
-            let packed = bytes.slice(at..at + self.size(&slice))?;
-            at += packed.len();
-            let packed = Flat::of(&packed.tensor().f_view_dtype(self.kind_of(&slice))?)?;
-            let values = values
-                .slice(slice.elements.start - range.start..slice.elements.end - range.start)?;
-            visit(self.scales.get(&slice.param), values, packed)?;
-        }
-        Ok(())
     }
 
     fn kind_of(&self, slice: &Slice) -> Kind {
         if self.scales.contains_key(&slice.param) { E4M3 } else { self.kind }
     }
 
-    fn size(&self, slice: &Slice) -> usize {
-        slice.elements.len() * self.kind_of(slice).elt_size_in_bytes()
+    fn bytes(&self, slice: &Slice) -> Range<usize> {
+        let (first, size) =
+            (self.layout.params()[slice.param].offset, self.kind_of(slice).elt_size_in_bytes());
+        let byte = |element| self.starts[&slice.param] + (element - first) * size;
+        byte(slice.elements.start)..byte(slice.elements.end)
     }
 }

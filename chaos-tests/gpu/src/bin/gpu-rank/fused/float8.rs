@@ -81,6 +81,9 @@ fn check_matrix(
     }
     let both = kernels.cast_both(&on_gpu, kind, [&factors[0], &factors[1]])?;
     both.iter().zip(&expected).for_each(|(out, expected)| assert_same_bits(out, expected));
+    let transposed = kernels.transpose(&both[0])?;
+    assert!(transposed.is_contiguous());
+    assert_same_bits(&transposed, &expected[0].tr());
     Ok(())
 }
 
