@@ -26,15 +26,16 @@ ema = AveragedModel(model, device, avg_fn=lambda average, new, _: average.lerp(n
 def loss(model: torch.nn.Module, batch: dict[str, torch.Tensor]) -> torch.Tensor:
     latents, text = batch["latents"], batch["text"]
     noise, time = torch.randn_like(latents), torch.rand(len(latents), device=device)
-    velocity = model(
-        hidden_states=latents.lerp(noise, time[:, None, None]),
-        encoder_hidden_states=text,
-        pooled_projections=text.mean(1),
-        timestep=time,
-        img_ids=positions,
-        txt_ids=text.new_zeros(text.shape[1], 3),
-    ).sample
-    return torch.nn.functional.mse_loss(velocity, noise - latents)
+    with torch.autocast("cuda", torch.bfloat16, enabled=latents.is_cuda):
+        velocity = model(
+            hidden_states=latents.lerp(noise, time[:, None, None]),
+            encoder_hidden_states=text,
+            pooled_projections=text.mean(1),
+            timestep=time,
+            img_ids=positions,
+            txt_ids=text.new_zeros(text.shape[1], 3),
+        ).sample
+        return torch.nn.functional.mse_loss(velocity, noise - latents)
 
 
 elastic.fit(

@@ -21,7 +21,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
 
 def loss(model: GPT2LMHeadModel, ids: torch.Tensor) -> tuple[torch.Tensor, int]:
-    return model(ids, labels=ids).loss, ids[:, 1:].numel()
+    with torch.autocast("cuda", torch.bfloat16, enabled=ids.is_cuda):
+        return model(ids, labels=ids).loss, ids[:, 1:].numel()
 
 
 elastic.fit(

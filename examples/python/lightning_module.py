@@ -24,16 +24,18 @@ class Autoencoder(lightning.LightningModule):  # type: ignore[misc]
 
 
 module = Autoencoder()
+dtype = torch.bfloat16 if elastic.device().type == "cuda" else torch.float32
 waves = torch.sin(torch.rand(512, 1) * torch.arange(64) / 8)
 elastic.fit(
     module,
     module.configure_optimizers(),
     waves,
-    lambda module, batch: module.training_step(batch, 0),
+    lambda module, batch: module.training_step(batch.to(dtype), 0),
     epochs=4,
     global_batch_size=32,
     local_batch_size=8,
     shard=True,
+    dtype=dtype,
     units=[module.encoder, module.decoder],
 )
 torch.save({"state_dict": module.state_dict()}, "autoencoder.pt")

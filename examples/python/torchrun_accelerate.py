@@ -5,7 +5,8 @@ import os
 import torch
 from accelerate import Accelerator
 
-accelerator = Accelerator(cpu=not torch.cuda.is_available())
+has_gpu = torch.cuda.is_available()
+accelerator = Accelerator(cpu=not has_gpu, mixed_precision="bf16" if has_gpu else None)
 model, done = torch.nn.Linear(16, 16), 0
 if os.path.exists("checkpoint.pt"):
     done, weights = torch.load("checkpoint.pt", map_location="cpu")

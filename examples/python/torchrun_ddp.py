@@ -32,7 +32,8 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
 for step in range(done + 1, args.steps + 1):
     inputs = torch.randn(32, 16, device=device)
-    loss = (model(inputs) - inputs.flip(1)).square().mean()
+    with torch.autocast("cuda", torch.bfloat16, enabled=inputs.is_cuda):
+        loss = (model(inputs) - inputs.flip(1)).square().mean()
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()

@@ -31,5 +31,6 @@ elastic.fit(
     local_batch_size=2,
     max_norm=1.0,
     shard=True,
+    dtype=torch.bfloat16 if elastic.device().type == "cuda" else None,
     init=lambda model: model.init_weights(),
 )

@@ -3,9 +3,15 @@
 use std::path::PathBuf;
 
 use common::machine;
+use common::print::grouped;
 use common::process;
+use job::estimate::Rates;
 
-use super::{Config, model::query, schema::Device};
+use super::{
+    Config,
+    model::query,
+    schema::{ComputePrecision, Device},
+};
 
 impl Config {
     /// Replaces `elastic.device = "auto"` by `cpu` or `cuda`. Only the worker program knows
@@ -43,6 +49,40 @@ impl Config {
     /// The backend that carries tensors, after [`Self::resolve_device`].
     pub fn backend(&self) -> &'static str {
         if self.uses_gpus() { "nccl" } else { "host" }
+    }
+
+    /// Says what float32 costs, if the job computes in it on about `ranks` GPUs.
+    #[doc(hidden)]
+    pub fn precision_note(&self, ranks: u32) -> Option<String> {
+        let is_float32 = self.training.mixed_precision_param == ComputePrecision::Float32;
+        if !self.uses_gpus() {
+            return None;
+        }
+        if self.is_script() {
+            let factor = Rates::H100.matmul / Rates::H100.float32;
+            return self.script_sizes().ok()?.is_sharded_in_float32().then(|| {
+                format!(
+                    "the sharded model is in float32, whose matmuls take an estimated {factor:.0} \
+                     times as long on H100s without autocast: pass dtype=torch.bfloat16"
+                )
+            });
+        }
+        let (parallel, mut faster) = (self.parallel(), is_float32.then(|| self.clone())?);
+        faster.training.mixed_precision_param = ComputePrecision::Bfloat16;
+        let mesh =
+            parallel.fit(self.sharding(), ranks.max(parallel.team()), self.micro_batches())?;
+        let rate = |config: &Self| {
+            let run = config.trained_cost(mesh).ok()?;
+            Some(grouped(
+                (run.tokens_per_rank(mesh) / config.step_time(&run, mesh)?.total()) as u64,
+            ))
+        };
+        Some(format!(
+            "this job computes in float32, at an estimated {} tokens/s per H100. For {}, set \
+             training.mixed_precision_param = \"bfloat16\" (\"float16\" on GPUs before the A100)",
+            rate(self)?,
+            rate(&faster)?
+        ))
     }
 
     /// Checks that the backend can encrypt tensors if the job asks for it. Workers call this

@@ -43,6 +43,10 @@ pub struct ScriptCost {
 }
 
 impl ScriptSizes {
+    pub(super) fn is_sharded_in_float32(&self) -> bool {
+        self.units > 0 && self.gradients == self.trained.saturating_mul(4)
+    }
+
     /// On a rank of `mesh`.
     #[must_use]
     pub fn cost(&self, mesh: Mesh) -> ScriptCost {

@@ -26,7 +26,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 
 
 def loss(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
-    return nn.functional.cross_entropy(model(batch[:, :-1]), batch[:, -1])
+    with torch.autocast("cuda", torch.bfloat16, enabled=batch.is_cuda):
+        return nn.functional.cross_entropy(model(batch[:, :-1]), batch[:, -1])
 
 
 elastic.fit(

@@ -76,7 +76,8 @@ pub(super) async fn print(
             Notice::Founded { address, token, state } => {
                 let line = format!("{} --join {address} --token {token}", door.command);
                 let line = join_line::keep(&door.folder, &line);
-                if let Some(note) = config.schedule_note() {
+                let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
+                for note in config.schedule_note().into_iter().chain(config.precision_note(ranks)) {
                     console::err(&format!("elastic: note: {note}"));
                 }
                 let how = if state.has_advanced() { "resumed" } else { "created" };
