@@ -146,7 +146,7 @@ def operator(event: Json, rates: Json) -> Kernel:
         read = written = read[1:]
     moved = read + written
     is_plain = len({(tensor["item"], size(tensor)) for tensor in moved if size(tensor) > 8}) <= 1
-    share = PLAIN if is_plain and "max" not in name else MIXED
+    share = PLAIN if is_plain and "max" not in name and name != "norm" else MIXED
     if name.startswith(("_foreach", "_fused", "split_with_sizes")):
         share = PLAIN
     if name == "copy":
@@ -182,8 +182,8 @@ def step_bounds(events: list[Json]) -> list[int]:
 class Replay:
     """The time of a step is that of the compute stream, by what it runs or waits for."""
 
-    def __init__(self, events: list[Json], rates: Json, has_network: bool) -> None:
-        self.rates, self.has_network = rates, has_network
+    def __init__(self, events: list[Json], rates: Json, node: int | None) -> None:
+        self.rates, self.node = rates, node
         operators = [event for event in events if event["kind"] == "operator"]
         self.compute = operators[0]["stream"]
         # Waits of other threads do not delay launches.
@@ -221,7 +221,7 @@ class Replay:
             case "upload" | "download" as link:
                 self.transfer(stream, link, event["bytes"] / rates["pcie"])
             case "nccl":
-                self.group(stream, event["traffic"])
+                self.group(stream, event["traffic"], event["peers"])
             case "record":
                 self.records[stream, event["tick"]] = max(self.clocks[stream], self.host)
             case "wait":
@@ -260,15 +260,20 @@ class Replay:
         self.totals["flops", kernel.name] += kernel.flops
         self.totals["unknown", kernel.name] += not kernel.is_known
 
-    def group(self, stream: int, traffic: list[list[int]]) -> None:
-        """With several nodes, an exchange with a single peer is a peer copy."""
-        sent, received = (sum(call[side] for call in traffic) for side in (0, 1))
-        is_single = len(traffic) <= 2 and all(0 in call for call in traffic)
-        link = "network" if self.has_network and is_single else "nvlink"
-        seconds = NCCL_LATENCY + max(sent, received) / self.rates[link]
+    def group(self, stream: int, traffic: list[list[int]], peers: list[int]) -> None:
+        """Each GPU has a network card. A ring, whose peer is -1, uses all cards of a node."""
+        moved = {"nvlink": [0.0, 0.0], "network": [0.0, 0.0]}
+        for call, peer in zip(traffic, peers, strict=True):
+            far = 0 if not self.node else 1 / self.node if peer < 0 else peer >= self.node
+            for side, count in enumerate(call):
+                moved["network"][side] += far * count
+                moved["nvlink"][side] += (1 - far) * count
+        times = {link: max(sides) / self.rates[link] for link, sides in moved.items()}
+        seconds = NCCL_LATENCY + max(times.values())
         self.host += HOST_PER_GROUP
-        self.transfer(stream, link, seconds)
-        self.totals["sent", link] += sent
+        self.transfer(stream, max(times, key=times.__getitem__), seconds)
+        for link, (sent, _) in moved.items():
+            self.totals["sent", link] += sent
         self.totals["busy", "nccl"] += seconds
 
     def transfer(self, stream: int, link: str, seconds: float) -> None:
@@ -279,10 +284,13 @@ class Replay:
         self.clocks[stream] = self.clocks[link] = end
 
 
-def second_step(events: list[Json], rates: Json, has_network: bool = False) -> Totals:
-    """From the optimizer of the first step to that of the second."""
+def second_step(events: list[Json], rates: Json, node: int | None = None) -> Totals:
+    """From the optimizer of the first step to that of the second.
+
+    With several nodes, each has `node` ranks, and every communicator must span all ranks.
+    """
     start, end = step_bounds(events)[:2]
-    replay = Replay(events, rates, has_network)
+    replay = Replay(events, rates, node)
     replay.step(events[:start])
     return replay.step(events[start:end])
 

@@ -22,13 +22,15 @@ FLOAT8 = """
     --model.converters=quantize.linear.float8 --quantize.linear.float8.filter_fqns=output
     --quantize.linear.float8.enable_fsdp_float8_all_gather
 """
-# The nodes and keys of each row.
-ROWS = {
-    "ordered": (1, ""),
-    "fast": (1, "--elastic.reduction=fast"),
-    "float8": (1, f"--elastic.reduction=fast {FLOAT8}"),
-    "peer-copies": (2, "--elastic.peer_copies=on"),
+ONE_NODE = {
+    "ordered": "",
+    "fast": "--elastic.reduction=fast",
+    "float8": f"--elastic.reduction=fast {FLOAT8}",
 }
+# A single node has no peer copies. The default two need three nodes, and four divide eight GPUs.
+COPIES = "-copies"
+ROWS = [*ONE_NODE, *(row + COPIES for row in ONE_NODE)]
+NODES = 4
 TIMEOUT_SECONDS = 1800
 
 
@@ -51,7 +53,9 @@ class Job:
 
     @staticmethod
     def of(row: str, elastic: Path, gpus: int, keys: list[str]) -> "Job":
-        nodes, own = ROWS[row]
+        nodes, own = 1, ONE_NODE[row.removesuffix(COPIES)]
+        if row.endswith(COPIES):
+            nodes, own = min(NODES, gpus), f"{own} --elastic.peer_copies=on"
         job = Job(elastic, gpus - gpus % nodes, nodes, ())
         return job.having(*LLAMA_8B.split(), *own.split(), *keys)
 

@@ -1,4 +1,4 @@
-"""The speed of Llama 8B on GPUs, in four configurations. Start it through make.
+"""The speed of Llama 8B on GPUs, on one node and on several. Start it through make.
 
 `estimate` traces the programs on the test doubles, and prices the trace on a model of an H100
 (`make bench-gpu`). `time` measures on the GPUs of this machine (`make test-gpu`). Further
@@ -8,32 +8,31 @@ arguments of the form --section.key=value change the job.
 import argparse
 import json
 import sys
-from functools import cache
 from pathlib import Path
 
 from roofline import Json, Totals, add_host_update, second_step
-from rows import ROWS, Failure, Job
+from rows import COPIES, ONE_NODE, ROWS, Failure, Job
 
 # Llama 8B at an eighth of each size but the depth. Bytes fall with the square, FLOPs with the cube.
 NARROWER = 8
 NARROW = "--model.dim=512 --model.hidden_dim=1792 --model.vocab_size=16032 --training.seq_len=1024"
+FLOP_RATES = "matmul", "float8", "flash_attention", "cudnn_attention"
 BANDWIDTHS = "memory", "nvlink", "network", "pcie"
 # Llama 8B needs eight 80 GB GPUs. Fewer are timed with fewer layers.
 LAYERS_PER_GPU = 4
 LARGEST_COSTS = 8
+DEFAULT_COPIES = 2
 
 
 class Benchmark:
     def __init__(self, options: argparse.Namespace, keys: list[str]) -> None:
         self.options, self.keys = options, keys
-        self.traced = cache(self.trace)
 
     def job(self, row: str) -> Job:
         return Job.of(row, self.options.elastic, self.options.gpus, self.keys)
 
-    def trace(self, row: str, is_narrow: bool = False) -> Totals:
-        job = self.job(row).having(*NARROW.split()) if is_narrow else self.job(row)
-        name = f"{row}-narrow" if is_narrow else row
+    def trace(self, name: str, job: Job, scale: int = 1) -> Totals:
+        """A step on a GPU that is as much slower as the model is narrower, by `scale`."""
         path = self.options.traces and self.options.traces / f"{name}.json"
         if path and path.exists():
             events = json.loads(path.read_text())
@@ -44,21 +43,27 @@ class Benchmark:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(json.dumps(events))
         rates = job.plan()["estimated_step"]["rates"]
-        if is_narrow:
-            rates |= {key: rates[key] / NARROWER**3 for key in ("matmul", "flash_attention")}
-            rates |= {key: rates[key] / NARROWER**2 for key in BANDWIDTHS}
-        return second_step(events, rates, job.nodes > 1)
+        rates |= {key: rates[key] / scale**3 for key in FLOP_RATES}
+        rates |= {key: rates[key] / scale**2 for key in BANDWIDTHS}
+        return second_step(events, rates, job.gpus // job.nodes if job.nodes > 1 else None)
 
-    def with_copies(self) -> Totals:
+    def with_copies(self, row: str) -> Totals:
         """Copies take real host memory, so their cost is that of a narrow model on a slow GPU.
 
         Fewer layers would not do: a layer's gradient leaves several layers later.
         """
-        cost = Totals().plus(1, self.trace("peer-copies", True), self.trace("ordered", True))
+        job, off = self.job(row), "--elastic.peer_copies=off"
+        narrow = job.having(*NARROW.split())
+        more = self.trace(f"{row}-narrow", narrow, NARROWER)
+        shards = more["host", "parameters"] * job.gpus / narrow.plan()["parameters"]
+        if round(shards) != min(DEFAULT_COPIES, job.nodes - 1):
+            raise Failure(f"this machine has memory for only {shards:.0f} peer copies")
+        less = self.trace(f"{row}-narrow-off", narrow.having(off), NARROWER)
+        cost = Totals().plus(1, more, less)
         for quantity, name in cost:
             if quantity in ("bytes", "sent") or name == "parameters":
                 cost[quantity, name] *= NARROWER**2
-        return self.traced("ordered").plus(1, cost, Totals())
+        return self.trace(f"{row}-off", job.having(off)).plus(1, cost, Totals())
 
     def estimate(self, row: str) -> Json:
         planned = self.job("fast" if row == "pytorch" else row).plan()
@@ -68,10 +73,10 @@ class Benchmark:
 
             one, two = (second_step(trace(layers, self.options.gpus), rates) for layers in (1, 2))
             step = one.plus(planned["layers"] - 1, two, one)
-        elif row == "peer-copies":
-            step = self.with_copies()
+        elif row.endswith(COPIES):
+            step = self.with_copies(row)
         else:
-            step = self.traced(row)
+            step = self.trace(row, self.job(row))
         add_host_update(step, rates)
         seconds, moved = step.sum("seconds"), step.of("bytes")
         return {
@@ -84,6 +89,7 @@ class Benchmark:
             "other_bytes": step.sum("bytes"),
             "optimizer_bytes": sum(value for name, value in moved.items() if "adam" in name),
             "nccl_bytes": step.sum("sent"),
+            "network_bytes": step["sent", "network"],
             "seconds_by_cost": step.of("seconds"),
             "bytes_by_kernel": moved,
             "launches_by_kernel": step.of("launches"),
@@ -114,6 +120,7 @@ COLUMNS = [
     ("other GB", "other_bytes", 1e9),
     ("launches", "launches", 1),
     ("NCCL GB", "nccl_bytes", 1e9),
+    ("network GB", "network_bytes", 1e9),
     ("step ms", "seconds", 1e-3),
     ("tokens/s per GPU", "tokens_per_s_per_gpu", 1),
     ("elastic plan", "planned_tokens_per_s_per_gpu", 1),
@@ -122,13 +129,13 @@ COLUMNS = [
 
 def report(title: str, results: dict[str, Json]) -> None:
     columns = [column for column in COLUMNS if any(column[1] in row for row in results.values())]
-    print(f"{title}\n\n{'':12}", *(name for name, _, _ in columns), sep="  ")
+    print(f"{title}\n\n{'':14}", *(name for name, _, _ in columns), sep="  ")
     for row, result in results.items():
         cells = (
             ("" if result[key] is None else f"{result[key] / unit:,.0f}").rjust(len(name))
             for name, key, unit in columns
         )
-        print(f"{row:12}", *cells, sep="  ")
+        print(f"{row:14}", *cells, sep="  ")
     for row, result in results.items():
         if costs := list(result.get("seconds_by_cost", {}).items())[:LARGEST_COSTS]:
             print(f"\n{'Largest costs of ' + row:36}{'ms':>6}{'GB':>8}{'launches':>10}")
@@ -154,10 +161,10 @@ def main() -> int:
         parser.error(f"{odd[0]}: write keys as --section.key=value")
     if options.steps < 1 or options.gpus < 1 + is_estimate:
         parser.error(f"--steps must be at least 1, and --gpus at least {1 + is_estimate}")
-    possible = [row for row, (nodes, _) in ROWS.items() if nodes <= options.gpus]
+    possible = ROWS if options.gpus > 1 else [*ONE_NODE]
     if is_estimate:
-        # The models of these two rows do not follow the keys.
-        possible = [row for row in possible if row != "peer-copies"] if keys else [*ROWS, "pytorch"]
+        # The models of the other rows do not follow the keys.
+        possible = [*ONE_NODE] if keys else [*ROWS, "pytorch"]
     rows = options.rows.split(",") if options.rows else possible
     if odd := [row for row in rows if row not in possible]:
         parser.error(f"--rows {odd[0]}: with these arguments, choose from {','.join(possible)}")

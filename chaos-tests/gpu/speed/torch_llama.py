@@ -88,9 +88,9 @@ class Tracer(TorchDispatchMode):  # type: ignore[no-untyped-call]
         given, name = dict(zip(names, args, strict=False)) | (kwargs or {}), schema.name
         if name in ("c10d::_allgather_base_", "c10d::_reduce_scatter_base_"):
             moved = abs(args[0].nbytes - args[1].nbytes)
-            emit("nccl", active[-1], traffic=[[moved, moved]])
+            emit("nccl", active[-1], traffic=[[moved, moved]], peers=[-1])
         elif name == "_c10d_functional::all_reduce":
-            emit("nccl", active[-1], traffic=[[2 * args[0].nbytes] * 2])
+            emit("nccl", active[-1], traffic=[[2 * args[0].nbytes] * 2], peers=[-1])
         elif name == "fsdp::all_gather_copy_in":
             launch("aten::_foreach_copy_", {"src": args[0]}, results[0])
         elif name == "aten::_to_copy":

@@ -52,6 +52,14 @@ impl Call {
         }
     }
 
+    /// The other rank of a transfer.
+    fn peer(self) -> Option<usize> {
+        match self {
+            Self::Send { to: peer, .. } | Self::Receive { from: peer, .. } => Some(peer),
+            _ => None,
+        }
+    }
+
     /// The type and the operator of a reduction.
     fn reduction(self) -> Option<(i32, i32)> {
         match self {
@@ -93,7 +101,9 @@ pub fn account(comm: &Comm, calls: &[Call], stream: &Stream) {
     }
     crate::trace::start(comm.rank);
     let traffic: Vec<_> = calls.iter().map(|call| call.traffic(comm.rank, comm.size)).collect();
-    crate::trace::event("nccl", stream, format_args!(r#""traffic":{traffic:?}"#));
+    let peers: Vec<_> =
+        calls.iter().map(|call| call.peer().map_or(-1, |peer| peer as i64)).collect();
+    crate::trace::event("nccl", stream, format_args!(r#""traffic":{traffic:?},"peers":{peers:?}"#));
     stream.declare("NCCL group", &reads, &writes);
     if calls.iter().any(|call| matches!(call, Call::AllGather { .. })) {
         stream.declare_gather();

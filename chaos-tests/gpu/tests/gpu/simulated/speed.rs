@@ -1,17 +1,19 @@
 //! The benchmark in `chaos-tests/gpu/speed`, on a tiny model: bounds on what a step launches and
 //! moves, and the path that times real GPUs.
 
-use std::process::Command;
+use std::{fs, path::Path, process::Command};
 
-use chaos_tests::harness::elastic;
+use chaos_tests::harness::{Run, elastic};
 use gpu_tests::machine;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::support::{LIMIT, job, read};
+
 /// For each row, the most launches of a step, and the most bytes that kernels other than matmuls
 /// and attention move. A failure prints the counts.
 const BOUNDS: [(&str, u64, u64); 3] =
-    [("ordered", 175, 27_000_000), ("fast", 175, 29_000_000), ("float8", 530, 45_000_000)];
+    [("ordered", 168, 25_500_000), ("fast", 163, 25_200_000), ("float8", 420, 34_000_000)];
 
 /// Two blocks of Llama 8B at a 32nd of their width, and a vocabulary that does not outweigh them.
 const TINY: &str = "--gpus=2 --model.n_layers=2 --model.dim=128 --model.n_heads=4 \
@@ -68,13 +70,13 @@ fn check_timing(names: &str) {
 
 #[test]
 fn steps_are_timed_as_on_real_gpus() {
-    check_timing("peer-copies");
+    check_timing("ordered-copies");
 }
 
 #[test]
 #[ignore = "a long campaign: make test-all"]
 fn campaign_every_row_is_timed() {
-    check_timing("ordered,fast,float8,peer-copies");
+    check_timing("ordered,fast,float8,ordered-copies,fast-copies,float8-copies");
 }
 
 #[test]
@@ -82,9 +84,65 @@ fn campaign_every_row_is_timed() {
 fn campaign_the_plan_agrees_with_the_trace_of_llama_8b() {
     let rows = benchmark("estimate");
     let rate = |row, figure| number(&rows, row, figure);
-    for row in ["ordered", "fast", "float8", "peer-copies"] {
+    for row in ["ordered", "fast", "float8", "ordered-copies", "fast-copies", "float8-copies"] {
         let ratio = rate(row, "planned_tokens_per_s_per_gpu") / rate(row, "tokens_per_s_per_gpu");
         assert!((0.9..1.1).contains(&ratio), "{row}: {rows:#}");
     }
     assert_eq!(rate("pytorch", "matmul_flops"), rate("fast", "matmul_flops"));
+}
+
+#[test]
+fn a_job_in_float32_says_once_what_that_costs() {
+    let counters = TempDir::new().expect("a temporary folder");
+    let mut setup = job("gpu-float32", 2, 1, counters.path());
+    setup.arguments.retain(|argument| !argument.contains("mixed_precision_param"));
+    let mut run = Run::start(setup);
+    run.finish(LIMIT);
+    let log = read(&run, "run.log");
+    assert_eq!(log.matches("computes in float32, at an estimated").count(), 1, "{log}");
+}
+
+#[test]
+fn init_and_the_examples_compute_in_bfloat16_on_gpus() {
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    let mut checked = 0;
+    for folder in ["examples", "examples/python", "elastic/src/command/init", "docs"] {
+        for entry in fs::read_dir(root.join(folder)).expect("a folder") {
+            let path = entry.expect("a file").path();
+            let Ok(text) = fs::read_to_string(&path) else { continue };
+            let names_gpus = |text: &&str| {
+                ["cuda", "gpus-per-node", "elastic.device()"].iter().any(|word| text.contains(word))
+            };
+            let examples = match path.extension().and_then(|name| name.to_str()) {
+                // A script has the dtype of the commands that run it.
+                Some("md") => (text.split("```").skip(1).step_by(2))
+                    .filter(|block| names_gpus(block) && !block.contains(".py"))
+                    .collect(),
+                _ if folder == "docs" => Vec::new(),
+                Some("py" | "yaml") => vec![&text[..]],
+                Some("toml") if folder.ends_with("init") => vec![&text[..]],
+                _ => Vec::from_iter(Some(&text[..]).filter(names_gpus)),
+            };
+            for example in examples {
+                let is_16_bit = example.contains("bfloat16") || example.contains("bf16");
+                assert!(is_16_bit, "{}:\n{example}", path.display());
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked >= 12, "{checked}");
+}
+
+#[test]
+fn the_plan_says_what_float32_costs_on_gpus() {
+    let notes = |arguments: &str| {
+        let mut plan = Command::new(elastic());
+        plan.args(["plan", "--nodes=1", "--gpus-per-node=8", "--model.flavor=8B"]);
+        let output = plan.args(arguments.split(' ')).output().expect("elastic starts");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).matches("computes in float32").count()
+    };
+    assert_eq!(notes("--elastic.device=cuda"), 1);
+    assert_eq!(notes("--elastic.device=cuda --training.mixed_precision_param=bfloat16"), 0);
+    assert_eq!(notes("--elastic.device=cpu"), 0);
 }
