@@ -6,7 +6,9 @@ import torch
 from accelerate import Accelerator
 
 has_gpu = torch.cuda.is_available()
-accelerator = Accelerator(cpu=not has_gpu, mixed_precision="bf16" if has_gpu else None)
+has_default = os.environ.get("ACCELERATE_MIXED_PRECISION", "no") == "no"
+precision = "bf16" if has_gpu and has_default else None
+accelerator = Accelerator(cpu=not has_gpu, mixed_precision=precision)
 model, done = torch.nn.Linear(16, 16), 0
 if os.path.exists("checkpoint.pt"):
     done, weights = torch.load("checkpoint.pt", map_location="cpu")

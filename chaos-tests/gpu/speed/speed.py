@@ -166,6 +166,7 @@ def main() -> int:
         # The models of the other rows do not follow the keys.
         possible = [*ONE_NODE] if keys else [*ROWS, "pytorch"]
     rows = options.rows.split(",") if options.rows else possible
+    rows = ["ordered-copies" if row == "peer-copies" else row for row in rows]  # Its former name.
     if odd := [row for row in rows if row not in possible]:
         parser.error(f"--rows {odd[0]}: with these arguments, choose from {','.join(possible)}")
 

@@ -73,15 +73,19 @@ impl Config {
             parallel.fit(self.sharding(), ranks.max(parallel.team()), self.micro_batches())?;
         let rate = |config: &Self| {
             let run = config.trained_cost(mesh).ok()?;
-            Some(grouped(
-                (run.tokens_per_rank(mesh) / config.step_time(&run, mesh)?.total()) as u64,
-            ))
+            Some(run.tokens_per_rank(mesh) / config.step_time(&run, mesh)?.total())
+        };
+        let cost = match (rate(self)?, rate(&faster)?) {
+            (now, then) if then < 1.2 * now => "which is slow for larger models".into(),
+            (now, then) => format!(
+                "at an estimated {} tokens/s per H100, against {} in bfloat16",
+                grouped(now as u64),
+                grouped(then as u64)
+            ),
         };
         Some(format!(
-            "this job computes in float32, at an estimated {} tokens/s per H100. For {}, set \
-             training.mixed_precision_param = \"bfloat16\" (\"float16\" on GPUs before the A100)",
-            rate(self)?,
-            rate(&faster)?
+            "this job computes in float32, {cost}: set training.mixed_precision_param = \
+             \"bfloat16\" (\"float16\" on GPUs before the A100)"
         ))
     }
 

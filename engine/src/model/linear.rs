@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl Unit<'_> {
-    /// [`Self::linear`] of each module on one input. Float8 casts that once. In 16 bits on a GPU,
+    /// [`Self::linear`] of each module on one input. Float8 layers cast it once. In 16 bits on a GPU,
     /// the backward matmuls add up its gradient, in place of separate additions.
     pub(super) fn linears(&self, modules: &[&str], x: &Tensor) -> Result<Vec<Tensor>, Error> {
         let weights: Option<Vec<_>> =
@@ -49,7 +49,7 @@ impl Unit<'_> {
     }
 
     /// Where SwiGLU's kernels leave the amax for the next products of its gate, value and output
-    /// modules, if those have a use for it.
+    /// modules, if those use tensorwise float8 on a GPU.
     pub(super) fn swiglu_peaks(
         &self,
         modules: [&str; 3],

@@ -25,7 +25,8 @@ pub(crate) struct Slot {
     weight: Option<Weight>,
     /// In float32: an expert bias, or the scale of a weight that was all-gathered in float8.
     pub(crate) exact: Option<Tensor>,
-    /// The values of such a weight. `weight` then has no memory, and only receives the gradient.
+    /// The values of a weight that was all-gathered in float8. `weight` then has no memory, and
+    /// only receives the gradient.
     pub(crate) gathered: Option<Tensor>,
 }
 

@@ -2,7 +2,10 @@
 //!
 //! A scale covers all tensor-parallel shards of its operand, and nothing of other micro-batches.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    mem::take,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use job::model::{Float8Recipe, Split};
 use tch::{Kind, Tensor};
@@ -109,7 +112,10 @@ impl Linear {
             .f_detach()?;
         // A whole tensor's scale is that of its transpose too.
         let scales = (extent == Extent::Tensor).then(|| operands.map(|operand| operand.scale));
+        let transposed = Mutex::new(transposed);
         link(&out, &[x, weight], move |gradient| {
+            // This closure outlives its call, and the last layer to use the cast must free it.
+            let transposed = take(&mut *transposed.lock().unwrap_or_else(PoisonError::into_inner));
             self.backward(gradient, &input, &matrix, scales.clone(), &transposed)
         })?;
         Ok(out)

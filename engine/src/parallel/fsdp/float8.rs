@@ -44,7 +44,7 @@ impl<'a> Wire<'a> {
         wire
     }
 
-    /// Where a range from the bucket's start on ends.
+    /// The byte offset at which `range` ends.
     pub(super) fn end(&self, range: &Range<usize>) -> usize {
         self.layout.slices(range).last().map_or(0, |slice| self.bytes(slice).end)
     }

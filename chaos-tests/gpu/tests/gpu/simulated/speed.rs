@@ -99,7 +99,7 @@ fn a_job_in_float32_says_once_what_that_costs() {
     let mut run = Run::start(setup);
     run.finish(LIMIT);
     let log = read(&run, "run.log");
-    assert_eq!(log.matches("computes in float32, at an estimated").count(), 1, "{log}");
+    assert_eq!(log.matches("computes in float32").count(), 1, "{log}");
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn the_plan_says_what_float32_costs_on_gpus() {
         plan.args(["plan", "--nodes=1", "--gpus-per-node=8", "--model.flavor=8B"]);
         let output = plan.args(arguments.split(' ')).output().expect("elastic starts");
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8_lossy(&output.stderr).matches("computes in float32").count()
+        String::from_utf8_lossy(&output.stderr).matches("in float32, at an estimated").count()
     };
     assert_eq!(notes("--elastic.device=cuda"), 1);
     assert_eq!(notes("--elastic.device=cuda --training.mixed_precision_param=bfloat16"), 0);
