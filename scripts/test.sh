@@ -71,11 +71,13 @@ pwd -P >"$stamp"
 # The null CUDA runtime is compiled against the Python environment.
 prepare() {
     scripts/venv.sh || return
-    ! selected gpu-tests || chaos-tests/gpu/null/run.sh --real-nccl true
+    if selected gpu-tests && [ -z "${ELASTIC_TEST_GPUS:-}" ]; then
+        chaos-tests/gpu/null/run.sh true && chaos-tests/gpu/null/run.sh --real-nccl true
+    fi
 }
 venv=''
 trap wait EXIT
-if selected chaos-tests dcp engine gpu-tests nccl-double; then
+if selected chaos-tests dcp engine gpu-tests; then
     phase "Python environment (during the build)" prepare &
     venv=$!
 fi

@@ -19,12 +19,14 @@ use crate::{
     calls::{self, Call},
     counters::Counter,
     fault::{self, Fault},
+    lazy::Connections,
     links::{Abort, Failure, Id, Links, Message},
     lock,
     stream::{Flag, Stream},
 };
 
 pub const SUCCESS: u32 = 0;
+pub const INTERNAL_ERROR: u32 = 3;
 pub const INVALID_ARGUMENT: u32 = 4;
 pub const INVALID_USAGE: u32 = 5;
 pub const REMOTE_ERROR: u32 = 6;
@@ -42,13 +44,17 @@ struct Gpu {
 static GPUS: Mutex<BTreeMap<u32, Gpu>> = Mutex::new(BTreeMap::new());
 
 /// The text of `ncclGetLastError`.
-pub static LAST_ERROR: Mutex<&std::ffi::CStr> = Mutex::new(c"this is a test double");
+pub static LAST_ERROR: Mutex<&std::ffi::CStr> = Mutex::new(c"");
+
+pub fn set_last_error(text: &str) {
+    *lock(&LAST_ERROR) = Box::leak(CString::new(text).unwrap_or_default().into_boxed_c_str());
+}
 
 /// Reports a use with which the real NCCL may hang or crash.
 pub fn misuse(what: &str) -> u32 {
     eprintln!("nccl-double: {what}");
     Counter::NcclMisuses.add(1);
-    *lock(&LAST_ERROR) = Box::leak(CString::new(what).unwrap_or_default().into_boxed_c_str());
+    set_last_error(what);
     INVALID_USAGE
 }
 
@@ -67,6 +73,8 @@ pub struct Comm {
     background: Mutex<Option<JoinHandle<()>>>,
     /// A group that is not in its stream yet.
     launching: Mutex<Option<(Vec<Call>, Stream)>>,
+    /// From its first group on.
+    connections: Mutex<Option<Connections>>,
     /// The links, and each rank's number on them.
     links: OnceLock<(Arc<Links>, Vec<usize>)>,
 }
@@ -84,6 +92,7 @@ impl Comm {
             growing: AtomicBool::new(false),
             background: Mutex::default(),
             launching: Mutex::default(),
+            connections: Mutex::default(),
             links: OnceLock::new(),
         })
     }
@@ -121,16 +130,27 @@ impl Comm {
         self.links.get().expect("a ready communicator is connected")
     }
 
-    /// Begins a non-blocking call, or returns the error code.
-    pub fn begin(&self) -> Result<(), u32> {
-        match self.state.compare_exchange(SUCCESS, IN_PROGRESS, SeqCst, SeqCst) {
-            Ok(_) => Ok(()),
-            Err(IN_PROGRESS) => Err(misuse("a call before the last one has completed")),
-            Err(error) => Err(error),
+    /// The error of a call that is made now. It becomes the communicator's error too.
+    pub fn check_ready(&self) -> Result<(), u32> {
+        match self.state.load(SeqCst) {
+            SUCCESS => Ok(()),
+            IN_PROGRESS => {
+                misuse("Attempt to use communicator before the previous operation returned");
+                self.state.store(INVALID_ARGUMENT, SeqCst);
+                Err(INVALID_ARGUMENT)
+            }
+            error => Err(error),
         }
     }
 
-    /// Accepts a group. It only enters its stream when the state is polled.
+    /// Begins a non-blocking call, or returns the error code.
+    pub fn begin(&self) -> Result<(), u32> {
+        self.check_ready()?;
+        self.state.compare_exchange(SUCCESS, IN_PROGRESS, SeqCst, SeqCst).map(drop)
+    }
+
+    /// Accepts a group. It only enters its stream when the state is polled, and its peers
+    /// are connected.
     pub fn launch(&self, calls: Vec<Call>, stream: Stream) -> u32 {
         let thread = std::thread::current().id();
         if *lock(&GPUS).entry(self.device).or_default().launcher.get_or_insert(thread) != thread {
@@ -147,7 +167,10 @@ impl Comm {
     /// The answer of `ncclCommGetAsyncError`.
     pub fn poll(self: &Arc<Self>) -> u32 {
         let mut launching = lock(&self.launching);
-        let Some((calls, stream)) = launching.take() else { return self.state.load(SeqCst) };
+        let Some((calls, stream)) = launching.take_if(|(calls, _)| self.connect_peers(calls))
+        else {
+            return self.state.load(SeqCst);
+        };
         if let Err(error) = self.state.compare_exchange(IN_PROGRESS, SUCCESS, SeqCst, SeqCst) {
             return error;
         }
@@ -164,9 +187,19 @@ impl Comm {
         SUCCESS
     }
 
+    fn connect_peers(&self, calls: &[Call]) -> bool {
+        let new = || Connections::new(self.id, self.rank, self.size);
+        lock(&self.connections).get_or_insert_with(new).connect(calls)
+    }
+
+    fn report_closed_connection(&self) {
+        set_last_error("socketProgress: Connection closed by remote peer");
+        self.state.store(REMOTE_ERROR, SeqCst);
+    }
+
     fn perform(&self, calls: &[Call], fault: Option<Fault>) -> Result<(), Failure> {
         if matches!(fault, Some(Fault::AsyncError | Fault::Exits)) {
-            self.state.store(REMOTE_ERROR, SeqCst);
+            self.report_closed_connection();
         }
         match fault {
             None => calls::perform(self, calls),
@@ -200,7 +233,12 @@ impl Comm {
         receives: &mut [Message],
         rendezvous: bool,
     ) -> Result<(), Failure> {
-        self.links().0.exchange(sends, receives, rendezvous, &self.abort)
+        let result = self.links().0.exchange(sends, receives, rendezvous, &self.abort);
+        let Err(Failure::PeerGone) = result else { return result };
+        if std::env::var_os("NCCL_DOUBLE_SOCKETS").is_some() {
+            self.report_closed_connection();
+        }
+        Err(self.abort.hang())
     }
 
     /// Gives each rank its part, and returns each rank's part for this one. All are equally long.

@@ -8,8 +8,13 @@
 //!   that a missing order shows in the result;
 //! - a call returns before its operation is in the stream, and another call before
 //!   that is an error;
+//! - the first operation with a peer waits for that peer ([`lazy`]);
 //! - a rank that is gone makes the others' streams hang, until they abort;
 //! - kernels are interpreted from the PTX text that the driver would compile.
+//!
+//! `gpu/tests/gpu/real_nccl/conformance.py` makes the same checks of the double and of the real
+//! NCCL. The double is stricter on purpose in two ways: a send never completes before its receive,
+//! and a GPU runs one group at a time.
 //!
 //! `NCCL_DOUBLE_FAULT` breaks a process: see [`fault`]. `NCCL_DOUBLE_VERSION` is what
 //! it says its version is.
@@ -22,6 +27,7 @@
 //! | `NCCL_DOUBLE_MEMORY` | bytes of a GPU; 80 GiB by default |
 //! | `NCCL_DOUBLE_MEMORY_TAKEN` | bytes of that which other programs use |
 //! | `NCCL_DOUBLE_MEMORY_LOST` | bytes that look free but cannot be allocated, as if fragmented |
+//! | `NCCL_DOUBLE_SOCKETS` | if set, a peer that is gone is also an error, as it is without NVLink |
 //! | `NCCL_DOUBLE_DRY` | if set, nothing is stored or computed, and downloads give zeros |
 //! | `NCCL_DOUBLE_TRACE` | a new file for the [`trace`] of a dry run |
 
@@ -35,6 +41,7 @@ pub mod comm;
 pub mod counters;
 pub mod driver;
 pub mod fault;
+pub mod lazy;
 pub mod links;
 pub mod memory;
 pub mod nccl;

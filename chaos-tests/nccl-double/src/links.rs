@@ -27,6 +27,8 @@ pub type Id = u128;
 #[derive(Clone, Debug)]
 pub enum Failure {
     Aborted,
+    /// A peer has exited, or has aborted its communicator.
+    PeerGone,
     Mismatch(String),
 }
 
@@ -123,7 +125,7 @@ impl Links {
     }
 
     /// Sends and receives all at once, in order for each peer. With `rendezvous` a send only
-    /// completes once it was received. Hangs until the abort if a peer is gone.
+    /// completes once it was received.
     pub fn exchange(
         &self,
         sends: &[Message],
@@ -150,7 +152,7 @@ impl Links {
         loop {
             let mut blocked = Vec::new();
             for pipe in pipes.values_mut() {
-                blocked.extend(pipe.advance(abort)?);
+                blocked.extend(pipe.advance()?);
             }
             if blocked.is_empty() {
                 return Ok(());
@@ -186,7 +188,7 @@ impl<'a> Pipe<'a> {
     }
 
     /// Runs until it is done, or returns what it waits for.
-    fn advance(&mut self, abort: &Abort) -> Result<Option<PollFd<'a>>, Failure> {
+    fn advance(&mut self) -> Result<Option<PollFd<'a>>, Failure> {
         let mut socket = self.socket;
         while let Some(step) = self.steps.front_mut() {
             let (moved, length, event) = match step {
@@ -200,7 +202,7 @@ impl<'a> Pipe<'a> {
                 Err(ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                     return Ok(Some(PollFd::new(socket, event)));
                 }
-                Ok(0) | Err(_) => return Err(abort.hang()),
+                Ok(0) | Err(_) => return Err(Failure::PeerGone),
                 Ok(bytes) => self.done = (self.done + bytes) % length,
             }
             if self.done == 0

@@ -12,7 +12,10 @@ use std::{
 
 use crate::{
     calls::Call,
-    comm::{self, Comm, IN_PROGRESS, INVALID_ARGUMENT, INVALID_USAGE, SUCCESS},
+    comm::{
+        self, Comm, IN_PROGRESS, INTERNAL_ERROR, INVALID_ARGUMENT, INVALID_USAGE, REMOTE_ERROR,
+        SUCCESS,
+    },
     counters::Counter,
     driver,
     links::{Failure, Id},
@@ -105,9 +108,10 @@ pub unsafe extern "C" fn ncclGetVersion(version: *mut c_int) -> u32 {
 pub extern "C" fn ncclGetErrorString(code: u32) -> *const c_char {
     match code {
         SUCCESS => c"no error",
-        INVALID_ARGUMENT => c"invalid argument",
-        INVALID_USAGE => c"invalid usage",
-        6 => c"remote process exited or there was a network error",
+        INTERNAL_ERROR => c"internal error - please report this issue to the NCCL developers",
+        INVALID_ARGUMENT => c"invalid argument (run with NCCL_DEBUG=WARN for details)",
+        INVALID_USAGE => c"invalid usage (run with NCCL_DEBUG=WARN for details)",
+        REMOTE_ERROR => c"remote process exited or there was a network error",
         IN_PROGRESS => c"NCCL operation in progress",
         _ => c"unknown result code",
     }
@@ -148,7 +152,7 @@ pub unsafe extern "C" fn ncclCommInitRankConfig(
 }
 
 /// Makes a communicator out of another one in the background, and writes its name
-/// when it is connected: the parent is busy until then.
+/// when that has ended, even in failure: the parent is busy until then.
 fn descend(
     parent: &Arc<Comm>,
     name: *mut Name,
@@ -161,13 +165,16 @@ fn descend(
     unsafe { name.write(std::ptr::null()) };
     let place = name as usize;
     parent.spawn(move |parent| {
-        let child = make(parent)?;
-        child.state.store(SUCCESS, SeqCst);
+        let (child, result) = match make(parent) {
+            Ok(child) => (child, Ok(())),
+            Err(failure) => (Comm::new(0, 0, 1, parent.device), Err(failure)),
+        };
+        child.state.store(if result.is_ok() { SUCCESS } else { INTERNAL_ERROR }, SeqCst);
         // SAFETY: as above.
         unsafe { (place as *mut Name).write(publish(child)) };
-        Ok(())
+        result
     });
-    IN_PROGRESS
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -307,7 +314,10 @@ pub extern "C" fn ncclGroupEnd() -> u32 {
 
 /// Adds a call to the group, which every call here has to be in.
 fn add(comm: Name, stream: *mut c_void, call: Option<Call>) -> u32 {
-    let Some(call) = call else { return INVALID_ARGUMENT };
+    let (Some(call), Some(named)) = (call, named(comm)) else { return INVALID_ARGUMENT };
+    if let Err(code) = named.check_ready() {
+        return code;
+    }
     GROUP.with_borrow_mut(|group| {
         if group.depth == 0 {
             return INVALID_USAGE;

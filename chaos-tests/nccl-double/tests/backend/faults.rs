@@ -9,7 +9,7 @@ use std::{
 
 use transport::collective::{AbortHandle, Communicator, Dtype, Error, NcclMesh, Reduce, State};
 
-use super::{double, gpu, listener, soon, spec, with_ranks};
+use super::{double, gpu, listener, soon, spec, streams::connect_peers, with_ranks};
 
 const RANK: &str = "ELASTIC_TEST_RANK";
 const LIMIT: &str = "ELASTIC_TEST_LIMIT_MS";
@@ -179,6 +179,7 @@ fn an_abort_frees_a_thread_that_waits_for_the_device() {
     let ended = std::sync::Barrier::new(2);
     let times = with_ranks(2, |mut mesh, abort| {
         let mut buffer = mesh.allocate(Dtype::F32, 1000, soon()).unwrap();
+        connect_peers(&mut mesh);
         if mesh.rank() == 1 {
             // Lives until the other one has ended.
             ended.wait();

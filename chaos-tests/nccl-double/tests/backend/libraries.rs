@@ -1,6 +1,6 @@
 //! What is loaded, and what is said when it cannot be.
 
-use std::{path::PathBuf, process::Command};
+use std::path::PathBuf;
 
 use transport::collective::{Gpu, Libraries};
 
@@ -72,34 +72,4 @@ fn a_module_launches_the_kernels_that_were_named() {
         assert!(launch("absent").is_err());
         assert_eq!(values::<f32>(&buffer), [3.0; 300]);
     });
-}
-
-/// A folder of the Python packages beside PyTorch.
-fn package(name: &str) -> PathBuf {
-    let python = std::env::var_os("ELASTIC_TEST_PYTHON");
-    let python = python.expect("ELASTIC_TEST_PYTHON names a Python with torch");
-    let script = format!("import {name}; print(list({name}.__path__)[0])");
-    let output = Command::new(python).args(["-c", &script]).output().unwrap();
-    assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().trim().into()
-}
-
-#[test]
-fn the_real_nccl_has_all_that_is_used() {
-    let nccl = package("nvidia.nccl").join("lib/libnccl.so.2");
-    let version = Gpu::nccl_version(&Libraries { nccl, ..Libraries::default() }).unwrap();
-    println!("NCCL {version}");
-    assert!(version.starts_with("2."), "{version}");
-}
-
-/// NVIDIA's own assembler, which triton brings along, takes the kernels for every
-/// generation of GPUs.
-#[test]
-fn the_kernels_assemble() {
-    let assembler = package("triton").join("backends/nvidia/bin/ptxas");
-    for architecture in ["sm_75", "sm_80", "sm_90", "sm_100", "sm_120"] {
-        let mut command = Command::new(&assembler);
-        command.args(["-arch", architecture, KERNELS, "-o", "/dev/null"]);
-        assert!(command.status().unwrap().success(), "{architecture}");
-    }
 }

@@ -20,11 +20,18 @@ pub(crate) fn start_sum(mesh: &mut dyn Communicator, length: usize) -> Pending<B
     mesh.start(move |mesh| mesh.all_reduce(Reduce::Sum, ones.view_mut(), soon()).map(|()| ones))
 }
 
+/// The first operation of a communicator waits for its peers on the host. Later ones do not.
+pub(crate) fn connect_peers(mesh: &mut dyn Communicator) {
+    let _sum = start_sum(mesh, 8).wait().unwrap();
+    mesh.barrier(soon()).unwrap();
+}
+
 #[test]
 fn compute_runs_until_the_wait_which_does_not_block_the_host() {
     let _double = strict();
     let waited = Barrier::new(2);
     with_ranks(2, |mut mesh, _| {
+        connect_peers(&mut mesh);
         if mesh.rank() == 1 {
             waited.wait();
         }
@@ -45,6 +52,7 @@ fn a_communicator_can_wait_for_its_own_operations_only() {
     let waited = Barrier::new(2);
     with_ranks(2, |mut mesh, _| {
         let mut other = duplicate(&mut mesh);
+        connect_peers(&mut *other);
         let (sum, is_late) = (start_sum(&mut mesh, 8).wait().unwrap(), mesh.rank() == 1);
         // On rank 0 this cannot end before the barrier.
         let stalled = (!is_late).then(|| start_sum(&mut *other, 8));
@@ -137,6 +145,7 @@ fn the_double_refuses_unequal_launch_orders() {
     let _double = exclusive();
     let errors = with_ranks(2, |mut mesh, _| {
         let mut children = [duplicate(&mut mesh), duplicate(&mut mesh)];
+        children.iter_mut().for_each(|child| connect_peers(&mut **child));
         let _sum = start_sum(&mut *children[mesh.rank()], 8);
         mesh.synchronize(soon()).unwrap_err().to_string()
     });
@@ -148,10 +157,13 @@ fn a_send_in_the_double_waits_for_its_receive() {
     let _double = strict();
     let ready = Barrier::new(2);
     let errors = with_ranks(2, |mut mesh, _| {
-        let (own, until) =
-            (tensor(&mut mesh, &[1_u8]), Instant::now() + Duration::from_millis(200));
+        let (own, mut got) = (tensor(&mut mesh, &[1_u8]), tensor(&mut mesh, &[0_u8]));
+        let peer = 1 - mesh.rank();
+        mesh.send_receive(Some((peer, own.view())), Some((peer, got.view_mut())), soon()).unwrap();
+        mesh.barrier(soon()).unwrap();
         ready.wait();
-        let sent = mesh.send_receive(Some((1 - mesh.rank(), own.view())), None, until);
+        let until = Instant::now() + Duration::from_millis(200);
+        let sent = mesh.send_receive(Some((peer, own.view())), None, until);
         sent.and_then(|()| mesh.synchronize(soon())).unwrap_err()
     });
     assert!(errors.iter().any(|error| matches!(error, Error::Deadline { .. })), "{errors:?}");
