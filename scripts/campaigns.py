@@ -54,6 +54,8 @@ SECONDS: dict[str, float] = {
     "campaign_peer_1_twenty_kills": 170,
     "campaign_sec_1": 120,
     "campaign_traj_1_136_workers": 120,
+    "real_nccl::campaign::campaign_the_engine": 90,
+    "real_nccl::campaign::campaign_sharded_python": 150,
     "published_model": 170,
     "SmolLM2": 290,
     "real_trackers": 170,

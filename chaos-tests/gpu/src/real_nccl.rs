@@ -16,6 +16,8 @@ pub const CREATE: &str = "cudaMemPoolCreate";
 pub const ALLOCATE: &str = "cuMemCreate";
 /// The CUDA call with which NCCL maps a peer's buffer when it connects over NVLink.
 pub const IMPORT: &str = "cuMemImportFromShareableHandle";
+/// The CUDA call with which NCCL pins a buffer when it connects over sockets.
+pub const PIN: &str = "cudaHostAlloc.buffer";
 
 /// What happens at a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +78,11 @@ impl Nccl {
     pub fn fault(&self, gpu: usize, call: &str, nth: usize, action: Action) {
         let action = format!("{action:?}").to_lowercase();
         self.write(&format!("fault.{gpu}"), format!("{call} {nth} {action}"));
+    }
+
+    /// Withdraws a GPU's fault, if it has not happened yet.
+    pub fn disarm(&self, gpu: usize) {
+        self.fault(gpu, LAUNCH, 0, Action::Fail);
     }
 
     /// Loses the transfers of the operations that are launched from now on.

@@ -61,7 +61,7 @@ pub struct Setup {
     /// is the real engine.
     pub fake: Option<(PathBuf, Duration)>,
     /// Further arguments. The real engine trains a model of width 32 unless they name a config
-    /// file or set a `model` key other than `name`.
+    /// file or set a `model` key other than `name`. A Python script replaces the engine.
     pub arguments: Vec<String>,
     /// Further environment variables.
     pub environment: Vec<(&'static str, String)>,
@@ -418,7 +418,6 @@ fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
         .args(["run", "--min-nodes", &setup.min_nodes.to_string(), "--max-failures", "200"])
         .arg(format!("--job.dump_folder={}", folder.display()))
         .arg("--training.local_batch_size=1")
-        .arg(format!("--training.seq_len={}", setup.seq_len))
         .arg(format!("--training.steps={}", setup.steps))
         .arg(format!("--training.seed={}", setup.seed))
         .arg(format!("--checkpoint.interval={}", setup.checkpoint_interval))
@@ -429,6 +428,10 @@ fn command(setup: &Setup, folder: &Path, prefix: &[String]) -> Command {
     if !is_given("--training.global_batch_size=") {
         command.arg(format!("--training.global_batch_size={}", setup.micro_batches));
     }
+    if setup.arguments.iter().any(|argument| argument.ends_with(".py")) {
+        return command;
+    }
+    command.arg(format!("--training.seq_len={}", setup.seq_len));
     if !is_given("--training.dataset_path=") {
         command.arg(format!("--training.dataset_path={}", dataset().display()));
     }

@@ -20,6 +20,7 @@ mod portable {
 
 /// Jobs on the real NCCL, under faults.
 mod real_nccl {
+    mod campaign;
     mod conformance;
     mod job;
     mod recovery;
