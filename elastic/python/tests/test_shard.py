@@ -291,3 +291,10 @@ def test_campaign_sharding_on_the_null_cuda_runtime() -> None:
         command = [*null, *job, SCRIPTS / "on_gpu.py", "--", "shard"]
         output = Process(*command, **env, ELASTIC_TEST_PYTHON=sys.executable).finish()
         assert f"finished: step {steps}" in output and "no failures" in output
+
+
+def test_campaign_a_unit_on_another_cuda_stream_is_refused() -> None:
+    null = [ROOT / "chaos-tests/gpu/null/run.sh", sys.executable, SCRIPTS / "on_gpu.py"]
+    env = {"CUDA_VISIBLE_DEVICES": "0", "CARGO_TARGET_DIR": str(PROGRAMS.parent)}
+    job = Process(*null, "shard", "side-stream", **env, ELASTIC_TEST_PYTHON=sys.executable)
+    assert "call each unit and compute its outputs on the default CUDA stream" in job.finish(1)

@@ -16,7 +16,7 @@ from _elastic import launch
 
 from ._data import Samples
 from ._optimizers import members
-from ._process import device, manual_seed, warn
+from ._process import check_stream, device, manual_seed, warn
 from ._script import Script
 from ._streams import Streams
 
@@ -71,8 +71,7 @@ def check_model(
     if devices not in ({torch.device("cpu")}, {device()}):
         found = ", ".join(sorted(map(str, devices)))
         raise ValueError(f"the model is on {found}: move all of it to elastic.device()")
-    if devices != {torch.device("cpu")} and torch.cuda.current_stream().cuda_stream != 0:
-        raise RuntimeError("call elastic.fit on the default CUDA stream")
+    check_stream(devices.pop(), "call elastic.fit")
 
 
 def check_replica(replica: Script) -> None:

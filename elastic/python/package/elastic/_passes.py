@@ -18,6 +18,7 @@ from torch.utils.hooks import RemovableHandle
 
 from _elastic import native
 
+from ._process import check_stream
 from ._tensors import memory_of
 from ._units import Unit
 
@@ -25,6 +26,7 @@ ABSENT = (
     "with shard=True the weights exist only while `loss` runs their unit, and from on_end on: "
     "callbacks and `state` cannot use them"
 )
+ON_STREAM = "with shard=True, call each unit and compute its outputs"
 
 
 class Interrupted(BaseException):
@@ -177,6 +179,7 @@ class Passes:
 
     def need(self, at: int) -> None:
         """Makes a unit's weights ready, and starts to gather those of the next one."""
+        check_stream(self.device, ON_STREAM)
         kept = {0, at, self.current, self.ahead, *(entry[0] for entry in self.entered)}
         self.stopwatch.toggle()
         for other in self.resident - kept:
@@ -239,6 +242,7 @@ class Passes:
 
     def finish(self, at: int) -> None:
         assert self.pack is not None
+        check_stream(self.device, ON_STREAM)
         gradient = self.pack(self.units[at])
         self.collectives.finish(at, None if gradient is None else memory_of(gradient))
 

@@ -33,6 +33,12 @@ def device() -> torch.device:
     return torch.device("cuda", worker.slot if worker else 0)
 
 
+def check_stream(where: torch.device, action: str) -> None:
+    """Collectives are ordered only with the default stream."""
+    if where.type == "cuda" and torch.cuda.current_stream(where).cuda_stream != 0:
+        raise RuntimeError(f"{action} on the default CUDA stream")
+
+
 def set_script_seed(seed: int | None) -> None:
     global script_seed
     script_seed = seed

@@ -1,4 +1,4 @@
-"""on_gpu.py [shard]: a small transformer layer on the worker's GPU."""
+"""on_gpu.py [shard [side-stream]]: a small transformer layer on the worker's GPU."""
 
 import sys
 
@@ -9,14 +9,15 @@ import elastic
 
 
 def loss(model: nn.Module, batch: Tensor) -> Tensor:
-    with torch.autocast("cuda", torch.bfloat16):
+    stream = torch.cuda.Stream() if "side-stream" in sys.argv else None  # type: ignore[no-untyped-call]
+    with torch.autocast("cuda", torch.bfloat16), torch.cuda.stream(stream):
         output: Tensor = model(batch)
     return output.square().mean()
 
 
 model = nn.TransformerEncoderLayer(64, 2, 128, batch_first=True).to(elastic.device())
 optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-data, shard = torch.randn(8, 16, 64), sys.argv[1:] == ["shard"]
+data, shard = torch.randn(8, 16, 64), "shard" in sys.argv
 elastic.fit(
     model,
     optimizer,
