@@ -38,6 +38,20 @@ Block rest(const void *address) {
   return offset < block.bytes ? Block{block.bytes - offset, block.kind} : Block{0, Memory::Pageable};
 }
 
+char *reserve(size_t bytes) {
+  void *mapped = mmap(nullptr, bytes + PAGE, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (mapped == MAP_FAILED) die("an allocation", "found no address space");
+  return static_cast<char *>(mapped) + (-uintptr_t(mapped) & (PAGE - 1));
+}
+
+int charge(const char *who, size_t bytes) {
+  if (bytes > capacity() - state.used) return OUT_OF_MEMORY;
+  state.used += bytes;
+  return note("allocate %s %zu %zu", who, bytes, state.used), SUCCESS;
+}
+
+int refund(size_t bytes) { return state.used -= bytes, note("free %zu", bytes), SUCCESS; }
+
 } // namespace
 
 size_t capacity() {
@@ -52,13 +66,9 @@ size_t available() {
 
 int allocate(const char *who, void **address, size_t bytes) {
   std::lock_guard lock(state.mutex);
-  if (bytes > capacity() - state.used) return OUT_OF_MEMORY;
-  void *mapped = mmap(nullptr, bytes + PAGE, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-  if (mapped == MAP_FAILED) die(who, "found no address space");
-  char *start = static_cast<char *>(mapped) + (-uintptr_t(mapped) & (PAGE - 1));
+  if (int status = charge(who, bytes)) return status;
+  char *start = reserve(bytes);
   state.blocks[start] = {bytes, Memory::Device};
-  state.used += bytes;
-  note("allocate %s %zu %zu", who, bytes, state.used);
   *address = start;
   return SUCCESS;
 }
@@ -68,11 +78,26 @@ int release(void *address) {
   if (!address) return SUCCESS;
   std::lock_guard lock(state.mutex);
   auto block = state.blocks.extract(static_cast<char *>(address));
-  if (!block) return INVALID_VALUE;
-  state.used -= block.mapped().bytes;
-  note("free %zu", block.mapped().bytes);
-  return SUCCESS;
+  return block ? refund(block.mapped().bytes) : INVALID_VALUE;
 }
+
+// The virtual memory of libtorch's expandable segments. A page's handle is its size.
+API int cuMemAddressReserve(char **address, size_t bytes) { return *address = reserve(bytes), SUCCESS; }
+SUCCEEDS(cuMemAddressFree)
+SUCCEEDS(cuMemSetAccess)
+API int cuMemCreate(Handle *page, size_t bytes) {
+  std::lock_guard lock(state.mutex);
+  return *page = bytes, charge("libtorch", bytes);
+}
+API int cuMemRelease(Handle page) {
+  std::lock_guard lock(state.mutex);
+  return refund(page);
+}
+API int cuMemMap(char *address, size_t bytes) {
+  std::lock_guard lock(state.mutex);
+  return state.blocks.emplace(address, Block{bytes, Memory::Device}).second ? SUCCESS : INVALID_VALUE;
+}
+API int cuMemUnmap(char *address) { return unpin(address); }
 
 int pin(void *address, size_t bytes) {
   note("pin %zu", bytes);
@@ -89,8 +114,12 @@ int unpin(void *address) {
 Memory kind_of(const void *address) { return rest(address).kind; }
 
 void expect_device(const char *who, const void *address, size_t bytes) {
-  Block block = rest(address);
-  if (bytes && (block.kind != Memory::Device || block.bytes < bytes)) die(who, "is outside device memory");
+  // A tensor may span several pages of an expandable segment.
+  for (size_t checked = 0; checked < bytes;) {
+    Block block = rest(static_cast<const char *>(address) + checked);
+    if (block.kind != Memory::Device) die(who, "is outside device memory");
+    checked += block.bytes;
+  }
 }
 
 // Zeros, except for the one size that NULL_CUDA_DOWNLOAD names.

@@ -9,6 +9,9 @@ use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT};
 
 /// Makes cuBLAS deterministic; it is read when cuBLAS is first used.
 const REPEATABLE: (&str, &str) = ("CUBLAS_WORKSPACE_CONFIG", ":4096:8");
+/// With fixed segments, long sequences fragment libtorch's cache until a job that fits fails.
+/// libtorch prefers `PYTORCH_CUDA_ALLOC_CONF`, so a user's setting wins under either name.
+const ALLOCATOR: (&str, &str) = ("PYTORCH_ALLOC_CONF", "expandable_segments:True");
 
 /// The device for the worker in this slot of its node.
 pub(crate) fn device(wanted: schema::Device, slot: u32) -> Result<Device, String> {
@@ -83,8 +86,8 @@ fn choose(slot: u32, gpus: usize) -> Result<Device, String> {
 
 /// To be called before there are threads.
 pub(crate) fn prepare() {
-    let cublas = std::env::var_os(REPEATABLE.0).is_none().then_some(&REPEATABLE);
-    for (name, value) in NCCL_ENVIRONMENT.iter().chain(cublas) {
+    let unset = [REPEATABLE, ALLOCATOR].iter().filter(|(name, _)| std::env::var_os(name).is_none());
+    for (name, value) in NCCL_ENVIRONMENT.iter().chain(unset) {
         // SAFETY: nobody reads the environment meanwhile, for there is one thread.
         unsafe { std::env::set_var(name, value) };
     }

@@ -9,11 +9,11 @@ const STATE_BYTES: f64 = 16.0;
 /// Explains the allocator's `cause` for a rank that owns `parameters` parameters, and runs
 /// `round` micro-batches together.
 pub(crate) fn explain(cause: &str, parameters: usize, round: usize, config: &Config) -> String {
-    let on_gpu = cause.contains("CUDA");
-    // libtorch goes on with advice for Python programs.
-    let cause = cause.split(" If reserved but").next().unwrap_or(cause);
+    // The words of libtorch, NCCL and the driver.
+    let on_gpu = ["CUDA", "Cuda failure", "cuMem"].iter().any(|word| cause.contains(word));
     let start = ["CUDA out of memory", "can't allocate"].iter().find_map(|text| cause.find(text));
-    let cause = cause[start.unwrap_or(0)..].trim_end_matches(['.', ' ']);
+    let cause = cause[start.unwrap_or(0)..].lines().next().unwrap_or_default();
+    let cause = cause.trim_end_matches(['.', ' ']);
 
     let training = &config.training;
     let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
