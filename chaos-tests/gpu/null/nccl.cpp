@@ -8,6 +8,9 @@ namespace {
 
 // What NCCL allocates at the first transfer with a peer on its node: 12 MiB on 32 channels.
 constexpr size_t PEER_BYTES = 384 << 20;
+// And for the ring, at the first collective.
+constexpr size_t RING_BYTES = 288 << 20;
+constexpr int RING = -1;
 
 struct Comm {
   int size;
@@ -45,10 +48,16 @@ int transfer(const char *name, const void *buffer, size_t count, int dtype, Comm
   return operate(name, buffer, count, dtype, comm, stream, peer);
 }
 
+int collective(const char *name, const void *buffer, size_t count, int dtype, Comm *comm, Handle stream, int root = 0) {
+  void *&connection = comm->buffers[RING];
+  if (comm->size > 1 && !connection && allocate("nccl", &connection, RING_BYTES)) return UNHANDLED_CUDA_ERROR;
+  return operate(name, buffer, count, dtype, comm, stream, root);
+}
+
 } // namespace
 
 API int ncclGetVersion(int *version) { return *version = 22809, 0; }
-API const char *ncclGetErrorString(int status) { return status == INVALID_ARGUMENT ? "invalid argument" : "out of memory"; }
+API const char *ncclGetErrorString(int status) { return status == INVALID_ARGUMENT ? "invalid argument" : "Cuda failure 2 'out of memory'"; }
 API const char *ncclGetLastError() { return ""; }
 SUCCEEDS(ncclGetUniqueId)
 SUCCEEDS(ncclGroupStart)
@@ -66,17 +75,17 @@ API int ncclRecv(void *to, size_t count, int dtype, int peer, Comm *comm, Handle
   return transfer("receive", to, count, dtype, comm, stream, peer);
 }
 API int ncclBroadcast(void *, void *to, size_t count, int dtype, int root, Comm *comm, Handle stream) {
-  return operate("broadcast", to, count, dtype, comm, stream, root);
+  return collective("broadcast", to, count, dtype, comm, stream, root);
 }
 API int ncclReduce(void *from, void *, size_t count, int dtype, int, int root, Comm *comm, Handle stream) {
-  return operate("reduce", from, count, dtype, comm, stream, root);
+  return collective("reduce", from, count, dtype, comm, stream, root);
 }
 API int ncclAllGather(void *from, void *, size_t count, int dtype, Comm *comm, Handle stream) {
-  return operate("all-gather", from, count, dtype, comm, stream);
+  return collective("all-gather", from, count, dtype, comm, stream);
 }
 API int ncclAllReduce(void *, void *to, size_t count, int dtype, int, Comm *comm, Handle stream) {
-  return operate("all-reduce", to, count, dtype, comm, stream);
+  return collective("all-reduce", to, count, dtype, comm, stream);
 }
 API int ncclReduceScatter(void *, void *to, size_t count, int dtype, int, Comm *comm, Handle stream) {
-  return operate("reduce-scatter", to, count, dtype, comm, stream);
+  return collective("reduce-scatter", to, count, dtype, comm, stream);
 }

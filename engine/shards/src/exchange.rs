@@ -8,7 +8,7 @@
 use std::{collections::VecDeque, ops::Range, time::Instant};
 
 use job::{mesh::Mesh, peers, plan::Shard};
-use transport::collective::{Communicator, CopyGuard, Pending};
+use transport::collective::{Communicator, CopyGuard, CopyStream, Pending};
 
 use crate::{Buffer, Result, Sharded, layout::Layout, placement::Portion, spares::Spares};
 
@@ -20,6 +20,8 @@ const IN_FLIGHT: usize = 2;
 pub struct Exchange<B: Buffer> {
     device: B::Device,
     deadline: Instant,
+    /// Otherwise the directions travel.
+    is_gradient: bool,
     /// For each [`peers::Round`], the routes to a holder and from an owner.
     routes: Vec<[Option<Route>; 2]>,
     /// The buckets that may leave early, and how many of those, from the last on, have left.
@@ -77,6 +79,7 @@ impl<B: Buffer> Exchange<B> {
         Ok(Self {
             device,
             deadline,
+            is_gradient: true,
             routes: routes.collect::<Result<_>>()?,
             buckets,
             sent: 0,
@@ -125,6 +128,30 @@ impl<B: Buffer> Exchange<B> {
         spares.settled().map(drop)
     }
 
+    /// Exchanges `own` directions instead of a gradient, and returns those of the copies once they
+    /// have arrived. They cover a `part` of each shard. The exchange must not overlap.
+    #[doc(hidden)]
+    pub fn directions(
+        mut self,
+        (own, kind): (&Sharded<B>, B::Kind),
+        part: impl Fn(&Portion) -> Portion,
+        spares: &mut Spares<B>,
+        world: &mut dyn Communicator,
+    ) -> Result<Vec<Sharded<B>>> {
+        spares.open_directions(&part, (kind, self.device))?;
+        self.is_gradient = false;
+        self.routes.iter_mut().flatten().flatten().for_each(|route| route.late = part(&route.late));
+        let deadline = self.deadline;
+        self.finish(own, spares, world)?;
+        world.synchronize(deadline)?;
+        let arrived = |shard| {
+            let inbox = spares.inbox(shard)?;
+            inbox.stream.iter().try_for_each(CopyStream::synchronize)?;
+            inbox.of(false).to_device(B::HOST)
+        };
+        spares.shards().map(arrived).collect()
+    }
+
     /// What to send and what to receive, cut in the same way at both ends.
     fn pieces(&self, round: usize, part: impl Fn(&Route) -> &Portion) -> [Vec<Range<usize>>; 2] {
         let most = B::piece_len(self.device);
@@ -148,16 +175,19 @@ impl<B: Buffer> Exchange<B> {
         let [holder, owner] = self.routes[round].each_ref().map(|of| of.as_ref().map(|of| of.rank));
         let shard = self.routes[round][1].as_ref().map(|owner| owner.shard);
         let (mut sends, mut receives) = (sends.into_iter(), receives.into_iter());
-        let deadline = self.deadline;
+        let (deadline, is_gradient) = (self.deadline, self.is_gradient);
         while sends.len() + receives.len() > 0 {
             self.download_until(IN_FLIGHT - 1, spares, world)?;
             let (sent, elements) = (sends.next(), shard.zip(receives.next()));
             let mut received = match &elements {
                 None => None,
-                Some((_, to)) if self.device != B::HOST => {
-                    Some(B::empty(to.len(), B::F32, self.device)?)
+                Some((shard, to)) if self.device != B::HOST => {
+                    let kind = spares.inbox(*shard)?.of(is_gradient).at(to)?.kind();
+                    Some(B::empty(to.len(), kind, self.device)?)
                 }
-                Some((shard, to)) => Some(spares.inbox_from(*shard, bucket)?.gradient.at(to)?),
+                Some((shard, to)) => {
+                    Some(spares.inbox_from(*shard, bucket)?.of(is_gradient).at(to)?)
+                }
             };
             let pending = world.start(move |comm| {
                 let from = sent.as_ref().map(B::view).transpose()?;
@@ -191,7 +221,7 @@ impl<B: Buffer> Exchange<B> {
             };
             let inbox = spares.inbox_from(shard, bucket)?;
             let Some(stream) = &inbox.stream else { continue };
-            if inbox.pinned.is_none() {
+            if inbox.pinned.iter().any(Option::is_none) {
                 // The download will block, without a deadline.
                 world.synchronize(self.deadline)?;
             }
@@ -199,7 +229,7 @@ impl<B: Buffer> Exchange<B> {
                 self.downloading.pop_front();
             }
             stream.follow_compute()?;
-            let mut to = inbox.gradient.at(&elements)?;
+            let mut to = inbox.of(self.is_gradient).at(&elements)?;
             // SAFETY: the last update is past these elements, and the next one starts after the
             // vote. The inbox drops its stream first, and `staged` is dropped after its guard.
             unsafe { stream.download(staged.view()?, to.view_mut()?.host()?)? };

@@ -41,13 +41,17 @@ pub struct Spares<B> {
 
 /// An owner's gradient. The order of the fields is the order in which they must be dropped.
 pub struct Inbox<B> {
-    /// On a GPU, the stream that writes to `gradient`.
+    /// On a GPU, the stream that writes to the buffers.
     pub(crate) stream: Option<CopyStream>,
-    /// Keeps `gradient` pinned.
-    pub(crate) pinned: Option<Box<dyn Send + Sync>>,
+    /// Keeps the buffers pinned; `None` for one that could not be, whose downloads block.
+    pub(crate) pinned: Vec<Option<Pin>>,
     /// In host memory.
     pub gradient: Sharded<B>,
+    /// What the update needs besides the gradient, such as Muon's directions.
+    pub(crate) directions: Option<Sharded<B>>,
 }
+
+type Pin = Box<dyn Send + Sync>;
 
 /// An optimizer step on a copy. It takes the last bucket first, as the backward pass does.
 #[derive(Debug)]
@@ -98,6 +102,18 @@ impl<B: Buffer> Spares<B> {
             if !self.inboxes.contains_key(shard) {
                 self.inboxes.insert(*shard, Inbox::new(copy.weights.portion(), device)?);
             }
+        }
+        Ok(())
+    }
+
+    /// Makes room for the directions of each copy: the `part` of its elements that has any.
+    pub(crate) fn open_directions(
+        &mut self,
+        part: impl Fn(&Portion) -> Portion,
+        (kind, device): (B::Kind, B::Device),
+    ) -> Result<()> {
+        for inbox in self.inboxes.values_mut().filter(|inbox| inbox.directions.is_none()) {
+            inbox.directions = Some(inbox.buffer(&part(inbox.gradient.portion()), kind, device)?);
         }
         Ok(())
     }
@@ -184,22 +200,38 @@ fn no_thread(error: impl fmt::Display) -> Error {
 }
 
 impl<B: Buffer> Inbox<B> {
+    /// The buffer of the gradient, or that of the directions.
+    pub(crate) fn of(&self, is_gradient: bool) -> &Sharded<B> {
+        self.directions.as_ref().filter(|_| !is_gradient).unwrap_or(&self.gradient)
+    }
+
     fn new(portion: &Portion, device: B::Device) -> Result<Self> {
-        let (mut whole, mut end) = (B::empty(portion.len(), B::F32, B::HOST)?, 0);
+        let stream = B::kernels(device)?.map(|context| context.gpu.copy_stream()).transpose()?;
+        let mut inbox =
+            Self { stream, pinned: Vec::new(), gradient: Sharded::default(), directions: None };
+        inbox.gradient = inbox.buffer(portion, B::F32, device)?;
+        Ok(inbox)
+    }
+
+    /// Host memory for downloads from `device`, which the caller must store in this inbox.
+    fn buffer(
+        &mut self,
+        portion: &Portion,
+        kind: B::Kind,
+        device: B::Device,
+    ) -> Result<Sharded<B>> {
+        let (mut whole, mut end) = (B::empty(portion.len(), kind, B::HOST)?, 0);
         let part = |range: &Range<usize>| {
             end += range.len();
             whole.slice(end - range.len()..end)
         };
         let buffers = portion.ranges().iter().map(part).collect::<Result<_, _>>()?;
-        let gradient = Sharded::new(portion.clone(), buffers);
-        let Some(context) = B::kernels(device)? else {
-            return Ok(Self { stream: None, pinned: None, gradient });
-        };
-        let stream = Some(context.gpu.copy_stream()?);
-        // SAFETY: `gradient` keeps the memory alive until after the guard is dropped.
-        // Without a guard, downloads block.
-        let pinned = unsafe { context.gpu.pin(whole.view_mut()?.host()?) }.ok();
-        Ok(Self { stream, pinned: pinned.map(|guard| Box::new(guard) as _), gradient })
+        if let Some(context) = B::kernels(device)?.filter(|_| !whole.is_empty()) {
+            // SAFETY: the inbox keeps the memory alive until after the guard is dropped.
+            let pinned = unsafe { context.gpu.pin(whole.view_mut()?.host()?) }.ok();
+            self.pinned.push(pinned.map(|guard| Box::new(guard) as _));
+        }
+        Ok(Sharded::new(portion.clone(), buffers))
     }
 }
 

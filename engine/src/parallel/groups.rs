@@ -284,10 +284,11 @@ impl ParallelContext {
         if let Some(mut contact) = contact {
             let [data, reduce_scatter, all_reduce, pipeline, context, tensor, dense, inner, outer] =
                 &mut comms;
-            match reduce_scatter.as_mut().or(data.as_mut()) {
-                Some(gradients) => contact.gradients(gradients.as_mut())?,
-                None => contact.gradients(world)?,
+            let data = data.as_mut().map_or(&mut *world, |data| data.as_mut());
+            if self.mesh.cuts() > 1 {
+                contact.weights(data)?;
             }
+            contact.gradients(reduce_scatter.as_mut().map_or(data, |own| own.as_mut()))?;
             for comm in [all_reduce, context, tensor, inner, outer].into_iter().flatten() {
                 contact.reducers(comm.as_mut())?;
             }
@@ -438,6 +439,13 @@ struct Contact {
 }
 
 impl Contact {
+    /// An all-gather uses a ring, and evens out unequal shards between neighbors.
+    fn weights(&mut self, comm: &mut dyn Communicator) -> Result<(), collective::Error> {
+        let one_each = slots((0..comm.size()).map(|_| 1));
+        comm.all_gather(self.received.view_mut()?, &one_each, self.deadline)?;
+        self.neighbors(comm, false)
+    }
+
     /// FSDP's ordered reduce-scatter reaches only the peers of its hops.
     fn gradients(&mut self, comm: &mut dyn Communicator) -> Result<(), collective::Error> {
         let Some(teams) = &self.teams else { return self.reducers(comm) };

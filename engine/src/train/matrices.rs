@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, ops::Range, time::Instant};
 
 use job::{mesh::Mesh, peers};
-use shards::Buffer as _;
+use shards::exchange::Exchange;
 use tch::{Device, Kind, Tensor};
 use transport::collective::Communicator;
 
@@ -110,12 +110,29 @@ impl Plan {
         }
         Self(rounds)
     }
+
+    /// Makes NCCL allocate the buffers of this rank's peers now, before memory is checked.
+    pub(super) fn connect_peers(
+        &self,
+        comm: &mut dyn Communicator,
+        device: Device,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let mut counts = vec![0; comm.size()];
+        let pieces = self.0.iter().flat_map(|round| round.given.iter().chain(&round.taken));
+        pieces.for_each(|(rank, _)| counts[*rank] = 1);
+        let splits = Vec::from_iter(consecutive(counts.into_iter()));
+        let sent = Flat::empty(comm.size(), Kind::BFloat16, device)?.filled(0.0)?;
+        let mut received = Flat::empty(comm.size(), Kind::BFloat16, device)?;
+        comm.all_to_all(sent.view()?, &splits, received.view_mut()?, &splits, deadline)?;
+        Ok(comm.synchronize(deadline)?)
+    }
 }
 
 impl Engine {
     /// All ranks call it together. `partners` are those of this rank's peer copies.
     pub(super) fn directions(
-        &self,
+        &mut self,
         (update, gradient): (Update, &Sharded),
         partners: &[peers::Round],
         comm: &mut dyn Communicator,
@@ -124,7 +141,16 @@ impl Engine {
     ) -> Result<Directions, Error> {
         let (Plan(rounds), device) =
             (self.matrices.as_ref().ok_or(Error::NotEntered)?, self.config.device.torch());
-        let (packed, own) = self.room_for_directions(gradient.portion(), device)?;
+        let (optimizers, layout) = (&self.optimizers, &self.layout);
+        let with_rule = |portion: &Portion| {
+            let slices = portion.slices(layout).map(|(_, slice)| slice);
+            let has_rule = |param| optimizers.of(param).optimizer.matrix_rule().is_some();
+            Portion::new(slices.filter(|of| has_rule(of.param)).map(|of| of.elements))
+        };
+        let portion = with_rule(gradient.portion());
+        let room = |range: &Range<usize>| Flat::empty(range.len(), Kind::BFloat16, device);
+        let parts = portion.ranges().iter().map(room).collect::<Result<_, _>>()?;
+        let own = Sharded::new(portion, parts);
         for Round { given, taken, communicates } in rounds {
             let mut given = Packed::new(given, comm.size(), device)?;
             for (piece, part) in &mut given.parts {
@@ -138,6 +164,10 @@ impl Engine {
                 given.send(&mut taken, comm, deadline)?;
                 self.transform(&taken, abort)?;
                 taken.send(&mut given, comm, deadline)?;
+                if self.options.cpu_offload {
+                    // The next round's upload blocks, without a deadline.
+                    comm.synchronize(deadline)?;
+                }
             } else {
                 self.transform(&given, abort)?;
             }
@@ -145,15 +175,15 @@ impl Engine {
                 own.at(&piece.elements)?.copy_from(part)?;
             }
         }
-        let mut copies = Vec::new();
-        for partners in partners {
-            let mesh = self.place()?.mesh;
-            let shard = partners.owner.map(|owner| mesh.shard(owner));
-            let portion = shard.map(|shard| self.placement.portion(shard)).unwrap_or_default();
-            let (received, copy) = self.room_for_directions(&portion, Device::Cpu)?;
-            pass_on(&packed, &received, partners, comm, deadline)?;
-            copies.push(copy);
-        }
+        let (held, place) = ((&**layout, gradient.portion()), (self.place()?.mesh, device));
+        let spares = &mut self.state.store.spares;
+        // ST-2: this also waits for the all-to-alls.
+        let copies = Exchange::new(partners, held, spares, place, false, deadline)?.directions(
+            (&own, Kind::BFloat16),
+            with_rule,
+            spares,
+            comm,
+        )?;
         Ok(Directions { own, copies })
     }
 
@@ -180,50 +210,6 @@ impl Engine {
         let rule = self.optimizers.of(piece.matrix.0).optimizer.matrix_rule();
         rule.ok_or_else(|| model::Error::torch("a matrix has no rule"))
     }
-
-    /// One buffer, and the same memory by position in the layout.
-    fn room_for_directions(
-        &self,
-        portion: &Portion,
-        device: Device,
-    ) -> Result<(Flat, Sharded), model::Error> {
-        let slices = portion.slices(&self.layout).map(|(_, slice)| slice);
-        let has_rule = |param| self.optimizers.of(param).optimizer.matrix_rule().is_some();
-        let portion = Portion::new(slices.filter(|of| has_rule(of.param)).map(|of| of.elements));
-        let all = Flat::empty(portion.len(), Kind::BFloat16, device)?;
-        let parts = consecutive(portion.ranges().iter().map(Range::len)).map(|at| all.slice(at));
-        let parts = parts.collect::<Result<_, _>>()?;
-        Ok((all, Sharded::new(portion, parts)))
-    }
-}
-
-/// Sends a shard's directions to the holder of its copy, and receives those of a copy here.
-fn pass_on(
-    own: &Flat,
-    copy: &Flat,
-    partners: &peers::Round,
-    comm: &mut dyn Communicator,
-    deadline: Instant,
-) -> Result<(), Error> {
-    let device = own.device();
-    let [holder, owner] = [partners.holder, partners.owner].map(|rank| rank.map(|at| at as usize));
-    let (most, to_send) = (Flat::piece_len(device), holder.map_or(0, |_| own.len()));
-    for start in (0..to_send.max(copy.len())).step_by(most) {
-        let piece = |of: &Flat, length: usize| {
-            (start < length).then(|| of.slice(start..length.min(start + most))).transpose()
-        };
-        let (sent, place) = (piece(own, to_send)?, piece(copy, copy.len())?);
-        let staged = place.as_ref().map(|place| Flat::empty(place.len(), place.kind(), device));
-        let mut staged = staged.transpose()?;
-        let from = sent.as_ref().map(Flat::view).transpose()?;
-        let to = staged.as_mut().map(Flat::view_mut).transpose()?;
-        comm.send_receive(holder.zip(from), owner.zip(to), deadline)?;
-        comm.synchronize(deadline)?;
-        if let Some((mut place, staged)) = place.zip(staged) {
-            place.copy_from(&staged)?;
-        }
-    }
-    Ok(())
 }
 
 /// The boxes of the matrices that a portion has.
@@ -291,8 +277,8 @@ impl<'a> Packed<'a> {
         comm: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<(), Error> {
-        comm.all_to_all(self.all.view()?, &self.splits, to.all.view_mut()?, &to.splits, deadline)?;
-        Ok(comm.synchronize(deadline)?)
+        let (sent, received) = (self.all.view()?, to.all.view_mut()?);
+        Ok(comm.all_to_all(sent, &self.splits, received, &to.splits, deadline)?)
     }
 }
 

@@ -331,7 +331,10 @@ impl Engine {
     ) -> Result<(), Error> {
         self.check_mesh(comm)?;
         let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
-        parallel.connect_peers(comm, (self.config.device, self.options.reduction), deadline)
+        let device = self.config.device;
+        parallel.connect_peers(comm, (device, self.options.reduction), deadline)?;
+        let plan = self.matrices.as_ref().filter(|_| comm.is_stream_ordered());
+        plan.map_or(Ok(()), |plan| plan.connect_peers(comm, device.torch(), deadline))
     }
 
     /// Open(s) to Prepared(s): computes this rank's micro-batches, sums the

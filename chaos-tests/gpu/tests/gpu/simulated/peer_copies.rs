@@ -71,3 +71,30 @@ fn peer_1_a_copy_follows_muon_with_and_without_cpu_offload() {
         lose_half_with(&mut ranks, &one_turn(), Mesh::fsdp(2), options);
     }
 }
+
+#[test]
+fn peer_1_muon_waits_once_for_the_directions_of_a_copy() {
+    let (mut ranks, mut base) = (Ranks::spawn(2), one_turn());
+    base.model.n_layers = 8;
+    let [adamw, muon] = [false, true].map(|muon| {
+        ranks.begin(&Mesh::fsdp(2).apply(&base), Options { muon, ..DEFAULTS }, 2);
+        ranks.run(&Request::Protect);
+        ranks.step();
+        ranks.count(Ranks::step).remove(0)
+    });
+    let more = muon.since(&adamw);
+    muon.assert_no_misuse();
+    assert!(more[Downloaded] > parameters(&base) / 2, "{more:?}");
+    assert_eq!([more[HostWaits], more[Pageable]], [1, 0], "{more:?}");
+}
+
+#[test]
+fn muon_does_not_wait_for_its_all_to_alls() {
+    let mut ranks = Ranks::spawn(2);
+    ranks.begin(&Mesh::fsdp(2).apply(&one_turn()), Options { muon: true, ..DEFAULTS }, 2);
+    // The last two operations of a step gather the matrices and scatter their directions.
+    let last = ranks.count(Ranks::step)[0][NcclGroups];
+    ranks.join(2);
+    ranks.run(&Request::Inject(format!("hangs@{}", last - 2)));
+    ranks.hang_until(&Request::Vote, |rank: &Counters| rank[NcclGroups] >= last);
+}
