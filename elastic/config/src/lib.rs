@@ -28,6 +28,7 @@ mod manual;
 mod memory;
 mod model;
 pub mod model_json;
+mod muon;
 mod node_loss;
 mod parallel;
 mod parts;

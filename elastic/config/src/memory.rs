@@ -68,7 +68,7 @@ impl Config {
     pub fn check_usable_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<(), String> {
         let nodes = mesh.ranks().div_ceil(self.elastic.nproc_per_node);
         let capacity = Capacity { host: f64::INFINITY, gpu: usable as f64 };
-        let Some(needs) = excess(&memory_parts(self.rank_memory(mesh)?), capacity.gpu, nodes)
+        let Some(needs) = excess(&memory_parts(self.least_memory(mesh)?), capacity.gpu, nodes)
         else {
             return Ok(());
         };
@@ -102,7 +102,14 @@ impl Config {
         } else {
             run.memory(mesh)
         };
-        Ok(self.frozen(mesh).added_to(trained, 1))
+        Ok(self.frozen(mesh).added_to(self.with_muon(&run, mesh, trained), 1))
+    }
+
+    /// What a rank needs on any GPU and with any documents. Only this may refuse a job.
+    fn least_memory(&self, mesh: Mesh) -> Result<Memory, String> {
+        let run = self.trained_cost(mesh)?;
+        let trained = run.least_gpu_memory(mesh, self.gpu_options());
+        Ok(self.frozen(mesh).added_to(self.with_muon(&run, mesh, trained), 1))
     }
 
     fn fits(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<(), String> {
@@ -141,7 +148,7 @@ impl Config {
                 frozen.added_to(run.memory_of_ranks(mesh, workers), workers.min(mesh.ranks()));
             return Ok(on_host(&memory_parts(memory)));
         }
-        let on_gpu = memory_parts(self.rank_memory(mesh)?);
+        let on_gpu = memory_parts(self.least_memory(mesh)?);
         if let Some(needs) = excess(&on_gpu, capacity.gpu, nodes) {
             let size = bytes(capacity.gpu as u64);
             return Ok(Some(format!(
@@ -273,6 +280,16 @@ mod tests {
                     training.mixed_precision_param=bf16 activation_checkpoint.mode=full";
         assert_eq!(refusal((8.0, 24.0), (1, 1), keys), "");
         check(&refusal((8.0, 16.0), (1, 1), keys), "not enough GPU", "set quantize.base = \"nf4\"");
+    }
+
+    /// The peak is 44 GB on an H100 with one document per sequence, and 37 GB without that workspace.
+    #[test]
+    fn a_workspace_that_depends_on_the_gpu_and_the_data_refuses_no_job() {
+        let keys = "elastic.device=cuda model.n_layers=2 model.vocab_size=16384 \
+                    training.seq_len=131072 training.local_batch_size=1 parallelism.sharding=fsdp \
+                    training.mixed_precision_param=bf16 activation_checkpoint.mode=full";
+        assert_eq!(refusal((64.0, 40.0), (1, 1), keys), "");
+        check(&refusal((64.0, 36.0), (1, 1), keys), "not enough GPU", "");
     }
 
     #[test]

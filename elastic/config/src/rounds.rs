@@ -7,7 +7,7 @@ use job::{
     stragglers::Workload,
 };
 
-use super::{Config, memory::HEADROOM};
+use super::{Config, memory::HEADROOM, schema::Algorithm};
 
 /// The part of a device's spare memory that rounds may take. The rest is for errors of the
 /// estimate, which grow with the round, and for fragmentation.
@@ -57,6 +57,38 @@ impl Config {
     pub fn planned_memory(&self, run: &Run, mesh: Mesh) -> Memory {
         let gpu = self.uses_gpus().then(|| self.gpu_options());
         let trained = run.memory_in_rounds(mesh, gpu, self.planned_round_size(run, mesh));
-        self.frozen(mesh).added_to(trained, 1)
+        self.frozen(mesh).added_to(self.with_muon(run, mesh, trained), 1)
+    }
+
+    /// About what NCCL allocates on an H100 with NVLink, as counted for NCCL 2.28 with 32 channels.
+    #[doc(hidden)]
+    pub fn nccl_bytes(&self, mesh: Mesh) -> f64 {
+        // MiB for a communicator, for its ring, and for each peer on the node that it sends to.
+        let (base, ring, peer) = (196_u64, 288, 384_u64);
+        let near =
+            |size: u32, stride: u32| size.min(self.elastic.nproc_per_node / stride).max(1) - 1;
+        let group = |size: u32, stride, ring: u64, most: u32| {
+            if size > 1 { base + ring + peer * u64::from(near(size, stride).min(most)) } else { 0 }
+        };
+        // An ordered sum sends to every peer. A ring evens out shards between neighbors.
+        let (summing_ring, summed) =
+            if self.gpu_options().fast_reduction { (ring, 2) } else { (0, u32::MAX) };
+        let Mesh { stages, replicas, shards, context, tensor, .. } = mesh;
+        let data = match self.sharding().cuts_gradients() {
+            true => {
+                group(mesh.cuts(), tensor, ring, 2)
+                    + group(mesh.cuts(), tensor, summing_ring, summed)
+                    + group(replicas, mesh.cuts() * tensor, ring, summed)
+            }
+            false => group(replicas * shards, context * tensor, ring, summed),
+        };
+        let muon =
+            if self.optimizer.name == Algorithm::Muon { mesh.ranks() / mesh.copies() } else { 1 };
+        let mebibytes = group(mesh.ranks(), 1, 0, muon - 1)
+            + data
+            + group(stages, mesh.ranks() / stages, 0, 2)
+            + group(context, tensor, ring, summed)
+            + group(tensor, 1, ring, summed);
+        (mebibytes << 20) as f64
     }
 }

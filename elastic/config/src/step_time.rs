@@ -21,7 +21,9 @@ impl Config {
         work.round_size = size;
         work.frozen = self.uses_lora();
         work.peer_copies = self.copy_cost(run, mesh).map_or(0, |cost| cost.copies);
-        Some(run.step_time(mesh, &work, &Rates::H100))
+        let mut time = run.step_time(mesh, &work, &Rates::H100);
+        time.muon = self.muon_seconds(mesh, work.peer_copies, &Rates::H100).unwrap_or(0.0);
+        Some(time)
     }
 
     /// The share of the matmuls' weights that are multiplied in float8.

@@ -6,6 +6,8 @@
 //! tensors that autograd keeps of a block (counted from its operations), per
 //! micro-batch in flight; small buffers are left out.
 
+#[doc(hidden)]
+pub mod attention;
 mod gpu;
 mod peak;
 mod rounds;

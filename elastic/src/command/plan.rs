@@ -100,6 +100,7 @@ fn figures(config: &Config, run: &Run, mesh: Mesh) -> serde_json::Value {
         "micro_batches": run.micro_batches,
         "micro_batches_per_round": round,
         "device_bytes_per_rank": config.planned_memory(run, mesh).total() as u64,
+        "nccl_bytes_per_rank": config.uses_gpus().then(|| config.nccl_bytes(mesh) as u64),
         "sent_bytes_per_step": (traffic.total() + frozen.gathered) as u64,
         "pipeline_bubble": run.bubble(mesh),
         "checkpoint_bytes": run.checkpoint_bytes() as u64,
@@ -158,6 +159,7 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     if config.uses_gpus() {
         breakdown("GPU memory per rank", &memory_parts(memory));
         breakdown("host memory per rank", &config.host_parts(run, mesh));
+        line("NCCL's GPU buffers", format!("about {} per rank", size(config.nccl_bytes(mesh))));
     } else {
         breakdown("host memory per rank", &memory_parts(memory));
     }
@@ -242,8 +244,8 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
         }
     }
     if config.uses_gpus() {
-        out += "\nGPU memory counts the tensors that are live at the peak, which may come before any \
-                gradient exists.\nLeave room for the CUDA context, NCCL buffers and fragmentation.\n";
+        out += "\nGPU memory counts the live tensors on an H100 at the peak, which may come before any \
+                gradient exists.\nLeave room for NCCL's buffers, the CUDA context and fragmentation.\n";
         out += "The step time is a roofline estimate that has not been checked on GPUs.\n";
     }
     if mesh.stages > 1 {
@@ -334,6 +336,16 @@ mod tests {
         assert!(plan_of(&["--json"]).expect("a plan").contains(r#""estimated_step": null"#));
     }
 
+    /// The real NCCL 2.28.9 held 1,644 MiB on 2 ranks, and up to 4,332 MiB on 8.
+    #[test]
+    fn a_plan_counts_nccls_buffers() {
+        for (ranks, size) in
+            [("--gpus-per-node=2", "about 1.7 GB"), ("--gpus-per-node=8", "about 4.5 GB")]
+        {
+            check(&LLAMA_8B.split_whitespace().chain([ranks]).collect::<Vec<_>>(), &[size]);
+        }
+    }
+
     #[test]
     fn a_plan_counts_the_micro_batches_that_run_together() {
         let figures = |keys: &str| {
@@ -375,6 +387,7 @@ mod tests {
         for (name, arguments) in [
             ("host_optimizer", "--nodes=2"),
             ("host_optimizer", "--training.enable_cpu_offload=true"),
+            ("muon", "--optimizer.name=Muon"),
             ("bubble", "--parallelism.pipeline_parallel_degree=2"),
         ] {
             assert!(part(name, "") == 0.0 && part(name, arguments) > 0.0, "{arguments}");
@@ -424,11 +437,11 @@ mod tests {
     #[test]
     fn large_models_fit_where_they_are_trained() {
         for (dim, layers, heads, nodes, tensor, stages, expected) in [
-            (4096, 32, 32, 1, 1, 1, ["dp_shard 8", "13.3 GB per rank", "per rank         16.1 GB"]),
-            (5120, 40, 40, 1, 2, 1, ["dp_shard 4", "25.7 GB per rank", "per rank         28.0 GB"]),
-            (6144, 44, 48, 2, 4, 1, ["dp_shard 4", "20.3 GB per rank", "per rank         22.3 GB"]),
-            (8192, 48, 64, 4, 4, 2, ["dp_shard 4", "19.5 GB per rank", "per rank         31.9 GB"]),
-            (8192, 80, 64, 8, 8, 2, ["dp_shard 4", "16.2 GB per rank", "per rank         25.3 GB"]),
+            (4096, 32, 32, 1, 1, 1, ["dp_shard 8", "13.3 GB per rank", "per rank         16.0 GB"]),
+            (5120, 40, 40, 1, 2, 1, ["dp_shard 4", "25.7 GB per rank", "per rank         27.8 GB"]),
+            (6144, 44, 48, 2, 4, 1, ["dp_shard 4", "20.3 GB per rank", "per rank         22.2 GB"]),
+            (8192, 48, 64, 4, 4, 2, ["dp_shard 4", "19.5 GB per rank", "per rank         32.1 GB"]),
+            (8192, 80, 64, 8, 8, 2, ["dp_shard 4", "16.2 GB per rank", "per rank         25.4 GB"]),
             (
                 12288,
                 96,
@@ -436,7 +449,7 @@ mod tests {
                 16,
                 8,
                 4,
-                ["dp_shard 4", "21.8 GB per rank", "per rank         41.2 GB"],
+                ["dp_shard 4", "21.8 GB per rank", "per rank         41.3 GB"],
             ),
         ] {
             let keys = format!(

@@ -3,7 +3,7 @@
 //! Only tensors are counted: the CUDA context, NCCL's buffers, library workspaces and
 //! fragmentation come on top.
 
-use super::{F32, Memory, Run};
+use super::{F32, Memory, Run, attention::SMS};
 use crate::mesh::Mesh;
 
 /// The settings that change what a GPU holds.
@@ -16,11 +16,17 @@ pub struct GpuOptions {
 }
 
 impl Run {
-    /// What the fullest GPU holds at its peak.
+    /// What the fullest GPU holds at its peak, if it is an H100 and each sequence is one document.
     #[must_use]
     pub fn gpu_memory(&self, mesh: Mesh, options: GpuOptions) -> Memory {
-        let peaks = (0..mesh.stages).map(|stage| self.peak(mesh, stage, Some(options)));
-        peaks.max_by(|a, b| a.total().total_cmp(&b.total())).unwrap_or_default()
+        self.fullest(mesh, Some(options), SMS)
+    }
+
+    /// [`Self::gpu_memory`] with the smallest workspace that attention has on any GPU and data.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn least_gpu_memory(&self, mesh: Mesh, options: GpuOptions) -> Memory {
+        self.fullest(mesh, Some(options), 1)
     }
 
     /// Host bytes of a rank's master weights and both moments, with CPU offload.

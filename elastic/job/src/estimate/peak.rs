@@ -2,7 +2,7 @@
 //!
 //! A backward pass frees activations as it allocates gradients, so the peak is at one of its ends.
 
-use super::{F32, GpuOptions, IDLE_WEIGHTS, Memory, Run};
+use super::{F32, GpuOptions, IDLE_WEIGHTS, Memory, Run, attention::SMS};
 use crate::{
     mesh::Mesh, pipeline::Schedule, recompute::Keeps, shares::cover, spec::Sharding,
     stragglers::Workload,
@@ -23,7 +23,14 @@ struct Dealt {
 impl Run {
     /// What a rank of a stage holds at its peak; on a CPU if `gpu` is `None`.
     pub(super) fn peak(&self, mesh: Mesh, stage: u32, gpu: Option<GpuOptions>) -> Memory {
-        self.peak_of(mesh, stage, gpu, &self.dealt(mesh, &self.even(mesh), SEARCHED_RANKS))
+        self.peak_of(mesh, stage, (gpu, SMS), &self.dealt(mesh, &self.even(mesh), SEARCHED_RANKS))
+    }
+
+    /// The largest peak of any stage, on GPUs with so many `sms`.
+    pub(super) fn fullest(&self, mesh: Mesh, gpu: Option<GpuOptions>, sms: i64) -> Memory {
+        let dealt = self.dealt(mesh, &self.even(mesh), SEARCHED_RANKS);
+        let peaks = (0..mesh.stages).map(|stage| self.peak_of(mesh, stage, (gpu, sms), &dealt));
+        peaks.max_by(|a, b| a.total().total_cmp(&b.total())).unwrap_or_default()
     }
 
     /// The bytes by which `workload` raises the peak of the fullest rank over that of equal
@@ -33,7 +40,7 @@ impl Run {
         let [uneven, even] = [workload, &self.even(mesh)].map(|workload| {
             let dealt = self.dealt(mesh, workload, usize::MAX);
             let peaks =
-                (0..mesh.stages).map(|stage| self.peak_of(mesh, stage, gpu, &dealt).total());
+                (0..mesh.stages).map(|stage| self.peak_of(mesh, stage, (gpu, SMS), &dealt).total());
             peaks.fold(0.0, f64::max)
         });
         (uneven - even).max(0.0)
@@ -43,7 +50,13 @@ impl Run {
         Workload::even(mesh, self.sharding, self.micro_batches)
     }
 
-    fn peak_of(&self, mesh: Mesh, stage: u32, gpu: Option<GpuOptions>, dealt: &Dealt) -> Memory {
+    fn peak_of(
+        &self,
+        mesh: Mesh,
+        stage: u32,
+        (gpu, sms): (Option<GpuOptions>, i64),
+        dealt: &Dealt,
+    ) -> Memory {
         let GpuOptions { fast_reduction, .. } = gpu.unwrap_or_default();
         let units = self.units(mesh, stage);
         let (all, largest) = (units.iter().sum::<f64>(), units.iter().copied().fold(0.0, f64::max));
@@ -60,18 +73,23 @@ impl Run {
             (false, _) => (all, 0.0),
         };
         let state = self.state(mesh, stage, gpu);
-        let activations = self.activations(mesh, stage, dealt.turns, gpu.is_some());
-        let block = self.kept_bytes(Keeps::All, mesh, gpu.is_some());
+        let working = gpu.map(|gpu| self.working_bytes(mesh, gpu, sms));
+        let activations = self.activations(mesh, stage, dealt.turns, working);
+        let first = self.kept_bytes(Keeps::All, mesh, gpu.is_some()) + working.unwrap_or(0.0);
+        let block = self.model.block.part(mesh.tensor);
+        // While the first block works, it and the embedding have no float32 gradients yet.
+        let late = block + if stage == 0 { self.model.embedding.part(mesh.tensor) } else { 0.0 };
+        let late = working.map_or(0.0, |_| late * held / all.max(1.0));
         let moments = dealt.sums.iter().flat_map(|&(turn, sums)| {
             let accumulated = F32 * sum * if fast_reduction { sums.min(1.0) } else { sums };
             // The last reduce-scatter of a micro-batch is awaited in the next backward pass.
             let pending = units.first().filter(|_| scatters && turn > 0).unwrap_or(&0.0);
-            let end = |unit: f64| accumulated.max(F32 * held) + (compute + in_flight) * unit;
+            let end = |held: f64, unit| accumulated.max(F32 * held) + (compute + in_flight) * unit;
             // The pass ends with a block, and then with the embedding, which has no activations.
             [
                 (accumulated + in_flight * pending, activations(turn)),
-                (end(self.model.block.part(mesh.tensor)), block),
-                (end(largest), 0.0),
+                (end(held - late, block), first),
+                (end(held, largest), 0.0),
             ]
         });
         moments
@@ -143,6 +161,30 @@ impl Run {
         compute * self.tokens(mesh) * elements
     }
 
+    /// The most that a block's backward pass on a GPU holds beyond the block's activations. That is
+    /// in the feed-forward layer, or in attention once some activations are freed.
+    pub(super) fn working_bytes(&self, mesh: Mesh, gpu: GpuOptions, sms: i64) -> f64 {
+        let (facts, compute) = (&self.model.facts, f64::from(self.compute_bytes));
+        let width = (facts.cheap.copied + facts.cheap.divided).saturating_sub(2 * facts.dim);
+        let [dim, queries, keys, width, silu] =
+            [facts.dim, facts.queries, facts.keys, width, self.silu_elements()]
+                .map(|elements| elements as f64 / f64::from(mesh.tensor));
+        let workspace = match (gpu.fast_reduction || compute == F32, mesh.context) {
+            (true, 1) => 3.0 * queries + 2.0 * keys,
+            (false, 1) => self.attention_workspace(mesh, sms),
+            // Context parallelism sums the gradients of its calls in float32.
+            (one_split, _) => {
+                let sms = if one_split { 1 } else { sms };
+                self.attention_workspace(mesh, sms) + 4.0 * (queries + keys)
+            }
+        };
+        // With the gradient of its output, and without the feed-forward's input and product.
+        let attention = workspace + queries - facts.dim as f64 - (2.0 * width - silu);
+        // The block's output and its gradient, and what waits on the way to other stages.
+        let flowing = dim * if mesh.stages > 1 { 6.0 } else { 2.0 };
+        compute * self.tokens(mesh) * (flowing + attention.max(width + silu))
+    }
+
     /// Elements of `silu(gate)` in a block, which the fused SwiGLU does not keep.
     fn silu_elements(&self) -> usize {
         let facts = &self.model.facts;
@@ -153,15 +195,16 @@ impl Run {
         if is_gated { width } else { 0 }
     }
 
-    /// Bytes of activations when the backward pass of a turn starts.
+    /// Bytes of activations when the backward pass of a turn starts. On a GPU, it has
+    /// [`Self::working_bytes`].
     pub(super) fn activations(
         &self,
         mesh: Mesh,
         stage: u32,
         turns: u32,
-        on_gpu: bool,
+        working: Option<f64>,
     ) -> impl Fn(u32) -> f64 {
-        let parts = self.parts(mesh, stage);
+        let (parts, on_gpu) = (self.parts(mesh, stage), working.is_some());
         let kept = |keeps: &Keeps| self.kept_bytes(*keeps, mesh, on_gpu);
         let blocks = || parts.iter().flat_map(|(.., blocks)| blocks);
         let recomputed = blocks().map(|keeps| kept(&Keeps::All) - kept(keeps)).fold(0.0, f64::max);
@@ -186,7 +229,11 @@ impl Run {
         } else {
             2.0 * F32 + if mesh.tensor > 1 { compute } else { F32 }
         };
-        let loss = if head { per_logit * self.tokens(mesh) * vocabulary } else { 0.0 };
+        // The head's input, and of all tokens the norm's output and its gradient.
+        let normed = self.model.facts.dim as f64 * (2.0 + 1.0 / f64::from(mesh.tensor));
+        let per_token = per_logit * vocabulary + if on_gpu { compute * normed } else { 0.0 };
+        let loss = if head { per_token * self.tokens(mesh) } else { 0.0 };
+        let recomputed = recomputed + working.unwrap_or(0.0);
         let each = blocks().map(kept).sum::<f64>();
         // A pipeline drains in its last turns. The loss is freed before a block is recomputed.
         move |turn| flight.min(turns.saturating_sub(turn).into()) * each + recomputed.max(loss)

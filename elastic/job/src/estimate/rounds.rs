@@ -1,6 +1,6 @@
 //! What it costs and saves when FSDP runs several micro-batches through each gathered unit.
 
-use super::{F32, GpuOptions, Memory, Run};
+use super::{F32, GpuOptions, Memory, Run, attention::SMS};
 use crate::{
     mesh::Mesh,
     recompute::Keeps,
@@ -119,12 +119,16 @@ impl Run {
         let lanes = if fast { 1.0 } else { f64::from(mesh.context) };
         let shard = F32 * lanes * units.iter().sum::<f64>() / f64::from(mesh.cuts());
         let (state, relay) = (self.state(mesh, 0, gpu), self.relay_bytes(mesh));
-        let one = self.activations(mesh, 0, 1, gpu.is_some());
+        let working = gpu.map(|gpu| self.working_bytes(mesh, gpu, SMS));
+        let one = self.activations(mesh, 0, 1, working);
         let (transient, kept) = (one(1), one(0) - one(1));
         let recomputed = self.kept_bytes(Keeps::All, mesh, gpu.is_some());
         // Of each micro-batch, the embedding's output and what flows between two units.
         let hidden = compute * self.tokens(mesh) * model.facts.dim as f64;
         let flowing = 2.0 * hidden / f64::from(mesh.tensor);
+        // On a GPU, these two are part of what a block keeps and works with.
+        let recomputed = recomputed + working.map_or(0.0, |working| working - flowing);
+        let each = kept + if gpu.is_some() { flowing / 2.0 } else { flowing };
 
         let mut moments = Vec::new();
         for (own, ranks) in replicas(mesh, workload) {
@@ -147,7 +151,7 @@ impl Run {
                     let partial = F32 * f64::from(levels.saturating_sub(1));
                     (compute + sent + partial, 2.0 * sent + relay * round.len() as f64)
                 };
-                let activations = count * (kept + flowing);
+                let activations = count * each;
                 let last = (filling * embedding + in_flight * block).max(in_flight * embedding);
                 moments.extend([
                     (before + pending + filling * head, activations + transient),

@@ -9,15 +9,15 @@ use super::{F32, GpuOptions, Run, Traffic};
 use crate::{mesh::Mesh, model::Footprint, recompute::Keeps};
 
 /// Times that a block's other kernels move each activation that it keeps.
-const ACTIVATION_PASSES: f64 = 3.1;
+const ACTIVATION_PASSES: f64 = 2.85;
 /// Times that the loss moves each logit.
 const LOGIT_PASSES: f64 = 3.0;
 /// Bytes per parameter to cast, copy and accumulate weights and gradients in a micro-batch.
 const BUFFER_BYTES: f64 = 11.5;
 /// Bytes per parameter of the shard for AdamW and the gradient norm.
 const UPDATE_BYTES: f64 = 42.0;
-/// Bytes that float8's scales and casts move per kept activation, and per weight.
-const FLOAT8_BYTES: [f64; 2] = [9.0, 18.0];
+/// Bytes that float8's scales and casts move per kept activation, and per weight gathered in float8.
+const FLOAT8_BYTES: [f64; 2] = [5.8, 5.3];
 /// How much longer attention takes when its backward pass is deterministic.
 const DETERMINISM: f64 = 1.13;
 /// Seconds in which the host launches the kernels and collectives of a unit, for a micro-batch.
@@ -130,6 +130,8 @@ pub struct StepTime {
     pub communication: f64,
     /// Peer copies and CPU offload.
     pub host_optimizer: f64,
+    /// Muon's orthogonalization, with its transfers.
+    pub muon: f64,
     /// Waiting for other pipeline stages.
     pub bubble: f64,
 }
@@ -145,6 +147,7 @@ impl StepTime {
             ("launch overhead", self.launches),
             ("exposed communication", self.communication),
             ("optimizer on the host", self.host_optimizer),
+            ("Muon", self.muon),
             ("pipeline bubble", self.bubble),
         ]
     }

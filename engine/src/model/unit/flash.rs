@@ -1,13 +1,7 @@
 //! Calls of libtorch's FlashAttention-2 on GPUs: documents and sliding windows in variable-length
 //! calls, and a deterministic backward pass that fills the GPU.
-//!
-//! That backward pass gives each head of each sequence `ceil(SMs / (sequences · heads))` thread
-//! blocks, which take turns among its tiles of keys (`flash_bwd_launch_template.h`). An SM runs
-//! one block at a time. So 32 heads on 132 SMs are 160 long blocks, which take two waves, and a
-//! call with five or more documents leaves its longest one to 32 SMs.
 
-use std::{cmp::Reverse, collections::BinaryHeap};
-
+use job::estimate::attention::{Launch, TILE};
 use tch::{Device, Kind, Tensor};
 
 use crate::{
@@ -24,8 +18,6 @@ use crate::{
     parallel::{context::TOKENS, tensor::TIME},
 };
 
-/// Tokens on a side of the kernel's tiles.
-const TILE: i64 = 128;
 /// A longer document gets a deterministic call of its own, and so all SMs.
 const LONG_DOCUMENT: i64 = 16 * TILE;
 /// The backward pass allocates a tile of float32 query gradients for each document of a call.
@@ -96,7 +88,8 @@ pub(crate) fn backward(inputs: [&Tensor; 6], causal: bool) -> Result<[Tensor; 3]
         return kernel(inputs);
     };
     let (batch, heads, queries, _) = inputs[1].size4()?;
-    let tiles = [queries, inputs[2].size()[TOKENS as usize]].map(|tokens| ceil(tokens, TILE));
+    let tiles =
+        [queries, inputs[2].size()[TOKENS as usize]].map(|tokens| (tokens + TILE - 1) / TILE);
     let sms = context(index)?.properties.multiprocessors.into();
     match (Launch { sms, batch, tiles, causal }).fastest(heads) {
         padded if padded > heads => with_heads(padded, inputs, kernel),
@@ -134,57 +127,6 @@ fn with_heads(
     Ok([unpad(&all[0], heads)?, unpad(&all[1], groups)?, unpad(&all[2], groups)?])
 }
 
-/// A deterministic backward pass. Its times are estimates, in units of one tile on one SM.
-struct Launch {
-    sms: i64,
-    batch: i64,
-    /// Of queries and of keys.
-    tiles: [i64; 2],
-    causal: bool,
-}
-
-impl Launch {
-    /// The launches of [`with_heads`].
-    const LAUNCH_TIME: i64 = 8;
-    /// The tiles that it copies in one unit of time.
-    const COPY_RATE: i64 = 64;
-
-    /// The number of heads with which the pass is fastest. It depends only on the shapes and the
-    /// SM count, which the canary covers, so all ranks round alike (TRAJ-1).
-    fn fastest(&self, heads: i64) -> i64 {
-        let padded = |heads| {
-            let copies = self.batch * heads * self.tiles[0].max(self.tiles[1]) / Self::COPY_RATE;
-            (self.time(heads) + Self::LAUNCH_TIME + copies, heads)
-        };
-        let more = (heads + 1..=heads + heads / 2)
-            .filter(|heads| self.blocks_per_head(*heads) < self.blocks_per_head(heads - 1));
-        more.map(padded).min().filter(|best| best.0 < self.time(heads)).map_or(heads, |best| best.1)
-    }
-
-    fn blocks_per_head(&self, heads: i64) -> i64 {
-        ceil(self.sms, self.batch * heads)
-    }
-
-    /// When the last block ends, if each starts on the first SM that is free.
-    fn time(&self, heads: i64) -> i64 {
-        let ([queries, keys], blocks) = (self.tiles, self.blocks_per_head(heads));
-        let tile = |key| if self.causal { queries - key } else { queries };
-        let block = |first| (first..keys).step_by(blocks as usize).map(tile).sum();
-        let works: Vec<i64> = (0..blocks).map(block).collect();
-        let mut ends = BinaryHeap::from(vec![Reverse(0); self.sms as usize]);
-        for work in (0..self.batch * heads).flat_map(|_| &works) {
-            if let Some(mut first) = ends.peek_mut() {
-                first.0 += work;
-            }
-        }
-        ends.into_iter().map(|end| end.0).max().unwrap_or(0)
-    }
-}
-
-fn ceil(dividend: i64, divisor: i64) -> i64 {
-    (dividend + divisor - 1) / divisor
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
@@ -197,16 +139,6 @@ mod tests {
         assert_eq!(calls(&lengths, false), [&lengths[..]]);
         assert_eq!(calls(&lengths, true), [&lengths[..2], &lengths[2..3], &lengths[3..]]);
         assert_eq!(calls(&[1; 300], false).len(), 3);
-    }
-
-    #[test]
-    fn heads_are_added_to_avoid_a_second_wave() {
-        let launch = |sms, batch, tiles| Launch { sms, batch, tiles: [tiles; 2], causal: true };
-        let llama_8b = launch(132, 1, 64);
-        assert_eq!([32, 33].map(|heads| llama_8b.time(heads)), [832, 544]);
-        let cases = [(132, 1, 64), (132, 2, 64), (108, 1, 64), (132, 8, 64), (132, 1, 4)];
-        let heads = cases.map(|(sms, batch, tiles)| launch(sms, batch, tiles).fastest(32));
-        assert_eq!(heads, [33, 33, 36, 32, 32]);
     }
 
     #[test]

@@ -1,5 +1,9 @@
 //! What the real caching allocator and NCCL's buffers take of a GPU.
 
+use std::process::Command;
+
+use chaos_tests::harness::elastic;
+
 use super::job::Job;
 
 /// Whether NCCL connected a peer while a step held its activations.
@@ -23,13 +27,14 @@ fn check_peers(nodes: u32, keys: &str) {
 
 #[test]
 fn nccl_connects_its_peers_before_the_first_step() {
-    check_peers(2, "");
+    check_peers(2, "optimizer.name=Muon");
 }
 
 #[test]
 #[ignore = "campaign: variations"]
 fn campaign_nccl_connects_its_peers_before_the_first_step() {
     check_peers(4, "");
+    check_peers(4, "parallelism.sharding=zero1 optimizer.name=Muon");
     check_peers(4, "elastic.reduction=fast");
     check_peers(4, "parallelism.sharding=none");
     check_peers(4, "parallelism.data_parallel_replicate_degree=2");
@@ -41,7 +46,108 @@ fn campaign_nccl_connects_its_peers_before_the_first_step() {
 #[test]
 #[ignore = "campaign: the stand-in checks the refusal too"]
 fn campaign_a_job_that_fits_only_without_nccl_is_refused() {
-    let job = Job::new(2, "model.dim=1024 model.n_layers=4").with("NULL_CUDA_MEMORY", 800 << 20);
-    let output = job.run().unwrap_err();
-    assert!(output.contains("NCCL's buffers and other processes leave"), "{output}");
+    for (mebibytes, expected) in
+        [(1450, "NCCL's buffers and other processes leave"), (800, "out of GPU memory: ")]
+    {
+        let job = Job::new(2, "model.dim=1024 model.n_layers=4");
+        let output = job.with("NULL_CUDA_MEMORY", mebibytes << 20).run().unwrap_err();
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+/// A small Llama with heads of the usual width, and one micro-batch for each rank.
+fn long_job(nodes: u32, seq_len: u32, keys: &str) -> Job {
+    let defaults = "model.dim=512 model.n_heads=4 model.n_kv_heads=2 model.hidden_dim=1792 \
+                    model.n_layers=2 activation_checkpoint.mode=full elastic.peer_copies=off \
+                    checkpoint.enable=false";
+    let is_unset = |default: &&str| !keys.contains(default.split('=').next().expect("a key"));
+    let keys = Vec::from_iter(defaults.split(' ').filter(is_unset).chain([keys]));
+    let mut job = Job::new(nodes, &keys.join(" "));
+    (job.setup.seq_len, job.setup.micro_batches) = (seq_len as _, nodes as _);
+    job.with("ELASTIC_FAULT_ZERO_WEIGHTS", 1)
+}
+
+/// The bytes of a GPU that `elastic plan` predicts.
+fn planned(Job { setup, .. }: &Job) -> f64 {
+    let output = Command::new(elastic())
+        .args(["plan", "--json", "--training.local_batch_size=1"])
+        .arg(format!("--nodes={}", setup.nodes))
+        .arg(format!("--training.seq_len={}", setup.seq_len))
+        .arg(format!("--training.global_batch_size={}", setup.micro_batches))
+        .args(&setup.arguments)
+        .output()
+        .expect("elastic starts");
+    let plan: serde_json::Value = serde_json::from_slice(&output.stdout).expect("a plan");
+    plan["device_bytes_per_rank"].as_f64().expect("bytes")
+}
+
+/// The most bytes that were allocated at once, without NCCL's.
+fn peak(log: &str) -> f64 {
+    let (mut used, mut most) = (0_u64, 0);
+    for line in log.lines() {
+        let size = |bytes: &str| bytes.parse::<u64>().expect("a size");
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["allocate", "nccl", ..] => {}
+            ["allocate", _, bytes, _] => used += size(bytes),
+            // NCCL frees its buffers only after the last step.
+            ["free", bytes] => used = used.saturating_sub(size(bytes)),
+            _ => {}
+        }
+        most = most.max(used);
+    }
+    most as f64
+}
+
+/// Without libtorch's cache, the runtime sees each tensor.
+fn check_plan(cases: &[(u32, u32, &str)]) {
+    let error = |&(nodes, seq_len, keys): &(u32, u32, &str)| {
+        let job = long_job(nodes, seq_len, keys).with("PYTORCH_NO_CUDA_MEMORY_CACHING", 1);
+        let planned = planned(&job);
+        let logs = job.run().unwrap_or_else(|output| panic!("{output}"));
+        let error = planned / logs.iter().map(|log| peak(log)).fold(0.0, f64::max) - 1.0;
+        eprintln!("{seq_len} tokens on {nodes} GPUs, {keys}: {:+.1} %", 100.0 * error);
+        error
+    };
+    let errors: Vec<_> = cases.iter().map(error).collect();
+    assert!(errors.iter().all(|error| error.abs() < 0.05), "{errors:?}");
+}
+
+#[test]
+fn the_plan_counts_the_workspace_of_deterministic_attention() {
+    check_plan(&[(1, 1 << 16, "model.n_heads=32 model.n_kv_heads=8 model.head_dim=128")]);
+}
+
+#[test]
+#[ignore = "campaign: 12 jobs"]
+fn campaign_the_plan_is_within_5_percent_of_the_peak() {
+    let wide = "model.dim=1024 model.n_heads=8 model.hidden_dim=3584";
+    let words = "model.dim=256 model.n_heads=2 model.vocab_size=65536";
+    check_plan(&[
+        (1, 1 << 13, words),
+        (1, 1 << 17, words),
+        (1, 1 << 15, wide),
+        (1, 1 << 17, wide),
+        (1, 1 << 17, "elastic.reduction=fast"),
+        (1, 1 << 16, "training.mixed_precision_param=float32"),
+        (1, 1 << 16, "activation_checkpoint.mode=none"),
+        (2, 1 << 17, "parallelism.tensor_parallel_degree=2"),
+        (2, 1 << 15, &format!("parallelism.tensor_parallel_degree=2 {words}")),
+        (2, 1 << 17, &format!("parallelism.context_parallel_degree=2 {wide}")),
+        (2, 1 << 17, "parallelism.pipeline_parallel_degree=2"),
+        (1, 64, &format!("{wide} model.n_layers=8 optimizer.name=Muon")),
+    ]);
+}
+
+#[test]
+#[ignore = "campaign: two jobs"]
+fn campaign_a_job_that_fits_survives_fragmentation() {
+    let job = || {
+        let job = long_job(1, 1 << 17, "model.vocab_size=16384");
+        let memory = 1.08 * planned(&job);
+        job.with("NULL_CUDA_MEMORY", memory as u64)
+    };
+    job().run().unwrap_or_else(|output| panic!("{output}"));
+    let fixed = job().with("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:False");
+    let output = fixed.run().unwrap_err();
+    assert!(output.contains("out of GPU memory") && output.contains("avoid fragm"), "{output}");
 }

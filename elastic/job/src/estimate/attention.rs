@@ -1,0 +1,109 @@
+//! FlashAttention-2's deterministic backward pass, whose shape the engine and the estimate share.
+//!
+//! It gives each head of each sequence `ceil(SMs / (sequences · heads))` thread
+//! blocks, which take turns among its tiles of keys (`flash_bwd_launch_template.h`). An SM runs
+//! one block at a time. So 32 heads on 132 SMs are 160 long blocks, which take two waves, and a
+//! call with five or more documents leaves its longest one to 32 SMs.
+
+use std::{cmp::Reverse, collections::BinaryHeap};
+
+use super::Run;
+use crate::mesh::Mesh;
+
+/// Tokens on a side of the kernel's tiles.
+pub const TILE: i64 = 128;
+/// Of an H100.
+pub(super) const SMS: i64 = 132;
+
+impl Run {
+    /// The 16-bit elements that the pass allocates for each token on a GPU with so many `sms`, if
+    /// each sequence is one document.
+    pub(super) fn attention_workspace(&self, mesh: Mesh, sms: i64) -> f64 {
+        let facts = &self.model.facts;
+        let all = facts.divides.iter().find(|(what, _)| what == "query heads");
+        let all = all.map_or(facts.queries / 128, |(_, heads)| *heads);
+        let heads = (all as i64 / i64::from(mesh.tensor)).max(1);
+        // Longer sequences choose the same heads.
+        let tiles = ceil((self.seq_len / mesh.context).into(), TILE).min(1 << 12);
+        let launch =
+            Launch { sms, batch: self.local_batch.into(), tiles: [tiles; 2], causal: true };
+        let padded = launch.fastest(heads);
+        let width = facts.queries / all.max(1);
+        // Three gradients as wide as the queries, after copies of the five inputs if it pads. Each
+        // thread block of a head also sums a float32 gradient of the queries.
+        let copies = if padded > heads { 8 } else { 3 };
+        let sums = 2 * launch.blocks_per_head(padded) as usize * width.next_multiple_of(32);
+        padded as f64 * (copies * width + sums) as f64
+    }
+}
+
+/// A deterministic backward pass. Its times are estimates, in units of one tile on one SM.
+#[derive(Debug)]
+pub struct Launch {
+    /// Of the GPU.
+    pub sms: i64,
+    /// Sequences.
+    pub batch: i64,
+    /// Of queries and of keys.
+    pub tiles: [i64; 2],
+    /// Whether a query sees only earlier keys.
+    pub causal: bool,
+}
+
+impl Launch {
+    /// The launches that add heads of zeros.
+    const LAUNCH_TIME: i64 = 8;
+    /// The tiles that they copy in one unit of time.
+    const COPY_RATE: i64 = 64;
+
+    /// The number of heads with which the pass is fastest. It depends only on the shapes and the
+    /// SM count, which the canary covers, so all ranks round alike (TRAJ-1).
+    #[must_use]
+    pub fn fastest(&self, heads: i64) -> i64 {
+        let padded = |heads| {
+            let copies = self.batch * heads * self.tiles[0].max(self.tiles[1]) / Self::COPY_RATE;
+            (self.time(heads) + Self::LAUNCH_TIME + copies, heads)
+        };
+        let more = (heads + 1..=heads + heads / 2)
+            .filter(|heads| self.blocks_per_head(*heads) < self.blocks_per_head(heads - 1));
+        more.map(padded).min().filter(|best| best.0 < self.time(heads)).map_or(heads, |best| best.1)
+    }
+
+    fn blocks_per_head(&self, heads: i64) -> i64 {
+        ceil(self.sms, self.batch * heads)
+    }
+
+    /// When the last block ends, if each starts on the first SM that is free.
+    fn time(&self, heads: i64) -> i64 {
+        let ([queries, keys], blocks) = (self.tiles, self.blocks_per_head(heads));
+        let tile = |key| if self.causal { queries - key } else { queries };
+        let block = |first| (first..keys).step_by(blocks as usize).map(tile).sum();
+        let works: Vec<i64> = (0..blocks).map(block).collect();
+        let mut ends = BinaryHeap::from(vec![Reverse(0); self.sms as usize]);
+        for work in (0..self.batch * heads).flat_map(|_| &works) {
+            if let Some(mut first) = ends.peek_mut() {
+                first.0 += work;
+            }
+        }
+        ends.into_iter().map(|end| end.0).max().unwrap_or(0)
+    }
+}
+
+fn ceil(dividend: i64, divisor: i64) -> i64 {
+    (dividend + divisor - 1) / divisor
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heads_are_added_to_avoid_a_second_wave() {
+        let launch = |sms, batch, tiles| Launch { sms, batch, tiles: [tiles; 2], causal: true };
+        let llama_8b = launch(132, 1, 64);
+        assert_eq!([32, 33].map(|heads| llama_8b.time(heads)), [832, 544]);
+        let cases = [(132, 1, 64), (132, 2, 64), (108, 1, 64), (132, 8, 64), (132, 1, 4)];
+        let heads = cases.map(|(sms, batch, tiles)| launch(sms, batch, tiles).fastest(32));
+        assert_eq!(heads, [33, 33, 36, 32, 32]);
+    }
+}
