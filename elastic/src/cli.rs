@@ -60,7 +60,7 @@ pub enum Command {
         #[arg(default_value = ".")]
         folder: PathBuf,
     },
-    /// Check libtorch, GPUs, NCCL, ports and the checkpoint folder.
+    /// Check libtorch, GPUs, NCCL, ports and the checkpoint folder, or test a whole cluster.
     Doctor(DoctorArgs),
     /// Fine-tune a Hugging Face model on instructions or conversations, with LoRA by default.
     #[command(aliases = ["finetune_lora", "finetune-lora"])]

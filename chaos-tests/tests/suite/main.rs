@@ -18,6 +18,7 @@ mod corruption;
 mod data;
 mod data_sources;
 mod divergence;
+mod doctor;
 mod end_of_turn;
 mod eras;
 mod failing_storage;

@@ -1,5 +1,10 @@
 //! `elastic doctor`: checks what a node needs, and says what to do about each problem.
 
+mod cluster;
+mod rendezvous;
+mod trial;
+mod verdict;
+
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
     path::{Path, PathBuf},
@@ -7,6 +12,7 @@ use std::{
 
 use clap::Args;
 use config::{Config, python, query, schema::Device};
+use serde::{Deserialize, Serialize};
 use transport::collective::{Gpu, Libraries};
 
 use super::{
@@ -17,49 +23,96 @@ use crate::exit::Exit;
 
 /// Arguments of `elastic doctor`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "Every configuration key is also a flag, as with `elastic run`.")]
+#[command(after_help = "Every configuration key is also a flag, as with `elastic run`.\n\n\
+    Examples:\n  \
+    elastic doctor --cluster --standalone 4                           this machine as four nodes\n  \
+    elastic doctor --cluster --min-nodes 3 --join host1:29400 --token T   on each of three nodes")]
 pub struct DoctorArgs {
     /// Configuration file or script of the job.
-    #[arg(value_name = "CONFIG")]
+    #[arg(value_name = "CONFIG", conflicts_with = "cluster")]
     config: Option<PathBuf>,
     /// Address for control connections.
     #[arg(long, value_name = "ADDR:PORT", default_value = "0.0.0.0:29400")]
     listen: SocketAddr,
+    #[command(flatten)]
+    cluster: cluster::ClusterArgs,
     #[arg(skip)]
     pub(super) overrides: Vec<String>,
 }
 
 type Finding = Result<String, String>;
 
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Mark {
+    Ok,
+    Note,
+    Fail,
+}
+
+/// The result of one check.
+#[derive(Clone, Serialize, Deserialize)]
+struct Line {
+    mark: Mark,
+    check: String,
+    text: String,
+}
+
+impl Line {
+    fn new(check: &str, required: bool, finding: Finding) -> Self {
+        let (mark, text) = match finding {
+            Ok(text) => (Mark::Ok, text),
+            Err(text) => (if required { Mark::Fail } else { Mark::Note }, text),
+        };
+        Self { mark, check: check.into(), text }
+    }
+
+    fn print(&self) {
+        let mark = ["ok", "note", "FAIL"][self.mark as usize];
+        print(&format!("{mark:<5}{:<12}{}\n", self.check, self.text));
+    }
+}
+
 pub(super) fn run(args: &DoctorArgs) -> Exit {
+    if args.cluster.cluster {
+        return cluster::run(args);
+    }
     let config = match Config::load(args.config.as_deref(), &args.overrides) {
         Ok(config) => config,
         Err(error) => return fail(Exit::Usage, &error),
     };
-    let mut problems = 0;
-    let mut report = |name: &str, required: bool, finding: Finding| {
-        problems += usize::from(required && finding.is_err());
-        let (mark, text) = match finding {
-            Ok(text) => ("ok", text),
-            Err(text) => (if required { "FAIL" } else { "note" }, text),
-        };
-        print(&format!("{mark:<5}{name:<12}{text}\n"));
-    };
-    let (gpus, device) = (gpus(&config), config.elastic.device);
-    let uses_gpus = gpus.is_ok() && device != Device::Cpu;
     // Without a job, a package without the engine is checked for what it can run.
     let is_script = config.is_script() || args.config.is_none() && check_engine(&config).is_err();
-    report("libtorch", !is_script, libtorch(&config, uses_gpus));
+    exit(&check_machine(&config, is_script, Some(args.listen)))
+}
+
+fn exit(lines: &[Line]) -> Exit {
+    match lines.iter().filter(|line| line.mark == Mark::Fail).count() {
+        0 => Exit::Finished,
+        problems => fail(Exit::Failed, &format!("found {}", counted(problems, "problem"))),
+    }
+}
+
+/// Prints each line as soon as it is known.
+fn check_machine(config: &Config, is_script: bool, listen: Option<SocketAddr>) -> Vec<Line> {
+    let mut lines = Vec::new();
+    let mut report = |name: &str, required: bool, finding: Finding| {
+        let line = Line::new(name, required, finding);
+        line.print();
+        lines.push(line);
+    };
+    let (gpus, device) = (gpus(config), config.elastic.device);
+    let uses_gpus = gpus.is_ok() && device != Device::Cpu;
+    report("libtorch", !is_script, libtorch(config, uses_gpus));
     report("Python", is_script, package());
     let needs_gpus = device == Device::Cuda || device == Device::Auto && crate::machine::has_gpu();
     report("GPUs", needs_gpus, gpus);
-    report("NCCL", uses_gpus, nccl(&config));
-    report("ports", true, ports(args.listen));
-    report("checkpoints", true, checkpoints(&config.checkpoint_folder()));
-    match problems {
-        0 => Exit::Finished,
-        _ => fail(Exit::Failed, &format!("found {}", counted(problems, "problem"))),
+    report("NCCL", uses_gpus, nccl(config));
+    if let Some(listen) = listen {
+        report("ports", true, ports(listen));
     }
+    report("checkpoints", true, checkpoints(&config.checkpoint_folder()));
+    lines
 }
 
 fn last_line(text: &str) -> &str {

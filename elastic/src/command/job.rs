@@ -330,7 +330,7 @@ fn recorded_incident(line: &str) -> Option<Arc<Incident>> {
 
 /// The committed events of the job: any node's record has them all from its
 /// start on; together they are complete.
-fn records(dump: &Path) -> Vec<String> {
+pub(super) fn records(dump: &Path) -> Vec<String> {
     merge(node_folders(dump).iter().map(|folder| {
         let mut text = String::new();
         // The other nodes have the same events.

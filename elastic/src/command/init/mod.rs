@@ -33,7 +33,7 @@ pub(super) fn run(folder: &Path) -> Exit {
 }
 
 /// Every sum of two numbers below 100, shuffled.
-fn sums() -> String {
+pub(super) fn sums() -> String {
     let pairs = (0..10_000).map(|index| index * 7919 % 10_000).map(|pair| (pair / 100, pair % 100));
     pairs.map(|(a, b)| format!("{a} plus {b} is {}.\n", a + b)).collect()
 }

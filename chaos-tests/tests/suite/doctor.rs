@@ -1,0 +1,160 @@
+//! `elastic doctor --cluster`, with one process for each node.
+
+use std::{
+    fs,
+    process::{Child, Command, Stdio},
+};
+
+use chaos_tests::{
+    harness::elastic,
+    proxy::{Condition, Network, Plane},
+};
+use serde_json::Value;
+use tempfile::TempDir;
+
+const TOKEN: &str = "a-secret-of-the-cluster";
+/// The default budget is too short for a machine that runs other tests.
+const PATIENT: &str = "--elastic.failure_budget_ms=4000";
+
+/// Three nodes with dump folders of their own and a shared checkpoint folder.
+struct Cluster {
+    folder: TempDir,
+    network: Network,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let folder = TempDir::new().expect("a folder");
+        let network = Network::start(3, folder.path()).expect("loopback addresses");
+        Self { folder, network }
+    }
+
+    fn cut(&self, plane: Plane, a: usize, b: usize) {
+        self.network.set(plane, a - 1, b - 1, Condition::CUT);
+        self.network.set(plane, b - 1, a - 1, Condition::CUT);
+    }
+
+    fn start(&self, node: usize, arguments: &[&str]) -> Child {
+        let (places, name) = (self.network.places(), format!("n{node}"));
+        let address = |index: usize| places[index].advertise.expect("a proxy address");
+        Command::new(elastic())
+            .args(["doctor", "--cluster", "--min-nodes=3", "--token", TOKEN, "--node-id", &name])
+            .args(["--job.dump_folder", &name, "--elastic.tensor_transport=tcp"])
+            .arg(format!("--checkpoint.folder={}/shared", self.folder.path().display()))
+            .arg(format!("--join={}", address(0)))
+            .arg(format!("--listen={}", places[node - 1].listen))
+            .arg(format!("--advertise={}", address(node - 1)))
+            .arg(format!("--tensor-port={}", places[node - 1].tensor_port))
+            .args(arguments)
+            .current_dir(&self.folder)
+            // By this the proxy knows the nodes' processes.
+            .env("ELASTIC_CHAOS_RUN", self.folder.path())
+            .envs([("NCCL_DEBUG", "WARN"), ("NCCL_PLUGIN_SECRET", "hunter2"), ("NCCL_X", TOKEN)])
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("elastic starts")
+    }
+
+    /// The output of each node, which must exit with `code`.
+    #[track_caller]
+    fn finish(nodes: impl IntoIterator<Item = Child>, code: i32) -> Vec<String> {
+        let nodes: Vec<_> = nodes.into_iter().collect();
+        let outputs: Vec<_> = nodes.into_iter().flat_map(Child::wait_with_output).collect();
+        let texts: Vec<String> =
+            outputs.iter().map(|output| String::from_utf8_lossy(&output.stdout).into()).collect();
+        eprintln!("{}", texts.join("\n"));
+        assert!(outputs.iter().all(|output| output.status.code() == Some(code)));
+        texts
+    }
+
+    #[track_caller]
+    fn run(&self, arguments: &[&str], code: i32) -> Vec<String> {
+        Self::finish([1, 2, 3].map(|node| self.start(node, arguments)), code)
+    }
+}
+
+/// The texts of the lines with this mark and check.
+fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
+    let start = format!("{mark:<5}{check:<12}");
+    output.lines().filter_map(|line| line.strip_prefix(&start)).collect()
+}
+
+#[test]
+fn three_nodes_pass_and_write_one_report() {
+    let cluster = Cluster::new();
+    for output in cluster.run(&[PATIENT], 0) {
+        assert!(lines(&output, "ok", "training")[0].starts_with("40 steps on 3 ranks"));
+        assert!(lines(&output, "ok", "recovery")[0].contains("(SIGKILL)"));
+        assert!(lines(&output, "ok", "digests")[0].contains("bit-identical"));
+    }
+    let folder = cluster.folder.path();
+    let text = fs::read_to_string(folder.join("n2/doctor-report.json")).expect("a report");
+    assert!(!text.contains(TOKEN) && !text.contains("hunter2"));
+    let report: Value = serde_json::from_str(&text).expect("JSON");
+    assert_eq!(report["passed"], true);
+    for node in ["n1", "n2", "n3"] {
+        let details = &report["stages"]["machines"][node]["details"];
+        assert_eq!(details["environment"]["NCCL_DEBUG"], "WARN");
+    }
+    let left = |name| fs::read_dir(folder.join(name)).expect("a folder").count();
+    assert_eq!((left("n2"), left("shared/doctor")), (1, 0), "only the report is left");
+}
+
+#[test]
+fn every_node_names_a_broken_tensor_link() {
+    let cluster = Cluster::new();
+    cluster.cut(Plane::Tensors, 2, 3);
+    for output in cluster.run(&[], 1) {
+        let [link] = lines(&output, "FAIL", "links")[..] else { panic!("not one link") };
+        assert!(link.starts_with("n2 to n3 is broken"));
+    }
+}
+
+#[test]
+fn a_missing_node_or_a_failed_check_fails_all_nodes() {
+    let cluster = Cluster::new();
+    // The second time, the folder has the file of a node that was killed.
+    let mut killed = cluster.start(3, &[]);
+    while !cluster.folder.path().join("shared/doctor/n3.json").exists() {
+        assert!(killed.try_wait().expect("a child").is_none());
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    killed.kill().and_then(|()| killed.wait()).expect("it ends");
+    for output in Cluster::finish([1, 2].map(|node| cluster.start(node, &["--timeout=1"])), 1) {
+        let line = lines(&output, "FAIL", "cluster")[0];
+        assert!(line.starts_with("expected 3 nodes") && !line.contains("n3"));
+    }
+    let unfit = cluster.start(3, &["--elastic.worker_bin=./missing"]);
+    let outputs = Cluster::finish([cluster.start(1, &[]), cluster.start(2, &[]), unfit], 1);
+    assert!(lines(&outputs[0], "FAIL", "libtorch")[0].starts_with("node n3: "));
+}
+
+#[test]
+#[ignore = "campaign: waits for a join to time out"]
+fn campaign_a_node_that_cannot_join_is_named() {
+    let cluster = Cluster::new();
+    cluster.cut(Plane::Control, 1, 3);
+    for output in cluster.run(&["--timeout=30"], 1) {
+        assert!(lines(&output, "FAIL", "links")[0].starts_with("n3 did not reach n1"));
+    }
+}
+
+#[test]
+#[ignore = "campaign: two jobs on the null CUDA runtime"]
+fn campaign_all_gpus_are_used_and_timed_against_the_plan() {
+    let folder = TempDir::new().expect("a folder");
+    let doctor = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/gpu/null/run.sh"))
+        .arg(elastic())
+        .args(["doctor", "--cluster", "--standalone=2", "--elastic.failure_budget_ms=20000"])
+        // Weights are drawn and hashed on the host, which here has to serve all ranks.
+        .args(["--model.dim=256", "--model.n_heads=2", "--model.n_kv_heads=2"])
+        .args(["--model.hidden_dim=256", "--model.vocab_size=512"])
+        .env("CUDA_VISIBLE_DEVICES", "0,1,2,3")
+        .current_dir(&folder)
+        .stdout(Stdio::piped())
+        .spawn();
+    let output = Cluster::finish(doctor, 0).remove(0);
+    assert!(output.contains("training on 4 GPUs") && output.contains("estimates for H100s"));
+    assert!(lines(&output, "ok", "training")[0].starts_with("40 steps on 4 ranks"));
+    assert_eq!(lines(&output, "ok", "recovery").len(), 1);
+}

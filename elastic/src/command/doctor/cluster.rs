@@ -1,0 +1,413 @@
+//! `elastic doctor --cluster`: checks every node, then trains the same model twice, without faults
+//! and with a killed worker. All nodes judge the same outcomes, so they reach the same verdict.
+
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    io::Write,
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::Duration,
+};
+
+use clap::{ArgGroup, Args};
+use config::{Config, query};
+use dcp::Dir;
+use job::NodeId;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use super::{
+    DoctorArgs, Line, Mark, check_machine, exit, last_line,
+    rendezvous::{Rendezvous, list},
+    trial::{self, Outcome},
+    verdict::Verdict,
+};
+use crate::{
+    cli::RunArgs,
+    command::{counted, fail, init::sums, print_line},
+    exit::Exit,
+    machine,
+};
+
+/// The longest wait for the other nodes' results, once they have all arrived.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Prefixes of the environment variables in the report.
+const VARIABLES: [&str; 6] = ["NCCL_", "CUDA_", "PYTORCH_", "FI_", "OFI_", "UCX_"];
+const SECRETS: [&str; 5] = ["TOKEN", "SECRET", "PASSWORD", "CREDENTIAL", "_KEY"];
+/// Keys that the test jobs set themselves, from the user's values.
+const DERIVED_KEYS: [&str; 4] =
+    ["job.dump_folder", "checkpoint.folder", "elastic.min_nodes", "elastic.nproc_per_node"];
+
+#[derive(Clone, Debug, Args)]
+#[group(requires = "cluster")]
+#[command(next_help_heading = "Cluster", group = ArgGroup::new("size"))]
+pub(super) struct ClusterArgs {
+    /// Test all nodes together: measure their links, train, kill a worker, compare the results, and
+    /// write DUMP_FOLDER/doctor-report.json. Start it on each node, like a job.
+    #[arg(long, requires = "size")]
+    pub(super) cluster: bool,
+    /// Test this machine as N nodes, which divide its GPUs.
+    #[arg(long, value_name = "N", group = "size", value_parser = clap::value_parser!(u32).range(1..=256),
+        conflicts_with_all = ["join", "listen", "advertise", "tensor_port", "node_id"])]
+    standalone: Option<u32>,
+    /// Number of nodes to wait for.
+    #[arg(long, visible_alias = "nodes", value_name = "N", group = "size")]
+    min_nodes: Option<u32>,
+    /// Addresses of the nodes; the first one creates the jobs. Not needed under srun or on a bucket.
+    #[arg(long, value_name = "HOST:PORT,…")]
+    join: Option<String>,
+    /// Join token; ELASTIC_TOKEN by default.
+    #[arg(long)]
+    token: Option<String>,
+    /// Name of this node; the host name by default.
+    #[arg(long, value_name = "ID")]
+    node_id: Option<String>,
+    /// Address at which other nodes reach this one, if it differs from --listen.
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Option<String>,
+    /// Port of the first worker's host backend.
+    #[arg(long, value_name = "PORT")]
+    tensor_port: Option<u16>,
+    /// Number of workers on this node; one for each GPU by default.
+    #[arg(long, value_name = "K")]
+    nproc_per_node: Option<u32>,
+    /// Output folder (job.dump_folder). All nodes must share it, or else checkpoint.folder.
+    #[arg(long, value_name = "FOLDER")]
+    dump_folder: Option<String>,
+    /// Time limit for the nodes to arrive, and for each of the two jobs [default: 600].
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    timeout: Option<u64>,
+}
+
+/// What a machine tells the others about itself.
+#[derive(Serialize, Deserialize)]
+struct Machine {
+    checks: Vec<Line>,
+    workers: u32,
+    /// Of its smallest GPU; `None` if it trains on the CPU.
+    gpu_memory: Option<u64>,
+    details: Value,
+}
+
+struct Doctor<'a> {
+    args: &'a DoctorArgs,
+    config: Config,
+    node: NodeId,
+    token: Option<String>,
+    timeout: Duration,
+    lines: Vec<Line>,
+    /// What each stage gathered.
+    stages: BTreeMap<&'static str, Value>,
+}
+
+pub(super) fn run(args: &DoctorArgs) -> Exit {
+    let mut doctor = match Doctor::new(args) {
+        Ok(doctor) => doctor,
+        Err(why) => return fail(Exit::Usage, &why),
+    };
+    // Every wait has its own deadline, but a call to the driver or the file system may never return.
+    let limit = 3 * doctor.timeout + 5 * GATHER_TIMEOUT;
+    thread::spawn(move || {
+        thread::sleep(limit);
+        Line::new("cluster", true, Err("the GPU driver or a file system hangs".into())).print();
+        std::process::exit(1);
+    });
+    if let Err(why) = doctor.check() {
+        doctor.add([Line::new("cluster", true, Err(why))]);
+    }
+    let path = Path::new(&doctor.config.job.dump_folder).join("doctor-report.json");
+    match doctor.write_report(&path) {
+        Ok(()) => print_line(&format!("report to attach to a bug: {}", path.display())),
+        Err(error) => {
+            return fail(Exit::Failed, &format!("cannot write {}: {error}", path.display()));
+        }
+    }
+    exit(&doctor.lines)
+}
+
+impl<'a> Doctor<'a> {
+    fn new(args: &'a DoctorArgs) -> Result<Self, String> {
+        let ClusterArgs { standalone, min_nodes, nproc_per_node, .. } = args.cluster;
+        let keys = RunArgs {
+            dump_folder: args.cluster.dump_folder.clone(),
+            min_nodes: min_nodes.or(standalone),
+            nproc_per_node,
+            overrides: args.overrides.clone(),
+            ..RunArgs::default()
+        };
+        let resolved = config::Resolved::load(None, &keys.keys()).map_err(|it| it.to_string())?;
+        let mut config = resolved.config;
+        config.resolve_device();
+        if config.uses_gpus() && !resolved.origins.contains_key("elastic.nproc_per_node") {
+            let gpus = machine::gpu_count() as u32;
+            config.elastic.nproc_per_node = (gpus / standalone.unwrap_or(1)).max(1);
+        }
+        let token = args.cluster.token.clone().or_else(|| env::var("ELASTIC_TOKEN").ok());
+        match &token {
+            Some(token) => {
+                drop(token.parse::<transport::control::JoinToken>().map_err(|it| it.to_string())?)
+            }
+            None if min_nodes > Some(1) => {
+                return Err("give all nodes the same --token or ELASTIC_TOKEN".into());
+            }
+            None => {}
+        }
+        let named = args.cluster.node_id.clone().or_else(|| env::var("ELASTIC_NODE_ID").ok());
+        let name =
+            named.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into());
+        let node = NodeId::new(name).map_err(|error| format!("{error}: set --node-id"))?;
+        let timeout = Duration::from_secs(args.cluster.timeout.unwrap_or(600));
+        Ok(Self { args, config, node, token, timeout, lines: Vec::new(), stages: BTreeMap::new() })
+    }
+
+    /// Ends after the first stage that finds a problem.
+    fn check(&mut self) -> Result<(), String> {
+        let (nodes, standalone) = (self.config.elastic.min_nodes, self.args.cluster.standalone);
+        let own = self.machine();
+        self.lines.clone_from(&own.checks);
+        self.stages.insert("machines", json!({ self.node.as_str(): own }));
+        let root = Dir::at(&self.config.checkpoint_folder()).map_err(|it| it.to_string())?;
+        let count = standalone.map_or(nodes as usize, |_| 1);
+        if count > 1 {
+            print_line(&format!("waiting for {count} nodes in {}", root.path().display()));
+        }
+        let group = Rendezvous::meet(root.join("doctor"), self.node.as_str(), count, self.timeout)?;
+        let machines = self.gather(&group, "machines", &own)?;
+        for (node, machine) in
+            machines.iter().filter(|(node, _)| *node != self.node.as_str()).collect::<Vec<_>>()
+        {
+            let failed = machine.checks.iter().filter(|line| line.mark == Mark::Fail);
+            self.add(
+                failed.map(|it| Line { text: format!("node {node}: {}", it.text), ..it.clone() }),
+            );
+        }
+        let on_cpus = machines.iter().filter(|(_, machine)| machine.gpu_memory.is_none());
+        let on_cpus: Vec<_> = on_cpus.map(|(node, _)| node).collect();
+        if self.has_failed() {
+            return Ok(());
+        } else if (1..count).contains(&on_cpus.len()) {
+            return Err(format!(
+                "{} would train on the CPU, and the others on GPUs",
+                list(on_cpus)
+            ));
+        }
+        let ranks = machines.values().map(|machine| machine.workers).sum();
+        let gpu_memory = machines.values().filter_map(|machine| machine.gpu_memory).min();
+        let folder = Path::new(&self.config.job.dump_folder)
+            .join(format!("doctor-{}-{}", group.id, self.node));
+        write_job(&folder, ranks, gpu_memory)
+            .map_err(|it| format!("{}: {it}", folder.display()))?;
+        let workers = counted(ranks as usize, gpu_memory.map_or("CPU worker", |_| "GPU"));
+        print_line(&format!("training on {workers}; logs are in {}", folder.display()));
+
+        let outcomes = self.train(&group, &folder, "training", nodes)?;
+        let quiet = Verdict::new(&outcomes);
+        self.add(quiet.bandwidth().map(|found| Line::new("links", false, found)));
+        self.add(quiet.problems("training"));
+        if !self.has_failed() {
+            self.add([Line::new("training", true, quiet.training(ranks))]);
+        }
+        if outcomes.values().any(|outcome| !outcome.step_micros.is_empty()) {
+            self.add([Line::new("speed", false, quiet.speed(self.estimate(&folder, ranks)))]);
+        }
+        if self.has_failed() {
+            return Ok(());
+        }
+
+        // One node fewer, so that the job reshards instead of waiting for the killed worker.
+        let outcomes = self.train(&group, &folder, "recovery", (nodes - 1).max(1))?;
+        let killed = Verdict::new(&outcomes);
+        self.add(killed.problems("recovery"));
+        if !self.has_failed() {
+            self.add([Line::new("recovery", true, killed.recovery())]);
+            self.add([Line::new("digests", true, killed.digests(&quiet))]);
+        }
+        if !self.has_failed() {
+            let _ = fs::remove_dir_all(folder);
+        }
+        Ok(())
+    }
+
+    fn machine(&self) -> Machine {
+        let standalone = self.args.cluster.standalone;
+        let workers = self.config.elastic.nproc_per_node * standalone.unwrap_or(1);
+        let variables = env::vars_os().filter_map(|(name, value)| {
+            let name = name.into_string().ok()?;
+            let is_relevant = VARIABLES.iter().any(|prefix| name.starts_with(prefix));
+            let is_secret = SECRETS.iter().any(|word| name.contains(word));
+            (is_relevant && !is_secret).then(|| (name, value.to_string_lossy().into_owned()))
+        });
+        let details = json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "kernel": rustix::system::uname().release().to_string_lossy(),
+            "driver": fs::read_to_string("/proc/driver/nvidia/version").ok(),
+            "host_memory": machine::memory(),
+            "environment": variables.collect::<BTreeMap<_, _>>(),
+            "keys": self.user_keys(),
+        });
+        let mut checks =
+            check_machine(&self.config, false, standalone.is_none().then_some(self.args.listen));
+        let uses_gpus = self.config.uses_gpus();
+        if uses_gpus && let Some(why) = transport::collective::Gpu::rdma_warning() {
+            checks.push(Line::new("RDMA", false, Err(why.to_string())));
+            checks.last().into_iter().for_each(Line::print);
+        }
+        let gpu_memory = machine::gpu_memory(workers).filter(|_| uses_gpus);
+        Machine { checks, workers, gpu_memory, details }
+    }
+
+    /// Runs the job named `stage` on all nodes. That of "recovery" has a worker killed.
+    fn train(
+        &mut self,
+        group: &Rendezvous,
+        folder: &Path,
+        stage: &'static str,
+        min_nodes: u32,
+    ) -> Result<BTreeMap<String, Outcome>, String> {
+        let (flags, dump) = (&self.args.cluster, folder.join(stage));
+        let checkpoints = group.folder(stage).path_of("checkpoint");
+        // A relative folder would be taken as relative to the dump folder.
+        let checkpoints = match dcp::storage::is_url(&checkpoints) {
+            true => checkpoints,
+            false => std::path::absolute(checkpoints).map_err(|error| error.to_string())?,
+        };
+        let networked = flags.standalone.is_none();
+        let values = [
+            ("dump-folder", Some(dump.display().to_string())),
+            ("checkpoint.folder", Some(checkpoints.display().to_string())),
+            ("min-nodes", Some(min_nodes.to_string())),
+            ("nproc-per-node", Some(self.config.elastic.nproc_per_node.to_string())),
+            ("standalone", flags.standalone.map(|nodes| nodes.to_string())),
+            ("node-id", networked.then(|| self.node.to_string())),
+            ("listen", networked.then(|| self.args.listen.to_string())),
+            ("join", flags.join.clone()),
+            ("advertise", flags.advertise.clone()),
+            ("tensor-port", flags.tensor_port.map(|port| port.to_string())),
+        ];
+        let mut command = Command::new(program()?);
+        command.arg("run").args(self.job_arguments(folder));
+        command.args(
+            values
+                .into_iter()
+                .filter_map(|(flag, value)| Some([format!("--{flag}"), value?]))
+                .flatten(),
+        );
+        // Other users can read the arguments of a process.
+        command.envs(self.token.iter().map(|token| ("ELASTIC_TOKEN", token)));
+        let is_stopped = || group.is_stopped(stage);
+        let outcome = trial::run(command, &dump, stage == "recovery", self.timeout, is_stopped);
+        let outcome =
+            outcome.unwrap_or_else(|error| Outcome::failed(format!("cannot run the job: {error}")));
+        if outcome.error.is_some() {
+            group.stop(stage);
+        }
+        self.gather(group, stage, &outcome)
+    }
+
+    fn gather<T: Serialize + DeserializeOwned>(
+        &mut self,
+        group: &Rendezvous,
+        stage: &'static str,
+        value: &T,
+    ) -> Result<BTreeMap<String, T>, String> {
+        let (all, missing) = group.all_gather(stage, value, self.timeout.min(GATHER_TIMEOUT))?;
+        self.stages.insert(stage, json!(all));
+        let silent =
+            |node| Line::new("cluster", true, Err(format!("node {node} has stopped answering")));
+        self.add(missing.into_iter().map(silent));
+        Ok(all)
+    }
+
+    /// The seconds of a step, according to `elastic plan`.
+    fn estimate(&self, folder: &Path, ranks: u32) -> Result<f64, String> {
+        if !self.config.uses_gpus() {
+            return Err("`elastic plan` has no estimate for CPUs".into());
+        }
+        let nodes = self.config.elastic.min_nodes;
+        let sizes = [format!("--nodes={nodes}"), format!("--gpus-per-node={}", ranks / nodes)];
+        let job = self.job_arguments(folder);
+        let words =
+            ["plan", "--json"].into_iter().chain(sizes.iter().chain(&job).map(String::as_str));
+        let [plan, _] = query(&program()?, &words.collect::<Vec<_>>())
+            .map_err(|why| last_line(&why).to_owned())?;
+        let plan: Value = serde_json::from_str(&plan).unwrap_or_default();
+        plan["estimated_step"]["seconds"].as_f64().ok_or("`elastic plan` has no estimate".into())
+    }
+
+    fn job_arguments(&self, folder: &Path) -> Vec<String> {
+        [vec![folder.join("job.toml").display().to_string()], self.user_keys()].concat()
+    }
+
+    /// The user's `--section.key` arguments, without [`DERIVED_KEYS`] and their values.
+    fn user_keys(&self) -> Vec<String> {
+        let mut is_kept = true;
+        let keep = |word: &String| {
+            if let Some(key) = word.strip_prefix("--").and_then(|rest| rest.split('=').next()) {
+                is_kept = !DERIVED_KEYS.contains(&key.replace('-', "_").as_str());
+            }
+            is_kept
+        };
+        self.args.overrides.iter().cloned().filter(keep).collect()
+    }
+
+    fn add(&mut self, lines: impl IntoIterator<Item = Line>) {
+        self.lines.extend(lines.into_iter().inspect(Line::print));
+    }
+
+    fn has_failed(&self) -> bool {
+        self.lines.iter().any(|line| line.mark == Mark::Fail)
+    }
+
+    /// Atomically, because nodes may share the folder.
+    fn write_report(&self, path: &Path) -> std::io::Result<()> {
+        let (passed, node) = (!self.has_failed(), &self.node);
+        let mut report = json!({ "passed": passed, "node": node, "findings": self.lines, "stages": self.stages });
+        report::redact(&mut report);
+        let text = format!("{report:#}\n");
+        let text = self.token.as_ref().map(|token| text.replace(token, "[token]")).unwrap_or(text);
+        fs::create_dir_all(&self.config.job.dump_folder)?;
+        let mut file = tempfile::NamedTempFile::new_in(&self.config.job.dump_folder)?;
+        file.write_all(text.as_bytes())?;
+        Ok(file.persist(path).map(drop)?)
+    }
+}
+
+fn program() -> Result<PathBuf, String> {
+    env::current_exe().map_err(|error| format!("cannot find this program: {error}"))
+}
+
+/// Writes the test job and its data. Timeouts and peer copies keep their defaults.
+fn write_job(folder: &Path, ranks: u32, gpu_memory: Option<u64>) -> std::io::Result<()> {
+    let (model, seq_len) = match gpu_memory {
+        // Llama 8B's layers. One with its activations takes 5 GB, and one GPU may have to hold all.
+        Some(memory) => {
+            let layers = (memory / 10_000_000_000).clamp(1, 8);
+            (format!("flavor = \"8B\", vocab_size = 32768, n_layers = {layers}"), 8192)
+        }
+        None => {
+            ("dim = 64, n_layers = 2, n_heads = 2, n_kv_heads = 2, hidden_dim = 128".into(), 64)
+        }
+    };
+    let [text, cache] =
+        ["text.txt", "cache"].map(|name| json!(folder.join(name).to_string_lossy()));
+    let job = format!(
+        "model = {{ {model} }}\n\
+         lr_scheduler.warmup_steps = 10\n\
+         parallelism.sharding = \"FULL_SHARD\"\n\
+         checkpoint.enable = false\n\
+         [training]\n\
+         dataset_path = {text}\n\
+         dataset_cache_folder = {cache}\n\
+         mixed_precision_param = \"bfloat16\"\n\
+         seq_len = {seq_len}\n\
+         local_batch_size = 1\n\
+         global_batch_size = {}\n\
+         steps = 40\n",
+        2 * ranks
+    );
+    fs::create_dir_all(folder)?;
+    fs::write(folder.join("text.txt"), sums().repeat(1 + ranks as usize / 8))?;
+    fs::write(folder.join("job.toml"), job)
+}

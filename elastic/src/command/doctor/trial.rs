@@ -1,0 +1,157 @@
+//! Runs one test job of `doctor --cluster` as a child `elastic run`, and collects what it logs.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    process::Command,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use actors::{
+    agent::{Request, Response},
+    observer::LogReader,
+};
+use common::process::{ask, die_with_launcher};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use report::node_folders;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::verdict::{failures, of_kind};
+use crate::command::job::records;
+
+/// Rank 0 is killed after this step. Steps up to it are warm-up, and are not timed.
+const KILL_STEP: u64 = 3;
+/// Short, so that even the fastest job is still running when the kill arrives.
+const POLL: Duration = Duration::from_millis(10);
+const STOP_POLL: Duration = Duration::from_millis(500);
+/// A job with so many failures is given up.
+const MAX_FAILURES: usize = 3;
+const MAX_EVENTS: usize = 500;
+const LOG_LINES: usize = 40;
+
+/// What the nodes of one machine saw of a job.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Outcome {
+    /// Why the job did not finish here, unless another node stopped it.
+    pub(super) error: Option<String>,
+    pub(super) joined: bool,
+    /// The process of the killed worker.
+    pub(super) killed: Option<u32>,
+    pub(super) step: u64,
+    pub(super) step_micros: Vec<u64>,
+    pub(super) events: Vec<Value>,
+    /// The last lines of each log.
+    logs: BTreeMap<String, Vec<String>>,
+}
+
+/// Runs `command`, whose dump folder is `dump`, until it ends, `is_stopped` or `limit` has passed.
+pub(super) fn run(
+    mut command: Command,
+    dump: &Path,
+    kills: bool,
+    limit: Duration,
+    is_stopped: impl Fn() -> bool,
+) -> io::Result<Outcome> {
+    fs::create_dir_all(dump)?;
+    let (console, errors) = (dump.join("stdout.log"), dump.join("stderr.log"));
+    command.stdout(File::create(&console)?).stderr(File::create(&errors)?);
+    die_with_launcher(&mut command);
+    let mut child = command.spawn()?;
+    let (mut outcome, mut metrics) = (Outcome::default(), BTreeMap::new());
+    let (deadline, mut next_check) = (Instant::now() + limit, Instant::now());
+    outcome.error = loop {
+        let status = child.try_wait()?;
+        if let Some(node) = outcome.read_steps(dump, &mut metrics)
+            && kills
+            // After the kill, another node's worker becomes rank 0 and may repeat the step.
+            && failures(&events(dump)).is_empty()
+        {
+            outcome.killed = kill_rank_0(&node);
+        }
+        if let Some(status) = status {
+            let mut last = [&console, &errors].into_iter().flat_map(|log| tail(log));
+            let last = last.rfind(|line| !line.starts_with("elastic: note:")).unwrap_or_default();
+            break (!status.success()).then(|| format!("{} ({status})", last.trim()));
+        }
+        if Instant::now() > deadline {
+            break Some(format!("only reached step {} in {limit:?} (--timeout)", outcome.step));
+        }
+        if Instant::now() > next_check {
+            let events = events(dump);
+            let is_evicted = of_kind(&events, "node_evicted").next().is_some();
+            if is_evicted || failures(&events).len() >= MAX_FAILURES {
+                break Some(format!("given up at step {}", outcome.step));
+            } else if is_stopped() {
+                break None;
+            }
+            next_check = Instant::now() + STOP_POLL;
+        }
+        sleep(POLL);
+    };
+    // Agents and workers die with their parent.
+    let _ = child.kill().and_then(|()| child.wait());
+    outcome.events = events(dump);
+    outcome.joined = !outcome.events.is_empty();
+    outcome.events.retain(|event| event["kind"] != "node_admitted");
+    outcome.events.truncate(MAX_EVENTS);
+    // Those of a finished job say nothing that its events do not.
+    let has_finished = of_kind(&outcome.events, "job_finished").next().is_some();
+    let nodes = node_folders(dump).into_iter().filter(|_| !has_finished);
+    let files = nodes.flat_map(fs::read_dir).flatten().flatten().map(|file| file.path());
+    for log in files.chain([console, errors]).filter(|it| it.extension() == Some("log".as_ref())) {
+        outcome.logs.insert(log.display().to_string(), tail(&log));
+    }
+    Ok(outcome)
+}
+
+impl Outcome {
+    pub(super) fn failed(why: String) -> Self {
+        Self { error: Some(why), ..Self::default() }
+    }
+
+    /// Returns the folder of the node whose rank 0 has just completed [`KILL_STEP`].
+    fn read_steps(
+        &mut self,
+        dump: &Path,
+        logs: &mut BTreeMap<PathBuf, LogReader>,
+    ) -> Option<PathBuf> {
+        let mut victim = None;
+        for node in node_folders(dump) {
+            let open = || LogReader::new(node.join("metrics.jsonl"));
+            let _ = logs.entry(node.clone()).or_insert_with(open).read(|line| {
+                let line: Value = serde_json::from_str(line).unwrap_or_default();
+                let step = line["step"].as_u64().unwrap_or_default();
+                self.step = self.step.max(step);
+                if line["rank"] == 0 && step == KILL_STEP {
+                    victim = Some(node.clone());
+                } else if line["rank"] == 0 && step > KILL_STEP {
+                    self.step_micros.extend(line["micros"].as_u64());
+                }
+            });
+        }
+        victim
+    }
+}
+
+fn kill_rank_0(node: &Path) -> Option<u32> {
+    let Ok(Response::Status(status)) = ask(node, &Request::Status) else { return None };
+    let pid = status.workers.iter().find(|worker| worker.rank == Some(0))?.pid;
+    kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok().map(|()| pid)
+}
+
+fn events(dump: &Path) -> Vec<Value> {
+    records(dump).iter().filter_map(|line| serde_json::from_str(line).ok()).collect()
+}
+
+fn tail(log: &Path) -> Vec<String> {
+    let bytes = fs::read(log).unwrap_or_default();
+    let mut lines: Vec<_> = String::from_utf8_lossy(&bytes).lines().map(String::from).collect();
+    lines.split_off(lines.len().saturating_sub(LOG_LINES))
+}

@@ -1,0 +1,185 @@
+//! Turns what all nodes saw of a test job into findings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use super::{Finding, Line, rendezvous::list, trial::Outcome};
+use crate::command::{bytes, counted};
+
+/// A step that takes so many times its estimate is pointed out.
+const SLOW: f64 = 1.5;
+
+/// The outcomes of one job, by node.
+pub(super) struct Verdict<'a> {
+    outcomes: &'a BTreeMap<String, Outcome>,
+    /// Those of all nodes, so the replicated ones are repeated.
+    events: Vec<Value>,
+}
+
+impl<'a> Verdict<'a> {
+    pub(super) fn new(outcomes: &'a BTreeMap<String, Outcome>) -> Self {
+        Self { outcomes, events: outcomes.values().flat_map(|it| it.events.clone()).collect() }
+    }
+
+    /// Everything that went wrong in the job, apart from the planned kill.
+    pub(super) fn problems(&self, job: &str) -> Vec<Line> {
+        let mut lines = Vec::new();
+        let mut add = |check: &str, text: String| lines.push(Line::new(check, true, Err(text)));
+        for (node, outcome) in self.outcomes {
+            outcome.error.iter().for_each(|why| add(job, format!("node {node}: {why}")));
+        }
+        let (inside, outside): (Vec<_>, _) =
+            self.outcomes.keys().partition(|node| self.outcomes[*node].joined);
+        // A node may also miss a job because the others have finished it.
+        if !inside.is_empty() && self.final_report().is_none() {
+            let advice =
+                "check --join, the token, and that the control port is open for UDP and TCP";
+            for node in outside {
+                add("links", format!("{node} did not reach {}: {advice}", list(&inside)));
+            }
+        }
+        let mut failures = failures(&self.events);
+        let killed: Vec<_> = self.outcomes.values().filter_map(|it| it.killed).collect();
+        failures.retain(|why| !killed.iter().any(|pid| why.contains(&format!("worker {pid} "))));
+        let mut broken = self.probed(|link| link["error"].as_str().map(String::from));
+        if broken.is_empty() && failures.iter().any(|why| why.contains("tensor connection")) {
+            broken = self.accusations();
+        }
+        broken.iter().for_each(|(link, why)| add("links", format!("{link} is broken: {why}")));
+        failures.iter().for_each(|why| add(job, format!("unplanned failure: {why}")));
+        lines
+    }
+
+    /// For the job without faults, which must have used all `ranks`.
+    pub(super) fn training(&self, ranks: u32) -> Finding {
+        let report = self.final_report().ok_or("the job did not finish")?;
+        let used = self.meshes().into_values().map(Vec::len).max().unwrap_or_default();
+        if used < ranks as usize {
+            return Err(format!("only {used} of {ranks} workers trained"));
+        }
+        let (steps, ranks) = (&report["step"], counted(used, "rank"));
+        Ok(format!("{steps} steps on {ranks} without a failure, final loss {}", report["loss"]))
+    }
+
+    /// The measured links, if the job has several ranks.
+    pub(super) fn bandwidth(&self) -> Option<Finding> {
+        let rate = |link: &Value| link["bytes_per_s"].as_u64().filter(|rate| *rate > 0);
+        let rates = self.probed(rate);
+        let (slowest, least) = rates.iter().min_by_key(|(_, rate)| **rate)?;
+        let (count, most) = (counted(rates.len(), "link"), bytes(*rates.values().max()?));
+        let text = format!("{count}, from {}/s ({slowest}) to {most}/s", bytes(*least));
+        let slow = self.probed(|link| (link["slow"] == true).then_some(()));
+        Some(if slow.is_empty() {
+            Ok(text)
+        } else {
+            Err(format!("{text}; slow: {}", list(slow.keys())))
+        })
+    }
+
+    pub(super) fn speed(&self, estimate: Result<f64, String>) -> Finding {
+        let mut micros: Vec<_> = self.outcomes.values().flat_map(|it| &it.step_micros).collect();
+        micros.sort();
+        let seconds = **micros.get(micros.len() / 2).ok_or("no step was timed")? as f64 / 1e6;
+        let estimate = estimate.map_err(|why| format!("{seconds:.3} s per step; {why}"))?;
+        let ratio = seconds / estimate;
+        let text = format!(
+            "{seconds:.3} s per step, {ratio:.2} times the {estimate:.3} s that `elastic plan` \
+             estimates for H100s"
+        );
+        if ratio < SLOW { Ok(text) } else { Err(text) }
+    }
+
+    pub(super) fn recovery(&self) -> Finding {
+        let pid = self.outcomes.values().find_map(|outcome| outcome.killed);
+        let mut incidents = of_kind(&self.events, "resumed").map(|event| &event["incident"]);
+        let incident = pid.and(incidents.find(|incident| incident["failure"] == true));
+        let incident = incident.ok_or("the job ended before a worker was killed")?;
+        let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
+        Ok(format!(
+            "{}, and trained again after {:.2} s from step {} of {} state",
+            text(&incident["cause"]),
+            (micros("resumed") - micros("noticed")) / 1e6,
+            incident["restore"],
+            text(&incident["tier"]),
+        ))
+    }
+
+    /// Compares the results with those of the job without faults.
+    pub(super) fn digests(&self, quiet: &Verdict) -> Finding {
+        let reports = self.final_report().zip(quiet.final_report());
+        let (ours, theirs) = reports.ok_or("the job did not finish")?;
+        let sizes = |of: &Verdict| list(of.meshes().into_values().map(Vec::len));
+        let meshes = format!("on meshes of {} ranks and of {}", sizes(self), sizes(quiet));
+        let fields = ["weights_sha256", "state_sha256", "loss_sha256"];
+        match fields.iter().find(|field| ours[field] != theirs[field] || !ours[field].is_string()) {
+            Some(field) => Err(format!("{field} differs {meshes}")),
+            None => Ok(format!("weights, optimizer state and losses are bit-identical {meshes}")),
+        }
+    }
+
+    fn final_report(&self) -> Option<&Value> {
+        of_kind(&self.events, "job_finished").next().map(|event| &event["report"])
+    }
+
+    /// The node of each rank, by generation.
+    fn meshes(&self) -> BTreeMap<Option<u64>, &Vec<Value>> {
+        let plans = of_kind(&self.events, "planned");
+        plans.filter_map(|it| Some((it["generation"].as_u64(), it["mesh"].as_array()?))).collect()
+    }
+
+    fn probed<T>(&self, pick: impl Fn(&Value) -> Option<T>) -> BTreeMap<String, T> {
+        let probes = of_kind(&self.events, "links_probed");
+        let links = probes.filter_map(|probe| probe["links"].as_array()).flatten();
+        links.filter_map(|it| Some((link(&it["nodes"][0], &it["nodes"][1]), pick(it)?))).collect()
+    }
+
+    /// The links that ranks blamed for a failed collective. Ranks that only waited blame others
+    /// too, so where both ends of a link blame each other, only such links count.
+    fn accusations(&self) -> BTreeMap<String, String> {
+        let (meshes, mut blamed) = (self.meshes(), BTreeMap::new());
+        for event in of_kind(&self.events, "collective_broke") {
+            let (node, reason) = (&event["node"], text(&event["reason"]));
+            let Some(mesh) = meshes.get(&event["generation"].as_u64()) else { continue };
+            let lost =
+                reason.split_once(" is lost").and_then(|(start, _)| start.rsplit(' ').next());
+            let awaited = reason.split_once("ranks [").and_then(|(_, end)| end.split(']').next());
+            let ranks = lost.or(awaited).unwrap_or_default().split(", ");
+            for peer in ranks.filter_map(|rank| mesh.get(rank.parse::<usize>().ok()?)) {
+                let ends: &mut BTreeMap<_, _> = blamed.entry(link(node, peer)).or_default();
+                ends.insert(text(node), reason);
+            }
+        }
+        let most = blamed.values().map(BTreeMap::len).max();
+        blamed.retain(|_, ends| Some(ends.len()) == most);
+        let saw = |(node, reason)| format!("{node} saw \"{reason}\"");
+        blamed.into_iter().map(|(link, ends)| (link, list(ends.into_iter().map(saw)))).collect()
+    }
+}
+
+pub(super) fn of_kind<'a>(events: &'a [Value], kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    events.iter().filter(move |event| event["kind"] == kind)
+}
+
+/// Each failure of a worker, a node or a link.
+pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
+    let describe = |event: &Value| match text(&event["kind"]) {
+        "planned" if event["failure"] == true => {
+            Some(format!("{} (generation {})", text(&event["reason"]), event["generation"]))
+        }
+        "node_evicted" | "node_refused" | "node_excluded" => {
+            let why = event["reason"].as_str().unwrap_or(text(&event["cause"]));
+            Some(format!("{} was removed: {why}", text(&event["node"])))
+        }
+        _ => None,
+    };
+    events.iter().filter_map(describe).collect()
+}
+
+fn link(a: &Value, b: &Value) -> String {
+    format!("{} to {}", text(a).min(text(b)), text(a).max(text(b)))
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
