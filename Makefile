@@ -41,13 +41,15 @@ WORLDS ?= 0..10000
 # Seconds of `make fuzz` for each target.
 FUZZ_SECONDS ?= 600
 
-.PHONY: chaos chaos-campaign
+.PHONY: doctor chaos chaos-campaign
 .PHONY: help setup build train data test test-object-store worlds broken-rules fuzz fuzz-smoke \
 	programs quick test-build check test-all campaigns venv lint lint-code wheel clean
 
 help:
 	@echo "make train   fetch libtorch and a text, build, train with $(NODES) nodes on this machine"
-	@echo "make train CUDA=1   the same on GPUs: fetches a CUDA libtorch with NCCL"
+	@echo "make train CUDA=1   the same on all GPUs: fetches a CUDA libtorch with NCCL"
+	@echo "make doctor [CUDA=1]   test this machine: links, training, a kill and the step time"
+	@echo "make train-1b   train a Llama of a billion parameters on all GPUs"
 	@echo "make train-standin   the GPU code path without a GPU, on test doubles of CUDA and NCCL"
 	@echo "make chaos   inject faults into the demo, and write a verdict and outputs/chaos.html"
 	@echo "make chaos-campaign   inject over 1,000 faults into a tiny job"
@@ -93,7 +95,10 @@ data: programs
 
 train: data
 	$(elastic) run --standalone $(NODES) --min-nodes 1 examples/shakespeare.toml \
-		--training.dataset_path=$(DATA) $(RUN)
+		--training.dataset_path=$(DATA) $(demo) $(RUN)
+
+doctor: programs
+	$(elastic) doctor --cluster --standalone $(NODES) $(RUN)
 
 chaos: data
 	$(elastic) chaos examples/shakespeare.toml --nodes $(NODES) --every 3s \

@@ -1,6 +1,6 @@
-# The GPU targets of the Makefile: train CUDA=1, train-standin, bench-gpu and test-gpu.
+# The GPU targets of the Makefile: CUDA=1, train-1b, train-standin, bench-gpu and test-gpu.
 
-.PHONY: standin train-standin bench-gpu test-gpu
+.PHONY: train-1b standin train-standin bench-gpu test-gpu
 
 # $(call default,KEY,VALUE) is an argument of `elastic run`, unless RUN sets that key.
 default = $(if $(filter --$(1) --$(1)=%,$(RUN)),,--$(1)=$(2))
@@ -11,26 +11,29 @@ $(error CUDA=$(CUDA): write CUDA=1 to use GPUs)
 endif
 endif
 
-ifneq ($(filter test-gpu,$(MAKECMDGOALS)),)
+ifneq ($(filter train-1b test-gpu,$(MAKECMDGOALS)),)
 override CUDA := 1
 endif
 
 ifeq ($(CUDA),1)
 export CUDA
-ifneq ($(filter train test-gpu,$(MAKECMDGOALS)),)
+ifneq ($(filter doctor train train-1b test-gpu,$(MAKECMDGOALS)),)
 # Checked before anything is fetched or built.
-gpus := $(shell python3 scripts/gpus.py 2>&1)
+gpus := $(shell python3 scripts/gpus.py $(LIBTORCH) 2>&1)
 ifneq ($(.SHELLSTATUS),0)
 $(error no usable GPU, so nothing was run: $(gpus). Without a GPU, `make train-standin` and \
 	`make check P=gpu-tests` run the GPU code on test doubles, and `make setup CUDA=1` only \
 	fetches the libraries)
 endif
-# Each node needs a GPU of its own.
+# The nodes divide all GPUs equally.
 ifeq ($(origin NODES),file)
-NODES := $(or $(filter 1 2 3,$(gpus)),$(NODES))
+NODES := $(shell for n in 4 3 2 $(gpus); do [ $$(($(gpus) % n)) = 0 ] && echo $$n && break; done)
 endif
+per_node := $(shell echo $$(($(gpus) > $(NODES) ? $(gpus) / $(NODES) : 1)))
 override RUN := $(call default,elastic.device,cuda) \
-	$(call default,job.dump_folder,outputs/shakespeare-cuda) $(RUN)
+	$(if $(filter --nproc-per-node%,$(RUN)),,$(call default,elastic.nproc_per_node,$(per_node))) $(RUN)
+demo := $(call default,job.dump_folder,outputs/shakespeare-cuda) \
+	$(call default,training.mixed_precision_param,bfloat16)
 endif
 endif
 
@@ -40,6 +43,9 @@ on_standin = env -u CUDA_VISIBLE_DEVICES \
 speed = $(ELASTIC_TEST_PYTHON) -B chaos-tests/gpu/speed/speed.py --elastic $(elastic)
 # Further arguments of speed.py, for bench-gpu and test-gpu.
 SPEED ?=
+
+train-1b: data
+	$(elastic) run --standalone $(NODES) examples/1b.toml --training.dataset_path=$(DATA) $(RUN)
 
 standin: programs
 	cargo build --release --package nccl-double
@@ -55,11 +61,12 @@ train-standin: data standin
 bench-gpu: standin venv
 	$(on_standin) $(speed) estimate $(SPEED)
 
-# One test at a time, because each uses the first GPUs. T selects tests, and leaves out the timing.
-test-gpu: setup $(if $(T),,programs)
+# One test at a time, because each uses the first GPUs. T selects tests, and leaves out the timing,
+# which otherwise runs even after a failed test.
+test-gpu: setup $(if $(T),,programs venv)
 	@echo "test-gpu: $(gpus) GPU(s). Skipped: what needs more, or the counters of the test doubles"
 	@ELASTIC_TEST_GPUS=$(gpus) NEXTEST_TEST_THREADS=1 \
 		LD_LIBRARY_PATH=$${LD_LIBRARY_PATH:+$$LD_LIBRARY_PATH:}$(LIBTORCH)/lib \
 		scripts/test.sh --package gpu-tests \
-		$(or $(T),$(if $(filter 1,$(gpus)),::one_gpu_ ::ptx_,portable::))
-	$(if $(T),,$(speed) time --gpus $(gpus) $(SPEED))
+		$(or $(T),$(if $(filter 1,$(gpus)),::one_gpu_ ::ptx_,portable::)); \
+		status=$$?; $(if $(T),,$(speed) time --gpus $(gpus) $(SPEED) &&) exit $$status

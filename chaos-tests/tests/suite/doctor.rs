@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 const TOKEN: &str = "a-secret-of-the-cluster";
 /// The default budget is too short for a machine that runs other tests.
-const PATIENT: &str = "--elastic.failure_budget_ms=4000";
+const PATIENT: &str = "--elastic.failure_budget_ms=2400";
 
 /// Three nodes with dump folders of their own and a shared checkpoint folder.
 struct Cluster {
@@ -82,8 +82,8 @@ fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
 #[test]
 fn three_nodes_pass_and_write_one_report() {
     let cluster = Cluster::new();
-    for output in cluster.run(&[PATIENT], 0) {
-        assert!(lines(&output, "ok", "training")[0].starts_with("40 steps on 3 ranks"));
+    for output in cluster.run(&[PATIENT, "--training.steps=20"], 0) {
+        assert!(lines(&output, "ok", "training")[0].starts_with("20 steps on 3 ranks"));
         assert!(lines(&output, "ok", "recovery")[0].contains("(SIGKILL)"));
         assert!(lines(&output, "ok", "digests")[0].contains("bit-identical"));
     }
@@ -104,16 +104,17 @@ fn three_nodes_pass_and_write_one_report() {
 fn every_node_names_a_broken_tensor_link() {
     let cluster = Cluster::new();
     cluster.cut(Plane::Tensors, 2, 3);
-    for output in cluster.run(&[], 1) {
+    for output in cluster.run(&[PATIENT], 1) {
         let [link] = lines(&output, "FAIL", "links")[..] else { panic!("not one link") };
         assert!(link.starts_with("n2 to n3 is broken"));
     }
 }
 
 #[test]
-fn a_missing_node_or_a_failed_check_fails_all_nodes() {
+#[ignore = "campaign: starts six nodes"]
+fn campaign_a_missing_node_or_a_failed_check_fails_all_nodes() {
     let cluster = Cluster::new();
-    // The second time, the folder has the file of a node that was killed.
+    // The file that a killed node leaves behind must not count.
     let mut killed = cluster.start(3, &[]);
     while !cluster.folder.path().join("shared/doctor/n3.json").exists() {
         assert!(killed.try_wait().expect("a child").is_none());
@@ -148,7 +149,7 @@ fn campaign_all_gpus_are_used_and_timed_against_the_plan() {
         .args(["doctor", "--cluster", "--standalone=2", "--elastic.failure_budget_ms=20000"])
         // Weights are drawn and hashed on the host, which here has to serve all ranks.
         .args(["--model.dim=256", "--model.n_heads=2", "--model.n_kv_heads=2"])
-        .args(["--model.hidden_dim=256", "--model.vocab_size=512"])
+        .arg("--model.hidden_dim=256")
         .env("CUDA_VISIBLE_DEVICES", "0,1,2,3")
         .current_dir(&folder)
         .stdout(Stdio::piped())

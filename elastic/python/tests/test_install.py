@@ -10,7 +10,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from harness import ELASTIC, EXAMPLES, ROOT, Process, chaos, run, weights
+from harness import ELASTIC, EXAMPLES, PATIENT, ROOT, Process, chaos, free_port, run, weights
 
 
 def test_init_writes_a_job_that_trains_and_overwrites_nothing() -> None:
@@ -57,6 +57,8 @@ def test_only_the_built_in_engine_asks_for_its_torch() -> None:
     assert f"{sys.executable} -m pip install 'elastic-train[engine]'" in line
     assert line in Process(elastic, "chaos", "--nodes=2", "job.toml").finish(2)
     assert "FAIL" not in Process(elastic, "doctor", "--listen=127.0.0.1:0").finish()
+    cluster = Process(elastic, "doctor", "--cluster", "--standalone=2").finish(1)
+    assert "FAIL libtorch    the built-in engine needs torch 2.11" in cluster
     Process(elastic, "torchrun", "--no-python", "true").finish()
 
 
@@ -106,6 +108,18 @@ def check_the_worker_uses_this_torch(elastic: Path, file: str) -> None:
     job.finish()
 
 
+def check_three_nodes(elastic: Path) -> None:
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    flags = ["--cluster", "--min-nodes=3", f"--join={addresses[0]}", "--dump-folder=doctor"]
+    flags += [PATIENT, "--token=a-secret-of-the-cluster"]
+    nodes = [
+        Process(elastic, "doctor", *flags, f"--node-id=n{index}", f"--listen={address}")
+        for index, address in enumerate(addresses)
+    ]
+    assert all("ok   digests" in node.finish() for node in nodes)
+    assert json.loads(Path("doctor/doctor-report.json").read_text())["passed"]
+
+
 def train_the_starter_jobs(programs: Path) -> None:
     elastic = programs / "elastic"
     Process(elastic, "init").finish()
@@ -133,4 +147,5 @@ def test_campaign_an_installation_trains_without_the_checkout(
         [requirement] = map(str, clone.glob("dist/*.whl"))
     subprocess.run([programs / "pip", "install", requirement], check=True)
     shutil.rmtree(clone)
+    check_three_nodes(programs / "elastic")
     train_the_starter_jobs(programs)

@@ -23,10 +23,7 @@ use crate::exit::Exit;
 
 /// Arguments of `elastic doctor`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "Every configuration key is also a flag, as with `elastic run`.\n\n\
-    Examples:\n  \
-    elastic doctor --cluster --standalone 4                           this machine as four nodes\n  \
-    elastic doctor --cluster --min-nodes 3 --join host1:29400 --token T   on each of three nodes")]
+#[command(after_help = "Every configuration key is also a flag, as with `elastic run`.")]
 pub struct DoctorArgs {
     /// Configuration file or script of the job.
     #[arg(value_name = "CONFIG", conflicts_with = "cluster")]
@@ -108,6 +105,9 @@ fn check_machine(config: &Config, is_script: bool, listen: Option<SocketAddr>) -
     let needs_gpus = device == Device::Cuda || device == Device::Auto && crate::machine::has_gpu();
     report("GPUs", needs_gpus, gpus);
     report("NCCL", uses_gpus, nccl(config));
+    if uses_gpus && let Some(why) = Gpu::rdma_warning() {
+        report("RDMA", false, Err(why.to_string()));
+    }
     if let Some(listen) = listen {
         report("ports", true, ports(listen));
     }

@@ -17,10 +17,11 @@ use dcp::Dir;
 use job::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use transport::control::JoinToken;
 
 use super::{
     DoctorArgs, Line, Mark, check_machine, exit, last_line,
-    rendezvous::{Rendezvous, list},
+    rendezvous::Rendezvous,
     trial::{self, Outcome},
     verdict::Verdict,
 };
@@ -55,7 +56,7 @@ pub(super) struct ClusterArgs {
     /// Number of nodes to wait for.
     #[arg(long, visible_alias = "nodes", value_name = "N", group = "size")]
     min_nodes: Option<u32>,
-    /// Addresses of the nodes; the first one creates the jobs. Not needed under srun or on a bucket.
+    /// Addresses of the nodes; the first creates the jobs. Not needed under srun or on a bucket.
     #[arg(long, value_name = "HOST:PORT,…")]
     join: Option<String>,
     /// Join token; ELASTIC_TOKEN by default.
@@ -107,7 +108,7 @@ pub(super) fn run(args: &DoctorArgs) -> Exit {
         Ok(doctor) => doctor,
         Err(why) => return fail(Exit::Usage, &why),
     };
-    // Every wait has its own deadline, but a call to the driver or the file system may never return.
+    // Every wait has a deadline, but a call to the driver or a file system may never return.
     let limit = 3 * doctor.timeout + 5 * GATHER_TIMEOUT;
     thread::spawn(move || {
         thread::sleep(limit);
@@ -117,13 +118,11 @@ pub(super) fn run(args: &DoctorArgs) -> Exit {
     if let Err(why) = doctor.check() {
         doctor.add([Line::new("cluster", true, Err(why))]);
     }
-    let path = Path::new(&doctor.config.job.dump_folder).join("doctor-report.json");
-    match doctor.write_report(&path) {
-        Ok(()) => print_line(&format!("report to attach to a bug: {}", path.display())),
-        Err(error) => {
-            return fail(Exit::Failed, &format!("cannot write {}: {error}", path.display()));
-        }
+    let path = doctor.output("doctor-report.json");
+    if let Err(error) = doctor.write_report(&path) {
+        return fail(Exit::Failed, &format!("cannot write {}: {error}", path.display()));
     }
+    print_line(&format!("report to attach to a bug: {}", path.display()));
     exit(&doctor.lines)
 }
 
@@ -145,15 +144,10 @@ impl<'a> Doctor<'a> {
             config.elastic.nproc_per_node = (gpus / standalone.unwrap_or(1)).max(1);
         }
         let token = args.cluster.token.clone().or_else(|| env::var("ELASTIC_TOKEN").ok());
-        match &token {
-            Some(token) => {
-                drop(token.parse::<transport::control::JoinToken>().map_err(|it| it.to_string())?)
-            }
-            None if min_nodes > Some(1) => {
-                return Err("give all nodes the same --token or ELASTIC_TOKEN".into());
-            }
-            None => {}
+        if token.is_none() && min_nodes > Some(1) {
+            return Err("give all nodes the same --token or ELASTIC_TOKEN".into());
         }
+        token.as_deref().map(str::parse::<JoinToken>).transpose().map_err(|it| it.to_string())?;
         let named = args.cluster.node_id.clone().or_else(|| env::var("ELASTIC_NODE_ID").ok());
         let name =
             named.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into());
@@ -175,30 +169,20 @@ impl<'a> Doctor<'a> {
         }
         let group = Rendezvous::meet(root.join("doctor"), self.node.as_str(), count, self.timeout)?;
         let machines = self.gather(&group, "machines", &own)?;
-        for (node, machine) in
-            machines.iter().filter(|(node, _)| *node != self.node.as_str()).collect::<Vec<_>>()
-        {
-            let failed = machine.checks.iter().filter(|line| line.mark == Mark::Fail);
-            self.add(
-                failed.map(|it| Line { text: format!("node {node}: {}", it.text), ..it.clone() }),
-            );
+        let name = self.node.to_string();
+        for (node, machine) in machines.iter().filter(|(node, _)| **node != name) {
+            for line in machine.checks.iter().filter(|line| line.mark == Mark::Fail) {
+                self.add([Line { text: format!("node {node}: {}", line.text), ..line.clone() }]);
+            }
         }
-        let on_cpus = machines.iter().filter(|(_, machine)| machine.gpu_memory.is_none());
-        let on_cpus: Vec<_> = on_cpus.map(|(node, _)| node).collect();
         if self.has_failed() {
             return Ok(());
-        } else if (1..count).contains(&on_cpus.len()) {
-            return Err(format!(
-                "{} would train on the CPU, and the others on GPUs",
-                list(on_cpus)
-            ));
         }
         let ranks = machines.values().map(|machine| machine.workers).sum();
-        let gpu_memory = machines.values().filter_map(|machine| machine.gpu_memory).min();
-        let folder = Path::new(&self.config.job.dump_folder)
-            .join(format!("doctor-{}-{}", group.id, self.node));
-        write_job(&folder, ranks, gpu_memory)
-            .map_err(|it| format!("{}: {it}", folder.display()))?;
+        let gpu_memory = machines.values().map(|machine| machine.gpu_memory).min().flatten();
+        let folder = self.output(&format!("doctor-{}-{name}", group.id));
+        let cannot_write = |error| format!("cannot write to {}: {error}", folder.display());
+        write_job(&folder, ranks, gpu_memory).map_err(cannot_write)?;
         let workers = counted(ranks as usize, gpu_memory.map_or("CPU worker", |_| "GPU"));
         print_line(&format!("training on {workers}; logs are in {}", folder.display()));
 
@@ -247,14 +231,9 @@ impl<'a> Doctor<'a> {
             "environment": variables.collect::<BTreeMap<_, _>>(),
             "keys": self.user_keys(),
         });
-        let mut checks =
-            check_machine(&self.config, false, standalone.is_none().then_some(self.args.listen));
-        let uses_gpus = self.config.uses_gpus();
-        if uses_gpus && let Some(why) = transport::collective::Gpu::rdma_warning() {
-            checks.push(Line::new("RDMA", false, Err(why.to_string())));
-            checks.last().into_iter().for_each(Line::print);
-        }
-        let gpu_memory = machine::gpu_memory(workers).filter(|_| uses_gpus);
+        let listen = standalone.is_none().then_some(self.args.listen);
+        let checks = check_machine(&self.config, false, listen);
+        let gpu_memory = machine::gpu_memory(workers).filter(|_| self.config.uses_gpus());
         Machine { checks, workers, gpu_memory, details }
     }
 
@@ -275,31 +254,28 @@ impl<'a> Doctor<'a> {
         };
         let networked = flags.standalone.is_none();
         let values = [
-            ("dump-folder", Some(dump.display().to_string())),
-            ("checkpoint.folder", Some(checkpoints.display().to_string())),
-            ("min-nodes", Some(min_nodes.to_string())),
-            ("nproc-per-node", Some(self.config.elastic.nproc_per_node.to_string())),
-            ("standalone", flags.standalone.map(|nodes| nodes.to_string())),
-            ("node-id", networked.then(|| self.node.to_string())),
-            ("listen", networked.then(|| self.args.listen.to_string())),
-            ("join", flags.join.clone()),
-            ("advertise", flags.advertise.clone()),
-            ("tensor-port", flags.tensor_port.map(|port| port.to_string())),
+            ("--dump-folder", Some(dump.display().to_string())),
+            ("--checkpoint.folder", Some(checkpoints.display().to_string())),
+            ("--min-nodes", Some(min_nodes.to_string())),
+            ("--nproc-per-node", Some(self.config.elastic.nproc_per_node.to_string())),
+            ("--standalone", flags.standalone.map(|nodes| nodes.to_string())),
+            ("--node-id", networked.then(|| self.node.to_string())),
+            ("--listen", networked.then(|| self.args.listen.to_string())),
+            ("--join", flags.join.clone()),
+            ("--advertise", flags.advertise.clone()),
+            ("--tensor-port", flags.tensor_port.map(|port| port.to_string())),
         ];
         let mut command = Command::new(program()?);
         command.arg("run").args(self.job_arguments(folder));
-        command.args(
-            values
-                .into_iter()
-                .filter_map(|(flag, value)| Some([format!("--{flag}"), value?]))
-                .flatten(),
-        );
+        for (flag, value) in values {
+            command.args(value.iter().flat_map(|value| [flag, value]));
+        }
         // Other users can read the arguments of a process.
         command.envs(self.token.iter().map(|token| ("ELASTIC_TOKEN", token)));
         let is_stopped = || group.is_stopped(stage);
-        let outcome = trial::run(command, &dump, stage == "recovery", self.timeout, is_stopped);
-        let outcome =
-            outcome.unwrap_or_else(|error| Outcome::failed(format!("cannot run the job: {error}")));
+        let outcome = trial::run(command, &dump, stage == "recovery", self.timeout, is_stopped)
+            .map_err(|error| format!("cannot run a job in {}: {error}", dump.display()))
+            .inspect_err(|_| group.stop(stage))?;
         if outcome.error.is_some() {
             group.stop(stage);
         }
@@ -352,6 +328,10 @@ impl<'a> Doctor<'a> {
         self.args.overrides.iter().cloned().filter(keep).collect()
     }
 
+    fn output(&self, name: &str) -> PathBuf {
+        Path::new(&self.config.job.dump_folder).join(name)
+    }
+
     fn add(&mut self, lines: impl IntoIterator<Item = Line>) {
         self.lines.extend(lines.into_iter().inspect(Line::print));
     }
@@ -362,8 +342,8 @@ impl<'a> Doctor<'a> {
 
     /// Atomically, because nodes may share the folder.
     fn write_report(&self, path: &Path) -> std::io::Result<()> {
-        let (passed, node) = (!self.has_failed(), &self.node);
-        let mut report = json!({ "passed": passed, "node": node, "findings": self.lines, "stages": self.stages });
+        let (passed, findings) = (!self.has_failed(), &self.lines);
+        let mut report = json!({ "passed": passed, "findings": findings, "stages": self.stages });
         report::redact(&mut report);
         let text = format!("{report:#}\n");
         let text = self.token.as_ref().map(|token| text.replace(token, "[token]")).unwrap_or(text);
@@ -380,32 +360,28 @@ fn program() -> Result<PathBuf, String> {
 
 /// Writes the test job and its data. Timeouts and peer copies keep their defaults.
 fn write_job(folder: &Path, ranks: u32, gpu_memory: Option<u64>) -> std::io::Result<()> {
-    let (model, seq_len) = match gpu_memory {
+    let [dim, heads, kv_heads, hidden, layers, seq_len] = match gpu_memory {
         // Llama 8B's layers. One with its activations takes 5 GB, and one GPU may have to hold all.
-        Some(memory) => {
-            let layers = (memory / 10_000_000_000).clamp(1, 8);
-            (format!("flavor = \"8B\", vocab_size = 32768, n_layers = {layers}"), 8192)
-        }
-        None => {
-            ("dim = 64, n_layers = 2, n_heads = 2, n_kv_heads = 2, hidden_dim = 128".into(), 64)
-        }
+        Some(memory) => [4096, 32, 8, 14336, (memory / 10_000_000_000).clamp(1, 8), 8192],
+        None => [64, 2, 2, 128, 2, 32],
     };
-    let [text, cache] =
-        ["text.txt", "cache"].map(|name| json!(folder.join(name).to_string_lossy()));
+    let path = |name| json!(folder.join(name).to_string_lossy());
+    let (text, cache, batch) = (path("text.txt"), path("cache"), 2 * ranks);
     let job = format!(
-        "model = {{ {model} }}\n\
-         lr_scheduler.warmup_steps = 10\n\
-         parallelism.sharding = \"FULL_SHARD\"\n\
-         checkpoint.enable = false\n\
-         [training]\n\
-         dataset_path = {text}\n\
-         dataset_cache_folder = {cache}\n\
-         mixed_precision_param = \"bfloat16\"\n\
-         seq_len = {seq_len}\n\
-         local_batch_size = 1\n\
-         global_batch_size = {}\n\
-         steps = 40\n",
-        2 * ranks
+        r#"model = {{ dim = {dim}, n_heads = {heads}, n_kv_heads = {kv_heads}, hidden_dim = {hidden}, n_layers = {layers} }}
+optimizer.lr = 1e-4
+lr_scheduler.warmup_steps = 10
+parallelism.sharding = "FULL_SHARD"
+checkpoint.enable = false
+[training]
+dataset_path = {text}
+dataset_cache_folder = {cache}
+mixed_precision_param = "bfloat16"
+seq_len = {seq_len}
+local_batch_size = 1
+global_batch_size = {batch}
+steps = 40
+"#
     );
     fs::create_dir_all(folder)?;
     fs::write(folder.join("text.txt"), sums().repeat(1 + ranks as usize / 8))?;

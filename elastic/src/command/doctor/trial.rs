@@ -31,8 +31,8 @@ const KILL_STEP: u64 = 3;
 /// Short, so that even the fastest job is still running when the kill arrives.
 const POLL: Duration = Duration::from_millis(10);
 const STOP_POLL: Duration = Duration::from_millis(500);
-/// A job with so many failures is given up.
-const MAX_FAILURES: usize = 3;
+/// A job with so many unplanned failures is given up.
+const MAX_FAILURES: usize = 2;
 const MAX_EVENTS: usize = 500;
 const LOG_LINES: usize = 40;
 
@@ -86,7 +86,7 @@ pub(super) fn run(
         if Instant::now() > next_check {
             let events = events(dump);
             let is_evicted = of_kind(&events, "node_evicted").next().is_some();
-            if is_evicted || failures(&events).len() >= MAX_FAILURES {
+            if is_evicted || failures(&events).len() >= MAX_FAILURES + usize::from(kills) {
                 break Some(format!("given up at step {}", outcome.step));
             } else if is_stopped() {
                 break None;
@@ -112,10 +112,6 @@ pub(super) fn run(
 }
 
 impl Outcome {
-    pub(super) fn failed(why: String) -> Self {
-        Self { error: Some(why), ..Self::default() }
-    }
-
     /// Returns the folder of the node whose rank 0 has just completed [`KILL_STEP`].
     fn read_steps(
         &mut self,

@@ -26,8 +26,10 @@ impl<'a> Verdict<'a> {
     pub(super) fn problems(&self, job: &str) -> Vec<Line> {
         let mut lines = Vec::new();
         let mut add = |check: &str, text: String| lines.push(Line::new(check, true, Err(text)));
-        for (node, outcome) in self.outcomes {
-            outcome.error.iter().for_each(|why| add(job, format!("node {node}: {why}")));
+        let errors: BTreeSet<_> = self.outcomes.values().flat_map(|it| &it.error).collect();
+        for why in errors {
+            let nodes = self.outcomes.iter().filter(|(_, it)| it.error.as_ref() == Some(why));
+            add(job, format!("{}: {why}", list(nodes.map(|(node, _)| node))));
         }
         let (inside, outside): (Vec<_>, _) =
             self.outcomes.keys().partition(|node| self.outcomes[*node].joined);
