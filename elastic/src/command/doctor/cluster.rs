@@ -361,7 +361,7 @@ fn program() -> Result<PathBuf, String> {
 /// Writes the test job and its data. Timeouts and peer copies keep their defaults.
 fn write_job(folder: &Path, ranks: u32, gpu_memory: Option<u64>) -> std::io::Result<()> {
     let [dim, heads, kv_heads, hidden, layers, seq_len] = match gpu_memory {
-        // Llama 8B's layers. One with its activations takes 5 GB, and one GPU may have to hold all.
+        // Llama 8B's layers. One with its activations takes 7 GB, and one GPU may have to hold all.
         Some(memory) => [4096, 32, 8, 14336, (memory / 10_000_000_000).clamp(1, 8), 8192],
         None => [64, 2, 2, 128, 2, 32],
     };
