@@ -83,6 +83,9 @@ fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
 fn three_nodes_pass_and_write_one_report() {
     let cluster = Cluster::new();
     for output in cluster.run(&[PATIENT, "--training.steps=20"], 0) {
+        // A busy machine may make a link look slow.
+        let links = [lines(&output, "ok", "links"), lines(&output, "note", "links")].concat();
+        assert!(links[0].starts_with("3 links, from"));
         assert!(lines(&output, "ok", "training")[0].starts_with("20 steps on 3 ranks"));
         assert!(lines(&output, "ok", "recovery")[0].contains("(SIGKILL)"));
         assert!(lines(&output, "ok", "digests")[0].contains("bit-identical"));
@@ -140,22 +143,41 @@ fn campaign_a_node_that_cannot_join_is_named() {
     }
 }
 
-#[test]
-#[ignore = "campaign: two jobs on the null CUDA runtime"]
-fn campaign_all_gpus_are_used_and_timed_against_the_plan() {
+/// Runs on the real NCCL over the null CUDA runtime. `fault` is a file as in `run.sh`.
+fn on_null_gpus(gpus: &str, nodes: u32, fault: Option<&str>) -> String {
     let folder = TempDir::new().expect("a folder");
+    for name in fault.into_iter().chain(["log"]) {
+        fs::write(folder.path().join(name), "").expect("a file");
+    }
     let doctor = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/gpu/null/run.sh"))
+        .arg("--real-nccl")
         .arg(elastic())
-        .args(["doctor", "--cluster", "--standalone=2", "--elastic.failure_budget_ms=20000"])
+        .args(["doctor", "--cluster", &format!("--standalone={nodes}"), "--training.steps=12"])
+        .args(["--elastic.failure_budget_ms=20000", "--comm.init_timeout_seconds=60"])
         // Weights are drawn and hashed on the host, which here has to serve all ranks.
         .args(["--model.dim=256", "--model.n_heads=2", "--model.n_kv_heads=2"])
-        .arg("--model.hidden_dim=256")
-        .env("CUDA_VISIBLE_DEVICES", "0,1,2,3")
+        .args(["--model.hidden_dim=256", "--model.n_layers=2"])
+        .env("CUDA_VISIBLE_DEVICES", gpus)
+        .env("REAL_NCCL_DIR", folder.path())
         .current_dir(&folder)
         .stdout(Stdio::piped())
         .spawn();
-    let output = Cluster::finish(doctor, 0).remove(0);
+    Cluster::finish([doctor.expect("run.sh starts")], i32::from(fault.is_some())).remove(0)
+}
+
+#[test]
+#[ignore = "campaign: waits for NCCL to time out"]
+fn campaign_a_dead_nccl_link_is_named() {
+    let output = on_null_gpus("0,1,2", 3, Some("mute.0-2"));
+    let [link] = lines(&output, "FAIL", "links")[..] else { panic!("not one link") };
+    assert!(link.starts_with("n1 to n3 is broken"));
+}
+
+#[test]
+#[ignore = "campaign: two jobs on the null CUDA runtime"]
+fn campaign_all_gpus_are_used_and_timed_against_the_plan() {
+    let output = on_null_gpus("0,1,2,3", 2, None);
     assert!(output.contains("training on 4 GPUs") && output.contains("estimates for H100s"));
-    assert!(lines(&output, "ok", "training")[0].starts_with("40 steps on 4 ranks"));
+    assert!(lines(&output, "ok", "training")[0].starts_with("12 steps on 4 ranks"));
     assert_eq!(lines(&output, "ok", "recovery").len(), 1);
 }

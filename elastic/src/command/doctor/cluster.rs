@@ -373,6 +373,7 @@ optimizer.lr = 1e-4
 lr_scheduler.warmup_steps = 10
 parallelism.sharding = "FULL_SHARD"
 checkpoint.enable = false
+elastic.probe_links = "always"
 [training]
 dataset_path = {text}
 dataset_cache_folder = {cache}

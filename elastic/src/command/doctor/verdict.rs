@@ -131,7 +131,7 @@ impl<'a> Verdict<'a> {
     }
 
     fn probed<T>(&self, pick: impl Fn(&Value) -> Option<T>) -> BTreeMap<String, T> {
-        let probes = of_kind(&self.events, "links_probed");
+        let probes = of_kind(&self.events, job::unstable::links::PROBED);
         let links = probes.filter_map(|probe| probe["links"].as_array()).flatten();
         links.filter_map(|it| Some((link(&it["nodes"][0], &it["nodes"][1]), pick(it)?))).collect()
     }
@@ -179,7 +179,8 @@ pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
 }
 
 fn link(a: &Value, b: &Value) -> String {
-    format!("{} to {}", text(a).min(text(b)), text(a).max(text(b)))
+    let (a, b) = (text(a).min(text(b)), text(a).max(text(b)));
+    if a == b { format!("the link within {a}") } else { format!("{a} to {b}") }
 }
 
 fn text(value: &Value) -> &str {
