@@ -143,6 +143,19 @@ fn campaign_a_node_that_cannot_join_is_named() {
     }
 }
 
+#[test]
+#[ignore = "campaign: two more jobs"]
+fn campaign_one_node_reports_that_the_kill_lost_its_state() {
+    let folder = TempDir::new().expect("a folder");
+    let doctor = Command::new(elastic())
+        .args(["doctor", "--cluster", "--standalone=1", PATIENT, "--training.steps=20"])
+        .current_dir(&folder)
+        .stdout(Stdio::piped())
+        .spawn();
+    let output = Cluster::finish([doctor.expect("elastic starts")], 0).remove(0);
+    assert!(lines(&output, "note", "recovery")[0].starts_with("the state was lost"));
+}
+
 /// Runs on the real NCCL over the null CUDA runtime. `fault` is a file as in `run.sh`.
 fn on_null_gpus(gpus: &str, nodes: u32, fault: Option<&str>) -> String {
     let folder = TempDir::new().expect("a folder");

@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     env, fs,
     io::Write,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
     thread,
@@ -74,7 +75,7 @@ pub(super) struct ClusterArgs {
     /// Number of workers on this node; one for each GPU by default.
     #[arg(long, value_name = "K")]
     nproc_per_node: Option<u32>,
-    /// Output folder (job.dump_folder). All nodes must share it, or else checkpoint.folder.
+    /// Output folder (job.dump_folder). Nodes that do not share it need a shared --checkpoint.folder.
     #[arg(long, value_name = "FOLDER")]
     dump_folder: Option<String>,
     /// Time limit for the nodes to arrive, and for each of the two jobs [default: 600].
@@ -87,7 +88,7 @@ pub(super) struct ClusterArgs {
 struct Machine {
     checks: Vec<Line>,
     workers: u32,
-    /// Of its smallest GPU; `None` if it trains on the CPU.
+    /// Bytes of its smallest GPU; `None` if it trains on the CPU.
     gpu_memory: Option<u64>,
     details: Value,
 }
@@ -156,7 +157,7 @@ impl<'a> Doctor<'a> {
         Ok(Self { args, config, node, token, timeout, lines: Vec::new(), stages: BTreeMap::new() })
     }
 
-    /// Ends after the first stage that finds a problem.
+    /// Returns after the first stage that finds a problem.
     fn check(&mut self) -> Result<(), String> {
         let (nodes, standalone) = (self.config.elastic.min_nodes, self.args.cluster.standalone);
         let own = self.machine();
@@ -206,6 +207,7 @@ impl<'a> Doctor<'a> {
         self.add(killed.problems("recovery"));
         if !self.has_failed() {
             self.add([Line::new("recovery", true, killed.recovery())]);
+            self.add(killed.lost_state().map(|why| Line::new("recovery", false, Err(why))));
             self.add([Line::new("digests", true, killed.digests(&quiet))]);
         }
         if !self.has_failed() {
@@ -223,7 +225,7 @@ impl<'a> Doctor<'a> {
             let is_secret = SECRETS.iter().any(|word| name.contains(word));
             (is_relevant && !is_secret).then(|| (name, value.to_string_lossy().into_owned()))
         });
-        let details = json!({
+        let mut details = json!({
             "version": env!("CARGO_PKG_VERSION"),
             "kernel": rustix::system::uname().release().to_string_lossy(),
             "driver": fs::read_to_string("/proc/driver/nvidia/version").ok(),
@@ -231,13 +233,14 @@ impl<'a> Doctor<'a> {
             "environment": variables.collect::<BTreeMap<_, _>>(),
             "keys": self.user_keys(),
         });
+        report::redact(&mut details);
         let listen = standalone.is_none().then_some(self.args.listen);
         let checks = check_machine(&self.config, false, listen);
         let gpu_memory = machine::gpu_memory(workers).filter(|_| self.config.uses_gpus());
         Machine { checks, workers, gpu_memory, details }
     }
 
-    /// Runs the job named `stage` on all nodes. That of "recovery" has a worker killed.
+    /// Runs the job named `stage` on all nodes. In "recovery", a worker is killed.
     fn train(
         &mut self,
         group: &Rendezvous,
@@ -272,6 +275,8 @@ impl<'a> Doctor<'a> {
         }
         // Other users can read the arguments of a process.
         command.envs(self.token.iter().map(|token| ("ELASTIC_TOKEN", token)));
+        // The planned kill must not alert anyone.
+        command.env_remove("ELASTIC_WEBHOOK_URL");
         let is_stopped = || group.is_stopped(stage);
         let outcome = trial::run(command, &dump, stage == "recovery", self.timeout, is_stopped)
             .map_err(|error| format!("cannot run a job in {}: {error}", dump.display()))
@@ -348,7 +353,9 @@ impl<'a> Doctor<'a> {
         let text = format!("{report:#}\n");
         let text = self.token.as_ref().map(|token| text.replace(token, "[token]")).unwrap_or(text);
         fs::create_dir_all(&self.config.job.dump_folder)?;
-        let mut file = tempfile::NamedTempFile::new_in(&self.config.job.dump_folder)?;
+        let mut file = tempfile::Builder::new()
+            .permissions(fs::Permissions::from_mode(0o666))
+            .tempfile_in(&self.config.job.dump_folder)?;
         file.write_all(text.as_bytes())?;
         Ok(file.persist(path).map(drop)?)
     }
@@ -360,10 +367,12 @@ fn program() -> Result<PathBuf, String> {
 
 /// Writes the test job and its data. Timeouts and peer copies keep their defaults.
 fn write_job(folder: &Path, ranks: u32, gpu_memory: Option<u64>) -> std::io::Result<()> {
-    let [dim, heads, kv_heads, hidden, layers, seq_len] = match gpu_memory {
+    let [dim, heads, kv_heads, hidden, layers, seq_len, steps] = match gpu_memory {
+        Some(..20_000_000_000) => [1024, 8, 2, 3584, 4, 2048, 40],
         // Llama 8B's layers. One with its activations takes 7 GB, and one GPU may have to hold all.
-        Some(memory) => [4096, 32, 8, 14336, (memory / 10_000_000_000).clamp(1, 8), 8192],
-        None => [64, 2, 2, 128, 2, 32],
+        Some(memory) => [4096, 32, 8, 14336, (memory / 10_000_000_000).min(8), 8192, 40],
+        // These steps take milliseconds, and the job must not end before the kill.
+        None => [64, 2, 2, 128, 2, 32, 200],
     };
     let path = |name| json!(folder.join(name).to_string_lossy());
     let (text, cache, batch) = (path("text.txt"), path("cache"), 2 * ranks);
@@ -381,7 +390,7 @@ mixed_precision_param = "bfloat16"
 seq_len = {seq_len}
 local_batch_size = 1
 global_batch_size = {batch}
-steps = 40
+steps = {steps}
 "#
     );
     fs::create_dir_all(folder)?;

@@ -31,7 +31,7 @@ const KILL_STEP: u64 = 3;
 /// Short, so that even the fastest job is still running when the kill arrives.
 const POLL: Duration = Duration::from_millis(10);
 const STOP_POLL: Duration = Duration::from_millis(500);
-/// A job with so many unplanned failures is given up.
+/// A job is stopped after this many unplanned failures.
 const MAX_FAILURES: usize = 2;
 const MAX_EVENTS: usize = 500;
 const LOG_LINES: usize = 40;
@@ -42,8 +42,8 @@ pub(super) struct Outcome {
     /// Why the job did not finish here, unless another node stopped it.
     pub(super) error: Option<String>,
     pub(super) joined: bool,
-    /// The process of the killed worker.
-    pub(super) killed: Option<u32>,
+    /// The killed worker, as events name it.
+    pub(super) killed: Option<String>,
     pub(super) step: u64,
     pub(super) step_micros: Vec<u64>,
     pub(super) events: Vec<Value>,
@@ -87,7 +87,7 @@ pub(super) fn run(
             let events = events(dump);
             let is_evicted = of_kind(&events, "node_evicted").next().is_some();
             if is_evicted || failures(&events).len() >= MAX_FAILURES + usize::from(kills) {
-                break Some(format!("given up at step {}", outcome.step));
+                break Some(format!("stopped at step {} after failures", outcome.step));
             } else if is_stopped() {
                 break None;
             }
@@ -101,7 +101,7 @@ pub(super) fn run(
     outcome.joined = !outcome.events.is_empty();
     outcome.events.retain(|event| event["kind"] != "node_admitted");
     outcome.events.truncate(MAX_EVENTS);
-    // Those of a finished job say nothing that its events do not.
+    // Logs are only needed if the job did not finish.
     let has_finished = of_kind(&outcome.events, "job_finished").next().is_some();
     let nodes = node_folders(dump).into_iter().filter(|_| !has_finished);
     let files = nodes.flat_map(fs::read_dir).flatten().flatten().map(|file| file.path());
@@ -136,10 +136,11 @@ impl Outcome {
     }
 }
 
-fn kill_rank_0(node: &Path) -> Option<u32> {
+fn kill_rank_0(node: &Path) -> Option<String> {
     let Ok(Response::Status(status)) = ask(node, &Request::Status) else { return None };
     let pid = status.workers.iter().find(|worker| worker.rank == Some(0))?.pid;
-    kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok().map(|()| pid)
+    kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok()?;
+    Some(format!("worker {pid} of node {} ", status.node))
 }
 
 fn events(dump: &Path) -> Vec<Value> {

@@ -7,13 +7,13 @@ use serde_json::Value;
 use super::{Finding, Line, rendezvous::list, trial::Outcome};
 use crate::command::{bytes, counted};
 
-/// A step that takes so many times its estimate is pointed out.
+/// The ratio of measured to estimated step time that gets a note.
 const SLOW: f64 = 1.5;
 
 /// The outcomes of one job, by node.
 pub(super) struct Verdict<'a> {
     outcomes: &'a BTreeMap<String, Outcome>,
-    /// Those of all nodes, so the replicated ones are repeated.
+    /// The events of all nodes, with duplicates.
     events: Vec<Value>,
 }
 
@@ -42,8 +42,13 @@ impl<'a> Verdict<'a> {
             }
         }
         let mut failures = failures(&self.events);
-        let killed: Vec<_> = self.outcomes.values().filter_map(|it| it.killed).collect();
-        failures.retain(|why| !killed.iter().any(|pid| why.contains(&format!("worker {pid} "))));
+        if let Some(worker) = self.killed() {
+            // The first failure is the kill, even if the leader first saw a broken connection or
+            // a replaced process.
+            let failed = of_kind(&self.events, "planned").filter(|it| it["failure"] == true);
+            let first = failed.min_by_key(|it| it["generation"].as_u64()).and_then(describe);
+            failures.retain(|why| !why.contains(worker) && Some(why) != first.as_ref());
+        }
         let mut broken = self.probed(|link| link["error"].as_str().map(String::from));
         if broken.is_empty() && failures.iter().any(|why| why.contains("tensor connection")) {
             broken = self.accusations();
@@ -93,10 +98,7 @@ impl<'a> Verdict<'a> {
     }
 
     pub(super) fn recovery(&self) -> Finding {
-        let pid = self.outcomes.values().find_map(|outcome| outcome.killed);
-        let mut incidents = of_kind(&self.events, "resumed").map(|event| &event["incident"]);
-        let incident = pid.and(incidents.find(|incident| incident["failure"] == true));
-        let incident = incident.ok_or("the job ended before a worker was killed")?;
+        let incident = self.incident().ok_or("the job ended before a worker was killed")?;
         let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
         Ok(format!(
             "{}, and trained again after {:.2} s from step {} of {} state",
@@ -105,6 +107,13 @@ impl<'a> Verdict<'a> {
             incident["restore"],
             text(&incident["tier"]),
         ))
+    }
+
+    /// A warning if the job had to start again from its initial weights.
+    pub(super) fn lost_state(&self) -> Option<String> {
+        let why = "the state was lost, so peer copies are untested: they need a second node with \
+                   enough host memory";
+        (self.incident()?["tier"] == "initial").then(|| why.into())
     }
 
     /// Compares the results with those of the job without faults.
@@ -118,6 +127,16 @@ impl<'a> Verdict<'a> {
             Some(field) => Err(format!("{field} differs {meshes}")),
             None => Ok(format!("weights, optimizer state and losses are bit-identical {meshes}")),
         }
+    }
+
+    fn killed(&self) -> Option<&str> {
+        self.outcomes.values().find_map(|outcome| outcome.killed.as_deref())
+    }
+
+    /// The recovery from the kill.
+    fn incident(&self) -> Option<&Value> {
+        let mut incidents = of_kind(&self.events, "resumed").map(|event| &event["incident"]);
+        self.killed().and(incidents.find(|incident| incident["failure"] == true))
     }
 
     fn final_report(&self) -> Option<&Value> {
@@ -165,7 +184,11 @@ pub(super) fn of_kind<'a>(events: &'a [Value], kind: &'a str) -> impl Iterator<I
 
 /// Each failure of a worker, a node or a link.
 pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
-    let describe = |event: &Value| match text(&event["kind"]) {
+    events.iter().filter_map(describe).collect()
+}
+
+fn describe(event: &Value) -> Option<String> {
+    match text(&event["kind"]) {
         "planned" if event["failure"] == true => {
             Some(format!("{} (generation {})", text(&event["reason"]), event["generation"]))
         }
@@ -174,8 +197,7 @@ pub(super) fn failures(events: &[Value]) -> BTreeSet<String> {
             Some(format!("{} was removed: {why}", text(&event["node"])))
         }
         _ => None,
-    };
-    events.iter().filter_map(describe).collect()
+    }
 }
 
 fn link(a: &Value, b: &Value) -> String {
