@@ -60,7 +60,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         ));
     };
     let config = preflight::dry_run(&resolved, args.nodes, false)?;
-    if let Some(note) = config.schedule_note() {
+    for note in config.schedule_note().into_iter().chain(config.precision_note(ranks)) {
         eprintln!("elastic: note: {note}");
     }
     let mesh = preflight::mesh(&config, ranks)?;
