@@ -72,7 +72,9 @@ pwd -P >"$stamp"
 prepare() {
     scripts/venv.sh || return
     if selected gpu-tests && [ -z "${ELASTIC_TEST_GPUS:-}" ]; then
-        chaos-tests/gpu/null/run.sh true && chaos-tests/gpu/null/run.sh --real-nccl true
+        # The tests that need it report a failure.
+        chaos-tests/gpu/null/run.sh true || :
+        chaos-tests/gpu/null/run.sh --real-nccl true || :
     fi
 }
 venv=''

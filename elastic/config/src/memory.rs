@@ -7,7 +7,8 @@ use common::{
 use job::{
     estimate::{GpuOptions, Memory, Run},
     mesh::Mesh,
-    model::BaseFormat,
+    model::{BaseFormat, Float8Recipe},
+    spec::Sharding,
 };
 
 use super::{
@@ -102,14 +103,34 @@ impl Config {
         } else {
             run.memory(mesh)
         };
-        Ok(self.frozen(mesh).added_to(self.with_muon(&run, mesh, trained), 1))
+        Ok(self.whole_memory(&run, mesh, trained))
+    }
+
+    /// Corrects the memory of the `trained` weights for float8, Muon and the frozen weights.
+    pub(super) fn whole_memory(&self, run: &Run, mesh: Mesh, mut trained: Memory) -> Memory {
+        // With resharding, only two blocks are gathered at a time.
+        if mesh.cuts() > 1 && !(run.sharding == Sharding::Zero3 && run.reshards) {
+            let elements = self.gathered_in_float8().unwrap_or(0.0);
+            let saved = f64::from(run.compute_bytes - 1) * elements;
+            trained.weights -= saved / f64::from(mesh.stages * mesh.tensor);
+        }
+        self.frozen(mesh).added_to(self.with_muon(run, mesh, trained), 1)
+    }
+
+    /// The elements that stay in one byte each after their all-gather.
+    fn gathered_in_float8(&self) -> Option<f64> {
+        let float8 = self.extensions().ok()?.float8.filter(|_| self.uses_gpus())?;
+        let packs = float8.all_gather && float8.recipe == Float8Recipe::Tensorwise;
+        let params = packs.then(|| self.trained_outline())?.ok()?.parameters();
+        let converted = params.iter().filter(|param| float8.converts(param));
+        Some(converted.map(|param| param.shape.iter().product::<usize>() as f64).sum())
     }
 
     /// What a rank needs on any GPU and with any documents. Only this may refuse a job.
     fn least_memory(&self, mesh: Mesh) -> Result<Memory, String> {
         let run = self.trained_cost(mesh)?;
         let trained = run.least_gpu_memory(mesh, self.gpu_options());
-        Ok(self.frozen(mesh).added_to(self.with_muon(&run, mesh, trained), 1))
+        Ok(self.whole_memory(&run, mesh, trained))
     }
 
     fn fits(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<(), String> {

@@ -57,7 +57,7 @@ impl Config {
     pub fn planned_memory(&self, run: &Run, mesh: Mesh) -> Memory {
         let gpu = self.uses_gpus().then(|| self.gpu_options());
         let trained = run.memory_in_rounds(mesh, gpu, self.planned_round_size(run, mesh));
-        self.frozen(mesh).added_to(self.with_muon(run, mesh, trained), 1)
+        self.whole_memory(run, mesh, trained)
     }
 
     /// About what NCCL allocates on an H100 with NVLink, as counted for NCCL 2.28 with 32 channels.

@@ -84,6 +84,15 @@ fn choose(slot: u32, gpus: usize) -> Result<Device, String> {
     ))
 }
 
+/// The error of the first computation. Some virtual GPUs cannot map expandable segments.
+pub(crate) fn explain_first_use(error: impl ToString) -> String {
+    let (error, (name, _)) = (error.to_string(), ALLOCATOR);
+    match error.lines().find(|line| line.contains("operation not supported")) {
+        Some(line) => format!("{line}. On a virtual GPU, set {name}=expandable_segments:False"),
+        None => error,
+    }
+}
+
 /// To be called before there are threads.
 pub(crate) fn prepare() {
     let unset = [REPEATABLE, ALLOCATOR].iter().filter(|(name, _)| std::env::var_os(name).is_none());

@@ -106,7 +106,7 @@ pub(crate) fn build(start: &Start) -> Result<(EngineTrainer, Settings), String> 
     let corpus = dataset::open(&config)?;
     let device = cuda::device(config.elastic.device, start.slot)?;
     let mut arithmetic =
-        engine::canary_digest(device, dtype(&config)).map_err(|error| error.to_string())?;
+        engine::canary_digest(device, dtype(&config)).map_err(cuda::explain_first_use)?;
     // Async TP rounds differently, which the canary's single rank cannot show.
     let has_tp = matches!(device, Device::Gpu(_)) && config.parallelism.tensor_parallel_degree > 1;
     arithmetic[0] ^= u8::from(has_tp && config.parallelism.enable_async_tensor_parallel);

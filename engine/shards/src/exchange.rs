@@ -20,7 +20,7 @@ const IN_FLIGHT: usize = 2;
 pub struct Exchange<B: Buffer> {
     device: B::Device,
     deadline: Instant,
-    /// Otherwise the directions travel.
+    /// False when Muon's directions are exchanged.
     is_gradient: bool,
     /// For each [`peers::Round`], the routes to a holder and from an owner.
     routes: Vec<[Option<Route>; 2]>,

@@ -12,7 +12,7 @@ use crate::mesh::Mesh;
 
 /// Tokens on a side of the kernel's tiles.
 pub const TILE: i64 = 128;
-/// Of an H100.
+/// The streaming multiprocessors of an H100.
 pub(super) const SMS: i64 = 132;
 
 impl Run {
@@ -40,7 +40,7 @@ impl Run {
 /// A deterministic backward pass. Its times are estimates, in units of one tile on one SM.
 #[derive(Debug)]
 pub struct Launch {
-    /// Of the GPU.
+    /// The GPU's streaming multiprocessors.
     pub sms: i64,
     /// Sequences.
     pub batch: i64,

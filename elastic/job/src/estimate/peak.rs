@@ -180,7 +180,7 @@ impl Run {
         };
         // With the gradient of its output, and without the feed-forward's input and product.
         let attention = workspace + queries - facts.dim as f64 - (2.0 * width - silu);
-        // The block's output and its gradient, and what waits on the way to other stages.
+        // The block's output and its gradient, and the pipeline's send and receive buffers.
         let flowing = dim * if mesh.stages > 1 { 6.0 } else { 2.0 };
         compute * self.tokens(mesh) * (flowing + attention.max(width + silu))
     }
@@ -229,7 +229,7 @@ impl Run {
         } else {
             2.0 * F32 + if mesh.tensor > 1 { compute } else { F32 }
         };
-        // The head's input, and of all tokens the norm's output and its gradient.
+        // The head's input, and the norm's output and its gradient for all tokens.
         let normed = self.model.facts.dim as f64 * (2.0 + 1.0 / f64::from(mesh.tensor));
         let per_token = per_logit * vocabulary + if on_gpu { compute * normed } else { 0.0 };
         let loss = if head { per_token * self.tokens(mesh) } else { 0.0 };

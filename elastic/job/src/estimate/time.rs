@@ -9,7 +9,7 @@ use super::{F32, GpuOptions, Run, Traffic};
 use crate::{mesh::Mesh, model::Footprint, recompute::Keeps};
 
 /// Times that a block's other kernels move each activation that it keeps.
-const ACTIVATION_PASSES: f64 = 2.85;
+const ACTIVATION_PASSES: f64 = 2.7;
 /// Times that the loss moves each logit.
 const LOGIT_PASSES: f64 = 3.0;
 /// Bytes per parameter to cast, copy and accumulate weights and gradients in a micro-batch.
@@ -17,7 +17,7 @@ const BUFFER_BYTES: f64 = 11.5;
 /// Bytes per parameter of the shard for AdamW and the gradient norm.
 const UPDATE_BYTES: f64 = 42.0;
 /// Bytes that float8's scales and casts move per kept activation, and per weight gathered in float8.
-const FLOAT8_BYTES: [f64; 2] = [5.8, 5.3];
+const FLOAT8_BYTES: [f64; 2] = [6.0, 5.3];
 /// How much longer attention takes when its backward pass is deterministic.
 const DETERMINISM: f64 = 1.13;
 /// Seconds in which the host launches the kernels and collectives of a unit, for a micro-batch.

@@ -36,7 +36,7 @@ def device() -> torch.device:
 def check_stream(where: torch.device, action: str) -> None:
     """Collectives are ordered only with the default stream."""
     if where.type == "cuda" and torch.cuda.current_stream(where).cuda_stream != 0:
-        raise RuntimeError(f"{action} on the default CUDA stream")
+        raise RuntimeError(f"{action} on the default CUDA stream, outside torch.cuda.stream(...)")
 
 
 def set_script_seed(seed: int | None) -> None:

@@ -118,10 +118,12 @@ fn the_plan_counts_the_workspace_of_deterministic_attention() {
 }
 
 #[test]
-#[ignore = "campaign: 12 jobs"]
+#[ignore = "campaign: 13 jobs"]
 fn campaign_the_plan_is_within_5_percent_of_the_peak() {
     let wide = "model.dim=1024 model.n_heads=8 model.hidden_dim=3584";
     let words = "model.dim=256 model.n_heads=2 model.vocab_size=65536";
+    let float8 = "parallelism.sharding=SHARD_GRAD_OP model.converters=quantize.linear.float8 \
+                  quantize.linear.float8.enable_fsdp_float8_all_gather=true";
     check_plan(&[
         (1, 1 << 13, words),
         (1, 1 << 17, words),
@@ -135,6 +137,7 @@ fn campaign_the_plan_is_within_5_percent_of_the_peak() {
         (2, 1 << 17, &format!("parallelism.context_parallel_degree=2 {wide}")),
         (2, 1 << 17, "parallelism.pipeline_parallel_degree=2"),
         (1, 64, &format!("{wide} model.n_layers=8 optimizer.name=Muon")),
+        (2, 1024, &format!("{wide} model.n_layers=8 {float8}")),
     ]);
 }
 
