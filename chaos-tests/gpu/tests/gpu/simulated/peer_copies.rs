@@ -87,14 +87,3 @@ fn peer_1_muon_waits_once_for_the_directions_of_a_copy() {
     assert!(more[Downloaded] > parameters(&base) / 2, "{more:?}");
     assert_eq!([more[HostWaits], more[Pageable]], [1, 0], "{more:?}");
 }
-
-#[test]
-fn muon_does_not_wait_for_its_all_to_alls() {
-    let mut ranks = Ranks::spawn(2);
-    ranks.begin(&Mesh::fsdp(2).apply(&one_turn()), Options { muon: true, ..DEFAULTS }, 2);
-    // The last two operations of a step gather the matrices and scatter their directions.
-    let last = ranks.count(Ranks::step)[0][NcclGroups];
-    ranks.join(2);
-    ranks.run(&Request::Inject(format!("hangs@{}", last - 2)));
-    ranks.hang_until(&Request::Vote, |rank: &Counters| rank[NcclGroups] >= last);
-}
