@@ -59,6 +59,8 @@ SECONDS: dict[str, float] = {
     "published_model": 170,
     "SmolLM2": 290,
     "real_trackers": 170,
+    "within_5_percent": 170,
+    "campaign_link_1": 90,
     # These install 5 GB or build the whole workspace again, so no slice has them.
     "on_another_torch": math.inf,
     "test_campaign_an_installation": math.inf,

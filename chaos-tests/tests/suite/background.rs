@@ -46,8 +46,16 @@ fn gn_6_a_join_connects_beside_the_steps_and_may_fail_or_be_overtaken() {
     fs::write(&gate, "").unwrap();
     join(&mut nodes, "n3");
     nodes.kill("n3");
-    nodes.settle(&["n1", "n2"]);
+    // The mesh that has lost only a joiner trains on, while it connects anew.
+    nodes.wait("a plan without n3", |nodes| {
+        (nodes.history().of("planned").last()?["failure"] == true).then_some(())
+    });
+    let steps = nodes.history().steps.len();
+    nodes.wait("more steps", |nodes| (nodes.history().steps.len() > steps + 4).then_some(()));
+    assert_eq!(nodes.history().of("sealed").count(), 2);
     fs::remove_file(&gate).unwrap();
+    nodes.wait("the log line", |nodes| (adopted(nodes) == 2).then_some(()));
+    nodes.settle(&["n1", "n2"]);
 
     let plans = nodes.history().of("planned").count();
     nodes.environment.push((CONNECT_FAILS, "1".into()));
@@ -55,5 +63,5 @@ fn gn_6_a_join_connects_beside_the_steps_and_may_fail_or_be_overtaken() {
     nodes.settle(&["n1", "n2", "n4"]);
     assert_eq!(nodes.history().of("planned").count(), plans + 1);
     assert_eq!(&nodes.hurry_to_end(&["n1", "n2", "n4"]), quiet(), "TRAJ-1");
-    assert_eq!(adopted(&nodes), 1);
+    assert_eq!(adopted(&nodes), 2);
 }
