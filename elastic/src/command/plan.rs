@@ -71,6 +71,11 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
     if let Some(warning) = config.node_loss_warning(args.nodes, ranks, run.micro_batches) {
         eprintln!("elastic: warning: {warning}");
     }
+    let usable = (H100_BYTES - config.nccl_bytes(mesh)) as u64;
+    if let Some(Err(why)) = config.uses_gpus().then(|| config.check_usable_gpu_memory(mesh, usable))
+    {
+        eprintln!("elastic: warning: on an H100, {why}");
+    }
     if args.svg {
         let chunks = if mesh.stages == 1 { 1 } else { run.chunks };
         return Ok(run.schedule.timeline(mesh.stages, chunks, run.turns(mesh)).svg());
@@ -107,6 +112,9 @@ fn figures(config: &Config, run: &Run, mesh: Mesh) -> serde_json::Value {
         "estimated_step": step,
     })
 }
+
+/// The memory of an 80 GB H100, without a CUDA context.
+const H100_BYTES: f64 = 84e9;
 
 /// More than any cluster, and few enough to draw.
 const MOST: u32 = 1 << 20;

@@ -2,9 +2,14 @@
 
 use std::time::Instant;
 
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
-use crate::{Device, config::Dtype, ffi::prepare_libtorch, model};
+use crate::{
+    Device,
+    config::Dtype,
+    ffi::prepare_libtorch,
+    model::{self, matmul::prefers_upcast},
+};
 
 /// Matrix sizes: the first saturates a CPU core, the last any GPU.
 const SIZES: [i64; 5] = [512, 1024, 2048, 4096, 8192];
@@ -20,9 +25,12 @@ const TRIES: usize = 8;
 pub fn peak_flops(device: Device, dtype: Dtype) -> Result<f64, model::Error> {
     prepare_libtorch();
     let sizes = if device.torch().is_cuda() { &SIZES[..] } else { &SIZES[..1] };
+    // As the model's matmuls do.
+    let upcasts = prefers_upcast(dtype.kind(), device.torch());
+    let kind = if upcasts { Kind::Float } else { dtype.kind() };
     let mut flops = 0.0;
     for &size in sizes {
-        let matrix = Tensor::f_ones([size, size], (dtype.kind(), device.torch()))?;
+        let matrix = Tensor::f_ones([size, size], (kind, device.torch()))?;
         let mut best = f64::INFINITY;
         for _ in 0..TRIES {
             device.synchronize()?;

@@ -109,6 +109,9 @@ pub(super) fn run(args: &DoctorArgs) -> Exit {
         Ok(doctor) => doctor,
         Err(why) => return fail(Exit::Usage, &why),
     };
+    // An interrupted run must not leave an earlier report to be taken for its own.
+    let path = doctor.output("doctor-report.json");
+    let _ = fs::remove_file(&path);
     // Every wait has a deadline, but a call to the driver or a file system may never return.
     let limit = 3 * doctor.timeout + 5 * GATHER_TIMEOUT;
     thread::spawn(move || {
@@ -119,7 +122,6 @@ pub(super) fn run(args: &DoctorArgs) -> Exit {
     if let Err(why) = doctor.check() {
         doctor.add([Line::new("cluster", true, Err(why))]);
     }
-    let path = doctor.output("doctor-report.json");
     if let Err(error) = doctor.write_report(&path) {
         return fail(Exit::Failed, &format!("cannot write {}: {error}", path.display()));
     }
@@ -176,6 +178,13 @@ impl<'a> Doctor<'a> {
                 self.add([Line { text: format!("node {node}: {}", line.text), ..line.clone() }]);
             }
         }
+        let differs = |(_, of): &(_, &Machine)| of.details["keys"] != own.details["keys"];
+        if let Some((node, other)) = machines.iter().find(differs) {
+            let (ours, theirs) = (&own.details["keys"], &other.details["keys"]);
+            let why =
+                format!("{name} has {ours}, but {node} has {theirs}: most keys must be equal");
+            self.add([Line::new("keys", false, Err(why))]);
+        }
         if self.has_failed() {
             return Ok(());
         }
@@ -185,7 +194,10 @@ impl<'a> Doctor<'a> {
         let cannot_write = |error| format!("cannot write to {}: {error}", folder.display());
         write_job(&folder, ranks, gpu_memory).map_err(cannot_write)?;
         let workers = counted(ranks as usize, gpu_memory.map_or("CPU worker", |_| "GPU"));
-        print_line(&format!("training on {workers}; logs are in {}", folder.display()));
+        print_line(&format!(
+            "training on {workers}; until all checks pass, logs are in {}",
+            folder.display()
+        ));
 
         let outcomes = self.train(&group, &folder, "training", nodes)?;
         let quiet = Verdict::new(&outcomes);

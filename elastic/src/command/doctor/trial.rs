@@ -66,6 +66,10 @@ pub(super) fn run(
     let mut child = command.spawn()?;
     let (mut outcome, mut metrics) = (Outcome::default(), BTreeMap::new());
     let (deadline, mut next_check) = (Instant::now() + limit, Instant::now());
+    let last_words = || {
+        let mut lines = [&console, &errors].into_iter().flat_map(|log| tail(log));
+        lines.rfind(|line| !line.starts_with("elastic: note:")).unwrap_or_default()
+    };
     outcome.error = loop {
         let status = child.try_wait()?;
         if let Some(node) = outcome.read_steps(dump, &mut metrics)
@@ -76,20 +80,22 @@ pub(super) fn run(
             outcome.killed = kill_rank_0(&node);
         }
         if let Some(status) = status {
-            let mut last = [&console, &errors].into_iter().flat_map(|log| tail(log));
-            let last = last.rfind(|line| !line.starts_with("elastic: note:")).unwrap_or_default();
-            break (!status.success()).then(|| format!("{} ({status})", last.trim()));
+            break (!status.success()).then(|| format!("{} ({status})", last_words().trim()));
         }
         if Instant::now() > deadline {
-            break Some(format!("only reached step {} in {limit:?} (--timeout)", outcome.step));
+            let (step, last) = (outcome.step, last_words());
+            break Some(format!(
+                "only reached step {step} in {limit:?} (--timeout), after: {last}"
+            ));
         }
         if Instant::now() > next_check {
             let events = events(dump);
             let is_evicted = of_kind(&events, "node_evicted").next().is_some();
-            if is_evicted || failures(&events).len() >= MAX_FAILURES + usize::from(kills) {
-                break Some(format!("stopped at step {} after failures", outcome.step));
-            } else if is_stopped() {
+            // First, since the nodes that have stopped look like failures.
+            if is_stopped() {
                 break None;
+            } else if is_evicted || failures(&events).len() >= MAX_FAILURES + usize::from(kills) {
+                break Some(format!("stopped at step {} after failures", outcome.step));
             }
             next_check = Instant::now() + STOP_POLL;
         }

@@ -27,21 +27,26 @@ impl<'a> Verdict<'a> {
         let mut lines = Vec::new();
         let mut add = |check: &str, text: String| lines.push(Line::new(check, true, Err(text)));
         let errors: BTreeSet<_> = self.outcomes.values().flat_map(|it| &it.error).collect();
-        for why in errors {
+        for why in errors.iter().copied() {
             let nodes = self.outcomes.iter().filter(|(_, it)| it.error.as_ref() == Some(why));
             add(job, format!("{}: {why}", list(nodes.map(|(node, _)| node))));
         }
-        let (inside, outside): (Vec<_>, _) =
+        let (inside, outside): (Vec<_>, Vec<_>) =
             self.outcomes.keys().partition(|node| self.outcomes[*node].joined);
         // A node may also miss a job because the others have finished it.
         if !inside.is_empty() && self.final_report().is_none() {
             let advice =
                 "check --join, the token, and that the control port is open for UDP and TCP";
-            for node in outside {
+            // One that has failed to join has stopped the others, perhaps before they joined.
+            let has_error = |node: &&String| self.outcomes[*node].error.is_some();
+            let any_failed = outside.iter().any(has_error);
+            for node in outside.into_iter().filter(|node| !any_failed || has_error(node)) {
                 add("links", format!("{node} did not reach {}: {advice}", list(&inside)));
             }
         }
         let mut failures = failures(&self.events);
+        // After an error, doctor itself ends the agents.
+        failures.retain(|why| errors.is_empty() || !why.contains("its process is gone"));
         if let Some(worker) = self.killed() {
             // The first failure is the kill, even if the leader first saw a broken connection or
             // a replaced process.
@@ -120,8 +125,8 @@ impl<'a> Verdict<'a> {
     pub(super) fn digests(&self, quiet: &Verdict) -> Finding {
         let reports = self.final_report().zip(quiet.final_report());
         let (ours, theirs) = reports.ok_or("the job did not finish")?;
-        let sizes = |of: &Verdict| list(of.meshes().into_values().map(Vec::len));
-        let meshes = format!("on meshes of {} ranks and of {}", sizes(self), sizes(quiet));
+        let sizes = list(self.meshes().into_values().map(Vec::len).filter(|ranks| *ranks > 0));
+        let meshes = format!("with and without the kill (ranks of each mesh: {sizes})");
         let fields = ["weights_sha256", "state_sha256", "loss_sha256"];
         match fields.iter().find(|field| ours[field] != theirs[field] || !ours[field].is_string()) {
             Some(field) => Err(format!("{field} differs {meshes}")),
