@@ -13,8 +13,6 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 const TOKEN: &str = "a-secret-of-the-cluster";
-/// The default budget is too short for a machine that runs other tests.
-const PATIENT: &str = "--elastic.failure_budget_ms=2400";
 
 /// Three nodes with dump folders of their own and a shared checkpoint folder.
 struct Cluster {
@@ -82,7 +80,7 @@ fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
 #[test]
 fn three_nodes_pass_and_write_one_report() {
     let cluster = Cluster::new();
-    for output in cluster.run(&[PATIENT, "--training.steps=20"], 0) {
+    for output in cluster.run(&["--training.steps=20"], 0) {
         // A busy machine may make a link look slow.
         let links = [lines(&output, "ok", "links"), lines(&output, "note", "links")].concat();
         assert!(links[0].starts_with("3 links, from"));
@@ -107,7 +105,7 @@ fn three_nodes_pass_and_write_one_report() {
 fn every_node_names_a_broken_tensor_link() {
     let cluster = Cluster::new();
     cluster.cut(Plane::Tensors, 2, 3);
-    for output in cluster.run(&[PATIENT], 1) {
+    for output in cluster.run(&[], 1) {
         let [link] = lines(&output, "FAIL", "links")[..] else { panic!("not one link") };
         assert!(link.starts_with("n2 to n3 is broken"));
     }
@@ -148,7 +146,7 @@ fn campaign_a_node_that_cannot_join_is_named() {
 fn campaign_one_node_reports_that_the_kill_lost_its_state() {
     let folder = TempDir::new().expect("a folder");
     let doctor = Command::new(elastic())
-        .args(["doctor", "--cluster", "--standalone=1", PATIENT, "--training.steps=20"])
+        .args(["doctor", "--cluster", "--standalone=1", "--training.steps=20"])
         .current_dir(&folder)
         .stdout(Stdio::piped())
         .spawn();
