@@ -14,7 +14,7 @@ const IMPATIENT: &str = "elastic.step_timeout_s=4";
 
 /// The nodes that were evicted for their links, and the causes.
 fn left_out(run: &Run) -> (Vec<String>, String) {
-    let (history, text) = (run.history(), |value: &Value| value.as_str().unwrap().to_owned());
+    let (history, text) = (run.history(), |value: &Value| value.as_str().expect("text").to_owned());
     let broke = |line: &&Value| text(&line["cause"]).starts_with(job::links::BROKEN);
     let evictions = || history.of("node_evicted").filter(broke);
     let nodes = BTreeSet::from_iter(evictions().map(|line| text(&line["node"])));
@@ -31,7 +31,7 @@ fn survive(setup: Setup, inject: impl FnOnce()) -> (Run, u64) {
     let generation = run.wait("a step with one node less", LIMIT, |run| {
         let history = run.history();
         let smaller =
-            history.of("planned").filter(|of| of["mesh"].as_array().unwrap().len() < nodes);
+            history.of("planned").filter(|of| of["mesh"].as_array().expect("a mesh").len() < nodes);
         let mut later =
             smaller.filter_map(|of| of["generation"].as_u64()).filter(|of| *of > generation);
         later.find(|of| history.steps.iter().any(|step| step.generation == *of))
