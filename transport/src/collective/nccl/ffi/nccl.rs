@@ -418,7 +418,7 @@ impl Calls<'_> {
         // SAFETY: as for `all_reduce`.
         unsafe {
             nccl!(
-                self.nccl,
+                self.start()?,
                 ncclBroadcast(at.cast_const(), at, bytes, BYTES, root, self.comm, queue)
             )
         }
