@@ -168,12 +168,14 @@ impl Buckets {
         }
         let own = bucket.uploaded.as_ref().unwrap_or(own);
         let deadline = comms.deadline;
-        let comm = match self.placement.is_dense(self.shard, &bucket.range) {
+        let is_dense = self.placement.is_dense(self.shard, &bucket.range);
+        let comm = match is_dense {
             true => comms.all_gather_dense(),
             false => comms.all_gather(),
         };
         let layout = self.placement.layout();
-        let (mut whole, splits) = if self.scales.is_empty() {
+        // The ranks that share a dense bucket align it differently, so no float8 layout suits all.
+        let (mut whole, splits) = if self.scales.is_empty() || is_dense {
             let whole = Flat::for_range(&bucket.range, self.kind, self.device)?;
             let start = bucket.range.start;
             let splits: Vec<_> =
