@@ -141,7 +141,7 @@ fn check_sharded_python(gpus_per_host: usize) {
 
     let mut setup = setup(&nccl, NODES as u32, gpus_per_host, "");
     setup.arguments = TIMEOUTS.split(' ').map(|key| format!("--{key}")).collect();
-    setup.arguments.push(format!("{CRATE}/tests/gpu/real_nccl/sharded.py"));
+    setup.arguments.push(format!("{CRATE}/tests/gpu/real_nccl/sharded_job.py"));
     let python = env::var("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
     let path = site.path().display().to_string();
     setup.environment.extend([("ELASTIC_PYTHON", python), ("PYTHONPATH", path)]);
