@@ -119,7 +119,9 @@ impl Config {
 
     /// The elements that stay in one byte each after their all-gather.
     fn gathered_in_float8(&self) -> Option<f64> {
-        let float8 = self.extensions().ok()?.float8.filter(|_| self.uses_gpus())?;
+        let extensions = self.extensions().ok()?;
+        // Expert parallelism may shard the dense matrices, which then travel in the compute dtype.
+        let float8 = extensions.float8.filter(|_| self.uses_gpus() && extensions.moe.is_none())?;
         let packs = float8.all_gather && float8.recipe == Float8Recipe::Tensorwise;
         let params = packs.then(|| self.trained_outline())?.ok()?.parameters();
         let converted = params.iter().filter(|param| float8.converts(param));
