@@ -4,6 +4,12 @@
 pub use crate::agent::notice::Notice;
 pub use crate::agent::serve::serve;
 
+/// The job in a checkpoint folder, if it can be read.
+#[must_use]
+pub fn previous_job(folder: &dcp::Folder) -> Option<crate::agent::restart::Previous> {
+    crate::agent::restart::previous(folder)
+}
+
 /// What the command line asks an agent.
 pub mod admin {
     pub use crate::agent::admin::{Request, request};

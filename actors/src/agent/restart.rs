@@ -174,7 +174,11 @@ impl Settings {
 /// The latest configuration of the job in a checkpoint folder, if it can be read.
 #[must_use]
 pub fn recorded_config(folder: &Folder) -> Option<serde_json::Value> {
-    serde_json::from_str(&find(folder, None).ok()??.job.config).ok()
+    serde_json::from_str(&previous(folder)?.config).ok()
+}
+
+pub(crate) fn previous(folder: &Folder) -> Option<Previous> {
+    Some(find(folder, None).ok()??.job)
 }
 
 /// Whether a job has been created in a checkpoint folder.

@@ -306,7 +306,11 @@ impl Device {
                 Output::Done
             }
             Operation::Validate => {
-                Output::Validated(trainer.validate(connected(mesh)?, &aborted, deadline)?)
+                let loss = trainer.validate(connected(mesh)?, &aborted, deadline)?;
+                if trainer.wants_save() {
+                    driver.handle(Input::WantsSave);
+                }
+                Output::Validated(loss)
             }
             Operation::Finish => {
                 let report = trainer.finish(connected(mesh)?, &aborted, deadline)?;

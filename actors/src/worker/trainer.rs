@@ -190,6 +190,13 @@ pub trait Trainer {
         false
     }
 
+    /// Whether to save this step. It is polled after [`Self::validate`], and must be the same on
+    /// every rank. That method is called again after the save.
+    #[doc(hidden)]
+    fn wants_save(&mut self) -> bool {
+        false
+    }
+
     /// Checks for silent data corruption, on every rank, before a scheduled save.
     ///
     /// # Errors

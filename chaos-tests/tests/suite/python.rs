@@ -21,7 +21,12 @@ fn pytest(files: &[&str]) {
 /// In one process, which imports torch once.
 #[test]
 fn fit() {
-    pytest(&["test_fit.py", "test_hf.py", "test_run.py", "test_shard.py"]);
+    pytest(&["test_fit.py", "test_muon.py", "test_run.py", "test_shard.py", "test_steps.py"]);
+}
+
+#[test]
+fn trainer() {
+    pytest(&["test_hf.py", "test_hf_differential.py"]);
 }
 
 /// Apart, because it mostly waits for a timeout.

@@ -87,7 +87,7 @@ impl Resolved {
             Some(path) => torchtitan_file::resolve(path, layers, context)?,
             None => resolve::assign_all(&layers)?,
         };
-        resolved.apply_script().map_err(Problem::Conflict)?;
+        resolved.apply_script(context).map_err(Problem::Conflict)?;
         resolved.complete(context).map_err(Problem::Conflict)?;
         let mut resolved = resolve::checked(resolved)?;
         resolved.config.ask_worker(context).map_err(Problem::Conflict)?;

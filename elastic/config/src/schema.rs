@@ -145,6 +145,9 @@ schema! {
         /// Identifies the script's data and hyperparameters. The script reports it, so leave this
         /// unset.
         script_fingerprint: Option<String> = None, NonEmpty, Identity later;
+        /// The step of an early stop that the script continues from. The script reports it, so
+        /// leave this unset.
+        script_resumed_at: u64 = 0, Integers(0, MAX), Job added;
         /// The sizes of the script's model, for memory estimates. The script reports them, so leave
         /// this unset.
         script_sizes: Option<String> = None, NonEmpty, Node added;

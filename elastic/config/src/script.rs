@@ -10,7 +10,8 @@ use std::{
 };
 
 use super::{
-    Config, Key, Origin, Resolved, resolve, schema::KEYS, source::Assignment, value::Value,
+    Config, Key, Origin, Resolved, load::Context, resolve, schema::KEYS, source::Assignment,
+    value::Value,
 };
 
 /// Names the interpreter. The `elastic` command of the Python package sets it to its own.
@@ -79,11 +80,24 @@ impl Config {
     pub fn is_script(&self) -> bool {
         self.job.script.is_some()
     }
+
+    /// Python's `Stored`: the job in the checkpoint folder.
+    fn stored_job(&self) -> Option<serde_json::Value> {
+        let folder = dcp::Folder::look(dcp::Dir::at(&self.checkpoint_folder()).ok()?);
+        let previous = actors::unstable::previous_job(&folder)?;
+        let job: Self = serde_json::from_str(&previous.config).ok()?;
+        Some(serde_json::json!({
+            "fingerprint": job.job.script_fingerprint.as_ref()?,
+            "has_trained": previous.checkpoint.or(previous.finished).is_some(),
+            "stopped_at": previous.finished.filter(|step| *step < job.last_step()).map(|step| step.0),
+            "resumed_at": job.job.script_resumed_at,
+        }))
+    }
 }
 
 impl Resolved {
     /// Sets the keys that the script gives and the user left unset.
-    pub(super) fn apply_script(&mut self) -> Result<(), String> {
+    pub(super) fn apply_script(&mut self, context: Context) -> Result<(), String> {
         let Some(script) = self.config.job.script.clone() else {
             return match self.config.job.script_args.is_empty() {
                 true => Ok(()),
@@ -105,7 +119,7 @@ impl Resolved {
                 foreign.join(", ")
             ));
         }
-        let (line, keys) = self.describe(&script)?;
+        let (line, keys) = self.describe(&script, context)?;
         let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
         if let Some(key) = unused.filter(|_| !keys.contains_key("parallelism.sharding")) {
             return Err(format!(
@@ -126,10 +140,15 @@ impl Resolved {
     }
 
     /// The line of the call to `fit`, and the keys that follow from it.
-    fn describe(&self, script: &str) -> Result<(usize, BTreeMap<String, String>), String> {
+    fn describe(
+        &self,
+        script: &str,
+        context: Context,
+    ) -> Result<(usize, BTreeMap<String, String>), String> {
         std::fs::read(script).map_err(|error| format!("cannot read {script}: {error}"))?;
         let python = python();
-        let request = serde_json::json!([self.config, self.origins.keys().collect::<Vec<_>>()]);
+        let stored = if context.fresh { None } else { self.config.stored_job() };
+        let request = serde_json::json!([self.config, Vec::from_iter(self.origins.keys()), stored]);
         let mut command = python_module("_elastic.describe");
         command.arg(request.to_string());
         let install = format!("install elastic-train (`make wheel`), or set {PYTHON}");
@@ -140,8 +159,8 @@ impl Resolved {
         match &output.stdout[..] {
             [] => Err(format!("{} cannot load the package: {install}", python.display())),
             b"\n" if output.status.success() => Err(format!(
-                "{script} did not call elastic.fit; for a script with its own training loop, use \
-                 `elastic torchrun`"
+                "{script} did not call elastic.fit, elastic.steps or the train() of elastic.hf; \
+                 to run it unchanged, use `elastic torchrun`"
             )),
             b"\n" => Err(format!("{script} failed before training began ({})", output.status)),
             json => serde_json::from_slice(json).map_err(|error| format!("{script}: {error}")),

@@ -13,6 +13,7 @@ use trajectory::{LossChain, spikes::LossMonitor};
 
 use crate::{
     block::Block,
+    body::Stage,
     control::Stop,
     replica::Entry,
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
@@ -28,6 +29,8 @@ const VALIDATED: &str = "validation_loss";
 const STOPPED: &str = "stopped_before";
 /// Present if that stop was a `sys.exit(0)`.
 const EXITED: &str = "exited";
+/// Present if the loop body of this step has yet to run.
+const BODY_DUE: &str = "loop_body_due";
 /// When an integrity check last passed, if that was before the saved step (SDC-1).
 const CHECKED_STEP: &str = "checked_step";
 
@@ -49,8 +52,12 @@ pub(crate) fn stored_dtype(name: &str, dtype: &str) -> Result<Dtype> {
 impl ScriptTrainer {
     /// Copies this rank's share of the tensors to host memory.
     pub(crate) fn stage_checkpoint(&mut self) -> Result<Box<dyn Snapshot>> {
-        let Progress { step, samples, non_finite, tokens, loss, loss_chain, validated, stop } =
-            self.progress();
+        let Progress { step, samples, non_finite, tokens, loss, loss_chain, .. } = self.progress();
+        let Progress { validated, stop, body, .. } = self.progress();
+        self.progress.iter_mut().for_each(|progress| progress.save = false);
+        if self.rank == 0 {
+            self.replica.run("before_save", ())?;
+        }
         let (skeleton, mut entries): (Vec<u8>, Vec<Entry>) = self.replica.call("list_state", ())?;
         let mut loads = vec![0; self.shares.ranks()];
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.nbytes));
@@ -88,6 +95,7 @@ impl ScriptTrainer {
                 validated.map(|loss| (VALIDATED, Value::Float(loss))),
                 stop.map(|_| (STOPPED, planned)),
                 (stop == Some(Stop::Exit)).then_some((EXITED, Value::Int(1))),
+                (body != Stage::Done).then_some((BODY_DUE, Value::Int(1))),
                 (self.protection.check_interval > 0 && trusted != step)
                     .then(|| (CHECKED_STEP, Value::Int(trusted.0.cast_signed()))),
             ];
@@ -126,7 +134,12 @@ impl ScriptTrainer {
         let count = |value: Value| value.as_int().map(i64::cast_unsigned);
         progress.tokens = optional(TOKENS)?.and_then(count);
         progress.validated = optional(VALIDATED)?.and_then(|loss| loss.as_float());
-        if optional(STOPPED)?.and_then(count) == Some(self.config.training.steps) {
+        if self.body.exists && optional(BODY_DUE)?.is_some() {
+            progress.body = Stage::Due;
+        }
+        if optional(STOPPED)?.and_then(count) == Some(self.config.training.steps)
+            && progress.step.0 != self.config.job.script_resumed_at
+        {
             progress.stop = Some(optional(EXITED)?.map_or(Stop::Return, |_| Stop::Exit));
         }
         self.losses = match optional(LossMonitor::KEY)? {
@@ -137,6 +150,7 @@ impl ScriptTrainer {
         };
         trajectory::unstable::assume_data(&mut self.losses, self.data_identity);
         let trusted = optional(CHECKED_STEP)?.and_then(count).map_or(progress.step, Step);
+        self.abandon_body()?;
         let abort = self.replica.abort_poll();
         if let Some(shards) = &mut self.shards {
             (self.progress, self.modified) = (None, true);

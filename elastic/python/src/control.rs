@@ -5,7 +5,6 @@
 
 use std::{
     path::PathBuf,
-    sync::mpsc::{self, RecvTimeoutError},
     time::{Duration, Instant},
 };
 
@@ -21,13 +20,12 @@ use transport::collective::Communicator;
 
 use crate::{
     exceptions::Task,
-    replica::{Raised, Replica},
+    replica::{POLL, Raised, Replica},
     trainer::{Result, ScriptTrainer, fatal},
 };
 
 /// How long a script that failed after `fit` waits for the last checkpoint's commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(100);
 
 /// How a callback ended training.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -44,7 +42,7 @@ pub(crate) struct Control {
     /// All ranks of the generation know of the stop.
     pub(crate) stopping: bool,
     /// Set once this process has run the script to its end.
-    ended: Option<FinalReport>,
+    pub(crate) ended: Option<FinalReport>,
     /// `None` under plain Python, where `fit` returns by itself.
     pub(crate) checkpoint_folder: Option<PathBuf>,
 }
@@ -66,6 +64,11 @@ fn gather<T: Serialize + DeserializeOwned>(
 }
 
 impl ScriptTrainer {
+    /// Whether `fit` computes a validation loss. A script's own loop only reports one.
+    pub(crate) fn validates(&self) -> bool {
+        self.config.validation.enable && !self.body.exists
+    }
+
     /// Takes over a stop that a callback of this rank has just asked for.
     pub(crate) fn note_stop(&mut self) {
         if !self.control.has_callbacks {
@@ -95,7 +98,7 @@ impl ScriptTrainer {
             return self.settle(mesh, deadline);
         };
         let (step, validation) = (self.progress().step.0, &self.config.validation);
-        let is_due = validation.enable && step > 0 && step.is_multiple_of(validation.freq);
+        let is_due = self.validates() && step > 0 && step.is_multiple_of(validation.freq);
         if is_due && all.iter().any(|(_, validated)| validated.is_none()) {
             self.last_validation(mesh, abort, deadline)?;
             return self.agree_on_callbacks(mesh, abort, deadline);
@@ -175,7 +178,8 @@ impl ScriptTrainer {
         }
         self.settle(mesh, deadline)?;
         if self.rank == 0 && self.control.checkpoint_folder.is_some() {
-            if let Some(why) = self.run_rest()? {
+            // It may take as long as it would under plain Python.
+            if let Some(why) = self.replica.hand_over::<Option<String>>("failure", None)? {
                 self.await_commit(report.step);
                 let why = format!("{SCRIPT_FAILED} after fit, on node {}: {why}", self.node);
                 return Err(self.fail_job(FailureKind::Script, why));
@@ -183,23 +187,6 @@ impl ScriptTrainer {
             self.control.ended = Some(report.clone());
         }
         Ok(report_of(self.rank, report))
-    }
-
-    /// Returns how the script failed. It may take as long as it would under plain Python.
-    fn run_rest(&self) -> Result<Option<String>, Raised> {
-        let (running, ended) = mpsc::channel::<()>();
-        let monitor = self.replica.monitor.clone();
-        std::thread::scope(|scope| {
-            scope.spawn(move || {
-                while ended.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
-                    monitor.iter().for_each(Monitor::progress);
-                }
-            });
-            self.replica.return_from_fit();
-            let failure = self.replica.call("failure", ());
-            drop(running);
-            failure
-        })
     }
 
     /// A failed job commits nothing more, and a typo after `fit` must not cost the last steps.

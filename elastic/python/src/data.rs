@@ -3,12 +3,16 @@
 use std::time::Instant;
 
 use job::codec;
+use shards::transfer::all_gather;
 use trajectory::permutation::Permutation;
 use transport::collective::Communicator;
 
-use crate::trainer::{Progress, Result, ScriptTrainer, fatal};
+use crate::{
+    exceptions::Task,
+    trainer::{Progress, Result, ScriptTrainer, failed, fatal},
+};
 
-/// For the positions of one rank's streams.
+/// For the positions of one rank's streams, or its metrics.
 const POSITIONS_LIMIT: usize = 16 << 20;
 
 /// A stream's number, and its count of samples, whether it has ended, and its source's state.
@@ -26,6 +30,8 @@ pub(crate) struct Order {
     is_stream: bool,
     /// Micro-batches that loader workers may have ready.
     ahead: usize,
+    /// The script's own sampler chooses the samples.
+    has_sampler: bool,
 }
 
 impl ScriptTrainer {
@@ -50,17 +56,21 @@ impl ScriptTrainer {
     }
 
     /// Of a micro-batch of the next step. At the end of an epoch there may be few or none.
-    pub(crate) fn samples(&self, micro_batch: u32) -> Vec<u64> {
+    pub(crate) fn samples(&self, micro_batch: u32) -> Result<Vec<u64>> {
         self.samples_after(0, micro_batch)
     }
 
-    fn samples_after(&self, steps: u64, micro_batch: u32) -> Vec<u64> {
+    fn samples_after(&self, steps: u64, micro_batch: u32) -> Result<Vec<u64>> {
+        if self.order.has_sampler {
+            let batch = self.cursor() / self.global_batch();
+            return Ok(self.replica.call("sample", (batch, steps, micro_batch))?);
+        }
         let (size, n) = (u64::from(self.config.training.local_batch_size), self.sizes.samples);
         let offset = steps * self.global_batch() + u64::from(micro_batch) * size;
         let first = self.cursor().wrapping_add(offset);
         let positions = (0..size).map(|row| first.wrapping_add(row));
         if self.order.is_stream {
-            return positions.collect();
+            return Ok(positions.collect());
         }
         let seed = self.order.seed.unwrap_or(self.config.training.seed);
         let length = self.epoch_length();
@@ -68,7 +78,7 @@ impl ScriptTrainer {
             true => at % length,
             false => Permutation::new(seed, at / length, n).at(at % length),
         };
-        positions.filter(|at| at % length < n).map(sample).collect()
+        Ok(positions.filter(|at| at % length < n).map(sample).collect())
     }
 
     fn own_micro_batches(&self) -> Vec<u32> {
@@ -89,9 +99,38 @@ impl ScriptTrainer {
         let upcoming = steps.flat_map(|later| own.iter().map(move |&index| (later, index)));
         let upcoming = upcoming.take(own.len() + self.order.ahead);
         let upcoming: Vec<_> = upcoming
-            .map(|(later, index)| (next + later, index, self.samples_after(later, index)))
-            .collect();
+            .map(|(later, index)| Ok((next + later, index, self.samples_after(later, index)?)))
+            .collect::<Result<_>>()?;
         Ok(self.replica.run("prefetch", (upcoming,))?)
+    }
+
+    /// Tells a loss that scales itself how many items each micro-batch of the next step has.
+    pub(crate) fn count_items(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        self.prefetch()?;
+        let (step, mut own) = (self.progress().step.next().0, Vec::new());
+        for index in self.own_micro_batches() {
+            own.extend(self.attempt(Task::Count { step, index, samples: self.samples(index)? }));
+        }
+        let all = all_gather(mesh, &self.failed.is_none().then_some(own), deadline);
+        match all.map_err(failed)?.into_iter().collect::<Option<Vec<_>>>() {
+            Some(all) => Ok(self.replica.run("stage_counts", (all.concat(),))?),
+            None => self.settle(mesh, deadline),
+        }
+    }
+
+    /// Every rank learns the metrics of that loss's micro-batches. Applying the step adds them up.
+    pub(crate) fn share_metrics(
+        &self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        let own: Vec<u8> = self.replica.call("take_metrics", ())?;
+        let all = mesh.all_gather_bytes(&own, POSITIONS_LIMIT, deadline)?;
+        Ok(self.replica.run("stage_metrics", (all,))?)
     }
 
     /// Every rank learns where this step leaves each stream. Applying the step commits that.

@@ -28,6 +28,16 @@ pub(crate) enum Task {
         samples: Vec<u64>,
         merges: u32,
     },
+    /// Loads a micro-batch ahead of the step. Its result is the loss's items and the samples.
+    Count {
+        step: u64,
+        index: u32,
+        samples: Vec<u64>,
+    },
+    /// A stretch of the loop body, which reports the script's exceptions itself.
+    Body {
+        index: usize,
+    },
     Evaluate {
         samples: Vec<u64>,
     },
@@ -66,6 +76,10 @@ impl ScriptTrainer {
                 self.replica.call("backward", (step, index, samples, merges))
             }
             Task::Evaluate { samples } => self.replica.call("evaluate", (samples,)),
+            Task::Count { step, index, samples } => {
+                self.replica.call("count", (step, index, samples))
+            }
+            Task::Body { index } => self.resume_body(index).map(|()| None),
             Task::Trial => self.replica.call("checksum", ()),
             // Every rank has run it already.
             Task::Update { .. } => Ok(None),
@@ -115,6 +129,7 @@ impl ScriptTrainer {
             Task::Backward { .. } | Task::Evaluate { .. } | Task::Trial => {
                 self.run_together(own, deadline)?;
             }
+            Task::Body { .. } => return Err(raised.into()),
             _ => {
                 if matches!(task, Task::OnEnd) {
                     self.export(second, mesh, deadline)?;
@@ -158,7 +173,8 @@ impl fmt::Display for Task {
             (shown, rest) => format!("{shown:?} and {} more", rest.len()),
         };
         match self {
-            Self::Backward { step, samples, .. } => {
+            Self::Body { .. } => f.write_str("in the loop body"),
+            Self::Backward { step, samples, .. } | Self::Count { step, samples, .. } => {
                 write!(f, "in step {step}, with samples {}", list(samples))
             }
             Self::Evaluate { samples } => write!(f, "with validation samples {}", list(samples)),

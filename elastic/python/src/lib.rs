@@ -4,6 +4,7 @@
 //! `Replica` computes gradients, runs the optimizer and lists its tensors. Start with `trainer`.
 
 mod block;
+mod body;
 mod checkpoint;
 mod control;
 mod data;
@@ -20,6 +21,7 @@ use std::{
     collections::BTreeMap,
     process::ExitCode,
     sync::{Mutex, PoisonError, mpsc},
+    thread::JoinHandle,
 };
 
 use actors::{
@@ -64,8 +66,7 @@ impl Worker {
         stacks::record_exception(summary, frames);
     }
 
-    /// Runs the trainer's calls. It returns only in the worker that is to run the rest of the
-    /// script, which then calls it again.
+    /// Runs the trainer's calls, until the script is to run its loop body or its rest.
     fn serve(&self, replica: &Bound<'_, PyAny>) -> PyResult<()> {
         if serve(&self.calls, replica)? { Ok(()) } else { await_exit() }
     }
@@ -84,22 +85,42 @@ impl Factory for ScriptFactory {
     }
 }
 
-/// Trains in this process alone. `keys` are `--section.key=value` arguments.
-#[pyfunction]
-fn train_alone(replica: &Bound<'_, PyAny>, keys: Vec<String>) -> PyResult<()> {
-    let config =
-        Config::load(None, &keys).map_err(|error| PyValueError::new_err(error.to_string()))?;
-    let (proxy, calls) = Replica::new();
-    let thread = std::thread::Builder::new().spawn(|| solo::train(proxy, config))?;
-    let served = serve(&Mutex::new(calls), replica);
-    // The thread may still be reading the replica's memory.
-    let trained = replica.py().detach(|| thread.join()).map_err(|_| "internal error".to_owned());
-    served?;
-    let trained = trained.and_then(|result| result.map_err(|error| error.to_string()));
-    trained.map_err(pyo3::exceptions::PyRuntimeError::new_err)
+/// Trains in this process alone.
+#[pyclass]
+struct Solo(Option<(Mutex<Calls>, JoinHandle<trainer::Result<()>>)>);
+
+#[pymethods]
+impl Solo {
+    /// `keys` are `--section.key=value` arguments.
+    #[new]
+    fn new(keys: Vec<String>) -> PyResult<Self> {
+        let config =
+            Config::load(None, &keys).map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let (proxy, calls) = Replica::new();
+        let thread = std::thread::Builder::new().spawn(|| solo::train(proxy, config))?;
+        Ok(Self(Some((Mutex::new(calls), thread))))
+    }
+
+    /// Runs the trainer's calls, until the script is to run its loop body or training has ended.
+    fn serve(&mut self, replica: &Bound<'_, PyAny>) -> PyResult<()> {
+        let served = self.0.as_ref().map_or(Ok(false), |(calls, _)| serve(calls, replica));
+        let failure = if matches!(served, Ok(true)) { None } else { self.close(replica.py()) };
+        served?;
+        failure.map_or(Ok(()), |why| Err(pyo3::exceptions::PyRuntimeError::new_err(why)))
+    }
+
+    /// Waits for the trainer, which may still be reading the replica's memory. Returns its error.
+    fn close(&mut self, py: Python) -> Option<String> {
+        let (calls, thread) = self.0.take()?;
+        drop(calls);
+        match py.detach(|| thread.join()) {
+            Ok(trained) => trained.err().map(|error| error.to_string()),
+            Err(_) => Some("internal error".into()),
+        }
+    }
 }
 
-/// Returns whether the trainer asked `fit` to return. Otherwise it is gone.
+/// Returns whether the trainer has handed control to the script. Otherwise it is gone.
 fn serve(calls: &Mutex<Calls>, replica: &Bound<'_, PyAny>) -> PyResult<bool> {
     let next = || calls.lock().unwrap_or_else(PoisonError::into_inner).recv();
     while let Ok(call) = replica.py().detach(next) {
@@ -128,7 +149,9 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("NCCL_ENVIRONMENT", transport::collective::NCCL_ENVIRONMENT.to_vec())?;
     let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
     module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
-    module.add_function(wrap_pyfunction!(train_alone, module)?)?;
+    module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;
+    module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
+    module.add_class::<Solo>()?;
     module.add_class::<sharded::Collectives>()?;
     module.add_class::<Worker>()
 }

@@ -3,7 +3,13 @@
 //! Calls run on Python's main thread, which has the script's autocast state, CUDA device and
 //! debugger. The device thread blocks meanwhile, so only one of the two touches tensors at a time.
 
-use std::sync::mpsc;
+use std::{
+    sync::{
+        atomic::{AtomicBool, Ordering},
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
+};
 
 use actors::worker::{Monitor, TrainerError};
 use pyo3::{call::PyCallArgs, conversion::FromPyObjectOwned, prelude::*};
@@ -14,7 +20,17 @@ use crate::block::{Block, Memory};
 
 type Call = Box<dyn FnOnce(&Bound<'_, PyAny>) -> PyResult<()> + Send>;
 
-/// `None` makes `fit` return.
+pub(crate) const POLL: Duration = Duration::from_millis(100);
+
+static HAS_PROGRESSED: AtomicBool = AtomicBool::new(false);
+
+/// Python calls it while the script's own code is at work.
+#[pyfunction]
+pub(crate) fn report_progress() {
+    HAS_PROGRESSED.store(true, Ordering::Relaxed);
+}
+
+/// `None` hands control to the script.
 pub(crate) type Calls = mpsc::Receiver<Option<Call>>;
 
 pub(crate) struct Replica {
@@ -49,6 +65,7 @@ impl Replica {
         (Self { calls, monitor: None }, receiver)
     }
 
+    /// `loop_NAME` is a method of the replica's `Loop`.
     pub(crate) fn call<R>(
         &self,
         method: &'static str,
@@ -57,9 +74,51 @@ impl Replica {
     where
         R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
     {
+        let result = self.send(method, arguments).recv();
+        self.monitor.iter().for_each(Monitor::progress);
+        result.unwrap_or_else(|_| Err(exited()))
+    }
+
+    /// Lets the script run, and calls `method` when it serves calls again. The watchdog is held off
+    /// until the script has shown no progress for `patience`.
+    pub(crate) fn hand_over<R>(
+        &self,
+        method: &'static str,
+        patience: Option<Duration>,
+    ) -> Result<R, Raised>
+    where
+        R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
+    {
+        let _ = self.calls.send(None);
+        let (answer, mut idle) = (self.send(method, ()), Duration::ZERO);
+        loop {
+            match answer.recv_timeout(POLL) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Disconnected) => return Err(exited()),
+                Err(_) if HAS_PROGRESSED.swap(false, Ordering::Relaxed) => idle = Duration::ZERO,
+                Err(_) => idle += POLL,
+            }
+            if patience.is_none_or(|patience| idle < patience) {
+                self.monitor.iter().for_each(Monitor::progress);
+            }
+        }
+    }
+
+    fn send<R>(
+        &self,
+        method: &'static str,
+        arguments: impl for<'py> PyCallArgs<'py> + Send + 'static,
+    ) -> mpsc::Receiver<Result<R, Raised>>
+    where
+        R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
+    {
         let (reply, answer) = mpsc::sync_channel(1);
         let call: Call = Box::new(move |replica| {
-            let result = match replica.call_method1(method, arguments) {
+            let called = match method.strip_prefix("loop_") {
+                Some(method) => replica.getattr("loop")?.call_method1(method, arguments),
+                None => replica.call_method1(method, arguments),
+            };
+            let result = match called {
                 Ok(value) => Ok(value.extract::<R>().map_err(Into::<PyErr>::into)?),
                 Err(error) => {
                     let error = error.into_value(replica.py());
@@ -69,16 +128,8 @@ impl Replica {
             let _ = reply.send(result);
             Ok(())
         });
-        let result = self.calls.send(Some(call)).ok().and_then(|()| answer.recv().ok());
-        self.monitor.iter().for_each(Monitor::progress);
-        result.unwrap_or_else(|| {
-            Err(Raised { summary: "the script has exited".into(), ..Raised::default() })
-        })
-    }
-
-    /// Later calls wait until the script has ended.
-    pub(crate) fn return_from_fit(&self) {
-        let _ = self.calls.send(None);
+        let _ = self.calls.send(Some(call));
+        answer
     }
 
     /// Calls a method that returns `None`.
@@ -102,6 +153,10 @@ impl Replica {
         let monitor = self.monitor.clone();
         move || monitor.as_ref().inspect(|of| of.progress()).is_some_and(Monitor::is_aborted)
     }
+}
+
+fn exited() -> Raised {
+    Raised { summary: "the script has exited".into(), ..Raised::default() }
 }
 
 impl From<Raised> for TrainerError {

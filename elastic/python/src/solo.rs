@@ -38,7 +38,7 @@ pub(crate) fn train(replica: Replica, config: Config) -> Result<()> {
             trainer.replica.run("log", (format!("! {rise}"),))?;
         }
         exploded = explosion;
-        if validation.enable && step < steps && step.is_multiple_of(validation.freq) {
+        if trainer.validates() && step < steps && step.is_multiple_of(validation.freq) {
             let loss = trainer.run_validation(mesh, abort, deadline)?;
             trainer.replica.run("log", (format!("validate step {step}  loss {loss:.5}"),))?;
         }

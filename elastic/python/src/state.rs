@@ -30,6 +30,16 @@ const HEADER_LIMIT: usize = 64 << 20;
 type Offer = (Checked, [u8; 32], Option<(Progress, LossMonitor, Vec<u8>)>);
 
 impl ScriptTrainer {
+    /// The script may have initialized its replicas differently.
+    pub(crate) fn copy_initial_state(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        let others = Vec::from_iter(1..mesh.size() as u32);
+        self.replicate(mesh, &others, deadline)
+    }
+
     /// Sends it to the `receivers`. Every rank calls it.
     pub(crate) fn replicate(
         &mut self,
@@ -44,9 +54,11 @@ impl ScriptTrainer {
             false => self.replica.call("list_state", ())?,
         };
         let list: Vec<_> = entries.iter().map(|entry| (&entry.name, entry.nbytes)).collect();
+        let progress = (!lacks && !receivers.is_empty()).then(|| self.progress());
+        let progress = progress.map(|own| Progress { body: self.body.of_copy(own.body), ..own });
+        let list = (list, progress.map(|progress| progress.body));
         let is_first = !lacks && (0..self.rank).all(|rank| receivers.contains(&rank));
-        let header = (is_first && !receivers.is_empty())
-            .then(|| (self.progress(), self.losses.clone(), skeleton));
+        let header = progress.filter(|_| is_first).map(|own| (own, self.losses.clone(), skeleton));
         let own: Offer = (self.checked, Sha256::digest(codec::encode(&list)).into(), header);
         let all = mesh.all_gather_bytes(
             &codec::encode(&(!lacks).then_some(own)),
@@ -81,6 +93,7 @@ impl ScriptTrainer {
         skeleton: Vec<u8>,
         fill: impl FnOnce(&[Entry], Vec<Block>) -> Result<()>,
     ) -> Result<()> {
+        self.abandon_body()?;
         (self.progress, self.modified, self.failed) = (None, true, None);
         let entries: Vec<Entry> = self.replica.call("begin_load", (skeleton,))?;
         fill(&entries, self.replica.open(&entries)?)?;

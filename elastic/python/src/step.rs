@@ -31,7 +31,7 @@ impl ScriptTrainer {
         merges: u32,
         consumed: &mut Vec<(u32, [u8; 32])>,
     ) -> Result<Task> {
-        let (step, samples) = (self.progress().step, self.samples(index));
+        let (step, samples) = (self.progress().step, self.samples(index)?);
         let digest = Sha256::digest(codec::encode(&samples)).into();
         if let Some(ledger) = &mut self.ledger {
             ledger.record(step, index, &samples, &digest).map_err(fatal)?;
@@ -134,12 +134,13 @@ impl ScriptTrainer {
             tokens: seen,
             loss,
             loss_chain,
+            body: self.body.reset(),
             ..Progress::default()
         };
         self.progress = updated.map(|_| progress);
         self.modified = true;
         let (lr, data_micros, gpu_memory) = updated.unwrap_or_default();
-        if self.rank == 0 {
+        if self.rank == 0 || self.body.exists {
             let counts = (tokens, seen, self.epochs_at(samples));
             self.attempt(Task::OnStep { step: step.0, loss, grad_norm, lr, counts });
         }

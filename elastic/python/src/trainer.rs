@@ -19,7 +19,7 @@ use job::{
     mesh::Mesh,
     peers,
     plan::{Shard, Source},
-    report::{Digests, FinalReport},
+    report::{Digests, FinalReport, SCRIPT_FAILED},
     shares::Shares,
 };
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,7 @@ use transport::collective::{self, Communicator, Dtype, HostMesh, Reduce, Topolog
 
 use crate::{
     block::{self, Block},
+    body::{Body, Stage},
     control::{Control, Stop},
     data::Order,
     exceptions::Failed,
@@ -64,6 +65,9 @@ pub(crate) struct Progress {
     pub(crate) validated: Option<f64>,
     /// A callback has asked to stop at this step.
     pub(crate) stop: Option<Stop>,
+    pub(crate) body: Stage,
+    /// The loop body has asked for a checkpoint of this step.
+    pub(crate) save: bool,
 }
 
 #[derive(pyo3::FromPyObject)]
@@ -81,6 +85,11 @@ pub(crate) struct ScriptTrainer {
     pub(crate) sizes: Sizes,
     pub(crate) order: Order,
     pub(crate) control: Control,
+    pub(crate) body: Body,
+    /// The loss is Python's `Accumulating`.
+    accumulates: bool,
+    /// This generation has not begun a step.
+    is_new_mesh: bool,
     pub(crate) node: String,
     pub(crate) rank: usize,
     pub(crate) shares: Shares,
@@ -142,7 +151,12 @@ impl ScriptTrainer {
         block::set_operations(replica.call("blocks", ())?);
         // Loading kernels may wait for the whole GPU, so it comes before any collective.
         Block::kernels(sizes.gpu).map_err(failed)?;
+        let mut body = Body::default();
+        body.exists = replica.call::<Option<bool>>("has_loop", ())? == Some(true);
         Ok(Self {
+            body,
+            is_new_mesh: true,
+            accumulates: replica.call::<Option<bool>>("accumulates", ())? == Some(true),
             shards: Shards::of(&replica, total, sizes.gpu)?,
             protection: protection::configure(&config),
             checked: Checked::default(),
@@ -190,11 +204,16 @@ impl ScriptTrainer {
         trainer.data_identity = identity.unwrap_or_default();
         // The configuration identifies the dataset, by its fingerprint.
         let digests = Digests { dataset: [0; 32], arithmetic: Sha256::digest(canary).into() };
-        let settings = trainer.config.worker_settings(digests)?;
+        let mut settings = trainer.config.worker_settings(digests)?;
+        if trainer.body.exists {
+            // The loop body takes the place of validation, so it does not count as step time.
+            settings.validation_freq = 1;
+        }
         let name = format!("{}.{}.jsonl", std::process::id(), actors::clock::timestamp().0);
         let ledger = Ledger::create(&folder.join("ledger").join(name));
         trainer.ledger = Some(ledger.map_err(|error| error.to_string())?);
         trainer.folder = Some(std::path::absolute(folder).map_err(|error| error.to_string())?);
+        trainer.replica.run("set_folder", (trainer.folder.clone(),)).map_err(explain)?;
         trainer.control.checkpoint_folder = Some(start.checkpoint_folder.clone());
         trainer.node = start.node.to_string();
         Ok((trainer, settings))
@@ -276,10 +295,15 @@ impl Trainer for ScriptTrainer {
         if self.modified {
             restart("only the script can create the initial weights");
         }
+        if let Err(Raised { summary, .. }) = self.replica.run("initialize", ()) {
+            let why = format!("{SCRIPT_FAILED} while its initial state was loaded: {summary}");
+            return Err(self.fail_job(FailureKind::Script, why));
+        }
         self.initialize_shards()?;
         // A replica has passed the canary, but a sharded model needs a mesh to run.
         self.checked = Checked::new(Step(0), self.shards.is_some());
-        self.progress = Some(Progress { tokens: Some(0), ..Progress::default() });
+        let body = self.body.reset();
+        self.progress = Some(Progress { tokens: Some(0), body, ..Progress::default() });
         Ok(())
     }
 
@@ -291,7 +315,7 @@ impl Trainer for ScriptTrainer {
         (self.rank, self.shares, self.staging) = (rank as usize, shares.clone(), None);
         self.mesh =
             self.config.parallel().over(self.config.sharding(), width, shares.ranks() as u32);
-        self.protection.cluster = None;
+        (self.protection.cluster, self.body.settled, self.is_new_mesh) = (None, false, true);
         self.shards.iter_mut().for_each(|shards| shards.enter(self.mesh, self.rank));
         if let Some(ledger) = &mut self.ledger {
             ledger.enter(token, self.rank);
@@ -370,10 +394,11 @@ impl Trainer for ScriptTrainer {
         deadline: Instant,
     ) -> Result<()> {
         self.settle(mesh, deadline)?;
-        if self.position() == Some(Step(0)) {
-            let others: Vec<u32> = (1..mesh.size() as u32).collect();
-            self.replicate(mesh, &others, deadline)?;
+        if self.position() == Some(Step(0)) && !self.body.exists {
+            self.copy_initial_state(mesh, deadline)?;
         }
+        self.run_body(mesh, abort, deadline)?;
+        self.is_new_mesh = false;
         let (limit, may_roll_back) =
             (self.config.training.max_non_finite_steps, self.config.may_roll_back());
         policy::before_step(
@@ -389,6 +414,10 @@ impl Trainer for ScriptTrainer {
         self.control.stopping
     }
 
+    fn wants_save(&mut self) -> bool {
+        std::mem::take(&mut self.body.saves)
+    }
+
     fn check_integrity(
         &mut self,
         mesh: &mut dyn Communicator,
@@ -396,6 +425,10 @@ impl Trainer for ScriptTrainer {
         deadline: Instant,
     ) -> Result<()> {
         self.settle(mesh, deadline)?;
+        if self.is_new_mesh {
+            // Ranks that are at different points of the body would differ.
+            self.run_body(mesh, abort, deadline)?;
+        }
         policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })
     }
 
@@ -405,11 +438,17 @@ impl Trainer for ScriptTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>> {
+        if self.accumulates {
+            self.count_items(mesh, deadline)?;
+        }
         let ballot = match self.shards {
             Some(_) => self.compute_sharded_gradient(mesh, abort, deadline),
             None => self.compute_gradient(mesh, abort, deadline),
-        };
-        Ok(job::codec::encode(&ballot?))
+        }?;
+        if self.accumulates {
+            self.share_metrics(mesh, deadline)?;
+        }
+        Ok(job::codec::encode(&ballot))
     }
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>> {
@@ -470,6 +509,11 @@ impl Trainer for ScriptTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Option<f64>> {
+        if self.body.exists {
+            let reports = self.rank == 0 && !self.body.settled;
+            self.run_body(mesh, abort, deadline)?;
+            return Ok(self.progress().validated.filter(|_| reports));
+        }
         let loss = self.run_validation(mesh, abort, deadline)?;
         Ok((self.rank == 0).then_some(loss))
     }
@@ -484,10 +528,11 @@ impl Trainer for ScriptTrainer {
         if let Some(report) = self.earlier_end(mesh, deadline)? {
             return Ok(report);
         }
-        let validate =
-            self.config.validation.enable.then_some(|of: &mut Self, cx: &mut Context| {
-                of.last_validation(cx.comm, cx.abort, cx.deadline)
-            });
+        self.run_body(mesh, abort, deadline)?;
+        let has_loss = self.validates() || self.body.exists && self.progress().validated.is_some();
+        let validate = has_loss.then_some(|of: &mut Self, cx: &mut Context| {
+            of.last_validation(cx.comm, cx.abort, cx.deadline)
+        });
         let (loss, cx) = (self.progress().loss, &mut Context { comm: mesh, abort, deadline });
         let (report, checksums) = policy::finish(self, loss, validate, Self::final_digests, cx)?
             .map_err(|diverged| self.diverged(diverged))?;

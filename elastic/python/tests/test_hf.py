@@ -1,10 +1,9 @@
-"""`elastic.hf` beside the stock trainers."""
+"""`elastic.hf` under agents."""
 
 import filecmp
 import json
 import os
 import re
-import runpy
 import shutil
 import signal
 import sys
@@ -12,57 +11,88 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import SCRIPTS, Process, run, weights
+from differential import assert_same, files
+from harness import SCRIPTS, Process, free_port, run, weights
+
+TRAINER = SCRIPTS / "trainer.py"
 
 
-def build(kind: Any, *callbacks: Any, **changes: Any) -> Any:
-    return runpy.run_path(str(SCRIPTS / "regression.py"))["build"](kind, [*callbacks], **changes)
+def job(nodes: int, *faults: str, head: str = "tied", flags: str = "", **changes: Any) -> Process:
+    script = [TRAINER, "--", head, json.dumps(changes), *faults]
+    return run(nodes, f"--min-nodes={nodes}", *flags.split(), *script)
 
 
-def test_a_trainer_keeps_its_logs_evaluation_early_stop_and_saved_model() -> None:
-    import torch
-    from safetensors.torch import load_file
-    from transformers import Trainer
-
-    import elastic
-
-    stock, ours = build(Trainer), build(elastic.hf(Trainer), output_dir="ours")
-    results = [trainer.train() for trainer in (stock, ours)]
-    assert 6 < results[0].global_step == results[1].global_step < 27
-    assert results[0].training_loss == pytest.approx(results[1].training_loss, rel=1e-5)
-    for theirs, own in zip(stock.state.log_history, ours.state.log_history, strict=True):
-        names = theirs.keys() & {"step", "loss", "grad_norm", "learning_rate", "eval_loss"}
-        assert {n: own[n] for n in names} == pytest.approx({n: theirs[n] for n in names}, rel=1e-4)
-    ours.save_model()
-    torch.testing.assert_close(load_file("ours/model.safetensors"), dict(stock.model.state_dict()))
+def alone(head: str = "tied", **changes: Any) -> tuple[str, dict[str, Any]]:
+    output = Process(sys.executable, TRAINER, head, json.dumps(changes)).finish()
+    Path("out").rename("quiet")
+    return weights(output), files("quiet")
 
 
-def test_what_a_trainer_cannot_keep_is_refused_or_named(capsys: Any) -> None:
-    from transformers import Trainer, TrainerCallback
-
-    import elastic
-
-    class Inside(TrainerCallback):
-        def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None: ...
-
-    class Meddles(TrainerCallback):
-        def on_step_end(self, *_: Any, **kwargs: Any) -> None:
-            kwargs["optimizer"].param_groups[0]["lr"] = 1.0
-
-    kind = elastic.hf(Trainer)
-    with pytest.raises(ValueError, match=r"(?s)eval_on_start=True.*Inside\.on_pre_optimizer_step"):
-        build(kind, Inside(), eval_on_start=True).train()
-    with pytest.raises(RuntimeError, match="changed the weights or the learning rate"):
-        build(kind, Meddles(), ddp_timeout=5).train()
-    assert "no effect on training: ddp_timeout\n" in capsys.readouterr().err
-    with pytest.raises(TypeError, match="Own.training_step would never run"):
-        elastic.hf(type("Own", (Trainer,), {"training_step": print, "__module__": __name__}))
+def survives(*faults: str, flags: str = "", **changes: Any) -> str:
+    digest, expected = alone(**changes)
+    output = job(2, *faults, flags=flags, **changes).finish()
+    assert all(Path(fault).exists() for fault in faults) and weights(output) == digest
+    assert_same(files("out"), expected, tolerance=0)
+    return output
 
 
-def test_campaign_the_best_model_is_loaded_after_an_early_stop() -> None:
-    output = run(2, SCRIPTS / "regression.py").finish()
-    best, _, last, is_loaded = output.partition("\nbest ")[2].split()[:4]
-    assert int(best) + 6 == int(last) and is_loaded == "True", output
+def test_a_kill_in_a_save_changes_no_file_and_another_experiment_is_refused() -> None:
+    import transformers
+
+    assert re.search(" live +0 ", survives("save-3", load_best_model_at_end=True))
+    transformers.AutoModelForCausalLM.from_pretrained("out/checkpoint-3")
+    assert "output_dir=other" in job(1, output_dir="other").finish(2)
+
+
+@pytest.mark.parametrize("head", ["seq2seq", "lora"])
+def test_campaign_kills_in_a_step_and_an_evaluation(head: str) -> None:
+    survives("forward-2", "predict-3", "save-8", head=head, dataloader_num_workers=1)
+
+
+def test_campaign_a_rollback_in_an_evaluation() -> None:
+    output = survives("predict-4", flags="--elastic.peer_copies=off", eval_steps=2)
+    assert re.search(" checkpoint +1 ", output), output
+
+
+def test_campaign_qlora_with_an_8_bit_optimizer() -> None:
+    import peft
+    import transformers
+
+    api: Any = transformers
+    sizes = {"vocab_size": 16, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2}
+    base = api.LlamaForCausalLM(api.LlamaConfig(**sizes, num_attention_heads=2))
+    base.save_pretrained("base")
+    output = survives("forward-2", "predict-6", head="qlora", optim="paged_adamw_8bit")
+    assert "not sharding" in output
+    peft.PeftModel.from_pretrained(base, "out/checkpoint-3")
+
+
+def test_campaign_a_job_is_its_experiment() -> None:
+    job(1, max_steps=2).finish()
+    others: list[Any] = [{"scale": 1.01}, {"lr_scheduler_type": "cosine"}, {"max_steps": 3}]
+    for other in others:
+        assert "--fresh" in job(1, **{"max_steps": 2} | other).finish(2)
+    assert "ended at 3" in job(1, max_steps=3, resume=True).finish()
+
+
+def test_campaign_a_job_starts_from_a_folder_and_continues_after_a_stop() -> None:
+    # The callback's changes to a Llama would not be in the folder.
+    digest, _ = alone("classifier")
+    shutil.copytree("quiet/checkpoint-3", "out/checkpoint-3")
+    settings: Any = {"head": "classifier", "resume": True, "save_total_limit": 1}
+    assert "ended at 7" in job(2, "stop-7", **settings).finish()
+    output = job(1, **settings).finish()
+    assert "ended at 8" in output and weights(output) == digest
+
+
+@pytest.mark.parametrize("head", ["experts", "classifier"])
+def test_campaign_devices_give_the_weights_of_ddp(head: str) -> None:
+    settings: Any = {"dataloader_drop_last": True, "optim": "sgd", "max_grad_norm": 0}
+    _, expected = alone(head, devices=2, **settings)
+    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
+    script = [TRAINER, head, json.dumps(settings)]
+    Process(sys.executable, *torchrun, *script, GLOO_SOCKET_IFNAME="lo").finish()
+    assert_same(expected["model.safetensors"], files("out")["model.safetensors"])
 
 
 def losses(folder: str) -> list[float]:

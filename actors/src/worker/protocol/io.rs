@@ -19,6 +19,8 @@ pub enum Input {
     /// The trainer is built, and accepts tensor connections at this address.
     Built(Settings, SocketAddr),
     Agent(ToWorker),
+    /// The running [`Operation::Validate`] is followed by a save, on every rank.
+    WantsSave,
     /// The running operation ended.
     Done(Result<Output, Failure>),
     /// The running operation, or building the trainer, ended with a fatal error.

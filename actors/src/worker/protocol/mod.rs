@@ -94,6 +94,8 @@ struct Membership {
     retry: Option<Retry>,
     /// The step of the generation's latest save.
     saved: Option<Step>,
+    /// The step that the trainer has last asked to save.
+    wanted: Option<Step>,
     /// The trainer has ended training at the step that it holds.
     stopped_early: bool,
     /// That step was saved before the stop, and a callback may have changed the state since.
@@ -191,6 +193,9 @@ impl Protocol {
             Input::Done(Err(failure)) => self.on_failure(failure, None),
             Input::Failed(FailureKind::Data, why) => self.on_failure(Failure::Data(why), None),
             Input::Failed(kind, why) => self.on_failure(Failure::Fatal(why), Some(kind)),
+            Input::WantsSave => {
+                self.member.iter_mut().for_each(|member| member.wanted = Some(self.held.step));
+            }
             Input::Written(report) => self.on_written(report),
             Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
             Input::ConnectsInBackground => self.background.enabled = self.job.background_connect,
@@ -289,7 +294,7 @@ impl Protocol {
                     self.held.validated = self.held.validated.max(self.held.step);
                     self.report(FromWorker::Validated { step: self.held.step, loss });
                 }
-                self.next_step();
+                self.after_validation();
             }
             (Operation::Finish, Output::Finished(report)) => {
                 self.report(FromWorker::Finished(report));
@@ -430,6 +435,7 @@ impl Protocol {
             revalidates: false,
             retry: None,
             saved: None,
+            wanted: None,
             stopped_early: false,
             saved_before_stop: false,
         });

@@ -149,11 +149,19 @@ impl SaveTimer {
     /// How the step of the latest vote is to be saved. `scheduled` says that it is by its number.
     pub(super) fn saves(&mut self, scheduled: bool, step_time: Duration) -> Option<Kind> {
         self.step_time = step_time;
-        if scheduled && self.may_postpone && self.writing {
-            tracing::warn!("a checkpoint is postponed: the previous one is still being uploaded");
-            self.outstanding = Some(Kind::Regular);
+        if scheduled && self.postpones() {
             return None;
         }
         self.due.max(scheduled.then_some(Kind::Regular))
+    }
+
+    /// Whether a save that is due at the step of the latest vote is left to a later one.
+    pub(super) fn postpones(&mut self) -> bool {
+        let postpones = self.may_postpone && self.writing;
+        if postpones {
+            tracing::warn!("a checkpoint is postponed: the previous one is still being uploaded");
+            self.outstanding = Some(Kind::Regular);
+        }
+        postpones
     }
 }

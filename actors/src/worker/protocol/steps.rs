@@ -194,6 +194,15 @@ impl Protocol {
         }
     }
 
+    pub(super) fn after_validation(&mut self) {
+        let Some(member) = &mut self.member else { return };
+        let is_wanted = member.wanted.take() > member.saved;
+        match is_wanted && !(member.has_stepped && self.save_timer.postpones()) {
+            true => self.save(Kind::Regular),
+            false => self.next_step(),
+        }
+    }
+
     /// The last step is validated by [`Operation::Finish`].
     pub(super) fn validates(&self, step: Step) -> bool {
         let freq = self.settings.map_or(0, |settings| settings.validation_freq);

@@ -5,14 +5,16 @@ import os
 import sys
 
 from _elastic.files import Overwrites
-from _elastic.launch import Launch, run_script
+from _elastic.launch import Launch, Stored, run_script
 
 if __name__ == "__main__":
-    config, overrides = json.loads(sys.argv[1])
+    config, overrides, stored = json.loads(sys.argv[1])
     answer = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     # `elastic run` reads until the pipe closes.
     os.register_at_fork(after_in_child=answer.close)
     print(file=answer, flush=True)
-    if run_script(Launch(config, overrides, answer, sys.stderr, overwrites=Overwrites())):
+    launch = Launch(config, overrides, answer, sys.stderr, overwrites=Overwrites())
+    launch.stored = stored and Stored(**stored)
+    if run_script(launch):
         sys.exit(1)

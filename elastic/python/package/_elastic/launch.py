@@ -8,16 +8,43 @@ import os
 import shlex
 import sys
 import threading
+import time
 import traceback
 import weakref
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, NoReturn, TextIO
+from urllib.parse import unquote
 
 from _elastic import files, native
 
 DEFINITIONS = (type, FunctionType, ModuleType)
+
+
+@dataclass
+class Stored:
+    """The job that this process would resume or join."""
+
+    fingerprint: str
+    has_trained: bool = True
+    # The step at which an early stop finished it, and the last stop that it continued from.
+    stopped_at: int | None = None
+    resumed_at: int = 0
+
+    @staticmethod
+    def format(facts: dict[str, object]) -> str:
+        pairs = (f"{name}={value}" for name, value in facts.items())
+        return "".join("; " + pair.replace("%", "%25").replace(";", "%3B") for pair in pairs)
+
+    @property
+    def facts(self) -> dict[str, str]:
+        return dict(unquote(pair).partition("=")[::2] for pair in self.fingerprint.split("; ")[1:])
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether a release created it that stored no facts."""
+        return self.has_trained and not self.facts
 
 
 @dataclass
@@ -36,10 +63,12 @@ class Launch:
     path: str = ""
     source: bytes = b""
     home: str = field(default_factory=os.getcwd)
-    # Keys that a caller of `fit` adds to those of its arguments.
-    keys: dict[str, str] = field(default_factory=dict)
-    # Set once the script has called `fit`.
-    replica: object = None
+    stored: Stored | None = None
+    started: float = field(default_factory=time.time)
+    # Set once training has begun.
+    replica: Any = None
+    # What ended the script.
+    error: BaseException | None = None
     # The worker's log, while the code after `fit` prints to the terminal, and how that code failed.
     log: int = 2
     failure: str | None = None
@@ -76,6 +105,7 @@ def run_script(launch: Launch) -> str | None:
     except SystemExit as exit:
         if exit.code in (0, None):
             return None
+        launch.error = exit
         if not isinstance(exit.code, int):
             print(exit.code, file=sys.stderr)
         return f"it called sys.exit({exit.code!r})"
@@ -83,7 +113,8 @@ def run_script(launch: Launch) -> str | None:
         frames = error.__traceback__
         while frames and frames.tb_frame.f_code.co_filename != launch.path:
             frames = frames.tb_next
-        traceback.print_exception(type(error), error, frames)
+        launch.error = error.with_traceback(frames)
+        traceback.print_exception(error)
         return summarize(error)
     return None
 
@@ -112,10 +143,13 @@ def answer(launch: Launch, description: object) -> NoReturn:
 
 
 def serve(launch: Launch, replica: object) -> None:
-    """Trains. It returns in one worker, whose output then goes to the agent's terminal."""
+    """Trains. It returns for the loop body, and in one worker for the rest of the script."""
     assert launch.worker
     launch.replica = replica
     launch.worker.serve(replica)
+
+
+def print_to_terminal(launch: Launch) -> None:
     launch.log = os.dup(2)
     os.dup2(launch.stdout.fileno(), 1)
     os.dup2(launch.stderr.fileno(), 2)
@@ -124,6 +158,11 @@ def serve(launch: Launch, replica: object) -> None:
 def conclude(launch: Launch, failure: str | None) -> None:
     """Does what the interpreter would at its exit, but stays a worker until the job ends."""
     assert launch.worker
+    if (loop := launch.replica.loop) and loop.is_inside:
+        loop.report_exit(launch.error)
+        # It serves its shards until the other ranks have ended the body.
+        launch.worker.serve(launch.replica)
+    launch.error = None
     try:
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()

@@ -7,7 +7,7 @@ import signal
 import sys
 
 from _elastic import native
-from _elastic.launch import Launch, conclude, run_script
+from _elastic.launch import Launch, Stored, conclude, run_script
 
 if __name__ == "__main__":
     console = [int(fd) for fd in os.environ.pop("ELASTIC_CONSOLE_FDS").split(",")]
@@ -25,6 +25,7 @@ if __name__ == "__main__":
     config = json.loads(worker.config)
     overrides = [f"training.{name}" for name in config["training"]]
     launch = Launch(config, overrides, stdout, stderr, worker)
+    launch.stored = Stored(launch["job.script_fingerprint"])
     failure = run_script(launch)
     if launch.replica is None:
         sys.exit(1 if failure else "the script ended without calling elastic.fit")

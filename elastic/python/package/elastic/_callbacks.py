@@ -86,9 +86,9 @@ running: Callbacks | None = None
 
 
 def stop() -> None:
-    """Ends training after the current step, with a checkpoint. Call it in a callback of `fit`."""
+    """Ends training after the current step, with a checkpoint. Call it in a callback or loop."""
     if running is None:
-        raise RuntimeError("call elastic.stop() in a callback of fit, such as after_validation")
+        raise RuntimeError("call elastic.stop() in a callback of fit, or in a loop over steps")
     running.stop = bool(running.stop)
 
 

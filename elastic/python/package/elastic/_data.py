@@ -37,6 +37,7 @@ class Order(NamedTuple):
     epoch_steps: int | None
     is_stream: bool
     ahead: int
+    has_sampler: bool = False
 
 
 def to_device(value: Any, device: torch.device) -> Any:
@@ -54,6 +55,10 @@ def fetch(data: Samples, samples: list[int]) -> list[Any]:
     return rows
 
 
+def rng_state() -> tuple[Any, Any, Any]:
+    return torch.get_rng_state().numpy(), random.getstate(), np.random.get_state()
+
+
 @dataclass
 class Batches:
     data: Samples
@@ -68,6 +73,7 @@ class Batches:
         self.upcoming: deque[Key] = deque()
         self.loading: dict[Key, Future[bytes]] = {}
         self.submitted = 0
+        self.held: dict[Key, tuple[Any, Any]] = {}
 
     def __len__(self) -> int:
         return len(self.data)
@@ -89,13 +95,15 @@ class Batches:
         """Also returns the random generators' states, from which the forward pass continues."""
         reseed(step, index)
         batch = self.collate(fetch(self.data, list(samples)))
-        return batch, (torch.get_rng_state().numpy(), random.getstate(), np.random.get_state())
+        return batch, rng_state()
 
     def prefetch(self, upcoming: list[tuple[int, int, list[int]]]) -> None:
         keys = [(step, index, tuple(samples)) for step, index, samples in upcoming if samples]
         for key in self.loading.keys() - set(keys):
             self.loading.pop(key).cancel()
-        self.upcoming = deque(key for key in keys if key not in self.loading)
+        self.upcoming = deque(
+            key for key in keys if key not in self.loading and key not in self.held
+        )
         self.refill()
 
     def refill(self) -> None:
@@ -103,17 +111,23 @@ class Batches:
             key, self.submitted = self.upcoming.popleft(), self.submitted + 1
             self.loading[key] = self.workers.submit(self.submitted, *key)
 
+    def peek(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
+        """`get`, which then keeps the micro-batch for the next `get`."""
+        batch, size = self.get(step, index, samples)
+        self.held[step, index, tuple(samples)] = batch, rng_state()
+        return batch, size
+
     def get(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
         """A micro-batch and its size, which may be 0. It seeds the forward pass."""
         reseed(step, index)
         key = (step, index, tuple(samples))
-        future = self.loading.pop(key, None)
-        if future is None:
+        future, held = self.loading.pop(key, None), self.held.pop(key, None)
+        if future is None and held is None:
             if key in self.upcoming:
                 self.upcoming.remove(key)
             return self.collate(fetch(self.data, samples)) if samples else None, len(samples)
         self.refill()
-        batch, (of_torch, of_python, of_numpy) = self.workers.result(future, *key)
+        batch, (of_torch, of_python, of_numpy) = held or self.workers.result(future, *key)
         torch.set_rng_state(torch.from_numpy(of_torch))
         random.setstate(of_python)
         np.random.set_state(of_numpy)

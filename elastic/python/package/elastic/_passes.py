@@ -23,8 +23,9 @@ from ._tensors import memory_of
 from ._units import Unit
 
 ABSENT = (
-    "with shard=True the weights exist only while `loss` runs their unit, and from on_end on: "
-    "callbacks and `state` cannot use them"
+    "with shard=True the weights exist only while the model runs their unit, and after training. "
+    "A loop over elastic.steps or a TrainerCallback can also read model.state_dict(). For any "
+    "other use, pass shard=False"
 )
 ON_STREAM = "with shard=True, call each unit and compute its outputs"
 
@@ -78,10 +79,6 @@ def is_recomputed_later() -> bool:
     return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
 
 
-def refuse(*_: object) -> None:
-    raise RuntimeError(ABSENT)
-
-
 class Stopwatch:
     """The time in which the device computes, without its waits for other ranks."""
 
@@ -117,6 +114,8 @@ class Passes:
         # After each unit, the one that ran next the last time.
         self.following: dict[int, int | None] = {at - 1: at for at in range(1, len(units))}
         self.is_running = False
+        # Between steps, it waits for a new mesh after a failure.
+        self.recover: Callable[[], None] | None = None
         self.reset()
 
     def reset(self) -> None:
@@ -130,11 +129,11 @@ class Passes:
         self.ahead = self.following.get(0)
         self.pack: Callable[[Unit], Tensor | None] | None = None
 
-    def attach(self) -> None:
+    def attach(self, fill_state_dict: Callable[..., None]) -> None:
         hook: Any = torch.compiler.disable
         for at, unit in enumerate(self.units):
             module: Any = unit.module
-            self.handles.append(module.register_state_dict_pre_hook(refuse))
+            self.handles.append(module._register_state_dict_hook(fill_state_dict))
             if at > 0:
                 before, after = hook(partial(self.before, at)), hook(partial(self.after, at))
                 self.handles += [
@@ -181,6 +180,8 @@ class Passes:
         """Makes a unit's weights ready, and starts to gather those of the next one."""
         check_stream(self.device, ON_STREAM)
         kept = {0, at, self.current, self.ahead, *(entry[0] for entry in self.entered)}
+        if self.recover:
+            self.stopwatch.marks.clear()
         self.stopwatch.toggle()
         for other in self.resident - kept:
             # A failed gather has ended too.
@@ -193,7 +194,10 @@ class Passes:
                 self.resident.add(wanted)
                 self.collectives.fetch(wanted, self.pack is not None, *memory)
         if not self.collectives.wait(at):
-            raise Interrupted
+            if self.recover is None:
+                raise Interrupted
+            self.recover()
+            return self.need(at)
         self.stopwatch.toggle()
         self.units[at].show()
 
@@ -227,7 +231,9 @@ class Passes:
     def reached(self, at: int, call: int, is_recomputed: bool, _: object) -> None:
         """Autograd runs the newest nodes first, so all later calls are done."""
         if self.pack is None:
-            raise RuntimeError("with shard=True, `loss` cannot call backward() or autograd.grad()")
+            raise RuntimeError(
+                "with shard=True, the script cannot call backward() or autograd.grad()"
+            )
         if call < len(self.calls) or is_recomputed:
             self.end_calls(call + 1)
             earlier = (unit for unit in reversed(self.calls[:call]) if unit != at)
@@ -248,6 +254,8 @@ class Passes:
 
     def backward(self, loss: Tensor, pack: Callable[[Unit], Tensor | None]) -> None:
         """`pack` takes the gradients out of a unit, once they are complete."""
+        if self.pack is not None:
+            raise RuntimeError("a sharded micro-batch has one backward pass: pass shard=False")
         self.following[self.current], self.pack = None, pack
         for at in set(range(1, len(self.units))).difference(self.calls):
             self.finish(at)

@@ -49,17 +49,18 @@ class Replica(Script):
         return mean, total % 2**64
 
     def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
+        def backward(loss: Tensor) -> None:
+            with self.sums.taking([] if merges else self.parameters):
+                torch.autograd.backward(loss)
+
         try:
             with self.isolation.restoring() as before:
-                mean, weight = self.forward(step, index, samples)
-                if weight:
-                    with self.sums.taking([] if merges else self.parameters):
-                        torch.autograd.backward(mean.float() * weight)
+                mean, weight = self.forward_backward(step, index, samples, backward)
                 gradients = [p.grad for p in self.parameters]
                 self.sums.push([*gradients, *self.isolation.changes(before, index)], merges)
         finally:
             self.drop_gradients()
-        return (mean.item() if weight else 0.0), weight
+        return float(mean), weight
 
     def gradient_length(self) -> int:
         return sum(self.sums.sizes)

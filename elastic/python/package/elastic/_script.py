@@ -2,11 +2,13 @@
 
 import ast
 import json
+import os
 import sys
 import time
 import traceback
-from collections.abc import Callable
-from contextlib import suppress
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
@@ -21,11 +23,14 @@ from . import _blocks
 from ._callbacks import Callbacks, StepInfo, ValidationInfo, console
 from ._data import Batches, Order, Samples, fetch, to_device
 from ._isolation import Isolation
+from ._loop import Loop
 from ._process import reseed, seed_label, setting
-from ._state import Entry, State
+from ._state import LOOP, Entry, State
 from ._streams import Position, Streams
 from ._tensors import Memory, digest
 from ._trainable import Trainable
+from ._units import Weight
+from ._wire import decode, encode
 
 Loss = Tensor | tuple[Tensor, int | Tensor]
 
@@ -43,6 +48,24 @@ class Raised(NamedTuple):
     traceback: str
 
 
+class Accumulating(ABC):
+    """A loss that scales itself for gradient accumulation, and starts its own backward pass."""
+
+    @abstractmethod
+    def count(self, batch: Any) -> int | None:
+        """The items in a micro-batch, if the loss goes by them."""
+
+    @abstractmethod
+    def run(
+        self, batch: Any, counts: list[int | None] | None, backward: Callable[[Tensor], None]
+    ) -> tuple[float, int, object]:
+        """Returns mean, weight and metrics. `counts` are the step's, and `None` in a trial pass."""
+
+    @abstractmethod
+    def commit(self, metrics: list[Any]) -> None:
+        """Takes the metrics of all micro-batches of a committed step."""
+
+
 @dataclass
 class Script:
     """A subclass adds gradients and state. Rust calls the methods on the main thread."""
@@ -51,7 +74,7 @@ class Script:
     state: State
     data: Batches | Streams
     validation: Samples | None
-    loss: Callable[[Any, Any], Loss]
+    loss: Callable[[Any, Any], Loss] | Accumulating
     callbacks: Callbacks
 
     def __post_init__(self) -> None:
@@ -63,6 +86,52 @@ class Script:
         self.data_seconds = 0.0
         # Whether `fit` ends with `sys.exit(0)`.
         self.exits = False
+        self.loop: Loop | None = None
+        # What else identifies the experiment, and what loads its initial state.
+        self.facts: dict[str, object] = {}
+        self.load_initial: Callable[[], None] | None = None
+        # This node's, for scratch files.
+        self.folder: os.PathLike[str] | None = None
+        # Of the micro-batches of this step, if the loss is `Accumulating`.
+        self.counts: list[int | None] = []
+        self.metrics: dict[int, object] = {}
+
+    def add_loop(self, watched: Mapping[str, object] = {}, can_abandon: bool = False) -> Loop:
+        self.loop = self.state.parts[LOOP] = Loop(self, watched, can_abandon)
+        return self.loop
+
+    def has_loop(self) -> bool:
+        return self.loop is not None
+
+    def between_steps(self) -> AbstractContextManager[None]:
+        """Surrounds the loop body."""
+        return nullcontext()
+
+    def serving(self) -> AbstractContextManager[None]:
+        """Surrounds Rust's calls while the loop body waits."""
+        return nullcontext()
+
+    def whole_model(
+        self, wanted: Callable[[Weight], bool] = bool, optimizer: bool = False
+    ) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        with self.isolation.restoring(), torch.no_grad():
+            self.model.eval()
+            yield
+        self.drop_gradients()
+
+    def set_folder(self, folder: os.PathLike[str]) -> None:
+        self.folder = folder
+
+    def initial_weights(self) -> Iterable[Tensor]:
+        return self.model.parameters()
+
+    def initialize(self) -> None:
+        if self.load_initial:
+            self.load_initial()
 
     def probe(self, index: int) -> str:
         """The digest of a micro-batch's result, which is then dropped."""
@@ -122,6 +191,9 @@ class Script:
     def list_state(self) -> tuple[bytes, list[Entry]]:
         return self.state.export()
 
+    def before_save(self) -> None:
+        self.state.warn_if_changed()
+
     def begin_load(self, skeleton: bytes) -> list[Entry]:
         return self.state.begin_load(skeleton)
 
@@ -146,7 +218,7 @@ class Script:
     def canary(self) -> str:
         """What must be equal on all workers. It also triggers compilation before the first step."""
         assert launch.current
-        own, expected = self.fingerprint(), setting("job.script_fingerprint", None)
+        own, expected = self.fingerprint(), setting("job.script_fingerprint", "").partition(";")[0]
         if own != expected:
             raise ValueError(f"the script gives {own} here, but the job has {expected}")
         source = ast.dump(ast.parse(launch.current.source))
@@ -170,15 +242,55 @@ class Script:
         assert isinstance(self.data, Streams)
         self.data.stage(positions)
 
-    def forward(self, step: int, index: int, samples: list[int]) -> tuple[Tensor, int]:
+    def sample(self, batch: int, later: int, index: int) -> list[int]:
+        """Of micro-batch `index`, `later` steps after global batch `batch`."""
+        samples: list[int] = self.data.sample(batch, later, index)  # type: ignore[union-attr]
+        return samples
+
+    def accumulates(self) -> bool:
+        return isinstance(self.loss, Accumulating)
+
+    def count(self, step: int, index: int, samples: list[int]) -> tuple[float, int]:
+        """A micro-batch's items, or -1, and its size."""
+        assert isinstance(self.loss, Accumulating)
+        started = time.perf_counter()
+        batch, size = self.data.peek(step, index, samples)
+        self.data_seconds += time.perf_counter() - started
+        items = self.loss.count(batch) if size else None
+        return (-1 if items is None else items), size
+
+    def stage_counts(self, counts: list[tuple[float, int]]) -> None:
+        self.counts = [None if items < 0 else int(items) for items, size in counts if size]
+        self.metrics = {}
+
+    def take_metrics(self) -> bytes:
+        return encode(self.metrics)
+
+    def stage_metrics(self, parts: list[bytes]) -> None:
+        self.metrics = {index: one for part in parts for index, one in decode(part).items()}
+
+    def forward_backward(
+        self, step: int, index: int, samples: list[int], backward: Callable[[Tensor], None]
+    ) -> tuple[Tensor | float, int]:
         """A micro-batch's mean loss and weight. An empty one has weight 0, and runs no model."""
         started = time.perf_counter()
         batch, size = self.data.get(step, index, samples)
         batch = to_device(batch, self.device)
         self.data_seconds += time.perf_counter() - started
-        return self.weigh(batch, size) if size else (torch.zeros(()), 0)
+        if not size:
+            return 0.0, 0
+        if isinstance(self.loss, Accumulating):
+            counts = self.counts if step else None
+            loss, weight, self.metrics[index] = self.loss.run(batch, counts, backward)
+            self.trainable.check()
+            return loss, weight
+        mean, weight = self.weigh(batch, size)
+        if weight:
+            backward(mean.float() * weight)
+        return (mean.detach() if weight else 0.0), weight
 
     def weigh(self, batch: Any, size: int) -> tuple[Tensor, int]:
+        assert callable(self.loss)
         result = self.loss(self.model, batch)
         self.trainable.check()
         mean, weight = result if isinstance(result, tuple) else (result, size)
@@ -192,19 +304,21 @@ class Script:
     def evaluate(self, samples: list[int]) -> tuple[float, int]:
         assert self.validation is not None
         reseed("validation", samples[0])
-        with self.isolation.restoring(), torch.no_grad():
-            self.model.eval()
+        with self.evaluating():
             batch = to_device(self.data.collate(fetch(self.validation, samples)), self.device)
             mean, weight = self.weigh(batch, len(samples))
-        self.drop_gradients()
         return (mean.item() if weight else 0.0), weight
 
     def end_update(self, step: int, applied: bool) -> int:
         """Follows the optimizer, also in a skipped step. Returns the microseconds of loading."""
+        if isinstance(self.loss, Accumulating):
+            self.loss.commit([self.metrics[index] for index in sorted(self.metrics)])
         if self.state.scheduler:
             self.state.scheduler.step()
         if isinstance(self.data, Streams) and self.data.advance():
             self.callbacks.stop = bool(self.callbacks.stop)
+        if isinstance(self.data, Batches):
+            self.data.held.clear()
         if applied:
             self.callbacks.call(self.callbacks.after_update, step)
         self.trainable.check()
@@ -212,7 +326,7 @@ class Script:
         return int(seconds * 1e6)
 
     def has_callbacks(self) -> bool:
-        return self.callbacks.may_stop or isinstance(self.data, Streams)
+        return self.callbacks.may_stop or self.has_loop() or isinstance(self.data, Streams)
 
     def take_stop(self) -> bool | None:
         stop, self.callbacks.stop = self.callbacks.stop, None
@@ -237,6 +351,8 @@ class Script:
         tokens, seen, epoch = counts
         epoch = float(self.data.epoch) if isinstance(self.data, Streams) else epoch
         info = StepInfo(step, loss, norm, lr, tokens, seen, epoch)
+        if self.loop:
+            self.loop.info = info
         self.report(step - 1, self.callbacks.on_step, info)
 
     def on_validation(self, step: int, loss: float) -> None:

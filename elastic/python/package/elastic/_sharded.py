@@ -1,29 +1,27 @@
 """A replica whose parameters and optimizer state are in Rust, divided among the ranks."""
 
 import math
-import mmap
 import os
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, fields
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from _elastic import launch, native
 
+from ._access import FIRST_SLOT, FROZEN, Access, key_of
 from ._blocks import Part, tensor_of, uninitialized, word_sum
 from ._passes import ABSENT, Passes, tensors_in
 from ._process import device, reseed
 from ._script import Script
-from ._sources import Sources, move_buffers
+from ._sources import Sources
 from ._state import uncompiled
 from ._tensors import digest
-from ._units import ALIGNMENT, Unit, divide
+from ._units import Unit, Weight, divide
 from ._updates import Plan, Updates, check_optimizer
 
 # A micro-batch, the number of a buffer, and the float32 values by which it changed.
@@ -60,24 +58,6 @@ class Buffers:
             buffer.data.copy_(state_dict[key])
 
 
-class Guard(TorchDispatchMode):
-    """Turns a callback's use of absent weights into an error. It would compute with NaNs."""
-
-    def __init__(self, holes: set[int]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.holes = holes
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        plain = (t for t in tensors_in((args, kwargs)) if t.layout == torch.strided)
-        if not func.is_view and any(t.data_ptr() in self.holes for t in plain):
-            raise RuntimeError(ABSENT)
-        return func(*args, **(kwargs or {}))
-
-    def call(self, callback: Callable[..., object], *arguments: object) -> None:
-        with self:
-            callback(*arguments)
-
-
 @dataclass
 class Sharded(Script):
     units: list[Unit]
@@ -97,11 +77,13 @@ class Sharded(Script):
         self.state.parts[""] = Buffers(self.model, self.isolation.owners)
         self.state.parts["train_state.updates"] = self.updates
         self.passes = Passes(self.units, self.device, self.dtype)
-        self.passes.attach()
-        guard = Guard({weight.hole.data_ptr() for weight in every})
+        self.access = Access(self)
+        self.access.reshard()
+        # Optimizer state that the job starts with, by part and weight.
+        self.initial_slots: dict[tuple[int, Weight], Tensor] = {}
         for field in fields(self.callbacks):
             if (callback := getattr(self.callbacks, field.name)) and field.name != "on_end":
-                setattr(self.callbacks, field.name, partial(guard.call, callback))
+                setattr(self.callbacks, field.name, partial(self.access.guard.call, callback))
         # A bit for each trained weight that has a gradient in this step.
         self.used = 0
         self.changes: list[Change] = []
@@ -141,18 +123,55 @@ class Sharded(Script):
         for unit, trained, frozen in zip(self.units, places[0][1], places[1][1], strict=True):
             unit.sizes = trained * sizes[0], frozen * sizes[1]
 
+    def initial_weights(self) -> Iterable[Tensor]:
+        return self.sources.values.values()
+
+    def initialize(self) -> None:
+        """The loader gets an ordinary model and optimizer, whose state the shards then take."""
+        if self.load_initial is None:
+            return
+        self.access.unshard(self.sources.values)
+        self.load_initial()
+        self.sources.values = {weight: weight.parameter.data for weight in self.sources.values}
+        for optimizer, name, (part, weight) in self.access.slots():
+            state = optimizer.state.get(weight.parameter, {})
+            self.updates.counts[weight.index] = int(state.get("step", bool(state)))
+            if state.get(name) is not None:
+                self.initial_slots[part, weight] = state[name]
+        self.state.optimizer.state.clear()
+        self.access.reshard()
+
     def write_initial(self, unit: int, parts: list[tuple[int, int, int, Part]]) -> None:
-        """Each part is of a trained or a frozen weight, from a float32 element or a word on."""
+        """Each is of one weight, from a float32 element or, if it is frozen, a word on."""
         values = self.sources.of_unit(unit) if parts else {}
-        for is_frozen, index, start, part in parts:
-            weight, to = self.weights[is_frozen][index], tensor_of(part)
-            if is_frozen:
+        for part, index, start, memory in parts:
+            weight, to = self.weights[part == FROZEN][index], tensor_of(memory)
+            if part == FROZEN:
                 to, start = to.view(weight.dtype), start * 4 // weight.dtype.itemsize
-            own = values[weight].reshape(-1)[start : start + len(to)]
-            to[: len(own)].copy_(own)
+            whole = values[weight] if part < FIRST_SLOT else self.initial_slots.get((part, weight))
+            if whole is not None:
+                own = whole.reshape(-1)[start : start + len(to)]
+                to[: len(own)].copy_(own)
 
     def forget_sources(self) -> None:
         self.sources.values.clear()
+        self.initial_slots.clear()
+
+    def between_steps(self) -> AbstractContextManager[None]:
+        return self.access.between_steps()
+
+    def serving(self) -> AbstractContextManager[None]:
+        return self.access.serving()
+
+    def whole_model(
+        self, wanted: Callable[[Weight], bool] = bool, optimizer: bool = False
+    ) -> AbstractContextManager[None]:
+        return self.access.whole_model(wanted, optimizer)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        with self.access.forward_pass(), super().evaluating():
+            yield
 
     def probe(self, index: int) -> str:
         """The model needs a mesh to run, so the first integrity check takes over from this."""
@@ -162,8 +181,8 @@ class Sharded(Script):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        if not self.passes.handles:
-            self.end_export()
+        # The mesh may have changed after the final export, and the model runs once more.
+        self.access.reshard()
         versions = [p._version for p in self.state.parameters]
         try:
             with self.passes.running():
@@ -181,10 +200,9 @@ class Sharded(Script):
     ) -> tuple[float, int]:
         with self.isolation.restoring() as before, self.running():
             self.passes.need(0)
-            mean, weight = self.forward(step, index, samples)
-            if weight:
-                self.passes.backward(mean.float() * weight, pack)
-            loss = mean.item() if weight else 0.0
+            backward = partial(self.passes.backward, pack=pack)
+            mean, weight = self.forward_backward(step, index, samples, backward)
+            loss = float(mean)
             late = next((w.name for w in self.weights[0] if w.parameter.grad is not None), None)
             if late or (math.isnan(loss) and not any(self.updates.counts)):
                 raise RuntimeError(
@@ -272,42 +290,32 @@ class Sharded(Script):
         self.end_step()
         torch.cuda.empty_cache()
 
-    def begin_export(self, folder: os.PathLike[str] | None) -> None:
-        """Points the parameters at a mapped file, so that the model need not fit in memory."""
+    def begin_export(self) -> None:
+        """Gives the model back to the script. `export` then fills its weights."""
         self.release()
-        weights = self.weights[0] + self.weights[1]
-        sizes = [weight.shape.numel() * weight.own_dtype.itemsize for weight in weights]
-        total = sum(size + -size % ALIGNMENT for size in sizes)
-        if folder is None:
-            memory = mmap.mmap(-1, total)
-        else:
-            with tempfile.TemporaryFile(dir=folder) as file:
-                try:
-                    os.posix_fallocate(file.fileno(), 0, total)
-                except OSError as error:
-                    why = f"the trained model needs {total:,} bytes in {os.fspath(folder)}"
-                    raise OSError(error.errno, f"{why}: {error.strerror}") from None
-                memory = mmap.mmap(file.fileno(), total)
-        self.passes.detach()
-        start = 0
-        for weight, size in zip(weights, sizes, strict=True):
-            # `save_pretrained` copies tensors that share a storage, so each has its own.
-            flat = torch.frombuffer(memory, dtype=torch.uint8, count=size, offset=start)
-            weight.parameter.data = flat.view(weight.own_dtype).view(weight.shape)
-            start += size + -size % ALIGNMENT
-        move_buffers(self.model, torch.device("cpu"))
+        keys = [key_of(weight) for weight in self.weights[0] + self.weights[1]]
+        self.access.allocate(keys)
+        self.access.unshard({key[1]: self.access.copies[key] for key in keys})
 
-    def export(self, is_frozen: int, index: int, part: Part) -> None:
-        weight, values = self.weights[is_frozen][index], tensor_of(part)
-        values = values.view(weight.dtype)[: weight.shape.numel()] if is_frozen else values
-        weight.parameter.data.copy_(values.view(weight.shape))
+    def export(self, part: int, index: int, memory: Part) -> None:
+        weight, values = self.weights[part == FROZEN][index], tensor_of(memory)
+        values = values.view(weight.dtype)[: weight.shape.numel()] if part == FROZEN else values
+        self.access.copies[part, weight].copy_(values.view(weight.shape))
 
-    def end_export(self) -> None:
-        """The mesh has changed before the job's end, and the model runs once more."""
-        for weight in self.weights[0] + self.weights[1]:
-            weight.parameter.data = weight.hole
-        move_buffers(self.model, self.device)
-        self.passes.attach()
+
+def find_units(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    dtype: torch.dtype | None,
+    layers: Iterable[nn.Module] | None,
+) -> list[Unit]:
+    """Raises `TypeError` or `ValueError` if the job cannot be sharded. It changes nothing."""
+    check_optimizer(optimizer)
+    for module in model.modules():
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            raise TypeError(f"shard=True cannot save the extra state of {type(module).__name__}")
+    trained = {p for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
+    return divide(model, layers, trained, dtype)
 
 
 def shard_model(
@@ -319,16 +327,12 @@ def shard_model(
 ) -> Sharded:
     """`parts` are the fields of `Script`. The model has no weights afterwards."""
     model, state = parts[:2]
-    check_optimizer(state.optimizer)
-    for module in model.modules():
-        if type(module).get_extra_state is not nn.Module.get_extra_state:
-            raise TypeError(f"shard=True cannot save the extra state of {type(module).__name__}")
+    units = find_units(model, state.optimizer, dtype, layers)
     own = {parameter.data_ptr() for parameter in model.parameters() if not parameter.is_meta}
     for name, part in state.parts.items():
         tensors = tensors_in(part.state_dict()) if name.startswith("train_state.user.") else ()
         if any(tensor.numel() and tensor.data_ptr() in own for tensor in tensors):
             raise ValueError(f"{name.split('.', 2)[2]} in state has weights of the model: {ABSENT}")
-    units = divide(model, layers, {p for p in state.parameters if p.requires_grad}, dtype)
     sources = Sources(units, device(), init, folder)
     if not (launch.current and launch.current.worker):
         # The other units are like the first, and a large model would take minutes.

@@ -10,7 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from ._process import warn
 from ._tensors import Memory, digest, memory_of
+
+# The part of a script with its own loop. A job may gain or lose it.
+LOOP = "train_state.loop"
 
 
 class Stateful(Protocol):
@@ -28,6 +32,15 @@ class Entry(NamedTuple):
     shape: list[int]
     nbytes: int
     in_model: bool
+
+
+class Snapshot(NamedTuple):
+    """The state apart from the model. Its tensors are not copied."""
+
+    trees: dict[str, Any]
+    groups: list[dict[str, Any]]
+    has_optimizer_state: bool
+    versions: list[tuple[str, Tensor, int]]
 
 
 def uncompiled(name: str) -> str:
@@ -67,13 +80,58 @@ class State:
         groups = optimizer.state_dict()["param_groups"]
         self.hyperparameters = copy.deepcopy((groups, scheduler.state_dict() if scheduler else {}))
         self.fingerprint = digest((optimizer, scheduler, self.hyperparameters))[:8]
+        # Steps that the schedule had taken before this job began.
+        self.first_step = 0
         self.tensors: dict[str, Tensor] = {}
         self.loading: dict[str, Any] | None = None
         # While loading, the tensors that are filled through a contiguous copy.
         self.opened: list[tuple[Tensor, Tensor]] = []
+        # While a loop body runs, the state from before it. A restart runs that body again.
+        self.pinned: Snapshot | None = None
+
+    def snapshot(self) -> Snapshot:
+        versions = [
+            (name, p, p._version) for name, p in zip(self.names, self.parameters, strict=True)
+        ]
+
+        def note(name: str, value: Any) -> Any:
+            if isinstance(value, Tensor) and not value.is_inference():
+                versions.append((name, value, value._version))
+            return value
+
+        others = {key: part for key, part in self.parts.items() if key not in ("", "optimizer")}
+        trees = {key: map_leaves(part.state_dict(), key, note) for key, part in others.items()}
+        groups = [
+            copy.deepcopy({key: value for key, value in group.items() if key != "params"})
+            for group in self.optimizer.param_groups
+        ]
+        return Snapshot(trees, groups, bool(self.optimizer.state), versions)
+
+    def pin(self) -> None:
+        self.pinned = self.snapshot()
+
+    def restore(self, snapshot: Snapshot) -> None:
+        for key, tree in snapshot.trees.items():
+            self.parts[key].load_state_dict(tree)
+        for group, saved in zip(self.optimizer.param_groups, snapshot.groups, strict=True):
+            group.update(saved)
+
+    def warn_if_changed(self) -> None:
+        for name, tensor, version in self.pinned.versions if self.pinned else ():
+            if tensor._version != version:
+                return warn(
+                    f"this checkpoint interrupts a loop body that has changed {name}, and a "
+                    "restart from it repeats that change: make it in after_update"
+                )
 
     def collect(self) -> dict[str, Any]:
-        trees: dict[str, Any] = {prefix: part.state_dict() for prefix, part in self.parts.items()}
+        pinned = self.pinned.trees if self.pinned else {}
+        trees: Any = {key: pinned.get(key) or part.state_dict() for key, part in self.parts.items()}
+        if self.pinned:
+            groups = zip(trees["optimizer"]["param_groups"], self.pinned.groups, strict=False)
+            trees["optimizer"]["param_groups"] = [now | before for now, before in groups]
+            if not self.pinned.has_optimizer_state:
+                trees["optimizer"]["state"] = {}
         by_index = trees["optimizer"]["state"]
         trees["optimizer"]["state"] = {self.names[i]: state for i, state in by_index.items()}
         self.tensors = {}
@@ -109,7 +167,7 @@ class State:
         """Lists the tensors to fill. Existing ones are reused."""
         self.opened = []
         skeleton = torch.load(io.BytesIO(saved), weights_only=True)
-        if differing := skeleton["trees"].keys() ^ self.parts.keys():
+        if differing := (skeleton["trees"].keys() ^ self.parts.keys()) - {LOOP}:
             raise ValueError(f"only one of the script and the saved state has {sorted(differing)}")
         self.optimizer.state.clear()
         own = self.collect()["specs"]
@@ -149,7 +207,8 @@ class State:
         by_index = {i: by_name[name] for i, name in enumerate(self.names) if name in by_name}
         trees["optimizer"]["state"] = by_index
         for prefix, part in self.parts.items():
-            part.load_state_dict(trees[prefix])
+            if prefix in trees:
+                part.load_state_dict(trees[prefix])
         # Optimizer.load_state_dict casts state to the parameter's dtype, which loses bits.
         for index, state in by_index.items():
             loaded = self.optimizer.state[self.parameters[index]]
@@ -159,5 +218,5 @@ class State:
         if reconfigured and self.scheduler:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                for _ in range(step):
+                for _ in range(self.first_step + step):
                     self.scheduler.step()

@@ -242,6 +242,8 @@ class Streams:
         # A micro-batch may be repeated, and collators may change their samples.
         return self.collate(copy.deepcopy(rows)) if rows else None, len(rows)
 
+    peek = get
+
     def reached(self, indices: list[int]) -> list[tuple[int, Position]]:
         """The positions after this step, of the streams that begin in these micro-batches."""
         firsts = [self.deal[index][0] for index in indices if self.deal[index][1] == 0]

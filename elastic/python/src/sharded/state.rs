@@ -24,8 +24,12 @@ use crate::{
     block::Block,
     checkpoint::stored_dtype,
     exceptions::Task,
+    replica::Raised,
     trainer::{Result, ScriptTrainer, failed},
 };
+
+/// See [`parts_of`].
+const FROZEN: usize = 1;
 
 impl Shards {
     fn target(&self) -> Shard {
@@ -72,6 +76,11 @@ impl Shards {
         });
         loaded.map_err(failed)
     }
+}
+
+/// Python numbers the trained weights, the frozen ones and the optimizer's slots in this order.
+fn parts_of(tensors: &Tensors<Block>) -> impl Iterator<Item = &Sharded<Block>> {
+    [&tensors.weights, &tensors.base].into_iter().chain(&tensors.slots)
 }
 
 fn sizes(shape: &[usize]) -> Vec<u64> {
@@ -122,9 +131,10 @@ impl ScriptTrainer {
             for unit in 0..shards.units[0].len() {
                 shards::Error::poll(&abort)?;
                 let mut parts = Vec::new();
-                for (part, all) in [&tensors.weights, &tensors.base].into_iter().enumerate() {
-                    let own = Portion::new(all.portion().within(shards.units[part][unit].clone()));
-                    for (param, slice) in own.slices(&shards.layouts[part]) {
+                for (part, all) in parts_of(tensors).enumerate() {
+                    let kind = usize::from(part == FROZEN);
+                    let own = Portion::new(all.portion().within(shards.units[kind][unit].clone()));
+                    for (param, slice) in own.slices(&shards.layouts[kind]) {
                         let start = slice.elements.start - param.offset;
                         parts.push((part, slice.param, start, all.at(&slice.elements)?));
                     }
@@ -176,17 +186,34 @@ impl ScriptTrainer {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        let Some(shards) = &mut self.shards else { return Ok(()) };
-        shards.settle()?;
+        let Some(shards) = &self.shards else { return Ok(()) };
+        let of_part =
+            |part: usize| (0..shards.layouts[part].params().len()).map(move |at| (part, at));
+        let all: Vec<_> = of_part(0).chain(of_part(FROZEN)).collect();
+        let begun = if self.rank == to { self.replica.run("begin_export", ()) } else { Ok(()) };
+        let written = self.export_tensors(&all, to, mesh, deadline)?;
+        self.note(Task::OnEnd, begun.and(written));
+        Ok(())
+    }
+
+    /// Gathers tensors for Python on rank `to`. Each is a part and the index of a parameter. Every
+    /// rank calls it.
+    pub(crate) fn export_tensors(
+        &mut self,
+        wanted: &[(usize, usize)],
+        to: usize,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<Result<(), Raised>> {
         let mut written = Ok(());
-        if self.rank == to {
-            written = self.replica.run("begin_export", (self.folder.clone(),));
-        }
+        let Some(shards) = &mut self.shards else { return Ok(written) };
+        shards.settle()?;
         let (abort, tensors) = (self.replica.abort_poll(), &shards.store.tensors);
         Block::release_cached_memory(shards.store.device()).map_err(failed)?;
-        for (part, own) in [&tensors.weights, &tensors.base].into_iter().enumerate() {
-            let mut gather = shards.store.start_gather(mesh, self.mesh, part == 1, deadline);
-            for (index, param) in shards.layouts[part].params().iter().enumerate() {
+        for (part, own) in parts_of(tensors).enumerate() {
+            let mut gather = shards.store.start_gather(mesh, self.mesh, part == FROZEN, deadline);
+            for &(_, index) in wanted.iter().filter(|(of, _)| *of == part) {
+                let param = &shards.layouts[usize::from(part == FROZEN)].params()[index];
                 shards::Error::poll(&abort).map_err(failed)?;
                 let wanted = Portion::new([param.range()]);
                 let whole = match self.mesh.ranks() {
@@ -201,7 +228,6 @@ impl ScriptTrainer {
                 }
             }
         }
-        self.note(Task::OnEnd, written);
-        Ok(())
+        Ok(written)
     }
 }

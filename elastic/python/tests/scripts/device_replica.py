@@ -76,7 +76,7 @@ class DeviceReplica:
         context = c_void_p()
         assert cuda.cuInit(0) == cuda.cuDevicePrimaryCtxRetain(byref(context), 0) == 0
         assert cuda.cuCtxSetCurrent(context) == 0
-        self.weight = upload(0)
+        self.weight, self.loop = upload(0), None
         self.sums: list[Record] = []
 
     def __getattr__(self, method: str) -> Any:

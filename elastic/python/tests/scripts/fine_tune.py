@@ -40,14 +40,13 @@ else:
     tokenizer = transformers.PreTrainedTokenizerFast(  # type: ignore[no-untyped-call]
         tokenizer_object=tokenizers.Tokenizer(words), pad_token="w0", eos_token="w1"
     )
-    # The stock trainer weighs a router's loss by micro-batch, and `fit` by token.
-    lengths = [8 if name == "mixtral" else 5 + row % 7 for row in range(24)]
+    lengths = [5 + row % 7 for row in range(24)]
     rows = [{"input_ids": torch.randint(2, 64, (length,)).tolist()} for length in lengths]
 
 
 class Record(transformers.TrainerCallback):
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if "loss" not in kwargs["logs"]:
+        if "loss" not in kwargs["logs"] or not state.is_world_process_zero:
             return
         (folder / f"loss-{state.global_step}").write_text(json.dumps(kwargs["logs"]["loss"]))
         if state.global_step in (1, 3, 4) and (folder / "hold").exists():

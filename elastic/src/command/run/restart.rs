@@ -97,6 +97,7 @@ impl Policy for Restart {
             // Other keys have nothing left to act on.
             Some(step) => {
                 wanted.last_step() != planned_end(&job, step)
+                    || lifts_stop(&wanted, &job)
                     || wanted.digest() != job.digest()
                     || wanted.check_changes(&job, step.0).is_err()
             }
@@ -121,7 +122,9 @@ impl Policy for Restart {
             if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
                 return Err(format!("{change}: {RECONFIGURE}"));
             }
-            if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step()) {
+            if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
+                && !lifts_stop(&wanted, &job)
+            {
                 return Err(format!(
                     "it finished at step {step}: raise training.steps to train with the changes"
                 ));
@@ -159,6 +162,11 @@ impl Policy for Restart {
 /// The last step that a job was configured with. A script may have `finished` before it.
 fn planned_end(job: &Config, finished: Step) -> Step {
     if job.is_script() { job.last_step() } else { finished }
+}
+
+/// Whether a script asks to continue after the early stop that finished its job.
+fn lifts_stop(wanted: &Config, job: &Config) -> bool {
+    wanted.job.script_resumed_at > job.job.script_resumed_at
 }
 
 /// The node that exports follows its own configuration, also after the job has finished.

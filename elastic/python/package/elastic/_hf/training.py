@@ -1,230 +1,257 @@
-"""One call of `Trainer.train()`: its data, loss, optimizer and schedule as arguments of `fit`."""
+"""The trainer's callbacks, logging, evaluation and saving, as the body of elastic's loop."""
 
 import math
-import time
-from collections.abc import Sized
-from pathlib import Path
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any
 
-import torch
-from torch import Tensor, nn
-from torch.distributed.checkpoint.state_dict_loader import load
-from transformers.trainer_utils import TrainOutput, speed_metrics
+from .._callbacks import stop
+from .._isolation import restore
+from .._loop import Abandoned, Turn
+from .._process import reseed, warn
+from .._run import train
+from .._streams import Streams
+from .._wire import decode
+from . import allowed, checkpoints
+from .data import Sampled
+from .patching import patched
+from .progress import encode_logs
+from .setup import Setup
 
-from _elastic import launch
-
-from .._data import Samples, fetch
-from .._fit import fit, overridden, steps_of_epoch
-from .._process import device, setting, warn
-from .arguments import notes, refusals
-from .events import Decisions, Events
-
-# Seconds that the best checkpoint may still take to be committed.
-COMMIT_TIMEOUT = 120
-
-
-class Rows(NamedTuple):
-    rows: list[Any]
-
-
-class EvaluationBatches:
-    """Gives each micro-batch of `fit` one batch of `per_device_eval_batch_size`."""
-
-    def __init__(self, data: Samples, size: int, stride: int, drop_last: bool) -> None:
-        self.data, self.size, self.stride = data, size, stride
-        self.batches = len(data) // size if drop_last else -(-len(data) // size)
-
-    def __len__(self) -> int:
-        return self.batches * self.stride
-
-    def __getitem__(self, index: int) -> Rows | None:
-        if index % self.stride:
-            return None
-        first = index // self.stride * self.size
-        return Rows(fetch(self.data, list(range(first, min(first + self.size, len(self.data))))))
+# The job is built from these, so a callback cannot change them.
+FIXED = {
+    "trainer": ["model", "optimizer", "lr_scheduler"],
+    "args": ["max_grad_norm", "gradient_accumulation_steps"],
+}
 
 
 class Training:
-    def __init__(self, trainer: Any, devices: int) -> None:
-        if refused := refusals(trainer, devices):
-            raise ValueError("elastic.hf cannot honor " + "\n  and ".join(refused))
-        if trainer.train_dataset is None:
-            raise ValueError("training needs a train_dataset")
-        self.trainer, self.args = trainer, trainer.args
-        args, size = self.args, self.args.per_device_train_batch_size
-        self.local_batch = overridden("local_batch_size", size)
-        accumulated = size * args.gradient_accumulation_steps
-        self.global_batch = overridden("global_batch_size", accumulated * devices)
-        self.data, self.collate_training = self.prepare(trainer.train_dataset, "Training")
-        self.validation = None
-        if args.eval_strategy != "no":
-            held_out, self.collate_evaluation = self.prepare(trainer.eval_dataset, "Evaluation")
-            if not is_indexed(held_out):
-                raise TypeError("eval_dataset needs len() and [i]: it cannot be a stream")
-            sizes = args.per_device_eval_batch_size, self.local_batch
-            self.validation = EvaluationBatches(held_out, *sizes, args.dataloader_drop_last)
-        self.epoch_steps = None
-        if is_indexed(self.data):
-            self.epoch_steps = steps_of_epoch(
-                len(self.data), self.global_batch, 1, args.dataloader_drop_last
-            )
-        elif "epoch" in (args.eval_strategy, args.save_strategy) or args.max_steps <= 0:
-            raise ValueError('a stream needs max_steps, and "steps" as eval and save strategy')
-        by_epochs = math.ceil(args.num_train_epochs * (self.epoch_steps or 0))
-        self.steps = args.max_steps if args.max_steps > 0 else by_epochs
-
-    def prepare(self, data: Any, purpose: str) -> tuple[Any, Any]:
-        """The dataset and the collator, without the columns that the model does not take."""
-        trainer = self.trainer
-        if is_indexed(data) and hasattr(data, "remove_columns"):
-            return trainer._remove_unused_columns(data, purpose), trainer.data_collator
-        return data, trainer._get_collator_with_removed_columns(trainer.data_collator, purpose)
-
-    def collate(self, rows: list[Any]) -> tuple[Any, int]:
-        if isinstance(rows[0], Rows):
-            return self.collate_evaluation(rows[0].rows), len(rows[0].rows)
-        return self.collate_training(rows), len(rows)
-
-    def loss(self, model: nn.Module, collated: tuple[Any, int]) -> tuple[Tensor, int]:
-        trainer, (batch, size) = self.trainer, collated
-        with torch.autocast(device().type, torch.bfloat16, enabled=bool(self.args.bf16)):
-            if not model.training:
-                loss = trainer.prediction_step(model, batch, prediction_loss_only=True)[0]
-                if loss is None:
-                    raise ValueError(f"eval_dataset gives no loss: it lacks {trainer.label_names}")
-                return loss, size
-            _, items = trainer.get_batch_samples(iter([batch]), 1, device())
-            inputs = trainer._prepare_inputs(batch)
-            with trainer.compute_loss_context_manager():
-                loss = trainer.compute_loss(model, inputs, num_items_in_batch=items)
-        # Without a count, the stock loop gives all micro-batches the same weight.
-        is_counted = (
-            items is not None and getattr(trainer, "loss_is_scaled_for_ga", None) is not False
-        )
-        return loss, int(items) if is_counted else 1
-
-    def run(self, **sharding: Any) -> TrainOutput:
-        trainer, args = self.trainer, self.args
-        plateau = self.start()
-        decisions = Decisions(trainer, plateau)
-        events = Events(trainer, decisions, self.epoch_steps)
-        validation = {
-            "validation": self.validation,
-            "validation_freq": trainer.state.eval_steps,
-            "after_validation": decisions.after_validation,
-            "on_validation": events.on_validation,
+    def __init__(self, setup: Setup, ignore_keys: list[str] | None) -> None:
+        self.setup, self.ignore_keys = setup, ignore_keys
+        self.trainer, self.args = setup.trainer, setup.args
+        self.script, self.progress = setup.script, setup.progress
+        watched = {
+            "trainer": self.trainer,
+            "args": self.args,
+            "collator": self.trainer.data_collator,
         }
-        fit(
-            trainer.model,
-            trainer.optimizer,
-            self.data,
-            self.loss,
-            steps=self.steps,
-            epochs=-(-self.steps // self.epoch_steps) if self.epoch_steps else None,
-            global_batch_size=self.global_batch,
-            local_batch_size=self.local_batch,
-            scheduler=None if plateau else trainer.lr_scheduler,
-            max_norm=args.max_grad_norm if (args.max_grad_norm or 0) > 0 else math.inf,
-            collate_fn=self.collate,
-            num_workers=args.dataloader_num_workers,
-            shuffle=getattr(args, "train_sampling_strategy", "random") == "random",
-            drop_last=bool(self.epoch_steps and args.dataloader_drop_last),
-            seed=args.seed if args.data_seed is None else args.seed + ((args.data_seed + 1) << 32),
-            state={"trainer": decisions} | ({"plateau": plateau} if plateau else {}),
-            after_update=decisions.after_update,
-            on_start=events.on_start,
-            on_step=events.on_step,
-            **(validation if self.validation is not None else {}),
-            **{key: value for key, value in sharding.items() if value},
-        )
-        return self.end(events)
+        self.loop = self.script.add_loop(watched, can_abandon=True)
+        # Steps change it too, and `Progress` has it.
+        self.loop.attributes.ignored.add(("trainer", "current_flos"))
+        self.fixed = {
+            (of, name): getattr(getattr(self, of), name) for of in FIXED for name in FIXED[of]
+        }
+        # Whether this process has sent `on_train_begin`, and has done so as the main one.
+        self.has_started = self.has_started_as_main = False
+        # The entries of `log_history` that all ranks agree on.
+        self.logged = 0
 
-    def start(self) -> Any:
-        """Sets the trainer up as its own loop would. Returns a scheduler that needs a metric."""
-        trainer, args = self.trainer, self.args
-        run = launch.current
-        steps = run["training.steps"] if run and "training.steps" in run.overrides else self.steps
-        state = trainer.state = type(trainer.state)(train_batch_size=self.local_batch)
-        state.compute_steps(args, self.steps)
-        state.init_training_references(
-            trainer, steps, -(-steps // (self.epoch_steps or steps)), None
-        )
-        for kind in ("eval", "save"):
-            by_epoch = getattr(args, f"{kind}_strategy") == "epoch"
-            interval = self.epoch_steps if by_epoch else getattr(state, f"{kind}_steps")
-            setattr(state, f"{kind}_steps", int(interval or 0))
-        trainer.current_gradient_accumulation_steps = 1
-        trainer.create_optimizer()
-        trainer.create_scheduler(num_training_steps=self.steps)
-        for name in ("model", "optimizer", "lr_scheduler"):
-            setattr(trainer.callback_handler, name, getattr(trainer, name))
-        if self.epoch_steps:
-            trainer.callback_handler.train_dataloader = trainer.get_train_dataloader()
-        if not (run and run.worker):
-            for note in notes(trainer) + self.plan_checkpoints():
-                warn(note)
-        scheduler = trainer.lr_scheduler
-        if type(scheduler).__name__ not in ("ReduceLROnPlateau", "GreedyLR"):
-            return None
-        if self.validation is None:
-            raise ValueError(f"{type(scheduler).__name__} needs an eval_strategy")
-        return scheduler
+    def run(self) -> None:
+        handler, optimizer = self.trainer.callback_handler, self.setup.optimizer
+        with (
+            patched(handler, call_event=partial(self.call_event, handler.call_event)),
+            ExitStack() as hooks,
+        ):
+            if allowed.listeners(self.trainer, allowed.OPTIMIZER_EVENTS):
+                before, after = (partial(self.fire, event) for event in allowed.OPTIMIZER_EVENTS)
+                hooks.enter_context(optimizer.register_step_pre_hook(before))
+                hooks.enter_context(optimizer.register_step_post_hook(after))
+            for turn in train(self.script, self.setup.keys):
+                with suppress(Abandoned):
+                    self.body(turn)
+        self.set_rank(0)
 
-    def plan_checkpoints(self) -> list[str]:
-        """The save arguments become keys of the job, unless the command line sets those."""
-        args, state, run = self.args, self.trainer.state, launch.current
-        keys = {}
-        if args.save_strategy != "no":
-            keys["checkpoint.interval"] = state.save_steps
-        if args.save_total_limit:
-            keys["checkpoint.keep_latest_k"] = args.save_total_limit
-        if args.load_best_model_at_end:
-            keys = {"checkpoint.interval": state.eval_steps, "checkpoint.keep_latest_k": 0}
-            is_local = "://" not in setting("checkpoint.folder", "")
-            if not (run and run["checkpoint.enable"] and is_local) or keys.keys() & run.overrides:
-                raise ValueError(
-                    "load_best_model_at_end needs `elastic run` with checkpoints in a folder, and "
-                    "sets checkpoint.interval and checkpoint.keep_latest_k itself"
-                )
-        if run is None:
-            return ["save_strategy has no effect without `elastic run`"] if keys else []
-        run.keys |= {key: str(value) for key, value in keys.items()}
-        kept = " All evaluated steps are kept." if args.load_best_model_at_end else ""
-        return (
-            [f"checkpoints go to {checkpoint_folder()}, not to output_dir.{kept}"] if keys else []
-        )
+    def body(self, turn: Turn) -> None:
+        self.logged = len(self.trainer.state.log_history)
+        if turn.is_due and self.loop.info.step == 0:
+            self.begin_training()
+        else:
+            if turn.is_loaded:
+                self.catch_up(turn)
+            if turn.is_due:
+                self.end_step(turn)
+        for (owner, name), value in self.fixed.items():
+            if getattr(getattr(self, owner), name) != value:
+                raise RuntimeError(f"a callback changed {owner}.{name}, which is fixed for a job")
 
-    def end(self, events: Events) -> TrainOutput:
-        trainer, args, state = self.trainer, self.args, self.trainer.state
-        loss, samples = events.total / max(events.steps, 1), events.steps * self.global_batch
-        metrics = speed_metrics("train", events.started, samples, events.steps)  # type: ignore[no-untyped-call]
-        metrics["train_loss"] = loss
-        trainer._memory_tracker.stop_and_update_metrics(metrics)
-        trainer.log(metrics)
-        if args.load_best_model_at_end and state.best_global_step not in (None, state.global_step):
-            self.load_step(state.best_global_step)
-        trainer.control = trainer.callback_handler.on_train_end(args, state, trainer.control)
-        if trainer.neftune_noise_alpha is not None:
-            trainer.neftune_hook_handle.remove()
-        trainer.is_in_train = False
-        return TrainOutput(state.global_step, loss, metrics)
+    def fire(self, event: str, *_: object) -> None:
+        trainer = self.trainer
+        send = getattr(trainer.callback_handler, event)
+        trainer.control = send(trainer.args, trainer.state, trainer.control)
 
-    def load_step(self, step: int) -> None:
-        folder = Path(checkpoint_folder(), f"step-{step}")
-        deadline = time.monotonic() + COMMIT_TIMEOUT
-        while not folder.exists():
-            if time.monotonic() > deadline:
-                raise FileNotFoundError(f"load_best_model_at_end: {folder} was not saved")
-            time.sleep(0.1)
-        load(self.trainer.model.state_dict(), checkpoint_id=folder, no_dist=True)
-        self.trainer.state.best_model_checkpoint = str(folder)
+    def call_event(self, stock: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """The main rank changes only between two events."""
+        if self.loop.is_inside:
+            self.set_rank(self.loop.rank)
+        return stock(*args, **kwargs)
 
+    def set_rank(self, rank: int) -> None:
+        trainer = self.trainer
+        for state in (self.args.distributed_state, trainer.accelerator.state):
+            state.process_index = state.local_process_index = rank
+        trainer.state.is_world_process_zero = trainer.state.is_local_process_zero = rank == 0
+        if rank == 0 and self.has_started and not self.has_started_as_main:
+            # Progress bars and trackers open in this event, on the main rank only.
+            for callback in trainer.callback_handler.callbacks:
+                if getattr(callback, "_initialized", None) is True:
+                    callback._initialized = False
+            hooks = [dict(table) for table in self.script.isolation.hooks]
+            self.has_started_as_main = True
+            with self.loop.replaying():
+                self.fire("on_train_begin")
+            restore(self.script.isolation.hooks, hooks)
 
-def is_indexed(data: object) -> bool:
-    return isinstance(data, Sized) and not isinstance(data, torch.utils.data.IterableDataset)
+    def start_callbacks(self) -> None:
+        if not self.has_started:
+            self.has_started, self.has_started_as_main = True, self.loop.rank == 0
+            self.fire("on_train_begin")
 
+    def begin_training(self) -> None:
+        setup = self.setup
+        if setup.resume and not setup.origin.folder and self.loop.rank == 0:
+            warn("resume_from_checkpoint: the job has no checkpoint, so it starts at step 1")
+        self.start_callbacks()
+        if self.args.eval_on_start:
+            self.trainer._evaluate(None, self.ignore_keys, skip_scheduler=True)
+        self.begin_step()
 
-def checkpoint_folder() -> str:
-    run, folder = launch.current, setting("checkpoint.folder", "")
-    assert run
-    return str(folder if "://" in folder else Path(run.home, run["job.dump_folder"], folder))
+    def catch_up(self, turn: Turn) -> None:
+        """Sends the events that this process has missed, for what its callbacks keep locally."""
+        trainer, progress = self.trainer, self.progress
+        if progress.is_migrated:
+            progress.epoch, done = self.position(turn.batches[0])
+            trainer.state.epoch = progress.epoch + done / (self.setup.epoch_steps or 1)
+        with self.loop.replaying():
+            self.start_callbacks()
+            if progress.has_begun:
+                self.fire("on_epoch_begin")
+                self.set_epoch()
+                self.fire("on_step_begin")
+        if progress.has_begun or turn.is_last:
+            return
+        # The job continues after a stop, or from a checkpoint of the first release.
+        trainer.control.should_training_stop = False
+        interval, progress.is_migrated = progress.is_migrated and self.setup.interval("eval"), False
+        with self.loop.alone():
+            if interval and trainer.state.global_step % interval == 0 and not turn.is_validated:
+                trainer._determine_best_metric(trainer._evaluate(None, self.ignore_keys), None)
+            self.begin_step()
+
+    def position(self, batches: int) -> tuple[int, int]:
+        """The epoch after so many global batches, and its steps so far."""
+        data = self.script.data
+        if isinstance(data, Streams):
+            return data.epoch, 0
+        skipped = data.skipped if isinstance(data, Sampled) else 0
+        return divmod(batches + skipped, self.setup.epoch_steps)
+
+    def set_epoch(self) -> None:
+        """Between steps, since a large dataset may take longer than the step timeout."""
+        if isinstance(self.script.data, Sampled):
+            self.script.data.set_epoch(self.progress.epoch)
+
+    def begin_step(self) -> None:
+        progress = self.progress
+        if not progress.has_begun:
+            progress.epoch, progress.micro_batches = self.position(self.loop.turn.batches[1])[0], 0
+            self.fire("on_epoch_begin")
+            self.set_epoch()
+        progress.has_begun = True
+        reseed(self.loop.info.step, "begin")
+        self.fire("on_step_begin")
+
+    def end_step(self, turn: Turn) -> None:
+        trainer, setup, progress, data = self.trainer, self.setup, self.progress, self.script.data
+        state, loss = trainer.state, self.loop.info.loss
+        if self.args.logging_nan_inf_filter and not math.isfinite(loss):
+            loss = trainer._tr_loss / (1 + state.global_step - trainer._globalstep_last_logged)
+        trainer._tr_loss += loss
+        state.global_step += 1
+        done = self.position(turn.batches[0] - 1)[1] + 1
+        progress.micro_batches += setup.step.micro_batches
+        if setup.batches:
+            progress.micro_batches = min(done * setup.micro_batches, setup.batches)
+        state.epoch = progress.epoch + progress.micro_batches / setup.epoch_length
+        trainer.model.train()
+        self.fire("on_step_end")
+        self.log_evaluate_save()
+        if trainer.control.should_epoch_stop and not trainer.control.should_training_stop:
+            if not isinstance(data, Sampled):
+                raise RuntimeError("should_epoch_stop needs a new job and a map-style dataset")
+            data.skipped += setup.epoch_steps - done
+        epoch = self.position(turn.batches[1])[0]
+        if epoch > progress.epoch or trainer.control.should_training_stop or turn.is_last:
+            progress.has_begun = False
+            self.fire("on_epoch_end")
+            self.log_evaluate_save()
+        was_cut_short = isinstance(data, Sampled) and data.skipped > setup.origin.step
+        if turn.is_last:
+            return
+        if trainer.control.should_training_stop or (was_cut_short and epoch >= setup.epochs):
+            return stop()
+        self.begin_step()
+
+    def agree(self, purpose: str, metrics: Any = None) -> Any:
+        """Sets each control flag that any rank has set. Logs and `metrics` are the main rank's."""
+        control, history = self.trainer.control, self.trainer.state.log_history
+        flags = [
+            name for name, value in vars(control).items() if name.startswith("should_") and value
+        ]
+        own = flags, encode_logs(history[self.logged :]), encode_logs([metrics or {}])
+        everyone = self.loop.gather(purpose, own)
+        for flags, _, _ in everyone.values():
+            vars(control).update(dict.fromkeys(flags, True))
+        main, (_, logs, of_main) = next(iter(everyone.items()))
+        if main != self.loop.id:
+            history[self.logged :], (metrics,) = decode(logs), decode(of_main)
+        self.logged = len(history)
+        return metrics
+
+    def log_evaluate_save(self) -> None:
+        trainer = self.trainer
+        self.agree("the end of a step")
+        control, stock_log = trainer.control, trainer.log
+        is_due = control.should_log and trainer.state.global_step > trainer._globalstep_last_logged
+        with ExitStack() as first_log:
+
+            def log(*args: Any, **kwargs: Any) -> None:
+                first_log.close()
+                stock_log(*args, **kwargs)
+                self.agree("logging")
+
+            if is_due:
+                first_log.enter_context(patched(trainer, log=log))
+            trainer._maybe_log_save_evaluate(
+                trainer._tr_loss,
+                self.loop.info.grad_norm,
+                trainer.model,
+                None,
+                self.progress.epoch,
+                self.ignore_keys,
+                self.progress.started,
+                learning_rate=self.setup.step.learning_rate,
+            )
+        self.agree("the end of logging, evaluation and saving")
+
+    def evaluate(self, stock: Callable[..., Any], **kwargs: Any) -> Any:
+        with patched(self.trainer, evaluate=stock):
+            metrics = self.agree("the end of an evaluation", stock(**kwargs))
+        if math.isfinite(loss := (metrics or {}).get("eval_loss", math.nan)):
+            self.loop.outcome = self.loop.outcome._replace(validation=float(loss))
+        return metrics
+
+    def save(self, stock: Callable[[], None]) -> None:
+        trainer, step = self.trainer, self.loop.info.step
+
+        def write() -> object:
+            self.set_rank(0)
+            checkpoints.write(trainer, stock, step)
+            return trainer.state.best_model_checkpoint, trainer.state.stateful_callbacks
+
+        trainer.store_flos()
+        saved = self.loop.once("saving a checkpoint", write)
+        trainer.state.best_model_checkpoint, trainer.state.stateful_callbacks = saved
+        interval = int(self.setup.keys.get("checkpoint.interval", 0))
+        if not interval or step % interval:
+            self.loop.outcome = self.loop.outcome._replace(save=True)

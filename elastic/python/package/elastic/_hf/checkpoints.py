@@ -1,0 +1,130 @@
+"""The trainer's `checkpoint-N` folders. A job writes them, and may start from one."""
+
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from torch.distributed.checkpoint.state_dict_loader import load
+
+from _elastic import launch
+
+from .._units import Weight
+from .patching import patched
+
+if TYPE_CHECKING:
+    from .setup import Setup
+
+# It is written last, so a folder without it is incomplete.
+STATE = "trainer_state.json"
+# Marks a folder that a job wrote, and points to that job's own checkpoints.
+POINTER = "elastic.json"
+
+
+class Origin(NamedTuple):
+    """The folder that a job starts from, and its `global_step`."""
+
+    folder: str = ""
+    step: int = 0
+
+
+def complete(output_dir: str) -> list[Path]:
+    folders = (path.parent for path in Path(output_dir).glob(f"checkpoint-*/{STATE}"))
+    numbered = {folder.name.removeprefix("checkpoint-"): folder for folder in folders}
+    return [numbered[number] for number in sorted(filter(str.isdecimal, numbered), key=int)]
+
+
+def find_origin(resume: Any, output_dir: str) -> Origin:
+    """A job that exists keeps its origin, and resumes from its own checkpoints."""
+    run = launch.current
+    stored = run.stored if run else None
+    facts = stored.facts if stored else {}
+    known = Origin(facts.get("resumed_from", ""), int(facts.get("resumed_step", 0)))
+    if run and run.worker:
+        return known
+    folders = complete(output_dir)
+    folder = (folders[-1] if folders else None) if resume is True else resume and Path(resume)
+    if run and stored:
+        # The job may have saved since this script looked for the last folder.
+        older = [one for one in folders if (one / STATE).stat().st_mtime < run.started]
+        is_superseded = folder and folder.resolve() in [one.resolve() for one in older[:-1]]
+        is_own = folder and (folder / POINTER).exists() and folder.parent.samefile(output_dir)
+        if (is_own and not is_superseded) or str(folder) == known.folder:
+            return known
+        if stored.has_trained and (not folder or resume is True):
+            return known
+        if stored.has_trained:
+            raise ValueError(
+                f"resume_from_checkpoint={str(folder)!r} is not the last checkpoint of the job in "
+                f"{run['job.dump_folder']}: pass True to continue that job, or add --fresh to "
+                "start a new one from this folder"
+            )
+    return read_origin(folder) if folder else Origin()
+
+
+def read_origin(folder: Path) -> Origin:
+    try:
+        step = int(json.loads((folder / STATE).read_text(encoding="utf-8"))["global_step"])
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise ValueError(
+            f"resume_from_checkpoint: cannot read the global_step of {folder / STATE} "
+            f"({type(error).__name__}: {error}). Name a complete checkpoint-N folder"
+        ) from None
+    for name in ("optimizer.pt", "scheduler.pt"):
+        if not (folder / name).is_file():
+            raise ValueError(
+                f"resume_from_checkpoint: {folder} has no {name}, as after save_only_model, FSDP "
+                "or DeepSpeed. To start from its weights alone, load them with from_pretrained"
+            )
+    return Origin(str(folder), step)
+
+
+def is_saved(model: Any, weight: Weight) -> bool:
+    """PEFT saves adapters, and may save embeddings and biases, but no frozen layer's matrices."""
+    adapters = getattr(model, "peft_config", None)
+    if not adapters or weight.is_trained or weight.unit == 0 or len(weight.shape) < 2:
+        return True
+    return any(name in weight.name.split(".") for name in adapters)
+
+
+def write(trainer: Any, save: Callable[[], None], step: int) -> None:
+    """Runs the trainer's own save. `step` is the job's."""
+    state, save_to_json = trainer.state, trainer.state.save_to_json
+    folder = Path(trainer._get_output_dir(trial=None), f"checkpoint-{state.global_step}")
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / STATE).unlink(missing_ok=True)
+    if launch.current:
+        (folder / POINTER).write_text(json.dumps({"checkpoints": job_folder(), "step": step}))
+
+    def atomically(path: str) -> None:
+        save_to_json(f"{path}.partial")
+        os.replace(f"{path}.partial", path)
+
+    with patched(state, save_to_json=atomically):
+        save()
+
+
+def find_best(setup: "Setup") -> None:
+    """The stock trainer would keep the last weights if it cannot find the best ones."""
+    model, state = setup.trainer.model, setup.trainer.state
+    best, step = state.best_model_checkpoint, state.best_global_step
+    if not setup.args.load_best_model_at_end or step is None:
+        return
+    if best is None and setup.is_legacy and step != state.global_step:
+        # That step has only the job's checkpoint, in which tied weights have one name.
+        names = {*dict(model.named_parameters()), *dict(model.named_buffers())}
+        tensors = {name: value for name, value in model.state_dict().items() if name in names}
+        load(tensors, checkpoint_id=Path(job_folder(), f"step-{step}"), no_dist=True)
+    elif best is not None and not Path(best).is_dir():
+        raise FileNotFoundError(
+            f"load_best_model_at_end: {best} is not on this node. Put output_dir on a file system "
+            "that all nodes share, and run the command again"
+        )
+
+
+def job_folder() -> str:
+    run = launch.current
+    assert run
+    folder = run["checkpoint.folder"]
+    return str(folder if "://" in folder else Path(run.home, run["job.dump_folder"], folder))

@@ -1,0 +1,92 @@
+"""The ranks divide the calls of `prediction_step`, and each gives the stock loop all results."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import torch
+from transformers.trainer_pt_utils import find_batch_size
+
+from .._data import fetch, to_device
+from .._process import device
+from .data import is_indexed, list_batches
+from .patching import patched
+from .step import add_trl_metrics, trl_metrics
+
+if TYPE_CHECKING:
+    from .training import Training
+
+
+class Replay:
+    """A data loader whose batches come with their predictions."""
+
+    def __init__(self, trainer: Any, loader: Any, results: Iterator[Any], count: int) -> None:
+        self.trainer, self.loader, self.results, self.count = trainer, loader, results, count
+        self.dataset, self.is_open = loader.dataset, False
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __iter__(self) -> Iterator[Any]:
+        self.trainer.callback_handler.eval_dataloader = self.loader
+        if hasattr(self.loader, "gradient_state"):
+            # From this, Accelerate knows the last batch and its size.
+            self.loader.begin()
+            self.is_open = True
+        for index, (inputs, outputs, of_trl) in enumerate(self.results):
+            self.loader.end_of_dataloader = index == self.count - 1
+            self.outputs = to_device(outputs, device())
+            add_trl_metrics(self.trainer, of_trl)
+            yield to_device(inputs, device())
+        self.close()
+
+    def close(self) -> None:
+        if self.is_open:
+            self.is_open = False
+            self.loader.end()
+
+
+def run(
+    training: "Training",
+    stock: Callable[..., Any],
+    loader: Any,
+    description: str,
+    prediction_loss_only: bool | None = None,
+    ignore_keys: list[str] | None = None,
+    metric_key_prefix: str = "eval",
+) -> Any:
+    trainer, arguments = training.trainer, (prediction_loss_only, ignore_keys, metric_key_prefix)
+    prediction_step, preprocess = trainer.prediction_step, trainer.preprocess_logits_for_metrics
+    if prediction_loss_only is None:
+        prediction_loss_only = trainer.args.prediction_loss_only
+
+    def predict(model: Any, inputs: Any, *_: object, **__: object) -> Any:
+        with training.script.evaluating():
+            return prediction_step(model, inputs, prediction_loss_only, ignore_keys=ignore_keys)
+
+    if not is_indexed(loader):
+        with patched(trainer, prediction_step=predict):
+            return stock(loader, description, *arguments)
+    indices, starts = list_batches(loader, "evaluation")
+
+    def compute(index: int) -> object:
+        rows = fetch(loader.dataset, indices[starts[index] : starts[index + 1]].tolist())
+        inputs = to_device(loader.collate_fn(rows), device())
+        size = find_batch_size(inputs)  # type: ignore[no-untyped-call]
+        with trl_metrics(trainer) as of_trl:
+            loss, logits, labels = predict(trainer.model, inputs)
+        if logits is not None and preprocess is not None:
+            logits = preprocess(logits, labels)
+        if "inputs" not in trainer.args.include_for_metrics:
+            inputs = {"size": torch.empty(size or 0, 0)}
+        return inputs, (loss, logits, labels), of_trl
+
+    count = len(starts) - 1
+    results = training.loop.distribute(f"{description.lower()} of {count} batches", compute, count)
+    with closing(Replay(trainer, loader, results, count)) as replay:
+        with patched(
+            trainer,
+            prediction_step=lambda *_, **__: replay.outputs,
+            preprocess_logits_for_metrics=None,
+        ):
+            return stock(replay, description, *arguments)

@@ -1,0 +1,303 @@
+"""Prepares the trainer with its own methods, and makes a job of it."""
+
+import json
+import math
+import os
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.utils.data import IterableDataset
+from transformers import TrainingArguments
+
+from _elastic import launch, native
+
+from .._job import Job, overridden
+from .._process import derive_seed, device, setting, warn
+from .._sharded import find_units
+from .._streams import Stream
+from . import allowed
+from .checkpoints import find_origin
+from .data import STOCK_ORDER, Sampled, is_indexed, sampler_of
+from .patching import patched
+from .progress import Progress
+from .step import TrainingStep
+
+# Arguments that change the result, and that the optimizer's state and the job's keys do not show.
+EXPERIMENT = """
+    lr_scheduler_type lr_scheduler_kwargs warmup_steps optim label_smoothing_factor
+    neftune_noise_alpha train_sampling_strategy bf16
+""".split()
+# Above this, gathering a sharded optimizer for each `checkpoint-N` would stall the job too long.
+MAX_PARAMETERS_WITH_OPTIMIZER = 10**9
+
+
+class Options(NamedTuple):
+    devices: int
+    shard: bool | None
+    dtype: torch.dtype | None
+    units: list[nn.Module] | None
+
+
+class Setup:
+    def __init__(self, trainer: Any, options: Options, resume: Any) -> None:
+        if refused := list(allowed.refusals(trainer, options.devices)):
+            raise ValueError("elastic.hf cannot honor " + "\n  and ".join(refused))
+        run, args = launch.current, trainer.args
+        self.trainer, self.args, self.options, self.resume = trainer, args, options, resume
+        self.stored = run.stored if run else None
+        self.is_legacy = bool(self.stored and self.stored.is_legacy)
+        if run and run.worker and self.stored:
+            # It may have the time in its name.
+            output_dir = self.stored.facts.get("output_dir", args.output_dir)
+            if os.path.normpath(output_dir) != os.path.normpath(args.output_dir):
+                args.output_dir = output_dir
+        self.origin = find_origin(resume, args.output_dir)
+        self.notes = list(allowed.notes(args))
+        size = args.per_device_train_batch_size
+        self.size = trainer._train_batch_size = overridden("local_batch_size", size)
+        total = size * args.gradient_accumulation_steps * options.devices
+        self.global_size = overridden("global_batch_size", total)
+        self.micro_batches = max(1, self.global_size // self.size)
+        self.prepare_data()
+        self.prepare_trainer()
+        self.shard = self.choose_sharding()
+        trained = sum(p.numel() for p in trainer.model.parameters() if p.requires_grad)
+        self.saves_optimizer = not self.shard or trained <= MAX_PARAMETERS_WITH_OPTIMIZER
+        self.step = TrainingStep(trainer, options.devices, self.is_legacy)
+        self.progress = Progress(trainer, self.step, self.data)
+        self.progress.reset_loss()
+        if not (run and run.worker):
+            for note in (*self.notes, *self.differences()):
+                warn(note)
+        self.script, self.keys = self.job().build()
+        self.keys |= {key: json.dumps(value) for key, value in self.further_keys()}
+        self.script.facts, self.script.state.first_step = self.facts(), self.origin.step
+        self.script.load_initial = self.load_origin if self.origin.folder else None
+        if isinstance(self.data, Sampled) and not (run and run.worker or self.has_stock_order):
+            self.data.check()
+
+    def prepare_data(self) -> None:
+        trainer, args = self.trainer, self.args
+        if setting("training.seed", native.DEFAULT_SEED) != native.DEFAULT_SEED:
+            torch.manual_seed(derive_seed("order", args.seed) % 2**32)
+        loader = self.loader = trainer.get_train_dataloader()
+        self.data: Any = getattr(loader, "dataset", None)
+        # The micro-batches and the steps of an epoch. A stream has none.
+        self.batches = self.epoch_steps = 0
+        if is_indexed(loader):
+            spare = self.micro_batches if self.is_legacy else self.options.devices
+            self.batches = len(loader) - (len(loader) % spare if args.dataloader_drop_last else 0)
+            self.epoch_steps = -(-self.batches // self.micro_batches)
+            self.has_stock_order = type(sampler_of(loader)).__name__ in STOCK_ORDER
+            if not self.batches:
+                raise ValueError(f"the {len(self.data)} samples of train_dataset give no batch")
+            if not self.is_legacy:
+                self.data = Sampled(loader, self.size, self.micro_batches, self.batches)
+                self.data.skipped = self.origin.step
+        elif not (isinstance(self.data, IterableDataset) and isinstance(self.data, Stream)):
+            raise TypeError(
+                "get_train_dataloader must give a plain DataLoader with a batch size or a batch "
+                "sampler. An iterable train_dataset needs state_dict() and load_state_dict(), as "
+                "datasets.IterableDataset has"
+            )
+        elif self.origin.step:
+            raise ValueError(
+                f"resume_from_checkpoint: {self.origin.folder} has no position for a streamed "
+                "train_dataset. To start from its weights, load them with from_pretrained"
+            )
+        elif (size := getattr(loader.batch_sampler, "batch_size", None)) != self.size:
+            raise ValueError(f"get_train_dataloader must batch a stream by {self.size}, not {size}")
+
+    def prepare_trainer(self) -> None:
+        trainer, args, run = self.trainer, self.args, launch.current
+        with patched(args, gradient_accumulation_steps=self.micro_batches):
+            sized = Length(self.loader.dataset, self.batches) if self.batches else self.loader
+            values = trainer.set_initial_training_values(args, sized)
+        self.epochs, _, _, self.samples, _, self.epoch_length, self.planned = values
+        self.steps = self.planned - self.origin.step
+        if run and "training.steps" in run.overrides and run["training.steps"] != self.steps:
+            self.steps = run["training.steps"]
+            if self.epoch_steps:
+                self.epochs = -(-(self.origin.step + self.steps) // self.epoch_steps)
+        if self.origin.step and self.steps < 1:
+            raise ValueError(
+                f"resume_from_checkpoint: {self.origin.folder} has all {self.planned} steps. "
+                "Raise max_steps or num_train_epochs to train on"
+            )
+        self.init_state(None)
+        trainer.accelerator.free_memory()
+        # The model may be too large for one device.
+        with patched(trainer.accelerator, device_placement=False):
+            model, _ = trainer._prepare_for_training(self.planned, self.loader, None)
+        if model is not trainer.model:
+            raise TypeError(f"elastic.hf cannot train a model wrapped in {type(model).__name__}")
+        # elastic steps the optimizer inside Accelerate's wrapper.
+        trainer.optimizer._opt_called = True
+        self.optimizer = trainer.optimizer.optimizer
+        self.follow_validation_keys()
+
+    def init_state(self, folder: str | None) -> None:
+        trainer = self.trainer
+        before = trainer.state
+        trainer._init_training_state(self.planned, self.epoch_steps or 1, self.epochs, folder, None)
+        trainer.state.max_steps = self.origin.step + self.steps
+        if folder:
+            # Ranks that join later go by the arguments too.
+            for name in ("logging_steps", "eval_steps", "save_steps"):
+                setattr(trainer.state, name, getattr(before, name))
+            exported = trainer.state.stateful_callbacks
+            trainer.state.stateful_callbacks = before.stateful_callbacks | exported
+
+    def load_origin(self) -> None:
+        self.trainer._load_from_checkpoint(self.origin.folder)
+        self.init_state(self.origin.folder)
+        self.trainer._load_optimizer_and_scheduler(self.origin.folder)
+        self.progress.reset_loss()
+
+    def interval(self, kind: str) -> int:
+        """The steps between evaluations or saves, or 0."""
+        steps = {"steps": getattr(self.trainer.state, f"{kind}_steps"), "epoch": self.epoch_steps}
+        strategy = getattr(self.args, f"{kind}_strategy")
+        return int(steps.get(getattr(strategy, "value", strategy)) or 0)
+
+    def follow_validation_keys(self) -> None:
+        run, interval = launch.current, self.interval("eval")
+        if run and not run.worker:
+            if run["validation.enable"] and not interval:
+                raise ValueError("validation.enable is set, but the trainer has no eval_strategy")
+            if "validation.steps" in run.overrides:
+                self.notes.append("validation.steps has no effect: pass a smaller eval_dataset")
+        elif run and interval and not run["validation.enable"]:
+            self.args.eval_strategy = "no"
+        elif run and interval not in (0, run["validation.freq"]):
+            self.args.eval_strategy, self.trainer.state.eval_steps = "steps", run["validation.freq"]
+
+    def choose_sharding(self) -> bool:
+        model, (_, shard, dtype, units) = self.trainer.model, self.options
+        self.dtype = dtype or (torch.bfloat16 if self.args.bf16 else None)
+        if shard is not False:
+            try:
+                for name in allowed.listeners(self.trainer, allowed.OPTIMIZER_EVENTS):
+                    raise ValueError(f"{name} needs the whole gradient, so it needs shard=False")
+                find_units(model, self.optimizer, self.dtype, units)
+                return True
+            except (TypeError, ValueError) as error:
+                if shard or dtype or units:
+                    raise
+                check_fits(model, str(error))
+                self.notes.append(f"not sharding, so every rank holds the whole model: {error}")
+        self.dtype = dtype
+        if any(tensor.device != device() for tensor in (*model.parameters(), *model.buffers())):
+            model.to(device())
+        return False
+
+    def job(self) -> Job:
+        trainer, args, scheduler = self.trainer, self.args, self.trainer.lr_scheduler
+        kinds = {kind.__name__ for kind in type(scheduler).__mro__}
+        # The trainer's evaluation steps such a scheduler.
+        plateau = {"plateau": scheduler} if kinds & {"ReduceLROnPlateau", "GreedyLR"} else {}
+        return Job(
+            trainer.model,
+            self.optimizer,
+            self.data,
+            self.step,
+            steps=self.steps,
+            epochs=self.epochs if self.epoch_steps else None,
+            global_batch_size=self.global_size,
+            local_batch_size=self.size,
+            scheduler=None if plateau else scheduler,
+            max_norm=args.max_grad_norm if (args.max_grad_norm or 0) > 0 else math.inf,
+            collate_fn=self.loader.collate_fn,
+            num_workers=self.loader.num_workers,
+            shuffle=args.train_sampling_strategy == "random",
+            drop_last=bool(self.epoch_steps and args.dataloader_drop_last),
+            seed=args.seed if args.data_seed is None else args.seed + ((args.data_seed + 1) << 32),
+            shard=self.shard,
+            dtype=self.dtype,
+            units=self.options.units,
+            state={"trainer": self.progress} | plateau,
+        )
+
+    def further_keys(self) -> Iterator[tuple[str, object]]:
+        if self.interval("eval"):
+            yield from [("validation.enable", True), ("validation.freq", self.interval("eval"))]
+        if self.interval("save") and not self.origin.step:
+            yield "checkpoint.interval", self.interval("save")
+        if self.is_legacy and self.args.load_best_model_at_end:
+            yield "checkpoint.keep_latest_k", 0
+        elif self.args.save_total_limit:
+            yield "checkpoint.keep_latest_k", self.args.save_total_limit
+        if self.stored:
+            stopped_at = self.stored.stopped_at if self.resume else None
+            yield "job.script_resumed_at", stopped_at or self.stored.resumed_at
+
+    def facts(self) -> dict[str, object]:
+        facts = {"output_dir": os.path.normpath(self.args.output_dir), "max_steps": self.planned}
+        if self.resume and self.stored:
+            # As with the stock trainer, a run that asks to resume may be longer.
+            facts["max_steps"] = self.stored.facts.get("max_steps", self.planned)
+        if self.origin.folder:
+            facts |= {"resumed_from": self.origin.folder, "resumed_step": self.origin.step}
+        for name, value in allowed.changed(self.args).items():
+            is_own = name not in TrainingArguments.__dataclass_fields__
+            # A subclass's other arguments may be paths or process counts.
+            if name in EXPERIMENT or (is_own and (type(value) is float or name == "loss_type")):
+                facts[name] = value
+        return facts
+
+    def differences(self) -> Iterator[str]:
+        """From the stock loop's results and files."""
+        model, args, devices = self.trainer.model, self.args, self.options.devices
+        if self.is_legacy:
+            yield "this job keeps the data order and loss scale of the release that created it"
+            return
+        found = []
+        if not self.batches:
+            found.append("elastic splits the stream, and shuffles it unless sampling is sequential")
+        elif not self.has_stock_order:
+            found.append(f"{type(sampler_of(self.loader)).__name__} gets another random seed")
+        if devices > 1 and self.batches and not args.dataloader_drop_last:
+            if len(self.loader.dataset) % (devices * self.size):
+                found.append("an epoch's last step is not padded with repeated samples")
+        if args.neftune_noise_alpha or any(map(has_dropout, model.modules())):
+            found.append("dropout and noise draw other random numbers")
+        if self.shard and self.dtype == torch.bfloat16:
+            found.append("all weights are cast to bfloat16 for compute, and updated in float32")
+        elif self.shard and any(p.requires_grad and p.itemsize < 4 for p in model.parameters()):
+            found.append("16-bit weights are updated in float32")
+        if found:
+            yield f"the loss will differ slightly from the stock Trainer's: {'; '.join(found)}"
+        if not (self.saves_optimizer or args.save_only_model or args.save_strategy == "no"):
+            yield "checkpoint-N folders get no optimizer.pt: the job's own checkpoints have it"
+
+
+class Length:
+    """What the trainer needs of a data loader to count its steps."""
+
+    def __init__(self, dataset: object, batches: int) -> None:
+        self.dataset, self.batches = dataset, batches
+
+    def __len__(self) -> int:
+        return self.batches
+
+
+def has_dropout(module: nn.Module) -> bool:
+    rates = (v for k, v in vars(module).items() if k == "p" or "drop" in k)
+    return any(isinstance(rate, float) and rate > 0 for rate in rates)
+
+
+def check_fits(model: nn.Module, why: str) -> None:
+    """A lower bound: the weights, and the gradients in float32."""
+    trained = [p for p in model.parameters() if p.requires_grad]
+    needed = sum(p.nbytes for p in model.parameters()) + sum(4 * p.numel() for p in trained)
+    if device().type == "cuda":
+        capacity = torch.cuda.get_device_properties(device()).total_memory
+    else:
+        capacity = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if needed > capacity:
+        raise ValueError(
+            f"the weights and gradients need {needed / 1e9:.1f} GB, and {device()} has "
+            f"{capacity / 1e9:.1f} GB, so the model must be sharded. But {why}"
+        ) from None

@@ -1,0 +1,115 @@
+"""The methods of `Trainer` that `elastic.hf` overrides."""
+
+import inspect
+from functools import partial
+from typing import Any
+
+import torch
+import transformers
+from torch import nn
+
+from .._process import device
+from . import checkpoints, evaluation
+from .patching import patched
+from .setup import Options, Setup
+from .training import Training
+
+Stock: Any = transformers.Trainer
+
+
+class Base(Stock):  # type: ignore[misc]
+    """It comes just before `Trainer` in the MRO, so that `super()` in any subclass reaches it."""
+
+    _options: Options
+    # Set while the loop runs.
+    _training: Training | None = None
+    _resume: Any = None
+    _used_optimizer: object = None
+
+    def create_accelerator_and_postprocess(self) -> None:
+        super().create_accelerator_and_postprocess()
+        if self.args.use_cpu and device().type != "cpu":
+            raise ValueError("use_cpu=True: pass --elastic.device=cpu, or hide the GPUs")
+        # TrainingArguments chooses the first GPU, and DataParallel over the others.
+        settings: Any = vars(self.args)
+        settings.update(_setup_devices=device(), _n_gpu=int(device().type == "cuda"))
+        self.accelerator.state.device = device()
+        if device().type == "cuda":
+            torch.cuda.set_device(device())
+
+    def _move_model_to_device(self, model: nn.Module, target: torch.device) -> None:
+        # With that argument, DPOTrainer's constructor runs the model.
+        if self._options.shard is False or getattr(self.args, "precompute_ref_log_probs", False):
+            super()._move_model_to_device(model, target)
+
+    def train(
+        self, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        if trial is not None:
+            raise ValueError("a job is one training run: start one for each trial")
+        # Only a new job loads that checkpoint.
+        self._resume = resume_from_checkpoint
+        return super().train(None, None, *args, **kwargs)
+
+    def _inner_training_loop(self, *_: Any, **given: Any) -> Any:
+        if self.optimizer is not None and self.optimizer is self._used_optimizer:
+            raise RuntimeError("train() was called twice: make a new trainer for each run")
+        setup = Setup(self, self._options, given["resume_from_checkpoint"] or self._resume)
+        self._used_optimizer = self.optimizer
+        training = Training(setup, given["ignore_keys_for_eval"])
+        with patched(self, _training=training):
+            training.run()
+        checkpoints.find_best(setup)
+        return self._finalize_training(None, setup.samples, training.progress.started)
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        if self._training is None:
+            return super()._evaluate(*args, **kwargs)
+        with patched(self, evaluate=partial(self._training.evaluate, self.evaluate)):
+            return super()._evaluate(*args, **kwargs)
+
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        stock = super().evaluation_loop
+        if self._training:
+            return evaluation.run(self._training, stock, dataloader, *args, **kwargs)
+        if self.place_model_on_device and next(self.model.parameters()).device != device():
+            super()._move_model_to_device(self.model, device())
+        return stock(dataloader, *args, **kwargs)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        save = partial(super()._save_checkpoint, *args, **kwargs)
+        self._training.save(save) if self._training else save()
+
+    def _save(self, *args: Any, **kwargs: Any) -> None:
+        if self._training is None:
+            super()._save(*args, **kwargs)
+        elif self.args.should_save:
+            with self._training.script.whole_model(partial(checkpoints.is_saved, self.model)):
+                super()._save(*args, **kwargs)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        if self._training is None:
+            super()._save_optimizer_and_scheduler(output_dir)
+        elif self._training.setup.saves_optimizer:
+            with self._training.script.whole_model(lambda _: False, optimizer=True):
+                super()._save_optimizer_and_scheduler(output_dir)
+        else:
+            torch.save(self.lr_scheduler.state_dict(), f"{output_dir}/scheduler.pt")
+
+
+def subclass(kind: Any, options: Options) -> type[Any]:
+    bases = (Base,) if kind is Stock else (kind, Base)
+
+    class Elastic(*bases):  # type: ignore[misc]
+        _options = options
+
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            given = inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments
+            config: Any = given.get("args")
+            if hasattr(config, "model_init_kwargs") and isinstance(given.get("model"), str):
+                # TRL would spread the model over all GPUs of the machine.
+                config.model_init_kwargs = {"device_map": None} | (config.model_init_kwargs or {})
+            super().__init__(*args, **kwargs)
+
+    Elastic.__name__ = Elastic.__qualname__ = kind.__name__
+    return Elastic

@@ -1,0 +1,249 @@
+"""The script's side of body.rs: enters the loop body, and pauses it where it needs other ranks."""
+
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import astuple
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
+
+from _elastic import files, launch, native
+
+from . import _callbacks
+from ._attributes import Attributes
+from ._callbacks import StepInfo
+from ._process import reseed
+from ._wire import decode, decode_all, encode
+
+if TYPE_CHECKING:
+    from ._script import Raised, Script
+
+# Ranks exchange the results of `distribute` after this many seconds or bytes.
+ROUND_SECONDS = 2.0
+ROUND_BYTES = 16 << 20
+
+
+class Turn(NamedTuple):
+    """What Rust tells the body each time that it may run."""
+
+    # Among the ranks that run it.
+    rank: int = 0
+    # Otherwise the state already includes the effects of this step's body.
+    is_due: bool = False
+    # The state came from another rank or from a checkpoint.
+    is_loaded: bool = False
+    # Global batches consumed, and the same including those that the next step skips.
+    batches: tuple[int, int] = (0, 0)
+    is_last: bool = False
+    is_validated: bool = False
+
+
+class Pause(NamedTuple):
+    """Why the body has stopped. With no field set, it waits for a new mesh."""
+
+    ended: bool = False
+    value: bytes | None = None
+    tensors: list[tuple[int, int]] | None = None
+    raised: "Raised | None" = None
+    save: bool = False
+    validation: float | None = None
+
+
+class Abandoned(BaseException):
+    """The training state is about to be replaced, so the rest of the body is void."""
+
+
+class Loop:
+    # Runs Rust's calls until the script has control again.
+    serve: Callable[[], None]
+
+    def __init__(self, script: "Script", watched: Mapping[str, object], can_abandon: bool) -> None:
+        self.script, self.can_abandon = script, can_abandon
+        self.attributes = Attributes(script.model, watched)
+        self.info = StepInfo(0, float("nan"), float("nan"), float("nan"), 0, 0)
+        self.user_state: dict[str, Any] = {}
+        # As the body began, and the one that the script has yet to take.
+        self.turn, self.offered = Turn(), list[Turn]()
+        self.paused = self.outcome = Pause()
+        self.rank, self.calls, self.id = 0, 0, os.urandom(16)
+        self.is_inside = self.is_alone = self.is_abandoned = self.is_closed = False
+        self.contexts, self.console = ExitStack(), ExitStack()
+        self.logs: list[IO[Any]] | None = None
+        self.gathered = b""
+
+    def state_dict(self) -> dict[str, bytes]:
+        return {"encoded": encode((astuple(self.info), self.attributes.changed, self.user_state))}
+
+    def load_state_dict(self, state_dict: dict[str, bytes], /) -> None:
+        info, attributes, user_state = decode(state_dict["encoded"])
+        self.info = StepInfo(*info)
+        self.attributes.load(attributes)
+        self.user_state.clear()
+        self.user_state.update(user_state)
+
+    # Rust calls the next four methods.
+
+    def resume(self, *turn: Any) -> bool:
+        if not self.is_closed:
+            self.offered.append(Turn(*turn))
+        return not self.is_closed
+
+    def pause(self) -> Pause:
+        return self.paused
+
+    def deliver(self, values: bytes) -> None:
+        self.gathered = values
+
+    def abandon(self) -> bool:
+        self.is_abandoned = self.can_abandon and not self.is_closed
+        return self.is_abandoned
+
+    def enter(self) -> None:
+        self.turn, self.calls, self.outcome = self.offered.pop(), 0, Pause(ended=True)
+        self.is_inside, _callbacks.running = True, self.script.callbacks
+        self.attributes.start()
+        self.script.state.pin()
+        self.modes = {module: module.training for module in self.script.model.modules()}
+        self.contexts.enter_context(self.script.between_steps())
+        self.set_rank(self.turn.rank, is_new=True)
+        reseed(self.info.step, "loop")
+
+    def leave(self) -> None:
+        self.contexts.close()
+        if not self.script.model.training:
+            for module, mode in self.modes.items():
+                module.training = mode
+        self.attributes.record()
+        self.script.drop_gradients()
+        self.script.trainable.check()
+        encode(self.user_state)
+        if launch.current and self.rank == 0:
+            # Another process may be the main one next, and this one may never exit normally.
+            self.logs = files.writable() if self.logs is None else self.logs
+            files.flush(self.logs)
+        if self.is_abandoned:
+            self.script.take_stop()
+        self.console.close()
+        self.script.state.pinned, _callbacks.running = None, None
+        self.paused, self.is_inside, self.is_abandoned = self.outcome, False, False
+
+    def close(self) -> None:
+        """The script will not run the body again."""
+        self.is_closed, _callbacks.running = True, None
+        self.contexts.close()
+        self.console.close()
+
+    def report_exit(self, error: BaseException | None) -> None:
+        """The script has ended from within the body."""
+        self.close()
+        why = "the script left the loop over elastic.steps early: use `break` or elastic.stop()"
+        self.paused = Pause(raised=self.script.explain(error or RuntimeError(why)))
+
+    def set_rank(self, rank: int, is_new: bool = False) -> None:
+        if is_new or rank != self.rank:
+            self.rank = rank
+            self.console.close()
+            if rank == 0:
+                self.console.enter_context(_callbacks.console())
+
+    def request(self, pause: Pause) -> None:
+        """Returns when it is done, which may be in a later generation."""
+        self.paused = pause
+        with self.script.serving():
+            if not self.is_abandoned:
+                self.serve()
+            if self.is_abandoned:
+                raise Abandoned
+            rank = self.offered.pop().rank
+        if not self.is_alone:
+            self.set_rank(rank)
+
+    def gather(self, purpose: str, value: object = None) -> dict[bytes, Any]:
+        """The values of the ranks that are in the body, by their `id` and in rank order."""
+        if self.is_alone:
+            return {self.id: value}
+        own = encode((self.id, purpose, value))
+        if len(own) > native.GATHER_LIMIT:
+            raise ValueError(
+                f"{purpose} gave a result of {len(own):,} bytes, and the limit is "
+                f"{native.GATHER_LIMIT:,}: use smaller batches, or reduce each result"
+            )
+        self.request(Pause(value=own))
+        everyone, self.gathered = decode_all(self.gathered), b""
+        if others := {theirs for _, theirs, _ in everyone} - {purpose}:
+            raise RuntimeError(
+                f"one rank is in {purpose} and another in {min(others)}: all ranks must make "
+                "these calls in the same order, so move them out of code for the main rank"
+            )
+        return {sender: value for sender, _, value in everyone}
+
+    def distribute(self, purpose: str, compute: Callable[[int], Any], count: int) -> Iterator[Any]:
+        """Yields `compute(index)` for each index. Other ranks take over from one that fails."""
+        self.calls += 1
+        label, results, first = (self.info.step, "loop", self.calls), dict[int, bytes](), 0
+        members = list(self.gather(purpose))
+        while first < count:
+            missing = [index for index in range(first, count) if index not in results]
+            share = missing[members.index(self.id) :: len(members)] if self.id in members else []
+            own, size, deadline = {}, 0, time.monotonic() + ROUND_SECONDS
+            for index in share:
+                reseed(*label, index)
+                with self.alone():
+                    own[index] = encode(compute(index))
+                size += len(own[index])
+                if size > ROUND_BYTES or time.monotonic() > deadline:
+                    break
+            shares = self.gather(purpose, own)
+            members = list(shares)
+            for part in shares.values():
+                results |= part
+            while first in results:
+                reseed(*label, first, "result")
+                yield decode(results.pop(first))
+                first += 1
+
+    def once(self, purpose: str, function: Callable[[], Any]) -> Any:
+        def compute(_: int) -> Any:
+            self.set_rank(0)
+            return function()
+
+        (result,) = self.distribute(purpose, compute, 1)
+        return result
+
+    @contextmanager
+    def alone(self) -> Iterator[None]:
+        """For code that the other ranks do not run. This rank does all of its work."""
+        before, self.is_alone = (self.is_alone, self.calls), True
+        try:
+            yield
+        finally:
+            self.is_alone, self.calls = before
+
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """For code whose effects the training state already has."""
+        self.attributes.record()
+        before = self.script.state.snapshot()
+        with self.alone():
+            yield
+        self.attributes.record()
+        self.script.state.restore(before)
+        reseed(self.info.step, "loop")
+
+    def watch(self) -> None:
+        """Reports progress while the body's stack or its file I/O changes. Runs on a thread."""
+        main, last = threading.main_thread(), None
+        while not self.is_closed:
+            time.sleep(1)
+            if self.is_inside:
+                frames = traceback.walk_stack(sys._current_frames()[main.ident or 0])
+                sample: list[object] = [(frame.f_code, line) for frame, line in frames]
+                with suppress(OSError):
+                    sample.append(Path(f"/proc/self/task/{main.native_id}/io").read_text())
+                if sample != last:
+                    native.report_progress()
+                last = sample

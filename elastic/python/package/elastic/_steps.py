@@ -1,0 +1,130 @@
+"""`elastic.steps`: training as a loop whose body is the script's."""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import asdict, dataclass, field
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+
+from ._callbacks import StepInfo
+from ._data import Samples, to_device
+from ._job import Job
+from ._loop import Loop
+from ._run import train
+from ._script import Loss
+from ._streams import Stream
+
+Model = TypeVar("Model", bound=nn.Module)
+Result = TypeVar("Result")
+
+
+def steps(
+    model: Model,
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    data: Samples | Stream,
+    loss: Callable[[Model, Any], Loss],
+    *,
+    step_zero: bool = False,
+    **options: Any,
+) -> Iterable["Step"]:
+    """Trains as `fit` does, and yields a `Step` on every rank after each committed step.
+
+        for step in elastic.steps(model, optimizer, data, loss, steps=1000,
+                                  global_batch_size=64, local_batch_size=4):
+            if step.step % 100 == 0:
+                losses = step.map(lambda batch: loss(model, batch), held_out)
+                step.once(lambda: torch.save(model.state_dict(), "model.pt"))
+
+    `break` or `elastic.stop()` on any rank ends training. One rank runs the code after the loop.
+    A rank that joins later starts at the current step, with its local variables as they were
+    before the loop: keep those that matter in `step.state`.
+
+    Args:
+        step_zero: Also yields once before the first step, with `step.step == 0`.
+        options: The keyword arguments of `fit`, except validation and the `on_` callbacks.
+    """
+    for name in options:
+        if "validation" in name or name.startswith("on_"):
+            raise TypeError(f"steps has no argument {name}: do that in the body of the loop")
+    return Steps([Job(model, optimizer, data, loss, **options)], step_zero)
+
+
+@dataclass(frozen=True)
+class Step(StepInfo):
+    """A committed step, and what the loop body can do before the next one."""
+
+    _loop: Loop = field(kw_only=True, repr=False, compare=False)
+
+    @property
+    def is_main(self) -> bool:
+        """True on one rank, whose output goes to the terminal. A failure may move it."""
+        return self._loop.rank == 0
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """Small values that checkpoints and joining ranks get. Set them alike on every rank."""
+        return self._loop.user_state
+
+    def map(self, function: Callable[[Any], Result], items: Samples) -> list[Result]:
+        """`[function(item) for item in items]`, divided among the ranks, which all get the list.
+
+        Each call has its own seed, and runs in eval mode without gradients. An item's tensors move
+        to the model's device, and a result's to the CPU. A failed rank's items are repeated.
+        """
+        if not (hasattr(items, "__len__") and hasattr(items, "__getitem__")):
+            raise TypeError(f"items needs len() and [i]: make a list of the {type(items).__name__}")
+        loop = self._current()
+
+        def compute(index: int) -> Result:
+            with loop.script.evaluating():
+                return function(to_device(items[index], loop.script.device))
+
+        return list(loop.distribute(f"step.map of {len(items)} items", compute, len(items)))
+
+    def once(self, function: Callable[[], Result]) -> Result:
+        """Calls `function` on the main rank, and on the next if that fails. All get its result."""
+        result: Result = self._current().once("step.once", function)
+        return result
+
+    def whole_model(self, optimizer: bool = False) -> AbstractContextManager[None]:
+        """Gives this rank all weights of a sharded model, on the CPU and read-only.
+
+        The other ranks need not call it. With `optimizer`, it gathers the optimizer's state too.
+        """
+        return self._current().script.whole_model(optimizer=optimizer)
+
+    def save(self) -> None:
+        """Asks for a checkpoint of the job at this step."""
+        loop = self._current()
+        loop.outcome = loop.outcome._replace(save=True)
+
+    def log_validation(self, loss: float | torch.Tensor) -> None:
+        """Reports this step's validation loss to the job's metrics, if it is finite."""
+        loop = self._current()
+        if math.isfinite(loss):
+            loop.outcome = loop.outcome._replace(validation=float(loss))
+
+    def _current(self) -> Loop:
+        if not self._loop.is_inside or self._loop.is_closed:
+            raise RuntimeError("the methods of a step work only in the body of its loop")
+        return self._loop
+
+
+@dataclass
+class Steps:
+    """Only the `for` statement refers to its iterator, so that `break` closes that at once."""
+
+    pending: list[Job]
+    step_zero: bool
+
+    def __iter__(self) -> Iterator[Step]:
+        if not self.pending:
+            raise RuntimeError("elastic.steps can be iterated once: pass epochs= for several")
+        script, keys = self.pending.pop().build()
+        loop = script.add_loop()
+        for turn in train(script, keys):
+            if turn.is_due and (loop.info.step or self.step_zero):
+                yield Step(**asdict(loop.info), _loop=loop)

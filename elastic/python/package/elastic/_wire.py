@@ -1,0 +1,65 @@
+"""Encodes values that ranks send each other. Decoding runs no code that the sender names."""
+
+import io
+import pickle
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+
+PLAIN = (type(None), bool, int, float, str, bytes, list, tuple, dict, set, frozenset)
+
+
+class Encoder(pickle.Pickler):
+    def persistent_id(self, value: Any) -> object:
+        if type(value) in PLAIN:
+            return None
+        if isinstance(value, torch.Tensor):
+            flat = torch.empty(value.numel(), dtype=value.dtype, device="cpu")
+            data = flat.copy_(value.detach().reshape(-1)).view(torch.uint8).numpy().tobytes()
+            return "tensor", str(value.dtype).removeprefix("torch."), tuple(value.shape), data
+        if isinstance(value, np.generic):
+            return "plain", value.item()
+        if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+            return "array", value.dtype.str, value.shape, value.tobytes()
+        if isinstance(value, Mapping | tuple):
+            return "plain", dict(value) if isinstance(value, Mapping) else tuple(value)
+        raise TypeError(
+            f"a {type(value).__name__} cannot be sent to other ranks or saved: use tensors, "
+            "arrays, numbers, strings, lists and dicts"
+        )
+
+
+class Decoder(pickle.Unpickler):
+    def persistent_load(self, encoded: Any) -> object:
+        if encoded[0] == "plain":
+            return encoded[1]
+        kind, dtype, shape, data = encoded
+        if kind == "array":
+            return np.frombuffer(bytearray(data), dtype).reshape(shape)
+        if not data:
+            return torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+        return torch.frombuffer(bytearray(data), dtype=getattr(torch, dtype)).view(shape)
+
+    def find_class(self, module: str, name: str) -> NoReturn:
+        raise pickle.UnpicklingError(f"{module}.{name} is not plain data")
+
+
+def encode(value: object) -> bytes:
+    file = io.BytesIO()
+    Encoder(file, 5).dump(value)
+    return file.getvalue()
+
+
+def decode(data: bytes) -> Any:
+    """Tensors arrive on the CPU."""
+    return Decoder(io.BytesIO(data)).load()
+
+
+def decode_all(data: bytes) -> list[Any]:
+    """Of several encoded values in a row."""
+    file, values = io.BytesIO(data), []
+    while file.tell() < len(data):
+        values.append(Decoder(file).load())
+    return values

@@ -1,0 +1,395 @@
+//! Runs the body of the script's `for step in elastic.steps(...)` between two steps.
+//!
+//! A loop body cannot be rewound, so it outlives generations. It runs until it needs the other
+//! ranks, and then waits with a [`Request`] while its thread serves the trainer's calls. In each
+//! round the ranks exchange their [`Status`] and all take the same [`Action`], so a new generation
+//! continues wherever the last one ended.
+
+use std::time::{Duration, Instant};
+
+use actors::worker::TrainerError;
+use job::{Step, failure::FailureKind, report::SCRIPT_FAILED};
+use pyo3::{FromPyObject, pybacked::PyBackedBytes};
+use serde::{Deserialize, Serialize};
+use shards::transfer::all_gather;
+use transport::collective::Communicator;
+
+use crate::{
+    exceptions::Task,
+    replica::Raised,
+    trainer::{Result, ScriptTrainer, failed, restart},
+};
+
+/// For one rank's value in a gather. Python checks it first.
+pub(crate) const GATHER_LIMIT: usize = 1 << 30;
+/// An exception that recurs within this time is the script's fault.
+const RECURRENCE: Duration = Duration::from_secs(24 * 3600);
+
+/// Whether the training state includes what the body of its step does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Stage {
+    Due,
+    /// The body began without this rank, which copies the state again when it has ended.
+    Missed,
+    #[default]
+    Done,
+}
+
+/// Why the body has stopped.
+#[derive(Clone, Serialize, Deserialize)]
+enum Request {
+    /// It can go on, given a mesh.
+    Continue,
+    Gather,
+    /// These tensors of a sharded model: see [`ScriptTrainer::export_tensors`].
+    Export(Vec<(usize, usize)>),
+    /// The script has left its loop for good.
+    Raised(Raised),
+}
+
+/// Python's `Pause`.
+#[derive(FromPyObject)]
+struct Pause {
+    ended: bool,
+    value: Option<PyBackedBytes>,
+    tensors: Option<Vec<(usize, usize)>>,
+    raised: Option<Raised>,
+    save: bool,
+    validation: Option<f64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Body {
+    /// Whether the script has a loop of its own.
+    pub(crate) exists: bool,
+    /// All ranks of this generation know that this step's body has ended.
+    pub(crate) settled: bool,
+    /// All ranks know that it asked for a checkpoint.
+    pub(crate) saves: bool,
+    /// The state was loaded, and the loop has yet to hear of it.
+    loaded: bool,
+    /// This step's body has begun in this process.
+    ran: bool,
+    request: Option<Request>,
+    /// This rank's value for the next gather, the gathers so far, and the result of the last.
+    value: Vec<u8>,
+    gathers: u64,
+    gathered: Vec<u8>,
+    /// The signature of the last exception that cost a worker.
+    suspect: Option<(String, Instant)>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Status {
+    stage: Stage,
+    request: Option<Request>,
+    ran: bool,
+    loaded: bool,
+    gathers: u64,
+    stops: bool,
+    save: bool,
+    validation: Option<f64>,
+    /// This process has run the script to its end.
+    finished: bool,
+}
+
+/// Each names the ranks that it concerns.
+#[derive(Debug, PartialEq)]
+enum Action {
+    /// They are too far behind to take part.
+    Skip(Vec<usize>),
+    Run(Vec<usize>),
+    Export(usize, Vec<(usize, usize)>),
+    /// They lack the result of the last gather, which the other rank has.
+    Resend(Vec<usize>, usize),
+    Gather(Vec<usize>),
+    Blame,
+    Copy(Vec<usize>),
+    End,
+}
+
+impl Status {
+    fn has_raised(&self) -> bool {
+        matches!(self.request, Some(Request::Raised(_)))
+    }
+}
+
+fn next_action(all: &[Status]) -> Action {
+    let ranks = |wanted: &dyn Fn(&Status) -> bool| {
+        let found: Vec<_> = (0..all.len()).filter(|rank| wanted(&all[*rank])).collect();
+        (!found.is_empty()).then_some(found)
+    };
+    let ahead = (0..all.len()).max_by_key(|rank| all[*rank].gathers).unwrap_or(0);
+    let lag = |of: &Status| all[ahead].gathers - of.gathers;
+    let gathers = |of: &Status| matches!(of.request, Some(Request::Gather));
+    let is_due = |of: &Status| of.stage == Stage::Due && !of.ran;
+    let all_missed = all.iter().all(|of| of.stage == Stage::Missed);
+    let export = all.iter().enumerate().find_map(|(rank, of)| match &of.request {
+        Some(Request::Export(tensors)) => Some(Action::Export(rank, tensors.clone())),
+        _ => None,
+    });
+    let runs =
+        |of: &Status| all_missed || is_due(of) || matches!(of.request, Some(Request::Continue));
+    (all.iter().any(|of| of.finished).then_some(Action::End))
+        .or(ranks(&|of| is_due(of) && lag(of) > 0 || gathers(of) && lag(of) > 1).map(Action::Skip))
+        .or(ranks(&runs).map(Action::Run))
+        .or(export)
+        .or(ranks(&|of| gathers(of) && lag(of) == 1).map(|to| Action::Resend(to, ahead)))
+        .or(ranks(&gathers).map(Action::Gather))
+        .or(ranks(&Status::has_raised).map(|_| Action::Blame))
+        .or(ranks(&|of| of.stage == Stage::Missed).map(Action::Copy))
+        .or(ranks(&|of| of.loaded).map(Action::Run))
+        .unwrap_or(Action::End)
+}
+
+impl Body {
+    /// Forgets the last body, and returns the stage of a new step.
+    pub(crate) fn reset(&mut self) -> Stage {
+        *self = Self { exists: self.exists, suspect: self.suspect.take(), ..Self::default() };
+        if self.exists { Stage::Due } else { Stage::Done }
+    }
+
+    /// The stage of a copy of this rank's state.
+    pub(crate) fn of_copy(&self, own: Stage) -> Stage {
+        if own == Stage::Due && self.ran { Stage::Missed } else { own }
+    }
+}
+
+impl ScriptTrainer {
+    /// Returns when this step's body has ended everywhere. Every rank calls it.
+    pub(crate) fn run_body(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        abort: &dyn Fn() -> bool,
+        deadline: Instant,
+    ) -> Result<()> {
+        while self.body.exists && !self.body.settled {
+            if abort() {
+                return Err(TrainerError::Aborted);
+            }
+            let all = all_gather(mesh, &self.body_status(), deadline).map_err(failed)?;
+            match all.into_iter().collect::<Option<Vec<_>>>() {
+                Some(all) => self.act(&all, mesh, deadline)?,
+                None => self.settle(mesh, deadline)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if there is an exception to settle.
+    fn body_status(&self) -> Option<Status> {
+        let progress = self.failed.is_none().then(|| self.progress())?;
+        let Body { ran, loaded, gathers, .. } = self.body;
+        Some(Status {
+            stage: progress.body,
+            request: self.body.request.clone(),
+            ran,
+            loaded,
+            gathers,
+            stops: progress.stop.is_some(),
+            save: progress.save,
+            validation: progress.validated,
+            finished: self.control.ended.is_some(),
+        })
+    }
+
+    fn act(
+        &mut self,
+        all: &[Status],
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        let rank = self.rank;
+        match next_action(all) {
+            Action::Skip(ranks) if ranks.contains(&rank) => {
+                self.abandon_body()?;
+                self.progress.iter_mut().for_each(|progress| progress.body = Stage::Missed);
+            }
+            Action::Skip(_) => {}
+            Action::Run(ranks) => {
+                let is_first = all.iter().all(|of| of.stage == Stage::Due && !of.ran);
+                if is_first && self.progress().step == Step(0) {
+                    self.copy_initial_state(mesh, deadline)?;
+                }
+                let takes_part =
+                    |at: &usize| ranks.contains(at) || all[*at].ran && !all[*at].has_raised();
+                let index = match self.progress().body {
+                    Stage::Done => rank,
+                    _ => (0..rank).filter(takes_part).count(),
+                };
+                self.run_together(ranks.contains(&rank).then_some(Task::Body { index }), deadline)?;
+            }
+            Action::Export(to, tensors) => {
+                self.export_tensors(&tensors, to, mesh, deadline)??;
+                if rank == to {
+                    self.body.request = Some(Request::Continue);
+                }
+            }
+            Action::Resend(ranks, from) => {
+                let own = if rank == from { &self.body.gathered[..] } else { &[] };
+                let limit = GATHER_LIMIT.saturating_mul(all.len());
+                let sent = mesh.all_gather_bytes(own, limit, deadline)?.swap_remove(from);
+                if ranks.contains(&rank) {
+                    self.deliver(sent)?;
+                }
+            }
+            Action::Gather(ranks) => {
+                let values = mesh.all_gather_bytes(&self.body.value, GATHER_LIMIT, deadline)?;
+                if ranks.contains(&rank) {
+                    self.deliver(values.concat())?;
+                }
+            }
+            Action::Blame => return Err(self.blame(all, mesh, deadline)?),
+            Action::Copy(ranks) => {
+                let receivers: Vec<_> = ranks.iter().map(|rank| *rank as u32).collect();
+                self.replicate(mesh, &receivers, deadline)?;
+            }
+            Action::End => {
+                self.body.settled = true;
+                // A stop brings its own save.
+                self.body.saves = all.iter().any(|of| of.save) && !all.iter().any(|of| of.stops);
+                let validation = all.iter().find_map(|of| of.validation);
+                self.progress.iter_mut().for_each(|progress| progress.validated = validation);
+            }
+        }
+        Ok(())
+    }
+
+    fn deliver(&mut self, values: Vec<u8>) -> Result<()> {
+        self.replica.run("loop_deliver", (values.clone(),))?;
+        let body = &mut self.body;
+        (body.gathered, body.gathers) = (values, body.gathers + 1);
+        (body.request, body.value) = (Some(Request::Continue), Vec::new());
+        Ok(())
+    }
+
+    /// Lets the script run until it pauses. `index` is this rank's among those that run the body.
+    pub(crate) fn resume_body(&mut self, index: usize) -> Result<(), Raised> {
+        let mut progress = self.progress();
+        let (is_due, loaded) =
+            (progress.body != Stage::Done, std::mem::take(&mut self.body.loaded));
+        let batches = [progress.samples, self.cursor()].map(|at| at / self.global_batch());
+        let is_last = progress.stop.is_some() || progress.step.0 >= self.config.training.steps;
+        let turn = (index, is_due, loaded, batches, is_last, progress.validated.is_some());
+        if !self.replica.call::<bool>("loop_resume", turn)? {
+            return if is_due { restart("the script has left its loop") } else { Ok(()) };
+        }
+        (self.body.ran, self.modified) = (self.body.ran || is_due, true);
+        let pause: Pause = self.replica.hand_over("loop_pause", Some(self.patience()))?;
+        progress.body = if pause.ended || !is_due { Stage::Done } else { Stage::Due };
+        if pause.ended {
+            progress.save |= pause.save;
+            progress.validated = pause.validation.or(progress.validated);
+        }
+        self.body.request = match pause {
+            Pause { ended: true, .. } => None,
+            Pause { raised: Some(raised), .. } => {
+                let (node, step, text) = (&self.node, progress.step, &raised.traceback);
+                let text = format!("Exception on node {node} after step {step}:\n{text}");
+                self.replica.run("show", (text,))?;
+                Some(Request::Raised(raised))
+            }
+            Pause { tensors: Some(tensors), .. } => Some(Request::Export(tensors)),
+            Pause { value: Some(value), .. } => {
+                self.body.value = value.to_vec();
+                Some(Request::Gather)
+            }
+            _ => Some(Request::Continue),
+        };
+        self.progress = Some(progress);
+        if self.body.request.is_none() {
+            self.note_stop();
+        }
+        Ok(())
+    }
+
+    /// The watchdog adds one step timeout, which makes the ten that other callbacks get.
+    fn patience(&self) -> Duration {
+        Duration::from_secs_f64(self.config.elastic.step_timeout_s).saturating_mul(9)
+    }
+
+    /// Prepares for another state. Only a loop of our own can leave its body halfway.
+    pub(crate) fn abandon_body(&mut self) -> Result<()> {
+        if self.body.request.is_some() {
+            let has_left = self.replica.call("loop_abandon", ())?
+                && self.replica.hand_over::<Pause>("loop_pause", Some(self.patience()))?.ended;
+            if !has_left {
+                restart("its state is replaced while the script is in its loop body");
+            }
+        }
+        self.body.reset();
+        self.body.loaded = true;
+        Ok(())
+    }
+
+    /// Fails the job, or restarts the workers of the one node that raised an exception.
+    fn blame(
+        &mut self,
+        all: &[Status],
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<TrainerError> {
+        let suspect = self.body.suspect.take().filter(|(_, at)| at.elapsed() < RECURRENCE);
+        let own = (self.node.clone(), suspect.map(|(signature, _)| signature));
+        let known = all_gather(mesh, &own, deadline).map_err(failed)?;
+        let mut failures =
+            all.iter().zip(&known).filter_map(|(of, (node, ..))| match &of.request {
+                Some(Request::Raised(raised)) => Some((node, raised)),
+                _ => None,
+            });
+        let Some((node, raised)) = failures.next() else { return Ok(TrainerError::Aborted) };
+        let step = self.progress().step;
+        // At the end, no later step could show that it recurs.
+        if failures.any(|(other, _)| other != node)
+            || known.iter().any(|(_, seen)| seen.as_ref() == Some(&raised.signature))
+            || all.iter().all(|of| of.has_raised() || of.stage != Stage::Done)
+            || all.iter().any(|of| of.stops)
+            || step.0 == self.config.training.steps
+        {
+            let why =
+                format!("{SCRIPT_FAILED} on node {node} after step {step}: {}", raised.summary);
+            return Ok(self.fail_job(FailureKind::Script, why));
+        }
+        if all[self.rank].has_raised() {
+            restart(&raised.summary);
+        }
+        self.body.suspect = Some((raised.signature.clone(), Instant::now()));
+        Ok(TrainerError::Aborted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_generation_continues_wherever_the_ranks_are() {
+        let outside = |stage| Status { stage, ..Status::default() };
+        let inside = |request, gathers| Status {
+            request: Some(request),
+            ran: true,
+            gathers,
+            ..outside(Stage::Due)
+        };
+        let waits = |gathers| inside(Request::Gather, gathers);
+        let ended = |gathers| Status { ran: true, gathers, ..outside(Stage::Done) };
+        let loaded = || Status { loaded: true, ..outside(Stage::Done) };
+        let raised = || inside(Request::Raised(Raised::default()), 0);
+        for (all, expected) in [
+            ([waits(0), outside(Stage::Due)], Action::Run(vec![1])),
+            ([waits(1), outside(Stage::Due)], Action::Skip(vec![1])),
+            ([waits(1), waits(3)], Action::Skip(vec![0])),
+            ([waits(1), ended(2)], Action::Resend(vec![0], 1)),
+            ([outside(Stage::Missed), waits(2)], Action::Gather(vec![1])),
+            ([outside(Stage::Missed), ended(2)], Action::Copy(vec![0])),
+            ([outside(Stage::Missed), outside(Stage::Missed)], Action::Run(vec![0, 1])),
+            ([loaded(), waits(2)], Action::Gather(vec![1])),
+            ([loaded(), ended(2)], Action::Run(vec![0])),
+            ([raised(), waits(2)], Action::Gather(vec![1])),
+            ([raised(), ended(2)], Action::Blame),
+            ([ended(0), ended(2)], Action::End),
+        ] {
+            assert_eq!(next_action(&all), expected);
+        }
+    }
+}

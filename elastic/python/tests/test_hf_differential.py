@@ -1,0 +1,145 @@
+"""`elastic.hf` gives what the stock trainer gives, or refuses by name."""
+
+import os
+import random
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+from differential import Callback, assert_same, build, model_of, outcome, rows, run_program
+from harness import Process
+
+
+def stock(kind: Any) -> Any:
+    return kind
+
+
+def ours(kind: Any, **options: Any) -> Any:
+    import elastic
+
+    return elastic.hf(kind, **options)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_weights_logs_events_and_files_are_the_stock_ones(seed: int) -> None:
+    wrap = partial(ours, shard=False) if seed % 5 == 4 else ours
+    assert_same(run_program(wrap, seed, f"ours-{seed}"), run_program(stock, seed, f"stock-{seed}"))
+
+
+def test_campaign_more_programs() -> None:
+    for seed in range(8, int(os.environ.get("ELASTIC_HF_PROGRAMS", 64))):
+        test_weights_logs_events_and_files_are_the_stock_ones(seed)
+
+
+def test_campaign_the_oldest_transformers() -> None:
+    from elastic._hf.allowed import OLDEST
+
+    wanted = "transformers=={}.{}.0".format(*OLDEST)
+    packages = [wanted, "huggingface_hub<2", "tokenizers<0.23", "httpx", "httpcore"]
+    Process(sys.executable, "-m", "pip", "install", "--no-deps", "-t", "old", *packages).finish()
+    tests = ["-m", "pytest", "-p", "no:cacheprovider", "-k", "not campaign", __file__]
+    path, version = str(Path("old").absolute()), "import transformers as t; print(t.__version__)"
+    assert wanted[-5:] in Process(sys.executable, "-c", version, PYTHONPATH=path).finish()
+    Process(sys.executable, *tests, PYTHONPATH=path).finish()
+
+
+@pytest.mark.parametrize(("head", "shard"), [("tied", True), ("lora", True), ("tagger", False)])
+def test_each_trainer_resumes_the_other_one_s_checkpoint(head: str, shard: bool) -> None:
+    wraps, found = [stock, partial(ours, shard=shard)], []
+    for first, second in (wraps, wraps[::-1]):
+        whole = outcome(build(first, head))
+        found.append(outcome(build(second, head), resume_from_checkpoint="out/checkpoint-3"))
+        assert_same(found[-1]["weights"], whole["weights"])
+    assert_same(*found)
+
+
+def test_overrides_run_wherever_they_are_defined() -> None:
+    def own(wrap: Any, kind: Any) -> Any:
+        class Own(wrap(kind)):  # type: ignore[misc]
+            def training_step(self, model: Any, inputs: Any, *_: Any) -> Any:
+                loss = model(**inputs).loss * (1 + self.state.epoch)
+                loss.backward()
+                return loss.detach()
+
+        return Own
+
+    found = []
+    for wrap in (ours, stock):
+        trainer = build(partial(own, wrap), "causal", gradient_accumulation_steps=2)
+        trainer._get_train_sampler = lambda *_: [8, 1, 1, 5, 0]
+        trainer.eval_dataset = {"a": rows("causal", 3), "b": rows("causal", 4)}
+        trainer.args.metric_for_best_model = "b_score"
+        found.append(outcome(trainer))
+    assert_same(*found)
+
+
+@pytest.mark.parametrize("name", ["SFT", "DPO", "Reward"])
+def test_trl_gives_its_own_weights_and_metrics(name: str) -> None:
+    import datasets
+    import tokenizers
+    import trl
+
+    api: Any = transformers
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(i): i for i in range(16)}, "0"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer = api.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1")
+    pairs = [{"chosen": f" {i} 4 " * (1 + i % 2), "rejected": f" 5 {i} "} for i in range(2, 9)]
+    texts = [{"completion": pair["chosen"]} if name == "SFT" else pair for pair in pairs]
+    data = datasets.Dataset.from_list([{"prompt": "2 3"} | text for text in texts])
+    model_of("causal").save_pretrained("base")
+    found = []
+    for wrap in (ours, stock):
+        sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_steps": 4}
+        rest = {"eval_strategy": "steps", "logging_steps": 2, "bf16": False, "use_cpu": True}
+        rates = {"learning_rate": 0.01, "adam_epsilon": 1e-4}
+        args = getattr(trl, f"{name}Config")("out", **sizes, **rest, **rates)
+        kind = wrap(getattr(trl, f"{name}Trainer"))
+        parts = {"train_dataset": data, "eval_dataset": data, "processing_class": tokenizer}
+        found.append(outcome(kind(model="base", args=args, **parts)))
+    assert_same(*found)
+    with pytest.raises(TypeError, match="GRPOTrainer is not supported.*elastic torchrun"):
+        ours(type("GRPOTrainer", (api.Trainer,), {"__module__": "trl.trainer"}))
+
+
+class Shuffled(list[int]):
+    generator = random.Random(0)
+
+    def __iter__(self) -> Any:
+        return iter(self.generator.sample(range(len(self)), len(self)))
+
+
+def test_what_is_not_allowed_is_refused_by_name() -> None:
+    trainer = build(ours, "causal", Callback("on_substep_end"), ignore_data_skip=True)
+    trainer._clip_grad_norm = print
+    trainer.training_step = lambda model, *_: [p.grad for p in model.parameters()]
+    names = "ignore_data_skip=True.*_clip_grad_norm.*training_step: it uses grad.*on_substep_end"
+    with pytest.raises(ValueError, match=f"(?s){names}"):
+        trainer.train()
+    trainer = build(ours, "causal")
+    trainer._get_train_sampler = lambda *_: Shuffled(range(9))
+    with pytest.raises(ValueError, match="Shuffled gives two orders"):
+        trainer.train()
+    with pytest.raises(TypeError, match="not Adafactor"):
+        build(partial(ours, shard=True), "causal", optim="adafactor").train()
+    trainer = build(ours, "causal", max_steps=1, save_only_model=True)
+    trainer.train()
+    with pytest.raises(RuntimeError, match="called twice"):
+        trainer.train()
+    with pytest.raises(ValueError, match="checkpoint-1 has no optimizer.pt"):
+        build(ours, "causal").train(True)
+
+
+def test_differences_are_named(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    trainer = build(ours, "classifier", max_steps=1, optim="adafactor", ddp_timeout=5)
+    trainer.model.dropout = torch.nn.Dropout(0.1)
+    trainer.train()
+    warnings = capsys.readouterr().err
+    for text in ("no effect on training: ddp_timeout\n", "not sharding", "dropout and noise"):
+        assert text in warnings
+    monkeypatch.setattr(os, "sysconf", lambda _: 10)
+    with pytest.raises(ValueError, match="must be sharded.*Adafactor"):
+        build(ours, "causal", optim="adafactor").train()

@@ -1,0 +1,130 @@
+"""`elastic.steps`: the script's own loop."""
+
+import difflib
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from harness import EXAMPLES, SCRIPTS, Process, chaos, run, weights
+from torch import nn
+
+LOOP = SCRIPTS / "own_loop.py"
+DATA = torch.linspace(-1, 1, 32).view(8, 4)
+
+
+def start(function: str = "steps", **options: Any) -> tuple[Any, Any]:
+    import elastic
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 4), nn.Dropout(), nn.Linear(4, 1))
+    job = model, torch.optim.Adam(model.parameters()), DATA, lambda model, x: model(x).mean()
+    sizes = {"steps": 4, "global_batch_size": 4, "local_batch_size": 2, "seed": 0}
+    return model, getattr(elastic, function)(*job, **sizes | options)
+
+
+@pytest.mark.parametrize("shard", [False, True])
+def test_the_body_sees_the_weights_of_its_step_and_break_keeps_them(shard: bool) -> None:
+    from tqdm import tqdm
+
+    expected = start("fit", shard=shard, steps=2)[0].eval()
+    (model, steps), numbers = start(shard=shard, step_zero=True), []
+    for _, step in enumerate(tqdm(steps)):
+        numbers.append(step.step)
+        seen = [model.eval()(DATA), *step.map(model, [DATA]), model.state_dict()]
+        with step.whole_model():
+            seen.append(model[0].weight.sum())
+        if step.step == 2:
+            break
+    wanted = [expected(DATA)] * 2 + [expected.state_dict(), expected[0].weight.sum()]
+    torch.testing.assert_close([*seen, model.state_dict()], [*wanted, wanted[2]], rtol=0, atol=0)
+    assert numbers == [0, 1, 2]
+    with pytest.raises(RuntimeError, match="only in the body"):
+        step.save()
+    with pytest.raises(RuntimeError, match="iterated once"):
+        list(steps)
+
+
+def test_results_are_plain_data() -> None:
+    values = [np.arange(3), torch.ones(0, 2), {"a": (torch.ones(2, 2).bfloat16().t(), 1)}]
+    for step in start(steps=1)[1]:
+        torch.testing.assert_close(step.map(lambda value: value, values), values)
+        with pytest.raises(TypeError, match="a PosixPath cannot be sent"):
+            step.once(Path)
+
+
+@pytest.mark.parametrize(
+    ("use", "message"),
+    [
+        (lambda model: model[0].weight.norm(), "weights exist only while"),
+        (lambda model: model.state_dict()["0.weight"][1].data.mul_(2), "read-only"),
+        (lambda model: model(DATA).sum().backward(), "cannot call backward"),
+    ],
+)
+def test_a_misuse_of_sharded_weights_ends_the_loop(use: Any, message: str, capsys: Any) -> None:
+    model, steps = start(shard=True)
+    with pytest.raises(RuntimeError, match=message):
+        for _ in steps:
+            use(model)
+    assert "finished" not in capsys.readouterr().out
+
+
+def survives(kind: str, nodes: int, flags: list[str], *faults: str) -> str:
+    quiet = Process(sys.executable, LOOP, kind, "quiet").finish()
+    output = run(nodes, *flags, LOOP, "--", kind, "stormy", *faults).finish()
+    assert all(Path("stormy", fault).exists() for fault in faults)
+    assert weights(output) == weights(quiet) and "finished: step 7" in output
+    assert re.findall("after the loop.*", output) == re.findall("after the loop.*", quiet)
+    for step in range(1, 8):
+        saved = [torch.load(f"{folder}/{step}.pt") for folder in ("quiet", "stormy")]
+        torch.testing.assert_close(saved[0], saved[1], rtol=0, atol=0)
+    for sample in Path("stormy").glob("*.txt"):
+        assert sample.read_text() == Path("quiet", sample.name).read_text()
+    return output
+
+
+def test_a_sharded_body_continues_through_kills_and_joins() -> None:
+    output = survives("sharded", 2, ["--min-nodes=2"], "kill-map-2", "kill-once-4", "kill-other-5")
+    assert Path("outputs/checkpoint/step-3").exists() and Path("stormy/5.txt").exists()
+    assert len(re.findall(r" live +0 ", output)) == 3, output
+
+
+@pytest.mark.parametrize(
+    ("kind", "nodes", "flags", "faults"),
+    [
+        ("replicated", 2, "--min-nodes=2", "kill-map-1 kill-once-2 kill-start-4 raise-main-5"),
+        ("sharded", 3, "--min-nodes=3", "raise-map-1 kill-start-2 kill-main-4 kill-once-7"),
+        ("sharded", 2, "--min-nodes=2 --elastic.peer_copies=off", "kill-map-5"),
+        ("replicated", 1, "--checkpoint.interval=2", "kill-once-5"),
+        ("sharded", 2, "--min-nodes=2 --elastic.step_timeout_s=3", "work-once-2 hang-once-4"),
+    ],
+    ids=["replicated", "three", "rollback", "alone", "slow"],
+)
+def test_campaign_faults_in_the_body(kind: str, nodes: int, flags: str, faults: str) -> None:
+    output = survives(kind, nodes, flags.split(), *faults.split())
+    assert "hang" not in faults or len(re.findall(r" live +0 ", output)) == 1, output
+
+
+@pytest.mark.parametrize("faults", ["raise-main-2 raise-main-4", "raise-map-4 raise2-map-4"])
+def test_campaign_an_exception_that_recurs_fails_the_job(faults: str) -> None:
+    output = run(2, "--min-nodes=2", LOOP, "--", "sharded", "out", *faults.split()).finish(3)
+    assert "after step 4: OSError: no answer" in output and "after the loop" not in output
+
+
+def test_the_example_changes_at_most_15_lines() -> None:
+    plain, ported = ((EXAMPLES / name).read_text() for name in ("nanogpt_plain.py", "nanogpt.py"))
+    edits = difflib.SequenceMatcher(None, plain.splitlines(), ported.splitlines()).get_opcodes()
+    assert sum(max(b - a, d - c) for tag, a, b, c, d in edits if tag != "equal") <= 15
+
+
+def test_campaign_the_example_keeps_its_bits_and_its_best_checkpoint() -> None:
+    Process(sys.executable, EXAMPLES / "nanogpt_plain.py").finish()
+    plain = torch.load("ckpt.pt")
+    quiet, best = Process(sys.executable, EXAMPLES / "nanogpt.py").finish(), torch.load("ckpt.pt")
+    assert best["val_loss"] == pytest.approx(plain["val_loss"], rel=0.1)
+    Path("ckpt.pt").unlink()
+    assert weights(chaos("--duration=1h", EXAMPLES / "nanogpt.py")[1]) == weights(quiet)
+    torch.testing.assert_close(torch.load("ckpt.pt"), best, rtol=0, atol=0)
