@@ -33,7 +33,8 @@ MARK = "ELASTIC_TEST_CAMPAIGN"
 SECONDS: dict[str, float] = {
     ".py::": 30,
     "test_campaign_what_accelerate": 10,
-    "test_campaign_sft": 70,
+    "test_hf": 150,
+    "test_steps.py": 80,
     "test_campaign_examples": 120,
     "test_campaign_model_families": 90,
     "chaos_command::outages": 170,
