@@ -66,9 +66,9 @@ def save_checkpoint() -> None:
     torch.save(checkpoint | {"iter_num": iter_num, "val_loss": val_loss}, "ckpt.pt")
 
 
-job = model, optimizer, train_data, GPT.__call__
 sizes = {"local_batch_size": batch_size, "global_batch_size": batch_size * accumulation}
-for step in elastic.steps(*job, **sizes, steps=max_iters, max_norm=1.0, seed=1337, step_zero=True):
+options = sizes | {"steps": max_iters, "max_norm": 1.0, "seed": 1337}
+for step in elastic.steps(model, optimizer, train_data, GPT.__call__, step_zero=True, **options):
     iter_num, best = step.step, step.state
     for group in optimizer.param_groups:
         group["lr"] = get_lr(iter_num)

@@ -175,15 +175,15 @@ def files(folder: str) -> dict[str, Any]:
     return {str(path.relative_to(folder)): read(path) for path in paths}
 
 
-def assert_same(ours: Any, stock: Any, tolerance: float = 1e-4, path: str = "") -> None:
+def assert_same(ours: Any, stock: Any, *, tolerance: float = 1e-4, path: str = "") -> None:
     if isinstance(stock, dict):
         assert ours.keys() == stock.keys(), (path, ours.keys() ^ stock.keys())
         for key in stock:
             if not str(key).endswith(TIMES):
-                assert_same(ours[key], stock[key], tolerance, f"{path}/{key}")
+                assert_same(ours[key], stock[key], tolerance=tolerance, path=f"{path}/{key}")
     elif isinstance(stock, list | tuple):
         for index, (mine, theirs) in enumerate(zip(ours, stock, strict=True)):
-            assert_same(mine, theirs, tolerance, f"{path}/{index}")
+            assert_same(mine, theirs, tolerance=tolerance, path=f"{path}/{index}")
     elif isinstance(stock, float | torch.Tensor):
         close: Any = {"rtol": tolerance, "atol": tolerance / 10, "check_dtype": False}
         torch.testing.assert_close(ours, stock, **close, msg=lambda why: f"{path}: {why}")

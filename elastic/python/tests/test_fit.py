@@ -111,11 +111,11 @@ def test_a_sharded_model_ends_with_either_kind_of_digest_or_both(
 ) -> None:
     from _elastic import native
 
-    model, train_alone = nn.Linear(2, 1), native.train_alone
+    model, solo = nn.Linear(2, 1), native.Solo
 
     def lines(kind: str) -> list[str]:
         key = f"--elastic.final_digest={kind}"
-        monkeypatch.setattr(native, "train_alone", lambda of, keys: train_alone(of, [*keys, key]))
+        monkeypatch.setattr(native, "Solo", lambda keys: solo([*keys, key]))
         fit(model=copy.deepcopy(model), shard=True, steps=2)
         return re.findall("weights .*", capsys.readouterr().out)
 

@@ -47,6 +47,10 @@ def uncompiled(name: str) -> str:
     return name.replace("_orig_mod.", "")
 
 
+def is_quantized(model: nn.Module) -> bool:
+    return any(hasattr(parameter, "quant_state") for parameter in model.parameters())
+
+
 def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any:
     if isinstance(value, dict):
         # Keeps the type, and the version numbers that a module's state dict has as an attribute.
@@ -207,7 +211,10 @@ class State:
         by_index = {i: by_name[name] for i, name in enumerate(self.names) if name in by_name}
         trees["optimizer"]["state"] = by_index
         for prefix, part in self.parts.items():
-            if prefix in trees:
+            if prefix == "" and isinstance(part, nn.Module) and is_quantized(part):
+                # Its state dict has scales that it does not load. They were filled in place.
+                part.load_state_dict(trees[prefix], strict=trees[""].keys() != set(keys.values()))
+            elif prefix in trees:
                 part.load_state_dict(trees[prefix])
         # Optimizer.load_state_dict casts state to the parameter's dtype, which loses bits.
         for index, state in by_index.items():

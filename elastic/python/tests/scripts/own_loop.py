@@ -67,7 +67,7 @@ for step in elastic.steps(model, optimizer, data, loss, steps=9, state={"a": ave
     step.state.setdefault("losses", []).append(mean)
     optimizer.param_groups[0]["lr"] += mean / 1000
     step.once(save)
-    average.bias += mean
+    average.bias.add_(mean)
     if step.step == 3:
         step.save()
     if not step.is_main:

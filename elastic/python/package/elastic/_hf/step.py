@@ -72,7 +72,7 @@ class TrainingStep(Accumulating):
         if items is not None:
             items = torch.full_like(items, total) if isinstance(items, Tensor) else total
         # The step divides its gradient and its loss by the sum of the weights.
-        scale, passes = sum(map(self.weight, counts)) / devices, []
+        scale, passes = sum(map(self.weight, counts)) / devices, list[None]()
         stock = Tensor.backward
 
         def scaled(loss: Tensor) -> None:
