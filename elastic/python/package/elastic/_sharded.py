@@ -244,6 +244,9 @@ class Sharded(Script):
     def stage_notes(self, used: bytes, changes: list[Change]) -> None:
         self.used, self.changes = int.from_bytes(used, "little"), sorted(changes)
 
+    def plan_muon(self) -> object:
+        return self.updates.plan_muon(self.used)
+
     def plan_update(self) -> Plan:
         return self.updates.plan(self.used)
 
