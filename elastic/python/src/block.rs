@@ -64,7 +64,8 @@ where
     })
 }
 
-fn run(name: &str, arguments: impl for<'py> PyCallArgs<'py>) -> Result<()> {
+/// Calls a function of `_blocks` that returns `None`.
+pub(crate) fn run(name: &str, arguments: impl for<'py> PyCallArgs<'py>) -> Result<()> {
     call::<Option<bool>>(name, arguments).map(drop)
 }
 

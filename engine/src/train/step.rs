@@ -29,7 +29,13 @@ use job::{
     plan::Shard,
     shares::{Shares, TreeNode, cover},
 };
-use shards::{norm, unstable::policy::Protection};
+use shards::{
+    norm,
+    unstable::{
+        matrices::{Directions, Plan, direction},
+        policy::{Context, Protection},
+    },
+};
 use tch::Kind;
 use transport::collective::{Communicator, Reduction};
 
@@ -37,8 +43,7 @@ use super::{
     build::{Built, build},
     executor::{Executor, Outputs},
     grad_reduce::Reducer,
-    matrices::{self, Directions},
-    update,
+    matrices, update,
     vote::{Ballot, Verdict},
 };
 use crate::{
@@ -81,9 +86,9 @@ pub struct Engine {
     pub(crate) schedule: Schedule,
     pub(crate) parallel: Option<ParallelContext>,
     /// This rank's shard of the prepared gradient.
-    gradient: Option<(Sharded, Directions)>,
+    gradient: Option<(Sharded, Directions<Flat>)>,
     /// For the generation entered, if the optimizer needs whole matrices.
-    pub(super) matrices: Option<matrices::Plan>,
+    pub(super) matrices: Option<Plan<Flat>>,
     pub(crate) protection: Protection,
     /// The threads that update the peer copy.
     pub(crate) copy_threads: usize,
@@ -314,8 +319,8 @@ impl Engine {
         let parallel =
             ParallelContext::new(token, rank, mesh, given, &self.placement, sharding, parallel);
         self.parallel = Some(parallel);
-        let plan = || matrices::Plan::new(&self.optimizers, &self.placement, mesh, rank);
-        self.matrices = self.optimizers.need_matrices().then(plan);
+        let device = self.config.device.torch();
+        self.matrices = matrices::plan(&self.optimizers, &self.placement, (mesh, rank), device);
         Ok(())
     }
 
@@ -334,7 +339,7 @@ impl Engine {
         let device = self.config.device;
         parallel.connect_peers(comm, (device, self.options.reduction), deadline)?;
         let plan = self.matrices.as_ref().filter(|_| comm.is_stream_ordered());
-        plan.map_or(Ok(()), |plan| plan.connect_peers(comm, device.torch(), deadline))
+        plan.map_or(Ok(()), |plan| Ok(plan.connect_peers(comm, deadline)?))
     }
 
     /// Open(s) to Prepared(s): computes this rank's micro-batches, sums the
@@ -385,8 +390,8 @@ impl Engine {
         if self.matrices.is_some() {
             let ballots = comm.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
             if let Some(update) = self.update(&self.verdict(&ballots, step)?) {
-                directions =
-                    self.directions((update, &gradient), &partners, comm, abort, deadline)?;
+                let cx = Context { comm, abort, deadline };
+                directions = self.directions((update, &gradient), &partners, cx)?;
             }
         }
         self.gradient = Some((gradient, directions));
@@ -503,7 +508,7 @@ impl Engine {
         let (gradient, Directions { own, copies }) = self.gradient.take().unwrap_or_default();
         self.state.advance(progress, |tensors| {
             let Some(update) = update else { return Ok(()) };
-            let direction = |elements: &_| update::direction(&own, elements);
+            let direction = |elements: &_| direction(&own, elements);
             update::apply(&self.optimizers, update, &self.layout, tensors, &gradient, direction)
         })?;
         if let Some(update) = update {

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use shards::unstable::matrices::direction;
 use tch::Device;
 
 use crate::{
@@ -59,11 +60,6 @@ pub(crate) fn of_copies(
         };
         Ok(apply(&optimizers, update, &layout, state, gradient, find)?)
     }
-}
-
-/// The direction of some rows of a parameter, if it has one.
-pub(super) fn direction(all: &Sharded, elements: &Range<usize>) -> Option<shards::Result<Flat>> {
-    all.portion().within(elements.clone()).next().map(|_| all.at(elements))
 }
 
 /// The same elements of the weights and of each state tensor.

@@ -1,5 +1,8 @@
 """Allocation and arithmetic for Rust's `Block`. Any thread may call these functions."""
 
+from collections.abc import Callable
+from typing import NamedTuple
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -73,6 +76,49 @@ def word_sum(values: Tensor) -> Tensor:
 
 def word_sums(parts: list[Part]) -> list[int]:
     return torch.stack([word_sum(tensor_of(part)) for part in parts]).tolist()
+
+
+class Muon(NamedTuple):
+    """The settings of one matrix in one step."""
+
+    is_used: bool
+    momentum: float
+    nesterov: bool
+    orthogonalize: Callable[[Tensor], Tensor]
+    weight_factor: float
+    adjusted_lr: float
+
+    def advance(self, factors: list[float], momentum: Tensor, gradient: Tensor) -> None:
+        """Turns `gradient` into its share of the new momentum, and adds that to `momentum`."""
+        # Unlike `lerp_` and `alpha=`, these round alike at any offset and on any device (TRAJ-1).
+        for factor in (*factors, 1 - self.momentum):
+            gradient.mul_(factor)
+        momentum.mul_(self.momentum).add_(gradient)
+
+
+def muon_input(muon: Muon, factors: list[float], parts: list[Part]) -> None:
+    """Writes some rows of the matrix to orthogonalize. It changes no state."""
+    to, momentum, gradient = map(tensor_of, parts)
+    momentum, share = momentum.clone(), gradient.clone()
+    muon.advance(factors, momentum, share)
+    to.copy_(momentum.mul_(muon.momentum).add_(share) if muon.nesterov else momentum)
+
+
+def muon_direction(muon: Muon, shape: list[int], parts: list[Part]) -> None:
+    """Orthogonalizes the matrix that has these rows, in place."""
+    if muon.is_used:
+        # It applies the process's thread count to this thread, which a matmul alone does not.
+        torch.get_num_threads()
+        rows = [tensor_of(part) for part in parts]
+        direction = muon.orthogonalize(torch.cat(rows).view(shape)).flatten()
+        torch._foreach_copy_(rows, torch.split(direction, [len(part) for part in rows]))
+
+
+def muon_apply(muon: Muon, factors: list[float], parts: list[Part]) -> None:
+    """Uses up the gradient, and allocates nothing."""
+    weights, momentum, gradient, direction = map(tensor_of, parts)
+    muon.advance(factors, momentum, gradient)
+    weights.mul_(muon.weight_factor).add_(gradient.copy_(direction).mul_(-muon.adjusted_lr))
 
 
 def synchronize(gpu: int) -> None:

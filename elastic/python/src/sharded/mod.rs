@@ -2,6 +2,7 @@
 //! ask for a unit's weights when the model reaches it.
 
 mod lockstep;
+mod muon;
 mod state;
 mod step;
 mod update;
@@ -21,6 +22,7 @@ use shards::{
     layout::Layout,
     placement::{Placement, cuts_within},
     reduce_scatter::slots,
+    unstable::matrices::{self, Directions},
 };
 use transport::collective::{Communicator, Dtype, Overlapped};
 
@@ -71,7 +73,10 @@ pub(crate) struct Shards {
     /// For each wave of a step, this rank's micro-batch and where the gradients go.
     waves: Vec<(Option<u32>, Sink)>,
     /// This rank's shard of the prepared gradient.
-    gradient: Option<Sharded<Block>>,
+    gradient: Option<(Sharded<Block>, Directions<Block>)>,
+    /// The trained parameters that Muon updates, and how this generation gathers them.
+    muon: BTreeSet<usize>,
+    matrices: Option<matrices::Plan<Block>>,
     copy_threads: usize,
 }
 
@@ -159,6 +164,8 @@ impl Shards {
             idle: BTreeSet::new(),
             waves: Vec::new(),
             gradient: None,
+            muon: replica.call::<muon::Rules>("plan_muon", ())?.into_keys().collect(),
+            matrices: None,
             copy_threads: 1,
         };
         shards.start(None, None);
@@ -208,7 +215,8 @@ impl Shards {
         }
         self.teams = Some(teams);
         self.start(Some(Groups { talk, gather, reduce }), monitor);
-        Ok(())
+        let plan = self.matrices.as_ref().filter(|_| world.is_stream_ordered());
+        plan.map_or(Ok(()), |plan| plan.connect_peers(world, deadline))
     }
 
     fn start(&mut self, groups: Option<Groups>, monitor: Option<Monitor>) {
@@ -221,6 +229,9 @@ impl Shards {
         let mut lockstep = Lockstep::new(groups, units, self.kind, self.store.device());
         lockstep.monitor = monitor;
         *self.collectives.lock() = Some(lockstep);
+        let (place, memory) = ((self.mesh, self.rank), (Dtype::Bf16, self.store.device()));
+        let has_muon = |param| self.muon.contains(&param);
+        self.matrices = matrices::Plan::new(has_muon, self.store.placement(), place, memory);
         self.idle.clear();
         self.deal();
     }

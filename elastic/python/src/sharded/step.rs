@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use actors::worker::TrainerError;
 use job::{codec, shares::TreeNode};
-use shards::{Buffer, Cluster, Sharded, exchange::Exchange, norm};
+use shards::{Buffer, Cluster, Sharded, exchange::Exchange, norm, unstable::policy::Context};
 use trajectory::vote::Ballot;
 use transport::collective::Communicator;
 
@@ -55,7 +55,7 @@ impl Shards {
         let sums = sums.to_device(Block::HOST)?;
         let own = nodes.into_iter().zip(sums.view()?.typed::<f64>()?.iter().copied()).collect();
         let norms = norm::share(own, layout.blocks(), world, deadline)?;
-        self.gradient = Some(gradient);
+        self.gradient = Some((gradient, Default::default()));
         Ok(norms)
     }
 }
@@ -81,7 +81,7 @@ impl ScriptTrainer {
         Ok(result)
     }
 
-    fn sharded(&mut self) -> Result<&mut Shards> {
+    pub(super) fn sharded(&mut self) -> Result<&mut Shards> {
         self.shards.as_mut().ok_or_else(|| fatal("the model is not sharded"))
     }
 
@@ -119,7 +119,7 @@ impl ScriptTrainer {
         };
         let norms = shards.conclude(mesh, cluster.as_ref(), sums, deadline).map_err(failed)?;
         let weighted = |&(node, (loss, weight)): &(_, Loss)| (node, (loss * weight as f64) as f32);
-        Ok(Ballot {
+        let ballot = Ballot {
             step: self.progress().step,
             norms,
             part: 0,
@@ -127,7 +127,9 @@ impl ScriptTrainer {
             max_loss: losses.iter().fold(0.0, |max: f32, (_, (loss, _))| max.max(*loss as f32)),
             tokens: losses.iter().map(|(_, (_, weight))| weight).sum(),
             consumed,
-        })
+        };
+        self.orthogonalize(&ballot, Context { comm: mesh, abort, deadline })?;
+        Ok(ballot)
     }
 
     /// Every rank learns the [`Notes`] of all. Applying the step uses them.

@@ -6,14 +6,17 @@ use std::sync::Arc;
 use job::Step;
 use pyo3::{exceptions::PyValueError, prelude::*};
 use shards::{
-    Result, Sharded, Tensors,
+    Error, Result, Sharded, Tensors,
     layout::Layout,
     optimizer::adamw::Update,
-    unstable::optimizer::{self, Hyperparameters, Row},
+    unstable::{
+        matrices::{Directions, direction},
+        optimizer::{self, Hyperparameters, Row},
+    },
 };
 
-use super::Shards;
-use crate::block::Block;
+use super::{Shards, muon};
+use crate::block::{self, Block};
 
 /// Python's `Settings`, of one parameter group in one step.
 #[derive(FromPyObject)]
@@ -38,19 +41,21 @@ pub(crate) struct Plan {
     groups: Vec<Settings>,
     /// For each trained parameter, its group and the number of its update. 0 skips it.
     parameters: Vec<(usize, u64)>,
+    muon: muon::Rules,
 }
 
 impl Shards {
     /// Moves on to `step`. The prepared gradient is scaled, clipped and applied if there is a plan.
     pub(crate) fn apply(&mut self, step: Step, plan: Option<(Plan, [f32; 2])>) -> Result<()> {
-        let Some(((plan, factors), gradient)) = plan.zip(self.gradient.take()) else {
+        let Some(((plan, factors), (gradient, directions))) = plan.zip(self.gradient.take()) else {
             return self.store.advance(step, |_| Ok(()));
         };
-        let (plan, layout) = (Arc::new(plan), Arc::clone(&self.layouts[0]));
+        let (Directions { own, copies }, layout) = (directions, Arc::clone(&self.layouts[0]));
+        self.store.advance(step, |state| plan.apply(factors, &layout, state, &gradient, &[own]))?;
+        let (plan, copies) = (Arc::new(plan), Arc::new(copies));
         let apply = move |tensors: &mut Tensors<Block>, gradient: &Sharded<Block>| {
-            plan.apply(factors, &layout, tensors, gradient)
+            plan.apply(factors, &layout, tensors, gradient, &copies)
         };
-        self.store.advance(step, |tensors| apply(tensors, &gradient))?;
         self.store.spares.update(&self.layouts[0], self.copy_threads, apply)
     }
 }
@@ -62,6 +67,7 @@ impl Plan {
         layout: &Layout,
         tensors: &Tensors<Block>,
         gradient: &Sharded<Block>,
+        directions: &[Sharded<Block>],
     ) -> Result<()> {
         for (_, slice) in gradient.portion().slices(layout) {
             let (group, number) = self.parameters[slice.param];
@@ -69,10 +75,16 @@ impl Plan {
                 continue;
             }
             let Settings { optimizer, lr, weight_decay, betas, eps, momentum } = self.groups[group];
-            let optimizer =
-                (optimizer.build)(&Hyperparameters { betas, eps, weight_decay, momentum });
             let at = |tensor: &Sharded<Block>| tensor.at(&slice.elements);
             let mut buffers = tensors.all().map(at).collect::<Result<Vec<_>>>()?;
+            let Some(build) = optimizer.build else {
+                let found = directions.iter().find_map(|all| direction(all, &slice.elements));
+                let found = found.ok_or_else(|| Error::device("Muon's direction is missing"))??;
+                let parts = [buffers[0].clone(), buffers[1].clone(), at(gradient)?, found];
+                block::run("muon_apply", (self.muon.get(&slice.param), [scale, clip], parts))?;
+                continue;
+            };
+            let optimizer = build(&Hyperparameters { betas, eps, weight_decay, momentum });
             let update = Update { lr, number, scale, clip, decay: true };
             optimizer.apply(update, &mut buffers, &at(gradient)?, usize::MAX)?;
         }

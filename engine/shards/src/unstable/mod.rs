@@ -1,6 +1,7 @@
 //! What the engine and `elastic.fit` share beyond the stable API. It may change in any release.
 
 pub mod digests;
+pub mod matrices;
 pub mod optimizer;
 pub mod policy;
 

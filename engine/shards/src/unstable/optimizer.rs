@@ -16,14 +16,17 @@ use crate::{
 /// Adam's state tensors.
 pub const MOMENTS: &[&str] = &["exp_avg", "exp_avg_sq"];
 
-/// All element-wise optimizers.
+/// All optimizers.
 pub const TABLE: &[Row] = &[
-    Row { name: "AdamW", state: MOMENTS, build: |of| ElementWise::adam(of, true) },
-    Row { name: "Adam", state: MOMENTS, build: |of| ElementWise::adam(of, false) },
+    Row { name: "AdamW", state: MOMENTS, build: Some(|of| ElementWise::adam(of, true)) },
+    Row { name: "Adam", state: MOMENTS, build: Some(|of| ElementWise::adam(of, false)) },
+    Row { name: "Muon", state: &["momentum_buffer"], build: None },
     Row {
         name: "SGD",
         state: &["momentum_buffer"],
-        build: |of| ElementWise::Sgd(Sgd { momentum: of.momentum, weight_decay: of.weight_decay }),
+        build: Some(|of| {
+            ElementWise::Sgd(Sgd { momentum: of.momentum, weight_decay: of.weight_decay })
+        }),
     },
 ];
 
@@ -34,8 +37,8 @@ pub struct Row {
     pub name: &'static str,
     /// PyTorch's names for its state tensors. They have their parameter's shape and start at zero.
     pub state: &'static [&'static str],
-    /// Creates it.
-    pub build: fn(&Hyperparameters) -> ElementWise,
+    /// Creates it, unless it needs whole [matrices](super::matrices).
+    pub build: Option<fn(&Hyperparameters) -> ElementWise>,
 }
 
 /// The settings of a parameter group, except the learning rate. Each optimizer uses some of them.

@@ -91,14 +91,14 @@ impl Optimizers {
         let name = options.optimizer.clone().unwrap_or_else(|| format!("{:?}", config.name));
         type Choose<'a> = &'a dyn Fn(&mut Settings) -> Box<dyn Optimizer>;
         let (state, choose): (_, Choose) = match table::find(&name) {
-            Some(row) => (
+            Some(row @ &table::Row { build: Some(build), .. }) => (
                 // SGD's checkpoints and digests have a second moment of zeros.
                 if row.name == "SGD" { MOMENTS } else { row.state },
-                &move |settings| Box::new((row.build)(&settings.hyperparameters)),
+                &move |settings| Box::new(build(&settings.hyperparameters)),
             ),
             // A matrix's momentum is its first moment, and its second stays zero.
-            None if name.eq_ignore_ascii_case("Muon") => (MOMENTS, &muon::choose),
-            None => {
+            Some(row) if row.name == "Muon" => (MOMENTS, &muon::choose),
+            _ => {
                 return Err(invalid("optimizer.name", name, "there is no such optimizer".into()));
             }
         };
@@ -124,10 +124,6 @@ impl Optimizers {
     /// That of the parameter with this index in [`Layout::params`].
     pub(crate) fn of(&self, param: usize) -> &Chosen {
         &self.chosen[param % self.chosen.len()]
-    }
-
-    pub(crate) fn need_matrices(&self) -> bool {
-        self.chosen.iter().any(|chosen| chosen.optimizer.matrix_rule().is_some())
     }
 }
 

@@ -1,0 +1,60 @@
+//! Muon orthogonalizes while a step is prepared, as [`shards::unstable::matrices`] describes.
+//! Python's `_blocks` module does the arithmetic.
+
+use std::collections::BTreeMap;
+
+use actors::worker::Trainer;
+use job::codec;
+use pyo3::prelude::*;
+use shards::{Cluster, unstable::policy::Context};
+use trajectory::vote::{Ballot, Verdict};
+
+use crate::{
+    block,
+    trainer::{Result, ScriptTrainer, failed, fatal},
+};
+
+const BALLOT_LIMIT: usize = 1 << 20;
+
+/// Python's `Muon`, by the number of its trained parameter.
+pub(super) type Rules = BTreeMap<usize, Py<PyAny>>;
+
+impl ScriptTrainer {
+    /// Adds Muon's directions, if any, to the prepared gradient. All ranks call it together.
+    pub(super) fn orthogonalize(&mut self, ballot: &Ballot, cx: Context) -> Result<()> {
+        if self.sharded()?.matrices.is_none() {
+            return Ok(());
+        }
+        let ballots =
+            cx.comm.all_gather_bytes(&codec::encode(ballot), BALLOT_LIMIT, cx.deadline)?;
+        let verdict = Verdict::decode(&self.tally(&ballots)?).map_err(fatal)?;
+        // The factors that `update` will derive from the vote.
+        let Some(scale) = verdict.scale(1.0).filter(|_| verdict.updates()) else { return Ok(()) };
+        let clip = trajectory::clip_coefficient(verdict.grad_norm, self.config.training.max_norm);
+        let rules: Rules = self.replica.call("plan_muon", ())?;
+        let partners =
+            self.protection.cluster.as_ref().map(Cluster::rounds).unwrap_or_default().to_vec();
+        let shards = self.sharded()?;
+        let (Some(plan), Some((gradient, directions))) = (&shards.matrices, &mut shards.gradient)
+        else {
+            return Err(fatal("internal error: no gradient is prepared"));
+        };
+        let found = plan.directions(
+            (&mut shards.store, gradient),
+            &partners,
+            |piece, state, gradient, to| {
+                let (rule, momentum) =
+                    (rules.get(&piece.matrix.0), state.slots[0].at(&piece.elements)?);
+                block::run("muon_input", (rule, [scale, clip], [to.clone(), momentum, gradient]))
+            },
+            |parts| {
+                let rows = Vec::from_iter(parts.iter().map(|(_, part)| part.clone()));
+                let first = parts[0].0;
+                block::run("muon_direction", (rules.get(&first.matrix.0), first.shape, rows))
+            },
+            cx,
+        );
+        *directions = found.map_err(failed)?;
+        block::synchronize(shards.store.device()).map_err(failed)
+    }
+}
