@@ -146,6 +146,9 @@ def run_program(wrap: Any, seed: int, folder: str) -> dict[str, Any]:
     head, callback = HEADS[seed % len(HEADS)], Callback(ACTS[seed % len(ACTS)])
     if changes.get("optim") == "adafactor" and head in ("classifier", "tagger"):
         del changes["optim"]  # It has no such epsilon, and BERT's key biases have no gradient.
+    # The stock trainer fails on the first, and does not load fused experts.
+    unfit = {"seq2seq": "label_smoothing_factor", "experts": "load_best_model_at_end"}
+    changes.pop(unfit.get(head, ""), None)
     stoppers = [hf.EarlyStoppingCallback(2)] * rng.randrange(2)
     print(head, callback.act, changes)
     os.mkdir(folder)

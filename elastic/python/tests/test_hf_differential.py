@@ -44,7 +44,7 @@ def test_campaign_the_oldest_transformers() -> None:
     tests = ["-m", "pytest", "-p", "no:cacheprovider", "-k", "not campaign", __file__]
     path, version = str(Path("old").absolute()), "import transformers as t; print(t.__version__)"
     assert wanted[-5:] in Process(sys.executable, "-c", version, PYTHONPATH=path).finish()
-    Process(sys.executable, *tests, PYTHONPATH=path).finish()
+    Process(sys.executable, *tests, PYTHONPATH=path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1").finish()
 
 
 @pytest.mark.parametrize(("head", "shard"), [("tied", True), ("lora", True), ("tagger", False)])
@@ -55,6 +55,12 @@ def test_each_trainer_resumes_the_other_one_s_checkpoint(head: str, shard: bool)
         found.append(outcome(build(second, head), resume_from_checkpoint="out/checkpoint-3"))
         assert_same(found[-1]["weights"], whole["weights"])
     assert_same(*found)
+
+
+def test_a_resume_loads_fused_experts() -> None:
+    whole = outcome(build(stock, "experts"))
+    resumed = outcome(build(ours, "experts"), resume_from_checkpoint="out/checkpoint-3")
+    assert_same(resumed["weights"], whole["weights"])
 
 
 def test_overrides_run_wherever_they_are_defined() -> None:

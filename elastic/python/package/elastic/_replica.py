@@ -17,6 +17,10 @@ class Replica(Script):
         super().__post_init__()
         self.sums = Sums([p.data for p in self.parameters] + self.isolation.buffers())
         self.shard: Tensor | None = None
+        for attributes in map(vars, self.model.modules()):
+            if "support_avx512bf16_for_cpu" in attributes:
+                # bitsandbytes would repack its weights, on those ranks that evaluate.
+                attributes["support_avx512bf16_for_cpu"] = False
         self.drop_gradients()
 
     def keys(self) -> dict[str, str]:

@@ -177,6 +177,9 @@ class Sharded(Script):
         """The model needs a mesh to run, so the first integrity check takes over from this."""
         reseed("probe")
         values = torch.randn(64, 64, device=self.device).to(self.weights[0][0].dtype)
+        if any(type(one).__name__ == "Muon" for one in self.updates.members):
+            # It orthogonalizes in bfloat16.
+            return digest([values @ values, values.bfloat16() @ values.bfloat16()])
         return digest((values @ values).softmax(1))
 
     @contextmanager

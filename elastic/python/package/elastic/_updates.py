@@ -79,8 +79,9 @@ def check_optimizer(optimizer: Optimizer) -> None:
         name = type(one).__name__
         if name not in OPTIMIZER_STATE or type(one) is not getattr(torch.optim, name, None):
             *others, last = OPTIMIZER_STATE
+            package = type(one).__module__.partition(".")[0]
             choices = f"{', '.join(others)} or {last}"
-            raise TypeError(f"shard=True needs {choices} of torch.optim, not {name}")
+            raise TypeError(f"shard=True needs {choices} of torch.optim, not {name} of {package}")
         if any(one.state.values()):
             raise ValueError(f"{name} has state already, which shard=True cannot take over")
         if one._optimizer_step_pre_hooks or one._optimizer_step_post_hooks:

@@ -105,6 +105,20 @@ def write(trainer: Any, save: Callable[[], None], step: int) -> None:
         save()
 
 
+def load_weights(trainer: Any, folder: str, stock: Callable[[], None]) -> None:
+    """The stock loader skips weights that `save_pretrained` has renamed, such as fused experts."""
+    model, warn = trainer.model, trainer._issue_warnings_after_load
+
+    def complete_load(result: Any) -> None:
+        if result.missing_keys and result.unexpected_keys and hasattr(model, "from_pretrained"):
+            model.load_state_dict(type(model).from_pretrained(folder).state_dict())
+        else:
+            warn(result)
+
+    with patched(trainer, _issue_warnings_after_load=complete_load):
+        stock()
+
+
 def find_best(setup: "Setup") -> None:
     """The stock trainer would keep the last weights if it cannot find the best ones."""
     model, state = setup.trainer.model, setup.trainer.state

@@ -92,7 +92,9 @@ class Setup:
             self.epoch_steps = -(-self.batches // self.micro_batches)
             self.has_stock_order = type(sampler_of(loader)).__name__ in STOCK_ORDER
             if not self.batches:
-                raise ValueError(f"the {len(loader.dataset)} samples of train_dataset give no batch")
+                raise ValueError(
+                    f"the {len(loader.dataset)} samples of train_dataset give no batch"
+                )
             if not self.is_legacy:
                 self.data = Sampled(loader, self.size, self.micro_batches, self.batches)
                 self.data.skipped = self.origin.step

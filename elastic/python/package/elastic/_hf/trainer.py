@@ -76,6 +76,13 @@ class Base(Stock):  # type: ignore[misc]
             super()._move_model_to_device(self.model, device())
         return stock(dataloader, *args, **kwargs)
 
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
+        load = partial(super()._load_from_checkpoint, resume_from_checkpoint, model)
+        checkpoints.load_weights(self, resume_from_checkpoint, load)
+
+    def _load_best_model(self) -> None:
+        checkpoints.load_weights(self, self.state.best_model_checkpoint, super()._load_best_model)
+
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         save = partial(super()._save_checkpoint, *args, **kwargs)
         self._training.save(save) if self._training else save()
