@@ -5,7 +5,10 @@
 //! round the ranks exchange their [`Status`] and all take the same [`Action`], so a new generation
 //! continues wherever the last one ended.
 
-use std::time::{Duration, Instant};
+use std::{
+    cmp::Reverse,
+    time::{Duration, Instant},
+};
 
 use actors::worker::TrainerError;
 use job::{Step, failure::FailureKind, report::SCRIPT_FAILED};
@@ -68,6 +71,8 @@ pub(crate) struct Body {
     pub(crate) saves: bool,
     /// The state was loaded, and the loop has yet to hear of it.
     loaded: bool,
+    /// The earlier bodies that this process has run. The one with the most is the main rank.
+    seniority: u64,
     /// This step's body has begun in this process.
     ran: bool,
     request: Option<Request>,
@@ -85,6 +90,7 @@ struct Status {
     request: Option<Request>,
     ran: bool,
     loaded: bool,
+    seniority: u64,
     gathers: u64,
     stops: bool,
     save: bool,
@@ -145,8 +151,14 @@ fn next_action(all: &[Status]) -> Action {
 impl Body {
     /// Forgets the last body, and returns the stage of a new step.
     pub(crate) fn reset(&mut self) -> Stage {
-        *self = Self { exists: self.exists, suspect: self.suspect.take(), ..Self::default() };
+        let (seniority, suspect) = (self.runs(), self.suspect.take());
+        *self = Self { exists: self.exists, seniority, suspect, ..Self::default() };
         if self.exists { Stage::Due } else { Stage::Done }
+    }
+
+    /// The bodies that this process has begun.
+    pub(crate) fn runs(&self) -> u64 {
+        self.seniority + u64::from(self.ran)
     }
 
     /// The stage of a copy of this rank's state.
@@ -179,12 +191,13 @@ impl ScriptTrainer {
     /// `None` if there is an exception to settle.
     fn body_status(&self) -> Option<Status> {
         let progress = self.failed.is_none().then(|| self.progress())?;
-        let Body { ran, loaded, gathers, .. } = self.body;
+        let Body { ran, loaded, seniority, gathers, .. } = self.body;
         Some(Status {
             stage: progress.body,
             request: self.body.request.clone(),
             ran,
             loaded,
+            seniority,
             gathers,
             stops: progress.stop.is_some(),
             save: progress.save,
@@ -211,12 +224,13 @@ impl ScriptTrainer {
                 if is_first && self.progress().step == Step(0) {
                     self.copy_initial_state(mesh, deadline)?;
                 }
-                let takes_part =
-                    |at: &usize| ranks.contains(at) || all[*at].ran && !all[*at].has_raised();
-                let index = match self.progress().body {
-                    Stage::Done => rank,
-                    _ => (0..rank).filter(takes_part).count(),
+                let is_done = self.progress().body == Stage::Done;
+                let takes_part = |at: &usize| {
+                    is_done || ranks.contains(at) || all[*at].ran && !all[*at].has_raised()
                 };
+                let order = |at: usize| (Reverse(all[at].seniority), at);
+                let index =
+                    (0..all.len()).filter(|at| takes_part(at) && order(*at) < order(rank)).count();
                 self.run_together(ranks.contains(&rank).then_some(Task::Body { index }), deadline)?;
             }
             Action::Export(to, tensors) => {

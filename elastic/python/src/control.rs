@@ -163,21 +163,25 @@ impl ScriptTrainer {
         Ok(all.into_iter().flatten().next().map(|report| report_of(self.rank, report)))
     }
 
-    /// Rank 0 runs `on_end` and the code after `fit`. The job is finished once it reports.
+    /// One rank runs `on_end` and the code after `fit`: rank 0, or the one that has seen most of
+    /// the script's loop. The job is finished once rank 0 reports.
     pub(crate) fn end_script(
         &mut self,
         report: FinalReport,
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<FinalReport> {
-        self.export(0, mesh, deadline)?;
-        if self.rank == 0 {
+        let mut all = gather(&(self.body.runs(), report), mesh, deadline)?;
+        let main = (0..all.len()).rev().max_by_key(|rank| all[*rank].0).unwrap_or(0);
+        let (_, report) = all.swap_remove(0);
+        self.export(main, mesh, deadline)?;
+        if self.rank == main {
             self.attempt(Task::OnEnd);
             // It may have changed the model, for example by merging adapters.
             (self.progress, self.modified) = (None, true);
         }
         self.settle(mesh, deadline)?;
-        if self.rank == 0 && self.control.checkpoint_folder.is_some() {
+        if self.rank == main && self.control.checkpoint_folder.is_some() {
             // It may take as long as it would under plain Python.
             if let Some(why) = self.replica.hand_over::<Option<String>>("failure", None)? {
                 self.await_commit(report.step);
@@ -185,6 +189,9 @@ impl ScriptTrainer {
                 return Err(self.fail_job(FailureKind::Script, why));
             }
             self.control.ended = Some(report.clone());
+        }
+        if main != 0 {
+            gather(&true, mesh, deadline)?;
         }
         Ok(report_of(self.rank, report))
     }

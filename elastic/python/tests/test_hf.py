@@ -49,6 +49,15 @@ def test_campaign_kills_in_a_step_and_an_evaluation(head: str) -> None:
     survives("forward-2", "predict-3", "save-8", head=head, dataloader_num_workers=1)
 
 
+def test_campaign_streams() -> None:
+    assert "Exception" not in survives("predict-3", streams=True)
+
+
+def test_campaign_a_stop_at_a_saved_step_does_not_stop_the_resumed_job() -> None:
+    for last in (3, 8):
+        assert f"ended at {last}" in job(1, "stop-3", resume=True).finish()
+
+
 def test_campaign_a_rollback_in_an_evaluation() -> None:
     output = survives("predict-4", flags="--elastic.peer_copies=off", eval_steps=2)
     assert re.search(" checkpoint +1 ", output), output

@@ -39,7 +39,7 @@ def test_campaign_the_oldest_transformers() -> None:
     from elastic._hf.allowed import OLDEST
 
     wanted = "transformers=={}.{}.0".format(*OLDEST)
-    packages = [wanted, "huggingface_hub<2", "tokenizers<0.23", "httpx", "httpcore"]
+    packages = [wanted, "huggingface_hub<2", "tokenizers<0.23", "kernels<0.11", "httpx", "httpcore"]
     Process(sys.executable, "-m", "pip", "install", "--no-deps", "-t", "old", *packages).finish()
     tests = ["-m", "pytest", "-p", "no:cacheprovider", "-k", "not campaign", __file__]
     path, version = str(Path("old").absolute()), "import transformers as t; print(t.__version__)"
@@ -61,6 +61,49 @@ def test_a_resume_loads_fused_experts() -> None:
     whole = outcome(build(stock, "experts"))
     resumed = outcome(build(ours, "experts"), resume_from_checkpoint="out/checkpoint-3")
     assert_same(resumed["weights"], whole["weights"])
+
+
+def test_a_curriculum_reaches_the_batches_despite_loader_workers() -> None:
+    class Collator(transformers.TrainerCallback):
+        length = 6
+
+        def on_epoch_end(self, *_: Any, **__: Any) -> None:
+            self.length -= 2
+
+        def __call__(self, rows: list[Any]) -> Any:
+            return {key: torch.tensor([row[key][: self.length] for row in rows]) for key in rows[0]}
+
+    found = []
+    for wrap in (ours, stock):
+        trainer = build(wrap, "causal", collator := Collator(), dataloader_num_workers=1)
+        trainer.data_collator = collator
+        found.append(outcome(trainer))
+    assert_same(*found)
+
+
+def test_each_experiment_has_its_own_fingerprint() -> None:
+    from elastic._hf.setup import Setup
+    from elastic._identity import identity
+
+    def fingerprint(change: Any = bool, **arguments: Any) -> str:
+        change(trainer := build(ours, "lora", **arguments))
+        script = Setup(trainer, trainer._options, None).script
+        return identity(script, None)["job.script_fingerprint"]
+
+    def schedule(rate: float, trainer: Any) -> None:
+        optimizer = trainer.create_optimizer()
+        trainer.lr_scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda at: rate**at)
+
+    found = [
+        fingerprint(),
+        fingerprint(output_dir="other"),
+        fingerprint(lr_scheduler_type="cosine"),
+        fingerprint(partial(schedule, 0.9)),
+        fingerprint(partial(schedule, 0.8)),
+        fingerprint(lambda of: setattr(of.model.peft_config["default"], "lora_alpha", 1)),
+        fingerprint(lambda of: of.model.lm_head.weight.mul_(1.01)),
+    ]
+    assert len(set(found)) == len(found) and fingerprint(logging_steps=2) == found[0]
 
 
 def test_overrides_run_wherever_they_are_defined() -> None:

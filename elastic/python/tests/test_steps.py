@@ -3,6 +3,7 @@
 import difflib
 import re
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from harness import EXAMPLES, SCRIPTS, Process, chaos, run, weights
 from torch import nn
 
 LOOP = SCRIPTS / "own_loop.py"
+SHORT = "--elastic.step_timeout_s=4 --elastic.failure_budget_ms=2000"
 DATA = torch.linspace(-1, 1, 32).view(8, 4)
 
 
@@ -54,6 +56,10 @@ def test_results_are_plain_data() -> None:
         torch.testing.assert_close(step.map(lambda value: value, values), values)
         with pytest.raises(TypeError, match="a PosixPath cannot be sent"):
             step.once(Path)
+    for value in (Counter("a"), torch.zeros(1 << 22)):
+        with pytest.raises((TypeError, ValueError), match="step.state"):
+            for step in start(steps=1)[1]:
+                step.state["value"] = value
 
 
 @pytest.mark.parametrize(
@@ -61,6 +67,7 @@ def test_results_are_plain_data() -> None:
     [
         (lambda model: model[0].weight.norm(), "weights exist only while"),
         (lambda model: model.state_dict()["0.weight"][1].data.mul_(2), "read-only"),
+        (lambda model: torch.save(model[0].weight.detach(), "a.pt"), "no values to save"),
         (lambda model: model(DATA).sum().backward(), "cannot call backward"),
     ],
 )
@@ -81,6 +88,7 @@ def survives(kind: str, nodes: int, flags: list[str], *faults: str) -> str:
     for step in range(1, 8):
         saved = [torch.load(f"{folder}/{step}.pt") for folder in ("quiet", "stormy")]
         torch.testing.assert_close(saved[0], saved[1], rtol=0, atol=0)
+        assert saved[1][1]["state"][0]["step"] == step
     for sample in Path("stormy").glob("*.txt"):
         assert sample.read_text() == Path("quiet", sample.name).read_text()
     return output
@@ -99,7 +107,7 @@ def test_a_sharded_body_continues_through_kills_and_joins() -> None:
         ("sharded", 3, "--min-nodes=3", "raise-map-1 kill-start-2 kill-main-4 kill-once-7"),
         ("sharded", 2, "--min-nodes=2 --elastic.peer_copies=off", "kill-map-5"),
         ("replicated", 1, "--checkpoint.interval=2", "kill-once-5"),
-        ("sharded", 2, "--min-nodes=2 --elastic.step_timeout_s=3", "work-once-2 hang-once-4"),
+        ("sharded", 2, f"--min-nodes=2 {SHORT}", "work-once-2 hang-once-4"),
     ],
     ids=["replicated", "three", "rollback", "alone", "slow"],
 )

@@ -8,7 +8,6 @@ import os
 import shlex
 import sys
 import threading
-import time
 import traceback
 import weakref
 from dataclasses import dataclass, field
@@ -64,7 +63,6 @@ class Launch:
     source: bytes = b""
     home: str = field(default_factory=os.getcwd)
     stored: Stored | None = None
-    started: float = field(default_factory=time.time)
     # Set once training has begun.
     replica: Any = None
     # What ended the script.

@@ -16,8 +16,9 @@ from _elastic.native import OPTIMIZER_STATE
 from ._loop import Pause
 from ._optimizers import members
 from ._passes import ABSENT, tensors_in
+from ._patching import patched
 from ._sources import move_buffers
-from ._units import ALIGNMENT, Weight
+from ._units import ALIGNMENT, HOLES, Weight
 
 if TYPE_CHECKING:
     from ._sharded import Sharded
@@ -29,12 +30,12 @@ FROZEN, FIRST_SLOT = 1, 2
 class Guard(TorchDispatchMode):
     """Raises where the script would compute with absent weights, or change a copy of them."""
 
-    def __init__(self, holes: set[int]) -> None:
+    def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.holes, self.copies = holes, set[int]()
+        self.copies = set[int]()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if not func.is_view and self.holes & storages((args, kwargs)):
+        if not func.is_view and HOLES & storages((args, kwargs)):
             raise RuntimeError(ABSENT)
         if func._schema.is_mutable and self.copies & storages((kwargs or {}).get("out", args[:1])):
             raise RuntimeError(
@@ -57,7 +58,8 @@ class Access:
     def __init__(self, owner: "Sharded") -> None:
         self.owner, self.passes = owner, owner.passes
         self.weights = {w.parameter: w for unit in owner.units for w in unit.weights}
-        self.guard = Guard({weight.hole.data_ptr() for weight in self.weights.values()})
+        self.guard = Guard()
+        self.is_serving = False
         inner = {module for unit in owner.units[1:] for module in unit.module.modules()}
         self.outer = [module for module in owner.model.modules() if module not in inner]
         # Whole tensors on the CPU, by part and weight.
@@ -72,14 +74,23 @@ class Access:
             calls.append(ExitStack())
             calls[-1].enter_context(self.forward_pass())
 
+        def before_state_dict(_: object) -> None:
+            calls.append(ExitStack())
+            if not self.is_serving:
+                calls[-1].enter_context(self.optimizer_state())
+
+        def after(*_: object) -> None:
+            calls.pop().close()
+
         self.reshard()
         self.passes.recover = lambda: self.request(Pause())
         with ExitStack() as hooks, self.guard:
             for module in self.outer:
                 hooks.enter_context(module.register_forward_pre_hook(before, prepend=True))
-                hooks.enter_context(
-                    module.register_forward_hook(lambda *_: calls.pop().close(), always_call=True)
-                )
+                hooks.enter_context(module.register_forward_hook(after, always_call=True))
+            for optimizer in members(self.owner.state.optimizer):
+                hooks.enter_context(optimizer.register_state_dict_pre_hook(before_state_dict))
+                hooks.enter_context(optimizer.register_state_dict_post_hook(after))
             try:
                 yield
             finally:
@@ -100,7 +111,7 @@ class Access:
 
     @contextmanager
     def serving(self) -> Iterator[None]:
-        with _disable_current_modes():
+        with _disable_current_modes(), patched(self, is_serving=True):
             yield
         # A new generation has freed all units.
         if self.passes.is_running:
@@ -158,24 +169,30 @@ class Access:
                         yield one, name, (FIRST_SLOT + slot, weight)
 
     @contextmanager
-    def whole_model(self, wanted: Callable[[Weight], bool], optimizer: bool) -> Iterator[None]:
-        if self.passes.is_running:
-            raise RuntimeError("whole_model cannot begin inside step.map or a forward pass")
-        counts, is_outermost = self.owner.updates.counts, bool(self.passes.handles)
-        slots = [slot for slot in self.slots() if optimizer and counts[slot[2][1].index]]
-        keys = [key_of(weight) for weight in self.weights.values() if wanted(weight)]
-        self.gather(keys + [key for _, _, key in slots])
-        self.unshard({key[1]: self.copies[key] for key in keys})
+    def optimizer_state(self) -> Iterator[None]:
+        counts = self.owner.updates.counts
+        slots = [slot for slot in self.slots() if counts[slot[2][1].index]]
+        self.gather(key for _, _, key in slots)
         for one, name, key in slots:
             state = one.state[key[1].parameter]
             state[name] = self.copies[key]
             if "betas" in one.defaults:
                 state["step"] = torch.tensor(float(counts[key[1].index]))
+        yield
+        self.owner.state.optimizer.state.clear()
+
+    @contextmanager
+    def whole_model(self, wanted: Callable[[Weight], bool]) -> Iterator[None]:
+        if self.passes.is_running:
+            raise RuntimeError("whole_model cannot begin inside step.map or a forward pass")
+        keys = [key_of(weight) for weight in self.weights.values() if wanted(weight)]
+        self.gather(keys)
+        is_outermost = bool(self.passes.handles)
+        self.unshard({key[1]: self.copies[key] for key in keys})
         try:
             yield
         finally:
             if is_outermost:
-                self.owner.state.optimizer.state.clear()
                 self.reshard()
 
     def unshard(self, values: dict[Weight, Tensor]) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ._process import order_seed, reseed
+from ._process import order_seed, reseed, warn
 from ._tensors import digest
 from ._workers import Workers
 
@@ -105,6 +105,13 @@ class Batches:
             key for key in keys if key not in self.loading and key not in self.held
         )
         self.refill()
+
+    def bypass_workers(self) -> None:
+        """Their copies of the dataset or the collator are outdated."""
+        if self.num_workers:
+            warn("the dataset or the collator has changed, so loader workers are no longer used")
+        self.num_workers = 0
+        self.loading.clear()
 
     def refill(self) -> None:
         while self.upcoming and len(self.loading) < PREFETCH_FACTOR * self.num_workers:

@@ -27,7 +27,7 @@ def identity(script: Script, stored: Stored | None) -> dict[str, str]:
     tensors: list[object] = [entry for entry in script.state.export()[1] if entry.in_model]
     tensors += [outline] if (outline := script.outline()) else []
     optimizer = "-".join(type(one).__name__ for one in members(script.state.optimizer))
-    facts = script.facts or schedule_of(script)
+    facts = (script.facts or schedule_of(script)) | settings_of(model)
     weights = sketch(script.initial_weights())
     known = float(stored.facts.get("initial_weights", "nan")) if stored else math.nan
     facts = facts | {"initial_weights": known if abs(weights - known) < TOLERANCE else weights}
@@ -49,6 +49,21 @@ def sketch(weights: Iterable[torch.Tensor]) -> float:
         factors = (torch.arange(len(values), device="cpu").double().square() + index).cos()
         total += float(values @ factors / (1 + values.norm()))
     return round(total, 7)
+
+
+def dropout_rates(model: torch.nn.Module) -> list[float]:
+    named = (pair for module in model.modules() for pair in vars(module).items())
+    rates = (value for name, value in named if name == "p" or "drop" in name)
+    return sorted({rate for rate in rates if isinstance(rate, float) and rate > 0})
+
+
+def settings_of(model: torch.nn.Module) -> dict[str, object]:
+    """What sweeps often vary, and the weights do not show."""
+    adapters = getattr(model, "peft_config", {}).values()
+    facts = {"dropout": dropout_rates(model)}
+    for name in ("lora_alpha", "use_rslora"):
+        facts[name] = [value for one in adapters if (value := getattr(one, name, None))]
+    return {name: values for name, values in facts.items() if values}
 
 
 def schedule_of(script: Script) -> dict[str, object]:

@@ -16,8 +16,8 @@ from _elastic import files, launch, native
 from . import _callbacks
 from ._attributes import Attributes
 from ._callbacks import StepInfo
-from ._process import reseed
-from ._wire import decode, decode_all, encode
+from ._process import reseed, warn
+from ._wire import decode, decode_all, describe, encode, rebuild
 
 if TYPE_CHECKING:
     from ._script import Raised, Script
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 # Ranks exchange the results of `distribute` after this many seconds or bytes.
 ROUND_SECONDS = 2.0
 ROUND_BYTES = 16 << 20
+# `step.state` is part of the header of each state transfer.
+MAX_STATE_BYTES = 8 << 20
 
 
 class Turn(NamedTuple):
@@ -120,7 +122,11 @@ class Loop:
         self.attributes.record()
         self.script.drop_gradients()
         self.script.trainable.check()
-        encode(self.user_state)
+        if (size := len(encode(self.user_state, is_exact=True))) > MAX_STATE_BYTES:
+            raise ValueError(
+                f"step.state has {size:,} bytes, and the limit is {MAX_STATE_BYTES:,}: keep large "
+                "tensors in an object of state="
+            )
         if launch.current and self.rank == 0:
             # Another process may be the main one next, and this one may never exit normally.
             self.logs = files.writable() if self.logs is None else self.logs
@@ -163,10 +169,10 @@ class Loop:
             self.set_rank(rank)
 
     def gather(self, purpose: str, value: object = None) -> dict[bytes, Any]:
-        """The values of the ranks that are in the body, by their `id` and in rank order."""
+        """The values of the ranks that are in the body, by their `id` and the main rank's first."""
         if self.is_alone:
             return {self.id: value}
-        own = encode((self.id, purpose, value))
+        own = encode((self.rank, self.id, purpose, value))
         if len(own) > native.GATHER_LIMIT:
             raise ValueError(
                 f"{purpose} gave a result of {len(own):,} bytes, and the limit is "
@@ -174,37 +180,52 @@ class Loop:
             )
         self.request(Pause(value=own))
         everyone, self.gathered = decode_all(self.gathered), b""
-        if others := {theirs for _, theirs, _ in everyone} - {purpose}:
+        if others := {theirs for _, _, theirs, _ in everyone} - {purpose}:
             raise RuntimeError(
                 f"one rank is in {purpose} and another in {min(others)}: all ranks must make "
                 "these calls in the same order, so move them out of code for the main rank"
             )
-        return {sender: value for sender, _, value in everyone}
+        return {sender: value for _, sender, _, value in sorted(everyone)}
 
     def distribute(self, purpose: str, compute: Callable[[int], Any], count: int) -> Iterator[Any]:
-        """Yields `compute(index)` for each index. Other ranks take over from one that fails."""
+        """Yields `compute(index)` for each index.
+
+        Other ranks take over from one that dies, and other nodes from one that raises. If a second
+        node raises, or there is none, all ranks do.
+        """
         self.calls += 1
         label, results, first = (self.info.step, "loop", self.calls), dict[int, bytes](), 0
-        members = list(self.gather(purpose))
+        nodes = self.gather(purpose, str(self.script.folder))
+        members, failed, error = list(nodes), dict[str | None, Any](), None
         while first < count:
+            members = [member for member in members if nodes.get(member) not in failed]
+            if len(failed) > 1 or not members:
+                raise error or rebuild(*failed.popitem()[1])
             missing = [index for index in range(first, count) if index not in results]
             share = missing[members.index(self.id) :: len(members)] if self.id in members else []
             own, size, deadline = {}, 0, time.monotonic() + ROUND_SECONDS
             for index in share:
                 reseed(*label, index)
-                with self.alone():
-                    own[index] = encode(compute(index))
+                try:
+                    with self.alone():
+                        own[index] = encode(compute(index))
+                except Exception as raised:
+                    error = raised
+                    break
                 size += len(own[index])
                 if size > ROUND_BYTES or time.monotonic() > deadline:
                     break
-            shares = self.gather(purpose, own)
+            shares = self.gather(f"the results of {purpose}", (own, error and describe(error)))
             members = list(shares)
-            for part in shares.values():
+            for member, (part, failure) in shares.items():
                 results |= part
+                failed |= {nodes.get(member): failure} if failure else {}
             while first in results:
                 reseed(*label, first, "result")
                 yield decode(results.pop(first))
                 first += 1
+        if error:
+            warn(f"another node took over {purpose} after {launch.summarize(error)}")
 
     def once(self, purpose: str, function: Callable[[], Any]) -> Any:
         def compute(_: int) -> Any:

@@ -16,7 +16,7 @@ from ._callbacks import stop
 from ._checks import check_is_only_call, check_replica
 from ._identity import identity
 from ._loop import Turn
-from ._process import require_determinism, reseed, setting
+from ._process import require_determinism, reseed, setting, warn
 from ._script import Script
 
 
@@ -87,6 +87,9 @@ def is_break() -> bool:
     frame = sys._getframe(1)
     while frame.f_back and frame.f_code.co_flags & inspect.CO_GENERATOR:
         frame = frame.f_back
-        if dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER"):
+        instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+        if instruction in ("POP_TOP", "POP_ITER"):
             return True
+        if instruction == "FOR_ITER":
+            warn("training is unfinished: end the loop with `break`, not with zip() or islice()")
     return False

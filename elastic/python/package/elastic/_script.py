@@ -111,9 +111,7 @@ class Script:
         """Surrounds Rust's calls while the loop body waits."""
         return nullcontext()
 
-    def whole_model(
-        self, wanted: Callable[[Weight], bool] = bool, optimizer: bool = False
-    ) -> AbstractContextManager[None]:
+    def whole_model(self, wanted: Callable[[Weight], bool] = bool) -> AbstractContextManager[None]:
         return nullcontext()
 
     @contextmanager

@@ -163,10 +163,8 @@ class Sharded(Script):
     def serving(self) -> AbstractContextManager[None]:
         return self.access.serving()
 
-    def whole_model(
-        self, wanted: Callable[[Weight], bool] = bool, optimizer: bool = False
-    ) -> AbstractContextManager[None]:
-        return self.access.whole_model(wanted, optimizer)
+    def whole_model(self, wanted: Callable[[Weight], bool] = bool) -> AbstractContextManager[None]:
+        return self.access.whole_model(wanted)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:

@@ -39,7 +39,6 @@ class Snapshot(NamedTuple):
 
     trees: dict[str, Any]
     groups: list[dict[str, Any]]
-    has_optimizer_state: bool
     versions: list[tuple[str, Tensor, int]]
 
 
@@ -109,7 +108,7 @@ class State:
             copy.deepcopy({key: value for key, value in group.items() if key != "params"})
             for group in self.optimizer.param_groups
         ]
-        return Snapshot(trees, groups, bool(self.optimizer.state), versions)
+        return Snapshot(trees, groups, versions)
 
     def pin(self) -> None:
         self.pinned = self.snapshot()
@@ -134,8 +133,6 @@ class State:
         if self.pinned:
             groups = zip(trees["optimizer"]["param_groups"], self.pinned.groups, strict=False)
             trees["optimizer"]["param_groups"] = [now | before for now, before in groups]
-            if not self.pinned.has_optimizer_state:
-                trees["optimizer"]["state"] = {}
         by_index = trees["optimizer"]["state"]
         trees["optimizer"]["state"] = {self.names[i]: state for i, state in by_index.items()}
         self.tensors = {}

@@ -89,20 +89,20 @@ class Step(StepInfo):
         result: Result = self._current().once("step.once", function)
         return result
 
-    def whole_model(self, optimizer: bool = False) -> AbstractContextManager[None]:
+    def whole_model(self) -> AbstractContextManager[None]:
         """Gives this rank all weights of a sharded model, on the CPU and read-only.
 
-        The other ranks need not call it. With `optimizer`, it gathers the optimizer's state too.
+        The other ranks need not call it.
         """
-        return self._current().script.whole_model(optimizer=optimizer)
+        return self._current().script.whole_model()
 
     def save(self) -> None:
-        """Asks for a checkpoint of the job at this step."""
+        """Asks for a checkpoint of the job at this step. Step 0 needs none."""
         loop = self._current()
         loop.outcome = loop.outcome._replace(save=True)
 
     def log_validation(self, loss: float | torch.Tensor) -> None:
-        """Reports this step's validation loss to the job's metrics, if it is finite."""
+        """Reports this step's validation loss to the job's metrics, if finite and after step 0."""
         loop = self._current()
         if math.isfinite(loss):
             loop.outcome = loop.outcome._replace(validation=float(loss))

@@ -2,6 +2,7 @@
 
 import io
 import pickle
+import sys
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
@@ -12,15 +13,24 @@ PLAIN = (type(None), bool, int, float, str, bytes, list, tuple, dict, set, froze
 
 
 class Encoder(pickle.Pickler):
+    is_exact = False
+
     def persistent_id(self, value: Any) -> object:
         if type(value) in PLAIN:
             return None
+        if self.is_exact and (
+            isinstance(value, Mapping | tuple) or getattr(value, "is_cuda", False)
+        ):
+            raise TypeError(
+                f"step.state cannot restore this {type(value).__name__} as it is: use plain dicts "
+                "and tuples, and tensors on the CPU"
+            )
         if isinstance(value, torch.Tensor):
             flat = torch.empty(value.numel(), dtype=value.dtype, device="cpu")
             data = flat.copy_(value.detach().reshape(-1)).view(torch.uint8).numpy().tobytes()
             return "tensor", str(value.dtype).removeprefix("torch."), tuple(value.shape), data
         if isinstance(value, np.generic):
-            return "plain", value.item()
+            return "scalar", value.dtype.str, (), value.item()
         if isinstance(value, np.ndarray) and not value.dtype.hasobject:
             return "array", value.dtype.str, value.shape, value.tobytes()
         if isinstance(value, Mapping | tuple):
@@ -36,6 +46,8 @@ class Decoder(pickle.Unpickler):
         if encoded[0] == "plain":
             return encoded[1]
         kind, dtype, shape, data = encoded
+        if kind == "scalar":
+            return np.dtype(dtype).type(data)
         if kind == "array":
             return np.frombuffer(bytearray(data), dtype).reshape(shape)
         if not data:
@@ -46,15 +58,33 @@ class Decoder(pickle.Unpickler):
         raise pickle.UnpicklingError(f"{module}.{name} is not plain data")
 
 
-def encode(value: object) -> bytes:
+def encode(value: object, is_exact: bool = False) -> bytes:
+    """Unless `is_exact`, subclasses of dict and tuple lose their type."""
     file = io.BytesIO()
-    Encoder(file, 5).dump(value)
+    encoder = Encoder(file, 5)
+    encoder.is_exact = is_exact
+    encoder.dump(value)
     return file.getvalue()
 
 
 def decode(data: bytes) -> Any:
     """Tensors arrive on the CPU."""
     return Decoder(io.BytesIO(data)).load()
+
+
+def describe(error: Exception) -> tuple[str, str, str]:
+    return type(error).__module__, type(error).__name__, str(error)
+
+
+def rebuild(module: str, name: str, message: str) -> Exception:
+    """Another rank's exception, so that the same `except` clause catches it."""
+    kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    if not (isinstance(kind, type) and issubclass(kind, Exception)):
+        return RuntimeError(f"{name}: {message}")
+    # Its own constructor and `__str__` may need more than the message.
+    plain = {"__init__": Exception.__init__, "__str__": Exception.__str__, "__module__": module}
+    error: Exception = type(name, (kind,), plain)(message)
+    return error
 
 
 def decode_all(data: bytes) -> list[Any]:

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -35,7 +36,7 @@ def reach(place: str) -> None:
                 raise OSError("no answer")
             if fault.startswith("kill"):
                 os.kill(os.getpid(), signal.SIGKILL)
-            until = time.monotonic() + 45
+            until = time.monotonic() + 50
             while fault.startswith("work") and time.monotonic() < until:
                 (folder / "work").write_text("a large file")
                 time.sleep(0.5)
@@ -52,7 +53,7 @@ def evaluate(batch: Tensor) -> Tensor:
 
 
 def save() -> None:
-    with step.whole_model(optimizer=True):
+    with step.whole_model():
         reach("once")
         torch.save([model.state_dict(), optimizer.state_dict()], folder / f"{step.step}.pt")
 
@@ -69,6 +70,8 @@ for step in elastic.steps(model, optimizer, data, loss, steps=9, state={"a": ave
     step.once(save)
     average.bias.add_(mean)
     if step.step == 3:
+        with suppress(FileNotFoundError):
+            step.once(Path("absent").read_text)
         step.save()
     if not step.is_main:
         reach("other")

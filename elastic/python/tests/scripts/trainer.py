@@ -20,15 +20,15 @@ import differential  # noqa: E402
 
 head, changes, faults = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3:]
 resume, scale = changes.pop("resume", None), changes.pop("scale", 1)
-devices = changes.pop("devices", 1)
+devices, streams = changes.pop("devices", 1), changes.pop("streams", False)
 
 
 def is_due(event: str) -> bool:
     fault = f"{event}-{trainer.state.global_step}"
     if fault not in faults or not trainer.is_world_process_zero() or Path(fault).exists():
         return False
-    Path(fault).touch()
     if event != "stop":
+        Path(fault).touch()
         os.kill(os.getpid(), signal.SIGKILL)
     return True
 
@@ -62,6 +62,11 @@ if head == "qlora":
 wrap = (lambda kind: kind) if "LOCAL_RANK" in os.environ else partial(elastic.hf, devices=devices)
 settings = {"gradient_accumulation_steps": 2, "max_steps": 8, "disable_tqdm": False} | changes
 trainer = differential.build(wrap, head, Steers, transformers.EarlyStoppingCallback(9), **settings)
+if streams:
+    from datasets import Dataset
+
+    for name in ("train_dataset", "eval_dataset"):
+        setattr(trainer, name, Dataset.from_list(getattr(trainer, name)).to_iterable_dataset(2))
 next(trainer.model.parameters()).data[0] *= scale
 trainer._save_rng_state = lambda _: is_due("save")
 trainer.model.register_forward_pre_hook(lambda *_: is_due("forward") or None)

@@ -34,12 +34,12 @@ ARGUMENTS = """
     restore_callback_states_from_checkpoint use_cpu dataloader_drop_last dataloader_num_workers
     dataloader_persistent_workers dataloader_pin_memory remove_unused_columns label_names
     train_sampling_strategy length_column_name skip_memory_metrics do_train do_eval do_predict
-    resume_from_checkpoint local_rank
+    resume_from_checkpoint local_rank fsdp_config
 """.split()
 # They tune machinery that elastic replaces, and get a warning.
 WITHOUT_EFFECT = """
     ddp_find_unused_parameters ddp_bucket_cap_mb ddp_broadcast_buffers ddp_static_graph ddp_backend
-    ddp_timeout fsdp_config accelerator_config log_on_each_node log_level_replica save_on_each_node
+    ddp_timeout accelerator_config log_on_each_node log_level_replica save_on_each_node
     enable_jit_checkpoint dataloader_prefetch_factor dataloader_multiprocessing_context
     dataloader_in_order
 """.split()

@@ -10,8 +10,9 @@ from torch.distributed.checkpoint.state_dict_loader import load
 
 from _elastic import launch
 
+from .._patching import patched
+from .._process import warn
 from .._units import Weight
-from .patching import patched
 
 if TYPE_CHECKING:
     from .setup import Setup
@@ -46,17 +47,19 @@ def find_origin(resume: Any, output_dir: str) -> Origin:
     folders = complete(output_dir)
     folder = (folders[-1] if folders else None) if resume is True else resume and Path(resume)
     if run and stored:
-        # The job may have saved since this script looked for the last folder.
-        older = [one for one in folders if (one / STATE).stat().st_mtime < run.started]
-        is_superseded = folder and folder.resolve() in [one.resolve() for one in older[:-1]]
-        is_own = folder and (folder / POINTER).exists() and folder.parent.samefile(output_dir)
-        if (is_own and not is_superseded) or str(folder) == known.folder:
+        is_inside = folder and folder.resolve().parent == Path(output_dir).resolve()
+        if str(folder) == known.folder or (stored.has_trained and not folder):
             return known
-        if stored.has_trained and (not folder or resume is True):
+        if folder and is_inside and (stored.has_trained or (folder / POINTER).exists()):
+            # A node that joins later repeats a command line that has become outdated.
+            if folder.name not in [last.name for last in folders[-1:]]:
+                warn(
+                    f"the job resumes from its last checkpoint: to go back to {folder}, add --fresh"
+                )
             return known
         if stored.has_trained:
             raise ValueError(
-                f"resume_from_checkpoint={str(folder)!r} is not the last checkpoint of the job in "
+                f"resume_from_checkpoint={str(folder)!r} is not a checkpoint of the job in "
                 f"{run['job.dump_folder']}: pass True to continue that job, or add --fresh to "
                 "start a new one from this folder"
             )
@@ -107,13 +110,13 @@ def write(trainer: Any, save: Callable[[], None], step: int) -> None:
 
 def load_weights(trainer: Any, folder: str, stock: Callable[[], None]) -> None:
     """The stock loader skips weights that `save_pretrained` has renamed, such as fused experts."""
-    model, warn = trainer.model, trainer._issue_warnings_after_load
+    model, report = trainer.model, trainer._issue_warnings_after_load
 
     def complete_load(result: Any) -> None:
         if result.missing_keys and result.unexpected_keys and hasattr(model, "from_pretrained"):
             model.load_state_dict(type(model).from_pretrained(folder).state_dict())
         else:
-            warn(result)
+            report(result)
 
     with patched(trainer, _issue_warnings_after_load=complete_load):
         stock()

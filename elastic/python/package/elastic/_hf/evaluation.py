@@ -8,9 +8,10 @@ import torch
 from transformers.trainer_pt_utils import find_batch_size
 
 from .._data import fetch, to_device
+from .._loop import Pause
+from .._patching import patched
 from .._process import device
 from .data import is_indexed, list_batches
-from .patching import patched
 from .step import add_trl_metrics, trl_metrics
 
 if TYPE_CHECKING:
@@ -61,6 +62,9 @@ def run(
         prediction_loss_only = trainer.args.prediction_loss_only
 
     def predict(model: Any, inputs: Any, *_: object, **__: object) -> Any:
+        if not is_indexed(loader):
+            # A stop or a recovery need not wait for the end of the stream.
+            training.loop.request(Pause())
         with training.script.evaluating():
             return prediction_step(model, inputs, prediction_loss_only, ignore_keys=ignore_keys)
 

@@ -9,6 +9,7 @@ import torch
 from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
+from .._process import warn
 from .._wire import decode, encode
 from .data import Sampled
 from .step import TrainingStep
@@ -24,6 +25,8 @@ NOT_SAVED = """
 """.split()
 # Entries of `log_history` that are compressed together, once.
 CHUNK = 128
+# They are part of the header of each state transfer.
+MAX_HISTORY_BYTES = 24 << 20
 
 
 def encode_logs(entries: list[dict[str, Any]]) -> bytes:
@@ -106,6 +109,12 @@ class Progress:
         self.started, self.chunks = time.time() - values["seconds"], list(state_dict["chunks"])
         parts = [*map(zlib.decompress, self.chunks), state_dict["logs"]]
         trainer.state.log_history[:] = [entry for part in parts for entry in decode(part)]
+
+    def trim_history(self) -> None:
+        if sum(map(len, self.chunks)) > MAX_HISTORY_BYTES:
+            count = len(self.chunks) // 4 + 1
+            del self.chunks[:count], self.trainer.state.log_history[: count * CHUNK]
+            warn(f"log_history is too large to save, and loses its first {count * CHUNK} entries")
 
     def reset_loss(self) -> None:
         """The logs and `train_loss` cover the steps from here on."""

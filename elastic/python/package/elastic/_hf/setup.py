@@ -13,21 +13,23 @@ from transformers import TrainingArguments
 
 from _elastic import launch, native
 
+from .._identity import dropout_rates, schedule_of
 from .._job import Job, overridden
+from .._patching import patched
 from .._process import derive_seed, device, setting, warn
 from .._sharded import find_units
 from .._streams import Stream
 from . import allowed
 from .checkpoints import find_origin
 from .data import STOCK_ORDER, Sampled, is_indexed, sampler_of
-from .patching import patched
 from .progress import Progress
 from .step import TrainingStep
 
 # Arguments that change the result, and that the optimizer's state and the job's keys do not show.
 EXPERIMENT = """
     lr_scheduler_type lr_scheduler_kwargs warmup_steps optim label_smoothing_factor
-    neftune_noise_alpha train_sampling_strategy bf16
+    neftune_noise_alpha train_sampling_strategy bf16 loss_type max_length truncation_mode
+    completion_only_loss assistant_only_loss use_weighting f_divergence_type
 """.split()
 # Above this, gathering a sharded optimizer for each `checkpoint-N` would stall the job too long.
 MAX_PARAMETERS_WITH_OPTIMIZER = 10**9
@@ -225,7 +227,10 @@ class Setup:
     def further_keys(self) -> Iterator[tuple[str, object]]:
         if self.interval("eval"):
             yield from [("validation.enable", True), ("validation.freq", self.interval("eval"))]
-        if self.interval("save") and not self.origin.step:
+        if self.origin.step:
+            # `save_total_limit` may delete the origin.
+            yield "checkpoint.enable_first_step_checkpoint", True
+        elif self.interval("save"):
             yield "checkpoint.interval", self.interval("save")
         if self.is_legacy and self.args.load_best_model_at_end:
             yield "checkpoint.keep_latest_k", 0
@@ -240,12 +245,14 @@ class Setup:
         if self.resume and self.stored:
             # As with the stock trainer, a run that asks to resume may be longer.
             facts["max_steps"] = self.stored.facts.get("max_steps", self.planned)
+        if not self.trainer._created_lr_scheduler:
+            facts |= schedule_of(self.script)
         if self.origin.folder:
             facts |= {"resumed_from": self.origin.folder, "resumed_step": self.origin.step}
         for name, value in allowed.changed(self.args).items():
             is_own = name not in TrainingArguments.__dataclass_fields__
             # A subclass's other arguments may be paths or process counts.
-            if name in EXPERIMENT or (is_own and (type(value) is float or name == "loss_type")):
+            if name in EXPERIMENT or (is_own and type(value) is float):
                 facts[name] = value
         return facts
 
@@ -263,7 +270,7 @@ class Setup:
         if devices > 1 and self.batches and not args.dataloader_drop_last:
             if len(self.loader.dataset) % (devices * self.size):
                 found.append("an epoch's last step is not padded with repeated samples")
-        if args.neftune_noise_alpha or any(map(has_dropout, model.modules())):
+        if args.neftune_noise_alpha or dropout_rates(model):
             found.append("dropout and noise draw other random numbers")
         if self.shard and self.dtype == torch.bfloat16:
             found.append("all weights are cast to bfloat16 for compute, and updated in float32")
@@ -283,11 +290,6 @@ class Length:
 
     def __len__(self) -> int:
         return self.batches
-
-
-def has_dropout(module: nn.Module) -> bool:
-    rates = (v for k, v in vars(module).items() if k == "p" or "drop" in k)
-    return any(isinstance(rate, float) and rate > 0 for rate in rates)
 
 
 def check_fits(model: nn.Module, why: str) -> None:

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .._patching import patched
 from .._process import device
 from .._script import Accumulating
-from .patching import patched
 
 
 @contextmanager

@@ -8,9 +8,9 @@ import torch
 import transformers
 from torch import nn
 
+from .._patching import patched
 from .._process import device
 from . import checkpoints, evaluation
-from .patching import patched
 from .setup import Options, Setup
 from .training import Training
 
@@ -34,6 +34,8 @@ class Base(Stock):  # type: ignore[misc]
         settings: Any = vars(self.args)
         settings.update(_setup_devices=device(), _n_gpu=int(device().type == "cuda"))
         self.accelerator.state.device = device()
+        # There is no process group through which the main rank could send a stream's batches.
+        self.accelerator.dataloader_config.dispatch_batches = False
         if device().type == "cuda":
             torch.cuda.set_device(device())
 
@@ -95,11 +97,8 @@ class Base(Stock):  # type: ignore[misc]
                 super()._save(*args, **kwargs)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        if self._training is None:
+        if self._training is None or self._training.setup.saves_optimizer:
             super()._save_optimizer_and_scheduler(output_dir)
-        elif self._training.setup.saves_optimizer:
-            with self._training.script.whole_model(lambda _: False, optimizer=True):
-                super()._save_optimizer_and_scheduler(output_dir)
         else:
             torch.save(self.lr_scheduler.state_dict(), f"{output_dir}/scheduler.pt")
 

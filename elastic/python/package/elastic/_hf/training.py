@@ -6,16 +6,18 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
+from .._attributes import SCALARS
 from .._callbacks import stop
+from .._data import Batches
 from .._isolation import restore
 from .._loop import Abandoned, Turn
-from .._process import reseed, warn
+from .._patching import patched
+from .._process import reseed, setting, warn
 from .._run import train
 from .._streams import Streams
 from .._wire import decode
 from . import allowed, checkpoints
 from .data import Sampled
-from .patching import patched
 from .progress import encode_logs
 from .setup import Setup
 
@@ -63,6 +65,7 @@ class Training:
         self.set_rank(0)
 
     def body(self, turn: Turn) -> None:
+        self.progress.trim_history()
         self.logged = len(self.trainer.state.log_history)
         if turn.is_due and self.loop.info.step == 0:
             self.begin_training()
@@ -84,7 +87,19 @@ class Training:
         """The main rank changes only between two events."""
         if self.loop.is_inside:
             self.set_rank(self.loop.rank)
-        return stock(*args, **kwargs)
+        before = self.loader_settings()
+        control = stock(*args, **kwargs)
+        is_changed = any(owner == "collator" for owner, _ in self.loop.attributes.changed)
+        if isinstance(self.script.data, Batches) and (
+            is_changed or before != self.loader_settings()
+        ):
+            self.script.data.bypass_workers()
+        return control
+
+    def loader_settings(self) -> list[object]:
+        owners = self.setup.loader.dataset, self.trainer.data_collator
+        values = (value for owner in owners for value in getattr(owner, "__dict__", {}).values())
+        return [repr(value) if type(value) in SCALARS else id(value) for value in values]
 
     def set_rank(self, rank: int) -> None:
         trainer = self.trainer
@@ -233,6 +248,9 @@ class Training:
                 learning_rate=self.setup.step.learning_rate,
             )
         self.agree("the end of logging, evaluation and saving")
+        if self.loop.info.step == setting("job.script_resumed_at", 0):
+            # This body is repeated, and the script has asked to continue after its stop.
+            trainer.control.should_training_stop = False
 
     def evaluate(self, stock: Callable[..., Any], **kwargs: Any) -> Any:
         with patched(self.trainer, evaluate=stock):
