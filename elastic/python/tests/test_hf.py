@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from differential import assert_same, files
-from harness import SCRIPTS, Process, free_port, run, weights
+from harness import ROOT, SCRIPTS, Process, free_port, run, weights
 
 TRAINER = SCRIPTS / "trainer.py"
 
@@ -44,9 +44,25 @@ def test_a_kill_in_a_save_changes_no_file_and_another_experiment_is_refused() ->
     assert "output_dir=other" in job(1, output_dir="other").finish(2)
 
 
-@pytest.mark.parametrize("head", ["seq2seq", "lora"])
+@pytest.mark.parametrize("head", ["seq2seq", "lora", "tagger"])
 def test_campaign_kills_in_a_step_and_an_evaluation(head: str) -> None:
     survives("forward-2", "predict-3", "save-8", head=head, dataloader_num_workers=1)
+
+
+def test_campaign_a_job_of_the_first_release_loads_its_best_step() -> None:
+    shutil.unpack_archive(ROOT / "chaos-tests/released/2e5bf5e/hf.tar.gz")
+    script, best = Path("hf_trainer.py"), "load_best_model_at_end=True, greater_is_better=True"
+    check = "assert abs(trainer.evaluate()['eval_loss'] - trainer.state.best_metric) < 1e-7\n"
+    check += "assert trainer.state.best_global_step == 5\n"
+    script.write_text(script.read_text().replace("use_cpu", f"{best}, use_cpu") + check)
+    run(1, script).finish()
+
+
+def test_a_stored_job_resumes_with_its_logs_and_its_data_order() -> None:
+    """The fixture was stopped between two log entries. Never record it again."""
+    shutil.unpack_archive(ROOT / "chaos-tests/released/hf-loop.tar.gz")
+    assert "from step 7 of checkpoint" in run(1, "hf_trainer.py").finish()
+    assert_same(*(json.loads(Path(f"{name}.json").read_text()) for name in ("history", "stock")))
 
 
 def test_campaign_streams() -> None:

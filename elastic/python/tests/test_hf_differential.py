@@ -182,6 +182,16 @@ def test_what_is_not_allowed_is_refused_by_name() -> None:
         build(ours, "causal").train(True)
 
 
+def test_a_damaged_checkpoint_is_refused() -> None:
+    build(stock, "causal", max_steps=1).train()
+    with pytest.raises(ValueError, match="Name one: out/checkpoint-1"):
+        build(ours, "causal").train("out")
+    for name, text in (("scheduler.pt", ""), ("trainer_state.json", '{"global_step": 1.0}')):
+        Path("out/checkpoint-1", name).write_text(text)
+        with pytest.raises(ValueError, match=f"resume_from_checkpoint: cannot .*{name}"):
+            build(ours, "causal").train(True)
+
+
 def test_differences_are_named(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer = build(ours, "classifier", max_steps=1, optim="adafactor", ddp_timeout=5)
     trainer.model.dropout = torch.nn.Dropout(0.1)

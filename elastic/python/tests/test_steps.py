@@ -37,17 +37,35 @@ def test_the_body_sees_the_weights_of_its_step_and_break_keeps_them(shard: bool)
     for _, step in enumerate(tqdm(steps)):
         numbers.append(step.step)
         seen = [model.eval()(DATA), *step.map(model, [DATA]), model.state_dict()]
+        torch.save([[p, p.detach(), p.t()[0], p.norm()] for p in model.parameters()], "read.pt")
         with step.whole_model():
             seen.append(model[0].weight.sum())
         if step.step == 2:
             break
     wanted = [expected(DATA)] * 2 + [expected.state_dict(), expected[0].weight.sum()]
     torch.testing.assert_close([*seen, model.state_dict()], [*wanted, wanted[2]], rtol=0, atol=0)
+    read = [[p, p, p.t()[0], p.norm()] for p in expected.parameters()]
+    torch.testing.assert_close(torch.load("read.pt"), read, rtol=0, atol=0)
     assert numbers == [0, 1, 2]
     with pytest.raises(RuntimeError, match="only in the body"):
         step.save()
     with pytest.raises(RuntimeError, match="iterated once"):
         list(steps)
+
+
+def test_sharding_takes_over_an_optimizer_s_state() -> None:
+    import elastic
+
+    found = []
+    for shard in (False, True):
+        model = start()[0]
+        optimizer = torch.optim.Adam(model.parameters(), 0.1)
+        (model.eval()(DATA) - 9).square().sum().backward()
+        optimizer.step()
+        sizes: Any = {"steps": 2, "global_batch_size": 2, "local_batch_size": 2, "seed": 0}
+        elastic.fit(model, optimizer, DATA, lambda model, x: model(x).mean(), shard=shard, **sizes)
+        found.append(model.state_dict())
+    torch.testing.assert_close(found[0], found[1])
 
 
 def test_results_are_plain_data() -> None:
@@ -65,9 +83,10 @@ def test_results_are_plain_data() -> None:
 @pytest.mark.parametrize(
     ("use", "message"),
     [
-        (lambda model: model[0].weight.norm(), "weights exist only while"),
+        (lambda model: nn.init.zeros_(model[0].weight), "read-only"),
+        (lambda model: model[0].weight.data[1].zero_(), "read-only"),
         (lambda model: model.state_dict()["0.weight"][1].data.mul_(2), "read-only"),
-        (lambda model: torch.save(model[0].weight.detach(), "a.pt"), "no values to save"),
+        (lambda model: setattr(model[0].bias, "data", torch.ones(4)), "read-only"),
         (lambda model: model(DATA).sum().backward(), "cannot call backward"),
     ],
 )
@@ -104,7 +123,7 @@ def test_a_sharded_body_continues_through_kills_and_joins() -> None:
     ("kind", "nodes", "flags", "faults"),
     [
         ("replicated", 2, "--min-nodes=2", "kill-map-1 kill-once-2 kill-start-4 raise-main-5"),
-        ("sharded", 3, "--min-nodes=3", "raise-map-1 kill-start-2 kill-main-4 kill-once-7"),
+        ("sharded", 3, "--min-nodes=3", "raise-map-1 kill-other-2 kill-main-4 kill-once-7"),
         ("sharded", 2, "--min-nodes=2 --elastic.peer_copies=off", "kill-map-5"),
         ("replicated", 1, "--checkpoint.interval=2", "kill-once-5"),
         ("sharded", 2, f"--min-nodes=2 {SHORT}", "work-once-2 hang-once-4"),

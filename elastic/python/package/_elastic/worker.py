@@ -26,6 +26,7 @@ if __name__ == "__main__":
     overrides = [f"training.{name}" for name in config["training"]]
     launch = Launch(config, overrides, stdout, stderr, worker)
     launch.stored = Stored(launch["job.script_fingerprint"])
+    launch.stored.resumed_at = config["job"].get("script_resumed_at", 0)
     failure = run_script(launch)
     if launch.replica is None:
         sys.exit(1 if failure else "the script ended without calling elastic.fit")

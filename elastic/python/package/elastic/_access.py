@@ -3,6 +3,7 @@
 import mmap
 import os
 import tempfile
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_map_only
 
 from _elastic.native import OPTIMIZER_STATE
 
@@ -27,22 +29,31 @@ if TYPE_CHECKING:
 FROZEN, FIRST_SLOT = 1, 2
 
 
-class Guard(TorchDispatchMode):
-    """Raises where the script would compute with absent weights, or change a copy of them."""
+READ_ONLY = (
+    "the weights of a sharded model are read-only between steps: change a copy, or pass shard=False"
+)
 
-    def __init__(self) -> None:
+
+class Guard(TorchDispatchMode):
+    """Gives the script's operations copies of absent weights, or raises. They would read as NaN."""
+
+    def __init__(self, read: Callable[[nn.Parameter], Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.copies = set[int]()
+        self.read, self.copies = read, weakref.WeakValueDictionary[int, Any]()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if not func.is_view and HOLES & storages((args, kwargs)):
-            raise RuntimeError(ABSENT)
-        if func._schema.is_mutable and self.copies & storages((kwargs or {}).get("out", args[:1])):
-            raise RuntimeError(
-                "the weights of a sharded model are read-only between steps: change a copy, or "
-                "pass shard=False"
-            )
+        if HOLES & storages((args, kwargs)):
+            args, kwargs = tree_map_only(nn.Parameter, self.read, (args, kwargs))
+            if not func.is_view and HOLES & storages((args, kwargs)):
+                raise RuntimeError(ABSENT)
+        written = (kwargs or {}).get("out", args[:1]) if func._schema.is_mutable else ()
+        if any(address in self.copies for address in storages(written)):
+            raise RuntimeError(READ_ONLY)
         return func(*args, **(kwargs or {}))
+
+    def protect(self, copy: Tensor) -> Tensor:
+        self.copies[copy.data_ptr()] = copy.untyped_storage()
+        return copy
 
     def call(self, callback: Callable[..., object], *arguments: object) -> None:
         with self:
@@ -58,7 +69,7 @@ class Access:
     def __init__(self, owner: "Sharded") -> None:
         self.owner, self.passes = owner, owner.passes
         self.weights = {w.parameter: w for unit in owner.units for w in unit.weights}
-        self.guard = Guard()
+        self.guard = Guard(self.read)
         self.is_serving = False
         inner = {module for unit in owner.units[1:] for module in unit.module.modules()}
         self.outer = [module for module in owner.model.modules() if module not in inner]
@@ -104,6 +115,7 @@ class Access:
     def forward_pass(self) -> Iterator[None]:
         with ExitStack() as stack:
             if self.passes.handles and not self.passes.is_running:
+                self.check_unchanged()
                 stack.enter_context(_disable_current_modes())
                 stack.enter_context(self.owner.running())
                 self.passes.need(0)
@@ -117,6 +129,21 @@ class Access:
         if self.passes.is_running:
             for unit in (0, *(entry[0] for entry in self.passes.entered)):
                 self.passes.need(unit)
+
+    def read(self, parameter: nn.Parameter) -> Tensor:
+        """In the compute dtype. Ranks that read the same units share the all-gathers."""
+        weight = self.weights.get(parameter)
+        if not (weight and self.passes.recover and self.passes.handles):
+            return parameter
+        self.passes.current, self.passes.ahead = weight.unit, None
+        self.passes.fetch(weight.unit)
+        unit = self.owner.units[weight.unit]
+        return self.guard.protect(unit.views[unit.weights.index(weight)].clone())
+
+    def check_unchanged(self) -> None:
+        """The guard does not see an assignment to `.data`."""
+        if self.passes.handles and any(p.data_ptr() not in HOLES for p in self.weights):
+            raise RuntimeError(READ_ONLY)
 
     def request(self, pause: Pause) -> None:
         assert self.owner.loop
@@ -151,7 +178,8 @@ class Access:
         if missing := [key for key in dict.fromkeys(keys) if key not in self.copies]:
             self.allocate(missing)
             self.request(Pause(tensors=[(part, weight.index) for part, weight in missing]))
-            self.guard.copies |= storages([self.copies[key] for key in missing])
+            for key in missing:
+                self.guard.protect(self.copies[key])
 
     def fill_state_dict(self, module: nn.Module, state: Any, prefix: str, _: object) -> None:
         named = module.named_parameters(remove_duplicate=False)
@@ -187,6 +215,7 @@ class Access:
             raise RuntimeError("whole_model cannot begin inside step.map or a forward pass")
         keys = [key_of(weight) for weight in self.weights.values() if wanted(weight)]
         self.gather(keys)
+        self.check_unchanged()
         is_outermost = bool(self.passes.handles)
         self.unshard({key[1]: self.copies[key] for key in keys})
         try:

@@ -121,7 +121,7 @@ class Loop:
                 module.training = mode
         self.attributes.record()
         self.script.drop_gradients()
-        self.script.trainable.check()
+        self.script.check_body()
         if (size := len(encode(self.user_state, is_exact=True))) > MAX_STATE_BYTES:
             raise ValueError(
                 f"step.state has {size:,} bytes, and the limit is {MAX_STATE_BYTES:,}: keep large "

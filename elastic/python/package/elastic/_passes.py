@@ -24,8 +24,8 @@ from ._units import Unit
 
 ABSENT = (
     "with shard=True the weights exist only while the model runs their unit, and after training. "
-    "A loop over elastic.steps or a TrainerCallback can also read model.state_dict(). For any "
-    "other use, pass shard=False"
+    "A loop over elastic.steps or a TrainerCallback can also read them. For any other use, pass "
+    "shard=False"
 )
 ON_STREAM = "with shard=True, call each unit and compute its outputs"
 
@@ -177,6 +177,10 @@ class Passes:
             self.units[self.resident.pop()].free()
 
     def need(self, at: int) -> None:
+        self.fetch(at)
+        self.units[at].show()
+
+    def fetch(self, at: int) -> None:
         """Makes a unit's weights ready, and starts to gather those of the next one."""
         check_stream(self.device, ON_STREAM)
         kept = {0, at, self.current, self.ahead, *(entry[0] for entry in self.entered)}
@@ -197,9 +201,8 @@ class Passes:
             if self.recover is None:
                 raise Interrupted
             self.recover()
-            return self.need(at)
+            return self.fetch(at)
         self.stopwatch.toggle()
-        self.units[at].show()
 
     def before(self, at: int, _: nn.Module, *inputs: object) -> None:
         if not self.is_running:

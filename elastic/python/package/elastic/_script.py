@@ -107,6 +107,10 @@ class Script:
         """Surrounds the loop body."""
         return nullcontext()
 
+    def check_body(self) -> None:
+        """Raises if the loop body has made a change that cannot be kept."""
+        self.trainable.check()
+
     def serving(self) -> AbstractContextManager[None]:
         """Surrounds Rust's calls while the loop body waits."""
         return nullcontext()

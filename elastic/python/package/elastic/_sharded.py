@@ -81,6 +81,7 @@ class Sharded(Script):
         self.access.reshard()
         # Optimizer state that the job starts with, by part and weight.
         self.initial_slots: dict[tuple[int, Weight], Tensor] = {}
+        self.take_optimizer_state()
         for field in fields(self.callbacks):
             if (callback := getattr(self.callbacks, field.name)) and field.name != "on_end":
                 setattr(self.callbacks, field.name, partial(self.access.guard.call, callback))
@@ -133,13 +134,16 @@ class Sharded(Script):
         self.access.unshard(self.sources.values)
         self.load_initial()
         self.sources.values = {weight: weight.parameter.data for weight in self.sources.values}
+        self.take_optimizer_state()
+        self.access.reshard()
+
+    def take_optimizer_state(self) -> None:
         for optimizer, name, (part, weight) in self.access.slots():
             state = optimizer.state.get(weight.parameter, {})
             self.updates.counts[weight.index] = int(state.get("step", bool(state)))
             if state.get(name) is not None:
                 self.initial_slots[part, weight] = state[name]
         self.state.optimizer.state.clear()
-        self.access.reshard()
 
     def write_initial(self, unit: int, parts: list[tuple[int, int, int, Part]]) -> None:
         """Each is of one weight, from a float32 element or, if it is frozen, a word on."""
@@ -159,6 +163,10 @@ class Sharded(Script):
 
     def between_steps(self) -> AbstractContextManager[None]:
         return self.access.between_steps()
+
+    def check_body(self) -> None:
+        super().check_body()
+        self.access.check_unchanged()
 
     def serving(self) -> AbstractContextManager[None]:
         return self.access.serving()

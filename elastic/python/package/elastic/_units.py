@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -28,17 +27,10 @@ COMPUTE_DTYPES = (torch.float32, torch.bfloat16)
 HOLES: set[int] = set()
 
 
-def refuse_to_save(storage: Any) -> None:
-    if storage.device.type != "meta" and storage.data_ptr() in HOLES:
-        raise RuntimeError("a sharded parameter has no values to save: use model.state_dict()")
-
-
 @cache
 def hole(dtype: torch.dtype, device: torch.device) -> Tensor:
     """What an absent weight reads as. Freed memory would crash the process instead."""
     value = torch.full((), math.nan if dtype.is_floating_point else 0, dtype=dtype, device=device)
-    if not HOLES:
-        torch.serialization.register_package(-1, refuse_to_save, lambda *_: None)
     HOLES.add(value.data_ptr())
     return value
 

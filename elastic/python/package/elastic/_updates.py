@@ -82,8 +82,6 @@ def check_optimizer(optimizer: Optimizer) -> None:
             package = type(one).__module__.partition(".")[0]
             choices = f"{', '.join(others)} or {last}"
             raise TypeError(f"shard=True needs {choices} of torch.optim, not {name} of {package}")
-        if any(one.state.values()):
-            raise ValueError(f"{name} has state already, which shard=True cannot take over")
         if one._optimizer_step_pre_hooks or one._optimizer_step_post_hooks:
             raise ValueError(f"{name} has step hooks, but shard=True never calls its step()")
         for group in one.param_groups:

@@ -76,7 +76,9 @@ for step in elastic.steps(model, optimizer, data, loss, steps=9, state={"a": ave
     if not step.is_main:
         reach("other")
     else:
-        sample = model(held_out[0]).sum().item()
+        # Another rank dies while this one reads parameters, or while it runs the model.
+        norms = [p.norm().item() for p in model.parameters() if step.step % 2 == 0]
+        sample = norms, model(held_out[0]).sum().item()
         reach("main")
         (folder / f"{step.step}.txt").write_text(str(sample))
         if step.step == 7:

@@ -67,6 +67,15 @@ if streams:
 
     for name in ("train_dataset", "eval_dataset"):
         setattr(trainer, name, Dataset.from_list(getattr(trainer, name)).to_iterable_dataset(2))
+if head == "tagger":
+    stock_evaluate = trainer.evaluate
+
+    def evaluate(**given: Any) -> Any:
+        """Only the main rank has metrics, as in transformers' question answering example."""
+        is_main, found = trainer.args.should_save, stock_evaluate(**given)
+        return found if is_main else {}
+
+    trainer.evaluate = evaluate
 next(trainer.model.parameters()).data[0] *= scale
 trainer._save_rng_state = lambda _: is_due("save")
 trainer.model.register_forward_pre_hook(lambda *_: is_due("forward") or None)

@@ -87,8 +87,8 @@ EVENTS = """
 """.split()
 
 
-def package(kind: type) -> str:
-    return kind.__module__.partition(".")[0]
+def package(kind: Any) -> str:
+    return str(kind.__module__).partition(".")[0]
 
 
 def overrides(owner: object, method: str) -> Iterator[tuple[str, Any]]:

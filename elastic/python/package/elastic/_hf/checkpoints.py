@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.distributed.checkpoint.state_dict_loader import load
+from transformers import PreTrainedModel
 
 from _elastic import launch
 
@@ -67,8 +68,14 @@ def find_origin(resume: Any, output_dir: str) -> Origin:
 
 
 def read_origin(folder: Path) -> Origin:
+    if inner := complete(str(folder)):
+        raise ValueError(
+            f"resume_from_checkpoint: {folder} holds checkpoints. Name one: {inner[-1]}"
+        )
     try:
-        step = int(json.loads((folder / STATE).read_text(encoding="utf-8"))["global_step"])
+        step = json.loads((folder / STATE).read_text(encoding="utf-8"))["global_step"]
+        if type(step) is not int or step < 0:
+            raise ValueError(f"{step!r} is not a number of steps")
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ValueError(
             f"resume_from_checkpoint: cannot read the global_step of {folder / STATE} "
@@ -112,9 +119,14 @@ def load_weights(trainer: Any, folder: str, stock: Callable[[], None]) -> None:
     """The stock loader skips weights that `save_pretrained` has renamed, such as fused experts."""
     model, report = trainer.model, trainer._issue_warnings_after_load
 
+    is_pretrained = isinstance(model, PreTrainedModel)
+
     def complete_load(result: Any) -> None:
-        if result.missing_keys and result.unexpected_keys and hasattr(model, "from_pretrained"):
-            model.load_state_dict(type(model).from_pretrained(folder).state_dict())
+        if result.missing_keys and result.unexpected_keys and is_pretrained:
+            saved, info = type(model).from_pretrained(folder, output_loading_info=True)
+            if info["missing_keys"]:
+                raise ValueError(f"{folder} has no weights for {min(info['missing_keys'])}")
+            model.load_state_dict(saved.state_dict())
         else:
             report(result)
 

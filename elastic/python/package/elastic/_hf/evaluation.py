@@ -93,4 +93,7 @@ def run(
             prediction_step=lambda *_, **__: replay.outputs,
             preprocess_logits_for_metrics=None,
         ):
-            return stock(replay, description, *arguments)
+            output = stock(replay, description, *arguments)
+    # If the main rank has died meanwhile, the next one logs the metrics.
+    training.loop.gather(f"the end of {description.lower()}")
+    return output

@@ -155,9 +155,19 @@ class Setup:
             trainer.state.stateful_callbacks = before.stateful_callbacks | exported
 
     def load_origin(self) -> None:
-        self.trainer._load_from_checkpoint(self.origin.folder)
-        self.init_state(self.origin.folder)
-        self.trainer._load_optimizer_and_scheduler(self.origin.folder)
+        loaders = {
+            "weights": self.trainer._load_from_checkpoint,
+            "trainer_state.json": self.init_state,
+            "optimizer.pt or scheduler.pt": self.trainer._load_optimizer_and_scheduler,
+        }
+        for part, load in loaders.items():
+            try:
+                load(self.origin.folder)
+            except Exception as error:
+                raise ValueError(
+                    f"resume_from_checkpoint: cannot load the {part} of {self.origin.folder} "
+                    f"({error!r}). Name an intact checkpoint of this model"
+                ) from error
         self.progress.reset_loss()
 
     def interval(self, kind: str) -> int:
@@ -190,8 +200,9 @@ class Setup:
             except (TypeError, ValueError) as error:
                 if shard or dtype or units:
                     raise
-                check_fits(model, str(error))
-                self.notes.append(f"not sharding, so every rank holds the whole model: {error}")
+                why = str(error).replace("shard=True", "sharding")
+                check_fits(model, why)
+                self.notes.append(f"not sharding, so every rank holds the whole model: {why}")
         self.dtype = dtype
         if any(tensor.device != device() for tensor in (*model.parameters(), *model.buffers())):
             model.to(device())

@@ -12,7 +12,7 @@ from .._data import Batches
 from .._isolation import restore
 from .._loop import Abandoned, Turn
 from .._patching import patched
-from .._process import reseed, setting, warn
+from .._process import reseed, warn
 from .._run import train
 from .._streams import Streams
 from .._wire import decode
@@ -248,13 +248,26 @@ class Training:
                 learning_rate=self.setup.step.learning_rate,
             )
         self.agree("the end of logging, evaluation and saving")
-        if self.loop.info.step == setting("job.script_resumed_at", 0):
+        if self.setup.stored and self.loop.info.step == self.setup.stored.resumed_at:
             # This body is repeated, and the script has asked to continue after its stop.
             trainer.control.should_training_stop = False
 
     def evaluate(self, stock: Callable[..., Any], **kwargs: Any) -> Any:
+        before, calls = self.script.state.snapshot(), self.loop.calls
+        self.set_rank(self.loop.rank)
+        was_main = self.loop.rank == 0
         with patched(self.trainer, evaluate=stock):
             metrics = self.agree("the end of an evaluation", stock(**kwargs))
+        # A script's own `evaluate` may compute its metrics on the main rank only.
+        is_own = allowed.package(getattr(stock, "func", stock)) not in ("transformers", "trl")
+        if (
+            is_own
+            and not self.loop.is_alone
+            and not any(self.loop.gather("evaluate", was_main).values())
+        ):
+            self.script.state.restore(before)
+            self.logged, self.loop.calls = len(self.trainer.state.log_history), calls
+            return self.evaluate(stock, **kwargs)
         if math.isfinite(loss := (metrics or {}).get("eval_loss", math.nan)):
             self.loop.outcome = self.loop.outcome._replace(validation=float(loss))
         return metrics
