@@ -169,7 +169,9 @@ def outcome(trainer: Any, **options: Any) -> dict[str, Any]:
 def files(folder: str) -> dict[str, Any]:
     def read(path: Path) -> object:
         if path.name == "optimizer.pt":
-            return torch.load(path)["state"] if "betas" in str(torch.load(path)) else None
+            saved = torch.load(path)
+            # A sharded SGD has a buffer even without momentum.
+            return saved["state"] if saved["param_groups"][0].get("momentum", 1) else None
         if path.name in ("trainer_state.json", "config.json"):
             return json.loads(path.read_text())
         return load_file(path) if path.suffix == ".safetensors" else None

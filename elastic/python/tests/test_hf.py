@@ -95,9 +95,10 @@ def test_campaign_qlora_with_an_8_bit_optimizer() -> None:
 def test_campaign_a_job_is_its_experiment() -> None:
     job(1, max_steps=2).finish()
     others: list[Any] = [{"scale": 1.01}, {"lr_scheduler_type": "cosine"}, {"max_steps": 3}]
+    others.append({"resume": "out/checkpoint-9"})
     for other in others:
         assert "--fresh" in job(1, **{"max_steps": 2} | other).finish(2)
-    assert "ended at 3" in job(1, max_steps=3, resume=True).finish()
+    assert "ended at 3" in job(1, max_steps=3, resume="out/checkpoint-2").finish()
 
 
 def test_campaign_a_job_starts_from_a_folder_and_continues_after_a_stop() -> None:

@@ -59,7 +59,8 @@ def dropout_rates(model: torch.nn.Module) -> list[float]:
 
 def settings_of(model: torch.nn.Module) -> dict[str, object]:
     """What sweeps often vary, and the weights do not show."""
-    adapters = getattr(model, "peft_config", {}).values()
+    config = getattr(model, "peft_config", None)
+    adapters = list(config.values()) if isinstance(config, dict) else [config]
     facts = {"dropout": dropout_rates(model)}
     for name in ("lora_alpha", "use_rslora"):
         facts[name] = [value for one in adapters if (value := getattr(one, name, None))]

@@ -196,6 +196,9 @@ class Loop:
         self.calls += 1
         label, results, first = (self.info.step, "loop", self.calls), dict[int, bytes](), 0
         nodes = self.gather(purpose, str(self.script.folder))
+        if len(set(nodes.values())) == 1:
+            # Without another node, another rank has to do.
+            nodes = {member: member.hex() for member in nodes}
         members, failed, error = list(nodes), dict[str | None, Any](), None
         while first < count:
             members = [member for member in members if nodes.get(member) not in failed]
@@ -244,15 +247,25 @@ class Loop:
         finally:
             self.is_alone, self.calls = before
 
+    def mark(self) -> Callable[[], None]:
+        """Returns a function that undoes later changes to the state, except to its tensors."""
+        self.attributes.record()
+        before, calls = self.script.state.snapshot(), self.calls
+
+        def undo() -> None:
+            self.attributes.record()
+            self.script.state.restore(before)
+            self.calls = calls
+
+        return undo
+
     @contextmanager
     def replaying(self) -> Iterator[None]:
         """For code whose effects the training state already has."""
-        self.attributes.record()
-        before = self.script.state.snapshot()
+        undo = self.mark()
         with self.alone():
             yield
-        self.attributes.record()
-        self.script.state.restore(before)
+        undo()
         reseed(self.info.step, "loop")
 
     def watch(self) -> None:

@@ -4,6 +4,7 @@ import io
 import pickle
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, NoReturn
 
 import numpy as np
@@ -72,18 +73,20 @@ def decode(data: bytes) -> Any:
     return Decoder(io.BytesIO(data)).load()
 
 
-def describe(error: Exception) -> tuple[str, str, str]:
-    return type(error).__module__, type(error).__name__, str(error)
+def describe(error: Exception) -> tuple[str, str, str, int | None]:
+    errno = error.errno if isinstance(error, OSError) and type(error.errno) is int else None
+    return type(error).__module__, type(error).__name__, str(error), errno
 
 
-def rebuild(module: str, name: str, message: str) -> Exception:
+def rebuild(module: str, name: str, message: str, errno: int | None) -> Exception:
     """Another rank's exception, so that the same `except` clause catches it."""
     kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    if not (isinstance(kind, type) and issubclass(kind, Exception)):
-        return RuntimeError(f"{name}: {message}")
-    # Its own constructor and `__str__` may need more than the message.
-    plain = {"__init__": Exception.__init__, "__str__": Exception.__str__, "__module__": module}
-    error: Exception = type(name, (kind,), plain)(message)
+    error: Exception = RuntimeError(f"{name}: {message}")
+    if isinstance(kind, type) and issubclass(kind, Exception):
+        # Its own constructor and `__str__` may need more than the message.
+        plain = {"__init__": Exception.__init__, "__str__": Exception.__str__}
+        with suppress(TypeError):
+            error = type(name, (kind,), plain | {"__module__": module, "errno": errno})(message)
     return error
 
 

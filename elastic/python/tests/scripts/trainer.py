@@ -39,7 +39,9 @@ class Steers(transformers.TrainerCallback):
             if hasattr(module, "variance_epsilon"):
                 module.variance_epsilon *= 2
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        if head == "tagger":
+            given["model"].dropout.p += 0.05
         control.should_training_stop |= is_due("stop")
         if "LOCAL_RANK" not in os.environ:
             control.should_evaluate |= state.is_world_process_zero and state.global_step == 1

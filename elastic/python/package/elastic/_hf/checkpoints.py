@@ -48,10 +48,9 @@ def find_origin(resume: Any, output_dir: str) -> Origin:
     folders = complete(output_dir)
     folder = (folders[-1] if folders else None) if resume is True else resume and Path(resume)
     if run and stored:
-        is_inside = folder and folder.resolve().parent == Path(output_dir).resolve()
-        if str(folder) == known.folder or (stored.has_trained and not folder):
+        if str(folder) == known.folder or (stored.has_trained and (resume is True or not folder)):
             return known
-        if folder and is_inside and (stored.has_trained or (folder / POINTER).exists()):
+        if folder and is_of_job(folder, output_dir):
             # A node that joins later repeats a command line that has become outdated.
             if folder.name not in [last.name for last in folders[-1:]]:
                 warn(
@@ -65,6 +64,16 @@ def find_origin(resume: Any, output_dir: str) -> Origin:
                 "start a new one from this folder"
             )
     return read_origin(folder) if folder else Origin()
+
+
+def is_of_job(folder: Path, output_dir: str) -> bool:
+    """Whether a job wrote it there. `save_total_limit` may have deleted it since."""
+    if folder.resolve().parent != Path(output_dir).resolve():
+        return False
+    if folder.exists() or not (folders := complete(output_dir)):
+        return (folder / POINTER).exists()
+    own, last = (one.name.removeprefix("checkpoint-") for one in (folder, folders[-1]))
+    return own.isdecimal() and int(own) < int(last)
 
 
 def read_origin(folder: Path) -> Origin:
@@ -93,7 +102,12 @@ def read_origin(folder: Path) -> Origin:
 def is_saved(model: Any, weight: Weight) -> bool:
     """PEFT saves adapters, and may save embeddings and biases, but no frozen layer's matrices."""
     adapters = getattr(model, "peft_config", None)
-    if not adapters or weight.is_trained or weight.unit == 0 or len(weight.shape) < 2:
+    if (
+        not isinstance(adapters, dict)
+        or weight.is_trained
+        or weight.unit == 0
+        or len(weight.shape) < 2
+    ):
         return True
     return any(name in weight.name.split(".") for name in adapters)
 

@@ -28,6 +28,12 @@ FIXED = {
 }
 
 
+def summarize(owner: object) -> list[object]:
+    """It changes when one of the object's attributes is assigned."""
+    values = getattr(owner, "__dict__", {}).values()
+    return [repr(value) if type(value) in SCALARS else id(value) for value in values]
+
+
 class Training:
     def __init__(self, setup: Setup, ignore_keys: list[str] | None) -> None:
         self.setup, self.ignore_keys = setup, ignore_keys
@@ -46,6 +52,7 @@ class Training:
         }
         # Whether this process has sent `on_train_begin`, and has done so as the main one.
         self.has_started = self.has_started_as_main = False
+        self.has_changed_dataset = False
         # The entries of `log_history` that all ranks agree on.
         self.logged = 0
 
@@ -87,19 +94,20 @@ class Training:
         """The main rank changes only between two events."""
         if self.loop.is_inside:
             self.set_rank(self.loop.rank)
-        before = self.loader_settings()
+        dataset, collator = self.setup.loader.dataset, self.trainer.data_collator
+        of_dataset, of_collator = summarize(dataset), summarize(collator)
         control = stock(*args, **kwargs)
-        is_changed = any(owner == "collator" for owner, _ in self.loop.attributes.changed)
-        if isinstance(self.script.data, Batches) and (
-            is_changed or before != self.loader_settings()
-        ):
+        if of_dataset != summarize(dataset) and not self.has_changed_dataset:
+            self.has_changed_dataset = True
+            warn(
+                "a callback changed train_dataset, which a joining rank does not inherit: "
+                "compute its settings from `state`, in on_epoch_begin or on_step_begin"
+            )
+        is_changed = self.has_changed_dataset or of_collator != summarize(collator)
+        is_changed |= any(owner == "collator" for owner, _ in self.loop.attributes.changed)
+        if is_changed and isinstance(self.script.data, Batches):
             self.script.data.bypass_workers()
         return control
-
-    def loader_settings(self) -> list[object]:
-        owners = self.setup.loader.dataset, self.trainer.data_collator
-        values = (value for owner in owners for value in getattr(owner, "__dict__", {}).values())
-        return [repr(value) if type(value) in SCALARS else id(value) for value in values]
 
     def set_rank(self, rank: int) -> None:
         trainer = self.trainer
@@ -253,7 +261,7 @@ class Training:
             trainer.control.should_training_stop = False
 
     def evaluate(self, stock: Callable[..., Any], **kwargs: Any) -> Any:
-        before, calls = self.script.state.snapshot(), self.loop.calls
+        undo = self.loop.mark()
         self.set_rank(self.loop.rank)
         was_main = self.loop.rank == 0
         with patched(self.trainer, evaluate=stock):
@@ -265,8 +273,8 @@ class Training:
             and not self.loop.is_alone
             and not any(self.loop.gather("evaluate", was_main).values())
         ):
-            self.script.state.restore(before)
-            self.logged, self.loop.calls = len(self.trainer.state.log_history), calls
+            undo()
+            self.logged = len(self.trainer.state.log_history)
             return self.evaluate(stock, **kwargs)
         if math.isfinite(loss := (metrics or {}).get("eval_loss", math.nan)):
             self.loop.outcome = self.loop.outcome._replace(validation=float(loss))
