@@ -30,6 +30,7 @@ class GPT(nn.Module):
         )
         self.ln_f, self.lm_head = nn.LayerNorm(width), nn.Linear(width, 256)
 
+    @torch.autocast(device.type, torch.bfloat16, enabled=device.type == "cuda")  # type: ignore[untyped-decorator]
     def forward(self, rows: Tensor) -> Tensor:
         x = self.wte(rows[:, :-1]) + self.wpe.weight
         mask = nn.Transformer.generate_square_subsequent_mask(block_size, rows.device)
