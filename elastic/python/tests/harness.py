@@ -95,7 +95,8 @@ class Process:
 
 
 def run(nodes: int, *arguments: object, elastic: Path = ELASTIC, **env: str) -> Process:
-    flags = [PATIENT, f"--standalone={nodes}", "--dump-folder=outputs"]
+    flags = [f"--standalone={nodes}", "--dump-folder=outputs"]
+    flags += [] if any("failure_budget_ms" in str(one) for one in arguments) else [PATIENT]
     return Process(elastic, "run", *flags, *arguments, **env)
 
 
