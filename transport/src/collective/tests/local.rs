@@ -97,13 +97,14 @@ fn alone(limit: Duration, dies: bool) -> (Error, bool) {
             return Some((error, buffer.typed::<f32>().unwrap()[ELEMENTS - 1] == 2.0));
         }
         let bytes = buffer.view_mut().host().unwrap();
-        mesh.operate(Op::AllReduce, |mesh| {
+        let met = mesh.operate(Op::AllReduce, |mesh| {
             mesh.wire.kind = reduce::kernels::code(Reduce::Sum, Dtype::F32);
             let local = mesh.local.as_mut().unwrap();
             let errand = local.find(bytes);
             local.meet(&mut mesh.wire, Op::AllReduce, errand, soon())
-        })
-        .unwrap();
+        });
+        // Rank 0's short deadline may pass before this thread runs again.
+        assert!(met.is_ok() || !dies);
         if dies {
             mesh.die();
         } else {
