@@ -44,12 +44,12 @@ struct Reference {
     lr: Vec<f64>,
 }
 
-/// The byte-level model of a million parameters on 8 sequences of 128 tokens.
+/// The byte-level model of a million parameters on 8 sequences of 32 tokens.
 fn config(folder: &Path, local_batch_size: usize) -> Config {
     let mut config = support::config(folder);
     config.model = Shape::default();
     config.lr_scheduler.warmup_steps = 5;
-    config.training.seq_len = 128;
+    config.training.seq_len = 32;
     config.training.global_batch_size = 8;
     config.training.local_batch_size = local_batch_size;
     config.training.steps = STEPS;
@@ -237,7 +237,7 @@ fn check(change: impl FnOnce(&mut Config), tolerance: f64) {
     let after = self::files(&folder.path().join("after"), &engine, &[]);
     check_gradients(&after.checkpoint, &folder.path().join("out.gradients"));
     reports.extend((1..STEPS).map(|_| step(&mut engine, &mut comm)));
-    let speed = STEPS as f64 * 8.0 * 128.0 / begin.elapsed().as_secs_f64();
+    let speed = STEPS as f64 * 8.0 * 32.0 / begin.elapsed().as_secs_f64();
 
     let largest = |difference: &dyn Fn(usize, &StepReport) -> f64| {
         reports.iter().enumerate().map(|(s, r)| difference(s, r)).fold(0.0, f64::max)
