@@ -169,7 +169,8 @@ pub struct RunArgs {
     #[arg(long, value_name = "N", help_heading = "Membership")]
     pub max_nodes: Option<u32>,
 
-    /// This node's zone or rack. Peer copies go to another one (elastic.failure_domain).
+    /// This node's zone or rack. Peer copies go to another one (elastic.failure_domain). Clouds
+    /// bill traffic between zones: see `elastic plan --zones`.
     #[arg(long, value_name = "NAME", help_heading = "Membership")]
     pub failure_domain: Option<String>,
 
@@ -507,4 +508,10 @@ fn seconds(text: &str) -> Result<u64, String> {
         Some(seconds) if seconds > 0 => Ok(seconds),
         _ => Err("must be a positive time in s, m, h or d, such as 12h".into()),
     }
+}
+
+/// A rate, size or factor of hardware.
+pub(crate) fn quantity(text: &str) -> Result<f64, String> {
+    let number = text.parse().ok().filter(|number| (0.001..=1e6).contains(number));
+    number.ok_or_else(|| "must be a number from 0.001 to 1000000".into())
 }

@@ -128,9 +128,12 @@ impl DeviceThread {
         if self.share_connector(&*trainer) {
             self.driver.handle(Input::ConnectsInBackground);
         }
+        let profile = trainer.profile();
+        let links = Links::new(&self.start, settings.step, profile.as_ref());
+        profile.into_iter().for_each(|of| self.driver.report(FromWorker::Profile(Box::new(of))));
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
-            links: Links::new(&self.start, settings.step),
+            links,
             thread: self,
             trainer,
             checkpoints,
@@ -361,7 +364,7 @@ impl Device {
         let token = Token { job: spec.job, era: plan.era, generation: plan.generation };
         self.trainer.enter(token, rank, plan.width(), shares)?;
         self.thread.share_connector(&*self.trainer);
-        let mesh = spec.parallel.over(spec.sharding, plan.width(), shares.ranks() as u32);
+        let mesh = spec.parallel.of(spec.sharding, plan.width(), shares);
         self.trains = plan.purpose == Purpose::Train;
         self.stages = Stages {
             pipeline_rank: mesh.place(rank).stage,

@@ -13,6 +13,7 @@ use job::{
     plan::{Plan, Shard, Source},
     report::{FinalReport, Usage},
     shares::Shares,
+    unstable::cost::Profile,
 };
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
@@ -128,6 +129,12 @@ pub trait Trainer {
     /// [`TrainerError`].
     fn connect(&mut self, host: HostMesh) -> Result<Box<dyn Communicator>, TrainerError> {
         Ok(Box::new(host))
+    }
+
+    /// What the leader needs to price this trainer's layouts. It is asked for once, at the start.
+    #[doc(hidden)]
+    fn profile(&self) -> Option<Profile> {
+        None
     }
 
     /// The GPU whose links a probe tests (LINK-1), after freeing its cached memory. It is called

@@ -239,6 +239,45 @@ fn a_trace_is_replayed_scaled_and_simulated_in_full() {
 }
 
 #[test]
+fn traj_1_auto_changes_its_layout_in_the_engine() {
+    let chaos = Chaos::new(None);
+    let removal = |node| format!("[[fault]]\nkind = 'remove-node'\nnode = '{node}'\nstep = 3\n");
+    chaos.write("s.toml", &format!("nodes = 4\npaced = true\n{}{}", removal("n4"), removal("n3")));
+    let keys = "--parallelism.sharding=auto --training.mixed_precision_param=bfloat16";
+    let json = chaos.run(&format!("--scenario=s.toml --reference-nodes=1 {keys}"), &[]);
+    let log = fs::read_to_string(folder(&json).join("run/run.log")).unwrap();
+    for layout in ["dp_replicate 1 × dp_shard 4 (auto: ", "dp_replicate 2 × dp_shard 1 (auto: "] {
+        assert!(log.contains(layout), "{log}");
+    }
+    assert!(json["recoveries"]["checkpoint"].is_null());
+}
+
+#[test]
+fn a_simulation_charges_bytes_and_memory_and_names_the_keys_that_it_ignores() {
+    let chaos = Chaos::new(Some("none"));
+    chaos.write("job.toml", "parallelism.sharding = 'fsdp'\noptimizer.lr = 1.0");
+    chaos.write(
+        "t.csv",
+        "0,add,a\n0,add,b\n0,add,c\n500000,remove,b\n500000,remove,c\n900000,add,d",
+    );
+    let common = "--trace=t.csv --simulate --seed=1 --seeds=1 --intervals=2";
+    let run = |more: &str| {
+        let json = chaos.run(&format!("{common} {more}"), &[]);
+        let row = &json["simulations"][0];
+        (row["recoveries"]["checkpoint"].is_u64(), row["steps"].as_u64())
+    };
+    let copies =
+        [2, 1].map(|count| run(&format!("--tiers=peer --elastic.max_peer_copies={count}")).0);
+    assert_eq!(copies, [false, true]);
+    let model = "--model.flavor=8B --training.local_batch_size=1 --gpu-memory=500 --gpu-speed=2";
+    let [fast, slow, small] = ["--gbit=1000", "--gbit=25", "--gbit=1000 --host-memory=200"]
+        .map(|cluster| run(&format!("{model} {cluster}")));
+    assert!(!fast.0 && small.0 && slow.1 < fast.1, "{fast:?} {slow:?} {small:?}");
+    let output = chaos.command(&format!("{common} --tiers=peer")).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("optimizer.lr"));
+}
+
+#[test]
 fn bad_input_is_refused_before_anything_starts() {
     let chaos = Chaos::new(None);
     chaos.write("bad.toml", "nodes = 2\n[[fault]]\nkind = 'flood'");

@@ -18,6 +18,7 @@ mod faults;
 mod gray;
 mod history;
 mod invariants;
+mod layouts;
 mod long;
 mod lost_data;
 mod peers;

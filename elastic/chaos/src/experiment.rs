@@ -146,7 +146,7 @@ impl Experiment {
         let duration_s = injector.elapsed().as_secs_f64();
         injector.leave_outages(&mut job);
         scenario.replay(&injector.results).write(&file)?;
-        let (useful, recoveries) = costs(&job, first, &injector.results);
+        let ((kept, step), recoveries) = costs(&job, first, &injector.results);
 
         let survived = survived.and_then(|()| {
             job.finish_early(&mut |job, new| injector.tick(job, new))?;
@@ -168,7 +168,7 @@ impl Experiment {
             checks,
             faults,
             // Steps are timed by the workers and availability by polling, which may differ a little.
-            goodput: if available > 0.0 { (useful / available).min(1.0) } else { 0.0 },
+            goodput: job::unstable::cost::goodput(kept, step, available),
             duration_s,
             steps: job.furthest,
             recoveries,
@@ -269,8 +269,8 @@ fn inject(job: &mut LocalJob, injector: &mut Injector, available: &mut f64) -> R
     Ok(())
 }
 
-/// Useful node-seconds after step `first`, and recoveries by tier.
-fn costs(job: &LocalJob, first: u64, faults: &[Injected]) -> (f64, BTreeMap<String, usize>) {
+/// The [useful](goodput::useful) steps after step `first`, and recoveries by tier.
+fn costs(job: &LocalJob, first: u64, faults: &[Injected]) -> ((u64, f64), BTreeMap<String, usize>) {
     let (mut saves, mut recoveries) = (BTreeSet::new(), BTreeMap::new());
     for event in job.events.iter().skip_while(|event| !matches!(event, Event::Resumed { .. })) {
         match event {

@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::local_job::Step;
 
-/// Node-seconds in the steps after `first` that were not rolled back.
-///
-/// A step that overlaps one of `faults` (start and end) or follows a save counts for no more than
-/// the median of the other steps on as many nodes.
+/// The number of steps after `first` that were not rolled back, and the node-seconds of a median
+/// step on the most nodes. Steps that overlap one of `faults` (start and end) or follow a save are
+/// timed only if there are no others.
 pub(crate) fn useful(
     steps: &[Step],
     first: u64,
     faults: &[(u64, u64)],
     saves: &BTreeSet<u64>,
-) -> f64 {
+) -> (u64, f64) {
     let mut lines: Vec<&Step> = steps.iter().collect();
     lines.sort_by_key(|line| line.seen);
     let last = lines.last().map_or(0, |line| line.step);
@@ -24,23 +23,15 @@ pub(crate) fn useful(
         attempt.retain(|_, other| other.generation == line.generation);
         attempt.insert(line.node, line);
     }
-    let (mut normal, mut disturbed) = (BTreeMap::<usize, Vec<u64>>::new(), Vec::new());
+    let mut times = BTreeMap::<(bool, usize), Vec<u64>>::new();
     for (nodes, line) in kept.values().flat_map(|all| all.values().map(|line| (all.len(), line))) {
         let overlaps = |&(from, to): &(u64, u64)| from < line.seen && line.seen < to + line.micros;
-        match saves.contains(&(line.step - 1)) || faults.iter().any(overlaps) {
-            true => disturbed.push((nodes, line.micros)),
-            false => normal.entry(nodes).or_default().push(line.micros),
-        }
+        let is_disturbed = saves.contains(&(line.step - 1)) || faults.iter().any(overlaps);
+        times.entry((!is_disturbed, nodes)).or_default().push(line.micros);
     }
-    normal.values_mut().for_each(|times| times.sort_unstable());
-    let capped = disturbed.into_iter().map(|(nodes, micros)| {
-        // A smaller mesh may exist only during faults. Its step is worth that of the full one.
-        let similar = normal.get_key_value(&nodes).or(normal.last_key_value());
-        similar.map_or(micros, |(size, times)| {
-            micros.min(times[times.len() / 2] * *size as u64 / nodes as u64)
-        })
-    });
-    (normal.values().flatten().sum::<u64>() + capped.sum::<u64>()) as f64 / 1e6
+    let Some(((_, nodes), mut times)) = times.pop_last() else { return (0, 0.0) };
+    times.sort_unstable();
+    (kept.len() as u64, nodes as f64 * times[times.len() / 2] as f64 / 1e6)
 }
 
 #[cfg(test)]
@@ -48,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redone_and_stalled_time_is_not_useful() {
+    fn redone_stalled_and_idle_time_is_not_useful() {
         const S: u64 = 1_000_000;
         // Nodes, generation, step, end and length in seconds.
         let attempts = [
@@ -70,6 +61,6 @@ mod tests {
             })
         });
         let useful = useful(&lines.collect::<Vec<_>>(), 1, &[(3 * S, 6 * S)], &[3].into());
-        assert_eq!(useful, 2.0 + 2.0 + 2.0 + 3.0);
+        assert_eq!(useful, (4, 2.0));
     }
 }

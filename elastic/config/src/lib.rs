@@ -13,6 +13,7 @@ mod change;
 pub mod chat;
 mod check;
 mod checkpoint_keys;
+mod costs;
 pub mod dataset;
 mod device;
 mod error;
@@ -71,6 +72,7 @@ pub use model::query;
 pub use print::reference;
 pub use remote_weights::RemoteWeights;
 pub use resolve::Resolved;
+pub use rounds::USABLE_GPU;
 pub use schema::{Config, Key, Scope};
 pub use script::{fold_arguments, python, python_module};
 #[doc(hidden)]

@@ -109,6 +109,17 @@ impl Resolved {
                 };
             self.derive("parallelism.sharding", &Value::Text(sharding.into()), written)?;
         }
+        let keys = &self.config.parallelism;
+        let fixed = [keys.data_parallel_shard_degree > 0, keys.data_parallel_replicate_degree > 1];
+        if let Some((key, _)) = degrees.into_iter().zip(fixed).find(|(_, is_fixed)| *is_fixed)
+            && self.config.shards_automatically()
+        {
+            return Err(format!(
+                "{key} = {}, but parallelism.sharding = \"auto\" chooses it: set it to -1, or set \
+                 parallelism.sharding = \"hsdp\"",
+                self.get(key)
+            ));
+        }
         pretrained::apply(self, context)?;
         // Files are exempt, because torchtitan's list the keys of features that are off.
         let flags = self.origins.iter().filter(|(_, from)| matches!(from, Origin::CommandLine(_)));

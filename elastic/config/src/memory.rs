@@ -9,6 +9,7 @@ use job::{
     mesh::Mesh,
     model::{BaseFormat, Float8Recipe},
     spec::Sharding,
+    unstable::cost::HEADROOM,
 };
 
 use super::{
@@ -23,9 +24,6 @@ struct Capacity {
     gpu: f64,
 }
 
-/// Workspaces and fragmentation are not planned: Llama 8B reserves 3% more than its tensors.
-pub(super) const HEADROOM: f64 = 1.05;
-
 /// A setting that saves memory, and the function that applies it.
 type Remedy = (&'static str, fn(&mut Config));
 
@@ -36,7 +34,7 @@ const REMEDIES: [Remedy; 8] = [
         config.activation_checkpoint.mode = RecomputeMode::Full;
     }),
     ("parallelism.sharding = \"FULL_SHARD\"", |config| {
-        config.parallelism.sharding = ShardingMode::Zero3;
+        config.parallelism.sharding = ShardingMode::Zero3.into();
     }),
     ("training.enable_cpu_offload = false", |config| config.training.enable_cpu_offload = false),
     ("training.enable_cpu_offload = true", |config| config.training.enable_cpu_offload = true),

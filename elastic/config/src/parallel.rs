@@ -17,7 +17,7 @@ impl Config {
     /// How training state is spread.
     #[must_use]
     pub fn sharding(&self) -> Sharding {
-        match self.parallelism.sharding {
+        match self.parallelism.sharding.into() {
             ShardingMode::None => Sharding::Replicated,
             ShardingMode::Zero1 => Sharding::Zero1,
             ShardingMode::Zero2 => Sharding::Zero2,
@@ -62,7 +62,7 @@ impl Config {
         // A degree of 1 asks for nothing where nothing is cut within groups.
         if !self.sharding().cuts_gradients() && (shards == 1 || shards == 0 && replicas <= 1) {
             (replicas, shards) = (0, 0);
-        } else if keys.sharding == ShardingMode::Hybrid && shards == 0 && replicas <= 1 {
+        } else if keys.sharding == ShardingMode::Hybrid.into() && shards == 0 && replicas <= 1 {
             shards = (self.elastic.nproc_per_node / (tensor * context)).max(1);
         }
         if replicas == 1 {

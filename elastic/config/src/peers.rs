@@ -10,9 +10,6 @@ use job::{
 
 use super::{Config, schema::PeerCopies};
 
-/// The part of host memory that estimated needs may take under `auto`.
-const USABLE: f64 = 0.8;
-
 /// Bytes for each rank that holds copies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CopyCost {
@@ -47,25 +44,9 @@ impl Config {
     pub fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String> {
         let capacity = match self.elastic.peer_copies {
             PeerCopies::Off => 0,
-            _ if self.is_script() => {
-                let needs = self.script_sizes()?.cost(mesh).host_bytes_of_a_copy(self.uses_gpus());
-                (machine::memory().unwrap_or(0) as f64 * USABLE / needs) as u32
-            }
-            PeerCopies::On | PeerCopies::Auto => {
-                let (run, frozen) = (self.trained_cost(mesh)?, self.frozen(mesh));
-                // The rank's own new shard may pass through host memory too. What a rank needs
-                // besides is counted for each copy, since other agents may share the machine.
-                let mut needs = CopyCost::of(&run, mesh, frozen.shard, 1).peak
-                    + run.offloaded_bytes(mesh)
-                    + frozen.shard;
-                needs += self.host_parts(&run, mesh).iter().map(|(_, size)| size).sum::<f64>();
-                if !self.uses_gpus() {
-                    needs += frozen.added_to(run.memory(mesh), 1).total();
-                }
-                (machine::memory().unwrap_or(0) as f64 * USABLE / needs) as u32
-            }
+            _ => self.cost_model(mesh)?.copy_capacity(mesh, machine::memory().unwrap_or(0)),
         };
-        let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let machine = machine_name();
         Ok(Host { node, domain: self.elastic.failure_domain.clone(), machine, capacity })
     }
 
@@ -96,4 +77,8 @@ impl Config {
         let copies = (0..mesh.ranks()).map(|rank| partners.shards(mesh, rank).count() - 1).max()?;
         (copies > 0).then_some(copies as u32)
     }
+}
+
+pub(super) fn machine_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

@@ -5,18 +5,16 @@ use job::{
     estimate::{Memory, Run},
     mesh::Mesh,
     stragglers::Workload,
+    unstable::cost::Machine,
 };
 
-use super::{Config, memory::HEADROOM, schema::Algorithm};
+use super::{Config, schema::Algorithm};
 
-/// The part of a device's spare memory that rounds may take. The rest is for errors of the
-/// estimate, which grow with the round, and for fragmentation.
-const OF_SPARE: f64 = 0.75;
-/// The part of a machine's memory that they may take on CPUs. Peer copies leave a fifth.
-const OF_HOST: f64 = 0.125;
 /// What the CUDA context and NCCL leave of a GPU.
-const USABLE: f64 = 0.94;
+pub const USABLE_GPU: f64 = 0.94;
 const H100_BYTES: u64 = 85_000_000_000;
+/// The host memory for each GPU of a DGX H100.
+const H100_HOST_BYTES: u64 = 250_000_000_000;
 
 impl Config {
     /// The most micro-batches in a round, and the bytes that a rank of `mesh` may take for it. `gpu`
@@ -30,24 +28,29 @@ impl Config {
         gpu: Option<u64>,
         ranks_here: u32,
     ) -> Result<(u32, u64), String> {
-        let host = machine::memory().unwrap_or(0) as f64 / f64::from(ranks_here.max(1));
-        let needs = HEADROOM * self.rank_memory(mesh)?.total();
-        let bytes = match gpu {
-            Some(usable) => OF_SPARE * (usable as f64 - needs),
-            None => (OF_SPARE * (host - needs)).min(OF_HOST * host),
-        };
-        Ok((self.parallelism.fsdp_max_micro_batches.unwrap_or(u32::MAX), bytes as u64))
+        let bytes = this_machine(ranks_here, gpu).round_budget(self.rank_memory(mesh)?.total());
+        Ok((self.parallelism.fsdp_max_micro_batches.unwrap_or(u32::MAX), bytes))
     }
 
-    /// The micro-batches that a rank would run together on machines like this one. Without a GPU
-    /// here, a GPU job is planned for H100s.
+    /// This machine. Without a GPU here, a GPU job is planned for H100s.
+    pub fn planned_machine(&self) -> Machine {
+        let ranks = self.elastic.nproc_per_node;
+        let usable = |bytes: u64| Some((USABLE_GPU * bytes as f64) as u64);
+        match self.uses_gpus().then(|| machine::gpu_memory(1)) {
+            Some(None) => {
+                Machine { ranks, gpu_bytes: usable(H100_BYTES), host_bytes: H100_HOST_BYTES }
+            }
+            gpu => this_machine(ranks, gpu.flatten().and_then(usable)),
+        }
+    }
+
+    /// The micro-batches that a rank would run together on a [`Self::planned_machine`].
     pub fn planned_round_size(&self, run: &Run, mesh: Mesh) -> u32 {
         if !run.sharding.cuts_gradients() || run.turns(mesh) == 1 {
             return 1;
         }
-        let usable = || (USABLE * machine::gpu_memory(1).unwrap_or(H100_BYTES) as f64) as u64;
-        let limit =
-            self.round_limit(mesh, self.uses_gpus().then(usable), self.elastic.nproc_per_node);
+        let Machine { ranks, gpu_bytes, .. } = self.planned_machine();
+        let limit = self.round_limit(mesh, gpu_bytes, ranks);
         let gpu = self.uses_gpus().then(|| self.gpu_options());
         let even = Workload::even(mesh, run.sharding, run.micro_batches);
         limit.map_or(1, |limit| run.round_size(mesh, gpu, &even, limit))
@@ -91,4 +94,9 @@ impl Config {
             + group(tensor, 1, ring, summed);
         (mebibytes << 20) as f64
     }
+}
+
+fn this_machine(ranks: u32, gpu_bytes: Option<u64>) -> Machine {
+    let host_bytes = machine::memory().unwrap_or(0) / u64::from(ranks.max(1));
+    Machine { ranks, gpu_bytes, host_bytes }
 }

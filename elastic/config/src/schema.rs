@@ -444,8 +444,8 @@ schema! {
     /// number of live nodes.
     parallelism: Parallelism {
         /// none is DDP. zero1 shards optimizer state, zero2 also gradients, zero3 (FSDP,
-        /// FULL_SHARD) also weights. hybrid is HSDP.
-        sharding: ShardingMode = ShardingMode::None, Anything, Job;
+        /// FULL_SHARD) also weights. hybrid is HSDP. auto chooses the fastest layout that fits.
+        sharding: Strategy = Strategy::Fixed(ShardingMode::None), Anything, Job;
         /// Number of HSDP replicas, with zero2 or zero3. -1 derives it from the shard degree.
         data_parallel_replicate_degree: i64 = 1, AutoOr(1, 1 << 20), Job;
         /// Number of ranks that FSDP shards over. -1 uses all ranks of a replica. If sharding is
@@ -653,7 +653,8 @@ schema! {
         /// auto tests links between nodes after an NCCL failure or a slowdown. always also tests
         /// all of them before each mesh trains.
         probe_links: ProbeLinks = ProbeLinks::Auto, Anything, Job added;
-        /// This node's zone or rack. Peer copies go to another one where possible.
+        /// This node's zone or rack. Peer copies go to another one where possible, which clouds bill
+        /// between zones.
         failure_domain: Option<String> = None, NonEmpty, Node;
         /// report names a slow rank, rebalance also gives it fewer micro-batches, and replace also
         /// swaps or drops its node when that is faster.

@@ -1,6 +1,10 @@
 //! What a script's model costs a rank. Activations are not counted: only a run shows them.
 
-use job::mesh::Mesh;
+use job::{
+    estimate::Run,
+    mesh::Mesh,
+    model::{Elements, Facts, Footprint},
+};
 use serde::Deserialize;
 
 use super::Config;
@@ -47,15 +51,48 @@ impl ScriptSizes {
         self.units > 0 && self.gradients == self.trained.saturating_mul(4)
     }
 
+    /// The trained and the frozen weights as models of a root and equal blocks, without activations.
+    pub(super) fn runs(&self, config: &Config) -> (Run, Option<Run>) {
+        let layers = self.units.max(2) as usize - 1;
+        let run = |bytes: u64, root: u64, compute_bytes: u32| {
+            let [parameters, root] =
+                [bytes, root].map(|of| (of / u64::from(compute_bytes)) as usize);
+            let [embedding, block, head] = [root, parameters.saturating_sub(root) / layers, 0]
+                .map(|copied| Elements { copied, divided: 0 });
+            let (ends, schedule, deal, recompute) = Default::default();
+            let facts = Facts { dim: 1, ..Facts::default() };
+            Run {
+                model: Footprint { parameters, layers, embedding, block, head, ends, facts },
+                seq_len: 1,
+                local_batch: 1,
+                micro_batches: config.micro_batches().unwrap_or(1),
+                compute_bytes,
+                sharding: config.sharding(),
+                schedule,
+                chunks: 1,
+                deal,
+                recompute,
+                reshards: true,
+                node: config.elastic.nproc_per_node,
+            }
+        };
+        let item = (self.gradients / self.trained.max(1)).clamp(1, 8) as u32;
+        let frozen = self.weights.saturating_sub(self.gradients);
+        let frozen =
+            (frozen > 0).then(|| run(frozen, self.root[0].saturating_sub(self.root[1]), 4));
+        (run(self.gradients, self.root[1], item), frozen)
+    }
+
     /// On a rank of `mesh`.
     #[must_use]
     pub fn cost(&self, mesh: Mesh) -> ScriptCost {
         let [state, weights, gradients] =
             [self.state, self.weights, self.gradients].map(|of| of as f64);
-        let (ranks, sum) = (f64::from(mesh.ranks()), 4.0 * self.trained as f64);
+        let (ranks, sum) = (f64::from(mesh.cuts()), 4.0 * self.trained as f64);
         let (others, checkpoint) = (1.0 - 1.0 / ranks, state);
+        let all_reduce = 2.0 * sum / ranks * (1.0 - 1.0 / f64::from(mesh.copies()));
         if self.units == 0 {
-            let sent = [0.0, 2.0 * sum * others];
+            let sent = [0.0, all_reduce];
             return ScriptCost { state, gradient: sum, working: gradients, sent, checkpoint };
         }
         // One unit computes while the next is gathered. A gradient is packed before it is sent.
@@ -65,7 +102,7 @@ impl ScriptSizes {
             state: state / ranks,
             gradient: sum / ranks,
             working: working as f64,
-            sent: [(2.0 * (weights - root) + gradients) * others, root * others],
+            sent: [(2.0 * (weights - root) + gradients) * others, root * others + all_reduce],
             checkpoint,
         }
     }
@@ -76,13 +113,6 @@ impl ScriptCost {
     #[must_use]
     pub fn copy(&self) -> f64 {
         self.state + self.gradient
-    }
-
-    /// As for the built-in engine: the old and the new copy, the rank's own new shard, a
-    /// checkpoint's staging, and what a CPU rank needs besides.
-    pub(super) fn host_bytes_of_a_copy(&self, uses_gpus: bool) -> f64 {
-        let own = if uses_gpus { 0.0 } else { self.copy() + self.working };
-        4.0 * self.state + self.gradient + own
     }
 }
 

@@ -11,6 +11,11 @@ use super::Config;
 impl Config {
     /// The time of a step on H100s; `None` for a job on CPUs.
     pub fn step_time(&self, run: &Run, mesh: Mesh) -> Option<StepTime> {
+        self.step_time_at(run, mesh, &Rates::H100)
+    }
+
+    /// [`Self::step_time`] at other `rates`.
+    pub fn step_time_at(&self, run: &Run, mesh: Mesh, rates: &Rates) -> Option<StepTime> {
         let model = self.footprint().ok().filter(|_| self.uses_gpus())?;
         let mut traffic = self.traffic(run, mesh);
         let size = self.planned_round_size(run, mesh);
@@ -21,8 +26,8 @@ impl Config {
         work.round_size = size;
         work.frozen = self.uses_lora();
         work.peer_copies = self.copy_cost(run, mesh).map_or(0, |cost| cost.copies);
-        let mut time = run.step_time(mesh, &work, &Rates::H100);
-        time.muon = self.muon_seconds(mesh, work.peer_copies, &Rates::H100).unwrap_or(0.0);
+        let mut time = run.step_time(mesh, &work, rates);
+        time.muon = self.muon_seconds(mesh, work.peer_copies, rates).unwrap_or(0.0);
         Some(time)
     }
 

@@ -133,6 +133,49 @@ choices!(Precision { Precision::Float32 = "float32" });
 
 /// How training state is spread over data-parallel ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Strategy {
+    /// As the keys say.
+    Fixed(ShardingMode),
+    /// ZeRO-3 within groups that the job chooses.
+    Auto,
+}
+
+impl Field for Strategy {
+    const KIND: Kind = Kind::Text;
+    const CHOICES: &'static [&'static str] = &["none", "zero1", "zero2", "zero3", "hybrid", "auto"];
+
+    fn from_value(value: &Value) -> Option<Self> {
+        match value {
+            Value::Text(text) if text.eq_ignore_ascii_case("auto") => Some(Self::Auto),
+            other => ShardingMode::from_value(other).map(Self::Fixed),
+        }
+    }
+
+    fn to_value(&self) -> Value {
+        match self {
+            Self::Fixed(mode) => mode.to_value(),
+            Self::Auto => Value::Text("auto".into()),
+        }
+    }
+}
+
+impl From<ShardingMode> for Strategy {
+    fn from(mode: ShardingMode) -> Self {
+        Self::Fixed(mode)
+    }
+}
+
+impl From<Strategy> for ShardingMode {
+    fn from(strategy: Strategy) -> Self {
+        match strategy {
+            Strategy::Fixed(mode) => mode,
+            Strategy::Auto => Self::Zero3,
+        }
+    }
+}
+
+/// The fixed ways to spread training state over data-parallel ranks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShardingMode {
     /// Not at all.
     None,

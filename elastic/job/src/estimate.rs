@@ -12,6 +12,9 @@ mod gpu;
 mod peak;
 mod rounds;
 mod time;
+pub(crate) mod wire;
+
+use serde::{Deserialize, Serialize};
 
 pub use self::{
     gpu::GpuOptions,
@@ -34,7 +37,7 @@ const F32: f64 = 4.0;
 pub const IDLE_WEIGHTS: usize = 8 << 20;
 
 /// A run, as far as its cost depends on it.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     /// The model.
     pub model: Footprint,
@@ -284,9 +287,8 @@ impl Run {
         let others = |ranks: u32| f64::from(ranks - 1) / f64::from(ranks);
         let turns = f64::from(self.turns(mesh));
         let (degree, cuts, replicas) = (mesh.degree(), mesh.cuts(), mesh.replicas);
-        // Weights are sent in the compute dtype.
-        let cast = all / F32 * f64::from(self.compute_bytes);
-        let mut traffic = Traffic::default();
+        let gather = self.gathered(mesh, stage, size, false);
+        let mut traffic = Traffic { gather, ..Traffic::default() };
         match self.sharding {
             Sharding::Replicated => {
                 let cost = 2.0 * tree_cost(self.micro_batches, degree);
@@ -296,19 +298,12 @@ impl Run {
                 let pieces = 2.0 * tree_cost(self.micro_batches, degree) - 1.0;
                 let parts = others(mesh.context) / f64::from(degree);
                 traffic.reduce = all * (others(degree) * pieces + parts);
-                traffic.gather = cast * others(mesh.cuts());
             }
             Sharding::Zero2 | Sharding::Zero3 => {
-                let (rounds, sent) = self.scatter_traffic(mesh, size);
-                let again = self.sharding == Sharding::Zero3 && self.reshards;
-                let gathers =
-                    if again && all > F32 * IDLE_WEIGHTS as f64 { 2.0 * rounds } else { 1.0 };
-                // Every rank gathers what it does not hold.
-                let held = self.held(mesh, stage) * f64::from(self.compute_bytes);
-                traffic.gather = gathers * (cast - held);
+                let (_, sent) = self.scatter_traffic(mesh, size);
                 traffic.reduce = all / F32 * sent.all;
                 traffic.to_other_nodes = all / F32 * sent.to_other_nodes;
-                let cost = 2.0 * tree_cost(self.micro_batches, replicas) * f64::from(mesh.context);
+                let cost = 2.0 * self.replica_cost(mesh) * f64::from(mesh.context);
                 traffic.replicas = all / f64::from(cuts) * others(replicas) * cost;
             }
         }
@@ -353,6 +348,26 @@ impl Run {
             + traffic.context * self.far(tensor, context)
             + traffic.tensor * self.far(1, tensor);
         traffic
+    }
+
+    /// The bytes of a rank's all-gathers, which are in the compute dtype. A small model stays
+    /// gathered unless it is `always` resharded.
+    pub(crate) fn gathered(&self, mesh: Mesh, stage: u32, size: u32, always: bool) -> f64 {
+        let all: f64 = self.units(mesh, stage).iter().sum();
+        let again = self.sharding == Sharding::Zero3 && self.reshards;
+        let gathers = match again && (always || all > IDLE_WEIGHTS as f64) {
+            true => 2.0 * self.scatter_traffic(mesh, size).0,
+            false => 1.0,
+        };
+        // Every rank gathers what it does not hold.
+        gathers * (all - self.held(mesh, stage)) * f64::from(self.compute_bytes)
+    }
+
+    /// [`tree_cost`] of the busiest replica under HSDP.
+    fn replica_cost(&self, mesh: Mesh) -> f64 {
+        let shares = self.even(mesh).shares;
+        let pieces = (0..shares.ranks()).map(|replica| shares.pieces(replica).len());
+        f64::midpoint(pieces.max().unwrap_or(1) as f64, 1.0)
     }
 
     /// Of the others in a group of ranks, `stride` apart, the share that is on other nodes, for

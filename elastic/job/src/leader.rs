@@ -22,11 +22,13 @@ use crate::{
     planner::{
         self, Effect, Heard, Limits, Observed, View,
         absence::{self, Absences},
+        layout,
+        pricing::Pricing,
     },
     report::{NodeReport, WorkerState},
     state::{JobState, Standing},
     trust::Reputation,
-    unstable::{Decision, Event, JobSettings, links::Diagnosis},
+    unstable::{Decision, Event, JobSettings, cost::Measurements, links::Diagnosis},
     voters,
 };
 
@@ -110,6 +112,10 @@ pub struct Leader {
     awaited: Awaited,
     reputation: Reputation,
     absences: Absences,
+    pricing: Pricing,
+    /// The mesh and the set of ready workers that [`Self::notes`] last described.
+    noted: Option<(Generation, Duration)>,
+    has_hinted: bool,
 }
 
 impl Leader {
@@ -155,6 +161,9 @@ impl Leader {
             awaited: Awaited::default(),
             reputation: Reputation::default(),
             absences: Absences::default(),
+            pricing: Pricing::default(),
+            noted: None,
+            has_hinted: false,
         }
     }
 
@@ -248,6 +257,25 @@ impl Leader {
         diagnosis.into_iter().for_each(|diagnosis| diagnosis.update(&mut self.diagnosis));
     }
 
+    /// Takes `measurements` of the heartbeat that was just accepted.
+    #[doc(hidden)]
+    pub fn hear_measurements(&mut self, node: &NodeId, measurements: Option<Box<Measurements>>) {
+        self.pricing.nodes.extend(measurements.map(|of| (node.clone(), of)));
+    }
+
+    /// What is new to say about the layout, after a decision that changed nothing.
+    #[doc(hidden)]
+    pub fn notes(&mut self, state: &JobState) -> Vec<String> {
+        let (now, settings) =
+            (Some((state.generation(), self.view.quiet_since)), JobSettings::DEFAULT);
+        let view = self.observed(&settings);
+        let notes = (self.noted != now && state.is_going()).then(|| layout::notes(state, &view));
+        let Some([standby, hint]) = notes.flatten() else { return Vec::new() };
+        self.noted = now;
+        let hint = hint.filter(|_| !std::mem::replace(&mut self.has_hinted, true));
+        standby.into_iter().chain(hint).collect()
+    }
+
     /// Takes `unresponsive` of the heartbeat that was just accepted.
     #[doc(hidden)]
     pub fn hear_unresponsive(&mut self, node: &NodeId, workers: Vec<WorkerId>) {
@@ -285,6 +313,7 @@ impl Leader {
             stops_after_save: self.stops_after_save,
             diagnosis: self.diagnosis.as_ref(),
             absences: &self.absences,
+            pricing: &self.pricing,
         }
     }
 
@@ -379,6 +408,7 @@ impl Leader {
             | Event::NodeHeldBack { .. }
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
+            | Event::LayoutChosen { .. }
             | Event::NodeLeaving { .. }
             | Event::Sealed { .. }
             | Event::CheckpointDistrusted { .. }
@@ -421,6 +451,7 @@ impl Leader {
         // A longer gap means that this leader was not running, or could not decide.
         let elapsed = at.now.saturating_sub(self.view.now).min(limits.accusation);
         self.refresh(state, at);
+        self.pricing.refresh(state, at.clock);
         self.view.trust = self.reputation.trust(self.newest_step, at.now, limits.settle_max);
         if state.is_sealed() && state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()) {
             self.view.trust.extend(self.reputation.not_worth_trying(at.now, limits.step));

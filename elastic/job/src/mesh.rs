@@ -10,7 +10,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{plan::Shard, spec::Sharding};
+use crate::{plan::Shard, shares::Shares, spec::Sharding};
 
 /// What is asked of the mesh; the rest follows from the number of ranks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,6 +148,20 @@ impl Parallel {
             tensor: self.tensor.max(1),
             sharded: sharding.is_sharded(),
         }
+    }
+
+    /// With the shard degree of the generation that has these `shares`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn chosen(&self, shares: &Shares) -> Self {
+        Self { shards: shares.shards.unwrap_or(self.shards), ..*self }
+    }
+
+    /// The mesh of the generation that has these `shares`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(&self, sharding: Sharding, width: u32, shares: &Shares) -> Mesh {
+        self.chosen(shares).over(sharding, width, shares.ranks() as u32)
     }
 
     /// What is impossible about it, in one line with the nearest possible value.

@@ -14,6 +14,9 @@ pub struct Shares {
     /// The limits of unequal ranges. Ranks compute these themselves; plans have even shares.
     #[serde(skip)]
     bounds: Option<Arc<[u32]>>,
+    /// The shard degree that `sharding = "auto"` has chosen for these ranks.
+    #[serde(skip)]
+    pub(crate) shards: Option<u32>,
 }
 
 /// A node of the reduction tree: the micro-batches
@@ -36,7 +39,32 @@ impl Shares {
     pub fn even(total: u32, ranks: u32) -> Self {
         // PANIC: documented above.
         let ranks = NonZeroU32::new(ranks).expect("a mesh has at least one rank");
-        Self { total, ranks, bounds: None }
+        Self { total, ranks, bounds: None, shards: None }
+    }
+
+    /// Shares for `groups` of `size` ranks that take no more turns than even ones, in multiples of
+    /// the largest possible power of two. Each then has fewer [pieces](Self::pieces) to send.
+    pub(crate) fn aligned(total: u32, groups: u32, size: u32) -> Self {
+        let even = Self::even(total, groups);
+        let most = total.div_ceil(groups).next_multiple_of(size);
+        let grains = (1..=most.max(1).ilog2()).rev().map(|level| 1_u32 << level);
+        let mut splits = grains.map(|grain| {
+            let blocks = Self::even(total.div_ceil(grain), groups);
+            let count = |Range { start, end }: Range<u32>| {
+                total.min(end.saturating_mul(grain)) - total.min(start.saturating_mul(grain))
+            };
+            Vec::from_iter((0..blocks.ranks()).map(|group| count(blocks.of(group))))
+        });
+        let found = splits.find(|counts| counts.iter().all(|count| (1..=most).contains(count)));
+        let pieces = |of: &Self| (0..of.ranks()).map(|group| of.pieces(group).len()).max();
+        let found = found.map(|counts| Self::uneven(&counts));
+        found.filter(|found| pieces(found) < pieces(&even)).unwrap_or(even)
+    }
+
+    /// Attaches the shard degree that the leader has chosen: see `Parallel::chosen`.
+    #[doc(hidden)]
+    pub fn set_shards(&mut self, shards: Option<u32>) {
+        self.shards = shards;
     }
 
     /// So many micro-batches for each rank.

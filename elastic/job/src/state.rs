@@ -231,8 +231,7 @@ impl JobState {
     pub fn mesh(&self) -> Mesh {
         let shares = self.plan.as_ref().and_then(|plan| Some((plan, plan.shares.as_ref()?)));
         shares.map_or(Mesh::SOLO, |(plan, shares)| {
-            let JobSpec { parallel, sharding, .. } = &self.spec;
-            parallel.over(*sharding, plan.width(), shares.ranks() as u32)
+            self.parallel().over(self.spec.sharding, plan.width(), shares.ranks() as u32)
         })
     }
 
@@ -430,6 +429,7 @@ impl JobState {
             }
             Command::ChangeTokens(change) => self.change_tokens(change),
             Command::Plan(plan) => self.plan(plan),
+            Command::ChooseLayout { generation, shards } => self.choose_layout(generation, shards),
             Command::Seal(seal) => self.seal(seal),
             Command::Resume { generation, step, timing, at } => {
                 if generation != self.generation() || !self.is_sealed() {
@@ -705,6 +705,7 @@ impl JobState {
         let members: Vec<_> = members.map(|member| member.worker.clone()).collect();
         self.leave_out(&members, &seal.restore);
         self.sealed_members = members;
+        self.ext_mut().sealed_mesh = self.chosen_shards().map(|_| self.mesh());
         let event = Event::Sealed {
             era: self.era,
             generation: seal.generation,

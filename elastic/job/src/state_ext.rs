@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Incarnation, NodeId, Step, codec,
+    Generation, Incarnation, NodeId, Step, codec,
     explosion::Rise,
     failure::FailureKind,
+    mesh::{Mesh, Parallel},
     plan::{Plan, Timestamp},
     state::{JobState, Standing},
     storage::StorageError,
-    unstable::hosts::Hosts,
+    unstable::{Event, hosts::Hosts},
 };
 
 /// Extends [`JobState`]. A snapshot holds it as JSON, after the bincode of the frozen fields.
@@ -55,6 +56,12 @@ pub struct StateExt {
     /// See [`JobState::holders`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) left_out: Vec<crate::plan::WorkerRef>,
+    /// See [`JobState::chosen_shards`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) shards: Option<u32>,
+    /// The layout of the newest sealed generation, if it was chosen.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sealed_mesh: Option<Mesh>,
     /// See [`JobState::report_storage_error`].
     #[serde(skip)]
     pub(crate) storage_error: Option<StorageError>,
@@ -91,6 +98,39 @@ impl JobState {
             }
         }
         self.ext_mut().leavers = leavers;
+        self.ext_mut().shards = None;
+    }
+
+    /// The shard degree that `sharding = "auto"` has chosen for the newest plan.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn chosen_shards(&self) -> Option<u32> {
+        self.ext().shards
+    }
+
+    /// What is asked of the newest plan's mesh.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn parallel(&self) -> Parallel {
+        let asked = self.spec.parallel;
+        Parallel { shards: self.chosen_shards().unwrap_or(asked.shards), ..asked }
+    }
+
+    /// The layout that holds the state, as far as it is known.
+    pub(crate) fn sealed_mesh(&self) -> Option<Mesh> {
+        self.ext().sealed_mesh.or_else(|| self.is_sealed().then(|| self.mesh()))
+    }
+
+    pub(crate) fn choose_layout(&mut self, generation: Generation, shards: u32) -> Vec<Event> {
+        let is_open = !self.is_sealed() && self.chosen_shards().is_none();
+        if generation != self.generation()
+            || !is_open
+            || !self.mesh().degree().is_multiple_of(shards)
+        {
+            return Vec::new();
+        }
+        self.ext_mut().shards = Some(shards);
+        vec![Event::LayoutChosen { generation, layout: self.mesh() }]
     }
 
     pub(crate) fn ext_mut(&mut self) -> &mut StateExt {

@@ -84,7 +84,7 @@ impl Detector {
 }
 
 /// The lower median.
-fn median<T: Ord + Copy>(values: impl IntoIterator<Item = T>) -> Option<T> {
+pub(crate) fn median<T: Ord + Copy>(values: impl IntoIterator<Item = T>) -> Option<T> {
     let mut values = Vec::from_iter(values);
     values.sort_unstable();
     values.get(values.len().saturating_sub(1) / 2).copied()
@@ -101,10 +101,13 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Equal shares.
+    /// Shares that take equally many turns.
     #[must_use]
     pub fn even(mesh: Mesh, sharding: Sharding, micro_batches: u32) -> Self {
-        let shares = Shares::even(micro_batches, mesh.degree() / lockstep(mesh, sharding));
+        let shares = match sharding.cuts_gradients() && mesh.stages == 1 {
+            true => Shares::aligned(micro_batches, mesh.replicas, mesh.shards),
+            false => Shares::even(micro_batches, mesh.degree() / lockstep(mesh, sharding)),
+        };
         Self { shares, idle: BTreeSet::new() }
     }
 

@@ -103,6 +103,7 @@ impl Supervised {
             self.ranks.drain(..surplus);
             self.report.accuses = None;
             self.report.unloadable = None;
+            orders.extend(state.chosen_shards().map(ToWorker::Layout));
             orders.push(ToWorker::Plan { plan: Box::new(plan.clone()), rank });
         }
         if let Some(seal) = &state.seal
@@ -196,6 +197,8 @@ impl Supervised {
             | FromWorker::StopsAfterSave(..)
             | FromWorker::Probed(_)
             | FromWorker::Diagnosed(_)
+            | FromWorker::Profile(_)
+            | FromWorker::LinkRate(_)
             | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }
         Urgency::Now

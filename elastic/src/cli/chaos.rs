@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use chaos::scenario::{Fault, FaultExt, MAX_FAULTS, MAX_NODES, Time};
 use clap::{ArgMatches, Args, Command, FromArgMatches, value_parser};
 
-use super::Target;
+use super::{Target, quantity};
 
 const AFTER_HELP: &str = "\
 Faults: kill-worker, kill-node, kill-leader, kill-all, preempt, pause, slow, partition, \
@@ -136,6 +136,19 @@ pub(crate) struct SimulationArgs {
     /// Replay the trace in the simulator, and compare checkpoint intervals and recovery tiers.
     #[arg(long, requires = "trace")]
     pub(crate) simulate: bool,
+    /// Network bandwidth of a node in Gbit/s. The times of steps, saves and transfers are then
+    /// estimated for the configured model, on elastic.nproc_per_node GPUs a node.
+    #[arg(long, value_name = "RATE", value_parser = quantity, requires = "simulate", conflicts_with_all = ["step_time", "save_time", "transfer_time", "tiers"])]
+    pub(crate) gbit: Option<f64>,
+    /// Speed of a GPU, where an H100 has 1.
+    #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = quantity, requires = "gbit")]
+    pub(crate) gpu_speed: f64,
+    /// Memory of a GPU.
+    #[arg(long, value_name = "GB", default_value_t = 85.0, value_parser = quantity, requires = "gbit")]
+    pub(crate) gpu_memory: f64,
+    /// Host memory of a node.
+    #[arg(long, value_name = "GB", default_value_t = 768.0, value_parser = quantity, requires = "gbit")]
+    pub(crate) host_memory: f64,
     /// Time of a step at the trace's peak size.
     #[arg(long, value_name = "T", default_value = "30s", value_parser = positive, requires = "simulate")]
     pub(crate) step_time: Time,
@@ -148,7 +161,8 @@ pub(crate) struct SimulationArgs {
     /// Time to create the communicators of a new mesh.
     #[arg(long, value_name = "T", default_value = "10s", requires = "simulate")]
     pub(crate) connect_time: Time,
-    /// Micro-batches of a rank in one step, at the trace's peak size.
+    /// Micro-batches of a rank in one step, at the trace's peak size. With --gbit,
+    /// training.global_batch_size overrides it.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u32).range(1..=4096), requires = "simulate")]
     pub(crate) micro_batches: u32,
     /// Runs to average, with consecutive seeds.

@@ -12,6 +12,7 @@ mod init;
 mod job;
 mod page;
 mod plan;
+mod plan_network;
 mod plan_script;
 mod preflight;
 mod readmit;

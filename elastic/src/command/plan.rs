@@ -1,14 +1,15 @@
 //! `elastic plan`: what a mesh of so many nodes costs, before anything runs.
 
-use clap::{ArgMatches, Args};
+use clap::{ArgMatches, Args, FromArgMatches};
 use config::{Config, Context, Field, Resolved, memory_parts};
-use job::{
-    estimate::{Rates, Run, best_interval, goodput, tree_cost},
-    mesh::Mesh,
-};
+use job::estimate::{Run, best_interval, goodput, tree_cost};
 use serde_json::json;
 
-use super::{bytes, fail, grouped, preflight, print};
+use super::{
+    bytes, fail, grouped,
+    plan_network::{Network, NetworkArgs},
+    preflight, print,
+};
 use crate::{cli::PlanArgs, exit::Exit};
 
 // Not a part of `PlanArgs`, which programs build by literal. clap would take a doc comment here for
@@ -18,6 +19,8 @@ pub(super) struct FormatArgs {
     /// Print the main figures as JSON, in bytes and seconds.
     #[arg(long, conflicts_with_all = ["svg", "step_seconds"])]
     json: bool,
+    #[command(flatten)]
+    network: NetworkArgs,
 }
 
 impl FormatArgs {
@@ -29,7 +32,8 @@ impl FormatArgs {
     }
 
     pub(super) fn of(matches: &ArgMatches) -> Self {
-        Self { json: matches.subcommand_matches("plan").is_some_and(|plan| plan.get_flag("json")) }
+        let plan = matches.subcommand_matches("plan");
+        plan.and_then(|plan| Self::from_arg_matches(plan).ok()).unwrap_or_default()
     }
 }
 
@@ -63,11 +67,12 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
     for note in config.schedule_note().into_iter().chain(config.precision_note(ranks)) {
         eprintln!("elastic: note: {note}");
     }
-    let mesh = preflight::mesh(&config, ranks)?;
+    let whole = preflight::mesh(&config, ranks)?;
+    let network = format.network.plan(args, &config, whole)?;
     if config.is_script() {
-        return super::plan_script::text(args, &config, (mesh, ranks), format.json);
+        return super::plan_script::text(args, &config, (&network, ranks), format.json);
     }
-    let run = config.trained_cost(mesh)?;
+    let (run, mesh) = (config.trained_cost(whole)?, network.mesh);
     if let Some(warning) = config.node_loss_warning(args.nodes, ranks, run.micro_batches) {
         eprintln!("elastic: warning: {warning}");
     }
@@ -81,20 +86,24 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         return Ok(run.schedule.timeline(mesh.stages, chunks, run.turns(mesh)).svg());
     }
     if format.json {
-        return Ok(format!("{:#}\n", figures(&config, &run, mesh)));
+        return Ok(format!("{:#}\n", figures(&config, &run, &network)));
     }
-    Ok(report(args, &config, &run, mesh, ranks))
+    Ok(report(args, &config, &run, &network, ranks))
 }
 
-fn figures(config: &Config, run: &Run, mesh: Mesh) -> serde_json::Value {
+fn figures(config: &Config, run: &Run, network: &Network) -> serde_json::Value {
+    let mesh = network.mesh;
     let round = config.planned_round_size(run, mesh);
     let (frozen, traffic) = (config.frozen_in_rounds(mesh, round), config.traffic(run, mesh));
-    let step = config.step_time(run, mesh).map(|step| {
+    let step = config.step_time_at(run, mesh, &network.rates).map(|step| {
+        let [zones, saved] = network.per_hour(config, run.checkpoint_bytes(), step.total());
         json!({
             "seconds": step.total(),
             "tokens_per_s_per_gpu": run.tokens_per_rank(mesh) / step.total(),
             "parts": step,
-            "rates": Rates::H100,
+            "rates": network.rates,
+            "bytes_between_zones_per_hour": zones as u64,
+            "checkpoint_bytes_per_hour": saved as u64,
         })
     });
     let model = config.footprint().unwrap_or_else(|_| run.model.clone());
@@ -107,6 +116,7 @@ fn figures(config: &Config, run: &Run, mesh: Mesh) -> serde_json::Value {
         "device_bytes_per_rank": config.planned_memory(run, mesh).total() as u64,
         "nccl_bytes_per_rank": config.uses_gpus().then(|| config.nccl_bytes(mesh) as u64),
         "sent_bytes_per_step": (traffic.total() + frozen.gathered) as u64,
+        "bytes_between_zones_per_step": network.between_zones() as u64,
         "pipeline_bubble": run.bubble(mesh),
         "checkpoint_bytes": run.checkpoint_bytes() as u64,
         "estimated_step": step,
@@ -119,7 +129,8 @@ const H100_BYTES: f64 = 84e9;
 /// More than any cluster, and few enough to draw.
 const MOST: u32 = 1 << 20;
 
-fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -> String {
+fn report(args: &PlanArgs, config: &Config, run: &Run, network: &Network, ranks: u32) -> String {
+    let mesh = network.mesh;
     let size = |bytes_: f64| bytes(bytes_ as u64);
     let mut out = String::new();
     let mut line = |name: &str, value: String| out += &format!("{name:<28}{value}\n");
@@ -139,6 +150,7 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     let hint = if config.uses_gpus() { "" } else { " (--elastic.device=cuda plans for GPUs)" };
     line("device", format!("{}, backend {}{hint}", config.elastic.device.text(), config.backend()));
     line("mesh", format!("{mesh} = {} ranks, {} stand by", mesh.ranks(), ranks - mesh.ranks()));
+    network.reason.iter().for_each(|reason| line("  auto", reason.clone()));
     let global = u64::from(run.micro_batches) * u64::from(run.local_batch);
     line(
         "global batch",
@@ -214,7 +226,12 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, mesh: Mesh, ranks: u32) -
     }
     line("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
     line("checkpoint", size(run.checkpoint_bytes()));
-    if let Some(step) = config.step_time(run, mesh) {
+    let step = config.step_time_at(run, mesh, &network.rates);
+    let seconds = args.step_seconds.or(step.map(|step| step.total()));
+    for (name, value) in network.lines(config, run.checkpoint_bytes(), seconds) {
+        line(name, value);
+    }
+    if let Some(step) = step {
         let (seconds, rate) = (step.total(), run.tokens_per_rank(mesh) / step.total());
         let rate = grouped(rate as u64);
         line("estimated step time", format!("{seconds:.3} s on H100s, {rate} tokens/s per GPU"));
@@ -322,6 +339,26 @@ mod tests {
         check(&job, &["2 per rank (", "49.3 MB, 74.0 MB while resharding"]);
         let capped = [&job[..], &["--elastic.max_peer_copies=1"]].concat();
         check(&capped, &["1 per rank (", "24.7 MB, 37.0 MB while resharding"]);
+    }
+
+    #[test]
+    fn a_plan_chooses_the_layout_and_shows_the_billed_traffic() {
+        let job = LLAMA_8B.replace("FULL_SHARD", "auto")
+            + " --nodes=8 --gpus-per-node=8 --gbit=100 --zones=2 --step-seconds=10 \
+               --training.global_batch_size=512 --checkpoint.interval=360 \
+               --activation_checkpoint.mode=selective";
+        let job = Vec::from_iter(job.split_whitespace());
+        check(
+            &job,
+            &[
+                "dp_replicate 8 × dp_shard 8",
+                "sends an estimated 56.2 GB",
+                "96.4 GB per hour",
+                "80.9 TB per hour",
+            ],
+        );
+        let fixed = [&job[..], &["--parallelism.data_parallel_shard_degree=8"]].concat();
+        assert!(plan_of(&fixed).unwrap_err().contains("\"auto\" chooses it"));
     }
 
     const LLAMA_8B: &str = "--elastic.device=cuda --model.flavor=8B --training.seq_len=8192 \

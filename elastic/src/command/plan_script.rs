@@ -1,21 +1,22 @@
 //! `elastic plan` for a script that calls `elastic.fit`.
 
 use config::Config;
-use job::{mesh::Mesh, shares::Shares};
+use job::shares::Shares;
 use serde_json::json;
 
-use super::{bytes, grouped};
+use super::{bytes, grouped, plan_network::Network};
 use crate::cli::PlanArgs;
 
 pub(super) fn text(
     args: &PlanArgs,
     config: &Config,
-    (mesh, ranks): (Mesh, u32),
+    (network, ranks): (&Network, u32),
     as_json: bool,
 ) -> Result<String, String> {
-    if args.svg || args.step_seconds.is_some() {
-        return Err("--svg and --step-seconds need a built-in model, not a script".into());
+    if args.svg {
+        return Err("--svg needs a built-in model, not a script".into());
     }
+    let mesh = network.mesh;
     let (sizes, total) = (config.script_sizes()?, config.micro_batches().unwrap_or(1));
     let (cost, turns) = (sizes.cost(mesh), total.div_ceil(mesh.ranks()));
     // The most partial sums of the reduction tree that a rank holds at once.
@@ -44,6 +45,7 @@ pub(super) fn text(
             "device_bytes_per_rank_without_activations": memory as u64,
             "peer_copy_bytes_per_rank": (copies * cost.copy()) as u64,
             "sent_bytes_per_step": sent as u64,
+            "bytes_between_zones_per_step": network.between_zones() as u64,
             "checkpoint_bytes": cost.checkpoint as u64,
         });
         return Ok(format!("{figures:#}\n"));
@@ -58,6 +60,7 @@ pub(super) fn text(
     };
     line("sharding", sharding);
     line("mesh", format!("{mesh} = {} ranks, {} stand by", mesh.ranks(), ranks - mesh.ranks()));
+    network.reason.iter().for_each(|reason| line("  auto", reason.clone()));
     let local = config.training.local_batch_size;
     line("global batch", format!("{total} micro-batches of {local}, at most {turns} per rank"));
     line("memory per rank", format!("{}, plus activations", size(memory)));
@@ -68,5 +71,8 @@ pub(super) fn text(
     }
     line("communication per step", format!("about {} sent by each rank", size(sent)));
     line("checkpoint", size(cost.checkpoint));
+    for (name, value) in network.lines(config, cost.checkpoint, args.step_seconds) {
+        line(name, value);
+    }
     Ok(out)
 }

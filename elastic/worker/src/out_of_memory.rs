@@ -19,7 +19,10 @@ pub(crate) fn explain(cause: &str, parameters: usize, round: usize, config: &Con
     let is_float32 = training.mixed_precision_param == ComputePrecision::Float32;
     let remedies = [
         (round > 1, "set parallelism.fsdp_max_micro_batches = 1"),
-        (config.sharding() != Sharding::Zero3, "set parallelism.sharding = \"FULL_SHARD\""),
+        (
+            config.sharding() != Sharding::Zero3 || config.shards_automatically(),
+            "set parallelism.sharding = \"FULL_SHARD\"",
+        ),
         (config.sharding() != Sharding::Replicated, "shard over more nodes (--min-nodes)"),
         (config.recompute() != Recompute::Every(1), "set activation_checkpoint.mode = \"full\""),
         (on_gpu && is_float32, "set training.mixed_precision_param = \"bfloat16\""),

@@ -33,6 +33,7 @@ use job::{
     plan::{Shard, Source},
     report::{Digests, FinalReport, Usage},
     shares::Shares,
+    unstable::cost::Profile,
 };
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
@@ -338,7 +339,7 @@ impl Trainer for EngineTrainer {
             self.engine = Some(engine);
         }
         self.rank = rank as usize;
-        self.mesh = self.parallel.over(self.config.sharding(), width, shares.ranks() as u32);
+        self.mesh = self.parallel.of(self.config.sharding(), width, shares);
         self.call(|engine| engine.enter(token, rank as usize, width, shares))
     }
 
@@ -351,6 +352,10 @@ impl Trainer for EngineTrainer {
         self.start_backend(|_, deadline| Ok(engine::connect(device, reduction, host, deadline)?))
     }
 
+    fn profile(&self) -> Option<Profile> {
+        self.config.profile(self.usable_gpu_memory().ok()?, Some(self.peak_flops))
+    }
+
     fn gpu_for_probe(&mut self) -> Option<Gpu> {
         gpu_without_cache(self.device)
     }
@@ -360,7 +365,9 @@ impl Trainer for EngineTrainer {
         let (connector, timeout) =
             (self.engine.as_ref().map(Engine::connector), self.config.init_timeout());
         Some(Arc::new(move |host, plan| match &connector {
-            Some(connector) => connector.connect(host, plan.width(), Instant::now() + timeout),
+            Some(connector) => {
+                connector.for_plan(plan).connect(host, plan.width(), Instant::now() + timeout)
+            }
             None => Err(collective::Error::Refused { what: "the model is not built yet".into() }),
         }))
     }

@@ -27,6 +27,12 @@ impl World {
         self.slots = slots;
     }
 
+    /// Makes the workers that start from now on report this model, so that the leader prices it.
+    #[doc(hidden)]
+    pub fn set_hardware(&mut self, hardware: std::sync::Arc<crate::hardware::Hardware>) {
+        (self.slots, self.hardware) = (hardware.costs.machine.ranks, Some(hardware));
+    }
+
     /// From now on, a control connection closes when it has been idle, as QUIC's does, and is
     /// opened again once packets pass.
     #[doc(hidden)]

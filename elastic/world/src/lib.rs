@@ -17,6 +17,7 @@ mod carry;
 mod compat;
 mod faults;
 mod gray;
+mod hardware;
 mod history;
 mod links;
 mod node;
@@ -40,5 +41,5 @@ pub use world::{Costs, Settings, World};
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]
 pub mod unstable {
-    pub use crate::{gray::Process, world::Seen};
+    pub use crate::{gray::Process, hardware::Hardware, world::Seen};
 }

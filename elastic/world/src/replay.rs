@@ -4,12 +4,19 @@
 //! skipped: all agents pause together, which they tolerate (LS-2), while the devices work on. So
 //! every clock that the shipped code reads shows the true time.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use job::{NodeId, activity::Phase, state, timeouts::Timeouts, unstable::Event as Fact};
+use job::{
+    NodeId,
+    activity::Phase,
+    state,
+    timeouts::Timeouts,
+    unstable::{Event as Fact, cost::goodput},
+};
 
 use crate::{
     Micros, Nodes, Settings, World,
+    hardware::{Hardware, Held},
     worker::Happening,
     world::{Event, Seen},
 };
@@ -69,6 +76,9 @@ pub struct Options {
     pub recovery_checkpoints: bool,
     /// `elastic.background_connect`. It hides 70% of `connect` at best.
     pub background_connect: bool,
+    /// `elastic.max_peer_copies`, unless it has its default.
+    #[doc(hidden)]
+    pub max_peer_copies: Option<u32>,
 }
 
 /// What a job achieved.
@@ -95,6 +105,7 @@ struct Player<'a> {
     /// Skips are short while one of these runs.
     warned: Vec<usize>,
     machines: usize,
+    held: Held,
 }
 
 impl Replay {
@@ -111,15 +122,45 @@ impl Replay {
     /// # Errors
     /// If the job fails.
     pub fn run_with(&self, options: Options) -> Result<Replayed, String> {
-        self.play(options, true)
+        self.run_on(None, options)
     }
 
-    fn play(&self, options: Options, skips: bool) -> Result<Replayed, String> {
+    /// [`Self::run_with`]. With `hardware`, it sets the times of steps, saves and transfers.
+    #[doc(hidden)]
+    pub fn run_on(
+        &self,
+        hardware: Option<Arc<Hardware>>,
+        options: Options,
+    ) -> Result<Replayed, String> {
+        self.play(hardware, options, true)
+    }
+
+    fn play(
+        &self,
+        hardware: Option<Arc<Hardware>>,
+        options: Options,
+        skips: bool,
+    ) -> Result<Replayed, String> {
         let mut player = Player::new(self, options);
-        let mut available = self.settings.nodes as f64 * self.length as f64;
+        if let Some(hardware) = hardware {
+            player.world.turn = Some((hardware.speeds.turn * 1e6) as Micros);
+            player.world.set_hardware(hardware);
+        }
         for &(at, node, change) in &self.changes {
             player.run_until(at, skips)?;
             player.apply(node, change);
+        }
+        player.run_until(self.length, skips)?;
+        let goodput = self.goodput(player.result.steps, self.settings.step_micros as f64 / 1e6);
+        Ok(Replayed { goodput, ..player.result })
+    }
+
+    /// The goodput of so many `steps`, if one takes these `seconds` on `max_nodes`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn goodput(&self, steps: u64, seconds: f64) -> f64 {
+        let mut available = self.settings.nodes as f64 * self.length as f64;
+        for &(at, _, change) in &self.changes {
             let rest = self.length.saturating_sub(at) as f64;
             match change {
                 Change::Add => available += rest,
@@ -127,14 +168,7 @@ impl Replay {
                 Change::Remove => available -= rest,
             }
         }
-        player.run_until(self.length, skips)?;
-        let goodput = player.result.steps as f64 * self.work() as f64 / available.max(1.0);
-        Ok(Replayed { goodput, ..player.result })
-    }
-
-    /// Useful node time of one step.
-    fn work(&self) -> Micros {
-        self.step_time(1)
+        goodput(steps, seconds * f64::from(self.settings.max_nodes), available / 1e6)
     }
 
     fn micro_batches(&self) -> u32 {
@@ -152,10 +186,11 @@ impl<'a> Player<'a> {
         // A skip is no starvation, so it must not stretch the timeouts (GRAY-2).
         let timeouts = Timeouts { fence: replay.timeouts.suspect, ..replay.timeouts };
         let mut world = World::new(replay.seed, replay.settings.clone(), timeouts);
-        let turn = replay.work() / Micros::from(replay.micro_batches());
+        let turn = replay.step_time(1) / Micros::from(replay.micro_batches());
         (world.turn, world.saves_for_recovery) = (Some(turn), options.recovery_checkpoints);
         (world.peer_copies, world.saves_in_background) = (replay.peer_copies, replay.async_saves);
         (world.connects_in_background, world.background_failures) = (options.background_connect, 0);
+        world.max_peer_copies = options.max_peer_copies.unwrap_or(world.max_peer_copies);
         world.set_max_failures(replay.max_failures);
         world.exact.extend([
             (Phase::Starting, replay.startup),
@@ -174,6 +209,7 @@ impl<'a> Player<'a> {
             recovering_until: 0,
             warned: Vec::new(),
             machines: 0,
+            held: Held::new(),
         };
         player.stay_busy(3);
         player
@@ -244,8 +280,12 @@ impl<'a> Player<'a> {
                     return Err(format!("the job failed: {why}"));
                 }
                 if let Fact::Sealed { restore, tier, era, generation, .. } = event {
-                    let step = self.replay.step_time(state.mesh().ranks());
-                    self.world.exact.insert(Phase::Computing, step);
+                    if let Some(hardware) = self.world.hardware.clone() {
+                        hardware.charge(&mut self.world, &state, &mut self.held);
+                    } else {
+                        let step = self.replay.step_time(state.mesh().ranks());
+                        self.world.exact.insert(Phase::Computing, step);
+                    }
                     self.recovering_until = 0;
                     let reached = std::mem::replace(&mut self.result.steps, restore.0);
                     self.result.steps_redone += reached.saturating_sub(restore.0);
@@ -395,8 +435,9 @@ mod tests {
         for (peer_copies, redone) in [(false, 4), (true, 0)] {
             // Rarely, no reset proves the death, and the job first waits for the node.
             let [full, fast] = [false, true].map(|skips| {
-                let play =
-                    |seed| Replay { seed, ..replay(peer_copies) }.play(Options::default(), skips);
+                let play = |seed| {
+                    Replay { seed, ..replay(peer_copies) }.play(None, Options::default(), skips)
+                };
                 (1..=2).map(|seed| play(seed).unwrap()).max_by_key(|result| result.steps).unwrap()
             });
             assert_eq!([full.steps_redone, fast.steps_redone], [redone; 2]);

@@ -28,6 +28,7 @@ use crate::{
     agent::{Agent, Do},
     carry::{Done, Work},
     gray::Process,
+    hardware::Hardware,
     history::History,
     links::Links,
     node::Node,
@@ -184,6 +185,7 @@ pub struct World {
     /// One micro-batch on one rank, if steps have an exact length. An integrity check takes that
     /// long, and an abort much less.
     pub(crate) turn: Option<Micros>,
+    pub(crate) hardware: Option<Arc<Hardware>>,
     /// The end of each worker's lease on its node's clock, by worker number.
     pub(crate) leases: BTreeMap<usize, Duration>,
     pub(crate) nodes: Vec<Node>,
@@ -240,6 +242,7 @@ impl World {
             save_minutes: None,
             saves_for_recovery: false,
             turn: None,
+            hardware: None,
             leases: BTreeMap::new(),
             queue: Queue::new(),
             nodes: Vec::new(),

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use job::{mesh::Parallel, spec::Sharding};
+use job::{mesh::Parallel, plan::Plan, spec::Sharding};
 use transport::collective::{self, Communicator, HostMesh, Reduction};
 
 use super::{groups::partitions, sharding::Placement};
@@ -19,6 +19,14 @@ pub struct Connector {
 }
 
 impl Connector {
+    /// The connector for the layout of this plan.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_plan(&self, plan: &Plan) -> Self {
+        let parallel = plan.shares.as_ref().map_or(self.parallel, |of| self.parallel.chosen(of));
+        Self { parallel, ..self.clone() }
+    }
+
     /// Creates the world and the process groups of a mesh in which `width` ranks compute each
     /// micro-batch together. All its ranks call it together. It uses no tensors.
     ///

@@ -300,7 +300,7 @@ impl Engine {
         let (expected, given) = (self.config.micro_batches(), shares.total());
         let (sharding, parallel) = (self.config.sharding, &self.config.parallelism);
         let degree = shares.ranks() as u32;
-        let mesh = parallel.mesh.over(sharding, width, degree);
+        let mesh = parallel.mesh.of(sharding, width, shares);
         let ranks = mesh.ranks() as usize;
         let fits = mesh.width() == width && mesh.degree() == degree;
         if given != expected || rank >= ranks || !fits {

@@ -378,6 +378,7 @@ impl Agent {
             stops_after_save: self.workers.stops_after_save,
             diagnosis: self.workers.diagnosis.clone().filter(|of| of.generation == generation),
             checksums: self.workers.checksums.clone(),
+            measurements: self.workers.meter.latest.clone(),
             tokens_seen: self.cx.time.latest_tokens_seen(),
             unresponsive: self.workers.unresponsive(&self.cx),
             generation,

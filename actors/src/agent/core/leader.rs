@@ -204,6 +204,7 @@ impl Leadership {
             rises,
             stops_after_save,
             diagnosis,
+            measurements,
             checksums,
             tokens_seen,
             mut unresponsive,
@@ -273,6 +274,7 @@ impl Leadership {
         self.planner.hear_rises(&name, rises);
         self.planner.hear_stop(stops_after_save);
         self.planner.hear_diagnosis(diagnosis);
+        self.planner.hear_measurements(&name, measurements);
         let known = self.nodes.entry(name).or_default();
         for (key, index) in indexes.iter_mut().filter(|(_, index)| index.is_empty()) {
             *index = known.indexes.remove(key).unwrap_or_default();
@@ -364,6 +366,7 @@ impl Leadership {
             | Event::NodeHeldBack { .. }
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
+            | Event::LayoutChosen { .. }
             | Event::NodeLeaving { .. }
             | Event::Sealed { .. }
             | Event::Resumed { .. }
@@ -508,7 +511,9 @@ impl Leadership {
         if decision.commands.iter().any(|command| matches!(command, Command::Distrust { .. })) {
             decision.commands.extend(self.fallback.clone());
         }
-        if !decision.commands.is_empty() {
+        if decision.commands.is_empty() {
+            self.planner.notes(&cx.job).iter().for_each(|note| cx.warn(format!("note: {note}")));
+        } else {
             cx.emit(Effect::Raft(RaftCall::Decide(Entry::pack(&cx.job, decision.commands))));
         }
         for effect in decision.effects {

@@ -14,7 +14,7 @@ use job::{
     health::NodeHealth,
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
-    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker, links::Diagnosis},
+    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker, cost::Meter, links::Diagnosis},
 };
 
 use super::{
@@ -49,6 +49,7 @@ pub(super) struct Workers {
     pub(super) checksums: Option<FinalChecksums>,
     pub(super) stops_after_save: Option<(Generation, Step)>,
     pub(super) diagnosis: Option<Diagnosis>,
+    pub(super) meter: Meter,
     /// The highest step in the node's records.
     recorded: Step,
     /// The step that a worker applied last.

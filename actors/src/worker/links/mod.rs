@@ -9,6 +9,7 @@ mod survey;
 
 use std::{
     collections::BTreeSet,
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,6 +20,7 @@ use job::{
     spec::SELF_MANAGED,
     unstable::{
         FromWorker, JobSettings,
+        cost::Profile,
         links::{Diagnosis, Link, Mode, Probe, UNEXPLAINED},
     },
 };
@@ -26,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use transport::collective::{Communicator, Error, Topology};
 
 use super::{Start, Trainer, driver::Driver};
-use pace::{Pace, Wish};
+use pace::{Gauge, Pace, Wish};
 use probe::{Nodes, Prober, gather, shortened};
 use survey::{Pair, Survey, rounds_for, tournament};
 
@@ -78,19 +80,24 @@ pub(super) struct Links {
     missed: bool,
     pace: Pace,
     step_began: Instant,
-    /// Some rank has asked for a probe in the last vote.
-    is_due: bool,
+    /// `None` if the trainer has no cost model.
+    gauge: Option<Gauge>,
+    /// The highest [`Wish`] in the last vote.
+    wish: u8,
 }
 
 impl Links {
-    pub(super) fn new(start: &Start, step_timeout: Duration) -> Self {
+    pub(super) fn new(start: &Start, step_timeout: Duration, profile: Option<&Profile>) -> Self {
         let settings = JobSettings::parse(&start.config);
         let patience = MIN_PATIENCE.max(step_timeout * 10);
         let mode = match start.spec.total_steps {
             SELF_MANAGED => Mode::Off,
             _ => settings.probe_links,
         };
-        let (plan, suspects, error, erred_at, missed, pace, is_due) = Default::default();
+        let (plan, suspects, error, erred_at, missed, pace, wish) = Default::default();
+        // On GPUs a probe creates communicators, which is not worth it for a short job.
+        let delay = |of: &Profile| of.model.gpu.map_or(Duration::ZERO, |_| step_timeout);
+        let gauge = profile.map(delay).map(Gauge::new);
         let step_began = Instant::now();
         Self {
             mode,
@@ -103,12 +110,23 @@ impl Links {
             missed,
             pace,
             step_began,
-            is_due,
+            gauge,
+            wish,
         }
     }
 
     pub(super) fn enter(&mut self, plan: Arc<Plan>) {
-        (self.plan, self.is_due) = (Some(plan), false);
+        (self.plan, self.wish) = (Some(plan), Wish::Nothing as u8);
+    }
+
+    /// The gauge, if the nodes have a network between them. On one machine, a probe would only
+    /// measure how busy the CPUs are.
+    fn gauge(&mut self) -> Option<&mut Gauge> {
+        let members = &self.plan.as_ref()?.members;
+        let first = members.first()?.address.ip();
+        let is_remote = |ip: IpAddr| ip != first && !ip.is_loopback();
+        let has_network = members.iter().any(|member| is_remote(member.address.ip()));
+        self.gauge.as_mut().filter(|_| has_network || self.mode == Mode::Always)
     }
 
     /// Takes the error that ended a generation on GPUs, and returns what the console should show.
@@ -210,18 +228,22 @@ impl Links {
         Err(Error::Aborted { reason: why })
     }
 
-    /// Probes if the last vote asked for it. Training works, so the results only inform the user.
+    /// Probes if the last vote asked for it. Training works, so no node is blamed.
     pub(super) fn before_step(&mut self, cx: &mut Context) -> Result<(), Error> {
-        let mut probed = Ok(());
-        if let Some(plan) = self.plan.clone().filter(|_| std::mem::take(&mut self.is_due)) {
+        let (mut probed, wish) = (Ok(()), std::mem::take(&mut self.wish));
+        let compares = wish == Wish::Probe as u8;
+        if let Some(plan) = self.plan.clone().filter(|_| compares || wish == Wish::Measure as u8) {
             let (nodes, began) = (Nodes::of(&plan), Instant::now());
-            // Links are compared with each other, which takes three nodes.
-            if nodes.names.len() > 2 {
+            // Comparing links with each other takes three nodes.
+            let (rounds, fewest) = if compares { (ROUNDS, 3) } else { (1, 2) };
+            if nodes.names.len() >= fewest {
                 let first = cx.trainer.position().unwrap_or_default().0 as usize;
                 probed =
-                    self.probe(cx, &nodes, &tournament(nodes.names.len(), first, ROUNDS)).map(drop);
+                    self.probe(cx, &nodes, &tournament(nodes.names.len(), first, rounds)).map(drop);
             }
-            self.pace.on_probe(began.elapsed(), Instant::now());
+            if compares {
+                self.pace.on_probe(began.elapsed(), Instant::now());
+            }
         }
         self.step_began = Instant::now();
         probed
@@ -231,17 +253,22 @@ impl Links {
     pub(super) fn on_prepared(&mut self, has_leavers: bool) -> u8 {
         self.missed = false;
         let now = Instant::now();
-        let wish = self.pace.on_step(now - self.step_began, self.step_timeout, now);
+        let took = now - self.step_began;
+        let measures = self.gauge().is_some_and(|gauge| gauge.on_step(took));
+        let wish = match self.pace.on_step(took, self.step_timeout, now) {
+            Wish::Nothing if measures => Wish::Measure,
+            wish => wish,
+        };
         (if has_leavers || self.mode == Mode::Off { Wish::NotNow } else { wish }) as u8
     }
 
     /// Takes the bytes of all ranks.
     pub(super) fn on_vote(&mut self, wishes: impl Iterator<Item = u8>) {
-        self.is_due = wishes.max() == Some(Wish::Probe as u8);
+        self.wish = wishes.max().unwrap_or_default();
     }
 
     fn probe(
-        &self,
+        &mut self,
         cx: &mut Context,
         nodes: &Nodes,
         rounds: &[Vec<Pair>],
@@ -251,11 +278,16 @@ impl Links {
             driver.monitor.progress();
             driver.is_aborted()
         };
+        // Also if it fails, so that a probe cannot end one generation after another.
+        let measures = self.gauge().map(Gauge::on_probe).is_some();
         let (gpu, timeout) = (cx.trainer.gpu_for_probe(), MIN_TIMEOUT.max(self.step_timeout / 6));
         let (survey, probe) =
             Prober { mesh: cx.mesh, gpu, nodes, timeout, aborted, patience }.run(rounds)?;
         if !probe.links.is_empty() && nodes.ranks.iter().any(|ranks| ranks[0] == rank) {
             driver.report(FromWorker::Probed(probe.clone()));
+            if let Some(rate) = probe.typical_rate().filter(|_| measures) {
+                driver.report(FromWorker::LinkRate(rate));
+            }
         }
         Ok((survey, probe))
     }

@@ -1,4 +1,4 @@
-//! When training has become slow enough to look for a slow link.
+//! When to probe: for a slow link once training has become slow, and for the cost model.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,37 @@ const PAUSE: u32 = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wish {
     Nothing,
+    /// One round, for the cost model.
+    Measure,
     Probe,
     NotNow,
+}
+
+/// When the cost model needs the rate of the links.
+#[derive(Debug)]
+pub(super) struct Gauge {
+    /// The training time until the next measurement.
+    due_in: Duration,
+}
+
+impl Gauge {
+    /// A rate that was measured during a congestion must not keep nodes idle for long.
+    const LIFETIME: Duration = Duration::from_secs(3600);
+    /// No layout makes shorter steps noticeably faster.
+    const MIN_STEP: Duration = Duration::from_millis(200);
+
+    pub(super) fn new(due_in: Duration) -> Self {
+        Self { due_in }
+    }
+
+    pub(super) fn on_step(&mut self, took: Duration) -> bool {
+        self.due_in = self.due_in.saturating_sub(took);
+        self.due_in.is_zero() && took >= Self::MIN_STEP
+    }
+
+    pub(super) fn on_probe(&mut self) {
+        self.due_in = Self::LIFETIME;
+    }
 }
 
 #[derive(Debug, Default)]

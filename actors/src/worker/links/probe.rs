@@ -12,9 +12,10 @@ use transport::collective::{self, Communicator, Error, Gpu, View, ViewMut};
 
 use super::survey::{Pair, Rate, Survey, rounds_for};
 
-/// Bytes in each direction of an exchange in host memory, and the number of exchanges.
-const HOST_BYTES: usize = 4 << 20;
-const HOST_EXCHANGES: usize = 4;
+/// Bytes in each direction of the exchanges in host memory, and how often each is repeated.
+const HOST_EXCHANGES: [(usize, usize); 2] = [(512 << 10, 2), (4 << 20, 4)];
+/// After an exchange that takes this long at best, no larger one is needed.
+const LONG_ENOUGH: Duration = Duration::from_millis(100);
 
 /// A busy CPU can slow an exchange down to this many bytes per second.
 const HOST_NOISE: f64 = 100e6;
@@ -167,15 +168,28 @@ impl Prober<'_> {
     }
 
     fn between_hosts(&mut self, peer: usize) -> Result<f64, Error> {
-        let (sent, mut received) = (vec![0_u8; HOST_BYTES], vec![0_u8; HOST_BYTES]);
-        let mut fastest = Duration::MAX;
-        for _ in 0..HOST_EXCHANGES {
-            let (send, receive) = ((peer, View::of(&sent)), (peer, ViewMut::of(&mut received)));
+        let mut exchange = |sent: &[u8], received: &mut [u8]| {
+            let (send, receive) = ((peer, View::of(sent)), (peer, ViewMut::of(received)));
             let began = Instant::now();
-            self.mesh.send_receive(Some(send), Some(receive), Instant::now() + self.patience)?;
-            fastest = fastest.min(began.elapsed());
+            self.mesh.send_receive(Some(send), Some(receive), began + self.patience)?;
+            Ok::<_, Error>(began.elapsed())
+        };
+        let mut rate = 0.0;
+        for (bytes, repeats) in HOST_EXCHANGES {
+            let (sent, mut received, mut fastest) = (vec![0; bytes], vec![0; bytes], Duration::MAX);
+            for _ in 0..repeats {
+                // Both ends start together, so that neither finds its bytes waiting.
+                exchange(&[0], &mut [0])?;
+                fastest = fastest.min(exchange(&sent, &mut received)?);
+            }
+            rate = bytes as f64 / fastest.as_secs_f64();
+            let (own, mut other) = ([u8::from(fastest >= LONG_ENOUGH)], [0]);
+            exchange(&own, &mut other)?;
+            if own.max(other) == [1] {
+                break;
+            }
         }
-        Ok(HOST_BYTES as f64 / fastest.as_secs_f64())
+        Ok(rate)
     }
 }
 

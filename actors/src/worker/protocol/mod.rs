@@ -111,6 +111,8 @@ pub struct Protocol {
     member: Option<Membership>,
     /// The newest plan and this worker's rank in it, until it is answered.
     unanswered: Option<(Box<Plan>, Option<u32>)>,
+    /// See [`ToWorker::Layout`].
+    next_shards: Option<u32>,
     lease_until: Duration,
     held: Held,
     writing: bool,
@@ -158,6 +160,7 @@ impl Protocol {
             state: State::Starting,
             member: None,
             unanswered: None,
+            next_shards: None,
             lease_until: Duration::ZERO,
             held: Held {
                 step: Step(0),
@@ -213,7 +216,10 @@ impl Protocol {
                 self.lease_until = self.lease_until.max(Duration::from_micros(until_micros));
                 self.report(FromWorker::Beat);
             }
-            ToWorker::Plan { plan, rank } => {
+            ToWorker::Layout(shards) => self.next_shards = Some(shards),
+            ToWorker::Plan { mut plan, rank } => {
+                let shards = self.next_shards.take();
+                plan.shares.iter_mut().for_each(|shares| shares.set_shards(shards));
                 if plan.stop == Stop::Now {
                     self.abort(format!("generation {} was planned", plan.generation));
                 }

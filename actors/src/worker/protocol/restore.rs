@@ -54,8 +54,8 @@ impl Protocol {
             }
             (Purpose::Train, _) => self.start_backend(),
             (Purpose::SaveAndStop, Some(Restore::Live { receivers, .. })) => {
-                let degree = plan.members.len() as u32 / plan.width();
-                let mesh = self.spec.parallel.over(self.spec.sharding, plan.width(), degree);
+                let Some(shares) = &plan.shares else { return };
+                let mesh = self.spec.parallel.of(self.spec.sharding, plan.width(), shares);
                 let in_place = receivers.is_empty() && mesh.shard(member.rank) == self.held.shard;
                 self.proceed(Operation::Agree(in_place));
             }

@@ -55,26 +55,7 @@ impl Config {
 
     /// [`Self::frozen`], when `size` micro-batches share each all-gather.
     pub fn frozen_in_rounds(&self, mesh: Mesh, size: u32) -> Frozen {
-        let model =
-            || Some((self.cost(mesh).ok()?, self.outline().ok()?, self.lora_settings().ok()?));
-        let Some((run, whole, lora)) = self.uses_lora().then(model).flatten() else {
-            return Frozen::default();
-        };
-        let (mut packed, mut dequantized) = (whole.clone(), 0);
-        let words = packed
-            .embedding
-            .iter_mut()
-            .chain(packed.blocks.iter_mut().flatten())
-            .chain(&mut packed.head);
-        for (words, param) in words.zip(whole.parameters()) {
-            let (format, elements) = (lora.format(&param), param.shape.iter().product::<usize>());
-            let (record, bytes) = format.record(run.compute_bytes as usize);
-            words.shape = vec![elements.div_ceil(record), bytes / 4];
-            if format != BaseFormat::Plain {
-                dequantized = dequantized.max(4 * elements / mesh.tensor as usize);
-            }
-        }
-        let run = Run { compute_bytes: 4, seq_len: 0, ..self.with_parameters(run, &packed) };
+        let Some((run, dequantized)) = self.frozen_run(mesh) else { return Frozen::default() };
         let memory = if self.uses_gpus() {
             run.gpu_memory(mesh, self.gpu_options())
         } else {
@@ -92,6 +73,28 @@ impl Config {
             gathered,
             to_other_nodes: gathered * replica.to_other_nodes / replica.total().max(1.0),
         }
+    }
+
+    /// The packed weights as a model, and the bytes of the largest dequantized one.
+    pub(crate) fn frozen_run(&self, mesh: Mesh) -> Option<(Run, usize)> {
+        let run = self.uses_lora().then(|| self.cost(mesh))?.ok()?;
+        let (whole, lora) = (self.outline().ok()?, self.lora_settings().ok()?);
+        let (mut packed, mut dequantized) = (whole.clone(), 0);
+        let words = packed
+            .embedding
+            .iter_mut()
+            .chain(packed.blocks.iter_mut().flatten())
+            .chain(&mut packed.head);
+        for (words, param) in words.zip(whole.parameters()) {
+            let (format, elements) = (lora.format(&param), param.shape.iter().product::<usize>());
+            let (record, bytes) = format.record(run.compute_bytes as usize);
+            words.shape = vec![elements.div_ceil(record), bytes / 4];
+            if format != BaseFormat::Plain {
+                dequantized = dequantized.max(4 * elements / mesh.tensor as usize);
+            }
+        }
+        let run = Run { compute_bytes: 4, seq_len: 0, ..self.with_parameters(run, &packed) };
+        Some((run, dequantized))
     }
 
     /// The same activations, with other parameters.

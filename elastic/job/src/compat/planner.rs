@@ -65,6 +65,7 @@ pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32])
         stops_after_save: None,
         diagnosis: None,
         absences: &Default::default(),
+        pricing: &Default::default(),
     };
     let live::Decision { commands, effects, waiting } =
         planner::decide_observed(state, &observed, limits, entropy);

@@ -3,11 +3,13 @@
 //! Only tensors are counted: the CUDA context, NCCL's buffers, library workspaces and
 //! fragmentation come on top.
 
+use serde::{Deserialize, Serialize};
+
 use super::{F32, Memory, Run, attention::SMS};
 use crate::mesh::Mesh;
 
 /// The settings that change what a GPU holds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuOptions {
     /// Master weights and moments stay on the host.
     pub cpu_offload: bool,

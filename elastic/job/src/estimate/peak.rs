@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Bounds on the search for the rank and turn with the most partial sums.
-const SEARCHED_RANKS: usize = 16;
+pub(super) const SEARCHED_RANKS: usize = 16;
 const SEARCHED_TURNS: u32 = 256;
 
 /// What the memory of a rank depends on in a [`Workload`].

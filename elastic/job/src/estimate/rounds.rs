@@ -1,11 +1,11 @@
 //! What it costs and saves when FSDP runs several micro-batches through each gathered unit.
 
-use super::{F32, GpuOptions, Memory, Run, attention::SMS};
+use super::{F32, GpuOptions, Memory, Run, attention::SMS, peak::SEARCHED_RANKS};
 use crate::{
     mesh::Mesh,
     recompute::Keeps,
     scatter::{self, Wave},
-    shares::cover,
+    shares::{Shares, cover},
     stragglers::Workload,
 };
 
@@ -59,13 +59,29 @@ impl Run {
         self.sharding.cuts_gradients() && mesh.cuts() > 1
     }
 
+    /// The first replicas of the even workload, which stand for all in an estimate.
+    pub(crate) fn sampled(&self, mesh: Mesh) -> Workload {
+        let Workload { shares, idle } = self.even(mesh);
+        let counts = (0..shares.ranks().min(SEARCHED_RANKS)).map(|at| shares.of(at).len() as u32);
+        Workload { shares: Shares::uneven(&Vec::from_iter(counts)), idle }
+    }
+
+    /// The rounds of each [sampled](Self::sampled) replica.
+    pub(super) fn dealt_rounds(
+        &self,
+        mesh: Mesh,
+        size: u32,
+    ) -> impl Iterator<Item = Vec<Vec<Wave>>> {
+        let (shares, total) = (self.sampled(mesh).shares, self.micro_batches);
+        (0..shares.ranks()).map(move |at| scatter::rounds(shares.of(at), total, mesh.shards, size))
+    }
+
     /// The most rounds of any replica, and the most bytes for each parameter that a rank sends in
     /// their reduce-scatters.
     pub(super) fn scatter_traffic(&self, mesh: Mesh, size: u32) -> (f64, Sent) {
         let [first, later] = self.hops(mesh);
         let (mut count, mut most) = (0, Sent::default());
-        for (own, ranks) in replicas(mesh, &self.even(mesh)) {
-            let rounds = scatter::rounds(own, self.micro_batches, ranks, size);
+        for rounds in self.dealt_rounds(mesh, size) {
             let waves = rounds.concat();
             let bytes: f64 = waves.iter().map(|wave| self.wire_bytes(wave)).sum();
             let relayed = F32 * waves.len() as f64;

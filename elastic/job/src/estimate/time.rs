@@ -174,7 +174,9 @@ impl Run {
         let mut time = stages.max_by(|a, b| a.total().total_cmp(&b.total())).unwrap_or_default();
         let units = self.units(mesh, 0).len() as f64 * f64::from(self.turns(mesh));
         time.launches = (LAUNCH_SECONDS * units - time.total()).max(0.0);
-        time.communication = self.exposed_time(mesh, time.total(), work, rates);
+        let (compute, backend) = (time.total(), (work.options.fast_reduction, true));
+        let mut wire = self.wire(mesh, &work.traffic, work.round_size, backend);
+        time.communication = wire.exposed(compute, rates);
         time.bubble = time.total() * (1.0 / (1.0 - self.bubble(mesh)) - 1.0);
 
         let shard = self.offloaded_bytes(mesh) / (3.0 * F32);
@@ -186,7 +188,8 @@ impl Run {
             let shard = shard * f64::from(work.peer_copies);
             // Gradients travel during the backward pass, and the update has the next step's time.
             let late = (shard / rates.peer_update - time.total()).max(0.0);
-            time.host_optimizer += rates.contention * F32 * shard / rates.network + late;
+            wire.add_copies(F32 * shard);
+            time.host_optimizer += wire.exposed(compute, rates) - time.communication + late;
         }
         time
     }
@@ -227,49 +230,5 @@ impl Run {
             other_kernels: bytes / (0.88 * rates.memory),
             ..StepTime::default()
         }
-    }
-
-    /// Data-parallel and pipeline traffic overlaps with `compute`, except for one unit's. Tensor-,
-    /// expert- and context-parallel traffic counts in full.
-    fn exposed_time(&self, mesh: Mesh, compute: f64, work: &Workload, rates: &Rates) -> f64 {
-        let Mesh { tensor, context, shards, replicas, .. } = mesh;
-        // Seconds per byte within a group of ranks that are `stride` apart.
-        let all_to_all = |stride, size| {
-            let far = self.far(stride, size);
-            (far / rates.network).max((1.0 - far) / rates.nvlink)
-        };
-        // NCCL's rings use the network cards of all members on a node.
-        let ring = |stride: u32, size| {
-            let cards = f64::from((self.node / stride).max(1));
-            let network =
-                if self.far(stride, size) > 0.0 { cards * rates.network } else { f64::MAX };
-            1.0 / network.min(rates.nvlink)
-        };
-        let (traffic, scatters) = (&work.traffic, self.sharding.cuts_gradients());
-        let data = context * if scatters { shards } else { shards * replicas };
-        let reduce = match (work.options.fast_reduction, self.scatters(mesh)) {
-            (true, false) => ring(tensor, data),
-            (false, false) => all_to_all(tensor, data),
-            (fast, true) => {
-                let (rounds, sent) = self.scatter_traffic(mesh, work.round_size);
-                let (far, near) = (sent.to_other_nodes, sent.all - sent.to_other_nodes);
-                let others = 1.0 - 1.0 / f64::from(data);
-                let seconds = match fast {
-                    true => rounds * F32 * others * ring(tensor, data),
-                    false => far / rates.network + near / rates.nvlink,
-                };
-                seconds / sent.all
-            }
-        };
-        let between_stages = if mesh.ranks() > self.node { rates.network } else { rates.nvlink };
-        let overlapped = traffic.gather * ring(tensor, data)
-            + traffic.reduce * reduce
-            + traffic.replicas * all_to_all(shards * context * tensor, replicas)
-            + traffic.pipeline / between_stages;
-        let units = self.units(mesh, 0).len() as f64 * f64::from(self.turns(mesh));
-        (overlapped - compute).max(overlapped / units.max(1.0))
-            + rates.contention * overlapped.min(compute)
-            + traffic.tensor * all_to_all(1, tensor)
-            + traffic.context * all_to_all(tensor, context)
     }
 }

@@ -6,10 +6,7 @@ use crate::{
     incident::Incident,
     mesh::Mesh,
     plan::{Member, Plan, Timestamp},
-    planner::{
-        Limits, Observed,
-        mesh::{distinct_nodes, mesh},
-    },
+    planner::{Limits, Observed, layout, mesh::distinct_nodes},
     report::WorkerState,
     state::{JobState, Standing},
 };
@@ -22,9 +19,18 @@ const MIN_NODES_TO_WAIT: usize = 3;
 /// With fewer nodes and shorter steps, resharding takes too little time to matter.
 const LARGE_JOB: (usize, Duration) = (8, Duration::from_secs(5));
 
-/// A step takes as many turns as its busiest pipeline has micro-batches.
-fn turns(state: &JobState, mesh: Mesh) -> usize {
-    state.micro_batches.unwrap_or(1).div_ceil(mesh.degree()) as usize
+/// In seconds. Without measurements, in the micro-batches of the busiest pipeline.
+fn step_time(state: &JobState, view: &Observed, mesh: Mesh) -> f64 {
+    match view.pricing.calibrated() {
+        Some((costs, given)) => costs.price(mesh).seconds(given.speeds),
+        None => state.micro_batches.unwrap_or(1).div_ceil(mesh.degree()).into(),
+    }
+}
+
+/// Whether it is worth a pause to shorten the step from `before` to `after`.
+pub(super) fn pays(state: &JobState, view: &Observed, before: f64, after: f64) -> bool {
+    let [after, saved] = [after, before - after].map(|time| (time * 1e6) as usize);
+    worth(state.incidents(), view.clock, after, saved)
 }
 
 /// Whether to replace the mesh of `plan` by the `wanted` ranks, `joiners` of which are new.
@@ -36,13 +42,13 @@ pub(super) fn grows(
     joiners: usize,
 ) -> bool {
     let worth = |ranks, more| worth(state.incidents(), view.clock, ranks, more);
-    let (now, next) = (state.mesh(), mesh(state, wanted.len() as u32));
+    let (now, next) = (state.mesh(), layout::of(state, view, wanted.len()));
     let Some(next) = next.filter(|next| next.stages == now.stages) else {
         return worth(plan.members.len(), joiners);
     };
-    let (before, after) = (turns(state, now), turns(state, next));
+    let [before, after] = [now, next].map(|mesh| step_time(state, view, mesh));
     if after < before {
-        return worth(after, before - after);
+        return pays(state, view, before, after);
     }
     let progress =
         plan.members.iter().find_map(|member| view.worker(state, &member.worker)?.progress);

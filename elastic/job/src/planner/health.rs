@@ -34,6 +34,7 @@ pub(crate) struct Observed<'a> {
     /// The newest that any node has reported.
     pub(crate) diagnosis: Option<&'a Diagnosis>,
     pub(crate) absences: &'a super::absence::Absences,
+    pub(crate) pricing: &'a super::pricing::Pricing,
 }
 
 impl Deref for Observed<'_> {

@@ -9,7 +9,7 @@ use crate::{
     NodeId,
     mesh::{Mesh, Parallel},
     plan::{Member, Shard, WorkerRef},
-    planner::{Observed, View, absence, cover, health::is_suspect, stragglers},
+    planner::{Observed, View, absence, cover, health::is_suspect, layout, stragglers},
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
     suspicion::among,
@@ -66,7 +66,8 @@ pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
 fn best(state: &JobState, view: &Observed, ready: Vec<Member>, with_leavers: bool) -> Vec<Member> {
     let leaves = |member: &Member| is_leaving(state, &member.worker.node);
     // The best mesh of the same ranks is the same.
-    if state.plan.as_ref().is_some_and(|plan| plan.members == ready) && !ready.iter().any(leaves) {
+    let is_same = state.plan.as_ref().is_some_and(|plan| plan.members == ready);
+    if is_same && !ready.iter().any(leaves) && view.pricing.auto().is_none() {
         return ready;
     }
     let training: BTreeSet<&WorkerRef> = workers_of_plan(state).collect();
@@ -101,10 +102,15 @@ fn best(state: &JobState, view: &Observed, ready: Vec<Member>, with_leavers: boo
     let most = mesh(state, there).map_or(0, |mesh| mesh.ranks() as usize);
     givers.truncate(most.saturating_sub(1));
     heirs.truncate(most - givers.len());
+    if givers.is_empty() && !with_leavers {
+        layout::prioritize(state, view, &mut heirs);
+        heirs.truncate(layout::size(state, view, &heirs));
+    }
     if !heirs.is_empty() {
         heirs.append(&mut givers);
     }
     heirs.sort_by(|a, b| (&a.worker.node, a.slot).cmp(&(&b.worker.node, b.slot)));
+    layout::arrange(state, view, &mut heirs);
     heirs.sort_by_cached_key(|member| is_suspect(state, &member.worker.node));
     heirs
 }

@@ -14,9 +14,10 @@ use crate::{
         cover, ending,
         growth::{grows, settled},
         handover::{self, Save},
+        layout,
         mesh::{
-            can_save, distinct_nodes, is_leaving, is_training, mesh, outgoing, ready, savers,
-            wanted, workers_of_plan,
+            can_save, distinct_nodes, is_leaving, is_training, outgoing, ready, savers, wanted,
+            workers_of_plan,
         },
         stragglers,
     },
@@ -88,7 +89,7 @@ pub(super) fn decide(
             cause.reason += &format!("; {note}");
         }
     }
-    let mesh = mesh(state, members.len() as u32);
+    let mesh = layout::planned(state, view, &members, purpose == Purpose::SaveAndStop);
     let shares = mesh.map(|mesh| {
         let micro_batches = state.micro_batches;
         let micro_batches = micro_batches.unwrap_or(state.spec.parallel.micro_batches(mesh));
@@ -115,7 +116,12 @@ pub(super) fn decide(
     };
     let excuse = Command::Excuse { generation: plan.generation, at: view.clock };
     let is_excused = cause.suspected && state.counts_as_failure(&plan);
+    let is_auto = view.pricing.auto().is_some() || state.ext().sealed_mesh.is_some();
+    let choice = mesh.filter(|_| is_auto);
+    let choice =
+        choice.map(|of| Command::ChooseLayout { generation: plan.generation, shards: of.shards });
     decision.propose(Command::Plan(plan));
+    decision.commands.extend(choice);
     decision.commands.extend(is_excused.then_some(excuse));
     decision
 }
@@ -155,9 +161,9 @@ fn saves_instead(state: &JobState, view: &Observed, plan: &Plan, next: Purpose) 
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
-fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) -> String {
+fn arrangement(state: &JobState, view: &Observed, mesh: Mesh, members: &[Member]) -> String {
     let parallel = &state.spec.parallel;
-    let mut text = match parallel.is_arranged() {
+    let mut text = match parallel.is_arranged() || view.pricing.auto().is_some() {
         true => format!("; {mesh}"),
         false => String::new(),
     };
@@ -171,6 +177,10 @@ fn arrangement(state: &JobState, view: &View, mesh: Mesh, members: &[Member]) ->
     spare.retain(|member| {
         !train.contains(&member.worker) && !is_leaving(state, &member.worker.node)
     });
+    if let Some((costs, given)) = view.pricing.auto() {
+        let (ranks, known) = (members.len() + spare.len(), view.pricing.calibrated().is_some());
+        text += &format!(" (auto: {})", costs.explain(mesh, ranks as u32, given, known));
+    }
     if !spare.is_empty() {
         let are = if spare.len() == 1 { "rank stands" } else { "ranks stand" };
         let names = first_of(&spare, ", ", |member| member.worker.node.to_string());
@@ -338,7 +348,8 @@ fn cause(
     }
     // A new mesh after the last step would only repeat the final digests.
     let is_finishing = || reached(state, view) >= state.spec.total_steps;
-    if *wanted == plan.members || !is_training(state, view) || is_finishing() {
+    let is_same = *wanted == plan.members && view.pricing.auto().is_none();
+    if is_same || !is_training(state, view) || is_finishing() {
         return Cause::None;
     }
     if let Some(reason) = stragglers::replaced(state, view, wanted) {
@@ -347,6 +358,9 @@ fn cause(
     let known: BTreeSet<&WorkerRef> = workers_of_plan(state).collect();
     let joiners: Vec<&Member> =
         wanted.iter().filter(|member| !known.contains(&member.worker)).collect();
+    if joiners.is_empty() && leaving.is_empty() && layout::improves(state, view, plan, wanted) {
+        return because(Stop::AtStepBoundary, false, layout::FASTER.into());
+    }
     // STOP-1: nobody joins at the price of a rollback.
     if joiners.is_empty() || !handover::hold_every_shard(state, view, plan, wanted) {
         return Cause::None;

@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 use crate::{
     NodeId,
     plan::Member,
-    planner::{
-        Observed, first_of, handover,
-        mesh::{distinct_nodes, mesh},
-    },
+    planner::{Observed, first_of, handover, layout, mesh::distinct_nodes},
     state::JobState,
     stragglers::{NORMAL, Workload},
 };
@@ -28,7 +25,7 @@ pub(super) fn is_better(
     all: &[Member],
 ) -> bool {
     let step_time = |members: &[Member]| {
-        let mesh = mesh(state, members.len() as u32)?;
+        let mesh = layout::of(state, view, members.len())?;
         let slowdowns: Vec<u32> =
             members.iter().map(|member| slowdown(state, view, member).unwrap_or(NORMAL)).collect();
         let (_, time) =

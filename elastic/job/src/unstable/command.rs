@@ -122,6 +122,8 @@ pub enum Command {
     Excuse { generation: Generation, at: Timestamp },
     /// Records the step at which the job ends. Comes just before [`Self::Finish`] or [`Self::Stopped`].
     RecordLastStep(LastStep),
+    /// Follows each [`Self::Plan`] under `sharding = "auto"`, with its shard degree.
+    ChooseLayout { generation: Generation, shards: u32 },
 }
 
 impl Command {

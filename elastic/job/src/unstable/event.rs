@@ -9,6 +9,7 @@ use crate::{
     Era, Generation, Incarnation, NodeId, Step,
     explosion::Rise,
     incident::Incident,
+    mesh::Mesh,
     plan::Timestamp,
     reforming::Reforming,
     report::{FinalReport, ResumeTiming},
@@ -91,6 +92,11 @@ pub enum Event {
         /// When the cause was noticed.
         noticed: Timestamp,
         at: Timestamp,
+    },
+    /// Follows [`Self::Planned`] under `sharding = "auto"`.
+    LayoutChosen {
+        generation: Generation,
+        layout: Mesh,
     },
     Sealed {
         era: Era,

@@ -73,6 +73,14 @@ impl Probe {
         Some(format!("links failed: {} ({error})", first_of(&failed, ", ", ToString::to_string)))
     }
 
+    /// The median bytes per second of the working links between nodes.
+    #[must_use]
+    pub fn typical_rate(&self) -> Option<u64> {
+        let working =
+            self.links.iter().filter(|of| of.error.is_none() && of.nodes[0] != of.nodes[1]);
+        crate::stragglers::median(working.map(|link| link.bytes_per_s))
+    }
+
     /// Names the slow links, with their rates.
     #[must_use]
     pub fn slow_links(&self) -> Option<String> {

@@ -7,7 +7,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::links::{Diagnosis, Probe};
+use super::{
+    cost::{Measurements, Profile},
+    links::{Diagnosis, Probe},
+};
 use crate::{
     Generation, Incarnation, NodeId, Step, WorkerId,
     activity::Activity,
@@ -128,6 +131,7 @@ pub struct Heartbeat {
     pub generation: Generation,
     /// Its lease has run out, so the leader's messages may not be reaching it.
     pub lease_expired: bool,
+    pub measurements: Option<Box<Measurements>>,
 }
 
 /// The checksums of a job that also ends with SHA-256 digests.
@@ -162,6 +166,7 @@ impl Heartbeat {
             unresponsive: Vec::new(),
             generation: Generation(0),
             lease_expired: false,
+            measurements: None,
         }
     }
 }
@@ -229,6 +234,8 @@ pub enum ToWorker {
     },
     /// The leaving ranks of the generation whose seal comes next (STOP-1).
     Leavers(Vec<u32>),
+    /// The shard degree of the plan that comes next. A [`FromWorker::Profile`] with `auto` asks for it.
+    Layout(u32),
 }
 
 /// From a worker to its agent.
@@ -319,4 +326,8 @@ pub enum FromWorker {
     Probed(Probe),
     /// Comes before its [`Self::Accuses`].
     Diagnosed(Diagnosis),
+    /// Its model and memory. Comes before [`Self::Ready`].
+    Profile(Box<Profile>),
+    /// The bytes per second of a typical link in the latest probe.
+    LinkRate(u64),
 }

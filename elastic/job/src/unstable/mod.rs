@@ -6,6 +6,7 @@
 //! `crate::compat`, which a new variant does not touch.
 
 mod command;
+pub mod cost;
 mod digests;
 mod event;
 pub mod hosts;

@@ -104,6 +104,7 @@ impl<'a> View<'a> {
                 self.mesh = (self.about.zip(width))
                     .map(|(about, width)| about.parallel.over(about.sharding, width, degree));
             }
+            Event::LayoutChosen { layout, .. } => self.mesh = Some(*layout),
             Event::Sealed { restore, .. } => self.step = restore.0,
             Event::CheckpointCommitted { step, at, .. } => {
                 let (step, at) = (step.0, at.0);

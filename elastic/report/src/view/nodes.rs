@@ -68,6 +68,7 @@ impl<'a> Nodes<'a> {
             | Event::NodeHeldBack { .. }
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
+            | Event::LayoutChosen { .. }
             | Event::NodeLeaving { .. }
             | Event::Sealed { .. }
             | Event::Resumed { .. }

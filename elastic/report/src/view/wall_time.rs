@@ -145,6 +145,7 @@ impl<'a> WallTime<'a> {
             | Event::NodeHeldBack { .. }
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
+            | Event::LayoutChosen { .. }
             | Event::NodeLeaving { .. }
             | Event::CheckpointCommitted { .. }
             | Event::CheckpointRetired { .. }

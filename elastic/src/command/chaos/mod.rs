@@ -1,5 +1,7 @@
 //! `elastic chaos`: runs the user's job under faults, and gives a verdict.
 
+#[cfg(feature = "bench")]
+mod hardware;
 mod schedule;
 mod setup;
 #[cfg(feature = "bench")]
@@ -33,7 +35,7 @@ fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
         #[cfg(not(feature = "bench"))]
         return Err(usage("--simulate needs the Cargo feature `bench`".into()));
         #[cfg(feature = "bench")]
-        return simulate::run(args, &resolved.config);
+        return simulate::run(args, &resolved);
     }
     super::worker::check_engine(&resolved.config).map_err(usage)?;
     resolved.notes.extend(resolved.config.resolve_device());

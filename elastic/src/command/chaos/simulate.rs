@@ -1,13 +1,13 @@
 //! `elastic chaos --simulate`: a whole trace in the simulator, for each tier and interval.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use chaos::{
     Scenario,
     scenario::{Fault, Kind, Time},
 };
 use config::{
-    Config,
+    Config, Resolved,
     schema::{AsyncMode, PeerCopies},
 };
 use job::{mesh::Parallel, spec::Sharding};
@@ -18,7 +18,9 @@ use world::{
     replay::{Change, MAX_NODES, Options, Replay, Replayed},
 };
 
-use super::{Failure, INCONCLUSIVE, inconclusive, print_line, schedule, tiers, usage, write_json};
+use super::{
+    Failure, INCONCLUSIVE, hardware, inconclusive, print_line, schedule, tiers, usage, write_json,
+};
 use crate::{cli::ChaosArgs, exit::Exit};
 
 /// Where lost shards come from: name, sharding and peer copies.
@@ -28,9 +30,29 @@ const TIERS: [(&str, Sharding, bool); 3] = [
     ("replica", Sharding::Replicated, false),
 ];
 
-pub(super) fn run(args: &ChaosArgs, config: &Config) -> Result<Exit, Failure> {
+pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure> {
+    let config = &resolved.config;
+    hardware::unused(args, resolved).iter().for_each(|note| eprintln!("elastic: note: {note}"));
     let scenario = schedule::choose(args, config).map_err(usage)?.base();
-    let base = replay(args, config, &scenario).map_err(usage)?;
+    let mut base = replay(args, config, &scenario).map_err(usage)?;
+    let peak = base.settings.max_nodes;
+    let hardware = hardware::of(args, config, peak).map_err(usage)?.map(Arc::new);
+    let seconds = |micros: Micros| micros as f64 / 1e6;
+    let mut compute = seconds(base.settings.step_micros);
+    let times = match hardware.as_ref().and_then(|of| Some((&of.costs, of.step(peak)?))) {
+        Some((costs, [step, alone])) => {
+            let settings = &mut base.settings;
+            (settings.micro_batches, settings.parallel) = (costs.micro_batches, costs.parallel);
+            (settings.step_micros, compute) = ((step * 1e6) as Micros, alone);
+            format!("step {step:.1} s at the peak, {compute:.1} s of it compute")
+        }
+        None => format!(
+            "step {compute} s in {} turns, save or load {} s, transfer {} s",
+            args.simulation.micro_batches,
+            seconds(base.save),
+            seconds(base.transfer),
+        ),
+    };
     // The seed also chooses the victims, where a trace has only counts.
     let seeded = |offset: u32| {
         let mut args = args.clone();
@@ -44,18 +66,13 @@ pub(super) fn run(args: &ChaosArgs, config: &Config) -> Result<Exit, Failure> {
         intervals.extend([1, 5, 25].map(|part| config.checkpoint.interval.div_ceil(part)));
         intervals.dedup();
     }
-    let seconds = |micros: Micros| micros as f64 / 1e6;
     print_line(&format!(
-        "simulating {:.1} h with up to {} nodes and {} removals, seed {}, mean of {} runs\nstep {} s in {} turns, save or load {} s, transfer {} s, connect {} s, start-up {} s\n",
+        "simulating {:.1} h with up to {} nodes and {} removals, seed {}, mean of {} runs\n{times}, connect {} s, start-up {} s\n",
         seconds(base.length) / 3600.0,
         scenario.capacity(),
         scenario.faults.iter().filter(|fault| fault.kind == Kind::RemoveNode).count(),
         scenario.seed,
         runs.len(),
-        seconds(base.settings.step_micros),
-        args.simulation.micro_batches,
-        seconds(base.save),
-        seconds(base.transfer),
         args.simulation.connect_time.0.as_secs_f64(),
         seconds(base.startup),
     ));
@@ -65,10 +82,13 @@ pub(super) fn run(args: &ChaosArgs, config: &Config) -> Result<Exit, Failure> {
         _ => "peer",
     };
     let asked = &args.simulation.tiers;
-    let chosen =
-        TIERS.iter().filter(|tier| asked.is_empty() || asked.iter().any(|it| it == tier.0));
+    let mut chosen = TIERS.to_vec();
+    chosen.retain(|tier| asked.is_empty() || asked.iter().any(|it| it == tier.0));
+    if hardware.is_some() {
+        chosen = vec![(own, config.sharding(), own == "peer")];
+    }
     let cases: Vec<_> =
-        chosen.flat_map(|tier| intervals.iter().map(move |i| (*tier, *i))).collect();
+        chosen.iter().flat_map(|tier| intervals.iter().map(move |i| (*tier, *i))).collect();
     let results = cases.par_iter().map(|&((tier, sharding, peer_copies), save_every)| {
         let mut options = Options::default();
         options.connect = args.simulation.connect_time.0.as_micros() as Micros;
@@ -76,9 +96,10 @@ pub(super) fn run(args: &ChaosArgs, config: &Config) -> Result<Exit, Failure> {
         let is_plain = tier == "checkpoint" && tier != own;
         options.recovery_checkpoints = config.checkpoint.recovery && !is_plain;
         options.background_connect = config.elastic.background_connect && !is_plain;
-        let run = |base: &Replay| {
+        options.max_peer_copies = Some(config.elastic.max_peer_copies);
+        let run = |seeded: &Replay| {
             let settings = Settings { sharding, save_every, ..base.settings.clone() };
-            Replay { settings, peer_copies, ..base.clone() }.run_with(options)
+            Replay { settings, peer_copies, ..seeded.clone() }.run_on(hardware.clone(), options)
         };
         runs.par_iter().map(run).collect::<Result<Vec<_>, _>>()
     });
@@ -88,8 +109,10 @@ pub(super) fn run(args: &ChaosArgs, config: &Config) -> Result<Exit, Failure> {
         let error = result.as_ref().err().cloned();
         let runs = result.unwrap_or_default();
         let Replayed { goodput, steps, steps_redone, recoveries } = mean(&runs);
-        let (percent, note) =
+        let (percent, mut note) =
             (100.0 * goodput, error.clone().unwrap_or_else(|| tiers(&recoveries)));
+        let busy = hardware.as_ref().map(|_| base.goodput(steps, compute));
+        note.extend(busy.map(|busy| format!("; {:.1}% against an instant network", 100.0 * busy)));
         print_line(&format!(
             "{tier:<10} {interval:>9} {percent:>7.1}% {steps:>9} {steps_redone:>9}  {note}"
         ));
@@ -98,6 +121,7 @@ pub(super) fn run(args: &ChaosArgs, config: &Config) -> Result<Exit, Failure> {
             "checkpoint_interval": interval,
             "goodput": goodput,
             "goodput_by_seed": runs.iter().map(|run| run.goodput).collect::<Vec<_>>(),
+            "goodput_against_instant_network": busy,
             "steps": steps,
             "steps_redone": steps_redone,
             "recoveries": recoveries,

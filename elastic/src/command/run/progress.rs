@@ -77,7 +77,10 @@ pub(super) async fn print(
                 let line = format!("{} --join {address} --token {token}", door.command);
                 let line = join_line::keep(&door.folder, &line);
                 let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
-                for note in config.schedule_note().into_iter().chain(config.precision_note(ranks)) {
+                let notices = super::preemption::note(&config).filter(|_| !standalone);
+                for note in
+                    [config.schedule_note(), config.precision_note(ranks), notices].iter().flatten()
+                {
                     console::err(&format!("elastic: note: {note}"));
                 }
                 let how = if state.has_advanced() { "resumed" } else { "created" };
@@ -194,6 +197,8 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
             let mark = if *failure { "!" } else { "-" };
             Some(format!("{mark} generation {generation}: {reason}; mesh {}", names(mesh)))
         }
+        // The reason of the plan has named it.
+        Event::LayoutChosen { .. } => None,
         Event::Resumed { generation, incident, .. } => {
             Some(format!("- generation {generation} {}", timeline::sentence(incident.as_ref()?)))
         }

@@ -255,12 +255,9 @@ impl World {
                 worker.device.shards.held.first().copied().unwrap_or(Shard::WHOLE),
             ),
             Operation::Enter { plan, rank, discard } => {
-                let mesh = self.settings.parallel.fit(
-                    self.settings.sharding,
-                    plan.members.len() as u32,
-                    None,
-                );
-                if let Some(mesh) = mesh {
+                if let Some(shares) = &plan.shares {
+                    let mesh =
+                        self.settings.parallel.of(self.settings.sharding, plan.width(), shares);
                     let capacity = if self.peer_copies { self.peer_capacity } else { 0 };
                     worker.device.shards.enter(&plan, mesh, rank, (self.max_peer_copies, capacity));
                 }

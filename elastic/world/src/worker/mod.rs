@@ -155,6 +155,8 @@ impl World {
             Happening::Built => {
                 worker.device.built = true;
                 let address = address(worker.node);
+                let reports = self.hardware.as_ref().map(|of| of.reports(worker.node));
+                reports.into_iter().flatten().for_each(|report| self.report(w, report));
                 if self.connects_in_background {
                     self.drive(w, Input::ConnectsInBackground);
                 }

@@ -37,6 +37,7 @@ impl Workers {
         self.lost = Lost::default();
         self.indexes.clear();
         self.recovery_saves.clear();
+        self.meter.on_new_era();
         (self.stops_after_save, self.diagnosis) = (None, None);
         self.slots
             .iter_mut()
@@ -75,6 +76,8 @@ impl Worker {
             | FromWorker::Health(_)
             | FromWorker::Crashed(_)
             | FromWorker::LossRise(_)
+            | FromWorker::Profile(_)
+            | FromWorker::LinkRate(_)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Failed(..) => true,
             FromWorker::Ready { .. }

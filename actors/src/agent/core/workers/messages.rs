@@ -47,6 +47,9 @@ impl Workers {
             }
             FromWorker::Step(progress) => {
                 self.pace.on_step(&progress, cx.now());
+                if progress.generation == cx.job.generation() {
+                    self.meter.on_step(cx.job.mesh(), progress);
+                }
                 (self.reached, self.recorded) = (progress.step, self.recorded.max(progress.step));
                 let rank = worker.known.rank_in(progress.generation);
                 cx.effects.extend(rank.map(|rank| Effect::Record(Record::Step(rank, progress))));
@@ -84,6 +87,8 @@ impl Workers {
                 }
                 cx.emit(Effect::Record(Record::Probed(probe.clone())));
             }
+            FromWorker::Profile(ref profile) => self.meter.on_profile((**profile).clone()),
+            FromWorker::LinkRate(rate) => self.meter.on_link(rate),
             FromWorker::LossRise(rise) => worker.findings.rise = rise,
             FromWorker::Failed(kind, ref why) => {
                 tracing::error!(rank, why, "worker cannot run");

@@ -28,6 +28,7 @@ mod growth;
 mod handover;
 mod hosts;
 mod integrity;
+mod layouts;
 mod reforming;
 mod sealing;
 mod staleness;
@@ -55,6 +56,7 @@ pub(super) struct World {
     pub(super) failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     pub(super) absences: super::absence::Absences,
     pub(super) diagnosis: Option<crate::unstable::links::Diagnosis>,
+    pub(super) measurements: BTreeMap<NodeId, Box<crate::unstable::cost::Measurements>>,
 }
 
 pub(super) fn id(number: u64) -> NodeId {
@@ -88,8 +90,8 @@ impl World {
             now,
             clock: micros(now),
         };
-        let (health, training_on, failures, absences) = Default::default();
-        Self { state, view, health, training_on, failures, absences, diagnosis: None }
+        let (health, training_on, failures, absences, measurements) = Default::default();
+        Self { state, view, health, training_on, failures, absences, diagnosis: None, measurements }
     }
 
     /// `nodes` nodes trained up to step 10 in generation 1.
@@ -261,7 +263,11 @@ impl World {
         let Self { view, health, training_on, failures, absences, .. } = self;
         let verifying = &Default::default();
         let settings = &JobSettings::parse(&self.state.spec.config);
+        let mut pricing = pricing::Pricing::default();
+        pricing.nodes = self.measurements.clone();
+        pricing.refresh(&self.state, view.clock);
         let observed = Observed {
+            pricing: &pricing,
             view,
             health,
             failures,
@@ -389,6 +395,7 @@ fn line(command: &Command) -> String {
         Command::Fail { why, .. } => format!("fail: {why}"),
         Command::Excuse { .. } => "excuse".into(),
         Command::RecordChecksums(_) => "checksums".into(),
+        Command::ChooseLayout { shards, .. } => format!("shard over {shards}"),
         Command::RecordLastStep(last) => format!("last step {}", last.step),
         Command::ChangeHost(node, HostChange::Failed { .. }) => format!("blame {node}"),
         Command::ChangeHost(node, HostChange::Exclude(_)) => format!("exclude {node}"),

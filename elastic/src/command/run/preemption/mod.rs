@@ -1,6 +1,7 @@
 //! Polls for this machine's preemption notice, and makes the node leave by its deadline.
 
 mod cloud;
+mod dmi;
 mod file;
 
 use std::{path::PathBuf, time::Duration};
@@ -90,6 +91,16 @@ impl Source {
         let wish = time_left.map_or(Wish::Leave, |left| Wish::LeaveBy(clock::now() + left));
         let _ = wishes.send(wish).await;
     }
+}
+
+/// Suggests notices on a cloud machine, unless the key is set.
+pub(super) fn note(config: &Config) -> Option<String> {
+    let cloud =
+        config.elastic.preemption_notice.is_none().then(|| dmi::cloud(dmi::FOLDER.as_ref()))??;
+    Some(format!(
+        "this is a cloud machine, but preemption notices are off. On spot instances, set \
+         elastic.preemption_notice = \"{cloud}\" to leave without losing a step; \"off\" hides this note"
+    ))
 }
 
 /// Zero if that time has passed.

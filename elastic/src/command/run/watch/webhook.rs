@@ -155,6 +155,7 @@ impl Alerts {
             }
             Event::NodeAdmitted { .. }
             | Event::NodeReadmitted { .. }
+            | Event::LayoutChosen { .. }
             | Event::NodeEvicted { .. }
             | Event::DigestsRecorded { .. }
             | Event::NodeRefused { .. }

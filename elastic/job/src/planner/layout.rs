@@ -1,0 +1,187 @@
+//! How many ranks train, and under `sharding = "auto"` in which layout and order (GR).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    NodeId,
+    mesh::Mesh,
+    plan::{Member, Plan},
+    planner::{
+        Observed, cover, growth, handover,
+        health::is_suspect,
+        mesh::{is_leaving, is_training, mesh, ready, wanted, workers_of_plan},
+    },
+    state::JobState,
+    suspicion::among,
+    unstable::cost::saves,
+};
+
+/// The reason of a plan that only changes the layout.
+pub(super) const FASTER: &str = "another layout is faster";
+/// The share of a step that such a plan must save.
+const MIN_SAVING: f64 = 0.07;
+/// A wrong estimate must not keep the job resharding: so many such plans in so many microseconds.
+const MAX_CHANGES: (usize, u64) = (3, 6 * 3600 * 1_000_000);
+
+/// The layout of a new mesh of at most so many ranks.
+pub(super) fn of(state: &JobState, view: &Observed, ranks: usize) -> Option<Mesh> {
+    let ranks = ranks as u32;
+    match view.pricing.auto() {
+        Some((costs, given)) => costs.choose(ranks..=ranks, given),
+        None => mesh(state, ranks),
+    }
+}
+
+/// The layout of a plan. Ranks that save or hand over keep their shards, to meet their deadline.
+pub(super) fn planned(
+    state: &JobState,
+    view: &Observed,
+    members: &[Member],
+    saves: bool,
+) -> Option<Mesh> {
+    let hurries = saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
+    let is_same = members.iter().map(|member| &member.worker).eq(&state.sealed_members);
+    let kept = state.sealed_mesh().filter(|_| hurries && is_same);
+    kept.or_else(|| of(state, view, members.len()))
+}
+
+/// Orders the candidates for [`size`], so that whole nodes stand by: those that lack a worker
+/// first, then joiners, and then equally many of each zone.
+pub(super) fn prioritize(state: &JobState, view: &Observed, candidates: &mut Vec<Member>) {
+    let Some((costs, _)) = view.pricing.calibrated().and(view.pricing.auto()) else { return };
+    let (mut nodes, mut places) = (Vec::<Vec<Member>>::new(), BTreeMap::<NodeId, usize>::new());
+    for member in candidates.drain(..) {
+        let place = *places.entry(member.worker.node.clone()).or_insert(nodes.len());
+        nodes.resize_with(nodes.len().max(place + 1), Vec::new);
+        nodes[place].push(member);
+    }
+    let (trains, mut zones) = (among(workers_of_plan(state)), BTreeMap::<_, usize>::new());
+    let mut keyed = Vec::from_iter(nodes.into_iter().map(|node| {
+        let in_zone = zones.entry(view.pricing.zone(&node[0].worker.node)).or_default();
+        *in_zone += 1;
+        ((node.len() < costs.machine.ranks as usize, !trains(&node[0].worker), *in_zone), node)
+    }));
+    keyed.sort_by_key(|(key, _)| *key);
+    let mut nodes = keyed.into_iter().map(|(_, node)| node).collect();
+    cover::holders_first(state, view, &mut nodes);
+    candidates.extend(nodes.into_iter().flatten());
+}
+
+/// How many of the first `candidates` train fastest. Only `auto` leaves out ranks that hold state,
+/// and only if the others hold every shard.
+pub(super) fn size(state: &JobState, view: &Observed, candidates: &[Member]) -> usize {
+    let Some((costs, given)) = view.pricing.calibrated() else { return candidates.len() };
+    let (most, mut nodes) = (candidates.len(), BTreeSet::new());
+    // SDC-1: a standby may be needed to outvote a faulty node.
+    let suspects = candidates.iter().any(|member| is_suspect(state, &member.worker.node));
+    if suspects || view.corruption(state).is_some() {
+        return most;
+    }
+    // A second node keeps the state alive.
+    let enough = state.spec.min_nodes.max(2) as usize;
+    let fewest = candidates.iter().position(|member| {
+        nodes.insert(&member.worker.node);
+        nodes.len() > enough
+    });
+    let fastest = |least: usize| {
+        let ranks = least.max(fewest.unwrap_or(most)) as u32..=most as u32;
+        costs.choose(ranks, given).map_or(most, |mesh| mesh.ranks() as usize)
+    };
+    let holds = among(state.holders().chain(workers_of_plan(state)));
+    let holders = candidates.iter().rposition(|of| holds(&of.worker)).map_or(0, |last| last + 1);
+    let may_shrink = costs.model.auto && state.is_sealed() && is_training(state, view);
+    let Some(plan) = state.plan.as_ref().filter(|_| may_shrink) else { return fastest(holders) };
+    let loses_state = |size: &usize| {
+        *size < holders && !handover::hold_every_shard(state, view, plan, &candidates[..*size])
+    };
+    match fastest(0) {
+        size if loses_state(&size) => {
+            let sizes = Vec::from_iter((size..holders).step_by(costs.machine.ranks as usize));
+            fastest(sizes.get(sizes.partition_point(loses_state)).copied().unwrap_or(holders))
+        }
+        size => size,
+    }
+}
+
+/// Orders the nodes of `members` so that each replica stays within a zone, and a node keeps its
+/// shards where it can.
+pub(super) fn arrange(state: &JobState, view: &Observed, members: &mut Vec<Member>) {
+    let Some((costs, _)) = view.pricing.auto() else { return };
+    let Some(next) = of(state, view, members.len()) else { return };
+    let (now, on_node) = (state.mesh(), costs.machine.ranks as usize);
+    let ranks = BTreeMap::from_iter(workers_of_plan(state).zip(0_usize..));
+    if next == now && members.iter().all(|member| ranks.contains_key(&member.worker)) {
+        return members.sort_by_cached_key(|member| ranks[&member.worker]);
+    }
+    let zone = |node: &[Member]| view.pricing.zone(&node[0].worker.node);
+    let nodes = members.chunk_by(|a, b| a.worker.node == b.worker.node);
+    let (mut whole, odd): (Vec<_>, Vec<_>) = nodes.partition(|of| of.len().is_multiple_of(on_node));
+    whole.sort_by_cached_key(|node| zone(node));
+    let group = next.shards as usize * next.team() / on_node;
+    if group > 1 && next.replicas > 1 && next.stages == 1 {
+        let slot = |node: &[Member]| {
+            let rank = ranks.get(&node[0].worker).filter(|_| now.shards == next.shards)?;
+            Some(rank / on_node % group)
+        };
+        let mut pool = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+        for node in whole.drain(..) {
+            pool.entry(zone(node)).or_default().entry(slot(node)).or_default().push(node);
+        }
+        // What no zone has a whole replica for is mixed.
+        let mut rest = BTreeMap::<_, Vec<_>>::new();
+        for mut slots in pool.into_values() {
+            whole.extend(replicas(&mut slots, group));
+            slots.into_iter().for_each(|(slot, nodes)| rest.entry(slot).or_default().extend(nodes));
+        }
+        whole.extend(replicas(&mut rest, group));
+        whole.extend(rest.into_values().flatten());
+    }
+    *members = [whole, odd].concat().concat();
+}
+
+/// Takes whole replicas of `group` nodes. Nodes are listed by their former place in a replica.
+fn replicas<T>(slots: &mut BTreeMap<Option<usize>, Vec<T>>, group: usize) -> Vec<T> {
+    let count = slots.values().map(Vec::len).sum::<usize>() / group * group;
+    let kept = Vec::from_iter((0..count).map(|at| slots.get_mut(&Some(at % group))?.pop()));
+    let fill = |kept: Option<T>| kept.or_else(|| slots.values_mut().find_map(Vec::pop));
+    kept.into_iter().filter_map(fill).collect()
+}
+
+/// Whether the `wanted` ranks, which all train already, are worth a new layout.
+pub(super) fn improves(state: &JobState, view: &Observed, plan: &Plan, wanted: &[Member]) -> bool {
+    let step = view.pricing.step_seconds(plan.generation);
+    let Some(((costs, given), step)) = view.pricing.auto().zip(step) else { return false };
+    let Some(next) = of(state, view, wanted.len()) else { return false };
+    let [before, after] = [state.mesh(), next].map(|mesh| costs.score(mesh, given));
+    // Without a probe, the estimates may be far below the real step.
+    let [before, after] = [before, after].map(|time| time + (step - before).max(0.0));
+    let incidents = state.incidents().iter().rev();
+    let recent =
+        incidents.take_while(|of| view.clock.0.saturating_sub(of.noticed.0) < MAX_CHANGES.1);
+    saves(before, after, MIN_SAVING)
+        && recent.filter(|of| of.cause.starts_with(FASTER)).count() < MAX_CHANGES.0
+        && growth::pays(state, view, before, after)
+        && handover::hold_every_shard(state, view, plan, wanted)
+}
+
+/// For the console, once the current mesh is measured: why ranks stand by, and whether `auto`
+/// would be much faster.
+pub(crate) fn notes(state: &JobState, view: &Observed) -> Option<[Option<String>; 2]> {
+    let is_measured = view.pricing.step_seconds(state.generation()).is_some();
+    let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
+    let (now, on_node) = (state.mesh(), costs.machine.ranks);
+    let most = (ready(state, view).len() as u32).min(state.spec.max_nodes.saturating_mul(on_node));
+    let all = of(state, view, most as usize)?;
+    let [step, larger] = [now, all].map(|mesh| costs.price(mesh).seconds(given.speeds));
+    let stands_by = larger > step && wanted(state, view).len() < all.ranks() as usize;
+    let standby = (stands_by && now.ranks() < all.ranks()).then(|| {
+        format!(
+            "{} of {} ranks train, and the rest stand by: with all, a step would take an estimated \
+             {larger:.2} s instead of {step:.2} s",
+            now.ranks(),
+            all.ranks(),
+        )
+    });
+    let least = state.spec.min_nodes.max(2).saturating_mul(on_node);
+    Some([standby, costs.hint(now, least..=most, given)])
+}

@@ -1,0 +1,101 @@
+//! The leader's cost model, which it builds from the nodes' measurements.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    Generation, NodeId,
+    plan::Timestamp,
+    state::JobState,
+    stragglers::median,
+    unstable::cost::{Conditions, Costs, Machine, Measurements, Model},
+};
+
+/// Changes of the mesh from which the time to the next one is estimated.
+const RECENT: usize = 8;
+
+#[derive(Debug, Default)]
+pub(crate) struct Pricing {
+    pub(crate) nodes: BTreeMap<NodeId, Box<Measurements>>,
+    /// `None` for a trainer that describes no model. Its steps are priced in turns.
+    known: Option<(Costs, Conditions)>,
+    /// The newest generation whose steps were measured, and the seconds of one.
+    timed: Option<(Generation, f64)>,
+    /// Whether the links were measured too.
+    is_calibrated: bool,
+}
+
+impl Pricing {
+    pub(crate) fn refresh(&mut self, state: &JobState, now: Timestamp) {
+        self.nodes.retain(|name, _| state.nodes.get(name).is_some_and(|of| of.fenced().is_none()));
+        let (old, all) = (self.known.take(), || self.nodes.values());
+        (self.timed, self.is_calibrated) = (None, false);
+        let Some((first, machine)) = all().next().zip(self.machine(state)) else { return };
+        let (model, total) = (&first.profile.model, state.micro_batches);
+        // Each node estimates the turn for its own GPU, and no price depends on that.
+        let is_current = |of: &Costs| {
+            (of.machine, of.micro_batches) == (machine, total)
+                && of.model == Model { turn: of.model.turn, ..model.clone() }
+        };
+        let costs = old.map(|(costs, _)| costs).filter(is_current);
+        let costs =
+            costs.unwrap_or_else(|| Costs::new(model.clone(), machine, state.spec.parallel, total));
+        let mut given = Conditions::new(costs.assumed_speeds());
+        // The rank that computes longest waits least for the others.
+        let timings = all().filter_map(|node| node.timing);
+        if let Some(timing) = timings.max_by_key(|of| (of.generation, of.busy)) {
+            // A standby's probe may be old, and a joiner may have none yet.
+            let trained =
+                all().filter(|of| of.timing.is_some_and(|of| of.generation == timing.generation));
+            let link = median(trained.filter_map(|node| node.link));
+            self.timed = Some((timing.generation, timing.step as f64 / 1e6));
+            if let Some(link) = link.or_else(|| median(all().filter_map(|node| node.link))) {
+                given.speeds = costs.calibrate(timing, link as f64);
+                self.is_calibrated = true;
+            }
+        }
+        let peaks = all().filter_map(|node| node.peak).filter(|_| model.is_script);
+        let beyond = peaks.map(|(mesh, peak)| (peak as f64 - costs.price(mesh).memory).max(0.0));
+        given.activations = beyond.reduce(f64::max);
+        given.zones = BTreeSet::from_iter(all().map(|node| &node.profile.zone)).len() as u32;
+        given.current = state.sealed_mesh();
+        if let Some(oldest) = state.incidents().iter().rev().nth(RECENT - 1) {
+            let seconds = now.0.saturating_sub(oldest.noticed.0) as f64 / 1e6;
+            given.lifetime = (seconds / RECENT as f64).max(60.0);
+        }
+        self.known = Some((costs, given));
+    }
+
+    /// A node of the usual size, with the least memory of any.
+    fn machine(&self, state: &JobState) -> Option<Machine> {
+        let slots = |name| state.nodes[name].slots.max(1);
+        let mut tenants = BTreeMap::<&str, u64>::new();
+        for (name, node) in &self.nodes {
+            *tenants.entry(&node.profile.machine).or_default() += u64::from(slots(name));
+        }
+        let profiles = || self.nodes.values().map(|node| &node.profile);
+        Some(Machine {
+            ranks: median(self.nodes.keys().map(slots))?,
+            gpu_bytes: profiles().filter_map(|of| of.gpu_bytes).min(),
+            host_bytes: profiles().map(|of| of.host_bytes / tenants[&*of.machine]).min()?,
+        })
+    }
+
+    /// The model, if the job chooses its layout.
+    pub(super) fn auto(&self) -> Option<&(Costs, Conditions)> {
+        self.known.as_ref().filter(|(costs, _)| costs.model.auto)
+    }
+
+    /// The model, if it rests on measurements. Only those may leave a node idle.
+    pub(super) fn calibrated(&self) -> Option<&(Costs, Conditions)> {
+        self.known.as_ref().filter(|_| self.is_calibrated)
+    }
+
+    /// A typical step of this generation, once it is measured.
+    pub(super) fn step_seconds(&self, generation: Generation) -> Option<f64> {
+        self.timed.filter(|(of, _)| *of == generation).map(|(_, seconds)| seconds)
+    }
+
+    pub(super) fn zone(&self, node: &NodeId) -> Option<&str> {
+        self.nodes.get(node)?.profile.zone.as_deref()
+    }
+}

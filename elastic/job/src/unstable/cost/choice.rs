@@ -1,0 +1,174 @@
+//! The search for the fastest layout that fits.
+
+use std::{collections::BTreeSet, ops::RangeInclusive};
+
+use super::{Costs, HEADROOM, PER_GBIT, Speeds, USABLE_HOST};
+use crate::{estimate::Rates, mesh::Mesh};
+
+/// Estimates that differ by less than this share count as equal.
+const TIE: f64 = 0.02;
+/// Scheduling noise hides a gain of fewer seconds per step.
+const MIN_GAIN: f64 = 0.1;
+/// The share of a step that `auto` must save to be suggested.
+const HINT: f64 = 0.25;
+/// A script's later batches may need more memory than those so far.
+const ACTIVATION_MARGIN: f64 = 1.5;
+
+/// What a choice depends on, besides the job and the number of ranks.
+#[derive(Clone, Copy, Debug)]
+pub struct Conditions {
+    pub speeds: Speeds,
+    /// The layout that trains now.
+    pub current: Option<Mesh>,
+    /// The bytes that a script has used beyond the estimate.
+    pub activations: Option<f64>,
+    pub zones: u32,
+    /// The expected seconds between two changes of the mesh.
+    pub lifetime: f64,
+}
+
+impl Conditions {
+    /// Those of a new job in one zone.
+    #[must_use]
+    pub fn new(speeds: Speeds) -> Self {
+        Self { speeds, current: None, activations: None, zones: 1, lifetime: 3600.0 }
+    }
+}
+
+/// Whether a step of `after` seconds is noticeably shorter than `before`, by at least this `share`.
+#[must_use]
+pub fn saves(before: f64, after: f64, share: f64) -> bool {
+    before - after > MIN_GAIN.max(share * before)
+}
+
+impl Costs {
+    /// The best layout for a number of ranks in this range. Of equally fast ones it is the largest.
+    #[must_use]
+    pub fn choose(&self, ranks: RangeInclusive<u32>, given: &Conditions) -> Option<Mesh> {
+        let all = self.fit(*ranks.end())?;
+        let fastest = |base: Mesh| {
+            // No layout needs less memory than `all`, so there is no alternative if it does not fit.
+            let fitting = self.layouts(base).filter(|mesh| *mesh == all || self.fits(*mesh, given));
+            fitting.map(|mesh| (self.score(mesh, given), mesh)).min_by(|a, b| a.0.total_cmp(&b.0))
+        };
+        let mut best = fastest(all)?;
+        let sizes = self.sizes(all, *ranks.start(), given).into_iter().rev();
+        for base in sizes.filter_map(|size| self.fit(size)) {
+            let is_too_small = base.ranks() < *ranks.start() || base.stages < all.stages;
+            if is_too_small || self.turns(base) * given.speeds.turn >= best.0 {
+                break;
+            }
+            best = fastest(base).filter(|(score, _)| saves(best.0, *score, TIE)).unwrap_or(best);
+        }
+        Some(best.1)
+    }
+
+    /// The seconds of a step, with its share of the transfers and a penalty for leaving the zone.
+    #[must_use]
+    pub fn score(&self, mesh: Mesh, given: &Conditions) -> f64 {
+        let (price, link) = (self.price(mesh), given.speeds.link);
+        // Half of all changes are joins.
+        let transfers = 0.5 * price.transfer_seconds(link) / given.lifetime;
+        let reshards = self.model.auto && given.current.is_some_and(|of| of.shards != mesh.shards);
+        let between_zones = price.bytes_between_zones(given.zones, self.model.auto) / link;
+        price.seconds(given.speeds) * (1.0 + transfers + if reshards { TIE } else { 0.0 })
+            + Rates::H100.contention * between_zones
+    }
+
+    /// Why `auto` has chosen `mesh` out of so many `ranks`. Times need speeds that are `known`.
+    #[must_use]
+    pub fn explain(&self, mesh: Mesh, ranks: u32, given: &Conditions, known: bool) -> String {
+        let describe = |mesh| {
+            let price = self.price(mesh);
+            let sent = match price.bytes_between_nodes() {
+                bytes @ 1e9.. => format!("{:.1} GB", bytes / 1e9),
+                bytes => format!("{:.1} MB", bytes / 1e6),
+            };
+            if known { format!("{sent} in {:.2} s", price.seconds(given.speeds)) } else { sent }
+        };
+        let mut text = format!("in a step, a node sends an estimated {}", describe(mesh));
+        if known {
+            text += &format!(" at {:.2} Gbit/s", given.speeds.link / PER_GBIT);
+        }
+        text + &match self.fit(ranks).filter(|all| *all != mesh) {
+            Some(all) => format!(", against {} with dp_shard {}", describe(all), all.shards),
+            None if self.model.is_script && given.activations.is_none() => {
+                ", until the script's memory is measured".into()
+            }
+            None => ", and no layout that fits is faster".into(),
+        }
+    }
+
+    /// Suggests `auto` if it would be much faster than `mesh`.
+    #[must_use]
+    pub fn hint(
+        &self,
+        mesh: Mesh,
+        ranks: RangeInclusive<u32>,
+        given: &Conditions,
+    ) -> Option<String> {
+        let can_switch = !self.model.auto && (mesh.sharded || !self.model.is_script);
+        let auto = can_switch.then(|| self.with_auto())?;
+        let better = auto.choose(ranks, &Conditions { current: None, ..*given })?;
+        let [now, then] = [self.price(mesh), auto.price(better)].map(|of| of.seconds(given.speeds));
+        saves(now, then, HINT).then(|| {
+            format!(
+                "with parallelism.sharding = \"auto\", a step would take an estimated {then:.2} s \
+                 instead of {now:.2} s ({better})"
+            )
+        })
+    }
+
+    /// The mesh that the keys give for so many ranks. Under `auto` it is fully sharded.
+    fn fit(&self, ranks: u32) -> Option<Mesh> {
+        self.parallel.fit(self.model.run.sharding, ranks, self.micro_batches)
+    }
+
+    /// The numbers of ranks below `all` that are worth trying: the fewest for each number of turns
+    /// that makes few waves, in whole groups of nodes.
+    fn sizes(&self, all: Mesh, least: u32, given: &Conditions) -> BTreeSet<u32> {
+        let total = self.micro_batches_on(all);
+        let mut sizes = BTreeSet::from_iter(given.current.map(|mesh| mesh.ranks()));
+        sizes.insert(least);
+        for group in [1, 2, 4, 8].map(|nodes| nodes * self.machine.ranks) {
+            sizes.insert(all.ranks() / group * group);
+            for level in 0..=total.max(1).ilog2() {
+                let turns = total.div_ceil(all.degree()).next_multiple_of(1 << level);
+                sizes.insert((total.div_ceil(turns) * all.width()).next_multiple_of(group));
+            }
+        }
+        sizes.retain(|size| (least..all.ranks()).contains(size));
+        sizes
+    }
+
+    /// `base`, and under `auto` its splits into replicas that align with the nodes. Replicas get no
+    /// peer copies, so there must be enough of them to survive as many losses.
+    fn layouts(&self, base: Mesh) -> impl Iterator<Item = Mesh> {
+        let (degree, node) = (base.degree(), self.machine.ranks);
+        let smaller = (1..if self.model.auto { degree } else { 0 }).filter(move |shards| {
+            let group = shards * base.team() as u32;
+            degree.is_multiple_of(*shards)
+                && (node.is_multiple_of(group) || group.is_multiple_of(node))
+        });
+        let split = smaller.map(move |shards| Mesh { replicas: degree / shards, shards, ..base });
+        let is_safe = |mesh: &Mesh| !(2..=self.wanted_copies(*mesh)).contains(&self.homes(*mesh));
+        [base].into_iter().chain(split.filter(is_safe))
+    }
+
+    fn fits(&self, mesh: Mesh, given: &Conditions) -> bool {
+        // It trains, and these ranks have no alternative that needs less memory.
+        if given.current == Some(mesh) && (mesh.replicas == 1 || !self.model.auto) {
+            return true;
+        }
+        let Some(activations) = given.activations.or((!self.model.is_script).then_some(0.0)) else {
+            return false;
+        };
+        let (price, host) = (self.price(mesh), USABLE_HOST * self.machine.host_bytes as f64);
+        // Running out of memory is fatal, so there must be room for one more gradient.
+        let device = HEADROOM * price.memory + price.gradient + ACTIVATION_MARGIN * activations;
+        let capacity = self.machine.gpu_bytes.map_or(host - price.state, |bytes| bytes as f64);
+        // Fewer nodes have larger shards, which must not crowd out the peer copies.
+        let is_protected = self.homes(mesh) > 1 || price.copies == self.wanted_copies(mesh);
+        device <= capacity && price.host_memory <= host && is_protected
+    }
+}

@@ -1,0 +1,64 @@
+//! What `elastic chaos --simulate` takes from the configuration.
+
+use config::{Config, Origin, Resolved, schema::Device};
+use job::unstable::cost::{Machine, PER_GBIT, Speeds};
+use world::unstable::Hardware;
+
+use crate::{cli::ChaosArgs, command::preflight};
+
+/// The keys that every simulation uses, and the keys and sections that `--gbit` adds.
+const USED: [&str; 2] = [
+    "parallelism.sharding elastic.min_nodes elastic.max_nodes elastic.max_failures \
+     elastic.failure_budget_ms elastic.step_timeout_s elastic.peer_copies elastic.max_peer_copies \
+     elastic.background_connect checkpoint.interval checkpoint.recovery checkpoint.async_mode \
+     checkpoint.keep_latest_k",
+    "model parallelism activation_checkpoint lora quantize elastic.nproc_per_node \
+     elastic.reduction training.seq_len training.local_batch_size training.global_batch_size \
+     training.mixed_precision_param",
+];
+
+/// Names the keys that were set and have no effect.
+pub(super) fn unused(args: &ChaosArgs, resolved: &Resolved) -> Option<String> {
+    let lists = &USED[..1 + usize::from(args.simulation.gbit.is_some())];
+    let is_used = |key: &str| {
+        let mut names = lists.iter().flat_map(|list| list.split(' '));
+        names.any(|name| name == key || key.split('.').next() == Some(name))
+    };
+    let set = resolved.origins.iter().filter(|(_, origin)| !matches!(origin, Origin::Default));
+    let names = Vec::from_iter(set.map(|(key, _)| key.as_str()).filter(|key| !is_used(key)));
+    (!names.is_empty()).then(|| format!("the simulation does not use {}", names.join(", ")))
+}
+
+/// With `--gbit`, the configured model on at most so many nodes with GPUs.
+pub(super) fn of(
+    args: &ChaosArgs,
+    config: &Config,
+    nodes: u32,
+) -> Result<Option<Hardware>, String> {
+    let (given, mut config) = (&args.simulation, config.clone());
+    let Some(gbit) = given.gbit else {
+        if config.shards_automatically() {
+            eprintln!(
+                "elastic: note: without --gbit, parallelism.sharding = \"auto\" is simulated as FSDP"
+            );
+        }
+        return Ok(None);
+    };
+    config.elastic.device = Device::Cuda;
+    let ranks = config.elastic.nproc_per_node;
+    let mesh = preflight::mesh(&config, nodes.saturating_mul(ranks))?;
+    let gpu_bytes = (config::USABLE_GPU * given.gpu_memory * 1e9) as u64;
+    let host_bytes = (given.host_memory * 1e9 / f64::from(ranks)) as u64;
+    let mut costs =
+        config.costs(mesh, Machine { ranks, gpu_bytes: Some(gpu_bytes), host_bytes })?;
+    let Some(turn) = costs.model.turn.map(|turn| turn / given.gpu_speed) else {
+        return Err("--gbit cannot estimate a script's compute: choose a built-in model of its \
+                    size with --model.flavor, or give --step-time instead"
+            .into());
+    };
+    costs.model.turn = Some(turn);
+    costs.micro_batches = config.micro_batches().or(Some(given.micro_batches * mesh.degree()));
+    let fewest = config.elastic.min_nodes.saturating_mul(ranks).max(mesh.width());
+    config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes)?;
+    Ok(Some(Hardware { costs, speeds: Speeds { turn, link: gbit * PER_GBIT } }))
+}

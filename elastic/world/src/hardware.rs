@@ -1,0 +1,84 @@
+//! The times of a simulated job, from the cost model that its planner uses too.
+
+use std::collections::BTreeMap;
+
+use job::{
+    activity::Phase,
+    plan::{Shard, WorkerRef},
+    state::JobState,
+    unstable::{
+        FromWorker,
+        cost::{Conditions, Costs, Profile, Speeds},
+    },
+};
+
+use crate::{Micros, World};
+
+/// The most bytes per second between a node and the checkpoint storage. It is an assumption.
+const STORAGE: f64 = 2e9;
+
+/// A model on a cluster of equal nodes.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+pub struct Hardware {
+    pub costs: Costs,
+    pub speeds: Speeds,
+}
+
+/// The shards of the newest sealed generation.
+pub(crate) type Held = BTreeMap<WorkerRef, Shard>;
+
+impl Hardware {
+    /// The seconds of a step on so many nodes, and of its compute if that were spread evenly.
+    #[must_use]
+    pub fn step(&self, nodes: u32) -> Option<[f64; 2]> {
+        let ranks = nodes * self.costs.machine.ranks;
+        let mesh = self.costs.choose(ranks..=ranks, &Conditions::new(self.speeds))?;
+        let turns =
+            f64::from(self.costs.micro_batches?) * f64::from(mesh.width()) / f64::from(ranks);
+        Some([self.costs.price(mesh).seconds(self.speeds), turns * self.speeds.turn])
+    }
+
+    /// What a worker on this node finds out by itself.
+    pub(crate) fn reports(&self, node: usize) -> [FromWorker; 2] {
+        let Costs { model, machine, .. } = &self.costs;
+        let profile = Profile {
+            model: model.clone(),
+            gpu_bytes: machine.gpu_bytes,
+            host_bytes: machine.host_bytes.saturating_mul(machine.ranks.into()),
+            machine: node.to_string(),
+            zone: None,
+        };
+        [FromWorker::Profile(Box::new(profile)), FromWorker::LinkRate(self.speeds.link as u64)]
+    }
+
+    /// Sets the times and the memory of the generation that `job` has just sealed.
+    pub(crate) fn charge(&self, world: &mut World, job: &JobState, held: &mut Held) {
+        let (Costs { model, machine, .. }, link, mesh) =
+            (&self.costs, self.speeds.link, job.mesh());
+        let price = self.costs.price(mesh);
+        let shards = job.sealed_members.iter().cloned().zip((0..).map(|rank| mesh.shard(rank)));
+        let before = std::mem::replace(held, shards.collect());
+        let receivers = held.iter().filter(|(rank, shard)| before.get(rank) != Some(shard)).count();
+        let senders = held.keys().filter(|rank| before.contains_key(rank)).count();
+        let transfer = match receivers {
+            0 => 0.0,
+            _ => price.transfer_seconds(link) * (receivers as f64 / senders.max(1) as f64).max(1.0),
+        };
+        let read = price.state * f64::from(machine.ranks) / STORAGE.min(link / 2.0);
+        let write = read / f64::from(mesh.copies());
+        let copy = if price.copies > 0 { price.transfer_seconds(link) } else { 0.0 };
+        let times = [
+            (Phase::Computing, price.seconds(self.speeds)),
+            (Phase::Resharding, transfer),
+            (Phase::Saving, write),
+            // The weights are a third of the state.
+            (Phase::Initializing, read / 3.0 + copy),
+            // The nodes first verify the checkpoint between them.
+            (Phase::Loading, write + read + copy),
+            (Phase::Validating, price.check_seconds(self.speeds)),
+        ];
+        world.exact.extend(times.map(|(phase, seconds)| (phase, (seconds * 1e6) as Micros)));
+        world.peer_capacity = model.copy_capacity(mesh, machine.host_bytes);
+    }
+}
