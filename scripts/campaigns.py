@@ -35,6 +35,7 @@ SECONDS: dict[str, float] = {
     "test_campaign_what_accelerate": 10,
     "test_hf": 150,
     "test_steps.py": 80,
+    "test_network.py": 150,
     "in_the_body[slow]": 150,
     "test_campaign_examples": 120,
     "test_campaign_model_families": 90,

@@ -9,6 +9,8 @@ use std::{
     process::{Command, Stdio},
 };
 
+use job::spec::Sharding;
+
 use super::{
     Config, Key, Origin, Resolved, load::Context, resolve, schema::KEYS, source::Assignment,
     value::Value,
@@ -18,8 +20,15 @@ use super::{
 const PYTHON: &str = "ELASTIC_PYTHON";
 
 /// Keys that need `shard=True`: otherwise every rank is a copy of all others.
-const OF_SHARDS: [&str; 3] =
-    ["elastic.peer_copies", "elastic.max_peer_copies", "elastic.failure_domain"];
+const OF_SHARDS: [&str; 6] = [
+    "elastic.peer_copies",
+    "elastic.max_peer_copies",
+    "elastic.failure_domain",
+    SHARDING,
+    "parallelism.data_parallel_shard_degree",
+    "parallelism.data_parallel_replicate_degree",
+];
+const SHARDING: &str = "parallelism.sharding";
 
 /// The Python interpreter for users' scripts.
 pub fn python() -> OsString {
@@ -63,6 +72,7 @@ fn applies(key: &Key) -> bool {
     match key.section {
         "job" | "validation" | "metrics" | "comm" => true,
         "elastic" => !among("compute_threads worker_bin"),
+        "parallelism" => OF_SHARDS.contains(&key.full_name().as_str()),
         "training" => among(
             "steps local_batch_size global_batch_size max_norm seed max_non_finite_steps \
              max_rollbacks skip_batches max_high_loss_steps spike_sigma spike_window",
@@ -119,13 +129,23 @@ impl Resolved {
                 foreign.join(", ")
             ));
         }
-        let (line, keys) = self.describe(&script, context)?;
+        let (line, mut keys) = self.describe(&script, context)?;
         let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
-        if let Some(key) = unused.filter(|_| !keys.contains_key("parallelism.sharding")) {
+        if let Some(key) = unused.filter(|_| !keys.contains_key(SHARDING)) {
             return Err(format!(
-                "{key}: every rank of {script} holds the whole model, so there are no peer copies: \
-                 leave it unset, or pass shard=True to fit"
+                "{key}: every rank of {script} holds the whole model, so there are no peer copies \
+                 or shards: leave it unset, or pass shard=True to fit"
             ));
+        }
+        if self.origins.contains_key(SHARDING) {
+            keys.remove(SHARDING);
+            if self.config.sharding() != Sharding::Zero3 {
+                return Err(format!(
+                    "{SHARDING} = {}: {script} shards its weights, so choose auto, fsdp or hsdp, or \
+                     pass shard=False",
+                    self.get(SHARDING)
+                ));
+            }
         }
         let arguments: Vec<String> =
             keys.iter().map(|(key, value)| format!("--{key}={value}")).collect();

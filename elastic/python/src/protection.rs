@@ -100,7 +100,7 @@ impl Rank for ScriptTrainer {
 
     fn assign(&mut self, workload: Workload) {
         match &mut self.shards {
-            Some(shards) => shards.assign(workload.idle),
+            Some(shards) => shards.assign(workload),
             None => self.shares = workload.shares,
         }
     }
@@ -141,7 +141,7 @@ impl ScriptTrainer {
         if let Some(shards) = &mut self.shards {
             let has_copies = self.protection.cluster.as_ref().is_some_and(Cluster::has_copies);
             let abort = self.replica.abort_poll();
-            return if has_copies {
+            return if has_copies || self.mesh.copies() > 1 {
                 shards.store.shard_checksums(&abort).map_err(failed)
             } else {
                 Ok(Vec::new())

@@ -16,11 +16,12 @@ use job::{
     explosion::Rise,
     failure::FailureKind,
     health::Health,
-    mesh::Mesh,
+    mesh::{Mesh, Parallel},
     peers,
     plan::{Shard, Source},
     report::{Digests, FinalReport, SCRIPT_FAILED},
     shares::Shares,
+    unstable::cost::Profile,
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -44,7 +45,7 @@ use crate::{
     exceptions::Failed,
     protection,
     replica::{Raised, Replica},
-    sharded::Shards,
+    sharded::{Shards, groups},
 };
 
 pub(crate) type Result<T, E = TrainerError> = std::result::Result<T, E>;
@@ -117,6 +118,8 @@ pub(crate) struct ScriptTrainer {
     /// The bytes of this rank's device that it has never used.
     pub(crate) spare_memory: u64,
     pub(crate) warned_of_nondeterminism: bool,
+    /// What is asked of the mesh, as the job was founded with.
+    parallel: Parallel,
     /// With `shard=True`.
     pub(crate) shards: Option<Shards>,
     /// [`Shards::talk`] of the latest mesh that was connected in the background.
@@ -163,6 +166,7 @@ impl ScriptTrainer {
             checksums: None,
             peers: config.peer_policy(),
             spare_memory: 0,
+            parallel: Parallel::default(),
             warned_of_nondeterminism: false,
             data_identity: 0,
             sizes,
@@ -215,7 +219,7 @@ impl ScriptTrainer {
         trainer.folder = Some(std::path::absolute(folder).map_err(|error| error.to_string())?);
         trainer.replica.run("set_folder", (trainer.folder.clone(),)).map_err(explain)?;
         trainer.control.checkpoint_folder = Some(start.checkpoint_folder.clone());
-        trainer.node = start.node.to_string();
+        (trainer.node, trainer.parallel) = (start.node.to_string(), start.spec.parallel);
         Ok((trainer, settings))
     }
 
@@ -313,8 +317,7 @@ impl Trainer for ScriptTrainer {
             restart("an integrity check failed, and the script's own variables may be the cause");
         }
         (self.rank, self.shares, self.staging) = (rank as usize, shares.clone(), None);
-        self.mesh =
-            self.config.parallel().over(self.config.sharding(), width, shares.ranks() as u32);
+        self.mesh = self.parallel.of(self.config.sharding(), width, shares);
         (self.protection.cluster, self.body.settled, self.is_new_mesh) = (None, false, true);
         self.shards.iter_mut().for_each(|shards| shards.enter(self.mesh, self.rank));
         if let Some(ledger) = &mut self.ledger {
@@ -329,13 +332,18 @@ impl Trainer for ScriptTrainer {
 
     fn connect(&mut self, mut host: HostMesh) -> Result<Box<dyn Communicator>> {
         let deadline = Instant::now() + self.config.init_timeout();
-        if let Some(shards) = self.shards.as_mut().filter(|_| host.size() > 1) {
-            shards.talk = host.split(&[vec![Vec::from_iter(0..host.size())]], deadline)?.pop();
+        if let Some(shards) = &mut self.shards {
+            shards.talk = groups::talk(self.mesh, &mut host, deadline)?;
         }
         let Some(kernels) = Block::kernels(self.sizes.gpu).map_err(failed)? else {
             return Ok(Box::new(host));
         };
         self.make_contact(Box::new(kernels.gpu.connect_with(host, Default::default(), deadline)?))
+    }
+
+    fn profile(&self) -> Option<Profile> {
+        let kernels = Block::kernels(self.sizes.gpu).ok()?;
+        self.config.profile(kernels.map(|of| of.gpu.free_memory()).transpose().ok()?, None)
     }
 
     fn gpu_for_probe(&mut self) -> Option<collective::Gpu> {
@@ -349,13 +357,14 @@ impl Trainer for ScriptTrainer {
         let kernels = Block::kernels(self.sizes.gpu).map_err(|error| error.to_string());
         let (kernels, timeout) = (kernels.transpose()?, self.config.init_timeout());
         let (is_sharded, next_talk) = (self.shards.is_some(), Arc::clone(&self.next_talk));
-        Some(Arc::new(move |mut host, _| {
+        let (parallel, sharding) = (self.parallel, self.config.sharding());
+        Some(Arc::new(move |mut host, plan| {
             let kernels = kernels.clone().map_err(|what| collective::Error::Refused { what })?;
-            let (deadline, all) = (Instant::now() + timeout, vec![Vec::from_iter(0..host.size())]);
-            // The groups of `Shards::connect`.
-            let (talk, groups) = match is_sharded && host.size() > 1 {
-                true => (host.split(std::slice::from_ref(&all), deadline)?.pop(), vec![all; 2]),
-                false => (None, Vec::new()),
+            let (deadline, shares) =
+                (Instant::now() + timeout, plan.shares.as_ref().filter(|_| is_sharded));
+            let (talk, groups) = match shares.map(|shares| parallel.of(sharding, 1, shares)) {
+                Some(mesh) => (groups::talk(mesh, &mut host, deadline)?, groups::partitions(mesh)),
+                None => (None, Vec::new()),
             };
             let mesh =
                 kernels.gpu.connect_in_background(host, Default::default(), groups, deadline)?;

@@ -167,7 +167,18 @@ def test_what_cannot_work_is_named(changes: Any, message: str) -> None:
 
 
 def test_a_resize_a_kill_and_a_join_read_no_checkpoint_and_keep_the_bits() -> None:
-    result, _ = chaos(SHARDED, "--training.steps=99999")
+    """`auto` starts fully sharded, and moves to replicas once it knows the memory."""
+    output = resize_and_kill("--parallelism.sharding=auto")
+    degrees = re.findall(r"dp_replicate (\d) . dp_shard (\d)", output)
+    assert degrees[0][0] == degrees[-1][1] == "1" != degrees[-1][0], degrees
+
+
+def test_campaign_a_fully_sharded_job_keeps_the_bits_through_the_same_faults() -> None:
+    resize_and_kill()
+
+
+def resize_and_kill(*keys: str) -> str:
+    result, output = chaos(SHARDED, "--training.steps=99999", *keys)
     assert {check["result"] for check in result["checks"]} == {"pass"}
     assert result["recoveries"].keys() == {"live"}
 
@@ -179,6 +190,17 @@ def test_a_resize_a_kill_and_a_join_read_no_checkpoint_and_keep_the_bits() -> No
     checkpoint = Path(result["folder"], f"run/checkpoint/step-{result['steps']}")
     load(loaded, checkpoint_id=checkpoint, no_dist=True)
     torch.testing.assert_close(loaded, dict(expected), rtol=0, atol=0)
+    return output
+
+
+def test_campaign_replicas_of_shards_keep_the_bits_and_share_the_checkpoint() -> None:
+    job = [SHARDED, "--training.global_batch_size=22", "--elastic.sdc_check_interval=2"]
+    alone = run(1, *job, "--training.steps=8").finish()
+    Path("outputs").rename("alone")
+    job += ["--nproc-per-node=2", "--min-nodes=2", "--parallelism.sharding=hsdp"]
+    _, resumed = (run(2, *job, f"--training.steps={steps}").finish() for steps in (4, 8))
+    assert "dp_replicate 2 \N{MULTIPLICATION SIGN} dp_shard 2" in resumed
+    assert weights(resumed) == weights(alone)
 
 
 def test_campaign_a_reduce_scatter_of_several_hops_keeps_the_bits() -> None:
@@ -282,12 +304,14 @@ def test_campaign_an_exception_on_one_node_costs_no_step() -> None:
     assert set(re.findall(r"(?m)^sum .*", output)) == set(re.findall(r"(?m)^sum .*", quiet))
 
 
-def test_campaign_sharding_on_the_null_cuda_runtime() -> None:
+@pytest.mark.parametrize("shards", [2, 1])
+def test_campaign_sharding_on_the_null_cuda_runtime(shards: int) -> None:
     null = [ROOT / "chaos-tests/gpu/null/run.sh", ELASTIC, "run", PATIENT, "--dump-folder=outputs"]
     env = {"CUDA_VISIBLE_DEVICES": "0,1", "CARGO_TARGET_DIR": str(PROGRAMS.parent)}
     # The second run resumes, which loads a checkpoint into device memory.
     for steps in (3, 6):
         job = ["--standalone=2", "--min-nodes=2", f"--training.steps={steps}"]
+        job.append(f"--parallelism.data_parallel_shard_degree={shards}")
         command = [*null, *job, SCRIPTS / "on_gpu.py", "--", "shard"]
         output = Process(*command, **env, ELASTIC_TEST_PYTHON=sys.executable).finish()
         assert f"finished: step {steps}" in output and "no failures" in output

@@ -23,20 +23,13 @@ use shards::{
     reduce_scatter::{ReduceScatter, Splits},
     transfer::all_gather,
 };
-use transport::collective::{Communicator, Dtype, Pending, Reduction};
+use transport::collective::{Dtype, Pending, Reduction};
 
+use super::groups::Groups;
 use crate::block::{Block, Device, Memory};
 
 /// Something of a unit's trained parameters, and the same of its frozen ones.
 pub(super) type Both<T> = [T; 2];
-
-/// The communicators of a mesh of several ranks.
-pub(super) struct Groups {
-    /// On the host, so that a round does not wait for the GPU.
-    pub(super) talk: Box<dyn Communicator>,
-    pub(super) gather: Box<dyn Communicator>,
-    pub(super) reduce: Box<dyn Communicator>,
-}
 
 /// A unit's elements, and each rank's shard of them from their start on.
 pub(super) struct Cuts {
@@ -193,25 +186,23 @@ impl Lockstep {
         self.groups.as_ref().map_or(0, |groups| groups.talk.rank())
     }
 
-    /// Begins the sums of a step of `total` micro-batches.
-    pub(super) fn begin_step(&mut self, total: u32) {
+    /// Begins the sums of the replica's `own` micro-batches, in a step of `total`.
+    pub(super) fn begin_step(&mut self, own: Range<u32>, total: u32) {
         let sum = |[trained, _]: &Both<Cuts>| {
             let length = trained.splits[self.rank()].len();
             let buffer = BufferSpec::new(length, self.device, false);
-            Accumulator::new(0..total, total, buffer, Reduction::Ordered)
+            Accumulator::new(own.clone(), total, buffer, Reduction::Ordered)
         };
         self.sums = self.units.iter().map(sum).collect();
     }
 
-    /// This rank's shard of the gradient of each unit that has trained parameters.
-    pub(super) fn end_step(&mut self, deadline: Instant) -> Result<Vec<Block>> {
+    /// This rank's shard of the replica's gradient of each unit that has trained parameters.
+    pub(super) fn end_step(&mut self, deadline: Instant) -> Result<Vec<Accumulator<Block>>> {
         while !self.scattering.is_empty() {
             self.advance_scatters(deadline)?;
         }
         let sums = std::mem::take(&mut self.sums).into_iter().zip(&self.units);
-        sums.filter(|(_, [trained, _])| !trained.range.is_empty())
-            .map(|(sum, _)| sum.into_sum())
-            .collect()
+        Ok(sums.filter(|(_, [trained, _])| !trained.range.is_empty()).map(|(sum, _)| sum).collect())
     }
 
     pub(super) fn begin_wave(

@@ -1,6 +1,7 @@
 //! `fit(shard=True)`: the parameters and their optimizer state are a [`Store`], and Python's hooks
 //! ask for a unit's weights when the model reaches it.
 
+pub(crate) mod groups;
 mod lockstep;
 mod muon;
 mod state;
@@ -14,20 +15,24 @@ use job::{
     Step,
     mesh::{Deal, Mesh},
     model::{Declaration, Initial, Split},
-    scatter::{self, Teams, Transfer},
+    scatter::{self, Teams},
+    spec::Sharding,
+    stragglers::Workload,
 };
 use pyo3::FromPyObject;
 use shards::{
-    Buffer, Cluster, Sharded, Store,
+    Cluster, Sharded, Store,
     layout::Layout,
     placement::{Placement, cuts_within},
-    reduce_scatter::slots,
     unstable::matrices::{self, Directions},
 };
-use transport::collective::{Communicator, Dtype, Overlapped};
+use transport::collective::{Communicator, Dtype};
 
 pub(crate) use self::lockstep::Collectives;
-use self::lockstep::{Both, Cuts, Groups, Lockstep, Sink};
+use self::{
+    groups::Groups,
+    lockstep::{Both, Cuts, Lockstep, Sink},
+};
 use crate::{
     block::{Block, Device},
     checkpoint::stored_dtype,
@@ -64,12 +69,12 @@ pub(crate) struct Shards {
     collectives: Collectives,
     mesh: Mesh,
     rank: usize,
-    micro_batches: u32,
     /// From `Trainer::connect` until [`Self::connect`].
     pub(crate) talk: Option<Box<dyn Communicator>>,
     teams: Option<Teams>,
-    /// The ranks that compute nothing, because they are slow.
-    idle: BTreeSet<u32>,
+    /// The ranks that hold this rank's shard, if there are several.
+    replicas: Option<Box<dyn Communicator>>,
+    workload: Workload,
     /// For each wave of a step, this rank's micro-batch and where the gradients go.
     waves: Vec<(Option<u32>, Sink)>,
     /// This rank's shard of the prepared gradient.
@@ -158,10 +163,10 @@ impl Shards {
             collectives,
             mesh: Mesh::SOLO,
             rank: 0,
-            micro_batches,
             talk: None,
             teams: None,
-            idle: BTreeSet::new(),
+            replicas: None,
+            workload: Workload::even(Mesh::SOLO, Sharding::Zero3, micro_batches),
             waves: Vec::new(),
             gradient: None,
             muon: replica.call::<muon::Rules>("plan_muon", ())?.into_keys().collect(),
@@ -184,7 +189,7 @@ impl Shards {
 
     /// Gives up the generation's communicators, and ends whatever is under way on them.
     pub(crate) fn leave(&mut self) {
-        (*self.collectives.lock(), self.talk) = (None, None);
+        (*self.collectives.lock(), self.talk, self.replicas) = (None, None, None);
     }
 
     /// Makes the communicators for weights and gradients. All ranks call it together.
@@ -195,34 +200,21 @@ impl Shards {
         monitor: Option<Monitor>,
         deadline: Instant,
     ) -> shards::Result<()> {
-        (self.copy_threads, self.teams) = (cluster.copy_threads(), None);
-        if world.size() == 1 {
-            self.start(None, monitor);
-            return Ok(());
-        }
-        let missing = || shards::Error::device("internal error: a communicator is missing");
-        let talk = self.talk.take().ok_or_else(missing)?;
         let node = |rank: u32| &cluster.hosts()[rank as usize].node;
-        let teams = Teams::new(self.mesh, self.rank as u32, node);
-        let all = vec![Vec::from_iter(0..world.size())];
-        let made: Result<[_; 2], _> = world.split(&[all.clone(), all], deadline)?.try_into();
-        let [mut gather, mut reduce] = made.map_err(|_| missing())?;
-        if world.is_stream_ordered() {
-            make_contact([&mut *gather, &mut *reduce], &teams, self.store.device(), deadline)?;
-        } else {
-            (gather, reduce) =
-                (Box::new(Overlapped::new(gather)?), Box::new(Overlapped::new(reduce)?));
-        }
-        self.teams = Some(teams);
-        self.start(Some(Groups { talk, gather, reduce }), monitor);
-        let plan = self.matrices.as_ref().filter(|_| world.is_stream_ordered());
+        self.teams = (self.mesh.shards > 1).then(|| Teams::new(self.mesh, self.rank as u32, node));
+        let (place, own) =
+            ((self.mesh, self.store.device()), (self.talk.take(), self.teams.as_ref()));
+        let (groups, replicas) = groups::connect(world, place, own, deadline)?;
+        (self.copy_threads, self.replicas) = (cluster.copy_threads(), replicas);
+        self.start(groups, monitor);
+        let plan = self.matrices.as_ref().filter(|_| world.is_stream_ordered() && world.size() > 1);
         plan.map_or(Ok(()), |plan| plan.connect_peers(world, deadline))
     }
 
     fn start(&mut self, groups: Option<Groups>, monitor: Option<Monitor>) {
         let cuts = |part: usize, unit: usize| {
             let range = self.units[part][unit].clone();
-            let splits = cuts_within(&self.layouts[part], &range, self.mesh.ranks() as usize);
+            let splits = cuts_within(&self.layouts[part], &range, self.mesh.shards as usize);
             Cuts { range, splits: splits.into() }
         };
         let units = (0..self.units[0].len()).map(|unit| [cuts(0, unit), cuts(1, unit)]).collect();
@@ -232,27 +224,33 @@ impl Shards {
         let (place, memory) = ((self.mesh, self.rank), (Dtype::Bf16, self.store.device()));
         let has_muon = |param| self.muon.contains(&param);
         self.matrices = matrices::Plan::new(has_muon, self.store.placement(), place, memory);
-        self.idle.clear();
+        self.workload = Workload::even(self.mesh, Sharding::Zero3, self.workload.shares.total());
         self.deal();
     }
 
-    /// Leaves these ranks without micro-batches, from the next step on.
-    pub(crate) fn assign(&mut self, idle: BTreeSet<u32>) {
-        if idle != self.idle {
-            self.idle = idle;
+    /// Deals the micro-batches anew, from the next step on.
+    pub(crate) fn assign(&mut self, workload: Workload) {
+        if workload != self.workload {
+            self.workload = workload;
             self.deal();
         }
     }
 
+    /// The micro-batches of this rank's replica.
+    fn own(&self) -> Range<u32> {
+        self.workload.shares.of(self.mesh.place(self.rank as u32).replica as usize)
+    }
+
     fn deal(&mut self) {
-        let total = self.micro_batches;
+        let (total, size) = (self.workload.shares.total(), self.mesh.shards);
         let Some(teams) = &self.teams else {
-            self.waves = (0..total).map(|index| (Some(index), Sink::Local)).collect();
+            self.waves = self.own().map(|index| (Some(index), Sink::Local)).collect();
             return;
         };
+        let first = self.rank as u32 / size * size;
         let active: Vec<_> =
-            (0..self.mesh.ranks()).filter(|rank| !self.idle.contains(rank)).collect();
-        let waves = scatter::rounds(0..total, total, active.len() as u32, 1).concat();
+            (0..size).filter(|at| !self.workload.idle.contains(&(first + at))).collect();
+        let waves = scatter::rounds(self.own(), total, active.len() as u32, 1).concat();
         let routes = waves.iter().map(|wave| teams.route(wave, &active, total));
         self.waves = routes
             .map(|route| (route.own.clone().next(), Sink::Scatter(Arc::new(route))))
@@ -263,34 +261,4 @@ impl Shards {
     pub(crate) fn micro_batches(&self) -> Vec<u32> {
         self.waves.iter().filter_map(|(index, _)| *index).collect()
     }
-}
-
-/// NCCL allocates a peer's buffers at first contact. In a step, PyTorch's cache has the memory.
-fn make_contact(
-    [gather, reduce]: [&mut dyn Communicator; 2],
-    teams: &Teams,
-    device: Device,
-    deadline: Instant,
-) -> shards::Result<()> {
-    let (rank, size) = (gather.rank(), gather.size());
-    let zeros = || Block::empty(size, Dtype::F32, device)?.zeroed();
-    let (sent, mut received) = (zeros()?, zeros()?);
-    gather.all_gather(received.view_mut()?, &slots((0..size).map(|_| 1)), deadline)?;
-    // Unequal shards are evened out between neighbors.
-    let (next, previous) = ((rank + 1 < size).then_some(rank + 1), rank.checked_sub(1));
-    for (to, from) in [(next, previous), (previous, next)] {
-        gather.send_receive(
-            to.zip(Some(sent.view()?)),
-            from.zip(Some(received.view_mut()?)),
-            deadline,
-        )?;
-    }
-    let one_each = |peers: &[Transfer]| {
-        slots((0..size as u32).map(|rank| peers.iter().filter(|of| of.peer == rank).count()))
-    };
-    for hop in teams.full_route().hops {
-        let (sends, receives) = (one_each(&hop.sends), one_each(&hop.receives));
-        reduce.all_to_all(sent.view()?, &sends, received.view_mut()?, &receives, deadline)?;
-    }
-    Ok(reduce.synchronize(deadline)?)
 }

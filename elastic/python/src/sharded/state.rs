@@ -42,12 +42,15 @@ impl Shards {
         self.store.narrow(self.target()).map_err(failed)
     }
 
-    /// This rank's share of a checkpoint.
+    /// This rank's share of a checkpoint. Replicas split the work.
     pub(crate) fn pieces(&mut self) -> Result<Vec<Piece<Block>>> {
         self.settle()?;
-        let mut pieces = self.store.pieces(self.store.held()).map_err(failed)?;
+        let mut pieces =
+            self.store.pieces(&self.store.spoken_for(self.mesh, self.rank)).map_err(failed)?;
         let boxes = frozen_boxes(&self.frozen, &self.layouts[1], &self.store.tensors.base);
-        for (Declared { name, shape, dtype, .. }, region, source) in boxes.map_err(failed)? {
+        let (copy, copies) = (self.mesh.copy(self.rank as u32), self.mesh.copies());
+        let boxes = boxes.map_err(failed)?.into_iter().skip(copy as usize).step_by(copies as usize);
+        for (Declared { name, shape, dtype, .. }, region, source) in boxes {
             pieces.push(Piece::new(name, stored_dtype(name, dtype)?, sizes(shape), region, source));
         }
         Ok(pieces)

@@ -4,9 +4,12 @@ use std::time::{Duration, Instant};
 
 use actors::worker::TrainerError;
 use job::{codec, shares::TreeNode};
-use shards::{Buffer, Cluster, Sharded, exchange::Exchange, norm, unstable::policy::Context};
+use shards::{
+    Buffer, Cluster, Sharded, accumulator::Accumulator, exchange::Exchange, norm,
+    unstable::policy::Context,
+};
 use trajectory::vote::Ballot;
-use transport::collective::Communicator;
+use transport::collective::{Communicator, Dtype};
 
 use super::{
     Shards,
@@ -32,22 +35,42 @@ impl Shards {
         work(lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?).map_err(failed)
     }
 
+    /// Sums a unit's shard over the replicas.
+    fn all_reduce(&mut self, own: Accumulator<Block>, deadline: Instant) -> shards::Result<Block> {
+        let Some(comm) = &mut self.replicas else { return own.into_sum() };
+        let mut sum = Block::empty(own.buffer().length, Dtype::F32, self.store.device())?;
+        // Replicas hold equal shards, so all of them skip an empty one.
+        if sum.is_empty() {
+            return Ok(sum);
+        }
+        let (shares, partials) = (self.workload.shares.clone(), own.into_partials());
+        let pending = comm.start(move |comm| {
+            let views = partials.iter().map(Block::view).collect::<Result<Vec<_>, _>>()?;
+            comm.all_reduce_tree(&shares, &views, sum.view_mut()?, deadline)?;
+            Ok((sum, partials))
+        });
+        Ok(pending.wait()?.0)
+    }
+
     /// Completes the gradient, sends it to the holders of its peer copies, and returns this rank's
     /// part of its norm.
     fn conclude(
         &mut self,
         world: &mut dyn Communicator,
         cluster: Option<&Cluster>,
-        sums: Vec<Block>,
+        sums: Vec<Accumulator<Block>>,
         deadline: Instant,
     ) -> shards::Result<Vec<(TreeNode, f64)>> {
+        let sums = sums.into_iter().map(|own| self.all_reduce(own, deadline));
+        let sums = sums.collect::<shards::Result<_>>()?;
+        let spoken_for = self.store.spoken_for(self.mesh, self.rank);
         let (layout, device) = (&*self.layouts[0], self.store.device());
         let gradient = Sharded::new(self.store.held().clone(), sums);
         let (held, spares) = (gradient.portion(), &mut self.store.spares);
         let partners = cluster.map(Cluster::rounds).unwrap_or_default();
         Exchange::new(partners, (layout, held), spares, (self.mesh, device), false, deadline)?
             .finish(&gradient, spares, world)?;
-        let (nodes, sums) = norm::partials(layout, &gradient, held, device)?;
+        let (nodes, sums) = norm::partials(layout, &gradient, &spoken_for, device)?;
         // ST-2: the gradient is complete only if every queued collective has succeeded. PEER-1:
         // compute waits for the download of the partners' gradients.
         world.synchronize(deadline)?;
@@ -92,8 +115,9 @@ impl ScriptTrainer {
         deadline: Instant,
     ) -> Result<Ballot> {
         let (total, waves) = (self.shares.total(), self.sharded()?.waves.clone());
+        let own = self.sharded()?.own();
         self.sharded()?.lockstep(|all| {
-            all.begin_step(total);
+            all.begin_step(own, total);
             Ok(())
         })?;
         self.prefetch()?;
