@@ -1,4 +1,7 @@
-"""TRL's SFTTrainer with one changed line: elastic run --standalone 2 sft.py"""
+"""TRL's SFTTrainer with one changed line.
+
+elastic run --standalone 2 sft.py --parallelism.sharding auto
+"""
 
 from datasets import Dataset
 from trl.trainer.sft_config import SFTConfig
