@@ -10,7 +10,7 @@ use job::{
     tree::{self, Counter},
 };
 use sha2::{Digest, Sha256};
-use shards::Buffer;
+use shards::{Buffer, unstable::vote::cast};
 use trajectory::vote::{Ballot, Verdict};
 use transport::collective::{Communicator, Dtype};
 
@@ -45,7 +45,7 @@ impl ScriptTrainer {
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
-    ) -> Result<Ballot> {
+    ) -> Result<Vec<u8>> {
         let (own, total) = (self.shares.of(self.rank), self.shares.total());
         let (mut losses, mut consumed) = (Vec::<Loss>::new(), Vec::new());
         // Mirrors the replica's stack of partial sums.
@@ -73,7 +73,7 @@ impl ScriptTrainer {
         let blocks = Shares::even(parameters, mesh.size() as u32).of(self.rank);
         let squares: Vec<f64> = self.replica.call("squared_norms", (blocks.start, blocks.end))?;
         let weighted = losses.iter().map(|(loss, weight)| (loss * *weight as f64) as f32);
-        Ok(Ballot {
+        let ballot = Ballot {
             step: self.progress().step,
             norms: tree::partials(blocks.start, parameters, squares, |a, b| a + b),
             part: 0,
@@ -81,7 +81,8 @@ impl ScriptTrainer {
             max_loss: losses.iter().fold(0.0, |max: f32, (loss, _)| max.max(*loss as f32)),
             tokens: losses.iter().map(|(_, weight)| weight).sum(),
             consumed,
-        })
+        };
+        cast(&ballot, (total, 1), parameters, mesh, deadline).map_err(failed)
     }
 
     /// Reduce-scatters, then all-gathers into a partial sum's buffer, which saves a whole gradient.

@@ -457,7 +457,7 @@ impl Trainer for ScriptTrainer {
         if self.accumulates {
             self.share_metrics(mesh, deadline)?;
         }
-        Ok(job::codec::encode(&ballot))
+        Ok(ballot)
     }
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>> {

@@ -212,6 +212,15 @@ def test_campaign_a_reduce_scatter_of_several_hops_keeps_the_bits() -> None:
     assert "mesh dp6" in wide and weights(wide) == weights(alone), wide
 
 
+@pytest.mark.parametrize("mode", ["replicated", "sharded"])
+def test_campaign_a_relayed_vote_keeps_the_bits(mode: str) -> None:
+    job = [SCRIPTS / "wide_batch.py", "--", mode]
+    alone = run(1, *job).finish()
+    Path("outputs").rename("alone")
+    wide = run(2, "--min-nodes=2", *job).finish()
+    assert "mesh dp2" in wide and weights(wide) == weights(alone), wide
+
+
 def test_campaign_a_transformers_model_starts_from_the_meta_device() -> None:
     import transformers
 

@@ -34,6 +34,7 @@ use shards::{
     unstable::{
         matrices::{Directions, Plan, direction},
         policy::{Context, Protection},
+        vote::cast,
     },
 };
 use tch::Kind;
@@ -385,7 +386,9 @@ impl Engine {
             self.protection.cluster.as_ref().map(Cluster::rounds).unwrap_or_default().to_vec();
         let (gradient, outputs) =
             self.executor(comm, abort, on_action, deadline)?.run(&partners)?;
-        let ballot = codec::encode(&self.ballot(step, &gradient, outputs, comm, deadline)?);
+        let ballot = self.ballot(step, &gradient, outputs, comm, deadline)?;
+        let leaves = (self.micro_batches(step), self.place()?.mesh.context);
+        let ballot = cast(&ballot, leaves, self.layout.blocks(), comm, deadline)?;
         let mut directions = Directions::default();
         if self.matrices.is_some() {
             let ballots = comm.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;

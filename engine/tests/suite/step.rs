@@ -254,3 +254,28 @@ fn logits_use_the_weights_that_a_forward_pass_gathered() {
         });
     }
 }
+
+#[test]
+#[ignore = "computes 12,000 micro-batches"]
+fn campaign_a_vote_on_thousands_of_micro_batches_is_short_and_keeps_the_verdict() {
+    let folder = tempfile::tempdir().unwrap();
+    dataset(folder.path(), 40_000);
+    let mut plain = config(folder.path());
+    let training = &mut plain.training;
+    (training.seq_len, training.local_batch_size, training.global_batch_size) = (4, 1, 4099);
+    plain.model.n_layers = 1;
+    let verdicts = |sharding, ranks| {
+        mesh(token(1), ranks, |comm| {
+            let mut engine = enter(&Config { sharding, ..plain.clone() }, comm);
+            engine.initialize();
+            let later = deadline() + std::time::Duration::from_secs(600);
+            let ballot = engine.prepare(comm, &|| false, later).unwrap();
+            assert!(ranks == 1 || ballot.len() < 300, "{} bytes", ballot.len());
+            engine.tally(&comm.all_gather_bytes(&ballot, 1 << 20, later).unwrap()).unwrap()
+        })
+    };
+    let alone = verdicts(Sharding::Replicated, 1).remove(0);
+    for (sharding, ranks) in [(Sharding::Replicated, 2), (Sharding::Zero3, 3)] {
+        assert_eq!(verdicts(sharding, ranks), vec![alone.clone(); ranks]);
+    }
+}

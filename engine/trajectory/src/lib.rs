@@ -1,5 +1,6 @@
 //! The parts of a training step that need no tensors. The engine and `elastic.fit` share them.
 
+mod count;
 pub mod ledger;
 mod loss_chain;
 pub mod norms;

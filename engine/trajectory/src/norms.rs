@@ -5,6 +5,8 @@
 //! per rank. Ranks [`scatter`] their sums to the sections' owners, which [`merge`] them and vote
 //! with the result. Only siblings are ever added, so the norm keeps its bits (TRAJ-1).
 
+use std::ops::Add;
+
 use job::{
     codec,
     shares::{TreeNode, cover},
@@ -40,15 +42,20 @@ pub fn merge(parts: &[Vec<u8>], blocks: u32) -> Result<Vec<(TreeNode, f64)>, Err
     for part in parts.iter().filter(|part| !part.is_empty()) {
         sums.extend(codec::decode::<Vec<(TreeNode, f64)>>(part)?);
     }
-    sums.sort_by_key(|(node, _)| node.range(blocks).start);
-    let mut counter = Counter::new(blocks);
+    Ok(join(sums, blocks))
+}
+
+/// Adds all siblings among partial sums of a tree of `total` leaves.
+pub(crate) fn join<T: Add<Output = T>>(
+    mut sums: Vec<(TreeNode, T)>,
+    total: u32,
+) -> Vec<(TreeNode, T)> {
+    sums.sort_by_key(|(node, _)| node.range(total).start);
+    let mut counter = Counter::new(total);
     for (node, sum) in sums {
-        counter.push(node.range(blocks), sum, |left, right| left + right);
+        counter.push(node.range(total), sum, |left, right| left + right);
     }
-    Ok(counter
-        .drain()
-        .filter_map(|(range, sum)| Some((cover(range, blocks).pop()?, sum)))
-        .collect())
+    counter.drain().filter_map(|(range, sum)| Some((cover(range, total).pop()?, sum))).collect()
 }
 
 #[cfg(test)]

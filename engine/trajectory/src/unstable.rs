@@ -1,5 +1,7 @@
 //! What the workspace's crates share beyond the stable API. It may change in any release.
 
+pub mod relay;
+
 use crate::spikes::LossMonitor;
 
 /// Attributes the history to `data`, unless it was saved with the identity of its data.

@@ -9,7 +9,9 @@ use job::{
     tree::{self, combine},
 };
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use sha2::Digest;
+
+use crate::count::Count;
 
 /// One rank's part of the vote of a step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -84,6 +86,14 @@ pub enum Error {
     },
 }
 
+impl Ballot {
+    /// The ballot of `rank`, if it is one on `step`.
+    pub(crate) fn on(self, step: Step, rank: usize) -> Result<Self, Error> {
+        let given = self.step;
+        (given == step).then_some(self).ok_or(Error::Step { rank, given, expected: step })
+    }
+}
+
 impl Verdict {
     /// The verdict of all ballots. Their parts are joined in the order of what
     /// they are about, whoever sent them. `divisor` is what the losses
@@ -98,23 +108,21 @@ impl Verdict {
         divisor: f64,
         blocks: u32,
     ) -> Result<Self, Error> {
-        let decode = |(rank, bytes): (usize, &Vec<u8>)| {
-            let ballot: Ballot = codec::decode(bytes)?;
-            if ballot.step == step {
-                Ok(ballot)
-            } else {
-                Err(Error::Step { rank, given: ballot.step, expected: step })
+        let mut count = Count::default();
+        let ballots = match ballots {
+            // A relay has counted them.
+            [first, rest @ ..] if !rest.is_empty() && rest.iter().all(Vec::is_empty) => {
+                count = codec::decode(first)?;
+                std::mem::take(&mut count.ballots)
             }
+            _ => ballots.iter().map(|bytes| codec::decode(bytes)).collect::<Result<_, _>>()?,
         };
-        let ballots = ballots.iter().enumerate().map(decode).collect::<Result<Vec<_>, _>>()?;
-
-        let mut consumed: Vec<_> = ballots.iter().flat_map(|b| &b.consumed).collect();
-        consumed.sort_unstable();
-        if !consumed.iter().map(|(index, _)| *index).eq(0..micro_batches) {
-            return Err(Error::MicroBatches { expected: micro_batches, given: consumed.len() });
+        let ballots = ballots.into_iter().enumerate().map(|(rank, ballot)| ballot.on(step, rank));
+        count.add(ballots.collect::<Result<_, _>>()?, micro_batches)?;
+        let Count { ballots, hashed, hash } = count;
+        if hashed != micro_batches as usize {
+            return Err(Error::MicroBatches { expected: micro_batches, given: hashed });
         }
-        let consumed =
-            consumed.iter().fold(Sha256::new(), |hash, (_, digest)| hash.chain_update(digest));
         let incomplete = |what| move |source| Error::Incomplete { what, source };
         // Like gradients: over the micro-batches, then over the parts of the sequences.
         let loss_of = |part| {
@@ -130,7 +138,7 @@ impl Verdict {
 
         let tokens = ballots.iter().fold(0, |sum: u64, b| sum.saturating_add(b.tokens));
         let max_loss = ballots.iter().fold(0.0, |most: f32, ballot| most.max(ballot.max_loss));
-        let consumed = consumed.finalize().into();
+        let consumed = hash.0.finalize().into();
         let verdict = Self { step, loss: 0.0, max_loss, grad_norm: 0.0, tokens, consumed };
         let Some(scale) = verdict.scale(divisor) else { return Ok(verdict) };
         let loss = loss.unwrap_or(0.0) * scale;

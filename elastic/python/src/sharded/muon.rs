@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 
 use actors::worker::Trainer;
-use job::codec;
 use pyo3::prelude::*;
 use shards::{Cluster, unstable::policy::Context};
-use trajectory::vote::{Ballot, Verdict};
+use trajectory::vote::Verdict;
 
 use crate::{
     block,
@@ -21,12 +20,11 @@ pub(super) type Rules = BTreeMap<usize, Py<PyAny>>;
 
 impl ScriptTrainer {
     /// Adds Muon's directions, if any, to the prepared gradient. All ranks call it together.
-    pub(super) fn orthogonalize(&mut self, ballot: &Ballot, cx: Context) -> Result<()> {
+    pub(super) fn orthogonalize(&mut self, ballot: &[u8], cx: Context) -> Result<()> {
         if self.sharded()?.matrices.is_none() {
             return Ok(());
         }
-        let ballots =
-            cx.comm.all_gather_bytes(&codec::encode(ballot), BALLOT_LIMIT, cx.deadline)?;
+        let ballots = cx.comm.all_gather_bytes(ballot, BALLOT_LIMIT, cx.deadline)?;
         let verdict = Verdict::decode(&self.tally(&ballots)?).map_err(fatal)?;
         // The factors that `update` will derive from the vote.
         let Some(scale) = verdict.scale(1.0).filter(|_| verdict.updates()) else { return Ok(()) };

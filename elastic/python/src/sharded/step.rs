@@ -5,8 +5,11 @@ use std::time::{Duration, Instant};
 use actors::worker::TrainerError;
 use job::{codec, shares::TreeNode};
 use shards::{
-    Buffer, Cluster, Sharded, accumulator::Accumulator, exchange::Exchange, norm,
-    unstable::policy::Context,
+    Buffer, Cluster, Sharded,
+    accumulator::Accumulator,
+    exchange::Exchange,
+    norm,
+    unstable::{policy::Context, vote::cast},
 };
 use trajectory::vote::Ballot;
 use transport::collective::{Communicator, Dtype};
@@ -113,7 +116,7 @@ impl ScriptTrainer {
         mesh: &mut dyn Communicator,
         abort: &dyn Fn() -> bool,
         deadline: Instant,
-    ) -> Result<Ballot> {
+    ) -> Result<Vec<u8>> {
         let (total, waves) = (self.shares.total(), self.sharded()?.waves.clone());
         let own = self.sharded()?.own();
         self.sharded()?.lockstep(|all| {
@@ -152,6 +155,8 @@ impl ScriptTrainer {
             tokens: losses.iter().map(|(_, (_, weight))| weight).sum(),
             consumed,
         };
+        let blocks = self.sharded()?.blocks();
+        let ballot = cast(&ballot, (total, 1), blocks, mesh, deadline).map_err(failed)?;
         self.orthogonalize(&ballot, Context { comm: mesh, abort, deadline })?;
         Ok(ballot)
     }

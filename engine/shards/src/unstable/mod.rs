@@ -4,6 +4,7 @@ pub mod digests;
 pub mod matrices;
 pub mod optimizer;
 pub mod policy;
+pub mod vote;
 
 /// Runs all parts at once, the first one on this thread.
 pub fn for_each<T: Send>(parts: impl Iterator<Item = T>, work: impl Fn(T) + Sync) {

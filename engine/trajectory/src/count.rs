@@ -1,0 +1,58 @@
+//! A vote that is counted up to some micro-batch.
+
+use job::codec;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256, digest::common::hazmat::SerializableState};
+
+use crate::vote::{Ballot, Error};
+
+/// Ballots whose digests have been hashed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Count {
+    pub(crate) ballots: Vec<Ballot>,
+    /// The number of digests in `hash`.
+    pub(crate) hashed: usize,
+    pub(crate) hash: Hasher,
+}
+
+/// An unfinished SHA-256, which another rank can continue.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(into = "Vec<u8>", try_from = "Vec<u8>")]
+pub(crate) struct Hasher(pub(crate) Sha256);
+
+impl Count {
+    /// What a rank votes with after a relay, given the count that it is left with.
+    #[must_use]
+    pub fn ballot(count: Option<Self>) -> Vec<u8> {
+        count.as_ref().map(codec::encode).unwrap_or_default()
+    }
+
+    /// Adds the ballots of the next micro-batches, of `expected` in all.
+    pub(crate) fn add(&mut self, mut ballots: Vec<Ballot>, expected: u32) -> Result<(), Error> {
+        let mut consumed = Vec::from_iter(ballots.iter_mut().flat_map(|b| b.consumed.drain(..)));
+        consumed.sort_unstable();
+        let given = self.hashed.saturating_add(consumed.len());
+        if !consumed.iter().map(|(index, _)| *index as usize).eq(self.hashed..given) {
+            return Err(Error::MicroBatches { expected, given });
+        }
+        consumed.iter().for_each(|(_, digest)| self.hash.0.update(digest));
+        self.hashed = given;
+        self.ballots.extend(ballots);
+        Ok(())
+    }
+}
+
+impl From<Hasher> for Vec<u8> {
+    fn from(hasher: Hasher) -> Self {
+        hasher.0.serialize().to_vec()
+    }
+}
+
+impl TryFrom<Vec<u8>> for Hasher {
+    type Error = &'static str;
+
+    fn try_from(bytes: Vec<u8>) -> Result<Self, Self::Error> {
+        let state = bytes.as_slice().try_into().ok();
+        state.and_then(|it| Sha256::deserialize(it).ok()).map(Self).ok_or("not a SHA-256 state")
+    }
+}
