@@ -16,6 +16,7 @@ use crate::{
     body::Stage,
     control::Stop,
     replica::Entry,
+    sharded::Shards,
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
@@ -121,7 +122,9 @@ impl ScriptTrainer {
     }
 
     pub(crate) fn read_checkpoint(&mut self, path: &Path) -> Result<Step> {
-        let checkpoint = Checkpoint::open(path).map_err(classify)?;
+        let needs = self.shards.as_ref().map(Shards::needs).unwrap_or_default();
+        let checkpoint =
+            Checkpoint::open_part(path, &|fqn, saved| needs.meets(fqn, saved)).map_err(classify)?;
         let values = KEYS.iter().map(|key| checkpoint.object(&format!("train_state.{key}")));
         let values = values.collect::<Result<Vec<_>, _>>().map_err(classify)?;
         let (mut progress, skeleton) = train_state(&values)

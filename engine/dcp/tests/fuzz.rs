@@ -8,7 +8,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dcp::{Checkpoint, Region, fuzzing};
+use dcp::writer::{Entry, Kind};
+use dcp::{Checkpoint, Dir, Dtype, FileDigest, Region, ShardIndex, fuzzing};
 use peak_alloc::PeakAlloc;
 
 #[path = "suite/crafted.rs"]
@@ -128,6 +129,43 @@ fn no_input_panics_or_fills_the_memory() {
         println!("{}: {} inputs kept, {seed} made", target.0, corpus.len());
     }
     check(("zstd", first_of_zeros), &crafted::zeros().concat(), "a byte of many zeros");
+    check_index_memory(256);
+}
+
+#[test]
+#[ignore = "writes an index of a million shards"]
+fn campaign_a_rank_of_4096_opens_the_index_in_6_mb() {
+    check_index_memory(4096);
+}
+
+/// A rank opens the index of `ranks` ranks, each with as many shards as it has of Llama 70B.
+fn check_index_memory(ranks: u64) {
+    const TENSORS: u64 = 256;
+    let scratch = tempfile::tempdir().unwrap();
+    let (dir, shape) = (Dir::at(scratch.path()).unwrap(), [ranks * 8, 8192]);
+    let rows = |rank| Region::rows(&shape, rank * 8, 8);
+    let shard = |rank| {
+        let name = format!("__{rank}_0.distcp");
+        std::fs::write(scratch.path().join(&name), []).unwrap();
+        let entry = |n| {
+            let fqn = format!("layers.{n}.weight");
+            let kind = Kind::Tensor { dtype: Dtype::F32, shape: shape.into(), region: rows(rank) };
+            Entry { path: vec![fqn.as_str().into()], fqn, offset: n << 20, length: 1 << 20, kind }
+        };
+        let entries = (0..TENSORS).map(entry).collect();
+        ShardIndex { file: FileDigest::of(&dir, &name).unwrap(), entries }
+    };
+    let index = dcp::write_index(&dir, &Vec::from_iter((0..ranks).map(shard))).unwrap();
+
+    MEMORY.reset_peak_usage();
+    let (before, own) = (MEMORY.current_usage(), rows(ranks / 3));
+    let part = Checkpoint::open_part(scratch.path(), &|_, saved| *saved == own).unwrap();
+    let took = MEMORY.peak_usage() - before;
+    println!("{took} bytes of memory for an index of {}", index.bytes);
+    assert!(took < 6_000_000 && index.bytes > 6_000_000, "{took} bytes of memory");
+    assert!(part.tensors().all(|tensor| part.shards(tensor.fqn).eq([&own])));
+    assert_eq!([part.tensors().count() as u64, part.files().count() as u64], [TENSORS, ranks]);
+    assert!(matches!(part.read_vec("layers.0.weight", &rows(0)), Err(dcp::Error::Cover { .. })));
 }
 
 /// A little of a tensor that a stream of few bytes decodes to.

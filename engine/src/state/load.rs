@@ -4,10 +4,11 @@
 use std::{ops::Range, path::Path};
 
 use dcp::{Checkpoint, Dtype, Region, Value, convert};
-use job::{Step, plan::Shard};
+use job::{Step, mesh::Mesh, plan::Shard};
 use shards::{
     load::{self, Saved, pieces},
     save::{regions, shape, state_key},
+    unstable::needs::Needs,
 };
 use tch::{Device, Kind};
 use trajectory::spikes::LossMonitor;
@@ -46,8 +47,9 @@ impl Engine {
         folder: &Path,
         abort: &dyn Fn() -> bool,
     ) -> Result<Step, Error> {
-        let checkpoint = Checkpoint::open(folder)?.with_torchtitan_names()?;
-        let source = Source { checkpoint, folder };
+        let needs = self.needs(self.target());
+        let checkpoint = Checkpoint::open_part(folder, &|fqn, saved| needs.meets(fqn, saved))?;
+        let source = Source { checkpoint: checkpoint.with_torchtitan_names()?, folder };
         let saved = Saved::new(&source.checkpoint, folder, abort);
         let slots =
             if source.has_moments() { self.state.store.slots().to_vec() } else { Vec::new() };
@@ -102,6 +104,30 @@ impl Engine {
                 error => error.into(),
             })
         })
+    }
+
+    /// What the holder of a shard reads of a checkpoint.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs(&self, shard: Shard) -> Needs {
+        Needs::new(&self.layout, &self.placement.portion(shard), self.state.store.slots())
+    }
+
+    /// The key, the tensor's shape and the box of what `rank` of `mesh` saves, for benchmarks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn saved_boxes(&self, mesh: Mesh, rank: u32) -> Vec<(String, Vec<u64>, Region)> {
+        let (held, mut boxes) = (self.placement.portion(mesh.shard(rank)), Vec::new());
+        let own = self.placement.cut(&held, mesh.copy(rank), mesh.copies());
+        for (param, slice) in own.slices(&self.layout).filter(|(param, _)| !param.is_copy()) {
+            for (_, region) in regions(param, slice.rows) {
+                let slots = self.state.store.slots().iter();
+                let keys = slots.map(|slot| state_key(&param.name, slot).0);
+                let keys = keys.chain([param.name.clone()]);
+                boxes.extend(keys.map(|fqn| (fqn, shape(param), region.clone())));
+            }
+        }
+        boxes
     }
 
     /// The reads that fill the weights of a shard.

@@ -1,7 +1,7 @@
 //! Where a script's shards come from and go to: its own initial weights, other ranks, checkpoints,
 //! and at the end the model itself.
 
-use std::{path::Path, time::Instant};
+use std::{ops::Range, path::Path, time::Instant};
 
 use dcp::{Checkpoint, Region};
 use job::{
@@ -16,6 +16,7 @@ use shards::{
     load::Saved,
     placement::Portion,
     save::{Piece, regions},
+    unstable::needs::Needs,
 };
 use transport::collective::Communicator;
 
@@ -34,6 +35,17 @@ const FROZEN: usize = 1;
 impl Shards {
     fn target(&self) -> Shard {
         self.mesh.shard(self.rank as u32)
+    }
+
+    /// What [`Self::load`] reads.
+    pub(crate) fn needs(&self) -> Needs {
+        let [trained, words] = self.store.placement().portions(self.target());
+        let mut needs = Needs::new(&self.layouts[0], &trained, self.store.slots());
+        self.frozen.iter().for_each(|of| needs.add(&of.name, None));
+        for (of, region, _) in frozen_regions(&self.frozen, &self.layouts[1], &words) {
+            needs.add(&of.name, Some(region));
+        }
+        needs
     }
 
     /// Gives up what the rank's place no longer asks for.
@@ -96,21 +108,33 @@ fn frozen_boxes<'a>(
     layout: &Layout,
     words: &Sharded<Block>,
 ) -> shards::Result<Vec<(&'a Declared, Region, Block)>> {
+    let with_bytes = |(of, region, elements): (&'a Declared, _, _)| {
+        let bytes = words.at(&elements)?.bytes();
+        Ok((of, region, if of.has_word_rows() { bytes } else { bytes.slice(0..of.nbytes())? }))
+    };
+    frozen_regions(frozen, layout, words.portion()).into_iter().map(with_bytes).collect()
+}
+
+/// The same boxes, each with its words in the layout.
+fn frozen_regions<'a>(
+    frozen: &'a [Declared],
+    layout: &Layout,
+    words: &Portion,
+) -> Vec<(&'a Declared, Region, Range<usize>)> {
     let mut boxes = Vec::new();
-    for (param, slice) in words.portion().slices(layout) {
+    for (param, slice) in words.slices(layout) {
         let of = &frozen[slice.param];
         if !of.has_word_rows() {
-            let bytes = words.at(&slice.elements)?.bytes().slice(0..of.nbytes())?;
-            boxes.push((of, Region::whole(&sizes(&of.shape)), bytes));
+            boxes.push((of, Region::whole(&sizes(&of.shape)), slice.elements));
             continue;
         }
         for (elements, mut region) in regions(param, slice.rows) {
             let last = of.shape.len() - 1;
             region.sizes[last] = of.shape[last] as u64;
-            boxes.push((of, region, words.at(&elements)?.bytes()));
+            boxes.push((of, region, elements));
         }
     }
-    Ok(boxes)
+    boxes
 }
 
 /// Carries either kind of error through [`shards::Store::rebuild`].

@@ -2,16 +2,19 @@
 
 use std::collections::HashMap;
 
-use super::{Index, METADATA, Place, TensorEntry, check_total, read, safetensors};
+use super::scan::scan;
+use super::{Index, METADATA, Place, TensorEntry, Wanted, check_total, read, safetensors};
 use crate::error::Error;
 use crate::storage::Dir;
 
 /// The index of Llama-3-8B over 256 ranks has 32 MB.
 const INDEX_LIMIT: u64 = 1 << 30;
+/// Bytes of one of our own indices that are in memory at a time.
+const PIECE: u64 = 4 << 20;
 
-/// Reads the index of a folder, whatever form it has.
-pub(crate) fn find(dir: &Dir) -> Result<Index, Error> {
-    let mut index = any(dir)?;
+/// Reads the index of a folder, whatever form it has. It may lack shards that are not `wanted`.
+pub(crate) fn find(dir: &Dir, wanted: Wanted<'_>) -> Result<Index, Error> {
+    let mut index = any(dir, wanted)?;
     check_bytes(dir, &index)?;
     check_objects(dir, &index)?;
     safetensors::locate(dir, &mut index)?;
@@ -48,10 +51,30 @@ fn check_objects(dir: &Dir, index: &Index) -> Result<(), Error> {
     Ok(())
 }
 
-fn any(dir: &Dir) -> Result<Index, Error> {
-    match dir.read(METADATA, INDEX_LIMIT) {
+/// Reads a `.metadata` of more than one piece.
+fn large(dir: &Dir, wanted: Wanted<'_>) -> Result<Index, Error> {
+    let (file, path, mut failure) = (dir.open(METADATA)?, dir.path_of(METADATA), None);
+    let pieces = (0..file.len()).step_by(PIECE as usize).map_while(|at| {
+        let mut piece = vec![0; PIECE.min(file.len() - at) as usize];
+        file.read_at(at, &mut piece).map_err(|error| failure = Some(error)).ok().map(|()| piece)
+    });
+    let index = (file.len() <= INDEX_LIMIT).then(|| scan(&mut pieces.fuse(), wanted)).flatten();
+    match (failure, index) {
+        (Some(source), _) => Err(Error::Io { action: "read", path, source }),
+        (None, Some(index)) => Ok(index),
+        (None, None) => read::parse(&dir.read(METADATA, INDEX_LIMIT)?, &path),
+    }
+}
+
+fn any(dir: &Dir, wanted: Wanted<'_>) -> Result<Index, Error> {
+    match dir.read(METADATA, PIECE) {
         Err(error) if error.is_not_found() => {}
-        bytes => return read::parse(&bytes?, &dir.path_of(METADATA)),
+        Err(Error::TooLarge { .. }) => return large(dir, wanted),
+        bytes => {
+            let bytes = bytes?;
+            let index = scan(&mut std::iter::once(bytes.clone()), wanted);
+            return index.map_or_else(|| read::parse(&bytes, &dir.path_of(METADATA)), Ok);
+        }
     }
     let names = match dir.list() {
         Err(error) if error.is_not_found() => Vec::new(),

@@ -5,6 +5,7 @@
 mod find;
 pub(crate) mod read;
 pub(crate) mod safetensors;
+mod scan;
 pub(crate) mod write;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,9 @@ pub(crate) const METADATA: &str = ".metadata";
 /// Names of Python's modules.
 const TYPES: &str = "torch.distributed.checkpoint.metadata";
 const FILES: &str = "torch.distributed.checkpoint.filesystem";
+
+/// Whether a reader needs this shard of the tensor of this key.
+pub(crate) type Wanted<'a> = &'a dyn Fn(&str, &Region) -> bool;
 
 /// An index in memory. Every shard is known to lie in its tensor.
 #[derive(Debug, Default, PartialEq)]

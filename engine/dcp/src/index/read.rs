@@ -51,8 +51,8 @@ pub(crate) fn parse(bytes: &[u8], path: &Path) -> Result<Index, Error> {
 type Places<'a> = HashMap<(&'a str, Option<Vec<u64>>), Place>;
 
 #[derive(Default)]
-struct Files {
-    names: Vec<String>,
+pub(super) struct Files {
+    pub(super) names: Vec<String>,
     known: HashMap<String, u32>,
 }
 
@@ -239,7 +239,7 @@ impl<'a> Reader<'a> {
 }
 
 impl Files {
-    fn number(&mut self, name: &str) -> Result<u32, String> {
+    pub(super) fn number(&mut self, name: &str) -> Result<u32, String> {
         if let Some(&number) = self.known.get(name) {
             return Ok(number);
         }

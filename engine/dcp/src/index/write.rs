@@ -1,4 +1,4 @@
-//! From an [`Index`] to the pickle of a `Metadata` object.
+//! From an [`Index`] to the pickle of a `Metadata` object. [`scan`](super::scan) mirrors it.
 
 use crate::dtype::Dtype;
 use crate::error::Error;

@@ -2,6 +2,7 @@
 
 pub mod digests;
 pub mod matrices;
+pub mod needs;
 pub mod optimizer;
 pub mod policy;
 pub mod vote;
