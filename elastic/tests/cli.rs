@@ -121,6 +121,7 @@ fn a_benchmark_says_what_it_needs() {
     check(&["bench", "recovery"], 2, "/data: make one with `elastic data prepare");
     check(&["bench", "recovery", "--dataset", "d"], 2, "/d: make one with `elastic data prepare");
     check(&["bench", "recovery", "--nodes", "2"], 2, "2 is not in 3..=64");
+    check(&["bench", "recovery", "good.toml"], 2, "does not use training.steps\n");
     check(&["bench", "recovery", "bad.toml"], 2, "did you mean training.steps?");
     check(&["bench", "recovery", "--training.seq_len", "0"], 2, "training.seq_len");
 }

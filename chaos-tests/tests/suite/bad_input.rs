@@ -174,6 +174,9 @@ fn bad_texts_and_tokens_are_named() {
     fs::write(&job, text).expect("a file");
     let arguments = ["bench", "step", &job.display().to_string()].map(str::to_owned);
     check("no dataset to measure on", &arguments, REFUSED, &["elastic data prepare"]);
+    let keys = ["--elastic.max_peer_copies=1", "--optimizer.lr=1", "--training.max_rollbacks=1"];
+    let words = ["does not use elastic.max_peer_copies, training.max_rollbacks"];
+    check("unused keys", &[arguments, keys.map(str::to_owned)].concat(), REFUSED, &words);
 
     let cut = dump.join("cut");
     fs::create_dir(&cut).expect("a folder");

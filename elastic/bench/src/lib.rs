@@ -119,6 +119,13 @@ fn configuration(args: &RecoveryArgs, folder: &Path) -> Result<Resolved, Failure
     };
     let mut resolved =
         Resolved::load(Some(&file), &args.overrides).map_err(|error| usage(error.to_string()))?;
+    resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
+    let replaced =
+        REPLACED.into_iter().chain(args.dataset.as_ref().map(|_| "training.dataset_path"));
+    let unused = Vec::from_iter(replaced.filter(|key| resolved.origins.contains_key(*key)));
+    if !unused.is_empty() {
+        eprintln!("elastic: note: this benchmark does not use {}", unused.join(", "));
+    }
     let config: &mut Config = &mut resolved.config;
     if let Some(dataset) = &args.dataset {
         config.training.dataset_path = dataset.display().to_string();
@@ -139,6 +146,15 @@ fn configuration(args: &RecoveryArgs, folder: &Path) -> Result<Resolved, Failure
     config.elastic.max_nodes = args.nodes;
     Ok(resolved)
 }
+
+/// The keys that [`configuration`] sets.
+const REPLACED: [&str; 5] = [
+    "job.dump_folder",
+    "checkpoint.folder",
+    "training.steps",
+    "elastic.min_nodes",
+    "elastic.max_nodes",
+];
 
 /// More steps than any run gets to.
 const ENDLESS: u64 = 1_000_000_000;

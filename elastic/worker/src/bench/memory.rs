@@ -4,7 +4,7 @@
 use clap::Args;
 use serde::Serialize;
 
-use super::{Failure, Job, group::Group};
+use super::{Failure, Job, group::Group, keys::ENGINE};
 
 /// Arguments of `elastic bench memory`.
 #[derive(Clone, Debug, Args)]
@@ -31,7 +31,7 @@ const STEPS: u64 = 2;
 
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
     let Arguments { job, ranks } = arguments;
-    let config = job.load(overrides, &["--parallelism.sharding=FULL_SHARD"])?;
+    let config = job.load(overrides, &["--parallelism.sharding=FULL_SHARD"], &[ENGINE])?;
     println!("ranks  state MB  of a rank MB  planned MB  difference");
     let mut rows = Vec::new();
     for &ranks in ranks {

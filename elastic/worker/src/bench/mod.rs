@@ -6,6 +6,7 @@
 
 mod finetune;
 mod group;
+mod keys;
 mod memory;
 mod overhead;
 mod processes;
@@ -24,7 +25,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use common::exit::Exit;
-use config::Config;
+use config::{Config, Resolved};
 
 use crate::dataset;
 
@@ -71,12 +72,27 @@ impl From<String> for Failure {
 }
 
 impl Job {
-    /// The configuration, changed by arguments.
-    fn load(&self, overrides: &[String], more: &[&str]) -> Result<Config, Failure> {
+    /// The configuration, changed by arguments. It names the keys that the benchmark does not use,
+    /// and those that it replaces with `fixed` ones.
+    fn load(
+        &self,
+        overrides: &[String],
+        fixed: &[&str],
+        uses: keys::Uses,
+    ) -> Result<Config, Failure> {
         let arguments: Vec<_> =
-            overrides.iter().cloned().chain(more.iter().map(|key| (*key).to_owned())).collect();
-        let config = Config::load(Some(&self.config), &arguments);
-        let config = config.map_err(|error| Failure(Exit::Usage, error.to_string()))?;
+            overrides.iter().cloned().chain(fixed.iter().map(|key| (*key).to_owned())).collect();
+        let resolved = Resolved::load(Some(&self.config), &arguments);
+        let resolved = resolved.map_err(|error| Failure(Exit::Usage, error.to_string()))?;
+        let is_fixed = |key: &&str| fixed.iter().any(|own| own.starts_with(&format!("--{key}=")));
+        let mut unused = keys::unused(&resolved, uses);
+        unused.retain(|key| !is_fixed(key));
+        let given = Resolved::load(Some(&self.config), overrides);
+        unused.extend(
+            given.iter().flat_map(|it| it.origins.keys()).map(String::as_str).filter(is_fixed),
+        );
+        keys::note(&resolved, unused);
+        let config = resolved.config;
         dataset::check(&config).map_err(|why| Failure(Exit::Usage, why))?;
         Ok(config)
     }

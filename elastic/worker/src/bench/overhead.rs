@@ -56,6 +56,12 @@ struct Row {
 /// Steps before a measurement, and in it: one checkpoint is saved meanwhile.
 const WARM_UP: u64 = 3;
 const STEPS: u64 = 20;
+/// All keys, but for those that the benchmark sets.
+const USES: super::keys::Uses = &[
+    "",
+    "!training.steps !elastic.min_nodes !lr_scheduler.total_steps !metrics.log_freq \
+     !checkpoint.interval checkpoint.interval_minutes !job.dump_folder",
+];
 
 impl Row {
     fn percent(&self) -> f64 {
@@ -65,7 +71,7 @@ impl Row {
 
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
     let Arguments { job, nodes, pairs } = arguments;
-    let mut config = job.load(overrides, &[])?;
+    let mut config = job.load(overrides, &[], USES)?;
     // The measurement ends it before that.
     config.training.steps = WARM_UP + 2 * STEPS + 10;
     config.elastic.min_nodes = *nodes;

@@ -4,7 +4,7 @@
 use clap::Args;
 use serde::Serialize;
 
-use super::{Failure, Job, group::Group, median, throttle::throttled};
+use super::{Failure, Job, group::Group, keys::ENGINE, median, throttle::throttled};
 
 /// Arguments of `elastic bench resilience`.
 #[derive(Clone, Debug, Args)]
@@ -41,7 +41,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
             ];
             let keys = off
                 .map(|off| if off.split('=').next() == key.split('=').next() { key } else { off });
-            let config = job.load(overrides, &[&keys[..], &[&sharding]].concat())?;
+            let config = job.load(overrides, &[&keys[..], &[&sharding]].concat(), &[ENGINE])?;
             let mut group = Group::ours(name, &config, ranks, &[&["--resilient"], flags].concat())?;
             group.steps(1)?;
             Ok(group)

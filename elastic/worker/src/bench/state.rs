@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::{
     Failure, Job,
     group::Group,
+    keys::Uses,
     median,
     pytorch::{self, How},
 };
@@ -36,9 +37,15 @@ struct Row {
     peak_bytes: u64,
 }
 
+/// No step is taken.
+const USES: Uses = &["model. lora. !lora.merge quantize. optimizer.name optimizer.param_groups \
+    parallelism. !parallelism.fsdp_ training.dataset_path training.seq_len training.seed \
+    training.local_batch_size training.global_batch_size training.mixed_precision_param \
+    elastic.compute_threads"];
+
 pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Failure> {
     let Arguments { job, ranks, rounds, python } = arguments;
-    let config = job.load(overrides, &["--parallelism.sharding=NO_SHARD"])?;
+    let config = job.load(overrides, &["--parallelism.sharding=NO_SHARD"], USES)?;
     let (folder, mut samples) = (Scratch::new()?, Vec::new());
     let ours = |flags| Group::ours("elastic", &config, *ranks as usize, flags);
     for _ in 0..*rounds {

@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::{
     Failure, Job,
     group::Group,
+    keys::ENGINE,
     median,
     pytorch::{self, How},
 };
@@ -63,7 +64,8 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     };
     let (mut groups, mut tokens, mut parameters) = (Vec::new(), 0, 0.0);
     for (sharding, how, part) in sides {
-        let config = job.load(overrides, &[&format!("--parallelism.sharding={sharding}")])?;
+        let fixed = format!("--parallelism.sharding={sharding}");
+        let config = job.load(overrides, &[&fixed], &[ENGINE])?;
         let micro_batches = u64::from(config.micro_batches().unwrap_or(*ranks));
         let (batch, time) = (config.micro_batch_size(), config.training.seq_len);
         tokens = micro_batches * u64::from(batch) * u64::from(time);
@@ -71,10 +73,8 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         let name = if *ranks == 1 { "elastic".into() } else { format!("elastic {sharding}") };
         groups.push((Group::ours(name, &config, *ranks as usize, &[])?, part));
         for change in vs {
-            let changed = job.load(
-                overrides,
-                &[&format!("--parallelism.sharding={sharding}"), &format!("--{change}")],
-            )?;
+            let changed = [overrides, &[format!("--{change}")]].concat();
+            let changed = job.load(&changed, &[&fixed], &[ENGINE])?;
             let sizes = |of: &config::Config| {
                 (
                     of.micro_batches(),

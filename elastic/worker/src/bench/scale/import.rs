@@ -32,7 +32,7 @@ pub(super) fn import(scale: &Scale) -> Result<Cost, String> {
     })
 }
 
-/// Leaves out the index, which lists the shards of all ranks.
+/// Leaves out the index, which is a phase of its own.
 pub(super) fn load(scale: &Scale) -> Result<Cost, String> {
     count(scale, TENSORS, |bucket, _, reads| {
         let (checkpoint, reads) = write_shards(bucket, reads)?;

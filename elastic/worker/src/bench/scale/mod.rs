@@ -6,6 +6,7 @@
 mod digest;
 mod experts;
 mod import;
+mod index;
 mod reduce_scatter;
 mod reshard;
 mod start;
@@ -18,12 +19,16 @@ use common::{
     exit::Exit,
     print::{bytes, grouped},
 };
-use config::Config;
+use config::{Config, Resolved, schema::Device};
 use engine::Engine;
-use job::mesh::Mesh;
+use job::{
+    mesh::Mesh,
+    scatter::{self, Teams, Wave},
+    stragglers::Workload,
+};
 use serde::Serialize;
 
-use super::{Failure, write_json};
+use super::{Failure, keys, write_json};
 use crate::settings::{engine_config, options};
 
 type Phase = (&'static str, fn(&Scale) -> Result<Cost, String>);
@@ -34,15 +39,29 @@ const PHASES: &[Phase] = &[
     ("start", start::measure),
     ("experts", experts::measure),
     ("import", import::import),
+    ("index", index::measure),
     ("load", import::load),
     // It takes a step.
     ("vote", vote::measure),
     ("reduce-scatter", reduce_scatter::measure),
+    ("waves", reduce_scatter::waves),
     // It loses a node.
     ("reshard", reshard::measure),
     // It ends.
     ("digest", digest::measure),
 ];
+
+/// These are measured again on the mesh that is left after the loss of a node.
+const STEP_PHASES: [&str; 3] = ["vote", "reduce-scatter", "waves"];
+
+/// Micro-batches for each data-parallel rank, and the most that a step may have.
+const TURNS: u32 = 16;
+const MICRO_BATCHES: u32 = 1 << 16;
+
+const USES: keys::Uses = &["model. lora. !lora.merge quantize. optimizer.name parallelism. \
+    activation_checkpoint. training.local_batch_size training.global_batch_size training.seq_len \
+    training.mixed_precision_param training.enable_cpu_offload elastic.nproc_per_node \
+    elastic.peer_copies elastic.max_peer_copies elastic.reduction elastic.device"];
 
 /// The job, unless arguments change it.
 const LLAMA_70B: [&str; 8] = [
@@ -72,7 +91,7 @@ pub(crate) struct Arguments {
     json: Option<PathBuf>,
 }
 
-/// A job on so many ranks, with one micro-batch for each data-parallel rank.
+/// A job on so many ranks.
 struct Scale {
     config: Config,
     mesh: Mesh,
@@ -97,23 +116,58 @@ struct Cost {
 struct Row {
     phase: &'static str,
     ranks: u32,
+    /// Since the batch size was chosen.
+    lost_nodes: u32,
     #[serde(flatten)]
     cost: Cost,
 }
 
 impl Scale {
-    /// Llama 70B under `FULL_SHARD` on nodes of 8 ranks, changed by `overrides`.
+    /// Llama 70B under `FULL_SHARD` on nodes of 8 GPUs, with [`TURNS`] turns, changed by `overrides`.
     fn new(ranks: u32, overrides: &[String]) -> Result<Self, String> {
         let key = |text: &str| text.split('=').next().unwrap_or_default().replace('-', "_");
         let is_kept = |ours: &String| overrides.iter().all(|theirs| key(theirs) != key(ours));
         let ours = LLAMA_70B.map(String::from).into_iter().filter(is_kept);
-        let keys: Vec<_> = ours.chain(overrides.iter().cloned()).collect();
-        let config = Config::load(None, &keys).map_err(|error| error.to_string())?;
+        let arguments: Vec<_> = ours.chain(overrides.iter().cloned()).collect();
+        let resolved = Resolved::load(None, &arguments).map_err(|error| error.to_string())?;
+        keys::note(&resolved, keys::unused(&resolved, USES));
+        let Resolved { mut config, origins, .. } = resolved;
+        if config.elastic.device == Device::Auto {
+            config.elastic.device = Device::Cuda;
+        }
         let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches());
         let mesh = mesh.filter(|mesh| mesh.ranks() == ranks).ok_or_else(|| {
             format!("--ranks {ranks}: the parallelism degrees and the batch size give no such mesh")
         })?;
+        let micro_batches = match origins.contains_key("training.global_batch_size") {
+            true => config.cost(mesh)?.micro_batches,
+            false => MICRO_BATCHES.min(TURNS.max(mesh.stages) * mesh.degree()),
+        };
+        config.training.global_batch_size =
+            i64::from(micro_batches) * i64::from(config.micro_batch_size());
         Ok(Self { config, mesh })
+    }
+
+    /// The same job and batch on one node less.
+    fn without_a_node(&self) -> Option<Self> {
+        let config = self.config.clone();
+        let ranks = self.mesh.ranks().saturating_sub(config.elastic.nproc_per_node);
+        let mesh = config.parallel().fit(config.sharding(), ranks, config.micro_batches())?;
+        Some(Self { config, mesh })
+    }
+
+    /// Those of rank 0.
+    fn teams(&self) -> Teams {
+        Teams::new(self.mesh, 0, |rank| rank / self.config.elastic.nproc_per_node)
+    }
+
+    /// The rounds of a step under FSDP, by replica, as large as `elastic plan` expects.
+    fn rounds(&self) -> Result<Vec<Vec<Vec<Wave>>>, String> {
+        let (run, mesh) = (self.config.trained_cost(self.mesh)?, self.mesh);
+        let shares = Workload::even(mesh, run.sharding, run.micro_batches).shares;
+        let size = self.config.planned_round_size(&run, mesh);
+        let rounds = |at| scatter::rounds(shares.of(at), shares.total(), mesh.shards, size);
+        Ok((0..shares.ranks()).map(rounds).collect())
     }
 
     /// An engine of the job, which has the layout but no tensors.
@@ -129,13 +183,19 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     let scales: Result<Vec<_>, _> =
         ranks.iter().map(|ranks| Scale::new(*ranks, overrides)).collect();
     let scales = scales.map_err(|why| Failure(Exit::Usage, why))?;
+    let smaller = Vec::from_iter(scales.iter().filter_map(Scale::without_a_node));
     print_row(["phase", "ranks", "time", "received", "launches", "sockets", "memory"].map(Some));
     let mut rows = Vec::new();
     for &(phase, measure) in PHASES {
         if !phases.is_empty() && !phases.iter().any(|wanted| wanted == phase) {
             continue;
         }
-        for scale in &scales {
+        if phase == "experts" && !overrides.is_empty() {
+            eprintln!("elastic: note: the phase experts does not use {}", overrides.join(" "));
+        }
+        let whole = scales.iter().map(|scale| (scale, 0));
+        let smaller = smaller.iter().filter(|_| STEP_PHASES.contains(&phase));
+        for (scale, lost_nodes) in whole.chain(smaller.map(|scale| (scale, 1))) {
             let ranks = scale.mesh.ranks();
             let cost = measure(scale).map_err(|why| format!("{phase}, {ranks} ranks: {why}"))?;
             print_row([
@@ -147,7 +207,7 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
                 cost.sockets.map(grouped),
                 cost.memory.map(bytes),
             ]);
-            rows.push(Row { phase, ranks, cost });
+            rows.push(Row { phase, ranks, lost_nodes, cost });
         }
     }
     write_json(json.as_deref(), &rows)

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
+use config::schema::PeerCopies;
 use job::{
     NodeId,
-    mesh::Mesh,
     peers::{Host, Partners},
     plan::{Shard, Source},
 };
@@ -14,18 +14,20 @@ use super::{Cost, Scale};
 pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
     let (config, before) = (&scale.config, scale.mesh);
     let node = config.elastic.nproc_per_node;
-    let after = config.parallel().fit(config.sharding(), before.ranks().saturating_sub(node), None);
-    let after = after.ok_or("no mesh is left after the loss of a node")?;
+    let after = scale.without_a_node().ok_or("no mesh is left after the loss of a node")?;
     // The first node is lost, so every shard moves.
-    let mut held = shards(before, node)?.split_off(node as usize);
-    held.truncate(after.ranks() as usize);
+    let mut held = shards(scale)?.split_off(node as usize);
+    held.truncate(after.mesh.ranks() as usize);
     let source = |index| {
         let shard = Shard { index, ..before.shard(0) };
         let rank = held.iter().position(|own| own.contains(&shard));
-        Ok(Source { rank: rank.ok_or("a shard is lost with the node")? as u32, shard })
+        Some(Source { rank: rank? as u32, shard })
     };
-    let sources = (0..before.shard(0).of).map(source).collect::<Result<Vec<_>, String>>()?;
-    let (engine, wanted) = (scale.engine()?, shards(after, node)?);
+    let Some(sources) = (0..before.shard(0).of).map(source).collect::<Option<Vec<_>>>() else {
+        // A shard is lost with the node, so the job loads a checkpoint instead.
+        return Ok(Cost::default());
+    };
+    let (engine, wanted) = (scale.engine()?, shards(&after)?);
 
     let began = Instant::now();
     let bytes = engine.plan_reshard(held.len() / 3, &sources, [&held, &wanted]);
@@ -33,14 +35,29 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
     Ok(Cost { time: Some(time), bytes: Some(bytes as u64), ..Cost::default() })
 }
 
-/// By rank, its own shard and those that it copies.
-fn shards(mesh: Mesh, ranks_per_node: u32) -> Result<Vec<Vec<Shard>>, String> {
+/// By rank, its own shard and those that it copies, on hosts with enough memory.
+fn shards(&Scale { ref config, mesh }: &Scale) -> Result<Vec<Vec<Shard>>, String> {
+    let capacity = if config.elastic.peer_copies == PeerCopies::Off { 0 } else { u32::MAX };
     let host = |rank| {
-        let machine = format!("n{:05}", rank / ranks_per_node);
+        let machine = format!("n{:05}", rank / config.elastic.nproc_per_node);
         let node = NodeId::new(&machine).map_err(|error| error.to_string())?;
-        Ok(Host { node, domain: None, machine, capacity: ranks_per_node })
+        Ok(Host { node, domain: None, machine, capacity })
     };
     let hosts = (0..mesh.ranks()).map(host).collect::<Result<Vec<_>, String>>()?;
-    let partners = Partners::assign(mesh, &hosts);
+    let partners = Partners::place(mesh, &hosts, &config.peer_policy());
     Ok((0..mesh.ranks()).map(|rank| partners.shards(mesh, rank).collect()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_peer_copies_take_effect() {
+        let bytes = |keys: &[String]| measure(&Scale::new(256, keys).unwrap()).unwrap().bytes;
+        let [off, one, two] = ["peer_copies=off", "max_peer_copies=1", "max_peer_copies=2"]
+            .map(|key| bytes(&[format!("--elastic.{key}")]));
+        assert!(off.is_none() && off < one && one < two, "{off:?}, {one:?}, {two:?}");
+        assert_eq!(bytes(&[]), two);
+    }
 }

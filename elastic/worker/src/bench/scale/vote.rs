@@ -1,23 +1,35 @@
-//! The vote of a step: the exchange of the gradient norm's sums, the ballots, and the verdict.
+//! The vote of a step: the exchange of the gradient norm's sums, the relay, the ballots, and the verdict.
 
-use std::time::{Duration, Instant};
+use std::{
+    error::Error,
+    time::{Duration, Instant},
+};
 
-use job::{Step, codec, shares::TreeNode};
+use job::{
+    Step, codec,
+    shares::{Shares, TreeNode, cover},
+};
 use trajectory::{
     norms,
-    vote::{Ballot, Error, Verdict},
+    unstable::relay::{Count, Relay},
+    vote::{Ballot, Verdict},
 };
 use transport::collective::Rehearsal;
 
 use super::{Cost, Scale};
 
-/// Forwarding is uneven, so the cost is the largest of so many ranks.
+/// Forwarding is uneven, so the cost is the largest of so many ranks. The first counts a leg.
 const SAMPLED_RANKS: usize = 4;
+const STEP: Step = Step(1000);
 
 /// The messages of one rank that are not empty, each with the other rank.
 type Messages = Vec<(usize, Vec<u8>)>;
 
 pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
+    vote(scale).map_err(|error| error.to_string())
+}
+
+fn vote(scale: &Scale) -> Result<Cost, Box<dyn Error>> {
     let (engine, mesh) = (scale.engine()?, scale.mesh);
     let (blocks, size) = (engine.layout().blocks(), mesh.ranks() as usize);
     // Each block adds 1 to the square of the norm.
@@ -30,45 +42,82 @@ pub(super) fn measure(scale: &Scale) -> Result<Cost, String> {
         sent.extend(parts.filter(|(_, part)| !part.is_empty()));
         sent.iter().for_each(|(to, part)| received[*to].push(part.clone()));
     }
-    let ballot = |rank: usize, parts: &[Vec<u8>]| {
-        let (place, index) = (mesh.place(rank as u32), mesh.pipeline_of(rank as u32));
-        let speaks = (place.stage, place.tensor) == (0, 0);
-        Ok::<_, Error>(codec::encode(&Ballot {
-            step: Step(1000),
-            norms: norms::merge(parts, blocks)?,
-            part: place.context,
-            losses: Vec::from_iter(speaks.then_some((TreeNode { level: 0, index }, 1.0))),
-            max_loss: 1.0,
-            tokens: 8192,
-            consumed: Vec::from_iter((speaks && place.context == 0).then_some((index, [0; 32]))),
-        }))
+    let (mut ballots, leaves) = (ballots(scale)?, (engine.config().micro_batches(), mesh.context));
+    for (ballot, parts) in ballots.iter_mut().zip(&received) {
+        ballot.norms = norms::merge(parts, blocks)?;
+    }
+    let (mut exchanges, mut counting) = (vec![sent], Duration::ZERO);
+    let cast: Vec<_> = match Relay::new(STEP, leaves, blocks, size) {
+        None => ballots.iter().map(codec::encode).collect(),
+        Some(relay) => {
+            let mut counts = vec![None; size];
+            for (leg, counter) in relay.legs() {
+                let send = |at: usize| relay.message(leg, at, &ballots[at], counts[at].take());
+                let (messages, began) = (Vec::from_iter((0..size).map(send)), Instant::now());
+                counts[counter] = Some(relay.count(&messages)?);
+                // All ranks wait for it.
+                counting += began.elapsed();
+                exchanges.push(messages.into_iter().map(|sent| vec![(counter, sent)]).collect());
+            }
+            counts.into_iter().map(Count::ballot).collect()
+        }
     };
-    let ballots: Result<Vec<_>, _> = (0..size).map(|rank| ballot(rank, &received[rank])).collect();
-    let ballots = ballots.map_err(|error| error.to_string())?;
 
-    let (mut time, mut bytes, mut exchanges) = (Duration::ZERO, 0, 0);
+    let mut cost = Cost::default();
     for rank in (0..size).step_by(size / SAMPLED_RANKS + 1) {
-        let sums = Rehearsal::all_to_all(rank, size, |from| {
-            let mut parts = vec![Vec::new(); sent[from].last().map_or(0, |(to, _)| to + 1)];
-            sent[from].iter().for_each(|(to, part)| parts[*to].clone_from(part));
-            parts
-        });
-        let vote = Rehearsal::all_gather(rank, size, |from| ballots[from].clone());
-        let (own, leaves) = (own(rank), (mesh.degree(), mesh.context));
-        let began = Instant::now();
+        let all_to_all = |sent: &Vec<Messages>| {
+            Rehearsal::all_to_all(rank, size, |from| {
+                let mut parts = vec![Vec::new(); sent[from].last().map_or(0, |(to, _)| to + 1)];
+                sent[from].iter().for_each(|(to, part)| parts[*to].clone_from(part));
+                parts
+            })
+        };
+        let before = Vec::from_iter(exchanges.iter().map(all_to_all));
+        let vote = Rehearsal::all_gather(rank, size, |from| cast[from].clone());
+        let (own, began) = (own(rank), Instant::now());
         std::hint::black_box(norms::scatter(&own, blocks, size));
-        let verdict = ballot(rank, &sums.received)
-            .and_then(|_| Verdict::of(&vote.received, Step(1000), leaves, 1.0, blocks));
-        time = time.max(began.elapsed() + sums.time + vote.time);
-        let verdict = verdict.map_err(|error| error.to_string())?;
+        norms::merge(&before[0].received, blocks)?;
+        let verdict = Verdict::of(&vote.received, STEP, leaves, 1.0, blocks)?;
+        let (time, all) = (began.elapsed() + counting, || before.iter().chain([&vote]));
         let expected = f64::from(blocks).sqrt() * f64::from(verdict.scale(1.0).unwrap_or(0.0));
         if verdict.grad_norm.to_bits() != expected.to_bits() {
-            return Err(format!("the norm is {} instead of {expected}", verdict.grad_norm));
+            return Err(format!("the norm is {} instead of {expected}", verdict.grad_norm).into());
         }
-        bytes = bytes.max((sums.bytes + vote.bytes) as u64);
-        exchanges = exchanges.max((sums.rounds + vote.rounds) as u64);
+        cost.time = cost.time.max(Some(all().fold(time, |time, of| time + of.time)));
+        cost.bytes = cost.bytes.max(Some(all().map(|of| of.bytes as u64).sum()));
+        cost.launches = cost.launches.max(Some(all().map(|of| of.rounds as u64).sum()));
     }
-    Ok(Cost { time: Some(time), bytes: Some(bytes), launches: Some(exchanges), ..Cost::default() })
+    Ok(cost)
+}
+
+/// Each rank's ballot on the micro-batches that it is dealt, without norms.
+fn ballots(scale: &Scale) -> Result<Vec<Ballot>, String> {
+    let (mesh, total) = (scale.mesh, scale.config.cost(scale.mesh)?.micro_batches);
+    let (teams, rounds, shares) =
+        (scale.teams(), scale.rounds()?, Shares::even(total, mesh.degree()));
+    let ballot = |rank| {
+        let place = mesh.place(rank);
+        let nodes = if (place.stage, place.tensor) != (mesh.stages - 1, 0) {
+            Vec::new()
+        } else if scale.config.sharding().cuts_gradients() {
+            let share = |wave| teams.share(wave, place.shard as usize, mesh.shards as usize);
+            let own = rounds[place.replica as usize].iter().flatten().flat_map(share);
+            own.map(|index| TreeNode { level: 0, index }).collect()
+        } else {
+            cover(shares.of(mesh.pipeline_of(rank) as usize), total)
+        };
+        let read = nodes.iter().filter(|_| place.context == 0).flat_map(|node| node.range(total));
+        Ballot {
+            step: STEP,
+            norms: Vec::new(),
+            part: place.context,
+            losses: nodes.iter().map(|node| (*node, 1.0)).collect(),
+            max_loss: 1.0,
+            tokens: 8192,
+            consumed: read.map(|index| (index, [0; 32])).collect(),
+        }
+    };
+    Ok((0..mesh.ranks()).map(ballot).collect())
 }
 
 #[cfg(test)]
@@ -76,14 +125,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_brings_a_rank_at_most_256_kb_at_1024_ranks() {
-        for (ranks, tensor, most) in
-            [(64, 1, 64_000), (1024, 1, 256_000), (1024, 8, 256_000), (4096, 8, 400_000)]
-        {
-            let keys = [format!("--parallelism.tensor_parallel_degree={tensor}")];
-            let cost = measure(&Scale::new(ranks, &keys).expect("a job")).expect("a verdict");
+    fn a_vote_brings_a_rank_at_most_600_kb() {
+        for (ranks, key, most, collectives) in [
+            (64, "training.global_batch_size=-1", 64_000, 2),
+            (1024, "training.global_batch_size=-1", 256_000, 2),
+            (1024, "parallelism.tensor_parallel_degree=8", 300_000, 2),
+            (4096, "parallelism.fsdp_max_micro_batches=1", 600_000, 18),
+        ] {
+            let cost = measure(&Scale::new(ranks, &[format!("--{key}")]).unwrap()).unwrap();
             assert!(cost.bytes.is_some_and(|bytes| bytes <= most), "{ranks} ranks: {cost:?}");
-            assert_eq!(cost.launches, Some(2 * u64::from(ranks.ilog2() + 1)));
+            assert_eq!(cost.launches, Some(collectives * u64::from(ranks.ilog2() + 1)));
         }
     }
 }

@@ -1,0 +1,43 @@
+//! Names the keys that a benchmark is given and does not use.
+
+use std::sync::{Mutex, PoisonError};
+
+use config::Resolved;
+
+/// The keys that a benchmark uses, as lists of prefixes. The last prefix that fits a key decides,
+/// and one behind a `!` excludes it.
+pub(super) type Uses = &'static [&'static str];
+
+/// What reaches an engine that steps without agents, on a prepared dataset.
+pub(super) const ENGINE: &str = "model. lora. !lora.merge quantize. optimizer. lr_scheduler. \
+    sft.enable activation_checkpoint. parallelism. !parallelism.fsdp_max_micro_batches training. \
+    !training.dataset_ training.dataset_path !training.max_ training.max_norm !training.epochs \
+    !training.skip_batches elastic.reduction elastic.compute_threads";
+
+/// The keys that were set, but are not among `uses`.
+pub(super) fn unused(resolved: &Resolved, uses: Uses) -> Vec<&str> {
+    let is_unused = |key: &&str| {
+        let mut prefixes = uses.iter().flat_map(|list| list.split(' '));
+        let last = prefixes.rfind(|prefix| key.starts_with(prefix.trim_start_matches('!')));
+        last.is_none_or(|prefix| prefix.starts_with('!'))
+    };
+    resolved.origins.keys().map(String::as_str).filter(is_unused).collect()
+}
+
+/// Prints the configuration's own notes and the `unused` keys, each once for all variants.
+pub(super) fn note(resolved: &Resolved, mut unused: Vec<&str>) {
+    static SAID: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut said = SAID.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut is_new = |text: &str| {
+        let is_new = said.iter().all(|before| before != text);
+        said.push(text.to_owned());
+        is_new
+    };
+    for note in resolved.notes.iter().filter(|note| is_new(note)) {
+        eprintln!("elastic: note: {note}");
+    }
+    unused.retain(|key| is_new(key));
+    if !unused.is_empty() {
+        eprintln!("elastic: note: this benchmark does not use {}", unused.join(", "));
+    }
+}
