@@ -181,7 +181,7 @@ fn complete(
         || run.advertise.is_some()
         || run.node_id.is_some()
         || run.tensor_port.is_some();
-    if run.standalone.is_none() && !has_peers && launch::slurm::step()?.is_none() {
+    if run.standalone.is_none() && !has_peers && !launch::scheduler::is_one_of_many()? {
         run.standalone = Some(1);
     }
     Ok(())

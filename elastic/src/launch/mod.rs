@@ -1,7 +1,8 @@
 //! Starting nodes: several on this machine ([`standalone`]), or one on each of
-//! Slurm's.
+//! a [`scheduler`]'s.
 
 pub(crate) mod gpus;
+pub(crate) mod scheduler;
 pub(crate) mod slurm;
 mod standalone;
 mod voices;

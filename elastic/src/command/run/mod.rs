@@ -55,7 +55,7 @@ use crate::{
     cli::RunArgs,
     console,
     exit::Exit,
-    launch::{self, STANDALONE, STANDALONE_CUDA},
+    launch::{self, STANDALONE, STANDALONE_CUDA, scheduler},
 };
 
 /// Runs this node, or a group of nodes.
@@ -442,6 +442,8 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
     args.join.iter().try_for_each(|text| named(text, "--join"))?;
     let discovery = args.host_discovery_script.clone();
     let discovery = discovery.map(|path| Script { path, port: DEFAULT_PORT });
+    let port = if listen.port() == 0 { DEFAULT_PORT } else { listen.port() };
+    let mut is_first = None;
     let join = match (&discovery, slurm) {
         (Some(script), _) => {
             let hosts = script.ask()?;
@@ -452,11 +454,15 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
             }
             hosts.into_iter().map(|host| host.address).collect()
         }
-        (None, Some(step)) => {
-            let port = if listen.port() == 0 { DEFAULT_PORT } else { listen.port() };
-            step.nodes.iter().map(|node| format!("{node}:{port}")).collect()
+        (None, Some(step)) => step.nodes.iter().map(|node| format!("{node}:{port}")).collect(),
+        (None, None) if told => args.join.clone(),
+        (None, None) => {
+            let is_member = !args.fresh && scheduler::is_member(&node_folder(&config, &node));
+            let has_token = args.token.is_some();
+            let peers = scheduler::Node { resolved, port, has_token, is_member }.peers()?;
+            is_first = peers.is_first;
+            peers.join
         }
-        (None, None) => args.join.clone(),
     };
     if join.is_empty() && discovery.is_some() {
         return Err(
@@ -465,7 +471,9 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<Options, String> {
                 .into(),
         );
     }
-    let founds = join.first().is_none_or(|first| names_this_node(first, listen, advertise));
+    let founds = join
+        .first()
+        .is_none_or(|first| is_first.unwrap_or_else(|| names_this_node(first, listen, advertise)));
     // Of a group on this machine, its launcher looked.
     if founds && std::env::var_os(STANDALONE).is_none() {
         config.check_start(config.elastic.min_nodes, 1)?;
