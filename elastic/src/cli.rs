@@ -31,7 +31,7 @@ Start here:
 #[derive(Debug, Parser)]
 #[command(
     name = "elastic",
-    version,
+    version = crate::version::text(),
     long_about = "Fault-tolerant, elastic pretraining.\n\nRun the same command on every node. \
          When a node dies, hangs, is preempted or joins, training continues with the same global \
          batch. By default the result is bit-identical to that of an uninterrupted run.",
@@ -210,7 +210,7 @@ pub struct RunArgs {
     pub standalone: Option<u32>,
 
     /// Addresses of the job's nodes; the first one creates the job. Without this flag, this node
-    /// creates the job, or takes the node list from Slurm when run by srun.
+    /// creates the job, or takes the addresses from Slurm, Kubeflow or SkyPilot.
     #[arg(
         long,
         value_name = "HOST:PORT,…",

@@ -11,6 +11,8 @@ pub mod config;
 pub mod dataset;
 mod http;
 mod launch;
+#[doc(hidden)]
+pub mod version;
 
 use common::console;
 #[doc(hidden)]

@@ -239,6 +239,7 @@ impl<'a> Doctor<'a> {
         });
         let mut details = json!({
             "version": env!("CARGO_PKG_VERSION"),
+            "commit": crate::version::COMMIT.get(),
             "kernel": rustix::system::uname().release().to_string_lossy(),
             "driver": fs::read_to_string("/proc/driver/nvidia/version").ok(),
             "host_memory": machine::memory(),
@@ -272,6 +273,8 @@ impl<'a> Doctor<'a> {
             ("--dump-folder", Some(dump.display().to_string())),
             ("--checkpoint.folder", Some(checkpoints.display().to_string())),
             ("--min-nodes", Some(min_nodes.to_string())),
+            // Testing one node of a scheduler's many is no mistake.
+            ("--max-nodes", (self.config.elastic.min_nodes == 1).then(|| "1".into())),
             ("--nproc-per-node", Some(self.config.elastic.nproc_per_node.to_string())),
             ("--standalone", flags.standalone.map(|nodes| nodes.to_string())),
             ("--node-id", networked.then(|| self.node.to_string())),
