@@ -1,5 +1,5 @@
-# Trains on four pods that share only a bucket. Needs Kubernetes 1.33. Set the image (built with
-# CUDA=1), the URLs and the region, then:
+# Trains on four pods that share only a bucket. Needs Kubernetes 1.33. Set the image,
+# the URLs and the region, then:
 #   kubectl create secret generic elastic --from-literal=ELASTIC_TOKEN="$(openssl rand -hex 20)"
 #   kubectl create configmap elastic --from-file=job.toml
 #   kubectl apply -f examples/kubernetes.yaml
@@ -56,6 +56,7 @@ spec:
             - --dump-folder=/outputs
             - --checkpoint.folder=s3://my-bucket/my-run
             - --training.dataset_path=s3://my-bucket/my-data
+            # On spot machines, the cluster must drain a node on the cloud's notice, as Karpenter can.
             - --elastic.preemption_notice=file:/outputs/notice
           # Kubernetes also deletes pods without DisruptionTarget, as when it suspends the Job. After
           # this notice they exit with 75, and not with the 130 of `elastic stop`.

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Runs examples/kubernetes.yaml on a real kube-apiserver and kube-controller-manager on loopback.
+# Of a JobSet, it runs the Job.
 # No pod runs: the test takes the kubelet's part, and sets each pod's result.
 #
 #   test_kubernetes.sh [MANIFEST [SCENARIO...]]
@@ -121,6 +122,14 @@ scenario=default
 limit=300 await ctl get namespace default
 "$manager" --kubeconfig=kubeconfig --controllers=job,serviceaccount --leader-elect=false \
     --secure-port=0 >manager.log 2>&1 &
+
+if grep -qx 'kind: JobSet' "$example"; then
+    ctl patch --local -f "$example" -o yaml --type=json --patch '
+      - { op: copy, from: /spec/replicatedJobs/0/template/spec, path: /spec }
+      - { op: replace, path: /apiVersion, value: batch/v1 }
+      - { op: replace, path: /kind, value: Job }' >job.yaml
+    example=job.yaml
+fi
 
 scenarios=("${@:2}")
 [ $# -gt 1 ] || scenarios=(preemptions all-preempted unfit-or-crashed finished bad-configuration cannot-run stopped)
