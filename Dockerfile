@@ -1,23 +1,29 @@
-# docker build --tag elastic .                      for CPUs
-# docker build --tag elastic --build-arg CUDA=1 .   for GPUs; the host supplies only the driver
+# One image for CPUs and GPUs; the host supplies only the driver.
+#   docker build --tag elastic --build-arg ELASTIC_COMMIT="$(scripts/commit.sh)" .
+# Add what your script imports with --build-arg PACKAGES="transformers trl".
 FROM rust:1.95-bookworm AS build
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends python3-pip python3-venv \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-ARG CUDA=
-# The worker looks for libtorch where the build found it.
-RUN make programs DEPS=/opt/elastic CUDA=$CUDA && rm -rf /opt/elastic/downloads
+ARG ELASTIC_COMMIT=
+RUN make wheel
 
 FROM debian:bookworm-slim
-# Without libibverbs and its drivers, NCCL falls back to TCP.
+# Without libibverbs and its drivers, NCCL falls back to TCP. For torch.compile and Triton kernels,
+# add g++ and python3-dev.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates ibverbs-providers libibverbs1 tini \
+    && apt-get install --yes --no-install-recommends \
+        ca-certificates ibverbs-providers libibverbs1 python3-venv tini \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --create-home --uid 1000 elastic
-COPY --from=build /opt/elastic /opt/elastic
-COPY --from=build /src/target/release/elastic /src/target/release/elastic-worker /usr/local/bin/
+COPY --from=build /src/dist /opt/dist
+ARG PACKAGES=
+RUN python3 -m venv /opt/elastic \
+    && /opt/elastic/bin/pip install --no-cache-dir "$(echo /opt/dist/*.whl)[engine]" $PACKAGES \
+    && ln -s /opt/elastic/bin/elastic /usr/local/bin/
+ENV PATH=/opt/elastic/bin:$PATH
 ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
 USER 1000
 WORKDIR /home/elastic

@@ -21,6 +21,7 @@ export DEPS VENV TEXT
 export LIBTORCH ?= $(deps)/libtorch/torch
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 export ELASTIC_TEST_PYTHON ?= $(abspath $(VENV))/bin/python
+export ELASTIC_COMMIT := $(shell scripts/commit.sh)
 
 elastic := $(CARGO_TARGET_DIR)/release/elastic
 slice = $(if $(SLICE),--slice $(SLICE))
@@ -55,7 +56,7 @@ help:
 	@echo "make chaos-campaign   inject over 1,000 faults into a tiny job"
 	@echo "make setup   fetch libtorch and a text into $(DEPS), once (LIBTORCH, TEXT: bring your own)"
 	@echo "make build   build elastic and elastic-worker"
-	@echo "make wheel   build the Python package elastic-train into dist (PYTHON: the interpreter)"
+	@echo "make wheel   build the manylinux wheel of elastic-train into dist (PYTHON: the interpreter)"
 	@echo "make test    run the tests (installs nextest and the PyTorch environment, 4.8 GB)"
 	@echo "make quick [BASE=commit]   the tests near what changed, 20 simulated worlds and one job"
 	@echo "make check P=crate [T=name]   run the tests of one crate, or those that match a name"
@@ -65,7 +66,8 @@ help:
 	@echo "make bench-gpu   estimate the speed of Llama 8B on H100s, without a GPU"
 	@echo "make test-object-store   run the tests of buckets against moto and MinIO on this machine"
 	@echo "make test-slurm   run the Slurm example on a real Slurm on this machine (needs root)"
-	@echo "make test-kubernetes   run the Kubernetes example on a real Job controller"
+	@echo "make test-kubernetes   run the Kubernetes examples on a real Job controller"
+	@echo "make test-image   build the wheel, and run the image's steps in a chroot (needs root)"
 	@echo "make worlds  live through simulated jobs with the seeds $(WORLDS), for nights"
 	@echo "make broken-rules   break rules in a copy, and see that simulated jobs notice"
 	@echo "make fuzz    search for bytes that break the checkpoint reader, $(FUZZ_SECONDS) s for each target"
@@ -86,7 +88,7 @@ programs: setup
 	cargo build --release --bin elastic --bin elastic-worker
 
 wheel: setup
-	$(or $(PYTHON),python3) -m pip wheel --verbose --no-deps --wheel-dir dist .
+	@scripts/wheel.sh
 
 # The order of the texts must not depend on the language of the machine.
 data: export LC_ALL := C
@@ -143,13 +145,17 @@ venv:
 test-object-store: setup
 	@scripts/test.sh --minio s3 bucket
 
-.PHONY: test-slurm test-kubernetes
+.PHONY: test-slurm test-kubernetes test-image
 test-slurm: setup
 	cargo build --workspace --bins
 	@scripts/test_slurm.sh $(CARGO_TARGET_DIR)/debug
 
 test-kubernetes:
 	@scripts/test_kubernetes.sh
+	@scripts/test_kubernetes.sh examples/jobset.yaml
+
+test-image: wheel venv
+	@scripts/test_image.sh $(or $(DIST),dist)
 
 worlds: setup
 	ELASTIC_WORLDS=$(WORLDS) cargo test -p workspace-features -p chaos-tests --test worlds -- \

@@ -4,7 +4,7 @@
 #   for n in 1 2 3 4; do
 #       sky jobs launch -dy -n elastic-$n --secret ELASTIC_TOKEN examples/skypilot.yaml
 #   done
-# Set the image (built with CUDA=1) and the URLs first. The nodes must reach each other, so they need
+# Set the image and the URLs first. The nodes must reach each other, so they need
 # one region and one security group. With --num-nodes 4, a single job resumes from the bucket after a
 # preemption.
 name: elastic

@@ -64,6 +64,7 @@ SECONDS: dict[str, float] = {
     "real_trackers": 170,
     "within_5_percent": 170,
     "campaign_link_1": 90,
+    "test_campaign_the_wheel": 150,
     # These install 5 GB or build the whole workspace again, so no slice has them.
     "on_another_torch": math.inf,
     "test_campaign_an_installation": math.inf,

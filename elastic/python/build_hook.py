@@ -2,6 +2,7 @@
 
 ELASTIC_CARGO_PROFILE selects the cargo profile. LIBTORCH defaults to the installed torch if that
 is 2.11. Otherwise pip fetches 2.11 for the build alone, and leaves the installed one as it is.
+ELASTIC_PREBUILT names a folder of cargo's outputs to package instead.
 """
 
 import json
@@ -55,9 +56,13 @@ def libtorch() -> str | None:
 
 def build() -> dict[str, str]:
     """Returns the paths of cargo's outputs by file name."""
+    if folder := os.environ.get("ELASTIC_PREBUILT"):
+        return {name: os.path.join(folder, name) for name in ARTIFACTS}
     if not shutil.which("cargo"):
         sys.exit("building elastic-train needs Rust: install it from https://rustup.rs")
     os.environ["LIBTORCH"] = libtorch() or sys.exit("install torch 2.11, or set LIBTORCH")
+    commit = subprocess.check_output(["sh", "scripts/commit.sh"], text=True)
+    os.environ["ELASTIC_COMMIT"] = commit.strip()
     profile = "--profile=" + os.environ.get("ELASTIC_CARGO_PROFILE", "release")
     command = ["cargo", "build", "--locked", "--message-format=json-render-diagnostics"]
     packages = [f"--package={name}" for name in ("elastic", "worker", "python")]
@@ -67,7 +72,7 @@ def build() -> dict[str, str]:
 
 class Hook(BuildHookInterface):  # type: ignore[misc]
     def dependencies(self) -> list[str]:
-        return [] if libtorch() else ["torch==2.11.*"]
+        return [] if os.environ.get("ELASTIC_PREBUILT") or libtorch() else ["torch==2.11.*"]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version == "editable":
@@ -77,7 +82,10 @@ class Hook(BuildHookInterface):  # type: ignore[misc]
         package = Path(self.staging.name)
         (package / "bin").mkdir()
         for name, place in ARTIFACTS.items():
-            subprocess.run(["strip", "-o", package / place, built[name]], check=True)
+            # The stacks of hangs and crashes need the symbols.
+            subprocess.run(["strip", "-g", "-o", package / place, built[name]], check=True)
+            # It names a folder of the build, which anyone may own on another machine.
+            subprocess.run(["patchelf", "--remove-rpath", package / place], check=True)
         (package / "bin/elastic-worker").write_text(WORKER)
         (package / "bin/elastic-worker").chmod(0o755)
         build_data["force_include"][str(package)] = "_elastic"

@@ -1,7 +1,8 @@
-"""The wheel, `elastic init` and `elastic doctor`."""
+"""The wheel, the schedulers' variables, `elastic init` and `elastic doctor`."""
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -10,7 +11,18 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from harness import ELASTIC, EXAMPLES, PATIENT, ROOT, Process, chaos, free_port, run, weights
+from harness import (
+    ELASTIC,
+    EXAMPLES,
+    PATIENT,
+    PROGRAMS,
+    ROOT,
+    Process,
+    chaos,
+    free_port,
+    run,
+    weights,
+)
 
 
 def test_init_writes_a_job_that_trains_and_overwrites_nothing() -> None:
@@ -31,6 +43,60 @@ def test_doctor_names_each_problem() -> None:
         lines = Process(ELASTIC, "doctor", listen, *keys).finish(1).splitlines()
     failed = [line.split()[1] for line in lines if line.startswith("FAIL")]
     assert failed == ["libtorch", "GPUs", "ports", "checkpoints"]
+
+
+def test_the_commit_is_known_with_and_without_git() -> None:
+    def shell(line: str) -> str:
+        return subprocess.check_output(line, shell=True, text=True).strip()
+
+    Path("scripts").mkdir()
+    for name in ("scripts/commit.sh", ".gitattributes"):
+        shutil.copy(ROOT / name, name)
+    assert shell("ELASTIC_COMMIT= scripts/commit.sh") == ""
+    assert shell("ELASTIC_COMMIT=abc scripts/commit.sh") == "abc"
+    shell("git init -q && git add . && git -c user.name=a -c user.email=a@b commit -m a")
+    commit = shell("git rev-parse HEAD")[:12]
+    assert shell("scripts/commit.sh") == commit
+    assert shell("git archive --prefix=copy/ HEAD | tar x && copy/scripts/commit.sh") == commit
+    assert shell("rm .gitattributes && scripts/commit.sh") == f"{commit}-dirty"
+    built = os.environ.get("ELASTIC_COMMIT") or r"\S+"
+    assert re.search(rf" \(commit {built}\)$", Process(ELASTIC, "--version").finish())
+
+
+def kubeflow(elastic: Path, nodes: int, *arguments: str) -> list[Process]:
+    """Starts nodes with the variables of a TrainJob."""
+    port = free_port()
+    env = {"PET_NNODES": str(nodes), "PET_MASTER_ADDR": "127.0.0.1", "PET_MASTER_PORT": str(port)}
+    return [
+        Process(
+            *(elastic, "run", PATIENT, "--token=a-secret-of-the-cluster", *arguments),
+            *(f"--node-id=n{rank}", f"--listen=127.0.0.{rank + 1}:{port}"),
+            PET_NODE_RANK=str(rank),
+            **env,
+        )
+        for rank in range(nodes)
+    ]
+
+
+def test_one_of_many_nodes_joins_or_refuses() -> None:
+    Process(ELASTIC, "init").finish()
+    job = ["job.toml", "--training.steps=2"]
+    for node in kubeflow(ELASTIC, 2, *job):
+        assert "PET_NNODES = 2" in node.finish(2)
+    output = "".join(node.finish() for node in kubeflow(ELASTIC, 2, *job, "--min-nodes=2"))
+    assert set(re.findall(r"mesh dp(\d)", output)) == {"2"}
+    alone = [ELASTIC, "run", *job, PATIENT, "--dump-folder=alone", "--listen=127.0.0.1:0"]
+    assert weights(Process(*alone, "--nodes=1", PMI_SIZE="2").finish()) == weights(output)
+    assert "stored job" in Process(*alone, PMI_SIZE="2").finish()
+
+
+def test_campaign_local_commands_ignore_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PET_NNODES", "8")
+    Process(ELASTIC, "init").finish()
+    assert "finished: step 2" in run(2, "job.toml", "--training.steps=2").finish()
+    chaos("job.toml", "--training.steps=40")
+    flags = ["--cluster", "--min-nodes=1", f"--listen=127.0.0.1:{free_port()}", PATIENT]
+    assert "ok   digests" in Process(ELASTIC, "doctor", *flags).finish()
 
 
 def command_of(python: Path | str) -> Path:
@@ -127,6 +193,39 @@ def train_the_starter_jobs(programs: Path) -> None:
     for file in ("job.toml", "train.py"):
         check_the_worker_uses_this_torch(elastic, file)
         _, output = chaos("--duration=1h", file, elastic=elastic)
+    assert weights(output) == weights(Process(programs / "python", "train.py").finish())
+
+
+def test_campaign_the_wheel_trains_through_a_kill_without_a_compiler(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """It packages the programs under test."""
+    for name in ("PYTHONPATH", "ELASTIC_PYTHON", "LD_LIBRARY_PATH"):
+        monkeypatch.delenv(name, raising=False)
+    Process(ROOT / "scripts/wheel.sh", DIST=str(tmp_path), ELASTIC_PREBUILT=str(PROGRAMS)).finish()
+    [wheel] = tmp_path.glob("*-abi3-manylinux_*.whl")
+    programs = new_environment()
+    Process(programs / "pip", "install", "--no-index", wheel, PATH=str(programs)).finish()
+    [worker] = Path("venv/lib").rglob("elastic-worker.bin")
+    headers = Process("readelf", "--dynamic", "--sections", worker).finish()
+    assert ".symtab" in headers and "PATH)" not in headers
+
+    monkeypatch.setenv("PATH", str(programs))
+    elastic = programs / "elastic"
+    assert "finished: step 1" in start_engine(elastic).finish()
+    shutil.rmtree("outputs")
+    # Steps are slow until the kill, so that all three nodes take part however late they start.
+    script = Path("train.py").read_text()
+    wait = "after_update=lambda _: time.sleep(0 if Path('killed').exists() else 2), steps=100,"
+    Path("train.py").write_text("import time\n" + script.replace("steps=500,", wait))
+    first, *others = nodes = kubeflow(
+        elastic, 3, "train.py", "--min-nodes=2", "--metrics.log_freq=1"
+    )
+    first.until(lambda: any("mesh dp3" in node.output() for node in nodes))
+    first.kill()
+    Path("killed").touch()
+    output = "".join(node.finish() for node in others)
+    assert re.search(r"step +100/100 .* mesh dp2", output), output
     assert weights(output) == weights(Process(programs / "python", "train.py").finish())
 
 
