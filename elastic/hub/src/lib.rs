@@ -9,6 +9,7 @@ pub mod merged;
 pub mod peft;
 mod retry;
 pub mod tokenizer;
+pub mod torchtitan;
 pub mod weights;
 pub mod yaml;
 

@@ -41,7 +41,7 @@ pub fn to_dcp_with(
     let mut report = Report::of(&tensors);
     let (ranks, mut shards) = (ranks.max(1), Vec::new());
     let parts = |rank: u32| {
-        let of = move |tensor: &Tensor| part(&tensor.shape, rank.into(), ranks.into());
+        let of = move |tensor: &Tensor| part(tensor, rank.into(), ranks.into());
         tensors.iter().filter_map(move |tensor| Some((tensor, of(tensor)?)))
     };
     Pieces::of(source, (0..ranks).flat_map(parts), (report.bytes, progress), |pieces| {
@@ -91,10 +91,12 @@ fn objects(
 }
 
 /// The rows of a rank, if there are any; rank 0 has what cannot be cut.
-fn part(shape: &[u64], rank: u64, ranks: u64) -> Option<Region> {
+fn part(Tensor { fqn, shape, .. }: &Tensor, rank: u64, ranks: u64) -> Option<Region> {
     let whole = Region::whole(shape);
     if shape.is_empty() || whole.is_empty() {
         return (rank == 0).then_some(whole);
     }
-    Some(whole.shard(0, rank, ranks)).filter(|part| !part.is_empty())
+    // torchtitan 0.4.0 stacks two matrices, and each of its ranks reads whole shards.
+    let dim = usize::from(fqn.contains(".w13.weight") && shape.len() == 3);
+    Some(whole.shard(dim, rank, ranks)).filter(|part| !part.is_empty())
 }
