@@ -112,7 +112,7 @@ pub enum Command {
 /// Arguments of `elastic plan`.
 #[derive(Clone, Debug, Args)]
 pub struct PlanArgs {
-    /// TOML configuration file. Without one, every key has its default. For a torchtitan file,
+    /// TOML configuration file. Without one, every key has its default. For a torchtitan 0.2.2 file,
     /// use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
@@ -152,7 +152,7 @@ pub struct PlanArgs {
 )]
 pub struct RunArgs {
     /// TOML configuration file, or a Python script that calls elastic.fit (its arguments follow
-    /// `--`). Without one, every key has its default. For a torchtitan file,
+    /// `--`). Without one, every key has its default. For a torchtitan 0.2.2 file,
     /// use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
@@ -345,10 +345,11 @@ pub struct Target {
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
 pub enum ConfigCommand {
-    /// Print an Accelerate or LitGPT configuration as TOML, and list what was not carried over.
+    /// Print an Accelerate or LitGPT file or a torchtitan 0.4.0 recipe as TOML, and list what was
+    /// not carried over.
     #[command(after_help = "Example:\n  elastic config import default_config.yaml > job.toml")]
     Import {
-        /// The YAML file.
+        /// The YAML file, or a recipe to evaluate as MODULE:FUNCTION or FILE.py:FUNCTION.
         file: PathBuf,
     },
 }

@@ -21,7 +21,7 @@ const DEFAULTS: [(&str, &str); 6] = [
 ];
 
 /// Schedules that are not implemented, and the nearest one. All give the same results.
-const SCHEDULES: [(&str, &str); 4] = [
+pub(super) const SCHEDULES: [(&str, &str); 4] = [
     ("LoopedBFS", "Interleaved1F1B"),
     ("InterleavedZeroBubble", "ZeroBubble"),
     ("ZBVZeroBubble", "ZeroBubble"),

@@ -241,6 +241,7 @@ fn foreign_flag(error: &clap::Error) -> Option<String> {
         }
         "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
         "--main-process-ip" | "--main-process-port" => "use --join HOST:PORT",
+        "--module" => ::config::import::RECIPE_ADVICE,
         "--machine-rank" => "ranks are assigned automatically",
         _ => return None,
     };

@@ -1,5 +1,5 @@
-//! Converts the YAML configuration of Accelerate or LitGPT to TOML. A converter takes the keys
-//! that it understands; all that remain are reported.
+//! Converts the YAML configuration of Accelerate or LitGPT, or a torchtitan recipe, to TOML. A
+//! converter takes the keys that it understands; all that remain are reported.
 
 mod accelerate;
 mod finetune;
@@ -7,6 +7,7 @@ mod flags;
 mod litgpt;
 mod litgpt_models;
 mod pretrain;
+mod recipe;
 mod yaml;
 
 use std::{
@@ -15,11 +16,22 @@ use std::{
     path::Path,
 };
 
-pub use self::{finetune::finetune_keys, litgpt_models::litgpt_names, pretrain::pretrain_keys};
+pub use self::{
+    finetune::finetune_keys, litgpt_models::litgpt_names, pretrain::pretrain_keys,
+    recipe::RECIPE_ADVICE,
+};
 use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
 
 /// The TOML text, and one line for each setting that was not carried over.
 pub fn import(file: &Path) -> Result<(String, Vec<String>), String> {
+    let name = file.to_string_lossy();
+    let recipe = name.rsplit_once(':').filter(|it| !file.exists() && !it.1.contains(['.', '/']));
+    if let Some((module, function)) = recipe {
+        return recipe::convert(module, function).map_err(|why| format!("{name}: {why}"));
+    }
+    if name.starts_with("torchtitan_recipes.") || file.extension().is_some_and(|end| end == "py") {
+        return Err(format!("{name} names no function: {RECIPE_ADVICE}"));
+    }
     let text = source::text(file).map_err(|error| error.to_string())?;
     convert(&text).map_err(|why| format!("{}: {why}", file.display()))
 }
@@ -41,8 +53,8 @@ fn convert(text: &str) -> Result<(String, Vec<String>), String> {
         "LitGPT"
     } else {
         return Err("this is not a YAML configuration of Accelerate (with distributed_type) or \
-                    LitGPT (with a train section); a torchtitan file needs no import, pass it as \
-                    --job.config_file"
+                    LitGPT (with a train section); a torchtitan 0.2.2 file needs no import, pass it \
+                    as --job.config_file"
             .into());
     };
     import.skip_rest();

@@ -1,0 +1,48 @@
+//! A recipe of torchtitan 0.4.0. It is Python, so the installed torchtitan evaluates it.
+
+use std::{
+    collections::BTreeMap,
+    process::{Command, Stdio},
+};
+
+use job::model::Family;
+
+use super::Import;
+use crate::{python, torchtitan_file::SCHEDULES};
+
+/// What to do with a recipe that was given as something else.
+pub const RECIPE_ADVICE: &str = "convert a recipe of torchtitan 0.4.0 with `elastic config import \
+                                 MODULE:FUNCTION` or `FILE.py:FUNCTION`";
+
+/// Our keys and the settings without one, or why there are none.
+type Answer = Result<(BTreeMap<String, String>, Vec<String>), String>;
+
+pub(super) fn convert(module: &str, function: &str) -> Result<(String, Vec<String>), String> {
+    let (python, script) = (python(), include_str!("recipe.py"));
+    let output = Command::new(&python)
+        .args(["-c", script, module, function])
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(|why| format!("cannot start {}: {why}: set ELASTIC_PYTHON", python.display()))?;
+    let (keys, skipped) = serde_json::from_slice::<Answer>(&output.stdout)
+        .map_err(|_| format!("Python could not evaluate the recipe ({})", output.status))??;
+    let mut import = Import { skipped, ..Import::default() };
+    for (key, value) in &keys {
+        let schedule = SCHEDULES.iter().find(|it| key.ends_with("_schedule") && it.0 == value);
+        import.set(key, schedule.map_or(value.as_str(), |it| it.1))?;
+    }
+    if let Some(flavor) = flavor(&import) {
+        import.set("model.flavor", flavor)?;
+    }
+    Ok((import.toml("torchtitan 0.4.0"), import.skipped))
+}
+
+/// It only names the model in logs, because the recipe sets every size.
+fn flavor(import: &Import) -> Option<&'static str> {
+    let family = Family::named(&import.get::<String>("model.name")?).ok()?;
+    let sizes = ["model.dim", "model.n_layers"].map(|key| Some(import.get::<u32>(key)? as usize));
+    family.flavors.iter().copied().find(|flavor| {
+        job::model::find(family.name, flavor)
+            .is_ok_and(|it| [it.dim, it.n_layers].map(Some) == sizes)
+    })
+}
