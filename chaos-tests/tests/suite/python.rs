@@ -25,6 +25,11 @@ fn fit() {
 }
 
 #[test]
+fn torchtitan() {
+    pytest(&["test_torchtitan.py"]);
+}
+
+#[test]
 fn trainer() {
     pytest(&["test_hf.py", "test_hf_differential.py"]);
 }

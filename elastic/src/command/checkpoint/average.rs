@@ -6,13 +6,14 @@ use clap::Args;
 use dcp::convert::{Progress, Report, Source, Tensor, average, cast, to_dcp_with};
 use job::model::Moe;
 
-use super::{Error, Selected, convert::dtype, found, hugging_face::Model, is_checkpoint, is_model};
+use super::{
+    Error, FILE_BYTES, Selected, convert::dtype, found, hugging_face::Model, is_checkpoint,
+    is_model,
+};
 use crate::cli::ExportDtype;
 
 /// Each holds its index in memory, and up to 256 files open.
 const MAX_SOURCES: usize = 64;
-/// The size of the files of the result.
-const FILE_BYTES: u64 = 5_000_000_000;
 
 /// Arguments of `elastic ckpt average`.
 #[derive(Debug, Args)]

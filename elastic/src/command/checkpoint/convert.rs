@@ -16,7 +16,7 @@ use crate::exit::Exit;
 
 use super::bar::Bar;
 use super::hugging_face::{from_hf, to_hf, to_litgpt};
-use super::{AddedCommand, Error, average, is_checkpoint, newest};
+use super::{AddedCommand, Error, average, is_checkpoint, newest, torchtitan};
 
 /// What safetensors hold.
 const TENSORS: &str = "tensors";
@@ -68,6 +68,9 @@ pub(super) fn run_added(command: &AddedCommand) -> Result<(), Error> {
         }
         AddedCommand::ToLitgpt(args) => {
             converted(&args.target, TENSORS, |progress| to_litgpt(args, progress))
+        }
+        AddedCommand::ToTorchtitan(args) => {
+            converted(&args.target, VALUES, |progress| torchtitan::run(args, progress))
         }
     }
 }

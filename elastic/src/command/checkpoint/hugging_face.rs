@@ -11,14 +11,15 @@ use hub::{
     assets::{self, Assets},
     litgpt,
     tokenizer::SPECIAL_FILE,
+    torchtitan,
     weights::{self, Names},
 };
 use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
 
 use super::{
-    Error,
+    Error, Selected,
     convert::{chosen, dtype, opened},
-    whole,
+    is_model, whole,
 };
 use crate::{
     cli::{ExportDtype, FromHfArgs, HfModel, ToHfArgs},
@@ -59,6 +60,15 @@ impl Model {
         files
     }
 
+    /// Its architecture, also if transformers has no equal of it.
+    pub(super) fn names(&self, given: &HfModel) -> Result<Names, Error> {
+        if let Some(model) = self.job.as_ref().and_then(|job| job.description().ok()) {
+            return names(&model.shape, given);
+        }
+        let mut files = with_given_assets(self.files.clone(), given)?;
+        names(&shape(given, &mut files, &self.path)?, given)
+    }
+
     /// Makes `files` describe the job's model, if there is a job with a built-in one.
     fn describe(
         &self,
@@ -86,11 +96,16 @@ impl Model {
             None => shape(given, &mut files, &self.path)?,
         };
         let names = names(&shape, given)?;
-        let has_biases = self.weights.tensors().iter().any(|it| Moe::is_balance_bias(&it.fqn));
+        let stored = Selected { source: &*self.weights, keep: &is_model };
+        let model: &dyn Source = match torchtitan::is_fused(&stored) {
+            true => &torchtitan::split(&stored, &names).map_err(about(&self.path))?,
+            false => &stored,
+        };
+        let has_biases = model.tensors().iter().any(|it| Moe::is_balance_bias(&it.fqn));
         if let Some(warning) = weights::lost_bias_warning(names.family).filter(|_| has_biases) {
             console::err(&format!("elastic: note: {warning}"));
         }
-        with_hf_names(&names, &*self.weights, export_dtype, |weights| write(weights, files))
+        with_hf_names(&names, model, export_dtype, |weights| write(weights, files))
     }
 }
 
@@ -269,6 +284,6 @@ fn names(shape: &Shape, model: &HfModel) -> Result<Names, Error> {
     Ok(Names { family, heads, tied: shape.enable_weight_tying })
 }
 
-fn about(path: &Path) -> impl Fn(String) -> Error {
+pub(super) fn about(path: &Path) -> impl Fn(String) -> Error {
     |detail| Error::Config { path: path.to_owned(), detail }
 }

@@ -11,6 +11,7 @@ mod lora;
 mod rehearsal;
 mod select;
 mod show;
+mod torchtitan;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,6 +34,9 @@ pub(crate) use export::export_patiently;
 pub(super) use export::{copy_aside, locked};
 pub(super) use rehearsal::rehearse_export;
 pub(super) use select::{Selected, is_model};
+
+/// The size of the files that a large converted checkpoint is sharded into.
+pub(super) const FILE_BYTES: u64 = 5_000_000_000;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -66,6 +70,11 @@ pub(super) enum AddedCommand {
     Average(average::AverageArgs),
     /// Export a checkpoint's model as LitGPT's lit_model.pth. LoRA adapters are merged into it.
     ToLitgpt(hugging_face::ToLitgptArgs),
+    /// Convert a checkpoint for torchtitan 0.4.0, with its optimizer state. 0.2.2 needs no conversion.
+    #[command(
+        after_help = "To resume from it, the recipe needs checkpointer.exclude_from_loading = [\"dataloader\"]."
+    )]
+    ToTorchtitan(torchtitan::ToTorchtitanArgs),
 }
 
 impl AddedCommand {

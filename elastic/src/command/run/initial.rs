@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use config::{Config, RemoteWeights, Resolved};
+use config::{Config, RemoteWeights, Resolved, import::RECIPE_ADVICE};
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
     convert::{Source, Tensor, cast, to_dcp_with},
@@ -20,18 +20,15 @@ use dcp::{
 use hub::{
     CONFIG_FILE, Files,
     assets::{self, Assets},
-    weights,
+    torchtitan, weights,
 };
 use job::model::{Declaration, Outline};
 
 use super::{fresh, frozen, rollback};
 use crate::{
-    command::checkpoint::{Lines, Selected, is_model, locked, newest},
+    command::checkpoint::{FILE_BYTES, Lines, Selected, is_model, locked, newest},
     console,
 };
-
-/// The size of the files that a large initial checkpoint is sharded into.
-const FILE_BYTES: u64 = 5_000_000_000;
 
 /// Copies what the job of this configuration starts from into a stage of `folder`.
 pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, String> {
@@ -220,6 +217,13 @@ fn check_adopted(
     checkpoint: Checkpoint,
     folder: &Folder,
 ) -> Result<Checkpoint, String> {
+    if needs_split(config, &checkpoint) {
+        return Err(
+            "it has the keys of torchtitan 0.4.0, so a job in another dump folder must copy \
+                    it, with checkpoint.initial_load_path and initial_load_model_only = false"
+                .into(),
+        );
+    }
     let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
     check_model(&Source::tensors(&checkpoint), config)?;
     frozen::check_adopted(config, folder).map(|()| checkpoint)
@@ -378,12 +382,40 @@ fn with_weights<T>(
         if verify == Verify::All {
             checkpoint.verify().map_err(text)?;
         }
+        let loaded = Selected { source: &checkpoint, keep: &|key| is_loaded(config, key) };
+        if needs_split(config, &loaded) {
+            check_flavor(config)?;
+            let split = torchtitan::split(&loaded, &config::weights::names(config)?)?;
+            return store(&config::weights::fitted(&split, config)?);
+        }
         let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
         match frozen::has_adapters(&checkpoint) {
             true => store(&checkpoint),
             false => store(&config::weights::fitted(&checkpoint, config)?),
         }
     }
+}
+
+/// A custom model may have fused projections itself.
+fn needs_split(config: &Config, source: &dyn Source) -> bool {
+    !config.is_foreign() && !config.is_script() && torchtitan::is_fused(source)
+}
+
+/// torchtitan 0.4.0 changed these flavors in ways that no tensor shows.
+fn check_flavor(config: &Config) -> Result<(), String> {
+    let keys = &config.model;
+    let is_stated = keys.norm_eps.is_some()
+        && keys.score_func.is_some()
+        && keys.route_norm.is_some()
+        && keys.yarn_factor.is_some();
+    if keys.name.0 != "deepseek_v3" || keys.pretrained.is_some() || is_stated {
+        return Ok(());
+    }
+    Err(format!(
+        "model.flavor = {:?} follows torchtitan 0.2.2, and 0.4.0's DeepSeek differs: set \
+         model.norm_eps, score_func, route_norm and yarn_factor, or {RECIPE_ADVICE}",
+        keys.flavor.0
+    ))
 }
 
 /// Writes the parts that are wanted, as what was saved at their step.
