@@ -26,7 +26,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("world", &["job", "dcp", "actors"]),
     ("report", &["job", "actors"]),
     ("chaos", &["job", "dcp", "actors", "report"]),
-    ("common", &["job", "transport", "actors"]),
+    ("common", &["job", "transport", "dcp", "actors"]),
     ("hub", &["job", "dcp", "datasets", "common"]),
     ("config", &["job", "dcp", "datasets", "actors", "common", "hub"]),
     ("prepare", &["job", "dcp", "datasets", "common", "hub", "config"]),

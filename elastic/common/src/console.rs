@@ -1,5 +1,5 @@
 //! Standard output and error of `elastic run`. A reader that stops or goes away costs lines, and
-//! never stalls or ends the job.
+//! never stalls or ends the job. Passwords in URLs are hidden.
 
 use std::{
     io::{self, Write},
@@ -37,5 +37,6 @@ pub fn err(line: &str) {
 /// Flushing keeps the two streams in order. It waits once when a reader blocks, so the agent's
 /// runtime must not print while it is in a job.
 fn write(mut to: impl Write, line: &str) {
+    let line = dcp::storage::hide_passwords(line);
     let _ = to.write_all(format!("{line}\n").as_bytes()).and_then(|()| to.flush());
 }

@@ -119,7 +119,11 @@ struct Fields(Map<String, Value>);
 
 impl Fields {
     fn put(&mut self, field: &field::Field, value: impl Into<Value>) {
-        self.0.insert(field.name().to_owned(), value.into());
+        let value = match value.into() {
+            Value::String(text) => dcp::storage::hide_passwords(&text).into(),
+            other => other,
+        };
+        self.0.insert(field.name().to_owned(), value);
     }
 }
 

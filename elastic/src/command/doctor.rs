@@ -66,7 +66,11 @@ impl Line {
 
     fn print(&self) {
         let mark = ["ok", "note", "FAIL"][self.mark as usize];
-        print(&format!("{mark:<5}{:<12}{}\n", self.check, self.text));
+        print(&format!(
+            "{mark:<5}{:<12}{}\n",
+            self.check,
+            dcp::storage::hide_passwords(&self.text)
+        ));
     }
 }
 

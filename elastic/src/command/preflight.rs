@@ -52,7 +52,7 @@ pub(super) fn dry_run(resolved: &Resolved, nodes: u32, is_fresh: bool) -> Result
     let mut resolved = resolved.clone();
     let data = dataset::preview(&mut resolved, is_fresh)?;
     for what in data.into_iter().chain(initial::preview(&resolved, is_fresh)?) {
-        eprintln!("elastic: note: not checked: {what}");
+        crate::console::err(&format!("elastic: note: not checked: {what}"));
     }
     Ok(resolved.config)
 }

@@ -25,7 +25,7 @@ use crate::command::timeline::Phases;
 #[derive(Debug, Serialize)]
 struct Summary<'a> {
     outcome: &'a str,
-    reason: Option<&'a str>,
+    reason: Option<String>,
     node: &'a NodeId,
     job: Option<String>,
     /// What carries this node's tensors: `nccl` or `host`.
@@ -137,7 +137,7 @@ fn summarize<'a>(
         state.zip(wall).and_then(|(state, wall)| Some(tokens(state, config)? / wall));
     Summary {
         outcome,
-        reason,
+        reason: reason.map(dcp::storage::hide_passwords),
         node,
         job: state.map(|state| state.spec.job.to_string()),
         backend: config.backend(),

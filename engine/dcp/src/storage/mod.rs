@@ -29,6 +29,7 @@
 mod beneath;
 mod local;
 mod metered;
+mod passwords;
 mod remote;
 
 use std::fmt;
@@ -42,6 +43,8 @@ use crate::error::Error;
 pub use local::Local;
 #[doc(hidden)]
 pub use metered::{Metered, Traffic};
+#[doc(hidden)]
+pub use passwords::hide_passwords;
 pub use remote::{Remote, outlast_outages, take_outage};
 
 static TRANSFERRED: AtomicU64 = AtomicU64::new(0);
@@ -462,7 +465,7 @@ pub fn is_url(path: &Path) -> bool {
 
 fn of_url(url: &str) -> Result<Dir, Error> {
     let storage = Remote::from_environment(url);
-    let failed = |source| Error::Io { action: "open", path: url.into(), source };
+    let failed = |source| Error::Io { action: "open", path: hide_passwords(url).into(), source };
     Ok(Dir::new(Arc::new(storage.map_err(failed)?), ""))
 }
 

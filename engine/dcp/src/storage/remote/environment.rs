@@ -42,7 +42,8 @@ pub(super) fn options(
             Some("http") => set_default(&mut options, &format!("{prefix}allow_http"), "true"),
             _ => {
                 let name = name.to_ascii_uppercase();
-                return Err(invalid(format!("{name} = {endpoint:?} is not an http(s):// URL")));
+                // Its value may have a password.
+                return Err(invalid(format!("{name} is not an http(s):// URL")));
             }
         }
     }

@@ -144,10 +144,11 @@ fn describe(error: &Error) -> String {
     if let Some(code) = element("<Code>") {
         return element("<Message>").map_or(code.into(), |message| format!("{message} ({code})"));
     }
-    match causes(error).last().map(ToString::to_string) {
+    // The request's URL has the endpoint's password, and a SAS token.
+    crate::storage::hide_passwords(&match causes(error).last().map(ToString::to_string) {
         Some(root) if !error.to_string().contains(&root) => format!("{text}: {root}"),
         _ => text,
-    }
+    })
 }
 
 pub(super) fn to_io(error: Error) -> io::Error {
