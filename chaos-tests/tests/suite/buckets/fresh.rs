@@ -37,6 +37,22 @@ fn res_2_a_fleet_rolls_back_once_and_keeps_the_earlier_checkpoints() {
 
 #[test]
 #[ignore = "campaign: a variation"]
+fn campaign_a_second_rollback_to_one_step_skips_other_batches() {
+    let mut fleet = Fleet::new(Setup { steps: 8, checkpoint_interval: 4, ..fake("twice", 2, 0) });
+    fleet.start([1]);
+    fleet.finish();
+    for (node, skipped, steps) in [(2, 2, 4), (3, 9, 4), (4, 9, 0)] {
+        let skip = format!("--training.skip_batches=4:{skipped}");
+        fleet.setup.arguments = vec!["--fresh".into(), "--checkpoint.load_step=4".into(), skip];
+        fleet.start([node]);
+        let words = if steps > 0 { "checkpoints are kept" } else { "already" };
+        says((fleet.exit_code(node), fleet.log(node)), 0, words);
+        assert_eq!(fleet.history(node).steps.len(), steps);
+    }
+}
+
+#[test]
+#[ignore = "campaign: a variation"]
 fn campaign_a_fleet_starts_over_once_and_resumes_without_any_ledger() {
     let mut fleet = Fleet::new(Setup { checkpoint_interval: 100, ..fake("over", 2, 0) });
     fleet.start([1]);

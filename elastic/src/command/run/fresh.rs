@@ -27,7 +27,7 @@ use job::timeouts::Timeouts;
 use super::{
     dataset, frozen,
     initial::{self, text},
-    rollback::Note,
+    rollback::{self, Note},
 };
 use crate::{command::checkpoint::copy_aside, console};
 
@@ -106,7 +106,12 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
             _ => None,
         });
         let repeats = is_launcher && ends.next() == Some(true);
-        if !repeats && Note::read(&folder).is_some_and(|note| note.command == command) {
+        let is_done = || {
+            !repeats
+                && Note::read(&folder).is_some_and(|note| note.command == command)
+                && !rollback::is_needed(config, &folder)
+        };
+        if is_done() {
             console::err(&format!(
                 "elastic: --fresh: this command has started over in {} already, so its job goes \
                  on; to start over once more, choose another checkpoint.folder",
@@ -116,10 +121,10 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
         }
         if is_alive(config, &[])? {
             // It may be the job that another node with this command has just created.
-            match Note::read(&folder).filter(|note| note.command == command && !repeats) {
-                Some(_) => continue,
-                None => return Err(running(config)),
+            if is_done() {
+                continue;
             }
+            return Err(running(config));
         }
         let is_used = !records.is_empty() || !folder.unrecorded().map_err(text)?.is_empty();
         let note = Note::new(config, is_used.then_some(&folder));

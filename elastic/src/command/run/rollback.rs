@@ -87,6 +87,18 @@ pub(super) fn first_load_step(folder: &Folder, path: Option<&str>) -> Option<i64
     (origin.path.as_deref() == path).then_some(origin.load_step)
 }
 
+/// Whether `config` names a step to roll back to, and changes what the folder's job has already
+/// trained. A restart is refused then, with the advice to roll back.
+pub(super) fn is_needed(config: &Config, folder: &Folder) -> bool {
+    let Some(previous) = actors::unstable::previous_job(folder) else { return false };
+    let Ok(job) = serde_json::from_str(&previous.config) else { return false };
+    let wanted = config.over(&job, |_| true);
+    let continues_from = |step| wanted.check_changes(&job, step).is_ok();
+    config.checkpoint.load_step >= 0
+        && continues_from(0)
+        && previous.checkpoint.is_some_and(|step| !continues_from(step.0))
+}
+
 pub(super) fn no_earlier_job(folder: &Path) -> String {
     format!(
         "checkpoint.load_step: there are no checkpoints of an earlier job next to {}",
