@@ -2,6 +2,7 @@
 "use strict";
 
 const POLL_MS = 2000;
+const TIMEOUT_MS = 60000;
 const PAGE_ROWS = 100;
 // Kinds of wall time, in the order in which they follow a failure.
 const KINDS = {
@@ -10,7 +11,7 @@ const KINDS = {
   redo: "#a85cc9", checkpoint_stall: "#e58bb8", stopped: "#5d6675",
 };
 const STATES = { training: "#2f9e77", standby: "#e6bb3c", absent: "#8884" };
-const MARKS = { failure: "#d9485f", resize: "#9aa4b5", checkpoint: "#a85cc9" };
+const MARKS = { failure: "#d9485f", resize: "#9aa4b5", checkpoint: "#a85cc9", validation: "#f08c3a" };
 
 const $ = (id) => document.getElementById(id);
 let data = JSON.parse($("data").textContent);
@@ -161,7 +162,10 @@ function chart(id, series, y, yAxis, draw) {
 // A rate holds for the time before its point.
 const stepped = uPlot.paths.stepped({ align: -1 });
 const charts = {
-  loss: chart("loss", [{ label: "max", stroke: "#3572d855" }, { label: "loss", stroke: "#3572d8" }], {}, {}, drawMarks),
+  loss: chart("loss", [
+    { label: "max", stroke: "#3572d855" }, { label: "loss", stroke: "#3572d8" },
+    { label: "validation", stroke: MARKS.validation, spanGaps: true, points: { show: true } },
+  ], {}, {}, drawMarks),
   throughput: chart("throughput", [{ label: "tokens/s", stroke: "#2f9e77", fill: "#2f9e7718", paths: stepped }],
     { range: (_plot, _min, max) => [0, 1.15 * max || 1] },
     { space: 24, values: (_, ticks) => ticks.map((tick) => `${compact(tick)} tok/s`) }, drawMarks),
@@ -183,7 +187,7 @@ function renderCharts() {
     charts[id].setSize({ width: $(id).clientWidth, height });
     charts[id].setData(columns);
   };
-  update("loss", 180, [time, series.max_loss, series.loss]);
+  update("loss", 180, [time, series.max_loss, series.loss, series.validation_loss]);
   update("throughput", 130, [time, series.tokens_per_s]);
   update("timeline", 32 + 18 * Math.min(nodes.length, 24), [[0, seconds(data.end)], [null, null]]);
   const averaged = series.steps_per_point > 1 ? ` A point is ${count(series.steps_per_point)} steps.` : "";
@@ -197,12 +201,17 @@ function renderHeader() {
   const date = (timestamp) => new Date(timestamp / 1e3).toLocaleString();
   const logged = data.start && `logged from ${date(data.start)} to ${date(data.end)}`;
   $("subtitle").textContent = [about?.model, logged].filter(Boolean).join(" · ");
-  $("error").textContent = data.error ?? data.storage ?? "";
+  const silence = data.silent_for && `No sign of life for at least ${duration(data.silent_for)}.`;
+  $("error").textContent = data.error ?? silence ?? data.storage ?? "";
+  $("doing").textContent = data.doing ?? "";
   const figures = {
     "Verdict": chaos && status(chaos.verdict, chaos.verdict === "pass"),
-    "Last logged state": data.state,
+    "State": silence && status("dead or unreachable", false),
+    "Last logged state": !silence && data.state,
     "Step": count(data.step) + (about ? ` / ${count(about.total_steps)}` : ""),
     "Loss": data.loss?.toFixed(4),
+    "Validation loss": data.validation_loss?.toFixed(4),
+    "Time left": data.time_left && duration(data.time_left),
     "Goodput (node time)": chaos && percent(chaos.goodput),
     "Goodput (wall time)": percent(data.accounting.productive / data.wall_time),
     "Incidents": count(data.incident_count),
@@ -250,6 +259,9 @@ function render() {
   ]);
   table("checkpoints", ["Step", "Committed", "State"], data.checkpoints.toReversed(),
     ({ step, at, state, error }) => [count(step), moment(at), error ? status(`${state}: ${error}`, false) : state]);
+  $("storage").hidden = !data.outages.length;
+  table("outages", ["Time", "Duration", "Error"], data.outages,
+    ({ start, end, why }) => [moment(start), end ? duration(end - start) : "no end recorded", why]);
   $("listed").textContent = incidents.length < data.incident_count ? `the latest ${count(incidents.length)}` : "";
   table("incidents", ["Time", "Step", "Ranks", "Restored from", "Redone", "Pause", "Phases", "Cause"],
     incidents.toReversed(), incidentCells);
@@ -268,7 +280,7 @@ function render() {
 async function poll(previous) {
   let text;
   try {
-    const response = await fetch("data.json");
+    const response = await fetch("data.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok) throw new Error(await response.text());
     text = await response.text();
     if (text !== previous) {

@@ -12,7 +12,7 @@ use actors::observer::{HISTORY_FILE, LogReader, read_history};
 use job::{incident::History, unstable::Event};
 use serde::Deserialize;
 
-use crate::About;
+use crate::{About, observations::Observations};
 
 /// Nodes whose events are read even if no generation is missing.
 const READERS: usize = 8;
@@ -40,6 +40,7 @@ pub fn latest_history(dump: &Path) -> Option<History> {
 pub struct Events {
     readers: BTreeMap<PathBuf, LogReader>,
     entries: BTreeMap<Position, Vec<Event>>,
+    pub(crate) observations: Observations,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -59,7 +60,9 @@ impl Events {
         let mut new = Vec::new();
         let reader = self.readers.entry(node.to_owned());
         reader.or_insert_with(|| LogReader::new(node.join("events.jsonl"))).read(|line| {
-            let Ok(position) = serde_json::from_str(line) else { return };
+            let Ok(position) = serde_json::from_str(line) else {
+                return self.observations.read(line);
+            };
             // A job that finishes right after a restore has no last loss.
             let line = line.replace("\"loss\":null", "\"loss\":0");
             let Ok(event) = serde_json::from_str::<Event>(&line) else { return };
@@ -171,6 +174,17 @@ impl Journal {
             if self.events.is_complete() {
                 break;
             }
+        }
+        // Only the nodes that have had rank 0 record observations.
+        let firsts = self.events.iter().filter_map(|event| match event {
+            Event::Planned { mesh, .. } => {
+                Some(self.dump.join("nodes").join(mesh.first()?.as_str()))
+            }
+            _ => None,
+        });
+        let firsts: BTreeSet<_> = firsts.collect();
+        for node in nodes.iter().filter(|node| firsts.contains(*node)) {
+            self.events.read(node)?;
         }
         self.follow_one_node_per_mesh(&nodes);
         self.metrics.values_mut().try_for_each(|Metrics { reader, by_generation }| {

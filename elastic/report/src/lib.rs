@@ -6,6 +6,7 @@
 mod about;
 mod compat;
 mod journal;
+mod observations;
 mod page;
 mod view;
 

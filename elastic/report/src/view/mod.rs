@@ -4,18 +4,23 @@ mod nodes;
 mod series;
 mod wall_time;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use job::{NodeId, mesh::Mesh, unstable::Event};
 use serde::Serialize;
 
-use crate::{About, Journal, journal::Step};
+use crate::{About, Journal, journal::Step, observations::Outage};
 use nodes::Nodes;
 use series::Series;
 use wall_time::WallTime;
 
 /// The latest checkpoints and incidents that are listed.
 const MAX_ROWS: usize = 2000;
+/// The latest steps, whose pace gives the time left. They should include saves and validations.
+const PACE_STEPS: usize = 1000;
 
 /// Everything that the page shows. Its size does not grow with the number of steps.
 #[derive(Debug, Default, Serialize)]
@@ -25,6 +30,14 @@ pub struct View<'a> {
     error: Option<&'a str>,
     step: u64,
     loss: Option<f32>,
+    validation_loss: Option<f64>,
+    time_left: Option<u64>,
+    /// The latest first.
+    outages: Vec<&'a Outage>,
+    /// For how long a job that has not ended has shown no sign of life, once that is too long.
+    silent_for: Option<u64>,
+    /// What a live job is doing instead of steps.
+    doing: Option<String>,
     series: Series,
     nodes: Nodes<'a>,
     /// The node of each rank.
@@ -80,6 +93,14 @@ impl Journal {
             }
         }
         view.series = Series::of(&generations);
+        let observed = &self.events.observations;
+        let last = view.validation_loss.map(|loss| (u64::MAX, Some(loss)));
+        for (at, loss) in observed.validations.iter().map(|(at, loss)| (*at, *loss)).chain(last) {
+            view.series.validated(at, loss);
+            view.validation_loss = loss;
+        }
+        view.outages = observed.outages.values().rev().take(MAX_ROWS).collect();
+        view.time_left = generations.last().and_then(|steps| view.time_left(steps));
         view.time.finish();
         view.checkpoints.drain(..view.checkpoints.len().saturating_sub(MAX_ROWS));
         view
@@ -93,12 +114,31 @@ impl<'a> View<'a> {
         !["stopped", "finished", "failed"].contains(&self.state)
     }
 
+    /// Adds what only a live dashboard knows.
+    #[doc(hidden)]
+    pub fn set_liveness(&mut self, silent_for: Option<Duration>, doing: Option<String>) {
+        if self.is_going() {
+            self.silent_for = silent_for.map(|time| time.as_secs() * 1_000_000);
+            self.doing = doing.filter(|_| silent_for.is_none());
+            self.time_left.take_if(|_| silent_for.is_some());
+        }
+    }
+
+    /// `steps` are those of the current mesh.
+    fn time_left(&self, steps: &[Step]) -> Option<u64> {
+        let (first, last) = (steps.get(steps.len().saturating_sub(PACE_STEPS))?, steps.last()?);
+        let pace =
+            last.seen.checked_sub(first.seen)?.checked_div(last.step.checked_sub(first.step)?)?;
+        let left = self.about?.total_steps.checked_sub(last.step)?;
+        (self.state == "running").then_some(pace.saturating_mul(left))
+    }
+
     #[deny(clippy::wildcard_enum_match_arm)]
     fn event(&mut self, event: &'a Event) {
         match event {
             Event::Planned { mesh, shares, .. } => {
                 self.state = if mesh.is_empty() { "waiting for nodes" } else { "running" };
-                (self.ranks, self.error) = (mesh, None);
+                (self.ranks, self.error, self.validation_loss) = (mesh, None, None);
                 let degree = shares.len() as u32;
                 let width = (mesh.len() as u32).checked_div(degree);
                 self.mesh = (self.about.zip(width))
@@ -114,7 +154,8 @@ impl<'a> View<'a> {
             Event::CheckpointDistrusted { step, why } => self.mark(step.0, "rejected", Some(why)),
             Event::JobStopped { .. } => self.state = "stopped",
             Event::JobFinished { report, .. } => {
-                (self.state, self.step) = ("finished", report.step.0)
+                (self.state, self.step) = ("finished", report.step.0);
+                self.validation_loss = report.validation_loss;
             }
             Event::JobFailed { why, .. } => {
                 (self.state, self.error) = ("failed", Some(why.as_str()))

@@ -14,6 +14,7 @@ pub(super) struct Series {
     loss: Vec<Option<f32>>,
     /// Keeps spikes visible.
     max_loss: Vec<Option<f32>>,
+    validation_loss: Vec<Option<f64>>,
     tokens_per_s: Vec<f32>,
 }
 
@@ -43,6 +44,15 @@ impl Series {
             series.max_loss.push(losses.reduce(f32::max));
             series.tokens_per_s.push(sum(|step| step.tokens) * 1e6 / micros.max(1.0));
         }
+        series.validation_loss.resize(series.time.len(), None);
         series
+    }
+
+    /// Adds a validation to the last point before it.
+    pub(super) fn validated(&mut self, at: u64, loss: Option<f64>) {
+        let index = self.time.partition_point(|time| *time <= at).saturating_sub(1);
+        if let Some(point) = self.validation_loss.get_mut(index) {
+            *point = loss;
+        }
     }
 }
