@@ -3,6 +3,12 @@
 
 pub use crate::agent::notice::Notice;
 pub use crate::agent::serve::serve;
+pub use crate::agent::vitals::{Leader, Vitals};
+
+/// The checkpoints that wait for `checkpoint.command`.
+pub mod follow_up {
+    pub use crate::agent::follow_up::{Done, MAX_WAITING, Position, due, due_in, read, write};
+}
 
 /// The job in a checkpoint folder, if it can be read.
 #[must_use]

@@ -43,7 +43,9 @@ def points(pairs: Iterable[tuple[int, float | None]]) -> Counter[tuple[int, str]
 def main() -> None:
     logs = Path("outputs/nodes").glob("*/metrics.jsonl")
     lines = [json.loads(line) for log in logs for line in log.read_text().splitlines()]
-    expected = points((line["step"], line["loss"]) for line in lines)
+    # A step that is redone keeps its first loss.
+    lines.sort(key=lambda line: line["at"], reverse=True)
+    expected = points({line["step"]: line["loss"] for line in lines}.items())
     assert len(lines) > len({line["step"] for line in lines}) > 20, "there was no rollback"
 
     client = MlflowClient(sys.argv[1])

@@ -12,6 +12,7 @@ pub mod checkpoints;
 pub mod core;
 mod discovery;
 mod enter;
+pub(crate) mod follow_up;
 mod found;
 mod founder_lock;
 mod health;
@@ -37,6 +38,7 @@ mod spawner;
 pub mod storage;
 mod storage_queue;
 mod tokens;
+pub(crate) mod vitals;
 mod voice;
 mod worker_process;
 

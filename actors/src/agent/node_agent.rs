@@ -9,6 +9,7 @@ use job::{
     unstable::{Event, FromWorker, JobSettings, ReplicatedJob, links::PROBED},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
+use serde_json::json;
 use tokio::{
     sync::{Mutex, mpsc, oneshot, watch},
     task::{JoinHandle, JoinSet},
@@ -22,6 +23,7 @@ use super::{
         io::{Effect, Input, Record, WorkerEvent},
     },
     enter::Entered,
+    follow_up::Done,
     history::HistoryWriter,
     links::Links,
     notice::Notice,
@@ -30,6 +32,7 @@ use super::{
     storage::TaskResult,
     storage_queue::StorageQueue,
     tokens::Gatekeeper,
+    vitals::Sampler,
     voice::Replies,
     worker_process::Handle as WorkerHandle,
 };
@@ -85,6 +88,8 @@ pub(super) struct EraState {
     replies: Replies,
     recorder: Recorder,
     history: HistoryWriter,
+    sampler: Sampler,
+    done: Done,
     /// The counts of rejected peers that were recorded last, and when.
     rejected: (TurnedAway, Duration),
     notices: mpsc::Sender<Notice>,
@@ -94,7 +99,7 @@ pub(super) struct EraState {
 
 /// Keeps the actor and the previous core between eras.
 #[derive(Default)]
-pub(super) struct Host(Option<(Running, Agent)>);
+pub(super) struct Host(Option<(Running, Agent)>, Done);
 
 /// Dropping it stops the actor, which kills its workers.
 struct Running(ActorRef<Message>);
@@ -106,6 +111,10 @@ impl Drop for Running {
 }
 
 impl Host {
+    pub(super) fn new(done: Done) -> Self {
+        Self(None, done)
+    }
+
     /// Serves one era. Returns `None` to continue in a newer one (LG-3).
     pub(super) async fn serve(
         &mut self,
@@ -162,6 +171,8 @@ impl Host {
             gate,
             replies: Replies::default(),
             recorder,
+            sampler: Sampler::default(),
+            done: self.1.clone(),
             rejected: (TurnedAway::default(), Duration::ZERO),
             notices,
             exit: None,
@@ -344,6 +355,7 @@ pub(super) fn queue_supervision(agent: &ActorRef<Message>, event: SupervisionEve
 
 impl EraState {
     fn handle(&mut self, myself: &ActorRef<Message>, processes: &Processes, message: Message) {
+        self.core.keep_checkpoints_after(self.done.get());
         self.catch_up(myself, processes);
         let maintains = matches!(message, Message::Tick | Message::Applied(_));
         if matches!(message, Message::Tick) {
@@ -355,6 +367,7 @@ impl EraState {
         if let Some(input) = self.input(message) {
             self.feed(myself, processes, input);
         }
+        self.sampler.record_outage(&self.core, &mut self.recorder);
         if maintains && !self.core.is_exiting() {
             self.maintain(myself);
         }
@@ -464,7 +477,13 @@ impl EraState {
                 self.forward(myself, tokio::spawn(enter));
             }
             Effect::Reply(id, result) => self.replies.answer(id, result),
-            Effect::Notice(notice) => _ = self.notices.try_send(notice),
+            Effect::Notice(notice) => {
+                if let Notice::Validated { step, loss } = notice {
+                    let record = json!({"step": step, "loss": loss, "at": self.core.time()});
+                    self.recorder.observed("validated", &record);
+                }
+                let _ = self.notices.try_send(notice);
+            }
             Effect::Record(Record::Event(era, index, event)) => {
                 self.recorder.committed(era, index, &event)
             }
@@ -491,6 +510,9 @@ impl EraState {
     fn maintain(&mut self, myself: &ActorRef<Message>) {
         self.gate.keep(&self.control, self.core.job(), clock::timestamp());
         self.history.poll(&self.core);
+        if let Some(vitals) = self.sampler.sample(&self.core) {
+            let _ = self.notices.try_send(Notice::Vitals(vitals.into()));
+        }
         self.links.dial(&self.core, &self.control, self.options.timeouts.beat * 2);
         if let Some(script) =
             self.options.discovery.clone().filter(|_| self.links.begin_discovery())

@@ -34,6 +34,8 @@ pub enum Notice {
         state: Arc<JobState>,
         leads: bool,
     },
+    /// About twice a second, while the node is in an era.
+    Vitals(Box<super::vitals::Vitals>),
     /// What the leader waits for, when that changes.
     Waiting(String),
     /// Something went wrong on this node without ending anything.

@@ -5,12 +5,13 @@ use std::{ops::ControlFlow, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 use super::{
-    Ended, Ending, Error, Options, Outcome, Wish, enter, ledger, node_agent, notice::Notice,
-    restart,
+    Ended, Ending, Error, Options, Outcome, Wish, enter, follow_up::Done, ledger, node_agent,
+    notice::Notice, restart,
 };
 use crate::{clock, observer::Place};
 
 /// Runs an agent to its end. A receiver of `notices` that does not keep up misses some.
+/// Retention waits for the checkpoints after `done`.
 ///
 /// # Errors
 /// When the agent could not start.
@@ -19,12 +20,13 @@ pub async fn serve(
     policy: &dyn restart::Policy,
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
+    done: Done,
 ) -> Result<Ending, Error> {
     Place::change(|place| place.node = Some(options.node.clone()));
     crate::open_files::raise_limit();
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
     let mut occasion = enter::Occasion::Start;
-    let mut agent = node_agent::Host::default();
+    let mut agent = node_agent::Host::new(done);
     loop {
         let entered = tokio::select! {
             biased;

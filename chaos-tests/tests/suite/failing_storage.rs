@@ -64,8 +64,33 @@ fn store_1_a_job_that_can_write_nothing_holds_its_last_step_until_it_can() {
     limit_files(&processes, "unlimited");
     job.exit_with_any(&["a"], &[0, 130]);
     assert_eq!(job.checkpoints().pop(), Some(400));
+    job.output("report", 0);
+    assert_says(&job.read("outputs/report.html"), "File too large");
     job.run(&["a"], "", 0);
     assert_eq!((job.history().redone(), &job.digest("a")), (0, &quiet().state));
+}
+
+#[test]
+fn the_report_shows_validations_and_an_outage_that_is_over() {
+    let (mut job, server) = (Job::real(), Server::start());
+    let keys = "steps = 1000\nvalidation = { enable = true, freq = 3, steps = 1 }";
+    job.write("job.toml", job.read("job.toml").replace("steps = 20", keys));
+    start_limited(&mut job, &server);
+    let says = |job: &mut Job, file, words| {
+        job.wait(words, |job| job.read(file).contains(words).then_some(()))
+    };
+    says(&mut job, "a.out", "validate step 3");
+    let agent = [job.read("pid").trim().to_owned()];
+    limit_files(&agent, "0");
+    job.wait("an error", |job| status(job)?["storage"]["error"].is_string().then_some(()));
+    limit_files(&agent, "unlimited");
+    says(&mut job, "outputs/nodes/a/events.jsonl", "storage_recovered");
+    job.kill_all();
+    let (_, data) = crate::page::report(&job.path("outputs"));
+    let loss = data["series"]["validation_loss"][2].as_f64().expect("a loss");
+    assert_says(&job.read("a.out"), &format!("validate step 3  loss {loss:.5}"));
+    let first = data["outages"].as_array().and_then(|all| all.last()).expect("an outage");
+    assert!(first["start"].as_u64() < first["end"].as_u64(), "{first}");
 }
 
 #[test]

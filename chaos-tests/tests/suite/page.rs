@@ -11,7 +11,7 @@ use std::{
 use chaos_tests::harness::{Run, elastic};
 use serde_json::{Value, json};
 
-use crate::{LIMIT, chaos_command::Chaos, fake};
+use crate::{LIMIT, chaos_command::Chaos, commands::Job, fake};
 
 const MARKUP: &str = "</script><img/src=x/onerror=document.body.remove()><!--";
 const START: u64 = 1_800_000_000_000_000;
@@ -43,7 +43,7 @@ fn between<'a>(text: &'a str, from: &str, to: &str) -> &'a str {
 }
 
 /// Writes the report of a dump folder, and returns it with its data.
-fn report(dump: &Path) -> (String, Value) {
+pub(crate) fn report(dump: &Path) -> (String, Value) {
     let status = Command::new(elastic()).args(["report", "--dump-folder"]).arg(dump).status();
     assert!(status.expect("elastic starts").success());
     let html = fs::read_to_string(dump.join("report.html")).expect("a report");
@@ -82,11 +82,12 @@ fn write_logs(dump: &Path, nodes: usize, generations: u64, steps: u64) {
                 .expect("a line");
         }
     }
+    let observed = include_str!("../../released/observations-1.jsonl");
     let lines = events.iter_mut().enumerate().map(|(index, event)| {
         event["index"] = index.into();
         format!("{event}\n")
     });
-    fs::write(file("host-0", "events.jsonl"), lines.collect::<String>() + "{\"torn")
+    fs::write(file("host-0", "events.jsonl"), lines.collect::<String>() + observed + "{\"torn")
         .expect("a log");
     let about = json!({"job": "", "description": MARKUP, "model": "llama3 70B",
         "total_steps": 2_000_000, "sharding": "zero3", "parallel": {"stages": 2}});
@@ -111,6 +112,12 @@ fn obs_1_every_second_of_the_logs_has_one_kind() {
         kinds[kind] = (seconds * S).into();
     }
     assert_eq!(data["accounting"], kinds);
+    assert_eq!(data["time_left"], (2_000_000 - 38) * S);
+    assert_eq!([&data["validation_loss"], &data["series"]["validation_loss"][4]], [3.25; 2]);
+    assert_eq!(
+        data["outages"],
+        json!([{"start": START + 16 * S, "end": START + 19 * S, "why": "<b>full</b>"}])
+    );
     assert!(!html.contains("hunter2") && html.contains("s3://bucket/x"));
 }
 
@@ -124,6 +131,9 @@ fn a_million_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text()
     assert!(data["series"]["max_loss"].as_array().unwrap().contains(&json!(9.5)), "the spike");
     let page = render(&format!("file://{}/report.html", dump.path().display()));
     for text in ["1,000,002 / 2,000,000", "1,000 shown", "stage 1", "Show more of 124"] {
+        assert!(page.contains(text), "{text}");
+    }
+    for text in ["3.2500", "Time left</dt><dd>11.6 d", "<td>3 s</td><td>&lt;b&gt;full"] {
         assert!(page.contains(text), "{text}");
     }
     assert!(page.matches("</").count() < 10_000);
@@ -179,4 +189,27 @@ fn the_dashboard_follows_a_job_and_serves_nothing_else() {
     assert!(page.contains("400 / 400") && !page.contains("Not updating"), "{page}");
     server.kill().unwrap();
     server.wait().unwrap();
+}
+
+#[test]
+#[ignore = "campaign: it waits out two silences"]
+fn campaign_the_dashboard_tells_a_dead_job_from_one_that_it_cannot_ask() {
+    let mut job = Job::fake();
+    job.start(&["a"], "a", "--min-nodes 2 --checkpoint.folder other --elastic.step_timeout_s 6");
+    job.wait("a line", |job| job.read("a.out").contains("no step in the first").then_some(()));
+    // As on a login node, which shares the folder but not its sockets.
+    fs::remove_file(job.path("outputs/nodes/a/admin.sock")).unwrap();
+    let address = crate::membership::addresses(1)[0];
+    job.spawn("dashboard", &mut job.elastic(&format!("dashboard --listen {address}")));
+    let later = || {
+        std::thread::sleep(std::time::Duration::from_secs(20));
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(stream, "GET /data.json HTTP/1.1\r\nHost: {address}\r\n\r\n").unwrap();
+        let response = std::io::read_to_string(stream).unwrap();
+        let data: Value = serde_json::from_str(response.lines().last().unwrap()).unwrap();
+        (data["doing"].is_string(), data["silent_for"].is_u64())
+    };
+    assert_eq!(later(), (true, false));
+    job.kill("a");
+    assert_eq!(later(), (false, true));
 }

@@ -1,5 +1,8 @@
 //! Trackers, the webhook and `checkpoint.command`, against servers on loopback.
 
+mod backlog;
+mod silence;
+
 use std::{
     fs,
     io::{BufRead, BufReader, Read, Write},
@@ -28,7 +31,7 @@ const WANDB_DOUBLE: &str = r#"
 import json
 class Recorder:
     def __init__(self, id):
-        self.id, self.config = id, self
+        self.id, self.config, self.resumed = id, self, False
     def __getattr__(self, name):
         def record(*args, **kwargs):
             with open("wandb.jsonl", "a") as file:
@@ -83,7 +86,8 @@ fn answer(mut stream: &TcpStream, requests: &Mutex<Vec<(String, Value)>>) -> Opt
     let mut requests = requests.lock().unwrap();
     let has_run = requests.iter().any(|it| it.0.ends_with("runs/create"));
     requests.push((path.into(), serde_json::from_slice(&body).unwrap_or_default()));
-    let run = json!({"info": {"run_id": "run"}});
+    let latest = requests.iter().rev().find_map(|it| it.1.get("metrics"));
+    let run = json!({"info": {"run_id": "run"}, "data": {"metrics": latest}});
     let runs = Vec::from_iter(has_run.then_some(&run));
     let answer =
         json!({"experiment": {"experiment_id": "1"}, "run": run, "runs": runs}).to_string();
@@ -173,6 +177,51 @@ fn a_job_that_loses_rank_0_stays_one_run_and_reports_the_failure_and_its_end() {
 }
 
 #[test]
+fn trackers_show_a_redone_step_once() {
+    let (mut job, server) = (Job::fake(), Server::start());
+    let flags =
+        format!("{TRACKERS} --training.steps 60 --checkpoint.no_enable --metrics.log_freq 20");
+    let logged = |job: &Job| {
+        let batches = server.bodies("log-batch");
+        let points = batches.iter().filter_map(|batch| batch["metrics"].as_array()).flatten();
+        let mlflow = points.filter(|it| it["key"] == "lr").filter_map(|it| it["step"].as_u64());
+        let calls = job.read("wandb.jsonl");
+        let calls = calls.lines().flat_map(serde_json::from_str::<Value>);
+        [Vec::from_iter(mlflow), calls.filter_map(|call| call[2][0]["step"].as_u64()).collect()]
+    };
+    job.write("pace", "200000");
+    start(&mut job, "a", &flags, &server.address, WANDB_DOUBLE);
+    job.wait("a point", |job| logged(job).iter().all(|steps| !steps.is_empty()).then_some(()));
+    job.trains(&["a"]);
+    job.kill_all();
+    // A new host has only the server's word.
+    let _ = fs::remove_file(job.path("outputs/.mlflow-step"));
+    job.write("pace", "0");
+    start(&mut job, "a", &flags, &server.address, WANDB_DOUBLE);
+    job.exit(&["a"], 0);
+    assert!(job.steps("a").len() > 60);
+    assert_eq!(logged(&job), [[1, 20, 40, 60]; 2]);
+}
+
+#[test]
+fn a_password_in_a_url_reaches_no_console_log_or_summary() {
+    let (mut job, server) = (Job::fake(), Server::start());
+    let login = format!("me:{SECRET}@");
+    for (flag, endpoint) in [
+        (format!("--checkpoint.folder s3://{login}bucket/run"), "http://".to_owned()),
+        (format!("--checkpoint.folder s3://bucket/run?sig={SECRET}"), "http://".to_owned()),
+        (format!("--checkpoint.initial_load_path s3://{login}bucket/run"), "http://".to_owned()),
+        ("--checkpoint.folder s3://bucket/run".to_owned(), login.clone()),
+    ] {
+        let mut command = job.command("a", "a", &flag);
+        stay_local(&mut command).env("AWS_ENDPOINT_URL", endpoint + &server.address);
+        job.spawn("a", command.envs([("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")]));
+        let said = job.exit(&["a"], 2);
+        assert!(said.contains("bucket/run") && !mentions(&job.path(""), SECRET), "{said}");
+    }
+}
+
+#[test]
 fn a_divergence_and_its_rollback_reach_the_webhook() {
     let (mut job, server) = (Job::real(), Server::start());
     let flags = "--optimizer.lr 1000 --training.steps 400 --training.max_rollbacks 1";
@@ -201,7 +250,7 @@ fn destinations_that_hang_or_are_missing_cost_only_warnings() {
     let said = job.exit(&["a"], 0);
     assert_eq!(job.digest("a"), quiet().state);
     assert_says(&said, "the webhook: alerts that failed or were dropped: ");
-    assert_says(&said, "checkpoint.command: checkpoints that failed or were dropped: ");
+    assert_says(&said, "checkpoint.command: step 20: killed, because this node exits");
     assert!(!said.contains(SECRET), "{said}");
 }
 

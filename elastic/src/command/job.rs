@@ -159,15 +159,16 @@ pub(super) fn status(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
     }
 }
 
-/// Returns a function that asks the job in `dump` whether its writes fail.
+/// Returns a function that asks the job in `dump` whether its writes fail. That gives `None` if
+/// no node answers.
 pub(super) fn storage_warning<'a>(
     dump: &'a Path,
     flags: &'a RemoteArgs,
-) -> impl FnMut() -> Option<String> + 'a {
+) -> impl FnMut() -> Option<Option<String>> + 'a {
     let mut job = Agents::new(dump, flags);
     move || match job.ask(&Request::Status) {
         Ok(Response::Status(status)) => {
-            StorageSummary::new(&status, std::slice::from_ref(&status)).warning()
+            Some(StorageSummary::new(&status, std::slice::from_ref(&status)).warning())
         }
         _ => None,
     }

@@ -8,6 +8,7 @@ mod config;
 pub(crate) mod doctor;
 mod exit_status;
 mod finetune;
+mod heartbeat;
 mod init;
 mod job;
 mod page;
@@ -257,7 +258,7 @@ fn print_config(args: &RunArgs) -> Exit {
     });
     match checked {
         Ok(resolved) => {
-            print(&resolved.print());
+            print(&dcp::storage::hide_passwords(&resolved.print()));
             Exit::Finished
         }
         Err(error) => fail(Exit::Usage, &error),

@@ -5,14 +5,15 @@ use std::{
     net::IpAddr,
     path::Path,
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
 use report::Journal;
+use tokio::sync::watch;
 
 use super::{
-    fail,
+    fail, heartbeat,
     job::{no_job, storage_warning},
     print_line,
     remote::RemoteArgs,
@@ -24,7 +25,9 @@ use crate::{
 };
 
 const CONNECTIONS: usize = 64;
-const STORAGE_POLL: Duration = Duration::from_secs(2);
+/// Several heartbeats, and an election.
+const MAX_SILENCE: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn report(args: &ReportArgs) -> Exit {
@@ -47,7 +50,7 @@ pub(super) fn write(
     let journal = Journal::read(dump).map_err(|error| error.to_string())?;
     let mut view = journal.view();
     if view.is_going() && chaos.is_none() {
-        view.storage = storage_warning(dump, &RemoteArgs::default())();
+        view.storage = storage_warning(dump, &RemoteArgs::default())().flatten();
     }
     view.chaos = chaos;
     std::fs::write(out, report::html(&view, false))
@@ -74,27 +77,62 @@ fn serve(listener: std::net::TcpListener, dump: &Path) -> io::Result<()> {
     let (address, journal) = (listener.local_addr()?, Arc::new(Mutex::new(Journal::read(dump)?)));
     listener.set_nonblocking(true)?;
     print_line(&format!("dashboard: http://{address}/"));
-    let (warn, warning) = tokio::sync::watch::channel(None);
-    let dump = dump.to_owned();
-    std::thread::Builder::new().spawn(move || {
-        let flags = RemoteArgs::default();
-        let mut ask = storage_warning(&dump, &flags);
-        while warn.send(ask()).is_ok() {
-            std::thread::sleep(STORAGE_POLL);
-        }
-    })?;
+    let news = follow(dump)?;
     let get = move |request| {
         std::future::ready(if address.ip().is_loopback() && !names_local_host(&request) {
             http::error(StatusCode::FORBIDDEN, "open this page as localhost or by IP address")
         } else {
-            let storage = warning.borrow().clone();
-            respond(&mut journal.lock().unwrap_or_else(PoisonError::into_inner), storage, &request)
+            let news = news.borrow().clone();
+            respond(&mut journal.lock().unwrap_or_else(PoisonError::into_inner), news, &request)
         })
     };
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         http::serve(tokio::net::TcpListener::from_std(listener)?, CONNECTIONS, TIMEOUT, get).await;
         Ok(())
     })
+}
+
+/// What a job's logs do not say.
+#[derive(Clone)]
+struct News {
+    /// When a node last answered or wrote its heartbeat.
+    heard: Instant,
+    storage: Option<String>,
+    doing: Option<String>,
+}
+
+/// Each source has a thread, because either may hang while the job is well.
+fn follow(dump: &Path) -> io::Result<watch::Receiver<News>> {
+    let (to, news) = watch::channel(News { heard: Instant::now(), storage: None, doing: None });
+    let (asker, folder) = (to.clone(), dump.to_owned());
+    std::thread::Builder::new().spawn(move || {
+        let flags = RemoteArgs::default();
+        let mut ask = storage_warning(&folder, &flags);
+        while !asker.is_closed() {
+            match ask() {
+                Some(storage) => {
+                    asker.send_modify(|it| (it.heard, it.storage) = (Instant::now(), storage))
+                }
+                None => asker.send_modify(|it| it.storage = None),
+            }
+            std::thread::sleep(POLL);
+        }
+    })?;
+    let folder = dump.to_owned();
+    std::thread::Builder::new().spawn(move || {
+        let (mut last, mut changed) = (heartbeat::read(&folder), Instant::now());
+        while !to.is_closed() {
+            std::thread::sleep(POLL);
+            if let Some(new) = heartbeat::read(&folder).filter(|new| last.as_ref() != Some(new)) {
+                let doing = Some(last.insert(new).1.clone()).filter(|line| !line.is_empty());
+                changed = Instant::now();
+                to.send_modify(|it| (it.heard, it.doing) = (changed, doing));
+            } else if changed.elapsed() > MAX_SILENCE {
+                to.send_modify(|it| it.doing = None);
+            }
+        }
+    })?;
+    Ok(news)
 }
 
 /// Otherwise a website could read the page by pointing its own name at 127.0.0.1.
@@ -104,11 +142,7 @@ fn names_local_host(request: &Request<Incoming>) -> bool {
     host.is_none_or(|host| host.is_ok_and(|host| is_local(host.host().trim_matches(['[', ']']))))
 }
 
-fn respond(
-    journal: &mut Journal,
-    storage: Option<String>,
-    request: &Request<Incoming>,
-) -> http::Response {
+fn respond(journal: &mut Journal, news: News, request: &Request<Incoming>) -> http::Response {
     let path = request.uri().path();
     if !["/", "/data.json"].contains(&path) {
         return http::error(StatusCode::NOT_FOUND, "the dashboard is served at /");
@@ -117,7 +151,8 @@ fn respond(
         return http::error(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
     }
     let mut view = journal.view();
-    view.storage = storage;
+    view.storage = news.storage;
+    view.set_liveness(Some(news.heard.elapsed()).filter(|time| *time > MAX_SILENCE), news.doing);
     match path {
         "/" => http::ok("text/html; charset=utf-8", report::html(&view, true)),
         _ => http::ok("application/json", report::json(&view)),

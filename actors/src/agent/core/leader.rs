@@ -25,6 +25,7 @@ use super::{
     verification::Verifications,
 };
 use crate::agent::{
+    follow_up,
     notice::Notice,
     storage::{LeaderResult, Task, Write},
 };
@@ -102,6 +103,11 @@ impl Leadership {
 
     pub(super) fn waiting(&self) -> Option<String> {
         self.waiting.clone()
+    }
+
+    /// The time since a rank was at work.
+    pub(super) fn idle(&self, cx: &Context) -> Duration {
+        cx.since(self.last_work)
     }
 
     pub(super) fn awaits_ledger(&self) -> bool {
@@ -498,7 +504,8 @@ impl Leadership {
         }
         self.verifications.discard_stale(cx, &mut self.planner);
         let limits = Limits::from(&cx.stretched());
-        let decision = self.planner.next_decision(&cx.job, &cx.settings, &limits, cx.at, entropy);
+        let job = follow_up::for_planner(&cx.job, cx.done);
+        let decision = self.planner.next_decision(&job, &cx.settings, &limits, cx.at, entropy);
         let Some(mut decision) = decision else {
             return;
         };

@@ -28,6 +28,7 @@ use job::{
     Step, StoreId,
     failure::FailureKind,
     leader::Moment,
+    plan::Timestamp,
     report::WorkerReport,
     state::{JobState, Node},
     storage::StorageError,
@@ -35,7 +36,11 @@ use job::{
     unstable::JobSettings,
 };
 
-use super::Outcome;
+use super::{
+    Outcome,
+    follow_up::Position,
+    vitals::{Leader, Vitals},
+};
 pub use crate::compat::core::{
     AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, Record, WorkerEvent,
 };
@@ -102,6 +107,7 @@ impl Agent {
                 loopback,
                 writes,
                 settings,
+                done: None,
                 errors,
                 warned,
                 patience,
@@ -131,6 +137,10 @@ impl Agent {
         if self.shutdown.is_leaving() {
             self.end(Some(Outcome::Left));
         }
+    }
+
+    pub(super) fn keep_checkpoints_after(&mut self, done: Option<Position>) {
+        self.cx.done = done;
     }
 
     fn end(&mut self, outcome: Option<Outcome>) {
@@ -214,6 +224,39 @@ impl Agent {
             .as_ref()
             .and_then(Leadership::waiting)
             .or_else(|| self.workers.slowest(&self.cx))
+    }
+
+    /// The job's clock.
+    pub(super) fn time(&self) -> Timestamp {
+        self.cx.at.clock
+    }
+
+    /// Whether this node has rank 0, or else leads.
+    pub(super) fn speaks(&self) -> bool {
+        shutdown::speaks(&self.cx, self.leads())
+    }
+
+    pub(super) fn vitals(&self) -> Vitals {
+        let cx = &self.cx;
+        let leader = match &self.leadership {
+            _ if self.quorum.is_missing(cx) => {
+                Leader::Missing { is_first: cx.links.values().all(|peer| *peer >= cx.me.node) }
+            }
+            Some(leadership) if !self.quorum.is_overtaken() => {
+                Leader::Here { idle: leadership.idle(cx) }
+            }
+            _ => Leader::Elsewhere,
+        };
+        Vitals {
+            state: Arc::clone(&cx.job),
+            is_member: cx.myself().is_some(),
+            has_mesh: cx.job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()),
+            leader,
+            last_step: self.last_step().filter(|last| !cx.time.clock.is_before_start(last.at)),
+            waiting: self.waiting(),
+            activity: self.workers.activity().cloned(),
+            storage_error: self.storage_error().cloned(),
+        }
     }
 
     pub(super) fn health(&self) -> job::health::NodeHealth {

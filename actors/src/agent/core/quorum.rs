@@ -61,6 +61,11 @@ impl Quorum {
         self.monitor.unheard_for(self.answered(cx), cx.now())
     }
 
+    /// Whether neither the network nor the checkpoint folder shows a leader with a quorum.
+    pub(super) fn is_missing(&self, cx: &Context) -> bool {
+        self.monitor.alone_for(self.answered(cx), cx.now()) > cx.timeouts.reform
+    }
+
     /// When the newest answered heartbeat was sent.
     fn answered(&self, cx: &Context) -> Duration {
         self.lease_until.saturating_sub(cx.timeouts.lease)

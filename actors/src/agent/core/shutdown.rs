@@ -219,7 +219,7 @@ fn trains(cx: &Context) -> bool {
 }
 
 /// One node reports the job's end: the one with rank 0 of the newest plan, or else the leader.
-fn speaks(cx: &Context, leads: bool) -> bool {
+pub(super) fn speaks(cx: &Context, leads: bool) -> bool {
     let first = cx.job.plan.as_ref().and_then(|plan| plan.members.first());
     let first = first.map(|first| &first.worker.node);
     match first.filter(|name| cx.job.nodes.get(name).is_some_and(Node::is_live)) {

@@ -107,6 +107,10 @@ impl Watchdog {
         self.last.is_some()
     }
 
+    pub(super) fn activity(&self) -> Option<&Activity> {
+        self.last.as_ref().map(|(activity, _)| activity)
+    }
+
     /// Time without progress, unless the worker is idle.
     pub(super) fn stuck_for(&self) -> Option<Duration> {
         self.last

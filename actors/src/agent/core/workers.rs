@@ -131,6 +131,12 @@ impl Workers {
         (slowest.stuck_for()? > cx.timeouts.step / 4).then(|| slowest.describe())
     }
 
+    /// What the first rank is doing, or else any worker.
+    pub(super) fn activity(&self) -> Option<&Activity> {
+        let all = self.running.values().filter_map(|worker| worker.watchdog.activity());
+        all.min_by_key(|activity| activity.place.map_or(u32::MAX, |(_, rank)| rank))
+    }
+
     pub(super) fn tell_all(&self, cx: &mut Context, message: &ToWorker) {
         self.running.keys().for_each(|id| cx.tell(*id, message.clone()));
     }

@@ -19,6 +19,8 @@ mod restart;
 mod rollback;
 pub(super) mod script;
 mod signals;
+mod silence;
+mod stall;
 mod summary;
 mod tensorboard;
 pub(crate) mod torchrun;
@@ -263,9 +265,10 @@ async fn serve(
     let (shown, speaker, runtime) =
         (policy.clone(), node.clone(), tokio::runtime::Handle::current());
     let watching = watch.clone();
+    let silence = silence::Silence::new(options.timeouts, &options.dump_folder);
     // On a thread of its own: the terminal and TensorBoard's file may block.
     let printer = tokio::task::spawn_blocking(move || {
-        runtime.block_on(progress::print(lines, &shown, &speaker, door, &watching));
+        runtime.block_on(progress::print(lines, &shown, &speaker, door, silence, &watching));
     });
     let scraped = match scraped(config) {
         Ok(listener) => {
@@ -273,7 +276,7 @@ async fn serve(
         }
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let ending = actors::unstable::serve(options, &policy, wishes, notices).await;
+    let ending = actors::unstable::serve(options, &policy, wishes, notices, watch.done()).await;
     let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
     let refused = ending.as_ref().err().map(|error| unfit::exit_of(config, error));
     let mut ended = ending.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));

@@ -26,6 +26,7 @@ use super::{
     join_line,
     pace::Pace,
     restart::Restart,
+    silence::{Silence, TICK},
     tensorboard::{self, Board},
     watch::Watch,
 };
@@ -49,6 +50,7 @@ pub(super) async fn print(
     restart: &Restart,
     node: &NodeId,
     door: Door,
+    mut silence: Silence,
     watch: &Watch,
 ) {
     let config = &restart.resolved.config;
@@ -57,7 +59,7 @@ pub(super) async fn print(
     let (mut wait, mut newest) = (None, None);
     let standalone = std::env::var_os(STANDALONE).is_some();
     let mut warns_of_loss = !standalone;
-    while let Some(notice) = next(&mut notices, &mut wait).await {
+    while let Some(notice) = next(&mut notices, &mut wait, || silence.tick(watch)).await {
         if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
             && let Some(line) = restart.not_applied(state)
         {
@@ -135,6 +137,10 @@ pub(super) async fn print(
                     }
                 }
             }
+            Notice::Vitals(vitals) => {
+                watch.on_vitals(&vitals);
+                silence.vitals = Some(vitals);
+            }
             Notice::Waiting(what) => {
                 let due =
                     wait.take().map_or_else(|| Instant::now() + PATIENCE, |wait: Wait| wait.due);
@@ -175,19 +181,21 @@ struct Wait {
 /// A shorter wait is no news: every new generation waits for its ranks to stop.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The next notice; a wait that is due meanwhile is told.
-async fn next(notices: &mut mpsc::Receiver<Notice>, wait: &mut Option<Wait>) -> Option<Notice> {
-    if let Some(Wait { due, .. }) = wait {
-        match tokio::time::timeout_at((*due).into(), notices.recv()).await {
-            Ok(notice) => return notice,
-            Err(_) => {
-                if let Some(Wait { what, .. }) = wait.take() {
-                    say(&what);
-                }
-            }
+/// The next notice. Meanwhile it calls `tick`, and tells a wait that is due.
+async fn next(
+    notices: &mut mpsc::Receiver<Notice>,
+    wait: &mut Option<Wait>,
+    mut tick: impl FnMut(),
+) -> Option<Notice> {
+    loop {
+        tick();
+        if let Some(Wait { what, .. }) = wait.take_if(|wait| wait.due <= Instant::now()) {
+            say(&what);
+        }
+        if let Ok(notice) = tokio::time::timeout(TICK, notices.recv()).await {
+            return notice;
         }
     }
-    notices.recv().await
 }
 
 #[deny(clippy::wildcard_enum_match_arm)]

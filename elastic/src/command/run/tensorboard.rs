@@ -14,7 +14,8 @@ use job::{Era, Generation, plan::Timestamp, report::Progress, state::JobState};
 
 use super::pace::Measured;
 
-/// The tag of the validation loss.
+/// The tags of the training and the validation loss.
+pub(super) const LOSS: &str = "loss_metrics/global_avg_loss";
 pub(super) const VALIDATION: &str = "validation_metrics/loss";
 
 /// The event files of this node.
@@ -88,7 +89,7 @@ impl Board {
 pub(super) fn scalars(measured: &Measured, tokens_seen: Option<u64>) -> Vec<(&'static str, f64)> {
     let Measured { progress, step_s, data_s, .. } = measured;
     let mut values = vec![
-        ("loss_metrics/global_avg_loss", f64::from(progress.loss)),
+        (LOSS, f64::from(progress.loss)),
         ("loss_metrics/global_max_loss", f64::from(progress.max_loss)),
         ("grad_norm", f64::from(progress.grad_norm)),
         ("lr", f64::from(progress.learning_rate)),

@@ -1,65 +1,25 @@
-//! `checkpoint.command`: the user's program, for one checkpoint after the other.
+//! `checkpoint.command`: runs the user's program for one checkpoint.
 
 use std::{
-    path::PathBuf,
+    os::unix::process::ExitStatusExt,
+    path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
 use config::Config;
-use dcp::{Dir, Folder, folder::Commit};
-use job::{
-    Step,
-    state::JobState,
-    unstable::{Event, backoff},
-};
+use job::JobId;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
     log_to,
-    outbox::{Failure, Sink, Status, warn},
+    outbox::{Status, warn},
 };
-use crate::launch::die_with_launcher;
+use crate::{command::run::progress::clock, console, launch::die_with_launcher};
 
 const POLL: Duration = Duration::from_millis(50);
-/// The longest pause between two looks at the ledger.
-const MAX_PAUSE: Duration = Duration::from_secs(10);
-
-/// A checkpoint that the job has committed. The ledger records it a little later.
-pub(super) struct Saved {
-    job: String,
-    step: u64,
-    stage: String,
-}
-
-/// Selects the checkpoints that the command runs for: each regular one, once.
-#[derive(Default)]
-pub(super) struct Trigger {
-    /// The newest recovery checkpoint. It becomes a regular one if the job ends with it.
-    skipped: Option<(Step, String)>,
-}
-
-impl Trigger {
-    /// `state` may already include later events.
-    pub(super) fn on_event(&mut self, event: &Event, state: &JobState) -> Option<Saved> {
-        let newest = state.checkpoints.last_key_value();
-        let newest = newest.map(|(step, record)| (*step, record.stage.clone()));
-        let is_recovery = |(step, _): &(Step, String)| state.is_recovery_checkpoint(*step);
-        let due = match event {
-            Event::CheckpointCommitted { step, stage, .. } => {
-                self.skipped = None;
-                Some((*step, stage.clone()))
-            }
-            Event::JobFinished { .. } | Event::JobStopped { .. } => {
-                self.skipped.take().filter(|skipped| newest.as_ref() == Some(skipped))
-            }
-            _ => None,
-        };
-        self.skipped = newest.filter(is_recovery).or(self.skipped.take());
-        let (step, stage) = due.filter(|due| !is_recovery(due))?;
-        Some(Saved { job: state.spec.job.to_string(), step: step.0, stage })
-    }
-}
+/// Between two lines about a command that a node's exit waits for.
+const LINE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct AfterCheckpoint {
     pub(super) config: Config,
@@ -68,125 +28,74 @@ pub(super) struct AfterCheckpoint {
     pub(super) log: PathBuf,
 }
 
-impl Sink for AfterCheckpoint {
-    type Item = Saved;
-    const NAMES: (&'static str, &'static str) = ("checkpoint.command", "checkpoints");
-    const CAPACITY: usize = 16;
-    const ATTEMPTS: u32 = 1;
-
-    fn deliver(&mut self, checkpoints: &[Saved], status: &Status) -> Result<(), Failure> {
-        checkpoints.iter().try_for_each(|saved| {
-            let failed = |why| Failure::Rejected(format!("step {}: {why}", saved.step));
-            self.run(saved, status).map_err(failed)
-        })
-    }
-}
-
 impl AfterCheckpoint {
-    fn run(&self, saved: &Saved, status: &Status) -> Result<(), String> {
-        let folder = Folder::look(Dir::at(&self.folder).map_err(|error| error.to_string())?);
-        let commit = self.published(&folder, saved, status)?;
-        let path = folder.dir_of(&commit).path();
-        let words = self.config.checkpoint_command(&path.to_string_lossy(), saved.step)?;
-        let Some((program, arguments)) = words.split_first() else { return Ok(()) };
+    /// Returns `false` if this node's exit cut it short. A command that fails has run.
+    pub(super) fn run(&self, job: JobId, path: &Path, step: u64, status: &Status) -> bool {
+        let attempt = || self.wait(&mut self.spawn(job, path, step)?, step, status);
+        let ended = match attempt() {
+            // A scheduler signals all processes of a node that it preempts.
+            Ok(Some(ended)) if was_terminated(ended) => attempt(),
+            ended => ended,
+        };
+        let why = match &ended {
+            Ok(Some(ended)) if ended.success() => return true,
+            Ok(Some(ended)) => format!("it ended with {ended}: see {}", self.log.display()),
+            Ok(None) => {
+                "killed, because this node exits; the next leader or start runs it again".into()
+            }
+            Err(why) => why.clone(),
+        };
+        warn(&format!("checkpoint.command: step {step}: {why}"));
+        ended != Ok(None)
+    }
+
+    fn spawn(&self, job: JobId, path: &Path, step: u64) -> Result<Child, String> {
+        let words = self.config.checkpoint_command(&path.to_string_lossy(), step)?;
+        let (program, arguments) = words.split_first().ok_or("it is empty")?;
         let mut command = Command::new(program);
         log_to(command.args(arguments).stdin(Stdio::null()), &self.log)
-            .env("ELASTIC_CHECKPOINT", &path)
-            .env("ELASTIC_CHECKPOINT_STEP", saved.step.to_string())
-            .env("ELASTIC_JOB_ID", &saved.job);
+            .env("ELASTIC_CHECKPOINT", path)
+            .env("ELASTIC_CHECKPOINT_STEP", step.to_string())
+            .env("ELASTIC_JOB_ID", job.to_string());
         die_with_launcher(&mut command);
-        let mut child =
-            command.spawn().map_err(|error| format!("cannot start {program}: {error}"))?;
-        let ended = self.wait(&mut child, status);
-        if folder.holds(&commit).is_ok_and(|is_there| !is_there) {
-            let step = saved.step;
-            warn(&format!("checkpoint.command: step {step} was deleted while it ran: {KEEP_MORE}"));
-        }
-        match ended? {
-            ended if ended.success() => Ok(()),
-            ended => Err(format!("{program} ended with {ended}: see {}", self.log.display())),
-        }
+        command.spawn().map_err(|error| format!("cannot start {program}: {error}"))
     }
 
-    /// Waits until the checkpoint can be read under its final name.
-    fn published(&self, folder: &Folder, saved: &Saved, status: &Status) -> Result<Commit, String> {
-        let began = Instant::now();
-        let limit = self.config.elastic.storage_timeout_s.max(MAX_PAUSE.as_secs_f64());
-        for pause in (0..).map(|retry| backoff(POLL, MAX_PAUSE, retry)) {
-            let mut commits = folder.commits().unwrap_or_default();
-            // Checkpoints are recorded in order.
-            let has_newer = commits.keys().any(|step| *step > saved.step);
-            match commits.remove(&saved.step).filter(|commit| commit.stage == saved.stage) {
-                Some(commit) if folder.holds(&commit).unwrap_or(false) => return Ok(commit),
-                None if has_newer => {
-                    return Err(format!("it was deleted before its turn: {KEEP_MORE}"));
-                }
-                _ if began.elapsed().as_secs_f64() < limit && status.sleep(pause) => {}
-                _ => break,
-            }
-        }
-        Err("it did not appear in the checkpoint folder".into())
-    }
-
-    fn wait(&self, child: &mut Child, status: &Status) -> Result<ExitStatus, String> {
+    /// `None` if this node exits first.
+    fn wait(
+        &self,
+        child: &mut Child,
+        step: u64,
+        status: &Status,
+    ) -> Result<Option<ExitStatus>, String> {
         let (began, limit) = (Instant::now(), self.config.checkpoint.command_timeout_s);
-        let why = loop {
+        let mut next_line = Duration::from_secs(1);
+        let result = loop {
+            let time = began.elapsed();
+            if time >= next_line && !status.stays_open(Duration::ZERO) {
+                next_line = time + LINE_INTERVAL;
+                console::err(&format!(
+                    "elastic: checkpoint.command has run for {} on step {step}",
+                    clock(time)
+                ));
+            }
             match child.try_wait().map_err(|error| error.to_string())? {
-                Some(ended) => return Ok(ended),
-                None if began.elapsed().as_secs_f64() > limit => {
-                    break format!("killed after {limit} s (checkpoint.command_timeout_s)");
+                Some(ended) => return Ok(Some(ended)),
+                None if time.as_secs_f64() > limit => {
+                    break Err(format!("killed after {limit} s (checkpoint.command_timeout_s)"));
                 }
                 None if status.sleep(POLL) => {}
-                None => break "killed, because this node exits".into(),
+                None => break Ok(None),
             }
         };
         let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
         let _ = child.wait();
-        Err(why)
+        result
     }
 }
 
-const KEEP_MORE: &str = "raise checkpoint.keep_latest_k or checkpoint.interval";
-
-#[cfg(test)]
-mod tests {
-    use job::{
-        Era, Generation, plan::Timestamp, state::CheckpointRecord, unstable::recovery::set_marks,
-    };
-
-    use super::*;
-
-    #[test]
-    fn the_last_checkpoint_triggers_the_command_once() {
-        let (at, stage) = (Timestamp(0), "0-1-5".to_owned());
-        let mut regular = JobState::found(crate::command::run::tests::spec(), Era(0), at);
-        let record = CheckpointRecord {
-            era: Era(0),
-            generation: Generation(1),
-            stage: stage.clone(),
-            files: Vec::new(),
-            micro_batches: None,
-        };
-        regular.checkpoints.insert(Step(5), record);
-        let mut marked = regular.clone();
-        set_marks(&mut marked, vec![stage.clone()]);
-        let commit = Event::CheckpointCommitted { step: Step(5), stage, at };
-        let (start, stop) = (Event::JobStarted { at }, Event::JobStopped { at });
-        for (notices, expected) in [
-            (vec![(&commit, &regular), (&stop, &regular)], vec![0]),
-            (vec![(&commit, &marked), (&stop, &regular), (&stop, &regular)], vec![1]),
-            // This node came after the commit.
-            (vec![(&start, &marked), (&stop, &regular)], vec![1]),
-            (vec![(&start, &regular), (&stop, &regular)], vec![]),
-            // The state is ahead of the events.
-            (vec![(&start, &marked), (&commit, &regular), (&stop, &regular)], vec![1]),
-        ] {
-            let mut trigger = Trigger::default();
-            let triggers = |index: &usize| {
-                let (event, state) = notices[*index];
-                trigger.on_event(event, state).is_some()
-            };
-            assert_eq!(Vec::from_iter((0..notices.len()).filter(triggers)), expected);
-        }
-    }
+/// A shell reports its child's signal as 128 plus the number.
+fn was_terminated(ended: ExitStatus) -> bool {
+    let signal = ended.signal().or(ended.code().map(|code| code - 128));
+    [Signal::TERM, Signal::KILL].iter().any(|known| Some(known.as_raw()) == signal)
 }

@@ -1,13 +1,17 @@
 //! `metrics.enable_mlflow`: MLflow's REST API. A job's run is found again by a tag.
 
+use std::path::Path;
+
 use reqwest::{Method, StatusCode, Url};
 use serde_json::{Value, json};
 
 use super::{
     client::{Http, url_in},
     outbox::{Failure, Sink, Status},
+    shown::{Mark, Shown},
     tracker::{End, Entry, Point, Run, number},
 };
+use crate::command::run::tensorboard::{LOSS, VALIDATION};
 
 const URI: &str = "MLFLOW_TRACKING_URI";
 const TAG: &str = "elastic.job";
@@ -21,6 +25,7 @@ pub(super) struct Mlflow {
     http: Http,
     /// MLflow's ID of the run, while this node logs to it.
     run: Option<String>,
+    shown: Shown,
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -28,9 +33,14 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl Mlflow {
-    pub(super) fn new() -> Result<Self, String> {
+    pub(super) fn new(dump_folder: &Path) -> Result<Self, String> {
         let server = url_in(URI)?.ok_or_else(|| format!("{URI} is not set"))?;
-        Ok(Self { server, http: Http::default(), run: None })
+        Ok(Self {
+            server,
+            http: Http::default(),
+            run: None,
+            shown: Shown::new(dump_folder.join(".mlflow-step")),
+        })
     }
 
     /// A null `body` makes it a GET request. A missing resource gives null.
@@ -99,7 +109,9 @@ impl Mlflow {
             });
             found = self.post("runs/create", new)?.get("run").cloned();
         }
-        let id = id(&found.unwrap_or_default()["info"]["run_id"])?;
+        let found = found.unwrap_or_default();
+        let id = id(&found["info"]["run_id"])?;
+        self.shown.open(&id, latest(&found));
         self.post("runs/update", json!({"run_id": id, "status": "RUNNING"}))?;
         let param = |(key, value): (&String, &Value)| {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -118,15 +130,18 @@ impl Mlflow {
     fn log(&mut self, run: &Run, points: &[&Point]) -> Result<(), Failure> {
         // After an error, the run is looked up again: it may have been deleted.
         let id = self.run.take().map_or_else(|| self.open(run), Ok)?;
-        let metrics = points.iter().flat_map(|Point { step, at, values }| {
-            values.iter().map(move |(tag, value)| {
-                let (key, value) = (metric_name(tag), number(*value));
-                json!({"key": key, "value": value, "timestamp": at.0 / 1000, "step": step})
-            })
-        });
+        let metrics = points.iter().filter(|point| self.shown.insert(point)).flat_map(
+            |Point { step, at, values }| {
+                values.iter().map(move |(tag, value)| {
+                    let (key, value) = (metric_name(tag), number(*value));
+                    json!({"key": key, "value": value, "timestamp": at.0 / 1000, "step": step})
+                })
+            },
+        );
         for metrics in Vec::from_iter(metrics).chunks(MAX_METRICS) {
             self.post("runs/log-batch", json!({"run_id": id, "metrics": metrics}))?;
         }
+        self.shown.store();
         self.run = Some(id);
         Ok(())
     }
@@ -171,6 +186,18 @@ impl Sink for Mlflow {
         }
         Ok(())
     }
+}
+
+/// A run comes with the latest point of each metric. Other programs may log their own to it.
+fn latest(run: &Value) -> Option<Mark> {
+    let integer = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
+    let metrics = run["data"]["metrics"].as_array()?.iter();
+    let marks =
+        metrics.filter(|it| it["key"] == LOSS || it["key"] == VALIDATION).filter_map(|it| {
+            let (step, at_ms) = (integer(&it["step"])?, integer(&it["timestamp"])?);
+            Some(Mark { step, is_validation: it["key"] == VALIDATION, at_ms })
+        });
+    marks.max()
 }
 
 fn id(value: &Value) -> Result<String, Failure> {

@@ -1,11 +1,13 @@
 //! Tells the outside world about a job: experiment trackers, a webhook, and a command after each
-//! checkpoint. [`Watch`] turns the agent's notices into items, and each destination has an
-//! [`Outbox`], so that none can hold up the agent or another destination.
+//! checkpoint. [`Watch`] turns the agent's notices into items, and each destination has a
+//! thread, so that none can hold up the agent or another destination.
 
+mod backlog;
 mod client;
 mod command;
 mod mlflow;
 mod outbox;
+mod shown;
 mod tracker;
 mod wandb;
 mod webhook;
@@ -18,7 +20,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::agent::{Ended, Options, Outcome};
+use actors::{
+    agent::{Ended, Options, Outcome},
+    unstable::{
+        Vitals,
+        follow_up::{Done, MAX_WAITING},
+    },
+};
 use config::Config;
 use job::{
     NodeId,
@@ -28,7 +36,8 @@ use job::{
 };
 
 use self::{
-    command::{AfterCheckpoint, Trigger},
+    backlog::Backlog,
+    command::AfterCheckpoint,
     mlflow::Mlflow,
     outbox::{Closer, Outbox, warn},
     tracker::{End, Entry, Point, Run},
@@ -49,7 +58,9 @@ pub(crate) fn time_to_finish(config: &Config) -> Duration {
     let Config { metrics, checkpoint, .. } = config;
     let sends = metrics.enable_wandb || metrics.enable_mlflow;
     match &checkpoint.command {
-        Some(_) => LAST_FLUSH + Duration::from_secs_f64(checkpoint.command_timeout_s),
+        Some(_) => {
+            LAST_FLUSH + Duration::from_secs_f64(checkpoint.command_timeout_s) * (MAX_WAITING + 1)
+        }
         None if sends || std::env::var_os(webhook::URL).is_some() => LAST_FLUSH,
         None => Duration::ZERO,
     }
@@ -64,8 +75,8 @@ struct Destinations {
     /// What people call the job.
     name: String,
     alerts: Option<Alerts>,
-    command: Option<Outbox<AfterCheckpoint>>,
-    trigger: Trigger,
+    command: Option<Backlog>,
+    done: Done,
     wandb: Option<Outbox<Wandb>>,
     mlflow: Option<Outbox<Mlflow>>,
     /// Set while this node logs to the trackers.
@@ -89,14 +100,16 @@ impl Watch {
         });
         let wandb = config.metrics.enable_wandb;
         let wandb = wandb.then(|| Wandb::new(dump_folder.clone(), folder.join("wandb.log")));
-        let mlflow = config.metrics.enable_mlflow.then(Mlflow::new).and_then(|made| {
-            made.inspect_err(|why| warn(&format!("metrics.enable_mlflow has no effect: {why}")))
-                .ok()
-        });
+        let mlflow =
+            config.metrics.enable_mlflow.then(|| Mlflow::new(dump_folder)).and_then(|made| {
+                made.inspect_err(|why| warn(&format!("metrics.enable_mlflow has no effect: {why}")))
+                    .ok()
+            });
+        let done = Done::default();
         Ok(Self(Arc::new(Mutex::new(Destinations {
-            alerts: Alerts::start(&name, node.as_str(), folder.to_owned())?,
-            command: command.map(Outbox::start).transpose()?,
-            trigger: Trigger::default(),
+            alerts: Alerts::start(&name, node.as_str())?,
+            command: command.map(|command| Backlog::start(command, &done)).transpose()?,
+            done,
             wandb: wandb.map(Outbox::start).transpose()?,
             mlflow: mlflow.map(Outbox::start).transpose()?,
             node: node.clone(),
@@ -107,6 +120,23 @@ impl Watch {
             has_finished: false,
             time_to_finish: time_to_finish(config),
         }))))
+    }
+
+    /// What the agent's retention waits for.
+    pub(super) fn done(&self) -> Done {
+        self.lock().done.clone()
+    }
+
+    pub(super) fn on_vitals(&self, vitals: &Vitals) {
+        let to = &mut *self.lock();
+        to.alerts.iter_mut().for_each(|alerts| alerts.on_vitals(vitals));
+        to.command.iter().for_each(|command| command.on_vitals(vitals));
+    }
+
+    pub(super) fn on_stall(&self, change: super::stall::Change, vitals: &Vitals) {
+        if let Some(alerts) = &self.lock().alerts {
+            alerts.on_stall(change, vitals);
+        }
     }
 
     /// Takes figures of rank 0, by TensorBoard's tags.
@@ -126,18 +156,19 @@ impl Watch {
                 }
             }
             Event::CheckpointCommitted { .. } if leads => to.check_records(state),
+            Event::JobFinished { .. } | Event::JobStopped { .. } | Event::JobFailed { .. } => {
+                to.command.iter().for_each(|command| command.on_last_event(leads));
+            }
             _ => {}
-        }
-        // Followers keep track too, because any of them may lead when the job ends.
-        if let Some(saved) = to.trigger.on_event(event, state).filter(|_| leads) {
-            to.command.as_ref().inspect(|command| command.push(saved));
         }
     }
 
     /// Takes the end of the agent.
     pub(super) fn on_end(&self, ended: &Ended) {
-        let (to, Some(state)) = (&mut *self.lock(), ended.state.as_deref()) else { return };
+        let to = &mut *self.lock();
         to.has_finished = ended.outcome == Outcome::Finished;
+        to.command.iter().for_each(|command| command.on_end(ended));
+        let Some(state) = ended.state.as_deref() else { return };
         let end = match &state.phase {
             Phase::Finished(report) => {
                 if let Some(loss) = report.validation_loss.filter(|_| to.run.is_some()) {
@@ -160,14 +191,13 @@ impl Watch {
 
     /// Waits for what is still queued, until a time limit or until `interrupt` completes.
     pub(super) async fn finish(&self, interrupt: impl Future<Output = ()>) {
-        let (closers, limit) = {
-            let to = self.lock();
-            (to.closers(), if to.has_finished { to.time_to_finish } else { FLUSH })
-        };
-        closers.iter().for_each(Closer::close);
-        let deadline = Instant::now() + limit;
+        let (closers, began) = (self.lock().closers(), Instant::now());
+        closers.iter().for_each(|(closer, _)| closer.close());
         let flushed = async {
-            while !closers.iter().all(Closer::is_done) && Instant::now() < deadline {
+            while closers
+                .iter()
+                .any(|(closer, limit)| !closer.is_done() && began.elapsed() < *limit)
+            {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
@@ -176,7 +206,7 @@ impl Watch {
             () = flushed => {}
             () = interrupt => {}
         }
-        closers.iter().for_each(|closer| closer.abandon(GRACE));
+        closers.iter().for_each(|(closer, _)| closer.abandon(GRACE));
     }
 
     fn lock(&self) -> MutexGuard<'_, Destinations> {
@@ -217,14 +247,16 @@ impl Destinations {
         }
     }
 
-    fn closers(&self) -> Vec<Closer> {
+    /// Each with the time for which an exit waits.
+    fn closers(&self) -> Vec<(Closer, Duration)> {
+        let limit = |if_finished| if self.has_finished { if_finished } else { FLUSH };
+        let command = self.command.iter().map(|it| (it.closer.clone(), limit(self.time_to_finish)));
         let all = [
             self.alerts.as_ref().map(Alerts::closer),
-            self.command.as_ref().map(Outbox::closer),
             self.wandb.as_ref().map(Outbox::closer),
             self.mlflow.as_ref().map(Outbox::closer),
         ];
-        all.into_iter().flatten().collect()
+        all.into_iter().flatten().map(|closer| (closer, limit(LAST_FLUSH))).chain(command).collect()
     }
 }
 

@@ -78,6 +78,11 @@ impl Status {
         !self.wait_for(Stage::Abandoned, time)
     }
 
+    /// Sleeps, and returns early with `false` once no more items are taken.
+    pub(super) fn stays_open(&self, time: Duration) -> bool {
+        !self.wait_for(Stage::Closed, time)
+    }
+
     /// Returns whether the stage was reached.
     fn wait_for(&self, stage: Stage, time: Duration) -> bool {
         let waited =
@@ -99,27 +104,21 @@ pub(super) struct Outbox<S: Sink> {
     status: Arc<Status>,
 }
 
-/// The end of an [`Outbox`] that shuts it down.
+/// Shuts down the thread of a destination.
+#[derive(Clone)]
 pub(super) struct Closer {
     names: (&'static str, &'static str),
     status: Arc<Status>,
 }
 
-impl<S: Sink> Clone for Outbox<S> {
-    fn clone(&self) -> Self {
-        Self { items: Arc::clone(&self.items), status: Arc::clone(&self.status) }
-    }
-}
-
 impl<S: Sink> Outbox<S> {
     pub(super) fn start(sink: S) -> Result<Self, String> {
-        let outbox = Self { items: Arc::default(), status: Arc::default() };
-        let theirs = outbox.clone();
-        let thread = std::thread::Builder::new().name("outbox".into()).spawn(move || {
-            theirs.run(sink);
-            theirs.status.advance(Stage::Done);
-        });
-        thread.map(|_| outbox).map_err(|error| format!("cannot start a thread: {error}"))
+        let items = Arc::default();
+        let theirs = Arc::clone(&items);
+        let run = move |status: &Arc<Status>| {
+            Self { items: theirs, status: Arc::clone(status) }.run(sink)
+        };
+        Ok(Self { items, status: Closer::spawn(S::NAMES, run)?.status })
     }
 
     /// Never waits for the sink.
@@ -139,11 +138,6 @@ impl<S: Sink> Outbox<S> {
             let (name, items) = S::NAMES;
             warn(&format!("{name} is {} {items} behind: the oldest are dropped", S::CAPACITY));
         }
-    }
-
-    /// Sleeps, and returns early with `false` once no more items are taken.
-    pub(super) fn stays_open(&self, time: Duration) -> bool {
-        !self.status.wait_for(Stage::Closed, time)
     }
 
     pub(super) fn closer(&self) -> Closer {
@@ -206,6 +200,22 @@ impl<S: Sink> Outbox<S> {
 }
 
 impl Closer {
+    /// Starts a destination's thread. `names` are as in [`Sink::NAMES`].
+    pub(super) fn spawn(
+        names: (&'static str, &'static str),
+        run: impl FnOnce(&Arc<Status>) + Send + 'static,
+    ) -> Result<Self, String> {
+        let status = Arc::<Status>::default();
+        let theirs = Arc::clone(&status);
+        let thread = std::thread::Builder::new().name("outbox".into()).spawn(move || {
+            run(&theirs);
+            theirs.advance(Stage::Done);
+        });
+        thread
+            .map(|_| Self { names, status })
+            .map_err(|error| format!("cannot start a thread: {error}"))
+    }
+
     /// Lets the thread end once it has delivered what is queued.
     pub(super) fn close(&self) {
         self.status.advance(Stage::Closed);
@@ -238,7 +248,7 @@ pub(super) fn warn(text: &str) {
     console::err(&format!("elastic: warning: {line}"));
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::{
     log_to,
     outbox::{Failure, Sink, Status},
+    shown::{Mark, Shown},
     tracker::{Entry, Point, Run, number},
 };
 
@@ -25,11 +26,12 @@ pub(super) struct Wandb {
     dump_folder: PathBuf,
     log: PathBuf,
     child: Option<Child>,
+    shown: Shown,
 }
 
 impl Wandb {
     pub(super) fn new(dump_folder: PathBuf, log: PathBuf) -> Self {
-        Self { dump_folder, log, child: None }
+        Self { shown: Shown::new(dump_folder.join(".wandb-step")), dump_folder, log, child: None }
     }
 
     /// Starts the client, and waits until it has opened the run.
@@ -59,7 +61,9 @@ impl Wandb {
         let _ = output.map(|it| BufReader::new(it.take(MAX_ANSWER)).read_line(&mut line));
         let mut answer: Value = serde_json::from_str(&line).unwrap_or_default();
         report::redact(&mut answer);
-        if answer == json!({}) {
+        if let Some(step) = answer.get("step") {
+            self.shown
+                .open(id, step.as_u64().map(|step| Mark { step, is_validation: false, at_ms: 0 }));
             return Ok(());
         }
         let ended = self.kill();
@@ -100,12 +104,16 @@ impl Sink for Wandb {
     fn deliver(&mut self, entries: &[Entry], _: &Status) -> Result<(), Failure> {
         for entry in entries {
             match entry {
-                Entry::Point(run, Point { step, values, .. }) => {
+                Entry::Point(run, point @ Point { step, values, .. }) => {
                     if self.child.is_none() {
                         self.open(run)?;
                     }
+                    if !self.shown.insert(point) {
+                        continue;
+                    }
                     let values = Vec::from_iter(values.iter().map(|(tag, it)| (tag, number(*it))));
                     self.write(&json!({"step": step, "values": values}))?;
+                    self.shown.store();
                 }
                 Entry::End(end) => {
                     self.write(&json!({"end": end}))?;

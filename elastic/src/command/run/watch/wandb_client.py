@@ -44,14 +44,17 @@ def main() -> None:
     signal.alarm(TIMEOUT_S)
     with answer:
         try:
-            run = start(json.loads(sys.stdin.readline()))
+            job = json.loads(sys.stdin.readline())
+            run = start(job)
+            # A run that WANDB_RUN_ID names may have the steps of another job.
+            step = run.summary.get("step") if run.resumed and run.id == job["id"] else None
         except Exception as error:
             print(
                 json.dumps({"error": str(error), "final": isinstance(error, ImportError)}),
                 file=answer,
             )
             raise
-        print("{}", file=answer)
+        print(json.dumps({"step": step if isinstance(step, int) else None}), file=answer)
     signal.alarm(0)
     end = "moved"
     for line in sys.stdin:

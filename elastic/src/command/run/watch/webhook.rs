@@ -1,16 +1,9 @@
 //! Alerts for the URL in `ELASTIC_WEBHOOK_URL`. The URL is a secret, so it is no configuration key:
 //! those are recorded in the checkpoint folder.
 
-use std::{
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use actors::agent::{Request, Response};
+use actors::unstable::Vitals;
 use job::{
     state::{JobState, Phase},
     unstable::Event,
@@ -22,21 +15,21 @@ use super::{
     client::{Http, url_in},
     outbox::{Closer, Failure, Outbox, Sink, Status},
 };
+use crate::command::run::stall::Change;
 
 pub(super) const URL: &str = "ELASTIC_WEBHOOK_URL";
 
 /// Slack takes one message a second.
 const PACE: Duration = Duration::from_secs(1);
-/// How often the leader looks for storage errors, which are not replicated.
-const POLL: Duration = Duration::from_secs(5);
+/// Writes that succeed again within this time get no alert.
+const STORAGE_BLIP: Duration = Duration::from_secs(2);
 /// The least time between two alerts about failing storage, which may flap.
 const STORAGE_PAUSE: Duration = Duration::from_secs(600);
 
 /// Turns the job's events into alerts, on the leader.
 pub(super) struct Alerts {
     outbox: Outbox<Webhook>,
-    /// Whether this node led at the latest event.
-    leads: Arc<AtomicBool>,
+    storage: Storage,
     /// Whether a plan has named a failure since training last resumed.
     has_failed: bool,
 }
@@ -56,35 +49,36 @@ impl Alert {
         };
         Self { event, job: state.spec.job.to_string(), step: step.0, message }
     }
+
+    fn now(event: &'static str, message: String, vitals: &Vitals) -> Self {
+        let alert = Self::new(event, message, &vitals.state);
+        Self { step: vitals.last_step.map_or(alert.step, |last| last.step.0), ..alert }
+    }
 }
 
 impl Alerts {
-    /// None unless the variable is set. `folder` is this node's.
-    pub(super) fn start(name: &str, node: &str, folder: PathBuf) -> Result<Option<Self>, String> {
+    /// None unless the variable is set.
+    pub(super) fn start(name: &str, node: &str) -> Result<Option<Self>, String> {
         let Some(url) = url_in(URL)? else { return Ok(None) };
         let (name, node) = (name.to_owned(), node.to_owned());
         let outbox = Outbox::start(Webhook { url, name, node, http: Http::default(), sent: None })?;
-        let leads = Arc::new(AtomicBool::new(false));
-        let (theirs, is_on) = (outbox.clone(), Arc::clone(&leads));
-        let poll = move || {
-            let mut storage = Storage::default();
-            while theirs.stays_open(POLL) {
-                if is_on.load(Ordering::Relaxed)
-                    && let Ok(Response::Status(status)) =
-                        common::process::ask(&folder, &Request::Status)
-                    && let Some(alert) = storage.change(&status.job, Instant::now())
-                {
-                    theirs.push(alert);
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("alerts".into()).spawn(poll);
-        thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-        Ok(Some(Self { outbox, leads, has_failed: false }))
+        Ok(Some(Self { outbox, storage: Storage::default(), has_failed: false }))
+    }
+
+    pub(super) fn on_vitals(&mut self, vitals: &Vitals) {
+        if let Some(alert) = self.storage.change(vitals, Instant::now()) {
+            self.outbox.push(alert);
+        }
+    }
+
+    pub(super) fn on_stall(&self, change: Change, vitals: &Vitals) {
+        self.outbox.push(match change {
+            Change::Stalled(line) => Alert::now("stalled", format!("no progress: {line}"), vitals),
+            Change::Resumed(line) => Alert::now("resumed", line, vitals),
+        });
     }
 
     pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) {
-        self.leads.store(leads, Ordering::Relaxed);
         if let Some((kind, message)) = self.describe(event, state).filter(|_| leads) {
             self.outbox.push(Alert::new(kind, message, state));
         }
@@ -176,24 +170,28 @@ impl Alerts {
     }
 }
 
-/// What has been reported of the storage error in an agent's status.
+/// What has been reported of the storage errors, which are not replicated.
 #[derive(Default)]
 struct Storage {
     fails: bool,
+    /// Since when this node has seen writes fail.
+    seen: Option<Instant>,
     reported: Option<Instant>,
 }
 
 impl Storage {
-    fn change(&mut self, job: &JobState, now: Instant) -> Option<Alert> {
+    fn change(&mut self, vitals: &Vitals, now: Instant) -> Option<Alert> {
         let is_muted = self.reported.is_some_and(|at| now < at + STORAGE_PAUSE);
-        match (job.storage_error(), self.fails) {
-            (Some(error), false) if !is_muted => {
+        self.seen = vitals.storage_error.as_ref().and(self.seen.or(Some(now)));
+        let has_lasted = self.seen.is_some_and(|at| now >= at + STORAGE_BLIP);
+        match (&vitals.storage_error, self.fails) {
+            (Some(error), false) if vitals.speaks() && has_lasted && !is_muted => {
                 (self.fails, self.reported) = (true, Some(now));
-                Some(Alert::new("storage_failing", error.why.clone(), job))
+                Some(Alert::now("storage_failing", error.why.clone(), vitals))
             }
             (None, true) => {
                 self.fails = false;
-                Some(Alert::new("storage_recovered", "writes succeed again".into(), job))
+                Some(Alert::now("storage_recovered", "writes succeed again".into(), vitals))
             }
             _ => None,
         }
