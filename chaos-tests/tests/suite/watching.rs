@@ -207,6 +207,8 @@ fn trackers_show_a_redone_step_once() {
 fn a_password_in_a_url_reaches_no_console_log_or_summary() {
     let (mut job, server) = (Job::fake(), Server::start());
     let login = format!("me:{SECRET}@");
+    let flags = format!("--print-config --job.description http://{login}host");
+    assert_says(&job.run(&["a"], &flags, 0), "secrets in URLs are hidden");
     for (flag, endpoint) in [
         (format!("--checkpoint.folder s3://{login}bucket/run"), "http://".to_owned()),
         (format!("--checkpoint.folder s3://bucket/run?sig={SECRET}"), "http://".to_owned()),
@@ -276,6 +278,18 @@ fn the_command_gets_each_checkpoint_once_and_permanent_ones_stay() {
     let steps = noted_steps(&job);
     assert_eq!(steps[..7], [20, 40, 60, 80, 100, 110, 120]);
     assert!(steps.is_sorted_by(|a, b| a < b), "{steps:?}");
+}
+
+#[test]
+fn a_command_that_cannot_start_keeps_its_checkpoints_waiting() {
+    let mut job = Job::fake();
+    job.write("note.sh", r#"echo "$ELASTIC_CHECKPOINT_STEP" >>steps"#);
+    add_keys(&job, "checkpoint.command = './sh note.sh'");
+    job.start(&["a"], "a", "--training.steps 40");
+    job.wait("a warning", |job| job.read("a.out").contains("cannot start").then_some(()));
+    std::os::unix::fs::symlink("/bin/sh", job.path("sh")).unwrap();
+    job.exit(&["a"], 0);
+    assert_eq!(noted_steps(&job), [20, 40]);
 }
 
 /// A job whose `checkpoint.command` appends each step to the file `steps`.

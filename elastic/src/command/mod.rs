@@ -258,7 +258,12 @@ fn print_config(args: &RunArgs) -> Exit {
     });
     match checked {
         Ok(resolved) => {
-            print(&dcp::storage::hide_passwords(&resolved.print()));
+            let text = resolved.print();
+            let shown = dcp::storage::hide_passwords(&text);
+            if shown != text {
+                eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");
+            }
+            print(&shown);
             Exit::Finished
         }
         Err(error) => fail(Exit::Usage, &error),

@@ -49,6 +49,13 @@ fn campaign_a_second_rollback_to_one_step_skips_other_batches() {
         says((fleet.exit_code(node), fleet.log(node)), 0, words);
         assert_eq!(fleet.history(node).steps.len(), steps);
     }
+    // A machine with the old template, which then follows the advice.
+    fleet.setup.arguments[2] = "--training.skip_batches=4:2".into();
+    fleet.start([5]);
+    says((fleet.exit_code(5), fleet.log(5)), 2, "leave training.skip_batches out");
+    fleet.setup.arguments.pop();
+    fleet.start([5]);
+    says((fleet.exit_code(5), fleet.log(5)), 0, "already");
 }
 
 #[test]

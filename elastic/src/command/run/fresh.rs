@@ -34,6 +34,10 @@ use crate::{command::checkpoint::copy_aside, console};
 /// So many addresses of `--join` are probed.
 const PROBED: usize = 8;
 
+const OUTDATED: &str = "--fresh: this rollback has been applied before, and the job has changed \
+    since. To continue the job, leave training.skip_batches out and give its training.steps; to \
+    roll back again, skip other batches";
+
 /// For the launcher of `--standalone`.
 pub(crate) fn start_anew(config: &Config) -> Result<(), String> {
     if !folder(config)?.is_bucket() {
@@ -108,10 +112,16 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
         let repeats = is_launcher && ends.next() == Some(true);
         let is_done = || {
             !repeats
-                && Note::read(&folder).is_some_and(|note| note.command == command)
-                && !rollback::is_needed(config, &folder)
+                && Note::read(&folder).is_some_and(|note| {
+                    note.command == command
+                        && (note.has_applied(config) || !rollback::is_needed(config, &folder))
+                })
         };
         if is_done() {
+            // The restart would be refused with the advice to run this very command.
+            if rollback::is_needed(config, &folder) && !is_alive(config, &[])? {
+                return Err(OUTDATED.into());
+            }
             console::err(&format!(
                 "elastic: --fresh: this command has started over in {} already, so its job goes \
                  on; to start over once more, choose another checkpoint.folder",
@@ -134,6 +144,7 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
         }
         let mut note = note?;
         note.command.clone_from(&command);
+        note.apply(config);
         let target = note.target(&folder);
         initial::check_source(config, target.as_deref())?;
         if target.is_none() {

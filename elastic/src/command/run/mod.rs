@@ -222,8 +222,9 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Status {
         Ok(watch) => watch,
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let exit = runtime.block_on(serve(args, resolved, options, &watch));
-    runtime.block_on(watch.finish(signals::next()));
+    let received = signals::Received::default();
+    let exit = runtime.block_on(serve(args, resolved, options, &watch, &received));
+    runtime.block_on(watch.finish(received.interrupt(watch::FLUSH)));
     runtime.shutdown_background();
     appender::flush_all();
     exit
@@ -240,6 +241,7 @@ async fn serve(
     resolved: &Resolved,
     options: Options,
     watch: &watch::Watch,
+    received: &signals::Received,
 ) -> Status {
     let config = &resolved.config;
     let (notices, lines) = tokio::sync::mpsc::channel(NOTICES);
@@ -247,7 +249,7 @@ async fn serve(
         Ok(source) => source,
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let (wishes, preempted) = match signals::wishes(preemption) {
+    let wishes = match signals::wishes(preemption, received) {
         Ok(wishes) => wishes,
         Err(error) => {
             return fail(Exit::Failed, &format!("cannot listen for signals: {error}")).into();
@@ -265,7 +267,7 @@ async fn serve(
     let (shown, speaker, runtime) =
         (policy.clone(), node.clone(), tokio::runtime::Handle::current());
     let watching = watch.clone();
-    let silence = silence::Silence::new(options.timeouts, &options.dump_folder);
+    let silence = silence::Silence::new(options.timeouts, &options.dump_folder, options.founds);
     // On a thread of its own: the terminal and TensorBoard's file may block.
     let printer = tokio::task::spawn_blocking(move || {
         runtime.block_on(progress::print(lines, &shown, &speaker, door, silence, &watching));
@@ -325,10 +327,9 @@ async fn serve(
         },
         Outcome::Finished => success,
         Outcome::Stopped
-            if ended
-                .state
-                .as_ref()
-                .is_some_and(|job| is_preempted(job, &node, preempted.get().is_some())) =>
+            if ended.state.as_ref().is_some_and(|job| {
+                is_preempted(job, &node, received.preempted.get().is_some())
+            }) =>
         {
             Exit::Left
         }

@@ -139,7 +139,7 @@ pub(super) async fn print(
             }
             Notice::Vitals(vitals) => {
                 watch.on_vitals(&vitals);
-                silence.vitals = Some(vitals);
+                silence.on_vitals(vitals);
             }
             Notice::Waiting(what) => {
                 let due =

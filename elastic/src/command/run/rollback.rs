@@ -10,10 +10,12 @@ use std::{
 
 use actors::agent::restart;
 use config::Config;
-use dcp::{Dir, Folder};
+use dcp::{Digest, Dir, Folder};
 use serde::{Deserialize, Serialize};
 
 use super::{fresh, initial, initial::text};
+
+const MAX_APPLIED: usize = 64;
 
 /// What `--fresh` leaves for the new job. The ledger keeps it.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -27,6 +29,8 @@ pub(super) struct Note {
     origin: Option<Origin>,
     /// In a bucket, the earlier job's checkpoints, in case that the new job is never created.
     steps: BTreeMap<u64, String>,
+    /// In a bucket, the latest commands with their skipped batches. Old machines may repeat them.
+    applied: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,8 +54,15 @@ impl Note {
     /// Decides what the job of `config` starts from. `earlier` holds the job before it.
     pub(super) fn new(config: &Config, earlier: Option<&Folder>) -> Result<Self, String> {
         let Some(earlier) = earlier else { return Ok(Self::default()) };
-        let (last, mut steps) = (Self::read(earlier), checkpoints(earlier)?);
-        let origin = match (last, Config::recorded(earlier.root())) {
+        let (mut last, mut steps) = (Self::read(earlier), checkpoints(earlier)?);
+        let job = Config::recorded(earlier.root());
+        let mut applied = Vec::new();
+        if let Some(last) = last.as_mut().filter(|_| earlier.is_bucket()) {
+            // A restart may have added batches to skip.
+            job.iter().for_each(|job| last.apply(job));
+            applied = std::mem::take(&mut last.applied);
+        }
+        let origin = match (last, job) {
             (Some(last), None) if steps.is_empty() => {
                 steps = last.steps;
                 last.origin
@@ -61,7 +72,24 @@ impl Note {
         };
         let rollback = choose(&Origin::of(config), origin.as_ref(), &steps)?;
         steps.retain(|_, _| earlier.is_bucket());
-        Ok(Self { command: String::new(), rollback, origin, steps })
+        Ok(Self { command: String::new(), rollback, origin, steps, applied })
+    }
+
+    /// Records that the command takes effect with the batches that `config` skips.
+    pub(super) fn apply(&mut self, config: &Config) {
+        let request = self.request(config);
+        self.applied.retain(|old| *old != request);
+        self.applied.insert(0, request);
+        self.applied.truncate(MAX_APPLIED);
+    }
+
+    pub(super) fn has_applied(&self, config: &Config) -> bool {
+        self.applied.contains(&self.request(config))
+    }
+
+    fn request(&self, config: &Config) -> String {
+        let parts = serde_json::json!([self.command, config.training.skip_batches.0]);
+        Digest::of(parts.to_string().as_bytes()).to_string()
     }
 
     /// The checkpoint to roll back to, given the folder of the earlier job.

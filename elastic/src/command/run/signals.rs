@@ -5,6 +5,7 @@
 use std::{
     io,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use actors::agent::Wish;
@@ -16,12 +17,38 @@ use tokio::{
 
 use crate::launch::stop_signals;
 
-/// What signals and preemption notices ask for, in order, and whether a notice has come.
+const POLL: Duration = Duration::from_millis(100);
+
+/// Whether a signal has come, and whether a preemption notice has.
+#[derive(Default)]
+pub(super) struct Received {
+    leaving: Arc<OnceLock<()>>,
+    pub(super) preempted: Arc<OnceLock<()>>,
+}
+
+impl Received {
+    /// Completes at the next signal, or after `grace` once this node has been told to leave.
+    pub(super) async fn interrupt(&self, grace: Duration) {
+        tokio::select! {
+            () = next() => {}
+            () = self.expire(grace) => {}
+        }
+    }
+
+    async fn expire(&self, grace: Duration) {
+        while self.leaving.get().is_none() && self.preempted.get().is_none() {
+            tokio::time::sleep(POLL).await;
+        }
+        tokio::time::sleep(grace).await;
+    }
+}
+
+/// What signals and preemption notices ask for, in order.
 pub(super) fn wishes(
     preemption: Option<super::preemption::Source>,
-) -> io::Result<(mpsc::Receiver<Wish>, Arc<OnceLock<()>>)> {
+    Received { leaving, preempted }: &Received,
+) -> io::Result<mpsc::Receiver<Wish>> {
     let (sender, wishes) = mpsc::channel(4);
-    let (leaving, preempted) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
     for kind in stop_signals() {
         let mut signals = signal(SignalKind::from_raw(kind as i32))?;
         let (sender, leaving) = (sender.clone(), leaving.clone());
@@ -35,7 +62,7 @@ pub(super) fn wishes(
         });
     }
     if let Some(source) = preemption {
-        let ((notify, mut notices), preempted) = (mpsc::channel(1), Arc::clone(&preempted));
+        let ((notify, mut notices), preempted) = (mpsc::channel(1), Arc::clone(preempted));
         tokio::spawn(source.watch(notify));
         tokio::spawn(async move {
             while let Some(wish) = notices.recv().await {
@@ -44,7 +71,7 @@ pub(super) fn wishes(
             }
         });
     }
-    Ok((wishes, preempted))
+    Ok(wishes)
 }
 
 /// Completes at the next of these signals.
@@ -58,4 +85,18 @@ pub(super) async fn next() {
         }
     })
     .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_earlier_signal_limits_the_last_wait() {
+        let received = Received::default();
+        let wait = |limit| tokio::time::timeout(limit, received.expire(Duration::ZERO));
+        assert!(wait(POLL).await.is_err());
+        received.leaving.set(()).unwrap();
+        assert!(wait(POLL * 100).await.is_ok());
+    }
 }

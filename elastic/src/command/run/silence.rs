@@ -9,15 +9,24 @@ use actors::unstable::Vitals;
 use common::print::bytes;
 use job::timeouts::Timeouts;
 
-use super::{progress::clock, stall::Detector, watch::Watch};
+use super::{
+    progress::clock,
+    stall::{Change, Detector, MAX_TICK},
+    watch::Watch,
+};
 use crate::{command::heartbeat, console};
 
 /// The longest time between two calls of [`Silence::tick`].
 pub(super) const TICK: Duration = Duration::from_millis(500);
+/// A retried request counts as one byte, so this many in a tick are no progress.
+const RETRY_BYTES: u64 = 8;
 
 pub(super) struct Silence {
     /// The latest. There are none until the node has entered the job.
-    pub(super) vitals: Option<Box<Vitals>>,
+    vitals: Option<Box<Vitals>>,
+    quiet: Quiet,
+    long_phase: Duration,
+    founds: bool,
     detector: Detector,
     heartbeat: heartbeat::Writer,
     started: Instant,
@@ -26,17 +35,38 @@ pub(super) struct Silence {
 }
 
 impl Silence {
-    pub(super) fn new(timeouts: Timeouts, dump_folder: &Path) -> Self {
+    pub(super) fn new(timeouts: Timeouts, dump_folder: &Path, founds: bool) -> Self {
         let (detector, now) = (Detector::new(timeouts), Instant::now());
         let heartbeat = heartbeat::Writer::start(dump_folder);
-        Self { vitals: None, detector, heartbeat, started: now, ticked: now, printed: now }
+        Self {
+            vitals: None,
+            quiet: Quiet::default(),
+            long_phase: timeouts.long_phase(),
+            founds,
+            detector,
+            heartbeat,
+            started: now,
+            ticked: now,
+            printed: now,
+        }
+    }
+
+    pub(super) fn on_vitals(&mut self, vitals: Box<Vitals>) {
+        (self.vitals, self.quiet.time) = (Some(vitals), Duration::ZERO);
     }
 
     pub(super) fn tick(&mut self, watch: &Watch) {
         let elapsed = std::mem::replace(&mut self.ticked, Instant::now()).elapsed();
+        let quiet = self.quiet.tick(dcp::storage::bytes_transferred(), elapsed);
+        // A joiner cannot tell a founder that hangs from one that is busy.
+        let speaks = self.founds || self.vitals.as_deref().is_some_and(Vitals::speaks);
+        if quiet > self.long_phase && speaks && self.detector.report() {
+            let line = format!("a node has hung for {} while entering the job", clock(quiet));
+            watch.on_stall(Change::Stalled(line), self.vitals.as_deref());
+        }
         let line = if let Some(vitals) = &self.vitals {
             if let Some(change) = self.detector.tick(vitals, elapsed) {
-                watch.on_stall(change, vitals);
+                watch.on_stall(change, self.vitals.as_deref());
             }
             if !vitals.speaks() {
                 return;
@@ -54,5 +84,33 @@ impl Silence {
             self.printed = Instant::now();
             console::out(&format!("- {line}"));
         }
+    }
+}
+
+/// The time without fresh vitals or storage traffic.
+#[derive(Default)]
+struct Quiet {
+    time: Duration,
+    transferred: u64,
+}
+
+impl Quiet {
+    fn tick(&mut self, transferred: u64, elapsed: Duration) -> Duration {
+        let moves =
+            transferred > std::mem::replace(&mut self.transferred, transferred) + RETRY_BYTES;
+        self.time = if moves { Duration::ZERO } else { self.time + elapsed.min(MAX_TICK) };
+        self.time
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn traffic_is_progress_and_retries_are_not() {
+        let mut quiet = Quiet::default();
+        let times = [0, 1, 100, 100].map(|total| quiet.tick(total, TICK));
+        assert_eq!(times, [TICK, TICK * 2, Duration::ZERO, TICK]);
     }
 }

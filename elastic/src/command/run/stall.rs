@@ -10,7 +10,7 @@ use job::{Era, Generation, activity::Phase, incident::LastStep, timeouts::Timeou
 use super::progress::clock;
 
 /// A longer time between two ticks means that this process was not running.
-const MAX_TICK: Duration = Duration::from_secs(5);
+pub(super) const MAX_TICK: Duration = Duration::from_secs(5);
 const MAX_PATIENCE: Duration = Duration::from_secs(30);
 /// Step timeouts without a step while ranks are at work, as in a load or an evaluation.
 const BUSY_TIMEOUTS: u32 = 60;
@@ -31,17 +31,25 @@ pub(super) struct Detector {
     /// The longest time between two steps of one generation.
     longest: Duration,
     has_reported: bool,
+    /// Whether this node has seen the stall, which a node that is now dead may have reported.
+    is_stalled: bool,
 }
 
 impl Detector {
     pub(super) fn new(timeouts: Timeouts) -> Self {
         let (last, silent, halted, longest, has_reported) = Default::default();
-        Self { timeouts, last, silent, halted, longest, has_reported }
+        Self { timeouts, last, silent, halted, longest, has_reported, is_stalled: false }
     }
 
     /// A shorter time without a step is no news.
     pub(super) fn patience(&self) -> Duration {
         (self.timeouts.step / 2).min(MAX_PATIENCE)
+    }
+
+    /// Returns whether this node reports the current stall for the first time.
+    pub(super) fn report(&mut self) -> bool {
+        self.is_stalled = true;
+        !std::mem::replace(&mut self.has_reported, true)
     }
 
     /// Takes the latest vitals, and the time since the previous call.
@@ -53,20 +61,23 @@ impl Detector {
         let is_new = |new: &LastStep| self.last.is_none_or(|(old, _)| new.step != old.step);
         if let Some(new) = vitals.last_step.filter(is_new) {
             let pause = std::mem::take(&mut self.silent);
+            let was_stalled = std::mem::take(&mut self.is_stalled);
             let previous = self.last.replace((new, generation));
             if std::mem::take(&mut self.halted).is_zero()
                 && previous.is_some_and(|(_, of)| of == generation)
             {
-                self.longest = self.longest.max(pause);
+                let limit = if was_stalled { self.timeouts.step * BUSY_TIMEOUTS } else { pause };
+                self.longest = self.longest.max(pause.min(limit));
             }
-            return std::mem::take(&mut self.has_reported)
+            return (std::mem::take(&mut self.has_reported) || was_stalled && vitals.speaks())
                 .then(|| Change::Resumed(format!("training has resumed after {}", clock(pause))));
         }
         if matches!(vitals.leader, Leader::Missing { .. }) || !vitals.has_mesh {
             self.halted += elapsed;
         }
-        let is_news = !self.has_reported && vitals.speaks() && self.is_overdue(vitals);
-        self.has_reported |= is_news;
+        let is_overdue = self.is_overdue(vitals);
+        self.is_stalled |= is_overdue;
+        let is_news = is_overdue && vitals.speaks() && self.report();
         is_news.then(|| Change::Stalled(self.describe(vitals)))
     }
 
@@ -172,7 +183,10 @@ mod tests {
         use Doing::{CutOff, Idle, NoMesh, NoQuorum, Work};
         let step = (Doing::Step, 1);
         check(&[(NoMesh, 9), (Idle, 9), (Work, 40), step, (Work, 2), step, (Work, 50), step], &[]);
-        check(&[step, (CutOff, 600), step], &[]);
+        // This node takes over from the one that has reported the stall.
+        check(&[step, (CutOff, 600), step], &[("resumed", 601)]);
+        let bounded = [("stalled", 61), ("resumed", 481), ("stalled", 662)];
+        check(&[step, (Work, 480), step, (Work, 200)], &bounded);
         check(&[(NoMesh, 600)], &[("stalled", 10)]);
         check(&[step, (Idle, 600)], &[("stalled", 11)]);
         for halt in [NoMesh, NoQuorum] {

@@ -26,7 +26,7 @@ use super::{
 const POLL: Duration = Duration::from_millis(50);
 /// The longest pause between two looks at a ledger that lacks a checkpoint, or fails.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
-/// Failed looks after which a node that exits gives up: about 40 s.
+/// Failed looks after which a node that exits gives up: 40 s to two minutes.
 const LAST_ATTEMPTS: u32 = 12;
 /// An unchanged position is written again, so that a purge of old files spares it.
 const REFRESH: Duration = Duration::from_secs(3600);
@@ -178,7 +178,7 @@ impl Runner {
         }
         for (position, commit) in follow_up::due_in(folder)? {
             if position > done && folder.holds(&commit).map_err(|error| error.to_string())? {
-                if self.command.run(job, &folder.dir_of(&commit).path(), commit.step, status) {
+                if self.command.run(job, &folder.dir_of(&commit).path(), commit.step, status)? {
                     self.done.set(position);
                 }
                 return Ok(true);

@@ -29,16 +29,24 @@ pub(super) struct AfterCheckpoint {
 }
 
 impl AfterCheckpoint {
-    /// Returns `false` if this node's exit cut it short. A command that fails has run.
-    pub(super) fn run(&self, job: JobId, path: &Path, step: u64, status: &Status) -> bool {
-        let attempt = || self.wait(&mut self.spawn(job, path, step)?, step, status);
-        let ended = match attempt() {
+    /// Returns `false` if this node's exit cut it short. A command that fails has run, and one
+    /// that cannot start is an error.
+    pub(super) fn run(
+        &self,
+        job: JobId,
+        path: &Path,
+        step: u64,
+        status: &Status,
+    ) -> Result<bool, String> {
+        let attempt =
+            || self.spawn(job, path, step).map(|mut child| self.wait(&mut child, step, status));
+        let ended = match attempt()? {
             // A scheduler signals all processes of a node that it preempts.
-            Ok(Some(ended)) if was_terminated(ended) => attempt(),
+            Ok(Some(ended)) if was_terminated(ended) => attempt()?,
             ended => ended,
         };
         let why = match &ended {
-            Ok(Some(ended)) if ended.success() => return true,
+            Ok(Some(ended)) if ended.success() => return Ok(true),
             Ok(Some(ended)) => format!("it ended with {ended}: see {}", self.log.display()),
             Ok(None) => {
                 "killed, because this node exits; the next leader or start runs it again".into()
@@ -46,7 +54,7 @@ impl AfterCheckpoint {
             Err(why) => why.clone(),
         };
         warn(&format!("checkpoint.command: step {step}: {why}"));
-        ended != Ok(None)
+        Ok(ended != Ok(None))
     }
 
     fn spawn(&self, job: JobId, path: &Path, step: u64) -> Result<Child, String> {

@@ -46,7 +46,7 @@ use self::{
 };
 
 /// How long a node that exits waits for its destinations, and how long if the job has finished.
-const FLUSH: Duration = Duration::from_secs(10);
+pub(super) const FLUSH: Duration = Duration::from_secs(10);
 const LAST_FLUSH: Duration = Duration::from_secs(60);
 /// The time to kill a command that is still running then.
 const GRACE: Duration = Duration::from_millis(200);
@@ -133,7 +133,7 @@ impl Watch {
         to.command.iter().for_each(|command| command.on_vitals(vitals));
     }
 
-    pub(super) fn on_stall(&self, change: super::stall::Change, vitals: &Vitals) {
+    pub(super) fn on_stall(&self, change: super::stall::Change, vitals: Option<&Vitals>) {
         if let Some(alerts) = &self.lock().alerts {
             alerts.on_stall(change, vitals);
         }

@@ -71,10 +71,14 @@ impl Alerts {
         }
     }
 
-    pub(super) fn on_stall(&self, change: Change, vitals: &Vitals) {
-        self.outbox.push(match change {
-            Change::Stalled(line) => Alert::now("stalled", format!("no progress: {line}"), vitals),
-            Change::Resumed(line) => Alert::now("resumed", line, vitals),
+    pub(super) fn on_stall(&self, change: Change, vitals: Option<&Vitals>) {
+        let (event, message) = match change {
+            Change::Stalled(line) => ("stalled", format!("no progress: {line}")),
+            Change::Resumed(line) => ("resumed", line),
+        };
+        self.outbox.push(match vitals {
+            Some(vitals) => Alert::now(event, message, vitals),
+            None => Alert { event, job: String::new(), step: 0, message },
         });
     }
 
