@@ -21,7 +21,7 @@ JOB = """
 model = { dim = 256, n_layers = 4, n_heads = 4, n_kv_heads = 4, hidden_dim = 768 }
 elastic = { device = "cpu", tensor_transport = "tcp", stragglers = "report" }
 [training]
-dataset_path = "text.txt"
+dataset_path = "data"
 seq_len = 8
 local_batch_size = 1
 global_batch_size = 8
@@ -42,6 +42,7 @@ def network() -> Iterator[None]:
     """Eight hosts on a bridge, with 100 Mbit/s each, and the job's files."""
     Path("job.toml").write_text(JOB)
     Path("text.txt").write_text(" ".join(map(str, range(20_000))))
+    Process(ELASTIC, "data", "prepare", "text.txt", "--out=data").finish()
     hub, limit = f"-n {SPACE}0", "root tbf rate 100mbit burst 128kb latency 400ms"
     try:
         shell(f"ip netns add {SPACE}0; ip {hub} link add br0 up type bridge")
@@ -116,13 +117,13 @@ def test_campaign_auto_changes_its_layout_from_4_to_8_nodes_and_back() -> None:
             shell(f"tc -n {SPACE}{host} qdisc del dev eth0 root")
             shell(f"tc -n {SPACE}0 qdisc del dev p{host} root")
         output = "".join(node.finish() for node in staying)
-    # An all-reduce in float32. Or bfloat16 weights and gradients, and two float32 peer copies.
-    replicated, sharded = ("1", 8 * 3 / 4), ("8", 4 * 7 / 8 + 2 * 4 / 8)
-    for (reason, _, sent), (shards, each) in zip(
-        results, [replicated, sharded, replicated], strict=True
-    ):
+    # Bytes per parameter: an all-reduce, or weights, gradients and two peer copies.
+    by_degree = {"1": 8 * 3 / 4, "4": 6 * 3 / 4 + 2 * 4 / 4, "8": 4 * 7 / 8 + 2 * 4 / 8}
+    # On 4 nodes the two are so close that the measured compute decides.
+    for (reason, _, sent), expected in zip(results, [("1", "4"), ("8",), ("1", "4")], strict=True):
         [(degree, estimate)] = re.findall(r"dp_shard (\d) \(auto: .*? (\S+) MB", reason)
-        assert degree == shards, reason
+        assert degree in expected, reason
+        each = by_degree[degree]
         assert float(estimate) * 1e6 == pytest.approx(each * PARAMETERS, rel=0.01)
         assert sent == pytest.approx(each * PARAMETERS, rel=0.15)
     assert weights(output) == weights(run(1, "job.toml").finish())

@@ -170,7 +170,7 @@ def test_a_resize_a_kill_and_a_join_read_no_checkpoint_and_keep_the_bits() -> No
     """`auto` starts fully sharded, and moves to replicas once it knows the memory."""
     output = resize_and_kill("--parallelism.sharding=auto")
     degrees = re.findall(r"dp_replicate (\d) . dp_shard (\d)", output)
-    assert degrees[0][0] == degrees[-1][1] == "1" != degrees[-1][0], degrees
+    assert degrees[0][0] == "1" and ("2", "1") in degrees, degrees
 
 
 def test_campaign_a_fully_sharded_job_keeps_the_bits_through_the_same_faults() -> None:

@@ -224,6 +224,8 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, network: &Network, ranks:
         );
         line("  inter-node per step", format!("{} sent by each rank", size(copy.traffic)));
     }
+    let leaving = size(network.between_nodes());
+    line("on a node's network link", format!("{leaving} per step, for DP and peer copies"));
     line("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
     line("checkpoint", size(run.checkpoint_bytes()));
     let step = config.step_time_at(run, mesh, &network.rates);

@@ -62,6 +62,11 @@ impl NetworkArgs {
 }
 
 impl Network {
+    /// The data-parallel bytes of a step that pass the busiest node's link.
+    pub(super) fn between_nodes(&self) -> f64 {
+        self.costs.price(self.mesh).bytes_between_nodes()
+    }
+
     /// The most that all nodes together send to other zones in a step.
     pub(super) fn between_zones(&self) -> f64 {
         let nodes = f64::from(self.mesh.ranks().div_ceil(self.costs.machine.ranks));

@@ -80,7 +80,7 @@ impl Wire {
         let gather = every / 2.0 / self.round_count();
         let pass = |share: f64, wire: f64| {
             let compute = share * compute;
-            (wire - compute).max(wire / self.units) + rates.contention * wire.min(compute)
+            (wire - compute).max(wire / self.units + rates.contention * wire.min(compute))
         };
         let forward = |of: &Rounds, extra: f64| pass(FORWARD * of.compute, gather + extra);
         let backward = |of: &Rounds, extra: f64| {

@@ -19,6 +19,9 @@ const MIN_NODES_TO_WAIT: usize = 3;
 /// With fewer nodes and shorter steps, resharding takes too little time to matter.
 const LARGE_JOB: (usize, Duration) = (8, Duration::from_secs(5));
 
+/// A smaller share of a step is within the error of its estimate.
+const MIN_GAIN: f64 = 0.01;
+
 /// In seconds. Without measurements, in the micro-batches of the busiest pipeline.
 fn step_time(state: &JobState, view: &Observed, mesh: Mesh) -> f64 {
     match view.pricing.calibrated() {
@@ -47,7 +50,7 @@ pub(super) fn grows(
         return worth(plan.members.len(), joiners);
     };
     let [before, after] = [now, next].map(|mesh| step_time(state, view, mesh));
-    if after < before {
+    if after < (1.0 - view.pricing.calibrated().map_or(0.0, |_| MIN_GAIN)) * before {
         return pays(state, view, before, after);
     }
     let progress =

@@ -79,7 +79,7 @@ pub(super) async fn print(
                 let line = format!("{} --join {address} --token {token}", door.command);
                 let line = join_line::keep(&door.folder, &line);
                 let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
-                let notices = super::preemption::note(&config).filter(|_| !standalone);
+                let notices = super::preemption::note(config).filter(|_| !standalone);
                 for note in
                     [config.schedule_note(), config.precision_note(ranks), notices].iter().flatten()
                 {

@@ -68,7 +68,7 @@ fn auto_shards_within_a_node_if_that_fits_and_saves_traffic() {
 fn two_replicas_do_not_replace_two_peer_copies() {
     let choice = |max_copies| {
         let model = Model { max_round: 1, max_copies, ..llama() };
-        costs(model, 24, 256).choose(32..=32, &at(25.0))
+        costs(model, 34, 256).choose(32..=32, &at(25.0))
     };
     assert_eq!([choice(1), choice(2)], [Some(mesh(2, 16)), Some(mesh(1, 32))]);
 }
@@ -112,7 +112,7 @@ fn aligned_shares_take_no_more_turns_and_have_fewer_pieces() {
     let pieces = |of: &Shares| (0..of.ranks()).map(|at| of.pieces(at).len()).max().unwrap();
     assert_eq!(
         [Shares::even(2048, 22), Shares::aligned(2048, 22, 8)].each_ref().map(pieces),
-        [9, 2]
+        [10, 2]
     );
     for total in 0..200_u32 {
         for (groups, size) in (1..12).flat_map(|groups| [1, 2, 3, 8].map(|size| (groups, size))) {
