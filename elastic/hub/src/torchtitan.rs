@@ -55,7 +55,9 @@ const GPT_OSS: [Rule; 4] = [
 /// Whether a checkpoint has fused projections.
 #[must_use]
 pub fn is_fused(source: &dyn Source) -> bool {
-    source.tensors().iter().any(|it| it.fqn.contains(".wqkv.") || it.fqn.contains(".w13."))
+    // Other models use `wqkv` and `w13` too.
+    let marks = [".qkv_linear.wqkv.", ".inner_attention.wkv_b."];
+    source.tensors().iter().any(|it| marks.iter().any(|mark| it.fqn.contains(mark)))
 }
 
 /// A checkpoint of 0.4.0 under our keys, without its moving averages of the weights.

@@ -3,6 +3,7 @@
 import dataclasses
 import importlib.metadata
 import json
+import math
 import os
 import re
 import sys
@@ -74,6 +75,8 @@ class Import:
             for end, (section, fields) in FIELDS.items():
                 if f".{path}".endswith(f".{end}"):
                     self.copy(node, section, fields)
+        if self.keys.get("lr_scheduler.total_steps", math.inf) < recipe.training.steps:
+            raise Refused("lr_scheduler.total_steps is below training.steps: make them equal")
         self.batch(recipe.training, recipe.parallelism)
         self.optimizer(recipe.optim.optimizer.optimizers)
         remat = self.take(recipe, "activation_remat")
@@ -145,6 +148,8 @@ class Import:
 
     def experts(self, moe: Any, layers: list[int]) -> None:
         router, width = moe.router, moe.routed_experts.w2.in_features
+        if kind(router.aux_loss).startswith("BatchWise"):
+            self.skipped.append(f"{kind(router.aux_loss)}: the load is counted per micro-batch")
         shared = moe.shared_experts.w2.in_features if moe.shared_experts else 0
         self.set(
             "model",
@@ -191,8 +196,9 @@ class Import:
         """Lists the other settings, unless they have their defaults."""
         for path, node in walk(recipe, ""):
             is_plain = kind(node) in ("ChunkedLossWrapper", "CrossEntropyLoss")
-            if re.fullmatch(r"loss(\.loss_fn)?|validator|optim\.ema", path) and not is_plain:
-                self.skipped.append(f"{path} = {kind(node)}")
+            is_lost = re.fullmatch(r"loss(\.loss_fn)?|validator|optim\.ema", path) and not is_plain
+            if is_lost or not type(node).__module__.startswith("torchtitan."):
+                self.skipped.append(f"{path or 'the trainer'} = {kind(node)}")
             for field in dataclasses.fields(node):
                 key, value = f"{path}.{field.name}".lstrip("."), getattr(node, field.name)
                 factory = field.default_factory

@@ -445,7 +445,15 @@ fn is_loaded(config: &Config, key: &str) -> bool {
 fn check_loaded(config: &Config, source: &dyn Source) -> Result<u64, String> {
     let kept = Selected { source, keep: &|key| is_loaded(config, key) };
     check_model(&kept.tensors(), config)?;
-    step(&kept).and_then(|step| check_steps(config, step).map(|()| step))
+    let step = step(&kept)?;
+    let keys = &config.checkpoint;
+    if step == 0 && keys.initial_load_path.is_some() && !keys.initial_load_model_only {
+        console::err(
+            "elastic: note: checkpoint.initial_load_model_only = false, but no step is loaded: \
+             training starts at step 0",
+        );
+    }
+    check_steps(config, step).map(|()| step)
 }
 
 /// Writes a checkpoint with `extra` files, and reports progress if that takes long.
