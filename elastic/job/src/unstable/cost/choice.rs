@@ -163,6 +163,11 @@ impl Costs {
         let Some(activations) = given.activations.or((!self.model.is_script).then_some(0.0)) else {
             return false;
         };
+        // Layouts with many replicas take longest to price, and rarely fit.
+        if self.model.state(mesh) > self.machine.gpu_bytes.unwrap_or(self.machine.host_bytes) as f64
+        {
+            return false;
+        }
         let (price, host) = (self.price(mesh), USABLE_HOST * self.machine.host_bytes as f64);
         // Running out of memory is fatal, so there must be room for one more gradient.
         let device = HEADROOM * price.memory + price.gradient + ACTIVATION_MARGIN * activations;
