@@ -117,13 +117,11 @@ def test_campaign_auto_changes_its_layout_from_4_to_8_nodes_and_back() -> None:
             shell(f"tc -n {SPACE}{host} qdisc del dev eth0 root")
             shell(f"tc -n {SPACE}0 qdisc del dev p{host} root")
         output = "".join(node.finish() for node in staying)
-    # Bytes per parameter: an all-reduce, or weights, gradients and two peer copies.
-    by_degree = {"1": 8 * 3 / 4, "4": 6 * 3 / 4 + 2 * 4 / 4, "8": 4 * 7 / 8 + 2 * 4 / 8}
-    # On 4 nodes the two are so close that the measured compute decides.
-    for (reason, _, sent), expected in zip(results, [("1", "4"), ("8",), ("1", "4")], strict=True):
+    # Bytes per parameter: weights and gradients within a replica, and the all-reduce between two.
+    four, eight = ("2", (2 + 4) / 2 + 4 / 2), ("4", (2 + 2) * 3 / 4 + 4 / 4)
+    for (reason, _, sent), (shards, each) in zip(results, [four, eight, four], strict=True):
         [(degree, estimate)] = re.findall(r"dp_shard (\d) \(auto: .*? (\S+) MB", reason)
-        assert degree in expected, reason
-        each = by_degree[degree]
+        assert degree == shards, reason
         assert float(estimate) * 1e6 == pytest.approx(each * PARAMETERS, rel=0.01)
         assert sent == pytest.approx(each * PARAMETERS, rel=0.15)
     assert weights(output) == weights(run(1, "job.toml").finish())

@@ -124,7 +124,7 @@ pub(super) fn arrange(state: &JobState, view: &Observed, members: &mut Vec<Membe
             Some(rank / on_node % group)
         };
         let mut pool = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-        for node in whole.drain(..) {
+        for node in whole.drain(..).rev() {
             pool.entry(zone(node)).or_default().entry(slot(node)).or_default().push(node);
         }
         // What no zone has a whole replica for is mixed.

@@ -7,6 +7,8 @@ use crate::{estimate::Rates, mesh::Mesh};
 
 /// Estimates that differ by less than this share count as equal.
 const TIE: f64 = 0.02;
+/// The assumed share of the time that further rollbacks cost a [fragile](Costs::is_fragile) layout.
+const RISK: f64 = 0.05;
 /// Scheduling noise hides a gain of fewer seconds per step.
 const MIN_GAIN: f64 = 0.1;
 /// The share of a step that `auto` must save to be suggested.
@@ -63,7 +65,8 @@ impl Costs {
         Some(best.1)
     }
 
-    /// The seconds of a step, with its share of the transfers and a penalty for leaving the zone.
+    /// The seconds of a step, with its share of transfers and rollbacks, and a penalty for traffic
+    /// between zones.
     #[must_use]
     pub fn score(&self, mesh: Mesh, given: &Conditions) -> f64 {
         let (price, link) = (self.price(mesh), given.speeds.link);
@@ -71,7 +74,8 @@ impl Costs {
         let transfers = 0.5 * price.transfer_seconds(link) / given.lifetime;
         let reshards = self.model.auto && given.current.is_some_and(|of| of.shards != mesh.shards);
         let between_zones = price.bytes_between_zones(given.zones, self.model.auto) / link;
-        price.seconds(given.speeds) * (1.0 + transfers + if reshards { TIE } else { 0.0 })
+        let risk = if self.is_fragile(mesh) { RISK } else { 0.0 };
+        price.seconds(given.speeds) * (1.0 + transfers + risk + if reshards { TIE } else { 0.0 })
             + Rates::H100.contention * between_zones
     }
 
@@ -90,13 +94,17 @@ impl Costs {
         if known {
             text += &format!(" at {:.2} Gbit/s", given.speeds.link / PER_GBIT);
         }
-        text + &match self.fit(ranks).filter(|all| *all != mesh) {
+        text += &match self.fit(ranks).filter(|all| *all != mesh) {
             Some(all) => format!(", against {} with dp_shard {}", describe(all), all.shards),
             None if self.model.is_script && given.activations.is_none() => {
                 ", until the script's memory is measured".into()
             }
             None => ", and no layout that fits is faster".into(),
+        };
+        if self.is_fragile(mesh) {
+            text += &format!("; each shard is on only {} nodes", self.homes(mesh));
         }
+        text
     }
 
     /// Suggests `auto` if it would be much faster than `mesh`.
@@ -141,8 +149,7 @@ impl Costs {
         sizes
     }
 
-    /// `base`, and under `auto` its splits into replicas that align with the nodes. Replicas get no
-    /// peer copies, so there must be enough of them to survive as many losses.
+    /// `base`, and under `auto` its splits into replicas that align with the nodes.
     fn layouts(&self, base: Mesh) -> impl Iterator<Item = Mesh> {
         let (degree, node) = (base.degree(), self.machine.ranks);
         let smaller = (1..if self.model.auto { degree } else { 0 }).filter(move |shards| {
@@ -151,8 +158,12 @@ impl Costs {
                 && (node.is_multiple_of(group) || group.is_multiple_of(node))
         });
         let split = smaller.map(move |shards| Mesh { replicas: degree / shards, shards, ..base });
-        let is_safe = |mesh: &Mesh| !(2..=self.wanted_copies(*mesh)).contains(&self.homes(*mesh));
-        [base].into_iter().chain(split.filter(is_safe))
+        [base].into_iter().chain(split)
+    }
+
+    /// Replicas get no peer copies, so a few of them survive fewer losses than full sharding does.
+    fn is_fragile(&self, mesh: Mesh) -> bool {
+        (2..=self.wanted_copies(mesh)).contains(&self.homes(mesh))
     }
 
     fn fits(&self, mesh: Mesh, given: &Conditions) -> bool {

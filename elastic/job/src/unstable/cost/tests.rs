@@ -65,12 +65,12 @@ fn auto_shards_within_a_node_if_that_fits_and_saves_traffic() {
 }
 
 #[test]
-fn two_replicas_do_not_replace_two_peer_copies() {
-    let choice = |max_copies| {
+fn two_replicas_replace_two_peer_copies_only_if_they_are_clearly_faster() {
+    let choice = |(max_copies, gbit)| {
         let model = Model { max_round: 1, max_copies, ..llama() };
-        costs(model, 34, 256).choose(32..=32, &at(25.0))
+        costs(model, 34, 256).choose(32..=32, &at(gbit)).unwrap().replicas
     };
-    assert_eq!([choice(1), choice(2)], [Some(mesh(2, 16)), Some(mesh(1, 32))]);
+    assert_eq!([(1, 3200.0), (2, 3200.0), (2, 25.0)].map(choice), [2, 1, 2]);
 }
 
 #[test]
