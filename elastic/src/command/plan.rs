@@ -285,7 +285,7 @@ fn report(args: &PlanArgs, config: &Config, run: &Run, network: &Network, ranks:
 
 #[cfg(test)]
 mod tests {
-    use clap::FromArgMatches;
+    use job::estimate::Rates;
 
     use super::*;
     use crate::{
