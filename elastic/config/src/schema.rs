@@ -443,8 +443,8 @@ schema! {
     /// Data, tensor, context and pipeline parallelism. The data-parallel degree follows the
     /// number of live nodes.
     parallelism: Parallelism {
-        /// none is DDP. zero1 shards optimizer state, zero2 also gradients, zero3 (FSDP,
-        /// FULL_SHARD) also weights. hybrid is HSDP. auto chooses the fastest layout that fits.
+        /// none is DDP. zero1 shards optimizer state, zero2 also gradients, zero3 (FSDP) also
+        /// weights. hybrid is HSDP. auto picks the fastest.
         sharding: Strategy = Strategy::Fixed(ShardingMode::None), Anything, Job;
         /// Number of HSDP replicas, with zero2 or zero3. -1 derives it from the shard degree.
         data_parallel_replicate_degree: i64 = 1, AutoOr(1, 1 << 20), Job;

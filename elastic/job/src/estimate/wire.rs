@@ -136,9 +136,11 @@ impl Run {
                 let bytes = elements * rounds * F32 * (1.0 - 1.0 / f64::from(data));
                 add(EveryBackward, Shards, ring(bytes, tensor, data));
             } else {
-                // One hop follows the other.
+                // One hop follows the other. Of a node's sum, its own shards stay there.
+                let on_node = (self.node / mesh.team() as u32).min(shards);
+                let stays = if on_node > 1 { f64::from(on_node) / f64::from(shards) } else { 0.0 };
                 add(EveryBackward, Shards, (elements * (sent.all - sent.to_other_nodes), 0.0));
-                add(EveryBackward, Shards, (0.0, elements * sent.to_other_nodes));
+                add(EveryBackward, Shards, (0.0, elements * sent.to_other_nodes * (1.0 - stays)));
             }
         } else if !self.sharding.cuts_gradients() {
             let cost = tree_cost(self.micro_batches, mesh.degree());

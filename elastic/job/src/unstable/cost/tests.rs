@@ -60,7 +60,7 @@ fn auto_shards_within_a_node_if_that_fits_and_saves_traffic() {
     assert_eq!(roomy.choose(64..=64, &at(100.0)), Some(mesh(8, 8)));
     let sent = |mesh| (roomy.price(mesh).bytes_between_nodes() / 1e9).round();
     // One all-reduce of 32 GB, against two all-gathers and a reduce-scatter in each of 8 turns.
-    assert_eq!([mesh(8, 8), mesh(1, 64)].map(sent), [56.0, 518.0]);
+    assert_eq!([mesh(8, 8), mesh(1, 64)].map(sent), [56.0, 486.0]);
     assert_eq!(costs(single, 8, 512).choose(64..=64, &at(100.0)), Some(mesh(1, 64)));
 }
 
@@ -68,7 +68,7 @@ fn auto_shards_within_a_node_if_that_fits_and_saves_traffic() {
 fn two_replicas_replace_two_peer_copies_only_if_they_are_clearly_faster() {
     let choice = |(max_copies, gbit)| {
         let model = Model { max_round: 1, max_copies, ..llama() };
-        costs(model, 34, 256).choose(32..=32, &at(gbit)).unwrap().replicas
+        costs(model, 28, 256).choose(32..=32, &at(gbit)).unwrap().replicas
     };
     assert_eq!([(1, 3200.0), (2, 3200.0), (2, 25.0)].map(choice), [2, 1, 2]);
 }
