@@ -13,6 +13,8 @@ const RISK: f64 = 0.05;
 const MIN_GAIN: f64 = 0.1;
 /// The share of a step that `auto` must save to be suggested.
 const HINT: f64 = 0.25;
+/// So many of the largest node counts are all tried.
+const NEARBY_NODES: usize = 8;
 /// A script's later batches may need more memory than those so far.
 const ACTIVATION_MARGIN: f64 = 1.5;
 
@@ -132,12 +134,14 @@ impl Costs {
         self.parallel.fit(self.model.run.sharding, ranks, self.micro_batches)
     }
 
-    /// The numbers of ranks below `all` that are worth trying: the fewest for each number of turns
-    /// that makes few waves, in whole groups of nodes.
+    /// The numbers of ranks below `all` that are worth trying: the nearest, and the fewest for each
+    /// number of turns that makes few waves, in whole groups of nodes.
     fn sizes(&self, all: Mesh, least: u32, given: &Conditions) -> BTreeSet<u32> {
         let total = self.micro_batches_on(all);
         let mut sizes = BTreeSet::from_iter(given.current.map(|mesh| mesh.ranks()));
         sizes.insert(least);
+        let whole_nodes = (1..=all.ranks() / self.machine.ranks).rev().take(NEARBY_NODES);
+        sizes.extend(whole_nodes.map(|nodes| nodes * self.machine.ranks));
         for group in [1, 2, 4, 8].map(|nodes| nodes * self.machine.ranks) {
             sizes.insert(all.ranks() / group * group);
             for level in 0..=total.max(1).ilog2() {
