@@ -210,8 +210,10 @@ fn permanent_checkpoints_stay_in_a_bucket_for_a_command_and_an_average() {
         let steps = history.of(kind).filter_map(|event| event["step"].as_u64());
         steps.filter(|step| *step >= 4).collect()
     };
-    let retired = fleet.wait("a retirement", |fleet| steps(fleet, "checkpoint_retired").pop());
+    // Retention waits for the commands, so saves must not keep outrunning them.
+    fleet.wait("checkpoints", |fleet| steps(fleet, "checkpoint_committed").get(4).copied());
     fleet.pace(2000);
+    let retired = fleet.wait("a retirement", |fleet| steps(fleet, "checkpoint_retired").pop());
     let folder = Folder::look(fleet.bucket.dir("run"));
     let kept = fleet.wait("its deletion", |_| {
         folder
