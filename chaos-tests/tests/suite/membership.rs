@@ -108,7 +108,8 @@ fn lg_3_everything_is_killed_and_half_comes_back() {
 
 /// Nobody's address is what the others know.
 #[test]
-fn lg_3_half_comes_back_at_other_addresses() {
+#[ignore = "a campaign: make test-all"]
+fn campaign_lg_3_half_comes_back_at_other_addresses() {
     let mut nodes = Nodes::new("addresses");
     let all = ["n1", "n2", "n3", "n4"];
     all.iter().for_each(|node| nodes.start(node, &[]));

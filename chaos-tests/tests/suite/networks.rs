@@ -126,7 +126,8 @@ fn live_2_a_leader_that_is_cut_off_can_leave() {
 
 /// The links of a node come and go: shorter than a suspicion, and longer.
 #[test]
-fn ls_2_a_link_that_flaps_costs_little() {
+#[ignore = "a campaign: make test-all"]
+fn campaign_ls_2_a_link_that_flaps_costs_little() {
     let (mut run, network) = start("flapping-links", 40);
     let leader = run.wait("a leader", LIMIT, Run::leader);
     let index = (0..NODES).find(|index| format!("n{}", index + 1) != leader).expect("others");

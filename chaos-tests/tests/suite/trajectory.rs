@@ -150,7 +150,8 @@ fn traj_1_lost_parts_of_matrices_do_not_show() {
 }
 
 #[test]
-fn traj_1_lost_parts_of_sequences_do_not_show() {
+#[ignore = "a campaign: make test-all"]
+fn campaign_traj_1_lost_parts_of_sequences_do_not_show() {
     survives_losses(&[CP], 4, &[]);
 }
 

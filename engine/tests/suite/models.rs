@@ -67,7 +67,8 @@ fn every_architecture_has_the_bits_of_one_process_on_every_mesh() {
 }
 
 #[test]
-fn every_architecture_is_divided_over_tensors_and_sequences() {
+#[ignore = "a campaign: make test-all"]
+fn campaign_every_architecture_is_divided_over_tensors_and_sequences() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
