@@ -225,6 +225,10 @@ fn table(status: &Status, agents: &[Status]) -> String {
         list(mesh),
         list(job.checkpoints.keys().map(ToString::to_string).collect()),
     );
+    if status.leader.is_none() && job.is_going() {
+        text += "no leader: training stands still until a quorum elects one, and this is the last \
+                 known state\n";
+    }
     text += &StorageSummary::new(status, agents).warning().unwrap_or_default();
     text.extend(job.loss_explosion().map(|rise| format!("{rise}\n")));
     text += &super::status_health::HealthSummary::new(status, agents).lines();
