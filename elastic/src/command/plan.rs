@@ -73,7 +73,9 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         return super::plan_script::text(args, &config, (&network, ranks), format.json);
     }
     let (run, mesh) = (config.trained_cost(whole)?, network.mesh);
-    if let Some(warning) = config.node_loss_warning(args.nodes, ranks, run.micro_batches) {
+    let has_spare = mesh.ranks() + args.gpus_per_node <= whole.ranks();
+    let warning = config.node_loss_warning(args.nodes, ranks, run.micro_batches);
+    if let Some(warning) = warning.filter(|_| !has_spare) {
         eprintln!("elastic: warning: {warning}");
     }
     let usable = (H100_BYTES - config.nccl_bytes(mesh)) as u64;

@@ -14,7 +14,7 @@ use crate::cli::{PlanArgs, quantity};
 
 #[derive(Default, Args)]
 pub(super) struct NetworkArgs {
-    /// Network bandwidth of a node in Gbit/s. By default, each GPU has a card of 400.
+    /// Network bandwidth of a node in Gbit/s. By default, each GPU sends 45 GB/s.
     #[arg(long, value_name = "RATE", value_parser = quantity)]
     gbit: Option<f64>,
     /// Number of zones (--failure-domain) that the nodes are spread over.
@@ -45,7 +45,13 @@ impl NetworkArgs {
         rates.network = self.gbit.map_or(rates.network, |gbit| gbit * PER_GBIT / on_node);
         let mut given =
             Conditions::new(Speeds { link: rates.network * on_node, ..costs.assumed_speeds() });
-        given.zones = self.zones.unwrap_or(1).min(args.nodes);
+        given.zones = self.zones.unwrap_or(1);
+        if given.zones > args.nodes {
+            return Err(format!(
+                "--zones {} exceeds --nodes {}: lower it",
+                given.zones, args.nodes
+            ));
+        }
         // As in a job, no node stands by unless the speeds are known.
         let (is_timed, most) = (costs.model.turn.is_some(), mesh.ranks());
         let fewest = config.elastic.min_nodes.max(2).saturating_mul(args.gpus_per_node);
@@ -56,7 +62,8 @@ impl NetworkArgs {
             eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
         }
         let chosen = costs.model.auto.then(|| costs.choose(ranks, &given)).flatten();
-        let reason = chosen.map(|mesh| costs.explain(mesh, most, &given, is_timed));
+        // Only the plan's own step time has a pipeline's traffic at this bandwidth.
+        let reason = chosen.map(|of| costs.explain(of, most, &given, is_timed && of.stages == 1));
         Ok(Network { mesh: chosen.unwrap_or(mesh), rates, reason, costs, given })
     }
 }

@@ -59,6 +59,10 @@ pub(super) fn of(
     costs.model.turn = Some(turn);
     costs.micro_batches = config.micro_batches().or(Some(given.micro_batches * mesh.degree()));
     let fewest = config.elastic.min_nodes.saturating_mul(ranks).max(mesh.width());
-    config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes)?;
+    config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes).map_err(
+        |why| {
+            format!("the job must fit at elastic.min_nodes = {}: {why}", config.elastic.min_nodes)
+        },
+    )?;
     Ok(Some(Hardware { costs, speeds: Speeds { turn, link: gbit * PER_GBIT } }))
 }
