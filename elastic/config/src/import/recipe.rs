@@ -18,7 +18,7 @@ pub const RECIPE_ADVICE: &str = "convert a recipe of torchtitan 0.4.0 with `elas
 type Answer = Result<(BTreeMap<String, String>, Vec<String>), String>;
 
 pub(super) fn convert(module: &str, function: &str) -> Result<(String, Vec<String>), String> {
-    let (python, script) = (python(), include_str!("recipe.py"));
+    let (python, script) = (python(), include_str!("dump_recipe.py"));
     let output = Command::new(&python)
         .args(["-c", script, module, function])
         .stderr(Stdio::inherit())
