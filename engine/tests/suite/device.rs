@@ -44,7 +44,7 @@ fn fast_reduction_gives_the_same_gradient_up_to_rounding() {
         (Sharding::Zero1, 0, 2, 4),
         (Sharding::Zero2, 0, 2, 4),
         (Sharding::Zero3, 0, 1, 3),
-        (Sharding::Zero3, 2, 1, 4),
+        (Sharding::Zero3, 3, 1, 6),
     ] {
         let fast = norms(Reduction::Fast, sharding, shards, context, ranks);
         assert_ne!(fast, expected, "{case:?} adds in tree order");

@@ -322,7 +322,8 @@ fn packed_documents_follow_pytorch() {
 fn pytorch_computes_our_logits_from_our_checkpoint() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 60_000);
-    let config = config(folder.path(), 4);
+    let mut config = config(folder.path(), 4);
+    config.training.seq_len = 34;
     let mut comm = Solo::new(token(1));
     let mut engine = enter(&config, &comm);
     engine.initialize();
