@@ -47,7 +47,7 @@ def document(source: Path) -> list[Path]:
         rustdoc = Path(folder, "rustdoc")
         rustdoc.write_text(RUSTDOC)
         rustdoc.chmod(0o755)
-        command = ["cargo", "doc", "--quiet", "--workspace", "--lib", "--no-deps"]
+        command = ["cargo", "doc", "--quiet", "--release", "--workspace", "--lib", "--no-deps"]
         command += ["--exclude=released-api", "--exclude=chaos-tests", "--exclude=gpu-tests"]
         subprocess.run(command, cwd=source, env=os.environ | {"RUSTDOC": str(rustdoc)}, check=True)
     names = libraries(workspace).values()
