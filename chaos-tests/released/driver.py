@@ -7,18 +7,17 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
 # The fixtures of 9c79ed2 are in this folder, and those of each later release in its own.
-RELEASES = [HERE / "27db1be", HERE / "2e5bf5e"]
+RELEASES = [HERE / "27db1be", HERE / "2e5bf5e", HERE / "987d6b15"]
 TIMEOUT_S = 300
-# A spurious failure on a busy machine would cost time, and change which JSON fields appear.
-PATIENT = "--elastic.failure_budget_ms=6000"
 # docs/arithmetic.md explains these.
 PINS = {
     "MKL_CBWR": "COMPATIBLE",
@@ -99,10 +98,23 @@ class Elastic:
         shutil.copytree(self.source / "elastic/python/package", site)
         (site / "_elastic/native.abi3.so").symlink_to(self.programs / "libelastic_native.so")
         python = self.environment["ELASTIC_TEST_PYTHON"]
-        # The wheel brings its own libtorch.
-        environment = {k: v for k, v in self.environment.items() if k != "LD_LIBRARY_PATH"}
-        environment |= {"PYTHONPATH": str(site), "ELASTIC_PYTHON": python}
+        # The wheel brings its own libtorch, and scripts do not use the engine's kernels.
+        unset = ("LD_LIBRARY_PATH", "LD_PRELOAD", "PYTHONDONTWRITEBYTECODE")
+        environment = {k: v for k, v in self.environment.items() if k not in unset}
+        environment |= {
+            "PYTHONPATH": str(site),
+            "ELASTIC_PYTHON": python,
+            "CUDA_VISIBLE_DEVICES": "",
+        }
         return Elastic(self.programs, self.source, self.folder, environment)
+
+    def within(self, name: str) -> "Elastic":
+        """The same build in a new subfolder."""
+        (self.folder / name).mkdir(parents=True)
+        return Elastic(self.programs, self.source, self.folder / name, dict(self.environment))
+
+    def python(self, *arguments: str) -> str:
+        return self(*arguments, program=os.path.abspath(self.environment["ELASTIC_PYTHON"]))
 
     def unpack(self, archive: Path, *members: str) -> None:
         tar = ["tar", "--extract", "--touch", "--no-same-owner", "--file", str(archive)]
@@ -112,11 +124,11 @@ class Elastic:
         for name in names:
             shutil.rmtree(self.folder / name, ignore_errors=True)
 
-    def new_job(self, nodes: int) -> list[str]:
+    def new_job(self, nodes: int, spares: int = 0) -> list[str]:
         """Removes the previous job and returns the arguments that start a new one."""
         self.remove("outputs", "data")
         self.unpack(HERE / "stopped-job.tar.gz", "data")
-        return ["run", str(HERE / "job.toml"), *standalone(nodes), PATIENT]
+        return ["run", str(HERE / "job.toml"), *standalone(nodes, spares)]
 
     def train(self, *arguments: str) -> dict[str, str]:
         """Trains a job to its end and returns its digests."""
@@ -125,14 +137,29 @@ class Elastic:
         return {key: summary[key] for key in ("weights_sha256", "state_sha256", "loss_sha256")}
 
     @contextlib.contextmanager
-    def running(self, *arguments: str) -> Iterator[None]:
-        """Enters when a new job has a checkpoint, and stops the job on exit."""
-        with self.start(*arguments) as job:
-            deadline = time.monotonic() + TIMEOUT_S
-            while not any(self.folder.glob("outputs/checkpoint/step-*")):
-                if job.poll() is not None or time.monotonic() > deadline:
-                    raise RuntimeError(f"{arguments} saved no checkpoint")
-                time.sleep(0.01)
+    def paced(self) -> Iterator[None]:
+        """Slows the steps of jobs that start meanwhile, as the harness's `Pacer` does."""
+        done = threading.Event()
+
+        def release() -> None:
+            while not done.wait(0.1):
+                (self.folder / "computing").write_text("")
+
+        self.environment["ELASTIC_FAULT_BREAKPOINTS"] = str(self.folder)
+        threading.Thread(target=release).start()
+        try:
+            yield
+        finally:
+            done.set()
+            del self.environment["ELASTIC_FAULT_BREAKPOINTS"]
+
+    @contextlib.contextmanager
+    def running(self, *arguments: str, until: str = "outputs/checkpoint/step-*") -> Iterator[None]:
+        """Enters when a new job has written such a file, and stops the job on exit."""
+        with self.paced(), self.start(*arguments) as job:
+            wait_for(until, lambda: self.has(until) or job.poll() is not None)
+            if job.returncode is not None:
+                raise RuntimeError(f"{arguments} exited with {job.returncode}")
             yield
             self("stop", "--dump-folder=outputs")
             if job.wait(TIMEOUT_S) != 130:
@@ -141,10 +168,24 @@ class Elastic:
     def read(self, name: str) -> Any:
         return json.loads((self.folder / name).read_text())
 
+    def has(self, pattern: str) -> bool:
+        return any(self.folder.glob(pattern))
+
+    def status(self) -> Any:
+        return json.loads(self("status", "--json", "--dump-folder=outputs"))
+
     def events(self, dump_folder: str = "outputs") -> list[Any]:
         lines = self("events", "--json", f"--dump-folder={dump_folder}").splitlines()
         return [json.loads(line) for line in lines]
 
 
-def standalone(nodes: int) -> list[str]:
-    return [f"--standalone={nodes}", f"--min-nodes={nodes}"]
+def wait_for(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {TIMEOUT_S} s for {what}")
+        time.sleep(0.05)
+
+
+def standalone(nodes: int, spares: int = 0) -> list[str]:
+    return [f"--standalone={nodes + spares}", f"--min-nodes={nodes}"]

@@ -7,9 +7,11 @@ The keys and join tokens in the archives belong to those throwaway jobs.
 
   interface    check commands, flags, keys, JSON fields, metrics, routes and the Python API
   digests      check the digests of the named jobs, or of all, on pinned code paths
+  programs     run the releases' Python examples and documented programs, all or the named groups
+  promises     check what the releases' documentation promised to scripts, and the known breaks
   native       check the unpinned digests of 9c79ed2, on the kind of machine that recorded them
   add-machine  record this machine's own pinned digests; give it the programs of --release
-  record       write the archives, digests, interface and defaults of the newest release
+  record       write the archives, digests, interface, defaults and programs of the newest release
 """
 
 import argparse
@@ -23,6 +25,8 @@ from typing import Any
 
 import interface
 import jobs
+import promises
+import python_programs
 from driver import HERE, RELEASES, Elastic
 
 ADVICE = """\
@@ -31,11 +35,11 @@ TRAJ-1: {names} ended with other digests than {release} did on
 This machine is
   {machine}
 To tell a regression from a new kind of machine, build {release} here, and check its programs:
-  python3 chaos-tests/released/fixtures.py digests OLD/target/debug \\
+  python3 chaos-tests/released/fixtures.py digests OLD/target/release \\
     --source OLD --release {release}
 If they pass, this build changed the rounding: fix that. If they fail too, this machine rounds
 differently despite the pins. Record its digests with those programs, and commit digests.json:
-  python3 chaos-tests/released/fixtures.py add-machine OLD/target/debug \\
+  python3 chaos-tests/released/fixtures.py add-machine OLD/target/release \\
     --source OLD --release {release}
 See "Released digests" in docs/arithmetic.md."""
 
@@ -50,7 +54,7 @@ def machine() -> str:
 
 
 def required_arguments(line: str) -> tuple[str, set[str]] | None:
-    match = re.fullmatch(r"python (\w+) requires \[(.*)\]", line)
+    match = re.fullmatch(r"python ([\w.]+) requires \[(.*)\]", line)
     return (match[1], set(re.findall(r"\w+", match[2]))) if match else None
 
 
@@ -112,6 +116,7 @@ def record(elastic: Elastic) -> None:
     newest = RELEASES[-1]
     if (newest / "digests.json").exists():
         sys.exit(f"{newest} is recorded already")
+    python_programs.record(elastic.source, newest)
     jobs.record_stopped_jobs(elastic)
     add_machine(elastic, newest.name)
     elastic.remove("model")
@@ -129,10 +134,11 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "action", choices=["interface", "digests", "native", "add-machine", "record"]
+        "action",
+        choices=["interface", "digests", "programs", "promises", "native", "add-machine", "record"],
     )
     parser.add_argument("programs", type=Path, help="folder with elastic and elastic-worker")
-    parser.add_argument("names", nargs="*", help=f"some of: {' '.join(jobs.NAMES)}")
+    parser.add_argument("names", nargs="*", help=f"groups, or some of: {' '.join(jobs.NAMES)}")
     parser.add_argument("--layouts", action="store_true", help="the new jobs, not the stopped ones")
     parser.add_argument("--release", choices=[it.name for it in RELEASES], help="only its jobs")
     parser.add_argument("--source", type=Path, default=HERE / "../..", help="their checkout")
@@ -145,7 +151,7 @@ def main() -> None:
         paths = (arguments.programs, arguments.source, arguments.folder or Path(scratch))
         programs, source, folder = (path.resolve() for path in paths)
         elastic = Elastic(programs, source, folder)
-        if arguments.action not in ("interface", "native"):
+        if arguments.action in ("digests", "add-machine", "record"):
             elastic.pin(arguments.kernels)
         match arguments.action:
             case "interface":
@@ -154,6 +160,10 @@ def main() -> None:
                 names = [*jobs.LAYOUTS] if arguments.layouts else jobs.NAMES
                 names = [it for it in names if arguments.release in (None, jobs.recorded_by(it))]
                 check_digests(elastic, arguments.names or names)
+            case "programs":
+                python_programs.check(elastic.with_python(), arguments.names)
+            case "promises":
+                promises.check(elastic.with_python())
             case "native":
                 check_native(elastic)
             case "add-machine":

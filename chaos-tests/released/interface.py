@@ -3,7 +3,9 @@
 import ast
 import contextlib
 import json
+import os
 import re
+import signal
 import socket
 import subprocess
 import threading
@@ -14,7 +16,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
-from driver import HERE, PATIENT, RELEASES, TIMEOUT_S, Elastic
+from driver import HERE, RELEASES, TIMEOUT_S, Elastic, wait_for
 from jobs import SHARDED, SHORT
 
 ENDLESS = 1_000_000
@@ -102,10 +104,16 @@ def python_api(package: Path) -> Iterator[str]:
                 yield from (f"python {name} {fact}" for fact in signature(node.args))
             elif isinstance(node, ast.ClassDef) and node.name == name:
                 members = [item for item in node.body if isinstance(item, ast.AnnAssign)]
+                members = [it for it in members if not ast.unparse(it.target).startswith("_")]
                 for index, member in enumerate(members):
                     yield f"python {name} field {index}: {ast.unparse(member)}"
                 required = [ast.unparse(member.target) for member in members if not member.value]
                 yield f"python {name} requires {required}"
+                for method in node.body:
+                    if isinstance(method, ast.FunctionDef) and not method.name.startswith("_"):
+                        is_property = "property" in map(ast.unparse, method.decorator_list)
+                        facts = ["is a property"] if is_property else signature(method.args)
+                        yield from (f"python {name}.{method.name} {fact}" for fact in facts)
 
 
 def signature(arguments: ast.arguments) -> Iterator[str]:
@@ -149,19 +157,29 @@ def running_job(elastic: Elastic) -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     endless = [SHARDED, f"--training.steps={ENDLESS}", f"--metrics.prometheus_listen={address}"]
-    with elastic.running(*elastic.new_job(3), *endless):
+    health = "--elastic.health_command=sh -c 'test $ELASTIC_NODE_ID != n4'"
+    job = [*elastic.new_job(3, spares=1), *endless, health]
+    job += ["--elastic.probe_links=always", "--checkpoint.interval=5"]
+    with webhook(elastic) as alerts, elastic.running(*job):
         deadline = time.monotonic() + TIMEOUT_S
         while True:
-            status = json.loads(elastic("status", "--json", "--dump-folder=outputs"))
+            status = elastic.status()
             yield from fields("status", status)
             response, metrics = get(address, "/metrics")
-            is_complete = status["tolerates"] and "\nelastic_checkpoint_step " in metrics
+            has_saved = "\nelastic_checkpoint_step " in metrics
+            is_complete = status["tolerates"] and status["excluded"] and has_saved
             if is_complete or time.monotonic() > deadline:
                 break
             time.sleep(0.05)
         node = ["--node-id=unfit", "--listen=127.0.0.1:0", "--training.dataset_path=missing"]
-        unfit = elastic.run("run", str(HERE / "job.toml"), PATIENT, *node)
+        unfit = elastic.run("run", str(HERE / "job.toml"), *node)
         yield f"exit code of a node that lacks the dataset of a running job: {unfit.returncode}"
+        elastic("readmit", "n4", "--dump-folder=outputs")
+        os.kill(elastic.status()["workers"][0]["pid"], signal.SIGABRT)
+        wait_for("the recovery", lambda: any(it["event"] == "failure" for it in alerts))
+        wait_for("the stack", lambda: any(it["kind"] == "stacks" for it in elastic.events()))
+    for alert in alerts:
+        yield from fields(f"webhook {alert['event']}", alert)
     yield f"prometheus {response}"
     yield from (f"metric {name}" for name in re.findall(r"# TYPE (.*)", metrics))
     for name, labels in re.findall(r"^(\w+)\{(.*)\}", metrics, re.MULTILINE):
@@ -172,7 +190,9 @@ def running_job(elastic: Elastic) -> Iterator[str]:
 
 def finished_job(elastic: Elastic) -> Iterator[str]:
     elastic.environment["ELASTIC_LOG_FORMAT"] = "json"
-    elastic.train(*elastic.new_job(1), SHORT, "--validation.enable=true")
+    elastic.train(
+        *elastic.new_job(1), SHORT, "--validation.enable=true", "--parallelism.sharding=auto"
+    )
     del elastic.environment["ELASTIC_LOG_FORMAT"]
     yield from events(elastic)
     shown = elastic("ckpt", "show", "--json", "--hash", "outputs/checkpoint/step-6")
@@ -230,20 +250,24 @@ def exit_codes(elastic: Elastic) -> Iterator[str]:
 def plan(elastic: Elastic) -> Iterator[str]:
     cluster = ["--nodes=4", "--gpus-per-node=8"]
     yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, SHARDED)))
+    auto = ["--gbit=100", "--parallelism.sharding=auto"]
+    yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, *auto)))
 
 
 def chaos(elastic: Elastic, steps: int, *faults: str) -> Any:
     """Runs `elastic chaos`, and returns its JSON. It must pass, unless one step is all it has."""
     elastic.new_job(1)
-    job = [str(HERE / "job.toml"), SHARDED, f"--training.steps={steps}", PATIENT]
+    job = [str(HERE / "job.toml"), SHARDED, f"--training.steps={steps}"]
     flags = ["--reference-nodes=1", "--json=chaos.json", *faults]
     elastic("chaos", *job, *flags, or_code=3 if steps == 1 else 0)
     return elastic.read("chaos.json")
 
 
 def every_fault(elastic: Elastic) -> Iterator[str]:
-    """How a stored scenario with all kinds of faults is read. The job ends before they fire."""
-    result = chaos(elastic, 1, f"--scenario={HERE / '27db1be/every-fault.toml'}")
+    """How the stored scenarios with all kinds of faults are read. The job ends before they fire."""
+    files = ("27db1be/every-fault.toml", "987d6b15/more-faults.toml")
+    (elastic.folder / "faults.toml").write_text("".join((HERE / it).read_text() for it in files))
+    result = chaos(elastic, 1, "--scenario=faults.toml")
     tables = (elastic.folder / result["scenario"]).read_text().split("[[fault]]")
     for index, table in enumerate(tables):
         yield from (f"scenario table {index}: {line}" for line in table.splitlines() if line)

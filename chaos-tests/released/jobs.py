@@ -1,17 +1,12 @@
 """The jobs whose digests are recorded: new ones in each layout, and stopped ones."""
 
-import contextlib
-import json
-import os
 import shutil
-import signal
 import subprocess
-import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from driver import HERE, PATIENT, RELEASES, Elastic, standalone
+from driver import HERE, RELEASES, Elastic, standalone
+from stored_bucket import serving
 
 SHORT = "--training.steps=6"
 SHARDED = "--parallelism.sharding=FULL_SHARD"
@@ -55,11 +50,17 @@ class Stopped:
         return elastic.with_python() if self.command[1].endswith(".py") else elastic
 
 
+# Some jobs have stored this value. A restart with another one would begin a new era from the
+# ledger, instead of continuing the Raft stores.
+AS_STORED = "--elastic.failure_budget_ms=6000"
 OLDEST = ["run", str(HERE / "job.toml"), SHARDED]
 LORA = """finetune model --data=alpaca.json --out_dir=outputs --lora_r=2 --lora_mlp=true
     --precision=32-true --train.max_steps=40 --train.global_batch_size=2 --train.save_interval=5
     --train.learning_rate=3e-3 --train.lr_warmup_steps=2 --data.val_split_fraction=0.2
     --elastic.device=cpu --training.dataset_cache_folder=cache"""
+IN_BUCKET = ["run", "small.toml", "--checkpoint.folder=s3://bucket/run", *standalone(1)]
+ROLLBACK = [*IN_BUCKET, "--fresh", "--checkpoint.load_step=4"]
+FIRST_ROLLBACK = [*ROLLBACK, "--training.skip_batches=4:2"]
 STOPPED = {
     "9c79ed2-sharded": Stopped(HERE / "stopped-job.tar.gz", [*OLDEST, *standalone(3)]),
     "9c79ed2-ledger-only": Stopped(
@@ -68,27 +69,35 @@ STOPPED = {
     "27db1be-sharded": Stopped(
         HERE / "27db1be/sharded.tar.gz",
         ["run", "job.toml", SHARDED, "--training.steps=60", "--checkpoint.keep_latest_k=1"]
-        + [*standalone(3), PATIENT],
+        + [*standalone(3), AS_STORED],
     ),
-    "27db1be-lora": Stopped(
-        HERE / "27db1be/lora.tar.gz", [*LORA.split(), SHARDED, *standalone(2), PATIENT]
-    ),
+    "27db1be-lora": Stopped(HERE / "27db1be/lora.tar.gz", [*LORA.split(), SHARDED, *standalone(2)]),
     "27db1be-fit": Stopped(
         HERE / "27db1be/fit.tar.gz",
-        ["run", "fit_job.py", "--checkpoint.interval=5", "--elastic.device=cpu"]
-        + [*standalone(1), PATIENT],
+        ["run", "fit_job.py", "--checkpoint.interval=5", "--elastic.device=cpu"] + [*standalone(1)],
     ),
     "2e5bf5e-muon": Stopped(
-        HERE / "2e5bf5e/muon.tar.gz", ["run", "muon.toml", *standalone(2), PATIENT]
+        HERE / "2e5bf5e/muon.tar.gz", ["run", "muon.toml", *standalone(2), AS_STORED]
     ),
     "2e5bf5e-sharded-fit": Stopped(
         HERE / "2e5bf5e/sharded-fit.tar.gz",
         ["run", "sharded_fit.py", "--checkpoint.interval=1000", "--checkpoint.keep_latest_k=0"]
-        + ["--elastic.device=cpu", *standalone(2), PATIENT],
+        + ["--elastic.device=cpu", *standalone(2), AS_STORED],
     ),
     "2e5bf5e-hf": Stopped(
         HERE / "2e5bf5e/hf.tar.gz",
-        ["run", "hf_trainer.py", "--elastic.device=cpu", *standalone(1), PATIENT],
+        ["run", "hf_trainer.py", "--elastic.device=cpu", *standalone(1)],
+    ),
+    "987d6b15-auto": Stopped(
+        HERE / "987d6b15/auto.tar.gz",
+        ["run", "small.toml", "--parallelism.sharding=auto", "--checkpoint.keep_latest_k=1"]
+        + ["--checkpoint.command=sh command.sh {checkpoint} {step}", *standalone(2)],
+    ),
+    "987d6b15-steps": Stopped(
+        HERE / "987d6b15/steps.tar.gz", ["run", "steps_job.py", *standalone(2)]
+    ),
+    "987d6b15-rollback": Stopped(
+        HERE / "987d6b15/rollback.tar.gz", [*ROLLBACK, "--training.skip_batches=4:9"]
     ),
 }
 NAMES = [*LAYOUTS, *STOPPED]
@@ -96,7 +105,7 @@ NAMES = [*LAYOUTS, *STOPPED]
 
 def recorded_by(name: str) -> str:
     """The release whose programs gave a job's digests."""
-    return "2e5bf5e" if name.startswith("2e5bf5e") else "27db1be"
+    return next((it for it in RELEASES if name.startswith(it.name)), RELEASES[0]).name
 
 
 def digests(elastic: Elastic, name: str) -> dict[str, str]:
@@ -105,42 +114,51 @@ def digests(elastic: Elastic, name: str) -> dict[str, str]:
         nodes, keys = LAYOUTS[name]
         return elastic.train(*elastic.new_job(nodes), SHORT, *keys)
     job = STOPPED[name]
-    elastic.remove("outputs", "data", "cache")
+    elastic.remove("outputs", "data", "cache", "bucket")
     elastic.unpack(job.archive)
     elastic.remove(*job.lost)
-    return job.programs(elastic).train(*job.command)
+    if not elastic.has("bucket"):
+        return job.programs(elastic).train(*job.command)
+    with serving(elastic):
+        outdated = elastic.run(*FIRST_ROLLBACK)
+        if outdated.returncode != 2 or "has been applied before" not in outdated.stderr:
+            raise RuntimeError(f"the job has forgotten its first rollback: {outdated}")
+        return elastic.train(*job.command)
 
 
-@contextlib.contextmanager
-def storing(elastic: Elastic, name: str, *inputs: str) -> Iterator[None]:
-    """Enters when a job of `STOPPED` has a checkpoint. Stops and archives it on exit."""
-    job = STOPPED[name]
-    elastic.remove("outputs")
-    with job.programs(elastic).running(*job.command):
-        yield
+def archive(elastic: Elastic, job: Stopped, *inputs: str) -> None:
     tar = ["tar", "--create", "--gzip", "--numeric-owner", "--exclude=*.log", "--exclude=tb"]
-    tar += ["--exclude=join-line", "--exclude=*.sock", "--file", str(job.archive)]
-    subprocess.run([*tar, "outputs", *inputs], cwd=elastic.folder, check=True)
+    tar += ["--exclude=join-line", "--exclude=*.sock", "--exclude=*.old-*"]
+    subprocess.run(
+        [*tar, "--file", job.archive, "outputs", *inputs], cwd=elastic.folder, check=True
+    )
+    elastic.remove("outputs")
 
 
 def record_stopped_jobs(elastic: Elastic) -> None:
-    for name in ("muon.toml", "hf_trainer.py", "sharded_fit.py"):
+    """Those of the newest release."""
+    for name in ("small.toml", "command.sh", "steps_job.py"):
         shutil.copy(RELEASES[-1] / name, elastic.folder)
     elastic.unpack(HERE / "stopped-job.tar.gz", "data")
-    with storing(elastic, "2e5bf5e-muon", "muon.toml", "data"):
-        pass
+    elastic.environment["RECORDING"] = "1"
 
-    elastic.environment["STEP_SECONDS"] = "0.3"
-    with storing(elastic, "2e5bf5e-hf", "hf_trainer.py"):
+    job = STOPPED["987d6b15-auto"]
+    with elastic.running(*job.command, until="outputs/checkpoint/step-12"):
         pass
+    archive(elastic, job, "small.toml", "command.sh", "commands.txt", "data")
 
-    # The first checkpoint is a recovery checkpoint, which takes two minutes. With it and the
-    # eviction of a killed node, the Raft log has commands that 27db1be lacks.
-    elastic.environment["STEP_SECONDS"] = "4"
-    with storing(elastic, "2e5bf5e-sharded-fit", "sharded_fit.py"):
-        status = json.loads(elastic("status", "--json", "--dump-folder=outputs"))
-        follower = next(it for it in status["nodes"] if it["id"] != status["job"]["leader"])
-        os.kill(follower["pid"], signal.SIGKILL)
-        while sum(event["kind"] == "resumed" for event in elastic.events()) < 2:
-            time.sleep(1)
-    del elastic.environment["STEP_SECONDS"]
+    job = STOPPED["987d6b15-steps"]
+    with job.programs(elastic).running(*job.command):
+        pass
+    archive(elastic, job, "steps_job.py")
+
+    job = STOPPED["987d6b15-rollback"]
+    with serving(elastic) as download:
+        for command in (IN_BUCKET, FIRST_ROLLBACK, job.command):
+            elastic.remove("outputs")
+            saved = "--checkpoint.command=touch outputs/saved"
+            with elastic.running(*command, saved, until="outputs/saved"):
+                pass
+        download()
+    archive(elastic, job, "small.toml", "data", "bucket")
+    del elastic.environment["RECORDING"]

@@ -1,7 +1,9 @@
-//! Compatibility with the released commits 9c79ed2, 27db1be and 2e5bf5e, whose programs wrote the
-//! fixtures in `released/`. `released/fixtures.py` runs the jobs, so that it can use any build.
+//! Compatibility with the released commits 9c79ed2, 27db1be, 2e5bf5e and 987d6b15, whose programs
+//! wrote the fixtures in `released/`. `released/fixtures.py` runs the jobs, so that it can use any
+//! build.
 
 use std::{
+    collections::BTreeSet,
     fs,
     net::{TcpListener, TcpStream},
     path::{Path, PathBuf},
@@ -33,6 +35,7 @@ fn stdout(command: &mut Command) -> String {
 
 /// An action of `fixtures.py` on the current build.
 fn check(action: &str) -> Command {
+    let _ = program("libelastic_native.so");
     let mut python = Command::new("python3");
     python.arg("-B").arg(fixture("fixtures.py")).arg(action).arg(elastic().with_file_name(""));
     python
@@ -46,8 +49,8 @@ fn resume(name: &str, micro_batches: u32, from: u64, to: u64) -> (TempDir, Optio
     stdout(check("digests").args([name, "--folder"]).arg(folder.path()));
     let history = History::read(&folder.path().join("outputs"));
     // Training from the start would give the same digests.
-    let seal = history.of("sealed").find(|seal| seal["tier"] == "checkpoint").expect("a restore");
-    assert_eq!(seal["restore"], from, "{seal}");
+    let mut restores = history.of("sealed").filter(|seal| seal["tier"] == "checkpoint");
+    let seal = restores.find(|seal| seal["restore"] == from).expect("a restore of that step");
     history.check(micro_batches, to);
     let summary: Value = serde_json::from_str(&read(folder.path().join("summary.json"))).unwrap();
     assert!(summary["outcome"] == "finished" && summary["final_step"] == to, "{summary}");
@@ -88,7 +91,6 @@ fn a_stopped_lora_job_resumes_from_its_base_folder() {
 
 #[test]
 fn a_stopped_fit_job_resumes() {
-    let _ = program("libelastic_native.so");
     resume("27db1be-fit", 2, 7, 40);
 }
 
@@ -100,7 +102,6 @@ fn a_stopped_muon_job_resumes() {
 /// Its Raft log has a recovery checkpoint at step 27, and an eviction with a kind.
 #[test]
 fn a_stopped_sharded_fit_job_resumes_from_its_raft_stores() {
-    let _ = program("libelastic_native.so");
     let (folder, era) = resume("2e5bf5e-sharded-fit", 2, 29, 78);
     assert_eq!(era, Some(0));
     let summary: Value = serde_json::from_str(&read(folder.path().join("summary.json"))).unwrap();
@@ -112,12 +113,71 @@ fn a_stopped_sharded_fit_job_resumes_from_its_raft_stores() {
 
 #[test]
 fn a_stopped_hf_job_resumes() {
-    let _ = program("libelastic_native.so");
     let (folder, _) = resume("2e5bf5e-hf", 2, 6, 20);
     let log: Vec<Value> = serde_json::from_str(&read(folder.path().join("history.json"))).unwrap();
     let evaluations = log.iter().filter(|entry| entry["eval_loss"].is_number());
     let steps: Vec<_> = evaluations.filter_map(|entry| entry["step"].as_u64()).collect();
     assert!(steps.ends_with(&[10, 15, 20]), "{log:?}");
+}
+
+/// It was stopped during the command for step 8, and keeps only its latest checkpoint otherwise.
+#[test]
+fn a_stopped_auto_job_replays_its_layouts_and_runs_its_pending_commands() {
+    let (folder, era) = resume("987d6b15-auto", 2, 13, 24);
+    assert_eq!(era, Some(0));
+    // A restarted node logs the events of its Raft store once more.
+    let log = read(folder.path().join("outputs/nodes/n1/events.jsonl"));
+    let events = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let first = events.filter(|it| it["kind"] == "layout_chosen" && it["generation"] == 1);
+    assert_eq!(first.map(|it| it["layout"]["replicas"].clone()).collect::<Vec<_>>(), [2, 2]);
+
+    let commands = read(folder.path().join("commands.txt"));
+    let mut steps: Vec<u64> = commands.lines().map(|step| step.parse().unwrap()).collect();
+    assert_eq!(steps.remove(0), 4, "the release ran this one");
+    // A new leader may repeat a command.
+    assert_eq!(BTreeSet::from_iter(steps), [8, 12, 13, 16, 20, 24].into());
+}
+
+#[test]
+fn a_stopped_steps_job_resumes_with_what_its_loop_has_set() {
+    let (folder, _) = resume("987d6b15-steps", 2, 4, 12);
+    let found: Value = serde_json::from_str(&read(folder.path().join("loop.json"))).unwrap();
+    let bodies = Vec::from_iter(0..=12);
+    assert_eq!(found, json!({"bodies": bodies, "slope": 0.25, "trains_bias": false}));
+}
+
+/// Both rollbacks went to step 4. `jobs.py` checks that the first one's command is refused, and
+/// resumes with that of the second.
+#[test]
+fn a_stopped_job_in_a_bucket_repeats_neither_of_its_two_rollbacks() {
+    assert_eq!(resume("987d6b15-rollback", 2, 19, 24).1, Some(4));
+}
+
+#[test]
+fn python_examples_of_each_release_run() {
+    stdout(check("programs").arg("examples"));
+}
+
+#[test]
+fn documented_python_programs_of_each_release_run() {
+    stdout(check("programs").arg("docs"));
+}
+
+#[test]
+#[ignore = "campaign: runs torch.compile, and imports diffusers"]
+fn campaign_compiled_and_flux_examples_of_each_release_run() {
+    stdout(check("programs").args(["compile", "diffusers"]));
+}
+
+#[test]
+#[ignore = "campaign: downloads Lightning and torchtitan from PyPI"]
+fn campaign_lightning_and_torchtitan_examples_of_each_release_run() {
+    stdout(check("programs").args(["lightning", "torchtitan"]));
+}
+
+#[test]
+fn promises_to_python_scripts_hold_except_for_the_known_breaks() {
+    stdout(&mut check("promises"));
 }
 
 #[test]
@@ -154,8 +214,9 @@ fn config_values_are_still_accepted_and_defaults_are_unchanged() {
         text.lines().filter_map(|line| Some(line.split('#').next()?.trim().to_owned())).collect()
     };
     let defaults = values(&[]);
-    for file in ["defaults.toml", "27db1be/defaults.toml", "2e5bf5e/defaults.toml"] {
-        assert_eq!(values(&[&fixture(file).to_string_lossy()]), defaults, "{file}");
+    for release in [".", "27db1be", "2e5bf5e", "987d6b15"] {
+        let file = fixture(release).join("defaults.toml");
+        assert_eq!(values(&[&file.to_string_lossy()]), defaults, "{release}");
     }
     for choice in read(fixture("choices.txt")).lines() {
         values(&[choice]);

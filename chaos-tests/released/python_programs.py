@@ -1,0 +1,137 @@
+"""Runs each release's Python examples, and the programs in its documentation.
+
+RELEASE/programs has those that no earlier release has, byte for byte. They end in .txt, so that
+formatters leave them alone.
+"""
+
+import re
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from driver import HERE, RELEASES, Elastic
+
+RUN = "run train.py --standalone=1 --summary=summary.json"
+SHORT = f"{RUN} --training.steps=2"
+SMALL = "--training.global_batch_size=1 --training.local_batch_size=1"
+# What the documentation's fragments leave to the reader.
+MODEL = """
+import elastic, torch
+from transformers import AutoModelForCausalLM
+name, data = "openai-community/gpt2", torch.load("tokens.pt")
+model, held_out = AutoModelForCausalLM.from_pretrained(name), data[:2, None]
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-7)
+loss = lambda model, ids: (model(ids, labels=ids).loss, ids.numel())
+"""
+TRAINER = """
+import datasets, elastic
+from trl import SFTConfig, SFTTrainer
+model, data = "openai-community/gpt2", datasets.Dataset.from_dict({"text": ["1 + 2"] * 8})
+args = SFTConfig("out", max_steps=2, per_device_train_batch_size=1, use_cpu=True, bf16=False)
+"""
+ELIDED = "model, optimizer, data, loss, steps=9, global_batch_size=1, local_batch_size=1"
+# Without their dependencies, which would bring a second PyTorch.
+FROM_PYPI = {
+    "lightning": "lightning==2.6.6 lightning-utilities torchmetrics",
+    "torchtitan": "torchtitan==0.2.2 torchdata tyro typeguard docstring-parser "
+    "tensorboard protobuf",
+}
+
+
+@dataclass
+class Program:
+    # The arguments of `elastic`, or None for plain Python.
+    command: str | None = SHORT
+    final_step: int | None = 2
+    writes: str = ""
+    prints: str = ""
+    preamble: str = ""
+
+
+GROUPS = {
+    "examples": {
+        "train": Program(writes="model.pt"),
+        "gpt2": Program(f"{RUN} -- --steps=2", writes="outputs/gpt2/model.safetensors"),
+        "nanogpt": Program(writes="ckpt.pt", prints="step 0: val loss"),
+        "sft": Program(RUN, 4, writes="outputs/sft/model.safetensors"),
+        "torchrun_ddp": Program(
+            "torchrun --standalone --nproc-per-node=2 train.py --steps=10",
+            None,
+            prints="step 10 on 2 ranks",
+        ),
+        "torchrun_accelerate": Program(
+            "torchrun --standalone train.py", None, prints="step 300 on 1 ranks"
+        ),
+    },
+    "docs": {
+        "elastic_fit": Program(f"{SHORT} {SMALL}", writes="out/model.safetensors"),
+        "early_stopping": Program(f"{RUN} --validation.freq=2", preamble=MODEL),
+        "sharding_a_pytorch_model": Program(
+            f"{SHORT} {SMALL}", writes="out/model.safetensors", preamble=MODEL
+        ),
+        "your_own_loop": Program(
+            f"{RUN} --training.steps=100 {SMALL}",
+            100,
+            writes="step-100/model.safetensors",
+            preamble=MODEL,
+        ),
+        "transformers_and_trl": Program(RUN, writes="out/model.safetensors", preamble=TRAINER),
+        "inspect_and_convert": Program(None, None, prints="torch.Size([256, 16])"),
+    },
+    "compile": {"compiled": Program()},
+    "diffusers": {"flux": Program()},
+    "lightning": {"lightning_module": Program(writes="autoencoder.pt")},
+    "torchtitan": {"torchtitan_llama": Program(f"{SHORT} {SMALL}")},
+}
+
+
+def check(elastic: Elastic, groups: list[str]) -> None:
+    stored = {file.stem for it in RELEASES for file in it.glob("programs/*")}
+    if odd := stored ^ {name for group in GROUPS.values() for name in group}:
+        sys.exit(f"these programs are not both stored and listed in GROUPS: {sorted(odd)}")
+    inputs = elastic.within("inputs")
+    inputs.python(str(HERE / "program_inputs.py"))
+    for group in groups or GROUPS:
+        if group in FROM_PYPI:
+            pip = "-m pip install --quiet --no-deps --no-compile --target=site"
+            elastic.python(*pip.split(), *FROM_PYPI[group].split())
+        for name, program in GROUPS[group].items():
+            for file in sorted(HERE.glob(f"*/programs/{name}.txt")):
+                print(file, file=sys.stderr)
+                own = elastic.within(str(file.relative_to(HERE)))
+                for given in inputs.folder.iterdir():
+                    (own.folder / given.name).symlink_to(given)
+                run(own, program, file.read_text())
+
+
+def record(source: Path, release: Path) -> None:
+    """Stores the programs of a checkout. One from the documentation is named by its heading."""
+    files = [*source.glob("examples/python/*.py"), source / "elastic/src/command/init/train.py"]
+    found = [(file.stem, file.read_text()) for file in files if not file.stem.endswith("_plain")]
+    for page in (*source.glob("*.md"), *source.glob("docs/*.md")):
+        name, parts = page.stem, r"^#+ ([^\n]*)|^```(\w*)\n(.*?)^```"
+        for heading, language, code in re.findall(parts, page.read_text(), re.M | re.S):
+            name = re.sub(r"\W+", "_", heading.lower()) or name
+            if language == "python":
+                found.append((name, code))
+    known = {file.read_text() for file in HERE.glob("*/programs/*")}
+    (release / "programs").mkdir(exist_ok=True)
+    for name, code in found:
+        if code not in known:
+            with (release / f"programs/{name}.txt").open("x") as file:
+                file.write(code)
+
+
+def run(elastic: Elastic, program: Program, code: str) -> None:
+    script = program.preamble + code.replace("fit(...", f"fit({ELIDED}")
+    (elastic.folder / "train.py").write_text(script)
+    if program.command:
+        output = elastic(*program.command.split())
+    else:
+        elastic(*elastic.new_job(1), "--training.steps=4", "--dump-folder=outputs/tiny")
+        output = elastic.python("train.py")
+    assert program.prints in output, f"it did not print {program.prints!r}:\n{output}"
+    assert (elastic.folder / program.writes).exists(), f"it did not write {program.writes}"
+    if program.final_step:
+        summary = elastic.read("summary.json")
+        assert summary["final_step"] == program.final_step and summary["final_loss"] > 0, summary
