@@ -6,20 +6,21 @@
 # Triton has the crt/ headers that CUDA's wheel leaves out.
 flags := -std=c++20 -Wall -fPIC -isystem $(SITE)/nvidia/cu13/include \
 	-isystem $(SITE)/nvidia/cudnn/include -idirafter $(SITE)/triton/backends/nvidia/include
+link := -shared -Wl,-Bsymbolic,--version-script=exports.map
 objects = $(patsubst %.cpp,$(OUT)/%.o,$(1))
 runtime := $(call objects,$(filter-out nccl.cpp,$(wildcard *.cpp))) $(OUT)/unsupported.o
 
 # The soname keeps the real NCCL out.
 $(OUT)/null-nccl/libnull.so: $(OUT)/nccl.o $(OUT)/unsupported-nccl.o $(runtime)
 	mkdir -p $(@D)
-	$(CXX) -shared $^ -Wl,-soname,libnccl.so.2,-Bsymbolic -o $@.partial
+	$(CXX) $(link) $^ -Wl,-soname,libnccl.so.2 -o $@.partial
 	for name in libcuda.so.1 libnccl.so.2 libnvidia-ml.so.1; do ln -sf libnull.so $(@D)/$$name; done
 	mv $@.partial $@
 
 # The first definition of a function wins, so streams that wait replace the runtime's.
 $(OUT)/real-nccl/libnull.so: $(call objects,$(wildcard real-nccl/*.cpp)) $(runtime)
-	$(CXX) -shared $^ $(SITE)/nvidia/nccl/lib/libnccl.so.2 -Wl,-rpath,$(SITE)/nvidia/nccl/lib \
-		-Wl,-Bsymbolic,--allow-multiple-definition -o $@.partial
+	$(CXX) $(link) $^ $(SITE)/nvidia/nccl/lib/libnccl.so.2 -Wl,-rpath,$(SITE)/nvidia/nccl/lib \
+		-Wl,--allow-multiple-definition -o $@.partial
 	for name in libcuda.so.1 libnvidia-ml.so.1; do ln -sf libnull.so $(@D)/$$name; done
 	mv $@.partial $@
 

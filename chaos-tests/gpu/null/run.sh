@@ -21,6 +21,7 @@
 #
 #   REAL_NCCL_GPUS_PER_HOST  NCCL uses sockets between groups of this many GPUs, instead of NVLink
 #   REAL_NCCL_WAITING_CALLS  the CUDA calls of NCCL that wait for all kernels on the GPU
+#   REAL_NCCL_WAIT_MS        added to each wait of the program for the GPU, which slows steps down
 #   REAL_NCCL_DIR            an existing folder for `log`, and for files that inject faults:
 #
 #     fault.GPU  "CALL N ACTION": at NCCL's Nth call of this CUDA function, `kill` or `stop` the
@@ -35,7 +36,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 python=${ELASTIC_TEST_PYTHON:-$here/../../../.venv/bin/python}
 site=$("$python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 # Each version has its own folder, because a running job would load a rebuilt library twice.
-version=$({ cat "$here"/{Makefile,*.{h,cpp},*/*.{h,cpp}} && echo "$site"/{torch,nvidia_*}-*; } | sha256sum)
+version=$({ cat "$here"/{Makefile,*.{h,cpp,map},*/*.{h,cpp}} && echo "$site"/{torch,nvidia_*}-*; } | sha256sum)
 out=$(realpath -m "${CARGO_TARGET_DIR:-$here/../../../target}/null-cuda/${version::12}")
 library=$out/$nccl/libnull.so
 mkdir -p "$out"

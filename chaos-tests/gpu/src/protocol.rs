@@ -1,5 +1,5 @@
 //! What a test and a `gpu-rank` process exchange: one line of JSON per message. The process
-//! begins by replying with the address of its listener.
+//! begins by replying with its pid and the address of its listener.
 
 use std::net::SocketAddr;
 

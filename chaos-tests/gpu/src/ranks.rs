@@ -3,8 +3,9 @@
 
 use std::{
     io::{BufRead, BufReader, Write},
-    net::SocketAddr,
-    process::{Child, Command, Stdio},
+    net::{Shutdown, SocketAddr},
+    os::unix::net::{UnixListener, UnixStream},
+    process::{Child, Command},
     sync::mpsc::{Receiver, channel},
     time::{Duration, Instant},
 };
@@ -28,11 +29,14 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 pub struct Ranks {
     /// Of the engines that are created from now on.
     pub extensions: job::model::Extensions,
-    processes: Vec<Child>,
+    parent: Child,
+    sockets: Vec<UnixStream>,
+    pids: Vec<u32>,
     addresses: Vec<SocketAddr>,
     /// `None` when a process has exited.
     replies: Receiver<(usize, Option<Reply>)>,
-    counters: TempDir,
+    /// Of the sockets and the counters.
+    folder: TempDir,
     generation: u64,
     members: usize,
 }
@@ -55,39 +59,44 @@ impl Ranks {
     /// Starts `count` processes with further environment variables.
     pub fn spawn_with(count: usize, variables: &[(&str, &str)]) -> Self {
         assert!(count <= machine::gpus(), "this test needs {count} GPUs");
-        let counters = TempDir::new().expect("a temporary folder");
-        let environment = machine::environment(counters.path());
+        let folder = TempDir::new().expect("a temporary folder");
+        let environment = machine::environment(folder.path());
         let (sender, replies) = channel();
-        let spawn = |rank: usize| {
-            let mut process = Command::new(machine::programs().join("gpu-rank"))
-                .arg(rank.to_string())
-                .envs([("OMP_NUM_THREADS", "1"), ("CUBLAS_WORKSPACE_CONFIG", ":4096:8")])
-                .envs(environment.clone())
-                .envs(NCCL_ENVIRONMENT.iter().chain(variables).copied())
-                .env("NCCL_DEBUG_FILE", "/dev/stderr")
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .spawn()
-                .expect("gpu-rank starts");
-            let (output, sender) = (process.stdout.take().expect("a pipe"), sender.clone());
+        let paths = Vec::from_iter((0..count).map(|rank| folder.path().join(rank.to_string())));
+        let bind = |path| UnixListener::bind(path).expect("a socket");
+        let listeners = Vec::from_iter(paths.iter().map(bind));
+        let mut parent = Command::new(machine::programs().join("gpu-rank"))
+            .args(paths)
+            .envs([("OMP_NUM_THREADS", "1"), ("CUBLAS_WORKSPACE_CONFIG", ":4096:8")])
+            .envs(environment)
+            .envs(NCCL_ENVIRONMENT.iter().chain(variables).copied())
+            .env("NCCL_DEBUG_FILE", "/dev/stderr")
+            .spawn()
+            .expect("gpu-rank starts");
+        let connect = |(rank, listener)| {
+            let socket = accept(listener, &mut parent);
+            let (output, sender) = (socket.try_clone().expect("a socket"), sender.clone());
             std::thread::spawn(move || {
                 let lines = BufReader::new(output).lines().map_while(Result::ok);
                 let replies = lines.map(|line| Some(serde_json::from_str(&line).expect(&line)));
                 replies.chain([None]).try_for_each(|reply| sender.send((rank, reply)))
             });
-            process
+            socket
         };
-        let (processes, addresses) = ((0..count).map(spawn).collect(), Vec::new());
+        let sockets = listeners.iter().enumerate().map(connect).collect();
         let mut ranks = Self {
             extensions: Default::default(),
-            processes,
-            addresses,
+            parent,
+            sockets,
+            pids: Vec::new(),
+            addresses: Vec::new(),
             replies,
-            counters,
+            folder,
             generation: 0,
             members: count,
         };
-        ranks.addresses = values(ranks.receive(count));
+        (ranks.pids, ranks.addresses) =
+            values::<(u32, SocketAddr)>(ranks.receive(count)).into_iter().unzip();
         ranks
     }
 
@@ -102,7 +111,7 @@ impl Ranks {
     /// Gives every process a new engine, and brings `members` of them to step 0.
     #[track_caller]
     pub fn begin(&mut self, config: &Config, options: Options, members: usize) {
-        self.members = self.processes.len();
+        self.members = self.sockets.len();
         self.run(&Request::Create(
             Box::new(config.clone()),
             options,
@@ -151,9 +160,8 @@ impl Ranks {
 
     /// The counters of every process.
     pub fn counters(&self) -> Vec<Counters> {
-        let file =
-            |process: &Child| self.counters.path().join(format!("{}.counters", process.id()));
-        self.processes.iter().map(|process| Counters::read(&file(process))).collect()
+        let file = |pid| self.folder.path().join(format!("{pid}.counters"));
+        self.pids.iter().map(|pid| Counters::read(&file(pid))).collect()
     }
 
     /// How `work` changes the counters of each member.
@@ -213,8 +221,7 @@ impl Ranks {
 
     fn send(&self, rank: usize, request: &Request) {
         let line = serde_json::to_string(request).expect("a request is JSON");
-        let mut input = self.processes[rank].stdin.as_ref().expect("a pipe");
-        writeln!(input, "{line}").expect("the rank is running");
+        writeln!(&self.sockets[rank], "{line}").expect("the rank is running");
     }
 
     #[track_caller]
@@ -223,7 +230,7 @@ impl Ranks {
         while replies.len() < count {
             let (rank, reply) = match self.replies.recv_timeout(TIMEOUT) {
                 Ok((rank, Some(reply))) => (rank, reply),
-                Ok((rank, None)) => panic!("rank {rank} exited: {:?}", self.processes[rank].wait()),
+                Ok((rank, None)) => panic!("rank {rank} exited"),
                 Err(_) => panic!("a rank is stuck; the others replied {replies:?}"),
             };
             if reply.is_err() {
@@ -232,6 +239,17 @@ impl Ranks {
             replies.insert(rank, reply);
         }
         replies.into_values().collect()
+    }
+}
+
+fn accept(listener: &UnixListener, parent: &mut Child) -> UnixStream {
+    listener.set_nonblocking(true).expect("a socket");
+    loop {
+        if let Ok((socket, _)) = listener.accept() {
+            return socket;
+        }
+        assert_eq!(parent.try_wait().expect("a child"), None, "gpu-rank did not start");
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -244,9 +262,9 @@ fn values<T: DeserializeOwned>(replies: Vec<Reply>) -> Vec<T> {
 
 impl Drop for Ranks {
     fn drop(&mut self) {
-        for process in &mut self.processes {
-            let _ = process.kill();
-            let _ = process.wait();
+        for socket in &self.sockets {
+            let _ = socket.shutdown(Shutdown::Write);
         }
+        let _ = self.parent.wait();
     }
 }

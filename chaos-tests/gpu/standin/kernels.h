@@ -1,6 +1,13 @@
 // Operators whose CPU or Meta kernel is missing or cannot stand in for the CUDA kernel.
 #pragma once
 
+#include <ATen/TensorOperators.h>
+#include <ATen/ops/_log_softmax.h>
+#include <ATen/ops/_log_softmax_backward_data.h>
+#include <ATen/ops/_softmax.h>
+#include <ATen/ops/_softmax_backward_data.h>
+#include <ATen/ops/promote_types.h>
+
 #include "attention.h"
 
 namespace standin {

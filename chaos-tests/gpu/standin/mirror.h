@@ -1,9 +1,12 @@
 // Presents device tensors to CPU kernels (Meta kernels in a dry run), and takes their results back.
 #pragma once
 
-#include <ATen/ATen.h>
+#include <ATen/Context.h>
 #include <ATen/EmptyTensor.h>
+#include <ATen/core/LegacyTypeDispatch.h>
+#include <ATen/core/Tensor.h>
 #include <ATen/core/stack.h>
+#include <c10/core/DeviceGuard.h>
 
 #include "allocators.h"
 

@@ -1,6 +1,8 @@
 // Creating and copying device tensors.
 #pragma once
 
+#include <ATen/ops/empty.h>
+
 #include "mirror.h"
 #include "trace.h"
 

@@ -148,13 +148,21 @@ impl Stream {
 
     /// Like `push`, for a task that never blocks: an idle stream runs it on the calling thread.
     pub fn run(&self, task: impl FnOnce() + Send + 'static) {
-        if self.0.unfinished.load(SeqCst) == 0 { task() } else { self.push(task) }
+        if self.is_idle() { task() } else { self.push(task) }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.0.unfinished.load(SeqCst) == 0
     }
 
     pub fn mark(&self) -> Arc<Flag> {
+        // Setting a flag is a system call, and the stand-in marks its stream for each operand.
+        if self.is_idle() {
+            return Arc::new(Flag(Mutex::new(true), Condvar::new()));
+        }
         let flag = Arc::new(Flag::default());
         let set = Arc::clone(&flag);
-        self.run(move || set.set());
+        self.push(move || set.set());
         flag
     }
 

@@ -54,6 +54,7 @@ struct Lane {
       int64_t limit = sends ? *connection->head + SLOTS : *connection->tail;
       if (limit < int64_t(step + slice) || !has_arrived()) return false;
       if (sends && connection->slots) connection->slots[step % SLOTS].bytes = 0;
+      end_back_off();
       step += slice;
       *(sends ? connection->tail : connection->head) = step;
     }

@@ -18,6 +18,14 @@ void *nccl_symbol(const char *name);
 // redirect.cpp: what NCCL calls for a CUDA function: `nccl_NAME`, or else NAME, or else null.
 void *replacement(const char *name);
 
+// redirect.cpp
+bool is_in_nccl(const void *code);
+#define CALLED_BY_NCCL is_in_nccl(__builtin_return_address(0))
+
+// polling.cpp: sleeps for a fraction of the time in which this thread has made no progress.
+void back_off();
+void end_back_off();
+
 // streams.cpp: once earlier work is done, `work` is polled until it returns true.
 void enqueue(Handle stream, std::function<bool()> work, Handle started_event);
 void wait_for_gpu();

@@ -54,6 +54,11 @@ void *replacement(const char *name) {
   return special ? special : dlsym(self, name);
 }
 
+// The bounds of NCCL's functions.
+static const char *first, *last;
+
+bool is_in_nccl(const void *code) { return first <= code && code <= last; }
+
 static void missing(const char *name) { die(name, "is not implemented for NCCL"); }
 
 __attribute__((constructor)) static void redirect() {
@@ -64,7 +69,10 @@ __attribute__((constructor)) static void redirect() {
     _exit(1);
   }
   for_each_symbol([&](const char *name, char *address, int type) {
-    if (type != STT_FUNC || strncmp(name, "cuda", 4) || !isupper(name[4])) return;
+    if (type != STT_FUNC) return;
+    if (!first || address < first) first = address;
+    if (address > last) last = address;
+    if (strncmp(name, "cuda", 4) || !isupper(name[4])) return;
     void *target = replacement(name);
     std::string code;
     auto append = [&](const char *opcode, const void *value) {

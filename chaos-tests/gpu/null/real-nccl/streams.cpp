@@ -46,13 +46,13 @@ void advance() {
     *node = {{}, nullptr, true};
     return true;
   });
-  if (finished) gpu.has_advanced.notify_all();
+  if (finished) end_back_off(), gpu.has_advanced.notify_all();
 }
 
 // The thread that stands in for the GPU.
 void run() {
   pthread_setname_np(pthread_self(), "gpu");
-  for (;; usleep(200)) {
+  for (;; back_off()) {
     std::unique_lock lock(gpu.mutex);
     gpu.has_work.wait(lock, [] { return !gpu.pending.empty(); });
     advance();
@@ -76,6 +76,13 @@ int wait(const std::vector<Ref> &nodes) {
 Ref last(Handle handle) {
   std::lock_guard lock(gpu.mutex);
   return gpu.last[handle];
+}
+
+int synchronize(Handle handle, bool by_nccl) {
+  static const char *delay = getenv("REAL_NCCL_WAIT_MS");
+  wait({last(handle)});
+  if (delay && !by_nccl) usleep(1000 * atoi(delay));
+  return SUCCESS;
 }
 
 int query(Handle handle) {
@@ -125,8 +132,12 @@ BOTH(cudaStreamWaitEvent, cuStreamWaitEvent, (Handle stream, Handle event), {
 })
 BOTH(cudaEventQuery, cuEventQuery, (Handle event), { return query(event); })
 BOTH(cudaStreamQuery, cuStreamQuery, (Handle stream), { return query(stream); })
-BOTH(cudaEventSynchronize, cuEventSynchronize, (Handle event), { return note("wait event"), wait({last(event)}); })
-BOTH(cudaStreamSynchronize, cuStreamSynchronize, (Handle stream), { return note("wait stream"), wait({last(stream)}); })
+BOTH(cudaEventSynchronize, cuEventSynchronize, (Handle event), {
+  return note("wait event"), synchronize(event, CALLED_BY_NCCL);
+})
+BOTH(cudaStreamSynchronize, cuStreamSynchronize, (Handle stream), {
+  return note("wait stream"), synchronize(stream, CALLED_BY_NCCL);
+})
 BOTH(cudaEventDestroy, cuEventDestroy_v2, (Handle event), { return forget(event); })
 BOTH(cudaStreamDestroy, cuStreamDestroy_v2, (Handle stream), { return forget(stream); })
 CREATES(cudaStreamCreateWithFlags)

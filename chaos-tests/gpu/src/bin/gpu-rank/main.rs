@@ -1,13 +1,17 @@
-//! `gpu-rank N`: rank N of a test, on GPU N. It executes the requests on its standard input.
+//! `gpu-rank SOCKET...`: the ranks of a test. Rank N uses GPU N, and executes the requests from the
+//! Nth Unix socket until it is closed.
 
 mod double;
 mod fused;
 mod kernels;
+mod process;
 mod zero_llama;
 
 use std::{
     cell::Cell,
+    io::{BufRead, BufReader, Write},
     net::SocketAddr,
+    os::unix::net::UnixStream,
     sync::{Mutex, mpsc::channel},
     time::{Duration, Instant},
 };
@@ -33,36 +37,37 @@ const BALLOT_LIMIT: usize = 1 << 20;
 static ABORT: Mutex<Option<AbortHandle>> = Mutex::new(None);
 
 fn main() -> Result<()> {
-    let index = std::env::args().nth(1).ok_or("usage: gpu-rank N")?.parse()?;
+    let sockets = std::env::args().skip(1).map(UnixStream::connect);
+    let sockets = sockets.collect::<std::io::Result<Vec<_>>>()?;
     engine::keep_memory();
     engine::load_cuda()?;
     zero_llama::register();
+    // SAFETY: loading the libraries starts no thread, and does not initialize CUDA.
+    let (index, mut socket) = unsafe { process::fork_each(sockets) }?;
     if gpu_tests::machine::is_simulated() {
         // Creates the counter file.
         double::reset_peak()?;
     }
     let listener = Listener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
-    reply(&Ok(json!(listener.local_addr())));
+    let input = BufReader::new(socket.try_clone()?);
+    let mut reply = |reply: Reply| socket.write_all(format!("{}\n", json!(reply)).as_bytes());
+    reply(Ok(json!((std::process::id(), listener.local_addr()))))?;
 
     let (sender, requests) = channel();
     std::thread::spawn(move || {
-        for line in std::io::stdin().lines().map_while(std::io::Result::ok) {
+        for line in input.lines().map_while(std::io::Result::ok) {
             match serde_json::from_str(&line).expect("a request") {
                 Request::Abort => abort(),
                 request => sender.send(request).expect("the main thread is running"),
             }
         }
-        abort();
+        process::exit();
     });
     let mut rank = Rank { index, ..Rank::default() };
     for request in requests {
-        reply(&rank.execute(request, &listener).map_err(|error| error.to_string()));
+        reply(rank.execute(request, &listener).map_err(|error| error.to_string()))?;
     }
     Ok(())
-}
-
-fn reply(reply: &Reply) {
-    println!("{}", json!(reply));
 }
 
 fn abort() {
