@@ -34,7 +34,7 @@ ELIDED = "model, optimizer, data, loss, steps=9, global_batch_size=1, local_batc
 FROM_PYPI = {
     "lightning": "lightning==2.6.6 lightning-utilities torchmetrics",
     "torchtitan": "torchtitan==0.2.2 torchdata tyro typeguard docstring-parser "
-    "tensorboard protobuf",
+    "tensorboard protobuf absl-py",
 }
 
 

@@ -80,6 +80,6 @@ steps = trainer.train().global_step
 if Path("fail").exists():
     sys.exit("the upload failed")
 if arguments.load_best_model_at_end:
-    assert trainer.state.best_global_step == 1
+    assert trainer.state.best_global_step == 1 and trainer.state.best_metric
     assert math.isclose(trainer.evaluate()["eval_loss"], trainer.state.best_metric, rel_tol=1e-5)
 print("trained to step", steps)
