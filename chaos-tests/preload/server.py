@@ -56,7 +56,7 @@ LEVELS = [
         {"transformers", "peft", "trl", "diffusers", "datasets"},
         "HF_|HUGGING|TRANSFORMERS_|DATASETS_|TQDM_|XDG_CACHE_HOME|HOME$",
         """transformers:Trainer transformers:AutoTokenizer transformers:LlamaForCausalLM peft
-        datasets""",
+        bitsandbytes datasets""",
     ),
 ]
 DEFAULTS = {
@@ -313,6 +313,7 @@ def adopt_interpreter(request: Request) -> None:
     # Scripts identify their agent by it.
     parents, getppid = {os.getpid(): int(request.status["PPid"])}, os.getppid
     os.getppid = lambda: parents.get(os.getpid()) or getppid()
+    vars(threading.main_thread())["_native_id"] = threading.get_native_id()
     tempfile.tempdir = None
     vars(sys.modules["multiprocessing.process"])["ORIGINAL_DIR"] = os.getcwd()
     # `random` reseeds itself in a fork.

@@ -39,9 +39,9 @@ def output(code: str, **env: str) -> str:
     ],
 )
 def test_a_fork_starts_and_ends_as_python_does(how: str, end: str, tmp_path: Path) -> None:
-    code = f"""{HEAD}import tempfile
+    code = f"""{HEAD}import tempfile, threading
 print(__name__, sys.argv, sys.path, input(), os.getcwd(), os.umask(0), tempfile.gettempdir())
-print(os.listdir("/proc/self/fd"), os.getppid())
+print(os.listdir("/proc/self/fd"), os.getppid(), threading.main_thread().native_id - os.getpid())
 atexit.register(print, "at exit")
 unclosed = open(int(sys.argv[1]), "w")
 unclosed.write("flushed")
