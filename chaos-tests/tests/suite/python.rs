@@ -9,19 +9,36 @@ fn pytest(files: &[&str]) {
     let _ = ["elastic", "elastic-worker", "libelastic_native.so"].map(program);
     let python = std::env::var_os("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
     let status = Command::new(python)
-        .args(["-m", "pytest", "-p", "no:cacheprovider", "-k", "not campaign"])
+        .args(["-m", "pytest", "-p", "no:cacheprovider", "-k", "not test_campaign_"])
         .args(files)
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../elastic/python/tests"))
         .env("ELASTIC_TEST_PROGRAMS", programs())
+        .env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+        // transformers reads it when it is imported, which is before any fixture.
+        .env("HF_HUB_OFFLINE", "1")
         .env_remove("LD_LIBRARY_PATH")
         .status();
     assert!(status.expect("Python starts").success());
 }
 
-/// In one process, which imports torch once.
 #[test]
 fn fit() {
-    pytest(&["test_fit.py", "test_muon.py", "test_run.py", "test_shard.py", "test_steps.py"]);
+    pytest(&["test_fit.py", "test_muon.py"]);
+}
+
+#[test]
+fn run() {
+    pytest(&["test_run.py"]);
+}
+
+#[test]
+fn shard() {
+    pytest(&["test_shard.py"]);
+}
+
+#[test]
+fn steps() {
+    pytest(&["test_steps.py"]);
 }
 
 #[test]
@@ -31,10 +48,14 @@ fn torchtitan() {
 
 #[test]
 fn trainer() {
-    pytest(&["test_hf.py", "test_hf_differential.py"]);
+    pytest(&["test_hf.py"]);
 }
 
-/// Apart, because it mostly waits for a timeout.
+#[test]
+fn trainer_against_stock() {
+    pytest(&["test_hf_differential.py"]);
+}
+
 #[test]
 fn stacks() {
     pytest(&["test_stacks.py"]);
@@ -52,5 +73,10 @@ fn install() {
 
 #[test]
 fn test_tools() {
-    pytest(&["test_harness.py", "../../../scripts/test_slices.py"]);
+    pytest(&["test_harness.py", "../../../scripts/test_campaigns.py"]);
+}
+
+#[test]
+fn preload() {
+    pytest(&["../../../chaos-tests/preload/test_preload.py"]);
 }

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from harness import PROGRAMS, ROOT, Process
+from harness import PROGRAMS, PYTHON, ROOT, Process
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -17,7 +17,7 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> None:
     shutil.copytree(ROOT / "elastic/python/package", site, dirs_exist_ok=True)
     (site / "_elastic/native.abi3.so").symlink_to(PROGRAMS / "libelastic_native.so")
     sys.path.insert(0, str(site))
-    os.environ.update(PYTHONPATH=str(site), ELASTIC_PYTHON=sys.executable)
+    os.environ.update(PYTHONPATH=str(site), ELASTIC_PYTHON=PYTHON)
     os.environ.update(CUDA_VISIBLE_DEVICES="", HF_HUB_OFFLINE="1")
 
 
@@ -27,3 +27,9 @@ def sandbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
     while Process.started:
         Process.started.pop().kill()
+
+
+@pytest.fixture
+def cold(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Real interpreters, for tests of the process itself. Each one imports torch."""
+    monkeypatch.setenv("ELASTIC_TEST_COLD", "1")

@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,14 +15,14 @@ from typing import Any, ClassVar
 ROOT = Path(__file__).parents[3]
 SCRIPTS = Path(__file__).with_name("scripts")
 EXAMPLES = ROOT / "examples/python"
-PROGRAMS = Path(os.environ.get("ELASTIC_TEST_PROGRAMS", ROOT / "target/debug"))
+PROGRAMS = Path(os.environ.get("ELASTIC_TEST_PROGRAMS", ROOT / "target/release"))
 ELASTIC = PROGRAMS / "elastic"
+# Under `make`, a test double that has torch imported already. The fixture `cold` turns it off.
+PYTHON = os.environ.get("ELASTIC_TEST_PYTHON", sys.executable)
 # Seconds for which a job may make no progress.
 PATIENCE = 300
 # A job may train for ever without doing what a test waits for.
 MAX_PERIODS = 4
-# Importing torch on every node starves the heartbeats of a small machine.
-PATIENT = "--elastic.failure_budget_ms=6000"
 
 
 def free_port() -> int:
@@ -96,7 +97,6 @@ class Process:
 
 def run(nodes: int, *arguments: object, elastic: Path = ELASTIC, **env: str) -> Process:
     flags = [f"--standalone={nodes}", "--dump-folder=outputs"]
-    flags += [] if any("failure_budget_ms" in str(one) for one in arguments) else [PATIENT]
     return Process(elastic, "run", *flags, *arguments, **env)
 
 
@@ -105,7 +105,7 @@ def chaos(
 ) -> tuple[Any, str]:
     """Runs a job through a scenario's faults. Returns the verdict and the nodes' output."""
     flags = [f"--scenario={SCRIPTS}/{scenario}.toml", "--reference-nodes=1", "--json=out.json"]
-    Process(elastic, "chaos", PATIENT, "--elastic.min_nodes=2", *flags, *arguments).finish()
+    Process(elastic, "chaos", "--elastic.min_nodes=2", *flags, *arguments).finish()
     result = json.loads(Path("out.json").read_text())
     assert all(fault["took_effect"] for fault in result["faults"]), result
     return result, Path(result["folder"], "run/run.log").read_text()

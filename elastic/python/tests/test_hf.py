@@ -6,13 +6,12 @@ import os
 import re
 import shutil
 import signal
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from differential import assert_same, files
-from harness import ROOT, SCRIPTS, Process, free_port, run, weights
+from harness import PYTHON, ROOT, SCRIPTS, Process, free_port, run, weights
 
 TRAINER = SCRIPTS / "trainer.py"
 
@@ -23,7 +22,7 @@ def job(nodes: int, *faults: str, head: str = "tied", flags: str = "", **changes
 
 
 def alone(head: str = "tied", **changes: Any) -> tuple[str, dict[str, Any]]:
-    output = Process(sys.executable, TRAINER, head, json.dumps(changes)).finish()
+    output = Process(PYTHON, TRAINER, head, json.dumps(changes)).finish()
     Path("out").rename("quiet")
     return weights(output), files("quiet")
 
@@ -117,7 +116,7 @@ def test_campaign_devices_give_the_weights_of_ddp(head: str) -> None:
     _, expected = alone(head, devices=2, **settings)
     torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
     script = [TRAINER, head, json.dumps(settings)]
-    Process(sys.executable, *torchrun, *script, GLOO_SOCKET_IFNAME="lo").finish()
+    Process(PYTHON, *torchrun, *script, GLOO_SOCKET_IFNAME="lo").finish()
     assert_same(expected["model.safetensors"], files("out")["model.safetensors"])
 
 
@@ -133,15 +132,15 @@ def test_campaign_sft_through_a_kill_and_a_join(model: str) -> None:
         files = ["*.json", "*.txt", "model.safetensors"]
         call = f"snapshot_download({model!r}, allow_patterns={files})"
         download = f"from huggingface_hub import snapshot_download; {call}"
-        Process(sys.executable, "-c", download, HF_HUB_OFFLINE="0").finish()
+        Process(PYTHON, "-c", download, HF_HUB_OFFLINE="0").finish()
     script = SCRIPTS / "fine_tune.py"
     for folder in ("stock", "quiet", "stormy"):
         Path(folder).mkdir()
-    Process(sys.executable, script, model, "stock", "stock").finish()
-    quiet = Process(sys.executable, script, model, "elastic", "quiet").finish()
+    Process(PYTHON, script, model, "stock", "stock").finish()
+    quiet = Process(PYTHON, script, model, "elastic", "quiet").finish()
 
     Path("stormy/hold").touch()
-    flags = ["--min-nodes=3", "--elastic.step_timeout_s=600", "--checkpoint.enable=false"]
+    flags = ["--min-nodes=3", "--checkpoint.enable=false"]
     job = run(4, *flags, script, "--", model, "elastic", "stormy")
 
     def meshes() -> list[int]:

@@ -2,7 +2,6 @@
 
 import os
 import random
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ import pytest
 import torch
 import transformers
 from differential import Callback, assert_same, build, model_of, outcome, rows, run_program
-from harness import Process
+from harness import PYTHON, Process
 
 
 def stock(kind: Any) -> Any:
@@ -40,11 +39,11 @@ def test_campaign_the_oldest_transformers() -> None:
 
     wanted = "transformers=={}.{}.0".format(*OLDEST)
     packages = [wanted, "huggingface_hub<2", "tokenizers<0.23", "kernels<0.11", "httpx", "httpcore"]
-    Process(sys.executable, "-m", "pip", "install", "--no-deps", "-t", "old", *packages).finish()
+    Process(PYTHON, "-m", "pip", "install", "--no-deps", "-t", "old", *packages).finish()
     tests = ["-m", "pytest", "-p", "no:cacheprovider", "-k", "not campaign", __file__]
     path, version = str(Path("old").absolute()), "import transformers as t; print(t.__version__)"
-    assert wanted[-5:] in Process(sys.executable, "-c", version, PYTHONPATH=path).finish()
-    Process(sys.executable, *tests, PYTHONPATH=path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1").finish()
+    assert wanted[-5:] in Process(PYTHON, "-c", version, PYTHONPATH=path).finish()
+    Process(PYTHON, *tests, PYTHONPATH=path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1").finish()
 
 
 @pytest.mark.parametrize(("head", "shard"), [("tied", True), ("lora", True), ("tagger", False)])

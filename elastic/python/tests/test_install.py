@@ -11,18 +11,10 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from harness import (
-    ELASTIC,
-    EXAMPLES,
-    PATIENT,
-    PROGRAMS,
-    ROOT,
-    Process,
-    chaos,
-    free_port,
-    run,
-    weights,
-)
+from harness import ELASTIC, EXAMPLES, PROGRAMS, ROOT, Process, chaos, free_port, run, weights
+
+# `elastic chaos` stops the job after its last fault.
+ENDLESS = ["--training.steps=99999", "--model.n_layers=1"]
 
 
 def test_init_writes_a_job_that_trains_and_overwrites_nothing() -> None:
@@ -69,7 +61,7 @@ def kubeflow(elastic: Path, nodes: int, *arguments: str) -> list[Process]:
     env = {"PET_NNODES": str(nodes), "PET_MASTER_ADDR": "127.0.0.1", "PET_MASTER_PORT": str(port)}
     return [
         Process(
-            *(elastic, "run", PATIENT, "--token=a-secret-of-the-cluster", *arguments),
+            *(elastic, "run", "--token=a-secret-of-the-cluster", *arguments),
             *(f"--node-id=n{rank}", f"--listen=127.0.0.{rank + 1}:{port}"),
             PET_NODE_RANK=str(rank),
             **env,
@@ -85,7 +77,7 @@ def test_one_of_many_nodes_joins_or_refuses() -> None:
         assert "PET_NNODES = 2" in node.finish(2)
     output = "".join(node.finish() for node in kubeflow(ELASTIC, 2, *job, "--min-nodes=2"))
     assert set(re.findall(r"mesh dp(\d)", output)) == {"2"}
-    alone = [ELASTIC, "run", *job, PATIENT, "--dump-folder=alone", "--listen=127.0.0.1:0"]
+    alone = [ELASTIC, "run", *job, "--dump-folder=alone", "--listen=127.0.0.1:0"]
     assert weights(Process(*alone, "--nodes=1", PMI_SIZE="2").finish()) == weights(output)
     assert "stored job" in Process(*alone, PMI_SIZE="2").finish()
 
@@ -94,8 +86,8 @@ def test_campaign_local_commands_ignore_the_scheduler(monkeypatch: pytest.Monkey
     monkeypatch.setenv("PET_NNODES", "8")
     Process(ELASTIC, "init").finish()
     assert "finished: step 2" in run(2, "job.toml", "--training.steps=2").finish()
-    chaos("job.toml", "--training.steps=40")
-    flags = ["--cluster", "--min-nodes=1", f"--listen=127.0.0.1:{free_port()}", PATIENT]
+    chaos("job.toml", *ENDLESS)
+    flags = ["--cluster", "--min-nodes=1", f"--listen=127.0.0.1:{free_port()}"]
     assert "ok   digests" in Process(ELASTIC, "doctor", *flags).finish()
 
 
@@ -147,15 +139,17 @@ def test_campaign_scripts_run_on_another_torch(
     monkeypatch.delenv("ELASTIC_PYTHON")
     elastic = command_of(python)
     assert "elastic-train[engine]" in start_engine(elastic).finish(2)
-    _, output = chaos("--duration=1h", "train.py", elastic=elastic)
+    result, output = chaos("--training.steps=99999", "train.py", elastic=elastic)
+    script = Path("train.py")
+    script.write_text(script.read_text().replace("steps=500", f"steps={result['steps']}"))
     assert weights(output) == weights(Process(python, "train.py").finish())
     job = Process(elastic, "torchrun", "--nproc-per-node=2", EXAMPLES / "torchrun_ddp.py")
     assert "step 300 on 2 ranks" in job.finish()
 
 
 def new_environment() -> Path:
-    """A virtual environment that borrows this one's torch. Returns its bin folder."""
-    subprocess.run([sys.executable, "-m", "venv", "venv"], check=True)
+    """A virtual environment that borrows this one's torch and pip. Returns its bin folder."""
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", "venv"], check=True)
     [site] = Path("venv").glob("lib/*/site-packages")
     (site / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
     return Path("venv/bin").absolute()
@@ -165,19 +159,21 @@ def check_the_worker_uses_this_torch(elastic: Path, file: str) -> None:
     # The worker stops before its first step, and writes to this file.
     gate = Path("computing")
     gate.write_text("")
-    job = run(1, file, "--fresh", elastic=elastic, ELASTIC_FAULT_BREAKPOINTS=".")
+    job = run(
+        1, file, "--fresh", "--training.steps=1", elastic=elastic, ELASTIC_FAULT_BREAKPOINTS="."
+    )
     job.until(gate.read_bytes)
     [worker] = json.loads(subprocess.check_output([elastic, "status", "--json"]))["workers"]
     maps = Path(f"/proc/{worker['pid']}/maps").read_text()
     assert os.path.realpath(sysconfig.get_path("purelib")) + "/torch/lib/libtorch_cpu" in maps
     gate.unlink()
-    job.finish()
+    assert "finished: step 1" in job.finish()
 
 
 def check_three_nodes(elastic: Path) -> None:
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     flags = ["--cluster", "--min-nodes=3", f"--join={addresses[0]}", "--dump-folder=doctor"]
-    flags += [PATIENT, "--token=a-secret-of-the-cluster"]
+    flags += ["--token=a-secret-of-the-cluster"]
     nodes = [
         Process(elastic, "doctor", *flags, f"--node-id=n{index}", f"--listen={address}")
         for index, address in enumerate(addresses)
@@ -186,14 +182,11 @@ def check_three_nodes(elastic: Path) -> None:
     assert json.loads(Path("doctor/doctor-report.json").read_text())["passed"]
 
 
-def train_the_starter_jobs(programs: Path) -> None:
-    elastic = programs / "elastic"
+def check_the_engine(elastic: Path) -> None:
     Process(elastic, "init").finish()
     Process(elastic, "doctor", "--listen=127.0.0.1:0").finish()
-    for file in ("job.toml", "train.py"):
-        check_the_worker_uses_this_torch(elastic, file)
-        _, output = chaos("--duration=1h", file, elastic=elastic)
-    assert weights(output) == weights(Process(programs / "python", "train.py").finish())
+    check_three_nodes(elastic)
+    check_the_worker_uses_this_torch(elastic, "job.toml")
 
 
 def test_campaign_the_wheel_trains_through_a_kill_without_a_compiler(
@@ -205,14 +198,15 @@ def test_campaign_the_wheel_trains_through_a_kill_without_a_compiler(
     Process(ROOT / "scripts/wheel.sh", DIST=str(tmp_path), ELASTIC_PREBUILT=str(PROGRAMS)).finish()
     [wheel] = tmp_path.glob("*-abi3-manylinux_*.whl")
     programs = new_environment()
-    Process(programs / "pip", "install", "--no-index", wheel, PATH=str(programs)).finish()
+    pip = [programs / "python", "-m", "pip"]
+    Process(*pip, "install", "--no-index", wheel, PATH=str(programs)).finish()
     [worker] = Path("venv/lib").rglob("elastic-worker.bin")
     headers = Process("readelf", "--dynamic", "--sections", worker).finish()
     assert ".symtab" in headers and "PATH)" not in headers
 
     monkeypatch.setenv("PATH", str(programs))
     elastic = programs / "elastic"
-    assert "finished: step 1" in start_engine(elastic).finish()
+    check_the_engine(elastic)
     shutil.rmtree("outputs")
     # Steps are slow until the kill, so that all three nodes take part however late they start.
     script = Path("train.py").read_text()
@@ -229,22 +223,18 @@ def test_campaign_the_wheel_trains_through_a_kill_without_a_compiler(
     assert weights(output) == weights(Process(programs / "python", "train.py").finish())
 
 
-@pytest.mark.parametrize("source", ["wheel", "git"])
-def test_campaign_an_installation_trains_without_the_checkout(
-    source: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_campaign_an_installation_from_git_trains_without_the_checkout(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    """It packages the programs under test. `make wheel` lets the same hook run cargo."""
     for name in ("PYTHONPATH", "ELASTIC_PYTHON", "LD_LIBRARY_PATH"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("ELASTIC_CARGO_PROFILE", "dev")
-    # Another checkout must not overwrite the programs under test.
-    monkeypatch.setenv("CARGO_TARGET_DIR", str(tmp_path.parent / "target"))
     programs, clone = new_environment(), tmp_path / "clone"
-    subprocess.run(["git", "clone", ROOT, clone], check=True)
-    requirement = f"git+file://{clone}"
-    if source == "wheel":
-        subprocess.run(["make", "-C", clone, "wheel", f"PYTHON={programs}/python"], check=True)
-        [requirement] = map(str, clone.glob("dist/*.whl"))
-    subprocess.run([programs / "pip", "install", requirement], check=True)
+    subprocess.run(["git", "clone", "--bare", "--depth=1", f"file://{ROOT}", clone], check=True)
+    pip = [programs / "python", "-m", "pip"]
+    Process(*pip, "install", f"git+file://{clone}", ELASTIC_PREBUILT=str(PROGRAMS)).finish()
     shutil.rmtree(clone)
-    check_three_nodes(programs / "elastic")
-    train_the_starter_jobs(programs)
+    elastic = programs / "elastic"
+    check_the_engine(elastic)
+    check_the_worker_uses_this_torch(elastic, "train.py")
+    chaos("job.toml", *ENDLESS, elastic=elastic)

@@ -1,13 +1,12 @@
 """`elastic.fit` with `shard=True` and `torch.optim.Muon`."""
 
 import copy
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from harness import SCRIPTS, Process, chaos, run, weights
+from harness import PYTHON, SCRIPTS, Process, chaos, run, weights
 from torch import Tensor, nn
 
 pytestmark = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
@@ -72,7 +71,7 @@ def test_what_muon_cannot_do_is_refused_at_start() -> None:
 
 def test_campaign_muon_keeps_the_bits_through_a_kill_a_join_and_a_resume() -> None:
     script = SCRIPTS / "muon.py"
-    alone = weights(Process(sys.executable, script).finish())
+    alone = weights(Process(PYTHON, script).finish())
     result, output = chaos("--duration=1h", script, scenario="kill_and_join")
     assert {check["result"] for check in result["checks"]} == {"pass"}
     assert result["recoveries"].keys() == {"live"} and weights(output) == alone

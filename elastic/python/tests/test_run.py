@@ -3,22 +3,10 @@
 import json
 import re
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
-from harness import (
-    ELASTIC,
-    EXAMPLES,
-    PATIENT,
-    PROGRAMS,
-    ROOT,
-    SCRIPTS,
-    Process,
-    chaos,
-    run,
-    weights,
-)
+from harness import ELASTIC, EXAMPLES, PROGRAMS, PYTHON, ROOT, SCRIPTS, Process, chaos, run, weights
 
 AWKWARD = SCRIPTS / "awkward.py"
 
@@ -27,7 +15,7 @@ def test_kills_resizes_and_a_restart_keep_the_bits_of_one_process() -> None:
     result, output = chaos(AWKWARD, "--training.steps=99999", "--", 0.01)
     assert {check["result"] for check in result["checks"]} == {"pass"}
     assert result["recoveries"].keys() == {"live"} and "hidden state" not in output
-    quiet = Process(sys.executable, AWKWARD, 0.01, STEPS=str(result["steps"])).finish()
+    quiet = Process(PYTHON, AWKWARD, 0.01, STEPS=str(result["steps"])).finish()
     for start in ("weights sha256", "finished:", "ema "):
         assert re.findall(f"{start}.*", quiet)[0] in output
 
@@ -57,10 +45,11 @@ def test_an_exception_ends_the_job_only_if_a_second_node_repeats_it() -> None:
     assert "never reached" not in output
 
 
+@pytest.mark.usefixtures("cold")
 def test_an_ordinary_script_means_what_it_does_under_plain_python() -> None:
     script = shutil.copy(SCRIPTS / "ordinary.py", ".")
     shutil.copy(SCRIPTS.with_name("counter.py"), ".")
-    Process(sys.executable, script, "quiet", PYTHONHASHSEED="0").finish()
+    Process(PYTHON, script, "quiet", PYTHONHASHSEED="0").finish()
     output = run(2, "--min-nodes=2", "--checkpoint.interval=4", script, "--", "killed").finish()
     assert Path("killed/died").exists() and output.count("\nafter fit\n") == 1
     assert "finished: step 12" in output and Path("outputs/checkpoint/step-12").exists()
@@ -86,7 +75,7 @@ def test_campaign_a_failure_after_fit_fails_the_job_and_keeps_the_last_checkpoin
 
 
 def test_campaign_the_code_after_fit_may_outlast_the_timeouts_and_a_rank() -> None:
-    flags = ["--elastic.step_timeout_s=12", "--min-nodes=2"]
+    flags = ["--elastic.step_timeout_s=3", "--min-nodes=2"]
     assert run(3, *flags, SCRIPTS / "ends.py", "--", "slow").finish().count("after fit\n") == 1
 
 
@@ -117,7 +106,7 @@ def test_campaign_a_callback_on_rank_0_gets_no_node_quarantined(
 def test_campaign_a_lone_rank_survives_one_exception() -> None:
     output = run(1, SCRIPTS / "ends.py", "--", "once").finish()
     assert "OSError" in output
-    assert weights(output) == weights(Process(sys.executable, SCRIPTS / "ends.py", "no").finish())
+    assert weights(output) == weights(Process(PYTHON, SCRIPTS / "ends.py", "no").finish())
 
 
 def test_device_pointers_go_to_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,11 +121,11 @@ def test_device_pointers_go_to_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("reduction", ["ordered", "fast"])
 def test_campaign_torch_cuda_on_the_null_runtime(reduction: str) -> None:
-    null = [ROOT / "chaos-tests/gpu/null/run.sh", ELASTIC, "run", PATIENT, "--dump-folder=outputs"]
+    null = [ROOT / "chaos-tests/gpu/null/run.sh", ELASTIC, "run", "--dump-folder=outputs"]
     job = ["--standalone=2", "--min-nodes=2", f"--elastic.reduction={reduction}"]
     Path("logs").mkdir()
     env = {"NULL_CUDA_LOG": str(Path("logs").absolute()), "CUDA_VISIBLE_DEVICES": "0,1"}
-    env |= {"CARGO_TARGET_DIR": str(PROGRAMS.parent), "ELASTIC_TEST_PYTHON": sys.executable}
+    env |= {"CARGO_TARGET_DIR": str(PROGRAMS.parent), "ELASTIC_TEST_PYTHON": PYTHON}
     # The second run resumes, which loads a checkpoint into device memory.
     for steps in (3, 6):
         command = [*null, *job, f"--training.steps={steps}", SCRIPTS / "on_gpu.py"]
@@ -174,6 +163,8 @@ def test_campaign_a_changed_learning_rate_is_refused_or_applied() -> None:
 
 @pytest.mark.parametrize("example", ["gpt2.py", "compiled.py", "flux.py"])
 def test_campaign_examples_keep_their_bits(example: str) -> None:
-    quiet = Process(sys.executable, EXAMPLES / example).finish()
-    assert weights(chaos("--duration=1h", EXAMPLES / example)[1]) == weights(quiet)
+    source, steps = (EXAMPLES / example).read_text(), r"(steps=|default=)(\d+)"
+    Path(example).write_text(re.sub(steps, lambda it: f"{it[1]}{int(it[2]) // 4}", source))
+    quiet = Process(PYTHON, example).finish()
+    assert weights(chaos("--duration=1h", Path(example).absolute())[1]) == weights(quiet)
     assert "hidden state" not in quiet

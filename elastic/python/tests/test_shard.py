@@ -4,14 +4,13 @@ import copy
 import json
 import math
 import re
-import sys
 from pathlib import Path
 from typing import Any
 
 import irregular
 import pytest
 import torch
-from harness import ELASTIC, PATIENT, PROGRAMS, ROOT, SCRIPTS, Process, chaos, run, weights
+from harness import ELASTIC, PROGRAMS, PYTHON, ROOT, SCRIPTS, Process, chaos, run, weights
 from torch import Tensor, nn
 
 SHARDED, FAULTY = SCRIPTS / "sharded.py", SCRIPTS / "faulty.py"
@@ -250,6 +249,7 @@ def test_campaign_plan_counts_a_ranks_bytes() -> None:
     )
 
 
+@pytest.mark.usefixtures("cold")
 def test_campaign_no_rank_holds_the_whole_model_from_loading_to_saving() -> None:
     from safetensors.torch import load_file, save_file
 
@@ -277,7 +277,7 @@ def test_campaign_model_families_follow_a_plain_loop_through_a_kill_and_a_join(f
     result, output = chaos("--duration=1h", *script, scenario="kill_and_join")
     assert {check["result"] for check in result["checks"]} == {"pass"}
     assert result["recoveries"].keys() == {"live"}
-    plain = Process(sys.executable, script[0], "plain", "base").finish()
+    plain = Process(PYTHON, script[0], "plain", "base").finish()
     ours, theirs = (dict(re.findall(r"@ (\d+) (\S+)", text)) for text in (output, plain))
     assert len(ours) >= 19
     for step, loss in ours.items():
@@ -296,38 +296,38 @@ def test_campaign_a_node_that_computes_other_bits_is_removed(mode: str) -> None:
     assert [event["node"] for event in events if event["kind"] == "node_refused"] == [faulty]
     meshes = [event["mesh"] for event in events if event["kind"] == "planned"]
     assert set(meshes[-1]) == {"n1", "n2", "n3"} - {faulty}, output
-    assert weights(output) == weights(Process(sys.executable, FAULTY, mode, "wrong").finish())
+    assert weights(output) == weights(Process(PYTHON, FAULTY, mode, "wrong").finish())
 
 
 @pytest.mark.parametrize("mode", ["shard", "replicate"])
 def test_campaign_a_slow_rank_gets_fewer_micro_batches(mode: str) -> None:
     output = run(3, "--min-nodes=3", FAULTY, "--", mode, "slow").finish()
     assert Path(f"relieved-{mode}").exists()
-    assert weights(output) == weights(Process(sys.executable, FAULTY, mode, "slow").finish())
+    assert weights(output) == weights(Process(PYTHON, FAULTY, mode, "slow").finish())
 
 
 def test_campaign_an_exception_on_one_node_costs_no_step() -> None:
     output = run(3, "--min-nodes=3", FAULTY, "--", "shard", "raises").finish()
-    quiet = Process(sys.executable, FAULTY, "shard", "raises").finish()
+    quiet = Process(PYTHON, FAULTY, "shard", "raises").finish()
     assert "bad machine" in output and "bad disk" in output and weights(output) == weights(quiet)
     assert set(re.findall(r"(?m)^sum .*", output)) == set(re.findall(r"(?m)^sum .*", quiet))
 
 
 @pytest.mark.parametrize("shards", [2, 1])
 def test_campaign_sharding_on_the_null_cuda_runtime(shards: int) -> None:
-    null = [ROOT / "chaos-tests/gpu/null/run.sh", ELASTIC, "run", PATIENT, "--dump-folder=outputs"]
+    null = [ROOT / "chaos-tests/gpu/null/run.sh", ELASTIC, "run", "--dump-folder=outputs"]
     env = {"CUDA_VISIBLE_DEVICES": "0,1", "CARGO_TARGET_DIR": str(PROGRAMS.parent)}
     # The second run resumes, which loads a checkpoint into device memory.
     for steps in (3, 6):
         job = ["--standalone=2", "--min-nodes=2", f"--training.steps={steps}"]
         job.append(f"--parallelism.data_parallel_shard_degree={shards}")
         command = [*null, *job, SCRIPTS / "on_gpu.py", "--", "shard"]
-        output = Process(*command, **env, ELASTIC_TEST_PYTHON=sys.executable).finish()
+        output = Process(*command, **env, ELASTIC_TEST_PYTHON=PYTHON).finish()
         assert f"finished: step {steps}" in output and "no failures" in output
 
 
 def test_campaign_a_unit_on_another_cuda_stream_is_refused() -> None:
-    null = [ROOT / "chaos-tests/gpu/null/run.sh", sys.executable, SCRIPTS / "on_gpu.py"]
+    null = [ROOT / "chaos-tests/gpu/null/run.sh", PYTHON, SCRIPTS / "on_gpu.py"]
     env = {"CUDA_VISIBLE_DEVICES": "0", "CARGO_TARGET_DIR": str(PROGRAMS.parent)}
-    job = Process(*null, "shard", "side-stream", **env, ELASTIC_TEST_PYTHON=sys.executable)
+    job = Process(*null, "shard", "side-stream", **env, ELASTIC_TEST_PYTHON=PYTHON)
     assert "call each unit and compute its outputs on the default CUDA stream" in job.finish(1)

@@ -4,13 +4,23 @@ import re
 from pathlib import Path
 
 import pytest
-from harness import ELASTIC, SCRIPTS, Process, run
+from harness import ELASTIC, PYTHON, SCRIPTS, Process, run
+
+# An agent reads the stacks of the process that it started.
+COLD_WORKERS = f"""#!/bin/sh
+[ -z "$ELASTIC_AGENT_FD" ] || export ELASTIC_TEST_COLD=1
+exec '{PYTHON}' "$@"
+"""
 
 
 def events_after(fault: str, nodes: int, records: int) -> tuple[str, str]:
     """The console, and the stacks in `elastic events`, once these are recorded."""
+    # A worker has ten step timeouts to import torch.
     flags = [f"--min-nodes={nodes}", "--elastic.step_timeout_s=12"]
-    job = run(nodes, *flags, SCRIPTS / "stuck.py", "--", fault)
+    python = Path("python").absolute()
+    python.write_text(COLD_WORKERS)
+    python.chmod(0o755)
+    job = run(nodes, *flags, SCRIPTS / "stuck.py", "--", fault, ELASTIC_PYTHON=str(python))
 
     def is_recorded() -> bool:
         logs = Path("outputs").glob("nodes/*/events.jsonl")

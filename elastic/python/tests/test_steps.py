@@ -2,7 +2,6 @@
 
 import difflib
 import re
-import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -10,11 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from harness import EXAMPLES, SCRIPTS, Process, chaos, run, weights
+from harness import EXAMPLES, PYTHON, SCRIPTS, Process, chaos, run, weights
 from torch import nn
 
 LOOP = SCRIPTS / "own_loop.py"
-SHORT = "--elastic.step_timeout_s=4 --elastic.failure_budget_ms=2000"
+SHORT = "--elastic.step_timeout_s=3"
 DATA = torch.linspace(-1, 1, 32).view(8, 4)
 
 
@@ -99,7 +98,7 @@ def test_a_misuse_of_sharded_weights_ends_the_loop(use: Any, message: str, capsy
 
 
 def survives(kind: str, nodes: int, flags: list[str], *faults: str) -> str:
-    quiet = Process(sys.executable, LOOP, kind, "quiet").finish()
+    quiet = Process(PYTHON, LOOP, kind, "quiet").finish()
     output = run(nodes, *flags, LOOP, "--", kind, "stormy", *faults).finish()
     assert all(Path("stormy", fault).exists() for fault in faults)
     assert weights(output) == weights(quiet) and "finished: step 7" in output
@@ -148,9 +147,9 @@ def test_the_example_changes_at_most_15_lines() -> None:
 
 
 def test_campaign_the_example_keeps_its_bits_and_its_best_checkpoint() -> None:
-    Process(sys.executable, EXAMPLES / "nanogpt_plain.py").finish()
+    Process(PYTHON, EXAMPLES / "nanogpt_plain.py").finish()
     plain = torch.load("ckpt.pt")
-    quiet, best = Process(sys.executable, EXAMPLES / "nanogpt.py").finish(), torch.load("ckpt.pt")
+    quiet, best = Process(PYTHON, EXAMPLES / "nanogpt.py").finish(), torch.load("ckpt.pt")
     assert best["val_loss"] == pytest.approx(plain["val_loss"], rel=0.1)
     Path("ckpt.pt").unlink()
     assert weights(chaos("--duration=1h", EXAMPLES / "nanogpt.py")[1]) == weights(quiet)

@@ -4,13 +4,12 @@ import json
 import os
 import re
 import socket
-import sys
 from pathlib import Path
 
 import pytest
-from harness import ELASTIC, EXAMPLES, Process, free_port
+from harness import ELASTIC, EXAMPLES, PYTHON, Process, free_port
 
-TORCHRUN = [ELASTIC, "torchrun", "--failure-budget-ms=6000"]
+TORCHRUN = [ELASTIC, "torchrun"]
 SHELL = ["--no-python", "sh", "-c"]
 WAIT = """
 trap 'sleep 1; echo saved; exit 1' TERM
@@ -75,7 +74,7 @@ def script_port() -> int:
 def test_the_environment_is_that_of_torchrun() -> None:
     port = f"--master_port={script_port()}"
     flags = ["--nproc_per_node=2", "--role=r", "--rdzv-id=7", port, "--no-python"]
-    theirs = environments(sys.executable, "-m", "torch.distributed.run", *flags)
+    theirs = environments(PYTHON, "-m", "torch.distributed.run", *flags)
     assert len(theirs) == 2
     assert differences(theirs, environments(*TORCHRUN, *flags)) == {"ERROR_FILE", "USE_AGENT_STORE"}
 
@@ -83,7 +82,7 @@ def test_the_environment_is_that_of_torchrun() -> None:
 def test_the_master_port_is_the_scripts_unless_it_is_in_use() -> None:
     port = script_port()
     listen = "import os, socket as s; s.create_server(('', int(os.environ['MASTER_PORT'])))"
-    script = f'[ $RANK = 1 ] || {sys.executable} -Sc "{listen}" && echo at $MASTER_PORT.'
+    script = f'[ $RANK = 1 ] || {PYTHON} -Sc "{listen}" && echo at $MASTER_PORT.'
     flags = [f"--master-port={port}", *SHELL, script]
     for node in [Process(*TORCHRUN, "--nnodes=2", f"--node-rank={i}", *flags) for i in range(2)]:
         assert f"at {port}." in node.finish()
@@ -238,7 +237,7 @@ def test_bad_flags_are_named(flag: str) -> None:
     assert flag.partition("=")[0] in Process(*TORCHRUN, flag, "a.py").finish(2)
 
 
-ACCELERATE = [ELASTIC, "accelerate", *TORCHRUN[2:]]
+ACCELERATE = [ELASTIC, "accelerate"]
 FSDP = """
 distributed_type: FSDP
 num_processes: 2
@@ -251,7 +250,7 @@ parallelism_config: {parallelism_config_dp_shard_size: 2}
 def check_environment_of_accelerate(*flags: str) -> tuple[set[str], list[dict[str, str]]]:
     """Returns the variables that differ from those of `accelerate launch`, and ours."""
     line = ["launch", f"--main_process_port={script_port()}", *flags, "--no_python"]
-    theirs = environments(sys.executable, "-m", "accelerate.commands.accelerate_cli", *line)
+    theirs = environments(PYTHON, "-m", "accelerate.commands.accelerate_cli", *line)
     ours = environments(*ACCELERATE, *line)
     return differences(theirs, ours), ours
 
@@ -288,31 +287,30 @@ def test_campaign_machines_of_accelerate_meet_and_outlive_one(kind: str) -> None
         node.finish()
 
 
-@pytest.mark.parametrize(
-    ("flags", "name"),
-    [
+def test_campaign_what_accelerate_cannot_launch_here_is_named() -> None:
+    Path("typo.yaml").write_text("distributed_type: 'NO'\nnum_proceses: 1")
+    for flags, name in [
         ("--tpu", "tpu is not supported"),
         ("--mpirun_hostfile=hosts", "mpirun_hostfile is not supported"),
         ("--num_processes=3 --num_machines=2", "multiple of num_machines"),
         ("--num_processes=2 --num_machines=2", "main_process_ip is required"),
         ("--num_processes=2", "add --multi_gpu or --cpu"),
         ("--config_file=typo.yaml", "num_proceses"),
-    ],
-)
-def test_campaign_what_accelerate_cannot_launch_here_is_named(flags: str, name: str) -> None:
-    Path("typo.yaml").write_text("distributed_type: 'NO'\nnum_proceses: 1")
-    output = Process(*ACCELERATE, "launch", *flags.split(), "a.py", HF_HOME=".").finish(2)
-    assert name in output and "Traceback" not in output
+    ]:
+        output = Process(*ACCELERATE, "launch", *flags.split(), "a.py", HF_HOME=".").finish(2)
+        assert name in output and "Traceback" not in output
 
 
 HOLD_AFTER_SAVE = """
-import os, signal
+import os, runpy, signal, sys, torch
 def replace(source, target, replace=os.replace):
     replace(source, target)
     if str(target) == "checkpoint.pt" and not os.path.exists("held"):
         os.mkdir("held")
         signal.pause()
 os.replace = replace
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
@@ -320,13 +318,16 @@ os.replace = replace
 def test_campaign_scripts_survive_the_loss_of_the_first_node(
     example: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Path("sitecustomize.py").write_text(HOLD_AFTER_SAVE)
-    monkeypatch.setenv("PYTHONPATH", ".")
+    Path("hold.py").write_text(HOLD_AFTER_SAVE)
+    # One case has real interpreters, which the launcher must end through their process group.
+    if example == "ddp.py":
+        monkeypatch.setenv("ELASTIC_TEST_COLD", "1")
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     script, *arguments = example.split()
     group = Group(
         "--nnodes=2:3",
         "--rdzv-conf=last_call_timeout=600",
+        "hold.py",
         EXAMPLES / f"torchrun_{script}",
         *arguments,
     )

@@ -2,11 +2,10 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-from harness import ELASTIC, ROOT, Process, run, weights
+from harness import ELASTIC, PYTHON, ROOT, Process, run, weights
 
 
 def elastic(line: str, code: int = 0) -> str:
@@ -58,7 +57,7 @@ def test_a_recipe_gets_advice() -> None:
 def python(monkeypatch: pytest.MonkeyPatch) -> Path:
     """The environment with the newest torch, since torchtitan does not import on the engine's."""
     venv = ROOT / os.environ.get("DEPS", ".deps") / "torch-newest"
-    subprocess.run([sys.executable, "-m", "venv", venv], check=True)
+    subprocess.run([PYTHON, "-m", "venv", venv], check=True)
     install = ["install", "--quiet", "--no-cache-dir", "torch>=2.15", "torchtitan==0.4.0"]
     # torchtitan calls methods that tokenizers 1 has removed.
     subprocess.run([venv / "bin/pip", *install, "tokenizers<1"], check=True)

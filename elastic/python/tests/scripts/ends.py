@@ -48,4 +48,5 @@ print("after fit")
 if way == "slow":
     ranks = {int(path.name.removeprefix("rank-")) for path in Path().glob("rank-*")}
     os.kill(min(ranks - {os.getpid()}), signal.SIGKILL)
-    time.sleep(130)
+    # Longer than ten step timeouts.
+    time.sleep(34)

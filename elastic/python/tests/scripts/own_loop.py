@@ -36,7 +36,8 @@ def reach(place: str) -> None:
                 raise OSError("no answer")
             if fault.startswith("kill"):
                 os.kill(os.getpid(), signal.SIGKILL)
-            until = time.monotonic() + 50
+            # Longer than ten step timeouts.
+            until = time.monotonic() + 36
             while fault.startswith("work") and time.monotonic() < until:
                 (folder / "work").write_text("a large file")
                 time.sleep(0.5)
