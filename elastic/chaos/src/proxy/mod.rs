@@ -50,6 +50,7 @@ struct Shared {
     subnet: Subnet,
     workers: u16,
     rules: Rules,
+    owners: owner::Owners,
     dropped: AtomicU64,
     streams: AtomicU64,
     /// Datagrams to or from each node that were dropped or delayed.
@@ -73,6 +74,7 @@ impl Network {
             workers,
             affected: (0..nodes).map(|_| AtomicU64::new(0)).collect(),
             rules: Rules::default(),
+            owners: owner::Owners::default(),
             dropped: AtomicU64::new(0),
             streams: AtomicU64::new(0),
         });

@@ -1,41 +1,72 @@
 //! Which node a connection comes from: the kernel knows the process at its other
 //! end.
 
-use std::{fs, net::TcpStream};
+use std::{
+    collections::HashMap,
+    fs,
+    net::TcpStream,
+    path::Path,
+    sync::{Mutex, PoisonError},
+    time::Instant,
+};
 
-use super::Shared;
 use crate::{Process, Role, nodes::node_index, processes};
 
-/// The node whose process holds the other end; `None` for strangers.
-pub(super) fn of(shared: &Shared, stream: &TcpStream) -> Option<usize> {
-    let (there, here) = (stream.peer_addr().ok()?, stream.local_addr().ok()?);
-    let inode = inode(&word(there)?, &word(here)?)?;
-    let link = format!("socket:[{inode}]");
-    let processes = processes(&shared.folder);
-    let owner = processes.iter().find(|process| holds(process, &link))?;
-    let agent = match owner.role {
-        Role::Worker => processes.iter().find(|process| process.pid == owner.parent)?,
-        _ => owner,
+/// The node that holds each TCP socket, by its local and remote address.
+type Table = HashMap<[String; 2], usize>;
+
+/// The latest scan of `/proc`, and when it began.
+///
+/// A scan takes milliseconds of CPU time, and a mesh opens all of its connections at once. With one
+/// scan for each, they would time out on a busy machine, and so would every retry.
+#[derive(Debug, Default)]
+pub(super) struct Owners(Mutex<Option<(Instant, Table)>>);
+
+impl Owners {
+    /// The node whose process holds the other end; `None` for strangers.
+    pub(super) fn of(&self, folder: &Path, stream: &TcpStream) -> Option<usize> {
+        let accepted = Instant::now();
+        let ends = [word(stream.peer_addr().ok()?)?, word(stream.local_addr().ok()?)?];
+        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.take_if(|(began, _)| *began < accepted);
+        latest.get_or_insert_with(|| (Instant::now(), scan(folder))).1.get(&ends).copied()
+    }
+}
+
+fn scan(folder: &Path) -> Table {
+    let processes = processes(folder);
+    let mut nodes = HashMap::new();
+    for process in &processes {
+        if let Some(node) = node_of(process, &processes) {
+            nodes.extend(socket_inodes(process).map(|inode| (inode, node)));
+        }
+    }
+    let entry = |line: &str| {
+        let row: Vec<_> = line.split_whitespace().collect();
+        let node = *nodes.get(&row.get(9)?.parse().ok()?)?;
+        Some(([row[1].into(), row[2].into()], node))
+    };
+    fs::read_to_string("/proc/net/tcp").unwrap_or_default().lines().filter_map(entry).collect()
+}
+
+fn node_of(process: &Process, all: &[Process]) -> Option<usize> {
+    let agent = match process.role {
+        Role::Worker => all.iter().find(|other| other.pid == process.parent)?,
+        _ => process,
     };
     let Role::Agent(name) = &agent.role else { return None };
     node_index(name)
 }
 
-fn holds(process: &Process, link: &str) -> bool {
+fn socket_inodes(process: &Process) -> impl Iterator<Item = u64> {
     let entries = fs::read_dir(format!("/proc/{}/fd", process.pid)).into_iter().flatten().flatten();
-    let mut links = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
-    links.any(|found| found.as_os_str() == link)
+    let links = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
+    links
+        .filter_map(|link| link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok())
 }
 
 /// As `/proc/net/tcp` writes an address.
 fn word(address: std::net::SocketAddr) -> Option<String> {
     let std::net::SocketAddr::V4(address) = address else { return None };
     Some(format!("{:08X}:{:04X}", u32::from(*address.ip()).swap_bytes(), address.port()))
-}
-
-fn inode(local: &str, remote: &str) -> Option<u64> {
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let row = rows.find(|row| row.get(1) == Some(&local) && row.get(2) == Some(&remote))?;
-    row.get(9)?.parse().ok()
 }

@@ -10,7 +10,7 @@ use std::{
 
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
-use super::{Condition, Plane, Shared, owner};
+use super::{Condition, Plane, Shared};
 
 /// How often a thread looks whether the network is gone.
 const LOOK: Duration = Duration::from_millis(200);
@@ -53,7 +53,7 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, to: usize) {
 
 fn carry(shared: &Arc<Shared>, near: &TcpStream, port: u16, to: usize) -> Option<()> {
     let plane = if port == 0 { Plane::Control } else { Plane::Tensors };
-    let from = owner::of(shared, near);
+    let from = shared.owners.of(&shared.folder, near);
     let open = |condition: &Condition| condition.open;
     // A handshake needs both directions.
     shared.rules.wait(plane, from, Some(to), open)?;
