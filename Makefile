@@ -24,7 +24,6 @@ export ELASTIC_TEST_PYTHON ?= $(abspath $(VENV))/bin/python
 export ELASTIC_COMMIT := $(shell scripts/commit.sh)
 
 elastic := $(CARGO_TARGET_DIR)/release/elastic
-slice = $(if $(SLICE),--slice $(SLICE))
 texts := $(or $(TEXT),$(deps)/shakespeare/*.txt)
 
 # The crate of `make check`, and parts of the names of the tests to run.
@@ -34,9 +33,14 @@ T ?=
 BASE ?= HEAD
 # 1: `make test` runs `make lint-code` beside the tests.
 LINT ?=
-# A commit hash, or any other seed: it chooses five minutes of campaigns for `make campaigns`, and
-# adds them to `make test`.
-SLICE ?=
+# How long `make soak` runs campaigns.
+MINUTES ?= 10
+# 1: compile the workspace incrementally. Edits then build faster, and the programs run slower.
+INCREMENTAL ?=
+ifeq ($(INCREMENTAL),1)
+export CARGO_INCREMENTAL := 1
+export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 256
+endif
 # Seeds of `make worlds`.
 WORLDS ?= 0..10000
 # Seconds of `make fuzz` for each target.
@@ -44,7 +48,7 @@ FUZZ_SECONDS ?= 600
 
 .PHONY: doctor chaos chaos-campaign
 .PHONY: help setup build train data test test-object-store worlds broken-rules fuzz fuzz-smoke \
-	programs quick test-build check test-all campaigns venv lint lint-code wheel clean
+	programs quick test-build check test-all campaigns soak venv lint lint-code wheel clean
 
 help:
 	@echo "make train   fetch libtorch and a text, build, train with $(NODES) nodes on this machine"
@@ -61,7 +65,8 @@ help:
 	@echo "make quick [BASE=commit]   the tests near what changed, 20 simulated worlds and one job"
 	@echo "make check P=crate [T=name]   run the tests of one crate, or those that match a name"
 	@echo "make test-all   make test with the long campaigns"
-	@echo "make campaigns [T=name] [SLICE=commit]   only the campaigns, or those that CI ran for a commit"
+	@echo "make campaigns [T=name]   only the campaigns"
+	@echo "make soak [MINUTES=$(MINUTES)]   build the wheel, and run the campaigns that have waited longest"
 	@echo "make test-gpu   run the GPU checks on real GPUs, and time Llama 8B"
 	@echo "make bench-gpu   estimate the speed of Llama 8B on H100s, without a GPU"
 	@echo "make test-object-store   run the tests of buckets against moto and MinIO on this machine"
@@ -112,13 +117,16 @@ chaos-campaign: data
 	scripts/chaos_campaign.sh $(elastic) --training.dataset_path=$(DATA) $(RUN)
 
 # Test binaries of crates that only depend on the engine have no run path of their own.
-test test-all campaigns test-build test-object-store check quick: export LD_LIBRARY_PATH := $(LIBTORCH)/lib$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH))
+test test-all campaigns soak test-build test-object-store check quick: export LD_LIBRARY_PATH := $(LIBTORCH)/lib$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH))
 
 test: setup
-	@scripts/test.sh $(if $(filter 1,$(LINT)),--lint) $(slice) $(T)
+	@scripts/test.sh $(if $(filter 1,$(LINT)),--lint) $(T)
 
 campaigns: setup
-	@scripts/test.sh --campaigns $(slice) $(T)
+	@scripts/test.sh --campaigns $(T)
+
+soak: wheel
+	@scripts/test.sh --campaigns --minutes $(MINUTES) $(T)
 
 test-build: setup
 	@scripts/test.sh --no-run
@@ -147,8 +155,8 @@ test-object-store: setup
 
 .PHONY: test-slurm test-kubernetes test-image
 test-slurm: setup
-	cargo build --workspace --bins
-	@scripts/test_slurm.sh $(CARGO_TARGET_DIR)/debug
+	cargo build --release --workspace --bins
+	@scripts/test_slurm.sh $(CARGO_TARGET_DIR)/release
 
 test-kubernetes:
 	@scripts/test_kubernetes.sh
@@ -158,7 +166,7 @@ test-image: wheel venv
 	@scripts/test_image.sh $(or $(DIST),dist)
 
 worlds: setup
-	ELASTIC_WORLDS=$(WORLDS) cargo test -p workspace-features -p chaos-tests --test worlds -- \
+	ELASTIC_WORLDS=$(WORLDS) cargo test --release -p workspace-features -p chaos-tests --test worlds -- \
 		--exact --nocapture worlds
 
 broken-rules: setup
@@ -173,13 +181,14 @@ fuzz:
 	done
 
 fuzz-smoke:
-	ELASTIC_FUZZ_SECONDS=30 cargo test -p dcp --test fuzz -- --nocapture
+	ELASTIC_FUZZ_SECONDS=30 cargo test --release -p workspace-features -p dcp --test fuzz -- \
+		--nocapture
 
 lint-code: setup venv
 	@scripts/lint.sh
 
 lint: lint-code
-	RUSTDOCFLAGS="--deny warnings" cargo doc --workspace --no-deps
+	RUSTDOCFLAGS="--deny warnings" cargo doc --release --workspace --no-deps
 	@if cargo deny --version >/dev/null 2>&1; then cargo deny check bans licenses sources; \
 	else echo "lint: cargo-deny is not installed, licences are not checked"; fi
 

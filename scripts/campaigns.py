@@ -1,11 +1,10 @@
-"""Runs campaigns one at a time: the Rust tests `campaign_*` and pytest's cases `test_campaign_*`.
+"""Runs campaigns: the Rust tests `campaign_*` and pytest's cases `test_campaign_*`.
 
-Start it through `make campaigns`, which builds the tests and sets the environment.
+Those that passed longest ago start first, and more start while CPUs are idle. Each result goes into
+chaos-tests/campaigns.tsv. Start it through make, which builds the tests and sets the environment.
 """
 
 import argparse
-import contextlib
-import hashlib
 import json
 import math
 import os
@@ -15,64 +14,24 @@ import subprocess
 import sys
 import tempfile
 import time
-import uuid
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-# A slice is cut off after so many seconds. Its estimates add up to at most SLICE_PLAN, unless its
-# first campaign alone takes longer.
-SLICE_LIMIT = 295
-SLICE_PLAN = 180
-# Outside a slice, a campaign that takes longer has failed.
-CAMPAIGN_LIMIT = 3600
-# Marks the processes of a campaign. Its jobs leave its process group.
-MARK = "ELASTIC_TEST_CAMPAIGN"
+TABLE = ROOT / "chaos-tests/campaigns.tsv"
+HEADER = "campaign\tlast pass (UTC)\tseconds"
+# The time limit of a download, and of a campaign that has no duration yet.
+LONGEST = 1800
 
-# Rough estimates for two idle cores, by a part of the name. The last match counts.
-SECONDS: dict[str, float] = {
-    ".py::": 30,
-    "test_campaign_what_accelerate": 10,
-    "test_hf": 150,
-    "test_steps.py": 80,
-    "test_network.py": 150,
-    "in_the_body[slow]": 150,
-    "test_campaign_examples": 120,
-    "test_campaign_model_families": 90,
-    "chaos_command::outages": 170,
-    "chaos_command::gray": 130,
-    "campaign_gray_1_worlds": 290,
-    "campaign_a_failing_disk": 290,
-    "campaign_a_failing_disk_of_one_node": 170,
-    "campaign_a_hanging_bucket": 290,
-    "campaign_every_accepted_configuration": 170,
-    "campaign_every_family": 170,
-    "campaign_every_parallelism": 170,
-    "campaign_every_mesh": 290,
-    "campaign_all_meshes": 170,
-    "campaign_random_configs": 170,
-    "campaign_the_debug_flavors": 290,
-    "campaign_100m": 290,
-    "campaign_agent_memory": 290,
-    "campaign_peer_1_twenty_kills": 170,
-    "campaign_sec_1": 120,
-    "campaign_traj_1_136_workers": 120,
-    "real_nccl::campaign::campaign_the_engine": 90,
-    "real_nccl::campaign::campaign_sharded_python": 150,
-    "published_model": 170,
-    "SmolLM2": 290,
-    "real_trackers": 170,
-    "within_5_percent": 170,
-    "campaign_link_1": 90,
-    "test_campaign_the_wheel": 150,
-    # These install 5 GB or build the whole workspace again, so no slice has them.
-    "on_another_torch": math.inf,
-    "test_campaign_an_installation": math.inf,
-}
-# What a campaign needs, and a shell command that fetches it or fails.
+# What campaigns need, by a part of their names, and a shell command that fetches it or fails.
 TOOLS = "wandb, MLflow and LitGPT from PyPI", "scripts/tools_venv.sh"
 HUB = "the Hugging Face hub", '"$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/hub"'
 NEEDS = {"real_trackers": TOOLS, "campaign_litgpt": TOOLS, "published_model": HUB, "SmolLM2": HUB}
+# These need many gigabytes of memory and files, so they run one at a time, and write to a disk.
+LARGE = re.compile("100m_parameters|published_model|SmolLM2|debug_flavors|another_torch")
 
 
 @dataclass
@@ -80,8 +39,19 @@ class Campaign:
     name: str
     command: list[str]
     folder: Path = ROOT
-    seconds: float = 60
-    needs: tuple[str, str] | None = None
+    # When it last passed. Empty if it is new, or has failed since.
+    passed: str = ""
+    # How long that pass took.
+    seconds: int = 0
+
+    @property
+    def limit(self) -> float:
+        """After so many seconds it counts as hung. Other campaigns may slow it down."""
+        return 3 * self.seconds + 180 if self.seconds else LONGEST
+
+    @property
+    def is_large(self) -> bool:
+        return bool(LARGE.search(self.name))
 
 
 def rust_campaigns(binaries: Path) -> list[Campaign]:
@@ -102,7 +72,7 @@ def rust_campaigns(binaries: Path) -> list[Campaign]:
 
 
 def python_campaigns() -> list[Campaign]:
-    programs = os.environ.get("ELASTIC_TEST_PROGRAMS", f"{os.environ['CARGO_TARGET_DIR']}/debug")
+    programs = os.environ.get("ELASTIC_TEST_PROGRAMS", f"{os.environ['CARGO_TARGET_DIR']}/release")
     # The wheel of torch brings its own libtorch.
     pytest = ["env", "-u", "LD_LIBRARY_PATH", f"ELASTIC_TEST_PROGRAMS={programs}"]
     pytest += [os.environ["ELASTIC_TEST_PYTHON"], "-m", "pytest", "-p", "no:cacheprovider", "-q"]
@@ -113,13 +83,18 @@ def python_campaigns() -> list[Campaign]:
     return [Campaign(name, [*pytest, case]) for name, case in zip(names, cases, strict=True)]
 
 
-def describe(campaigns: list[Campaign]) -> None:
-    for part, seconds in SECONDS.items():
-        for campaign in named(campaigns, part):
-            campaign.seconds = seconds
-    for part, needs in NEEDS.items():
-        for campaign in named(campaigns, part):
-            campaign.needs = needs
+def load(campaigns: list[Campaign], table: Path) -> None:
+    by_name = {campaign.name: campaign for campaign in campaigns}
+    for number, line in enumerate(table.read_text().splitlines()[1:], 2):
+        if not (row := re.fullmatch(r"(\S+)\t(\S*)\t(\d+)", line)):
+            sys.exit(f"campaigns: {table}, line {number}: {line!r} is no row: delete the line")
+        if campaign := by_name.get(row[1]):
+            campaign.passed, campaign.seconds = row[2], int(row[3])
+
+
+def save(campaigns: list[Campaign], table: Path) -> None:
+    rows = sorted(f"{it.name}\t{it.passed}\t{it.seconds}" for it in campaigns)
+    table.write_text("\n".join([HEADER, *rows, ""]))
 
 
 def named(campaigns: list[Campaign], part: str) -> list[Campaign]:
@@ -128,111 +103,137 @@ def named(campaigns: list[Campaign], part: str) -> list[Campaign]:
     return exact or [campaign for campaign in campaigns if part in campaign.name]
 
 
-def choose(campaigns: list[Campaign], seed: str) -> list[Campaign]:
-    """A slice. Each campaign that fits the limit comes first for some seeds."""
-    fitting = [campaign for campaign in campaigns if campaign.seconds < SLICE_LIMIT]
-    fitting.sort(key=lambda it: hashlib.sha256(f"{seed} {it.name}".encode()).digest())
-    chosen = fitting[:1]
-    for campaign in fitting[1:]:
-        if sum(it.seconds for it in chosen) + campaign.seconds <= SLICE_PLAN:
-            chosen.append(campaign)
-    return chosen
+class Attempt:
+    """A running campaign. measure.c ends all of its processes with it."""
+
+    def __init__(self, campaign: Campaign) -> None:
+        self.campaign, self.began = campaign, time.monotonic()
+        self.log = tempfile.TemporaryFile("w+", errors="replace")
+        env = os.environ | {"ELASTIC_TEST_NAME": campaign.name}
+        if campaign.is_large:
+            env["TMPDIR"] = env["ELASTIC_TEST_DISK"]
+        self.process = subprocess.Popen(
+            [os.environ["ELASTIC_TEST_MEASURE"], *campaign.command],
+            cwd=campaign.folder,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=self.log,
+            stderr=self.log,
+        )
+
+    def is_over(self) -> bool:
+        is_hung = time.monotonic() - self.began > self.campaign.limit
+        return self.process.poll() is not None or is_hung
+
+    def stop(self) -> str:
+        """Returns its output."""
+        self.process.terminate()
+        self.process.wait()
+        with self.log:
+            self.log.seek(0)
+            return self.log.read()
+
+    def conclude(self) -> str:
+        """Prints and returns the result, and updates the campaign's last pass."""
+        campaign, seconds = self.campaign, math.ceil(time.monotonic() - self.began)
+        code, output = self.process.poll(), self.stop()
+        if code is None:
+            output += f"\nit hangs: no end within {campaign.limit:.0f} s"
+        if code != 0:
+            result, campaign.passed = "failed", ""
+        elif re.search(r"\b1 passed", output):
+            result, campaign.seconds = "passed", seconds
+            campaign.passed = time.strftime("%Y-%m-%dT%H:%M", time.gmtime())
+        else:
+            result = "skipped"
+        print(f"campaigns: {result.upper()} in {seconds} s: {campaign.name}", flush=True)
+        if result != "passed":
+            print(f"{output}\nrun it alone: make campaigns T={campaign.name}", flush=True)
+        return result
 
 
-def kill_marked(mark: str) -> None:
-    """Kills until none is left, because launchers restart their nodes."""
-    # A process shows no environment during `execve`, so one empty scan proves nothing.
-    empty_scans = 0
-    while empty_scans < 3:
-        killed = 0
-        for file in Path("/proc").glob("[0-9]*/environ"):
-            with contextlib.suppress(OSError):
-                if f"{MARK}={mark}".encode() in file.read_bytes():
-                    os.kill(int(file.parent.name), signal.SIGKILL)
-                    killed += 1
-        empty_scans = 0 if killed else empty_scans + 1
-        time.sleep(0.05)
+@cache
+def fetch(command: str) -> bool:
+    return subprocess.call(["timeout", str(LONGEST), "sh", "-c", command], cwd=ROOT) == 0
 
 
-def execute(command: list[str], folder: Path, deadline: float) -> tuple[int | None, str]:
-    """The exit code, or None after the deadline, and the output. No process outlives the call."""
-    mark = uuid.uuid4().hex
-    with tempfile.TemporaryFile("w+", errors="replace") as log:
-        try:
-            code = subprocess.call(
-                command,
-                cwd=folder,
-                env=os.environ | {MARK: mark},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                timeout=deadline - time.monotonic(),
-            )
-        except subprocess.TimeoutExpired:
-            code = None
-        finally:
-            kill_marked(mark)
-        log.seek(0)
-        return code, log.read()
+def lacks(campaign: Campaign) -> str | None:
+    """Fetches what it needs, and names what is not available."""
+    needs = (need for part, need in NEEDS.items() if part in campaign.name)
+    return next((what for what, command in needs if not fetch(command)), None)
 
 
-def attempt(campaign: Campaign, slice_end: float) -> tuple[str, str]:
-    """The result, and the output or reason that explains it."""
-    if time.monotonic() >= slice_end:
-        return "NOT FINISHED", "the slice ended before it began"
-    deadline = min(slice_end, time.monotonic() + CAMPAIGN_LIMIT)
-    code: int | None = 0
-    if campaign.needs:
-        what, command = campaign.needs
-        code, output = execute(["sh", "-c", command], ROOT, deadline)
-        if code:
-            return "SKIPPED", f"needs {what}"
-    if code is not None:
-        code, output = execute(campaign.command, campaign.folder, deadline)
-    if code is None and deadline == slice_end:
-        return "NOT FINISHED", "the slice's time limit cut it off"
-    if code != 0:
-        return "FAILED", output if code else f"{output}\nno end within {CAMPAIGN_LIMIT} s"
-    return ("passed", "") if re.search(r"\b1 passed", output) else ("SKIPPED", output)
+def idle_cpus() -> float:
+    """Waits a second, and returns how many of this process's CPUs were idle on average."""
+
+    def idle_seconds() -> float:
+        rows = [line.split() for line in Path("/proc/stat").read_text().splitlines()]
+        own = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+        return sum(int(row[4]) for row in rows if row[0] in own) / os.sysconf("SC_CLK_TCK")
+
+    before = idle_seconds()
+    time.sleep(1)
+    return idle_seconds() - before
 
 
-def run(campaigns: list[Campaign], slice_end: float = math.inf) -> bool:
-    """Returns whether none has failed."""
-    results = []
-    for campaign in campaigns:
-        began = time.monotonic()
-        result, detail = attempt(campaign, slice_end)
-        results.append(result)
-        print(f"campaigns: {result} in {time.monotonic() - began:.0f} s: {campaign.name}")
-        if detail:
-            print(f"{detail}\nrun it alone: make campaigns T={campaign.name}")
-        sys.stdout.flush()
-    counts = (f"{results.count(it)} {it.lower()}" for it in dict.fromkeys(["passed", *results]))
-    print(f"campaigns: {', '.join(counts)}")
-    return "FAILED" not in results
+def run(
+    campaigns: list[Campaign], seconds: float = math.inf, wait: Callable[[], float] = idle_cpus
+) -> Counter[str]:
+    """Starts those that should end within `seconds`, and cuts none off. Counts the results."""
+    waiting = sorted(campaigns, key=lambda it: (it.passed, -it.seconds))
+    end, most = time.monotonic() + seconds, 4 * len(os.sched_getaffinity(0))
+    running: list[Attempt] = []
+    results: Counter[str] = Counter()
+
+    def may_start(campaign: Campaign) -> bool:
+        if campaign.is_large and any(it.campaign.is_large for it in running):
+            return False
+        # The first may take longer, or a long campaign would never get its turn.
+        is_first = not (running or results["passed"] or results["failed"])
+        return is_first or time.monotonic() + campaign.seconds < end
+
+    try:
+        while running or any(map(may_start, waiting)):
+            has_room = not running or (wait() > 0.25 and len(running) < most)
+            for attempt in [it for it in running if it.is_over()]:
+                running.remove(attempt)
+                results[attempt.conclude()] += 1
+            if has_room and (campaign := next(filter(may_start, waiting), None)):
+                waiting.remove(campaign)
+                if what := lacks(campaign):
+                    print(f"campaigns: SKIPPED, needs {what}: {campaign.name}", flush=True)
+                    results["skipped"] += 1
+                else:
+                    running.append(Attempt(campaign))
+    finally:
+        for attempt in running:
+            attempt.stop()
+    return results
 
 
 def main() -> None:
-    began = time.monotonic()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binaries", type=Path, help="nextest's list of test programs")
     parser.add_argument("names", nargs="*", help="only campaigns whose name contains one of these")
-    parser.add_argument("--slice", metavar="SEED", help="only those that this seed chooses")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="only as many as fit")
     parser.add_argument("--optional", action="store_true", help="the names may match none")
     arguments = parser.parse_intermixed_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.environ.setdefault("ELASTIC_TEST_TOOLS", str(ROOT / ".venv-tools"))
     every = rust_campaigns(arguments.binaries) + python_campaigns()
-    describe(every)
-    campaigns = [it for name in arguments.names or [""] for it in named(every, name)]
-    if not campaigns and not arguments.optional:
+    load(every, TABLE)
+    chosen = {it.name: it for name in arguments.names or [""] for it in named(every, name)}
+    if not chosen and not arguments.optional:
         sys.exit(f"campaigns: none is named {' or '.join(arguments.names)}")
-    if arguments.slice:
-        campaigns = choose(campaigns, arguments.slice)
-        print(f"campaigns: repeat this slice with: make campaigns SLICE={arguments.slice}")
-    names = (campaign.name for campaign in campaigns)
-    print(f"campaigns: running {len(campaigns)} of {len(every)}", *names, sep="\n  ", flush=True)
-    sys.exit(0 if run(campaigns, began + SLICE_LIMIT if arguments.slice else math.inf) else 1)
+    try:
+        results = run(list(chosen.values()), 60 * arguments.minutes)
+    except KeyboardInterrupt:
+        sys.exit("campaigns: interrupted")
+    finally:
+        save(every, TABLE)
+    print(f"campaigns: ran {results.total()} of {len(every)}; commit {TABLE.relative_to(ROOT)}")
+    print("campaigns:", ", ".join(f"{results[it]} {it}" for it in ("passed", "failed", "skipped")))
+    sys.exit(1 if results["failed"] else 0)
 
 
 if __name__ == "__main__":

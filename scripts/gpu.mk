@@ -48,7 +48,7 @@ train-1b: data
 	$(elastic) run --standalone $(NODES) examples/1b.toml --training.dataset_path=$(DATA) $(RUN)
 
 standin: programs
-	cargo build --release --package nccl-double
+	cargo build --release --package workspace-features --package nccl-double
 	$(MAKE) --no-print-directory -C chaos-tests/gpu/standin LIBTORCH=$(abspath $(LIBTORCH)) \
 		OUT=$(standin) DOUBLE=$(dir $(standin))libnccl_double.so
 

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Builds and runs tests with nextest. Start it through make, which sets the environment.
 #
-#   test.sh [--all | --campaigns] [--slice SEED] [--minio] [--lint] [--no-run]
+#   test.sh [--all | --campaigns] [--minutes N] [--minio] [--lint] [--no-run]
 #           [--package CRATE | --changed COMMIT] [NAME...]
 #
 #   --all      also run the campaigns, with scripts/campaigns.py; implies --minio
 #   --campaigns  run only the campaigns
-#   --slice    also run five minutes of campaigns, which SEED chooses
+#   --minutes  only the campaigns that have waited longest, for about so long
 #   --minio    run the tests of buckets again, against MinIO instead of moto
 #   --lint     run scripts/lint.sh beside the tests
 #   --no-run   only build and install
@@ -19,12 +19,12 @@ cd "$(dirname "$0")/.."
 
 SMOKE='test(=worlds) | test(=peers::peer_1_single_kills_read_no_checkpoint_in_the_engine)'
 
-all='' tests=1 campaigns='' slice=() minio='' lint='' run=1 packages=() filter='all()'
+all='' tests=1 campaigns='' minutes=() minio='' lint='' run=1 packages=() filter='all()'
 while [ $# -gt 0 ]; do
     case $1 in
     --all) all=1 campaigns=1 minio=1 ;;
     --campaigns) tests='' campaigns=1 ;;
-    --slice) campaigns=1 slice=(--slice "$2") && shift ;;
+    --minutes) minutes=(--minutes "$2") && shift ;;
     --minio) minio=1 ;;
     --lint) lint=1 ;;
     --no-run) run='' ;;
@@ -63,7 +63,7 @@ fi
 stamp=$CARGO_TARGET_DIR/checkout
 if [ -e "$stamp" ] && [ "$(cat "$stamp")" != "$(pwd -P)" ]; then
     cargo tree --workspace --depth 0 --prefix none | awk 'NF { print "--package=" $1 }' |
-        xargs cargo clean
+        xargs cargo clean --release
 fi
 mkdir -p "$CARGO_TARGET_DIR"
 pwd -P >"$stamp"
@@ -86,13 +86,16 @@ fi
 # With this list, nextest does not wait for cargo's lock, which clippy and the doc tests hold.
 binaries=$(mktemp "$CARGO_TARGET_DIR/binaries.XXXX")
 trap 'wait; rm -f "$binaries"' EXIT
+export ELASTIC_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$PWD/scripts/rustc.sh
+export ELASTIC_TEST_MEASURE=$CARGO_TARGET_DIR/measure
 build() {
+    cc -Wall -O1 -o "$ELASTIC_TEST_MEASURE" scripts/measure.c || return
     if [ ${#packages[@]} = 0 ]; then
-        cargo build --workspace --lib --bins --tests --timings || return
+        cargo build --release --workspace --lib --bins --tests --timings || return
     elif selected chaos-tests gpu-tests; then
-        cargo build --workspace --lib --bins || return
+        cargo build --release --workspace --lib --bins || return
     fi
-    cargo nextest list "${targets[@]}" --tests --list-type=binaries-only \
+    cargo nextest list --release "${targets[@]}" --tests --list-type=binaries-only \
         --message-format=json >"$binaries"
 }
 phase "build" build
@@ -100,7 +103,17 @@ phase "build" build
 [ -n "$run" ] || exit 0
 
 # Short, because the paths of Unix sockets are limited to 108 bytes.
-TMPDIR=$(mktemp -d "${TMPDIR:-/tmp}/e.XXXX")
+ELASTIC_TEST_DISK=$(mktemp -d "${TMPDIR:-/tmp}/e.XXXX")
+# Jobs sync hundreds of small files, which costs nothing in memory. A container's /dev/shm is often
+# too small, or mounted with noexec.
+if [ -z "${TMPDIR:-}" ] && [ "$(df --output=avail -k /dev/shm | tail -1)" -gt $((6 << 20)) ] &&
+    [[ $(findmnt -no OPTIONS -T /dev/shm) != *noexec* ]]; then
+    TMPDIR=$(mktemp -d /dev/shm/e.XXXX)
+else
+    TMPDIR=$ELASTIC_TEST_DISK
+fi
+export ELASTIC_TEST_DISK ELASTIC_TEST_COSTS=$CARGO_TARGET_DIR/test-costs.tsv
+: >"$ELASTIC_TEST_COSTS"
 # Four slots per CPU: see .config/nextest.toml.
 export TMPDIR NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((4 * $(nproc)))}
 
@@ -152,7 +165,7 @@ fi
 background() {
     local failed=0
     if [ -n "$tests" ] && [ ${#packages[@]} = 0 ] && [ ${#names[@]} = 0 ]; then
-        phase "doc tests (during the tests)" nice -n 19 cargo test --quiet --workspace --doc ||
+        phase "doc tests (during the tests)" nice -n 19 cargo test --release --quiet --workspace --doc ||
             failed=1
     fi
     [ -z "$lint" ] || phase "lints (during the tests)" nice -n 19 scripts/lint.sh || failed=1
@@ -162,15 +175,17 @@ background >"$TMPDIR/background.log" 2>&1 &
 beside=$!
 
 failed=0
-nextest=(cargo nextest run --binaries-metadata "$binaries" --run-ignored all)
+preload=chaos-tests/preload/run.sh
+nextest=("$preload" cargo nextest run --binaries-metadata "$binaries" --run-ignored all)
+nextest+=(--config "target.'cfg(unix)'.runner = ['$ELASTIC_TEST_MEASURE']")
 if [ -n "$tests" ]; then
     # With --all, the names may be those of campaigns only.
     phase "tests" "${nextest[@]}" ${all:+--no-tests warn} --filterset "$filter$no_campaigns" \
         "${names[@]}" || failed=1
 fi
 if [ -n "$campaigns" ]; then
-    phase "campaigns" python3 -B scripts/campaigns.py "$binaries" ${tests:+--optional} \
-        "${slice[@]}" "${names[@]}" || failed=1
+    phase "campaigns" "$preload" python3 -B scripts/campaigns.py "$binaries" \
+        ${tests:+--optional} "${minutes[@]}" "${names[@]}" || failed=1
 fi
 [ -z "$all" ] || no_campaigns=''
 if [ -n "$minio" ]; then
@@ -183,9 +198,10 @@ if [ -n "$minio" ]; then
 fi
 wait "$beside" || failed=1
 cat "$TMPDIR/background.log"
+python3 -B scripts/costs.py "$ELASTIC_TEST_COSTS"
 for line in "${skipped[@]}"; do echo "test: SKIPPED $line"; done
 if [ "$failed" = 1 ]; then
-    echo "test: failed; the tests' files are kept in $TMPDIR" >&2
+    echo "test: failed; the tests' files are kept in $TMPDIR and $ELASTIC_TEST_DISK" >&2
     exit 1
 fi
-rm -rf "$TMPDIR"
+rm -rf "$TMPDIR" "$ELASTIC_TEST_DISK"

@@ -1,0 +1,11 @@
+#!/usr/bin/env bash
+# RUSTC_WRAPPER of the tests' build. Unit tests compile their whole crate a second time, and most run
+# for less time than optimizing it would take. Cargo's profiles cannot tell them from the library.
+if [[ " $* " = *" --test "* ]]; then
+    case $CARGO_PKG_NAME:$CARGO_CRATE_NAME in
+    chaos-tests:worlds | engine:suite) level=1 ;;
+    *) level=0 ;;
+    esac
+    set -- "$@" -C opt-level=$level -C codegen-units=16
+fi
+exec ${ELASTIC_RUSTC_WRAPPER:+"$ELASTIC_RUSTC_WRAPPER"} "$@"
