@@ -63,6 +63,13 @@ struct State {
     injected: usize,
 }
 
+/// `moto.server` would spend half of its time on finding each request's service, and on logging it.
+const MOTO: &str = "
+import logging, sys
+from moto.server import create_backend_app
+logging.disable(logging.INFO)
+create_backend_app('s3').run('127.0.0.1', int(sys.argv[1]))";
+
 impl Bucket {
     /// Starts a server and waits until it serves the bucket.
     ///
@@ -84,7 +91,7 @@ impl Bucket {
             None => {
                 let python = std::env::var_os("ELASTIC_TEST_PYTHON");
                 let mut command = Command::new(python.expect("ELASTIC_TEST_PYTHON: use make test"));
-                command.args(["-m", "moto.server", "-H127.0.0.1", &format!("-p{server_port}")]);
+                command.args(["-c", MOTO, &server_port.to_string()]);
                 (command, "PUT /bucket")
             }
         };

@@ -37,6 +37,8 @@ impl Run {
         let victim = if fault == Fault::Leader { Victim::Leader } else { Victim::Any };
         let (group, turn) = (&self.group, random.below(usize::MAX));
         let nodes = self.patiently(RECOVERY, |limit| group.choose(victim, turn, limit));
+        // Otherwise the fault would always find a paced run between two steps.
+        self.unpaced(|| std::thread::sleep(random.pause(5, 20)));
         let (first, before, started) = (&nodes[0], self.step(), Instant::now());
         let planned = (fault == Fault::Pair).then(|| self.history().generation());
         self.expect(match fault {
@@ -52,7 +54,7 @@ impl Run {
         }
         // A step in flight may still be applied by all; the ones after it need
         // a new generation.
-        self.patiently(RECOVERY, |limit| group.wait_step(before + 3, limit));
+        self.patiently(RECOVERY, |limit| self.unpaced(|| group.wait_step(before + 3, limit)));
         let (age, took) = (self.age(), started.elapsed());
         eprintln!("  {age:6.2} s: {fault:?} of {first} at step {before}, recovered in {took:.0?}");
     }

@@ -7,6 +7,7 @@
 
 mod cache;
 mod fault;
+mod pacer;
 mod patience;
 mod programs;
 
@@ -23,7 +24,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actors::breakpoint;
 use chaos::{Cluster, Group, Nodes};
+use job::activity::Phase;
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -33,6 +36,7 @@ pub use chaos::{
     shared_memory, wall_clock,
 };
 pub use fault::Fault;
+pub use pacer::Pacer;
 pub use patience::Patience;
 #[expect(deprecated, reason = "kept for existing callers")]
 pub use programs::release;
@@ -75,6 +79,7 @@ pub struct Run {
     group: Group,
     places: Vec<Place>,
     began: Instant,
+    pacer: Option<Pacer>,
     // One at a time under `cargo test`; nextest schedules by `.config/nextest.toml`.
     _alone: Option<MutexGuard<'static, ()>>,
 }
@@ -111,6 +116,10 @@ static RUNS: AtomicU32 = AtomicU32::new(0);
 /// File of a run with the time of its micro-batches.
 const PACE: &str = "pace";
 
+/// The shortest step of a paced run, and the same while a test waits for its steps.
+const SLOW_STEP: Duration = Duration::from_millis(250);
+const FAST_STEP: Duration = Duration::from_millis(5);
+
 impl Run {
     /// Starts a group in a new folder: `elastic run --standalone`.
     #[must_use]
@@ -118,6 +127,30 @@ impl Run {
         let mut run = Self::prepare(setup);
         run.launch();
         run
+    }
+
+    /// Starts a real trainer that takes four steps a second, except in [`Self::wait_step`] and
+    /// [`Self::end`]. Its breakpoints are in the run's folder.
+    #[must_use]
+    pub fn start_paced(setup: Setup) -> Self {
+        let mut run = Self::prepare(setup);
+        run.launch_paced();
+        run
+    }
+
+    /// [`Self::launch`], with the pace of [`Self::start_paced`].
+    pub fn launch_paced(&mut self) {
+        let file = self.folder().join(breakpoint::name(Phase::Computing));
+        self.pacer.get_or_insert_with(|| Pacer::start(file, SLOW_STEP));
+        self.launch();
+    }
+
+    /// Lets a paced run train at full speed during `action`.
+    pub fn unpaced<T>(&self, action: impl FnOnce() -> T) -> T {
+        self.pacer.iter().for_each(|pacer| pacer.set(FAST_STEP));
+        let result = action();
+        self.pacer.iter().for_each(|pacer| pacer.set(SLOW_STEP));
+        result
     }
 
     /// Starts each node by itself, at places that may depend on the run's folder.
@@ -160,7 +193,7 @@ impl Run {
             .join(format!("{number}-{}", setup.name));
         fs::create_dir_all(&folder).expect("a folder for the run");
         let group = Group::new(Cluster::new(folder));
-        Self { setup, group, places: Vec::new(), began: Instant::now(), _alone: alone }
+        Self { setup, group, places: Vec::new(), began: Instant::now(), pacer: None, _alone: alone }
     }
 
     /// Gives the same command again, after the group ended.
@@ -175,6 +208,7 @@ impl Run {
         if self.places.is_empty() {
             let mut command = command(&self.setup, self.folder(), &[]);
             command.arg("--summary").arg(self.folder().join("summary.json"));
+            command.envs(self.pacer.as_ref().map(|_| (breakpoint::VARIABLE, self.folder())));
             self.group.launch(command, self.setup.nodes).expect("elastic starts");
         } else {
             let (setup, folder, places) =
@@ -278,7 +312,7 @@ impl Run {
     /// Waits until some rank applied `step`.
     #[track_caller]
     pub fn wait_step(&mut self, step: u64, limit: Duration) {
-        self.patiently(limit, |limit| self.group.wait_step(step, limit));
+        self.patiently(limit, |limit| self.unpaced(|| self.group.wait_step(step, limit)));
     }
 
     /// SIGKILL to everything, the launcher first, as a power cut does.
@@ -293,6 +327,7 @@ impl Run {
     #[track_caller]
     pub fn end(&mut self, limit: Duration) -> ExitStatus {
         assert!(self.group.is_launched(), "no launcher runs");
+        self.pacer = None;
         let status = Patience::new(self.folder(), limit).repeat(|limit| self.group.end(limit));
         self.expect(status)
     }

@@ -38,7 +38,8 @@ pub fn release() -> PathBuf {
 /// When it is missing or older than one of its sources.
 #[must_use]
 pub fn program(name: &str) -> PathBuf {
-    const REMEDY: &str = "use `make check`, or run `cargo build --workspace --bins` first";
+    const REMEDY: &str =
+        "use `make check`, or run `cargo build --release --workspace --bins` first";
     let path = programs().join(name);
     assert!(path.exists(), "{} is missing: {REMEDY}", path.display());
     if let Some(source) = changed_source(&path) {

@@ -8,8 +8,7 @@ use crate::{membership::Nodes, quiet};
 
 /// Starts a node, and waits for the plan that gives it a rank.
 fn join(nodes: &mut Nodes, node: &str) {
-    // No attempt may time out on a busy machine.
-    nodes.start_with(node, &["--elastic.failure_budget_ms=6000".into()]);
+    nodes.start(node, &[]);
     nodes.wait("a plan with the new node", |nodes| {
         let history = nodes.history();
         let plan = history.of("planned").last()?;

@@ -64,6 +64,7 @@ fn a_bad_node_stays_out_until_it_is_readmitted() {
             .all(|slot| status["status"]["workers"][slot]["state"] == "Ready")
             .then_some(())
     });
+    nodes.pace(std::time::Duration::from_millis(10));
     let checkpoints = nodes.checkpoints();
     nodes.wait("checkpoints", |nodes| (nodes.checkpoints() > checkpoints + 1).then_some(()));
     let last = nodes.history().of("planned").last().cloned().unwrap();

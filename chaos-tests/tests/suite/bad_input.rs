@@ -17,7 +17,7 @@ use nix::{
 };
 use transport::control::{Control, Identity, Options, PROTOCOL};
 
-use crate::{LIMIT, fake, large, quiet, quiet_large, real};
+use crate::{LIMIT, fake, large_saves, quiet, real};
 
 const FINISHED: i32 = 0;
 const FAILED: i32 = 1;
@@ -535,9 +535,9 @@ fn lg_2_a_save_that_fails_on_one_rank_leaves_nothing_behind() {
 
 #[test]
 fn ckpt_1_a_full_disk_loses_no_checkpoint() {
-    let expected = quiet_large();
-    let setup = large("full-disk", 1);
-    let mut run = Run::start(setup.clone());
+    let expected = &Run::reference(large_saves("large-quiet"), LIMIT);
+    let setup = large_saves("full-disk");
+    let mut run = Run::start_paced(setup.clone());
     run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
     run.kill_all();
     let saved = run.history().checkpoints();

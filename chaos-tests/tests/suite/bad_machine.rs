@@ -5,7 +5,7 @@ use std::{fs, io::Write, path::Path, process::Command, time::Instant};
 
 use chaos_tests::harness::{Place, Run, dataset, elastic, program};
 
-use crate::{LIMIT, bad_input, fake, large, membership::addresses, quiet, quiet_large, real};
+use crate::{LIMIT, bad_input, fake, large_saves, membership::addresses, quiet, real};
 
 /// `unshare` with what a mount of one's own needs: root, or a user namespace.
 fn own_mounts() -> Option<Vec<&'static str>> {
@@ -22,9 +22,9 @@ fn own_mounts() -> Option<Vec<&'static str>> {
 #[ignore = "needs mount namespaces; `make test` probes for that"]
 fn ckpt_1_a_full_disk_loses_no_checkpoint_on_a_real_disk() {
     let own_mounts = own_mounts().expect("mount namespaces");
-    let expected = quiet_large();
+    let expected = &Run::reference(large_saves("large-quiet"), LIMIT);
     // What the run holds beside its checkpoints is on the usual disk.
-    let run = Run::prepare(large("full-tmpfs", 1));
+    let run = Run::prepare(large_saves("full-tmpfs"));
     let further = ["--standalone=1", "--min-nodes=1", "--elastic.storage_timeout_s=1"];
     let summary = run.folder().join("summary.json");
     let mut arguments = bad_input::command(&run.setup, run.folder(), dataset(), &further);

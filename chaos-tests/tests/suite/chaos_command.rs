@@ -7,11 +7,12 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
+    time::Duration,
 };
 
 use chaos_tests::{
     fake::{BUG, PACE},
-    harness::{History, dataset, elastic, processes, program},
+    harness::{History, Pacer, dataset, elastic, processes, program},
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -43,6 +44,13 @@ impl Chaos {
 
     fn write(&self, name: &str, text: &str) {
         fs::write(self.folder.path().join(name), text).expect("a file");
+    }
+
+    /// Limits the first run to five steps a second, while n1 trains. The other nodes wait for it in
+    /// their collectives.
+    fn pace(&self) -> Pacer {
+        let breakpoint = self.folder.path().join("outputs/chaos-1/run/faults/n1/applying");
+        Pacer::start(breakpoint, Duration::from_millis(200))
     }
 
     fn command(&self, arguments: &str) -> Command {
@@ -105,6 +113,7 @@ fn effects(json: &Value) -> Vec<bool> {
 #[test]
 fn every_default_fault_takes_effect_and_is_survived_in_the_engine() {
     let chaos = Chaos::new(None);
+    let _pacer = chaos.pace();
     let real = chaos.folder.path().join("real-checkpoints");
     let arguments =
         "--nodes=4 --seed=1 --every=1ms --reference-nodes=1 --parallelism.sharding=zero3";
@@ -212,7 +221,7 @@ fn an_interrupt_leaves_no_process_not_even_a_leaked_one() {
     let run = chaos.folder.path().canonicalize().unwrap().join("outputs/chaos-1/run");
     while History::read(&run).steps.is_empty() {
         assert_eq!(child.try_wait().unwrap(), None);
-        std::thread::sleep(std::time::Duration::from_millis(20));
+        std::thread::sleep(Duration::from_millis(20));
     }
     assert!(processes(&run).len() > 2);
     signal::kill(Pid::from_raw(child.id() as i32), signal::SIGINT).unwrap();
@@ -241,8 +250,16 @@ fn a_trace_is_replayed_scaled_and_simulated_in_full() {
 #[test]
 fn traj_1_auto_changes_its_layout_in_the_engine() {
     let chaos = Chaos::new(None);
-    let removal = |node| format!("[[fault]]\nkind = 'remove-node'\nnode = '{node}'\nstep = 3\n");
-    chaos.write("s.toml", &format!("nodes = 4\npaced = true\n{}{}", removal("n4"), removal("n3")));
+    let _pacer = chaos.pace();
+    // A fault waits until its node trains, so all four do before the first removal.
+    let scenario = "nodes = 4\npaced = true\nfault = [
+        { kind = 'pause', node = 'n1', step = 3, for = '10ms' },
+        { kind = 'pause', node = 'n2', step = 3, for = '10ms' },
+        { kind = 'pause', node = 'n3', step = 3, for = '10ms' },
+        { kind = 'remove-node', node = 'n4', step = 3 },
+        { kind = 'remove-node', node = 'n3', step = 3 },
+    ]";
+    chaos.write("s.toml", scenario);
     let keys = "--parallelism.sharding=auto --training.mixed_precision_param=bfloat16";
     let json = chaos.run(&format!("--scenario=s.toml --reference-nodes=1 {keys}"), &[]);
     let log = fs::read_to_string(folder(&json).join("run/run.log")).unwrap();

@@ -7,7 +7,7 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use chaos_tests::{
@@ -25,6 +25,7 @@ use tempfile::TempDir;
 use crate::{LIMIT, STEPS, membership::addresses};
 
 pub(crate) const TOKEN: &str = "a-token-that-the-user-chose";
+const POLL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Job {
     folder: TempDir,
@@ -180,8 +181,9 @@ impl Job {
     #[track_caller]
     pub(crate) fn trains(&mut self, nodes: &[&str]) {
         for node in nodes {
-            let before = self.steps(node).len();
-            self.wait("step", |job| (job.steps(node).len() > before + 1).then_some(()));
+            let file = format!("outputs/nodes/{node}/metrics.jsonl");
+            let before = self.read(&file).len();
+            self.wait("step", |job| json_lines(job.read(&file).get(before..)?).get(1).map(drop));
         }
     }
 
@@ -189,11 +191,13 @@ impl Job {
     pub(crate) fn wait<T>(&mut self, what: &str, seen: impl Fn(&mut Self) -> Option<T>) -> T {
         let mut patience = Patience::new(self.folder.path(), LIMIT);
         loop {
+            let polled = Instant::now();
             if let Some(found) = seen(self) {
                 return found;
             }
             assert!(!patience.is_over(), "no {what}\n{}", self.report());
-            std::thread::sleep(Duration::from_millis(20));
+            // A poll that reads whole logs must leave the CPU to the job.
+            std::thread::sleep((polled.elapsed() * 10).clamp(POLL, POLL * 10));
         }
     }
 

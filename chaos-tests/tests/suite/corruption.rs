@@ -22,7 +22,7 @@ fn corrupted(arguments: &[&str]) -> (Run, u64) {
     run.setup.arguments.push(format!("--elastic.worker_bin={}", wrapper.display()));
     run.setup.arguments.push("--checkpoint.enable_first_step_checkpoint=true".into());
     run.setup.checkpoint_interval = 1_000_000;
-    run.launch();
+    run.launch_paced();
     let (generation, _) = trains(&mut run, 0, 4);
     run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().pop());
     let switch = folder.join(format!("worker.{}", run.worker("n2").unwrap().pid));

@@ -6,9 +6,9 @@ use std::{
     process::{Command, Output},
 };
 
-use chaos_tests::harness::{Fault, Random, Run};
+use chaos_tests::harness::{Fault, Random, Run, Setup};
 
-use crate::{LIMIT, large, quiet_large};
+use crate::{LIMIT, SHORT_STEP_TIMEOUT, brief, quiet_real};
 
 /// Replays the ledgers along the official history, also with another seed.
 fn replay(run: &Run, further: &[&str]) -> Output {
@@ -35,11 +35,11 @@ fn check(run: &Run) {
 
 #[test]
 fn data_1_kills_skip_and_repeat_no_sample() {
-    let expected = quiet_large();
+    let expected = quiet_real();
     let mut random = Random::seeded();
     let mut faults = [Fault::Worker, Fault::Agent, Fault::Both, Fault::Leader];
     random.shuffle(&mut faults);
-    let mut run = Run::start(large("real-kills", 4));
+    let mut run = Run::start_paced(brief("real-kills", 4));
     run.wait_step(1, LIMIT);
     for fault in faults {
         std::thread::sleep(random.pause(0, 200));
@@ -53,8 +53,10 @@ fn data_1_kills_skip_and_repeat_no_sample() {
 
 #[test]
 fn data_1_the_death_of_everything_skips_and_repeats_no_sample() {
-    let expected = quiet_large();
-    let mut run = Run::start(large("real-all", 4));
+    let expected = quiet_real();
+    let arguments = vec![SHORT_STEP_TIMEOUT.into()];
+    let mut run = Run::start_paced(Setup { min_nodes: 3, arguments, ..brief("real-all", 4) });
+    run.wait_for_all_nodes();
     let saved = run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
     run.wait_step(saved + 2, LIMIT);
     run.kill_all();

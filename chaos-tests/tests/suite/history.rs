@@ -19,10 +19,7 @@ fn summary(job: &Job, node: &str) -> Value {
 
 #[test]
 fn obs_1_all_reports_have_the_crashes_of_hosts_that_are_gone() {
-    let (mut job, flags) = (
-        Job::fake(),
-        "--metrics.enable_tensorboard --training.steps 120 --elastic.failure_budget_ms 2000",
-    );
+    let (mut job, flags) = (Job::fake(), "--metrics.enable_tensorboard --training.steps 120");
     let (began, mut down) = (Instant::now(), 0.0);
     job.start(&["a"], "a", flags);
     job.trains(&["a"]);

@@ -35,6 +35,7 @@ fn campaign_agent_memory_levels_off() {
     let mut run = Run::start(Setup {
         steps: 1_000_000,
         checkpoint_interval: 10,
+        micro_batches: 2,
         arguments,
         ..fake("memory", 2, 1)
     });

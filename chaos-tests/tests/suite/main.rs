@@ -72,6 +72,9 @@ use chaos_tests::harness::{Digests, Run, Setup, program};
 /// The longest time for which a job may make no progress.
 const LIMIT: Duration = Duration::from_secs(120);
 
+/// For tests that have to wait out a step timeout, as nodes without a quorum do for the others.
+const SHORT_STEP_TIMEOUT: &str = "--elastic.step_timeout_s=8";
+
 /// Steps of a run of the fake trainer.
 const STEPS: u64 = 400;
 
@@ -99,8 +102,17 @@ fn fake(name: &'static str, nodes: u32, millis: u64) -> Setup {
 
 /// The real engine with a tiny model.
 fn real(name: &'static str, nodes: u32) -> Setup {
-    Setup { steps: REAL_STEPS, checkpoint_interval: 10, fake: None, ..fake(name, nodes, 0) }
+    let base = fake(name, nodes, 0);
+    Setup { steps: REAL_STEPS, seq_len: 16, checkpoint_interval: 10, fake: None, ..base }
 }
+
+/// [`real`] with one micro-batch for each of four nodes, and just enough steps for a few faults.
+fn brief(name: &'static str, nodes: u32) -> Setup {
+    Setup { steps: 40, micro_batches: 4, ..real(name, nodes) }
+}
+
+/// The model of [`real`] with one layer instead of four, for jobs without pipeline stages.
+const ONE_LAYER: [&str; 3] = ["--model.dim=32", "--model.hidden_dim=64", "--model.n_layers=1"];
 
 /// The real engine with a million parameters, where the size of files or the length of a step
 /// matters.
@@ -123,14 +135,13 @@ fn quiet() -> &'static Digests {
     QUIET.get_or_init(|| Run::reference(fake("quiet-1", 1, 0), LIMIT))
 }
 
-/// What one undisturbed node computes with the real engine.
+/// What one undisturbed node computes in a [`brief`] job.
 fn quiet_real() -> &'static Digests {
     static QUIET: OnceLock<Digests> = OnceLock::new();
-    QUIET.get_or_init(|| Run::reference(real("real-quiet-1", 1), LIMIT))
+    QUIET.get_or_init(|| Run::reference(brief("real-quiet-1", 1), LIMIT))
 }
 
-/// What one undisturbed node computes with the [`large`] model.
-fn quiet_large() -> &'static Digests {
-    static QUIET: OnceLock<Digests> = OnceLock::new();
-    QUIET.get_or_init(|| Run::reference(large("large-quiet-1", 1), LIMIT))
+/// One node that saves three checkpoints of 12.6 MB, and computes little else.
+fn large_saves(name: &'static str) -> Setup {
+    Setup { micro_batches: 1, ..large(name, 1) }
 }

@@ -29,9 +29,7 @@ fn check(count: u32, workers: u32, open_files: &'static str) {
     let folder = nodes.folder.display().to_string();
     nodes.environment = vec![(fake::SPARSE, "1".into()), ("ELASTIC_CHAOS_RUN", folder)];
     nodes.pace(Duration::from_secs(2));
-    // The workers far outnumber the CPUs.
-    let arguments =
-        [format!("--elastic.nproc_per_node={workers}"), "--elastic.failure_budget_ms=20000".into()];
+    let arguments = [format!("--elastic.nproc_per_node={workers}")];
     let names: Vec<_> = (1..=count + 1).map(|number| format!("n{number}")).collect();
     let mut names: Vec<_> = names.iter().map(String::as_str).collect();
     let newcomer = names.pop().unwrap();

@@ -12,7 +12,7 @@ use std::{
 
 use chaos_tests::fake;
 
-use crate::quiet;
+use crate::{SHORT_STEP_TIMEOUT, quiet};
 pub(crate) use nodes::{Nodes, addresses};
 
 /// After this, what a node showed as a fact it knows again when all are killed.
@@ -80,7 +80,7 @@ fn lg_3_the_founder_is_gone_for_good_and_a_node_joins() {
 fn lg_3_everything_is_killed_and_half_comes_back() {
     let mut nodes = Nodes::new("half");
     let all = ["n1", "n2", "n3", "n4"];
-    all.iter().for_each(|node| nodes.start(node, &[]));
+    all.iter().for_each(|node| nodes.start_with(node, &[SHORT_STEP_TIMEOUT.into()]));
     nodes.wait("four nodes, three voters and a checkpoint", |nodes| {
         let status = nodes.status("n4")?;
         let voters = status["status"]["voters"].as_array()?.len();
@@ -95,7 +95,7 @@ fn lg_3_everything_is_killed_and_half_comes_back() {
     std::thread::sleep(FACTS);
     all.iter().for_each(|node| nodes.kill(node));
     lost.iter().for_each(|node| nodes.lose_store(node));
-    back.iter().for_each(|node| nodes.start(node, &[]));
+    back.iter().for_each(|node| nodes.start_with(node, &[SHORT_STEP_TIMEOUT.into()]));
     let started = Instant::now();
     nodes.wait("a step of the next era", |nodes| {
         let resumed = |line: &&serde_json::Value| line["era"] == 1;
@@ -112,7 +112,7 @@ fn lg_3_everything_is_killed_and_half_comes_back() {
 fn campaign_lg_3_half_comes_back_at_other_addresses() {
     let mut nodes = Nodes::new("addresses");
     let all = ["n1", "n2", "n3", "n4"];
-    all.iter().for_each(|node| nodes.start(node, &[]));
+    all.iter().for_each(|node| nodes.start_with(node, &[SHORT_STEP_TIMEOUT.into()]));
     nodes.wait("four nodes, three voters and a checkpoint", |nodes| {
         let status = nodes.status("n4")?;
         let voters = status["status"]["voters"].as_array()?.len();
@@ -123,7 +123,7 @@ fn campaign_lg_3_half_comes_back_at_other_addresses() {
     all.iter().for_each(|node| nodes.kill_and_take_address(node));
     ["n1", "n2"].iter().for_each(|node| nodes.lose_store(node));
     let started = Instant::now();
-    ["n3", "n4"].iter().for_each(|node| nodes.start(node, &[]));
+    ["n3", "n4"].iter().for_each(|node| nodes.start_with(node, &[SHORT_STEP_TIMEOUT.into()]));
     nodes.wait("a step of both nodes", |nodes| {
         let history = nodes.history();
         let both = |line: &&serde_json::Value| line["mesh"].as_array().map(Vec::len) == Some(2);

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use actors::breakpoint;
 use chaos_tests::harness::{Random, Run, Setup, send};
 use nix::sys::signal::Signal::{SIGKILL, SIGSTOP, SIGTERM};
 
@@ -24,14 +23,15 @@ const LAYOUTS: [(&[&str], u32); 4] = [
 fn kill_one_by_one(kills: usize, layouts: &[(&[&str], u32)]) {
     let mut random = Random::seeded();
     for &(arguments, smallest) in layouts {
-        let mut run = Run::start(setup("peers", 4, arguments));
+        let mut run = Run::start_paced(setup("peers", 4, arguments));
         let (mut generation, mut mesh) = trains(&mut run, 0, 4);
         run.settle_voters();
         let before = run.history().tiers().len();
         for _ in 0..kills {
             random.shuffle(&mut mesh);
-            std::thread::sleep(random.pause(0, 50));
-            assert!(send(run.agent(&mesh[0]), SIGKILL));
+            let agent = run.agent(&mesh[0]);
+            run.unpaced(|| std::thread::sleep(random.pause(5, 50)));
+            assert!(send(agent, SIGKILL));
             (generation, mesh) = trains(&mut run, generation, 4);
         }
         let history = run.history();
@@ -66,10 +66,8 @@ fn kill_together(run: &Run, nodes: [&str; 2]) {
 /// The groups are n1, n3, n5 and n2, n4, n6.
 #[test]
 fn peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_without_storage_in_the_engine() {
-    let breakpoints = tempfile::tempdir().unwrap();
-    let mut run = Run::start(Setup {
+    let mut run = Run::start_paced(Setup {
         checkpoint_interval: 1_000_000,
-        environment: vec![(breakpoint::VARIABLE, breakpoints.path().display().to_string())],
         ..setup("groups", 6, &[FULL_SHARD])
     });
     let (generation, _) = trains(&mut run, 0, 6);
@@ -83,7 +81,7 @@ fn peer_1_two_of_a_group_are_killed_and_a_whole_group_leaves_without_storage_in_
     run.settle_voters();
 
     // All signals arrive within one step.
-    let applying = breakpoints.path().join("applying");
+    let applying = run.folder().join("applying");
     fs::write(&applying, "").unwrap();
     run.wait("the breakpoint", LIMIT, |_| fs::read(&applying).ok()?.pop());
     assert!(["n2", "n4", "n6"].map(|node| run.agent(node)).into_iter().all(|of| send(of, SIGTERM)));
@@ -105,7 +103,7 @@ fn peer_1_with_one_copy_the_loss_of_both_partners_needs_a_checkpoint_in_the_engi
         "--checkpoint.enable_first_step_checkpoint=true",
         "--elastic.max_peer_copies=1",
     ];
-    let mut run = Run::start(setup("partners", 4, &keys));
+    let mut run = Run::start_paced(setup("partners", 4, &keys));
     let (generation, _) = trains(&mut run, 0, 4);
     run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().pop());
     run.wait("the tolerance", LIMIT, |run| {

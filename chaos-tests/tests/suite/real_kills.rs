@@ -2,33 +2,24 @@
 //! fall silent or leave while a Llama trains, and its bits are those of an
 //! undisturbed run. PyTorch finds them in the last checkpoint.
 
-use std::{collections::BTreeMap, sync::OnceLock};
+use std::collections::BTreeMap;
 
 use chaos_tests::harness::{Digests, Fault, Random, Run, Setup, send};
 use nix::sys::signal::Signal::SIGTERM;
 
-use crate::{LIMIT, large, pytorch, quietly, recovery::Frozen};
+use crate::{LIMIT, ONE_LAYER, pytorch, quietly, real, recovery::Frozen};
 
-/// How long the steps should take in all: enough for every fault, on any machine.
-const TRAINING_SECONDS: f64 = 20.0;
+/// At the pace of the faults, these last for over a minute.
+const STEPS: u64 = 300;
 
 /// The smallest steps that still split unevenly over three nodes.
 fn small(name: &'static str, nodes: u32, steps: u64) -> Setup {
-    Setup { steps, micro_batches: 4, seq_len: 16, checkpoint_interval: 25, ..large(name, nodes) }
+    let arguments = ONE_LAYER.map(String::from).into();
+    Setup { arguments, steps, micro_batches: 4, checkpoint_interval: 25, ..real(name, nodes) }
 }
 
-/// As many steps as fill the time at this machine's present pace, and what one
-/// undisturbed node computes in them.
-fn long() -> &'static (u64, Digests) {
-    static LONG: OnceLock<(u64, Digests)> = OnceLock::new();
-    LONG.get_or_init(|| {
-        let mut run = Run::start(small("real-pace", 1, 12));
-        run.finish(LIMIT);
-        let pace = run.history().pace().as_secs_f64();
-        drop(run);
-        let steps = ((TRAINING_SECONDS / pace.max(1e-4)) as u64).clamp(90, 1200);
-        (steps, quietly(small("real-long-quiet", 1, steps)))
-    })
+fn quiet() -> Digests {
+    Run::reference(small("real-long-quiet", 1, STEPS), LIMIT)
 }
 
 #[test]
@@ -45,8 +36,7 @@ fn campaign_traj_1_a_dozen_kills_do_not_show_in_the_engine() {
         [Worker, Worker, Agent, Agent, Both, Both, Leader, Leader, Fresh, Fresh, Fresh, Pair];
     let mut random = Random::seeded();
     random.shuffle(&mut faults);
-    let (steps, expected) = long();
-    let mut run = Run::start(small("real-dozen", 4, *steps));
+    let mut run = Run::start_paced(small("real-dozen", 4, STEPS));
     run.wait_step(1, LIMIT);
     let mut kills = BTreeMap::new();
     for fault in faults {
@@ -62,23 +52,22 @@ fn campaign_traj_1_a_dozen_kills_do_not_show_in_the_engine() {
     let digests = run.finish(LIMIT);
     let history = run.history();
     eprintln!(
-        "real-dozen: {kills:?} by step {at} of {steps}, {:.1} s, tiers {:?}, {} steps computed again",
+        "real-dozen: {kills:?} by step {at} of {STEPS}, {:.1} s, tiers {:?}, {} steps computed again",
         run.age(),
         history.tiers_counted(),
         history.redone()
     );
-    assert!(at < *steps, "the last kill came after the last step");
+    assert!(at < STEPS, "the last kill came after the last step");
     history.check_shared();
     assert!(history.shares_seen(3).contains(&vec![2, 1, 1]), "uneven shares at three nodes");
-    assert_eq!(&digests, expected);
+    assert_eq!(digests, quiet());
     pytorch::check_digests(&run, &digests, &pytorch::READERS);
 }
 
 #[test]
 #[ignore = "long: `make test-all` runs it"]
 fn campaign_traj_1_neither_silence_nor_leaving_shows_in_the_engine() {
-    let (steps, expected) = long();
-    let mut run = Run::start(small("real-silence", 4, *steps));
+    let mut run = Run::start_paced(small("real-silence", 4, STEPS));
     run.settle_mesh(4);
     let silent = [Frozen::worker(&mut run, "n2"), Frozen::agent(&mut run, "n3")];
     silent.into_iter().for_each(Frozen::thaw);
@@ -89,7 +78,7 @@ fn campaign_traj_1_neither_silence_nor_leaving_shows_in_the_engine() {
         let last = history.of("planned").last()?;
         (last["failure"] == false && last["mesh"].as_array()?.len() == 3).then_some(())
     });
-    assert!(run.step() < *steps, "it left after the last step");
-    assert_eq!(&run.finish(LIMIT), expected);
+    assert!(run.step() < STEPS, "it left after the last step");
+    assert_eq!(run.finish(LIMIT), quiet());
     run.check_accounting();
 }

@@ -11,12 +11,12 @@ use std::{
 
 use chaos_tests::{
     fake::LOAD_MICROS,
-    harness::{Process, Run},
+    harness::{Process, Run, Setup},
 };
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 use serde_json::Value;
 
-use crate::{LIMIT, fake, quiet};
+use crate::{LIMIT, SHORT_STEP_TIMEOUT, fake, quiet};
 
 /// Trains until some steps after a checkpoint, then kills everything.
 fn killed_after(run: &mut Run, checkpoints: usize) -> Vec<u64> {
@@ -35,7 +35,8 @@ fn killed_after(run: &mut Run, checkpoints: usize) -> Vec<u64> {
 #[track_caller]
 fn check_restart(name: &'static str, nodes_after: u32) {
     let expected = quiet();
-    let mut run = Run::start(fake(name, 4, 10));
+    let arguments = vec![SHORT_STEP_TIMEOUT.into()];
+    let mut run = Run::start(Setup { arguments, ..fake(name, 4, 10) });
     killed_after(&mut run, 1);
     let (at, seals) = (run.step(), run.history().tiers().len());
     run.setup.nodes = nodes_after;

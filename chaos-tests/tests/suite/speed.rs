@@ -29,6 +29,7 @@ fn traj_1_compute_threads_give_one_digest_on_any_mesh_in_the_engine() {
         setup.arguments.extend([
             "--elastic.compute_threads=3".into(),
             "--model.hidden_dim=1000".into(),
+            "--model.n_layers=1".into(),
             format!("--parallelism.sharding={sharding}"),
         ]);
         quietly(setup)

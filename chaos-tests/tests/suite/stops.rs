@@ -91,7 +91,7 @@ fn stop_1_the_last_line_counts_lost_steps() {
 #[test]
 fn stop_1_fully_sharded_nodes_leave_one_by_one_and_together_in_the_engine() {
     let arguments = vec!["--parallelism.sharding=FULL_SHARD".into()];
-    let mut run = Run::start(Setup {
+    let mut run = Run::start_paced(Setup {
         arguments,
         steps: NEVER,
         checkpoint_interval: NEVER,

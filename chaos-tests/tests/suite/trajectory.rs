@@ -2,7 +2,7 @@
 
 use chaos_tests::harness::{Digests, Fault, Random, Run, Setup};
 
-use crate::{LIMIT, STEPS, fake, pytorch, quiet, quiet_real, quietly, real};
+use crate::{LIMIT, STEPS, brief, fake, pytorch, quiet, quiet_real, quietly, real};
 
 #[test]
 fn traj_1_the_number_of_nodes_does_not_show() {
@@ -40,6 +40,7 @@ fn traj_1_kills_at_random_moments_do_not_show() {
         run.inject(fault, &mut random);
     }
     let at = run.step();
+    run.hurry();
     let digests = run.finish(LIMIT);
     let history = run.history();
     history.check_shared();
@@ -59,12 +60,12 @@ fn campaign_traj_1_neither_nodes_nor_sharding_show_in_the_engine() {
     let zero1 = || vec!["--parallelism.sharding=zero1".to_owned()];
     let with = |name, keys: &[&str]| {
         let arguments = keys.iter().map(|key| format!("--parallelism.{key}")).collect();
-        Setup { arguments, ..real(name, 4) }
+        Setup { arguments, ..brief(name, 4) }
     };
     let setups = [
-        real("real-3", 3),
-        real("real-4", 4),
-        Setup { arguments: zero1(), ..real("real-zero1-4", 4) },
+        brief("real-3", 3),
+        brief("real-4", 4),
+        Setup { arguments: zero1(), ..brief("real-zero1-4", 4) },
         with("real-full-shard-4", &["sharding=FULL_SHARD"]),
         with("real-hybrid-4", &["sharding=HYBRID_SHARD", "data_parallel_shard_degree=2"]),
         with(
@@ -94,8 +95,8 @@ fn traj_1_a_lost_replica_of_a_shard_or_stage_is_made_good_live() {
     ];
     for (name, keys) in cases {
         let arguments = keys.iter().map(|key| (*key).to_owned()).collect();
-        let mut run = Run::start(Setup { arguments, ..real(name, 4) });
-        run.wait_step(5, LIMIT);
+        let mut run = Run::start_paced(Setup { arguments, ..brief(name, 4) });
+        run.wait_for_all_nodes();
         run.inject(Fault::Worker, &mut Random::seeded());
         let digests = run.finish(LIMIT);
         let history = run.history();
@@ -108,12 +109,19 @@ fn traj_1_a_lost_replica_of_a_shard_or_stage_is_made_good_live() {
 /// Steps with tensor or context parallelism, whose many collectives make each step slow.
 const SPLIT_STEPS: u64 = 30;
 
+/// A job of two layers with these keys of `parallelism`.
+fn split(name: &'static str, nodes: u32, keys: &[&str]) -> Setup {
+    let model = ["dim=32", "hidden_dim=64", "n_layers=2"].map(|key| format!("--model.{key}"));
+    let arguments = keys.iter().map(|key| format!("--parallelism.{key}")).chain(model).collect();
+    Setup { arguments, steps: SPLIT_STEPS, ..brief(name, nodes) }
+}
+
 /// A run whose ranks share matrices or sequences, and lose one of them twice: its
 /// partners have to find another.
 #[track_caller]
 fn with_lost_partners(setup: Setup) -> Digests {
     let name = setup.name;
-    let mut run = Run::start(setup);
+    let mut run = Run::start_paced(setup);
     let mut random = Random::seeded();
     for fault in [Fault::Worker, Fault::Agent] {
         let step = run.step();
@@ -130,10 +138,7 @@ fn with_lost_partners(setup: Setup) -> Digests {
 /// returns their digests.
 #[track_caller]
 fn survives_losses(degrees: &[&str], nodes: u32, keys: &[&str]) -> Digests {
-    let with = |name, nodes, keys: &[&str]| {
-        let arguments = degrees.iter().chain(keys).map(|key| format!("--parallelism.{key}"));
-        Setup { arguments: arguments.collect(), steps: SPLIT_STEPS, ..real(name, nodes) }
-    };
+    let with = |name, nodes, keys: &[&str]| split(name, nodes, &[degrees, keys].concat());
     let expected = Run::reference(with("real-split-quiet", 1 << degrees.len(), &[]), LIMIT);
     assert_eq!(with_lost_partners(with("real-split-kill", nodes, keys)), expected, "{keys:?}");
     expected
@@ -145,7 +150,7 @@ const CP: &str = "context_parallel_degree=2";
 #[test]
 fn traj_1_lost_parts_of_matrices_do_not_show() {
     let digests = survives_losses(&[TP], 5, &["sharding=FULL_SHARD"]);
-    let unsplit = quietly(Setup { steps: SPLIT_STEPS, ..real("real-unsplit", 1) });
+    let unsplit = quietly(split("real-unsplit", 1, &[]));
     assert_ne!(digests, unsplit, "another order of additions");
 }
 
@@ -188,7 +193,7 @@ fn campaign_traj_1_experts_and_windows_survive_losses() {
 fn traj_1_a_lost_shard_does_not_show_in_the_engine() {
     let expected = quiet_real();
     let arguments = vec!["--parallelism.sharding=zero1".into(), "--elastic.peer_copies=off".into()];
-    let mut run = Run::start(Setup { arguments, ..real("real-zero1-kill", 3) });
+    let mut run = Run::start_paced(Setup { arguments, ..brief("real-zero1-kill", 3) });
     let saved = run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
     run.wait_step(saved + 1, LIMIT);
     run.inject(Fault::Worker, &mut Random::seeded());
@@ -214,7 +219,7 @@ fn campaign_traj_1_neither_losses_nor_resizes_of_any_mesh_show_in_the_engine() {
     let expected = quiet_real();
     for (name, nodes, keys) in cases {
         let arguments = keys.iter().map(|key| format!("--parallelism.{key}")).collect();
-        let mut run = Run::start(Setup { arguments, ..real(name, nodes) });
+        let mut run = Run::start_paced(Setup { arguments, ..brief(name, nodes) });
         let mut random = Random::seeded();
         run.wait("checkpoint", LIMIT, |run| run.history().checkpoints().last().copied());
         for fault in [Fault::Worker, Fault::Agent] {

@@ -141,7 +141,7 @@ fn kill_rank_0(job: &mut Job, nodes: [&'static str; 3]) -> Vec<&'static str> {
 #[test]
 fn a_job_that_loses_rank_0_stays_one_run_and_reports_the_failure_and_its_end() {
     let (mut job, server, nodes) = (Job::fake(), Server::start(), ["a", "b", "c"]);
-    add_keys(&job, "job.description = '<!channel> & co'\nelastic.failure_budget_ms = 2400");
+    add_keys(&job, "job.description = '<!channel> & co'");
     job.write("pace", "100000");
     let flags = format!("{TRACKERS} --min-nodes 2 --metrics.log_freq 2");
     nodes.iter().for_each(|node| start(&mut job, node, &flags, &server.address, WANDB_DOUBLE));

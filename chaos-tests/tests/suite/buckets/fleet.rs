@@ -71,8 +71,6 @@ impl Fleet {
                 .arg(format!("--training.seed={}", setup.seed))
                 .arg(format!("--checkpoint.interval={}", setup.checkpoint_interval))
                 .args(["--training.local_batch_size=1", "--max-failures=200"])
-                // Nothing restarts a node that a busy machine gets evicted.
-                .arg("--elastic.failure_budget_ms=2400")
                 .args(&setup.arguments)
                 // Stands in for the host name.
                 .env("ELASTIC_NODE_ID", format!("n{node}"))

@@ -6,6 +6,7 @@ use super::{Chaos, effects, list};
 #[track_caller]
 fn loses_nothing(chaos: &Chaos, arguments: &str, faults: usize) {
     let arguments = format!("{arguments} --checkpoint.interval=1000000 --reference-nodes=1");
+    let _pacer = chaos.pace();
     let json = chaos.run(&format!("{arguments} --timeout=2m"), &[]);
     assert_eq!(effects(&json), vec![true; faults]);
     let check = list(&json["checks"]).find(|check| check["promise"] == "GRAY-1");

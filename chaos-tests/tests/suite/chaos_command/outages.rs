@@ -54,12 +54,13 @@ fn in_every_phase(kind: &str, node: Option<&str>, seconds: u32, bucket: Option<&
     let faults: Vec<_> = faults.collect();
     chaos.write("scenario.toml", &format!("nodes = 3\npaced = true\n{}", faults.concat()));
     let mut arguments = "--scenario=scenario.toml --parallelism.sharding=zero3 \
-        --checkpoint.last_save_model_only --elastic.min_nodes=3 --elastic.failure_budget_ms=2000"
+        --checkpoint.last_save_model_only --elastic.min_nodes=3"
         .to_owned();
     if let Some(bucket) = bucket {
         chaos.environment = bucket.environment();
         arguments += &format!(" --checkpoint.folder={}", bucket.url("job"));
     }
+    let _pacer = chaos.pace();
     survives(&chaos, &arguments, faults.len());
 }
 
@@ -73,16 +74,16 @@ macro_rules! campaigns {
     )*};
 }
 
-// 8 s outlast an eviction and the wait before a new era, and 25 s the time limit of a request.
+// 5 s outlast an eviction and the wait before a new era, and 25 s the time limit of a request.
 campaigns! {
-    campaign_a_full_disk: "disk-full", None, 8, false;
+    campaign_a_full_disk: "disk-full", None, 5, false;
     campaign_a_failing_disk: "disk-error", None, 25, false;
-    campaign_a_full_disk_of_one_node: "disk-full", Some("n2"), 8, false;
-    campaign_a_failing_disk_of_one_node: "disk-error", Some("n2"), 8, false;
-    campaign_a_full_disk_with_checkpoints_in_a_bucket: "disk-full", None, 8, true;
-    campaign_a_bucket_that_denies_access: "bucket-denied", None, 8, true;
-    campaign_a_bucket_token_that_expired: "bucket-expired", None, 8, true;
-    campaign_a_bucket_token_that_expired_on_one_node: "bucket-expired", Some("n2"), 8, true;
-    campaign_a_failing_bucket: "bucket-error", None, 8, true;
+    campaign_a_full_disk_of_one_node: "disk-full", Some("n2"), 5, false;
+    campaign_a_failing_disk_of_one_node: "disk-error", Some("n2"), 5, false;
+    campaign_a_full_disk_with_checkpoints_in_a_bucket: "disk-full", None, 5, true;
+    campaign_a_bucket_that_denies_access: "bucket-denied", None, 5, true;
+    campaign_a_bucket_token_that_expired: "bucket-expired", None, 5, true;
+    campaign_a_bucket_token_that_expired_on_one_node: "bucket-expired", Some("n2"), 5, true;
+    campaign_a_failing_bucket: "bucket-error", None, 5, true;
     campaign_a_hanging_bucket: "bucket-hang", None, 25, true;
 }

@@ -27,7 +27,7 @@ fn committed(job: &Job) -> Vec<u64> {
 fn a_new_leader_runs_the_commands_that_waited_and_retention_follows() {
     let (mut job, nodes) = (job_with_slow_command(), ["a", "b", "c"]);
     job.write("pace", "30000");
-    job.start(&nodes, "a", "--min-nodes 2 --elastic.failure_budget_ms 2400");
+    job.start(&nodes, "a", "--min-nodes 2");
     job.trains(&nodes);
     job.wait("checkpoints", |job| (committed(job).len() > 2).then_some(()));
     let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
