@@ -16,7 +16,6 @@ LLAMA_8B = """
     --elastic.device=cuda --model.name=llama3 --model.flavor=8B --parallelism.sharding=FULL_SHARD
     --training.mixed_precision_param=bfloat16 --training.seq_len=8192 --training.local_batch_size=1
     --training.steps=1000000 --checkpoint.no_enable --elastic.peer_copies=off
-    --elastic.failure_budget_ms=120000 --elastic.step_timeout_s=600
 """
 FLOAT8 = """
     --model.converters=quantize.linear.float8 --quantize.linear.float8.filter_fqns=output

@@ -71,8 +71,6 @@ impl Nccl {
         let mut variables = null::exported(&["--real-nccl"]);
         variables.push(("REAL_NCCL_DIR", self.folder.path().display().to_string()));
         variables.push(("REAL_NCCL_GPUS_PER_HOST", gpus_per_host.to_string()));
-        // Steps that take no time would keep the CPUs busy while a test waits.
-        variables.push(("REAL_NCCL_WAIT_MS", "50".into()));
         variables
     }
 

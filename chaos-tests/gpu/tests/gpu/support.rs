@@ -133,14 +133,15 @@ impl Mesh {
     }
 }
 
-/// `elastic run --standalone` with the tiny Llama on GPUs.
+/// `elastic run --standalone` with a tiny Llama on GPUs.
 pub(crate) fn job(name: &'static str, nodes: u32, steps: u64, counters: &Path) -> Setup {
     let arguments = [
         "--elastic.device=cuda",
         "--parallelism.sharding=FULL_SHARD",
         "--training.mixed_precision_param=bfloat16",
         "--model.dim=32",
-        "--model.n_layers=2",
+        "--model.hidden_dim=32",
+        "--model.n_layers=1",
         "--model.n_heads=4",
         "--model.n_kv_heads=2",
     ];
@@ -149,7 +150,7 @@ pub(crate) fn job(name: &'static str, nodes: u32, steps: u64, counters: &Path) -
         nodes,
         min_nodes: 1,
         steps,
-        micro_batches: 4,
+        micro_batches: 3,
         seq_len: 16,
         seed: 42,
         checkpoint_interval: 5,

@@ -38,16 +38,12 @@ impl Job {
             nodes,
             min_nodes: nodes,
             steps: 2,
-            micro_batches: 4,
+            micro_batches: 4.min(2 * nodes),
             seq_len: 64,
             seed: 42,
             checkpoint_interval: 1000,
             fake: None,
-            // Loading libtorch_cuda.so on every node starves the heartbeats of a small machine.
-            arguments: keys
-                .chain(["elastic.failure_budget_ms=20000"])
-                .map(|key| format!("--{key}"))
-                .collect(),
+            arguments: keys.map(|key| format!("--{key}")).collect(),
             environment: null::environment(logs.path()),
         };
         Self { setup, logs, _data: data }

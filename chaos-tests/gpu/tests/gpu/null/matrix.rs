@@ -14,7 +14,6 @@ const FAMILIES: [&str; 10] = [
     "gpt_oss",
     "gpt2",
 ];
-const DTYPES: [&str; 3] = ["float32", "bfloat16", "float16"];
 const REDUCTIONS: [&str; 2] = ["ordered", "fast"];
 
 const FLOAT8: &str = r#"model.converters=["quantize.linear.float8"]"#;
@@ -47,37 +46,62 @@ fn check(jobs: impl IntoIterator<Item = (u32, String)>) {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
-#[test]
-#[ignore = "campaign: 60 jobs"]
-fn campaign_every_family_in_every_dtype() {
-    check(FAMILIES.into_iter().flat_map(|family| {
-        DTYPES
-            .map(|dtype| (1, format!("model.name={family} training.mixed_precision_param={dtype}")))
-    }));
+fn check_families(dtype: &str) {
+    let keys = |family| format!("model.name={family} training.mixed_precision_param={dtype}");
+    check(FAMILIES.map(|family| (1, keys(family))));
 }
 
 #[test]
-#[ignore = "campaign: 32 jobs"]
-fn campaign_every_parallelism() {
-    let pairs = [
-        "parallelism.sharding=none",
-        "parallelism.sharding=zero1",
-        "parallelism.sharding=zero2",
-        "parallelism.sharding=zero3",
-        TP,
-        &format!("{TP} model.name=gpt2 training.mixed_precision_param=float16"),
-        &format!("{TP} parallelism.disable_loss_parallel=true"),
-        CP,
-        &format!("{CP} training.mixed_precision_param=float32"),
-        &format!("{CP} parallelism.context_parallel_rotate_method=alltoall"),
-        PP,
-        &format!("{PP} parallelism.pipeline_parallel_schedule=GPipe"),
-        &format!("{PP} parallelism.pipeline_parallel_schedule=Interleaved1F1B"),
-        &format!("{PP} parallelism.pipeline_parallel_schedule=ZeroBubble"),
-    ];
-    let fours = ["parallelism.data_parallel_replicate_degree=2", TP];
-    let jobs = pairs.map(|keys| (2, keys)).into_iter().chain(fours.map(|keys| (4, keys)));
-    check(jobs.map(|(nodes, keys)| (nodes, keys.to_owned())));
+#[ignore = "campaign: 20 jobs"]
+fn campaign_every_family_in_float32() {
+    check_families("float32");
+}
+
+#[test]
+#[ignore = "campaign: 20 jobs"]
+fn campaign_every_family_in_bfloat16() {
+    check_families("bfloat16");
+}
+
+#[test]
+#[ignore = "campaign: 20 jobs"]
+fn campaign_every_family_in_float16() {
+    check_families("float16");
+}
+
+#[test]
+#[ignore = "campaign: 10 jobs"]
+fn campaign_data_parallelism() {
+    let pairs =
+        ["none", "zero1", "zero2", "zero3"].map(|of| (2, format!("parallelism.sharding={of}")));
+    check(pairs.into_iter().chain([(4, "parallelism.data_parallel_replicate_degree=2".into())]));
+}
+
+#[test]
+#[ignore = "campaign: 6 jobs"]
+fn campaign_tensor_parallelism() {
+    check([
+        (4, TP.into()),
+        (2, format!("{TP} model.name=gpt2 training.mixed_precision_param=float16")),
+        (2, format!("{TP} parallelism.disable_loss_parallel=true")),
+    ]);
+}
+
+#[test]
+#[ignore = "campaign: 6 jobs"]
+fn campaign_context_parallelism() {
+    check([
+        (2, CP.into()),
+        (2, format!("{CP} training.mixed_precision_param=float32")),
+        (2, format!("{CP} parallelism.context_parallel_rotate_method=alltoall")),
+    ]);
+}
+
+#[test]
+#[ignore = "campaign: 8 jobs"]
+fn campaign_pipeline_parallelism() {
+    let schedules = ["1F1B", "GPipe", "Interleaved1F1B", "ZeroBubble"];
+    check(schedules.map(|of| (2, format!("{PP} parallelism.pipeline_parallel_schedule={of}"))));
 }
 
 #[test]

@@ -49,7 +49,8 @@ fn campaign_a_job_that_fits_only_without_nccl_is_refused() {
     for (mebibytes, expected) in
         [(1450, "NCCL's buffers and other processes leave"), (800, "out of GPU memory: ")]
     {
-        let job = Job::new(2, "model.dim=1024 model.n_layers=4");
+        let job =
+            Job::new(2, "model.dim=1024 model.n_layers=4").with("ELASTIC_FAULT_ZERO_WEIGHTS", 1);
         let output = job.with("NULL_CUDA_MEMORY", mebibytes << 20).run().unwrap_err();
         assert!(output.contains(expected), "{output}");
     }

@@ -15,13 +15,19 @@ use gpu_tests::{
 
 use crate::support::{DEFAULTS, Mesh, config};
 
-fn check(dtype: Dtype, meshes: &[Mesh]) {
+fn spawn(most: usize) -> Ranks {
+    Ranks::spawn(machine::gpus().min(most))
+}
+
+fn check(ranks: &mut Ranks, dtype: Dtype, meshes: &[Mesh]) {
+    let largest = |size: fn(&Mesh) -> u32| meshes.iter().map(size).max().unwrap_or(1) as usize;
     let mut base = config();
-    base.model.n_layers = 4;
-    (base.training.dtype, base.training.global_batch_size) = (dtype, 9);
+    base.model.n_layers = 2 * largest(|mesh| mesh.pipeline.unwrap_or_default().chunks());
+    // Ranks get unequal shares, and each pipeline at least two micro-batches.
+    base.training.global_batch_size = 9.min(2 * largest(|mesh| mesh.data) + 1);
+    base.training.dtype = dtype;
     let (meshes, skipped): (Vec<Mesh>, _) =
         meshes.iter().partition(|mesh| mesh.ranks() <= machine::gpus());
-    let mut ranks = Ranks::spawn(meshes.iter().map(|mesh| mesh.ranks()).max().expect("a mesh"));
     let mut expected = BTreeMap::new();
     let recomputes = [Recompute::Never, Recompute::Cheap, Recompute::Every(1)];
     for (mesh, recompute) in meshes.iter().zip(recomputes.into_iter().cycle()) {
@@ -49,12 +55,16 @@ fn traj_1_rank_counts_shardings_and_schedules_have_one_digest() {
         Mesh::fsdp(7),
         Mesh::fsdp(8),
         Mesh::HSDP,
+    ];
+    let pipelines = [
         Mesh { data: 2, ..Mesh::PP },
         Mesh { pipeline: Some(GPipe), ..Mesh::data(Zero1, 2) },
         Mesh { pipeline: Some(Interleaved), ..Mesh::SOLO },
         Mesh { pipeline: Some(ZeroBubble), ..Mesh::data(Replicated, 1) },
     ];
-    check(Dtype::Bfloat16, &meshes);
+    let mut ranks = spawn(8);
+    check(&mut ranks, Dtype::Bfloat16, &meshes);
+    check(&mut ranks, Dtype::Bfloat16, &pipelines);
 }
 
 #[test]
@@ -66,7 +76,7 @@ fn traj_1_each_tensor_and_context_degree_has_one_digest() {
         Mesh::RING,
         Mesh { tensor: 2, ..Mesh::RING },
     ];
-    check(Dtype::Bfloat16, &meshes);
+    check(&mut spawn(4), Dtype::Bfloat16, &meshes);
 }
 
 #[test]
@@ -110,8 +120,9 @@ fn traj_1_async_tensor_parallelism_has_one_digest_on_four_gpus() {
 #[test]
 #[ignore = "campaign: other dtypes"]
 fn campaign_traj_1_holds_in_float32_and_float16() {
+    let mut ranks = spawn(3);
     for dtype in [Dtype::Float32, Dtype::Float16] {
-        check(dtype, &[Mesh::fsdp(3), Mesh::data(Replicated, 2), Mesh::PP]);
+        check(&mut ranks, dtype, &[Mesh::fsdp(3), Mesh::data(Replicated, 2), Mesh::PP]);
     }
 }
 
@@ -134,19 +145,44 @@ fn traj_1_cpu_offload_and_growing_keep_the_digest() {
     }
 }
 
-#[test]
-#[ignore = "a long campaign: make test-all"]
-fn campaign_every_mesh_of_up_to_eight_ranks_has_one_digest() {
-    let schedules = [GPipe, OneForwardOneBackward, Interleaved, ZeroBubble].map(Some);
-    let mut meshes = Vec::new();
-    for (sharding, replicas) in [(Replicated, 0), (Zero1, 0), (Zero2, 0), (Zero3, 0), (Zero3, 2)] {
-        for data in [1, 2, 3, 4, 7, 8].into_iter().filter(|data| replicas == 0 || data % 2 == 0) {
-            for pipeline in [None].into_iter().chain(schedules) {
-                let degrees = [Mesh::SOLO, Mesh::TP, Mesh::CP, Mesh { tensor: 2, ..Mesh::RING }];
-                meshes.extend(degrees.map(|of| Mesh { sharding, data, replicas, pipeline, ..of }));
+/// Every mesh of up to eight ranks with the tensor and context degrees of `of`.
+fn check_every_mesh(of: Mesh) {
+    let mut ranks = spawn(8);
+    let one_chunk = [None, Some(GPipe), Some(OneForwardOneBackward), Some(ZeroBubble)];
+    let shardings = [(Replicated, 0), (Zero1, 0), (Zero2, 0), (Zero3, 0), (Zero3, 2)];
+    for data in [1, 2, 3, 4, 7, 8] {
+        for pipelines in [&one_chunk[..], &[Some(Interleaved)]] {
+            let mut meshes = Vec::new();
+            for &pipeline in pipelines {
+                let mesh = |(sharding, replicas)| Mesh { sharding, data, replicas, pipeline, ..of };
+                meshes.extend(shardings.map(mesh));
             }
+            meshes.retain(|mesh| mesh.ranks() <= 8 && (mesh.replicas == 0 || data % 2 == 0));
+            check(&mut ranks, Dtype::Bfloat16, &meshes);
         }
     }
-    meshes.retain(|mesh| mesh.ranks() <= 8);
-    check(Dtype::Bfloat16, &meshes);
+}
+
+#[test]
+#[ignore = "campaign: 99 meshes"]
+fn campaign_every_data_and_pipeline_mesh_has_one_digest() {
+    check_every_mesh(Mesh::SOLO);
+}
+
+#[test]
+#[ignore = "campaign: 54 meshes"]
+fn campaign_every_tensor_parallel_mesh_has_one_digest() {
+    check_every_mesh(Mesh::TP);
+}
+
+#[test]
+#[ignore = "campaign: 54 meshes"]
+fn campaign_every_context_parallel_mesh_has_one_digest() {
+    check_every_mesh(Mesh::CP);
+}
+
+#[test]
+#[ignore = "campaign: 25 meshes"]
+fn campaign_every_tensor_parallel_ring_has_one_digest() {
+    check_every_mesh(Mesh { tensor: 2, ..Mesh::RING });
 }

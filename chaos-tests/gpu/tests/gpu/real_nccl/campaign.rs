@@ -11,8 +11,8 @@ use crate::support::{LIMIT, read};
 
 const NODES: usize = 3;
 const ACTIONS: [Action; 4] = [Action::Kill, Action::Stop, Action::Stall, Action::Fail];
-/// Starting a worker can starve the heartbeats of a small machine.
-const TIMEOUTS: &str = "elastic.failure_budget_ms=4000 elastic.step_timeout_s=15";
+/// Shorter than the default, and longer than a stall.
+const TIMEOUT: &str = "elastic.step_timeout_s=15";
 
 /// When a fault happens. Except for `Step`, another worker is killed first.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -109,7 +109,7 @@ impl Campaign<'_> {
 }
 
 /// One fault in each phase. No other worker is lost, and no step.
-fn check(nccl: &Nccl, setup: Setup, gpus_per_host: usize) {
+fn check(nccl: &Nccl, setup: Setup, gpus_per_host: usize, phases: &[Phase]) {
     let mut run = Run::start(setup);
     wait_for_mesh(&mut run, NODES, 0);
     let count = |line: &str| line.split_once("communicators=")?.1.split(' ').next()?.parse().ok();
@@ -117,9 +117,9 @@ fn check(nccl: &Nccl, setup: Setup, gpus_per_host: usize) {
     let has_nvlink = gpus_per_host == NVLINK;
     let mut campaign = Campaign { run, nccl, random: Random::seeded(), has_nvlink, communicators };
     let first = campaign.random.below(ACTIONS.len());
-    let rounds = PHASES.into_iter().zip(ACTIONS.into_iter().cycle().skip(first));
+    let rounds = phases.iter().copied().zip(ACTIONS.into_iter().cycle().skip(first));
     let happened = rounds.filter(|(phase, action)| campaign.round(*phase, *action)).count();
-    assert!(happened > PHASES.len() / 2, "only {happened} faults happened");
+    assert!(happened > phases.len() / 2, "only {happened} faults happened");
     assert_continued_from_memory(&campaign.run);
     let mut logs = (1..=NODES).map(|node| read(&campaign.run, &format!("nodes/n{node}/agent.log")));
     assert!(logs.any(|log| log.contains("were created in the background")));
@@ -127,10 +127,10 @@ fn check(nccl: &Nccl, setup: Setup, gpus_per_host: usize) {
 
 fn check_engine(gpus_per_host: usize) {
     let nccl = Nccl::default();
-    check(&nccl, setup(&nccl, NODES as u32, gpus_per_host, TIMEOUTS), gpus_per_host);
+    check(&nccl, setup(&nccl, NODES as u32, gpus_per_host, TIMEOUT), gpus_per_host, &PHASES);
 }
 
-fn check_sharded_python(gpus_per_host: usize) {
+fn check_sharded_python(gpus_per_host: usize, phases: &[Phase]) {
     const CRATE: &str = env!("CARGO_MANIFEST_DIR");
     let (nccl, site) = (Nccl::default(), TempDir::new().expect("a folder"));
     let mut copy = Command::new("cp");
@@ -140,12 +140,12 @@ fn check_sharded_python(gpus_per_host: usize) {
     symlink(program("libelastic_native.so"), module).expect("a link");
 
     let mut setup = setup(&nccl, NODES as u32, gpus_per_host, "");
-    setup.arguments = TIMEOUTS.split(' ').map(|key| format!("--{key}")).collect();
-    setup.arguments.push(format!("{CRATE}/tests/gpu/real_nccl/sharded_job.py"));
+    setup.arguments =
+        vec![format!("--{TIMEOUT}"), format!("{CRATE}/tests/gpu/real_nccl/sharded_job.py")];
     let python = env::var("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
     let path = site.path().display().to_string();
     setup.environment.extend([("ELASTIC_PYTHON", python), ("PYTHONPATH", path)]);
-    check(&nccl, setup, gpus_per_host);
+    check(&nccl, setup, gpus_per_host, phases);
 }
 
 #[test]
@@ -163,11 +163,12 @@ fn campaign_the_engine_over_sockets() {
 #[test]
 #[ignore = "campaign: 11 faults"]
 fn campaign_sharded_python_over_nvlink() {
-    check_sharded_python(NVLINK);
+    check_sharded_python(NVLINK, &PHASES);
 }
 
 #[test]
-#[ignore = "campaign: 11 faults"]
+#[ignore = "campaign: 3 faults"]
 fn campaign_sharded_python_over_sockets() {
-    check_sharded_python(SOCKETS);
+    // NCCL creates and splits communicators in the same way for both kinds of links.
+    check_sharded_python(SOCKETS, &[Phase::Step, Phase::LazyConnection]);
 }

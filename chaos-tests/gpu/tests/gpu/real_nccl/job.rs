@@ -1,5 +1,7 @@
 //! A job on the real NCCL.
 
+use std::{thread, time::Duration};
+
 use chaos_tests::harness::{Run, Setup};
 use gpu_tests::real_nccl::Nccl;
 use serde_json::Value;
@@ -17,6 +19,9 @@ pub(super) fn setup(nccl: &Nccl, nodes: u32, gpus_per_host: usize, keys: &str) -
         model.n_layers=1 model.n_heads=2 model.n_kv_heads=2 model.hidden_dim=64";
     let is_unset = |key: &&str| !keys.contains(key.split_inclusive('=').next().expect("a key"));
     let keys = KEYS.split_whitespace().filter(is_unset).chain(keys.split_whitespace());
+    let mut environment = nccl.environment(gpus_per_host);
+    // Steps that take no time would keep the CPUs busy while a test waits.
+    environment.push(("REAL_NCCL_WAIT_MS", "50".into()));
     Setup {
         name: "real-nccl",
         nodes,
@@ -28,15 +33,27 @@ pub(super) fn setup(nccl: &Nccl, nodes: u32, gpus_per_host: usize, keys: &str) -
         checkpoint_interval: 1_000_000,
         fake: None,
         arguments: keys.map(|key| format!("--{key}")).collect(),
-        environment: nccl.environment(gpus_per_host),
+        environment,
     }
+}
+
+/// [`Run::wait`] with fewer polls: these waits last for seconds, and each poll reads whole logs.
+#[track_caller]
+pub(super) fn wait<T>(run: &mut Run, what: &str, seen: impl Fn(&Run) -> Option<T>) -> T {
+    run.wait(what, LIMIT, |run| {
+        let found = seen(run);
+        if found.is_none() {
+            thread::sleep(Duration::from_millis(500));
+        }
+        found
+    })
 }
 
 /// Waits until exactly `nodes` nodes have trained in the current generation, which must be later
 /// than `after`. Returns that generation.
 #[track_caller]
 pub(super) fn wait_for_mesh(run: &mut Run, nodes: usize, after: u64) -> u64 {
-    run.wait(&format!("{nodes} nodes that train"), LIMIT, |run| {
+    wait(run, &format!("{nodes} nodes that train"), |run| {
         let history = run.history();
         let generation = history.generation();
         let planned = history.of("planned").last()?["mesh"].as_array()?.len();

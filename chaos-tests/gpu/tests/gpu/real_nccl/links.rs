@@ -6,7 +6,7 @@ use chaos_tests::harness::{Run, Setup};
 use gpu_tests::real_nccl::{Action, LAUNCH, Link, Nccl};
 use serde_json::Value;
 
-use super::job::{NVLINK, SOCKETS, assert_continued_from_memory, setup, wait_for_mesh};
+use super::job::{NVLINK, SOCKETS, assert_continued_from_memory, setup, wait, wait_for_mesh};
 use crate::support::LIMIT;
 
 /// A dead link shows as a hang, which takes a step timeout to detect.
@@ -28,7 +28,7 @@ fn survive(setup: Setup, inject: impl FnOnce()) -> (Run, u64) {
     let generation = wait_for_mesh(&mut run, nodes, 0);
     inject();
     // The node may soon be tried again, so this mesh need not be the current one.
-    let generation = run.wait("a step with one node less", LIMIT, |run| {
+    let generation = wait(&mut run, "a step with one node less", |run| {
         let history = run.history();
         let smaller =
             history.of("planned").filter(|of| of["mesh"].as_array().expect("a mesh").len() < nodes);
@@ -58,7 +58,7 @@ fn campaign_link_1_a_dead_pair_costs_one_node_which_returns_once_it_works() {
         survive(setup(&nccl, 4, NVLINK, IMPATIENT), || nccl.mute(Link::Pair(0, 2)));
     let evictions = |run: &Run| left_out(run).1.matches("links failed: n1 to n3 (").count();
     // The next attempt is stopped by a probe, and not by the 10 minutes of NCCL's start.
-    run.wait("a second attempt", LIMIT, |run| (evictions(run) > 1).then_some(()));
+    wait(&mut run, "a second attempt", |run| (evictions(run) > 1).then_some(()));
     nccl.heal();
     wait_for_mesh(&mut run, 4, generation);
     assert_eq!(left_out(&run).0, ["n3"]);
@@ -91,7 +91,7 @@ fn campaign_link_1_an_outage_of_all_links_costs_no_node_and_no_state() {
         let is_start = |plan: &&Value| plan["reason"].as_str().unwrap().contains("deadline");
         run.history().of("planned").filter(is_start).count()
     };
-    run.wait("three failed starts", 2 * LIMIT, |run| (failed_starts(run) >= 3).then_some(()));
+    wait(&mut run, "three failed starts", |run| (failed_starts(run) >= 3).then_some(()));
     assert_eq!(left_out(&run).0, [""; 0]);
     nccl.heal();
     wait_for_mesh(&mut run, 3, generation);
@@ -102,9 +102,9 @@ fn campaign_link_1_an_outage_of_all_links_costs_no_node_and_no_state() {
 #[ignore = "a long campaign: make test-all"]
 fn campaign_link_1_a_link_that_slows_down_is_named_and_stays_in_use() {
     let nccl = Nccl::default();
-    nccl.slow(Link::Pair(0, 2), 100_000_000);
+    nccl.slow(Link::Pair(0, 2), 20_000_000);
     let mut run = Run::start(setup(&nccl, 3, SOCKETS, IMPATIENT));
-    let probe = run.wait("a probe", LIMIT, |run| run.history().of("links_probed").next().cloned());
+    let probe = wait(&mut run, "a probe", |run| run.history().of("links_probed").next().cloned());
     let links = probe["links"].as_array().unwrap();
     assert_eq!((links.len(), &links[1]["slow"]), (3, &true.into()), "{probe}");
     assert_eq!(links[1]["nodes"], serde_json::json!(["n1", "n3"]));

@@ -51,5 +51,6 @@ fn no_vote_passes_over_a_failed_operation_of_a_tensor_parallel_pipeline() {
 #[test]
 #[ignore = "a long campaign: make test-all"]
 fn campaign_no_vote_passes_over_a_failed_operation_of_any_mesh() {
-    Mesh::KINDS.into_iter().for_each(check);
+    // HSDP has a test of its own.
+    Mesh::KINDS.into_iter().filter(|mesh| mesh.replicas == 0).for_each(check);
 }

@@ -18,6 +18,7 @@ fn a_step_uploads_tokens_and_downloads_scalars() {
     let mut base = config();
     (base.training.seq_len, base.model.hidden_dim) = (128, Some(512));
     for mesh in Mesh::KINDS {
+        base.training.global_batch_size = 2.max(mesh.data as usize);
         ranks.begin(&mesh.apply(&base), DEFAULTS, mesh.ranks());
         ranks.step();
         let step = ranks.count(|ranks| {
@@ -94,7 +95,8 @@ fn only_the_optimizer_waits_for_the_download_of_a_save() {
 fn a_joiner_receives_only_its_shard() {
     let mut ranks = Ranks::spawn(3);
     for sharding in [Sharding::Zero3, Sharding::Replicated] {
-        let config = Config { sharding, ..million() };
+        let mut config = Config { sharding, ..million() };
+        config.training.global_batch_size = 3;
         ranks.begin(&config, DEFAULTS, 2);
         ranks.step();
         let before = ranks.digests();
