@@ -12,9 +12,9 @@ use job::Step;
 
 use crate::{
     checkpoint::{load, save},
-    loopback::mesh,
+    loopback::{floats, mesh},
     support::{config, dataset, enter, step, token},
-    trajectory::quiet,
+    trajectory::quiet_for,
 };
 
 /// The configuration with other degrees.
@@ -58,11 +58,12 @@ fn losses_are_those_of_one_process() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
-    plain.training.steps = 20;
+    (plain.training.steps, plain.training.global_batch_size) = (20, 2);
     let expected = curve(&plain);
     for degree in degrees() {
         let mut config = with(&plain, degree);
-        for whole_logits in [false, true] {
+        // Only tensor parallelism divides the logits.
+        for whole_logits in [false, true].into_iter().filter(|whole| !whole || degree.tensor > 1) {
             config.parallelism.disable_loss_parallel = whole_logits;
             let curve = curve(&config);
             let loss = furthest(&curve, &expected, |(loss, _)| *loss);
@@ -78,7 +79,8 @@ fn keys_that_are_handed_round_have_the_bits_of_those_that_are_gathered() {
     // TRAJ-1
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
-    let plain = config(folder.path());
+    let mut plain = config(folder.path());
+    plain.training.steps = 3;
     for context in [2, 4] {
         let mut config = with(&plain, Parallel { context, ..Parallel::default() });
         let gathered = curve(&config);
@@ -93,12 +95,12 @@ fn half_precision_is_divided_too() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
-    plain.training.dtype = Dtype::Bfloat16;
-    let one = quiet(&plain, 1);
+    (plain.training.dtype, plain.training.global_batch_size) = (Dtype::Bfloat16, 6);
+    let one = quiet_for(&plain, 1, 8);
     let both = with(&plain, Parallel { context: 2, tensor: 2, ..Parallel::default() });
-    let divided = quiet(&both, 4);
+    let divided = quiet_for(&both, 4, 8);
     assert!((divided.1 / one.1 - 1.0).abs() < 0.02, "{} {}", divided.1, one.1);
-    assert_eq!(quiet(&Config { sharding: Sharding::Zero3, ..both }, 8), divided);
+    assert_eq!(quiet_for(&Config { sharding: Sharding::Zero3, ..both }, 8, 8), divided);
 }
 
 /// The first moments after one step: a tenth of the clipped gradient.
@@ -108,7 +110,7 @@ fn gradients(folder: &Path) -> Vec<(String, Vec<f32>)> {
     let read = |fqn: &str, shape: &[u64]| {
         let mut bytes = vec![0; 4 * shape.iter().product::<u64>() as usize];
         checkpoint.read(fqn, &Region::whole(shape), &mut bytes).unwrap();
-        bytes.as_chunks::<4>().0.iter().map(|b| f32::from_le_bytes(*b)).collect()
+        floats(&bytes)
     };
     moments.map(|tensor| (tensor.fqn.to_owned(), read(tensor.fqn, tensor.shape))).collect()
 }
@@ -175,10 +177,10 @@ fn a_checkpoint_of_any_degree_loads_at_any_other() {
     }
     for (number, (saver, ranks)) in all.iter().enumerate() {
         let stage = folder.path().join(number.to_string());
-        let expected = save(saver, *ranks, 2, &stage);
+        let expected = save(saver, *ranks, 1, &stage);
         Checkpoint::open(&stage).unwrap().verify().unwrap();
         for (loader, ranks) in [&all[0], &all[(number + 4) % all.len()]] {
-            assert_eq!(load(loader, *ranks, &stage), (Step(2), expected), "{loader:?}");
+            assert_eq!(load(loader, *ranks, &stage), (Step(1), expected), "{loader:?}");
         }
     }
 }

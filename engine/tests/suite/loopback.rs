@@ -1,6 +1,7 @@
 //! Ranks as threads of one process. Every operation is built from one
 //! primitive, "everybody's bytes to everybody", and sums by the sequential
-//! reference of the reduction tree: an oracle, not a transport.
+//! reference of the reduction tree: an oracle, not a transport. Tests are not
+//! optimized, so loops over elements are left to the libraries.
 
 use std::{
     collections::HashMap,
@@ -15,6 +16,7 @@ use std::{
 
 use engine::gradient;
 use job::{Token, shares::Shares};
+use tch::{Kind, Tensor};
 use transport::collective::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
 };
@@ -99,25 +101,27 @@ impl Loopback {
         }
     }
 
-    /// Everybody's bytes of a slice, reduced one element after the other.
+    /// Everybody's bytes of a slice, reduced in rank order.
     fn reduced(&self, how: Reduce, input: View, deadline: Instant) -> Result<Vec<u8>, Error> {
         let half = input.dtype() == Dtype::Bf16;
         assert!(half || input.dtype() == Dtype::F32, "the oracle reduces f32 and bf16 only");
         let all = self.meet(input.host()?.to_vec(), deadline)?;
-        let read = |bytes: &Vec<u8>| if half { halves(bytes) } else { floats(bytes) };
-        let all: Vec<Vec<f32>> = all.iter().map(read).collect();
-        let ranks = self.meeting.size as f32;
-        let reduce = |at: usize| {
-            let values = all.iter().map(|values| values[at]);
-            match how {
-                Reduce::Sum => values.reduce(|a, b| a + b),
-                Reduce::Mean => values.reduce(|a, b| a + b).map(|sum| sum / ranks),
-                Reduce::Max => values.reduce(f32::max),
-                Reduce::Min => values.reduce(f32::min),
-            }
+        let kind = if half { Kind::BFloat16 } else { Kind::Float };
+        let read = |bytes: &Vec<u8>| {
+            Tensor::from_data_size(bytes, &[input.len() as i64], kind).to_kind(Kind::Float)
         };
-        let values: Vec<f32> = (0..input.len()).filter_map(reduce).collect();
-        Ok(if half { values.iter().copied().flat_map(rounded).collect() } else { bytes(&values) })
+        let reduce = |a: Tensor, b: Tensor| match how {
+            Reduce::Sum | Reduce::Mean => a + b,
+            Reduce::Max => a.fmax(&b),
+            Reduce::Min => a.fmin(&b),
+        };
+        let mut values = all.iter().map(read).reduce(reduce).expect("at least one rank");
+        if matches!(how, Reduce::Mean) {
+            values /= all.len() as f64;
+        }
+        let mut bytes = vec![0; all[0].len()];
+        values.to_kind(kind).copy_data_u8(&mut bytes, input.len());
+        Ok(bytes)
     }
 
     fn meet(&self, bytes: Vec<u8>, deadline: Instant) -> Result<Arc<Vec<Vec<u8>>>, Error> {
@@ -356,23 +360,8 @@ impl Communicator for Loopback {
     }
 }
 
-fn bytes(values: &[f32]) -> Vec<u8> {
-    values.iter().flat_map(|value| value.to_le_bytes()).collect()
-}
-
-/// bf16 is the upper half of an f32.
-fn halves(bytes: &[u8]) -> Vec<f32> {
-    let value = |b: &[u8; 2]| f32::from_bits(u32::from(u16::from_le_bytes(*b)) << 16);
-    bytes.as_chunks::<2>().0.iter().map(value).collect()
-}
-
-/// To the nearest bf16, of two the even one.
-fn rounded(value: f32) -> [u8; 2] {
-    let bits = value.to_bits();
-    let up = 0x7fff + ((bits >> 16) & 1);
-    ((bits.wrapping_add(up) >> 16) as u16).to_le_bytes()
-}
-
-fn floats(bytes: &[u8]) -> Vec<f32> {
-    bytes.as_chunks::<4>().0.iter().map(|b| f32::from_le_bytes(*b)).collect()
+pub(crate) fn floats(bytes: &[u8]) -> Vec<f32> {
+    let mut values = vec![0.0_f32; bytes.len() / 4];
+    ViewMut::of(&mut values).host().expect("host memory").copy_from_slice(bytes);
+    values
 }

@@ -10,7 +10,7 @@ use crate::{
     checkpoint::{load, save},
     degrees::{curve, furthest, with},
     support::{config, dataset},
-    trajectory::quiet,
+    trajectory::quiet_for,
 };
 
 /// Small ones. The last keeps lines apart.
@@ -48,8 +48,8 @@ fn every_architecture_has_the_bits_of_one_process_on_every_mesh() {
         (Sharding::Zero1, two, 6),
     ];
     for (name, plain) in all(&config(folder.path())) {
-        let expected = quiet(&plain, 1);
-        let losses = &expected.2;
+        let expected = quiet_for(&plain, 1, 2);
+        let losses = quiet_for(&plain, 1, 8).2;
         assert!(losses[7] < losses[0] - 0.3, "{name} learns: {losses:?}");
         for (sharding, mesh, ranks) in meshes {
             let mut config = with(&plain, mesh);
@@ -61,7 +61,7 @@ fn every_architecture_has_the_bits_of_one_process_on_every_mesh() {
             if sharding == Sharding::Zero3 {
                 config.training.activation_checkpoint = Recompute::Cheap;
             }
-            assert_eq!(quiet(&config, ranks), expected, "{name}: {sharding:?} {mesh:?}");
+            assert_eq!(quiet_for(&config, ranks, 2), expected, "{name}: {sharding:?} {mesh:?}");
         }
     }
 }
@@ -72,7 +72,7 @@ fn campaign_every_architecture_is_divided_over_tensors_and_sequences() {
     let folder = tempfile::tempdir().unwrap();
     dataset(folder.path(), 20_000);
     let mut plain = config(folder.path());
-    plain.training.steps = 10;
+    (plain.training.steps, plain.training.global_batch_size) = (10, 4);
     for (name, plain) in all(&plain) {
         let expected = curve(&plain);
         for (context, tensor) in [(1, 2), (2, 1), (2, 2)] {

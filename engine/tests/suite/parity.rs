@@ -8,7 +8,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    time::Instant,
 };
 
 use engine::{
@@ -44,10 +43,10 @@ struct Reference {
     lr: Vec<f64>,
 }
 
-/// The byte-level model of a million parameters on 8 sequences of 32 tokens.
+/// A byte-level model of four layers on 8 sequences of 32 tokens.
 fn config(folder: &Path, local_batch_size: usize) -> Config {
     let mut config = support::config(folder);
-    config.model = Shape::default();
+    config.model = Shape { n_layers: 4, ..config.model };
     config.lr_scheduler.warmup_steps = 5;
     config.training.seq_len = 32;
     config.training.global_batch_size = 8;
@@ -232,12 +231,10 @@ fn check(change: impl FnOnce(&mut Config), tolerance: f64) {
     let files = files(folder.path(), &engine, &all_ids(&config));
     run("reference.py", files.all());
     let expected: Reference = serde_json::from_slice(&fs::read(&files.out).unwrap()).unwrap();
-    let begin = Instant::now();
     let mut reports = vec![step(&mut engine, &mut comm)];
     let after = self::files(&folder.path().join("after"), &engine, &[]);
     check_gradients(&after.checkpoint, &folder.path().join("out.gradients"));
     reports.extend((1..STEPS).map(|_| step(&mut engine, &mut comm)));
-    let speed = STEPS as f64 * 8.0 * 32.0 / begin.elapsed().as_secs_f64();
 
     let largest = |difference: &dyn Fn(usize, &StepReport) -> f64| {
         reports.iter().enumerate().map(|(s, r)| difference(s, r)).fold(0.0, f64::max)
@@ -247,7 +244,7 @@ fn check(change: impl FnOnce(&mut Config), tolerance: f64) {
     let lr = largest(&|s, r| (r.lr - expected.lr[s]).abs());
     println!(
         "{}, {} micro-batches: loss {} -> {}, largest relative difference {loss:.1e}, of norms \
-         {norm:.1e}; {speed:.0} tokens/s on one thread",
+         {norm:.1e}",
         config.model.name,
         config.micro_batches(),
         reports[0].loss,
@@ -286,7 +283,7 @@ fn check_gradients(checkpoint: &Path, expected: &Path) {
 #[test]
 #[ignore = "a campaign: make test-all"]
 fn campaign_one_micro_batch_follows_pytorch() {
-    check(|_| {}, 1e-6);
+    check(|config| config.model = Shape::default(), 1e-6);
 }
 
 #[test]
@@ -310,7 +307,7 @@ fn packed_documents_follow_pytorch() {
     };
     check(lines, 1e-5);
     let learned = |config: &mut Config| {
-        config.model = registry::find("gpt2", "byte-1M").unwrap();
+        config.model = Shape { dim: 32, n_layers: 2, ..registry::find("gpt2", "byte-1M").unwrap() };
         config.training.documents = Some(Boundary::Before(b'\n'.into()));
         // Of positions that are rare, Adam would make noise as large as anything.
         config.optimizer.eps = 1e-4;

@@ -30,18 +30,20 @@ pub(crate) fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(60)
 }
 
-/// Writes a dataset of `tokens` bytes of made-up words for training and a
-/// quarter of that for validation.
+/// Five batches of [`config`], which no usual number of ranks divides.
+const VALIDATION: usize = 350;
+
+/// Writes a dataset of made-up words, with `tokens` bytes for training.
 pub(crate) fn dataset(folder: &Path, tokens: usize) {
     let words = ["the ", "king ", "and ", "a ", "queen ", "said: ", "go, ", "my lord.\n", "night "];
     let mut state = 1u32;
     let mut text = Vec::new();
-    while text.len() < tokens + tokens / 4 {
+    while text.len() < tokens + VALIDATION {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         text.extend_from_slice(words[(state >> 16) as usize % words.len()].as_bytes());
     }
     for (name, bytes) in
-        [(TRAIN_FILE, &text[..tokens]), (VALIDATION_FILE, &text[tokens..tokens + tokens / 4])]
+        [(TRAIN_FILE, &text[..tokens]), (VALIDATION_FILE, &text[tokens..tokens + VALIDATION])]
     {
         let header = Header {
             width: Width::One,

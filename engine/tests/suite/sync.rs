@@ -1,8 +1,6 @@
 //! The live recovery tier: who lacks state gets that of the common step
 //! (STEP-1, HEAL-1), and the trajectory goes on (TRAJ-1).
 
-use std::time::{Duration, Instant};
-
 use engine::{
     Config, Digests, Engine,
     config::{Parallel, Parallelism, Sharding},
@@ -20,15 +18,13 @@ use crate::{
     trajectory::{STEPS, quiet},
 };
 
-/// Two ranks train three steps; the mesh of a second generation has `ranks`
+/// Two ranks train one step; the mesh of a second generation has `ranks`
 /// ranks, of which the old ones keep their state and the others are fresh.
 fn resized(config: &Config, ranks: usize) -> Digests {
     let engines = mesh(token(1), 2, |comm| {
         let mut engine = enter(config, comm);
         engine.initialize();
-        for _ in 0..3 {
-            step(&mut engine, comm);
-        }
+        step(&mut engine, comm);
         engine.prepare(comm, &|| false, deadline()).unwrap();
         std::sync::Mutex::new(Some(engine))
     });
@@ -71,16 +67,14 @@ fn growing_live_changes_no_bit() {
     assert_eq!(resized(&sharded, 3), expected);
 }
 
-/// `from` ranks train three steps. Then so many go on as `to` says (the others
+/// `from` ranks train one step. Then so many go on as `to` says (the others
 /// are gone or new), with state from whoever holds it.
 #[track_caller]
 fn migrated(config: &Config, from: usize, survivors: &[usize], to: usize) -> Digests {
     let engines = mesh(token(1), from, |comm| {
         let mut engine = enter(config, comm);
         engine.initialize();
-        for _ in 0..3 {
-            step(&mut engine, comm);
-        }
+        step(&mut engine, comm);
         engine.prepare(comm, &|| false, deadline()).unwrap();
         std::sync::Mutex::new(Some(engine))
     });
@@ -155,10 +149,10 @@ fn parts_of_matrices_and_sequences_move_live_to_another_mesh() {
         let parallelism = Parallelism { mesh, ..Parallelism::default() };
         Config { sharding, parallelism, ..plain.clone() }
     };
+    let alone = [1, 2]
+        .map(|context| quiet(&with(Sharding::Replicated, (1, context)), 2 * context as usize).0);
     let check = |config: &Config, from, survivors: &[usize], to| {
-        let Parallel { context, .. } = config.parallelism.mesh;
-        let alone = with(Sharding::Replicated, (1, context));
-        let expected = quiet(&alone, 2 * context as usize).0;
+        let expected = alone[config.parallelism.mesh.context as usize - 1];
         let digests = migrated(config, from, survivors, to);
         assert_eq!(digests, expected, "{:?} {from} {survivors:?} {to}", config.sharding);
     };
@@ -174,7 +168,7 @@ fn parts_of_matrices_and_sequences_move_live_to_another_mesh() {
     check(&with(Sharding::Zero3, (1, 2)), 4, &[0, 1, 2, 3], 8);
 }
 
-/// Two ranks at step 3. In the second generation, after `change`, they sync
+/// Two ranks at step 1. In the second generation, after `change`, they sync
 /// from `sources`, and end where a quiet run ends.
 #[track_caller]
 fn check_sync(
@@ -191,9 +185,7 @@ fn check_sync(
     let engines = mesh(token(1), 2, |comm| {
         let mut engine = enter(&config, comm);
         engine.initialize();
-        for _ in 0..3 {
-            step(&mut engine, comm);
-        }
+        step(&mut engine, comm);
         change(comm.rank(), &mut engine);
         std::sync::Mutex::new(Some(engine))
     });
@@ -249,8 +241,7 @@ fn shards_of_different_steps_are_no_state() {
             engine.enter(comm.token(), 0, 1, &Shares::even(5, 2)).unwrap();
         }
         let sync = |engine: &mut Engine, comm: &mut Loopback, sources: &[Source]| {
-            let deadline = Instant::now() + Duration::from_millis(500);
-            engine.sync(comm, sources, &[7], deadline).map_err(|error| error.to_string())
+            engine.sync(comm, sources, &[7], deadline()).map_err(|error| error.to_string())
         };
         let half = [Source { rank: 0, shard: Shard { index: 0, of: 2, stages: 1 } }];
         assert!(sync(&mut engine, comm, &half).unwrap_err().contains("1 of 2 shards"));

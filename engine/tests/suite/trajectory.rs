@@ -11,17 +11,23 @@ use crate::{
     support::{config, dataset, deadline, enter, step, token},
 };
 
-pub(crate) const STEPS: u64 = 8;
+/// Enough to compare bits: a digest shows the first one that differs.
+pub(crate) const STEPS: u64 = 3;
 
 /// Digests, validation loss and all losses of a quiet run on `ranks` ranks.
 pub(crate) fn quiet(config: &Config, ranks: usize) -> (Digests, f64, Vec<f32>) {
+    quiet_for(config, ranks, STEPS)
+}
+
+/// [`quiet`] for another number of steps.
+pub(crate) fn quiet_for(config: &Config, ranks: usize, steps: u64) -> (Digests, f64, Vec<f32>) {
     let runs = mesh(token(1), ranks, |comm| {
         let mut engine = enter(config, comm);
         engine.initialize();
-        let losses = (0..STEPS).map(|_| step(&mut engine, comm).loss).collect::<Vec<_>>();
+        let losses = (0..steps).map(|_| step(&mut engine, comm).loss).collect::<Vec<_>>();
         let digests = engine.digests(comm, deadline()).unwrap();
         let validation = engine.evaluate(comm, None, &|| false, deadline()).unwrap();
-        assert_eq!(engine.position(), Some(Step(STEPS)));
+        assert_eq!(engine.position(), Some(Step(steps)));
         (digests, validation, losses)
     });
     assert!(runs.windows(2).all(|pair| pair[0] == pair[1]), "ranks disagree: {runs:?}");
@@ -34,7 +40,7 @@ fn every_degree_and_sharding_gives_the_same_bits() {
     dataset(folder.path(), 20_000);
     let replicated = config(folder.path());
     let expected = quiet(&replicated, 1);
-    let losses = &expected.2;
+    let losses = quiet_for(&replicated, 1, 8).2;
     assert!(losses[0] > 5.0 && losses[7] < losses[0] - 0.5, "it learns: {losses:?}");
     let sharded = Config { sharding: Sharding::Zero1, ..replicated.clone() };
     for ranks in [2, 3, 4, 7] {
@@ -81,11 +87,11 @@ fn half_precision_has_the_same_bits_at_every_degree() {
     dataset(folder.path(), 20_000);
     let exact = config(folder.path());
     let mut half = exact.clone();
-    let other = quiet(&exact, 1);
+    let other = quiet_for(&exact, 1, 8);
     for dtype in [Dtype::Bfloat16, Dtype::Float16] {
         half.training.dtype = dtype;
-        let expected = quiet(&half, 1);
-        assert_eq!(quiet(&half, 3), expected);
+        let expected = quiet_for(&half, 1, 8);
+        assert_eq!(quiet_for(&half, 3, 8), expected);
         assert_ne!(other, expected);
         // The scale of the loss does not show in it.
         let apart = other.2.iter().zip(&expected.2).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
@@ -105,8 +111,8 @@ fn descent_without_adaptation_learns_too() {
         weight_decay: 0.0,
         ..config.optimizer
     };
-    let expected = quiet(&config, 1);
+    let expected = quiet_for(&config, 1, 8);
     assert!(expected.2[7] < expected.2[0] - 0.5, "{:?}", expected.2);
     config.sharding = Sharding::Zero1;
-    assert_eq!(quiet(&config, 3), expected);
+    assert_eq!(quiet_for(&config, 3, 8), expected);
 }

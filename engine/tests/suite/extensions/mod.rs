@@ -282,7 +282,9 @@ fn local_attention_is_the_same_under_context_parallelism() {
         let run = |context, rotates| {
             let mut config = configure(folder.path(), (Sharding::Zero3, [1, context, 1, 0], 0));
             (config.training.seq_len, config.training.documents) = (seq_len, documents);
-            (config.training.global_batch_size, config.model.n_kv_heads) = (2, 2);
+            let batch = if seq_len > 1000 { 1 } else { 2 };
+            (config.training.local_batch_size, config.training.global_batch_size) = (batch, batch);
+            config.model.n_kv_heads = 2;
             config.parallelism.rotates_context = rotates;
             first_steps_of(&config, &options(&extensions))
         };
