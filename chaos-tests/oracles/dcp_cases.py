@@ -125,4 +125,4 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
         for size in range(1, 5):
             store = f"file://{scratch}/store-{size}"
-            mp.spawn(work, args=(size, root, count, seed, store), nprocs=size)
+            mp.start_processes(work, (size, root, count, seed, store), size, start_method="fork")

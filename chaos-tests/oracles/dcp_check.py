@@ -157,7 +157,8 @@ def save_sharded(rank, mesh, directory, expected):
 def in_processes(work, directory, expected):
     with tempfile.TemporaryDirectory() as scratch:
         store = f"file://{scratch}/store"
-        mp.spawn(process, args=(work, store, directory, expected), nprocs=PROCESSES)
+        arguments = work, store, directory, expected
+        mp.start_processes(process, arguments, PROCESSES, start_method="fork")
 
 
 def process(rank, work, store, directory, expected):

@@ -83,7 +83,7 @@ def load(folder, processes):
     with tempfile.TemporaryDirectory() as scratch:
         path = os.path.join(scratch, "all.pt")
         if processes:
-            mp.spawn(read_cut, args=(processes, folder, scratch), nprocs=processes)
+            mp.start_processes(read_cut, (processes, folder, scratch), processes, start_method="fork")
         else:
             dcp_to_torch_save(folder, path)
         return flatten(torch.load(path, map_location="cpu", weights_only=False))

@@ -110,7 +110,7 @@ fn ckpt_2_pytorch_loads_random_checkpoints_in_two_processes() {
 }
 
 #[test]
-#[ignore = "starts PyTorch ten times"]
+#[ignore = "loads 240 checkpoints in each of four worlds"]
 fn campaign_pytorch_loads_random_checkpoints_in_one_to_four_processes() {
     load_random_checkpoints(240, &["1", "2", "3", "4"]);
 }

@@ -118,7 +118,7 @@ def main(command, *arguments):
         root, world = arguments[0], int(arguments[1])
         with tempfile.TemporaryDirectory() as folder:
             store = os.path.join(folder, "store")
-            mp.spawn(cases, (world, root, store), nprocs=world)
+            mp.start_processes(cases, (world, root, store), world, start_method="fork")
     elif command == "torch":
         state = torch.load(arguments[0], weights_only=True)
         found = dict(flat(state))

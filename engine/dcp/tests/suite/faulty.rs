@@ -88,6 +88,24 @@ impl Faulty {
         new
     }
 
+    /// Every key, with the bytes of a file or `None` for a folder.
+    pub(crate) fn contents(&self) -> Vec<(String, Option<Vec<u8>>)> {
+        let (mut all, mut folders) = (Vec::new(), vec![(String::new(), self.state().root.clone())]);
+        while let Some((above, folder)) = folders.pop() {
+            for (name, node) in folder.seen {
+                let key = format!("{above}/{name}");
+                match node {
+                    Node::File(file) => all.push((key, Some(file.lock().unwrap().bytes.clone()))),
+                    Node::Folder(folder) => {
+                        all.push((key.clone(), None));
+                        folders.push((key, folder.lock().unwrap().clone()));
+                    }
+                }
+            }
+        }
+        all
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap()
     }

@@ -3,6 +3,7 @@
 //! takes what was not synced, leave the previous checkpoint or the new one,
 //! whole.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
@@ -158,7 +159,7 @@ fn check(storage: &Faulty, promised: u64, story: &str) {
 /// to day: how many there are is not asked first.
 #[track_caller]
 fn check_all(renames: bool, way: Way) {
-    let mut runs = 0;
+    let (mut runs, mut checked) = (0, BTreeSet::new());
     for at in 1.. {
         for lands in [false, true] {
             let storage = prepared(renames);
@@ -176,7 +177,11 @@ fn check_all(renames: bool, way: Way) {
             for unsynced in [Unsynced::Lost, Unsynced::Kept].into_iter().chain(chances) {
                 let story =
                     format!("{way:?} ended at operation {at}, effect {lands}, {unsynced:?}");
-                check(&storage.after_power_loss(unsynced), promised, &story);
+                let left = storage.after_power_loss(unsynced);
+                // Many ends leave the same files.
+                if checked.insert((promised, left.contents())) {
+                    check(&left, promised, &story);
+                }
                 runs += 1;
             }
         }
