@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import torch
 import transformers
 from finetune import chat, load, write_model
 
@@ -34,6 +35,7 @@ def tune(folder: str, end: str) -> None:
     assert text == " sum\n", text
 
 
+torch.set_num_threads(1)
 write_model()
 tokenizer: Any = transformers.AutoTokenizer.from_pretrained("model")
 tokenizer.add_special_tokens({"additional_special_tokens": ["<end>"]})

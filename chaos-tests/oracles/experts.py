@@ -210,7 +210,8 @@ def logit_error(folder: Path, step: int, model: Any) -> float:
     flags = f"--tokens=0 --logits=logits --prompt={TEXT[:length]}"
     elastic(folder, f"generate --ckpt=outputs/checkpoint/step-{step} {flags}")
     ours = torch.frombuffer(bytearray((folder / "logits").read_bytes()), dtype=torch.float32)
-    theirs = model(IDS[:1, :length], use_cache=False).logits.detach().flatten()
+    with torch.no_grad():
+        theirs = model(IDS[:1, :length], use_cache=False).logits.flatten()
     return float((ours - theirs).abs().max())
 
 
@@ -234,7 +235,8 @@ def compare(folder: Path, config: Config, publisher: Publisher, parallelism: str
 def compare_flavor(folder: Path, family: str) -> str:
     """A model without a source gets a config.json that means the same."""
     balance = 0.1 if family == "deepseek_v3" else 0
-    model = train(folder, f"--model.name={family} --model.load_balance_coeff={balance}", None)
+    flags = f"--model.name={family} --model.dim=32 --model.load_balance_coeff={balance}"
+    model = train(folder, flags, None)
     logits = logit_error(folder, 1, model)
     assert logits < TOLERANCE, logits
     return f"logits {logits:.1e}"

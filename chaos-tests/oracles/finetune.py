@@ -157,8 +157,8 @@ def check_templates(elastic: str) -> None:
         shutil.rmtree("cache", ignore_errors=True)
         Path("data.jsonl").write_text(json.dumps(record))
         line = (
-            "finetune model --data data.jsonl --data.val_split_fraction 0 --fresh "
-            f"--training.dataset_cache_folder cache --checkpoint.create_seed_checkpoint {flags}"
+            "finetune model --data data.jsonl --data.val_split_fraction 0 "
+            f"--training.dataset_cache_folder cache --print-examples 1 {flags}"
         )
         subprocess.run([elastic, *line.split()], check=True)
         return sorted(stored("train"))

@@ -113,6 +113,7 @@ def check_weights(name: str, data: str) -> None:
 
 def main() -> None:
     torch.manual_seed(0)
+    torch.set_num_threads(1)
     torch.set_grad_enabled(False)
     check_names()
     for name in VARIANTS:

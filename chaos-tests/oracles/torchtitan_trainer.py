@@ -168,7 +168,7 @@ def check(name: str) -> None:
         Path(f"{name}.toml").write_text(elastic(f"config import {__file__}:{name}"))
         elastic(
             f"run --standalone 1 {name}.toml --dump-folder {name}/ours --training.steps 3 "
-            "--training.dataset_path tests/assets/c4_test --elastic.failure_budget_ms 6000 "
+            "--training.dataset_path tests/assets/c4_test "
             f"--checkpoint.initial_load_path {name}/alone/checkpoint/step-2 "
             "--checkpoint.initial_load_model_only=false"
         )

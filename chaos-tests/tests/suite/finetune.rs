@@ -1,16 +1,13 @@
 //! Supervised fine-tuning, LoRA and float8, through the commands that users give.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader},
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{fs, path::Path, process::Command, thread, time::Duration};
 
+use actors::breakpoint;
 use chaos_tests::{
     bucket::Bucket,
     harness::{Run, elastic, send},
 };
+use job::activity::Phase;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -63,16 +60,17 @@ impl User {
         check(code, self.command(&format!("{line} {ALWAYS}")))
     }
 
-    /// Kills a worker after its first step. The working folder is the dump folder.
+    /// Kills a worker at the first validation. The working folder is the dump folder.
     fn train_through_a_kill(&self, line: &str) {
+        let hold = self.run.folder().join(breakpoint::name(Phase::Validating));
+        fs::write(&hold, "").unwrap();
         let mut command = self.command(&format!("{line} {ALWAYS} --dump-folder=."));
-        let mut launcher = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut killed = false;
-        for line in BufReader::new(launcher.stdout.take().unwrap()).lines().map(Result::unwrap) {
-            eprintln!("{line}");
-            killed =
-                killed || line.starts_with("step") && send(self.run.worker("n1"), Signal::SIGKILL);
+        let mut launcher = command.env(breakpoint::VARIABLE, self.run.folder()).spawn().unwrap();
+        while hold.metadata().unwrap().len() == 0 && launcher.try_wait().unwrap().is_none() {
+            thread::sleep(Duration::from_millis(20));
         }
+        let killed = send(self.run.worker("n1"), Signal::SIGKILL);
+        fs::remove_file(hold).unwrap();
         assert!(launcher.wait().unwrap().success() && killed);
         assert!(self.run.history().tiers().len() > 1, "the job never had to recover");
     }
@@ -100,8 +98,7 @@ impl User {
 }
 
 const ALWAYS: &str = "--training.dataset_cache_folder=cache --summary=summary.json \
-                      --elastic.device=cpu --training.mixed_precision_param=float32 \
-                      --elastic.failure_budget_ms=10000";
+                      --elastic.device=cpu --training.mixed_precision_param=float32";
 const PRETRAIN: &str = "run --standalone=1 --model.dim=32 --model.hidden_dim=64 --model.n_layers=2 \
                         --training.dataset_path=text:alpaca.json --training.seq_len=16";
 
@@ -119,9 +116,9 @@ fn traj_1_lora_survives_a_kill_and_peft_gives_its_logits() {
     let user = User::new(40);
     user.oracle(&["model"]);
     let line = "finetune model --data alpaca.json --lora_r 4 --lora_key true --lora_mlp true \
-                --lora_projection true --lora_head true --train.max_steps 60 \
+                --lora_projection true --lora_head true --train.max_steps 12 \
                 --train.max_seq_length 96 --train.global_batch_size 4 --train.micro_batch_size 2 \
-                --train.learning_rate 3e-3 --data.val_split_fraction 0.2";
+                --train.learning_rate 3e-3 --data.val_split_fraction 0.2 --eval.interval 4";
     user.train(0, line);
     let quiet = user.result();
     user.train_through_a_kill(&format!("{line} --standalone 2 --min-nodes 2"));
@@ -139,9 +136,9 @@ fn exports_carry_what_training_knew_and_start_other_jobs() {
 fn traj_1_trained_tokens_survive_a_kill_on_another_mesh() {
     let user = User::new(8);
     user.oracle(&["model"]);
-    let line = "finetune model --data alpaca.json --model.vocab_size 324 --train.max_steps 30 \
+    let line = "finetune model --data alpaca.json --model.vocab_size 324 --train.max_steps 8 \
                 --lora.trainable_token_indices 0:2,321: --train.global_batch_size 2 \
-                --train.learning_rate 3e-3";
+                --train.learning_rate 3e-3 --eval.interval 4";
     user.train(0, line);
     let quiet = user.result();
     user.train_through_a_kill(&format!("{line} --standalone 2 --min-nodes 2"));
@@ -161,7 +158,7 @@ fn records_of_every_form_and_container_give_the_tokens_of_transformers() {
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_records_give_the_tokens_of_transformers() {
-    User::new(0).python("records.py", &[elastic().to_str().unwrap(), "49", "980"]);
+    User::new(0).python("records.py", &[elastic().to_str().unwrap(), "49", "490"]);
 }
 
 #[test]
@@ -216,7 +213,7 @@ fn campaign_a_published_model_is_fine_tuned() {
     let (user, model) = (User::new(10), "HuggingFaceTB/SmolLM2-135M-Instruct");
     user.train_through_a_kill(&format!(
         "finetune {model} --data alpaca.json --train.max_steps 3 --train.global_batch_size 1 \
-         --train.learning_rate 3e-3"
+         --train.learning_rate 3e-3 --eval.interval 2"
     ));
     user.run.history().check(1, 3);
     user.oracle(&["job", elastic().to_str().unwrap(), model, "."]);

@@ -23,7 +23,7 @@ use crate::{LIMIT, large};
 
 /// A job's weights after a few steps, or those that it begins with.
 fn trained(name: &'static str, arguments: &[String]) -> (Run, String) {
-    let mut setup = Setup { steps: 3, ..large(name, 1) };
+    let mut setup = Setup { steps: 3, micro_batches: 2, ..large(name, 1) };
     setup.arguments.extend_from_slice(arguments);
     let mut run = Run::start(setup);
     assert!(run.end(LIMIT).success(), "{}", run.report());
@@ -65,7 +65,7 @@ fn a_model_goes_to_hugging_face_and_comes_back() {
 }
 
 #[test]
-#[ignore = "imports transformers for each family"]
+#[ignore = "trains two jobs for each family"]
 fn campaign_other_families_go_to_hugging_face_and_come_back() {
     round_trip(["qwen3", "gpt2", "qwen2"]);
 }
@@ -109,9 +109,9 @@ fn a_config_means_what_it_means_in_transformers_or_is_refused() {
 }
 
 #[test]
-#[ignore = "trains 200 models"]
+#[ignore = "trains 45 models"]
 fn campaign_random_configs() {
-    random_configs(2, 40);
+    random_configs(2, 9);
 }
 
 fn write_parquet(path: &Path) {

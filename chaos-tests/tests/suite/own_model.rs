@@ -12,16 +12,17 @@ fn own(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup {
         format!("--elastic.worker_bin={}", program.display()),
         "--model.name=parallel".to_owned(),
         "--model.dim=48".to_owned(),
+        "--model.n_layers=2".to_owned(),
     ];
     all.extend(arguments.iter().map(ToString::to_string));
-    Setup { arguments: all, steps: 30, ..real(name, nodes) }
+    Setup { arguments: all, steps: 30, min_nodes: nodes, micro_batches: 4, ..real(name, nodes) }
 }
 
 #[test]
 fn traj_1_a_users_own_model_ends_with_the_bits_of_a_quiet_run() {
-    let expected = quietly(own("own-quiet", 2, &[]));
-    let mut run = Run::start(own("own-kill", 2, &[]));
-    run.wait_step(5, LIMIT);
+    let expected = quietly(own("own-quiet", 1, &[]));
+    let mut run = Run::start_paced(own("own-kill", 2, &[]));
+    run.wait("step 2", LIMIT, |run| (run.step() >= 2).then_some(()));
     let before = run.history().generation();
     run.inject(Fault::Worker, &mut Random::seeded());
     assert_eq!(run.finish(LIMIT), expected);

@@ -1,8 +1,10 @@
 //! Muon, parameter groups, z-losses, the spike filter and schedules, in whole jobs.
 
-use std::{path::Path, process::Command};
+use std::{path::Path, process::Command, time::Duration};
 
-use chaos_tests::harness::elastic;
+use actors::breakpoint;
+use chaos_tests::harness::{Pacer, elastic};
+use job::activity::Phase;
 
 use crate::{
     commands::{Job, assert_says},
@@ -21,14 +23,14 @@ fn a_recipe_follows_a_plain_pytorch_loop() {
 fn traj_1_a_whole_recipe_survives_kills_under_full_shard() {
     // The schedules keep changing, whenever the kills come.
     let stages = |value: fn(u64) -> String| {
-        Vec::from_iter((0..300).map(|at| format!("{}:{}", 7 * at, value(at)))).join(",")
+        Vec::from_iter((0..300).map(|at| format!("{}:{}", 3 * at, value(at)))).join(",")
     };
     let mut job = Job::new(&format!(
         "model = {{ name = 'qwen3_moe', dim = 32, n_layers = 1, moe_inter_dim = 16 }}
          optimizer = {{ name = 'Muon', param_groups = ['tok_* weight_decay=0 lr_scale=2'] }}
          lr_scheduler.total_steps = 1000000
          parallelism.sharding = 'FULL_SHARD'
-         elastic = {{ peer_copies = 'on', failure_budget_ms = 10000 }}
+         elastic.peer_copies = 'on'
          training.global_batch_size = 3
          training.z_loss_coeff = 1e-3
          training.router_z_loss_coeff = 1e-2
@@ -45,15 +47,22 @@ fn traj_1_a_whole_recipe_survives_kills_under_full_shard() {
     let flags =
         |steps: u64| format!("--training.dataset_path 1:words,1:numbers --training.steps {steps}");
     let all = ["a", "b", "c"];
-    job.start(&all, "a", &flags(1_000_000));
+    let _pacer =
+        Pacer::start(job.path(&breakpoint::name(Phase::Computing)), Duration::from_millis(200));
+    let start = |job: &mut Job, node| {
+        let mut command = job.command(node, "a", &flags(1_000_000));
+        job.spawn(node, command.env(breakpoint::VARIABLE, job.path("")));
+    };
+    all.into_iter().for_each(|node| start(&mut job, node));
     job.trains(&all);
     for node in ["c", "b"] {
         job.kill(node);
         job.trains(&["a"]);
-        job.start(&[node], "a", &flags(1_000_000));
+        start(&mut job, node);
         job.trains(&all);
     }
-    let steps = job.stop(&all) + 5;
+    // Enough for a spike, however early the job stops.
+    let steps = job.stop(&all).max(35) + 5;
     job.run(&["a"], &flags(steps), 0);
     let quiet = format!("{} --dump-folder quiet", flags(steps));
     assert_says(&job.run(&["quiet"], &quiet, 0), "skipped as a spike");

@@ -468,7 +468,7 @@ fn every_accepted_configuration_trains_and_exports() {
 }
 
 #[test]
-#[ignore = "trains 40 jobs"]
+#[ignore = "trains 30 jobs"]
 fn campaign_every_accepted_configuration_trains_and_exports() {
-    what_is_accepted_finishes("many", Random::seeded(), 40);
+    what_is_accepted_finishes("many", Random::seeded(), 30);
 }

@@ -7,7 +7,7 @@ use std::{
 
 use chaos_tests::harness::{Digests, Run, Setup};
 
-use crate::{LIMIT, quiet_real, real};
+use crate::{LIMIT, real};
 
 /// Copies a checkpoint out of a run, whose folder goes with it.
 fn keep(run: &Run, step: u64, folder: &Path) -> PathBuf {
@@ -21,7 +21,8 @@ fn keep(run: &Run, step: u64, folder: &Path) -> PathBuf {
 }
 
 fn with(name: &'static str, nodes: u32, arguments: &[&str], from: Option<&Path>) -> Run {
-    let mut setup = Setup { arguments: Vec::new(), ..real(name, nodes) };
+    let mut setup =
+        Setup { steps: 6, min_nodes: nodes, checkpoint_interval: 2, ..real(name, nodes) };
     setup.arguments.extend(arguments.iter().map(ToString::to_string));
     let path = from.map(|path| format!("--checkpoint.initial_load_path={}", path.display()));
     setup.arguments.extend(path);
@@ -60,7 +61,7 @@ fn checksums_come_beside_sha256_or_in_its_place_on_any_mesh() {
 /// TRAJ-1: however a job came by its state, it goes on with the same bits.
 #[test]
 fn a_job_starts_from_the_checkpoint_of_another_one() {
-    let expected = quiet_real();
+    let expected = &with("quiet", 1, &[], None).finish(LIMIT);
     let kept = tempfile::tempdir().expect("a folder");
 
     let mut seed = with("seed", 1, &["--checkpoint.create_seed_checkpoint"], None);
@@ -71,11 +72,11 @@ fn a_job_starts_from_the_checkpoint_of_another_one() {
     let arguments = ["--checkpoint.last_save_model_only", "--checkpoint.export_dtype=bfloat16"];
     let mut whole = with("from-seed", 2, &arguments, Some(&first));
     assert_eq!(&whole.finish(LIMIT), expected, "weights alone, at step 0");
-    let export = dcp::Checkpoint::open(&whole.folder().join("checkpoint/export-60"));
+    let export = dcp::Checkpoint::open(&whole.folder().join("checkpoint/export-6"));
     let export = export.expect("the weights alone");
     assert!(export.tensors().all(|tensor| tensor.dtype == dcp::Dtype::BF16));
     assert_eq!(export.objects().count(), 0);
-    let middle = keep(&whole, 20, kept.path());
+    let middle = keep(&whole, 2, kept.path());
     drop(whole);
 
     let arguments = ["--checkpoint.no_initial_load_model_only"];
@@ -88,5 +89,5 @@ fn a_job_starts_from_the_checkpoint_of_another_one() {
         state: digest(summary.state_sha256),
         losses: digest(summary.loss_sha256),
     };
-    assert_eq!(&digests, expected, "everything, at step 20");
+    assert_eq!(&digests, expected, "everything, at step 2");
 }

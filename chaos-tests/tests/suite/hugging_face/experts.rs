@@ -33,7 +33,7 @@ fn traj_1_experts_are_resharded_after_a_kill_in_the_engine() {
     let flags = "--model.name=deepseek_v3 --model.dim=32 --model.n_layers=2 \
                  --model.aux_loss_coeff=0.01 --parallelism.expert_parallel_degree=2 \
                  --parallelism.sharding=FULL_SHARD";
-    let mut run = Run::start(setup("experts", 4, &Vec::from_iter(flags.split_whitespace())));
+    let mut run = Run::start_paced(setup("experts", 4, &Vec::from_iter(flags.split_whitespace())));
     let (generation, mesh) = trains(&mut run, 0, 4);
     run.settle_voters();
     assert!(send(run.agent(&mesh[1]), SIGKILL));
@@ -64,12 +64,17 @@ fn campaign_the_debug_flavors_learn() {
     for (name, flavor) in FAMILIES {
         let flags = format!(
             "--model.name={name} --model.flavor={flavor} --checkpoint.enable=false \
-             --lr_scheduler.warmup_steps=1 --optimizer.lr=3e-3 --elastic.failure_budget_ms=10000"
+             --lr_scheduler.warmup_steps=1 --optimizer.lr=3e-3 --elastic.final_digest=checksum"
         );
         let arguments = flags.split_whitespace().map(String::from).collect();
-        let mut run =
-            Run::start(Setup { steps: 6, micro_batches: 1, arguments, ..real("moe-debug", 1) });
-        assert!(run.end(5 * LIMIT).success(), "{}", run.report());
+        let mut run = Run::start(Setup {
+            steps: 6,
+            micro_batches: 1,
+            seq_len: 64,
+            arguments,
+            ..real("moe-debug", 1)
+        });
+        assert!(run.end(LIMIT).success(), "{}", run.report());
         let losses: Vec<_> = run.history().steps.iter().map(|line| line.loss).collect();
         assert!(losses[5] < losses[0] - 1.0, "{name}: {losses:?}");
     }
