@@ -25,11 +25,17 @@ pub(super) struct Job {
 impl Job {
     /// Two steps on one GPU of each node, with these `key=value` words.
     pub(super) fn new(nodes: u32, keys: &str) -> Self {
+        let data = documents();
+        // A job ends by sampling text, which takes longer than its steps. With few words, it soon
+        // draws the end of a document.
+        let words = if keys.contains("vocab_size") { "" } else { "model.vocab_size=32" };
+        let keys = format!("{keys} {words} training.dataset_path={}/data", data.path().display());
+        Self { _data: Some(data), ..Self::on_bytes(nodes, &keys) }
+    }
+
+    /// The same on the harness's dataset, which has enough tokens for long sequences.
+    pub(super) fn on_bytes(nodes: u32, keys: &str) -> Self {
         let logs = TempDir::new().expect("a folder");
-        let data = keys.contains("block_causal").then(documents);
-        let path =
-            data.iter().map(|data| format!("training.dataset_path={}/data", data.path().display()));
-        let keys = path.fold(keys.to_owned(), |keys, path| format!("{keys} {path}"));
         let is_unset =
             |default: &&str| !keys.contains(default.split_inclusive('=').next().expect("a key"));
         let keys = DEFAULTS.into_iter().filter(is_unset).chain(keys.split_whitespace());
@@ -46,7 +52,7 @@ impl Job {
             arguments: keys.map(|key| format!("--{key}")).collect(),
             environment: null::environment(logs.path()),
         };
-        Self { setup, logs, _data: data }
+        Self { setup, logs, _data: None }
     }
 
     /// Sets a variable of the runtime.

@@ -49,8 +49,8 @@ fn campaign_a_job_that_fits_only_without_nccl_is_refused() {
     for (mebibytes, expected) in
         [(1450, "NCCL's buffers and other processes leave"), (800, "out of GPU memory: ")]
     {
-        let job =
-            Job::new(2, "model.dim=1024 model.n_layers=4").with("ELASTIC_FAULT_ZERO_WEIGHTS", 1);
+        let job = Job::on_bytes(2, "model.dim=1024 model.n_layers=4")
+            .with("ELASTIC_FAULT_ZERO_WEIGHTS", 1);
         let output = job.with("NULL_CUDA_MEMORY", mebibytes << 20).run().unwrap_err();
         assert!(output.contains(expected), "{output}");
     }
@@ -63,7 +63,7 @@ fn long_job(nodes: u32, seq_len: u32, keys: &str) -> Job {
                     checkpoint.enable=false";
     let is_unset = |default: &&str| !keys.contains(default.split('=').next().expect("a key"));
     let keys = Vec::from_iter(defaults.split(' ').filter(is_unset).chain([keys]));
-    let mut job = Job::new(nodes, &keys.join(" "));
+    let mut job = Job::on_bytes(nodes, &keys.join(" "));
     (job.setup.seq_len, job.setup.micro_batches) = (seq_len as _, nodes as _);
     job.with("ELASTIC_FAULT_ZERO_WEIGHTS", 1)
 }
