@@ -3,12 +3,15 @@
 use std::{
     fs,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
+use actors::breakpoint;
 use chaos_tests::{
-    harness::elastic,
+    harness::{Pacer, elastic},
     proxy::{Condition, Network, Plane},
 };
+use job::activity::Phase;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -45,6 +48,7 @@ impl Cluster {
             .arg(format!("--tensor-port={}", places[node - 1].tensor_port))
             .args(arguments)
             .current_dir(&self.folder)
+            .env(breakpoint::VARIABLE, self.folder.path())
             // By this the proxy knows the nodes' processes.
             .env("ELASTIC_CHAOS_RUN", self.folder.path())
             .envs([("NCCL_DEBUG", "WARN"), ("NCCL_PLUGIN_SECRET", "hunter2"), ("NCCL_X", TOKEN)])
@@ -71,6 +75,11 @@ impl Cluster {
     }
 }
 
+/// Keeps a short job from ending before doctor has killed a worker.
+fn pace(folder: &TempDir) -> Pacer {
+    Pacer::start(folder.path().join(breakpoint::name(Phase::Computing)), Duration::from_millis(100))
+}
+
 /// The texts of the lines with this mark and check.
 fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
     let start = format!("{mark:<5}{check:<12}");
@@ -80,7 +89,8 @@ fn lines<'a>(output: &'a str, mark: &str, check: &str) -> Vec<&'a str> {
 #[test]
 fn three_nodes_pass_and_write_one_report() {
     let cluster = Cluster::new();
-    for output in cluster.run(&["--training.steps=20"], 0) {
+    let _pacer = pace(&cluster.folder);
+    for output in cluster.run(&["--training.steps=20", "--model.n_layers=1"], 0) {
         // A busy machine may make a link look slow.
         let links = [lines(&output, "ok", "links"), lines(&output, "note", "links")].concat();
         assert!(links[0].starts_with("3 links, from"));
@@ -119,7 +129,7 @@ fn campaign_a_missing_node_or_a_failed_check_fails_all_nodes() {
     let mut killed = cluster.start(3, &[]);
     while !cluster.folder.path().join("shared/doctor/n3.json").exists() {
         assert!(killed.try_wait().expect("a child").is_none());
-        std::thread::sleep(std::time::Duration::from_millis(20));
+        std::thread::sleep(Duration::from_millis(20));
     }
     killed.kill().and_then(|()| killed.wait()).expect("it ends");
     for output in Cluster::finish([1, 2].map(|node| cluster.start(node, &["--timeout=1"])), 1) {
@@ -136,7 +146,7 @@ fn campaign_a_missing_node_or_a_failed_check_fails_all_nodes() {
 fn campaign_a_node_that_cannot_join_is_named() {
     let cluster = Cluster::new();
     cluster.cut(Plane::Control, 1, 3);
-    for output in cluster.run(&["--timeout=30"], 1) {
+    for output in cluster.run(&["--timeout=15"], 1) {
         assert!(lines(&output, "FAIL", "links")[0].starts_with("n3 did not reach n1"));
     }
 }
@@ -145,8 +155,10 @@ fn campaign_a_node_that_cannot_join_is_named() {
 #[ignore = "campaign: two more jobs"]
 fn campaign_one_node_reports_that_the_kill_lost_its_state() {
     let folder = TempDir::new().expect("a folder");
+    let _pacer = pace(&folder);
     let doctor = Command::new(elastic())
         .args(["doctor", "--cluster", "--standalone=1", "--training.steps=20"])
+        .env(breakpoint::VARIABLE, folder.path())
         .current_dir(&folder)
         .stdout(Stdio::piped())
         .spawn();
@@ -160,16 +172,19 @@ fn on_null_gpus(gpus: &str, nodes: u32, fault: Option<&str>) -> String {
     for name in fault.into_iter().chain(["log"]) {
         fs::write(folder.path().join(name), "").expect("a file");
     }
+    let _pacer = pace(&folder);
     let doctor = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/gpu/null/run.sh"))
         .arg("--real-nccl")
         .arg(elastic())
         .args(["doctor", "--cluster", &format!("--standalone={nodes}"), "--training.steps=12"])
-        .args(["--elastic.failure_budget_ms=20000", "--comm.init_timeout_seconds=60"])
+        // A probe waits a sixth of this for a dead link.
+        .arg("--elastic.step_timeout_s=30")
         // Weights are drawn and hashed on the host, which here has to serve all ranks.
         .args(["--model.dim=256", "--model.n_heads=2", "--model.n_kv_heads=2"])
-        .args(["--model.hidden_dim=256", "--model.n_layers=2"])
+        .args(["--model.hidden_dim=256", "--model.n_layers=1"])
         .env("CUDA_VISIBLE_DEVICES", gpus)
         .env("REAL_NCCL_DIR", folder.path())
+        .env(breakpoint::VARIABLE, folder.path())
         .current_dir(&folder)
         .stdout(Stdio::piped())
         .spawn();
