@@ -286,8 +286,8 @@ def adopt_process(request: Request) -> None:
     moved = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(numbers) + 1) for fd in received]
     for fd in received:
         os.close(fd)
-    for fd, number in zip(moved, numbers, strict=True):
-        os.dup2(fd, number)
+    for fd, target in zip(moved, numbers, strict=True):
+        os.dup2(fd, target)
         os.close(fd)
     for limit in range(resource.RLIMIT_RTTIME + 1):
         resource.setrlimit(limit, resource.prlimit(request.pid, limit))

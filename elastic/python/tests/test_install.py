@@ -230,7 +230,8 @@ def test_campaign_an_installation_from_git_trains_without_the_checkout(
     for name in ("PYTHONPATH", "ELASTIC_PYTHON", "LD_LIBRARY_PATH"):
         monkeypatch.delenv(name, raising=False)
     programs, clone = new_environment(), tmp_path / "clone"
-    subprocess.run(["git", "clone", "--bare", "--depth=1", f"file://{ROOT}", clone], check=True)
+    # From a shallow repository, pip's partial clone starts nested fetches without end.
+    subprocess.run(["git", "clone", "--bare", "--reject-shallow", ROOT, clone], check=True)
     pip = [programs / "python", "-m", "pip"]
     Process(*pip, "install", f"git+file://{clone}", ELASTIC_PREBUILT=str(PROGRAMS)).finish()
     shutil.rmtree(clone)

@@ -1,7 +1,8 @@
 """fine_tune.py MODEL stock|elastic FOLDER: leaves the losses and the trained model in FOLDER.
 
-MODEL is a name on the Hub, or a family of which a tiny model is made. If FOLDER/hold exists, rank 0
-announces steps 1, 3 and 4 by a file with its agent's id, and waits until the test removes that.
+MODEL is a name on the Hub, of which two layers are kept, or a family of which a tiny model is made.
+If FOLDER/hold exists, rank 0 announces steps 1, 3 and 4 by a file with its agent's id, and waits
+until the test removes that.
 """
 
 import json
@@ -59,6 +60,7 @@ class Record(transformers.TrainerCallback):
 
 args = SFTConfig(
     output_dir=str(folder / "model"),
+    model_init_kwargs={"num_hidden_layers": 2} if "/" in name else None,
     max_steps=6,
     per_device_train_batch_size=1,
     gradient_accumulation_steps=4 if way == "stock" else 1,
