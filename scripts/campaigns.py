@@ -20,6 +20,8 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+import costs
+
 ROOT = Path(__file__).resolve().parents[1]
 TABLE = ROOT / "chaos-tests/campaigns.tsv"
 HEADER = "campaign\tlast pass (UTC)\tseconds"
@@ -135,8 +137,9 @@ class Attempt:
 
     def conclude(self) -> str:
         """Prints and returns the result, and updates the campaign's last pass."""
-        campaign, seconds = self.campaign, math.ceil(time.monotonic() - self.began)
-        code, output = self.process.poll(), self.stop()
+        campaign, code, output = self.campaign, self.process.poll(), self.stop()
+        # It may have ended long ago, during a download for another one.
+        seconds = int(costs.read(Path(os.environ["ELASTIC_TEST_COSTS"]))[campaign.name].wall) + 1
         if code is None:
             output += f"\nit hangs: no end within {campaign.limit:.0f} s"
         if code != 0:
@@ -181,7 +184,7 @@ def run(
 ) -> Counter[str]:
     """Starts those that should end within `seconds`, and cuts none off. Counts the results."""
     waiting = sorted(campaigns, key=lambda it: (it.passed, -it.seconds))
-    end, most = time.monotonic() + seconds, 4 * len(os.sched_getaffinity(0))
+    end, most = time.monotonic() + seconds, 3 * len(os.sched_getaffinity(0))
     running: list[Attempt] = []
     results: Counter[str] = Counter()
 
@@ -233,7 +236,7 @@ def main() -> None:
         save(every, TABLE)
     print(f"campaigns: ran {results.total()} of {len(every)}; commit {TABLE.relative_to(ROOT)}")
     print("campaigns:", ", ".join(f"{results[it]} {it}" for it in ("passed", "failed", "skipped")))
-    sys.exit(1 if results["failed"] else 0)
+    sys.exit(1 if results["failed"] or (chosen and not results["passed"]) else 0)
 
 
 if __name__ == "__main__":

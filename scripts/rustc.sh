@@ -6,6 +6,6 @@ if [[ " $* " = *" --test "* ]]; then
     chaos-tests:worlds | engine:suite) level=1 ;;
     *) level=0 ;;
     esac
-    set -- "$@" -C opt-level=$level -C codegen-units=16
+    set -- "$@" -C opt-level=$level -C codegen-units=16 -C debug-assertions=off
 fi
 exec ${ELASTIC_RUSTC_WRAPPER:+"$ELASTIC_RUSTC_WRAPPER"} "$@"
