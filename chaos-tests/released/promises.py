@@ -37,6 +37,8 @@ def resumes(elastic: Elastic, case: str) -> None:
         trains(elastic, case)
     except AssertionError as error:
         assert "the upload failed" in str(error), error
+    else:
+        raise AssertionError("the failure after training did not fail the job")
     (elastic.folder / "fail").unlink()
     trains(elastic, case)
     assert_restored(elastic)

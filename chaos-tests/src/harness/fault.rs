@@ -38,7 +38,7 @@ impl Run {
         let (group, turn) = (&self.group, random.below(usize::MAX));
         let nodes = self.patiently(RECOVERY, |limit| group.choose(victim, turn, limit));
         // Otherwise the fault would always find a paced run between two steps.
-        self.unpaced(|| std::thread::sleep(random.pause(5, 20)));
+        self.unpaced(|| std::thread::sleep(random.pause(25, 40)));
         let (first, before, started) = (&nodes[0], self.step(), Instant::now());
         let planned = (fault == Fault::Pair).then(|| self.history().generation());
         self.expect(match fault {

@@ -116,9 +116,10 @@ static RUNS: AtomicU32 = AtomicU32::new(0);
 /// File of a run with the time of its micro-batches.
 const PACE: &str = "pace";
 
-/// The shortest step of a paced run, and the same while a test waits for its steps.
+/// The shortest step of a paced run, and the same while a test waits for its steps. A wait
+/// polls at least every 50 ms, so it overshoots by two steps at most.
 const SLOW_STEP: Duration = Duration::from_millis(250);
-const FAST_STEP: Duration = Duration::from_millis(5);
+const FAST_STEP: Duration = Duration::from_millis(25);
 
 impl Run {
     /// Starts a group in a new folder: `elastic run --standalone`.
@@ -145,7 +146,7 @@ impl Run {
         self.launch();
     }
 
-    /// Lets a paced run train at full speed during `action`.
+    /// Lets a paced run train faster during `action`.
     pub fn unpaced<T>(&self, action: impl FnOnce() -> T) -> T {
         self.pacer.iter().for_each(|pacer| pacer.set(FAST_STEP));
         let result = action();

@@ -256,6 +256,8 @@ fn traj_1_a_refused_node_does_not_show() {
     let setup = fake("refused", 2, 5);
     let mut run = Run::start(setup.clone());
     run.wait_for_all_nodes();
+    // The job has to outlast all refusals.
+    run.pace(Duration::from_millis(100));
     let (address, token) = door(&run).expect("a founder");
     let own = run.folder().to_owned();
     let other = folder("refused");
@@ -426,6 +428,7 @@ fn traj_1_garbage_at_every_port_does_not_show() {
         sleep(Duration::from_millis(300));
     }
     let at = run.step();
+    run.hurry();
     let digests = run.finish(LIMIT);
     let history = run.history();
     let failures = history.of("planned").filter(|line| line["failure"] == true).count();

@@ -10,7 +10,10 @@ pub(crate) fn setup(name: &'static str, nodes: u32, arguments: &[&str]) -> Setup
     let mut setup = Setup { steps: 1_000_000, checkpoint_interval: 100, ..real(name, nodes) };
     let common = ["--lr_scheduler.total_steps=1000000"];
     setup.arguments.extend(common.iter().chain(arguments).map(ToString::to_string));
-    if !arguments.iter().any(|argument| argument.contains("pipeline")) {
+    if !arguments
+        .iter()
+        .any(|argument| argument.contains("pipeline") || argument.contains("--model."))
+    {
         setup.arguments.extend(ONE_LAYER.map(String::from));
     }
     setup

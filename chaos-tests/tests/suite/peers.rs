@@ -30,7 +30,7 @@ fn kill_one_by_one(kills: usize, layouts: &[(&[&str], u32)]) {
         for _ in 0..kills {
             random.shuffle(&mut mesh);
             let agent = run.agent(&mesh[0]);
-            run.unpaced(|| std::thread::sleep(random.pause(5, 50)));
+            run.unpaced(|| std::thread::sleep(random.pause(25, 50)));
             assert!(send(agent, SIGKILL));
             (generation, mesh) = trains(&mut run, generation, 4);
         }

@@ -42,7 +42,10 @@ fn start(name: &'static str) -> (Run, Traps) {
             (TRAPS, folder.display().to_string()),
             (chaos_tests::fake::SAVE_MICROS, "20000".into()),
         ],
-        arguments: vec!["--checkpoint.keep_latest_k=2".into()],
+        // One node may run into every trap, and must not be excluded for that.
+        arguments: ["--checkpoint.keep_latest_k=2", "--elastic.max_node_failures=0"]
+            .map(String::from)
+            .into(),
         ..fake(name, 4, 15)
     };
     (Run::start(setup), Traps(folder))
