@@ -331,13 +331,17 @@ fn start_in_container(job: &mut Job, server: &Server, flags: &str) {
 fn a_restarted_container_repeats_no_alert_and_no_command() {
     let (mut job, server) = (job_with_command(), Server::start());
     let flags = "--training.steps 100000 --checkpoint.interval 1 --checkpoint.keep_latest_k 0";
-    job.write("pace", "2000");
+    job.write("pace", "7000");
     start_in_container(&mut job, &server, flags);
     // The node leads again before it has replayed a log of this length.
     for count in [50, 100, 150] {
         job.wait("checkpoints", |job| (noted_steps(job).len() > count).then_some(()));
     }
-    job.write("pace", "20000");
+    job.write("pace", "50000");
+    // A stop cuts a long backlog short, and the interrupted command then runs again.
+    job.wait("a short backlog", |job| {
+        (*noted_steps(job).last()? + 2 >= job.steps("a").len() as u64).then_some(())
+    });
     job.stop(&["a"]);
     start_in_container(&mut job, &server, flags);
     job.stop(&["a"]);
