@@ -32,8 +32,8 @@ while [ $# -gt 0 ]; do
     --changed)
         near=$(python3 scripts/changed.py "$2") && shift || exit
         packages=(chaos-tests) filter=$SMOKE
-        while read -r package tests; do
-            [ -z "$package" ] || { packages+=("$package") && filter+=" | ($tests)"; }
+        while read -r package selection; do
+            [ -z "$package" ] || { packages+=("$package") && filter+=" | ($selection)"; }
         done <<<"$near"
         echo "test: running $filter"
         ;;
