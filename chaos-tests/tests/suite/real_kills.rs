@@ -68,7 +68,8 @@ fn campaign_traj_1_a_dozen_kills_do_not_show_in_the_engine() {
 #[ignore = "long: `make test-all` runs it"]
 fn campaign_traj_1_neither_silence_nor_leaving_shows_in_the_engine() {
     let mut run = Run::start_paced(small("real-silence", 4, STEPS));
-    run.settle_mesh(4);
+    run.wait_for_all_nodes();
+    run.settle_voters();
     let silent = [Frozen::worker(&mut run, "n2"), Frozen::agent(&mut run, "n3")];
     silent.into_iter().for_each(Frozen::thaw);
     run.settle_mesh(4);
