@@ -27,6 +27,7 @@ mod recovery_checkpoints;
 mod restarts;
 mod scripted;
 mod slow_storage;
+mod spot;
 
 use std::{
     collections::VecDeque,

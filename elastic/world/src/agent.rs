@@ -44,8 +44,6 @@ pub(crate) struct Agent {
     pub(crate) core: core::Agent,
     pub(crate) group: Handle<Replica>,
     pub(crate) planning: Planning,
-    /// It was given a preemption notice.
-    pub(crate) leaving: bool,
     fixed_members: bool,
     member: Stepped<Replica>,
     applied: AppliedReceiver<Replica>,
@@ -80,7 +78,6 @@ impl Agent {
             status: group.status(),
             group,
             planning,
-            leaving: false,
             fixed_members: false,
             member,
             applied,

@@ -42,7 +42,7 @@ impl World {
     #[must_use]
     pub fn stays(&self, node: usize) -> bool {
         let node = &self.nodes[node];
-        !node.left && node.agent.as_ref().is_none_or(|agent| !agent.leaving)
+        !node.left && !node.is_leaving
     }
 
     /// Where every node stands, a line each: for people.
@@ -60,7 +60,8 @@ impl World {
                 None => "unknown".into(),
             };
             let (era, generation, phase) = (job.era, job.generation(), &job.phase);
-            format!("{name}: era {era}, generation {generation}, {phase:?}, {known}{leads}")
+            let waits = agent.core.waiting().unwrap_or_default();
+            format!("{name}: era {era}, generation {generation}, {phase:?}, {known}{leads} {waits}")
         };
         self.nodes.iter().map(line).collect::<Vec<_>>().join("\n")
     }
@@ -108,7 +109,7 @@ impl World {
         let after = self.random.range(100_000, 2_000_000);
         self.end_agent(node, after);
         if loses_disk {
-            self.nodes[node].home = None;
+            self.nodes[node].detached_disk = self.nodes[node].home.take();
         }
     }
 
@@ -257,15 +258,14 @@ impl World {
     /// Whether this incarnation's agent exists, and is not exiting.
     #[must_use]
     pub fn serves(&self, name: &NodeId, incarnation: Incarnation) -> bool {
-        let node = self.nodes.iter().find(|node| node.name == *name);
+        let node = self.nodes.iter().rfind(|node| node.name == *name);
         let agent = node.and_then(|node| node.agent.as_ref()).filter(|a| !a.core.is_exiting());
         agent.and_then(|agent| agent.core.member()).is_some_and(|me| me.incarnation == incarnation)
     }
 
     fn wish(&mut self, node: usize, wish: Wish) {
-        if let Some(agent) = &mut self.nodes[node].agent {
-            agent.leaving |= matches!(wish, Wish::Leave | Wish::LeaveBy(_));
-            let boot = agent.core.me().boot;
+        if let Some(boot) = self.agent(node).map(|agent| agent.me().boot) {
+            self.nodes[node].is_leaving |= matches!(wish, Wish::Leave | Wish::LeaveBy(_));
             self.input_later(0, (node, boot), Input::Wish(wish));
         }
     }

@@ -13,6 +13,7 @@
 //! (`chaos-tests/tests/worlds`).
 
 mod agent;
+mod arrival;
 mod carry;
 mod compat;
 mod faults;
@@ -26,6 +27,7 @@ mod random;
 pub mod replay;
 mod replica;
 pub mod scale;
+mod spot;
 mod storage;
 mod worker;
 mod world;
@@ -41,5 +43,5 @@ pub use world::{Costs, Settings, World};
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]
 pub mod unstable {
-    pub use crate::{gray::Process, hardware::Hardware, world::Seen};
+    pub use crate::{gray::Process, hardware::Hardware, spot::Inheritance, world::Seen};
 }

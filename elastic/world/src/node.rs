@@ -19,6 +19,7 @@ use job::{
 
 use crate::{
     agent::Agent,
+    arrival::Arrival,
     links::Connection,
     queue::Micros,
     storage::Mount,
@@ -72,6 +73,17 @@ pub(crate) struct Node {
     pub(crate) former_boots: Vec<u64>,
     pub(crate) mount: Arc<Mount>,
     pub(crate) costs: Costs,
+    /// Its command is that of the first node of `--join`.
+    pub(crate) is_first: bool,
+    /// Without it, a node that has no store knows the addresses of all others.
+    pub(crate) arrival: Option<Arrival>,
+    /// Its connections end without a reset.
+    pub(crate) is_silent: bool,
+    /// What a replacement can take over.
+    pub(crate) detached_disk: Option<Home>,
+    pub(crate) last_process: Option<Identity>,
+    /// Its process was told to leave.
+    pub(crate) is_leaving: bool,
     /// It left for good.
     pub(crate) left: bool,
     /// Its agent does not run until then.
@@ -171,6 +183,12 @@ impl World {
             turn_asked: false,
             mount: self.memory.mount(),
             costs: Costs::default(),
+            is_first: number == 0,
+            arrival: None,
+            is_silent: false,
+            detached_disk: None,
+            last_process: None,
+            is_leaving: false,
             left: false,
             stopped_until: 0,
             stopped_since: 0,
@@ -252,11 +270,16 @@ impl World {
 
     /// Asks the others to be let in: any member can, unless the name is taken.
     fn join(&mut self, node: usize) -> Option<Home> {
+        if self.restarts_job(node) {
+            self.requeued = true;
+            return self.found_again(node);
+        }
         let name = self.nodes[node].name.clone();
+        let knows_all = self.nodes[node].arrival.as_ref().is_none_or(|of| of.trusts_folder);
         let both = |peer: &usize| {
             self.links.pass(node, *peer, self.now) && self.links.pass(*peer, node, self.now)
         };
-        let runs = |peer: &usize| self.nodes[*peer].runs(self.now);
+        let runs = |peer: &usize| self.runs(*peer) && (knows_all || self.nodes[*peer].is_first);
         let peers: Vec<usize> = (0..self.nodes.len()).filter(runs).filter(both).collect();
         let Some(peer) = self.random.pick(&peers) else { return self.found_again(node) };
         let agent = self.nodes[peer].agent.as_ref()?;
@@ -405,6 +428,7 @@ impl World {
     /// The process is gone. Its worker notices when the pipe closes (LS-3).
     pub(crate) fn end_agent(&mut self, node: usize, restart_after: Micros) {
         self.nodes[node].former_boots.clear();
+        self.nodes[node].is_leaving = false;
         let previous = self.nodes[node].between_eras.take().map(|(core, _)| core);
         let Some(core) = self.close(node, restart_after).or(previous) else { return };
         let orphans: Vec<usize> = (0..self.workers.len())
@@ -439,7 +463,7 @@ impl World {
             else {
                 continue;
             };
-            if sees {
+            if sees && !self.nodes[node].is_silent {
                 let after = self.random.range(1_000, 60_000);
                 self.input_later(after, (other, boot), Input::LinkDown(peer));
                 self.input_later(after, (other, boot), Input::PeerDied(peer, peer_boot));

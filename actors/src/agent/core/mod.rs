@@ -219,7 +219,9 @@ impl Agent {
     }
 
     /// What the job, or else a worker of this node, is waiting for.
-    pub(super) fn waiting(&self) -> Option<String> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn waiting(&self) -> Option<String> {
         self.leadership
             .as_ref()
             .and_then(Leadership::waiting)

@@ -9,12 +9,17 @@ mod gray_1;
 mod heal_1;
 mod live_1;
 mod live_3;
+mod live_4;
+mod newest;
 mod obs_1;
 mod res_1;
 mod step_1;
 mod stop_1;
+mod stop_2;
 mod store_1;
 mod val_1;
+
+use std::{cell::RefCell, rc::Rc};
 
 use world::{Micros, World, unstable::Seen};
 
@@ -74,6 +79,25 @@ pub(crate) fn of_gray_world(quiet: Micros, kills: bool, starves: bool) -> Vec<Bo
     }));
     all.push(Box::new(store_1::EndsWithItsCheckpoint));
     all.push(Box::new(live_1::StepsGoOn::new(quiet)));
+    all
+}
+
+/// What was done to a spot fleet, as far as the invariants need to know.
+#[derive(Default)]
+pub(crate) struct Orders {
+    /// The time of the latest fault, replacement or command.
+    pub(crate) disturbed: Micros,
+    /// The time of the latest death of a node.
+    pub(crate) death: Micros,
+    /// The node that has accepted `elastic stop`, until the job stops.
+    pub(crate) stop: Option<usize>,
+}
+
+pub(crate) fn of_spot_fleet(orders: &Rc<RefCell<Orders>>) -> Vec<Box<dyn Invariant>> {
+    let mut all = safety();
+    all.push(Box::<gen_2::NoFork>::default());
+    all.push(Box::new(stop_2::StateIsSaved::new(orders)));
+    all.push(Box::new(live_4::PausesAreBounded::new(orders)));
     all
 }
 

@@ -1,0 +1,196 @@
+//! Worlds like a spot fleet, with default timeouts: machines vanish silently and in groups, in any
+//! phase, and are replaced, while operators and schedulers stop, drain and warn the others.
+
+use std::{cell::RefCell, rc::Rc, time::Duration};
+
+use job::timeouts::Timeouts;
+use world::{Micros, Random, Settings, World, unstable::Inheritance};
+
+use crate::{
+    BUDGET, Scenario, check,
+    invariants::{self, Orders},
+    layout,
+    scripted::SECOND,
+    seeds,
+};
+
+/// The time from a preemption notice to the machine's end.
+const NOTICE: Micros = 30 * SECOND;
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    /// Some machines vanish, at once or a moment apart.
+    Strike,
+    /// The same at the next change of the plan, its seal or the era.
+    Ambush,
+    Vanish(usize),
+    Replace(usize),
+    Warn,
+    Terminate,
+    Drain,
+    Stop,
+    Restart,
+}
+
+struct Fleet {
+    random: Random,
+    agenda: Vec<(Micros, Action)>,
+    ambush: Option<(u32, u64, bool)>,
+    gone: Vec<usize>,
+    orders: Rc<RefCell<Orders>>,
+}
+
+pub(crate) fn default_timeouts() -> Timeouts {
+    Timeouts::derive(BUDGET, Duration::from_secs(60)).expect("the defaults")
+}
+
+fn scenario(seed: u64) -> Scenario {
+    use Action::*;
+    let mut random = Random::new(seed ^ 0x5907);
+    let nodes = random.pick(&[2, 3, 4, 4, 4, 5, 6, 8]).expect("a choice");
+    let (sharding, parallel) = layout(&mut random);
+    let max_nodes = nodes - u64::from(nodes > 3 && random.percent(20));
+    let settings = Settings {
+        nodes: nodes as usize,
+        min_nodes: if random.percent(50) { 1 } else { random.range(1, max_nodes) as u32 },
+        max_nodes: max_nodes as u32,
+        micro_batches: Some(64),
+        steps: 50,
+        save_every: random.pick(&[12, 1_000]).expect("a choice"),
+        keep_latest_k: 2,
+        sharding,
+        parallel,
+        step_micros: random.range(200_000, 500_000),
+    };
+    let zones = random.pick(&[0, 2, 3]).expect("a choice");
+    let mut at = random.range(2 * SECOND, 8 * SECOND);
+    let mut agenda = vec![(at, Strike)];
+    at -= SECOND / 2;
+    for _ in 0..random.range(0, 3) {
+        let longest = random.pick(&[1, 6, 15]).expect("a choice") * SECOND;
+        at += random.range(0, longest);
+        let actions = [Strike, Ambush, Ambush, Warn, Terminate, Drain, Stop, Restart];
+        agenda.push((at, random.pick(&actions).expect("a choice")));
+    }
+    let mut world = World::new(seed, settings.clone(), default_timeouts());
+    let about = format!("{settings:?} zones {zones} copies {} {agenda:?}", world.peer_copies);
+    world.set_slots(parallel.tensor);
+    world.set_zones(zones);
+    let orders = Rc::default();
+    let invariants = invariants::of_spot_fleet(&orders);
+    let mut fleet = Fleet { random, agenda, ambush: None, gone: Vec::new(), orders };
+    let faults = Box::new(move |world: &mut World| fleet.turn(world));
+    Scenario { world, about, faults, invariants, end: 600 * SECOND }
+}
+
+fn position(world: &World) -> Option<(u32, u64, bool)> {
+    world.truth().map(|job| (job.era.0, job.generation().0, job.is_sealed()))
+}
+
+impl Fleet {
+    fn turn(&mut self, world: &mut World) -> Option<String> {
+        let now = world.now();
+        if self.ambush.take_if(|armed| Some(*armed) != position(world)).is_some() {
+            self.after(world, 150_000, Action::Strike);
+        }
+        let due = self.agenda.iter().position(|(at, _)| *at <= now)?;
+        let (_, action) = self.agenda.remove(due);
+        // Until nodes know that they share the folder, a lost quorum needs an operator (LG-3).
+        let knows = |node| world.agent(node).is_some_and(|of| of.job().reforming.automatic);
+        if self.gone.is_empty() && !(0..world.nodes()).all(knows) && now < 10 * SECOND {
+            self.agenda.push((now + SECOND / 4, action));
+            return None;
+        }
+        let whom = self.act(world, action)?;
+        self.orders.borrow_mut().disturbed = now;
+        Some(format!("{action:?}: {whom}"))
+    }
+
+    fn after(&mut self, world: &World, longest: Micros, action: Action) {
+        self.agenda.push((world.now() + self.random.range(0, longest), action));
+    }
+
+    /// One node, the leader, a zone, or each with a chance of a half.
+    fn group(&mut self, world: &World, running: &[usize], one: usize) -> Vec<usize> {
+        let all = running.iter().copied();
+        match self.random.range(0, 5) {
+            0 => vec![one],
+            1 => world.leaders(),
+            2 if world.zone(one).is_some() => {
+                all.filter(|node| world.zone(*node) == world.zone(one)).collect()
+            }
+            _ => all.filter(|_| self.random.percent(50)).collect(),
+        }
+    }
+
+    fn act(&mut self, world: &mut World, action: Action) -> Option<String> {
+        let running = Vec::from_iter((0..world.nodes()).filter(|node| world.runs(*node)));
+        let node = match action {
+            Action::Vanish(node) | Action::Replace(node) => node,
+            _ => self.random.pick(&running)?,
+        };
+        let (now, mut whom) = (world.now(), vec![node]);
+        match action {
+            Action::Strike => {
+                let spread = self.random.pick(&[0, 0, 2 * SECOND])?;
+                for node in self.group(world, &running, node) {
+                    self.after(world, spread, Action::Vanish(node));
+                }
+                return None;
+            }
+            Action::Ambush => {
+                self.ambush = position(world);
+                return None;
+            }
+            Action::Vanish(_) if self.gone.contains(&node) => return None,
+            Action::Vanish(_) => {
+                self.gone.push(node);
+                world.vanish(node);
+                self.orders.borrow_mut().death = now;
+                let longest = self.random.pick(&[4, 20, 100])? * SECOND;
+                self.after(world, longest, Action::Replace(node));
+            }
+            Action::Replace(_) => {
+                let [name, disk, address] = [50, 25, 25].map(|chance| self.random.percent(chance));
+                let takes = Inheritance { name, disk, address };
+                world.replace(node, takes);
+                return Some(format!("{} {takes:?}", world.name(world.nodes() - 1)));
+            }
+            Action::Warn | Action::Terminate => {
+                whom = self.group(world, &running, node);
+                for &node in &whom {
+                    match action {
+                        Action::Warn => world.preempt(node, NOTICE),
+                        _ => world.drain(node),
+                    }
+                    self.agenda.push((now + NOTICE, Action::Vanish(node)));
+                }
+            }
+            Action::Drain => {
+                world.request_drain(self.random.pick(&running)?, node);
+                self.agenda.push((now + NOTICE, Action::Vanish(node)));
+            }
+            Action::Stop => {
+                world.agent(node).filter(|of| of.member().is_some() && !of.is_exiting())?;
+                world.stop_job(node);
+                self.orders.borrow_mut().stop = Some(node);
+            }
+            Action::Restart => {
+                world.kill_agent(node, false);
+                self.orders.borrow_mut().death = now;
+            }
+        }
+        Some(Vec::from_iter(whom.iter().map(|node| world.name(*node).as_str())).join(", "))
+    }
+}
+
+#[test]
+fn live_4_stop_2_worlds_like_a_spot_fleet() {
+    check(scenario, seeds(0..200));
+}
+
+#[test]
+#[ignore = "campaign: more seeds"]
+fn campaign_live_4_stop_2_ten_thousand_spot_fleets() {
+    check(scenario, seeds(0..10_000));
+}

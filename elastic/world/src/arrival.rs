@@ -1,0 +1,39 @@
+//! A node without a store whose `--join` names the first node, as `actors::agent::arrival` runs it.
+
+use std::time::Duration;
+
+use actors::agent::{ledger, storage::SharedFolder};
+use job::{Era, reforming::Pulse};
+
+use crate::{queue::Micros, world::World};
+
+/// What shows that a job is running: its newest era, and the storage heartbeats.
+type Signs = (Option<Era>, Option<Pulse>);
+
+pub(crate) struct Arrival {
+    signs: Option<Signs>,
+    changed_at: Micros,
+    /// The folder is in use, so the addresses in it are not those of a copy.
+    pub(crate) trusts_folder: bool,
+}
+
+impl Arrival {
+    pub(crate) fn new(now: Micros) -> Self {
+        Self { signs: None, changed_at: now, trusts_folder: false }
+    }
+}
+
+impl World {
+    /// Looks at the checkpoint folder, and returns whether the node restarts the job now.
+    pub(crate) fn restarts_job(&mut self, node: usize) -> bool {
+        let node = &mut self.nodes[node];
+        let Some(arrival) = &mut node.arrival else { return false };
+        let begun = ledger::look(node.mount.folder(), 0).ok().and_then(|sight| sight.begun);
+        let signs = (begun.map(|begun| begun.era), node.mount.read_pulse());
+        if arrival.signs.replace(signs).is_some_and(|before| before != signs) {
+            (arrival.changed_at, arrival.trusts_folder) = (self.now, true);
+        }
+        let silence = Duration::from_micros(self.now - arrival.changed_at);
+        silence > self.timeouts.reform + self.timeouts.join * u32::from(!node.is_first)
+    }
+}

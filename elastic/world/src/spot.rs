@@ -1,0 +1,87 @@
+//! A spot fleet: machines that vanish without a reset, their replacements, and operators' commands.
+
+use actors::{agent::core::Request, unstable::agent::Input};
+
+use crate::world::World;
+
+/// What a new machine takes over from the one that it replaces.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Inheritance {
+    /// Its node ID.
+    pub name: bool,
+    /// Its Raft store. This implies the name.
+    pub disk: bool,
+    /// Its address. The new machine then resets the old one's connections.
+    pub address: bool,
+}
+
+impl World {
+    /// Spreads the nodes over failure domains in turn. Call it before the first [`World::step`].
+    #[doc(hidden)]
+    pub fn set_zones(&mut self, zones: usize) {
+        self.zones = zones;
+    }
+
+    /// A node's `--failure-domain`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn zone(&self, node: usize) -> Option<String> {
+        node.checked_rem(self.zones).map(|zone| format!("zone-{zone}"))
+    }
+
+    /// A machine loses its power. No peer gets a reset, on any connection.
+    #[doc(hidden)]
+    pub fn vanish(&mut self, node: usize) {
+        for worker in self.workers_on(node) {
+            (self.workers[worker].faulty, self.workers[worker].at) = (true, None);
+            self.exit(worker, "vanishes");
+        }
+        let machine = &mut self.nodes[node];
+        machine.last_process = machine.agent.as_ref().map(|agent| agent.core.me().clone());
+        machine.is_silent = true;
+        self.destroy(node);
+        self.nodes[node].is_silent = false;
+    }
+
+    /// Starts a new machine in place of one that has vanished, with the same command.
+    #[doc(hidden)]
+    pub fn replace(&mut self, old: usize, takes: Inheritance) {
+        let new = self.nodes.len();
+        self.add_node();
+        if takes.name || takes.disk {
+            self.nodes[new].name = self.nodes[old].name.clone();
+            self.nodes[new].is_first = self.nodes[old].is_first;
+        }
+        self.nodes[new].home = self.nodes[old].detached_disk.take().filter(|_| takes.disk);
+        self.nodes[new].arrival = Some(crate::arrival::Arrival::new(self.now));
+        let Some(gone) = self.nodes[old].last_process.take().filter(|_| takes.address) else {
+            return;
+        };
+        (0..new).for_each(|peer| self.tell(peer, Input::PeerDied(gone.store, gone.boot)));
+    }
+
+    /// `elastic drain`, answered by the agent of `via`.
+    #[doc(hidden)]
+    pub fn request_drain(&mut self, via: usize, node: usize) {
+        let name = self.name(node).clone();
+        let known = self.nodes[via].agent.as_ref().and_then(|of| of.core.job().nodes.get(&name));
+        if let Some(incarnation) = known.map(|known| known.incarnation) {
+            self.tell(via, Input::Request(0, Request::Drain(name, incarnation)));
+        }
+    }
+
+    /// The agent of a node, for what `elastic status` would show.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn agent(&self, node: usize) -> Option<&actors::agent::core::Agent> {
+        let node = &self.nodes[node];
+        let previous = node.between_eras.as_ref().map(|(core, _)| &**core);
+        node.agent.as_ref().map(|agent| &agent.core).or(previous)
+    }
+
+    fn tell(&mut self, node: usize, input: Input) {
+        if let Some(boot) = self.agent(node).map(|agent| agent.me().boot) {
+            self.input_later(0, (node, boot), input);
+        }
+    }
+}
