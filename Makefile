@@ -35,6 +35,7 @@ BASE ?= HEAD
 LINT ?=
 # How long `make soak` runs campaigns.
 MINUTES ?= 10
+$(if $(SLICE),$(warning SLICE has no effect: use make soak MINUTES=N))
 # 1: compile the workspace incrementally. Edits then build faster, and the programs run slower.
 INCREMENTAL ?=
 ifeq ($(INCREMENTAL),1)

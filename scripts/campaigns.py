@@ -25,7 +25,7 @@ import costs
 ROOT = Path(__file__).resolve().parents[1]
 TABLE = ROOT / "chaos-tests/campaigns.tsv"
 HEADER = "campaign\tlast pass (UTC)\tseconds"
-# The time limit of a download, and of a campaign that has no duration yet.
+# The time limit of a download, and of a campaign that is new or has failed.
 LONGEST = 1800
 
 # What campaigns need, by a part of their names, and a shell command that fetches it or fails.
@@ -49,7 +49,7 @@ class Campaign:
     @property
     def limit(self) -> float:
         """After so many seconds it counts as hung. Other campaigns may slow it down."""
-        return 3 * self.seconds + 180 if self.seconds else LONGEST
+        return 3 * self.seconds + 180 if self.passed else max(LONGEST, 3 * self.seconds)
 
     @property
     def is_large(self) -> bool:
@@ -77,6 +77,7 @@ def python_campaigns() -> list[Campaign]:
     programs = os.environ.get("ELASTIC_TEST_PROGRAMS", f"{os.environ['CARGO_TARGET_DIR']}/release")
     # The wheel of torch brings its own libtorch.
     pytest = ["env", "-u", "LD_LIBRARY_PATH", f"ELASTIC_TEST_PROGRAMS={programs}"]
+    pytest += ["HF_HUB_OFFLINE=1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"]
     pytest += [os.environ["ELASTIC_TEST_PYTHON"], "-m", "pytest", "-p", "no:cacheprovider", "-q"]
     listing = subprocess.check_output([*pytest, "--collect-only"], cwd=ROOT, text=True)
     cases = [line for line in listing.splitlines() if "::test_campaign_" in line]
@@ -234,9 +235,11 @@ def main() -> None:
         sys.exit("campaigns: interrupted")
     finally:
         save(every, TABLE)
-    print(f"campaigns: ran {results.total()} of {len(every)}; commit {TABLE.relative_to(ROOT)}")
+    ran = results["passed"] + results["failed"]
+    print(f"campaigns: ran {ran} of {len(every)}; commit {TABLE.relative_to(ROOT)}")
     print("campaigns:", ", ".join(f"{results[it]} {it}" for it in ("passed", "failed", "skipped")))
-    sys.exit(1 if results["failed"] or (chosen and not results["passed"]) else 0)
+    missed = (arguments.names and results["skipped"]) or (chosen and not results["passed"])
+    sys.exit(1 if results["failed"] or missed else 0)
 
 
 if __name__ == "__main__":

@@ -40,7 +40,7 @@ fn data_1_kills_skip_and_repeat_no_sample() {
     let mut faults = [Fault::Worker, Fault::Agent, Fault::Both, Fault::Leader];
     random.shuffle(&mut faults);
     let mut run = Run::start_paced(brief("real-kills", 4));
-    run.wait_step(1, LIMIT);
+    run.wait_for_all_nodes();
     for fault in faults {
         std::thread::sleep(random.pause(0, 200));
         run.inject(fault, &mut random);

@@ -87,7 +87,9 @@ fn live_2_many_deaths_leave_nothing_behind() {
     assert!(run.processes().is_empty(), "{:?}", run.processes());
     let orphans = Sockets::all().orphans(&ports);
     assert!(orphans.is_empty(), "connections without an owner at the ports {orphans:?}");
-    let new: Vec<_> = shared_memory().difference(&shared).cloned().collect();
+    let mut new = &shared_memory() - &shared;
+    // Another test run may have created its TMPDIR.
+    new.retain(|name| !name.starts_with("e."));
     assert!(new.is_empty(), "shared memory left: {new:?}");
     eprintln!(
         "leftovers: none after {KILLS} kills in {:.1} s, step {}, {} ports were used",

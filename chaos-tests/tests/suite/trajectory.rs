@@ -7,7 +7,8 @@ use crate::{LIMIT, STEPS, brief, fake, pytorch, quiet, quiet_real, quietly, real
 #[test]
 fn traj_1_the_number_of_nodes_does_not_show() {
     for (name, nodes) in [("quiet-3", 3), ("quiet-4", 4)] {
-        assert_eq!(&quietly(fake(name, nodes, 0)), quiet(), "{nodes} nodes");
+        let setup = Setup { min_nodes: nodes, ..fake(name, nodes, 0) };
+        assert_eq!(&quietly(setup), quiet(), "{nodes} nodes");
     }
 }
 
@@ -79,7 +80,7 @@ fn campaign_traj_1_neither_nodes_nor_sharding_show_in_the_engine() {
     ];
     for setup in setups {
         let name = setup.name;
-        assert_eq!(&quietly(setup), quiet_real(), "{name}");
+        assert_eq!(&quietly(Setup { min_nodes: setup.nodes, ..setup }), quiet_real(), "{name}");
     }
 }
 
@@ -107,7 +108,7 @@ fn traj_1_a_lost_replica_of_a_shard_or_stage_is_made_good_live() {
 }
 
 /// Steps with tensor or context parallelism, whose many collectives make each step slow.
-const SPLIT_STEPS: u64 = 30;
+const SPLIT_STEPS: u64 = 40;
 
 /// A job of two layers with these keys of `parallelism`.
 fn split(name: &'static str, nodes: u32, keys: &[&str]) -> Setup {
@@ -123,9 +124,11 @@ fn with_lost_partners(setup: Setup) -> Digests {
     let name = setup.name;
     let mut run = Run::start_paced(setup);
     let mut random = Random::seeded();
+    let ranks = run.setup.nodes as usize / 2 * 2;
+    crate::open_ended::trains(&mut run, 0, ranks);
     for fault in [Fault::Worker, Fault::Agent] {
         let step = run.step();
-        run.wait_step(step + 4, LIMIT);
+        run.wait_step(step + 2, LIMIT);
         run.inject(fault, &mut random);
     }
     let digests = run.finish(LIMIT);

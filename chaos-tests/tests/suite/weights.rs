@@ -37,7 +37,8 @@ fn checksums_come_beside_sha256_or_in_its_place_on_any_mesh() {
             format!("--elastic.final_digest={kind}"),
             format!("--parallelism.sharding={mode}"),
         ];
-        let mut run = Run::start(Setup { steps: 2, arguments, ..real("checksums", 2) });
+        let mut run =
+            Run::start(Setup { steps: 2, min_nodes: 2, arguments, ..real("checksums", 2) });
         assert!(run.end(LIMIT).success(), "{}", run.report());
         let summary = run.summary();
         let output = fs::read_to_string(run.folder().join("run.log")).expect("the output");

@@ -219,11 +219,11 @@ fn gray_1_a_network_that_comes_back_gets_time_for_an_election() {
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_gray_1_worlds_without_kills() {
-    check(only_gray, seeds(60..1_500));
+    check(only_gray, 2_000..3_500);
 }
 
 #[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_gray_1_worlds_with_kills() {
-    check(with_kills, seeds(5_000..6_500));
+    check(with_kills, 5_000..6_500);
 }

@@ -23,7 +23,7 @@ type Table = HashMap<[String; 2], usize>;
 pub(super) struct Owners(Mutex<Option<(Instant, Table)>>);
 
 impl Owners {
-    /// The node whose process holds the other end; `None` for strangers.
+    /// The node whose process holds the other end; `None` for a process outside the job.
     pub(super) fn of(&self, folder: &Path, stream: &TcpStream) -> Option<usize> {
         let accepted = Instant::now();
         let ends = [word(stream.peer_addr().ok()?)?, word(stream.local_addr().ok()?)?];

@@ -35,7 +35,8 @@ fn nccl_connects_its_peers_before_the_first_step() {
 fn campaign_nccl_connects_its_peers_before_the_first_step() {
     check_peers(4, "");
     check_peers(4, "parallelism.sharding=zero1 optimizer.name=Muon");
-    check_peers(4, "elastic.reduction=fast");
+    // A smaller output layer is sharded so unequally that a rank reaches beyond its neighbors.
+    check_peers(4, "elastic.reduction=fast model.vocab_size=256");
     check_peers(4, "parallelism.sharding=none");
     check_peers(4, "parallelism.data_parallel_replicate_degree=2");
     for kind in ["tensor", "context", "pipeline"] {

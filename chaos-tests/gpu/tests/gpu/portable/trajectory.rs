@@ -76,6 +76,7 @@ fn traj_1_each_tensor_and_context_degree_has_one_digest() {
         Mesh::RING,
         Mesh { tensor: 2, ..Mesh::RING },
     ];
+    assert!(machine::gpus() >= 2, "no mesh fits on one GPU");
     check(&mut spawn(4), Dtype::Bfloat16, &meshes);
 }
 
@@ -147,6 +148,7 @@ fn traj_1_cpu_offload_and_growing_keep_the_digest() {
 
 /// Every mesh of up to eight ranks with the tensor and context degrees of `of`.
 fn check_every_mesh(of: Mesh) {
+    assert!(of.ranks() <= machine::gpus(), "too few GPUs for {of:?}");
     let mut ranks = spawn(8);
     let one_chunk = [None, Some(GPipe), Some(OneForwardOneBackward), Some(ZeroBubble)];
     let shardings = [(Replicated, 0), (Zero1, 0), (Zero2, 0), (Zero3, 0), (Zero3, 2)];

@@ -167,8 +167,8 @@ fn campaign_sharded_python_over_nvlink() {
 }
 
 #[test]
-#[ignore = "campaign: 3 faults"]
+#[ignore = "campaign: 5 faults"]
 fn campaign_sharded_python_over_sockets() {
     // NCCL creates and splits communicators in the same way for both kinds of links.
-    check_sharded_python(SOCKETS, &[Phase::Step, Phase::LazyConnection]);
+    check_sharded_python(SOCKETS, &[Phase::Step, Phase::LazyConnection, Phase::LazyConnection]);
 }
