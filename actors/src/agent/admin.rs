@@ -1,5 +1,5 @@
 //! The socket on which a node's agent answers `elastic status`, `events`, `drain`,
-//! `readmit` and `stop`: one JSON request a line, one JSON answer.
+//! `evict`, `readmit` and `stop`: one JSON request a line, one JSON answer.
 
 use std::{
     io,
@@ -27,6 +27,7 @@ pub enum Request {
     Stop,
     Token(TokenRequest),
     Readmit { node: NodeId },
+    Evict { nodes: Vec<NodeId> },
 }
 
 /// What a person asks about join tokens.

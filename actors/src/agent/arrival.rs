@@ -6,6 +6,7 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 use dcp::{Folder, folder::Commit};
 use job::{
     Era, StoreId,
+    era::Claim,
     replicated::StateMachine,
     state::{JobState, Phase},
 };
@@ -25,7 +26,7 @@ use super::{
     pulse,
     restart::{self, Found, Policy},
     storage::{self, WriteError},
-    tokens,
+    survivors, tokens,
 };
 use crate::control_group::Store;
 
@@ -139,9 +140,16 @@ impl Arrival<'_> {
         let Self { options, endpoint, folder, .. } = *self;
         let patience = options.timeouts.join * 6;
         let knocking = Knocking::new(options, patience, self.notices.clone());
-        let tokens = if self.may_join() { self.tokens()? } else { Vec::new() };
-        let joiner =
-            Joiner { options, endpoint, folder, knocking: &knocking, store, tokens: &tokens };
+        let (tokens, only_survivors) = (self.tokens()?, !self.may_join());
+        let joiner = Joiner {
+            options,
+            endpoint,
+            folder,
+            knocking: &knocking,
+            store,
+            tokens: &tokens,
+            only_survivors,
+        };
         tokio::select! {
             route = self.join(&joiner) => route,
             route = self.restart_when_idle(store) => route,
@@ -176,6 +184,16 @@ impl Arrival<'_> {
         self.stored.is_some() || finds_nodes && self.options.token.is_some()
     }
 
+    /// Such a command does replace a first node whose survivors are waiting for it.
+    async fn joins_survivors(&self) -> bool {
+        let Self { options, folder, .. } = *self;
+        let first = survivors::read(folder);
+        let has_changed = || (survivors::read(folder) != first).then_some(true);
+        options.token.is_some()
+            && first.is_some()
+            && pulse::watch(folder, &options.timeouts, has_changed).await
+    }
+
     async fn join(&self, joiner: &Joiner<'_>) -> Result<Route, Error> {
         loop {
             let admission = joiner.join().await?;
@@ -198,8 +216,8 @@ impl Arrival<'_> {
     async fn restart_when_idle(&self, store: StoreId) -> Result<Route, Error> {
         let Self { options, folder, .. } = *self;
         let timeouts = &options.timeouts;
-        // The first node of `--join` gets a head start, because its settings are the job's.
-        let turn = time::Instant::now() + timeouts.join * u32::from(!options.founds);
+        let delay = Claim::Restart { is_first: options.founds }.delay(timeouts);
+        let mut turn = time::Instant::now() + delay;
         loop {
             let Some(Found { era, .. }) = self.find()? else {
                 time::sleep(pulse::paced(folder, timeouts.lease)).await;
@@ -213,13 +231,16 @@ impl Arrival<'_> {
             if running && current.is_some_and(is_resumable) {
                 return Ok(Route::Stored);
             }
-            if running && !self.may_join() {
+            if running && !self.may_join() && !self.joins_survivors().await {
                 return Err(Error::Refused(format!(
-                    "checkpoint folder {} belongs to a job that is running (its leader has just \
+                    "checkpoint folder {} belongs to a job that is running (one of its nodes has just \
                      written a heartbeat there): join it with {}",
                     folder.root().display(),
                     if folder.is_bucket() { "--token" } else { "--join and --token" }
                 )));
+            }
+            if running {
+                turn = time::Instant::now() + delay;
             }
             if running || time::Instant::now() < turn {
                 time::sleep(pulse::paced(folder, timeouts.beat)).await;

@@ -18,7 +18,7 @@ use job::{
     state::JobState,
     unstable::{Event, ReplicatedJob, recovery},
 };
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::{broadcast, mpsc, watch};
 use transport::control::{
     Authority, BindError, Control, Identity, JoinAsk, JoinToken, Lane, LinkEvents,
     Options as ControlOptions,
@@ -59,6 +59,8 @@ pub(super) struct Entered {
     /// Where the voters listen, as far as whoever let this node in knows.
     pub(super) met: Vec<SocketAddr>,
     pub(super) gate: Gatekeeper,
+    /// Whether a leader answers. A Raft learner never notices that its leader is gone.
+    pub(super) is_led: watch::Sender<bool>,
 }
 
 const ADDRESS: &str = "address";
@@ -214,7 +216,8 @@ pub(super) async fn enter(
     let (asks, questions) = mpsc::channel(JOINERS);
     let mut gate = Gatekeeper::new(authority, asks);
     gate.keep(&endpoint, &state, clock::timestamp());
-    tokio::spawn(welcome(questions, group.clone(), folder.clone()));
+    let is_led = watch::Sender::new(true);
+    tokio::spawn(welcome(questions, group.clone(), is_led.subscribe(), folder.clone()));
 
     let _ = notices.try_send(match founded || options.join.is_empty() && is_member {
         true => Notice::Founded { address, token: pinned, state },
@@ -233,6 +236,7 @@ pub(super) async fn enter(
         seeds,
         met,
         gate,
+        is_led,
     }))
 }
 
@@ -382,6 +386,7 @@ const RETRY: Duration = Duration::from_millis(200);
 async fn welcome(
     mut questions: mpsc::Receiver<JoinAsk>,
     group: Group<ReplicatedJob>,
+    is_led: watch::Receiver<bool>,
     folder: PathBuf,
 ) {
     while let Some(ask) = questions.recv().await {
@@ -395,7 +400,7 @@ async fn welcome(
         let request = &ask.request;
         // Without a leader nobody finds out that the one before is gone, and its disk may be
         // one of those for which the group has to be formed again (LG-3).
-        let led = group.status().borrow().leader.is_some();
+        let led = *is_led.borrow() && group.status().borrow().leader.is_some();
         let taken = job
             .nodes
             .get(&request.node)

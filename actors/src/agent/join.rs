@@ -15,13 +15,15 @@ use super::{
     Error, Options, discovery,
     enter::{control, resolve},
     knocking::Knocking,
-    meeting, pulse,
+    pulse,
+    storage::SharedFolder,
+    survivors,
 };
 use crate::{clock, control_group::Founding};
 
 /// Time between two requests. They overlap, so a node that is gone delays the next one by no
 /// more than this.
-const STAGGER: Duration = Duration::from_millis(100);
+pub(super) const STAGGER: Duration = Duration::from_millis(100);
 
 /// What a node needs to start as a member.
 pub(super) struct Admission {
@@ -38,6 +40,8 @@ pub(super) struct Joiner<'a> {
     pub(super) knocking: &'a Knocking,
     pub(super) store: StoreId,
     pub(super) tokens: &'a [JoinToken],
+    /// It joins only the survivors of a lost quorum, and no job that is training.
+    pub(super) only_survivors: bool,
 }
 
 impl Joiner<'_> {
@@ -49,7 +53,7 @@ impl Joiner<'_> {
         let (mut queue, mut pending) = (VecDeque::new(), BTreeSet::new());
         let mut requests = JoinSet::new();
         let mut refused_since = None;
-        let first_pulse = pulse::read(self.folder);
+        let (first_pulse, first_call) = (pulse::read(self.folder), survivors::read(self.folder));
         let (mut next_round, mut known_pins) = (Duration::ZERO, Vec::new());
         let mut ticks = tokio::time::interval(STAGGER);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -64,8 +68,9 @@ impl Joiner<'_> {
                     discover_at = clock::now() + discovery::PAUSE;
                 }
                 if queue.is_empty() && clock::now() >= next_round {
-                    let is_original =
-                        self.folder.is_bucket() || pulse::read(self.folder) != first_pulse;
+                    let is_original = self.folder.is_bucket()
+                        || survivors::read(self.folder) != first_call
+                        || (!self.only_survivors && pulse::read(self.folder) != first_pulse);
                     queue = self.round(&listed, is_original).await;
                     known_pins = pins(self.folder);
                     next_round = clock::now() + pulse::paced(self.folder, Duration::ZERO);
@@ -122,7 +127,7 @@ impl Joiner<'_> {
 
     /// The requests of one round as (address, index of the token), and whether the user listed
     /// the address. The checkpoint folder supplies the others: the listed nodes may have left.
-    /// On a file system that needs a leader that writes to it, because a copy of a folder names the
+    /// On a file system that needs a node that writes to it, because a copy of a folder names the
     /// original's nodes.
     async fn round(
         &self,
@@ -138,7 +143,7 @@ impl Joiner<'_> {
             addresses.extend(found.into_iter().map(|address| (address, true)));
         }
         if is_original {
-            let latest = meeting::read(self.folder, &self.options.node).into_iter().take(LATEST);
+            let latest = self.folder.peers_of(&self.options.node).into_iter().take(LATEST);
             addresses.extend(latest.map(|address| (address, false)));
         }
         let mut seen = BTreeSet::from_iter(self.endpoint.local_addr());
@@ -169,4 +174,4 @@ pub(super) fn pins(folder: &Folder) -> Vec<Fingerprint> {
 }
 
 /// How many of the most recently started nodes are asked.
-const LATEST: usize = 32;
+pub(super) const LATEST: usize = 32;

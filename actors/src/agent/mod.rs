@@ -37,6 +37,7 @@ mod spawner;
 #[doc(hidden)]
 pub mod storage;
 mod storage_queue;
+mod survivors;
 mod tokens;
 pub(crate) mod vitals;
 mod voice;

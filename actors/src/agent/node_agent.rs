@@ -85,6 +85,7 @@ pub(super) struct EraState {
     /// They forward the results of background work.
     tasks: JoinSet<()>,
     gate: Gatekeeper,
+    is_led: watch::Sender<bool>,
     replies: Replies,
     recorder: Recorder,
     history: HistoryWriter,
@@ -136,6 +137,7 @@ impl Host {
             seeds,
             met,
             gate,
+            is_led,
         } = entered;
         let file = |error| Error::File {
             what: "cannot open the records in",
@@ -169,6 +171,7 @@ impl Host {
             links: Links::new(seeds, met),
             tasks: JoinSet::new(),
             gate,
+            is_led,
             replies: Replies::default(),
             recorder,
             sampler: Sampler::default(),
@@ -177,6 +180,9 @@ impl Host {
             notices,
             exit: None,
         };
+        let config: serde_json::Value =
+            serde_json::from_str(&era.options.proposal.config).unwrap_or_default();
+        era.core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));
         era.core.recall(era.recorder.recalled());
         let running = match self.0.take() {
             Some((running, previous)) => {
@@ -476,6 +482,15 @@ impl EraState {
                     async move { Message::Core(Input::EraChanged(ask.enter(&control).await)) };
                 self.forward(myself, tokio::spawn(enter));
             }
+            Effect::AnnounceSurvivors => {
+                let (folder, address) = (Arc::clone(&self.checkpoints), self.core.me().address);
+                self.offload(myself, move || {
+                    if let Err(error) = super::survivors::write(&folder, address) {
+                        tracing::debug!(%error, "cannot write the survivors' heartbeat");
+                    }
+                    Message::Core(Input::Announced)
+                });
+            }
             Effect::Reply(id, result) => self.replies.answer(id, result),
             Effect::Notice(notice) => {
                 if let Notice::Validated { step, loss } = notice {
@@ -509,6 +524,7 @@ impl EraState {
     /// Upkeep of the control endpoint.
     fn maintain(&mut self, myself: &ActorRef<Message>) {
         self.gate.keep(&self.control, self.core.job(), clock::timestamp());
+        self.is_led.send_replace(!self.core.has_lost_quorum());
         self.history.poll(&self.core);
         if let Some(vitals) = self.sampler.sample(&self.core) {
             let _ = self.notices.try_send(Notice::Vitals(vitals.into()));

@@ -1,6 +1,6 @@
 //! Creates this node's store in a newer era, as its founder or by joining it (LG-3).
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use job::{
     NodeId, codec,
@@ -9,9 +9,10 @@ use job::{
     replicated::StateMachine,
     state::JobState,
 };
+use tokio::task::JoinSet;
 use transport::control::{Authority, Control, Identity, JoinToken};
 
-use super::{Options, core::NewEra, enter, history, home, pulse, tokens};
+use super::{Options, core::NewEra, enter, history, home, join, pulse, tokens};
 use crate::{
     clock,
     control_group::{Founding, Store},
@@ -87,15 +88,23 @@ impl Ask {
         let mut store = Store::open(&self.home).map_err(text)?;
         let mut last =
             format!("the bootstrap node of era {era} has the invalid address {address:?}");
-        let of = |address| self.tokens.iter().map(move |token| (address, token.clone()));
-        let tries: Vec<(SocketAddr, String)> = addresses.into_iter().flat_map(of).collect();
-        for (address, token) in tries {
-            let mut token: JoinToken = token.parse().map_err(text)?;
-            if let Ok(pin) = ca_pin.parse() {
-                token = token.pinned(pin);
+        // The requests overlap: on a spot fleet, most addresses may be silent.
+        let (mut requests, mut seen) = (JoinSet::new(), BTreeSet::new());
+        addresses.retain(|address| seen.insert(*address));
+        for (place, address) in (0..).zip(addresses.into_iter().take(join::LATEST)) {
+            for (turn, token) in (place..).zip(&self.tokens) {
+                let token: JoinToken = token.parse().map_err(text)?;
+                let token = ca_pin.parse().map_or_else(|_| token.clone(), |pin| token.pinned(pin));
+                let (control, node, id, limit) =
+                    (control.clone(), self.node.clone(), store.id(), self.limit);
+                requests.spawn(async move {
+                    tokio::time::sleep(join::STAGGER * turn).await;
+                    (address, control.join(address, &token, node, id, Vec::new(), limit).await)
+                });
             }
-            let (node, id) = (self.node.clone(), store.id());
-            let joined = control.join(address, &token, node, id, Vec::new(), self.limit).await;
+        }
+        while let Some(answer) = requests.join_next().await {
+            let (address, joined) = answer.map_err(text)?;
             let joined = match joined {
                 Ok(joined) => joined,
                 Err(error) => {

@@ -23,7 +23,7 @@ use super::{
     Proposal,
     founder_lock::FounderLock,
     ledger::{self, Marks},
-    pulse, sidecar,
+    pulse, sidecar, survivors,
 };
 
 /// Decides what a node's settings mean for an existing job.
@@ -323,17 +323,19 @@ pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
     }
 }
 
-/// Whether the job of a checkpoint folder has a leader. Unless the job recorded its end, the
-/// answer `false` takes [`Timeouts::reform`], and a few seconds more in a bucket.
+/// Whether the job of a checkpoint folder has a leader, or survivors that hold its state. Unless the
+/// job recorded its end, the answer `false` takes [`Timeouts::reform`], and a few seconds more in a
+/// bucket.
 pub async fn is_running(folder: &Folder, timeouts: &Timeouts) -> bool {
     let era = || Some(ledger::begun(&folder.history().ok()?)?.era);
-    let first = (era(), pulse::read(folder));
+    let signs = || (era(), pulse::read(folder), survivors::read(folder));
+    let first = signs();
     let is_alive = || {
         let end = End::read(folder, first.0.unwrap_or(Era(0)));
         if end.is_some_and(|end| first.1.is_none_or(|pulse| end.boots.contains(&pulse.boot))) {
             return Some(false);
         }
-        ((era(), pulse::read(folder)) != first).then_some(true)
+        (signs() != first).then_some(true)
     };
     pulse::watch(folder, timeouts, is_alive).await
 }

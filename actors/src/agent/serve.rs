@@ -31,8 +31,13 @@ pub async fn serve(
         let entered = tokio::select! {
             biased;
             entered = enter_patiently(&options, policy, occasion, &notices) => entered?,
-            // A node outside the job has nothing to hand over.
-            Some(_) = async { wishes.lock().await.recv().await } => {
+            // A node outside the job has nothing to hand over, except between two eras (STOP-2).
+            Some(_) = async {
+                if occasion == enter::Occasion::NewEra {
+                    tokio::time::sleep(options.timeouts.join).await;
+                }
+                wishes.lock().await.recv().await
+            } => {
                 ControlFlow::Break(Outcome::Left)
             }
         };

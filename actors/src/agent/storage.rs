@@ -44,7 +44,8 @@ impl SharedFolder for Folder {
     }
 
     fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr> {
-        meeting::read(self, node)
+        let survivor = super::survivors::read(self).and_then(|of| of.address());
+        survivor.into_iter().chain(meeting::read(self, node)).collect()
     }
 }
 

@@ -14,7 +14,7 @@ use super::{
     core::{Agent, io::Input},
     meeting,
     pulse::BUCKET_INTERVAL,
-    storage::{Task, TaskResult},
+    storage::{SharedFolder, Task, TaskResult},
 };
 use crate::clock;
 
@@ -107,7 +107,7 @@ impl StorageQueue {
             if !has_lease && let TaskResult::Looked { peers, .. } = &mut result {
                 let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
                 if now >= cache.1 {
-                    *cache = (meeting::read(&folder, &node), now + PEERS_INTERVAL);
+                    *cache = (folder.peers_of(&node), now + PEERS_INTERVAL);
                 }
                 peers.clone_from(&cache.0);
             }

@@ -35,9 +35,15 @@ impl Replies {
             Request::Token(request) => gate
                 .token_asked(agent.job(), request)
                 .map(|(change, answer)| (core::Request::Tokens(change), answer)),
+            Request::Evict { nodes } => match evict(agent, &nodes) {
+                Ok(answer) => {
+                    let _ = reply.send(Response::Accepted(answer));
+                    return Some(Input::DeclareDead(nodes));
+                }
+                Err(why) => Err(Response::Refused(why)),
+            },
             Request::Stop => {
-                let _ = reply
-                    .send(Response::Accepted("the job will save a checkpoint and stop".into()));
+                let _ = reply.send(Response::Accepted(stop(agent)));
                 return Some(Input::Wish(Wish::StopJob));
             }
         };
@@ -73,6 +79,45 @@ fn drain(job: &JobState, node: NodeId) -> Result<(core::Request, String), Respon
     };
     let answer = format!("node {node} will leave after the step in progress");
     Ok((core::Request::Drain(node, known.incarnation), answer))
+}
+
+/// Promises a checkpoint only where the job is known to hold its state.
+fn stop(agent: &Agent) -> String {
+    const IF_COMPLETE: &str =
+        "It saves a checkpoint first, if the remaining nodes hold the whole state";
+    let job = agent.job();
+    let is_intact = job.sealed_members.iter().all(|worker| job.is_current(worker));
+    match (agent.has_quorum(), job.spec.checkpoints) {
+        (false, _) if !job.reforming.automatic => format!(
+            "this node has no quorum, so the job will stop only when most voters return: {}",
+            job.reforming.why
+        ),
+        (_, false) => "the job will stop".into(),
+        (false, _) => format!(
+            "this node has no quorum: the job will stop once the node reaches a leader, or the \
+             survivors have formed a new group. {IF_COMPLETE}"
+        ),
+        _ if is_intact => "the job will save a checkpoint and stop".into(),
+        _ => format!("the job will stop. {IF_COMPLETE}"),
+    }
+}
+
+fn evict(agent: &Agent, nodes: &[NodeId]) -> Result<String, String> {
+    let job = agent.job();
+    let answer = |node: &NodeId| match job.nodes.get(node) {
+        _ if *node == agent.me().node => {
+            Err(format!("node {node} is running: remove it with `elastic drain {node}`"))
+        }
+        Some(known) if known.is_live() && agent.has_quorum() => Ok(format!(
+            "node {node} still answers, and stays unless it falls silent within seconds: remove a \
+             running node with `elastic drain {node}`"
+        )),
+        _ if job::era::counts_on(job, node) => {
+            Ok(format!("the job no longer waits for node {node}"))
+        }
+        _ => Ok(format!("the job is not waiting for a node named {node}")),
+    };
+    nodes.iter().map(answer).collect::<Result<Vec<_>, _>>().map(|lines| lines.join("\n"))
 }
 
 fn readmit(job: &JobState, node: NodeId) -> Result<(core::Request, String), Response> {
@@ -113,7 +158,7 @@ fn status(agent: &Agent) -> Status {
     Status {
         node: agent.me().node.clone(),
         pid: agent.me().pid,
-        leader: agent.raft().leader.and_then(name),
+        leader: agent.raft().leader.filter(|_| !agent.has_lost_quorum()).and_then(name),
         voters: agent.raft().voters.iter().map(voter).collect(),
         lease_micros: clock::micros(agent.lease_until()) as i64 - clock::now_micros() as i64,
         waiting: agent.waiting(),

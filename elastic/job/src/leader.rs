@@ -84,6 +84,7 @@ pub struct Leader {
     view: View,
     health: BTreeMap<NodeId, NodeHealth>,
     failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
+    domains: BTreeMap<NodeId, String>,
     training_on: BTreeSet<NodeId>,
     rises: BTreeMap<NodeId, NodeRises>,
     stops_after_save: Option<(Generation, Step)>,
@@ -143,6 +144,7 @@ impl Leader {
             view,
             health: BTreeMap::new(),
             failures: BTreeMap::new(),
+            domains: BTreeMap::new(),
             training_on: BTreeSet::new(),
             rises: BTreeMap::new(),
             stops_after_save: None,
@@ -205,6 +207,7 @@ impl Leader {
         {
             self.view.quiet_since = at.now;
         }
+        self.domains.remove(&name);
         self.health.remove(&name);
         self.failures.remove(&name);
         self.training_on.remove(&name);
@@ -280,6 +283,18 @@ impl Leader {
     #[doc(hidden)]
     pub fn hear_unresponsive(&mut self, node: &NodeId, workers: Vec<WorkerId>) {
         self.absences.unresponsive.extend((!workers.is_empty()).then(|| (node.clone(), workers)));
+    }
+
+    /// Takes `domain` of the heartbeat that was just accepted.
+    #[doc(hidden)]
+    pub fn hear_domain(&mut self, node: &NodeId, domain: Option<String>) {
+        self.domains.extend(domain.map(|domain| (node.clone(), domain)));
+    }
+
+    /// Sets the nodes that an operator has declared dead.
+    #[doc(hidden)]
+    pub fn set_declared_dead(&mut self, nodes: BTreeSet<NodeId>) {
+        self.absences.declared = nodes;
     }
 
     /// Leaves a heartbeat that was just accepted unanswered.
@@ -371,6 +386,7 @@ impl Leader {
                 }
                 // Whoever speaks under this name next speaks for itself.
                 let heard = self.view.heard.remove(node);
+                self.domains.remove(node);
                 self.health.remove(node);
                 self.failures.remove(node);
                 self.training_on.remove(node);
@@ -517,14 +533,15 @@ impl Leader {
         let alive: BTreeSet<u64> = state.live_nodes().map(|(_, n)| n.store.raft_id()).collect();
         let all = members.voters.iter().chain(members.learners).copied();
         let gone: Vec<u64> = all.filter(|id| !alive.contains(id)).collect();
-        let change = voters::next_change(&voters::View {
+        let view = voters::View {
             voters: members.voters,
             learners: members.learners,
-            live: &self.answering(state, Standing::Active),
-            leaving: &self.answering(state, Standing::Leaving),
+            live: &self.answering(state, members.voters, Standing::Active),
+            leaving: &self.answering(state, members.voters, Standing::Leaving),
             gone: &gone,
             leader: members.leader,
-        })?;
+        };
+        let change = voters::next_change(&view).or_else(|| voters::rebalance(&view))?;
         self.changing = true;
         Some(change)
     }
@@ -562,8 +579,8 @@ impl Leader {
     }
 
     /// Raft members of a standing that answer, best suited to vote first: the leader,
-    /// then by name.
-    fn answering(&self, state: &JobState, standing: Standing) -> Vec<u64> {
+    /// then by failure domain and name.
+    fn answering(&self, state: &JobState, voters: &[u64], standing: Standing) -> Vec<u64> {
         let mut live: Vec<(bool, &NodeId, u64)> = state
             .live_nodes()
             .filter(|(_, node)| node.standing == standing)
@@ -573,7 +590,8 @@ impl Leader {
             .map(|(name, node)| (*name != self.view.me, name, node.store.raft_id()))
             .collect();
         live.sort();
-        live.into_iter().map(|(.., id)| id).collect()
+        let domain = |name| self.domains.get(name).map(String::as_str);
+        voters::spread(voters, live.into_iter().map(|(_, name, id)| (id, domain(name))).collect())
     }
 }
 

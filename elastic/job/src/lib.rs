@@ -140,6 +140,8 @@ mod crash_loop;
 mod departed;
 pub mod divergence;
 pub mod entry;
+#[doc(hidden)]
+pub mod era;
 pub mod estimate;
 pub mod explosion;
 pub mod failure;

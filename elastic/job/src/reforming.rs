@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Era, Generation, Incarnation, NodeId,
-    plan::WorkerRef,
+    Era, Generation, Incarnation, NodeId, Step,
+    plan::{Plan, Purpose, Stop, Timestamp, WorkerRef},
     state::{JobState, Node},
     suspicion::Excused,
 };
@@ -118,7 +118,7 @@ pub fn muster(
 /// Continues the official history of `old` in `new`, the first state of the next era, so that
 /// state in the survivors' memory can be restored (HEAL-1).
 ///
-/// `old` is one node's view, and may lack the last seals. If the ledger has a checkpoint or an era
+/// `old` is one node's view, and may lack the last seals. If the ledger has a checkpoint
 /// that came after that view, memory may not descend from the checkpoints, and is not used.
 pub fn inherit_history(new: &mut JobState, old: &JobState) {
     // SDC-1: a quarantine outlasts the era.
@@ -126,19 +126,46 @@ pub fn inherit_history(new: &mut JobState, old: &JobState) {
         new.nodes.insert(name.clone(), Node { incarnation: Incarnation(0), ..node.clone() });
         new.record_removal(name, Incarnation(0), old.removal(name));
     }
+    new.ext_mut().origin.clone_from(&old.ext().origin);
     new.ext_mut().rise = old.ext().rise;
     new.ext_mut().excused = old.ext().excused.map(|of| Excused { generation: Generation(0), ..of });
     new.continue_history(old.history(), LOST_QUORUM, old.incidents.until());
     let Some(last) = old.chain.last().map(|link| (link.era, link.generation)) else { return };
     let is_behind = new.checkpoints.values().any(|saved| (saved.era, saved.generation) > last);
-    if is_behind || new.era.0 != old.era.0 + 1 {
+    if is_behind {
         return;
     }
     new.chain.clone_from(&old.chain);
     let survivors =
         old.sealed_members.iter().filter(|worker| old.is_going() && old.may_be_alive(worker));
     new.sealed_members = survivors.map(former).collect();
-    new.ext_mut().left_out = old.ext().left_out.iter().map(former).collect();
+    let left_out = old.ext().left_out.iter().filter(|of| old.is_going() && old.may_be_alive(of));
+    new.ext_mut().left_out = left_out.map(former).collect();
+    if new.holders().next().is_some() {
+        new.plan = Some(empty_plan(new.era, new.founded));
+    }
+}
+
+/// Generation 0 of an era whose workers come from the previous one. As after any failure that
+/// leaves too few nodes, they hold their state and wait.
+#[doc(hidden)]
+#[must_use]
+pub fn empty_plan(era: Era, at: Timestamp) -> Plan {
+    Plan {
+        era,
+        generation: Generation(0),
+        members: Vec::new(),
+        shares: None,
+        key: [0; 32],
+        stop: Stop::Now,
+        purpose: Purpose::Train,
+        reason: "the quorum was lost".into(),
+        failure: true,
+        reached: Step(0),
+        last_step: at,
+        noticed: at,
+        at,
+    }
 }
 
 /// How [`JobState::sealed_members`] names a worker of the previous era. Each era counts
@@ -168,8 +195,6 @@ mod tests {
     #[test]
     fn lg_3_history_is_inherited_unless_the_ledger_is_ahead_of_it() {
         use crate::{
-            Generation, Step,
-            plan::Timestamp,
             spec::JobSpec,
             state::{ChainLink, CheckpointRecord},
         };
@@ -177,8 +202,7 @@ mod tests {
         let found = |era| JobState::found(JobSpec::plain(), Era(era), Timestamp(0));
         let mut old = found(0);
         old.chain.push(ChainLink { era: Era(0), generation: Generation(3), restore: Step(5) });
-        for (era, saved_by, inherits) in [(1, 2, true), (1, 3, true), (1, 4, false), (2, 3, false)]
-        {
+        for (era, saved_by, inherits) in [(1, 2, true), (1, 3, true), (1, 4, false), (2, 3, true)] {
             let (generation, (stage, files, micro_batches)) =
                 (Generation(saved_by), Default::default());
             let record = CheckpointRecord { era: Era(0), generation, stage, files, micro_batches };

@@ -705,6 +705,7 @@ impl JobState {
         let members: Vec<_> = members.map(|member| member.worker.clone()).collect();
         self.leave_out(&members, &seal.restore);
         self.sealed_members = members;
+        self.ext_mut().origin = None;
         self.ext_mut().sealed_mesh = self.chosen_shards().map(|_| self.mesh());
         let event = Event::Sealed {
             era: self.era,

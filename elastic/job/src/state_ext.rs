@@ -56,6 +56,8 @@ pub struct StateExt {
     /// See [`JobState::holders`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) left_out: Vec<crate::plan::WorkerRef>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) origin: Option<crate::era::Origin>,
     /// See [`JobState::chosen_shards`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) shards: Option<u32>,
@@ -85,6 +87,11 @@ impl JobState {
     #[must_use]
     pub fn leavers(&self) -> &[u32] {
         &self.ext().leavers
+    }
+
+    /// The step of the newest checkpoint, or 0.
+    pub(crate) fn saved_step(&self) -> Step {
+        self.checkpoints.keys().next_back().copied().unwrap_or_default()
     }
 
     /// Records the standing of a new plan's members.

@@ -9,7 +9,7 @@
 //! Whoever is about to leave gives its vote up first, and goes once it has none: with
 //! the vote it would take the majority along that other losses have left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -125,6 +125,26 @@ pub fn next_change(view: &View<'_>) -> Option<(Change, Reason)> {
         return Some((Change::Demote(id), Reason::TooManyVoters { live: live_voters, wanted }));
     }
     view.learners.iter().find(gone).map(|&id| (Change::Remove(id), Reason::Gone))
+}
+
+/// Orders live agents, given with their failure domains, so that the first ones are spread over the
+/// domains. Otherwise voters come first, and the given order decides.
+pub(crate) fn spread(voters: &[u64], mut live: Vec<(u64, Option<&str>)>) -> Vec<u64> {
+    live.sort_by_key(|(id, _)| !voters.contains(id));
+    let mut taken = BTreeMap::<_, usize>::new();
+    let place = |(id, domain)| (*taken.entry(domain).and_modify(|n| *n += 1).or_default(), id);
+    let mut placed = Vec::from_iter(live.into_iter().map(place));
+    placed.sort_by_key(|(place, _)| *place);
+    placed.into_iter().map(|(_, id)| id).collect()
+}
+
+/// Promotes a learner that [`spread`] prefers to a voter. [`next_change`] then demotes that voter.
+pub(crate) fn rebalance(view: &View<'_>) -> Option<(Change, Reason)> {
+    let wanted = wanted_voters(view.live.len());
+    let is_calm =
+        view.voters.len() == wanted && view.voters.iter().all(|id| view.live.contains(id));
+    let id = view.live.iter().take(wanted).find(|id| is_calm && view.learners.contains(id))?;
+    Some((Change::Promote(*id), Reason::TooFewVoters { live: wanted, wanted: wanted + 1 }))
 }
 
 #[cfg(test)]

@@ -203,14 +203,6 @@ impl Witness {
         self.orphans.insert(node, (now, reaches.into_iter().collect()));
     }
 
-    /// The nodes that have just said so.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn recent_orphans(&self, timeouts: &Timeouts, now: Duration) -> BTreeSet<&NodeId> {
-        let recent = self.orphans.iter().filter(|(_, (at, _))| now <= *at + timeouts.suspect);
-        recent.map(|(name, _)| name).collect()
-    }
-
     /// The pulse that was seen last.
     #[must_use]
     pub fn last_seen(&self) -> Option<Pulse> {
@@ -231,23 +223,9 @@ impl Witness {
     }
 
     /// What to do when that lasts longer than any lease. Whoever is told to begin an
-    /// era says by [`Witness::moved`] how that ended.
+    /// era says by [`Witness::moved`] how that ended. Agents use `job::era` instead.
     pub fn alone(
         &mut self,
-        me: &NodeId,
-        state: &JobState,
-        timeouts: &Timeouts,
-        answered: Duration,
-        now: Duration,
-    ) -> Option<Alone> {
-        self.alone_after(Duration::ZERO, me, state, timeouts, answered, now)
-    }
-
-    /// [`Self::alone`], but an era begins `delay` later.
-    #[doc(hidden)]
-    pub fn alone_after(
-        &mut self,
-        delay: Duration,
         me: &NodeId,
         state: &JobState,
         timeouts: &Timeouts,
@@ -270,10 +248,18 @@ impl Witness {
         let muster = may.then(|| reforming::muster(me, &orphans, state.spec.min_nodes)).flatten();
         // Those that hear each other need a moment to say so, and take turns.
         let patience = |turn| timeouts.reform + timeouts.suspect + timeouts.budget * turn;
-        let muster = muster.filter(|muster| alone_for > delay + head_start + patience(muster.turn));
+        let muster = muster.filter(|muster| alone_for > head_start + patience(muster.turn));
         self.moving |= muster.is_some();
         let era = Era(self.newest(state.era).0 + 1);
         Some(Alone { reaches, begins: muster.map(|muster| (era, muster.members)) })
+    }
+
+    /// The era to begin, unless an attempt is under way. [`Witness::moved`] is to follow.
+    #[doc(hidden)]
+    pub fn begin(&mut self, own: Era) -> Option<Era> {
+        let may = !self.moving && !self.finished;
+        self.moving |= may;
+        may.then(|| Era(self.newest(own).0 + 1))
     }
 
     /// Whether to ask now to be let into a newer era: by whom. [`Witness::moved`]

@@ -402,6 +402,10 @@ pub(super) fn readmit(node: job::NodeId, dump: &Path, remote: &RemoteArgs) -> Ex
     tell(Agents::new(dump, remote), &Request::Readmit { node })
 }
 
+pub(super) fn evict(nodes: Vec<job::NodeId>, dump: &Path, remote: &RemoteArgs) -> Exit {
+    tell(Agents::new(dump, remote), &Request::Evict { nodes })
+}
+
 pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs) -> Exit {
     tell(Agents::new(&args.target.dump_folder, remote), &Request::Stop)
 }

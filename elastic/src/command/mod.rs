@@ -6,6 +6,7 @@ mod checkpoint;
 mod completions;
 mod config;
 pub(crate) mod doctor;
+mod evict;
 mod exit_status;
 mod finetune;
 mod heartbeat;
@@ -151,6 +152,7 @@ fn command_line() -> clap::Command {
     let scale = WorkerArgs::augment_args(clap::Command::new("scale"))
         .about("Measure what each phase of a large job costs one rank (runs elastic-worker)");
     plan::FormatArgs::add_to(ExamplesArgs::add_to(RemoteArgs::add_to(Cli::command())))
+        .subcommand(evict::command())
         .subcommand(readmit::command())
         .subcommand(finetune::pretrain_command())
         .mut_subcommands(|command| match command.get_name() {
@@ -165,6 +167,7 @@ fn command_line() -> clap::Command {
 fn run_added(matches: &ArgMatches) -> Option<Status> {
     match matches.subcommand()? {
         ("pretrain", args) => Some(finetune::pretrain(args)),
+        ("evict", args) => Some(evict::run(args)?.into()),
         ("readmit", args) => Some(readmit::run(args)?.into()),
         ("ckpt", args) => Some(checkpoint::AddedCommand::from_arg_matches(args).ok()?.run().into()),
         _ => None,

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use actors::agent::{ledger, storage::SharedFolder};
-use job::{Era, reforming::Pulse};
+use job::{Era, era::Claim, reforming::Pulse};
 
 use crate::{queue::Micros, world::World};
 
 /// What shows that a job is running: its newest era, and the storage heartbeats.
-type Signs = (Option<Era>, Option<Pulse>);
+type Signs = (Option<Era>, Option<Pulse>, u64);
 
 pub(crate) struct Arrival {
     signs: Option<Signs>,
@@ -29,11 +29,12 @@ impl World {
         let node = &mut self.nodes[node];
         let Some(arrival) = &mut node.arrival else { return false };
         let begun = ledger::look(node.mount.folder(), 0).ok().and_then(|sight| sight.begun);
-        let signs = (begun.map(|begun| begun.era), node.mount.read_pulse());
+        let signs = (begun.map(|begun| begun.era), node.mount.read_pulse(), self.announcements);
         if arrival.signs.replace(signs).is_some_and(|before| before != signs) {
             (arrival.changed_at, arrival.trusts_folder) = (self.now, true);
         }
         let silence = Duration::from_micros(self.now - arrival.changed_at);
-        silence > self.timeouts.reform + self.timeouts.join * u32::from(!node.is_first)
+        let claim = Claim::Restart { is_first: node.is_first };
+        silence > self.timeouts.reform.max(claim.delay(&self.timeouts))
     }
 }

@@ -80,6 +80,10 @@ impl World {
                 let after = self.random.range(5_000, 60_000);
                 self.input_later(after, (node, boot), Input::EraChanged(result));
             }
+            Effect::AnnounceSurvivors => {
+                self.announcements += u64::from(self.now >= self.full_until);
+                self.input_later(10_000, (node, boot), Input::Announced);
+            }
             Effect::Spawn { worker, .. } => {
                 let Some(incarnation) = agent.core.member().map(|me| me.incarnation) else {
                     return;

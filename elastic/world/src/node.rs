@@ -221,7 +221,10 @@ impl World {
         let Home { disk, founding } = home.clone();
         self.nodes[node].home = Some(home);
         match Agent::start(me, &disk, founding, self.timeouts, self.moment(node)) {
-            Ok(agent) => self.nodes[node].agent = Some(Box::new(agent)),
+            Ok(mut agent) => {
+                agent.core.set_failure_domain(self.zone(node));
+                self.nodes[node].agent = Some(Box::new(agent));
+            }
             Err(error) => {
                 let what = format!("node {} does not start: {error}", self.nodes[node].name);
                 return self.seen.push(Seen::Broken(what));
@@ -286,7 +289,7 @@ impl World {
         // Its old store is gone: it is somebody else, once the group knows that. Without a
         // leader nobody will (LG-3).
         let free = agent.core.job().nodes.get(&name).is_none_or(|known| !known.is_live());
-        let free = free || agent.core.raft().leader.is_none();
+        let free = free || agent.core.raft().leader.is_none() || agent.core.has_lost_quorum();
         let founding = agent.group.founding().clone();
         let store = self.store();
         free.then(|| Home { disk: VirtualDisk::new(store), founding: Some(founding) })
@@ -500,5 +503,9 @@ fn genesis() -> Genesis {
 }
 
 fn founder(node: usize) -> ledger::Founder {
-    ledger::Founder { nodes: Vec::new(), address: address(node).to_string(), ca_pin: String::new() }
+    ledger::Founder {
+        nodes: vec![node.to_string()],
+        address: address(node).to_string(),
+        ca_pin: String::new(),
+    }
 }

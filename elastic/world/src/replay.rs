@@ -250,7 +250,7 @@ impl<'a> Player<'a> {
                     }
                 }
                 self.warned.retain(|other| *other != node);
-                self.world.destroy(node);
+                self.world.vanish(node);
                 self.machines += 1;
                 // The job must not hold this loss against the next machine.
                 let name = format!("n{:02}-m{}", self.world.random.range(0, 99), self.machines);

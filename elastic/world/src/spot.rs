@@ -70,6 +70,12 @@ impl World {
         }
     }
 
+    /// `elastic evict`, answered by the agent of `via`.
+    #[doc(hidden)]
+    pub fn declare_dead(&mut self, via: usize, node: usize) {
+        self.tell(via, Input::DeclareDead(vec![self.name(node).clone()]));
+    }
+
     /// The agent of a node, for what `elastic status` would show.
     #[doc(hidden)]
     #[must_use]

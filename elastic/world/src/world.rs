@@ -163,6 +163,8 @@ pub struct World {
     pub(crate) max_failures: u32,
     /// Workers per node.
     pub(crate) slots: u32,
+    /// How often the survivors' heartbeat has been written.
+    pub(crate) announcements: u64,
     /// The number of failure domains, or 0.
     pub(crate) zones: usize,
     traces: bool,
@@ -238,6 +240,7 @@ impl World {
             saves_in_background: !seed.is_multiple_of(3),
             max_failures: 1_000,
             slots: 1,
+            announcements: 0,
             zones: 0,
             traces: false,
             exact: BTreeMap::new(),

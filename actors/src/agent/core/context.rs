@@ -48,6 +48,7 @@ pub(super) struct Context {
     pub(super) me: Identity,
     pub(super) timeouts: Timeouts,
     pub(super) patience: super::patience::Patience,
+    pub(super) declared: super::declared::Declared,
     pub(super) job: Arc<JobState>,
     pub(super) raft: Status,
     pub(super) links: BTreeMap<StoreId, NodeId>,

@@ -77,18 +77,24 @@ impl Agent {
                 match wish {
                     Wish::EndNow => self.end(Some(Outcome::Interrupted)),
                     Wish::StopJob => self.shutdown.stop_job(),
-                    // A node that is not a member has nothing to hand over.
-                    Wish::Leave | Wish::LeaveBy(_) if self.cx.myself().is_none() => {
-                        self.end(Some(Outcome::Left))
-                    }
                     Wish::Leave => self.shutdown.leave(),
                     Wish::LeaveBy(deadline) => self.shutdown.leave_by(&self.cx, deadline),
                 }
+                self.reconcile();
                 self.heartbeat();
+            }
+            Input::Announced => self.survival.on_announced(&self.cx),
+            Input::DeclareDead(nodes) => {
+                for node in nodes {
+                    self.cx.broadcast(AgentMessage::Dead(node.clone()));
+                    self.cx.send(self.cx.me.store, AgentMessage::Dead(node));
+                }
             }
             Input::Request(id, request) => self.requests.submit(&mut self.cx, id, request),
             Input::EraChanged(result) => {
-                self.quorum.attempt_ended(&self.cx);
+                if self.quorum.attempt_ended(&self.cx) {
+                    self.survival.on_folder(&self.cx, None);
+                }
                 match result {
                     Ok(()) => self.end(None),
                     Err(why) => tracing::warn!(why, "this node is in no newer era yet"),
@@ -127,7 +133,8 @@ impl Agent {
         self.workers.tick(&mut self.cx, late);
         self.reconcile();
         self.requests.retry(&mut self.cx);
-        if let Some(outcome) = self.quorum.tick(&mut self.cx, &self.shutdown, &self.dead) {
+        self.survive();
+        if let Some(outcome) = self.quorum.tick(&mut self.cx) {
             self.end(Some(outcome));
         }
         self.heartbeat();
@@ -233,7 +240,8 @@ impl Agent {
                 }
             }
             TaskResult::Looked { sight, .. } => {
-                let stays = !self.shutdown.is_leaving() && !self.shutdown.has_begun();
+                self.survival.on_folder(&self.cx, sight.as_ref().ok().and_then(|of| of.pulse));
+                let stays = !self.shutdown.has_begun();
                 if self.quorum.on_look(&mut self.cx, sight, stays) {
                     self.workers.suspend(&mut self.cx);
                 }
@@ -257,7 +265,8 @@ impl Agent {
                 self.quorum.on_answer(&self.cx, sent_micros, pulse);
                 self.workers.renew_leases(&mut self.cx, &self.quorum.lease());
             }
-            AgentMessage::Orphan { reaches } => self.quorum.on_orphan(&self.cx, from, reaches),
+            AgentMessage::Survivor(peer) => self.survival.on_peer(&self.cx, from, *peer),
+            AgentMessage::Dead(node) => self.cx.declared.insert(node, self.cx.now()),
             AgentMessage::Fenced { boot, kind, cause, refused } => {
                 if boot == self.cx.me.boot {
                     self.end_as(kind, Some(self.shutdown.evicted(kind, &cause, refused)));
@@ -333,6 +342,10 @@ impl Agent {
                 let cause = "another process joined with this node's id";
                 Some((None, self.shutdown.evicted(FailureKind::Other, cause, false)))
             }
+            // A node that is not a member has nothing to hand over, except from an earlier era.
+            (_, None) if self.shutdown.is_leaving() && self.workers.holdings().next().is_none() => {
+                Some((None, Outcome::Left))
+            }
             (_, None) => None,
         };
         let works = job.is_going() && me.is_some_and(Node::is_live);
@@ -381,6 +394,7 @@ impl Agent {
             measurements: self.workers.meter.latest.clone(),
             tokens_seen: self.cx.time.latest_tokens_seen(),
             unresponsive: self.workers.unresponsive(&self.cx),
+            domain: self.domain.clone(),
             generation,
             lease_expired: self.cx.now() >= self.quorum.lease_until(),
             report,

@@ -49,6 +49,10 @@ pub enum Input {
     Request(u64, Request),
     /// Answers [`Effect::BeginEra`] and [`Effect::EnterEra`].
     EraChanged(Result<(), String>),
+    /// Answers [`Effect::AnnounceSurvivors`].
+    Announced,
+    /// `elastic evict`.
+    DeclareDead(Vec<NodeId>),
     /// Before each tick: why the Raft store cannot be written, if it cannot.
     Store(Option<String>),
     /// A request to the bucket is still being retried.
@@ -87,6 +91,8 @@ pub enum Effect {
     Kill(WorkerId),
     BeginEra(NewEra),
     EnterEra(Begun),
+    /// Writes the survivors' heartbeat, which replacements look for (LG-3).
+    AnnounceSurvivors,
     Reply(u64, Result<(), &'static str>),
     Notice(Notice),
     Record(Record),

@@ -120,6 +120,7 @@ impl Leadership {
 
     pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
         self.planner.ticked(late);
+        self.planner.set_declared_dead(cx.declared.nodes().cloned().collect());
         if late {
             self.last_work = cx.now();
         }
@@ -193,7 +194,8 @@ impl Leadership {
             | AgentMessage::Hurry(_)
             | AgentMessage::StorageError(_)
             | AgentMessage::Clock { .. }
-            | AgentMessage::Orphan { .. } => {}
+            | AgentMessage::Survivor(_)
+            | AgentMessage::Dead(_) => {}
         }
         false
     }
@@ -216,6 +218,7 @@ impl Leadership {
             mut unresponsive,
             generation,
             lease_expired,
+            domain,
             // `Context::hear_time` has taken it.
             clock: _,
         } = heartbeat;
@@ -274,6 +277,7 @@ impl Leadership {
             self.planner.withhold_lease(beat);
         }
         self.planner.hear_unresponsive(&name, unresponsive);
+        self.planner.hear_domain(&name, domain);
         self.planner.hear_health(&name, health);
         self.planner.hear_failures(&name, failures);
         self.planner.hear_trains_on(&name, trains_on);

@@ -7,6 +7,7 @@
 mod commits;
 mod context;
 mod deadline;
+mod declared;
 mod findings;
 mod inputs;
 pub(crate) mod io;
@@ -16,6 +17,7 @@ mod quorum;
 mod requests;
 mod shutdown;
 mod storage_errors;
+mod survival;
 mod timekeeper;
 mod verification;
 mod watchdog;
@@ -73,6 +75,9 @@ pub struct Agent {
     workers: Workers,
     leadership: Option<Leadership>,
     quorum: Quorum,
+    survival: survival::Survival,
+    /// `elastic.failure_domain`.
+    domain: Option<String>,
     verifier: Verifier,
     requests: Requests,
     shutdown: Shutdown,
@@ -111,9 +116,12 @@ impl Agent {
                 errors,
                 warned,
                 patience,
+                declared: Default::default(),
             },
             leadership: None,
             quorum: Quorum::new(at.now),
+            survival: Default::default(),
+            domain: None,
             verifier: Verifier::default(),
             requests: Requests::default(),
             shutdown: Shutdown::default(),
@@ -131,12 +139,16 @@ impl Agent {
     pub fn inherit(&mut self, previous: Self) {
         self.cx.time = previous.cx.time;
         self.cx.patience = previous.cx.patience;
+        self.cx.declared = previous.cx.declared;
         self.workers = previous.workers;
-        self.workers.enter_era(&mut self.cx, previous.cx.job.era);
+        self.workers.enter_era(&mut self.cx, &previous.cx.job);
         self.shutdown = previous.shutdown.into_next_era();
-        if self.shutdown.is_leaving() {
-            self.end(Some(Outcome::Left));
-        }
+    }
+
+    /// Sets this node's `elastic.failure_domain`, over which the leader spreads the voters.
+    #[doc(hidden)]
+    pub fn set_failure_domain(&mut self, domain: Option<String>) {
+        self.domain = domain;
     }
 
     pub(super) fn keep_checkpoints_after(&mut self, done: Option<Position>) {
@@ -207,11 +219,19 @@ impl Agent {
     #[must_use]
     pub fn soft_state(&self) -> String {
         let Self { cx, workers, leadership, quorum, verifier, requests, dead, .. } = self;
-        format!("{:?}", (&cx.links, workers, leadership, quorum, verifier, requests, dead))
+        let peers = (&cx.links, &cx.declared, &self.survival);
+        format!("{:?}", (peers, workers, leadership, quorum, verifier, requests, dead))
     }
 
     pub(super) fn has_quorum(&self) -> bool {
         self.quorum.unanswered_for(&self.cx) <= self.cx.timeouts.lease
+    }
+
+    /// Whether no leader has answered for longer than an election takes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_lost_quorum(&self) -> bool {
+        self.quorum.unanswered_for(&self.cx) > self.cx.timeouts.lease * 2
     }
 
     pub(super) fn lease_until(&self) -> Duration {
@@ -222,9 +242,8 @@ impl Agent {
     #[doc(hidden)]
     #[must_use]
     pub fn waiting(&self) -> Option<String> {
-        self.leadership
-            .as_ref()
-            .and_then(Leadership::waiting)
+        self.without_quorum()
+            .or_else(|| self.leadership.as_ref().and_then(Leadership::waiting))
             .or_else(|| self.workers.slowest(&self.cx))
     }
 

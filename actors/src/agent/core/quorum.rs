@@ -1,28 +1,23 @@
-//! The lease that a quorum grants (LS-1), and recovery when there is no quorum (LG-3).
+//! The lease that a quorum grants (LS-1), and what the checkpoint folder shows of it (LG-3).
 //!
-//! A node that gets no answer and sees no storage heartbeat tells the peers that it reaches.
-//! Enough of them begin a new era in the ledger. A node that finds a newer era there stops at
-//! once and enters it. Its workers keep their state.
+//! A node that finds a newer era in the ledger stops at once and enters it. Its workers keep their
+//! state.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use job::{
-    NodeId, StoreId,
+    Era, era,
     leader::Beat,
     reforming::Pulse,
-    state::Node,
     unstable::{AgentMessage, ToWorker},
-    witness::{Alone, Sight, Witness},
+    witness::{Sight, Witness},
 };
 
-use super::{Context, NewEra, Shutdown, io::Effect};
+use super::{Context, io::Effect};
 use crate::{
     agent::{Outcome, storage::Task},
     clock::micros,
 };
-
-/// Process starts that are certainly dead.
-type Dead = BTreeSet<(StoreId, u64)>;
 
 #[derive(Debug)]
 pub(super) struct Quorum {
@@ -30,14 +25,15 @@ pub(super) struct Quorum {
     lease_until: Duration,
     /// One write at a time, or a stalled folder would collect a thread for each.
     writing_pulse: bool,
-    /// The most nodes that this one has lately heard without a quorum, and how late the last came.
-    gathered: (usize, Duration),
+    /// The count of the latest storage heartbeat that this node has tried to write.
+    tried: u64,
+    is_starting_era: bool,
 }
 
 impl Quorum {
     pub(super) fn new(now: Duration) -> Self {
-        let (monitor, gathered) = (Witness::new(now), Default::default());
-        Self { monitor, lease_until: Duration::ZERO, writing_pulse: false, gathered }
+        let (lease_until, writing_pulse, tried, is_starting_era) = Default::default();
+        Self { monitor: Witness::new(now), lease_until, writing_pulse, tried, is_starting_era }
     }
 
     /// Whether the ledger has a newer era. Nothing is trained, answered or decided then.
@@ -63,7 +59,12 @@ impl Quorum {
 
     /// Whether neither the network nor the checkpoint folder shows a leader with a quorum.
     pub(super) fn is_missing(&self, cx: &Context) -> bool {
-        self.monitor.alone_for(self.answered(cx), cx.now()) > cx.timeouts.reform
+        self.silence(cx) > cx.timeouts.reform
+    }
+
+    /// The time since the last sign of such a leader.
+    pub(super) fn silence(&self, cx: &Context) -> Duration {
+        self.monitor.alone_for(self.answered(cx), cx.now())
     }
 
     /// When the newest answered heartbeat was sent.
@@ -77,10 +78,13 @@ impl Quorum {
             return;
         }
         let (era, boot) = (cx.job.era, cx.me.boot);
+        // GRAY-1: a new seal is named at once, so that nodes that it left out know they are behind.
+        let first = era::first_count(era::newest_seal(&cx.job));
         if !self.writing_pulse
-            && let Some(count) = self.monitor.pulse(&cx.timeouts, cx.now())
+            && (self.monitor.pulse(&cx.timeouts, cx.now()).is_some() || self.tried < first)
         {
-            self.writing_pulse = true;
+            let count = self.tried.saturating_add(1).max(first);
+            (self.writing_pulse, self.tried) = (true, count);
             cx.emit(Effect::Storage(Task::Pulse(Pulse { era, boot, count })));
         }
         let pulse = self.monitor.own_pulse(era, boot);
@@ -103,47 +107,42 @@ impl Quorum {
         }
     }
 
-    pub(super) fn on_orphan(&mut self, cx: &Context, from: StoreId, reaches: Vec<NodeId>) {
-        if let Some(node) = cx.links.get(&from) {
-            self.monitor.orphan(node.clone(), reaches, cx.now());
-        }
-    }
-
     pub(super) fn woke(&mut self, cx: &Context) {
         self.monitor.woke(cx.now());
     }
 
-    pub(super) fn attempt_ended(&mut self, cx: &Context) {
+    /// The era to start and the last storage heartbeat, unless an attempt is under way.
+    pub(super) fn begin_attempt(&mut self, cx: &Context) -> Option<(Era, Option<Pulse>)> {
+        let era = self.monitor.begin(cx.job.era)?;
+        self.is_starting_era = true;
+        Some((era, self.monitor.last_seen()))
+    }
+
+    pub(super) fn is_changing_era(&self) -> bool {
+        self.is_starting_era || self.is_overtaken()
+    }
+
+    /// Returns whether the attempt was to start an era, and not to enter one.
+    pub(super) fn attempt_ended(&mut self, cx: &Context) -> bool {
         self.monitor.moved(&cx.timeouts, cx.now());
+        std::mem::take(&mut self.is_starting_era)
     }
 
     /// Returns an outcome if the agent should exit without a quorum's word.
-    pub(super) fn tick(
-        &mut self,
-        cx: &mut Context,
-        shutdown: &Shutdown,
-        dead: &Dead,
-    ) -> Option<Outcome> {
+    pub(super) fn tick(&mut self, cx: &mut Context) -> Option<Outcome> {
         let unanswered = self.unanswered_for(cx) > cx.timeouts.reform;
         if unanswered && self.monitor.is_finished() {
             cx.warn("the ledger says that the job is finished");
             return Some(Outcome::Finished);
         }
-        if shutdown.leaves_without_quorum(cx, self.unanswered_for(cx)) {
-            cx.warn("no quorum is reachable: this node is leaving without handing over its state");
-            return Some(Outcome::Left);
-        }
         if let Some(from) = self.monitor.look(&cx.timeouts, cx.now()) {
-            let alone = self.monitor.alone_for(self.answered(cx), cx.now()) > cx.timeouts.lease;
+            let alone = self.silence(cx) > cx.timeouts.lease || unanswered;
             cx.emit(Effect::Storage(Task::Look {
                 from,
                 peers_of: alone.then(|| cx.me.node.clone()),
             }));
         }
-        if !shutdown.is_leaving() {
-            self.seek_orphans(cx, dead);
-            self.enter_newer_era(cx);
-        }
+        self.enter_newer_era(cx);
         None
     }
 
@@ -165,57 +164,6 @@ impl Quorum {
             self.enter_newer_era(cx);
         }
         newer.is_some()
-    }
-
-    /// Whether the quorum may have gone on without this node, or may come back at any moment.
-    fn may_be_behind(&self, cx: &Context, dead: &Dead) -> bool {
-        let orphans = self.monitor.recent_orphans(&cx.stretched(), cx.now());
-        let heard = cx.links.iter().filter(|(_, name)| orphans.contains(name));
-        let alive = cx.job.live_nodes().filter(|(_, of)| !dead.contains(&(of.store, of.boot)));
-        let stores = alive.map(|(_, of)| &of.store).chain(heard.map(|(store, _)| store));
-        let ids: BTreeSet<_> = stores.chain([&cx.me.store]).map(|store| store.raft_id()).collect();
-        let votes = cx.raft.voters.iter().filter(|voter| ids.contains(voter)).count();
-        votes * 2 > cx.raft.voters.len()
-            || self.is_overtaken()
-            || !cx.myself().is_some_and(Node::is_live)
-    }
-
-    fn seek_orphans(&mut self, cx: &mut Context, dead: &Dead) {
-        let (answered, timeouts) = (self.answered(cx), cx.stretched());
-        let alone_for = self.monitor.alone_for(answered, cx.now());
-        // GRAY-1: a new era would lack their steps.
-        let waits = alone_for > timeouts.reform && self.may_be_behind(cx, dead);
-        // When a network comes back, the nodes hear each other before they have elected a leader.
-        let heard = self.monitor.recent_orphans(&timeouts, cx.now()).len();
-        if heard > self.gathered.0 || alone_for <= timeouts.reform {
-            self.gathered = (heard, alone_for.saturating_sub(timeouts.reform));
-        }
-        // An outage may have several contacts. A flapping link still leaves time to begin an era.
-        if alone_for > self.gathered.1 + timeouts.reform * 5 {
-            self.gathered.0 = heard;
-        }
-        let grace = self.gathered.1 + self.gathered.1.min(timeouts.reform);
-        let delay = grace.max(cx.timeouts.step * u32::from(waits));
-        if waits && alone_for > timeouts.reform * 2 && (cx.job.is_going() || cx.job.can_start()) {
-            cx.warn_rarely(format!(
-                "quorum lost: waiting up to {} s for nodes that may have gone on without this one",
-                delay.as_secs()
-            ));
-        }
-        let alone =
-            self.monitor.alone_after(delay, &cx.me.node, &cx.job, &timeouts, answered, cx.now());
-        let Some(Alone { reaches, begins }) = alone else { return };
-        cx.broadcast(AgentMessage::Orphan { reaches });
-        let Some((era, members)) = begins else { return };
-        let names: Vec<&str> = members.iter().map(NodeId::as_str).collect();
-        cx.warn(format!("quorum lost: starting era {era} with {}", names.join(", ")));
-        let (last_pulse, mut previous) = (self.monitor.last_seen(), Arc::clone(&cx.job));
-        // The new era need not wait for these.
-        Arc::make_mut(&mut previous).sealed_members.retain(|worker| {
-            let node = cx.job.nodes.get(&worker.node);
-            node.is_none_or(|node| !dead.contains(&(node.store, node.boot)))
-        });
-        cx.emit(Effect::BeginEra(NewEra { era, members, last_pulse, previous }));
     }
 
     fn enter_newer_era(&mut self, cx: &mut Context) {

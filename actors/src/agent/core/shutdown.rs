@@ -41,6 +41,11 @@ impl Shutdown {
         (self.leaving, self.signalled) = (true, true);
     }
 
+    /// The job has committed a drain of this node.
+    pub(super) fn on_drained(&mut self) {
+        self.leaving = true;
+    }
+
     pub(super) fn leave_by(&mut self, cx: &Context, deadline: Duration) {
         self.leaving = true;
         self.notice = Some(Notice::new(cx, self.notice.take(), deadline));

@@ -126,7 +126,7 @@ impl Agent {
         job
     }
 
-    fn job_at(&self, step: Option<LastStep>) -> JobState {
+    pub(super) fn job_at(&self, step: Option<LastStep>) -> JobState {
         let mut job = JobState::clone(&self.cx.job);
         job.incidents.observe(step);
         job
@@ -144,7 +144,6 @@ impl Agent {
                 Effect::Notice(Notice::Stepped { progress, state }) => {
                     *state = Arc::new(self.job_at(Some(self.step_just_applied(progress.step))));
                 }
-                Effect::BeginEra(era) => era.previous = Arc::new(self.job_at(self.last_step())),
                 Effect::Exit(Some(Ended { state: Some(state), .. })) => {
                     *state = Arc::new(self.job_now());
                 }

@@ -195,6 +195,13 @@ impl Workers {
             .collect()
     }
 
+    /// The live workers, each with the shards that it reports.
+    pub(super) fn holdings(&self) -> impl Iterator<Item = (&WorkerReport, &[job::plan::Shard])> {
+        self.running.values().filter(|worker| worker.may_hold_state()).map(|worker| {
+            (&worker.known.report, worker.findings.health.as_ref().map_or(&[][..], |of| &of.shards))
+        })
+    }
+
     pub(super) fn rises(&self) -> job::explosion::NodeRises {
         self.running.iter().filter_map(|(id, of)| Some((*id, of.findings.rise?))).collect()
     }

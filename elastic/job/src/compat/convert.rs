@@ -153,11 +153,13 @@ mirror! {
 
 mirror! {
     AgentMessage <=> LiveAgentMessage [
-        Answer { sent_micros, pulse }, Orphan { reaches }, Drain(node, incarnation), Tokens(change),
+        Answer { sent_micros, pulse }, Drain(node, incarnation), Tokens(change),
         Sealing(generation), Working, Stalled(generation), TimedOut(generation), ResendIndexes,
         Verify { id, step, record }, Verified { id, intact }, AbandonIn(time), Hurry(generation),
     ]
     to_live {
+        AgentMessage::Orphan { reaches } =>
+            Self::Survivor(Box::new(crate::era::Survivor { reaches, ..Default::default() })),
         AgentMessage::Beat { sent_micros, report } => live::Heartbeat::new(sent_micros, report).into(),
         AgentMessage::HealthBeat { sent_micros, report, health } =>
             live::Heartbeat { health, ..live::Heartbeat::new(sent_micros, report) }.into(),
@@ -172,6 +174,7 @@ mirror! {
                 false => Self::HealthBeat { sent_micros, report, health },
             }
         }
+        LiveAgentMessage::Survivor(survivor) => Self::Orphan { reaches: survivor.reaches },
         LiveAgentMessage::Fenced { boot, cause, refused, .. } => Self::Fenced { boot, cause, refused },
     }
 }

@@ -11,6 +11,7 @@ use std::{
 
 use crate::{
     Generation, NodeId, WorkerId,
+    era::EVICT_ADVICE,
     failure::FailureKind,
     plan::{Member, Plan, WorkerRef},
     planner::{
@@ -36,6 +37,8 @@ const GRACE: u32 = 4;
 pub(crate) struct Absences {
     /// From `Heartbeat::unresponsive`.
     pub(crate) unresponsive: BTreeMap<NodeId, Vec<WorkerId>>,
+    /// Nodes that an operator has declared dead.
+    pub(crate) declared: BTreeSet<NodeId>,
     /// How long each rank has been absent while this leader was running.
     pub(crate) durations: BTreeMap<WorkerRef, Duration>,
 }
@@ -60,7 +63,12 @@ pub(crate) fn advance(
     durations.retain(|worker, _| view.trust.get(&worker.node) == Some(&Trust::OnProbation));
     for worker in absent(state, view) {
         let so_far = view.absences.durations.get(worker);
-        durations.insert(worker.clone(), so_far.map_or(Duration::ZERO, |so_far| *so_far + elapsed));
+        // LIVE-4: the wait for a quorum counts too.
+        let origin = state.ext().origin.as_ref().filter(|origin| {
+            !origin.members.contains(&worker.node) && !state.nodes.contains_key(&worker.node)
+        });
+        let before = origin.map_or(Duration::ZERO, |origin| origin.waited);
+        durations.insert(worker.clone(), so_far.map_or(before, |so_far| *so_far + elapsed));
     }
     durations
 }
@@ -83,6 +91,7 @@ fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {
         let node = match state.nodes.get(&worker.node) {
             _ if !state.may_be_alive(worker) => return false,
             Some(node) if node.is_live() => node,
+            _ if view.absences.declared.contains(&worker.node) => return false,
             Some(node) => return !dead.contains(&(worker.node.clone(), node.boot)),
             None => return true,
         };
@@ -109,7 +118,7 @@ fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {
 
 /// As long as it would take to redo the steps since the newest checkpoint, within limits.
 fn wait_limit(state: &JobState, view: &Observed, limits: &Limits) -> Duration {
-    let saved = state.checkpoints.keys().next_back().map_or(0, |step| step.0);
+    let saved = state.saved_step().0;
     let workers = view.heard.values().flat_map(|heard| &heard.report.workers);
     let latest = workers.filter_map(|worker| worker.progress).max_by_key(|progress| progress.step);
     let redo = latest.map_or(0, |at| at.step.0.saturating_sub(saved).saturating_mul(at.micros));
@@ -138,7 +147,7 @@ pub(super) fn forbids_rollback(
     let nodes = Vec::from_iter(nodes);
     (!nodes.is_empty()).then(|| {
         format!(
-            "waiting up to {} s for unresponsive workers on {}, which hold the newest state",
+            "waiting up to {} s for unresponsive workers on {}, which hold the newest state{EVICT_ADVICE}",
             wait_limit(state, view, limits).as_secs(),
             first_of(&nodes, ", ", ToString::to_string),
         )
@@ -175,7 +184,12 @@ pub(super) fn postpones_plan(
     let gone: BTreeSet<&WorkerRef> = lost.iter().map(|member| &member.worker).collect();
     let mut rest = plan.members.clone();
     rest.retain(|member| !gone.contains(&member.worker));
-    if !handover::hold_every_shard(state, view, plan, &rest) {
+    // During a transfer, only the answers to a new plan show who holds what.
+    let has_unsaved_step = |member: &Member| {
+        let progress = view.worker(state, &member.worker).and_then(|report| report.progress);
+        progress.is_some_and(|of| of.generation == plan.generation && of.step > state.saved_step())
+    };
+    if rest.iter().all(has_unsaved_step) && !handover::hold_every_shard(state, view, plan, &rest) {
         return forbids_rollback(state, view, limits);
     }
     let nodes: BTreeSet<&NodeId> = plan.members.iter().map(|member| &member.worker.node).collect();

@@ -195,14 +195,19 @@ fn report_every_shard(state: &JobState, view: &Observed, members: &[Member]) -> 
 /// Whether a node may hold unsaved steps of a job that a failure has left waiting for nodes.
 pub(super) fn holds_unsaved(state: &JobState, view: &View, name: &NodeId) -> bool {
     let Some(plan) = state.plan.as_ref().filter(|plan| plan.failure) else { return false };
-    let saved = state.checkpoints.keys().next_back().copied().unwrap_or_default();
+    let saved = state.saved_step();
     let holds = |report: &WorkerReport| {
         let answer = report.sealed.as_ref().filter(|sealed| sealed.generation == plan.generation);
         report.state == WorkerState::Ready
             && answer.is_none_or(|sealed| sealed.position.step() > Some(saved))
     };
-    let workers = state.sealed_members.iter().filter(|worker| worker.node == *name);
-    workers.filter_map(|worker| view.worker(state, worker)).any(holds) && can_save(state, view)
+    let incarnation = state.nodes.get(name).map(|node| node.incarnation);
+    // A holder from the previous era has the incarnation 0.
+    let report = |worker: &WorkerRef| {
+        view.worker(state, &WorkerRef { incarnation: incarnation?, ..worker.clone() })
+    };
+    let workers = state.holders().filter(|of| of.node == *name && state.may_be_alive(of));
+    workers.filter_map(report).any(holds) && can_save(state, view)
 }
 
 /// Until the generation has restored, its ranks may end up in the old or in the new layout.
@@ -241,7 +246,7 @@ pub(super) fn hold_every_shard(
     old_layout && is_complete(staying.map(|(rank, _)| mesh.shard(rank)).chain(copies))
 }
 
-pub(super) fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {
+pub(crate) fn is_complete(shards: impl Iterator<Item = Shard>) -> bool {
     let mut layouts: BTreeMap<(u32, u32), BTreeSet<u32>> = BTreeMap::new();
     for Shard { index, of, stages } in shards {
         layouts.entry((of, stages)).or_default().insert(index);

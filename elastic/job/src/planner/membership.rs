@@ -8,7 +8,7 @@ use crate::{
     failure::FailureKind,
     plan::Timestamp,
     planner::{
-        Heard, Limits, Observed, View, absence, certainly_dead, handover,
+        Heard, Limits, Observed, View, absence, certainly_dead, handover, idle,
         mesh::{self, workers_of_plan},
     },
     report::{NodeReport, WorkerState},
@@ -60,6 +60,7 @@ pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
             && has_left(state, view, &training, name)
             && !may_vote(view, node)
             && !*is_transferring
+            && !idle::is_gathering(state, view, limits)
             && (state.is_sealed() || !awaited.contains(name))
         {
             kind = FailureKind::Left;
@@ -145,27 +146,12 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
     if stopped && state.live_nodes().any(wished) {
         return commands;
     }
-    let mut leaving: BTreeSet<&NodeId> = state
-        .live_nodes()
-        .filter(|(_, node)| node.standing == Standing::Leaving)
-        .map(|(name, _)| name)
-        .collect();
     let mut arrives = false;
     for heard in view.heard.values() {
         let report = &heard.report;
         let known = state.nodes.get(&report.node);
         match known {
-            Some(node) if node.boot == report.boot => {
-                if node.standing == Standing::Active && report.leaving {
-                    let incarnation = node.incarnation;
-                    commands.push(Command::Leave { node: report.node.clone(), incarnation, at });
-                    leaving.insert(&report.node);
-                }
-                if node.is_live() && report.stop_job {
-                    commands.push(Command::StopJob { at });
-                }
-                continue;
-            }
+            Some(node) if node.boot == report.boot => continue,
             Some(_) if state.is_quarantined(&report.node) => continue,
             // The name is taken by a live node with another store.
             Some(node) if node.is_live() && node.store != report.store => continue,
@@ -173,7 +159,11 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         }
         // What has an incarnation was admitted once, and another took its place: a
         // late beat of a process start that is gone (ID-2).
-        if report.leaving || report.incarnation.is_some() {
+        if report.incarnation.is_some() {
+            continue;
+        }
+        // STOP-2: a node that is leaving may bring state from the previous era.
+        if report.leaving && (stopped || report.workers.is_empty()) {
             continue;
         }
         commands.push(admit(report, at));
@@ -192,11 +182,25 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
         }
         arrives = true;
     }
-    let nobody_stays =
-        !leaving.is_empty() && state.live_nodes().all(|(name, _)| leaving.contains(name));
-    // What the last ones know would be lost with them: the job saves and stops.
-    if nobody_stays && !arrives && state.phase == Phase::Running {
-        commands.push(Command::StopJob { at });
+    commands
+}
+
+/// Members that ask to leave, or to stop the job.
+pub(super) fn wishes(state: &JobState, view: &View) -> Vec<Command> {
+    let (at, mut commands) = (view.clock, Vec::new());
+    for (name, node, heard) in view.live(state) {
+        let Some(Heard { report, .. }) = heard else { continue };
+        if node.standing == Standing::Active && report.leaving {
+            commands.push(Command::Leave { node: name.clone(), incarnation: node.incarnation, at });
+        }
+        commands.extend(report.stop_job.then_some(Command::StopJob { at }));
     }
     commands
+}
+
+/// The state would be lost with the last nodes, so the job saves and stops.
+pub(super) fn nobody_stays(state: &JobState, view: &View) -> Vec<Command> {
+    let mut nodes = state.live_nodes().peekable();
+    let all_leave = nodes.peek().is_some() && nodes.all(|(_, of)| of.standing == Standing::Leaving);
+    Vec::from_iter(all_leave.then_some(Command::StopJob { at: view.clock }))
 }

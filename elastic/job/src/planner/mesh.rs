@@ -181,6 +181,22 @@ pub(super) fn is_training(state: &JobState, view: &View) -> bool {
     })
 }
 
+/// Whether these ranks may train. Standbys count towards `min_nodes` if all their workers are
+/// ready, except for the first mesh of a job that takes its global batch from that mesh.
+pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool {
+    let least = state.spec.min_nodes.max(1) as usize;
+    let with_standbys = || {
+        let ready = ready(state, view);
+        let healthy = ready.chunk_by(|a, b| a.worker.node == b.worker.node).filter(|workers| {
+            let name = &workers[0].worker.node;
+            !is_leaving(state, name) && workers.len() >= state.nodes[name].slots as usize
+        });
+        BTreeSet::from_iter(healthy.flatten().chain(ranks).map(|of| &of.worker.node)).len()
+    };
+    distinct_nodes(ranks) >= least
+        || (!ranks.is_empty() && state.micro_batches.is_some() && with_standbys() >= least)
+}
+
 /// How many nodes the members are on.
 pub(super) fn distinct_nodes(members: &[Member]) -> usize {
     let mut names: Vec<&NodeId> = members.iter().map(|member| &member.worker.node).collect();
@@ -198,7 +214,7 @@ pub(super) fn is_leaving(state: &JobState, name: &NodeId) -> bool {
 pub(super) fn can_save(state: &JobState, view: &View) -> bool {
     let ready = ready(state, view);
     state.spec.checkpoints
-        && state.has_trained()
+        && (state.has_trained() || !state.chain.is_empty())
         && mesh(state, ready.len() as u32).is_some()
         && ready.iter().any(|member| view.worker(state, &member.worker).is_some_and(has_state))
 }

@@ -36,6 +36,7 @@ mod growth;
 mod handover;
 mod health;
 mod hosts;
+mod idle;
 pub(crate) mod layout;
 mod membership;
 mod mesh;
@@ -48,6 +49,7 @@ mod stragglers;
 mod tests;
 
 pub use crate::compat::planner::{Decision, DecisionExt, decide};
+pub(crate) use handover::is_complete;
 pub(crate) use health::Observed;
 pub(crate) use planning::first_of;
 
@@ -178,6 +180,8 @@ pub(crate) fn decide_observed(
     decision.add(&mut next, membership::returns(state, view, limits).into());
     let arrivals = membership::arrivals(&next, view);
     decision.add(&mut next, arrivals.into());
+    let wishes = membership::wishes(&next, view);
+    decision.add(&mut next, wishes.into());
     let held_back = membership::held_back(&next, view);
     decision.add(&mut next, held_back.into());
     decision.effects.extend(checkpoints::discards(&next, view));
@@ -185,6 +189,12 @@ pub(crate) fn decide_observed(
     decision.add(&mut next, strangers.into());
     let reforming = reforming::decide(&next, view);
     decision.add(&mut next, reforming.into());
+    if idle::is_gathering(&next, view, limits) {
+        decision.waiting = Some("waiting for the other survivors to join the new group".into());
+        return decision;
+    }
+    let stop = membership::nobody_stays(&next, view);
+    decision.add(&mut next, stop.into());
     let ends = ending::decide(&next, view, limits);
     decision.add(&mut next, ends.into());
     if next.is_going() {

@@ -14,10 +14,10 @@ use crate::{
         cover, ending,
         growth::{grows, settled},
         handover::{self, Save},
-        layout,
+        idle, layout,
         mesh::{
-            can_save, distinct_nodes, is_leaving, is_training, outgoing, ready, savers, wanted,
-            workers_of_plan,
+            can_save, can_train, distinct_nodes, is_leaving, is_training, outgoing, ready, savers,
+            wanted, workers_of_plan,
         },
         stragglers,
     },
@@ -38,7 +38,7 @@ pub(super) fn decide(
     entropy: [u8; 32],
 ) -> Decision {
     let mut decision = Decision::default();
-    let (purpose, wanted, enough) = next_mesh(state, view);
+    let (purpose, wanted, enough) = next_mesh(state, view, limits);
     let nodes = distinct_nodes(&wanted);
     if !enough {
         let absent = absence::forbids_rollback(state, view, limits).filter(|_| nodes == 0);
@@ -127,18 +127,21 @@ pub(super) fn decide(
 }
 
 /// What the next generation would do, its ranks, and whether they are enough for that.
-fn next_mesh(state: &JobState, view: &Observed) -> (Purpose, Vec<Member>, bool) {
+fn next_mesh(state: &JobState, view: &Observed, limits: &Limits) -> (Purpose, Vec<Member>, bool) {
     if state.phase == Phase::Stopping {
         let savers = savers(state, view);
-        let enough = can_train(state, &savers) || (!savers.is_empty() && can_save(state, view));
+        let enough =
+            can_train(state, view, &savers) || (!savers.is_empty() && can_save(state, view));
         return (Purpose::SaveAndStop, savers, enough);
     }
     let heirs = wanted(state, view);
-    let enough = can_train(state, &heirs);
+    let enough = can_train(state, view, &heirs);
     if enough && let Some(givers) = handover::givers(state, view, &heirs) {
         return (Purpose::Train, givers, true);
     }
-    if handover::must_save(state, view, if enough { &heirs } else { &[] }) {
+    if handover::must_save(state, view, if enough { &heirs } else { &[] })
+        || (!enough && idle::must_save(state, view, limits))
+    {
         let savers = savers(state, view);
         if !savers.is_empty() {
             return (Purpose::SaveAndStop, savers, true);
@@ -147,17 +150,13 @@ fn next_mesh(state: &JobState, view: &Observed) -> (Purpose, Vec<Member>, bool) 
     (Purpose::Train, heirs, enough)
 }
 
-fn can_train(state: &JobState, ranks: &[Member]) -> bool {
-    distinct_nodes(ranks) >= state.spec.min_nodes.max(1) as usize
-}
-
 /// STOP-1: signals reach nodes a moment apart, so the first leaver may already be planned out when
 /// it turns out that training cannot go on. Sealing that plan would put a resharding, and on GPUs
 /// a start of NCCL, between the signal and the save.
 fn saves_instead(state: &JobState, view: &Observed, plan: &Plan, next: Purpose) -> bool {
     (plan.purpose, next) == (Purpose::Train, Purpose::SaveAndStop)
         && outgoing(state, view).is_some()
-        && (state.phase == Phase::Stopping || !can_train(state, &wanted(state, view)))
+        && (state.phase == Phase::Stopping || !can_train(state, view, &wanted(state, view)))
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.
@@ -199,13 +198,13 @@ fn missing(state: &JobState, view: &View, nodes: usize) -> String {
     }
     staying.retain(|member| !is_leaving(state, &member.worker.node));
     let (there, min_nodes) = (distinct_nodes(&staying), state.spec.min_nodes);
-    if nodes > 0 && can_train(state, &staying) {
+    if nodes > 0 && there >= min_nodes as usize {
         return format!(
             "waiting for nodes: {there} are ready, but with this global batch and these parallel \
              degrees only {nodes} would train, and elastic.min_nodes is {min_nodes}"
         );
     }
-    format!("waiting for nodes: {nodes} of at least {min_nodes} are ready")
+    format!("waiting for nodes: {there} of at least {min_nodes} are ready")
 }
 
 enum Cause {
@@ -273,7 +272,11 @@ fn cause(
                 because(Stop::Now, false, "a stop was requested".into())
             }
             true if purpose == Purpose::SaveAndStop => {
-                because(Stop::Now, false, "saving before a node leaves".into())
+                let when = match state.nodes.keys().any(|name| is_leaving(state, name)) {
+                    true => "before a node leaves",
+                    false => "while waiting for nodes",
+                };
+                because(Stop::Now, false, format!("saving {when}"))
             }
             true if settled(state, view, limits) => because(
                 Stop::Now,
@@ -329,6 +332,15 @@ fn cause(
         let prefix =
             if wanted.iter().any(|member| leaves(&member)) { "handing over before " } else { "" };
         return because(Stop::AtStepBoundary, false, format!("{prefix}{leave}"));
+    }
+    // STORE-1: a save that nothing depends on must not keep enough nodes from training.
+    if save == Some(Save::Pending)
+        && (purpose, enough) == (Purpose::Train, true)
+        && view.now.saturating_sub(view.planned_since) > limits.step
+        && !state.live_nodes().any(|(name, _)| is_leaving(state, name))
+        && handover::hold_every_shard(state, view, plan, wanted)
+    {
+        return because(Stop::AtStepBoundary, false, "enough nodes are ready".into());
     }
     if !state.is_sealed() || save == Some(Save::Pending) {
         return Cause::None;

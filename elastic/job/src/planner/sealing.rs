@@ -8,6 +8,7 @@ use crate::{
     plan::{Member, Plan, Purpose, Restore, Seal, Shard, Source, Stop, WorkerRef},
     planner::{Effect, Limits, Observed, View, absence},
     report::{Position, ResumeTiming, Sealed, WorkerReport, WorkerState},
+    spec::SELF_MANAGED,
     state::JobState,
     suspicion::among,
     unstable::{Command, Decision},
@@ -172,8 +173,8 @@ fn restore(state: &JobState, view: &Observed, plan: &Plan, answers: &[&Sealed]) 
     }
 }
 
-/// Whether a seal for these members would continue from memory and lose no step. `None` until all
-/// have answered the newest plan.
+/// Whether a seal for these members would lose no step. `None` until all have answered
+/// the newest plan.
 pub(super) fn hold_newest(state: &JobState, view: &Observed, members: &[Member]) -> Option<bool> {
     let answer = |member: &Member| {
         let answer = view.worker(state, &member.worker)?.sealed.as_ref();
@@ -188,7 +189,34 @@ pub(super) fn hold_newest(state: &JobState, view: &Observed, members: &[Member])
     let steps = donors.iter().filter_map(|donor| donor.answer.position.step());
     let newest = steps.fold(link.restore, Step::max);
     let live = newest_live(state, &donors, answers.len());
-    Some(has_witness && live.is_some_and(|(restore, _)| restore.step() >= newest))
+    // A new worker may have the name of one from the previous era, but then it has no state.
+    let knows_last_step = || {
+        let ranks = BTreeSet::from_iter(&state.sealed_members);
+        let mut answers = members.iter().zip(&answers);
+        answers.any(|(member, answer)| match answer.lineage {
+            Some(_) => held_state(&member.worker),
+            None => ranks.contains(&member.worker),
+        })
+    };
+    let is_in_memory = has_witness && live.is_some_and(|(restore, _)| restore.step() >= newest);
+    Some(
+        is_in_memory
+            || (newest <= state.saved_step()
+                && state.spec.total_steps != SELF_MANAGED
+                && knows_last_step()),
+    )
+}
+
+/// The newest complete state that these workers of a job without a mesh hold.
+pub(super) fn step_in_memory(
+    state: &JobState,
+    view: &Observed,
+    members: &[Member],
+) -> Option<Step> {
+    let answer = |of: &Member| Some((of.clone(), view.worker(state, &of.worker)?.sealed.as_ref()?));
+    let (members, answers): (Vec<_>, Vec<_>) = members.iter().filter_map(answer).unzip();
+    let donors = donors(state, view, &members, &answers);
+    newest_live(state, &donors, answers.len()).map(|(restore, _)| restore.step())
 }
 
 fn donors<'a>(

@@ -94,10 +94,11 @@ pub enum AgentMessage {
         reading: Reading,
     },
 
-    /// To all nodes, from one that has lost its quorum. It hears the same from `reaches`.
-    Orphan {
-        reaches: Vec<NodeId>,
-    },
+    // To all nodes.
+    /// From one that has lost its quorum.
+    Survivor(Box<crate::era::Survivor>),
+    /// An operator has declared this node dead.
+    Dead(NodeId),
 }
 
 /// What a node tells the leader in each heartbeat interval.
@@ -132,6 +133,8 @@ pub struct Heartbeat {
     /// Its lease has run out, so the leader's messages may not be reaching it.
     pub lease_expired: bool,
     pub measurements: Option<Box<Measurements>>,
+    /// `elastic.failure_domain`.
+    pub domain: Option<String>,
 }
 
 /// The checksums of a job that also ends with SHA-256 digests.
@@ -167,6 +170,7 @@ impl Heartbeat {
             generation: Generation(0),
             lease_expired: false,
             measurements: None,
+            domain: None,
         }
     }
 }

@@ -259,7 +259,20 @@ impl World {
                     let mesh =
                         self.settings.parallel.of(self.settings.sharding, plan.width(), shares);
                     let capacity = if self.peer_copies { self.peer_capacity } else { 0 };
-                    worker.device.shards.enter(&plan, mesh, rank, (self.max_peer_copies, capacity));
+                    let zone = |of: &job::plan::Member| {
+                        let node = self
+                            .nodes
+                            .iter()
+                            .rposition(|node| self.zones > 0 && node.name == of.worker.node)?;
+                        Some((node % self.zones).to_string())
+                    };
+                    worker.device.shards.enter(
+                        &plan,
+                        mesh,
+                        rank,
+                        (self.max_peer_copies, capacity),
+                        zone,
+                    );
                 }
                 worker.prepared &= !discard;
                 worker.device.trains = plan.purpose == job::plan::Purpose::Train;

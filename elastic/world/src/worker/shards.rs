@@ -30,12 +30,13 @@ impl Shards {
         mesh: Mesh,
         rank: u32,
         (copies, capacity): (u32, u32),
+        zone: impl Fn(&Member) -> Option<String>,
     ) {
         (self.wanted, self.protection, self.committed) = (vec![mesh.shard(rank)], None, false);
         if plan.purpose == Purpose::Train {
             let host = |member: &Member| Host {
                 node: member.worker.node.clone(),
-                domain: None,
+                domain: zone(member),
                 machine: String::new(),
                 capacity: capacity.saturating_mul(mesh.ranks()),
             };

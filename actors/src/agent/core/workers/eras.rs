@@ -4,9 +4,10 @@
 //! sends it an empty plan of generation 0, and discards its reports up to the answer.
 
 use job::{
-    Era, Generation, Step,
-    plan::{Plan, Purpose, Stop},
+    Era, Generation,
+    reforming::empty_plan,
     report::{WorkerReport, WorkerState},
+    state::JobState,
     supervised::{Lost, Supervised},
     unstable::{FromWorker, ToWorker},
 };
@@ -30,8 +31,10 @@ impl Workers {
 
     /// An era that does not continue the history of `previous` may have other settings, and gets
     /// new workers.
-    pub(in crate::agent::core) fn enter_era(&mut self, cx: &mut Context, previous: Era) {
-        if cx.job.chain.first().is_none_or(|link| link.era > previous) {
+    pub(in crate::agent::core) fn enter_era(&mut self, cx: &mut Context, previous: &JobState) {
+        if cx.job.chain.first().is_none_or(|link| link.era > previous.era)
+            || cx.job.spec.config != previous.spec.config
+        {
             self.last_obsolete = self.last_id;
         }
         self.lost = Lost::default();
@@ -52,7 +55,7 @@ impl Workers {
                 worker.kill(cx, OBSOLETE.into());
             } else if let Some((address, digests)) = address.zip(digests) {
                 worker.rejoining = Some(FromWorker::Ready { address, digests });
-                let plan = Box::new(empty_plan(cx));
+                let plan = Box::new(empty_plan(cx.job.era, cx.at.clock));
                 cx.tell(*id, ToWorker::Plan { plan, rank: None });
             }
         }
@@ -105,23 +108,5 @@ impl Worker {
             | FromWorker::Diagnosed(_)
             | FromWorker::TaskProgress { .. } => self.rejoining.is_none(),
         }
-    }
-}
-
-fn empty_plan(cx: &Context) -> Plan {
-    Plan {
-        era: cx.job.era,
-        generation: Generation(0),
-        members: Vec::new(),
-        shares: None,
-        key: [0; 32],
-        stop: Stop::Now,
-        purpose: Purpose::Train,
-        reason: "the quorum was lost".into(),
-        failure: true,
-        reached: Step(0),
-        last_step: cx.at.clock,
-        noticed: cx.at.clock,
-        at: cx.at.clock,
     }
 }

@@ -57,7 +57,7 @@ impl Suspicion {
 }
 
 impl Worker {
-    fn may_hold_state(&self) -> bool {
+    pub(super) fn may_hold_state(&self) -> bool {
         match self.known.report.state {
             WorkerState::Ready => true,
             WorkerState::Starting => self.rejoining.is_some(),

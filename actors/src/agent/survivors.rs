@@ -1,0 +1,30 @@
+//! The survivors' heartbeat in the checkpoint folder (LG-3). Blocking.
+//!
+//! Nodes that hold state and have lost their quorum keep rewriting it. A replacement then joins
+//! them at the address in it, instead of restarting the job from a checkpoint.
+
+use std::{io, net::SocketAddr};
+
+use dcp::Folder;
+
+use super::sidecar;
+
+const NAME: &str = ".survivors";
+
+/// An address and a random word. Only a change shows that its writer is alive.
+#[derive(PartialEq, Eq)]
+pub(super) struct Heartbeat(String);
+
+impl Heartbeat {
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        self.0.split(' ').next()?.parse().ok()
+    }
+}
+
+pub(super) fn write(folder: &Folder, address: SocketAddr) -> io::Result<()> {
+    sidecar::write(folder, NAME, format!("{address} {}", uuid::Uuid::new_v4()).as_bytes())
+}
+
+pub(super) fn read(folder: &Folder) -> Option<Heartbeat> {
+    String::from_utf8(sidecar::read(folder, NAME)?).ok().map(Heartbeat)
+}

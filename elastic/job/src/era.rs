@@ -1,0 +1,268 @@
+//! The rule for starting an era (LG-3, LIVE-4).
+//!
+//! A job that has lost its quorum continues in a new era, which any node can start with a ledger
+//! record. The ledger picks one winner, so safety does not depend on this module. It decides who
+//! tries first: each node has a [`Claim`], and the more a claim may lose, the longer it waits.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Era, Generation, Incarnation, NodeId, Step,
+    plan::{Shard, WorkerRef},
+    planner::is_complete,
+    reforming::{self, Pulse},
+    report::WorkerReport,
+    state::JobState,
+    suspicion::among,
+    timeouts::Timeouts,
+};
+
+/// A sealed generation. The default stands for none.
+pub type SealId = (Era, Generation);
+
+/// Why a node would start an era.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Claim {
+    /// Waiting would gain nothing: the survivors have the newest state, or its holders are dead.
+    Continue,
+    /// The survivors are too few to train, and have a state to save. A larger group goes first.
+    Save,
+    /// Silent nodes may hold a newer state than the survivors (GRAY-1).
+    RollBack,
+    /// A node outside the job has seen no heartbeat of a leader or of survivors.
+    Restart {
+        /// The first node of `--join` goes first, because its settings become the job's.
+        is_first: bool,
+    },
+}
+
+impl Claim {
+    /// How long it waits once the job has been silent for [`Timeouts::reform`].
+    #[must_use]
+    pub fn delay(self, timeouts: &Timeouts) -> Duration {
+        match self {
+            Self::Restart { is_first: true } => Duration::ZERO,
+            Self::Continue => timeouts.suspect,
+            Self::Save => timeouts.suspect + timeouts.reform,
+            Self::Restart { is_first: false } => timeouts.join,
+            Self::RollBack => timeouts.suspect + timeouts.step.max(timeouts.reform * 2),
+        }
+    }
+}
+
+/// What a node without a quorum tells its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survivor {
+    /// The other survivors that it hears.
+    pub reaches: Vec<NodeId>,
+    /// The newest seal in its log.
+    pub seal: SealId,
+    /// There is no sign that the job has trained in a later generation.
+    pub is_up_to_date: bool,
+    /// The shards that its workers may hold of the newest state. Only a seal checks them.
+    pub shards: BTreeSet<Shard>,
+    /// It has a rank, which has made no step since the newest checkpoint.
+    pub is_saved: bool,
+    /// It was told to leave.
+    pub leaves: bool,
+    /// The job was told to stop.
+    pub stops: bool,
+}
+
+impl Survivor {
+    /// Describes `node`, whose `workers` report these shards. `newest` is the newest seal that the
+    /// storage heartbeat or a peer has named.
+    pub fn of<'a>(
+        node: &NodeId,
+        job: &JobState,
+        newest: SealId,
+        workers: impl Iterator<Item = (&'a WorkerReport, &'a [Shard])>,
+    ) -> Self {
+        let seal = newest_seal(job);
+        let members = job.plan.as_ref().map_or(&[][..], |plan| &plan.members);
+        let restored = job.chain.last().map_or(Step(0), |link| link.restore);
+        let (is_holder, is_rank) = (among(job.holders()), among(&job.sealed_members));
+        let mut me = Self { seal, is_up_to_date: newest <= seal, ..Self::default() };
+        for (report, shards) in workers {
+            let name = WorkerRef {
+                node: node.clone(),
+                incarnation: Incarnation(0),
+                worker: report.worker,
+            };
+            let rank = members.iter().position(|of| reforming::former(&of.worker) == name);
+            // A generation makes no step before all of its ranks have seen its seal.
+            me.is_up_to_date |= rank.is_some() && newest == (job.era, job.generation());
+            if !is_holder(&name) {
+                continue;
+            }
+            let answer = report.sealed.as_ref().filter(|of| of.position.step().is_some());
+            let has_restored = report.resumed.is_some_and(|of| of.generation == job.generation());
+            let own = rank.filter(|_| has_restored).map(|rank| job.mesh().shard(rank as u32));
+            me.shards.extend(shards.iter().copied().chain(own.or(answer.map(|of| of.shard))));
+            let stepped = report
+                .progress
+                .is_some_and(|of| (job.era, of.generation) == seal && of.step > job.saved_step())
+                || answer.is_some_and(|of| {
+                    of.lineage == Some(seal) && of.position.step() > Some(job.saved_step())
+                });
+            me.is_saved |= is_rank(&name) && restored <= job.saved_step() && !stepped;
+        }
+        me
+    }
+}
+
+/// What a node without a quorum knows.
+pub struct Situation<'a> {
+    /// This node.
+    pub me: &'a NodeId,
+    /// Its copy of the replicated state.
+    pub job: &'a JobState,
+    /// The survivors that it hears, and itself.
+    pub survivors: &'a BTreeMap<NodeId, Survivor>,
+    /// Nodes that are known to be dead.
+    pub dead: &'a BTreeSet<NodeId>,
+}
+
+/// What follows from a [`Situation`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    /// `None` if an era could neither train, save nor stop the job.
+    pub claim: Option<Claim>,
+    /// The survivors that all reach each other.
+    pub members: BTreeSet<NodeId>,
+    /// How many of them try before this node.
+    pub turn: u32,
+    /// They hold every shard of a state that no checkpoint has.
+    pub holds_unsaved: bool,
+    /// Silent nodes that may hold the newest state.
+    pub awaited: BTreeSet<NodeId>,
+}
+
+impl Verdict {
+    /// The silence of the job after which this node starts an era.
+    #[must_use]
+    pub fn patience(&self, timeouts: &Timeouts) -> Option<Duration> {
+        Some(timeouts.reform + self.claim?.delay(timeouts) + timeouts.budget * self.turn)
+    }
+
+    /// What the node waits for, for the user.
+    #[must_use]
+    pub fn describe(&self, job: &JobState, timeouts: &Timeouts) -> String {
+        let names = |nodes| {
+            crate::planner::first_of(&Vec::from_iter(nodes), ", ", |of: &&NodeId| of.to_string())
+        };
+        let (members, seconds) = (names(&self.members), timeouts.step.as_secs());
+        match self.claim {
+            None => format!(
+                "waiting for nodes: {} of at least {} are reachable",
+                self.members.len(),
+                job.spec.min_nodes
+            ),
+            Some(Claim::RollBack) if self.awaited.is_empty() => {
+                format!(
+                    "waiting up to {seconds} s for nodes that may have gone on without this one"
+                )
+            }
+            Some(Claim::RollBack) => format!(
+                "waiting up to {seconds} s for {}, which may hold the newest state{EVICT_ADVICE}",
+                names(&self.awaited)
+            ),
+            Some(_) => format!("forming a new group of {members}"),
+        }
+    }
+}
+
+/// Ends a line about a wait for silent nodes.
+pub(crate) const EVICT_ADVICE: &str = " (`elastic evict NODE` declares a node dead)";
+
+/// Decides whether and when a survivor starts an era.
+#[must_use]
+pub fn decide(&Situation { me, job, survivors, dead }: &Situation<'_>) -> Verdict {
+    let hears =
+        survivors.iter().map(|(name, of)| (name.clone(), of.reaches.iter().cloned().collect()));
+    let members =
+        reforming::muster(me, &hears.collect(), 0).map(|of| of.members).unwrap_or_default();
+    let group = || survivors.iter().filter(|(name, _)| members.contains(name));
+    let current = || group().map(|(_, of)| of).filter(|of| of.is_up_to_date && job.is_going());
+    let is_saved = current().any(|of| of.is_saved);
+    let holds_unsaved = !is_saved && is_complete(current().flat_map(|of| &of.shards).copied());
+
+    // A node that is behind does not know the holders, so it waits for every member.
+    let is_up_to_date = job.is_going() && survivors.get(me).is_some_and(|of| of.is_up_to_date);
+    let holders = job.holders().filter(|of| job.may_be_alive(of)).map(|of| &of.node);
+    let others = job.live_nodes().map(|(name, _)| name).filter(|_| !is_up_to_date);
+    let is_silent = |name: &&NodeId| !members.contains(name) && !dead.contains(name);
+    let awaited = BTreeSet::from_iter(holders.chain(others).filter(is_silent).cloned());
+    let loses_nothing = match is_up_to_date {
+        true => is_saved || holds_unsaved || awaited.is_empty(),
+        false => awaited.is_empty() && !dead.is_empty(),
+    };
+
+    let staying = group().filter(|(_, of)| !of.leaves).count();
+    let can_go_on = staying >= job.spec.min_nodes as usize || group().any(|(_, of)| of.stops);
+    let can_save = is_up_to_date && holds_unsaved && job.spec.checkpoints;
+    let claim = match (can_go_on, can_save) {
+        (true, _) if loses_nothing => Some(Claim::Continue),
+        (true, _) => Some(Claim::RollBack),
+        (false, true) if staying < members.len() => Some(Claim::Continue),
+        (false, true) => Some(Claim::Save),
+        (false, false) => None,
+    };
+    // The era inherits the log of its first node, which should be the longest.
+    let mut order = Vec::from_iter(group());
+    order.sort_by_key(|(_, of)| (!of.is_up_to_date, Reverse(of.seal), of.leaves));
+    let turn = order.iter().take_while(|(name, _)| *name != me).count() as u32;
+    Verdict { claim, members, turn, holds_unsaved, awaited }
+}
+
+/// How an era was started, until its first seal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// The survivors. The first plan gives them time to enter the era.
+    pub(crate) members: BTreeSet<NodeId>,
+    /// How long they have already waited for all other nodes.
+    pub(crate) waited: Duration,
+}
+
+/// Prepares the state that a new era inherits, so that it repeats no wait.
+pub fn bequeath(job: &mut JobState, verdict: &Verdict, dead: &BTreeSet<NodeId>, waited: Duration) {
+    job.sealed_members.retain(|worker| !dead.contains(&worker.node));
+    job.ext_mut().left_out.retain(|worker| !dead.contains(&worker.node));
+    job.ext_mut().origin = Some(Origin { members: verdict.members.clone(), waited });
+}
+
+/// Whether a node is a member, or may hold state that the job would wait for.
+#[must_use]
+pub fn counts_on(job: &JobState, node: &NodeId) -> bool {
+    job.nodes.get(node).is_some_and(|of| of.is_live()) || job.holders().any(|of| of.node == *node)
+}
+
+/// The newest seal of a job.
+#[must_use]
+pub fn newest_seal(job: &JobState) -> SealId {
+    job.chain.last().map(|link| (link.era, link.generation)).unwrap_or_default()
+}
+
+// A storage heartbeat's count names its leader's newest seal: 16 bits of era, 22 of generation, and
+// 26 that count heartbeats. An overflow names a later seal, which only makes survivors wait longer.
+const ERA_SHIFT: u32 = 48;
+const GENERATION_SHIFT: u32 = 26;
+
+/// The lowest count of a storage heartbeat that names this seal.
+#[must_use]
+pub fn first_count((era, generation): SealId) -> u64 {
+    (u64::from(era.0) << ERA_SHIFT).saturating_add(generation.0 << GENERATION_SHIFT)
+}
+
+/// The seal that a storage heartbeat names.
+#[must_use]
+pub fn named_seal(pulse: Pulse) -> SealId {
+    let generation = (pulse.count % (1 << ERA_SHIFT)) >> GENERATION_SHIFT;
+    (Era((pulse.count >> ERA_SHIFT) as u32), Generation(generation))
+}

@@ -1,0 +1,39 @@
+//! A job without a mesh: it gathers the survivors of a lost quorum, and saves while it waits for
+//! nodes (STOP-2).
+
+use crate::{
+    plan::Member,
+    planner::{Limits, Observed, layout, mesh, sealing},
+    report::WorkerState,
+    state::JobState,
+};
+
+/// Seal timeouts after which a waiting job saves. A crashed worker is often back sooner.
+const SAVE_AFTER: u32 = 4;
+
+/// Whether the survivors that started this era are still entering it. A plan without them would
+/// cost a second mesh change.
+pub(super) fn is_gathering(state: &JobState, view: &Observed, limits: &Limits) -> bool {
+    let Some(origin) = &state.ext().origin else { return false };
+    let has_entered = |name| {
+        let rejoins = |worker: &crate::report::WorkerReport| worker.state == WorkerState::Starting;
+        state.nodes.contains_key(name)
+            && view.heard.get(name).is_some_and(|of| !of.report.workers.iter().any(rejoins))
+    };
+    view.now.saturating_sub(view.leader_since) < limits.seal * 2
+        && !origin.members.iter().all(has_entered)
+}
+
+/// Whether a job that a failure has left with too few nodes saves now. It does not if the state
+/// would not fit on them: running out of memory would lose it.
+pub(super) fn must_save(state: &JobState, view: &Observed, limits: &Limits) -> bool {
+    let is_idle = state.plan.as_ref().is_some_and(|plan| plan.failure && plan.members.is_empty());
+    let before = state.ext().origin.as_ref().map(|origin| origin.waited).unwrap_or_default();
+    let waited = before + view.now.saturating_sub(view.planned_since);
+    if !is_idle || waited < limits.seal * SAVE_AFTER || !mesh::can_save(state, view) {
+        return false;
+    }
+    let savers: Vec<Member> = mesh::savers(state, view);
+    sealing::step_in_memory(state, view, &savers) > Some(state.saved_step())
+        && layout::of(state, view, savers.len()).is_some_and(|mesh| view.pricing.holds_state(mesh))
+}
