@@ -19,7 +19,8 @@ use transport::control::{Control, JoinAsk, JoinError, JoinToken, Options};
 use super::{
     Response,
     admin::{self, Request},
-    join, meeting,
+    join,
+    storage::SharedFolder,
 };
 use crate::observer::LogReader;
 
@@ -75,7 +76,7 @@ fn events(node_folder: &Path, offset: usize) -> io::Result<Vec<u8>> {
 /// Where the nodes of a checkpoint folder's job listen or listened, the leader first.
 #[must_use]
 pub fn addresses(folder: &Folder) -> Vec<SocketAddr> {
-    meeting::read(folder, &client_name()).into_iter().take(MAX_ADDRESSES).collect()
+    folder.peers_of(&client_name()).into_iter().take(MAX_ADDRESSES).collect()
 }
 
 /// Restricts a token to the latest era of a checkpoint folder's job: an old address may belong to

@@ -205,6 +205,8 @@ fn gray_1_a_network_that_comes_back_gets_time_for_an_election() {
     for seed in [6, 7, 20] {
         let mut script =
             Script::new(seed, Settings { min_nodes: 3, ..endless(3, Sharding::Zero3) });
+        // A node with every shard would start an era to save them.
+        script.world.peer_copies = false;
         script.train(3);
         for outage in [20 * SECOND, 150 * SECOND] {
             let until = script.world.now() + outage;

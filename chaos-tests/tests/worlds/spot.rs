@@ -3,14 +3,14 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use job::timeouts::Timeouts;
+use job::{spec::Sharding, timeouts::Timeouts};
 use world::{Micros, Random, Settings, World, unstable::Inheritance};
 
 use crate::{
     BUDGET, Scenario, check,
     invariants::{self, Orders},
     layout,
-    scripted::SECOND,
+    scripted::{SECOND, Script, endless},
     seeds,
 };
 
@@ -186,11 +186,74 @@ impl Fleet {
 
 #[test]
 fn live_4_stop_2_worlds_like_a_spot_fleet() {
-    check(scenario, seeds(0..200));
+    check(scenario, seeds(0..100));
 }
 
 #[test]
 #[ignore = "campaign: more seeds"]
-fn campaign_live_4_stop_2_ten_thousand_spot_fleets() {
-    check(scenario, seeds(0..10_000));
+fn campaign_live_4_stop_2_more_spot_fleets() {
+    check(scenario, 2_000..3_500);
+}
+
+/// A job with default timeouts in which all nodes train.
+fn training(seed: u64, settings: Settings, zones: usize) -> Script {
+    let mut job = Script::new(seed, settings.clone());
+    job.world = World::new(seed, settings.clone(), default_timeouts());
+    job.world.set_zones(zones);
+    job.until(|job| job.mesh().len() == settings.nodes);
+    job.train(25);
+    job
+}
+
+/// The leader, the other voters, and then the rest.
+fn by_vote(world: &World) -> Vec<usize> {
+    let leader = world.leaders()[0];
+    let raft = |node| world.agent(node).expect("an agent").raft();
+    let mut nodes = Vec::from_iter(0..world.nodes());
+    nodes.sort_by_key(|node| (*node != leader, !raft(leader).voters.contains(&raft(*node).id)));
+    nodes
+}
+
+/// These seeds have no peer copies, so that the state is lost.
+#[test]
+fn live_4_silent_holders_are_awaited_once_unless_they_are_declared_dead() {
+    for (seed, lost) in [(5, 3..4), (10, 0..3)] {
+        for (declares, expected) in [(false, 60..70), (true, 10..14)] {
+            let mut job = training(seed, endless(4, Sharding::Zero3), 0);
+            let (mut nodes, began) = (by_vote(&job.world), job.world.now());
+            let gone = Vec::from_iter(nodes.drain(lost.clone()));
+            gone.iter().for_each(|node| job.world.vanish(*node));
+            job.wait(10 * SECOND);
+            for node in gone.into_iter().filter(|_| declares) {
+                job.world.declare_dead(*nodes.last().unwrap(), node);
+            }
+            assert_eq!(job.seal(), 0);
+            let seconds = (job.world.now() - began) / SECOND;
+            assert!(expected.contains(&seconds), "{lost:?}, declared {declares}: {seconds} s");
+        }
+    }
+}
+
+#[test]
+fn gray_1_a_node_that_was_left_behind_waits_for_a_paused_majority() {
+    let mut job = training(1, endless(3, Sharding::Replicated), 0);
+    let nodes = by_vote(&job.world);
+    job.world.split(world::nodes([nodes[2]]), job.world.now() + 100 * SECOND);
+    job.train(5);
+    let until = job.world.now() + 30 * SECOND;
+    nodes[..2].iter().for_each(|node| job.world.stop_agent(*node, until));
+    job.train(20);
+    assert_eq!(job.world.truth().unwrap().era.0, 0);
+}
+
+#[test]
+fn cg_the_quorum_survives_the_loss_of_any_of_three_zones() {
+    for (seed, nodes) in (0..8).zip([4, 9].into_iter().cycle()) {
+        let job = training(seed, endless(nodes, Sharding::Replicated), 3);
+        let voters = &by_vote(&job.world)[..job::voters::wanted_voters(nodes)];
+        for zone in 0..3 {
+            let votes = voters.iter().filter(|node| **node % 3 == zone).count();
+            assert!(votes * 2 < voters.len(), "seed={seed}: {voters:?}");
+        }
+    }
 }

@@ -92,7 +92,7 @@ pub fn next_change(view: &View<'_>) -> Option<(Change, Reason)> {
     let live_voters = view.voters.iter().filter(|id| live_ids.contains(id)).count();
 
     // A learner receives the log early, so that it can be promoted at once.
-    if let Some(&id) = live.iter().find(|id| !members.contains(id)) {
+    if let Some(&id) = live.iter().chain(view.leaving).find(|id| !members.contains(id)) {
         return Some((Change::AddLearner(id), Reason::Joined));
     }
     // Replace before removing: the group is never weaker than it must be.
