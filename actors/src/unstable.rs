@@ -5,9 +5,11 @@ pub use crate::agent::notice::Notice;
 pub use crate::agent::serve::serve;
 pub use crate::agent::vitals::{Leader, Vitals};
 
-/// The checkpoints that wait for `checkpoint.command`.
-pub mod follow_up {
-    pub use crate::agent::follow_up::{Done, MAX_WAITING, Position, due, due_in, read, write};
+/// What runs `checkpoint.command` for the agent core.
+pub mod command {
+    pub use crate::agent::command_position::{Checkpoint, Position, Scan, Scanned};
+    pub use crate::agent::command_queue::{Client, Executor, Server, queue};
+    pub use crate::agent::core::backlog::{Backlog, Exit, MAX_WAITING, Task, TaskResult};
 }
 
 /// The job in a checkpoint folder, if it can be read.

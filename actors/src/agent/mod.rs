@@ -8,11 +8,12 @@
 pub(crate) mod admin;
 mod arrival;
 pub mod checkpoints;
+pub(crate) mod command_position;
+pub(crate) mod command_queue;
 #[doc(hidden)]
 pub mod core;
 mod discovery;
 mod enter;
-pub(crate) mod follow_up;
 mod found;
 mod founder_lock;
 mod health;

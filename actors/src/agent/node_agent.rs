@@ -18,12 +18,12 @@ use transport::control::{Control, Lane, LinkEvent, TurnedAway};
 
 use super::{
     Ended, Ending, Error, Options, Outcome, Wish, admin,
+    command_queue::Client,
     core::{
         Agent, Identity, Setup,
         io::{Effect, Input, Record, WorkerEvent},
     },
     enter::Entered,
-    follow_up::Done,
     history::HistoryWriter,
     links::Links,
     notice::Notice,
@@ -89,7 +89,7 @@ pub(super) struct EraState {
     recorder: Recorder,
     history: HistoryWriter,
     sampler: Sampler,
-    done: Done,
+    commands: Option<Client>,
     /// The counts of rejected peers that were recorded last, and when.
     rejected: (TurnedAway, Duration),
     notices: mpsc::Sender<Notice>,
@@ -99,7 +99,7 @@ pub(super) struct EraState {
 
 /// Keeps the actor and the previous core between eras.
 #[derive(Default)]
-pub(super) struct Host(Option<(Running, Agent)>, Done);
+pub(super) struct Host(Option<(Running, Agent)>, Option<Client>);
 
 /// Dropping it stops the actor, which kills its workers.
 struct Running(ActorRef<Message>);
@@ -111,8 +111,13 @@ impl Drop for Running {
 }
 
 impl Host {
-    pub(super) fn new(done: Done) -> Self {
-        Self(None, done)
+    pub(super) fn new(commands: Option<Client>) -> Self {
+        Self(None, commands)
+    }
+
+    /// Ends the last era.
+    pub(super) fn close(self, ended: &Ended) {
+        self.1.into_iter().for_each(|commands| commands.close(ended));
     }
 
     /// Serves one era. Returns `None` to continue in a newer one (LG-3).
@@ -172,11 +177,12 @@ impl Host {
             replies: Replies::default(),
             recorder,
             sampler: Sampler::default(),
-            done: self.1.clone(),
+            commands: None,
             rejected: (TurnedAway::default(), Duration::ZERO),
             notices,
             exit: None,
         };
+        era.commands = self.1.take().map(|commands| commands.swap_backlog(&mut era.core));
         era.core.recall(era.recorder.recalled());
         let running = match self.0.take() {
             Some((running, previous)) => {
@@ -272,6 +278,7 @@ impl Host {
                 if let Some(ending) = &ended {
                     era.history.close(&era.core, ending.ended.speaks).await;
                 }
+                self.1 = era.commands.take().map(|commands| commands.swap_backlog(&mut era.core));
                 self.0 = ended.is_none().then_some((running, era.core));
                 ended
             }
@@ -355,7 +362,6 @@ pub(super) fn queue_supervision(agent: &ActorRef<Message>, event: SupervisionEve
 
 impl EraState {
     fn handle(&mut self, myself: &ActorRef<Message>, processes: &Processes, message: Message) {
-        self.core.keep_checkpoints_after(self.done.get());
         self.catch_up(myself, processes);
         let maintains = matches!(message, Message::Tick | Message::Applied(_));
         if matches!(message, Message::Tick) {
@@ -366,6 +372,11 @@ impl EraState {
         }
         if let Some(input) = self.input(message) {
             self.feed(myself, processes, input);
+        }
+        if self.exit.is_none()
+            && let Some(result) = self.commands.as_mut().and_then(Client::result)
+        {
+            self.feed(myself, processes, Input::Command(result));
         }
         self.sampler.record_outage(&self.core, &mut self.recorder);
         if maintains && !self.core.is_exiting() {
@@ -451,6 +462,11 @@ impl EraState {
                 }
             }
             Effect::Storage(task) => self.storage.push(task),
+            Effect::Command(task) => {
+                if let Some(commands) = &self.commands {
+                    commands.start(task);
+                }
+            }
             Effect::Spawn { worker, slot } => {
                 processes::spawn(&self.options, &self.core, worker, slot, myself.clone())
             }

@@ -5,13 +5,13 @@ use std::{ops::ControlFlow, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 use super::{
-    Ended, Ending, Error, Options, Outcome, Wish, enter, follow_up::Done, ledger, node_agent,
+    Ended, Ending, Error, Options, Outcome, Wish, command_queue::Client, enter, ledger, node_agent,
     notice::Notice, restart,
 };
 use crate::{clock, observer::Place};
 
 /// Runs an agent to its end. A receiver of `notices` that does not keep up misses some.
-/// Retention waits for the checkpoints after `done`.
+/// `commands` runs `checkpoint.command`, and may go on after this returns.
 ///
 /// # Errors
 /// When the agent could not start.
@@ -20,13 +20,25 @@ pub async fn serve(
     policy: &dyn restart::Policy,
     wishes: mpsc::Receiver<Wish>,
     notices: mpsc::Sender<Notice>,
-    done: Done,
+    commands: Option<Client>,
+) -> Result<Ending, Error> {
+    let mut agent = node_agent::Host::new(commands);
+    let ending = serve_eras(&mut agent, options, policy, wishes, notices).await?;
+    agent.close(&ending.ended);
+    Ok(ending)
+}
+
+async fn serve_eras(
+    agent: &mut node_agent::Host,
+    options: Options,
+    policy: &dyn restart::Policy,
+    wishes: mpsc::Receiver<Wish>,
+    notices: mpsc::Sender<Notice>,
 ) -> Result<Ending, Error> {
     Place::change(|place| place.node = Some(options.node.clone()));
     crate::open_files::raise_limit();
     let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
     let mut occasion = enter::Occasion::Start;
-    let mut agent = node_agent::Host::new(done);
     loop {
         let entered = tokio::select! {
             biased;

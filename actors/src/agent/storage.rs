@@ -28,6 +28,10 @@ pub trait SharedFolder {
     fn write_pulse(&self, pulse: Pulse) -> io::Result<()>;
     /// The addresses that the other nodes left.
     fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr>;
+    /// Replaces a small file beside the ledger.
+    fn write_sidecar(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        super::sidecar::write(self.folder(), name, bytes)
+    }
 }
 
 impl SharedFolder for Folder {

@@ -3,8 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use job::{
-    Step, activity::Activity, incident::LastStep, plan::Timestamp, state::JobState,
-    storage::StorageError,
+    activity::Activity, incident::LastStep, plan::Timestamp, state::JobState, storage::StorageError,
 };
 use serde_json::json;
 
@@ -16,10 +15,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The job as one node sees it at one moment.
 #[derive(Clone, Debug)]
 pub struct Vitals {
-    /// The replicated state. It may be outdated unless the node `is_member`.
+    /// The replicated state. It may be outdated until the job has admitted this process.
     pub state: Arc<JobState>,
-    /// Whether the job has admitted this process.
-    pub is_member: bool,
     /// Whether the newest plan has any ranks.
     pub has_mesh: bool,
     /// Who leads.
@@ -62,22 +59,16 @@ impl Vitals {
 #[derive(Default)]
 pub(super) struct Sampler {
     due: Duration,
-    /// Membership and the newest checkpoint, whose changes do not wait for the interval.
-    urgent: (bool, Option<Step>),
     /// The start of the storage outage that this node has recorded.
     outage: Option<Timestamp>,
 }
 
 impl Sampler {
     pub(super) fn sample(&mut self, agent: &Agent) -> Option<Vitals> {
-        let urgent =
-            (agent.member().is_some(), agent.job().checkpoints.keys().next_back().copied());
-        (std::mem::replace(&mut self.urgent, urgent) != urgent || clock::now() >= self.due).then(
-            || {
-                self.due = clock::now() + INTERVAL;
-                agent.vitals()
-            },
-        )
+        (clock::now() >= self.due).then(|| {
+            self.due = clock::now() + INTERVAL;
+            agent.vitals()
+        })
     }
 
     /// Records the start and the end of a storage outage, for the page.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     agent::{AdminError, Ended, Ending, Error, Options, Response, TokenRequest, Wish, restart},
-    unstable::{self, Notice as LiveNotice, admin::Request as LiveRequest, follow_up::Done},
+    unstable::{self, Notice as LiveNotice, admin::Request as LiveRequest},
 };
 
 /// What a person asks.
@@ -142,7 +142,7 @@ pub async fn serve(
             let _ = notices.try_send(notice);
         }
     };
-    let mut agent = pin!(unstable::serve(options, policy, wishes, sender, Done::default()));
+    let mut agent = pin!(unstable::serve(options, policy, wishes, sender, None));
     let ending = loop {
         tokio::select! {
             ending = &mut agent => break ending,

@@ -12,6 +12,7 @@
 mod aging;
 mod background;
 mod chronicle;
+mod commands;
 mod endings;
 mod failing_storage;
 mod faults;
@@ -172,6 +173,9 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
                 Seen::AgentExited { node, outcome } => {
                     note(world.now(), format!("{} exits: {outcome:?}", world.name(*node)));
                 }
+                Seen::Command(node, event) => {
+                    note(world.now(), format!("command on {}: {event:?}", world.name(*node)));
+                }
                 Seen::Trace(what) => note(world.now(), format!("  {what:.400}")),
                 Seen::Broken(what) => break 'life what.clone(),
                 Seen::Began { .. } | Seen::Applied { .. } => {}
@@ -183,7 +187,7 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
             }
         }
         let watches = world.now() >= next_watch;
-        let ends = world.is_finished();
+        let ends = world.is_finished() && !world.awaits_commands();
         for invariant in invariants.iter_mut().filter(|_| watches || ends) {
             let ended = if ends { invariant.end(&world, &chronicle) } else { Ok(()) };
             if let Err(why) = invariant.watch(&world).and(ended) {

@@ -87,6 +87,7 @@ pub struct Leader {
     training_on: BTreeSet<NodeId>,
     rises: BTreeMap<NodeId, NodeRises>,
     stops_after_save: Option<(Generation, Step)>,
+    retained: BTreeSet<Step>,
     diagnosis: Option<Diagnosis>,
     /// Beats to answer after the next quorum round.
     waiting: Vec<Beat>,
@@ -146,6 +147,7 @@ impl Leader {
             training_on: BTreeSet::new(),
             rises: BTreeMap::new(),
             stops_after_save: None,
+            retained: BTreeSet::new(),
             diagnosis: None,
             waiting: Vec::new(),
             reading: false,
@@ -311,6 +313,7 @@ impl Leader {
             verifying: &self.verifying,
             settings,
             stops_after_save: self.stops_after_save,
+            retained: &self.retained,
             diagnosis: self.diagnosis.as_ref(),
             absences: &self.absences,
             pricing: &self.pricing,
@@ -480,6 +483,19 @@ impl Leader {
             }
         });
         Some(decision)
+    }
+
+    /// Sets the checkpoints that retention must keep for `checkpoint.command`.
+    #[doc(hidden)]
+    pub fn retain_checkpoints(&mut self, steps: BTreeSet<Step>) {
+        self.retained = steps;
+    }
+
+    /// Whether a decision's proposal has yet to end.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_proposing(&self) -> bool {
+        self.proposing
     }
 
     /// A proposal ended, one way or the other.

@@ -96,7 +96,11 @@ impl World {
                     self.exit(worker, "is killed by its agent");
                 }
             }
-            Effect::Exit(ended) => self.ended(node, ended.map(|ended| ended.outcome)),
+            Effect::Command(task) => self.start_command_task(node, task),
+            Effect::Exit(ended) => {
+                self.reclaim_backlog(node, ended.as_ref());
+                self.ended(node, ended.map(|ended| ended.outcome));
+            }
             Effect::Send(to, message) => {
                 if let AgentMessage::Heartbeat(beat) = &message {
                     let shards = beat.report.workers.iter().flat_map(|worker| &worker.saved);

@@ -106,6 +106,7 @@ impl World {
     pub fn kill_agent(&mut self, node: usize, loses_disk: bool) {
         self.workers_on(node).into_iter().for_each(|w| self.workers[w].faulty = true);
         let after = self.random.range(100_000, 2_000_000);
+        self.kill_commands(node);
         self.end_agent(node, after);
         if loses_disk {
             self.nodes[node].home = None;

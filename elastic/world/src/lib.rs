@@ -14,6 +14,7 @@
 
 mod agent;
 mod carry;
+mod commands;
 mod compat;
 mod faults;
 mod gray;
@@ -41,5 +42,8 @@ pub use world::{Costs, Settings, World};
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]
 pub mod unstable {
+    pub use actors::unstable::command::Position;
+
+    pub use crate::commands::CommandEvent;
     pub use crate::{gray::Process, hardware::Hardware, world::Seen};
 }

@@ -188,6 +188,9 @@ impl World {
         if self.nodes[node].agent.is_some() || self.nodes[node].left {
             return;
         }
+        if self.drains_commands(node) {
+            return self.later(RETRY, Event::Start(node));
+        }
         let home = self.nodes[node].home.clone().or_else(|| self.join(node));
         let Some(home) = home else { return self.later(RETRY, Event::Start(node)) };
         let me = Identity {
@@ -211,6 +214,7 @@ impl World {
         }
         (self.nodes[node].turn_at, self.nodes[node].syncing) = (None, false);
         self.nodes[node].turn_asked = false;
+        self.lend_backlog(node);
         self.inherit(node, boot);
         self.ask_turn(node);
         self.later(0, Event::Tick { node, boot });

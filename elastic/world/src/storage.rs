@@ -54,6 +54,10 @@ impl SharedFolder for Mount {
         Ok(())
     }
 
+    fn write_sidecar(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.memory.replace(&format!("ledger/{name}"), bytes)
+    }
+
     /// Simulated nodes link without addresses.
     fn peers_of(&self, _: &NodeId) -> Vec<SocketAddr> {
         Vec::new()

@@ -103,6 +103,8 @@ pub enum Seen {
         node: usize,
         outcome: Outcome,
     },
+    /// What a node's `checkpoint.command` does, after [`World::enable_commands`].
+    Command(usize, crate::commands::CommandEvent),
     /// An input or an effect of a process, after [`World::enable_trace`].
     Trace(String),
     /// Something that must be impossible, whatever was decided.
@@ -124,6 +126,7 @@ pub struct Costs {
 pub(crate) enum Event {
     Start(usize),
     Turn(usize),
+    PollCommands,
     Synced { node: usize, boot: u64, count: usize },
     Tick { node: usize, boot: u64 },
     Input { node: usize, boot: u64, input: Box<Input> },
@@ -194,6 +197,7 @@ pub struct World {
     pub(crate) meshes: BTreeMap<(Era, Generation), Mesh>,
     pub(crate) links: Links,
     pub(crate) memory: Memory,
+    pub(crate) commands: crate::commands::Commands,
     /// Until when the checkpoint folder is slow.
     pub(crate) slow_until: Micros,
     /// Until when it is full.
@@ -251,6 +255,7 @@ impl World {
             meshes: BTreeMap::new(),
             links: Links::new(),
             memory: Memory::default(),
+            commands: Default::default(),
             slow_until: 0,
             full_until: 0,
             full_disks: BTreeMap::new(),
@@ -449,6 +454,7 @@ impl World {
     fn happen(&mut self, event: Event) {
         match event {
             Event::Start(node) => self.start(node),
+            Event::PollCommands => self.poll_commands(),
             Event::Deschedule { process, until, gap } => self.deschedule(process, until, gap),
             Event::KeepAlive => self.keep_alive(),
             Event::Worker(worker, what) => self.on_worker(worker, what),

@@ -59,8 +59,8 @@ pub(super) struct Context {
     pub(super) loopback: VecDeque<AgentMessage>,
     pub(super) writes: Writes,
     pub(super) settings: JobSettings,
-    /// The last checkpoint whose `checkpoint.command` has run, if this node has a command.
-    pub(super) done: Option<crate::agent::follow_up::Position>,
+    /// Set if this node has a `checkpoint.command`.
+    pub(super) backlog: Option<super::backlog::Backlog>,
     pub(super) errors: StorageErrors,
     /// Recent lines of [`Self::warn_rarely`], and when they were printed.
     pub(super) warned: VecDeque<(String, Duration)>,

@@ -34,6 +34,7 @@ impl Agent {
         while let Some(message) = self.cx.loopback.pop_front() {
             self.on_message(self.cx.me.store, message);
         }
+        self.poll_backlog();
         self.shutdown.poll(&mut self.cx, &self.workers, self.leadership.is_some());
         self.date_effects();
         std::mem::take(&mut self.cx.effects)
@@ -53,6 +54,7 @@ impl Agent {
             Input::RaftStatus(status) => self.on_status(status),
             Input::Raft(result) => self.on_raft(result),
             Input::Storage(result) => self.on_storage(result),
+            Input::Command(result) => self.on_command(result),
             Input::LinkUp(store, node) => {
                 self.cx.emit(Effect::Raft(RaftCall::Reachable(store)));
                 self.cx.links.insert(store, node);

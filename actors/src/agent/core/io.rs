@@ -38,6 +38,8 @@ pub enum Input {
     RaftStatus(Status),
     Raft(RaftResult),
     Storage(TaskResult),
+    /// Answers [`Effect::Command`], which an earlier era may have emitted.
+    Command(super::backlog::TaskResult),
     LinkUp(StoreId, NodeId),
     LinkDown(StoreId),
     /// The process with this store and boot id is certainly dead (LS-2).
@@ -79,6 +81,8 @@ pub enum Effect {
     Flush,
     Raft(RaftCall),
     Storage(Task),
+    /// Work for `checkpoint.command`.
+    Command(super::backlog::Task),
     Spawn {
         worker: WorkerId,
         slot: u32,

@@ -25,7 +25,6 @@ use super::{
     verification::Verifications,
 };
 use crate::agent::{
-    follow_up,
     notice::Notice,
     storage::{LeaderResult, Task, Write},
 };
@@ -112,6 +111,10 @@ impl Leadership {
 
     pub(super) fn awaits_ledger(&self) -> bool {
         self.ending_since.is_some()
+    }
+
+    pub(super) fn is_proposing(&self) -> bool {
+        self.planner.is_proposing()
     }
 
     pub(super) fn decisions(&self) -> u64 {
@@ -504,8 +507,10 @@ impl Leadership {
         }
         self.verifications.discard_stale(cx, &mut self.planner);
         let limits = Limits::from(&cx.stretched());
-        let job = follow_up::for_planner(&cx.job, cx.done);
-        let decision = self.planner.next_decision(&job, &cx.settings, &limits, cx.at, entropy);
+        if let Some(backlog) = &cx.backlog {
+            self.planner.retain_checkpoints(backlog.retained(&cx.job));
+        }
+        let decision = self.planner.next_decision(&cx.job, &cx.settings, &limits, cx.at, entropy);
         let Some(mut decision) = decision else {
             return;
         };

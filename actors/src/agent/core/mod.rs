@@ -4,6 +4,7 @@
 //! the leader the job, with what they should be. The `NodeAgent` actor and the simulator drive
 //! the same core. This module is public for the simulator only.
 
+pub(crate) mod backlog;
 mod commits;
 mod context;
 mod deadline;
@@ -38,7 +39,6 @@ use job::{
 
 use super::{
     Outcome,
-    follow_up::Position,
     vitals::{Leader, Vitals},
 };
 pub use crate::compat::core::{
@@ -107,7 +107,7 @@ impl Agent {
                 loopback,
                 writes,
                 settings,
-                done: None,
+                backlog: None,
                 errors,
                 warned,
                 patience,
@@ -137,10 +137,6 @@ impl Agent {
         if self.shutdown.is_leaving() {
             self.end(Some(Outcome::Left));
         }
-    }
-
-    pub(super) fn keep_checkpoints_after(&mut self, done: Option<Position>) {
-        self.cx.done = done;
     }
 
     fn end(&mut self, outcome: Option<Outcome>) {
@@ -236,9 +232,9 @@ impl Agent {
         shutdown::speaks(&self.cx, self.leads())
     }
 
-    pub(super) fn vitals(&self) -> Vitals {
+    fn leader(&self) -> Leader {
         let cx = &self.cx;
-        let leader = match &self.leadership {
+        match &self.leadership {
             _ if self.quorum.is_missing(cx) => {
                 Leader::Missing { is_first: cx.links.values().all(|peer| *peer >= cx.me.node) }
             }
@@ -246,12 +242,15 @@ impl Agent {
                 Leader::Here { idle: leadership.idle(cx) }
             }
             _ => Leader::Elsewhere,
-        };
+        }
+    }
+
+    pub(super) fn vitals(&self) -> Vitals {
+        let cx = &self.cx;
         Vitals {
             state: Arc::clone(&cx.job),
-            is_member: cx.myself().is_some(),
             has_mesh: cx.job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()),
-            leader,
+            leader: self.leader(),
             last_step: self.last_step().filter(|last| !cx.time.clock.is_before_start(last.at)),
             waiting: self.waiting(),
             activity: self.workers.activity().cloned(),

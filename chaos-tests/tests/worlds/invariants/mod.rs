@@ -1,6 +1,7 @@
 //! What must hold in every world, whatever goes wrong: one promise a file.
 
 mod ckpt_1;
+mod cmd_1;
 mod data_1;
 mod gen_1;
 mod gen_2;
@@ -50,6 +51,11 @@ pub(crate) fn safety() -> Vec<Box<dyn Invariant>> {
         Box::<obs_1::OneHistory>::default(),
         Box::new(ckpt_1::CheckpointsAreWhatTheySay),
     ]
+}
+
+/// For a world after [`World::enable_commands`].
+pub(crate) fn commands() -> Box<dyn Invariant> {
+    Box::<cmd_1::EveryCheckpointGetsItsCommand>::default()
 }
 
 /// For a world whose faults end at `quiet`.

@@ -63,6 +63,7 @@ pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32])
         verifying,
         settings,
         stops_after_save: None,
+        retained: &Default::default(),
         diagnosis: None,
         absences: &Default::default(),
         pricing: &Default::default(),

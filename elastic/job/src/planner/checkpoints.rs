@@ -71,7 +71,7 @@ fn retire(state: &JobState, view: &Observed, decision: &mut Decision) {
     let mut held = state.permanent(view.settings.permanent_interval);
     held.extend(state.checkpoint_before_rise());
     let steps = steps.filter(|step| !held.contains(step));
-    let all = steps.clone();
+    let all = steps.clone().filter(|step| !view.retained.contains(step));
     let steps = steps.filter(|step| !state.is_recovery_checkpoint(*step));
     let displacing: Vec<_> = steps.clone().skip(keep).enumerate().collect();
     let Some(&(_, newest)) = displacing.last().filter(|_| keep > 0) else { return };

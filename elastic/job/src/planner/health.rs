@@ -28,6 +28,8 @@ pub(crate) struct Observed<'a> {
     pub(crate) training_on: &'a BTreeSet<NodeId>,
     /// Checkpoints that are being verified.
     pub(crate) verifying: &'a BTreeSet<Step>,
+    /// Checkpoints that wait for `checkpoint.command` (CMD-1).
+    pub(crate) retained: &'a BTreeSet<Step>,
     pub(crate) settings: &'a JobSettings,
     /// The newest generation that has stopped early at a step whose save had begun, and that step.
     pub(crate) stops_after_save: Option<(Generation, Step)>,

@@ -218,11 +218,11 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Status {
             return fail(Exit::Failed, &format!("cannot start the runtime: {error}")).into();
         }
     };
-    let watch = match watch::Watch::start(config, &options, &folder) {
+    let received = signals::Received::default();
+    let watch = match watch::Watch::start(config, &options, &folder, &received) {
         Ok(watch) => watch,
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let received = signals::Received::default();
     let exit = runtime.block_on(serve(args, resolved, options, &watch, &received));
     runtime.block_on(watch.finish(received.interrupt(watch::FLUSH)));
     runtime.shutdown_background();
@@ -278,7 +278,8 @@ async fn serve(
         }
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let ending = actors::unstable::serve(options, &policy, wishes, notices, watch.done()).await;
+    let ending =
+        actors::unstable::serve(options, &policy, wishes, notices, watch.take_commands()).await;
     let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
     let refused = ending.as_ref().err().map(|error| unfit::exit_of(config, error));
     let mut ended = ending.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));

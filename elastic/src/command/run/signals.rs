@@ -20,13 +20,18 @@ use crate::launch::stop_signals;
 const POLL: Duration = Duration::from_millis(100);
 
 /// Whether a signal has come, and whether a preemption notice has.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Received {
     leaving: Arc<OnceLock<()>>,
     pub(super) preempted: Arc<OnceLock<()>>,
 }
 
 impl Received {
+    /// Whether this node has been told to leave.
+    pub(super) fn any(&self) -> bool {
+        self.leaving.get().is_some() || self.preempted.get().is_some()
+    }
+
     /// Completes at the next signal, or after `grace` once this node has been told to leave.
     pub(super) async fn interrupt(&self, grace: Duration) {
         tokio::select! {
@@ -36,7 +41,7 @@ impl Received {
     }
 
     async fn expire(&self, grace: Duration) {
-        while self.leaving.get().is_none() && self.preempted.get().is_none() {
+        while !self.any() {
             tokio::time::sleep(POLL).await;
         }
         tokio::time::sleep(grace).await;

@@ -149,7 +149,6 @@ mod tests {
         let state = JobState::found(crate::command::run::tests::spec(), Era(0), Timestamp(0));
         let mut vitals = Vitals {
             state: state.into(),
-            is_member: true,
             has_mesh: true,
             leader: Leader::Elsewhere,
             last_step: None,

@@ -275,6 +275,7 @@ impl World {
             verifying,
             settings,
             stops_after_save: None,
+            retained: &Default::default(),
             diagnosis: self.diagnosis.as_ref(),
             absences,
         };

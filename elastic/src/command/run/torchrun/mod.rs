@@ -138,7 +138,7 @@ async fn serve(
         std::future::pending().await
     };
     tokio::select! {
-        ending = actors::unstable::serve(options, &policy, wishes, notices, Default::default()) => {
+        ending = actors::unstable::serve(options, &policy, wishes, notices, None) => {
             Ok(ending.map_err(|error| error.to_string())?.ended.outcome)
         }
         why = timed_out => Ok(Outcome::Failed(why, false)),

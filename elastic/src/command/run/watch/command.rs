@@ -1,4 +1,4 @@
-//! `checkpoint.command`: runs the user's program for one checkpoint.
+//! `checkpoint.command`: runs the user's program when the agent asks for it.
 
 use std::{
     os::unix::process::ExitStatusExt,
@@ -7,15 +7,21 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actors::unstable::command::{Checkpoint, Client, Executor, Exit, Task, TaskResult, queue};
 use config::Config;
+use dcp::{Dir, Folder};
 use job::JobId;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::{
     log_to,
-    outbox::{Status, warn},
+    outbox::{Closer, Status, warn},
 };
-use crate::{command::run::progress::clock, console, launch::die_with_launcher};
+use crate::{
+    command::run::{progress::clock, signals::Received},
+    console,
+    launch::die_with_launcher,
+};
 
 const POLL: Duration = Duration::from_millis(50);
 /// Between two lines about a command that a node's exit waits for.
@@ -28,33 +34,73 @@ pub(super) struct AfterCheckpoint {
     pub(super) log: PathBuf,
 }
 
+/// Performs the agent's tasks on the command's thread.
+struct Runner<'a> {
+    command: AfterCheckpoint,
+    folder: Option<Folder>,
+    status: &'a Status,
+    received: Received,
+}
+
+impl Executor for Runner<'_> {
+    fn execute(&mut self, task: Task) -> Option<TaskResult> {
+        match task {
+            Task::Run(_) if !self.sleep(Duration::ZERO) => None,
+            Task::Run(checkpoint) => self.command.run(&checkpoint, self.status),
+            Task::Scan(scan) => Some(match &mut self.folder {
+                Some(folder) => scan.run(folder),
+                empty => match Dir::at(&self.command.folder) {
+                    Ok(dir) => scan.run(empty.insert(Folder::look(dir))),
+                    Err(error) => TaskResult::Error(error.to_string()),
+                },
+            }),
+        }
+    }
+
+    fn sleep(&self, time: Duration) -> bool {
+        self.status.sleep(time)
+    }
+
+    fn is_signalled(&self) -> bool {
+        self.received.any()
+    }
+
+    fn warn(&self, line: &str) {
+        warn(line);
+    }
+}
+
 impl AfterCheckpoint {
-    /// Returns `false` if this node's exit cut it short. A command that fails has run, and one
-    /// that cannot start is an error.
-    pub(super) fn run(
-        &self,
-        job: JobId,
-        path: &Path,
-        step: u64,
-        status: &Status,
-    ) -> Result<bool, String> {
-        let attempt =
-            || self.spawn(job, path, step).map(|mut child| self.wait(&mut child, step, status));
-        let ended = match attempt()? {
-            // A scheduler signals all processes of a node that it preempts.
-            Ok(Some(ended)) if was_terminated(ended) => attempt()?,
-            ended => ended,
+    /// Starts the command's thread.
+    pub(super) fn start(self, received: Received) -> Result<(Client, Closer), String> {
+        let (client, server) = queue();
+        let closer = Closer::spawn(("checkpoint.command", "checkpoints"), move |status| {
+            server.run(&mut Runner { command: self, folder: None, status, received })
+        })?;
+        Ok((client, closer))
+    }
+
+    /// Returns `None` if this node's exit cut it short.
+    fn run(&self, checkpoint: &Checkpoint, status: &Status) -> Option<TaskResult> {
+        let step = checkpoint.position.step;
+        let mut child = match self.spawn(checkpoint.job, &checkpoint.path, step) {
+            Ok(child) => child,
+            Err(why) => return Some(TaskResult::Error(why)),
         };
-        let why = match &ended {
-            Ok(Some(ended)) if ended.success() => return Ok(true),
-            Ok(Some(ended)) => format!("it ended with {ended}: see {}", self.log.display()),
-            Ok(None) => {
-                "killed, because this node exits; the next leader or start runs it again".into()
-            }
-            Err(why) => why.clone(),
+        let (exit, why) = match self.wait(&mut child, step, status) {
+            Ok(Some(ended)) if ended.success() => return Some(TaskResult::Exited(Exit::Succeeded)),
+            Ok(Some(ended)) => (
+                Some(if was_terminated(ended) { Exit::Terminated } else { Exit::Failed }),
+                format!("it ended with {ended}: see {}", self.log.display()),
+            ),
+            Ok(None) => (
+                None,
+                "killed, because this node exits; the next leader or start runs it again".into(),
+            ),
+            Err(why) => (Some(Exit::Failed), why),
         };
         warn(&format!("checkpoint.command: step {step}: {why}"));
-        Ok(ended != Ok(None))
+        exit.map(TaskResult::Exited)
     }
 
     fn spawn(&self, job: JobId, path: &Path, step: u64) -> Result<Child, String> {

@@ -2,7 +2,6 @@
 //! checkpoint. [`Watch`] turns the agent's notices into items, and each destination has a
 //! thread, so that none can hold up the agent or another destination.
 
-mod backlog;
 mod client;
 mod command;
 mod mlflow;
@@ -24,7 +23,7 @@ use actors::{
     agent::{Ended, Options, Outcome},
     unstable::{
         Vitals,
-        follow_up::{Done, MAX_WAITING},
+        command::{Client, MAX_WAITING},
     },
 };
 use config::Config;
@@ -36,7 +35,6 @@ use job::{
 };
 
 use self::{
-    backlog::Backlog,
     command::AfterCheckpoint,
     mlflow::Mlflow,
     outbox::{Closer, Outbox, warn},
@@ -44,6 +42,7 @@ use self::{
     wandb::Wandb,
     webhook::Alerts,
 };
+use super::signals::Received;
 
 /// How long a node that exits waits for its destinations, and how long if the job has finished.
 pub(super) const FLUSH: Duration = Duration::from_secs(10);
@@ -75,8 +74,8 @@ struct Destinations {
     /// What people call the job.
     name: String,
     alerts: Option<Alerts>,
-    command: Option<Backlog>,
-    done: Done,
+    command: Option<Closer>,
+    client: Option<Client>,
     wandb: Option<Outbox<Wandb>>,
     mlflow: Option<Outbox<Mlflow>>,
     /// Set while this node logs to the trackers.
@@ -90,7 +89,12 @@ struct Destinations {
 
 impl Watch {
     /// `folder` is this node's.
-    pub(super) fn start(config: &Config, options: &Options, folder: &Path) -> Result<Self, String> {
+    pub(super) fn start(
+        config: &Config,
+        options: &Options,
+        folder: &Path,
+        received: &Received,
+    ) -> Result<Self, String> {
         let Options { node, dump_folder, checkpoint_folder, .. } = options;
         let name = name(config, dump_folder);
         let command = config.checkpoint.command.is_some().then(|| AfterCheckpoint {
@@ -105,11 +109,11 @@ impl Watch {
                 made.inspect_err(|why| warn(&format!("metrics.enable_mlflow has no effect: {why}")))
                     .ok()
             });
-        let done = Done::default();
+        let (client, command) = command.map(|it| it.start(received.clone())).transpose()?.unzip();
         Ok(Self(Arc::new(Mutex::new(Destinations {
             alerts: Alerts::start(&name, node.as_str())?,
-            command: command.map(|command| Backlog::start(command, &done)).transpose()?,
-            done,
+            command,
+            client,
             wandb: wandb.map(Outbox::start).transpose()?,
             mlflow: mlflow.map(Outbox::start).transpose()?,
             node: node.clone(),
@@ -122,15 +126,13 @@ impl Watch {
         }))))
     }
 
-    /// What the agent's retention waits for.
-    pub(super) fn done(&self) -> Done {
-        self.lock().done.clone()
+    /// Takes the queue through which the agent runs `checkpoint.command`.
+    pub(super) fn take_commands(&self) -> Option<Client> {
+        self.lock().client.take()
     }
 
     pub(super) fn on_vitals(&self, vitals: &Vitals) {
-        let to = &mut *self.lock();
-        to.alerts.iter_mut().for_each(|alerts| alerts.on_vitals(vitals));
-        to.command.iter().for_each(|command| command.on_vitals(vitals));
+        self.lock().alerts.iter_mut().for_each(|alerts| alerts.on_vitals(vitals));
     }
 
     pub(super) fn on_stall(&self, change: super::stall::Change, vitals: Option<&Vitals>) {
@@ -156,9 +158,6 @@ impl Watch {
                 }
             }
             Event::CheckpointCommitted { .. } if leads => to.check_records(state),
-            Event::JobFinished { .. } | Event::JobStopped { .. } | Event::JobFailed { .. } => {
-                to.command.iter().for_each(|command| command.on_last_event(leads));
-            }
             _ => {}
         }
     }
@@ -167,7 +166,6 @@ impl Watch {
     pub(super) fn on_end(&self, ended: &Ended) {
         let to = &mut *self.lock();
         to.has_finished = ended.outcome == Outcome::Finished;
-        to.command.iter().for_each(|command| command.on_end(ended));
         let Some(state) = ended.state.as_deref() else { return };
         let end = match &state.phase {
             Phase::Finished(report) => {
@@ -191,6 +189,8 @@ impl Watch {
 
     /// Waits for what is still queued, until a time limit or until `interrupt` completes.
     pub(super) async fn finish(&self, interrupt: impl Future<Output = ()>) {
+        // Ends the command's thread if no agent has started.
+        drop(self.take_commands());
         let (closers, began) = (self.lock().closers(), Instant::now());
         closers.iter().for_each(|(closer, _)| closer.close());
         let flushed = async {
@@ -250,7 +250,7 @@ impl Destinations {
     /// Each with the time for which an exit waits.
     fn closers(&self) -> Vec<(Closer, Duration)> {
         let limit = |if_finished| if self.has_finished { if_finished } else { FLUSH };
-        let command = self.command.iter().map(|it| (it.closer.clone(), limit(self.time_to_finish)));
+        let command = self.command.iter().map(|it| (it.clone(), limit(self.time_to_finish)));
         let all = [
             self.alerts.as_ref().map(Alerts::closer),
             self.wandb.as_ref().map(Outbox::closer),
