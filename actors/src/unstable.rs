@@ -1,6 +1,7 @@
 //! The inputs, effects and notices of a running job. Like [`job::unstable`], nothing here is a
 //! stable interface, and the enums are exhaustive.
 
+pub use crate::agent::duration::format_duration;
 pub use crate::agent::notice::Notice;
 pub use crate::agent::serve::serve;
 pub use crate::agent::vitals::{Leader, Vitals};
@@ -10,6 +11,11 @@ pub mod command {
     pub use crate::agent::command_position::{Checkpoint, Position, Scan, Scanned};
     pub use crate::agent::command_queue::{Client, Executor, Server, queue};
     pub use crate::agent::core::backlog::{Backlog, Exit, MAX_WAITING, Task, TaskResult};
+}
+
+/// Alerts about a job that takes no steps.
+pub mod stall {
+    pub use crate::agent::core::stall::{Alert, Change, MAX_TICK, patience};
 }
 
 /// The job in a checkpoint folder, if it can be read.

@@ -13,6 +13,7 @@ pub(crate) mod command_queue;
 #[doc(hidden)]
 pub mod core;
 mod discovery;
+pub(crate) mod duration;
 mod enter;
 mod found;
 mod founder_lock;

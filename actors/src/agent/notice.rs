@@ -36,6 +36,8 @@ pub enum Notice {
     },
     /// About twice a second, while the node is in an era.
     Vitals(Box<super::vitals::Vitals>),
+    /// The job has stalled or resumed, and this node is to say so.
+    Stall(super::core::stall::Alert),
     /// What the leader waits for, when that changes.
     Waiting(String),
     /// Something went wrong on this node without ending anything.

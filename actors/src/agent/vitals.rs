@@ -2,9 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use job::{
-    activity::Activity, incident::LastStep, plan::Timestamp, state::JobState, storage::StorageError,
-};
+use job::{incident::LastStep, plan::Timestamp, state::JobState, storage::StorageError};
 use serde_json::json;
 
 use super::core::Agent;
@@ -17,16 +15,12 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub struct Vitals {
     /// The replicated state. It may be outdated until the job has admitted this process.
     pub state: Arc<JobState>,
-    /// Whether the newest plan has any ranks.
-    pub has_mesh: bool,
     /// Who leads.
     pub leader: Leader,
     /// The latest step of any node since this process started.
     pub last_step: Option<LastStep>,
-    /// What the job, or else a worker of this node, is waiting for.
-    pub waiting: Option<String>,
-    /// What this node's first rank is doing.
-    pub activity: Option<Activity>,
+    /// What the job is doing, unless it is taking steps at its own pace.
+    pub line: Option<String>,
     /// A write that keeps failing, on any node.
     pub storage_error: Option<StorageError>,
 }
@@ -52,7 +46,13 @@ impl Vitals {
     /// Whether this is the one node that reports on the job.
     #[must_use]
     pub fn speaks(&self) -> bool {
-        matches!(self.leader, Leader::Here { .. } | Leader::Missing { is_first: true })
+        self.leader.speaks()
+    }
+}
+
+impl Leader {
+    pub(super) fn speaks(self) -> bool {
+        matches!(self, Leader::Here { .. } | Leader::Missing { is_first: true })
     }
 }
 

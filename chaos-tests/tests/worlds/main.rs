@@ -10,6 +10,7 @@
 //! `ELASTIC_WORLDS_KEEP_GOING=1` counts every failing seed instead of stopping after a few.
 
 mod aging;
+mod alerts;
 mod background;
 mod chronicle;
 mod commands;
@@ -175,6 +176,9 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
                 }
                 Seen::Command(node, event) => {
                     note(world.now(), format!("command on {}: {event:?}", world.name(*node)));
+                }
+                Seen::Alert(node, alert) => {
+                    note(world.now(), format!("{} sends {alert:?}", world.name(*node)));
                 }
                 Seen::Trace(what) => note(world.now(), format!("  {what:.400}")),
                 Seen::Broken(what) => break 'life what.clone(),

@@ -9,7 +9,10 @@ use std::{
 use actors::{
     agent::{core::Identity, storage},
     control_group::Outbound,
-    unstable::agent::{Effect, Input},
+    unstable::{
+        Notice,
+        agent::{Effect, Input},
+    },
 };
 use job::{
     StoreId, WorkerId,
@@ -24,7 +27,7 @@ use crate::{
     gray::Process,
     queue::Micros,
     worker::{Happening, PIPE, Worker},
-    world::{Event, Mail, Task, World},
+    world::{Event, Mail, Seen, Task, World},
 };
 
 /// Work on the checkpoint folder, which another thread does.
@@ -101,6 +104,7 @@ impl World {
                 self.reclaim_backlog(node, ended.as_ref());
                 self.ended(node, ended.map(|ended| ended.outcome));
             }
+            Effect::Send(_, AgentMessage::Alerted(_)) if !self.alerts => {}
             Effect::Send(to, message) => {
                 if let AgentMessage::Heartbeat(beat) = &message {
                     let shards = beat.report.workers.iter().flat_map(|worker| &worker.saved);
@@ -118,6 +122,9 @@ impl World {
                     }
                     self.later(PIPE, Event::Worker(worker, Happening::Order(order)));
                 }
+            }
+            Effect::Notice(Notice::Stall(alert)) if self.alerts => {
+                self.seen.push(Seen::Alert(node, alert))
             }
             Effect::Notice(notice) => self.trace(Process::Agent(node), "->", &notice),
             Effect::Raft(_) | Effect::Reply(..) | Effect::Record(_) => {}

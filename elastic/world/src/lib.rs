@@ -13,6 +13,7 @@
 //! (`chaos-tests/tests/worlds`).
 
 mod agent;
+mod alerts;
 mod carry;
 mod commands;
 mod compat;
@@ -42,7 +43,10 @@ pub use world::{Costs, Settings, World};
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]
 pub mod unstable {
-    pub use actors::unstable::command::Position;
+    pub use actors::unstable::{
+        command::Position,
+        stall::{Alert, Change},
+    };
 
     pub use crate::commands::CommandEvent;
     pub use crate::{gray::Process, hardware::Hardware, world::Seen};

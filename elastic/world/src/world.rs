@@ -105,6 +105,8 @@ pub enum Seen {
     },
     /// What a node's `checkpoint.command` does, after [`World::enable_commands`].
     Command(usize, crate::commands::CommandEvent),
+    /// A node sends an alert, after [`World::enable_alerts`].
+    Alert(usize, actors::unstable::stall::Alert),
     /// An input or an effect of a process, after [`World::enable_trace`].
     Trace(String),
     /// Something that must be impossible, whatever was decided.
@@ -198,6 +200,7 @@ pub struct World {
     pub(crate) links: Links,
     pub(crate) memory: Memory,
     pub(crate) commands: crate::commands::Commands,
+    pub(crate) alerts: bool,
     /// Until when the checkpoint folder is slow.
     pub(crate) slow_until: Micros,
     /// Until when it is full.
@@ -256,6 +259,7 @@ impl World {
             links: Links::new(),
             memory: Memory::default(),
             commands: Default::default(),
+            alerts: false,
             slow_until: 0,
             full_until: 0,
             full_disks: BTreeMap::new(),

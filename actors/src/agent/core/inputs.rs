@@ -137,6 +137,7 @@ impl Agent {
             leadership.tick(&mut self.cx, late);
         }
         self.decide();
+        self.check_stall();
     }
 
     /// Whether this process was not running, so that it must not blame others for silence.
@@ -273,6 +274,7 @@ impl Agent {
                     self.workers.on_unneeded(&mut self.cx, worker);
                 }
             }
+            AgentMessage::Alerted(age) => self.on_alerted(age),
             AgentMessage::ResendIndexes => self.workers.resend_indexes(),
             AgentMessage::Verify { id, step, record } => {
                 self.verifier.on_request(&mut self.cx, from, id, step, record);

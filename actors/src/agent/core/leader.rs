@@ -194,6 +194,7 @@ impl Leadership {
             | AgentMessage::Unneeded { .. }
             | AgentMessage::Verify { .. }
             | AgentMessage::Hurry(_)
+            | AgentMessage::Alerted(_)
             | AgentMessage::StorageError(_)
             | AgentMessage::Clock { .. }
             | AgentMessage::Orphan { .. } => {}

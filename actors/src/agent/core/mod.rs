@@ -16,6 +16,7 @@ mod patience;
 mod quorum;
 mod requests;
 mod shutdown;
+pub(crate) mod stall;
 mod storage_errors;
 mod timekeeper;
 mod verification;
@@ -76,6 +77,7 @@ pub struct Agent {
     verifier: Verifier,
     requests: Requests,
     shutdown: Shutdown,
+    stall: stall::Detector,
     /// Process starts that are certainly dead, until they are evicted (LS-2).
     dead: BTreeSet<(StoreId, u64)>,
     /// Set while a flush is pending: whether a heartbeat is due with it.
@@ -117,6 +119,7 @@ impl Agent {
             verifier: Verifier::default(),
             requests: Requests::default(),
             shutdown: Shutdown::default(),
+            stall: stall::Detector::default(),
             dead: BTreeSet::new(),
             flush: None,
             next_tick: at.now,
@@ -131,6 +134,7 @@ impl Agent {
     pub fn inherit(&mut self, previous: Self) {
         self.cx.time = previous.cx.time;
         self.cx.patience = previous.cx.patience;
+        self.stall = previous.stall;
         self.workers = previous.workers;
         self.workers.enter_era(&mut self.cx, previous.cx.job.era);
         self.shutdown = previous.shutdown.into_next_era();
@@ -249,11 +253,9 @@ impl Agent {
         let cx = &self.cx;
         Vitals {
             state: Arc::clone(&cx.job),
-            has_mesh: cx.job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()),
             leader: self.leader(),
-            last_step: self.last_step().filter(|last| !cx.time.clock.is_before_start(last.at)),
-            waiting: self.waiting(),
-            activity: self.workers.activity().cloned(),
+            last_step: self.stall.last_step(),
+            line: self.stall_line(),
             storage_error: self.storage_error().cloned(),
         }
     }

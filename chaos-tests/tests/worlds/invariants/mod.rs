@@ -1,5 +1,6 @@
 //! What must hold in every world, whatever goes wrong: one promise a file.
 
+mod alert_1;
 mod ckpt_1;
 mod cmd_1;
 mod data_1;
@@ -51,6 +52,12 @@ pub(crate) fn safety() -> Vec<Box<dyn Invariant>> {
         Box::<obs_1::OneHistory>::default(),
         Box::new(ckpt_1::CheckpointsAreWhatTheySay),
     ]
+}
+
+/// For any world that has yet to take its first step. Turns its alerts on.
+pub(crate) fn alerts(world: &mut World) -> Box<dyn Invariant> {
+    world.enable_alerts();
+    Box::new(alert_1::StallsAreReported::new(&world.timeouts()))
 }
 
 /// For a world after [`World::enable_commands`].

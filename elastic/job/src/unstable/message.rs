@@ -94,6 +94,8 @@ pub enum AgentMessage {
         reading: Reading,
     },
 
+    /// To all nodes while a stall lasts, from the one that sent its alert this long ago (ALERT-1).
+    Alerted(Duration),
     /// To all nodes, from one that has lost its quorum. It hears the same from `reaches`.
     Orphan {
         reaches: Vec<NodeId>,

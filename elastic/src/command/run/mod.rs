@@ -20,7 +20,6 @@ mod rollback;
 pub(super) mod script;
 mod signals;
 mod silence;
-mod stall;
 mod summary;
 mod tensorboard;
 pub(crate) mod torchrun;
@@ -645,7 +644,7 @@ pub(crate) fn uncreatable(folder: &Path, error: &std::io::Error) -> String {
 mod tests {
     use super::*;
 
-    pub(super) fn spec() -> job::spec::JobSpec {
+    fn spec() -> job::spec::JobSpec {
         let spec = serde_json::json!({
             "job": uuid::Uuid::nil(), "config": "", "config_digest": vec![0; 32], "min_nodes": 1,
             "max_nodes": 2, "total_steps": 1, "sharding": job::spec::Sharding::Replicated,

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub(super) use actors::unstable::format_duration as clock;
 use actors::{
     agent::{Ended, Outcome},
     unstable::Notice,
@@ -139,8 +140,9 @@ pub(super) async fn print(
             }
             Notice::Vitals(vitals) => {
                 watch.on_vitals(&vitals);
-                silence.on_vitals(vitals);
+                silence.on_vitals(vitals, watch);
             }
+            Notice::Stall(alert) => silence.on_alert(alert, watch),
             Notice::Waiting(what) => {
                 let due =
                     wait.take().map_or_else(|| Instant::now() + PATIENCE, |wait: Wait| wait.due);
@@ -377,15 +379,6 @@ fn names(mesh: &[NodeId]) -> String {
 
 fn short(state: &JobState) -> String {
     state.spec.job.to_string().chars().take(8).collect()
-}
-
-pub(super) fn clock(time: Duration) -> String {
-    let seconds = time.as_secs();
-    match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
-        (0, 0, s) => format!("{s}s"),
-        (0, m, s) => format!("{m}m{s:02}s"),
-        (h, m, _) => format!("{h}h{m:02}m"),
-    }
 }
 
 #[cfg(test)]

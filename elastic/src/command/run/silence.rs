@@ -1,19 +1,20 @@
 //! Reports on the time between steps: to the console, the webhook and the dashboard.
+//!
+//! The agent core decides on stalls. Only a hang while no core runs is detected here.
 
 use std::{
     path::Path,
     time::{Duration, Instant},
 };
 
-use actors::unstable::Vitals;
-use common::print::bytes;
-use job::timeouts::Timeouts;
-
-use super::{
-    progress::clock,
-    stall::{Change, Detector, MAX_TICK},
-    watch::Watch,
+use actors::unstable::{
+    Vitals,
+    stall::{Alert, Change, MAX_TICK, patience},
 };
+use common::print::bytes;
+use job::{Step, timeouts::Timeouts};
+
+use super::{progress::clock, watch::Watch};
 use crate::{command::heartbeat, console};
 
 /// The longest time between two calls of [`Silence::tick`].
@@ -27,7 +28,11 @@ pub(super) struct Silence {
     quiet: Quiet,
     long_phase: Duration,
     founds: bool,
-    detector: Detector,
+    patience: Duration,
+    /// Whether this node's latest alert was `stalled`.
+    is_stalled: bool,
+    /// If that was about a hang: the step and the time of the alert.
+    hang: Option<(Option<Step>, Instant)>,
     heartbeat: heartbeat::Writer,
     started: Instant,
     ticked: Instant,
@@ -36,14 +41,16 @@ pub(super) struct Silence {
 
 impl Silence {
     pub(super) fn new(timeouts: Timeouts, dump_folder: &Path, founds: bool) -> Self {
-        let (detector, now) = (Detector::new(timeouts), Instant::now());
+        let now = Instant::now();
         let heartbeat = heartbeat::Writer::start(dump_folder);
         Self {
             vitals: None,
             quiet: Quiet::default(),
             long_phase: timeouts.long_phase(),
             founds,
-            detector,
+            patience: patience(&timeouts),
+            is_stalled: false,
+            hang: None,
             heartbeat,
             started: now,
             ticked: now,
@@ -51,8 +58,26 @@ impl Silence {
         }
     }
 
-    pub(super) fn on_vitals(&mut self, vitals: Box<Vitals>) {
+    pub(super) fn on_vitals(&mut self, vitals: Box<Vitals>, watch: &Watch) {
         (self.vitals, self.quiet.time) = (Some(vitals), Duration::ZERO);
+        if let Some((_, since)) = self.hang.filter(|(step, _)| *step != self.step()) {
+            let message =
+                format!("training has resumed after {}", clock(self.long_phase + since.elapsed()));
+            self.on_alert(Alert { change: Change::Resumed, step: self.step(), message }, watch);
+        }
+    }
+
+    /// Sends an alert. A hang and a stall that overlap get only one.
+    pub(super) fn on_alert(&mut self, alert: Alert, watch: &Watch) {
+        let is_stalled = alert.change == Change::Stalled;
+        self.hang.take_if(|_| !is_stalled);
+        if !(std::mem::replace(&mut self.is_stalled, is_stalled) && is_stalled) {
+            watch.on_stall(alert, self.vitals.as_deref());
+        }
+    }
+
+    fn step(&self) -> Option<Step> {
+        Some(self.vitals.as_ref()?.last_step?.step)
     }
 
     pub(super) fn tick(&mut self, watch: &Watch) {
@@ -60,18 +85,16 @@ impl Silence {
         let quiet = self.quiet.tick(dcp::storage::bytes_transferred(), elapsed);
         // A joiner cannot tell a founder that hangs from one that is busy.
         let speaks = self.founds || self.vitals.as_deref().is_some_and(Vitals::speaks);
-        if quiet > self.long_phase && speaks && self.detector.report() {
-            let line = format!("a node has hung for {} while entering the job", clock(quiet));
-            watch.on_stall(Change::Stalled(line), self.vitals.as_deref());
+        if quiet > self.long_phase && speaks && !self.is_stalled {
+            let message = format!("a node has hung for {} while entering the job", clock(quiet));
+            self.hang = Some((self.step(), Instant::now()));
+            self.on_alert(Alert { change: Change::Stalled, step: self.step(), message }, watch);
         }
         let line = if let Some(vitals) = &self.vitals {
-            if let Some(change) = self.detector.tick(vitals, elapsed) {
-                watch.on_stall(change, self.vitals.as_deref());
-            }
             if !vitals.speaks() {
                 return;
             }
-            self.detector.line(vitals)
+            vitals.line.clone()
         } else {
             let (time, done) = (clock(self.started.elapsed()), dcp::storage::bytes_transferred());
             Some(format!(
@@ -80,7 +103,7 @@ impl Silence {
             ))
         };
         self.heartbeat.beat(line.as_deref());
-        if let Some(line) = line.filter(|_| self.printed.elapsed() >= self.detector.patience()) {
+        if let Some(line) = line.filter(|_| self.printed.elapsed() >= self.patience) {
             self.printed = Instant::now();
             console::out(&format!("- {line}"));
         }

@@ -24,6 +24,7 @@ use actors::{
     unstable::{
         Vitals,
         command::{Client, MAX_WAITING},
+        stall,
     },
 };
 use config::Config;
@@ -135,9 +136,9 @@ impl Watch {
         self.lock().alerts.iter_mut().for_each(|alerts| alerts.on_vitals(vitals));
     }
 
-    pub(super) fn on_stall(&self, change: super::stall::Change, vitals: Option<&Vitals>) {
+    pub(super) fn on_stall(&self, alert: stall::Alert, vitals: Option<&Vitals>) {
         if let Some(alerts) = &self.lock().alerts {
-            alerts.on_stall(change, vitals);
+            alerts.on_stall(alert, vitals);
         }
     }
 

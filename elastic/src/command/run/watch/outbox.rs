@@ -248,7 +248,7 @@ pub(super) fn warn(text: &str) {
     console::err(&format!("elastic: warning: {line}"));
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

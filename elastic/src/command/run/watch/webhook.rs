@@ -3,7 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use actors::unstable::Vitals;
+use actors::unstable::{
+    Vitals,
+    stall::{self, Change},
+};
 use job::{
     state::{JobState, Phase},
     unstable::Event,
@@ -15,7 +18,6 @@ use super::{
     client::{Http, url_in},
     outbox::{Closer, Failure, Outbox, Sink, Status},
 };
-use crate::command::run::stall::Change;
 
 pub(super) const URL: &str = "ELASTIC_WEBHOOK_URL";
 
@@ -71,15 +73,16 @@ impl Alerts {
         }
     }
 
-    pub(super) fn on_stall(&self, change: Change, vitals: Option<&Vitals>) {
-        let (event, message) = match change {
-            Change::Stalled(line) => ("stalled", format!("no progress: {line}")),
-            Change::Resumed(line) => ("resumed", line),
+    pub(super) fn on_stall(&self, stall: stall::Alert, vitals: Option<&Vitals>) {
+        let (event, message) = match stall.change {
+            Change::Stalled => ("stalled", format!("no progress: {}", stall.message)),
+            Change::Resumed => ("resumed", stall.message),
         };
-        self.outbox.push(match vitals {
-            Some(vitals) => Alert::now(event, message, vitals),
+        let alert = match vitals {
+            Some(vitals) => Alert::new(event, message, &vitals.state),
             None => Alert { event, job: String::new(), step: 0, message },
-        });
+        };
+        self.outbox.push(Alert { step: stall.step.map_or(alert.step, |step| step.0), ..alert });
     }
 
     pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) {

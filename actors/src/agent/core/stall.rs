@@ -1,0 +1,308 @@
+//! Tells a job that stands still from one that is slow, and decides who alerts (ALERT-1).
+//!
+//! The leader alerts, or without a quorum the node with the first name. That node may be dead, or
+//! too new to know that the job has trained, so the others follow in turn until they hear that one
+//! has alerted. Nothing here acts on the job.
+
+use std::time::Duration;
+
+use job::{
+    Era, Generation, Step, activity::Phase, incident::LastStep, timeouts::Timeouts,
+    unstable::AgentMessage,
+};
+
+use super::{Agent, Context, io::Effect};
+use crate::agent::{duration::format_duration, notice::Notice, vitals::Leader};
+
+/// A longer time between two ticks means that this process was not running.
+pub const MAX_TICK: Duration = Duration::from_secs(5);
+const MAX_PATIENCE: Duration = Duration::from_secs(30);
+/// Step timeouts without a step while ranks are at work, as in a load or an evaluation.
+const BUSY_TIMEOUTS: u32 = 60;
+
+/// An alert for the webhook.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Alert {
+    pub change: Change,
+    /// The latest step since this process started.
+    pub step: Option<Step>,
+    pub message: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    Stalled,
+    Resumed,
+}
+
+/// A shorter time without a step is not worth a line.
+#[must_use]
+pub fn patience(timeouts: &Timeouts) -> Duration {
+    (timeouts.step / 2).min(MAX_PATIENCE)
+}
+
+/// Every node keeps one across eras, because any of them may have to alert.
+#[derive(Default)]
+pub(super) struct Detector {
+    ticked: Option<Duration>,
+    last: Option<(LastStep, (Era, Generation))>,
+    /// The time since that step, and how much of it the job has had no mesh or no quorum.
+    silent: Duration,
+    halted: Duration,
+    /// The longest time between two steps of one generation.
+    longest: Duration,
+    /// Consecutive ticks in which this node has waited for another one to alert.
+    deferred: u32,
+    report: Option<Report>,
+}
+
+/// The alert about the current stall.
+#[derive(Clone, Copy)]
+struct Report {
+    at: Duration,
+    is_own: bool,
+}
+
+/// What a node sees at one tick.
+struct Sample {
+    now: Duration,
+    /// The latest step since this process started, and its age.
+    step: Option<(LastStep, Duration)>,
+    generation: (Era, Generation),
+    has_mesh: bool,
+    leader: Leader,
+    /// If this node may alert in another's place: after how many ticks.
+    turn: Option<u32>,
+}
+
+impl Detector {
+    pub(super) fn last_step(&self) -> Option<LastStep> {
+        self.last.map(|(step, _)| step)
+    }
+
+    fn tick(&mut self, timeouts: &Timeouts, sample: &Sample) -> Option<Change> {
+        let since = self.ticked.replace(sample.now).unwrap_or(sample.now);
+        let elapsed = sample.now.saturating_sub(since).min(MAX_TICK.max(timeouts.beat * 2));
+        self.silent += elapsed;
+        // Each rank's node stamps the same step with its own time.
+        if let Some((step, age)) = sample.step
+            && self.last.is_none_or(|(old, _)| step.step != old.step)
+        {
+            let previous = self.last.replace((step, sample.generation));
+            // A node that was cut off hears late of the last steps before the stall.
+            if self.report.is_none_or(|report| report.at + age < sample.now) {
+                let is_comparable = previous.is_some_and(|(_, of)| of == sample.generation);
+                return self.on_progress(timeouts, sample, is_comparable);
+            }
+        }
+        let is_halted = matches!(sample.leader, Leader::Missing { .. }) || !sample.has_mesh;
+        if is_halted {
+            self.halted += elapsed;
+        }
+        if self.report.is_some() || !self.is_overdue(timeouts, sample.leader) {
+            return None;
+        }
+        let turn = sample.turn.filter(|_| is_halted);
+        self.deferred = if turn.is_some() { self.deferred + 1 } else { 0 };
+        (sample.leader.speaks() || turn.is_some_and(|turn| self.deferred > turn)).then(|| {
+            self.report = Some(Report { at: sample.now, is_own: true });
+            Change::Stalled
+        })
+    }
+
+    fn on_progress(
+        &mut self,
+        timeouts: &Timeouts,
+        sample: &Sample,
+        is_comparable: bool,
+    ) -> Option<Change> {
+        if is_comparable && self.halted.is_zero() {
+            let was_stalled = self.report.is_some() || self.is_overdue(timeouts, sample.leader);
+            let limit = if was_stalled { timeouts.step * BUSY_TIMEOUTS } else { self.silent };
+            self.longest = self.longest.max(self.silent.min(limit));
+        }
+        (self.silent, self.halted, self.deferred) = Default::default();
+        // The node that has alerted may be dead.
+        (self.report.take()?.is_own || sample.leader.speaks()).then_some(Change::Resumed)
+    }
+
+    fn is_overdue(&self, timeouts: &Timeouts, leader: Leader) -> bool {
+        let long = timeouts.long_phase();
+        // At the start, nodes arrive one by one and build their models.
+        let halt = if self.last.is_some() { patience(timeouts).max(timeouts.reform) } else { long };
+        self.halted > halt
+            || matches!(leader, Leader::Here { idle } if idle.min(self.silent) > long)
+            || self.silent > (timeouts.step * BUSY_TIMEOUTS).max(self.longest * 3)
+    }
+}
+
+impl Agent {
+    pub(super) fn check_stall(&mut self) {
+        let (cx, leader, pause) = (&self.cx, self.leader(), self.stall.silent);
+        let sample = Sample {
+            now: cx.now(),
+            step: latest_step(cx),
+            generation: (cx.job.era, cx.job.generation()),
+            has_mesh: has_mesh(cx),
+            leader,
+            turn: self.turn_to_alert(leader),
+        };
+        if let Some(change) = self.stall.tick(&cx.timeouts, &sample) {
+            let message = match change {
+                Change::Stalled => self.describe_stall(),
+                Change::Resumed => format!("training has resumed after {}", format_duration(pause)),
+            };
+            let step = self.stall.last_step().map(|last| last.step);
+            self.cx.emit(Effect::Notice(Notice::Stall(Alert { change, step, message })));
+        }
+        if let Some(Report { at, is_own: true }) = self.stall.report {
+            self.cx.broadcast(AgentMessage::Alerted(self.cx.since(at)));
+        }
+    }
+
+    /// Takes another node's word that it alerted `age` ago, unless the job has trained since.
+    pub(super) fn on_alerted(&mut self, age: Duration) {
+        let least = age + patience(&self.cx.timeouts) / 2;
+        if latest_step(&self.cx).is_none_or(|(_, silent)| silent > least) {
+            let at = self.cx.now().saturating_sub(age);
+            self.stall.report.get_or_insert(Report { at, is_own: false });
+        }
+    }
+
+    /// What the job is doing, unless it is taking steps at its own pace.
+    pub(super) fn stall_line(&self) -> Option<String> {
+        let (stall, activity) = (&self.stall, self.workers.activity());
+        let (phase, has_rank) =
+            (activity.map(|it| it.phase), activity.is_some_and(|it| it.place.is_some()));
+        let is_ordinary = stall.last.is_some()
+            && stall.halted.is_zero()
+            && stall.report.is_none()
+            && self.waiting().is_none()
+            && (matches!(phase, Some(Phase::Computing | Phase::Voting | Phase::Applying))
+                || !has_rank && stall.silent < stall.longest * 2);
+        (stall.silent >= patience(&self.cx.timeouts) && !is_ordinary).then(|| self.describe_stall())
+    }
+
+    /// With a quorum, only voters take a turn: the other nodes have no links to each other.
+    fn turn_to_alert(&self, leader: Leader) -> Option<u32> {
+        let cx = &self.cx;
+        let is_informed = matches!(leader, Leader::Missing { .. })
+            || !has_mesh(cx)
+                && cx.now() < self.lease_until()
+                && cx.raft.voters.contains(&cx.raft.id);
+        is_informed.then(|| {
+            let ahead = cx.links.values().filter(|peer| **peer < cx.me.node).count() as u32;
+            // One failure budget for the node that should alert, and a third for each one ahead.
+            let budget = cx.timeouts.budget.div_duration_f32(cx.timeouts.beat) as u32;
+            budget + budget * ahead / 3
+        })
+    }
+
+    fn describe_stall(&self) -> String {
+        let job = &self.cx.job;
+        let cause = match self.leader() {
+            Leader::Missing { .. } => Some("this node reaches no quorum".to_owned()),
+            _ => self.waiting(),
+        };
+        let cause = cause.or_else(|| {
+            let (live, least) = (job.live_nodes().count(), job.spec.min_nodes);
+            (!job.is_sealed()).then(|| {
+                format!("waiting for a mesh: {live} of at least {least} nodes are members")
+            })
+        });
+        let activity = self.workers.activity().filter(|activity| activity.phase != Phase::Idle);
+        let storage = self.storage_error().map(|error| error.why.clone());
+        let mut reasons = Vec::from_iter(
+            cause.into_iter().chain(activity.map(ToString::to_string)).chain(storage),
+        );
+        if reasons.is_empty() {
+            reasons.push(format!("waiting for the ranks of generation {}", job.generation()));
+        }
+        let (time, reasons) = (format_duration(self.stall.silent), reasons.join("; "));
+        match self.stall.last {
+            Some((last, _)) => format!("{time} since step {}; {reasons}", last.step),
+            None => format!("no step in the first {time}; {reasons}"),
+        }
+    }
+}
+
+fn has_mesh(cx: &Context) -> bool {
+    cx.job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty())
+}
+
+fn latest_step(cx: &Context) -> Option<(LastStep, Duration)> {
+    let clock = &cx.time.clock;
+    let last = clock.last_step().filter(|last| !clock.is_before_start(last.at))?;
+    Some((last, Duration::from_micros(cx.at.clock.0.saturating_sub(last.at.0))))
+}
+
+#[cfg(test)]
+mod tests {
+    use job::plan::Timestamp;
+
+    use super::*;
+
+    #[derive(Clone, Copy, PartialEq)]
+    enum Doing {
+        Step,
+        Work,
+        Idle,
+        NoMesh,
+        NoQuorum,
+        CutOff,
+    }
+
+    /// The minutes in which the alerts come, at the default timeouts. `life` is in minutes too.
+    #[track_caller]
+    fn check(life: &[(Doing, u64)], expected: &[(&str, u64)]) {
+        let second = Duration::from_secs(1);
+        let timeouts = Timeouts::derive(second, second * 60).unwrap();
+        let (mut detector, mut step) = (Detector::default(), None);
+        let seconds =
+            life.iter().flat_map(|&(doing, minutes)| (0..minutes * 60).map(move |at| (doing, at)));
+        let alerts = seconds.zip(0..).filter_map(|((doing, since), now)| {
+            if doing == Doing::Step {
+                step = Some((LastStep::new(Timestamp(now), Step(now), None), Duration::ZERO));
+            }
+
+            let leader = match doing {
+                Doing::Step | Doing::Work => Leader::Here { idle: second },
+                Doing::Idle | Doing::NoMesh => Leader::Here { idle: Duration::from_secs(since) },
+                Doing::NoQuorum => Leader::Missing { is_first: true },
+                Doing::CutOff => Leader::Elsewhere,
+            };
+            let sample = Sample {
+                now: Duration::from_secs(now),
+                step,
+                generation: (Era(0), Generation(1)),
+                has_mesh: doing != Doing::NoMesh,
+                leader,
+                turn: None,
+            };
+            Some(match detector.tick(&timeouts, &sample)? {
+                Change::Stalled => ("stalled", now / 60),
+                Change::Resumed => ("resumed", now / 60),
+            })
+        });
+        assert_eq!(Vec::from_iter(alerts), expected);
+    }
+
+    #[test]
+    fn a_slow_job_is_no_stall_and_each_stall_is_reported_once() {
+        use Doing::{CutOff, Idle, NoMesh, NoQuorum, Work};
+        let step = (Doing::Step, 1);
+        check(&[(NoMesh, 9), (Idle, 9), (Work, 40), step, (Work, 2), step, (Work, 50), step], &[]);
+        // The job may have trained without this node.
+        check(&[step, (CutOff, 600), step], &[]);
+        let bounded = [("stalled", 61), ("resumed", 481), ("stalled", 662)];
+        check(&[step, (Work, 480), step, (Work, 200)], &bounded);
+        check(&[(NoMesh, 600)], &[("stalled", 10)]);
+        check(&[step, (Idle, 600)], &[("stalled", 11)]);
+        for halt in [NoMesh, NoQuorum] {
+            let expected = [("stalled", 1), ("resumed", 100), ("stalled", 161)];
+            check(&[step, (halt, 99), step, (Work, 61)], &expected);
+        }
+        // The second evaluation of this length is expected.
+        check(&[step, (Work, 99), step, (Work, 120), step], &[("stalled", 61), ("resumed", 100)]);
+    }
+}
