@@ -131,6 +131,7 @@ impl DeviceThread {
         let profile = trainer.profile();
         let links = Links::new(&self.start, settings.step, profile.as_ref());
         profile.into_iter().for_each(|of| self.driver.report(FromWorker::Profile(Box::new(of))));
+        self.driver.report(FromWorker::ProbesLinks);
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
             links,

@@ -32,6 +32,7 @@ pub(super) struct Driver {
     protocol: Mutex<Protocol>,
     mesh: Mutex<Mesh>,
     leavers: Mutex<Vec<u32>>,
+    to_probe: Mutex<Option<(job::Era, job::Generation)>>,
     background: Mutex<Background>,
     operations: blocking::Sender<Operation>,
     reports: mpsc::Sender<FromWorker>,
@@ -64,6 +65,7 @@ impl Driver {
             protocol: Mutex::new(protocol),
             mesh: Mutex::default(),
             leavers: Mutex::default(),
+            to_probe: Mutex::default(),
             background: Mutex::default(),
             operations,
             monitor: Monitor::new(reports.downgrade()),
@@ -115,6 +117,7 @@ impl Driver {
                 }
             }
             Effect::Exit(code) => self.tell_rank(rank::Message::Exit(code)),
+            Effect::ProbeLinks(era, generation) => *self.to_probe() = Some((era, generation)),
             Effect::Leavers(ranks) => *self.leavers() = ranks,
             Effect::Connect { plan, rank, timeout } => self.connect(plan, rank, timeout),
             Effect::CancelConnect => {
@@ -174,6 +177,11 @@ impl Driver {
 
     pub(super) fn background(&self) -> MutexGuard<'_, Background> {
         self.background.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The latest generation that follows a collective failure without a culprit.
+    pub(super) fn to_probe(&self) -> MutexGuard<'_, Option<(job::Era, job::Generation)>> {
+        self.to_probe.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The leaving ranks of the newest sealed generation.

@@ -157,6 +157,7 @@ pub mod peers;
 mod permanent;
 pub mod pipeline;
 pub mod plan;
+mod plan_cause;
 pub mod planner;
 pub mod recompute;
 pub mod recovery;

@@ -351,6 +351,7 @@ impl JobState {
         let fits_without_event = match &command {
             Command::LossRise(rise) => *rise != self.ext().rise,
             Command::RecordChecksums(_) | Command::RecordLastStep(_) => self.is_going(),
+            Command::ExplainPlan { generation, .. } => self.can_explain(*generation),
             Command::Excuse { generation, .. } => self.can_excuse(*generation),
             _ => false,
         };
@@ -526,6 +527,10 @@ impl JobState {
             }
             Command::RecordLastStep(last) if self.is_going() => {
                 self.ext_mut().totals.last_step = Some(last);
+                Vec::new()
+            }
+            Command::ExplainPlan { generation, cause } => {
+                self.explain_plan(generation, cause);
                 Vec::new()
             }
             Command::Excuse { generation, at } => {

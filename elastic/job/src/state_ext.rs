@@ -59,6 +59,12 @@ pub struct StateExt {
     /// See [`JobState::chosen_shards`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) shards: Option<u32>,
+    /// See [`JobState::plan_cause`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) plan_cause: Option<crate::plan_cause::PlanCause>,
+    /// The times of the latest plans that only changed the layout, newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) layout_changes: Vec<Timestamp>,
     /// The layout of the newest sealed generation, if it was chosen.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sealed_mesh: Option<Mesh>,
@@ -99,6 +105,7 @@ impl JobState {
         }
         self.ext_mut().leavers = leavers;
         self.ext_mut().shards = None;
+        self.ext_mut().plan_cause = None;
     }
 
     /// The shard degree that `sharding = "auto"` has chosen for the newest plan.

@@ -190,6 +190,7 @@ impl Supervised {
             | FromWorker::RecoverySave(..)
             | FromWorker::AskOutlook
             | FromWorker::HandsOver
+            | FromWorker::ProbesLinks
             | FromWorker::ConnectedInBackground(_)
             | FromWorker::LossRise(_)
             | FromWorker::SpikeSkipped(_)

@@ -14,7 +14,10 @@ use job::{
     health::NodeHealth,
     report::{WorkerReport, WorkerState},
     supervised::{Lost, Supervised, Urgency},
-    unstable::{AgentMessage, FinalChecksums, FromWorker, ToWorker, cost::Meter, links::Diagnosis},
+    unstable::{
+        AgentMessage, FinalChecksums, FromWorker, PlanCause, ToWorker, cost::Meter,
+        links::Diagnosis,
+    },
 };
 
 use super::{
@@ -80,6 +83,8 @@ struct Worker {
     findings: Findings,
     /// Workers of older releases do not understand [`ToWorker::Leavers`].
     hands_over: bool,
+    /// The same for [`ToWorker::ProbeLinks`].
+    probes_links: bool,
     /// The newest checkpoint in its latest [`ToWorker::Outlook`], once it has asked for one.
     outlook: Option<Step>,
     /// The plan that it has yet to answer.
@@ -230,6 +235,10 @@ impl Workers {
             for order in worker.known.catch_up(&cx.job, &name) {
                 if let ToWorker::Plan { plan, .. } = &order {
                     worker.unanswered = Some(plan.generation);
+                    let cause = cx.job.plan_cause(plan.generation);
+                    if worker.probes_links && cause == Some(PlanCause::BrokenCollective) {
+                        cx.tell(*id, ToWorker::ProbeLinks(plan.era, plan.generation));
+                    }
                 }
                 if worker.hands_over && matches!(order, ToWorker::Seal { .. }) {
                     cx.tell(*id, ToWorker::Leavers(cx.job.leavers().into()));
@@ -311,6 +320,7 @@ impl Workers {
                     watchdog: Watchdog::default(),
                     findings: Findings::default(),
                     hands_over: false,
+                    probes_links: false,
                     outlook: None,
                     unanswered: None,
                     rejoining: None,

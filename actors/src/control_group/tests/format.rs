@@ -12,7 +12,7 @@ use job::{
     spec::Sharding,
     state::{JobState, Phase, Standing},
     unstable::{
-        Command,
+        Command, PlanCause,
         hosts::{Cause, HostChange},
     },
 };
@@ -39,7 +39,7 @@ fn schema() -> String {
     }
     // An enum comes before the types that contain it.
     trace!(SocketAddr, Sharding, Stop, Purpose, Restore, TokenChange, Standing, Phase);
-    trace!(Cause, HostChange);
+    trace!(Cause, HostChange, PlanCause);
     trace!(
         FailureKind,
         Command,

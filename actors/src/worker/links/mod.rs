@@ -21,7 +21,7 @@ use job::{
     unstable::{
         FromWorker, JobSettings,
         cost::Profile,
-        links::{Diagnosis, Link, Mode, Probe, UNEXPLAINED},
+        links::{Diagnosis, Link, Mode, Probe},
     },
 };
 use serde::{Deserialize, Serialize};
@@ -153,7 +153,8 @@ impl Links {
         if self.mode == Mode::Off || (self.mode == Mode::Auto && !on_gpus) {
             return Ok(());
         }
-        let (nodes, unexplained) = (Nodes::of(&plan), plan.reason.starts_with(UNEXPLAINED));
+        let nodes = Nodes::of(&plan);
+        let unexplained = *cx.driver.to_probe() == Some((plan.era, plan.generation));
         let own = self.hints(&nodes, cx.mesh.rank(), unexplained);
         let hints = gather(cx.mesh, &own, Instant::now() + self.patience)?;
         let (count, first) = (nodes.names.len(), plan.generation.0 as usize);

@@ -42,6 +42,8 @@ pub enum Effect {
     Exit(i32),
     /// The leaving ranks of the generation that is entered next.
     Leavers(Vec<u32>),
+    /// This generation is to probe its links before it starts its backend.
+    ProbeLinks(job::Era, job::Generation),
     /// Creates a generation's communicators beside the running operations (GN-6). Answered by
     /// [`Input::Connected`]. Unless it is cancelled, [`Operation::StartBackend`] takes them.
     Connect {

@@ -252,6 +252,9 @@ impl Protocol {
                     self.save_timer.on_outlook(saved, between_rollbacks, &member.plan);
                 }
             }
+            ToWorker::ProbeLinks(era, generation) => {
+                self.effects.push(io::Effect::ProbeLinks(era, generation))
+            }
             ToWorker::Leavers(ranks) => self.effects.push(io::Effect::Leavers(ranks)),
             ToWorker::Start { .. } => {}
         }

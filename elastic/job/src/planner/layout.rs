@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     NodeId,
     mesh::Mesh,
-    plan::{Member, Plan},
+    plan::{Member, Plan, Timestamp},
+    plan_cause::LAYOUT_CHANGES,
     planner::{
         Observed, cover, growth, handover,
         health::is_suspect,
@@ -16,12 +17,10 @@ use crate::{
     unstable::cost::saves,
 };
 
-/// The reason of a plan that only changes the layout.
-pub(super) const FASTER: &str = "another layout is faster";
 /// The share of a step that such a plan must save.
 const MIN_SAVING: f64 = 0.07;
 /// A wrong estimate must not keep the job resharding: so many such plans in so many microseconds.
-const MAX_CHANGES: (usize, u64) = (3, 6 * 3600 * 1_000_000);
+const MAX_CHANGES: (usize, u64) = (LAYOUT_CHANGES, 6 * 3600 * 1_000_000);
 
 /// The layout of a new mesh of at most so many ranks.
 pub(super) fn of(state: &JobState, view: &Observed, ranks: usize) -> Option<Mesh> {
@@ -155,11 +154,9 @@ pub(super) fn improves(state: &JobState, view: &Observed, plan: &Plan, wanted: &
     let [before, after] = [state.mesh(), next].map(|mesh| costs.score(mesh, given));
     // Without a probe, the estimates may be far below the real step.
     let [before, after] = [before, after].map(|time| time + (step - before).max(0.0));
-    let incidents = state.incidents().iter().rev();
-    let recent =
-        incidents.take_while(|of| view.clock.0.saturating_sub(of.noticed.0) < MAX_CHANGES.1);
+    let is_recent = |at: &&Timestamp| view.clock.0.saturating_sub(at.0) < MAX_CHANGES.1;
     saves(before, after, MIN_SAVING)
-        && recent.filter(|of| of.cause.starts_with(FASTER)).count() < MAX_CHANGES.0
+        && state.ext().layout_changes.iter().filter(is_recent).count() < MAX_CHANGES.0
         && growth::pays(state, view, before, after)
         && handover::hold_every_shard(state, view, plan, wanted)
 }

@@ -26,7 +26,7 @@ use crate::{
     state::{JobState, Phase, Standing},
     trust::Trust,
     unstable::{
-        Command, Decision,
+        Command, Decision, PlanCause,
         links::{Diagnosis, UNEXPLAINED},
     },
 };
@@ -120,9 +120,12 @@ pub(super) fn decide(
     let choice = mesh.filter(|_| is_auto);
     let choice =
         choice.map(|of| Command::ChooseLayout { generation: plan.generation, shards: of.shards });
+    let explanation =
+        cause.kind.map(|cause| Command::ExplainPlan { generation: plan.generation, cause });
     decision.propose(Command::Plan(plan));
     decision.commands.extend(choice);
     decision.commands.extend(is_excused.then_some(excuse));
+    decision.commands.extend(explanation);
     decision
 }
 
@@ -222,6 +225,7 @@ struct Because {
     failure: bool,
     /// Nothing is known to have died.
     suspected: bool,
+    kind: Option<PlanCause>,
 }
 
 fn cause(
@@ -233,7 +237,7 @@ fn cause(
     purpose: Purpose,
 ) -> Cause {
     let because = |stop, failure, reason: String| {
-        Cause::Plan(Because { stop, reason, failure, suspected: false })
+        Cause::Plan(Because { stop, reason, failure, suspected: false, kind: None })
     };
     let Some(plan) = &state.plan else {
         return match enough {
@@ -265,7 +269,7 @@ fn cause(
             why_lost(state, view, &member.worker) + &stage_of(state, plan, member)
         });
         let reason = format!("lost {lost}");
-        return Cause::Plan(Because { stop, reason, failure: true, suspected });
+        return Cause::Plan(Because { stop, reason, failure: true, suspected, kind: None });
     }
     if plan.members.is_empty() {
         return match enough {
@@ -306,7 +310,8 @@ fn cause(
         let reason =
             diagnosis.map_or(UNEXPLAINED.into(), |of| format!("{UNEXPLAINED} ({})", of.why));
         let suspected = state.has_trained();
-        return Cause::Plan(Because { stop: Stop::Now, reason, failure: true, suspected });
+        let kind = Some(PlanCause::BrokenCollective);
+        return Cause::Plan(Because { stop: Stop::Now, reason, failure: true, suspected, kind });
     }
     let name = |member: &&Member| member.worker.node.to_string();
     let returned = BTreeSet::from_iter(absence::returned(state, view));
@@ -359,7 +364,13 @@ fn cause(
     let joiners: Vec<&Member> =
         wanted.iter().filter(|member| !known.contains(&member.worker)).collect();
     if joiners.is_empty() && leaving.is_empty() && layout::improves(state, view, plan, wanted) {
-        return because(Stop::AtStepBoundary, false, layout::FASTER.into());
+        return Cause::Plan(Because {
+            stop: Stop::AtStepBoundary,
+            reason: "another layout is faster".into(),
+            failure: false,
+            suspected: false,
+            kind: Some(PlanCause::FasterLayout),
+        });
     }
     // STOP-1: nobody joins at the price of a rollback.
     if joiners.is_empty() || !handover::hold_every_shard(state, view, plan, wanted) {

@@ -124,6 +124,8 @@ pub enum Command {
     RecordLastStep(LastStep),
     /// Follows each [`Self::Plan`] under `sharding = "auto"`, with its shard degree.
     ChooseLayout { generation: Generation, shards: u32 },
+    /// Follows a [`Self::Plan`] whose cause later decisions depend on.
+    ExplainPlan { generation: Generation, cause: super::PlanCause },
 }
 
 impl Command {

@@ -238,6 +238,8 @@ pub enum ToWorker {
     Leavers(Vec<u32>),
     /// The shard degree of the plan that comes next. A [`FromWorker::Profile`] with `auto` asks for it.
     Layout(u32),
+    /// This generation follows a collective failure without a culprit (LINK-1). Precedes its plan.
+    ProbeLinks(crate::Era, Generation),
 }
 
 /// From a worker to its agent.
@@ -332,4 +334,6 @@ pub enum FromWorker {
     Profile(Box<Profile>),
     /// The bytes per second of a typical link in the latest probe.
     LinkRate(u64),
+    /// Asks for [`ToWorker::ProbeLinks`]. Comes before [`Self::Ready`].
+    ProbesLinks,
 }

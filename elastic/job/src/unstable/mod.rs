@@ -19,6 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobState};
 
+pub use crate::plan_cause::PlanCause;
 pub use command::Command;
 pub use digests::FinalDigests;
 pub use event::Event;

@@ -225,6 +225,7 @@ impl World {
                 Effect::Run(operation) => self.run(w, operation),
                 Effect::Abort(_) => self.abort(w),
                 Effect::Exit(code) => self.exit(w, &format!("exits with code {code}")),
+                Effect::ProbeLinks(..) => {}
                 Effect::Leavers(ranks) => self.workers[w].device.shards.leavers = ranks,
                 Effect::Connect { plan, timeout, .. } => {
                     self.connect_in_background(w, (plan.era, plan.generation), timeout)

@@ -97,6 +97,7 @@ impl Worker {
             | FromWorker::RecoverySave(..)
             | FromWorker::AskOutlook
             | FromWorker::HandsOver
+            | FromWorker::ProbesLinks
             | FromWorker::ConnectedInBackground(_)
             | FromWorker::SpikeSkipped(_)
             | FromWorker::FinalChecksums(_)

@@ -68,6 +68,7 @@ impl Workers {
             }
             FromWorker::AskOutlook => worker.tell_outlook(cx),
             FromWorker::HandsOver => worker.hands_over = true,
+            FromWorker::ProbesLinks => worker.probes_links = true,
             FromWorker::ConnectedInBackground(took) => {
                 tracing::info!(?took, "communicators were created in the background");
                 self.pace.on_connected_in_background(took);

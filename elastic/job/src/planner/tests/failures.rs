@@ -142,7 +142,7 @@ fn a_broken_link_between_live_ranks_ends_the_generation() {
     check(&mut world, &[]);
     world.pass(1);
     let plan = "plan 2 [n1 n2 n3] now (failure): a tensor connection broke between live ranks";
-    check(&mut world, &[plan, "excuse"]);
+    check(&mut world, &[plan, "excuse", "BrokenCollective"]);
 }
 
 #[test]

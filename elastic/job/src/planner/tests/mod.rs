@@ -394,6 +394,7 @@ fn line(command: &Command) -> String {
         Command::Start { .. } => "start".into(),
         Command::Finish { report, .. } => format!("finish at {}", report.step),
         Command::Fail { why, .. } => format!("fail: {why}"),
+        Command::ExplainPlan { cause, .. } => format!("{cause:?}"),
         Command::Excuse { .. } => "excuse".into(),
         Command::RecordChecksums(_) => "checksums".into(),
         Command::ChooseLayout { shards, .. } => format!("shard over {shards}"),

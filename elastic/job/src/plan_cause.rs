@@ -1,0 +1,42 @@
+//! The causes of a plan that later decisions depend on. `Plan::reason` is only for people.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Generation, state::JobState};
+
+/// How many of the latest [`PlanCause::FasterLayout`] plans the job remembers.
+pub(crate) const LAYOUT_CHANGES: usize = 3;
+
+/// Why a plan was made. It is stored both by index and by name, so variants are only appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PlanCause {
+    /// A collective failed between live ranks, so the new mesh probes its links (LINK-1).
+    BrokenCollective,
+    /// Only the layout changes. Such plans are rate-limited.
+    FasterLayout,
+}
+
+impl JobState {
+    /// The cause of `generation`, if that is the newest one and has a cause.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn plan_cause(&self, generation: Generation) -> Option<PlanCause> {
+        self.ext().plan_cause.filter(|_| generation == self.generation())
+    }
+
+    pub(crate) fn can_explain(&self, generation: Generation) -> bool {
+        generation == self.generation() && !self.is_sealed() && self.ext().plan_cause.is_none()
+    }
+
+    pub(crate) fn explain_plan(&mut self, generation: Generation, cause: PlanCause) {
+        let plan = self.plan.as_ref().filter(|_| self.can_explain(generation));
+        let Some(at) = plan.map(|plan| plan.at) else { return };
+        let ext = self.ext_mut();
+        ext.plan_cause = Some(cause);
+        if cause == PlanCause::FasterLayout {
+            ext.layout_changes.insert(0, at);
+            ext.layout_changes.truncate(LAYOUT_CHANGES);
+        }
+    }
+}
