@@ -178,7 +178,7 @@ pub(super) async fn enter(
         Route::Joined(admission) | Route::Founded(admission) => {
             let Admission { identity, founding, voters } = admission;
             let state = JobState::restore(&founding.state).map_err(Error::Control)?;
-            check_configuration(options, &state)?;
+            check_configuration(options, policy, &state)?;
             identity.save(&store.dir().join(home::IDENTITY)).map_err(control)?;
             (Some(identity), Some(founding), voters)
         }
@@ -202,7 +202,7 @@ pub(super) async fn enter(
     tokio::spawn(carry(outbox, endpoint.clone(), group.clone()));
 
     let state = Arc::clone(&group.state().borrow().state.0);
-    check_configuration(options, &state)?;
+    check_configuration(options, policy, &state)?;
     if let Err(error) = meeting::leave(&checkpoints, &options.node, address) {
         let root = checkpoints.root().display();
         let line = format!("cannot record this node's address in {root}: {error}");
@@ -437,15 +437,16 @@ async fn carry(
 }
 
 /// One job, one configuration.
-fn check_configuration(options: &Options, state: &JobState) -> Result<(), Error> {
+fn check_configuration(
+    options: &Options,
+    policy: &dyn Policy,
+    state: &JobState,
+) -> Result<(), Error> {
     if state.spec.config_digest == options.proposal.config_digest {
         return Ok(());
     }
-    Err(Error::Refused(format!(
-        "the job of this folder or address has another configuration: {}; use the same one, another \
-         job.dump_folder, or --fresh",
-        (options.difference)(&options.proposal.config, &state.spec.config)
-    )))
+    let difference = (options.difference)(&options.proposal.config, &state.spec.config);
+    Err(Error::Refused(policy.mismatch(difference)))
 }
 
 pub(super) fn control(error: impl std::fmt::Display) -> Error {

@@ -48,6 +48,15 @@ pub trait Policy: Send + Sync {
         false
     }
 
+    /// The error of a node whose configuration has this `difference` from the job's.
+    #[doc(hidden)]
+    fn mismatch(&self, difference: String) -> String {
+        format!(
+            "the job of this folder or address has another configuration: {difference}; use the \
+             same one, another job.dump_folder, or --fresh"
+        )
+    }
+
     /// Names the settings of this node that a finished job has not followed.
     fn ignored(&self, _job: &Previous) -> Option<String> {
         None

@@ -62,7 +62,6 @@ pub(crate) fn run(args: TorchrunArgs) -> Exit {
         Ok(Outcome::Fenced(why)) => {
             fail(Exit::Fenced, &format!("this node was evicted: {why}; start it again to rejoin"))
         }
-        Err(why) if why.contains(node::OTHER_JOB) => fail(Exit::Usage, &node::OTHER_JOB),
         Err(why) => fail(Exit::Usage, &why),
     }
 }
@@ -197,6 +196,10 @@ impl Policy for RunAgain {
 
     fn revise(&self, _: &Previous) -> Result<Revision, String> {
         Ok(Revision { proposal: self.0.clone(), changes: Vec::new() })
+    }
+
+    fn mismatch(&self, difference: String) -> String {
+        difference
     }
 
     fn retries(&self, _: &JobState) -> bool {

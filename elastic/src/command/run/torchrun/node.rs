@@ -26,8 +26,8 @@ use crate::{
 };
 
 /// Why a node is refused by a job with another identity.
-pub(super) const OTHER_JOB: &str = "a job with another --rdzv-id or port runs at this endpoint or \
-                                    in this --dump-folder: give each job its own";
+const OTHER_JOB: &str = "a job with another --rdzv-id or port runs at this endpoint or \
+                         in this --dump-folder: give each job its own";
 
 pub(super) struct Node {
     pub(super) options: Options,
