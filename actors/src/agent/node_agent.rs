@@ -6,7 +6,9 @@ use std::{sync::Arc, time::Duration};
 
 use job::{
     WorkerId, codec,
-    unstable::{Event, FromWorker, JobSettings, ReplicatedJob, links::PROBED},
+    failure::FailureKind,
+    state::JobState,
+    unstable::{Event, FromWorker, JobSettings, PlanCause, ReplicatedJob, links::PROBED},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
 use serde_json::json;
@@ -501,7 +503,7 @@ impl EraState {
                 let _ = self.notices.try_send(notice);
             }
             Effect::Record(Record::Event(era, index, event)) => {
-                self.recorder.committed(era, index, &event)
+                self.recorder.committed(era, index, &event, recorded_kind(&event, self.core.job()))
             }
             Effect::Record(Record::Step(rank, progress)) => {
                 let applied = self.core.step_just_applied(progress.step);
@@ -560,6 +562,17 @@ impl EraState {
             let message = task.await.unwrap_or_else(|error| Message::Panicked(error.to_string()));
             let _ = agent.send_message(message);
         });
+    }
+}
+
+/// The `failure_kind` of an event's record, which `elastic doctor` reads.
+fn recorded_kind(event: &Event, job: &JobState) -> Option<FailureKind> {
+    match event {
+        Event::Planned { generation, .. } => (job.plan_cause(*generation)?
+            == PlanCause::BrokenCollective)
+            .then_some(FailureKind::BrokenLinks),
+        Event::NodeEvicted { .. } => event.failure_kind(job),
+        _ => None,
     }
 }
 

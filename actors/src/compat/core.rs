@@ -152,7 +152,7 @@ impl Task {
 impl Recorder {
     /// Records a committed event.
     pub fn event(&mut self, era: Era, index: u64, event: &Event) {
-        self.committed(era, index, &event.clone().into());
+        self.committed(era, index, &event.clone().into(), None);
     }
 }
 

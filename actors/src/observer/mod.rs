@@ -18,8 +18,8 @@ use std::{
 
 use appender::{Appender, LogFile};
 use job::{
-    Era, NodeId, Step, incident::LastStep, message::Broken, plan::Timestamp, report::Progress,
-    unstable::Event,
+    Era, NodeId, Step, failure::FailureKind, incident::LastStep, message::Broken, plan::Timestamp,
+    report::Progress, unstable::Event,
 };
 use serde::Serialize;
 
@@ -52,6 +52,8 @@ struct EventLine<'a> {
     seen_by: &'a NodeId,
     #[serde(flatten)]
     event: &'a Event,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure_kind: Option<FailureKind>,
 }
 
 #[derive(Serialize)]
@@ -155,9 +157,16 @@ impl Recorder {
     }
 
     /// Records a committed event.
-    pub(crate) fn committed(&mut self, era: Era, index: u64, event: &Event) {
+    pub(crate) fn committed(
+        &mut self,
+        era: Era,
+        index: u64,
+        event: &Event,
+        failure_kind: Option<FailureKind>,
+    ) {
         let (log, seen_by) = (era.0, &self.node);
-        let line = EventLine { log, index, seen: clock::timestamp().0, seen_by, event };
+        let line =
+            EventLine { log, index, seen: clock::timestamp().0, seen_by, event, failure_kind };
         write(&self.events, &line);
     }
 

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use job::failure::FailureKind;
+use serde_json::{Value, json};
 
 use super::{Finding, Line, rendezvous::list, trial::Outcome};
 use crate::command::{bytes, counted};
@@ -44,18 +45,14 @@ impl<'a> Verdict<'a> {
                 add("links", format!("{node} did not reach {}: {advice}", list(&inside)));
             }
         }
-        let mut failures = failures(&self.events);
         // After an error, doctor itself ends the agents.
-        failures.retain(|why| errors.is_empty() || !why.contains("its process is gone"));
-        if let Some(worker) = self.killed() {
-            // The first failure is the kill, even if the leader first saw a broken connection or
-            // a replaced process.
-            let failed = of_kind(&self.events, "planned").filter(|it| it["failure"] == true);
-            let first = failed.min_by_key(|it| it["generation"].as_u64()).and_then(describe);
-            failures.retain(|why| !why.contains(worker) && Some(why) != first.as_ref());
-        }
+        let is_planned = |event: &Value| {
+            self.follows_kill(event) || !errors.is_empty() && self.follows_exit(event)
+        };
+        let unplanned = Vec::from_iter(self.events.iter().filter(|it| !is_planned(it)).cloned());
+        let failures = failures(&unplanned);
         let mut broken = self.probed(|link| link["error"].as_str().map(String::from));
-        if broken.is_empty() && failures.iter().any(|why| why.contains("tensor connection")) {
+        if broken.is_empty() && unplanned.iter().any(|it| has_kind(it, FailureKind::BrokenLinks)) {
             broken = self.accusations();
         }
         broken.iter().for_each(|(link, why)| add("links", format!("{link} is broken: {why}")));
@@ -134,14 +131,44 @@ impl<'a> Verdict<'a> {
         }
     }
 
-    fn killed(&self) -> Option<&str> {
-        self.outcomes.values().find_map(|outcome| outcome.killed.as_deref())
+    fn has_killed(&self) -> bool {
+        self.outcomes.values().any(|outcome| outcome.killed.is_some())
+    }
+
+    /// Whether `event` is a plan that the kill has caused. The first failure is the kill. If the
+    /// leader saw only a broken connection then, it needs a second plan to drop the worker.
+    fn follows_kill(&self, event: &Value) -> bool {
+        let failed = of_kind(&self.events, "planned").filter(|it| it["failure"] == true);
+        let first = failed
+            .filter_map(|it| {
+                Some((it["generation"].as_u64()?, has_kind(it, FailureKind::BrokenLinks)))
+            })
+            .min();
+        let Some((first, is_vague)) = first.filter(|_| self.has_killed()) else { return false };
+        let is_second = is_vague
+            && event["generation"] == first + 1
+            && !has_kind(event, FailureKind::BrokenLinks);
+        event["kind"] == "planned" && (event["generation"] == first || is_second)
+    }
+
+    /// Whether `event` is the eviction of a node whose process has ended, or the plan that drops it.
+    fn follows_exit(&self, event: &Value) -> bool {
+        let previous = event["generation"].as_u64().and_then(|it| it.checked_sub(1));
+        let previous = previous
+            .filter(|_| event["kind"] == "planned")
+            .and_then(|it| self.meshes().remove(&Some(it)));
+        let mut exits =
+            of_kind(&self.events, "node_evicted").filter(|it| has_kind(it, FailureKind::Other));
+        exits.any(|exit| {
+            let is_later = event["index"].as_u64() >= exit["index"].as_u64();
+            exit == event || is_later && previous.is_some_and(|mesh| mesh.contains(&exit["node"]))
+        })
     }
 
     /// The recovery from the kill.
     fn incident(&self) -> Option<&Value> {
         let mut incidents = of_kind(&self.events, "resumed").map(|event| &event["incident"]);
-        self.killed().and(incidents.find(|incident| incident["failure"] == true))
+        incidents.find(|incident| self.has_killed() && incident["failure"] == true)
     }
 
     fn final_report(&self) -> Option<&Value> {
@@ -203,6 +230,10 @@ fn describe(event: &Value) -> Option<String> {
         }
         _ => None,
     }
+}
+
+fn has_kind(event: &Value, kind: FailureKind) -> bool {
+    event["failure_kind"] == json!(kind)
 }
 
 fn link(a: &Value, b: &Value) -> String {
