@@ -1,15 +1,17 @@
 //! Worlds whose stall alerts are checked (ALERT-1).
 
-use job::spec::Sharding;
+use std::time::Duration;
+
+use job::{spec::Sharding, timeouts::Timeouts};
 use world::{
     Random, Settings, World,
     unstable::{Change, Seen},
 };
 
 use crate::{
-    END, Scenario, check, invariants,
+    BUDGET, END, Scenario, check, invariants,
     scripted::{SECOND, endless},
-    seeds, storm, timeouts,
+    seeds, storm,
 };
 
 fn with_alerts(mut scenario: Scenario) -> Scenario {
@@ -20,9 +22,12 @@ fn with_alerts(mut scenario: Scenario) -> Scenario {
 /// Some of four nodes are lost, with or without the quorum. All but one are replaced at once, by
 /// nodes that have seen no step. The last replacement comes much later.
 fn shortage(seed: u64) -> Scenario {
-    let settings =
-        Settings { min_nodes: 4, steps: 80, save_every: 20, ..endless(4, Sharding::Replicated) };
-    let (mut random, mut times) = (Random::new(seed), vec![35 * SECOND, 9 * SECOND]);
+    // Every third world has the default step timeout.
+    let (step, replaced) = if seed.is_multiple_of(3) { (60, 55) } else { (5, 35) };
+    let timeouts = Timeouts::derive(BUDGET, Duration::from_secs(step)).unwrap();
+    let sharding = if seed.is_multiple_of(2) { Sharding::Replicated } else { Sharding::Zero3 };
+    let settings = Settings { min_nodes: 4, steps: 80, save_every: 20, ..endless(4, sharding) };
+    let (mut random, mut times) = (Random::new(seed), vec![replaced * SECOND, 9 * SECOND]);
     let faults = move |world: &mut World| {
         times.pop_if(|at| world.now() >= *at)?;
         if times.is_empty() {
@@ -36,7 +41,7 @@ fn shortage(seed: u64) -> Scenario {
     };
     with_alerts(Scenario {
         about: format!("{settings:?}"),
-        world: World::new(seed, settings, timeouts()),
+        world: World::new(seed, settings, timeouts),
         faults: Box::new(faults),
         invariants: invariants::safety(),
         end: END,
@@ -67,6 +72,11 @@ fn alert_1_one_node_reports_a_stall() {
 #[test]
 fn alert_1_storms_cause_no_false_alerts() {
     check(|seed| with_alerts(storm(seed)), seeds(0..24));
+}
+
+#[test]
+fn alert_1_gray_faults_cause_no_false_alerts() {
+    check(|seed| with_alerts(crate::gray::with_kills(seed)), seeds(0..16));
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn only_gray(seed: u64) -> Scenario {
     scenario(seed, false)
 }
 
-fn with_kills(seed: u64) -> Scenario {
+pub(crate) fn with_kills(seed: u64) -> Scenario {
     scenario(seed, true)
 }
 
