@@ -18,8 +18,8 @@ use std::{
 
 use appender::{Appender, LogFile};
 use job::{
-    Era, NodeId, Step, incident::LastStep, message::Broken, plan::Timestamp, report::Progress,
-    unstable::Event,
+    Era, NodeId, Step, failure::FailureKind, incident::LastStep, message::Broken, plan::Timestamp,
+    report::Progress, unstable::Event,
 };
 use serde::Serialize;
 
@@ -52,6 +52,8 @@ struct EventLine<'a> {
     seen_by: &'a NodeId,
     #[serde(flatten)]
     event: &'a Event,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure_kind: Option<FailureKind>,
 }
 
 #[derive(Serialize)]
@@ -155,9 +157,16 @@ impl Recorder {
     }
 
     /// Records a committed event.
-    pub(crate) fn committed(&mut self, era: Era, index: u64, event: &Event) {
+    pub(crate) fn committed(
+        &mut self,
+        era: Era,
+        index: u64,
+        event: &Event,
+        failure_kind: Option<FailureKind>,
+    ) {
         let (log, seen_by) = (era.0, &self.node);
-        let line = EventLine { log, index, seen: clock::timestamp().0, seen_by, event };
+        let line =
+            EventLine { log, index, seen: clock::timestamp().0, seen_by, event, failure_kind };
         write(&self.events, &line);
     }
 
@@ -259,7 +268,12 @@ mod tests {
         let name = |name| NodeId::new(name).expect("a good name");
         let mut recorder = Recorder::open(folder.path(), name("n1")).expect("a writable folder");
         let (incarnation, at) = (Incarnation(2), Timestamp(3));
-        recorder.committed(Era(0), 7, &Event::NodeLeaving { node: name("n2"), incarnation, at });
+        recorder.committed(
+            Era(0),
+            7,
+            &Event::NodeLeaving { node: name("n2"), incarnation, at },
+            None,
+        );
         drop(recorder);
         let line = std::fs::read_to_string(folder.path().join("events.jsonl")).expect("a record");
         assert_eq!(line.matches("\"node\":").count(), 1, "{line}");

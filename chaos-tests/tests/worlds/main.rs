@@ -10,8 +10,10 @@
 //! `ELASTIC_WORLDS_KEEP_GOING=1` counts every failing seed instead of stopping after a few.
 
 mod aging;
+mod alerts;
 mod background;
 mod chronicle;
+mod commands;
 mod endings;
 mod failing_storage;
 mod faults;
@@ -173,6 +175,12 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
                 Seen::AgentExited { node, outcome } => {
                     note(world.now(), format!("{} exits: {outcome:?}", world.name(*node)));
                 }
+                Seen::Command(node, event) => {
+                    note(world.now(), format!("command on {}: {event:?}", world.name(*node)));
+                }
+                Seen::Alert(node, alert) => {
+                    note(world.now(), format!("{} sends {alert:?}", world.name(*node)));
+                }
                 Seen::Trace(what) => note(world.now(), format!("  {what:.400}")),
                 Seen::Broken(what) => break 'life what.clone(),
                 Seen::Began { .. } | Seen::Applied { .. } => {}
@@ -184,7 +192,7 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
             }
         }
         let watches = world.now() >= next_watch;
-        let ends = world.is_finished();
+        let ends = world.is_finished() && !world.awaits_commands();
         for invariant in invariants.iter_mut().filter(|_| watches || ends) {
             let ended = if ends { invariant.end(&world, &chronicle) } else { Ok(()) };
             if let Err(why) = invariant.watch(&world).and(ended) {

@@ -77,7 +77,8 @@ fn scenario(seed: u64) -> Scenario {
     world.set_slots(parallel.tensor);
     world.set_zones(zones);
     let orders = Rc::default();
-    let invariants = invariants::of_spot_fleet(&orders);
+    let mut invariants = invariants::of_spot_fleet(&orders);
+    invariants.push(invariants::alerts(&mut world));
     let mut fleet = Fleet { random, agenda, ambush: None, gone: Vec::new(), orders };
     let faults = Box::new(move |world: &mut World| fleet.turn(world));
     Scenario { world, about, faults, invariants, end: 600 * SECOND }

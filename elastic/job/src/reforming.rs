@@ -127,6 +127,7 @@ pub fn inherit_history(new: &mut JobState, old: &JobState) {
         new.record_removal(name, Incarnation(0), old.removal(name));
     }
     new.ext_mut().origin.clone_from(&old.ext().origin);
+    new.ext_mut().layout_changes.clone_from(&old.ext().layout_changes);
     new.ext_mut().rise = old.ext().rise;
     new.ext_mut().excused = old.ext().excused.map(|of| Excused { generation: Generation(0), ..of });
     new.continue_history(old.history(), LOST_QUORUM, old.incidents.until());

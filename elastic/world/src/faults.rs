@@ -107,6 +107,7 @@ impl World {
     pub fn kill_agent(&mut self, node: usize, loses_disk: bool) {
         self.workers_on(node).into_iter().for_each(|w| self.workers[w].faulty = true);
         let after = self.random.range(100_000, 2_000_000);
+        self.kill_commands(node);
         self.end_agent(node, after);
         if loses_disk {
             self.nodes[node].detached_disk = self.nodes[node].home.take();
@@ -164,7 +165,8 @@ impl World {
         for peer in 0..self.nodes.len() {
             // A link whose reset is lost times out.
             if let Some((agent, store)) = self.nodes[peer].agent.as_ref().zip(store) {
-                self.input_later(5_000_000, (peer, agent.core.me().boot), Input::LinkDown(store));
+                let boot = agent.core.me().boot;
+                self.later(5_000_000, Event::LinkTimeout { node: peer, boot, peer: store });
             }
         }
         self.kill_worker(node);

@@ -13,8 +13,10 @@
 //! (`chaos-tests/tests/worlds`).
 
 mod agent;
+mod alerts;
 mod arrival;
 mod carry;
+mod commands;
 mod compat;
 mod faults;
 mod gray;
@@ -43,5 +45,12 @@ pub use world::{Costs, Settings, World};
 /// Not a stable interface: see `job::unstable`.
 #[doc(hidden)]
 pub mod unstable {
-    pub use crate::{gray::Process, hardware::Hardware, spot::Inheritance, world::Seen};
+    pub use actors::unstable::{
+        command::Position,
+        stall::{Alert, Change},
+    };
+
+    pub use crate::{
+        commands::CommandEvent, gray::Process, hardware::Hardware, spot::Inheritance, world::Seen,
+    };
 }

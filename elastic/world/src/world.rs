@@ -103,6 +103,10 @@ pub enum Seen {
         node: usize,
         outcome: Outcome,
     },
+    /// What a node's `checkpoint.command` does, after [`World::enable_commands`].
+    Command(usize, crate::commands::CommandEvent),
+    /// A node sends an alert, after [`World::enable_alerts`].
+    Alert(usize, actors::unstable::stall::Alert),
     /// An input or an effect of a process, after [`World::enable_trace`].
     Trace(String),
     /// Something that must be impossible, whatever was decided.
@@ -124,6 +128,7 @@ pub struct Costs {
 pub(crate) enum Event {
     Start(usize),
     Turn(usize),
+    PollCommands,
     Synced { node: usize, boot: u64, count: usize },
     Tick { node: usize, boot: u64 },
     Input { node: usize, boot: u64, input: Box<Input> },
@@ -132,6 +137,7 @@ pub(crate) enum Event {
     Worker(usize, Happening),
     Deschedule { process: Process, until: Micros, gap: Option<Micros> },
     KeepAlive,
+    LinkTimeout { node: usize, boot: u64, peer: StoreId },
 }
 
 #[derive(Clone)]
@@ -198,6 +204,8 @@ pub struct World {
     pub(crate) meshes: BTreeMap<(Era, Generation), Mesh>,
     pub(crate) links: Links,
     pub(crate) memory: Memory,
+    pub(crate) commands: crate::commands::Commands,
+    pub(crate) alerts: bool,
     /// Until when the checkpoint folder is slow.
     pub(crate) slow_until: Micros,
     /// Until when it is full.
@@ -257,6 +265,8 @@ impl World {
             meshes: BTreeMap::new(),
             links: Links::new(),
             memory: Memory::default(),
+            commands: Default::default(),
+            alerts: false,
             slow_until: 0,
             full_until: 0,
             full_disks: BTreeMap::new(),
@@ -455,7 +465,20 @@ impl World {
     fn happen(&mut self, event: Event) {
         match event {
             Event::Start(node) => self.start(node),
+            Event::PollCommands => self.poll_commands(),
             Event::Deschedule { process, until, gap } => self.deschedule(process, until, gap),
+            Event::LinkTimeout { node, boot, peer } => {
+                // A new process with that store has replaced the link.
+                if !(0..self.nodes())
+                    .any(|of| self.agent(of).is_some_and(|of| of.me().store == peer))
+                {
+                    self.agents(Event::Input {
+                        node,
+                        boot,
+                        input: Box::new(Input::LinkDown(peer)),
+                    });
+                }
+            }
             Event::KeepAlive => self.keep_alive(),
             Event::Worker(worker, what) => self.on_worker(worker, what),
             Event::Mail { to, from, sender, mail } => self.deliver(to, (from, sender), mail),

@@ -4,6 +4,7 @@
 //! the leader the job, with what they should be. The `NodeAgent` actor and the simulator drive
 //! the same core. This module is public for the simulator only.
 
+pub(crate) mod backlog;
 mod commits;
 mod context;
 mod deadline;
@@ -16,6 +17,7 @@ mod patience;
 mod quorum;
 mod requests;
 mod shutdown;
+pub(crate) mod stall;
 mod storage_errors;
 mod survival;
 mod timekeeper;
@@ -40,7 +42,6 @@ use job::{
 
 use super::{
     Outcome,
-    follow_up::Position,
     vitals::{Leader, Vitals},
 };
 pub use crate::compat::core::{
@@ -81,6 +82,7 @@ pub struct Agent {
     verifier: Verifier,
     requests: Requests,
     shutdown: Shutdown,
+    stall: stall::Detector,
     /// Process starts that are certainly dead, until they are evicted (LS-2).
     dead: BTreeSet<(StoreId, u64)>,
     /// Set while a flush is pending: whether a heartbeat is due with it.
@@ -112,7 +114,7 @@ impl Agent {
                 loopback,
                 writes,
                 settings,
-                done: None,
+                backlog: None,
                 errors,
                 warned,
                 patience,
@@ -125,6 +127,7 @@ impl Agent {
             verifier: Verifier::default(),
             requests: Requests::default(),
             shutdown: Shutdown::default(),
+            stall: stall::Detector::default(),
             dead: BTreeSet::new(),
             flush: None,
             next_tick: at.now,
@@ -140,6 +143,7 @@ impl Agent {
         self.cx.time = previous.cx.time;
         self.cx.patience = previous.cx.patience;
         self.cx.declared = previous.cx.declared;
+        self.stall = previous.stall;
         self.workers = previous.workers;
         self.workers.enter_era(&mut self.cx, &previous.cx.job);
         self.shutdown = previous.shutdown.into_next_era();
@@ -149,10 +153,6 @@ impl Agent {
     #[doc(hidden)]
     pub fn set_failure_domain(&mut self, domain: Option<String>) {
         self.domain = domain;
-    }
-
-    pub(super) fn keep_checkpoints_after(&mut self, done: Option<Position>) {
-        self.cx.done = done;
     }
 
     fn end(&mut self, outcome: Option<Outcome>) {
@@ -257,9 +257,9 @@ impl Agent {
         shutdown::speaks(&self.cx, self.leads())
     }
 
-    pub(super) fn vitals(&self) -> Vitals {
+    fn leader(&self) -> Leader {
         let cx = &self.cx;
-        let leader = match &self.leadership {
+        match &self.leadership {
             _ if self.quorum.is_missing(cx) => {
                 Leader::Missing { is_first: cx.links.values().all(|peer| *peer >= cx.me.node) }
             }
@@ -267,15 +267,16 @@ impl Agent {
                 Leader::Here { idle: leadership.idle(cx) }
             }
             _ => Leader::Elsewhere,
-        };
+        }
+    }
+
+    pub(super) fn vitals(&self) -> Vitals {
+        let cx = &self.cx;
         Vitals {
             state: Arc::clone(&cx.job),
-            is_member: cx.myself().is_some(),
-            has_mesh: cx.job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty()),
-            leader,
-            last_step: self.last_step().filter(|last| !cx.time.clock.is_before_start(last.at)),
-            waiting: self.waiting(),
-            activity: self.workers.activity().cloned(),
+            leader: self.leader(),
+            last_step: self.stall.last_step(),
+            line: self.stall_line(),
             storage_error: self.storage_error().cloned(),
         }
     }

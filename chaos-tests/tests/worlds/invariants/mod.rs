@@ -1,6 +1,8 @@
 //! What must hold in every world, whatever goes wrong: one promise a file.
 
+mod alert_1;
 mod ckpt_1;
+mod cmd_1;
 mod data_1;
 mod gen_1;
 mod gen_2;
@@ -55,6 +57,17 @@ pub(crate) fn safety() -> Vec<Box<dyn Invariant>> {
         Box::<obs_1::OneHistory>::default(),
         Box::new(ckpt_1::CheckpointsAreWhatTheySay),
     ]
+}
+
+/// For any world that has yet to take its first step. Turns its alerts on.
+pub(crate) fn alerts(world: &mut World) -> Box<dyn Invariant> {
+    world.enable_alerts();
+    Box::new(alert_1::StallsAreReported::new(&world.timeouts()))
+}
+
+/// For a world after [`World::enable_commands`].
+pub(crate) fn commands() -> Box<dyn Invariant> {
+    Box::<cmd_1::EveryCheckpointGetsItsCommand>::default()
 }
 
 /// For a world whose faults end at `quiet`.

@@ -26,7 +26,7 @@ use crate::{
     state::{JobState, Phase, Standing},
     trust::Trust,
     unstable::{
-        Command, Decision,
+        Command, Decision, PlanCause,
         links::{Diagnosis, UNEXPLAINED},
     },
 };
@@ -120,9 +120,12 @@ pub(super) fn decide(
     let choice = mesh.filter(|_| is_auto);
     let choice =
         choice.map(|of| Command::ChooseLayout { generation: plan.generation, shards: of.shards });
+    let explanation =
+        cause.kind.map(|cause| Command::ExplainPlan { generation: plan.generation, cause });
     decision.propose(Command::Plan(plan));
     decision.commands.extend(choice);
     decision.commands.extend(is_excused.then_some(excuse));
+    decision.commands.extend(explanation);
     decision
 }
 
@@ -221,6 +224,7 @@ struct Because {
     failure: bool,
     /// Nothing is known to have died.
     suspected: bool,
+    kind: Option<PlanCause>,
 }
 
 fn cause(
@@ -232,7 +236,7 @@ fn cause(
     purpose: Purpose,
 ) -> Cause {
     let because = |stop, failure, reason: String| {
-        Cause::Plan(Because { stop, reason, failure, suspected: false })
+        Cause::Plan(Because { stop, reason, failure, suspected: false, kind: None })
     };
     let Some(plan) = &state.plan else {
         return match enough {
@@ -264,7 +268,7 @@ fn cause(
             why_lost(state, view, &member.worker) + &stage_of(state, plan, member)
         });
         let reason = format!("lost {lost}");
-        return Cause::Plan(Because { stop, reason, failure: true, suspected });
+        return Cause::Plan(Because { stop, reason, failure: true, suspected, kind: None });
     }
     if plan.members.is_empty() {
         return match enough {
@@ -286,6 +290,9 @@ fn cause(
             true => Cause::Settling,
             false => Cause::None,
         };
+    }
+    if let Some(gone) = blocks_step(state, view, limits, plan) {
+        return because(Stop::Now, true, format!("lost {}", why_lost(state, view, gone)));
     }
     if let Some(why) = unloadable(state, view, plan) {
         return because(Stop::Now, true, why);
@@ -309,7 +316,8 @@ fn cause(
         let reason =
             diagnosis.map_or(UNEXPLAINED.into(), |of| format!("{UNEXPLAINED} ({})", of.why));
         let suspected = state.has_trained();
-        return Cause::Plan(Because { stop: Stop::Now, reason, failure: true, suspected });
+        let kind = Some(PlanCause::BrokenCollective);
+        return Cause::Plan(Because { stop: Stop::Now, reason, failure: true, suspected, kind });
     }
     let name = |member: &&Member| member.worker.node.to_string();
     let returned = BTreeSet::from_iter(absence::returned(state, view));
@@ -371,7 +379,13 @@ fn cause(
     let joiners: Vec<&Member> =
         wanted.iter().filter(|member| !known.contains(&member.worker)).collect();
     if joiners.is_empty() && leaving.is_empty() && layout::improves(state, view, plan, wanted) {
-        return because(Stop::AtStepBoundary, false, layout::FASTER.into());
+        return Cause::Plan(Because {
+            stop: Stop::AtStepBoundary,
+            reason: "another layout is faster".into(),
+            failure: false,
+            suspected: false,
+            kind: Some(PlanCause::FasterLayout),
+        });
     }
     // STOP-1: nobody joins at the price of a rollback.
     if joiners.is_empty() || !handover::hold_every_shard(state, view, plan, wanted) {
@@ -388,6 +402,25 @@ fn cause(
         }
         false => Cause::None,
     }
+}
+
+/// LIVE-4: a rank that is planned out and has been lost since, while the others wait for it to finish
+/// their last step.
+fn blocks_step<'a>(
+    state: &'a JobState,
+    view: &View,
+    limits: &Limits,
+    plan: &Plan,
+) -> Option<&'a WorkerRef> {
+    let has_stopped = |member: &Member| {
+        let answer = view.worker(state, &member.worker).and_then(|report| report.sealed.as_ref());
+        answer.is_some_and(|answer| answer.generation == plan.generation)
+    };
+    let waits = plan.stop == Stop::AtStepBoundary
+        && !state.is_sealed()
+        && view.now.saturating_sub(view.evicted_at) > limits.accusation
+        && !plan.members.iter().all(has_stopped);
+    state.sealed_members.iter().find(|worker| waits && !is_working(state, view, worker))
 }
 
 /// GN-6: whether the mesh that still trains has lost nobody, so that it need not abort its step.

@@ -99,6 +99,8 @@ pub enum AgentMessage {
     Survivor(Box<crate::era::Survivor>),
     /// An operator has declared this node dead.
     Dead(NodeId),
+    /// While a stall lasts, from the one that sent its alert this long ago (ALERT-1).
+    Alerted(Duration),
 }
 
 /// What a node tells the leader in each heartbeat interval.
@@ -240,6 +242,8 @@ pub enum ToWorker {
     Leavers(Vec<u32>),
     /// The shard degree of the plan that comes next. A [`FromWorker::Profile`] with `auto` asks for it.
     Layout(u32),
+    /// This generation follows a collective failure without a culprit (LINK-1). Precedes its plan.
+    ProbeLinks(crate::Era, Generation),
 }
 
 /// From a worker to its agent.
@@ -334,4 +338,6 @@ pub enum FromWorker {
     Profile(Box<Profile>),
     /// The bytes per second of a typical link in the latest probe.
     LinkRate(u64),
+    /// Asks for [`ToWorker::ProbeLinks`]. Comes before [`Self::Ready`].
+    ProbesLinks,
 }
