@@ -56,6 +56,7 @@ mod settings;
 mod sleepers;
 mod slow;
 mod speed;
+mod spot;
 mod status;
 mod stops;
 mod stragglers;

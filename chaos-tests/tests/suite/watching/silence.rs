@@ -28,7 +28,7 @@ fn a_job_that_lacks_a_node_alerts_once_and_again_when_it_resumes() {
 #[ignore = "campaign: a variation"]
 fn campaign_a_job_without_a_quorum_alerts() {
     let (mut job, server, nodes) = (Job::fake(), Server::start(), ["a", "b", "c"]);
-    let flags = "--min-nodes 3 --elastic.step_timeout_s 20";
+    let flags = "--min-nodes 3 --elastic.step_timeout_s 20 --checkpoint.enable=false";
     job.write("pace", "100000");
     nodes.iter().for_each(|node| start(&mut job, node, flags, &server.address, ""));
     job.trains(&nodes);

@@ -1,0 +1,56 @@
+//! Machines that vanish without a reset, with default timeouts. The simulated worlds of the same name
+//! cover the decisions, and this test their wiring.
+
+use chaos::Cluster;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+use crate::membership::{Nodes, addresses};
+
+/// Stops the processes of these nodes, once they hold two of three votes.
+fn vanish(nodes: &mut Nodes, names: [&str; 2]) {
+    let cluster = Cluster::new(nodes.folder.clone());
+    nodes.wait("three voters", |_| {
+        let status = cluster.status("n1")?;
+        let vote = names.iter().all(|name| status.voters.iter().any(|voter| voter == name));
+        (vote && status.voters.len() == 3 && status.job.reforming.automatic).then_some(())
+    });
+    let processes =
+        names.map(|name| [cluster.agent(name).unwrap(), cluster.workers(name).remove(0)]);
+    for process in processes.as_flattened() {
+        kill(Pid::from_raw(process.pid() as i32), Signal::SIGSTOP).unwrap();
+    }
+}
+
+#[test]
+fn stop_2_survivors_take_a_replacement_and_save_without_a_quorum() {
+    let mut nodes = Nodes::new("spot");
+    (nodes.limits[0], nodes.steps) = (2, 1_000_000);
+    let never_saves = ["--checkpoint.interval=1000000".to_owned()];
+    ["n4", "n5", "n1"].iter().for_each(|node| nodes.start_with(node, &never_saves));
+    nodes.settle(&["n1", "n4", "n5"]);
+
+    // The first node's command, without --join, would restart a job that has no survivors.
+    vanish(&mut nodes, ["n4", "n5"]);
+    nodes.start_at("n2", addresses(1)[0], &never_saves);
+    nodes.settle(&["n1", "n2"]);
+    nodes.start_with("n3", &never_saves);
+    nodes.settle(&["n1", "n2", "n3"]);
+    let history = nodes.history();
+    let tiers = Vec::from_iter(history.of("sealed").filter(|seal| seal["era"] == 1));
+    assert!(!tiers.is_empty() && tiers.iter().all(|seal| seal["tier"] == "live"), "{tiers:?}");
+
+    vanish(&mut nodes, ["n2", "n3"]);
+    let cluster = Cluster::new(nodes.folder.clone());
+    let status = nodes.wait("lost quorum", |_| {
+        cluster.status("n1").filter(|status| status.leader.is_none() && status.waiting.is_some())
+    });
+    assert_eq!(nodes.ask(&["evict", "n1"]).0, Some(1));
+    assert_eq!(nodes.ask(&["evict", "n2"]).1, "the job no longer waits for node n2\n");
+    assert_eq!(nodes.ask(&["stop"]).0, Some(0));
+    let (_, said) = nodes.ended("n1");
+    let step = status.workers[0].step.unwrap();
+    assert!(nodes.folder.join(format!("checkpoint/step-{step}/.metadata")).exists(), "{said}");
+}
