@@ -1,26 +1,32 @@
 //! Machines that vanish without a reset, with default timeouts. The simulated worlds of the same name
 //! cover the decisions, and this test their wiring.
 
+use actors::agent::{Request, Response, Status};
 use chaos::Cluster;
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use nix::sys::signal::Signal;
 
 use crate::membership::{Nodes, addresses};
+
+/// `elastic status` would also wait for the stopped agents on this machine.
+fn status_of_n1(nodes: &Nodes) -> Option<Box<Status>> {
+    match common::process::ask(&nodes.folder.join("nodes/n1"), &Request::Status) {
+        Ok(Response::Status(status)) => Some(status),
+        _ => None,
+    }
+}
 
 /// Stops the processes of these nodes, once they hold two of three votes.
 fn vanish(nodes: &mut Nodes, names: [&str; 2]) {
     let cluster = Cluster::new(nodes.folder.clone());
-    nodes.wait("three voters", |_| {
-        let status = cluster.status("n1")?;
+    nodes.wait("three voters", |nodes| {
+        let status = status_of_n1(nodes)?;
         let vote = names.iter().all(|name| status.voters.iter().any(|voter| voter == name));
         (vote && status.voters.len() == 3 && status.job.reforming.automatic).then_some(())
     });
     let processes =
         names.map(|name| [cluster.agent(name).unwrap(), cluster.workers(name).remove(0)]);
     for process in processes.as_flattened() {
-        kill(Pid::from_raw(process.pid() as i32), Signal::SIGSTOP).unwrap();
+        assert!(process.signal(Signal::SIGSTOP));
     }
 }
 
@@ -43,9 +49,8 @@ fn stop_2_survivors_take_a_replacement_and_save_without_a_quorum() {
     assert!(!tiers.is_empty() && tiers.iter().all(|seal| seal["tier"] == "live"), "{tiers:?}");
 
     vanish(&mut nodes, ["n2", "n3"]);
-    let cluster = Cluster::new(nodes.folder.clone());
-    let status = nodes.wait("lost quorum", |_| {
-        cluster.status("n1").filter(|status| status.leader.is_none() && status.waiting.is_some())
+    let status = nodes.wait("lost quorum", |nodes| {
+        status_of_n1(nodes).filter(|status| status.leader.is_none() && status.waiting.is_some())
     });
     assert_eq!(nodes.ask(&["evict", "n1"]).0, Some(1));
     assert_eq!(nodes.ask(&["evict", "n2"]).1, "the job no longer waits for node n2\n");
@@ -53,4 +58,5 @@ fn stop_2_survivors_take_a_replacement_and_save_without_a_quorum() {
     let (_, said) = nodes.ended("n1");
     let step = status.workers[0].step.unwrap();
     assert!(nodes.folder.join(format!("checkpoint/step-{step}/.metadata")).exists(), "{said}");
+    Cluster::new(nodes.folder.clone()).kill_everything();
 }

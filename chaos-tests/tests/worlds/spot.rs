@@ -191,6 +191,16 @@ fn live_4_stop_2_worlds_like_a_spot_fleet() {
 }
 
 #[test]
+fn spot_fleets_that_were_wrong_once() {
+    // Leaving nodes enter a new era.
+    check(scenario, [54]);
+    // A node that is planned out vanishes during the last step.
+    check(scenario, [528]);
+    // Only a node without a vote has seen the job train.
+    check(scenario, [599]);
+}
+
+#[test]
 #[ignore = "campaign: more seeds"]
 fn campaign_live_4_stop_2_more_spot_fleets() {
     check(scenario, 2_000..3_500);

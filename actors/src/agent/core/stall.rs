@@ -155,7 +155,8 @@ impl Agent {
             let step = self.stall.last_step().map(|last| last.step);
             self.cx.emit(Effect::Notice(Notice::Stall(Alert { change, step, message })));
         }
-        if let Some(Report { at, is_own: true }) = self.stall.report {
+        // The leader passes it on, because nodes without a vote have no links to each other.
+        if let Some(Report { at, .. }) = self.stall.report.filter(|of| of.is_own || self.leads()) {
             self.cx.broadcast(AgentMessage::Alerted(self.cx.since(at)));
         }
     }
@@ -183,19 +184,16 @@ impl Agent {
         (stall.silent >= patience(&self.cx.timeouts) && !is_ordinary).then(|| self.describe_stall())
     }
 
-    /// With a quorum, only voters take a turn: the other nodes have no links to each other.
     fn turn_to_alert(&self, leader: Leader) -> Option<u32> {
-        let cx = &self.cx;
-        let is_informed = matches!(leader, Leader::Missing { .. })
-            || !has_mesh(cx)
-                && cx.now() < self.lease_until()
-                && cx.raft.voters.contains(&cx.raft.id);
-        is_informed.then(|| {
-            let ahead = cx.links.values().filter(|peer| **peer < cx.me.node).count() as u32;
-            // One failure budget for the node that should alert, and a third for each one ahead.
-            let budget = cx.timeouts.budget.div_duration_f32(cx.timeouts.beat) as u32;
-            budget + budget * ahead / 3
-        })
+        let (cx, me) = (&self.cx, &self.cx.me.node);
+        let ahead = match leader {
+            Leader::Missing { .. } => cx.links.values().filter(|peer| *peer < me).count(),
+            _ if has_mesh(cx) || cx.now() >= self.lease_until() => return None,
+            _ => cx.job.live_nodes().take_while(|(name, _)| *name < me).count(),
+        };
+        // One failure budget for the node that should alert, and a third for each one ahead.
+        let budget = cx.timeouts.budget.div_duration_f32(cx.timeouts.beat) as u32;
+        Some(budget + budget * ahead as u32 / 3)
     }
 
     fn describe_stall(&self) -> String {

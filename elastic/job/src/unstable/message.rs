@@ -99,7 +99,7 @@ pub enum AgentMessage {
     Survivor(Box<crate::era::Survivor>),
     /// An operator has declared this node dead.
     Dead(NodeId),
-    /// While a stall lasts, from the one that sent its alert this long ago (ALERT-1).
+    /// While a stall lasts: its alert was sent this long ago (ALERT-1).
     Alerted(Duration),
 }
 
