@@ -230,7 +230,10 @@ impl Control {
         let turned = Arc::new(Counters::default());
         let (outbox, events) = event::channel();
         let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
-            let weak = weak.clone();
+            let (weak, links) = (weak.clone(), weak.clone());
+            let has_link = move |store| {
+                links.upgrade().is_some_and(|inner| inner.sessions.get(store).is_some())
+            };
             let dead = move |store, boot| {
                 if let Some(inner) = weak.upgrade() {
                     inner.outbox.post(LinkEvent::Reset { peer: store, boot }, 0, None);
@@ -243,7 +246,12 @@ impl Control {
                 boot,
                 sessions: Sessions::new(outbox.clone(), options.max_links, options.handshake),
                 outbox,
-                liveness: Liveness::new(boot, Arc::new(dead), Arc::clone(&turned)),
+                liveness: Liveness::new(
+                    boot,
+                    Arc::new(dead),
+                    Arc::new(has_link),
+                    Arc::clone(&turned),
+                ),
                 door: Door::default(),
                 lobby: Arc::default(),
                 hellos: Arc::new(Semaphore::new(HELLOS)),

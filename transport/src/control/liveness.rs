@@ -8,6 +8,9 @@
 //! nothing after that. There is no secrecy here and none is needed: a stranger
 //! can neither end a listener nor make its port refuse. Only processes that have
 //! or had a link are answered, so that strangers cannot use up descriptors.
+//!
+//! A machine that vanishes ends no connection, so TCP keepalive does, and the watch ends after a
+//! few more attempts. The kernel of a paused process still answers, so that process stays watched.
 
 use std::{
     collections::HashMap,
@@ -19,6 +22,7 @@ use std::{
 
 use super::turned::{Counters, Reason};
 use job::StoreId;
+use rustix::net::sockopt;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -34,16 +38,25 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// The shortest and the longest pause before connecting again. A dying process
 /// closes its connections a moment before its listener.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(1));
+/// Failed attempts in a row after which a peer without a link is no longer watched. They take 3 s to
+/// 16 s. Its next link starts a new watch.
+const MAX_RETRIES: u32 = 12;
+/// The time before each keepalive probe, and the unanswered probes that end a connection.
+const KEEPALIVE: (Duration, u32) = (Duration::from_secs(5), 3);
 
 const NAME: usize = 24;
 
 /// Called with the store and boot of a process that is certainly dead.
 pub(super) type Dead = Arc<dyn Fn(StoreId, u64) + Send + Sync>;
 
+/// Whether a store has a control link.
+pub(super) type HasLink = Arc<dyn Fn(StoreId) -> bool + Send + Sync>;
+
 /// Watches peers and lets itself be watched.
 pub(super) struct Liveness {
     own: Arc<Own>,
     dead: Dead,
+    has_link: HasLink,
     server: Mutex<Option<AbortHandle>>,
 }
 
@@ -58,10 +71,10 @@ struct Own {
 }
 
 impl Liveness {
-    pub(super) fn new(boot: u64, dead: Dead, turned: Arc<Counters>) -> Self {
+    pub(super) fn new(boot: u64, dead: Dead, has_link: HasLink, turned: Arc<Counters>) -> Self {
         let (store, peers, changes) = (OnceLock::new(), Mutex::default(), Notify::new());
         let own = Arc::new(Own { boot, store, peers, changes, turned });
-        Self { own, dead, server: Mutex::default() }
+        Self { own, dead, has_link, server: Mutex::default() }
     }
 
     /// Whose process this is; nobody is answered before. The first call counts:
@@ -83,9 +96,10 @@ impl Liveness {
         if peers.get(&store).is_some_and(|(known, task)| *known == boot && !task.is_finished()) {
             return;
         }
-        let dead = Arc::clone(&self.dead);
+        peers.retain(|store, (_, task)| !task.is_finished() || (self.has_link)(*store));
+        let (dead, has_link) = (Arc::clone(&self.dead), Arc::clone(&self.has_link));
         let task = tokio::spawn(async move {
-            if watch(addr, own, name(store, boot)).await == Outcome::Dead {
+            if watch(addr, own, name(store, boot), || has_link(store)).await == Outcome::Dead {
                 dead(store, boot);
             }
         });
@@ -100,6 +114,11 @@ impl Liveness {
         if let Some((_, task)) = self.own.peers().remove(&store) {
             task.abort();
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn known(&self) -> Vec<StoreId> {
+        self.own.peers().keys().copied().collect()
     }
 
     pub(super) fn stop(&self) {
@@ -176,23 +195,29 @@ pub(super) fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
 enum Outcome {
     /// Its connection ended and its address refuses.
     Dead,
-    /// Somebody else answers there: nothing is known.
-    Other,
+    /// Another process answers there, or none does.
+    Unknown,
 }
 
-async fn watch(addr: SocketAddr, own: [u8; NAME], peer: [u8; NAME]) -> Outcome {
+async fn watch(
+    addr: SocketAddr,
+    own: [u8; NAME],
+    peer: [u8; NAME],
+    has_link: impl Fn() -> bool,
+) -> Outcome {
     let (mut seen, mut retries) = (false, 0);
     loop {
         match timeout(PATIENCE, greet(addr, own)).await {
             Ok(Ok((stream, answer))) if answer == peer => {
-                (seen, retries) = (true, 0);
-                ended(stream).await;
+                // After a keepalive timeout, a refusal may come from a firewall.
+                (seen, retries) = (ended(stream).await, 0);
                 continue;
             }
-            Ok(Ok(_)) => return Outcome::Other,
+            Ok(Ok(_)) => return Outcome::Unknown,
             Ok(Err(error)) if seen && error.kind() == io::ErrorKind::ConnectionRefused => {
                 return Outcome::Dead;
             }
+            _ if retries >= MAX_RETRIES && !has_link() => return Outcome::Unknown,
             Ok(Err(_)) | Err(_) => {}
         }
         sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, retries)).await;
@@ -241,7 +266,7 @@ async fn serve(listener: tokio::net::TcpListener, own: Arc<Own>) {
             let answered = timeout(PATIENCE, answer(stream, &own)).await;
             drop(slot);
             match answered {
-                Ok(Ok(stream)) => ended(stream).await,
+                Ok(Ok(stream)) => _ = ended(stream).await,
                 Ok(Err(_)) | Err(_) => own.turned.count(Reason::Watcher),
             }
         });
@@ -257,9 +282,21 @@ async fn answer(mut stream: TcpStream, own: &Own) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Until the connection ends. A byte that nobody should send ends it too.
-async fn ended(mut stream: TcpStream) {
-    let _ = stream.read(&mut [0; 1]).await;
+/// Waits until the connection ends, and returns whether the peer ended it. An unexpected byte ends
+/// it too.
+async fn ended(mut stream: TcpStream) -> bool {
+    if let Err(error) = keep_alive(&stream) {
+        tracing::debug!(%error, "cannot enable TCP keepalive");
+    }
+    let error = stream.read(&mut [0; 1]).await.err();
+    error.is_none_or(|error| error.kind() == io::ErrorKind::ConnectionReset)
+}
+
+fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE.0)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE.0)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE.1)?;
+    sockopt::set_socket_keepalive(stream, true)
 }
 
 fn name(store: StoreId, boot: u64) -> [u8; NAME] {

@@ -65,12 +65,14 @@ struct Watcher {
     dead: mpsc::Receiver<(StoreId, u64)>,
 }
 
+/// It has a link to store 2 only.
 fn watcher() -> Watcher {
     let (send, dead) = mpsc::channel();
     let report = move |store, boot| {
         let _ = send.send((store, boot));
     };
-    let liveness = Liveness::new(1, Arc::new(report), Arc::default());
+    let liveness =
+        Liveness::new(1, Arc::new(report), Arc::new(|peer| peer == store(2)), Arc::default());
     liveness.set_store(store(1));
     Watcher { liveness, dead }
 }
@@ -173,4 +175,42 @@ async fn garbage_on_the_port_changes_nothing() {
     a.silence().await;
     a.control.send(b.store, Lane::Control, "still here".into()).expect("queued");
     assert_eq!(b.frame().await.1, "still here");
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < SOON, "{what}");
+        tokio::time::sleep(A_WHILE).await;
+    }
+}
+
+#[tokio::test]
+async fn unreachable_peers_are_forgotten_unless_they_have_a_link() {
+    let (watcher, (listener, addr)) = (watcher(), listener());
+    listener.set_nonblocking(true).expect("a socket");
+    let listener = tokio::net::TcpListener::from_std(listener).expect("a runtime");
+    tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+    (2..20).for_each(|n| watcher.liveness.watch(store(n), 5, addr));
+    until("only the linked peer is left", || {
+        // A new watch drops those that have ended.
+        watcher.liveness.watch(store(20), 5, addr);
+        watcher.liveness.unwatch(store(20));
+        watcher.liveness.known() == [store(2)]
+    })
+    .await;
+    assert!(watcher.dead.try_recv().is_err());
+}
+
+#[tokio::test]
+async fn both_ends_of_a_connection_probe_for_a_vanished_machine() {
+    const KEEPALIVE_TIMER: &str = " 02:";
+    let (a, _b) = pair(&authority()).await;
+    let address = format!("0100007F:{:04X} ", a.addr().port());
+    until("both sockets have a keepalive timer", || {
+        let table = std::fs::read_to_string("/proc/net/tcp").expect("the kernel's sockets");
+        let sockets = table.lines().filter(|line| line.contains(&address));
+        sockets.filter(|line| line.contains(KEEPALIVE_TIMER)).count() == 2
+    })
+    .await;
 }
