@@ -6,23 +6,31 @@
 //!
 //! In a bucket the address is part of the object's name, so that one listing yields all. Their
 //! prefix depends on the URL, so that a copy of a folder does not name the original's nodes.
+//!
+//! The leader deletes the addresses of departed nodes, and restores those that members lack.
 
-use std::{cmp::Reverse, collections::BTreeSet, fs, io, net::SocketAddr};
+mod pruner;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    net::SocketAddr,
+};
 
 use dcp::Folder;
 use job::NodeId;
 
 use super::sidecar;
 use crate::clock;
+pub(super) use pruner::Pruner;
 
 /// Before a node's name.
 const PREFIX: &str = ".node-";
 /// More nodes than this are not dialled.
 const MOST: usize = 1024;
-/// Addresses that a bucket keeps. On a spot fleet, most older ones are of nodes that are gone.
-const MOST_IN_BUCKET: usize = 64;
-/// Surplus addresses that are deleted between two heartbeats.
-const PRUNED: usize = 8;
+/// The latest addresses of other nodes than members that are kept. Those may be about to join.
+const SPARE: usize = 16;
 
 /// Records the address under which a node can be met.
 pub(super) fn leave(folder: &Folder, node: &NodeId, address: SocketAddr) -> io::Result<()> {
@@ -33,24 +41,31 @@ pub(super) fn leave(folder: &Folder, node: &NodeId, address: SocketAddr) -> io::
     sidecar::write(folder, &name, address.to_string().as_bytes())
 }
 
-/// Records the leader's address, which may not be among the latest ones, and prunes old ones.
+/// Records the leader's address, which may not be among the latest ones.
 pub(super) fn announce_leader(folder: &Folder, address: SocketAddr) -> io::Result<()> {
-    sidecar::write(folder, &leader_file(folder), address.to_string().as_bytes())?;
-    if !folder.is_bucket() {
-        return Ok(());
-    }
-    let dir = sidecar::dir(folder).join(&in_bucket(folder));
-    let names = dir.list().map_err(io::Error::other)?;
-    let mut surplus = names.iter().rev().skip(MOST_IN_BUCKET).take(PRUNED);
-    surplus.try_for_each(|name| dir.remove(name)).map_err(io::Error::other)
+    sidecar::write(folder, &leader_file(folder), address.to_string().as_bytes())
+}
+
+/// Leaves one address for each of `members`, and [`SPARE`] others.
+fn prune(folder: &Folder, members: &BTreeMap<NodeId, SocketAddr>) -> io::Result<()> {
+    let (dir, entries) = (sidecar::dir(folder), entries(folder)?);
+    let mut missing: BTreeSet<_> = members.keys().map(NodeId::as_str).collect();
+    let others = entries.iter().filter(|entry| !missing.remove(entry.node.as_str()));
+    let removed = others.skip(SPARE).try_for_each(|entry| dir.remove(&entry.name));
+    removed.map_err(io::Error::other)?;
+    // A node that returns from an eviction has not started again, so it writes no address.
+    let mut missing = members.iter().filter(|(node, _)| missing.contains(node.as_str()));
+    missing.try_for_each(|(node, address)| leave(folder, node, *address))
 }
 
 /// Where the leader and the other nodes were met last, as far as it can be read; the leader
 /// first, and then the latest start.
 pub(super) fn read(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
-    let leader = sidecar::read(folder, &leader_file(folder));
-    let leader = leader.and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok());
-    let others = if folder.is_bucket() { list(folder, me) } else { read_files(folder, me) };
+    let leader = read_file(folder, &leader_file(folder));
+    let (entries, mut nodes) = (entries(folder).unwrap_or_default(), BTreeSet::from([me.as_str()]));
+    let latest = entries.iter().filter(|entry| nodes.insert(&entry.node)).take(MOST);
+    let others =
+        latest.filter_map(|entry| entry.address.or_else(|| read_file(folder, &entry.name)));
     let mut seen = BTreeSet::new();
     leader.into_iter().chain(others).filter(|address| seen.insert(*address)).collect()
 }
@@ -64,31 +79,61 @@ fn leader_file(folder: &Folder) -> String {
     if folder.is_bucket() { in_bucket(folder) + ".leader" } else { ".leader".into() }
 }
 
-fn list(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
-    let names = sidecar::dir(folder).join(&in_bucket(folder)).list().unwrap_or_default();
-    let mut seen = BTreeSet::from([me.as_str()]);
-    let entries = names.iter().rev().filter_map(|name| name.split_once('_')?.1.split_once('_'));
-    let latest = entries.filter(|(_, node)| seen.insert(node));
-    latest.filter_map(|(address, _)| address.parse().ok()).take(MOST_IN_BUCKET).collect()
+fn read_file(folder: &Folder, name: &str) -> Option<SocketAddr> {
+    String::from_utf8(sidecar::read(folder, name)?).ok()?.parse().ok()
 }
 
-fn read_files(folder: &Folder, me: &NodeId) -> Vec<SocketAddr> {
-    let entries = fs::read_dir(sidecar::dir(folder).path()).into_iter().flatten().flatten();
-    let others = entries.filter(|entry| {
-        let name = entry.file_name();
-        name.to_str()
-            .and_then(|name| name.strip_prefix(PREFIX))
-            .is_some_and(|name| name != me.as_str())
-    });
-    let address = |entry: fs::DirEntry| fs::read_to_string(entry.path()).ok()?.parse().ok();
-    let mut others: Vec<_> = others.collect();
-    others.sort_by_cached_key(|entry| Reverse(entry.metadata().and_then(|m| m.modified()).ok()));
-    others.into_iter().take(MOST).filter_map(address).collect()
+/// A file or object with a node's address.
+struct Entry {
+    /// Relative to [`sidecar::dir`].
+    name: String,
+    node: String,
+    /// Set if the name holds it.
+    address: Option<SocketAddr>,
+}
+
+/// The latest first.
+fn entries(folder: &Folder) -> io::Result<Vec<Entry>> {
+    let dir = sidecar::dir(folder);
+    if folder.is_bucket() {
+        let prefix = in_bucket(folder);
+        let entry = |name: &String| {
+            let (address, node) = name.split_once('_')?.1.split_once('_')?;
+            let address = address.parse().ok();
+            Some(Entry { name: format!("{prefix}/{name}"), node: node.into(), address })
+        };
+        let names = dir.join(&prefix).list().map_err(io::Error::other)?;
+        return Ok(names.iter().rev().filter_map(entry).collect());
+    }
+    let entry = |file: fs::DirEntry| {
+        let name = file.file_name().into_string().ok()?;
+        Some(Entry { node: name.strip_prefix(PREFIX)?.into(), name, address: None })
+    };
+    let mut entries: Vec<_> = fs::read_dir(dir.path())?.flatten().filter_map(entry).collect();
+    let modified = |entry: &Entry| fs::metadata(dir.path_of(&entry.name))?.modified();
+    entries.sort_by_cached_key(|entry| Reverse(modified(entry).ok()));
+    Ok(entries)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn departed_nodes_are_pruned_and_all_members_stay_findable() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = Folder::open(root.path()).unwrap();
+        let name = |n: u16| NodeId::new(format!("n{n}")).unwrap();
+        let at = |n: u16| SocketAddr::from(([10, 0, 0, 1], n));
+        (1..100).for_each(|n| leave(&folder, &name(n), at(n)).unwrap());
+        // Node 2 returns after its address was deleted.
+        for members in [&[1, 99][..], &[1, 2, 99]] {
+            prune(&folder, &members.iter().map(|n| (name(*n), at(*n))).collect()).unwrap();
+            let found = read(&folder, &name(0));
+            assert_eq!(found.len(), members.len() + SPARE);
+            assert!(members.iter().all(|n| found.contains(&at(*n))), "{found:?}");
+        }
+    }
 
     #[test]
     fn lg_3_a_node_finds_the_newest_address_of_every_other() {

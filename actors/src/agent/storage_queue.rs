@@ -36,6 +36,7 @@ pub(super) struct StorageQueue {
     pulsed_at: Duration,
     /// The Raft term in which this node last wrote its address as the leader's, and when.
     announced: (u64, Duration),
+    pruner: meeting::Pruner,
     /// The last listing, and when it expires.
     peers: Arc<Mutex<(Vec<SocketAddr>, Duration)>>,
 }
@@ -45,7 +46,16 @@ type Work = Box<dyn FnOnce() -> Input + Send>;
 impl StorageQueue {
     pub(super) fn new(folder: Arc<Folder>) -> Self {
         let (tasks, read_at, pulsed_at, announced, peers) = Default::default();
-        Self { folder, tasks, reads: 0, read_at, pulsed_at, announced, peers }
+        Self {
+            folder,
+            tasks,
+            reads: 0,
+            read_at,
+            pulsed_at,
+            announced,
+            pruner: meeting::Pruner::new(),
+            peers,
+        }
     }
 
     pub(super) fn push(&mut self, task: Task) {
@@ -81,6 +91,7 @@ impl StorageQueue {
 
     fn pulse(&mut self, task: Task, agent: &Agent, now: Duration) -> Work {
         self.pulsed_at = now;
+        self.pruner.poll(&self.folder, agent.job(), now);
         let (term, at) = self.announced;
         let announces = term != agent.raft().term || now >= at + ANNOUNCE_INTERVAL;
         if announces {
