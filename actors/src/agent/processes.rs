@@ -95,6 +95,7 @@ pub(super) fn spawn(
         if let Err(problem) = health::check(&node, slots, &settings).await {
             let (kind, why) = match problem {
                 Problem::Unhealthy(why) => (FailureKind::Unhealthy, why),
+                Problem::GpuFault(why) => (FailureKind::GpuFault, why),
                 Problem::Misconfigured(why) if !has_trained => (FailureKind::Other, why),
                 Problem::Misconfigured(why) | Problem::Unchecked(why) => {
                     (FailureKind::Unchecked, why)

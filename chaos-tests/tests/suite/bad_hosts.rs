@@ -1,4 +1,4 @@
-//! Nodes that keep failing, or fail their health check, stay out until they are readmitted.
+//! Nodes that keep failing, or fail their health check, stay out.
 
 use std::fs;
 
@@ -36,14 +36,12 @@ fn a_bad_node_stays_out_until_it_is_readmitted() {
     assert_eq!(excluded(&mut nodes, 0)["reason"], reason);
     let (_, text) = nodes.ask(&["status"]);
     assert!(
-        text.contains(&format!("n2 is excluded until `elastic readmit n2`: {reason}")),
+        text.contains(&format!("n2 is excluded until it passes its check: {reason}")),
         "{text}"
     );
     assert_eq!(nodes.history().of("planned").count(), 1, "n1 was not disturbed");
     assert_eq!(nodes.ask(&["readmit", "n1"]).0, Some(1));
     fs::remove_file(&fault).unwrap();
-    let answer = "node n2 is readmitted, unless it fails a health check\n";
-    assert_eq!(nodes.ask(&["readmit", "n2"]), (Some(0), answer.into()));
 
     for crash in ["", fake::HANG] {
         nodes.settle(&["n1", "n2", "n2"]);
@@ -64,12 +62,14 @@ fn a_bad_node_stays_out_until_it_is_readmitted() {
             .all(|slot| status["status"]["workers"][slot]["state"] == "Ready")
             .then_some(())
     });
-    nodes.pace(std::time::Duration::from_millis(10));
     let checkpoints = nodes.checkpoints();
     nodes.wait("checkpoints", |nodes| (nodes.checkpoints() > checkpoints + 1).then_some(()));
     let last = nodes.history().of("planned").last().cloned().unwrap();
     assert_eq!(last["mesh"], serde_json::json!(["n1"]));
     assert!(nodes.history().of("sealed").all(|seal| seal["tier"] != "checkpoint"));
+    let answer = "node n2 is readmitted, unless it fails a health check\n";
+    assert_eq!(nodes.ask(&["readmit", "n2"]), (Some(0), answer.into()));
+    nodes.settle(&["n1", "n2", "n2"]);
     assert_eq!(&nodes.hurry_to_end(&["n1", "n2"]), quiet(), "TRAJ-1");
 }
 

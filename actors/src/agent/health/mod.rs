@@ -16,6 +16,8 @@ use nvml::Gpus;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Problem {
     Unhealthy(String),
+    /// A GPU error that the next check, or the next agent on this machine, would not see.
+    GpuFault(String),
     /// The check gave no result.
     Unchecked(String),
     /// The command cannot be run.

@@ -114,8 +114,11 @@ impl Gpus {
         self.xid = self.xid.take().or_else(|| self.next_xid());
         let xid = self.xid.clone();
         let found: Vec<_> = self.gpus.iter_mut().filter_map(|gpu| gpu.check(&self.nvml)).collect();
-        let worst =
-            xid.into_iter().chain(found).min_by_key(|it| matches!(it, Problem::Unchecked(_)));
+        let worst = xid.into_iter().chain(found).min_by_key(|problem| match problem {
+            Problem::GpuFault(_) => 0,
+            Problem::Unhealthy(_) => 1,
+            Problem::Unchecked(_) | Problem::Misconfigured(_) => 2,
+        });
         worst.map_or(Ok(()), Err)
     }
 
@@ -134,7 +137,7 @@ impl Gpus {
                 let gpu = self.gpus.iter().find(|gpu| gpu.handle == event.device)?;
                 let (xid, meaning) = (event.event_data, hardware_xid(event.event_data)?);
                 let advice = "Reset it, and restart this node";
-                Some(Problem::Unhealthy(format!(
+                Some(Problem::GpuFault(format!(
                     "GPU {} had XID {xid}: {meaning}. {advice}",
                     gpu.bus_id
                 )))
@@ -166,7 +169,10 @@ impl Gpu {
             _ if returned(ERROR_RESET_REQUIRED) => gpu("needs a reset"),
             1 | 4 | 6 => gpu("needs a reset"),
             2 | 7 => gpu("needs a reboot of its machine"),
-            _ if new_errors > 0 => gpu(&format!("has new uncorrected ECC errors: {new_errors}")),
+            _ if new_errors > 0 => {
+                let what = format!("has new uncorrected ECC errors: {new_errors}");
+                return Some(Problem::GpuFault(gpu(&what)));
+            }
             0 => return None,
             // Such as draining peer-to-peer traffic, after which the action changes.
             action => {
@@ -213,13 +219,14 @@ mod tests {
             ));
             gpus.check()
         };
+        let fault = |what: &str| Err(Problem::GpuFault(format!("GPU 0000:01:00.0 {what}")));
         let bad = |what: &str| Err(Problem::Unhealthy(format!("GPU 0000:01:00.0 {what}")));
         assert_eq!(after(1, [0, 2, 0, 0]), Ok(()), "errors from before the job");
         for xid in [13, 31, 43, 45, 63, 94] {
             assert_eq!(after(1, [xid, 2, 0, 0]), Ok(()), "{xid}");
         }
         assert_eq!(after(2, [79, 9, 1, 0]), Ok(()), "the GPU of another job");
-        assert_eq!(after(1, [0, 5, 0, 0]), bad("has new uncorrected ECC errors: 3"));
+        assert_eq!(after(1, [0, 5, 0, 0]), fault("has new uncorrected ECC errors: 3"));
         assert_eq!(after(1, [0, 5, 0, 0]), Ok(()), "they are reported once");
         assert_eq!(after(1, [0, 5, 1, 0]), bad("needs a reset"));
         assert_eq!(after(1, [0, 5, 2, 0]), bad("needs a reboot of its machine"));
@@ -228,7 +235,7 @@ mod tests {
         assert_eq!(after(1, [0, 5, 0, ERROR_GPU_IS_LOST]), bad("is lost"));
         for xid in [79, 0] {
             let reason = "had XID 79: it has fallen off the bus. Reset it, and restart this node";
-            assert_eq!(after(1, [xid, 5, 0, 0]), bad(reason));
+            assert_eq!(after(1, [xid, 5, 0, 0]), fault(reason));
         }
     }
 }

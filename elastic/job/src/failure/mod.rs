@@ -32,7 +32,7 @@ pub enum FailureKind {
     /// Samples cannot be read or recorded. The training state is intact, and the node hands it
     /// over before it exits (STOP-1).
     Data,
-    /// An integrity check outvoted the node. Its name stays refused (SDC-1).
+    /// An integrity check outvoted the node. Its machine stays refused (SDC-1).
     Quarantined,
     /// The node computes another canary digest than the job (CG).
     CanaryMismatch,
@@ -44,12 +44,15 @@ pub enum FailureKind {
     JobStopped,
     /// A worker died or hung by itself. Counts against `elastic.max_node_failures`.
     Crashed,
-    /// The node failed its health check, and is excluded.
+    /// The node failed its health check, and is excluded until one passes.
     Unhealthy,
     /// The node's health check gave no result. It is excluded until one passes.
     Unchecked,
     /// The node stopped responding, and may still be alive (GRAY-1).
     Silent,
+    /// A GPU had an error that a later health check would not find again. The node is excluded.
+    #[doc(hidden)]
+    GpuFault,
 }
 
 impl FailureKind {

@@ -2,10 +2,12 @@
 //!
 //! An excluded node stays a member. The planner treats it like a node that is being drained, so it
 //! hands over its state first, and then it stands by. The exclusion is waived while the job cannot
-//! train without it. All of this is kept by node ID, and is part of the job's history, so it
-//! outlasts eras and restarts.
+//! train without it. All of this is part of the job's history, so it outlasts eras and restarts.
+//!
+//! The records of a node hold for the machine on which they arose, and end when another machine
+//! takes over its node ID. They never extend to other nodes of the machine, which have other GPUs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,13 +16,12 @@ use crate::{
     Era, Generation, NodeId, Step,
     failure::FailureKind,
     plan::{Shard, Timestamp},
+    report::NodeReport,
     state::{JobState, Standing},
 };
 
 /// How long a failure counts.
 const WINDOW_MICROS: u64 = 24 * 3600 * 1_000_000;
-/// Health checks that fail on two nodes within this time probably have a common cause.
-const SHARED_MICROS: u64 = 600 * 1_000_000;
 /// Bounds the failures, and the exclusions of nodes that are no longer members.
 const MAX_RECORDS: usize = 256;
 /// The limit rises by this many times the mean count of the other nodes. With equal failure rates,
@@ -30,6 +31,10 @@ const PEER_WEIGHT: usize = 8;
 /// as those of a script that crashes on rank 0 do.
 const EXCLUDED_SHARE: usize = 8;
 
+/// Identifies a machine across containers, processes and Raft stores.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MachineId(pub u64);
+
 /// Why a node is excluded. A later variant replaces an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -38,10 +43,12 @@ pub enum Cause {
     Unchecked,
     /// It failed its health check.
     Unhealthy,
-    /// It failed its health check at about the same time as another node.
+    /// The same as [`Self::Unhealthy`]. Only the states of older releases hold it.
     UnhealthyWithOthers,
     /// Its workers keep crashing or hanging.
     Failures,
+    /// A GPU had an error that a later check would not find again.
+    GpuFault,
 }
 
 impl Cause {
@@ -51,6 +58,7 @@ impl Cause {
         match kind {
             FailureKind::Unchecked => Some(Self::Unchecked),
             FailureKind::Unhealthy => Some(Self::Unhealthy),
+            FailureKind::GpuFault => Some(Self::GpuFault),
             _ => None,
         }
     }
@@ -58,7 +66,7 @@ impl Cause {
     /// Whether the exclusion ends by itself when the health check passes.
     #[must_use]
     pub fn is_temporary(self) -> bool {
-        matches!(self, Self::Unchecked | Self::UnhealthyWithOthers)
+        matches!(self, Self::Unchecked | Self::Unhealthy | Self::UnhealthyWithOthers)
     }
 }
 
@@ -86,6 +94,11 @@ pub enum HostChange {
     Readmit {
         at: Timestamp,
     },
+    /// Names the machine of a node that has records. If they are another machine's, they end.
+    RunsOn {
+        machine: MachineId,
+        at: Timestamp,
+    },
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -96,6 +109,9 @@ pub(crate) struct Hosts {
     /// The latest failure, and whether another node shares it.
     latest: Option<(Failure, bool)>,
     excluded: BTreeMap<NodeId, Exclusion>,
+    /// The machine that each node's records belong to.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    machines: BTreeMap<NodeId, MachineId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -120,6 +136,33 @@ impl JobState {
     #[must_use]
     pub fn is_barred(&self, name: &NodeId) -> bool {
         self.exclusions().contains_key(name) || self.is_quarantined(name)
+    }
+
+    /// Whether a report comes from the replacement of a quarantined node. A reboot does not repair
+    /// a machine that computes wrong results, so the store must be new as well (SDC-1).
+    pub(crate) fn replaces_quarantined(&self, report: &NodeReport, machine: MachineId) -> bool {
+        let name = &report.node;
+        self.recorded_machine(name).is_some_and(|known| known != machine)
+            && self.is_quarantined(name)
+            && self.nodes.get(name).is_some_and(|node| node.store != report.store)
+            && report.incarnation.is_none()
+    }
+
+    /// The nodes for which [`HostChange::RunsOn`] is due when their machine is not the recorded one.
+    /// A restart may end a quarantine and leave its machine behind, so those count too.
+    pub(crate) fn tracked_nodes(&self) -> BTreeSet<NodeId> {
+        let mut nodes = self.nodes_with_records();
+        nodes.extend(self.ext().hosts.machines.keys().cloned());
+        nodes
+    }
+
+    /// The nodes that have failures, an exclusion or a quarantine.
+    fn nodes_with_records(&self) -> BTreeSet<NodeId> {
+        let Hosts { failures, excluded, .. } = &self.ext().hosts;
+        let removals = self.ext().removals.iter();
+        let quarantined = removals.filter(|(_, (_, kind))| *kind == FailureKind::Quarantined);
+        let failed = failures.iter().map(|failure| &failure.node);
+        quarantined.map(|(name, _)| name).chain(failed).chain(excluded.keys()).cloned().collect()
     }
 
     /// Whether a member is excluded, and the job can do without it.
@@ -164,7 +207,7 @@ impl JobState {
 
     /// Like [`Self::execute`].
     pub(crate) fn change_host(&mut self, node: NodeId, change: HostChange) -> Option<Vec<Event>> {
-        match change {
+        let events = match change {
             HostChange::Failed { generation, step, at } if generation == self.generation() => {
                 let open = self.incidents().last().filter(|last| last.resumed.is_none());
                 let incident = (self.era, open.map_or(generation, |open| open.from));
@@ -178,32 +221,44 @@ impl JobState {
                 Some(vec![Event::NodeReadmitted { node, at }])
             }
             HostChange::Readmit { .. } if !self.is_barred(&node) => None,
-            HostChange::Readmit { at } => {
-                if self.is_quarantined(&node) {
-                    let known = self.nodes.get_mut(&node)?;
-                    known.standing = Standing::Gone("readmitted after a quarantine".into());
-                    self.ext_mut().removals.remove(&node);
+            HostChange::Readmit { at } => Some(self.clear_records(node, at)),
+            HostChange::RunsOn { .. } if !self.tracked_nodes().contains(&node) => None,
+            HostChange::RunsOn { machine, at } => {
+                match self.ext_mut().hosts.machines.insert(node.clone(), machine) {
+                    None => Some(Vec::new()),
+                    Some(known) => (known != machine).then(|| self.clear_records(node, at)),
                 }
-                let hosts = &mut self.ext_mut().hosts;
-                hosts.excluded.remove(&node);
-                hosts.failures.retain(|failure| failure.node != node);
-                Some(vec![Event::NodeReadmitted { node, at }])
             }
-        }
+        }?;
+        let recorded = self.nodes_with_records();
+        self.ext_mut().hosts.machines.retain(|name, _| recorded.contains(name));
+        Some(events)
     }
 
-    fn exclude(&mut self, node: NodeId, mut new: Exclusion) -> Option<Vec<Event>> {
+    /// The machine that a node's records belong to, if it is known.
+    pub(crate) fn recorded_machine(&self, name: &NodeId) -> Option<MachineId> {
+        self.ext().hosts.machines.get(name).copied()
+    }
+
+    fn clear_records(&mut self, node: NodeId, at: Timestamp) -> Vec<Event> {
+        let was_barred = self.is_barred(&node);
+        if self.is_quarantined(&node)
+            && let Some(known) = self.nodes.get_mut(&node)
+        {
+            known.standing = Standing::Gone("readmitted after a quarantine".into());
+            self.ext_mut().removals.remove(&node);
+        }
+        let hosts = &mut self.ext_mut().hosts;
+        hosts.excluded.remove(&node);
+        hosts.failures.retain(|failure| failure.node != node);
+        Vec::from_iter(was_barred.then_some(Event::NodeReadmitted { node, at }))
+    }
+
+    fn exclude(&mut self, node: NodeId, new: Exclusion) -> Option<Vec<Event>> {
         if self.exclusions().get(&node).is_some_and(|known| known.cause >= new.cause) {
             return None;
         }
         let mut excluded = std::mem::take(&mut self.ext_mut().hosts.excluded);
-        let is_unhealthy = |cause| matches!(cause, Cause::Unhealthy | Cause::UnhealthyWithOthers);
-        for other in excluded.values_mut() {
-            let is_recent = new.at.0.saturating_sub(other.at.0) < SHARED_MICROS;
-            if is_recent && is_unhealthy(other.cause) && is_unhealthy(new.cause) {
-                (other.cause, new.cause) = (Cause::UnhealthyWithOthers, Cause::UnhealthyWithOthers);
-            }
-        }
         if excluded.len() >= MAX_RECORDS {
             let is_gone = |name: &NodeId| !self.nodes.get(name).is_some_and(|it| it.is_live());
             let gone = excluded.iter().filter(|(name, _)| is_gone(name));

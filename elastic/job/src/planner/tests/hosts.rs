@@ -4,14 +4,14 @@ use super::*;
 use crate::{reforming::inherit_history, unstable::hosts::Cause};
 
 impl World {
-    fn fail(&mut self, number: u64, kind: FailureKind) {
+    pub(super) fn fail(&mut self, number: u64, kind: FailureKind) {
         let worker = self.worker(number).worker;
         self.failures.insert(id(number), vec![(worker, kind)]);
         self.kill_worker(number);
     }
 
     /// Forms and runs each generation that is due.
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         for _ in 0..3 {
             self.pass(if self.state.is_sealed() { 60_000 } else { 200 });
             self.follow();
@@ -26,7 +26,7 @@ impl World {
     }
 
     /// The workers of these nodes crash one plan apart, and new ones start.
-    fn crash(&mut self, numbers: &[u64]) {
+    pub(super) fn crash(&mut self, numbers: &[u64]) {
         for number in numbers {
             self.fail(*number, FailureKind::Crashed);
             self.follow();
@@ -118,10 +118,11 @@ fn an_exclusion_is_void_if_the_next_node_fails_at_the_same_step() {
 }
 
 #[test]
-fn only_a_check_that_fails_on_one_node_excludes_for_good() {
-    use FailureKind::{Unchecked, Unhealthy};
+fn a_check_that_passes_ends_its_own_exclusion() {
+    use FailureKind::{GpuFault, Unchecked, Unhealthy};
     for (checks, left) in [
-        (&[(3, Unhealthy)][..], &[("n3", Cause::Unhealthy)][..]),
+        (&[(3, GpuFault)][..], &[("n3", Cause::GpuFault)][..]),
+        (&[(3, Unhealthy)], &[]),
         (&[(3, Unchecked)], &[]),
         (&[(2, Unhealthy), (3, Unhealthy)], &[]),
     ] {
