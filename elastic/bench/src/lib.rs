@@ -18,6 +18,7 @@ mod data;
 mod figures;
 mod record;
 mod round;
+mod silent;
 mod table;
 
 use std::{os::unix::process::CommandExt, path::Path, process::Command};
@@ -36,13 +37,16 @@ use record::Record;
 use round::{Kind, PATIENCE, Sample};
 
 pub use checkpoint::checkpoint;
+pub use silent::SilentArgs;
 
 /// Small steps, no checkpoint within a run: only recovery shows.
 const CONFIG: &str = include_str!("recovery.toml");
+/// Added for a job that lives through all rounds.
+const MANY_KILLS: &str = "[elastic]\nstep_timeout_s = 30\nmax_failures = 1000\n";
 
 /// Runs the benchmark.
-pub fn recovery(args: &RecoveryArgs) -> Exit {
-    match measure(args) {
+pub fn recovery(args: &RecoveryArgs, silent: &SilentArgs) -> Exit {
+    match silent.cases().map_or_else(|| measure(args), |cases| silent::measure(args, cases)) {
         Ok(()) => Exit::Finished,
         Err((exit, why)) => fail(exit, &why),
     }
@@ -54,9 +58,9 @@ fn failed(why: String) -> Failure {
     (Exit::Failed, why)
 }
 
-fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
-    let folder = Scratch::new().map_err(failed)?;
-    let config = configuration(args, folder.path())?;
+/// Starts the job. `default` is its configuration unless the arguments name one.
+fn launch(args: &RecoveryArgs, default: &str, folder: &Scratch) -> Result<Group, Failure> {
+    let config = configuration(args, default, folder.path())?;
     let file = folder.path().join("bench.toml");
     std::fs::write(&file, config.print())
         .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
@@ -67,6 +71,12 @@ fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
     std::fs::create_dir(group.cluster().folder())
         .and_then(|()| group.launch(command, args.nodes))
         .map_err(|error| failed(format!("cannot start the group's launcher: {error}")))?;
+    Ok(group)
+}
+
+fn measure(args: &RecoveryArgs) -> Result<(), Failure> {
+    let folder = Scratch::new().map_err(failed)?;
+    let mut group = launch(args, &format!("{CONFIG}{MANY_KILLS}"), &folder)?;
     let samples = rounds(args, &group).map_err(|why| failed(folder.keep(&why)))?;
     group.kill_all();
     let quiet = quiet_steps(&Record::read(&group));
@@ -106,13 +116,13 @@ fn rounds(args: &RecoveryArgs, group: &Group) -> Result<Vec<Sample>, String> {
 }
 
 /// The built-in or given configuration, in a folder of its own and without end.
-fn configuration(args: &RecoveryArgs, folder: &Path) -> Result<Resolved, Failure> {
+fn configuration(args: &RecoveryArgs, default: &str, folder: &Path) -> Result<Resolved, Failure> {
     let usage = |why: String| (Exit::Usage, why);
     let file = match &args.config {
         Some(file) => file.clone(),
         None => {
             let file = folder.join("default.toml");
-            std::fs::write(&file, CONFIG)
+            std::fs::write(&file, default)
                 .map_err(|error| failed(format!("cannot write {}: {error}", file.display())))?;
             file
         }

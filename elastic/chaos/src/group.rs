@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actors::agent::{Request, Response};
 use nix::{
     sys::signal::{
         Signal::{SIGCONT, SIGSTOP},
@@ -176,6 +177,31 @@ impl Group {
             (0, _) => Err(format!("{target:?} of {node} was not running")),
             (_, at) => Ok(at),
         }
+    }
+
+    /// The Raft voters as a node sees them, the leader first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn voters(&self, node: &str) -> Option<Vec<String>> {
+        let Response::Status(status) = self.cluster.ask(node, &Request::Status)? else {
+            return None;
+        };
+        let (mut voters, leader) = (status.voters, status.leader?);
+        voters.sort_by_key(|voter| voter != leader.as_str());
+        Some(voters)
+    }
+
+    /// Sends SIGSTOP to all processes of these nodes, which then close no connection. Returns when.
+    ///
+    /// # Errors
+    /// If a node was not running.
+    #[doc(hidden)]
+    pub fn freeze(&self, nodes: &[String]) -> Result<u64, String> {
+        let found: Vec<_> = nodes.iter().map(|node| self.cluster.node(node)).collect();
+        let at = actors::clock::timestamp().0;
+        let stopped =
+            found.iter().all(|node| !node.is_empty() && node.iter().all(|it| it.signal(SIGSTOP)));
+        stopped.then_some(at).ok_or_else(|| format!("one of {} was not running", nodes.join(", ")))
     }
 
     /// Kills a node and deletes its folder, before the `--standalone` launcher can restart it.

@@ -80,6 +80,7 @@ struct Added {
     remote: RemoteArgs,
     examples: ExamplesArgs,
     plan: plan::FormatArgs,
+    silent: bench::SilentArgs,
 }
 
 fn dispatch_with(cli: Cli, added: &Added) -> Status {
@@ -91,7 +92,7 @@ fn dispatch_with(cli: Cli, added: &Added) -> Status {
     }
 }
 
-fn run_command(cli: Cli, Added { remote, examples, plan }: &Added) -> Status {
+fn run_command(cli: Cli, Added { remote, examples, plan, silent }: &Added) -> Status {
     let exit = match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => match examples.print_examples {
@@ -116,7 +117,7 @@ fn run_command(cli: Cli, Added { remote, examples, plan }: &Added) -> Status {
         Command::Ckpt(command) => checkpoint::run(command),
         Command::Data(DataCommand::Prepare(args)) => prepare::prepare(&args),
         Command::Generate(args) => worker::exec(&["generate"], &args.arguments),
-        Command::Bench(BenchCommand::Recovery(args)) => bench::recovery(&args),
+        Command::Bench(BenchCommand::Recovery(args)) => bench::recovery(&args, silent),
         Command::Bench(BenchCommand::Checkpoint(args)) => bench::checkpoint(&args),
         Command::Bench(BenchCommand::Step(args)) => {
             worker::exec(&["bench", "step"], &args.arguments)
@@ -155,7 +156,7 @@ fn command_line() -> clap::Command {
         .subcommand(finetune::pretrain_command())
         .mut_subcommands(|command| match command.get_name() {
             "ckpt" => checkpoint::AddedCommand::add_to(command),
-            "bench" => command.subcommand(scale.clone()),
+            "bench" => bench::SilentArgs::add_to(command).subcommand(scale.clone()),
             _ => command,
         })
         .subcommand(torchrun::accelerate::command())
@@ -206,6 +207,7 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Status> {
             remote: RemoteArgs::of(&found)?,
             examples: ExamplesArgs::of(&found),
             plan: plan::FormatArgs::of(&found),
+            silent: bench::SilentArgs::of(&found),
         };
         Ok((Cli::from_arg_matches(&found)?, added))
     });

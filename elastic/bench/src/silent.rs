@@ -1,0 +1,128 @@
+//! `elastic bench recovery --silent`: the time from the silent death of nodes to the next step.
+//!
+//! Stopped processes stand in for the dead. Each sample has a new job, because a node that returned
+//! would stretch the others' timeouts (GRAY-2).
+
+use std::time::Duration;
+
+use chaos::{Group, History};
+use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
+use common::{print::print, scratch::Scratch};
+use serde::Serialize;
+
+use super::{CONFIG, Failure, RecoveryArgs, failed, launch, record::Micros, round::PATIENCE};
+
+/// Allows for the longest wait for lost state, with the default timeouts.
+const LONGEST_PAUSE: Duration = Duration::from_secs(720);
+
+#[derive(Clone, Debug, Default, Args)]
+#[expect(missing_docs, reason = "clap would take them for the description of the command")]
+pub struct SilentArgs {
+    /// Let nodes vanish without a TCP reset instead of killing them, in these cases or in all.
+    #[arg(long, value_name = "CASE,…", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
+    silent: Option<Vec<Case>>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Case {
+    /// A Raft voter that does not lead.
+    Follower,
+    /// The Raft leader.
+    Leader,
+    /// A majority of the voters, with the leader: two of four nodes.
+    Quorum,
+    /// All nodes but one, voters first.
+    AllButOne,
+}
+
+#[derive(Serialize)]
+struct Row {
+    kind: String,
+    median_ms: u64,
+    max_ms: u64,
+    samples_ms: Vec<u64>,
+}
+
+impl SilentArgs {
+    /// Adds the flag to `recovery`, a subcommand of `bench`.
+    #[must_use]
+    pub fn add_to(bench: clap::Command) -> clap::Command {
+        bench.mut_subcommands(|command| match command.get_name() {
+            "recovery" => Self::augment_args(command),
+            _ => command,
+        })
+    }
+
+    /// Reads the flag from the whole command line.
+    #[must_use]
+    pub fn of(matches: &ArgMatches) -> Self {
+        let bench = matches.subcommand_matches("bench");
+        let recovery = bench.and_then(|bench| bench.subcommand_matches("recovery"));
+        recovery.and_then(|found| Self::from_arg_matches(found).ok()).unwrap_or_default()
+    }
+
+    pub(super) fn cases(&self) -> Option<&[Case]> {
+        let cases = self.silent.as_deref()?;
+        Some(if cases.is_empty() { Case::value_variants() } else { cases })
+    }
+}
+
+pub(super) fn measure(args: &RecoveryArgs, cases: &[Case]) -> Result<(), Failure> {
+    let rows = cases.iter().map(|case| row(args, *case)).collect::<Result<Vec<_>, _>>()?;
+    print(&format!("From a silent death to the next step, on {} nodes, in ms\n", args.nodes));
+    print(&format!("{:<12}{:>8}{:>8}\n", "vanished", "median", "max"));
+    for Row { kind, median_ms, max_ms, .. } in &rows {
+        print(&format!("{kind:<12}{median_ms:>8}{max_ms:>8}\n"));
+    }
+    let Some(path) = &args.json else { return Ok(()) };
+    std::fs::write(path, format!("{:#}\n", serde_json::json!(rows)))
+        .map_err(|error| failed(format!("cannot write {}: {error}", path.display())))
+}
+
+fn row(args: &RecoveryArgs, case: Case) -> Result<Row, Failure> {
+    let kind = case.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default();
+    let mut samples_ms = Vec::new();
+    for round in 1..=args.rounds {
+        let name = format!("round {round}/{}, {kind}", args.rounds);
+        let folder = Scratch::new().map_err(failed)?;
+        let group = launch(args, CONFIG, &folder)?;
+        let pause = sample(&group, args.nodes as usize, case);
+        let millis = pause.map_err(|why| failed(folder.keep(&format!("{name}: {why}"))))? / 1000;
+        eprintln!("elastic: {name}: a step after {millis} ms");
+        samples_ms.push(millis);
+    }
+    samples_ms.sort_unstable();
+    let [median_ms, max_ms] = [samples_ms.len() / 2, samples_ms.len() - 1].map(|at| samples_ms[at]);
+    Ok(Row { kind, median_ms, max_ms, samples_ms })
+}
+
+fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros, String> {
+    let history = || History::read(group.cluster().folder());
+    group.settle(nodes, 0, PATIENCE)?;
+    group.wait("automatic recovery from quorum loss", PATIENCE, || {
+        (history().of("reforming_set").last()?["automatic"] == true).then_some(())
+    })?;
+    let voters = if nodes < 5 { 3 } else { 5 };
+    let mut order = group.wait("full set of voters", PATIENCE, || {
+        group.voters("n1").filter(|found| found.len() == voters)
+    })?;
+    let mut others = group.cluster().nodes_with_worker();
+    others.retain(|node| !order.contains(node));
+    order.extend(others);
+    let frozen = group.freeze(match case {
+        Case::Follower => &order[1..2],
+        Case::Leader => &order[..1],
+        Case::Quorum => &order[..=voters / 2],
+        Case::AllButOne => &order[..order.len() - 1],
+    })?;
+    // The step in progress may still complete, so only one after a seal counts.
+    group.wait("step of the survivors", LONGEST_PAUSE, || {
+        let history = history();
+        let sealed = history
+            .of("sealed")
+            .filter_map(|seal| seal["seen"].as_u64())
+            .find(|at| *at > frozen)?;
+        let stepped = history.steps.iter().map(|step| step.seen).filter(|at| *at > sealed).min()?;
+        Some(stepped - frozen)
+    })
+}
