@@ -119,7 +119,7 @@ fn every_default_fault_takes_effect_and_is_survived_in_the_engine() {
         "--nodes=4 --seed=1 --every=1ms --reference-nodes=1 --parallelism.sharding=zero3";
     let json = chaos.run(&format!("{arguments} --checkpoint.folder={}", real.display()), &[]);
     assert_eq!(effects(&json), [true; 16]);
-    assert_eq!(list(&json["checks"]).filter(|check| check["result"] == "pass").count(), 7);
+    assert_eq!(list(&json["checks"]).filter(|check| check["result"] == "pass").count(), 8);
     assert!(json["goodput"].as_f64().is_some_and(|goodput| 0.0 < goodput && goodput < 0.9));
     let log = fs::read_to_string(folder(&json).join("run/run.log")).expect("a log");
     assert!(log.contains("No space left on device"), "{log}");
@@ -238,6 +238,7 @@ fn a_trace_is_replayed_scaled_and_simulated_in_full() {
     let json = chaos.run("--trace=trace.txt --nodes=3 --duration=3s --seed=1", &[]);
     let kinds: Vec<_> = list(&json["faults"]).map(|fault| text(&fault["kind"])).collect();
     assert_eq!((kinds, effects(&json)), (vec!["remove-node", "add-node"], vec![true; 2]));
+    assert!(fs::read_to_string(text(&json["scenario"])).unwrap().contains("silent = true"));
 
     let json = chaos.run("--trace=trace.txt --simulate --intervals=100,5 --seed=1 --seeds=2", &[]);
     let redone: Vec<_> =
@@ -245,6 +246,19 @@ fn a_trace_is_replayed_scaled_and_simulated_in_full() {
     assert!(redone[0] > redone[1] && redone[1] > 0 && redone[2..] == [0; 4], "{redone:?}");
     // Scaled to one node, the trace has no removal left.
     chaos.expect("--trace=trace.txt --simulate --intervals=100 --nodes=1", INCONCLUSIVE, &[]);
+}
+
+#[test]
+fn live_4_a_silent_removal_is_noticed_by_its_missing_heartbeats() {
+    let chaos = Chaos::new(Some("none"));
+    let fault = "{ kind = 'remove-node', node = 'n2', step = 3, silent = true }";
+    chaos.write("s.toml", &format!("nodes = 2\npaced = true\nfault = [{fault}]"));
+    let json = chaos.run("--scenario=s.toml --reference-nodes=1", &[]);
+    let history = History::read(&folder(&json).join("run"));
+    let cause = text(&history.of("node_evicted").next().unwrap()["cause"]);
+    assert!(cause.starts_with("no heartbeat"), "{cause}");
+    let check = list(&json["checks"]).find(|check| check["promise"] == "LIVE-4").unwrap();
+    assert!(text(&check["detail"]).contains("its limit"), "{check}");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::{
     Check, Injected, Scenario, ScenarioExt, Verdict, checks, goodput, injector::Injector,
-    local_job::LocalJob, lost_steps,
+    local_job::LocalJob, lost_steps, pauses,
 };
 
 /// A job to test.
@@ -116,7 +116,7 @@ impl Experiment {
         bucket: Option<&str>,
     ) -> Result<Outcome, Error> {
         let kinds = || scenario.faults.iter().map(|fault| fault.kind);
-        let proxied = kinds().any(|kind| kind.needs_proxy());
+        let proxied = scenario.faults.iter().any(|fault| fault.silent || fault.kind.needs_proxy());
         let nodes = (scenario.nodes, scenario.capacity());
         let mut job = LocalJob::new(self, folder.join("run"), nodes, proxied)?;
         job.bucket = bucket.map(|url| format!("{url}/run"));
@@ -128,6 +128,7 @@ impl Experiment {
         let mut injector = Injector::new(scenario);
         injector.tick(&mut job, &[])?;
         job.launch(Vec::new())?;
+        let launched = Instant::now();
         let started =
             job.wait(&mut |job, new| injector.tick(job, new), |job| !job.steps.is_empty());
         let started = match started {
@@ -141,6 +142,7 @@ impl Experiment {
         };
 
         injector.begin();
+        job.conditions.startup = launched.elapsed();
         let (mut available, first) = (0.0, job.furthest);
         let survived = started.and_then(|()| inject(&mut job, &mut injector, &mut available));
         let duration_s = injector.elapsed().as_secs_f64();
@@ -220,6 +222,14 @@ impl Experiment {
         }
         let lost = lost_steps::check(job.events.iter(), &job.steps, faults);
         checks.push(check("GRAY-1", "only deaths cost steps", lost));
+        let run = pauses::Run {
+            steps: &job.steps,
+            faults,
+            conditions: &job.conditions,
+            budget: self.timeouts.budget,
+            has_bucket: bucket.is_some(),
+        };
+        checks.push(check("LIVE-4", "pauses are bounded", run.check(job.events.iter())));
         Ok((checks, has_gaps))
     }
 

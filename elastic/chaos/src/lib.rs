@@ -17,6 +17,7 @@ mod injector;
 mod local_job;
 mod lost_steps;
 mod nodes;
+mod pauses;
 mod process;
 pub mod proxy;
 mod random;

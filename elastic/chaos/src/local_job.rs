@@ -20,6 +20,7 @@ use crate::{
     cluster::OUTPUT,
     disk::Disk,
     nodes::{node_index, node_name},
+    pauses::{self, Conditions},
     proxy::Network,
     subnet::Subnet,
 };
@@ -56,6 +57,9 @@ struct Machine {
     outages: u32,
     exited: Option<Instant>,
     metrics: LogReader,
+    log: LogReader,
+    /// By how much its agent has stretched its timeouts (GRAY-2).
+    timeout_factor: u32,
 }
 
 enum Addresses {
@@ -79,6 +83,7 @@ pub(crate) struct LocalJob<'a> {
     pub(crate) disk: Option<Arc<Disk>>,
     /// The URL of the checkpoint folder, unless that is in the dump folder.
     pub(crate) bucket: Option<String>,
+    pub(crate) conditions: Conditions,
     nodes: Option<Nodes>,
     machines: Vec<Machine>,
     /// How often each machine was replaced.
@@ -106,9 +111,16 @@ impl<'a> LocalJob<'a> {
             let faults = fault_folder(cluster.folder(), node);
             fs::create_dir_all(&faults)
                 .map_err(|error| format!("cannot create {}: {error}", faults.display()))?;
-            let metrics =
-                LogReader::new(cluster.node_folder(&node_name(node)).join("metrics.jsonl"));
-            machines.push(Machine { present: node < nodes, outages: 0, exited: None, metrics });
+            let [metrics, log] = readers(&cluster.node_folder(&node_name(node)));
+            let present = node < nodes;
+            machines.push(Machine {
+                present,
+                outages: 0,
+                exited: None,
+                metrics,
+                log,
+                timeout_factor: 1,
+            });
         }
         Ok(Self {
             experiment,
@@ -122,6 +134,7 @@ impl<'a> LocalJob<'a> {
             outage_at: None,
             disk: None,
             bucket: None,
+            conditions: Conditions::default(),
             nodes: None,
             machines,
             replacements: (0..capacity).map(|_| AtomicU32::new(0)).collect(),
@@ -203,6 +216,7 @@ impl<'a> LocalJob<'a> {
                 self.waiting_since = Instant::now();
             })?;
         }
+        self.follow_timeouts();
         for event in &events {
             match event {
                 Event::JobFinished { report, .. } => self.result = Some(report.clone()),
@@ -231,6 +245,22 @@ impl<'a> LocalJob<'a> {
             return Err(self.stuck(&format!("no progress for {seconds} s after step {step}")));
         }
         Ok(events)
+    }
+
+    fn follow_timeouts(&mut self) {
+        for node in self.all() {
+            let is_running = self.is_running(node);
+            let Machine { log, timeout_factor: factor, .. } = &mut self.machines[node];
+            _ = log.read(|line| *factor = pauses::timeout_factor(line).unwrap_or(*factor));
+            if !is_running {
+                *factor = 1;
+            }
+        }
+        let factor = self.machines.iter().map(|machine| machine.timeout_factor).fold(1, u32::max);
+        let factors = &mut self.conditions.timeout_factors;
+        if factors.last().is_none_or(|last| last.1 != factor) {
+            factors.push((actors::clock::timestamp().0, factor));
+        }
     }
 
     /// Polls until `done`, or until the job has finished.
@@ -374,6 +404,13 @@ impl<'a> LocalJob<'a> {
         }
     }
 
+    /// Hides the coming death of a node from the others.
+    pub(crate) fn silence(&self, node: usize) {
+        if let Some(network) = self.network() {
+            network.vanish(node);
+        }
+    }
+
     /// The file that switches a fault on for a node.
     pub(crate) fn switch(&self, node: usize, name: &str) -> PathBuf {
         fault_folder(self.cluster.folder(), node).join(name)
@@ -395,6 +432,7 @@ impl<'a> LocalJob<'a> {
             self.replace(node);
         }
         self.machines[node].present = true;
+        self.conditions.arrivals.push(actors::clock::timestamp().0);
         self.schedule(node);
     }
 
@@ -404,7 +442,8 @@ impl<'a> LocalJob<'a> {
         self.cluster.kill_node(&self.name(node));
         self.replacements[node].fetch_add(1, Relaxed);
         let folder = self.cluster.node_folder(&self.name(node));
-        self.machines[node].metrics = LogReader::new(folder.join("metrics.jsonl"));
+        let machine = &mut self.machines[node];
+        [machine.metrics, machine.log] = readers(&folder);
         self.end_outage(node);
     }
 
@@ -428,6 +467,9 @@ impl<'a> LocalJob<'a> {
     }
 
     fn schedule(&self, node: usize) {
+        if let Some(network) = self.network().filter(|_| self.is_wanted(node)) {
+            network.reappear(node);
+        }
         if let Some(nodes) = &self.nodes {
             nodes.hold(node, !self.is_wanted(node) || self.result.is_some());
         }
@@ -444,6 +486,10 @@ impl Drop for LocalJob<'_> {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+fn readers(node: &Path) -> [LogReader; 2] {
+    ["metrics.jsonl", "agent.log"].map(|name| LogReader::new(node.join(name)))
 }
 
 fn fault_folder(dump: &Path, node: usize) -> PathBuf {

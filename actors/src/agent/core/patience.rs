@@ -23,7 +23,7 @@ impl Patience {
         let is_new = self.doublings == 0 || now >= self.doubled + base.suspect;
         if is_new && self.stretch(base).suspect * 2 <= base.fence {
             (self.doublings, self.doubled) = (self.doublings + 1, now);
-            tracing::info!(suspect = ?self.stretch(base).suspect, "timeouts are doubled");
+            self.log(base, "doubled");
         }
         self.calm_since = now;
     }
@@ -31,7 +31,14 @@ impl Patience {
     pub(super) fn tick(&mut self, base: &Timeouts, now: Duration) {
         if self.doublings > 0 && now >= self.calm_since + base.budget * CALM {
             (self.doublings, self.calm_since) = (self.doublings - 1, now);
+            self.log(base, "halved");
         }
+    }
+
+    /// `elastic chaos` reads the field `timeout_factor`.
+    fn log(&self, base: &Timeouts, change: &str) {
+        let (timeout_factor, suspect) = (1_u32 << self.doublings, self.stretch(base).suspect);
+        tracing::info!(timeout_factor, ?suspect, "timeouts are {change}");
     }
 
     /// Only the timeouts that accuse others stretch. Leases do not.

@@ -25,7 +25,7 @@ fn survives(chaos: &Chaos, arguments: &str, faults: usize) {
     let passed: Vec<_> = passed.map(|check| text(&check["promise"])).collect();
     assert_eq!(
         passed,
-        ["LIVE-1", "TRAJ-1", "DATA-1", "CKPT-1", "LIVE-2", "STORE-1", "GRAY-1", "FAULTS"]
+        ["LIVE-1", "TRAJ-1", "DATA-1", "CKPT-1", "LIVE-2", "STORE-1", "GRAY-1", "LIVE-4", "FAULTS"]
     );
 }
 

@@ -46,6 +46,7 @@ enum State {
     Warned {
         node: usize,
         down: Duration,
+        silent: bool,
     },
     /// Processes are stopped, except for `share` of the time.
     Throttled {
@@ -142,8 +143,11 @@ impl Effect {
                     job.begin_outage(node);
                     let notice = or(fault.notice, DEFAULT_NOTICE);
                     warn(job, node, notice)?;
-                    timed(notice, State::Warned { node, down })
+                    timed(notice, State::Warned { node, down, silent: fault.silent })
                 } else {
+                    if fault.silent {
+                        job.silence(node);
+                    }
                     timed(down, State::Down(kill(job, node..node + 1, result)))
                 }
             }
@@ -212,9 +216,9 @@ impl Effect {
         let is = |name: &job::NodeId, node: usize| node_index(name.as_str()) == Some(node);
         match self.state {
             State::Down(_) | State::Impaired { .. } => {}
-            State::Warned { node, down } => {
+            State::Warned { node, down, silent } => {
                 if expired || !job.is_running(node) {
-                    reclaim(job, node, result);
+                    reclaim(job, node, silent, result);
                     *self = Self { until: Some(now + down), state: State::Down(vec![node]) };
                 }
                 return false;
@@ -293,8 +297,8 @@ impl Effect {
             State::Down(down) | State::Damaged { down, .. } => {
                 down.into_iter().for_each(|node| job.end_outage(node));
             }
-            State::Warned { node, .. } => {
-                reclaim(job, node, result);
+            State::Warned { node, silent, .. } => {
+                reclaim(job, node, silent, result);
                 job.end_outage(node);
             }
             State::Throttled { processes, .. } => _ = signal(&processes, Signal::CONT),
@@ -438,7 +442,10 @@ fn warn(job: &LocalJob, node: usize, notice: Duration) -> Result<(), String> {
 }
 
 /// Ends a preemption notice.
-fn reclaim(job: &LocalJob, node: usize, result: &mut Injected) {
+fn reclaim(job: &LocalJob, node: usize, silent: bool, result: &mut Injected) {
+    if silent {
+        job.silence(node);
+    }
     _ = fs::remove_file(job.switch(node, NOTICE));
     match job.cluster.kill_node(&job.name(node)) {
         0 => result.set(true, "the node exited within its notice"),

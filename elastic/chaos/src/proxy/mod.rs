@@ -55,6 +55,8 @@ struct Shared {
     streams: AtomicU64,
     /// Datagrams to or from each node that were dropped or delayed.
     affected: Vec<AtomicU64>,
+    /// Counts how often each node has vanished or reappeared, so it is odd while the node is gone.
+    epochs: Vec<AtomicU64>,
 }
 
 impl Network {
@@ -73,6 +75,7 @@ impl Network {
             subnet: Subnet::reserve()?,
             workers,
             affected: (0..nodes).map(|_| AtomicU64::new(0)).collect(),
+            epochs: (0..nodes).map(|_| AtomicU64::new(0)).collect(),
             rules: Rules::default(),
             owners: owner::Owners::default(),
             dropped: AtomicU64::new(0),
@@ -122,6 +125,17 @@ impl Network {
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         (self.0.dropped.load(Relaxed), self.0.streams.load(Relaxed))
+    }
+
+    /// Hides the end of a node's streams from its peers, and leaves new ones unanswered.
+    pub(crate) fn vanish(&self, node: usize) {
+        self.0.epochs[node].fetch_or(1, Relaxed);
+    }
+
+    /// Ends [`Self::vanish`] for new streams.
+    pub(crate) fn reappear(&self, node: usize) {
+        let epoch = &self.0.epochs[node];
+        epoch.store(epoch.load(Relaxed).next_multiple_of(2), Relaxed);
     }
 
     pub(crate) fn affected(&self, node: usize) -> u64 {

@@ -5,7 +5,7 @@ use std::{
     io::{self, ErrorKind, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
@@ -18,6 +18,8 @@ const LOOK: Duration = Duration::from_millis(200);
 const REST: Duration = Duration::from_millis(2);
 /// The longest that the node behind a face may take to accept.
 const CONNECT: Duration = Duration::from_secs(2);
+/// How long the end of a vanished node's stream is withheld. TCP keepalive would end it by then.
+const SILENCE: Duration = Duration::from_secs(30);
 const CHUNK: usize = 64 << 10;
 
 /// Starts the threads of all faces.
@@ -54,11 +56,13 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, to: usize) {
 fn carry(shared: &Arc<Shared>, near: &TcpStream, port: u16, to: usize) -> Option<()> {
     let plane = if port == 0 { Plane::Control } else { Plane::Tensors };
     let from = shared.owners.of(&shared.folder, near);
+    let epochs = Epochs::of(shared, from, to);
     let open = |condition: &Condition| condition.open;
     // A handshake needs both directions.
     shared.rules.wait(plane, from, Some(to), open)?;
     shared.rules.wait(plane, Some(to), from, open)?;
-    let far = TcpStream::connect_timeout(&shared.real(to, port), CONNECT).ok()?;
+    let far = TcpStream::connect_timeout(&shared.real(to, port), CONNECT);
+    let far = far.inspect_err(|_| epochs.withhold_end(shared)).ok()?;
     for stream in [near, &far] {
         stream.set_nodelay(true).ok()?;
         stream.set_read_timeout(Some(LOOK)).ok()?;
@@ -67,9 +71,9 @@ fn carry(shared: &Arc<Shared>, near: &TcpStream, port: u16, to: usize) -> Option
     let other = Arc::clone(shared);
     let answers = std::thread::Builder::new()
         .name("answers".into())
-        .spawn(move || pump(&other, &back.0, &back.1, plane, (Some(to), from)))
+        .spawn(move || pump(&other, &back.0, &back.1, plane, (Some(to), from), epochs))
         .ok()?;
-    pump(shared, near, &far, plane, (from, Some(to)));
+    pump(shared, near, &far, plane, (from, Some(to)), epochs);
     answers.join().ok()
 }
 
@@ -80,6 +84,7 @@ fn pump(
     target: &TcpStream,
     plane: Plane,
     (from, to): (Option<usize>, Option<usize>),
+    epochs: Epochs,
 ) {
     let mut buffer = vec![0; CHUNK];
     let (mut source_end, mut target_end) = (source, target);
@@ -104,10 +109,54 @@ fn pump(
             break true;
         }
     };
+    epochs.withhold_end(shared);
     // The end is news as well: it passes when news does.
     let _ = shared.rules.wait(plane, from, to, |condition| condition.open && !condition.half_open);
     let _ = target.shutdown(if reset { Shutdown::Both } else { Shutdown::Write });
     if reset {
         let _ = source.shutdown(Shutdown::Both);
+    }
+}
+
+/// The nodes at the ends of a stream, with their [`Shared::epochs`] when it began.
+#[derive(Clone, Copy)]
+struct Epochs([Option<(usize, u64)>; 2]);
+
+impl Epochs {
+    fn of(shared: &Shared, from: Option<usize>, to: usize) -> Self {
+        Self([from, Some(to)].map(|node| Some((node?, shared.epochs.get(node?)?.load(Relaxed)))))
+    }
+
+    /// Waits for [`SILENCE`] if one of the nodes has vanished.
+    fn withhold_end(self, shared: &Shared) {
+        let mut ends = self.0.into_iter().flatten();
+        let has_vanished =
+            ends.any(|(node, then)| then % 2 == 1 || shared.epochs[node].load(Relaxed) != then);
+        let began = Instant::now();
+        while has_vanished && began.elapsed() < SILENCE && !shared.rules.is_closed() {
+            std::thread::sleep(LOOK);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proxy::Network;
+
+    #[test]
+    fn only_the_streams_of_a_vanished_node_end_silently() {
+        let network = Network::start(1, "no-run".as_ref()).unwrap();
+        let node = TcpListener::bind(network.0.real(0, 0)).unwrap();
+        let connect =
+            || (TcpStream::connect(network.0.face(0, 0)).unwrap(), node.accept().unwrap());
+        let (mut old, accepted) = connect();
+        network.vanish(0);
+        drop(accepted);
+        network.reappear(0);
+        let (mut new, _) = connect();
+        assert_eq!(new.read(&mut [0]).unwrap(), 0);
+        old.set_read_timeout(Some(LOOK)).unwrap();
+        assert_eq!(old.read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
     }
 }

@@ -54,6 +54,10 @@ pub struct FaultExt {
     pub latency: Option<Time>,
     /// The fraction of packets that are lost.
     pub loss: Option<f64>,
+    /// The other nodes get no TCP reset when the node is killed.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub silent: bool,
 }
 
 /// Every kind of fault.
@@ -295,7 +299,7 @@ impl FaultExt {
     /// Checks the keys of a fault for a run with `capacity` nodes.
     #[doc(hidden)]
     pub fn check(&self, capacity: usize) -> Result<(), String> {
-        use Kind::{AddNode, Delay, KillWorker, Preempt, RemoveNode, Slow};
+        use Kind::{AddNode, Delay, KillLeader, KillNode, KillWorker, Preempt, RemoveNode, Slow};
         let (kind, base) = (self.kind, self.kind.base());
         let keys = [
             ("node", self.node.is_some(), kind.has_node()),
@@ -304,6 +308,11 @@ impl FaultExt {
             ("factor", self.factor.is_some(), base == Some(Slow)),
             ("latency", self.latency.is_some(), base == Some(Delay) || kind == KindExt::Starve),
             ("loss", self.loss.is_some(), kind == KindExt::PacketLoss),
+            (
+                "silent",
+                self.silent,
+                matches!(base, Some(KillNode | KillLeader | Preempt | RemoveNode)),
+            ),
         ];
         if let Some((key, ..)) = keys.iter().find(|(_, set, allowed)| *set && !allowed) {
             return Err(format!("{kind} takes no `{key}`: remove it"));
@@ -340,7 +349,19 @@ impl From<&Fault> for FaultExt {
     fn from(fault: &Fault) -> Self {
         let Fault { kind, node, at, step, phase, lasts, notice, factor, latency } = *fault;
         let (kind, phase) = (KindExt::Base(kind), phase.map(PhaseExt::Base));
-        Self { kind, node, at, step, phase, lasts, notice, factor, latency, loss: None }
+        Self {
+            kind,
+            node,
+            at,
+            step,
+            phase,
+            lasts,
+            notice,
+            factor,
+            latency,
+            loss: None,
+            silent: false,
+        }
     }
 }
 
@@ -478,6 +499,7 @@ mod tests {
             ("at = 1", 5, "missing field `kind`"),
             ("kind = 'pause'\nat = 1\nnode = 'n4'", 5, "no node n4"),
             ("kind = 'kill-all'\nat = 1\nnode = 'n1'", 5, "kill-all takes no `node`"),
+            ("kind = 'pause'\nat = 1\nsilent = true", 5, "pause takes no `silent`"),
             ("kind = 'slow'\nat = 1\nfactor = nan", 5, "factor = NaN"),
             ("kind = 'packet-loss'\nat = 1\nloss = 30", 5, "loss = 30 must be"),
             ("kind = 'network-down'\nat = 1\nnode = 'n1'", 5, "network-down takes no `node`"),

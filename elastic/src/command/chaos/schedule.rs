@@ -26,9 +26,11 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, S
     if let Some(path) = &args.trace {
         let trace = Trace::read(path)?;
         let duration = args.duration.map_or(trace.length, |time| time.0);
-        return Ok(
-            (&trace.scenario(nodes.unwrap_or(trace.peak), duration, args.notice, seed)).into()
-        );
+        let scenario = trace.scenario(nodes.unwrap_or(trace.peak), duration, args.notice, seed);
+        let mut scenario = ScenarioExt::from(&scenario);
+        // A reclaimed machine often closes no connection.
+        scenario.faults.iter_mut().for_each(|fault| fault.silent = fault.kind == Kind::RemoveNode);
+        return Ok(scenario);
     }
     let (nodes, every) = (nodes.ok_or("--nodes is missing")?, args.every.0);
     let count = match args.duration {
