@@ -31,7 +31,17 @@ LONGEST = 1800
 # What campaigns need, by a part of their names, and a shell command that fetches it or fails.
 TOOLS = "wandb, MLflow and LitGPT from PyPI", "scripts/tools_venv.sh"
 HUB = "the Hugging Face hub", '"$ELASTIC_TEST_PYTHON" chaos-tests/oracles/smollm2.py "$TMPDIR/hub"'
-NEEDS = {"real_trackers": TOOLS, "campaign_litgpt": TOOLS, "published_model": HUB, "SmolLM2": HUB}
+NAMESPACES = (
+    "root and network namespaces",
+    "unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'",
+)
+NEEDS = {
+    "real_trackers": TOOLS,
+    "campaign_litgpt": TOOLS,
+    "published_model": HUB,
+    "SmolLM2": HUB,
+    "campaign_vanished_nodes": NAMESPACES,
+}
 # These need many gigabytes of memory and files, so they run one at a time, and write to a disk.
 LARGE = re.compile("100m_parameters|published_model|SmolLM2|debug_flavors|another_torch")
 

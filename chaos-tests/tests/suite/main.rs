@@ -12,6 +12,7 @@ mod bad_input;
 mod bad_machine;
 mod buckets;
 mod chaos_command;
+mod churn;
 mod clocks;
 mod commands;
 mod corruption;

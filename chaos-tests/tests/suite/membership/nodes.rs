@@ -12,7 +12,7 @@ use std::{
 
 use chaos_tests::{
     fake,
-    harness::{Digests, History, Patience, dataset, elastic, program},
+    harness::{Digests, History, Patience, Place, dataset, elastic, program},
 };
 use serde_json::Value;
 
@@ -92,6 +92,17 @@ impl Nodes {
     ) {
         let mut command = self.command(node);
         command.arg("--listen").arg(listen.to_string()).envs(environment.iter().copied());
+        self.launch(node, command);
+    }
+
+    /// Starts a node in the network namespace of `place`.
+    pub(crate) fn start_wired(&mut self, node: &str, place: &Place, join: SocketAddr) {
+        let (inner, mut command) = (self.command(node), Command::new(&place.prefix[0]));
+        command.args(&place.prefix[1..]).arg(inner.get_program()).args(inner.get_args());
+        command.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command.args([format!("--listen={}", place.listen), format!("--join={join}")]);
+        command.arg("--elastic.tensor_transport=tcp");
+        chaos::Cluster::new(self.folder.clone()).adopt(&mut command);
         self.launch(node, command);
     }
 
