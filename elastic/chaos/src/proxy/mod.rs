@@ -161,6 +161,10 @@ impl Drop for Network {
 }
 
 impl Shared {
+    fn is_gone(&self, node: usize) -> bool {
+        self.epochs[node].load(Relaxed) % 2 == 1
+    }
+
     /// Where a node listens. Port 0 is its agent's, and its workers' follow.
     fn real(&self, node: usize, port: u16) -> SocketAddr {
         self.subnet.address(1 + node as u8, port)

@@ -40,6 +40,9 @@ pub(super) fn serve(shared: &Arc<Shared>) -> io::Result<()> {
 
 fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, to: usize) {
     while !shared.rules.is_closed() {
+        if shared.is_gone(to) {
+            _ = ignore_connections(shared, listener, to);
+        }
         let Ok((stream, _)) = listener.accept() else {
             std::thread::sleep(REST);
             continue;
@@ -53,16 +56,30 @@ fn accept(shared: &Arc<Shared>, listener: &TcpListener, port: u16, to: usize) {
     }
 }
 
+/// Answers no handshake while a node is gone. Linux drops them when the accept queue is full.
+fn ignore_connections(shared: &Shared, listener: &TcpListener, node: usize) -> io::Result<()> {
+    let face = listener.local_addr()?;
+    rustix::net::listen(listener, 0)?;
+    let _queued = TcpStream::connect_timeout(&face, LOOK);
+    while shared.is_gone(node) && !shared.rules.is_closed() {
+        std::thread::sleep(10 * REST);
+    }
+    Ok(rustix::net::listen(listener, i32::MAX)?)
+}
+
 fn carry(shared: &Arc<Shared>, near: &TcpStream, port: u16, to: usize) -> Option<()> {
     let plane = if port == 0 { Plane::Control } else { Plane::Tensors };
-    let from = shared.owners.of(&shared.folder, near);
+    // A joining node probes a control port without sending, and takes a late close for a member's
+    // refusal of its token. Finding the owner can take that long, and a probe carries no data.
+    near.set_read_timeout(Some(10 * REST)).ok()?;
+    let is_probe = plane == Plane::Control && near.peek(&mut [0]).is_err();
+    let from = if is_probe { None } else { shared.owners.of(&shared.folder, near) };
     let epochs = Epochs::of(shared, from, to);
     let open = |condition: &Condition| condition.open;
     // A handshake needs both directions.
     shared.rules.wait(plane, from, Some(to), open)?;
     shared.rules.wait(plane, Some(to), from, open)?;
-    let far = TcpStream::connect_timeout(&shared.real(to, port), CONNECT);
-    let far = far.inspect_err(|_| epochs.withhold_end(shared)).ok()?;
+    let far = TcpStream::connect_timeout(&shared.real(to, port), CONNECT).ok()?;
     for stream in [near, &far] {
         stream.set_nodelay(true).ok()?;
         stream.set_read_timeout(Some(LOOK)).ok()?;
@@ -148,15 +165,26 @@ mod tests {
     fn only_the_streams_of_a_vanished_node_end_silently() {
         let network = Network::start(1, "no-run".as_ref()).unwrap();
         let node = TcpListener::bind(network.0.real(0, 0)).unwrap();
-        let connect =
-            || (TcpStream::connect(network.0.face(0, 0)).unwrap(), node.accept().unwrap());
-        let (mut old, accepted) = connect();
+        let mut old = TcpStream::connect(network.0.face(0, 0)).unwrap();
+        let accepted = node.accept().unwrap();
         network.vanish(0);
         drop(accepted);
         network.reappear(0);
-        let (mut new, _) = connect();
+        drop(node);
+        let mut new = TcpStream::connect(network.0.face(0, 0)).unwrap();
         assert_eq!(new.read(&mut [0]).unwrap(), 0);
         old.set_read_timeout(Some(LOOK)).unwrap();
         assert_eq!(old.read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+
+        network.vanish(0);
+        let answers = || {
+            std::thread::sleep(LOOK);
+            TcpStream::connect_timeout(&network.0.face(0, 0), LOOK)
+                .map(drop)
+                .map_err(|it| it.kind())
+        };
+        assert!((0..100).any(|_| answers() == Err(ErrorKind::TimedOut)));
+        network.reappear(0);
+        assert!((0..100).any(|_| answers().is_ok()));
     }
 }
