@@ -122,7 +122,12 @@ mod tests {
     #[test]
     fn departed_nodes_are_pruned_and_all_members_stay_findable() {
         let root = tempfile::tempdir().unwrap();
-        let folder = Folder::open(root.path()).unwrap();
+        check_pruning(root.path());
+        check_pruning("memory:///run".as_ref());
+    }
+
+    fn check_pruning(root: &std::path::Path) {
+        let folder = Folder::open(root).unwrap();
         let name = |n: u16| NodeId::new(format!("n{n}")).unwrap();
         let at = |n: u16| SocketAddr::from(([10, 0, 0, 1], n));
         (1..100).for_each(|n| leave(&folder, &name(n), at(n)).unwrap());

@@ -26,7 +26,8 @@ fn resources(nodes: &Nodes) -> Vec<Resources> {
 fn growth(nodes: &Nodes, before: &[Resources]) -> Vec<String> {
     let mut grown = Vec::new();
     for (before, after) in before.iter().zip(resources(nodes)) {
-        grown.extend(after.grown(before, 3));
+        // A leak costs at least one for each node. tokio's blocking pool grows a little with load.
+        grown.extend(after.grown(before, WAVES * WAVE / 2));
         if after.kib > before.kib + (16 << 10) {
             grown.push(format!("KiB: {} -> {}", before.kib, after.kib));
         }
