@@ -167,7 +167,7 @@ impl Host {
             entropy,
         };
         let mut era = EraState {
-            core: Agent::new(setup, clock::moment()),
+            core: Agent::new(setup, clock::moment()).on_machine(super::health::machine::id()),
             options,
             control: control.clone(),
             group: group.clone(),

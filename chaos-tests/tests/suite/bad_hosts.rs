@@ -82,3 +82,31 @@ fn a_health_command_that_cannot_be_run_is_an_error_before_training() {
         assert!(exit == Some(code) && said.contains("elastic.health_command"), "{exit:?}: {said}");
     }
 }
+
+#[test]
+fn an_exclusion_outlasts_a_container_but_not_its_machine() {
+    let mut nodes = Nodes::new("replaced-host");
+    nodes.steps = 1_000_000;
+    let traps = nodes.folder.join("traps");
+    fs::create_dir(&traps).unwrap();
+    nodes.start_with("n1", &["--elastic.max_node_failures=1".into()]);
+    nodes.settle(&["n1"]);
+    nodes.start("n2", &[(fake::TRAPS, traps.to_str().unwrap())]);
+    nodes.settle(&["n1", "n2"]);
+    fs::write(traps.join(fake::Point::Open.name()), "").unwrap();
+    excluded(&mut nodes, 0);
+    for (machine, mesh) in [("", &["n1"][..]), ("another", &["n1", "n2"])] {
+        assert_eq!(nodes.history().of("node_readmitted").count(), 0);
+        let evictions = nodes.history().of("node_evicted").count();
+        nodes.kill("n2");
+        nodes.wait("eviction", |nodes| nodes.history().of("node_evicted").nth(evictions).map(drop));
+        nodes.lose_store("n2");
+        nodes.start("n2", &[("ELASTIC_MACHINE_ID", machine)]);
+        nodes.wait("worker", |nodes| {
+            (nodes.status("n2")?["status"]["workers"][0]["state"] == "Ready").then_some(())
+        });
+        let checkpoints = nodes.checkpoints();
+        nodes.wait("checkpoint", |nodes| (nodes.checkpoints() > checkpoints).then_some(()));
+        nodes.settle(mesh);
+    }
+}

@@ -28,7 +28,9 @@ use crate::{
     report::{NodeReport, WorkerState},
     state::{JobState, Standing},
     trust::Reputation,
-    unstable::{Decision, Event, JobSettings, cost::Measurements, links::Diagnosis},
+    unstable::{
+        Decision, Event, JobSettings, cost::Measurements, hosts::MachineId, links::Diagnosis,
+    },
     voters,
 };
 
@@ -85,6 +87,7 @@ pub struct Leader {
     health: BTreeMap<NodeId, NodeHealth>,
     failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     domains: BTreeMap<NodeId, String>,
+    machines: BTreeMap<NodeId, MachineId>,
     training_on: BTreeSet<NodeId>,
     rises: BTreeMap<NodeId, NodeRises>,
     stops_after_save: Option<(Generation, Step)>,
@@ -146,6 +149,7 @@ impl Leader {
             health: BTreeMap::new(),
             failures: BTreeMap::new(),
             domains: BTreeMap::new(),
+            machines: BTreeMap::new(),
             training_on: BTreeSet::new(),
             rises: BTreeMap::new(),
             stops_after_save: None,
@@ -185,8 +189,22 @@ impl Leader {
         report: NodeReport,
         at: Moment,
     ) -> Hearing {
+        self.hear_from(None, state, beat, report, at)
+    }
+
+    /// [`Self::hear`], for a heartbeat that may name its machine.
+    #[doc(hidden)]
+    pub fn hear_from(
+        &mut self,
+        machine: Option<MachineId>,
+        state: &JobState,
+        beat: Beat,
+        report: NodeReport,
+        at: Moment,
+    ) -> Hearing {
         if let Some((cause, refused)) = fenced(state, &report)
             && beat.from.is_some()
+            && !machine.is_some_and(|machine| state.replaces_quarantined(&report, machine))
         {
             return Hearing::Fenced { cause, refused };
         }
@@ -212,6 +230,8 @@ impl Leader {
         self.domains.remove(&name);
         self.health.remove(&name);
         self.failures.remove(&name);
+        self.machines.remove(&name);
+        self.machines.extend(machine.map(|machine| (name.clone(), machine)));
         self.training_on.remove(&name);
         self.rises.remove(&name);
         self.absences.unresponsive.remove(&name);
@@ -324,6 +344,7 @@ impl Leader {
             view: &self.view,
             health: &self.health,
             failures: &self.failures,
+            machines: &self.machines,
             training_on: &self.training_on,
             verifying: &self.verifying,
             settings,
@@ -392,6 +413,7 @@ impl Leader {
                 self.domains.remove(node);
                 self.health.remove(node);
                 self.failures.remove(node);
+                self.machines.remove(node);
                 self.training_on.remove(node);
                 self.rises.remove(node);
                 self.absences.unresponsive.remove(node);

@@ -386,6 +386,7 @@ impl Agent {
         let beat = Heartbeat {
             sent_micros: micros(self.cx.now()),
             clock: Some(self.cx.time.clock.reading(self.cx.now())),
+            machine: self.machine,
             health: self.workers.health(),
             failures: self.workers.failures(&report.workers),
             storage_error: self.cx.errors.own().cloned(),

@@ -208,6 +208,7 @@ impl Leadership {
         let Heartbeat {
             sent_micros,
             mut report,
+            machine,
             health,
             failures,
             storage_error,
@@ -266,7 +267,7 @@ impl Leadership {
             }
         }
         let beat = Beat { from: Some(store).filter(|store| *store != cx.me.store), sent_micros };
-        let hearing = self.planner.hear(&cx.job, beat, report, cx.at);
+        let hearing = self.planner.hear_from(machine, &cx.job, beat, report, cx.at);
         if let Hearing::Fenced { cause, refused } = hearing {
             // A refusal may hold for the name. An eviction concerns one process.
             let kind = cx.job.removal(&name).filter(|_| refused || is_current).unwrap_or_default();

@@ -89,6 +89,7 @@ pub struct Agent {
     flush: Option<bool>,
     next_tick: Duration,
     was_admitted: bool,
+    machine: Option<job::unstable::hosts::MachineId>,
     /// Whether the events are past the admission of this boot ID. Earlier ones are not news.
     has_replayed: bool,
     entropy: fn() -> [u8; 32],
@@ -132,9 +133,17 @@ impl Agent {
             flush: None,
             next_tick: at.now,
             was_admitted: false,
+            machine: None,
             has_replayed: false,
             entropy,
         }
+    }
+
+    /// Names the machine that this node's failures and exclusions belong to.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_machine(self, machine: Option<job::unstable::hosts::MachineId>) -> Self {
+        Self { machine, ..self }
     }
 
     /// Takes over the workers of this process's agent in the previous era, before the first input.

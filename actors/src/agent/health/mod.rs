@@ -1,6 +1,7 @@
 //! Checks the machine before a worker starts, which is after a join and after each crash.
 
 mod command;
+pub(super) mod machine;
 mod nvml;
 
 use std::{

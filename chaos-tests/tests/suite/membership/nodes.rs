@@ -102,7 +102,6 @@ impl Nodes {
         command.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
         command.args([format!("--listen={}", place.listen), format!("--join={join}")]);
         command.arg("--elastic.tensor_transport=tcp");
-        chaos::Cluster::new(self.folder.clone()).adopt(&mut command);
         self.launch(node, command);
     }
 
@@ -180,6 +179,7 @@ impl Nodes {
     }
 
     fn launch(&mut self, node: &str, mut command: Command) {
+        chaos::Cluster::new(self.folder.clone()).adopt(&mut command);
         let given = command
             .get_args()
             .any(|arg| arg.to_string_lossy().starts_with("--training.dataset_path"));

@@ -56,6 +56,7 @@ pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32])
     let (health, failures, training_on, verifying) = &Default::default();
     let settings = &JobSettings::parse(&state.spec.config);
     let observed = Observed {
+        machines: &Default::default(),
         view,
         health,
         failures,

@@ -24,6 +24,8 @@ pub(crate) struct Observed<'a> {
     pub(crate) health: &'a BTreeMap<NodeId, NodeHealth>,
     /// The kinds of the fatal errors in those heartbeats.
     pub(crate) failures: &'a BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
+    /// The machines that sent those heartbeats.
+    pub(crate) machines: &'a BTreeMap<NodeId, crate::unstable::hosts::MachineId>,
     /// Leaving nodes whose heartbeats say that they have time for another step.
     pub(crate) training_on: &'a BTreeSet<NodeId>,
     /// Checkpoints that are being verified.

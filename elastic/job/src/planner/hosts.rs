@@ -18,9 +18,26 @@ const MAX_ERROR: usize = 300;
 /// Adds its commands to `decision`, and applies them to `next`. Runs before evictions, which remove
 /// the nodes whose workers report a fatal error.
 pub(super) fn decide(decision: &mut Decision, next: &mut JobState, view: &Observed) {
-    if !next.is_going() {
-        return;
+    if next.is_going() {
+        update_records(decision, next, view);
     }
+    let commands = machines(next, view);
+    decision.add(next, commands.into());
+}
+
+/// Ties new records to their machine, and ends those of a machine that was replaced.
+fn machines(state: &JobState, view: &Observed) -> Vec<Command> {
+    let runs_on = |name: NodeId| {
+        let (report, machine) = (&view.heard.get(&name)?.report, *view.machines.get(&name)?);
+        let has_name = state.nodes.get(&name)?.boot == report.boot
+            || state.replaces_quarantined(report, machine);
+        (has_name && state.recorded_machine(&name) != Some(machine))
+            .then_some(Command::ChangeHost(name, HostChange::RunsOn { machine, at: view.clock }))
+    };
+    state.tracked_nodes().into_iter().filter_map(runs_on).collect()
+}
+
+fn update_records(decision: &mut Decision, next: &mut JobState, view: &Observed) {
     let (limit, at) = (view.settings.max_node_failures, view.clock);
     let mut change = |next: &mut JobState, node: &NodeId, change| {
         decision.add(next, vec![Command::ChangeHost(node.clone(), change)].into());

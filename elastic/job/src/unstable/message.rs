@@ -111,6 +111,7 @@ pub struct Heartbeat {
     /// The job's time at the node.
     pub clock: Option<Reading>,
     pub report: NodeReport,
+    pub machine: Option<super::hosts::MachineId>,
     pub health: NodeHealth,
     /// The kind of each fatal error in the report.
     pub failures: Vec<(WorkerId, FailureKind)>,
@@ -158,6 +159,7 @@ impl Heartbeat {
             sent_micros,
             clock,
             report,
+            machine: None,
             health,
             failures,
             storage_error,

@@ -29,6 +29,7 @@ mod handover;
 mod hosts;
 mod integrity;
 mod layouts;
+mod machines;
 mod reforming;
 mod sealing;
 mod staleness;
@@ -54,6 +55,7 @@ pub(super) struct World {
     pub(super) health: BTreeMap<NodeId, NodeHealth>,
     pub(super) training_on: BTreeSet<NodeId>,
     pub(super) failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
+    pub(super) machines: BTreeMap<NodeId, crate::unstable::hosts::MachineId>,
     pub(super) absences: super::absence::Absences,
     pub(super) diagnosis: Option<crate::unstable::links::Diagnosis>,
     pub(super) measurements: BTreeMap<NodeId, Box<crate::unstable::cost::Measurements>>,
@@ -91,7 +93,17 @@ impl World {
             clock: micros(now),
         };
         let (health, training_on, failures, absences, measurements) = Default::default();
-        Self { state, view, health, training_on, failures, absences, diagnosis: None, measurements }
+        Self {
+            state,
+            view,
+            health,
+            training_on,
+            failures,
+            machines: BTreeMap::new(),
+            absences,
+            diagnosis: None,
+            measurements,
+        }
     }
 
     /// `nodes` nodes trained up to step 10 in generation 1.
@@ -268,6 +280,7 @@ impl World {
         pricing.refresh(&self.state, view.clock);
         let observed = Observed {
             pricing: &pricing,
+            machines: &self.machines,
             view,
             health,
             failures,
