@@ -147,6 +147,7 @@ impl Joiner<'_> {
             addresses.extend(latest.map(|address| (address, false)));
         }
         let mut seen = BTreeSet::from_iter(self.endpoint.local_addr());
+        seen.extend(self.options.advertise);
         addresses.retain(|(address, _)| seen.insert(*address));
         let with = |token| addresses.iter().map(move |&(to, listed)| ((to, token), listed));
         (0..self.tokens.len()).flat_map(with).collect()
