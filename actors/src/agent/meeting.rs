@@ -76,7 +76,12 @@ fn in_bucket(folder: &Folder) -> String {
 }
 
 fn leader_file(folder: &Folder) -> String {
-    if folder.is_bucket() { in_bucket(folder) + ".leader" } else { ".leader".into() }
+    address_file(folder, ".leader")
+}
+
+/// The name of a file with an address, which a copy of a bucket's folder does not share.
+pub(super) fn address_file(folder: &Folder, name: &str) -> String {
+    if folder.is_bucket() { in_bucket(folder) + name } else { name.into() }
 }
 
 fn read_file(folder: &Folder, name: &str) -> Option<SocketAddr> {

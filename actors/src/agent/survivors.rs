@@ -7,7 +7,7 @@ use std::{io, net::SocketAddr};
 
 use dcp::Folder;
 
-use super::sidecar;
+use super::{meeting::address_file, sidecar};
 
 const NAME: &str = ".survivors";
 
@@ -22,9 +22,13 @@ impl Heartbeat {
 }
 
 pub(super) fn write(folder: &Folder, address: SocketAddr) -> io::Result<()> {
-    sidecar::write(folder, NAME, format!("{address} {}", uuid::Uuid::new_v4()).as_bytes())
+    sidecar::write(
+        folder,
+        &address_file(folder, NAME),
+        format!("{address} {}", uuid::Uuid::new_v4()).as_bytes(),
+    )
 }
 
 pub(super) fn read(folder: &Folder) -> Option<Heartbeat> {
-    String::from_utf8(sidecar::read(folder, NAME)?).ok().map(Heartbeat)
+    String::from_utf8(sidecar::read(folder, &address_file(folder, NAME))?).ok().map(Heartbeat)
 }

@@ -86,7 +86,8 @@ fn stop(agent: &Agent) -> String {
     const IF_COMPLETE: &str =
         "It saves a checkpoint first, if the remaining nodes hold the whole state";
     let job = agent.job();
-    let is_intact = job.sealed_members.iter().all(|worker| job.is_current(worker));
+    let is_intact =
+        job.is_sealed() && job.sealed_members.iter().all(|worker| job.is_current(worker));
     match (agent.has_quorum(), job.spec.checkpoints) {
         (false, _) if !job.reforming.automatic => format!(
             "this node has no quorum, so the job will stop only when most voters return: {}",
@@ -111,6 +112,10 @@ fn evict(agent: &Agent, nodes: &[NodeId]) -> Result<String, String> {
         Some(known) if known.is_live() && agent.has_quorum() => Ok(format!(
             "node {node} still answers, and stays unless it falls silent within seconds: remove a \
              running node with `elastic drain {node}`"
+        )),
+        _ if agent.is_cut_off() => Err(format!(
+            "node {} cannot reach the leader: ask another node, with --join",
+            agent.me().node
         )),
         _ if job::era::counts_on(job, node) => {
             Ok(format!("the job no longer waits for node {node}"))

@@ -258,6 +258,27 @@ fn gray_1_a_node_that_was_left_behind_waits_for_a_paused_majority() {
 }
 
 #[test]
+fn gray_1_the_wait_for_a_paused_majority_grows_with_the_unsaved_work() {
+    let settings = Settings { step_micros: 8 * SECOND, ..endless(3, Sharding::Zero3) };
+    let mut job = training(5, settings, 0);
+    let (step, until) = (job.applied, job.world.now() + 85 * SECOND);
+    by_vote(&job.world)[..2].iter().for_each(|node| job.world.stop_agent(*node, until));
+    assert_eq!(job.seal(), step);
+}
+
+#[test]
+fn gray_1_a_replacement_lets_the_holders_start_the_era() {
+    for seed in 1..4 {
+        let mut job = training(seed, Settings { min_nodes: 3, ..endless(5, Sharding::Zero3) }, 0);
+        (2..5).for_each(|node| job.world.vanish(node));
+        job.world.stop_agent(1, job.world.now() + 80 * SECOND);
+        job.world.replace(4, Inheritance::default());
+        job.seal();
+        assert_eq!(job.world.truth().unwrap().chain[0].era.0, 0, "seed={seed}");
+    }
+}
+
+#[test]
 fn cg_the_quorum_survives_the_loss_of_any_of_three_zones() {
     for (seed, nodes) in (0..8).zip([4, 9].into_iter().cycle()) {
         let job = training(seed, endless(nodes, Sharding::Replicated), 3);

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Era, Generation, Incarnation, NodeId, Step,
     plan::{Shard, WorkerRef},
-    planner::is_complete,
+    planner::{absence::time_to_redo, is_complete},
     reforming::{self, Pulse},
     report::WorkerReport,
     state::JobState,
@@ -69,6 +69,8 @@ pub struct Survivor {
     pub shards: BTreeSet<Shard>,
     /// It has a rank, which has made no step since the newest checkpoint.
     pub is_saved: bool,
+    /// The time that the steps since then have taken.
+    pub unsaved: Duration,
     /// It was told to leave.
     pub leaves: bool,
     /// The job was told to stop.
@@ -88,14 +90,12 @@ impl Survivor {
         let members = job.plan.as_ref().map_or(&[][..], |plan| &plan.members);
         let restored = job.chain.last().map_or(Step(0), |link| link.restore);
         let (is_holder, is_rank) = (among(job.holders()), among(&job.sealed_members));
-        let mut me = Self { seal, is_up_to_date: newest <= seal, ..Self::default() };
+        let incarnation = job.nodes.get(node).map_or(Incarnation(0), |of| of.incarnation);
+        let unsaved = job.ext().origin.as_ref().map(|origin| origin.unsaved).unwrap_or_default();
+        let mut me = Self { unsaved, seal, is_up_to_date: newest <= seal, ..Self::default() };
         for (report, shards) in workers {
-            let name = WorkerRef {
-                node: node.clone(),
-                incarnation: Incarnation(0),
-                worker: report.worker,
-            };
-            let rank = members.iter().position(|of| reforming::former(&of.worker) == name);
+            let name = WorkerRef { node: node.clone(), incarnation, worker: report.worker };
+            let rank = members.iter().position(|of| of.worker == name);
             // A generation makes no step before all of its ranks have seen its seal.
             me.is_up_to_date |= rank.is_some() && newest == (job.era, job.generation());
             if !is_holder(&name) {
@@ -111,7 +111,15 @@ impl Survivor {
                 || answer.is_some_and(|of| {
                     of.lineage == Some(seal) && of.position.step() > Some(job.saved_step())
                 });
-            me.is_saved |= is_rank(&name) && restored <= job.saved_step() && !stepped;
+            let redo = report.progress.map(|of| time_to_redo(job, of));
+            me.unsaved = me.unsaved.max(redo.unwrap_or_default());
+            // A new worker may have the name of one from the previous era, but then it has no state.
+            let is_rank = if answer.is_some() {
+                is_rank(&name)
+            } else {
+                incarnation.0 > 0 && job.sealed_members.contains(&name)
+            };
+            me.is_saved |= is_rank && restored <= job.saved_step() && !stepped;
         }
         me
     }
@@ -140,6 +148,8 @@ pub struct Verdict {
     pub turn: u32,
     /// They hold every shard of a state that no checkpoint has.
     pub holds_unsaved: bool,
+    /// The work that a rollback would lose.
+    pub unsaved: Duration,
     /// Silent nodes that may hold the newest state.
     pub awaited: BTreeSet<NodeId>,
 }
@@ -151,13 +161,22 @@ impl Verdict {
         Some(timeouts.reform + self.claim?.delay(timeouts) + timeouts.budget * self.turn)
     }
 
+    /// The time for the members ahead of this node to try, after the verdict has changed.
+    #[must_use]
+    pub fn deference(&self, timeouts: &Timeouts) -> Duration {
+        timeouts.reform * self.turn.min(1) + timeouts.budget * self.turn
+    }
+
     /// What the node waits for, for the user.
     #[must_use]
     pub fn describe(&self, job: &JobState, timeouts: &Timeouts) -> String {
         let names = |nodes| {
             crate::planner::first_of(&Vec::from_iter(nodes), ", ", |of: &&NodeId| of.to_string())
         };
-        let (members, seconds) = (names(&self.members), timeouts.step.as_secs());
+        let (members, seconds) = (
+            names(&self.members),
+            self.unsaved.clamp(timeouts.step, timeouts.long_phase()).as_secs(),
+        );
         match self.claim {
             None => format!(
                 "waiting for nodes: {} of at least {} are reachable",
@@ -218,7 +237,8 @@ pub fn decide(&Situation { me, job, survivors, dead }: &Situation<'_>) -> Verdic
     let mut order = Vec::from_iter(group());
     order.sort_by_key(|(_, of)| (!of.is_up_to_date, Reverse(of.seal), of.leaves));
     let turn = order.iter().take_while(|(name, _)| *name != me).count() as u32;
-    Verdict { claim, members, turn, holds_unsaved, awaited }
+    let unsaved = group().map(|(_, of)| of.unsaved).max().unwrap_or_default();
+    Verdict { unsaved, claim, members, turn, holds_unsaved, awaited }
 }
 
 /// How an era was started, until its first seal.
@@ -228,13 +248,16 @@ pub(crate) struct Origin {
     pub(crate) members: BTreeSet<NodeId>,
     /// How long they have already waited for all other nodes.
     pub(crate) waited: Duration,
+    /// See [`Verdict::unsaved`].
+    pub(crate) unsaved: Duration,
 }
 
 /// Prepares the state that a new era inherits, so that it repeats no wait.
 pub fn bequeath(job: &mut JobState, verdict: &Verdict, dead: &BTreeSet<NodeId>, waited: Duration) {
     job.sealed_members.retain(|worker| !dead.contains(&worker.node));
     job.ext_mut().left_out.retain(|worker| !dead.contains(&worker.node));
-    job.ext_mut().origin = Some(Origin { members: verdict.members.clone(), waited });
+    job.ext_mut().origin =
+        Some(Origin { members: verdict.members.clone(), waited, unsaved: verdict.unsaved });
 }
 
 /// Whether a node is a member, or may hold state that the job would wait for.

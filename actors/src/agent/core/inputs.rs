@@ -57,6 +57,10 @@ impl Agent {
             Input::Command(result) => self.on_command(result),
             Input::LinkUp(store, node) => {
                 self.cx.emit(Effect::Raft(RaftCall::Reachable(store)));
+                let declared = self.cx.declared.nodes().filter(|dead| **dead != node).cloned();
+                self.cx
+                    .effects
+                    .extend(declared.map(|dead| Effect::Send(store, AgentMessage::Dead(dead))));
                 self.cx.links.insert(store, node);
                 self.dead.retain(|(dead, _)| *dead != store);
                 self.heartbeat();

@@ -224,8 +224,12 @@ impl Agent {
     }
 }
 
+/// A mesh that only saves while the job waits for nodes does not count.
 fn has_mesh(cx: &Context) -> bool {
-    cx.job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty())
+    let is_graceful = cx.job.phase == job::state::Phase::Stopping || !cx.job.leavers().is_empty();
+    cx.job.plan.as_ref().is_some_and(|plan| {
+        !plan.members.is_empty() && (plan.purpose == job::plan::Purpose::Train || is_graceful)
+    })
 }
 
 fn latest_step(cx: &Context) -> Option<(LastStep, Duration)> {

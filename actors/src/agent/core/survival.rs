@@ -36,6 +36,8 @@ pub(super) struct Survival {
     announce_at: Duration,
     /// `None` while a quorum answers.
     verdict: Option<Verdict>,
+    /// When its claim or its members last changed.
+    changed: Duration,
 }
 
 impl Survival {
@@ -82,7 +84,7 @@ impl Agent {
         let is_answered = !self.has_lost_quorum();
         let (cx, survival) = (&mut self.cx, &mut self.survival);
         survival.peers.retain(|_, (at, _)| cx.since(*at) < cx.timeouts.reform * FORGET);
-        survival.verdict = None;
+        let before = survival.verdict.take();
         cx.declared.prune(&cx.job, self.quorum.lease_until().saturating_sub(cx.timeouts.fence));
         if is_answered {
             // A group of survivors that is too small still takes any replacement.
@@ -95,6 +97,9 @@ impl Agent {
         let (survivors, dead) = (self.exchange_reports(), self.dead_nodes());
         let (me, job) = (&self.cx.me.node, &self.cx.job);
         let verdict = era::decide(&Situation { me, job, survivors: &survivors, dead: &dead });
+        if before.is_none_or(|of| of.claim != verdict.claim || of.members != verdict.members) {
+            self.survival.changed = self.cx.now();
+        }
         let silence = self.quorum.silence(&self.cx);
         let mut holders = survivors.iter().filter(|(_, of)| !of.shards.is_empty());
         if self.may_start_era()
@@ -138,7 +143,7 @@ impl Agent {
     }
 
     /// Whether a leader has written storage heartbeats long after it last answered this node.
-    fn is_cut_off(&self) -> bool {
+    pub(in crate::agent) fn is_cut_off(&self) -> bool {
         let (cx, silence) = (&self.cx, self.quorum.silence(&self.cx));
         silence < cx.timeouts.reform
             && self.quorum.unanswered_for(cx) > silence + cx.timeouts.reform
@@ -205,7 +210,8 @@ impl Agent {
         };
         let doubt = timeouts.step * u32::from(!self.survival.has_watched(cx));
         let may_elect = cx.since(self.survival.met_voter) < timeouts.suspect * 3;
-        if may_elect || self.quorum.silence(cx) <= patience + doubt {
+        let defers = cx.since(self.survival.changed) < verdict.deference(&timeouts);
+        if may_elect || defers || self.quorum.silence(cx) <= patience + doubt {
             return;
         }
         let Some((era, last_pulse)) = self.quorum.begin_attempt(cx) else { return };

@@ -30,6 +30,11 @@ pub(crate) fn removal(cause: &str) -> FailureKind {
     }
 }
 
+/// Whether the reason of an exclusion for bad health is an error that no later check finds.
+pub(crate) fn is_gpu_fault(reason: &str) -> bool {
+    [" had XID ", " has new uncorrected ECC errors: "].iter().any(|text| reason.contains(text))
+}
+
 fn divergence(text: &str) -> Option<Divergence> {
     const PREFIX: &str = "training diverged: the loss or gradient was not finite from step ";
     let (first, rest) = text.split_once(PREFIX)?.1.split_once(" to step ")?;

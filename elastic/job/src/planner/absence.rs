@@ -20,7 +20,7 @@ use crate::{
         sealing,
     },
     reforming::former,
-    report::WorkerState,
+    report::{Progress, WorkerState},
     spec::SELF_MANAGED,
     state::{JobState, Phase},
     suspicion::among,
@@ -118,11 +118,16 @@ fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {
 
 /// As long as it would take to redo the steps since the newest checkpoint, within limits.
 fn wait_limit(state: &JobState, view: &Observed, limits: &Limits) -> Duration {
-    let saved = state.saved_step().0;
     let workers = view.heard.values().flat_map(|heard| &heard.report.workers);
     let latest = workers.filter_map(|worker| worker.progress).max_by_key(|progress| progress.step);
-    let redo = latest.map_or(0, |at| at.step.0.saturating_sub(saved).saturating_mul(at.micros));
-    Duration::from_micros(redo).clamp(limits.step, limits.step.saturating_mul(MAX_WAIT))
+    let inherited = state.ext().origin.as_ref().map(|origin| origin.unsaved);
+    let redo = latest.map(|at| time_to_redo(state, at)).or(inherited).unwrap_or_default();
+    redo.clamp(limits.step, limits.step.saturating_mul(MAX_WAIT))
+}
+
+/// An estimate of the time from the newest checkpoint to this step.
+pub(crate) fn time_to_redo(state: &JobState, at: Progress) -> Duration {
+    Duration::from_micros(at.step.0.saturating_sub(state.saved_step().0).saturating_mul(at.micros))
 }
 
 /// The absent ranks that still have time to return.

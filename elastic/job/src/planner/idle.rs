@@ -2,7 +2,7 @@
 //! nodes (STOP-2).
 
 use crate::{
-    plan::Member,
+    mesh::Mesh,
     planner::{Limits, Observed, layout, mesh, sealing},
     report::WorkerState,
     state::JobState,
@@ -24,16 +24,27 @@ pub(super) fn is_gathering(state: &JobState, view: &Observed, limits: &Limits) -
         && !origin.members.iter().all(has_entered)
 }
 
-/// Whether a job that a failure has left with too few nodes saves now. It does not if the state
+/// Whether a job with too few nodes saves now. It does not if the state
 /// would not fit on them: running out of memory would lose it.
 pub(super) fn must_save(state: &JobState, view: &Observed, limits: &Limits) -> bool {
-    let is_idle = state.plan.as_ref().is_some_and(|plan| plan.failure && plan.members.is_empty());
+    let Some(plan) = state.plan.as_ref().filter(|plan| plan.members.is_empty()) else {
+        return false;
+    };
     let before = state.ext().origin.as_ref().map(|origin| origin.waited).unwrap_or_default();
     let waited = before + view.now.saturating_sub(view.planned_since);
-    if !is_idle || waited < limits.seal * SAVE_AFTER || !mesh::can_save(state, view) {
+    // Any other empty plan follows a save, which is repeated if it has failed.
+    let delay = if plan.failure { limits.seal * SAVE_AFTER } else { limits.step };
+    if waited < delay || !mesh::can_save(state, view) {
         return false;
     }
-    let savers: Vec<Member> = mesh::savers(state, view);
+    let savers = mesh::savers(state, view);
+    let fits = |mesh: Mesh| {
+        let mut answers =
+            savers.iter().filter_map(|of| view.worker(state, &of.worker)?.sealed.as_ref());
+        let is_no_larger =
+            answers.any(|of| of.lineage.is_some() && of.shard.layout() == mesh.shard(0).layout());
+        is_no_larger || view.pricing.holds_state(mesh)
+    };
     sealing::step_in_memory(state, view, &savers) > Some(state.saved_step())
-        && layout::of(state, view, savers.len()).is_some_and(|mesh| view.pricing.holds_state(mesh))
+        && layout::of(state, view, savers.len()).is_some_and(fits)
 }

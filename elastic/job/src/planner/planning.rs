@@ -341,10 +341,9 @@ fn cause(
             if wanted.iter().any(|member| leaves(&member)) { "handing over before " } else { "" };
         return because(Stop::AtStepBoundary, false, format!("{prefix}{leave}"));
     }
-    // STORE-1: a save that nothing depends on must not keep enough nodes from training.
+    // LIVE-4: a save that nothing depends on must not keep enough nodes from training.
     if save == Some(Save::Pending)
         && (purpose, enough) == (Purpose::Train, true)
-        && view.now.saturating_sub(view.planned_since) > limits.step
         && !state.live_nodes().any(|(name, _)| is_leaving(state, name))
         && handover::hold_every_shard(state, view, plan, wanted)
     {

@@ -95,13 +95,12 @@ impl Pricing {
         self.timed.filter(|(of, _)| *of == generation).map(|(_, seconds)| seconds)
     }
 
-    /// Whether a rank has room for its weights, gradients and optimizer state in `mesh`, and for
-    /// its old shard during the transfer. A mesh that shards nothing needs no more than it had.
+    /// Whether a rank has room for its state in `mesh`, and for its old shard during the transfer.
+    /// A trainer that describes no model is assumed to fit.
     pub(super) fn holds_state(&self, mesh: crate::mesh::Mesh) -> bool {
         self.known.as_ref().is_none_or(|(costs, _)| {
             let memory = costs.machine.gpu_bytes.unwrap_or(costs.machine.host_bytes);
-            let is_replicated = costs.model.run.sharding == crate::spec::Sharding::Replicated;
-            is_replicated || costs.model.state(mesh) * 2.0 < memory as f64
+            costs.model.state(mesh) * 2.0 < memory as f64
         })
     }
 

@@ -70,6 +70,16 @@ impl Cause {
     }
 }
 
+impl Exclusion {
+    /// Whether it ends by itself when the health check passes.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        self.cause.is_temporary()
+            && !(self.cause == Cause::Unhealthy
+                && crate::failure::legacy::is_gpu_fault(&self.reason))
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Exclusion {
     pub cause: Cause,
@@ -139,12 +149,16 @@ impl JobState {
     }
 
     /// Whether a report comes from the replacement of a quarantined node. A reboot does not repair
-    /// a machine that computes wrong results, so the store must be new as well (SDC-1).
+    /// a machine that computes wrong results, so the store must be new as well (SDC-1). That
+    /// cannot be told for a quarantine from an earlier era, since each era has new stores.
     pub(crate) fn replaces_quarantined(&self, report: &NodeReport, machine: MachineId) -> bool {
         let name = &report.node;
         self.recorded_machine(name).is_some_and(|known| known != machine)
             && self.is_quarantined(name)
-            && self.nodes.get(name).is_some_and(|node| node.store != report.store)
+            && self
+                .nodes
+                .get(name)
+                .is_some_and(|node| node.incarnation.0 > 0 && node.store != report.store)
             && report.incarnation.is_none()
     }
 
@@ -216,7 +230,7 @@ impl JobState {
             HostChange::Failed { .. } => None,
             HostChange::Exclude(exclusion) => self.exclude(node, exclusion),
             HostChange::PassedCheck { at } => {
-                self.exclusions().get(&node).filter(|known| known.cause.is_temporary())?;
+                self.exclusions().get(&node).filter(|known| known.is_temporary())?;
                 self.ext_mut().hosts.excluded.remove(&node);
                 Some(vec![Event::NodeReadmitted { node, at }])
             }

@@ -69,6 +69,9 @@ pub(super) fn prepare(
         command
     };
     let config = &resolved.config;
+    // The job may wait so long for state that only a vanished node held.
+    let is_silent = scenario.faults.iter().any(|fault| fault.silent);
+    let wait_for_silent = (timeouts.step + timeouts.budget * 15) * u32::from(is_silent);
     let experiment = Experiment {
         command: Arc::new(command),
         steps: config.training.steps,
@@ -78,7 +81,7 @@ pub(super) fn prepare(
         exact: config.elastic.reduction == Reduction::Ordered,
         notices,
         timeouts,
-        timeout: args.timeout.map_or(timeouts.long_phase(), |time| time.0),
+        timeout: args.timeout.map_or(timeouts.long_phase(), |time| time.0) + wait_for_silent,
         reference_nodes,
         interrupted: interrupts().map_err(|error| format!("cannot listen for signals: {error}"))?,
         log: print_line,
