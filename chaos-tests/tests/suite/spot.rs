@@ -34,15 +34,14 @@ fn vanish(nodes: &mut Nodes, names: [&str; 2]) {
 fn stop_2_survivors_take_a_replacement_and_save_without_a_quorum() {
     let mut nodes = Nodes::new("spot");
     (nodes.limits[0], nodes.steps) = (2, 1_000_000);
-    let never_saves = ["--checkpoint.interval=1000000".to_owned()];
-    ["n4", "n5", "n1"].iter().for_each(|node| nodes.start_with(node, &never_saves));
+    ["n4", "n5", "n1"].iter().for_each(|node| nodes.start(node, &[]));
     nodes.settle(&["n1", "n4", "n5"]);
 
     // The first node's command, without --join, would restart a job that has no survivors.
     vanish(&mut nodes, ["n4", "n5"]);
-    nodes.start_at("n2", addresses(1)[0], &never_saves);
+    nodes.start_at("n2", addresses(1)[0], &[]);
     nodes.settle(&["n1", "n2"]);
-    nodes.start_with("n3", &never_saves);
+    nodes.start("n3", &[]);
     nodes.settle(&["n1", "n2", "n3"]);
     let history = nodes.history();
     let tiers = Vec::from_iter(history.of("sealed").filter(|seal| seal["era"] == 1));

@@ -244,6 +244,8 @@ fn fact(line: &Value) -> String {
     if let Some(fields) = fact.as_object_mut() {
         fields.remove("seen");
         fields.remove("seen_by");
+        // A node that catches up late may not know it.
+        fields.remove("failure_kind");
     }
     fact.to_string()
 }

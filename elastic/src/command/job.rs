@@ -372,7 +372,10 @@ fn merge(logs: impl IntoIterator<Item = String>) -> Vec<String> {
             let log = value.get("log").and_then(serde_json::Value::as_u64).unwrap_or(0);
             let again = (within.0, within.1) == (log, index);
             within = (log, index, if again { within.2 + 1 } else { 0 });
-            lines.entry(within).or_insert_with(|| line.to_owned());
+            // A node that catches up late may record an event without its `failure_kind`.
+            if !lines.contains_key(&within) || value.get("failure_kind").is_some() {
+                lines.insert(within, line.to_owned());
+            }
         }
     }
     let unindexed = explosions.into_values().flatten();
