@@ -24,7 +24,8 @@ fn with_alerts(mut scenario: Scenario) -> Scenario {
 fn shortage(seed: u64) -> Scenario {
     // Every third world has the default step timeout.
     let (step, replaced) = if seed.is_multiple_of(3) { (60, 55) } else { (5, 35) };
-    let timeouts = Timeouts::derive(BUDGET, Duration::from_secs(step)).unwrap();
+    let timeouts =
+        Timeouts::derive(BUDGET, Duration::from_secs(step)).expect("consistent timeouts");
     let sharding = if seed.is_multiple_of(2) { Sharding::Replicated } else { Sharding::Zero3 };
     let settings = Settings { min_nodes: 4, steps: 80, save_every: 20, ..endless(4, sharding) };
     let (mut random, mut times) = (Random::new(seed), vec![replaced * SECOND, 9 * SECOND]);

@@ -15,11 +15,11 @@ fn scenario(seed: u64, nodes: usize, mut faults: Injector) -> Scenario {
     let mut random = Random::new(seed);
     let settings = Settings {
         steps: 90,
-        save_every: random.pick(&[2, 7, 15]).unwrap(),
+        save_every: random.pick(&[2, 7, 15]).expect("a choice"),
         keep_latest_k: random.range(1, 3) as u32,
         ..endless(nodes, Sharding::Replicated)
     };
-    let longest = random.pick(&[SECOND / 2, 2 * SECOND, 6 * SECOND]).unwrap();
+    let longest = random.pick(&[SECOND / 2, 2 * SECOND, 6 * SECOND]).expect("a choice");
     let about = format!("{settings:?}, commands of up to {longest} us");
     let mut world = World::new(seed, settings, timeouts());
     world.enable_commands(longest, 10);

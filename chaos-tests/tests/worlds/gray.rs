@@ -191,6 +191,8 @@ fn gray_1_only_real_kills_lose_steps() {
 fn gray_worlds_that_were_wrong_once() {
     // A new era begins just as the links recover.
     check(only_gray, [70, 2224]);
+    // The majority pauses right after it has left a node out.
+    check(only_gray, [2981]);
     // The voters that a node hears, and those that it does not, are a majority only together.
     check(with_kills, [6883]);
     // A rank that has missed a failure joins a mesh that connects in the background.

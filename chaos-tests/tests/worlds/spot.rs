@@ -198,6 +198,14 @@ fn spot_fleets_that_were_wrong_once() {
     check(scenario, [528]);
     // Only a node without a vote has seen the job train.
     check(scenario, [599]);
+    // The job waits for silent nodes, and must alert.
+    check(scenario, [2725, 3135, 3760, 4371, 4666]);
+    // A lease for the previous machine reaches its replacement.
+    check(scenario, [3126]);
+    // The group of survivors changes just as one of them would leave.
+    check(scenario, [3388, 4552]);
+    // Only leaving nodes hold the state, after a loss during their handover.
+    check(scenario, [4291]);
 }
 
 #[test]

@@ -92,7 +92,9 @@ impl Survivor {
         let (is_holder, is_rank) = (among(job.holders()), among(&job.sealed_members));
         let incarnation = job.nodes.get(node).map_or(Incarnation(0), |of| of.incarnation);
         let unsaved = job.ext().origin.as_ref().map(|origin| origin.unsaved).unwrap_or_default();
-        let mut me = Self { unsaved, seal, is_up_to_date: newest <= seal, ..Self::default() };
+        // A leader may name a seal that a newer plan then prevents.
+        let is_up_to_date = newest <= seal || (newest.0 == job.era && newest.1 < job.generation());
+        let mut me = Self { unsaved, seal, is_up_to_date, ..Self::default() };
         for (report, shards) in workers {
             let name = WorkerRef { node: node.clone(), incarnation, worker: report.worker };
             let rank = members.iter().position(|of| of.worker == name);

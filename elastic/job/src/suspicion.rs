@@ -90,6 +90,20 @@ impl JobState {
         self.sealed_members.iter().chain(&self.ext().left_out)
     }
 
+    /// Whether a rank of the last sealed generation is out on a suspicion, or has not followed into
+    /// this era. Until the next seal, the same goes for those that it left out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_silent_ranks(&self) -> bool {
+        let is_silent = |worker: &WorkerRef| {
+            !self.nodes.get(&worker.node).is_some_and(Node::is_live) && self.may_be_alive(worker)
+        };
+        match self.is_sealed() {
+            true => self.sealed_members.iter().any(is_silent),
+            false => self.holders().any(is_silent),
+        }
+    }
+
     /// Call it before a seal replaces `sealed_members` with `members`.
     pub(crate) fn leave_out(&mut self, members: &[WorkerRef], restore: &Restore) {
         let (stays, is_live) = (among(members), matches!(restore, Restore::Live { .. }));

@@ -59,6 +59,7 @@ pub(super) struct Context {
     /// Messages to this agent itself, handled before the current input's effects are returned.
     pub(super) loopback: VecDeque<AgentMessage>,
     pub(super) writes: Writes,
+    pub(super) write_ahead: super::write_ahead::WriteAhead,
     pub(super) settings: JobSettings,
     /// Set if this node has a `checkpoint.command`.
     pub(super) backlog: Option<super::backlog::Backlog>,

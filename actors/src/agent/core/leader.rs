@@ -521,6 +521,14 @@ impl Leadership {
             return;
         };
         self.decisions += 1;
+        if let Some(at) = decision.commands.iter().position(|of| matches!(of, Command::Seal(_)))
+            && !cx.may_seal()
+        {
+            decision.commands.truncate(at);
+            if at == 0 {
+                self.planner.proposal_ended();
+            }
+        }
         self.await_ledger(cx, &mut decision.commands);
         self.record_checksums(&mut decision.commands);
         let last = self.final_step(cx, &decision.commands);

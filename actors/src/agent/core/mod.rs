@@ -24,6 +24,7 @@ mod timekeeper;
 mod verification;
 mod watchdog;
 mod workers;
+mod write_ahead;
 mod writes;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -120,6 +121,7 @@ impl Agent {
                 warned,
                 patience,
                 declared: Default::default(),
+                write_ahead: Default::default(),
             },
             leadership: None,
             quorum: Quorum::new(at.now),

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use job::{
-    Era, era,
+    Era,
     leader::Beat,
     reforming::Pulse,
     unstable::{AgentMessage, ToWorker},
@@ -79,7 +79,7 @@ impl Quorum {
         }
         let (era, boot) = (cx.job.era, cx.me.boot);
         // GRAY-1: a new seal is named at once, so that nodes that it left out know they are behind.
-        let first = era::first_count(era::newest_seal(&cx.job));
+        let first = cx.next_count();
         if !self.writing_pulse
             && (self.monitor.pulse(&cx.timeouts, cx.now()).is_some() || self.tried < first)
         {
@@ -94,7 +94,7 @@ impl Quorum {
     }
 
     pub(super) fn on_pulse_written(&mut self, cx: &mut Context, pulse: Result<Pulse, String>) {
-        self.writing_pulse = false;
+        (self.writing_pulse, cx.write_ahead.written) = (false, self.tried);
         cx.on_folder(pulse.map(|pulse| self.monitor.pulsed(pulse)).err());
     }
 
@@ -103,7 +103,10 @@ impl Quorum {
         if !self.is_overtaken() {
             // LS-1: the lease runs from when the heartbeat was sent.
             let sent = Duration::from_micros(sent_micros);
-            self.lease_until = self.lease_until.max(sent + cx.timeouts.lease);
+            // A later time is from the clock of a machine that had this store before.
+            if sent <= cx.now() {
+                self.lease_until = self.lease_until.max(sent + cx.timeouts.lease);
+            }
         }
     }
 

@@ -143,7 +143,7 @@ impl Agent {
             now: cx.now(),
             step: latest_step(cx),
             generation: (cx.job.era, cx.job.generation()),
-            has_mesh: has_mesh(cx),
+            has_mesh: has_mesh(cx) && !self.quorum.is_overtaken(),
             leader,
             turn: self.turn_to_alert(leader),
         };
@@ -224,12 +224,13 @@ impl Agent {
     }
 }
 
-/// A mesh that only saves while the job waits for nodes does not count.
+/// A mesh does not count while it waits for silent ranks, or only saves while nodes are missing.
 fn has_mesh(cx: &Context) -> bool {
     let is_graceful = cx.job.phase == job::state::Phase::Stopping || !cx.job.leavers().is_empty();
-    cx.job.plan.as_ref().is_some_and(|plan| {
-        !plan.members.is_empty() && (plan.purpose == job::plan::Purpose::Train || is_graceful)
-    })
+    !cx.job.has_silent_ranks()
+        && cx.job.plan.as_ref().is_some_and(|plan| {
+            !plan.members.is_empty() && (plan.purpose == job::plan::Purpose::Train || is_graceful)
+        })
 }
 
 fn latest_step(cx: &Context) -> Option<(LastStep, Duration)> {

@@ -196,9 +196,11 @@ impl Agent {
     fn leaves_unheard(&self, verdict: &Verdict, holds_state: bool) -> bool {
         let (cx, unanswered) = (&self.cx, self.quorum.unanswered_for(&self.cx));
         let has_future = verdict.holds_unsaved && verdict.claim.is_some() && !self.is_cut_off();
+        // A peer that has just gone quiet may have started an era.
+        let is_unsettled = cx.since(self.survival.changed) < cx.timeouts.reform;
         let is_needed = holds_state
             && self.may_start_era()
-            && (has_future || self.quorum.is_changing_era())
+            && (has_future || is_unsettled || self.quorum.is_changing_era())
             && unanswered < cx.timeouts.step + cx.timeouts.reform * 3;
         !is_needed && self.shutdown.leaves_without_quorum(cx, unanswered)
     }

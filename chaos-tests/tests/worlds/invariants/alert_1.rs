@@ -112,7 +112,10 @@ impl StallsAreReported {
             if !(is_led && with_quorum[node] && world.is_member(node)) {
                 (it.cut_off, it.pending) = (now, None);
             }
-            if it.cut_off == now || !has_mesh {
+            if it.cut_off == now
+                || !has_mesh
+                || world.truth().is_some_and(|job| job.has_silent_ranks())
+            {
                 it.halted = now;
             }
             it.known = it.pending.take_if(|at| now > *at + self.budget).or(it.known);

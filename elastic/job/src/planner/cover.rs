@@ -14,11 +14,25 @@ use crate::{
 
 /// Moves a small set of groups that hold the whole state to the front.
 pub(super) fn holders_first(state: &JobState, view: &Observed, groups: &mut Vec<Vec<Member>>) {
-    let Some(link) = state.chain.last() else { return };
     if !view.has_copies() {
         return;
     }
-    let trained: BTreeSet<&WorkerRef> = state.sealed_members.iter().collect();
+    // Those that the last seal left out may be a step behind, so they are the second choice.
+    let chosen = smallest_cover(state, view, groups, &state.sealed_members.iter().collect())
+        .or_else(|| smallest_cover(state, view, groups, &state.holders().collect()));
+    let Some(chosen) = chosen else { return };
+    let mut numbered: Vec<_> = groups.drain(..).enumerate().collect();
+    numbered.sort_by_key(|(group, _)| !chosen.contains(group));
+    groups.extend(numbered.into_iter().map(|(_, group)| group));
+}
+
+fn smallest_cover(
+    state: &JobState,
+    view: &Observed,
+    groups: &[Vec<Member>],
+    trained: &BTreeSet<&WorkerRef>,
+) -> Option<BTreeSet<usize>> {
+    let link = state.chain.last()?;
     // A standby that joined the generation may still hold the shards of an old step.
     let is_current = |worker: &&WorkerRef| {
         let restored = view.health(state, worker).and_then(|of| of.tolerance_in(link.generation));
@@ -33,10 +47,7 @@ pub(super) fn holders_first(state: &JobState, view: &Observed, groups: &mut Vec<
     let held: Vec<_> = groups.iter().map(shards).collect();
     let layouts: BTreeSet<_> = held.iter().flatten().map(|shard| shard.layout()).collect();
     let covers = layouts.into_iter().filter_map(|layout| cover(&held, layout));
-    let Some(chosen) = covers.min_by_key(BTreeSet::len) else { return };
-    let mut numbered: Vec<_> = groups.drain(..).enumerate().collect();
-    numbered.sort_by_key(|(group, _)| !chosen.contains(group));
-    groups.extend(numbered.into_iter().map(|(_, group)| group));
+    covers.min_by_key(BTreeSet::len)
 }
 
 /// Whether `chosen` leaves out survivors before a new leader knows which shards each one holds.

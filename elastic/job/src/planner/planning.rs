@@ -203,8 +203,9 @@ fn missing(state: &JobState, view: &View, nodes: usize) -> String {
     let (there, min_nodes) = (distinct_nodes(&staying), state.spec.min_nodes);
     if nodes > 0 && there >= min_nodes as usize {
         return format!(
-            "waiting for nodes: {there} are ready, but with this global batch and these parallel \
-             degrees only {nodes} would train, and elastic.min_nodes is {min_nodes}"
+            "waiting for nodes: {there} are ready, but with these parallel degrees only {nodes} would \
+             train, and elastic.min_nodes is {min_nodes}. Standbys count once all their workers \
+             are ready, if training.global_batch_size is set"
         );
     }
     format!("waiting for nodes: {there} of at least {min_nodes} are ready")

@@ -2,8 +2,8 @@
 
 use super::*;
 
-const WAITS: &str =
-    "... waiting up to 60 s for unresponsive workers on n2, which hold the newest state";
+const WAITS: &str = "... waiting up to 60 s for unresponsive workers on n2, which hold the newest \
+                     state (`elastic evict NODE` declares a node dead)";
 
 impl World {
     fn sharded(nodes: u64) -> Self {

@@ -546,7 +546,7 @@ fn a_node_that_arrives_keeps_the_job_going() {
     let mut world = World::training(1, |_| ());
     world.report(1).leaving = true;
     world.join(2);
-    check(&mut world, &["leave n1", "admit n2", "plan 2 [n1 n2] at the boundary: n1 leaves"]);
+    check(&mut world, &["admit n2", "leave n1", "plan 2 [n1 n2] at the boundary: n1 leaves"]);
     assert_eq!(world.state.phase, Phase::Running);
 }
 

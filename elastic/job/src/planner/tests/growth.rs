@@ -4,12 +4,19 @@ use super::*;
 use crate::{incident::Incident, plan::Plan};
 
 #[test]
-fn a_batch_that_is_too_small_for_min_nodes_is_named() {
-    let mut world = World::empty(|spec| (spec.min_nodes, spec.micro_batches) = (2, Some(1)));
-    world.join(1);
-    world.join(2);
-    let waiting = world.act().waiting.unwrap();
-    assert!(waiting.contains("2 are ready") && waiting.contains("only 1 would"), "{waiting}");
+fn standbys_count_towards_min_nodes_once_the_batch_is_fixed() {
+    let start = |micro_batches| {
+        let mut world = World::empty(|spec| {
+            (spec.min_nodes, spec.micro_batches, spec.parallel.stages) = (3, micro_batches, 2)
+        });
+        (1..=3).for_each(|node| world.join(node));
+        world.act();
+        world.pass(2_400);
+        (world.act().waiting, world.state.plan.map(|plan| plan.members.len()))
+    };
+    assert_eq!(start(Some(8)), (None, Some(2)));
+    let waiting = start(None).0.unwrap();
+    assert!(waiting.contains("3 are ready") && waiting.contains("only 2 would"), "{waiting}");
 }
 
 #[test]

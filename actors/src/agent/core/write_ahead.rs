@@ -1,0 +1,38 @@
+//! A seal that leaves out silent ranks is first named in the storage heartbeat (GRAY-1).
+//!
+//! If the leader pauses right after it, those ranks then know that they are behind, and start no
+//! era from their old state. A folder that fails or hangs delays the seal only briefly (STORE-1).
+
+use std::time::Duration;
+
+use job::era::{self, SealId};
+
+use super::Context;
+
+#[derive(Default)]
+pub(super) struct WriteAhead {
+    /// The seal that waits, and since when.
+    wanted: (SealId, Duration),
+    /// The count of the latest storage heartbeat whose write has ended.
+    pub(super) written: u64,
+}
+
+impl Context {
+    /// The lowest count of the next storage heartbeat.
+    pub(super) fn next_count(&self) -> u64 {
+        era::first_count(era::newest_seal(&self.job).max(self.write_ahead.wanted.0))
+    }
+
+    /// Whether the newest plan may be sealed now. If not, the next storage heartbeat names it.
+    pub(super) fn may_seal(&mut self) -> bool {
+        let seal = (self.job.era, self.job.generation());
+        if !self.job.has_silent_ranks() {
+            return true;
+        }
+        if self.write_ahead.wanted.0 != seal {
+            self.write_ahead.wanted = (seal, self.now());
+        }
+        self.write_ahead.written >= era::first_count(seal)
+            || self.since(self.write_ahead.wanted.1) > self.timeouts.lease * 2
+    }
+}
