@@ -500,6 +500,13 @@ impl EraState {
                     async move { Message::Core(Input::EraChanged(ask.enter(&control).await)) };
                 self.forward(myself, tokio::spawn(enter));
             }
+            Effect::LookForStop => {
+                let folder = Arc::clone(&self.checkpoints);
+                let (era, boot) = (self.core.job().era, self.core.me().boot);
+                self.offload(myself, move || {
+                    Message::Core(Input::FoundStop(super::restart::was_stopped(&folder, era, boot)))
+                });
+            }
             Effect::AnnounceSurvivors => {
                 let (folder, address) = (Arc::clone(&self.checkpoints), self.core.me().address);
                 self.offload(myself, move || {

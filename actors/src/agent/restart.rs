@@ -303,6 +303,9 @@ struct End {
     failure: Option<String>,
     /// Of the failure. Older releases wrote none.
     kind: Option<FailureKind>,
+    /// `elastic stop` ended it.
+    #[serde(default)]
+    requested: bool,
 }
 
 impl End {
@@ -326,10 +329,24 @@ pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
         Phase::Stopped | Phase::Finished(_) => None,
     };
     let boots = job.nodes.values().map(|node| node.boot).chain([boot]).collect();
-    let end = serde_json::json!(End { era: job.era, boots, failure, kind: job.failure() });
+    let requested = job.phase == Phase::Stopped && !job.stopped_by_departures();
+    let end =
+        serde_json::json!(End { requested, era: job.era, boots, failure, kind: job.failure() });
     if let Err(error) = sidecar::write(folder, End::NAME, end.to_string().as_bytes()) {
         tracing::warn!(%error, "cannot record the end of the job");
     }
+}
+
+/// Whether `elastic stop` has ended the job since this agent of the era `own` joined it, and nobody
+/// has started it again.
+pub(super) fn was_stopped(folder: &Folder, own: Era, boot: u64) -> bool {
+    let Some(pulse) = pulse::read(folder) else { return false };
+    let newest = || Some(ledger::begun(&folder.history().ok()?).map_or(Era(0), |begun| begun.era));
+    newest().and_then(|era| End::read(folder, era)).is_some_and(|end| {
+        // A leader that wakes up in an older era may write one more heartbeat.
+        let is_last = pulse.era < end.era || end.boots.contains(&pulse.boot);
+        end.requested && is_last && (own < end.era || end.boots.contains(&boot))
+    })
 }
 
 /// Whether the job of a checkpoint folder has a leader, or survivors that hold its state. Unless the

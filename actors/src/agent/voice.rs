@@ -106,7 +106,7 @@ fn stop(agent: &Agent) -> String {
 fn evict(agent: &Agent, nodes: &[NodeId]) -> Result<String, String> {
     let job = agent.job();
     let answer = |node: &NodeId| match job.nodes.get(node) {
-        _ if *node == agent.me().node => {
+        _ if *node == agent.me().node || agent.hears(node) => {
             Err(format!("node {node} is running: remove it with `elastic drain {node}`"))
         }
         Some(known) if known.is_live() && agent.has_quorum() => Ok(format!(
@@ -117,7 +117,8 @@ fn evict(agent: &Agent, nodes: &[NodeId]) -> Result<String, String> {
             "node {} cannot reach the leader: ask another node, with --join",
             agent.me().node
         )),
-        _ if job::era::counts_on(job, node) => {
+        // A node that joined without a quorum has no log, but its peers do.
+        _ if job::era::counts_on(job, node) || agent.member().is_none() => {
             Ok(format!("the job no longer waits for node {node}"))
         }
         _ => Ok(format!("the job is not waiting for a node named {node}")),

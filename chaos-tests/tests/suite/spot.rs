@@ -57,5 +57,12 @@ fn stop_2_survivors_take_a_replacement_and_save_without_a_quorum() {
     let (_, said) = nodes.ended("n1");
     let step = status.workers[0].step.unwrap();
     assert!(nodes.folder.join(format!("checkpoint/step-{step}/.metadata")).exists(), "{said}");
-    Cluster::new(nodes.folder.clone()).kill_everything();
+
+    // Nodes that were only paused do not undo the stop, although they have a quorum of their own.
+    let paused = Cluster::new(nodes.folder.clone()).processes();
+    paused.iter().for_each(|process| _ = process.signal(Signal::SIGCONT));
+    for node in ["n2", "n3", "n4", "n5"] {
+        let (code, said) = nodes.ended(node);
+        assert!(code == Some(130) && said.contains("was stopped while"), "{code:?}: {said}");
+    }
 }

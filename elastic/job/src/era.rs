@@ -185,6 +185,10 @@ impl Verdict {
                 self.members.len(),
                 job.spec.min_nodes
             ),
+            Some(Claim::RollBack) if job.nodes.is_empty() && self.members.len() > 1 => format!(
+                "this node is new, and does not know the job's state: `elastic status` on the \
+                 oldest of {members} shows what they wait for"
+            ),
             Some(Claim::RollBack) if self.awaited.is_empty() => {
                 format!(
                     "waiting up to {seconds} s for nodes that may have gone on without this one"

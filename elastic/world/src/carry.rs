@@ -83,6 +83,12 @@ impl World {
                 let after = self.random.range(5_000, 60_000);
                 self.input_later(after, (node, boot), Input::EraChanged(result));
             }
+            Effect::LookForStop => {
+                let is_stopped = self.truth().is_some_and(|job| {
+                    job.phase == job::state::Phase::Stopped && !job.stopped_by_departures()
+                });
+                self.input_later(10_000, (node, boot), Input::FoundStop(is_stopped));
+            }
             Effect::AnnounceSurvivors => {
                 self.announcements += u64::from(self.now >= self.full_until);
                 self.input_later(10_000, (node, boot), Input::Announced);

@@ -90,6 +90,7 @@ impl Agent {
                 self.heartbeat();
             }
             Input::Announced => self.survival.on_announced(&self.cx),
+            Input::FoundStop(is_stopped) => self.on_stop_lookup(is_stopped),
             Input::DeclareDead(nodes) => {
                 for node in nodes {
                     self.cx.broadcast(AgentMessage::Dead(node.clone()));

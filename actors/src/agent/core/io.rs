@@ -53,6 +53,8 @@ pub enum Input {
     EraChanged(Result<(), String>),
     /// Answers [`Effect::AnnounceSurvivors`].
     Announced,
+    /// Answers [`Effect::LookForStop`].
+    FoundStop(bool),
     /// `elastic evict`.
     DeclareDead(Vec<NodeId>),
     /// Before each tick: why the Raft store cannot be written, if it cannot.
@@ -97,6 +99,8 @@ pub enum Effect {
     EnterEra(Begun),
     /// Writes the survivors' heartbeat, which replacements look for (LG-3).
     AnnounceSurvivors,
+    /// Asks the checkpoint folder whether `elastic stop` has ended the job without this member.
+    LookForStop,
     Reply(u64, Result<(), &'static str>),
     Notice(Notice),
     Record(Record),

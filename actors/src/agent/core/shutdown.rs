@@ -22,6 +22,8 @@ pub(super) struct Shutdown {
     stop_job: bool,
     exit: Option<Exit>,
     exited: bool,
+    /// The job has ended in a later state than this node knows.
+    is_outdated: bool,
 }
 
 struct Exit {
@@ -73,6 +75,10 @@ impl Shutdown {
     /// A request to leave or stop still holds in the next era.
     pub(super) fn into_next_era(self) -> Self {
         Self { exit: None, exited: false, ..self }
+    }
+
+    pub(super) fn mark_outdated(&mut self) {
+        self.is_outdated = true;
     }
 
     pub(super) fn stop_job(&mut self) {
@@ -134,7 +140,9 @@ impl Shutdown {
         if graceful {
             workers.tell_all(cx, &ToWorker::End);
         }
-        let concludes = leads && matches!(outcome, Some(Outcome::Finished | Outcome::Stopped));
+        let concludes = leads
+            && !self.is_outdated
+            && matches!(outcome, Some(Outcome::Finished | Outcome::Stopped));
         if concludes {
             cx.publish();
         }
@@ -188,8 +196,12 @@ impl Shutdown {
             }
         }
         self.exited = true;
-        let state = (cx.raft.applied > 0).then(|| Arc::clone(&cx.job));
-        cx.emit(Effect::Exit(outcome.map(|outcome| Ended { outcome, state, speaks: exit.speaks })));
+        let state = (cx.raft.applied > 0 && !self.is_outdated).then(|| Arc::clone(&cx.job));
+        cx.emit(Effect::Exit(outcome.map(|outcome| Ended {
+            outcome,
+            state,
+            speaks: exit.speaks && !self.is_outdated,
+        })));
     }
 }
 

@@ -34,6 +34,8 @@ pub(super) struct Survival {
     met_voter: Duration,
     /// When to write the survivors' heartbeat again. One write runs at a time.
     announce_at: Duration,
+    /// The same for looking whether the job has been stopped.
+    look_at: Duration,
     /// `None` while a quorum answers.
     verdict: Option<Verdict>,
     /// When its claim or its members last changed.
@@ -94,6 +96,10 @@ impl Agent {
             }
             return;
         }
+        if cx.myself().is_some() && cx.now() >= survival.look_at {
+            survival.look_at = Duration::MAX;
+            cx.emit(Effect::LookForStop);
+        }
         let (survivors, dead) = (self.exchange_reports(), self.dead_nodes());
         let (me, job) = (&self.cx.me.node, &self.cx.job);
         let verdict = era::decide(&Situation { me, job, survivors: &survivors, dead: &dead });
@@ -125,13 +131,31 @@ impl Agent {
         }
     }
 
+    /// A node that was paused or cut off during a stop must not start the job again.
+    pub(super) fn on_stop_lookup(&mut self, is_stopped: bool) {
+        self.survival.look_at = self.cx.now() + self.cx.timeouts.seal;
+        if is_stopped && !self.is_exiting() {
+            self.cx.warn(
+                "the job was stopped while this node was unreachable; the same command resumes it",
+            );
+            self.shutdown.mark_outdated();
+            self.end(Some(Outcome::Stopped));
+        }
+    }
+
+    /// Whether a node without a quorum hears this other survivor.
+    pub(in crate::agent) fn hears(&self, node: &NodeId) -> bool {
+        self.survival.verdict.as_ref().is_some_and(|verdict| verdict.members.contains(node))
+    }
+
     /// Why this node does not train, if it has no quorum.
     pub(super) fn without_quorum(&self) -> Option<String> {
         let (cx, verdict) = (&self.cx, self.survival.verdict.as_ref()?);
         Some(if self.is_cut_off() {
             "this node cannot reach the leader, which still writes to the checkpoint folder".into()
         } else if self.may_start_era() {
-            format!("quorum lost: {}", verdict.describe(&cx.job, &cx.timeouts))
+            let stop = if self.shutdown.stops_job() { "; a stop is pending" } else { "" };
+            format!("quorum lost: {}{stop}", verdict.describe(&cx.job, &cx.timeouts))
         } else if cx.job.is_going() && !cx.job.reforming.automatic {
             format!(
                 "quorum lost: waiting for most voters to return, because {}",
