@@ -303,9 +303,8 @@ struct End {
     failure: Option<String>,
     /// Of the failure. Older releases wrote none.
     kind: Option<FailureKind>,
-    /// `elastic stop` ended it.
-    #[serde(default)]
-    requested: bool,
+    /// Its last generation, if `elastic stop` ended it.
+    stopped_in: Option<job::Generation>,
 }
 
 impl End {
@@ -330,8 +329,9 @@ pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
     };
     let boots = job.nodes.values().map(|node| node.boot).chain([boot]).collect();
     let requested = job.phase == Phase::Stopped && !job.stopped_by_departures();
+    let stopped_in = requested.then(|| job.generation());
     let end =
-        serde_json::json!(End { requested, era: job.era, boots, failure, kind: job.failure() });
+        serde_json::json!(End { stopped_in, era: job.era, boots, failure, kind: job.failure() });
     if let Err(error) = sidecar::write(folder, End::NAME, end.to_string().as_bytes()) {
         tracing::warn!(%error, "cannot record the end of the job");
     }
@@ -345,7 +345,9 @@ pub(super) fn was_stopped(folder: &Folder, own: Era, boot: u64) -> bool {
     newest().and_then(|era| End::read(folder, era)).is_some_and(|end| {
         // A leader that wakes up in an older era may write one more heartbeat.
         let is_last = pulse.era < end.era || end.boots.contains(&pulse.boot);
-        end.requested && is_last && (own < end.era || end.boots.contains(&boot))
+        end.stopped_in.is_some_and(|last| job::era::named_seal(pulse) <= (end.era, last))
+            && is_last
+            && (own < end.era || end.boots.contains(&boot))
     })
 }
 

@@ -117,8 +117,10 @@ fn evict(agent: &Agent, nodes: &[NodeId]) -> Result<String, String> {
             "node {} cannot reach the leader: ask another node, with --join",
             agent.me().node
         )),
-        // A node that joined without a quorum has no log, but its peers do.
-        _ if job::era::counts_on(job, node) || agent.member().is_none() => {
+        _ if job.nodes.is_empty() => Ok(format!(
+            "told the reachable nodes that {node} is dead; this node is new, and cannot check the name"
+        )),
+        _ if job::era::counts_on(job, node) => {
             Ok(format!("the job no longer waits for node {node}"))
         }
         _ => Ok(format!("the job is not waiting for a node named {node}")),

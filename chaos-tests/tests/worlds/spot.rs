@@ -271,7 +271,9 @@ fn gray_1_the_wait_for_a_paused_majority_grows_with_the_unsaved_work() {
     let mut job = training(5, settings, 0);
     let (step, until) = (job.applied, job.world.now() + 85 * SECOND);
     by_vote(&job.world)[..2].iter().for_each(|node| job.world.stop_agent(*node, until));
-    assert_eq!(job.seal(), step);
+    job.train(2);
+    let chain = &job.world.truth().unwrap().chain;
+    assert!(chain.len() == 1 || chain.last().unwrap().restore.0 >= step, "{chain:?}");
 }
 
 #[test]

@@ -160,7 +160,13 @@ impl Verdict {
     /// The silence of the job after which this node starts an era.
     #[must_use]
     pub fn patience(&self, timeouts: &Timeouts) -> Option<Duration> {
-        Some(timeouts.reform + self.claim?.delay(timeouts) + timeouts.budget * self.turn)
+        // GRAY-1: a rollback waits for as long as it would take to redo the work.
+        let step = self.unsaved.clamp(timeouts.step, timeouts.long_phase());
+        Some(
+            timeouts.reform
+                + self.claim?.delay(&Timeouts { step, ..*timeouts })
+                + timeouts.budget * self.turn,
+        )
     }
 
     /// The time for the members ahead of this node to try, after the verdict has changed.

@@ -38,7 +38,7 @@ pub(super) struct Survival {
     look_at: Duration,
     /// `None` while a quorum answers.
     verdict: Option<Verdict>,
-    /// When its claim or its members last changed.
+    /// When its claim, its turn or what the survivors hold last changed.
     changed: Duration,
 }
 
@@ -103,14 +103,17 @@ impl Agent {
         let (survivors, dead) = (self.exchange_reports(), self.dead_nodes());
         let (me, job) = (&self.cx.me.node, &self.cx.job);
         let verdict = era::decide(&Situation { me, job, survivors: &survivors, dead: &dead });
-        if before.is_none_or(|of| of.claim != verdict.claim || of.members != verdict.members) {
+        if before.is_none_or(|of| {
+            of.claim != verdict.claim
+                || (of.turn, of.holds_unsaved) != (verdict.turn, verdict.holds_unsaved)
+        }) {
             self.survival.changed = self.cx.now();
         }
         let silence = self.quorum.silence(&self.cx);
         let mut holders = survivors.iter().filter(|(_, of)| !of.shards.is_empty());
         if self.may_start_era()
             && holders.next().is_some_and(|(first, _)| first == me)
-            && silence < self.cx.timeouts.long_phase()
+            && silence < self.cx.timeouts.long_phase() + self.cx.timeouts.step
         {
             self.survival.announce(&mut self.cx);
         }
