@@ -14,7 +14,9 @@ fn assert_peers_precede_the_steps(log: &str) {
     let (_, connected) = log.split_once("nccl create").expect("a communicator");
     let lines: Vec<_> = connected.lines().collect();
     let first = lines.iter().position(is_matmul).expect("a matmul");
-    let step = lines[first..].iter().take_while(|line| !line.starts_with("free"));
+    // A rank with an empty cache frees nothing before the digests.
+    let last = lines.iter().rposition(is_matmul).expect("a matmul");
+    let step = lines[first..last].iter().take_while(|line| !line.starts_with("free"));
     assert!(lines[..first].iter().any(|line| line.starts_with("allocate nccl")));
     assert_eq!(step.filter(|line| line.starts_with("allocate nccl")).count(), 0);
 }
