@@ -168,7 +168,7 @@ test-image: wheel venv
 
 worlds: setup
 	ELASTIC_WORLDS=$(WORLDS) cargo test --release -p workspace-features -p chaos-tests --test worlds -- \
-		--exact --nocapture worlds
+		--exact --nocapture worlds spot::live_4_stop_2_worlds_like_a_spot_fleet
 
 broken-rules: setup
 	@scripts/broken_rules.sh
