@@ -87,7 +87,10 @@ impl Run<'_> {
     /// The length and the limit of the pause that a seal of `era` ended, if the bound applies.
     fn pause(&self, period: &Period, era: u32, sealed: u64) -> Option<(Duration, Duration)> {
         let faults = self.faults.iter().filter_map(|it| Some((it, disturbed_until(it, sealed)?)));
-        let faults: Vec<_> = faults.filter(|(_, until)| *until >= period.began).collect();
+        // A generation can be sealed with a node whose silent death has not been noticed yet.
+        let unnoticed = self.budget * self.highest_factor(period.began, period.began);
+        let since = period.began.saturating_sub(unnoticed.as_micros() as u64);
+        let faults: Vec<_> = faults.filter(|(_, until)| *until >= since).collect();
         let last_fault = faults.iter().map(|(_, until)| *until).max()?;
         let step = self.steps.iter().filter(|it| it.seen < sealed).max_by_key(|it| it.seen)?;
         // A planned change waits for saves and validation, and a failed write for its next retry.
