@@ -81,6 +81,7 @@ if head == "tagger":
 next(trainer.model.parameters()).data[0] *= scale
 trainer._save_rng_state = lambda _: is_due("save")
 trainer.model.register_forward_pre_hook(lambda *_: is_due("forward") or None)
-print("ended at", trainer.train(resume).global_step)
+# One write, so that the progress bar on stderr cannot split it.
+print(f"ended at {trainer.train(resume).global_step}")
 trainer.save_model()
 trainer.save_state()
