@@ -6,7 +6,7 @@
 # Kueue evicts a job that lacks a pod for 30 minutes, although it trains on three, unless the
 # cluster's configuration has waitForPodsReady.recoveryTimeout: 0s.
 # The script sets its own precision: use bfloat16. If it shards its model, add
-# --parallelism.sharding=auto.
+# --parallelism.sharding=auto. On a slow network, add --training.mixed_precision_reduce=bfloat16.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

@@ -50,6 +50,7 @@ spec:
             - --nproc-per-node=8
             - --elastic.device=cuda
             - --training.mixed_precision_param=bfloat16
+            - --training.mixed_precision_reduce=bfloat16
             # A quarantine then applies to the machine. Run one pod on each.
             - --node-id=$(NODE_NAME)
             - --listen=$(POD_IP):29400

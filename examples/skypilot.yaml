@@ -49,7 +49,7 @@ run: |
       run /job.toml --nodes 3:4 --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
       --checkpoint.folder "$CHECKPOINTS" --training.dataset_path "$DATASET" \
       --elastic.device cuda --training.mixed_precision_param bfloat16 \
-      --elastic.preemption_notice aws || code=$?
+      --training.mixed_precision_reduce bfloat16 --elastic.preemption_notice aws || code=$?
     case $code in 0 | 2 | 3 | 77 | 130) exit "$code" ;; esac
     short_runs=$((SECONDS < 1800 ? short_runs + 1 : 0))
     if [ "$short_runs" -ge 10 ]; then exit 1; fi

@@ -4,7 +4,7 @@
 # Cargo does not notice a change of these levels: run `cargo clean --release -p CRATE`.
 if [[ " $* " = *" --test "* ]]; then
     case $CARGO_PKG_NAME:$CARGO_CRATE_NAME in
-    chaos-tests:worlds | engine:suite | transport:*) level=1 ;;
+    chaos-tests:worlds | engine:suite | layouts:* | transport:*) level=1 ;;
     trajectory:*) level=2 ;;
     # Its test of crash stacks needs an optimized signal handler.
     actors:*) level=1 ;;

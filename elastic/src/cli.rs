@@ -116,11 +116,10 @@ pub struct PlanArgs {
     /// use --job.config_file FILE instead.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
-    /// Number of nodes.
+    /// Number of nodes. Without it, the job's elastic.min_nodes counts.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1 << 16))]
     pub nodes: u32,
-    /// Number of ranks per node. Add --elastic.device=cuda to plan for GPUs on a machine that has
-    /// none.
+    /// Number of ranks per node. Without it, the job's elastic.nproc_per_node counts.
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub gpus_per_node: u32,
     /// Keys of the configuration, as arguments.

@@ -5,10 +5,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use job::{
+use job_types::optimizer::{MuonOptions, ParamGroup};
+use layouts::{
     estimate::IDLE_WEIGHTS,
     model::{Extensions, Footprint},
-    optimizer::{MuonOptions, ParamGroup},
 };
 use serde::{Deserialize, Serialize};
 pub use trajectory::spikes::Policy as Spikes;
@@ -21,11 +21,11 @@ use crate::{
 };
 
 pub use crate::optimizer::schedule::Decay;
-pub use job::{
+pub use layouts::{
+    Sharding,
     mesh::{Deal, Parallel},
     pipeline::Schedule as PipelineSchedule,
     recompute::Recompute,
-    spec::Sharding,
 };
 
 /// The configuration of an [`Engine`](crate::Engine).
@@ -59,6 +59,9 @@ pub struct Options {
     /// [`Reduction::Fast`] gives up TRAJ-1 for the backend's own reductions and the fastest
     /// kernels.
     pub reduction: Reduction,
+    /// Rounds each gradient, and every addition of the tree over micro-batches, to bfloat16. That
+    /// halves the partial sums and their traffic. All ranks need the same value.
+    pub bfloat16_sums: bool,
     /// Keeps master weights and moments in host memory, and runs the optimizer there.
     pub cpu_offload: bool,
     /// Makes it an error if a GPU cannot pin the staging memory of checkpoints. Otherwise a save

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use job::{Step, Token, plan::Shard};
+use job_types::{Step, Token, shard::Shard};
 
 use crate::{config, data, layout, model, train::vote};
 

@@ -1,3 +1,3 @@
-//! The reduction tree (TRAJ-1), which [`job::tree`] defines.
+//! The reduction tree (TRAJ-1), which [`layouts::tree`] defines.
 
-pub use job::tree::{Counter, Error, combine, partials};
+pub use layouts::tree::{Counter, Error, combine, partials};

@@ -1,6 +1,7 @@
 //! What the worker uses beyond the stable API. It may change in any release.
 
-use job::unstable::FinalDigests;
+use job_types::finish::FinalDigests;
+pub use shards::transfer::all_gather;
 pub use shards::unstable::{
     digests::{Request, TASK},
     policy,

@@ -26,6 +26,8 @@ pub struct Options {
     pub muon: bool,
     /// `training.z_loss_coeff`.
     pub z_loss: f64,
+    /// `training.mixed_precision_reduce = "bfloat16"`.
+    pub bfloat16_sums: bool,
 }
 
 /// What a rank does next.

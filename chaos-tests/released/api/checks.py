@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TextIO
 
-from product import INTERNAL
+from product import HOMES, INTERNAL
 from rust_syntax import Generics, Json, Printer, angled, qualifiers, variant
 
 # rustdoc gives the path of a definition, which may be in a private module. The public path of
@@ -49,10 +49,11 @@ class Api:
                     self.items[definition(crate, int(id))] = (crate, item)
         self.paths: dict[Definition, list[str]] = defaultdict(list)
         for name, crate in crates.items():
-            if name not in INTERNAL:
+            if name not in INTERNAL | HOMES.keys():
                 self.walk(name, definition(crate, crate["root"]))
         for defined, paths in self.paths.items():
-            paths.sort(key=lambda path: (not path.startswith(f"{defined[1]}::"), len(path), path))
+            home = HOMES.get(defined[1], defined[1])
+            paths.sort(key=lambda path: (not path.startswith(f"{home}::"), len(path), path))
 
     def walk(self, path: str, defined: Definition) -> None:
         if defined in self.items and self.is_internal(path, self.items[defined][1]):

@@ -10,6 +10,8 @@ from rust_syntax import Json
 
 # Of these, only what another crate re-exports is promised.
 INTERNAL = {"appender", "bench", "common", "config", "hub", "prepare"}
+# These are internal too. Their items are known by their paths in the crate that re-exports them.
+HOMES = {"job_types": "job", "layouts": "job"}
 HERE = Path(__file__).resolve().parent
 FORMAT_VERSION = 57
 # As a variable of cargo's, RUSTC_BOOTSTRAP would rebuild the dependencies.

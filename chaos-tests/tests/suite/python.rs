@@ -88,7 +88,11 @@ fn install() {
 
 #[test]
 fn test_tools() {
-    pytest(&["test_harness.py", "../../../scripts/test_campaigns.py"]);
+    pytest(&[
+        "test_harness.py",
+        "../../../scripts/test_campaigns.py",
+        "../../../scripts/test_trainer_table.py",
+    ]);
 }
 
 #[test]

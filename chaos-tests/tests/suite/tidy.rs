@@ -13,15 +13,18 @@ use serde_json::Value;
 
 /// Crate and what it may use of the workspace. No crate here uses the CLI or the test crates.
 const ARROWS: &[(&str, &[&str])] = &[
-    ("job", &[]),
+    ("job-types", &[]),
+    ("layouts", &["job-types"]),
+    ("job", &["job-types", "layouts"]),
     ("dcp", &[]),
     ("appender", &[]),
-    ("transport", &["job"]),
-    ("nccl-double", &["job", "transport"]),
-    ("datasets", &["job", "dcp"]),
-    ("trajectory", &["job", "appender"]),
-    ("shards", &["job", "transport", "dcp", "trajectory"]),
-    ("engine", &["datasets", "job", "transport", "dcp", "trajectory", "shards"]),
+    // These know nothing of the control plane, so a change to the planner does not rebuild them.
+    ("transport", &["job-types", "layouts"]),
+    ("nccl-double", &["job-types", "layouts", "transport"]),
+    ("datasets", &["job-types", "dcp"]),
+    ("trajectory", &["job-types", "layouts", "appender"]),
+    ("shards", &["job-types", "layouts", "transport", "dcp", "trajectory"]),
+    ("engine", &["datasets", "job-types", "layouts", "transport", "dcp", "trajectory", "shards"]),
     ("actors", &["job", "transport", "dcp", "appender"]),
     ("world", &["job", "dcp", "actors"]),
     ("report", &["job", "actors"]),

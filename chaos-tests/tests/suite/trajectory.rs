@@ -147,6 +147,19 @@ fn survives_losses(degrees: &[&str], nodes: u32, keys: &[&str]) -> Digests {
     expected
 }
 
+#[test]
+fn traj_1_bfloat16_sums_have_one_digest_through_kills_under_auto() {
+    let with = |name, nodes, keys: &[&str]| {
+        let mut setup = split(name, nodes, keys);
+        let precision =
+            ["param", "reduce"].map(|key| format!("--training.mixed_precision_{key}=bf16"));
+        setup.arguments.extend(precision);
+        setup
+    };
+    let expected = Run::reference(with("real-bfloat16-quiet", 1, &[]), LIMIT);
+    assert_eq!(with_lost_partners(with("real-bfloat16-kill", 4, &["sharding=auto"])), expected);
+}
+
 const TP: &str = "tensor_parallel_degree=2";
 const CP: &str = "context_parallel_degree=2";
 

@@ -23,6 +23,16 @@ use crate::{
 };
 
 fn hardware(random: &mut Random, ranks: u32) -> Arc<Hardware> {
+    hardware_of(random, ranks, None)
+}
+
+/// Under `auto`, unless a `fixed` sharding is given.
+fn hardware_of(
+    random: &mut Random,
+    ranks: u32,
+    fixed: Option<(Sharding, Parallel)>,
+) -> Arc<Hardware> {
+    let (sharding, parallel) = fixed.unwrap_or((Sharding::Zero3, Parallel::default()));
     let outline = find("llama3", "8B").expect("a flavor").outline().expect("a model");
     let (schedule, deal, recompute) = Default::default();
     let run = Run {
@@ -31,7 +41,7 @@ fn hardware(random: &mut Random, ranks: u32) -> Arc<Hardware> {
         local_batch: 1,
         micro_batches: 1,
         compute_bytes: 2,
-        sharding: Sharding::Zero3,
+        sharding,
         schedule,
         chunks: 1,
         deal,
@@ -41,20 +51,15 @@ fn hardware(random: &mut Random, ranks: u32) -> Arc<Hardware> {
     };
     let speeds = Speeds { turn: 0.001, link: 1e10 };
     let model = Model {
-        run,
-        frozen: None,
         gpu: Some(GpuOptions::default()),
-        auto: true,
-        is_script: false,
-        always_reshards: false,
+        auto: fixed.is_none(),
         max_round: 1 << random.range(0, 5),
-        max_copies: 2,
-        checkpoints: true,
         turn: Some(random.range(1, 50) as f64 * speeds.turn),
+        ..Model::new(run.into())
     };
-    let machine =
-        Machine { ranks, gpu_bytes: Some(random.range(40, 400) << 30), host_bytes: 1 << 42 };
-    Arc::new(Hardware { costs: Costs::new(model, machine, Parallel::default(), None), speeds })
+    // Two ranks have room for one copy each, and three for two.
+    let machine = Machine::new(ranks, Some(random.range(40, 400) << 30), 250 << 30);
+    Arc::new(Hardware { costs: Costs::new(model, machine, parallel, None), speeds })
 }
 
 fn scenario(seed: u64) -> Scenario {
@@ -111,4 +116,42 @@ fn peer_1_no_change_of_layout_makes_a_single_loss_roll_back() {
         }
     }
     assert!(degrees.len() >= 3 && voluntary > 0, "{degrees:?}, {voluntary}");
+}
+
+#[test]
+fn peer_1_no_sharding_rolls_back_when_one_of_two_zones_is_lost() {
+    let groups = |stages, shards| Parallel { stages, shards, layers: 32, ..Parallel::default() };
+    let layouts = [
+        (Sharding::Zero3, groups(1, 0)),
+        (Sharding::Zero3, groups(1, 2)),
+        (Sharding::Zero2, groups(2, 2)),
+        (Sharding::Zero1, groups(1, 0)),
+        (Sharding::Replicated, groups(2, 0)),
+    ];
+    for (seed, (sharding, parallel)) in (0..).zip(layouts) {
+        let settings = Settings {
+            parallel,
+            max_nodes: 8,
+            micro_batches: Some(8),
+            step_micros: SECOND,
+            ..endless(8, sharding)
+        };
+        let mut job = Script::new(seed, settings);
+        job.world.set_zones(2);
+        job.world.set_hardware(hardware_of(&mut Random::new(seed), 1, Some((sharding, parallel))));
+        job.world.peer_copies = true;
+        job.train(6);
+        assert_eq!(job.mesh().len(), 8);
+        (1..8).step_by(2).for_each(|node| job.world.destroy(node));
+        job.train(2);
+        let tiers = job.events.iter().filter_map(|event| match event {
+            Event::Sealed { tier, .. } => Some(tier.as_str()),
+            _ => None,
+        });
+        assert!(
+            tiers.clone().skip(1).all(|tier| tier == "live"),
+            "{sharding:?} {parallel:?}: {:?}",
+            Vec::from_iter(tiers)
+        );
+    }
 }

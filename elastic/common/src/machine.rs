@@ -61,6 +61,12 @@ pub fn gpu_memory(count: u32) -> Option<u64> {
     gpus.iter().take(count as usize).map(|gpu| gpu.memory).min()
 }
 
+/// The name and the bytes of memory of the first visible GPU.
+#[must_use]
+pub fn first_gpu() -> Option<(String, u64)> {
+    Gpu::list(&Libraries::default()).ok()?.into_iter().next().map(|gpu| (gpu.name, gpu.memory))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

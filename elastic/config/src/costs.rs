@@ -1,26 +1,34 @@
-//! From the configuration to the cost model that prices its layouts.
+//! From the configuration to the cost model that evaluates its layouts.
 
-use common::machine;
 use job::{
-    estimate::{Rates, Run},
+    estimate::{Estimator, GpuOptions},
     mesh::Mesh,
-    unstable::cost::{Costs, Machine, Model, Profile},
+    model::{Declaration, Float8Recipe},
+    unstable::cost::{Costs, Kernels, Machine, Model},
 };
 
 use super::{
     Config,
-    schema::{PeerCopies, Reshard, Strategy},
+    schema::{PeerCopies, ReducePrecision, Reduction, Reshard, Strategy},
 };
-
-/// The turns over which the time of one is averaged, so that the optimizer hardly counts.
-const SAMPLE_TURNS: u32 = 64;
-/// How much faster a GPU's largest matmul is than those of a training step. It is an assumption.
-const PEAK_OVER_SUSTAINED: f64 = 1.25;
 
 impl Config {
     /// Whether the job chooses its layout.
     pub fn shards_automatically(&self) -> bool {
         self.parallelism.sharding == Strategy::Auto
+    }
+
+    /// Whether gradients are accumulated and sent in bfloat16.
+    pub fn sums_in_bfloat16(&self) -> bool {
+        self.training.mixed_precision_reduce == ReducePrecision::Bfloat16
+    }
+
+    /// The settings that change the GPU memory estimate.
+    pub fn gpu_options(&self) -> GpuOptions {
+        GpuOptions {
+            cpu_offload: self.training.enable_cpu_offload,
+            fast_reduction: self.elastic.reduction == Reduction::Fast,
+        }
     }
 
     /// The job's cost model. Without a global batch, it has that of `mesh`.
@@ -31,12 +39,11 @@ impl Config {
         let (keys, is_script) = (&self.parallelism, self.is_script());
         let (run, frozen) = match is_script {
             true => self.script_sizes()?.runs(self),
-            false => (self.trained_cost(mesh)?, self.frozen_run(mesh).map(|(run, _)| run)),
+            false => (self.trained_cost(mesh)?, self.frozen(mesh)),
         };
-        let has_copies = self.elastic.peer_copies != PeerCopies::Off;
-        Ok(Model {
-            turn: (!is_script).then(|| self.turn_seconds(&run)).flatten(),
-            run,
+        let has_copies = self.elastic.peer_copies != PeerCopies::Off
+            && (!is_script || self.sharding().is_sharded());
+        let model = Model {
             frozen,
             gpu: self.uses_gpus().then(|| self.gpu_options()),
             auto: self.shards_automatically(),
@@ -44,53 +51,63 @@ impl Config {
             always_reshards: is_script || keys.fsdp_reshard_after_forward == Reshard::Always,
             max_round: if is_script { 1 } else { keys.fsdp_max_micro_batches.unwrap_or(u32::MAX) },
             max_copies: if has_copies { self.elastic.max_peer_copies } else { 0 },
+            requires_copies: self.elastic.peer_copies == PeerCopies::On,
             checkpoints: self.checkpoint.enable,
+            ..Model::new(Estimator { run, bfloat16_sums: self.sums_in_bfloat16() })
+        };
+        if is_script {
+            return Ok(model);
+        }
+        Ok(Model {
+            kernels: self.kernels(),
+            experts: self.expert_costs(),
+            muon: self.muon_costs(),
+            gathered_in_float8: self.gathered_in_float8().unwrap_or(0.0),
+            ..model
         })
     }
 
-    /// Prices the job on such machines. Without a global batch, it has that of `mesh`.
+    /// Evaluates the job on such machines. Without a global batch, it has that of `mesh`.
     ///
     /// # Errors
     /// As [`Self::cost_model`].
     pub fn costs(&self, mesh: Mesh, machine: Machine) -> Result<Costs, String> {
-        let model = self.cost_model(mesh)?;
+        let (mut model, parallel) = (self.cost_model(mesh)?, self.parallel());
+        model.turn = model.turn_at(&parallel, &machine.rates);
         let micro_batches = Some(model.run.micro_batches);
-        Ok(Costs::new(model, machine, self.parallel(), micro_batches))
+        Ok(Costs::new(model, machine, parallel, micro_batches))
     }
 
-    /// What a worker tells the leader. `gpu` is the memory that is free on its GPU before NCCL
-    /// starts, and `peak_flops` what its device has reached in a matmul.
-    pub fn profile(&self, gpu: Option<u64>, peak_flops: Option<f64>) -> Option<Profile> {
-        let one = self.one_pipeline();
-        let mut model = self.cost_model(one).ok()?;
-        let Rates { matmul, float32, .. } = Rates::H100;
-        let h100 =
-            PEAK_OVER_SUSTAINED * if model.run.compute_bytes == 4 { float32 } else { matmul };
-        model.turn = model.turn.zip(peak_flops).map(|(turn, own)| turn * h100 / own.max(1.0));
-        // Replicas of whole nodes need the most buffers.
-        let nccl =
-            self.nccl_bytes(Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..one });
-        Some(Profile {
-            model,
-            gpu_bytes: gpu.map(|free| free.saturating_sub(nccl as u64)),
-            host_bytes: machine::memory().unwrap_or(0),
-            machine: super::peers::machine_name(),
-            zone: self.elastic.failure_domain.clone(),
+    fn kernels(&self) -> Option<Kernels> {
+        Some(Kernels {
+            model: self.uses_gpus().then(|| self.footprint())?.ok()?,
+            inactive: self.inactive_parameters() as f64,
+            float8: self.float8_share().unwrap_or(0.0),
+            frozen: self.uses_lora(),
+            fast: self.gpu_options().fast_reduction,
         })
     }
 
-    fn one_pipeline(&self) -> Mesh {
-        let parallel = self.parallel();
-        parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1)
+    /// The share of the matmuls' weights that are multiplied in float8.
+    fn float8_share(&self) -> Option<f64> {
+        let float8 = self.extensions().ok()?.float8.filter(|float8| !float8.emulate)?;
+        let params: Vec<_> = self.outline().ok()?.units().skip(1).flatten().collect();
+        let converted: f64 = params.iter().filter(|param| float8.converts(param)).map(size).sum();
+        Some(converted / params.iter().map(size).sum::<f64>())
     }
 
-    /// One micro-batch on H100s.
-    fn turn_seconds(&self, run: &Run) -> Option<f64> {
-        let run = Run { micro_batches: SAMPLE_TURNS, ..run.clone() };
-        let step = self.step_time(&run, self.one_pipeline())?;
-        Some(
-            (step.total() - step.bubble - step.host_optimizer - step.muon)
-                / f64::from(SAMPLE_TURNS),
-        )
+    /// The elements that stay in one byte each after their all-gather.
+    fn gathered_in_float8(&self) -> Option<f64> {
+        let extensions = self.extensions().ok()?;
+        // Expert parallelism may shard the dense matrices, which then travel in the compute dtype.
+        let float8 = extensions.float8.filter(|_| self.uses_gpus() && extensions.moe.is_none())?;
+        let packs = float8.all_gather && float8.recipe == Float8Recipe::Tensorwise;
+        let params = packs.then(|| self.trained_outline())?.ok()?.parameters();
+        let converted = params.iter().filter(|param| float8.converts(param));
+        Some(converted.map(size).sum())
     }
+}
+
+fn size(param: &Declaration) -> f64 {
+    param.shape.iter().product::<usize>() as f64
 }

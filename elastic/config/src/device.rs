@@ -5,10 +5,13 @@ use std::path::PathBuf;
 use common::machine;
 use common::print::grouped;
 use common::process;
-use job::estimate::Rates;
+use job::{
+    estimate::Rates,
+    unstable::cost::{GPUS, Speeds},
+};
 
 use super::{
-    Config,
+    Config, gpu_machine,
     model::query,
     schema::{ComputePrecision, Device},
 };
@@ -72,8 +75,11 @@ impl Config {
         let mesh =
             parallel.fit(self.sharding(), ranks.max(parallel.team()), self.micro_batches())?;
         let rate = |config: &Self| {
-            let run = config.trained_cost(mesh).ok()?;
-            Some(run.tokens_per_rank(mesh) / config.step_time(&run, mesh)?.total())
+            let costs =
+                config.costs(mesh, gpu_machine(&GPUS[0], self.elastic.nproc_per_node)).ok()?;
+            let link = Rates::H100.network * f64::from(costs.machine.ranks);
+            let step = costs.price(mesh).seconds(Speeds { turn: costs.model.turn?, link });
+            Some(costs.model.run.tokens_per_rank(mesh) / step)
         };
         let cost = match (rate(self)?, rate(&faster)?) {
             (now, then) if then < 1.2 * now => "which is slow for larger models".into(),

@@ -4,10 +4,8 @@
 //! the model, as in torchtitan: each computes one local batch of a micro-batch.
 
 use job::{
-    estimate::{Run, Traffic},
-    mesh::Mesh,
     model::{Declaration, Elements, Footprint, Moe, Outline, Split},
-    recompute::Keeps,
+    unstable::cost::Experts,
 };
 
 use super::Config;
@@ -130,40 +128,14 @@ impl Config {
         Some(text)
     }
 
-    /// [`Run::traffic_in_rounds`], with the all-to-alls of evenly loaded experts.
-    pub fn traffic(&self, run: &Run, mesh: Mesh) -> Traffic {
-        let mut traffic = run.traffic_in_rounds(mesh, self.planned_round_size(run, mesh));
-        let Some(moe) = self.moe().filter(|_| mesh.tensor > 1) else { return traffic };
-        let (ranks, stages) = (f64::from(mesh.tensor), f64::from(mesh.stages));
-        let keeps = run.recompute.blocks(&run.model, mesh.tensor);
-        let passes: f64 = moe
-            .layers
-            .iter()
-            .map(|layer| if matches!(keeps[*layer], Keeps::Input) { 3.0 } else { 2.0 })
-            .sum();
-        let tokens =
-            f64::from(run.turns(mesh)) * f64::from(run.local_batch) * f64::from(run.seq_len)
-                / f64::from(mesh.context)
-                / ranks;
-        let row = run.model.facts.dim as f64 * f64::from(run.compute_bytes);
-        let to_others = (ranks - 1.0) / ranks;
-        let mut added = 2.0 * passes / stages * tokens * moe.top_k as f64 * row * to_others;
-        if moe.expert_parallel {
-            // Activations stay within TP groups. Between those, the replicated float32 gradients
-            // are all-reduced, or under FSDP reduce-scattered.
-            let stays = f64::from(self.parallelism.tensor_parallel_degree - 1) / (ranks - 1.0);
-            let model = &run.model;
-            let copied =
-                model.embedding.copied + model.layers * model.block.copied + model.head.copied;
-            let shards = if run.sharding.is_sharded() { mesh.cuts() } else { 1 };
-            let passes = if run.sharding.cuts_gradients() { 1.0 } else { 2.0 };
-            added += passes * 4.0 * copied as f64 / stages / f64::from(shards) * to_others
-                - traffic.tensor * (1.0 - stays);
-        }
-        traffic.tensor += added;
-        traffic.to_other_nodes +=
-            added * f64::from(mesh.tensor.saturating_sub(run.node)) / (ranks - 1.0);
-        traffic
+    pub(super) fn expert_costs(&self) -> Option<Experts> {
+        let moe = self.moe()?;
+        let inner_degree = moe.expert_parallel.then_some(self.parallelism.tensor_parallel_degree);
+        Some(Experts {
+            layers: moe.layers.iter().copied().collect(),
+            top_k: moe.top_k,
+            inner_degree,
+        })
     }
 }
 

@@ -4,17 +4,11 @@ use common::{
     machine,
     print::{bytes, counted},
 };
-use job::{
-    estimate::{GpuOptions, Memory, Run},
-    mesh::Mesh,
-    model::{BaseFormat, Float8Recipe},
-    spec::Sharding,
-    unstable::cost::HEADROOM,
-};
+use job::{estimate::Memory, mesh::Mesh, model::BaseFormat};
 
 use super::{
     Config,
-    schema::{ComputePrecision, PeerCopies, RecomputeMode, Reduction, ShardingMode},
+    schema::{ComputePrecision, PeerCopies, RecomputeMode, ReducePrecision, ShardingMode},
 };
 
 /// Available bytes; infinite where unknown.
@@ -67,8 +61,8 @@ impl Config {
     pub fn check_usable_gpu_memory(&self, mesh: Mesh, usable: u64) -> Result<(), String> {
         let nodes = mesh.ranks().div_ceil(self.elastic.nproc_per_node);
         let capacity = Capacity { host: f64::INFINITY, gpu: usable as f64 };
-        let Some(needs) = excess(&memory_parts(self.least_memory(mesh)?), capacity.gpu, nodes)
-        else {
+        let least = self.cost_model(mesh)?.least_gpu_memory(mesh);
+        let Some(needs) = excess(&memory_parts(least), capacity.gpu, nodes) else {
             return Ok(());
         };
         Err(format!(
@@ -77,60 +71,6 @@ impl Config {
             bytes(usable),
             self.remedy(capacity, nodes, 1)?
         ))
-    }
-
-    /// The bytes of its device that a rank of `mesh` can give to an uneven workload. `gpu` is the
-    /// usable memory of its GPU, if it has one.
-    ///
-    /// # Errors
-    /// When the model cannot be described.
-    pub fn spare_memory(&self, mesh: Mesh, gpu: Option<u64>) -> Result<u64, String> {
-        let copy = self.copy_cost(&self.trained_cost(mesh)?, mesh).unwrap_or_default();
-        let workers = f64::from(self.elastic.nproc_per_node);
-        let host =
-            machine::memory().map_or(f64::INFINITY, |size| size as f64 / workers - copy.memory);
-        let available = gpu.map_or(host, |size| size as f64);
-        Ok((available - HEADROOM * self.rank_memory(mesh)?.total()) as u64)
-    }
-
-    /// The peak of the fullest rank on its device.
-    pub(super) fn rank_memory(&self, mesh: Mesh) -> Result<Memory, String> {
-        let run = self.trained_cost(mesh)?;
-        let trained = if self.uses_gpus() {
-            run.gpu_memory(mesh, self.gpu_options())
-        } else {
-            run.memory(mesh)
-        };
-        Ok(self.whole_memory(&run, mesh, trained))
-    }
-
-    /// Corrects the memory of the `trained` weights for float8, Muon and the frozen weights.
-    pub(super) fn whole_memory(&self, run: &Run, mesh: Mesh, mut trained: Memory) -> Memory {
-        // With resharding, only two blocks are gathered at a time.
-        if mesh.cuts() > 1 && !(run.sharding == Sharding::Zero3 && run.reshards) {
-            let elements = self.gathered_in_float8().unwrap_or(0.0);
-            let saved = f64::from(run.compute_bytes - 1) * elements;
-            trained.weights -= saved / f64::from(mesh.stages * mesh.tensor);
-        }
-        self.frozen(mesh).added_to(self.with_muon(run, mesh, trained), 1)
-    }
-
-    /// The elements that stay in one byte each after their all-gather.
-    fn gathered_in_float8(&self) -> Option<f64> {
-        let extensions = self.extensions().ok()?;
-        // Expert parallelism may shard the dense matrices, which then travel in the compute dtype.
-        let float8 = extensions.float8.filter(|_| self.uses_gpus() && extensions.moe.is_none())?;
-        let packs = float8.all_gather && float8.recipe == Float8Recipe::Tensorwise;
-        let params = packs.then(|| self.trained_outline())?.ok()?.parameters();
-        let converted = params.iter().filter(|param| float8.converts(param));
-        Some(converted.map(|param| param.shape.iter().product::<usize>() as f64).sum())
-    }
-
-    /// What a rank needs on any GPU and with any documents. Only this may refuse a job.
-    fn least_memory(&self, mesh: Mesh) -> Result<Memory, String> {
-        let run = self.trained_cost(mesh)?;
-        let trained = run.least_gpu_memory(mesh, self.gpu_options());
-        Ok(self.whole_memory(&run, mesh, trained))
     }
 
     fn fits(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<(), String> {
@@ -152,10 +92,11 @@ impl Config {
         let Some(mesh) = self.parallel().fit(self.sharding(), ranks, self.micro_batches()) else {
             return Ok(None);
         };
-        let (run, frozen) = (self.trained_cost(mesh)?, self.frozen(mesh));
-        let required = self.elastic.peer_copies == PeerCopies::On;
-        let copy = required.then(|| self.copy_cost(&run, mesh)).flatten().unwrap_or_default();
-        let first = copy.peak / f64::from(copy.copies.max(1));
+        let model = self.cost_model(mesh)?;
+        // Only the first copy is required. Shards with a replica on another node have none.
+        let has_replicas = mesh.copies() > 1 && mesh.ranks() / mesh.stages > per_node;
+        let is_copied = model.requires_copies && mesh.ranks() > per_node && !has_replicas;
+        let first = if is_copied { 2.0 * model.state(mesh) } else { 0.0 };
         let copies = [("peer copies", first * f64::from(workers.min(mesh.ranks())))];
         let on_host = |needs: &[(&str, f64)]| {
             let size = bytes(capacity.host as u64);
@@ -165,11 +106,9 @@ impl Config {
             ))
         };
         if !self.uses_gpus() {
-            let memory =
-                frozen.added_to(run.memory_of_ranks(mesh, workers), workers.min(mesh.ranks()));
-            return Ok(on_host(&memory_parts(memory)));
+            return Ok(on_host(&memory_parts(model.memory_of_ranks(mesh, workers))));
         }
-        let on_gpu = memory_parts(self.least_memory(mesh)?);
+        let on_gpu = memory_parts(model.least_gpu_memory(mesh));
         if let Some(needs) = excess(&on_gpu, capacity.gpu, nodes) {
             let size = bytes(capacity.gpu as u64);
             return Ok(Some(format!(
@@ -177,30 +116,24 @@ impl Config {
             )));
         }
         let workers = f64::from(workers.min(mesh.ranks()));
-        Ok(on_host(&self.host_parts(&run, mesh).map(|(name, size)| (name, size * workers))))
+        Ok(on_host(&model.host_parts(mesh).map(|(name, size)| (name, size * workers))))
     }
 
-    /// The settings that change the GPU memory estimate.
-    pub fn gpu_options(&self) -> GpuOptions {
-        GpuOptions {
-            cpu_offload: self.training.enable_cpu_offload,
-            fast_reduction: self.elastic.reduction == Reduction::Fast,
-        }
-    }
-
-    /// The host memory that a rank on a GPU needs, by purpose.
-    pub fn host_parts(&self, run: &Run, mesh: Mesh) -> [(&'static str, f64); 2] {
-        let offloaded = if self.training.enable_cpu_offload {
-            run.offloaded_bytes(mesh) + self.frozen(mesh).shard
-        } else {
-            0.0
-        };
-        let staged = if self.checkpoint.enable { run.staging_bytes(mesh) } else { 0.0 };
-        [("CPU offload", offloaded), ("checkpoint staging", staged)]
-    }
-
-    /// The cheapest change with which the job fits.
+    /// The cheapest change with which the job fits, and bfloat16 sums if they alone would do.
     fn remedy(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<String, String> {
+        let cheapest = self.cheapest_remedy(capacity, nodes, here)?;
+        let mut halved = self.clone();
+        halved.training.mixed_precision_reduce = ReducePrecision::Bfloat16;
+        if halved.shortage(capacity, nodes, here)?.is_some() {
+            return Ok(cheapest);
+        }
+        Ok(format!(
+            "set training.mixed_precision_reduce = \"bfloat16\", which halves the partial sums of \
+             gradient accumulation, or {cheapest}"
+        ))
+    }
+
+    fn cheapest_remedy(&self, capacity: Capacity, nodes: u32, here: u32) -> Result<String, String> {
         // More nodes on the same machine bring no more memory.
         let most = if here < nodes || here == 1 { self.elastic.max_nodes } else { nodes };
         let doubled = (0..u32::BITS).map(|power| nodes.saturating_mul(1 << power));
@@ -262,7 +195,8 @@ mod tests {
 
     /// The refusal of Llama 8B with so many GB of host and GPU memory; empty if it fits.
     fn refusal((host, gpu): (f64, f64), (nodes, here): (u32, u32), keys: &str) -> String {
-        let keys = ["model.flavor=8B"].into_iter().chain(keys.split_whitespace());
+        let flavor = (!keys.contains("model.flavor")).then_some("model.flavor=8B");
+        let keys = flavor.into_iter().chain(keys.split_whitespace());
         let arguments: Vec<_> = keys.map(|key| format!("--{key}")).collect();
         let capacity = Capacity { host: host * 1e9, gpu: gpu * 1e9 };
         Config::load(None, &arguments)
@@ -283,7 +217,7 @@ mod tests {
     fn a_cpu_job_that_does_not_fit_is_refused_with_what_would() {
         let small = |host, nodes| refusal((host, 0.0), nodes, "training.local_batch_size=1");
         assert_eq!(small(256.0, (1, 1)), "");
-        check(&small(100.0, (4, 1)), HOST, "): set parallelism.sharding = \"FULL_SHARD\"");
+        check(&small(100.0, (4, 1)), HOST, " set parallelism.sharding = \"FULL_SHARD\"");
         assert!(small(24.0, (2, 1)).contains("in a job of 2 nodes (weights 32.1 GB, "));
         assert!(small(50.0, (1, 1)).contains("): set elastic.min_nodes = "));
         check(&small(50.0, (4, 4)), HOST, "estimates other layouts");
@@ -293,6 +227,16 @@ mod tests {
             HOST,
             "): set activation_checkpoint.mode = \"full\"",
         );
+    }
+
+    #[test]
+    fn accumulated_gradients_that_do_not_fit_are_halved() {
+        let keys = "elastic.device=cuda model.name=qwen2 model.flavor=3B training.seq_len=1024 \
+                    training.local_batch_size=1 training.global_batch_size=16 \
+                    training.mixed_precision_param=bf16 parallelism.sharding=zero3";
+        let with = |more: &str| refusal((256.0, 80.0), (1, 1), &format!("{keys} {more}"));
+        assert!(with("").contains("): set training.mixed_precision_reduce = \"bfloat16\", "));
+        assert_eq!(with("training.mixed_precision_reduce=bfloat16"), "");
     }
 
     #[test]

@@ -423,8 +423,11 @@ schema! {
         epochs: Option<f64> = None, Above(0.0, 1e6), Job;
         /// Dtype of master weights, optimizer state and reduced gradients.
         dtype: Precision = Precision::Float32, Anything, Identity;
-        /// Compute dtype of the forward and backward passes. Gradients accumulate in float32.
+        /// Compute dtype of the forward and backward passes.
         mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
+        /// Dtype in which gradients are accumulated and sent. bfloat16 halves their memory and
+        /// traffic, and rounds every addition.
+        mixed_precision_reduce: ReducePrecision = ReducePrecision::Float32, Anything, Identity added;
         /// On GPUs, keep master weights and optimizer state in host memory and run the
         /// optimizer on the CPU.
         enable_cpu_offload: bool = false, Anything, Node;

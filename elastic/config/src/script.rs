@@ -75,7 +75,8 @@ fn applies(key: &Key) -> bool {
         "parallelism" => OF_SHARDS.contains(&key.full_name().as_str()),
         "training" => among(
             "steps local_batch_size global_batch_size max_norm seed max_non_finite_steps \
-             max_rollbacks skip_batches max_high_loss_steps spike_sigma spike_window",
+             max_rollbacks skip_batches max_high_loss_steps spike_sigma spike_window \
+             mixed_precision_reduce",
         ),
         "checkpoint" => among(
             "enable folder interval interval_minutes recovery async_mode keep_latest_k \

@@ -4,6 +4,7 @@ use job::{
     estimate::Run,
     mesh::Mesh,
     model::{Elements, Facts, Footprint},
+    unstable::cost::Frozen,
 };
 use serde::Deserialize;
 
@@ -40,8 +41,6 @@ pub struct ScriptCost {
     pub gradient: f64,
     /// Gathered weights, and gradients that are not summed yet.
     pub working: f64,
-    /// What it sends for each of its micro-batches, and once a step.
-    pub sent: [f64; 2],
     /// The whole checkpoint.
     pub checkpoint: f64,
 }
@@ -52,7 +51,7 @@ impl ScriptSizes {
     }
 
     /// The trained and the frozen weights as models of a root and equal blocks, without activations.
-    pub(super) fn runs(&self, config: &Config) -> (Run, Option<Run>) {
+    pub(super) fn runs(&self, config: &Config) -> (Run, Option<Frozen>) {
         let layers = self.units.max(2) as usize - 1;
         let run = |bytes: u64, root: u64, compute_bytes: u32| {
             let [parameters, root] =
@@ -80,30 +79,23 @@ impl ScriptSizes {
         let frozen = self.weights.saturating_sub(self.gradients);
         let frozen =
             (frozen > 0).then(|| run(frozen, self.root[0].saturating_sub(self.root[1]), 4));
-        (run(self.gradients, self.root[1], item), frozen)
+        (
+            run(self.gradients, self.root[1], item),
+            frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }),
+        )
     }
 
     /// On a rank of `mesh`.
     #[must_use]
     pub fn cost(&self, mesh: Mesh) -> ScriptCost {
-        let [state, weights, gradients] =
-            [self.state, self.weights, self.gradients].map(|of| of as f64);
-        let (ranks, sum) = (f64::from(mesh.cuts()), 4.0 * self.trained as f64);
-        let (others, checkpoint) = (1.0 - 1.0 / ranks, state);
-        let all_reduce = 2.0 * sum / ranks * (1.0 - 1.0 / f64::from(mesh.copies()));
-        if self.units == 0 {
-            let sent = [0.0, all_reduce];
-            return ScriptCost { state, gradient: sum, working: gradients, sent, checkpoint };
-        }
+        let (state, ranks) = (self.state as f64, f64::from(mesh.cuts()));
         // One unit computes while the next is gathered. A gradient is packed before it is sent.
-        let working = self.root[0] + 2 * self.unit[0] + 2 * self.root[1] + 4 * self.unit[1];
-        let root = self.root[0] as f64;
+        let gathered = self.root[0] + 2 * self.unit[0] + 2 * self.root[1] + 4 * self.unit[1];
         ScriptCost {
             state: state / ranks,
-            gradient: sum / ranks,
-            working: working as f64,
-            sent: [(2.0 * (weights - root) + gradients) * others, root * others + all_reduce],
-            checkpoint,
+            gradient: 4.0 * self.trained as f64 / ranks,
+            working: (if self.units == 0 { self.gradients } else { gathered }) as f64,
+            checkpoint: state,
         }
     }
 }

@@ -58,7 +58,6 @@ pub(super) static ROWS: &[Row] = &[
         "the optimizer must wait until all ranks have finished the backward pass",
     ),
     ("training.dataset", &["unset", "\"c4_test\"", REST], TOKENS),
-    ("training.mixed_precision_reduce", &["\"float32\""], ""),
     ("training.gc_freq", ANY, "there is no garbage collector"),
     ("training.gc_debug", SWITCH, "there is no garbage collector"),
     ("training.dataloader.num_workers", ANY, LOADER),

@@ -123,6 +123,19 @@ choices!(ComputePrecision {
     ComputePrecision::Float16 = "float16" | "fp16" | "16-mixed",
 });
 
+/// Number formats of gradient sums.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReducePrecision {
+    /// 32-bit floats.
+    Float32,
+    /// bfloat16.
+    Bfloat16,
+}
+choices!(ReducePrecision {
+    ReducePrecision::Float32 = "float32" | "fp32",
+    ReducePrecision::Bfloat16 = "bfloat16" | "bf16",
+});
+
 /// Number formats of training.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precision {

@@ -319,6 +319,8 @@ mod tests {
 
     #[test]
     fn the_fields_that_a_command_skips_pass_through_the_log() {
+        let mut exploded = Rise::new(Step(2), 1.0);
+        exploded.exploded = Some(Step(9));
         let mut state = job(3);
         let (first, generation) = (plan(&state, 1..=3), Generation(1));
         let seal = Seal { generation, restore: Restore::Initial, reason: String::new(), at: AT };
@@ -336,7 +338,7 @@ mod tests {
                 at: AT,
                 recovery: true,
             },
-            Command::LossRise(Some(Rise { exploded: Some(Step(9)), ..Rise::new(Step(2), 1.0) })),
+            Command::LossRise(Some(exploded)),
             Command::Refuse { node, incarnation, cause: String::new(), at: AT, kind },
             evict(2, "").with_kind(FailureKind::Left),
             Command::Fail { why: String::new(), final_: true, at: AT, kind },

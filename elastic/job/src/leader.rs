@@ -295,10 +295,12 @@ impl Leader {
             (Some((state.generation(), self.view.quiet_since)), JobSettings::DEFAULT);
         let view = self.observed(&settings);
         let notes = (self.noted != now && state.is_going()).then(|| layout::notes(state, &view));
-        let Some([standby, hint]) = notes.flatten() else { return Vec::new() };
+        let Some((standby, mut hints)) = notes.flatten() else { return Vec::new() };
         self.noted = now;
-        let hint = hint.filter(|_| !std::mem::replace(&mut self.has_hinted, true));
-        standby.into_iter().chain(hint).collect()
+        if !hints.is_empty() && std::mem::replace(&mut self.has_hinted, true) {
+            hints.clear();
+        }
+        standby.into_iter().chain(hints).collect()
     }
 
     /// Takes `unresponsive` of the heartbeat that was just accepted.

@@ -134,55 +134,53 @@
 pub mod activity;
 pub mod admission;
 pub mod clock;
-pub mod codec;
 mod compat;
 mod crash_loop;
 mod departed;
-pub mod divergence;
 pub mod entry;
 #[doc(hidden)]
 pub mod era;
-pub mod estimate;
 pub mod explosion;
 pub mod failure;
-pub mod health;
-pub mod ids;
+#[doc(hidden)]
+pub mod hosts;
 pub mod incident;
-pub mod integrity;
 pub mod leader;
 pub mod links;
-pub mod mesh;
-pub mod model;
+#[doc(hidden)]
+mod measurements;
 mod news;
-pub mod optimizer;
-pub mod peers;
 mod permanent;
-pub mod pipeline;
 pub mod plan;
 mod plan_cause;
 pub mod planner;
-pub mod recompute;
+#[doc(hidden)]
+pub mod probe;
 pub mod recovery;
 pub mod reforming;
 pub mod replicated;
 pub mod report;
-pub mod scatter;
-pub mod shares;
+#[doc(hidden)]
+mod settings;
 pub mod spec;
 pub mod state;
 mod state_ext;
 pub mod storage;
-pub mod stragglers;
 pub mod supervised;
 mod suspicion;
 pub mod timeouts;
-pub mod tokens;
-pub mod tree;
 pub mod trust;
 #[doc(hidden)]
 pub mod unstable;
+#[doc(hidden)]
+mod vocabulary;
 pub mod voters;
 pub mod witness;
+
+pub use job_types::{codec, divergence, health, ids, integrity, optimizer, tokens};
+pub use layouts::{
+    estimate, mesh, model, peers, pipeline, recompute, scatter, shares, stragglers, tree,
+};
 
 pub use compat::{command, ext, message};
 pub use ids::{Era, Generation, Incarnation, JobId, NodeId, Rank, Step, StoreId, Token, WorkerId};

@@ -61,6 +61,19 @@ impl JobState {
     }
 }
 
+/// The staging names of the job's recovery checkpoints.
+#[doc(hidden)]
+#[must_use]
+pub fn marks(job: &JobState) -> &[String] {
+    &job.ext().recovery
+}
+
+/// Replaces the [`marks`].
+#[doc(hidden)]
+pub fn set_marks(job: &mut JobState, stages: Vec<String>) {
+    job.ext_mut().recovery = stages;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

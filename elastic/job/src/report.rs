@@ -3,7 +3,8 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Deserializer, Serialize};
+pub use job_types::finish::{CHECKSUM_TAG, FinalReport};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     Era, Generation, Incarnation, NodeId, Step, StoreId, WorkerId,
@@ -139,30 +140,6 @@ pub struct ResumeTiming {
     pub step_micros: u64,
 }
 
-/// What the last rank standing reports at the end of the job.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct FinalReport {
-    /// Steps applied.
-    pub step: Step,
-    /// Training loss of the last step; NaN if unknown, as in checkpoints of older releases.
-    #[serde(deserialize_with = "nan_if_null")]
-    pub loss: f32,
-    /// Loss over the validation split, when there is one.
-    pub validation_loss: Option<f64>,
-    /// Digest of the weights. This and the next may start with [`CHECKSUM_TAG`].
-    pub weights_sha256: String,
-    /// Digest of the weights, moments and step.
-    pub state_sha256: String,
-    /// Chain over the losses.
-    pub loss_sha256: String,
-    /// A sample of generated text.
-    pub sample: String,
-}
-
-/// Starts a [`FinalReport`]'s digest of the weights or of the state if it is a checksum, and not a
-/// SHA-256.
-pub const CHECKSUM_TAG: &str = "checksum:";
-
 /// Starts the text of a failure of the kind [`Script`](crate::failure::FailureKind::Script).
 pub const SCRIPT_FAILED: &str = "the script failed";
 
@@ -267,13 +244,6 @@ impl NodeReport {
 }
 
 /// JSON has no NaN, and serde writes `null` for it.
-fn nan_if_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<f32, D::Error> {
-    match deserializer.is_human_readable() {
-        true => Ok(Option::deserialize(deserializer)?.unwrap_or(f32::NAN)),
-        false => f32::deserialize(deserializer),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

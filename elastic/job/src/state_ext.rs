@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use job_types::finish::FinalDigests;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -10,7 +11,7 @@ use crate::{
     failure::FailureKind,
     mesh::{Mesh, Parallel},
     plan::{Plan, Timestamp},
-    state::{JobState, Standing},
+    state::{JobState, Phase, Standing},
     storage::StorageError,
     unstable::{Event, hosts::Hosts},
 };
@@ -158,6 +159,14 @@ impl JobState {
             serde_json::to_writer(&mut bytes, self.ext()).expect("plain data serializes");
         }
         bytes
+    }
+
+    /// The digests of a finished job.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn final_digests(&self) -> FinalDigests {
+        let Phase::Finished(report) = &self.phase else { return FinalDigests::default() };
+        FinalDigests::new(report, self.ext().checksums.clone())
     }
 
     pub(crate) fn from_snapshot(bytes: &[u8]) -> Result<Self, String> {

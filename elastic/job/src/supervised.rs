@@ -199,7 +199,7 @@ impl Supervised {
             | FromWorker::Probed(_)
             | FromWorker::Diagnosed(_)
             | FromWorker::Profile(_)
-            | FromWorker::LinkRate(_)
+            | FromWorker::LinkRate(..)
             | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }
         Urgency::Now

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use actors::worker::TrainerError;
 use config::{
     Config,
-    schema::{PeerCopies, Reduction, Stragglers},
+    schema::{Reduction, Stragglers},
 };
 use job::{
     NodeId,
@@ -14,12 +14,17 @@ use job::{
     integrity::{Checksum, STATE},
     plan::Source,
     report::SCRIPT_FAILED,
+    scatter::Teams,
+    spec::Sharding,
     stragglers::Workload,
 };
 use shards::{
     Buffer, Checked, Cluster,
     transfer::all_gather,
-    unstable::policy::{Context, Protection, Rank, Status},
+    unstable::{
+        all_reduce::Routes,
+        policy::{Context, Protection, Rank, Status},
+    },
 };
 use transport::collective::Communicator;
 
@@ -101,23 +106,31 @@ impl Rank for ScriptTrainer {
     fn assign(&mut self, workload: Workload) {
         match &mut self.shards {
             Some(shards) => shards.assign(workload),
-            None => self.shares = workload.shares,
+            None => {
+                let groups = self.mesh.all_reduce_groups(Sharding::Replicated);
+                self.routes = self.protection.cluster.as_ref().map(|cluster| {
+                    let node = |rank: u32| &cluster.hosts()[rank as usize].node;
+                    Routes::new(&Teams::new(groups, self.rank as u32, node), &workload.shares)
+                });
+                self.shares = workload.shares;
+            }
         }
     }
 }
 
 impl ScriptTrainer {
     pub(crate) fn meet(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let mut config = self.config.clone();
-        if self.shards.is_none() {
-            config.elastic.peer_copies = PeerCopies::Off;
-        }
-        let node = NodeId::new(self.node.clone()).map_err(fatal)?;
-        let host = config.host(node, self.mesh).map_err(fatal)?;
-        let (policy, detects) = (&self.peers, config.elastic.stragglers != Stragglers::Off);
+        let own = self.config.worker_node(NodeId::new(self.node.clone()).map_err(fatal)?, None);
+        let ranks = all_gather(mesh, &own, deadline).map_err(failed)?;
+        let plan = self.config.rank_plan((self.mesh, self.shares.total()), &ranks, self.rank);
+        let host = plan.map_err(fatal)?.host;
+        let (policy, detects) = (&self.peers, self.config.elastic.stragglers != Stragglers::Off);
         let cluster = Cluster::introduce(mesh, (self.mesh, &host), policy, detects, deadline);
         let cluster = self.protection.cluster.insert(cluster.map_err(failed)?);
-        let Some(shards) = &mut self.shards else { return Ok(()) };
+        let Some(shards) = &mut self.shards else {
+            self.assign(Workload { shares: self.shares.clone(), idle: Default::default() });
+            return Ok(());
+        };
         shards.connect(mesh, cluster, self.replica.monitor.clone(), deadline).map_err(failed)
     }
 

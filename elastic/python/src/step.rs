@@ -10,12 +10,16 @@ use job::{
     tree::{self, Counter},
 };
 use sha2::{Digest, Sha256};
-use shards::{Buffer, unstable::vote::cast};
+use shards::{
+    Buffer,
+    accumulator::BufferSpec,
+    unstable::{all_reduce::AllReduce, vote::cast},
+};
 use trajectory::vote::{Ballot, Verdict};
 use transport::collective::{Communicator, Dtype};
 
 use crate::{
-    block::{Block, Memory},
+    block::Memory,
     exceptions::Task,
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
@@ -107,20 +111,26 @@ impl ScriptTrainer {
         cast(&ballot, (total, 1), parameters, mesh, deadline).map_err(failed)
     }
 
-    /// Reduce-scatters, then all-gathers into a partial sum's buffer, which saves a whole gradient.
+    /// Replaces the first partial sum by the sum of all ranks. Going piece by piece saves the memory
+    /// of a whole gradient.
     fn all_reduce(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let splits = mesh.even_splits(self.replica.call("gradient_length", ())?);
-        let own = splits[self.rank].clone();
-        let (pieces, shard): (Vec<Memory>, Memory) =
-            self.replica.call("partial_sums", (own.len(),))?;
-        let pieces: Vec<_> = pieces.into_iter().map(|piece| piece.block(Dtype::F32)).collect();
-        let views = pieces.iter().map(Block::view).collect::<Result<Vec<_>, _>>()?;
-        let mut shard = shard.block(Dtype::F32);
-        mesh.reduce_scatter_tree(&self.shares, &views, &splits, shard.view_mut()?, deadline)?;
+        let routes = self.routes.as_ref().ok_or_else(|| fatal("the ranks have not met"))?;
+        let count = self.shares.pieces(self.rank).len();
+        let buffers: Vec<(bool, Vec<Memory>)> = self.replica.call("partial_sums", ())?;
+        for (is_bfloat16, sums) in buffers {
+            let kind = if is_bfloat16 { Dtype::Bf16 } else { Dtype::F32 };
+            let sums = sums.into_iter().map(|sum| sum.block(kind).pieces());
+            let sums = sums.collect::<Result<Vec<_>, _>>().map_err(failed)?;
+            for (at, mut total) in sums[0].iter().cloned().enumerate() {
+                let partials = sums[..count].iter().map(|pieces| pieces[at].clone()).collect();
+                let buffer = (BufferSpec::new(total.len(), total.device(), false), kind);
+                let started = AllReduce::start(partials, buffer, (routes, None), mesh, deadline);
+                let sum = started.and_then(|started| started.finish(mesh, deadline));
+                sum.and_then(|sum| total.copy_from(&sum)).map_err(failed)?;
+            }
+        }
         mesh.synchronize(deadline)?;
-        let mut sum = self.replica.call::<Memory>("place_shard", (own.start,))?.block(Dtype::F32);
-        mesh.all_gather(sum.view_mut()?, &splits, deadline)?;
-        Ok(mesh.synchronize(deadline)?)
+        Ok(self.replica.run("keep_first_sum", ())?)
     }
 
     /// There is no collective here, so an exception is settled by the next operation.

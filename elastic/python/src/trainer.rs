@@ -27,7 +27,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
-    unstable::policy::{self, Context, Diverged, Protection},
+    unstable::{
+        all_reduce::Routes,
+        policy::{self, Context, Diverged, Protection},
+    },
 };
 use trajectory::{
     LossChain,
@@ -97,6 +100,8 @@ pub(crate) struct ScriptTrainer {
     pub(crate) node: String,
     pub(crate) rank: usize,
     pub(crate) shares: Shares,
+    /// Of the all-reduce without shards, for the current `shares`.
+    pub(crate) routes: Option<Routes>,
     pub(crate) progress: Option<Progress>,
     /// It belongs to `progress`.
     pub(crate) losses: LossMonitor,
@@ -157,6 +162,11 @@ impl ScriptTrainer {
         block::set_operations(replica.call("blocks", ())?);
         // Loading kernels may wait for the whole GPU, so it comes before any collective.
         Block::kernels(sizes.gpu).map_err(failed)?;
+        let sums = if config.sums_in_bfloat16() { Dtype::Bf16 } else { Dtype::F32 };
+        let shards = Shards::of(&replica, total, (sums, sizes.gpu))?;
+        if shards.is_none() && sums == Dtype::Bf16 {
+            replica.run("sum_in_bfloat16", ())?;
+        }
         let mut body = Body::default();
         body.exists = replica.call::<Option<bool>>("has_loop", ())? == Some(true);
         Ok(Self {
@@ -164,7 +174,8 @@ impl ScriptTrainer {
             is_new_mesh: true,
             scaling: Scaling::default(),
             accumulates: replica.call::<Option<bool>>("accumulates", ())? == Some(true),
-            shards: Shards::of(&replica, total, sizes.gpu)?,
+            shards,
+            routes: None,
             protection: protection::configure(&config),
             checked: Checked::default(),
             checksums: None,
@@ -347,7 +358,8 @@ impl Trainer for ScriptTrainer {
 
     fn profile(&self) -> Option<Profile> {
         let kernels = Block::kernels(self.sizes.gpu).ok()?;
-        self.config.profile(kernels.map(|of| of.gpu.free_memory()).transpose().ok()?, None)
+        let free = kernels.map(|of| of.gpu.free_memory()).transpose().ok()?;
+        self.config.profile(job::NodeId::new(self.node.clone()).ok()?, free, None)
     }
 
     fn gpu_for_probe(&mut self) -> Option<collective::Gpu> {

@@ -37,6 +37,23 @@ def test_kills_resizes_and_a_restart_keep_the_bits_of_one_process() -> None:
     torch.testing.assert_close(loaded, dict(expected), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("script", [[AWKWARD, "--", 0.01], [SCRIPTS / "sharded.py"]])
+def test_campaign_bfloat16_sums_keep_their_bits_through_faults(script: list[object]) -> None:
+    sums = "--training.mixed_precision_reduce=bfloat16"
+    result, _ = chaos(sums, "--elastic.nproc_per_node=2", "--training.steps=99999", *script)
+    assert {check["result"] for check in result["checks"]} == {"pass"}
+
+
+def test_bfloat16_sums_within_nodes_have_the_bits_of_one_rank() -> None:
+    def digest(nodes: int, ranks: int, dtype: str) -> str:
+        flags = [f"--min-nodes={nodes}", f"--nproc-per-node={ranks}", "--fresh"]
+        key = f"--training.mixed_precision_reduce={dtype}"
+        return weights(run(nodes, *flags, key, AWKWARD, "--", 0.01, STEPS="4").finish())
+
+    quiet = weights(Process(PYTHON, AWKWARD, 0.01, STEPS="4").finish())
+    assert digest(2, 2, "bfloat16") == digest(1, 1, "bfloat16") != quiet
+
+
 def test_an_exception_ends_the_job_only_if_a_second_node_repeats_it() -> None:
     output = run(2, "--min-nodes=2", SCRIPTS / "raises.py").finish(3)
     assert output.count('raise OSError("bad machine")') == 1

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use chaos::scenario::{Fault, FaultExt, MAX_FAULTS, MAX_NODES, Time};
 use clap::{ArgMatches, Args, Command, FromArgMatches, value_parser};
+use job::unstable::cost::GpuModel;
 
 use super::{Target, quantity};
 
@@ -140,15 +141,18 @@ pub(crate) struct SimulationArgs {
     /// estimated for the configured model, on elastic.nproc_per_node GPUs a node.
     #[arg(long, value_name = "RATE", value_parser = quantity, requires = "simulate", conflicts_with_all = ["step_time", "save_time", "transfer_time", "tiers"])]
     pub(crate) gbit: Option<f64>,
-    /// Speed of a GPU, where an H100 has 1.
+    /// The model of GPU, as in `elastic plan --gpu` [default: H100].
+    #[arg(long, value_name = "NAME", value_parser = GpuModel::named, requires = "gbit")]
+    pub(crate) gpu: Option<GpuModel>,
+    /// Speed of a GPU, where that model has 1.
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = quantity, requires = "gbit")]
     pub(crate) gpu_speed: f64,
-    /// Memory of a GPU.
-    #[arg(long, value_name = "GB", default_value_t = 85.0, value_parser = quantity, requires = "gbit")]
-    pub(crate) gpu_memory: f64,
-    /// Host memory of a node.
-    #[arg(long, value_name = "GB", default_value_t = 768.0, value_parser = quantity, requires = "gbit")]
-    pub(crate) host_memory: f64,
+    /// Memory of a GPU. With --gpu, that of its model; otherwise [default: 85].
+    #[arg(long, value_name = "GB", value_parser = quantity, requires = "gbit")]
+    pub(crate) gpu_memory: Option<f64>,
+    /// Host memory of a node. With --gpu, that of a typical cloud machine; otherwise [default: 768].
+    #[arg(long, value_name = "GB", value_parser = quantity, requires = "gbit")]
+    pub(crate) host_memory: Option<f64>,
     /// Time of a step at the trace's peak size.
     #[arg(long, value_name = "T", default_value = "30s", value_parser = positive, requires = "simulate")]
     pub(crate) step_time: Time,

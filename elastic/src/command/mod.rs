@@ -14,8 +14,6 @@ mod init;
 mod job;
 mod page;
 mod plan;
-mod plan_network;
-mod plan_script;
 mod preflight;
 mod readmit;
 mod remote;

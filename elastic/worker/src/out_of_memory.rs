@@ -26,6 +26,10 @@ pub(crate) fn explain(cause: &str, parameters: usize, round: usize, config: &Con
         (config.sharding() != Sharding::Replicated, "shard over more nodes (--min-nodes)"),
         (config.recompute() != Recompute::Every(1), "set activation_checkpoint.mode = \"full\""),
         (on_gpu && is_float32, "set training.mixed_precision_param = \"bfloat16\""),
+        (
+            on_gpu && !is_float32 && !config.sums_in_bfloat16(),
+            "set training.mixed_precision_reduce = \"bfloat16\"",
+        ),
         (on_gpu && !training.enable_cpu_offload, "set training.enable_cpu_offload = true"),
         (!on_gpu && training.enable_cpu_offload, "set training.enable_cpu_offload = false"),
         (training.local_batch_size > 1, "lower training.local_batch_size"),

@@ -106,6 +106,7 @@ pub(crate) fn options(config: &Config, checkpoints: Option<&Path>) -> Result<Opt
     options.extensions = config.extensions()?;
     options.base_weights = checkpoints.and_then(|folder| config.base_weights(folder));
     options.reduction = reduction(config);
+    options.bfloat16_sums = config.sums_in_bfloat16();
     options.padding_idx = config.model.padding_idx.map(i64::from);
     options.cpu_offload = config.training.enable_cpu_offload;
     options.pinned_staging = config.checkpoint.async_mode == schema::AsyncMode::AsyncWithPinnedMem;

@@ -12,12 +12,12 @@ use actors::worker::{
     Applied, Connector, Monitor, Settings, Snapshot, Start, Trainer, TrainerError,
 };
 use common::machine;
-use config::{Config, RemoteWeights};
+use config::{Config, RankPlan, RemoteWeights};
 use dcp::staging::Buffers;
 use engine::{
     Device, Engine,
     unstable::{
-        Request, TASK, final_digests, gpu_without_cache,
+        Request, TASK, all_gather, final_digests, gpu_without_cache,
         policy::{self, Context, Diverged},
     },
 };
@@ -209,7 +209,7 @@ impl EngineTrainer {
         world: impl FnOnce(&Engine, Instant) -> Result<Box<dyn Communicator>, engine::Error>,
     ) -> Result<Box<dyn Communicator>, TrainerError> {
         let deadline = Instant::now() + self.config.init_timeout();
-        let own = self.config.host(self.node.clone(), self.mesh).map_err(TrainerError::Fatal)?;
+        let own = self.config.worker_node(self.node.clone(), None).host(0);
         let connected = self.call(|engine| {
             let mut mesh = world(engine, deadline)?;
             if mesh.is_stream_ordered() {
@@ -353,7 +353,11 @@ impl Trainer for EngineTrainer {
     }
 
     fn profile(&self) -> Option<Profile> {
-        self.config.profile(self.usable_gpu_memory().ok()?, Some(self.peak_flops))
+        self.config.profile(
+            self.node.clone(),
+            self.usable_gpu_memory().ok()?,
+            Some(self.peak_flops),
+        )
     }
 
     fn gpu_for_probe(&mut self) -> Option<Gpu> {
@@ -365,9 +369,11 @@ impl Trainer for EngineTrainer {
         let (connector, timeout) =
             (self.engine.as_ref().map(Engine::connector), self.config.init_timeout());
         Some(Arc::new(move |host, plan| match &connector {
-            Some(connector) => {
-                connector.for_plan(plan).connect(host, plan.width(), Instant::now() + timeout)
-            }
+            Some(connector) => connector.for_shares(plan.shares.as_ref()).connect(
+                host,
+                plan.width(),
+                Instant::now() + timeout,
+            ),
             None => Err(collective::Error::Refused { what: "the model is not built yet".into() }),
         }))
     }
@@ -388,14 +394,15 @@ impl Trainer for EngineTrainer {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<(), TrainerError> {
-        let host = self.config.host(self.node.clone(), self.mesh).map_err(TrainerError::Fatal)?;
-        let run = self.config.trained_cost(self.mesh).map_err(TrainerError::Fatal)?;
-        let gpu = self.usable_gpu_memory()?;
-        let spare = self.config.spare_memory(self.mesh, gpu).map_err(TrainerError::Fatal)?;
-        let here = self.call(|engine| engine.locate(mesh, &host, deadline))?;
-        let round = self.config.round_limit(self.mesh, gpu, here).map_err(TrainerError::Fatal)?;
+        let own = self.config.worker_node(self.node.clone(), self.usable_gpu_memory()?);
+        let ranks = self.call(|_| Ok(all_gather(mesh, &own, deadline)?))?;
+        let step = (self.mesh, self.engine()?.config().micro_batches());
+        let RankPlan { host, run, round, spare } =
+            self.config.rank_plan(step, &ranks, self.rank).map_err(TrainerError::Fatal)?;
         let peers = self.peers.clone();
         self.call(|engine| {
+            engine.locate(mesh, &host, deadline)?;
+            engine.keep_weights_gathered(!run.reshards);
             engine.group_micro_batches(mesh, run.clone(), round, deadline)?;
             engine.introduce_with(mesh, &host, &peers, deadline)?;
             engine.limit_rebalancing(mesh, run, spare, deadline)

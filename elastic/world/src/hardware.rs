@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use job::{
+    NodeId,
     activity::Phase,
     plan::{Shard, WorkerRef},
     state::JobState,
     unstable::{
         FromWorker,
-        cost::{Conditions, Costs, Profile, Speeds},
+        cost::{Conditions, Costs, Node, Profile, Speeds},
     },
 };
 
@@ -40,22 +41,31 @@ impl Hardware {
     }
 
     /// What a worker on this node finds out by itself.
-    pub(crate) fn reports(&self, node: usize) -> [FromWorker; 2] {
+    pub(crate) fn reports(&self, name: &NodeId, zone: Option<String>) -> [FromWorker; 2] {
         let Costs { model, machine, .. } = &self.costs;
+        let node = Node {
+            name: name.clone(),
+            ranks: 1,
+            zone,
+            machine: name.to_string(),
+            host_bytes: machine.host_bytes.saturating_mul(machine.ranks.into()),
+            gpu_bytes: machine.gpu_bytes,
+        };
         let profile = Profile {
             model: model.clone(),
-            gpu_bytes: machine.gpu_bytes,
-            host_bytes: machine.host_bytes.saturating_mul(machine.ranks.into()),
-            machine: node.to_string(),
-            zone: None,
+            node,
+            within_node: machine.rates.nvlink,
+            replaces_slow_nodes: true,
         };
-        [FromWorker::Profile(Box::new(profile)), FromWorker::LinkRate(self.speeds.link as u64)]
+        [
+            FromWorker::Profile(Box::new(profile)),
+            FromWorker::LinkRate(self.speeds.link as u64, None),
+        ]
     }
 
     /// Sets the times and the memory of the generation that `job` has just sealed.
     pub(crate) fn charge(&self, world: &mut World, job: &JobState, held: &mut Held) {
-        let (Costs { model, machine, .. }, link, mesh) =
-            (&self.costs, self.speeds.link, job.mesh());
+        let (machine, link, mesh) = (&self.costs.machine, self.speeds.link, job.mesh());
         let price = self.costs.price(mesh);
         let shards = job.sealed_members.iter().cloned().zip((0..).map(|rank| mesh.shard(rank)));
         let before = std::mem::replace(held, shards.collect());
@@ -79,6 +89,6 @@ impl Hardware {
             (Phase::Validating, price.check_seconds(self.speeds)),
         ];
         world.exact.extend(times.map(|(phase, seconds)| (phase, (seconds * 1e6) as Micros)));
-        world.peer_capacity = model.copy_capacity(mesh, machine.host_bytes);
+        world.peer_capacity = price.capacities[0] / price.on_node;
     }
 }

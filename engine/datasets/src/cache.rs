@@ -41,7 +41,7 @@ impl Cache {
             for attempt in 0..ATTEMPTS {
                 let Err(error) = self.fill(&self.select(&corpus)) else { return };
                 tracing::warn!(%error, folder = %self.folder.display(), "cannot cache the dataset");
-                let pause = job::unstable::backoff(Duration::from_secs(1), Duration::MAX, attempt);
+                let pause = job_types::backoff(Duration::from_secs(1), Duration::MAX, attempt);
                 thread::sleep(pause);
             }
         });
@@ -115,7 +115,7 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use job::tokens::Width;
+    use job_types::tokens::Width;
 
     use super::*;
     use crate::tokens::tests::write;

@@ -1,11 +1,11 @@
 //! Version 2 of the token file: fine-tuning examples, packed into sequences of one length.
 //!
-//! The header is that of [`job::tokens`], with the sequence length in place of the token width.
+//! The header is that of [`job_types::tokens`], with the sequence length in place of the token width.
 //! A token has four bytes: its id in the low 30 bits, and the flags [`STARTS`] and [`MASKED`].
 //! Padding is a masked example. One token of it follows the last sequence, because a sample
 //! includes the first token of the next one.
 
-use job::tokens::{HEADER_BYTES, Header, HeaderError};
+use job_types::tokens::{HEADER_BYTES, Header, HeaderError};
 
 /// The token is the first of an example, and attends to nothing before it.
 pub const STARTS: u32 = 1 << 30;

@@ -168,7 +168,7 @@ impl Shared {
             failures = if transient.is_some() { failures + 1 } else { 0 };
             if let Some(error) = transient {
                 tracing::warn!(%error, "retrying a dataset read");
-                thread::sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, failures - 1));
+                thread::sleep(job_types::backoff(PAUSES.0, PAUSES.1, failures - 1));
             }
             let mut state = self.lock();
             state.in_flight.remove(&sample);

@@ -1,4 +1,4 @@
-//! Reads a token file (the format is [`job::tokens`]'s), or the shards of a split as if they were one.
+//! Reads a token file (the format is [`job_types::tokens`]'s), or the shards of a split as if they were one.
 //!
 //! Tokens are read by position, one system call per sample, not through a memory
 //! map: a file that shrinks or a disk that fails under a map kills the process
@@ -14,7 +14,7 @@ use std::{
 };
 
 use dcp::storage::Object;
-use job::tokens::{HEADER_BYTES, Header, HeaderError, Width};
+use job_types::tokens::{HEADER_BYTES, Header, HeaderError, Width};
 use sha2::{Digest, Sha256};
 
 use crate::{

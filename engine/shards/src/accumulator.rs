@@ -1,8 +1,8 @@
-//! Gradient accumulation over micro-batches, in float32 on the device.
+//! Gradient accumulation over micro-batches, on the device.
 
 use std::ops::Range;
 
-use job::tree::Counter;
+use layouts::tree::Counter;
 use transport::collective::Reduction;
 
 use crate::{Buffer, Result, Rows};
@@ -72,6 +72,12 @@ impl<B: Buffer> Accumulator<B> {
         Self { kind, ..self }
     }
 
+    /// Keeps its sums in this dtype instead of float32. Every addition then rounds to it.
+    #[doc(hidden)]
+    pub fn summing_in(self, kind: B::Kind) -> Self {
+        Self { kind, ..self }
+    }
+
     /// The dtype of its sums.
     pub fn kind(&self) -> B::Kind {
         self.kind
@@ -98,7 +104,12 @@ impl<B: Buffer> Accumulator<B> {
         let open = self.open.insert(open);
         let mut sum = open.sum.slice(at..at + part.len())?;
         // A first gradient is copied, because 0 + −0 would be +0.
-        sum.accumulate(part, open.first != self.remaining.start)
+        let adds = open.first != self.remaining.start;
+        if adds && self.kind != B::F32 && part.kind() != self.kind {
+            // TRAJ-1: a gradient is rounded whether it starts a sum or joins one.
+            return sum.accumulate(&cast(part, self.kind)?, true);
+        }
+        sum.accumulate(part, adds)
     }
 
     /// Takes the current micro-batch's whole gradient, without a copy if it starts a sum.
@@ -163,7 +174,7 @@ impl<B: Buffer> Accumulator<B> {
         assert!(self.due().is_none() && self.counter.held().len() <= 1, "one complete sum");
         match self.counter.pop() {
             Some((_, sum)) => Ok(sum),
-            None => self.buffer.allocate::<B>(B::F32)?.zeroed(),
+            None => self.buffer.allocate::<B>(self.kind)?.zeroed(),
         }
     }
 
@@ -185,4 +196,15 @@ impl<B: Buffer> Accumulator<B> {
             None => Open { first: current, sum: self.buffer.allocate(self.kind)? },
         })
     }
+}
+
+/// A complete sum in float32.
+#[doc(hidden)]
+pub fn widen<B: Buffer>(sum: B) -> Result<B> {
+    if sum.kind() == B::F32 { Ok(sum) } else { cast(&sum, B::F32) }
+}
+
+fn cast<B: Buffer>(values: &B, kind: B::Kind) -> Result<B> {
+    let mut copy = B::empty(values.len(), kind, values.device())?;
+    copy.accumulate(values, false).map(|()| copy)
 }

@@ -6,11 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{
-    Step,
-    estimate::{GpuOptions, Run},
+use job_types::Step;
+use layouts::{
+    Sharding,
+    estimate::{Estimator, GpuOptions, Run},
     mesh::Mesh,
-    spec::Sharding,
     stragglers::{Detector, NORMAL, RETRY_STEPS, Workload},
 };
 use transport::collective::Communicator;
@@ -41,7 +41,7 @@ pub(crate) struct Balancer {
 /// Unequal shares need more partial sums, and more micro-batches in flight.
 #[derive(Debug)]
 struct MemoryLimit {
-    run: Run,
+    run: Estimator,
     gpu: Option<GpuOptions>,
     /// The bytes that every rank has beyond the needs of equal shares.
     spare: u64,
@@ -136,6 +136,18 @@ impl Cluster {
         spare: u64,
         deadline: Instant,
     ) -> Result<()> {
+        self.limit_rebalancing_of(comm, (run.into(), gpu), spare, deadline)
+    }
+
+    /// [`Self::limit_rebalancing`] for sums in any dtype.
+    #[doc(hidden)]
+    pub fn limit_rebalancing_of(
+        &mut self,
+        comm: &mut dyn Communicator,
+        (run, gpu): (Estimator, Option<GpuOptions>),
+        spare: u64,
+        deadline: Instant,
+    ) -> Result<()> {
         let Some(balancer) = &mut self.balancer else { return Ok(()) };
         let spare = all_gather(comm, &spare, deadline)?.into_iter().fold(spare, u64::min);
         balancer.limit = Some(MemoryLimit { run, gpu, spare });
@@ -188,7 +200,7 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
-    use job::{
+    use layouts::{
         mesh::Deal,
         model::{Footprint, find},
         pipeline::Schedule,
@@ -218,8 +230,11 @@ mod tests {
         let slowdowns = [100, 100, 100, 100, 100, 100, 100, 400];
         let (workload, _) = Workload::balanced(mesh, run.sharding, 8, &slowdowns);
         assert_eq!(workload.idle, [7].into());
-        let limit =
-            |spare| MemoryLimit { run: run.clone(), gpu: Some(GpuOptions::default()), spare };
+        let limit = |spare| MemoryLimit {
+            run: run.clone().into(),
+            gpu: Some(GpuOptions::default()),
+            spare,
+        };
         assert!(!limit(11 << 30).admits(mesh, &workload));
         assert!(limit(16 << 30).admits(mesh, &workload));
         assert!(limit(0).admits(mesh, &Workload::even(mesh, run.sharding, 8)));

@@ -3,13 +3,15 @@
 
 use std::time::{Duration, Instant};
 
-use job::{
+use job_types::{
     Step, Token,
     health::Health,
     integrity::{Checksum, Corruption, Mismatch},
+    shard::Source,
+};
+use layouts::{
     mesh::Mesh,
     peers::{Host, Partners, Policy, Round, Tolerance},
-    plan::Source,
 };
 use serde::{Deserialize, Serialize};
 use transport::collective::Communicator;

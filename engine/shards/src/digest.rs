@@ -11,7 +11,7 @@
 //!   f32 little-endian) over the committed steps *s*. It is part of the training
 //!   state, so that it survives restarts.
 
-use job::Step;
+use job_types::Step;
 use ring::digest::{Context, SHA256};
 pub use trajectory::{LossChain, ParseChainError};
 

@@ -1,6 +1,6 @@
 //! Why an operation on the state failed.
 
-use job::plan::Shard;
+use job_types::shard::Shard;
 use transport::collective;
 
 /// A result with [`Error`].

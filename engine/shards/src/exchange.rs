@@ -7,7 +7,8 @@
 
 use std::{collections::VecDeque, ops::Range, time::Instant};
 
-use job::{mesh::Mesh, peers, plan::Shard};
+use job_types::shard::Shard;
+use layouts::{mesh::Mesh, peers};
 use transport::collective::{Communicator, CopyGuard, CopyStream, Pending};
 
 use crate::{Buffer, Result, Sharded, layout::Layout, placement::Portion, spares::Spares};

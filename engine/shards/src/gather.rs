@@ -2,7 +2,8 @@
 
 use std::{ops::Range, time::Instant};
 
-use job::{Step, mesh::Mesh};
+use job_types::Step;
+use layouts::mesh::Mesh;
 use transport::collective::Communicator;
 
 use crate::{

@@ -21,11 +21,11 @@
 
 use std::ops::Range;
 
-use job::model::Moe;
+use layouts::model::Moe;
 
 pub use crate::aligned::AlignedBuffer;
 use crate::aligned::LINE;
-pub use job::model::{Declaration, Initial, Split};
+pub use layouts::model::{Declaration, Initial, Split};
 
 /// Elements that a block aims for: 16 KiB of f32, which leaves fine enough cuts
 /// for a model of a million parameters and 10⁸ blocks for one of 4·10¹¹.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::plan::{Shard, Source};
+use job_types::shard::{Shard, Source};
 
 use crate::{
     Error,
@@ -136,7 +136,7 @@ pub fn received(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
-    use job::spec::Sharding;
+    use layouts::Sharding;
 
     use super::*;
     use crate::placement::tests::{CUTS_MADE, placement};

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use job::shares::{TreeNode, cover};
+use layouts::shares::{TreeNode, cover};
 use trajectory::norms;
 use transport::collective::Communicator;
 

@@ -15,7 +15,8 @@
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
-use job::{mesh::Deal, plan::Shard};
+use job_types::shard::Shard;
+use layouts::mesh::Deal;
 
 use crate::layout::{Layout, Param, Slice};
 
@@ -372,7 +373,7 @@ fn partition_point(count: u32, is_before: impl Fn(u32) -> bool) -> u32 {
 pub(crate) mod tests {
     use std::cell::Cell;
 
-    use job::spec::Sharding;
+    use layouts::Sharding;
 
     use super::*;
     use crate::layout::{Declaration, Initial, Split};

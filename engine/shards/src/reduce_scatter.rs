@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc, time::Instant};
 
-use job::scatter::{Route, Transfer};
+use layouts::scatter::{Route, Transfer};
 use transport::collective::{Communicator, Pending, Reduce, Reduction};
 
 use crate::{
@@ -17,7 +17,7 @@ pub type Splits = Arc<[Range<usize>]>;
 ///
 /// With [`Reduction::Ordered`] it follows a [`Route`]: the backend only moves bytes, and after each
 /// hop this rank adds what arrived in tree order (TRAJ-1). With [`Reduction::Fast`] the backend
-/// adds, in float32.
+/// adds.
 #[derive(Debug)]
 pub struct ReduceScatter<B> {
     /// What is sent and what arrives in each collective.
@@ -36,7 +36,7 @@ impl<B: Buffer> ReduceScatter<B> {
         deadline: Instant,
     ) -> Result<Self> {
         let (sent, shards) = (sum.into_sum()?, Arc::clone(&splits));
-        let mut received = B::empty(splits[comm.rank()].len(), B::F32, sent.device())?;
+        let mut received = B::empty(splits[comm.rank()].len(), sent.kind(), sent.device())?;
         let pending = comm.start(move |comm| {
             comm.reduce_scatter(
                 Reduce::Sum,
@@ -89,12 +89,14 @@ impl<B: Buffer> ReduceScatter<B> {
         }
         let (total, device) = (accumulators[0].total(), accumulators[0].buffer().device);
         let buffer = BufferSpec { length, device, padded: false };
-        let lane = |_| Accumulator::new(0..total, total, buffer, Reduction::Ordered);
+        let kind = accumulators[0].kind();
+        let lane =
+            |_| Accumulator::new(0..total, total, buffer, Reduction::Ordered).summing_in(kind);
         let mut lanes: Vec<_> = accumulators.iter().map(lane).collect();
         add(&mut lanes)?;
         drop(received);
         let sums = lanes.into_iter().flat_map(Accumulator::into_partials).collect();
-        Self::start_hop(sums, (B::F32, device), (route, at + 1), self.splits, comm, deadline)
+        Self::start_hop(sums, (kind, device), (route, at + 1), self.splits, comm, deadline)
             .map(Some)
     }
 
@@ -103,7 +105,7 @@ impl<B: Buffer> ReduceScatter<B> {
         _ = self.pending.wait();
     }
 
-    fn start_hop(
+    pub(crate) fn start_hop(
         sums: Vec<B>,
         (kind, device): (B::Kind, B::Device),
         (route, at): (Arc<Route>, usize),
@@ -149,6 +151,6 @@ pub fn slots(lengths: impl Iterator<Item = usize>) -> Vec<Range<usize>> {
 }
 
 /// The elements of a non-empty run of shards.
-fn elements(splits: &[Range<usize>], shards: &Range<u32>) -> Range<usize> {
+pub(crate) fn elements(splits: &[Range<usize>], shards: &Range<u32>) -> Range<usize> {
     splits[shards.start as usize].start..splits[shards.end as usize - 1].end
 }

@@ -10,10 +10,8 @@ use std::{
     time::Instant,
 };
 
-use job::{
-    mesh::Mesh,
-    plan::{Shard, Source},
-};
+use job_types::shard::{Shard, Source};
+use layouts::mesh::Mesh;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use transport::collective::Communicator;
 

@@ -16,7 +16,7 @@ use std::{
     thread::JoinHandle,
 };
 
-use job::plan::Shard;
+use job_types::shard::Shard;
 use rayon::prelude::*;
 use transport::collective::CopyStream;
 

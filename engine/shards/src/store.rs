@@ -1,12 +1,12 @@
 //! The training state of one rank: its shard of the float32 master weights and of the optimizer's
 //! state. No collective writes to it, so a failed generation cannot damage it.
 
-use job::{
+use job_types::{
     Step,
     integrity::{Checksum, STATE},
-    mesh::Mesh,
-    plan::Shard,
+    shard::Shard,
 };
+use layouts::mesh::Mesh;
 
 use crate::{
     Buffer, Checked, Error, Result, Sharded,

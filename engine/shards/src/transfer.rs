@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::codec;
+use job_types::codec;
 use serde::{Serialize, de::DeserializeOwned};
 use transport::collective::Communicator;
 

@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 
-use job::{
+use layouts::{
     model::{Extensions, Footprint, Outline},
     recompute::Keeps,
 };

@@ -5,7 +5,7 @@
 //! tensor flows, so that whoever drives the pass may do anything there: gather
 //! weights, send an activation to the next stage, reduce a gradient.
 
-use job::recompute::Keeps;
+use layouts::recompute::Keeps;
 use tch::{Kind, Tensor};
 
 use super::{

@@ -5,7 +5,7 @@
 //! global batch B, position j = s·B + i of the run holds sample
 //! π(j mod N) of epoch j div N; micro-batch m of step s is the positions from
 //! s·B + m·b on, b of them. A batch may straddle two epochs. Nothing here depends
-//! on ranks: who computes a micro-batch is [`job::shares::Shares`]'s business.
+//! on ranks: who computes a micro-batch is [`layouts::shares::Shares`]'s business.
 //!
 //! In a [mixture](datasets::mixture), each position belongs to one dataset and holds the next
 //! sample in that dataset's own order.
@@ -16,7 +16,7 @@ use std::{
 };
 
 use datasets::Mixture;
-use job::Step;
+use job_types::Step;
 
 use super::{
     ledger::{self, Ledger},
@@ -321,7 +321,7 @@ impl Sizes {
 
 #[cfg(test)]
 mod tests {
-    use job::tokens::Width;
+    use job_types::tokens::Width;
     use sha2::{Digest, Sha256};
 
     use super::*;

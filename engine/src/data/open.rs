@@ -1,7 +1,7 @@
 //! Opens an engine's data, checks it against the model, and positions it for each step.
 
 use datasets::{Corpus, Mixture, Split};
-use job::Step;
+use job_types::Step;
 
 use super::{Batches, Validation, batch::Sizes, schedule};
 use crate::{Engine, Error};

@@ -176,7 +176,7 @@ fn samples_in(tokens: &TokenFile, seq_len: usize, needed: u64) -> Result<u64, Er
 
 #[cfg(test)]
 mod tests {
-    use job::tokens::Width;
+    use job_types::tokens::Width;
 
     use super::*;
     use crate::data::tests::write;

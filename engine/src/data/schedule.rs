@@ -3,7 +3,8 @@
 //! The mesh is planned for the largest batch. A smaller one is dealt to the same ranks, of which
 //! some may then have no micro-batch, so a change needs no new generation.
 
-use job::{Step, stragglers::Workload};
+use job_types::Step;
+use layouts::stragglers::Workload;
 
 use crate::{Config, Engine, Options, config::Error};
 

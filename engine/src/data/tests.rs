@@ -6,11 +6,11 @@ use std::{
     process::Command,
 };
 
-use job::{
+use job_types::{
     Era, Generation, JobId, Step, Token,
-    shares::Shares,
     tokens::{Header, Width},
 };
+use layouts::shares::Shares;
 use sha2::{Digest, Sha256};
 
 use super::{Batches, Ledger, TokenFile, batch::Sizes};

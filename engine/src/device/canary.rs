@@ -64,7 +64,12 @@ pub fn canary_digest(device: Device, dtype: Dtype) -> Result<[u8; 32], Error> {
     if let Device::Gpu(index) = device {
         let gpu = &cuda::context(index)?.properties;
         let cublas = ffi::cuda::cublas_version();
-        hash.update(job::codec::encode(&(&gpu.name, gpu.multiprocessors, gpu.capability, cublas)));
+        hash.update(job_types::codec::encode(&(
+            &gpu.name,
+            gpu.multiprocessors,
+            gpu.capability,
+            cublas,
+        )));
         if dtype != Dtype::Float32 {
             // How long sequences and documents are divided among calls, which this step cannot show.
             hash.update(b"attention 2");

@@ -237,11 +237,30 @@ template <> __device__ __forceinline__ float4 load4<float>(const void *from, u64
 
 DEVICE float4 operator+(float4 a, float4 b) { return {a.x + b.x, a.y + b.y, a.z + b.z, a.w + b.w}; }
 
+// Sums in float32.
+struct Wide {
+  typedef float4 Vector;
+  DEVICE float4 add(float4 a, float4 b) { return a + b; }
+  DEVICE float4 read(Vector v) { return v; }
+  DEVICE Vector write(float4 v) { return v; }
+};
+
+// Sums in bfloat16: every addition rounds.
+struct Narrow {
+  typedef uint2 Vector;
+  DEVICE float4 add(float4 a, float4 b) { return read(write(a + b)); }
+  DEVICE float4 read(Vector v) {
+    return {Bf16::low(v.x), Bf16::high(v.x), Bf16::low(v.y), Bf16::high(v.y)};
+  }
+  DEVICE Vector write(float4 v) { return {Bf16::pack(v.x, v.y), Bf16::pack(v.z, v.w)}; }
+};
+
 // Sets `out` to the sum of at most 1,024 rows in tree order (TRAJ-1), or adds that sum. Eight rows
 // are loaded at a time, and their sums are joined by a binary counter. The tree is padded with -0,
 // which changes no sum. One thread per 4 elements.
-template <class T>
-DEVICE void sum_tree(float4 *out, const void *parts, u64 length, u64 stride, u32 count, bool adds) {
+template <class T, class S = Wide>
+DEVICE void sum_tree(typename S::Vector *out, const void *parts, u64 length, u64 stride, u32 count,
+                     bool adds) {
   u64 i = thread_index();
   if (4 * i >= length) return;
   float4 sum, held[7];
@@ -253,14 +272,15 @@ DEVICE void sum_tree(float4 *out, const void *parts, u64 length, u64 stride, u32
       v[k] = load4<T>(parts, min(row, count - 1) * (stride / 4) + i);
       if (row >= count) v[k] = {-0.0f, -0.0f, -0.0f, -0.0f};
     }
-    sum = ((v[0] + v[1]) + (v[2] + v[3])) + ((v[4] + v[5]) + (v[6] + v[7]));
+    sum = S::add(S::add(S::add(v[0], v[1]), S::add(v[2], v[3])),
+                 S::add(S::add(v[4], v[5]), S::add(v[6], v[7])));
     EACH(level, 7) {
-      if (group >> level & 1) sum = held[level] + sum;
+      if (group >> level & 1) sum = S::add(held[level], sum);
       held[level] = sum;
       if (!(group >> level & 1)) break;
     }
   }
-  out[i] = adds ? out[i] + sum : sum;
+  out[i] = S::write(adds ? S::add(S::read(out[i]), sum) : sum);
 }
 
 KERNELS(sum_tree, (float4 *out, const void *parts, u64 length, u64 stride, u64 count, u64 adds),
@@ -268,6 +288,11 @@ KERNELS(sum_tree, (float4 *out, const void *parts, u64 length, u64 stride, u64 c
 
 KERNEL sum_tree_f32(float4 *out, const void *parts, u64 length, u64 stride, u64 count, u64 adds) {
   sum_tree<float>(out, parts, length, stride, count, adds);
+}
+
+KERNEL narrow_tree_bf16(uint2 *out, const void *parts, u64 length, u64 stride, u64 count,
+                        u64 adds) {
+  sum_tree<Bf16, Narrow>(out, parts, length, stride, count, adds);
 }
 
 // Sets `out` to 16-bit values, or adds them. A thread takes two groups of 4 that are a block apart,

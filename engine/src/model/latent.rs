@@ -1,6 +1,6 @@
 //! Multi-head latent attention (arXiv 2405.04434), with keys and values expanded for each head.
 
-use job::model::Latent;
+use layouts::model::Latent;
 use tch::Tensor;
 
 use super::{Error, Rotary, Unit};

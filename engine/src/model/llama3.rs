@@ -1,8 +1,8 @@
 //! Llama 3 (arXiv 2407.21783): grouped-query attention (arXiv 2305.13245) with rotary
 //! positions, and SwiGLU (arXiv 2002.05202). Llama 2, Mistral and Qwen use this block too, and with
-//! [`Extensions`](job::model::Extensions) the families that have experts.
+//! [`Extensions`](layouts::model::Extensions) the families that have experts.
 
-use job::model::Temperature;
+use layouts::model::Temperature;
 use tch::{Kind, Tensor};
 
 use super::{

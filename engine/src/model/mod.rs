@@ -44,7 +44,7 @@ pub use crate::{
     },
     parallel::tensor::{Group, Peers},
 };
-pub use job::{
+pub use layouts::{
     model::{Declaration, Facts, Initial, Outline, Split},
     recompute::Recompute,
 };

@@ -3,8 +3,8 @@
 
 use std::sync::{PoisonError, RwLock};
 
-use job::model::Block;
-pub use job::model::{Error, RopeScaling, Shape};
+use layouts::model::Block;
+pub use layouts::model::{Error, RopeScaling, Shape};
 
 use super::{Model, Pairs, gpt2::Gpt2, llama3::Llama3};
 
@@ -42,7 +42,7 @@ fn brought(name: &str) -> Option<Family> {
 /// # Errors
 /// [`Error::Name`] and [`Error::Flavor`].
 pub fn find(name: &str, flavor: &str) -> Result<Shape, Error> {
-    let Some(family) = brought(name) else { return job::model::find(name, flavor) };
+    let Some(family) = brought(name) else { return layouts::model::find(name, flavor) };
     let (name, flavor) = (name.to_owned(), flavor.to_owned());
     match family.flavors.iter().find(|(known, _)| *known == flavor) {
         Some((_, shape)) => Ok(Shape { name, flavor, ..shape() }),
@@ -61,7 +61,7 @@ pub fn build(shape: &Shape) -> Result<Box<dyn Model>, Error> {
     if let Some(family) = brought(&shape.name) {
         return (family.build)(shape);
     }
-    Ok(match job::model::Family::named(&shape.name)?.block {
+    Ok(match layouts::model::Family::named(&shape.name)?.block {
         Block::Llama { interleaved_rope, qk_norm } => {
             let pairs = if interleaved_rope { Pairs::Neighbours } else { Pairs::Halves };
             Box::new(Llama3::new(shape, pairs, qk_norm)?)

@@ -3,7 +3,7 @@
 
 use std::cell::RefCell;
 
-use job::model::Yarn;
+use layouts::model::Yarn;
 use tch::{Device, Kind, Tensor};
 
 use super::{Error, Group, Shape, registry::RopeScaling};

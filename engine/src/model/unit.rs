@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
 };
 
-use job::model::{Extensions, Local};
+use layouts::model::{Extensions, Local};
 use tch::{Device, Kind, Tensor};
 
 use super::{

@@ -1,6 +1,6 @@
 //! The parameters of a unit, by the names that its architecture declared.
 
-use job::model::Float8;
+use layouts::model::Float8;
 use tch::{Kind, Tensor};
 
 use super::{Declaration, Error, Split};

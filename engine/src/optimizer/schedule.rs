@@ -8,7 +8,7 @@
 
 use std::f64::consts::{FRAC_PI_2, PI};
 
-use job::Step;
+use job_types::Step;
 use serde::{Deserialize, Serialize};
 
 /// The shape of the decay.

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use job::{mesh::Parallel, plan::Plan, spec::Sharding};
+use layouts::{Sharding, mesh::Parallel, shares::Shares};
 use transport::collective::{self, Communicator, HostMesh, Reduction};
 
 use super::{groups::partitions, sharding::Placement};
@@ -19,11 +19,11 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// The connector for the layout of this plan.
+    /// The connector for the layout of the plan that has these shares.
     #[doc(hidden)]
     #[must_use]
-    pub fn for_plan(&self, plan: &Plan) -> Self {
-        let parallel = plan.shares.as_ref().map_or(self.parallel, |of| self.parallel.chosen(of));
+    pub fn for_shares(&self, shares: Option<&Shares>) -> Self {
+        let parallel = shares.map_or(self.parallel, |of| self.parallel.chosen(of));
         Self { parallel, ..self.clone() }
     }
 

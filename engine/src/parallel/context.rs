@@ -13,7 +13,7 @@
 
 use std::cmp::Ordering;
 
-use job::model::Local;
+use layouts::model::Local;
 use tch::{Kind, Tensor};
 
 use super::tensor::{Group, Peers, Started, TIME};

@@ -1,87 +1,93 @@
 //! Data parallelism over accumulated gradients: the all-reduce of DDP and HSDP, and the
 //! reduce-scatter of ZeRO-1. A bucket's reduction overlaps with the rest of the backward pass.
 
-use std::ops::Range;
+use shards::{accumulator::widen, unstable::all_reduce::AllReduce};
+use transport::collective::{Reduce, Reduction};
 
-use tch::Kind;
-use transport::collective::{Pending, Reduce, Reduction};
-
-use super::groups::Comms;
+use super::{fsdp::Splits, groups::Comms};
 use crate::{Error, device::Flat, params::accumulator::Accumulator};
 
-/// The reduction of one bucket over the data-parallel ranks.
-#[derive(Debug)]
-pub(crate) enum BucketReduce {
-    /// There is no other rank.
-    Local(Vec<Flat>),
-    /// Inputs and outputs, one of each for every accumulator.
-    Started(Pending<Vec<(Vec<Flat>, Flat)>>),
-}
+/// The reduction of one bucket over the data-parallel ranks, for each of its accumulators.
+#[derive(Debug, Default)]
+pub(crate) struct BucketReduce(Vec<AllReduce<Flat>>);
 
 impl BucketReduce {
     /// Starts to reduce each accumulator with those of the other ranks. With `splits` a rank
     /// gets only its shard of the result.
     pub(crate) fn start(
         accumulators: Vec<Accumulator>,
-        splits: Option<Vec<Range<usize>>>,
+        splits: Option<Splits>,
         reduction: Reduction,
         comms: &mut Comms,
     ) -> Result<Self, Error> {
-        let (shares, deadline) = (comms.parallel.shares.clone(), comms.deadline);
-        if shares.ranks() == 1 {
-            let sums = accumulators.into_iter().map(Accumulator::into_sum);
-            return Ok(Self::Local(sums.collect::<Result<_, _>>()?));
+        let (routes, deadline, mut all) =
+            (comms.parallel.routes.clone(), comms.deadline, Self::default());
+        for own in accumulators {
+            all.0.push(match (&routes, reduction) {
+                (None, _) => AllReduce::Done(own.into_sum()?),
+                (Some(routes), Reduction::Ordered) => {
+                    let (buffer, routes) = ((own.buffer(), own.kind()), (routes, splits.clone()));
+                    AllReduce::start(
+                        own.into_partials(),
+                        buffer,
+                        routes,
+                        comms.all_reduce(),
+                        deadline,
+                    )?
+                }
+                (Some(_), Reduction::Fast) => fast(own.into_sum()?, splits.clone(), comms)?,
+            });
         }
-        let comm = comms.all_reduce();
-        let shard = splits.as_ref().map(|splits| splits[comm.rank()].len());
-        let buffers = accumulators.into_iter().map(|own| buffers(own, shard, reduction));
-        let mut buffers = buffers.collect::<Result<Vec<_>, _>>()?;
-        Ok(Self::Started(comm.start(move |comm| {
-            for (inputs, out) in &mut buffers {
-                let inputs = inputs.iter().map(Flat::view).collect::<Result<Vec<_>, _>>()?;
-                let out = out.view_mut()?;
-                match (reduction, &splits) {
-                    // Replicas hold equal shards, so all of them skip an empty one.
-                    (_, None) if out.is_empty() => Ok(()),
-                    (Reduction::Ordered, None) => {
-                        comm.all_reduce_tree(&shares, &inputs, out, deadline)
-                    }
-                    (Reduction::Ordered, Some(splits)) => {
-                        comm.reduce_scatter_tree(&shares, &inputs, splits, out, deadline)
-                    }
-                    (Reduction::Fast, None) => comm.all_reduce(Reduce::Sum, out, deadline),
-                    (Reduction::Fast, Some(splits)) => {
-                        comm.reduce_scatter(Reduce::Sum, inputs[0], splits, out, deadline)
-                    }
-                }?;
-            }
-            Ok(buffers)
-        })))
+        Ok(all)
     }
 
-    /// Waits, and adds the accumulators' results in order.
-    pub(crate) fn finish(self) -> Result<Flat, Error> {
-        let mut results = match self {
-            Self::Local(results) => results,
-            Self::Started(pending) => pending.wait()?.into_iter().map(|(_, out)| out).collect(),
-        };
-        let mut sum = results.remove(0);
-        results.iter().try_for_each(|result| sum.add(result))?;
+    /// Moves on by one hop.
+    pub(crate) fn advance(&mut self, comms: &mut Comms) -> Result<(), Error> {
+        let deadline = comms.deadline;
+        for _ in 0..self.0.len() {
+            let next = self.0.remove(0).advance(comms.all_reduce(), deadline)?;
+            self.0.push(next);
+        }
+        Ok(())
+    }
+
+    /// Waits, and adds the accumulators' results in order, in float32.
+    pub(crate) fn finish(mut self, comms: &mut Comms) -> Result<Flat, Error> {
+        let deadline = comms.deadline;
+        let mut sum = widen(self.0.remove(0).finish(comms.all_reduce(), deadline)?)?;
+        while !self.0.is_empty() {
+            sum.add(&self.0.remove(0).finish(comms.all_reduce(), deadline)?)?;
+        }
         Ok(sum)
     }
 }
 
-/// The inputs and the output for one accumulator. A fast all-reduce works in place.
-fn buffers(
-    own: Accumulator,
-    shard: Option<usize>,
-    reduction: Reduction,
-) -> Result<(Vec<Flat>, Flat), Error> {
-    let buffer = own.buffer();
-    let inputs = match (reduction, shard) {
-        (Reduction::Fast, None) => return Ok((Vec::new(), own.into_sum()?)),
-        (Reduction::Fast, Some(_)) => vec![own.into_sum()?],
-        (Reduction::Ordered, _) => own.into_partials(),
+/// GN-2: nothing of a failed step goes on.
+impl Drop for BucketReduce {
+    fn drop(&mut self) {
+        self.0.drain(..).for_each(AllReduce::abandon);
+    }
+}
+
+/// Starts the backend's own reduction. An all-reduce works in place.
+fn fast(
+    mut sum: Flat,
+    splits: Option<Splits>,
+    comms: &mut Comms,
+) -> Result<AllReduce<Flat>, Error> {
+    let (deadline, comm) = (comms.deadline, comms.all_reduce());
+    let Some(splits) = splits else {
+        return Ok(AllReduce::Ending(comm.start(move |comm| {
+            // Replicas hold equal shards, so all of them skip an empty one.
+            if sum.len() > 0 {
+                comm.all_reduce(Reduce::Sum, sum.view_mut()?, deadline)?;
+            }
+            Ok(vec![sum])
+        })));
     };
-    Ok((inputs, Flat::empty(shard.unwrap_or(buffer.length), Kind::Float, buffer.device)?))
+    let mut out = Flat::empty(splits[comm.rank()].len(), sum.kind(), sum.device())?;
+    Ok(AllReduce::Ending(comm.start(move |comm| {
+        comm.reduce_scatter(Reduce::Sum, sum.view()?, &splits, out.view_mut()?, deadline)?;
+        Ok(vec![sum, out])
+    })))
 }

@@ -3,15 +3,16 @@
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Instant};
 
-use job::{
-    Token,
+use job_types::Token;
+use layouts::{
+    Sharding,
     mesh::{Mesh, Place},
     pipeline::{Schedule, Timeline},
     scatter::{self, Teams, Transfer, Wave},
     shares::Shares,
-    spec::Sharding,
     stragglers::Workload,
 };
+use shards::unstable::all_reduce::Routes;
 use tch::Kind;
 use transport::collective::{self, Communicator, Overlapped, Partition, Reduce, Reduction, groups};
 
@@ -48,6 +49,12 @@ pub(crate) struct ParallelContext {
     pub(crate) rounds: Vec<Round>,
     /// If gradients are reduce-scattered. Until the nodes are known, each rank is one.
     pub(crate) teams: Option<Teams>,
+    /// Of the ranks that reduce accumulated gradients, and their routes if there are several.
+    replicas: Teams,
+    pub(crate) routes: Option<Routes>,
+    sharding: Sharding,
+    /// See [`crate::Engine::keep_weights_gathered`].
+    pub(crate) keeps_weights: bool,
     limit: Option<RoundLimit>,
     /// Whether all pipelines have equally many turns.
     pub(crate) uniform: bool,
@@ -132,6 +139,10 @@ impl ParallelContext {
             idle: workload.idle,
             rounds: Vec::new(),
             teams: (strided && mesh.cuts() > 1).then(|| Teams::new(mesh, rank as u32, |rank| rank)),
+            replicas: Teams::new(mesh.all_reduce_groups(sharding), rank as u32, |rank| rank),
+            routes: None,
+            sharding,
+            keeps_weights: false,
             limit: None,
             uniform: true,
             schedule,
@@ -158,8 +169,11 @@ impl ParallelContext {
         }
     }
 
-    pub(crate) fn set_teams(&mut self, teams: Teams) {
-        self.teams = Some(teams);
+    /// Takes the node of each rank.
+    pub(crate) fn set_nodes<N: PartialEq>(&mut self, node: impl Fn(u32) -> N) {
+        let (mesh, rank) = (self.mesh, self.rank as u32);
+        self.teams = self.scatters().then(|| Teams::new(mesh, rank, &node));
+        self.replicas = Teams::new(mesh.all_reduce_groups(self.sharding), rank, node);
         self.deal();
     }
 
@@ -195,6 +209,7 @@ impl ParallelContext {
             }
             None => self.own().map(single).collect(),
         };
+        self.routes = (self.shares.ranks() > 1).then(|| Routes::new(&self.replicas, &self.shares));
         self.uniform = self.idle.is_empty()
             && (1..self.shares.ranks())
                 .all(|at| self.shares.of(at).len() == self.shares.of(0).len());

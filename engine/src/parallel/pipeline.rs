@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use job::pipeline::{Pass, Slot, Timeline};
+use layouts::pipeline::{Pass, Slot, Timeline};
 use tch::Tensor;
 use transport::collective::Pending;
 

@@ -4,7 +4,7 @@
 
 use std::{ops::Range, time::Instant};
 
-use job::mesh::Mesh;
+use layouts::mesh::Mesh;
 use tch::{Device, Kind};
 use transport::collective::Communicator;
 

@@ -6,7 +6,7 @@
 use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use dcp::Checkpoint;
-use job::model::{BaseFormat, Lora, Moe};
+use layouts::model::{BaseFormat, Lora, Moe};
 use tch::{Device, Kind, Tensor};
 
 use super::sharded::Sharded;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use job::shares::{TreeNode, cover};
+use layouts::shares::{TreeNode, cover};
 use tch::{Device, Tensor};
 use transport::collective::{Reduction, tree::add_assign};
 
@@ -120,7 +120,7 @@ pub fn combine(
 
 #[cfg(test)]
 mod tests {
-    use job::shares::Shares;
+    use layouts::shares::Shares;
     use proptest::prelude::*;
 
     use super::*;

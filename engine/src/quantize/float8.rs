@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use job::model::{Float8Recipe, Split};
+use layouts::model::{Float8Recipe, Split};
 use tch::{Kind, Tensor};
 use transport::collective::Reduce;
 

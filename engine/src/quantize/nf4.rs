@@ -2,7 +2,7 @@
 //!
 //! A tensor is a sequence of the records that [`BaseFormat::record`] describes.
 
-use job::model::BaseFormat;
+use layouts::model::BaseFormat;
 use tch::{Device, Kind, Tensor};
 
 use crate::{device::Flat, model::Error};

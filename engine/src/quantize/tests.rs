@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
-use job::model::{BaseFormat, Float8Recipe, Split};
+use layouts::model::{BaseFormat, Float8Recipe, Split};
 use tch::{Kind, Tensor};
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use job::estimate::{GpuOptions, Run};
+use layouts::estimate::{Estimator, GpuOptions, Run};
 pub(crate) use shards::ComputeTimer;
 use transport::collective::{Communicator, Reduction, blocked};
 
@@ -56,7 +56,8 @@ impl Engine {
             fast_reduction: self.options.reduction == Reduction::Fast,
         });
         let run = Run { micro_batches: self.config.micro_batches(), ..run };
-        Ok(cluster.limit_rebalancing(comm, (run, gpu), spare, deadline)?)
+        let run = Estimator { run, bfloat16_sums: self.options.bfloat16_sums };
+        Ok(cluster.limit_rebalancing_of(comm, (run, gpu), spare, deadline)?)
     }
 
     /// Deals the next steps' micro-batches for these compute times by rank, in percent of the usual

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use job::{
+use job_types::{
     Step,
     integrity::{Checksum, STATE},
 };

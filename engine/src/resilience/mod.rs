@@ -5,11 +5,9 @@ pub(crate) mod integrity;
 
 use std::time::Instant;
 
-use job::{
-    health::Health,
-    integrity::Checksum,
+use job_types::{health::Health, integrity::Checksum, shard::Source};
+use layouts::{
     peers::{Host, Policy},
-    plan::Source,
     stragglers::Workload,
 };
 pub(crate) use shards::Cluster;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use dcp::Value;
-use job::{Step, divergence::Divergence, explosion::Rise};
+use job_types::{Step, divergence::Divergence, explosion::Rise};
 use serde::{Deserialize, Serialize};
 use shards::unstable::policy;
 use trajectory::{spikes::LossMonitor, vote::Verdict};

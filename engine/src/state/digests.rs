@@ -2,7 +2,8 @@
 
 use std::{ops::Range, time::Instant};
 
-use job::{mesh::Mesh, plan::Shard};
+use job_types::shard::Shard;
+use layouts::mesh::Mesh;
 use serde::{Deserialize, Serialize};
 use shards::checksum::{StateChecksums, sums};
 use tch::{Device, Kind};

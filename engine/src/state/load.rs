@@ -4,7 +4,8 @@
 use std::{ops::Range, path::Path};
 
 use dcp::{Checkpoint, Dtype, Region, Value, convert};
-use job::{Step, mesh::Mesh, plan::Shard};
+use job_types::{Step, shard::Shard};
+use layouts::mesh::Mesh;
 use shards::{
     load::{self, Saved, pieces},
     save::{regions, shape, state_key},

@@ -11,7 +11,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use job::{Step, plan::Shard};
+use job_types::{Step, shard::Shard};
 use serde::{Deserialize, Serialize};
 pub(crate) use shards::{CHUNK, row_chunks};
 

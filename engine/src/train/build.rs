@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use job::model::{Footprint, Outline};
+use layouts::model::{Footprint, Outline};
 
 use crate::{
     Config, Device, Error, Options, config,

@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use job::{codec, spec::Sharding};
+use job_types::codec;
+use layouts::Sharding;
 use tch::{Device, Kind};
 use transport::collective::Communicator;
 

@@ -7,10 +7,10 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use job::{
-    Step,
+use job_types::Step;
+use layouts::{
+    Sharding,
     pipeline::{Action, Pass as Kind, Slot, Timeline},
-    spec::Sharding,
 };
 use shards::exchange::Exchange;
 
@@ -77,7 +77,7 @@ impl Executor<'_> {
     /// `partners` are the holders of this rank's peer copies and the owners of the copies here.
     pub(super) fn run(
         mut self,
-        partners: &[job::peers::Round],
+        partners: &[layouts::peers::Round],
     ) -> Result<(Sharded, Outputs), Error> {
         let Store { tensors, spares, .. } = &mut self.state.store;
         let place = (self.comms.parallel.mesh, self.config.device.torch());
@@ -313,6 +313,7 @@ impl Executor<'_> {
     /// Under FULL_SHARD, releases a unit's weights unless they are needed next.
     fn reshard(&mut self, unit: usize) -> Result<(), Error> {
         let reshards = self.config.sharding == Sharding::Zero3
+            && !self.comms.parallel.keeps_weights
             && self.config.reshards_after_forward(self.comms.parallel.mesh.stages);
         if !reshards || self.upcoming.front() == Some(&unit) {
             return Ok(());

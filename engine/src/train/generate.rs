@@ -1,6 +1,6 @@
 //! What the model goes on with, token by token.
 
-use job::plan::Shard;
+use job_types::shard::Shard;
 
 use tch::{Kind, Tensor};
 

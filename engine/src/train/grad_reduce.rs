@@ -8,12 +8,13 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
-use job::{plan::Shard, scatter::Route};
+use job_types::shard::Shard;
+use layouts::scatter::Route;
 use tch::{Device, Kind, Tensor};
 use transport::collective::Reduction;
 
 use crate::{
-    Config, Error,
+    Config, Error, Options,
     device::Flat,
     layout::{Layout, Param, Split},
     model::{self, Group},
@@ -30,7 +31,8 @@ use crate::{
     state::State,
 };
 
-/// Bucket reductions that may be under way, each with its inputs and its output.
+/// Bucket reductions that may be under way, each with its inputs and its output. With more hops
+/// there is one for each.
 const IN_FLIGHT: usize = 2;
 
 /// The gradient reduction of one step.
@@ -41,6 +43,8 @@ pub(super) struct Reducer<'a> {
     held: Portion,
     device: Device,
     reduction: Reduction,
+    /// The dtype of the tree's sums.
+    sums: Kind,
     /// The dtype in which FSDP sends single gradients; `None` if they are accumulated unsharded.
     scatters: Option<Kind>,
     /// Whether bucket reductions start during the backward pass.
@@ -74,19 +78,19 @@ impl Bucket {
 impl<'a> Reducer<'a> {
     pub(super) fn new(
         config: &Config,
-        reduction: Reduction,
+        &Options { reduction, bfloat16_sums, .. }: &Options,
         placement: &'a Placement,
         state: &State,
         parallel: &ParallelContext,
     ) -> Self {
         let (device, total, mesh) =
             (config.device.torch(), parallel.shares.total(), &parallel.mesh);
+        let sums = if bfloat16_sums { Kind::BFloat16 } else { Kind::Float };
+        let single = if bfloat16_sums { sums } else { config.training.dtype.kind() };
         let (scatters, addends, parts) = match (parallel.scatters(), reduction) {
             (false, _) => (None, parallel.own(), 1),
-            (true, Reduction::Ordered) => {
-                (Some(config.training.dtype.kind()), parallel.own(), mesh.context)
-            }
-            (true, Reduction::Fast) => (Some(Kind::Float), 0..parallel.rounds.len() as u32, 1),
+            (true, Reduction::Ordered) => (Some(single), parallel.own(), mesh.context),
+            (true, Reduction::Fast) => (Some(sums), 0..parallel.rounds.len() as u32, 1),
         };
         let layout: &Layout = placement.layout();
         let bucket = |range: Range<usize>| {
@@ -95,7 +99,8 @@ impl<'a> Reducer<'a> {
             let whole = BufferSpec::new(range.len(), device, used < range.len());
             let shard = BufferSpec::new(held.len(), device, false);
             let buffer = if scatters.is_some() { shard } else { whole };
-            let accumulator = |_| Accumulator::new(addends.clone(), total, buffer, reduction);
+            let accumulator =
+                |_| Accumulator::new(addends.clone(), total, buffer, reduction).summing_in(sums);
             let splits = scatters.map(|_| cuts_within(layout, &range, mesh.cuts() as usize));
             let splits = splits.unwrap_or_default().into();
             let accumulators = (0..parts).map(accumulator).collect();
@@ -108,6 +113,7 @@ impl<'a> Reducer<'a> {
             held: state.held().clone(),
             device,
             reduction,
+            sums,
             scatters,
             // Pipelines with unequal shares follow different schedules, which need not agree on
             // an order of transfers and reductions.
@@ -129,7 +135,9 @@ impl<'a> Reducer<'a> {
         let Some(kind) = self.scatters else { return };
         let (round, total) = (&parallel.rounds[round as usize], parallel.shares.total());
         for bucket in &mut self.buckets[buckets] {
-            let sum = |range| Accumulator::new(range, total, bucket.whole, self.reduction);
+            let sum = |range| {
+                Accumulator::new(range, total, bucket.whole, self.reduction).summing_in(self.sums)
+            };
             let of_route = |route: &Arc<Route>| match sum(route.own.clone()) {
                 sum if route.is_summed => sum,
                 single => single.in_kind(kind),
@@ -227,7 +235,7 @@ impl<'a> Reducer<'a> {
     /// Waits for whatever a failed step left under way (GN-2).
     pub(super) fn abandon(self) {
         self.scattering.into_iter().for_each(|(_, scatter)| scatter.abandon());
-        self.reducing.into_iter().for_each(|(_, reduce)| drop(reduce.finish()));
+        drop(self.reducing);
     }
 
     /// Moves each reduce-scatter on by one hop. All have equally many, so they end in order.
@@ -245,7 +253,9 @@ impl<'a> Reducer<'a> {
         let is_complete =
             |bucket: &mut Bucket| bucket.accumulators.iter().all(|own| own.due().is_none());
         while let Some(Bucket { range, accumulators, .. }) = self.buckets.pop_if(is_complete) {
-            self.wait_until(IN_FLIGHT - 1, comms)?;
+            let hops = comms.parallel.routes.as_ref().map_or(0, |of| of.hops::<Flat>(self.sums));
+            self.wait_until(hops.max(IN_FLIGHT - 1), comms)?;
+            self.reducing.iter_mut().try_for_each(|(_, reduce)| reduce.advance(comms))?;
             // The ranks of a context-parallel group first receive the shards of all of them.
             let splits = self.optimizer_shards(&range, comms.parallel).map(|shards| {
                 let groups = shards.chunks(comms.parallel.mesh.context as usize);
@@ -257,11 +267,11 @@ impl<'a> Reducer<'a> {
         Ok(())
     }
 
-    fn wait_until(&mut self, in_flight: usize, comms: &Comms) -> Result<(), Error> {
+    fn wait_until(&mut self, in_flight: usize, comms: &mut Comms) -> Result<(), Error> {
         while self.reducing.len() > in_flight
             && let Some((range, reduce)) = self.reducing.pop_front()
         {
-            let mut sum = reduce.finish()?;
+            let mut sum = reduce.finish(comms)?;
             if self.placement.is_dense(self.shard, &range) && sum.len() > 0 {
                 let cut = self.placement.own_cut(self.shard, &range);
                 let [_, lanes] = comms.peers().tensor.factors(self.layout.batches());

@@ -1,6 +1,6 @@
 //! Runs each [`MatrixRule`] on the bfloat16 matrices that [`shards::unstable::matrices`] gathers.
 
-use job::{mesh::Mesh, peers};
+use layouts::{mesh::Mesh, peers};
 use shards::unstable::{
     matrices::{Directions, Piece, Plan},
     policy::Context,
@@ -78,7 +78,7 @@ fn transform(rule: &dyn MatrixRule, parts: &[(&Piece, Flat)]) -> Result<(), mode
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
-    use job::{mesh::Parallel, model::find, spec::Sharding};
+    use layouts::{Sharding, mesh::Parallel, model::find};
 
     use super::*;
     use crate::{Options, config, layout::Layout, train::build::units};

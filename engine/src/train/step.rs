@@ -23,10 +23,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{
-    Step, Token, codec,
+use job_types::{Step, Token, codec, shard::Shard};
+use layouts::{
     pipeline::Action,
-    plan::Shard,
     shares::{Shares, TreeNode, cover},
 };
 use shards::{
@@ -431,7 +430,7 @@ impl Engine {
         Ok(Executor {
             reducer: Reducer::new(
                 &self.config,
-                self.options.reduction,
+                &self.options,
                 &self.placement,
                 &self.state,
                 parallel,

@@ -1,6 +1,6 @@
 //! The vote on a step, which the engine shares with `elastic.fit`.
 
-use job::{
+use layouts::{
     mesh::Mesh,
     shares::{TreeNode, cover},
 };

@@ -14,7 +14,8 @@ use engine::{
     digest::LossChain,
     model::Shape,
 };
-use job::{Step, shares::Shares};
+use job_types::Step;
+use layouts::shares::Shares;
 use transport::collective::{Communicator, Solo};
 
 /// Trains `steps` steps on `ranks` ranks, saves a checkpoint, and returns its digests.
@@ -239,7 +240,8 @@ fn a_job_keeps_its_bfloat16_kernels() {
             if comm.rank() == 1 {
                 engine.load(&from).unwrap();
             }
-            let source = job::plan::Source { rank: 1, shard: job::plan::Shard::WHOLE };
+            let source =
+                job_types::shard::Source { rank: 1, shard: job_types::shard::Shard::WHOLE };
             engine.sync(comm, &[source], &[0], deadline()).unwrap();
             engine.snapshot(&mut None).unwrap().write(&to, comm.rank() as u32).unwrap()
         });

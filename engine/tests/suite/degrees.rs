@@ -8,7 +8,7 @@ use engine::{
     Config,
     config::{Dtype, Parallel, Parallelism, Sharding},
 };
-use job::Step;
+use job_types::Step;
 
 use crate::{
     checkpoint::{load, save},

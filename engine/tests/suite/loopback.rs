@@ -15,7 +15,8 @@ use std::{
 };
 
 use engine::gradient;
-use job::{Token, shares::Shares};
+use job_types::Token;
+use layouts::shares::Shares;
 use tch::{Kind, Tensor};
 use transport::collective::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
@@ -25,6 +26,8 @@ use transport::collective::{
 pub(crate) struct Loopback {
     token: Token,
     rank: usize,
+    /// The ranks of the whole mesh that its ranks are.
+    members: Vec<usize>,
     meeting: Arc<Meeting>,
     /// Meshes split off so far.
     children: usize,
@@ -43,7 +46,8 @@ pub(crate) struct Ended {
     pub(crate) received: AtomicUsize,
     /// Elements given to all-to-alls.
     pub(crate) sent: AtomicUsize,
-    /// Bytes that all-gathers and all-to-alls brought from each rank of their group.
+    /// Bytes that came from each rank of the whole mesh. Reductions count as the host backend sends
+    /// them: each rank gets its shard of every input.
     pub(crate) from: Mutex<HashMap<usize, usize>>,
 }
 
@@ -76,7 +80,15 @@ pub(crate) fn mesh<T: Send>(
         let spawn = |rank| {
             let meeting = Arc::clone(&meeting);
             let ended = Arc::default();
-            let mut comm = Loopback { token, rank, meeting, children: 0, flip: None, ended };
+            let mut comm = Loopback {
+                token,
+                rank,
+                members: (0..ranks).collect(),
+                meeting,
+                children: 0,
+                flip: None,
+                ended,
+            };
             let run = &run;
             scope.spawn(move || run(&mut comm))
         };
@@ -97,8 +109,33 @@ impl Loopback {
     fn count_arrivals(&self, splits: &[Range<usize>], size: usize) {
         let mut from = self.ended.from.lock().expect("no rank panicked");
         for (rank, split) in splits.iter().enumerate().filter(|(rank, _)| *rank != self.rank) {
-            *from.entry(rank).or_default() += split.len() * size;
+            *from.entry(self.members[rank]).or_default() += split.len() * size;
         }
+    }
+
+    /// So many bytes came from each other rank.
+    fn count_from(&self, bytes: impl Fn(usize) -> usize) {
+        self.count_arrivals(&Vec::from_iter((0..self.size()).map(|rank| 0..bytes(rank))), 1);
+    }
+
+    /// The tree sum of all ranks' pieces.
+    fn tree_sum(
+        &self,
+        shares: &Shares,
+        pieces: &[View],
+        out: &mut [f32],
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let pieces: Vec<&[u8]> = pieces.iter().map(|p| p.host()).collect::<Result<_, _>>()?;
+        let all = self.meet(pieces.concat(), deadline)?;
+        let all: Vec<Vec<f32>> = all.iter().map(|bytes| floats(bytes)).collect();
+        let mut nodes = Vec::new();
+        for (rank, values) in all.iter().enumerate() {
+            nodes.extend(shares.pieces(rank).into_iter().zip(values.chunks_exact(out.len())));
+        }
+        gradient::combine(shares.total(), &nodes, out).expect("the pieces cover the tree");
+        self.ended.sums.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Everybody's bytes of a slice, reduced in rank order.
@@ -199,12 +236,14 @@ impl Communicator for Loopback {
         let whole = self.reduced(how, input, deadline)?;
         let own = &splits[self.rank];
         let size = input.dtype().size();
+        self.count_from(|_| size * own.len());
         out.host()?.copy_from_slice(&whole[size * own.start..size * own.end]);
         Ok(())
     }
 
     fn all_reduce(&mut self, how: Reduce, buffer: ViewMut, deadline: Instant) -> Result<(), Error> {
         let whole = self.reduced(how, buffer.as_view(), deadline)?;
+        self.count_from(|_| 2 * whole.len() / self.size());
         buffer.host()?.copy_from_slice(&whole);
         Ok(())
     }
@@ -259,6 +298,7 @@ impl Communicator for Loopback {
         loop {
             let queue = round.sent.entry((from, self.rank)).or_default();
             if !queue.is_empty() {
+                self.count_from(|rank| if rank == from { queue[0].len() } else { 0 });
                 buffer.host()?.copy_from_slice(&queue.remove(0));
                 return Ok(());
             }
@@ -281,7 +321,8 @@ impl Communicator for Loopback {
     ) -> Result<(), Error> {
         let length = splits.last().map_or(0, |split| split.end);
         let mut whole = vec![0.0_f32; length];
-        self.all_reduce_tree(shares, pieces, ViewMut::of(&mut whole), deadline)?;
+        self.tree_sum(shares, pieces, &mut whole, deadline)?;
+        self.count_from(|rank| 4 * splits[self.rank].len() * shares.pieces(rank).len());
         out.typed::<f32>()?.copy_from_slice(&whole[splits[self.rank].clone()]);
         Ok(())
     }
@@ -293,16 +334,8 @@ impl Communicator for Loopback {
         out: ViewMut,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let pieces: Vec<&[u8]> = pieces.iter().map(|p| p.host()).collect::<Result<_, _>>()?;
-        let all = self.meet(pieces.concat(), deadline)?;
-        let all: Vec<Vec<f32>> = all.iter().map(|bytes| floats(bytes)).collect();
-        let mut nodes = Vec::new();
-        for (rank, values) in all.iter().enumerate() {
-            nodes.extend(shares.pieces(rank).into_iter().zip(values.chunks_exact(out.len())));
-        }
-        gradient::combine(shares.total(), &nodes, out.typed()?).expect("the pieces cover the tree");
-        self.ended.sums.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+        self.count_from(|rank| 4 * out.len() * (shares.pieces(rank).len() + 1) / self.size());
+        self.tree_sum(shares, pieces, out.typed()?, deadline)
     }
 
     fn reduce_scatter_wave(
@@ -345,7 +378,8 @@ impl Communicator for Loopback {
             let meeting = Arc::clone(meeting.or_insert_with(|| Meeting::of(group.len())));
             let rank = group.iter().position(|rank| *rank == self.rank).unwrap_or_default();
             let (token, ended) = (self.token, Arc::clone(&self.ended));
-            Box::new(Self { token, rank, meeting, children: 0, flip: None, ended })
+            let members = group.iter().map(|rank| self.members[*rank]).collect();
+            Box::new(Self { token, rank, members, meeting, children: 0, flip: None, ended })
                 as Box<dyn Communicator>
         };
         Ok(partitions.iter().map(child).collect())

@@ -14,6 +14,7 @@ mod recipe;
 mod resilience;
 mod rounds;
 mod step;
+mod sums;
 mod support;
 mod sync;
 mod trajectory;

@@ -23,7 +23,7 @@ use engine::{
     tree::Counter,
     unstable::{Request, final_digests, policy::Context},
 };
-use job::{Step, tokens::TRAIN_FILE};
+use job_types::{Step, tokens::TRAIN_FILE};
 use serde::Deserialize;
 use tch::{Kind, Tensor};
 use transport::collective::{Communicator, Solo};

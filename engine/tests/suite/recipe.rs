@@ -6,7 +6,8 @@ use engine::{
     Config, Engine, Options,
     config::{Dtype, PipelineSchedule, Sharding, Spikes},
 };
-use job::{Step, model::Extensions};
+use job_types::Step;
+use layouts::model::Extensions;
 
 use crate::{
     extensions::{cases, configure, engines, first_steps, save},

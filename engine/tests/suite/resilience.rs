@@ -6,12 +6,12 @@ use engine::{
     Config, Engine, Options,
     config::{Dtype, Parallel, PipelineSchedule, Sharding},
 };
-use job::{
+use job_types::{
     NodeId, Step,
     integrity::Mismatch,
-    peers::{Host, Policy},
-    plan::{Shard, Source},
+    shard::{Shard, Source},
 };
+use layouts::peers::{Host, Policy};
 use transport::collective::Communicator;
 
 use crate::{

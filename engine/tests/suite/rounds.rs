@@ -4,7 +4,8 @@ use engine::{
     Config, Digests, Engine, Options,
     config::{Dtype, Parallel, Recompute, Reduction, Reshard, Sharding},
 };
-use job::{NodeId, estimate::Run, model::Footprint, peers::Host};
+use job_types::NodeId;
+use layouts::{estimate::Run, model::Footprint, peers::Host};
 use transport::collective::Communicator;
 
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
     support::{config, dataset, deadline, place, step, token},
 };
 
-fn cost(config: &Config) -> Run {
+pub(crate) fn cost(config: &Config) -> Run {
     let training = &config.training;
     Run {
         model: Footprint::of(&config.model.outline().unwrap()),

@@ -6,7 +6,8 @@ use engine::{
     Config, Engine, Error,
     config::{Dtype, Reshard, Sharding},
 };
-use job::{Step, shares::Shares};
+use job_types::Step;
+use layouts::shares::Shares;
 use transport::collective::{Communicator, Solo};
 
 use crate::{

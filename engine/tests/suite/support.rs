@@ -12,11 +12,11 @@ use engine::{
     config::{Decay, Dtype, LrScheduler, Optimizer, Parallelism, Recompute, Sharding, Training},
     model::Shape,
 };
-use job::{
+use job_types::{
     Era, Generation, JobId, Token,
-    shares::Shares,
     tokens::{Header, TRAIN_FILE, VALIDATION_FILE, Width},
 };
+use layouts::shares::Shares;
 use sha2::{Digest, Sha256};
 use transport::collective::Communicator;
 

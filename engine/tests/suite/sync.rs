@@ -5,11 +5,11 @@ use engine::{
     Config, Digests, Engine,
     config::{Parallel, Parallelism, Sharding},
 };
-use job::{
+use job_types::{
     Step,
-    plan::{Shard, Source},
-    shares::Shares,
+    shard::{Shard, Source},
 };
+use layouts::shares::Shares;
 use transport::collective::{Communicator, Solo};
 
 use crate::{

@@ -4,7 +4,7 @@ use engine::{
     Config, Digests,
     config::{Dtype, Optimizer, OptimizerName, Sharding},
 };
-use job::Step;
+use job_types::Step;
 
 use crate::{
     loopback::mesh,

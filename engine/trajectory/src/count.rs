@@ -1,6 +1,6 @@
 //! A vote that is counted up to some micro-batch.
 
-use job::codec;
+use job_types::codec;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256, digest::common::hazmat::SerializableState};
 

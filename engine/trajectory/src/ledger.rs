@@ -20,7 +20,7 @@ use std::{
 };
 
 use appender::{Appender, LogFile};
-use job::{Step, Token};
+use job_types::{Step, Token};
 use serde::{Deserialize, Serialize};
 
 /// What one line says: a rank of a generation read these samples for a
@@ -118,7 +118,7 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
-    use job::{Era, Generation, JobId};
+    use job_types::{Era, Generation, JobId};
 
     use super::*;
 

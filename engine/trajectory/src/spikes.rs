@@ -8,7 +8,7 @@ mod history;
 
 use std::collections::VecDeque;
 
-use job::explosion::Rise;
+use job_types::explosion::Rise;
 use serde::{Deserialize, Serialize};
 
 use self::history::History;
@@ -46,8 +46,8 @@ pub struct LossMonitor {
     pub(crate) data: u64,
     /// The count of high steps, and the steps at which it left 0 and reached the patience.
     high: u32,
-    first: job::Step,
-    exploded: Option<job::Step>,
+    first: job_types::Step,
+    exploded: Option<job_types::Step>,
 }
 
 impl Policy {
@@ -160,9 +160,17 @@ fn norm(verdict: &Verdict) -> f32 {
     (verdict.grad_norm as f32).min(f32::MAX)
 }
 
+/// Attributes the history to `data`, unless it was saved with the identity of its data.
+#[doc(hidden)]
+pub fn assume_data(monitor: &mut LossMonitor, data: u64) {
+    if monitor.data == 0 {
+        monitor.data = data;
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use job::Step;
+    use job_types::Step;
 
     use super::*;
 
@@ -245,6 +253,15 @@ mod tests {
                 Verdict { step, loss, max_loss: loss, grad_norm: 1.0, tokens: 1, consumed };
             monitor.observe(policy, &verdict, 0);
             assert_eq!(monitor.rise(policy).map(|rise| rise.exploded), Some(exploded));
+        }
+    }
+
+    #[test]
+    fn only_a_history_without_an_identity_is_attributed_to_the_current_data() {
+        for (saved, expected) in [(0, 7), (5, 5)] {
+            let mut monitor = LossMonitor { data: saved, ..LossMonitor::default() };
+            assume_data(&mut monitor, 7);
+            assert_eq!(monitor.data, expected);
         }
     }
 }

@@ -3,8 +3,8 @@
 //! pure function of all ballots, so that every rank reaches the same one, on
 //! any mesh (TRAJ-1).
 
-use job::{
-    Step, codec,
+use job_types::{Step, codec};
+use layouts::{
     shares::TreeNode,
     tree::{self, combine},
 };

@@ -18,7 +18,7 @@
 //!
 //! ```
 //! # use std::time::{Duration, Instant};
-//! # use job::{Era, Generation, JobId, Token};
+//! # use job_types::{Era, Generation, JobId, Token};
 //! use transport::collective::{AbortHandle, Communicator, Listener, MeshSpec};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -10,7 +10,8 @@ use std::{
     time::Instant,
 };
 
-use job::{Token, shares::Shares};
+use job_types::Token;
+use layouts::shares::Shares;
 
 use super::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,

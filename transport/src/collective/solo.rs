@@ -2,7 +2,8 @@
 
 use std::{ops::Range, time::Instant};
 
-use job::{Token, shares::Shares};
+use job_types::Token;
+use layouts::shares::Shares;
 
 use super::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,
@@ -186,7 +187,7 @@ impl Communicator for Solo {
 #[cfg(test)]
 #[allow(deprecated, reason = "deprecated operations are still tested")]
 mod tests {
-    use job::{Era, Generation, JobId};
+    use job_types::{Era, Generation, JobId};
     use std::time::Duration;
 
     use super::*;

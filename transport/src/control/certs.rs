@@ -7,7 +7,7 @@
 
 use std::{fmt, str::FromStr};
 
-use job::{JobId, NodeId, StoreId};
+use job_types::{JobId, NodeId, StoreId};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use job::{Incarnation, NodeId, StoreId};
+use job_types::{Incarnation, NodeId, StoreId};
 use quinn::{Endpoint, EndpointConfig, Incoming, VarInt, crypto::rustls::HandshakeData};
 use rustls::crypto::ring;
 use tokio::{

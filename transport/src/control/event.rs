@@ -8,7 +8,7 @@
 use std::{collections::HashMap, fmt, net::SocketAddr};
 
 use bytes::Bytes;
-use job::{Incarnation, NodeId, StoreId};
+use job_types::{Incarnation, NodeId, StoreId};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::lane::Lane;

@@ -8,7 +8,7 @@
 
 use std::net::SocketAddr;
 
-use job::{Incarnation, JobId, NodeId, StoreId, codec};
+use job_types::{Incarnation, JobId, NodeId, StoreId, codec};
 use quinn::{ReadError, ReadExactError, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 

@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-use job::{JobId, NodeId, StoreId};
+use job_types::{JobId, NodeId, StoreId};
 use rcgen::{KeyPair, PublicKeyData};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{NodeId, StoreId, codec};
+use job_types::{NodeId, StoreId, codec};
 use quinn::{Connection, ConnectionError, SendStream};
 use serde::{Deserialize, Serialize};
 use tokio::{

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use job::StoreId;
+use job_types::StoreId;
 use quinn::{Connection, ReadError, ReadExactError, RecvStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, mpsc};
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use job::StoreId;
+use job_types::StoreId;
 use quinn::{ConnectError, Connection, ConnectionError, RecvStream, SendStream};
 use tokio::{task::JoinSet, time::timeout};
 use tracing::debug;

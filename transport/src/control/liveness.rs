@@ -21,7 +21,7 @@ use std::{
 };
 
 use super::turned::{Counters, Reason};
-use job::StoreId;
+use job_types::StoreId;
 use rustix::net::sockopt;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -220,7 +220,7 @@ async fn watch(
             _ if retries >= MAX_RETRIES && !has_link() => return Outcome::Unknown,
             Ok(Err(_)) | Err(_) => {}
         }
-        sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, retries)).await;
+        sleep(job_types::backoff(PAUSES.0, PAUSES.1, retries)).await;
         retries += 1;
     }
 }

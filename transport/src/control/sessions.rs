@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{Incarnation, StoreId};
+use job_types::{Incarnation, StoreId};
 use quinn::Connection;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -219,7 +219,7 @@ impl Standing {
 mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
 
-    use job::NodeId;
+    use job_types::NodeId;
     use uuid::Uuid;
 
     use super::*;

@@ -236,7 +236,9 @@ impl Links {
         if let Some(plan) = self.plan.clone().filter(|_| compares || wish == Wish::Measure as u8) {
             let (nodes, began) = (Nodes::of(&plan), Instant::now());
             // Comparing links with each other takes three nodes.
-            let (rounds, fewest) = if compares { (ROUNDS, 3) } else { (1, 2) };
+            // In one round, a node of an odd number has no partner.
+            let (rounds, fewest) =
+                if compares { (ROUNDS, 3) } else { (1 + nodes.names.len() % 2, 2) };
             if nodes.names.len() >= fewest {
                 let first = cx.trainer.position().unwrap_or_default().0 as usize;
                 probed =
@@ -284,10 +286,11 @@ impl Links {
         let (gpu, timeout) = (cx.trainer.gpu_for_probe(), MIN_TIMEOUT.max(self.step_timeout / 6));
         let (survey, probe) =
             Prober { mesh: cx.mesh, gpu, nodes, timeout, aborted, patience }.run(rounds)?;
-        if !probe.links.is_empty() && nodes.ranks.iter().any(|ranks| ranks[0] == rank) {
+        let node = nodes.ranks.iter().position(|ranks| ranks[0] == rank);
+        if let Some(node) = node.filter(|_| !probe.links.is_empty()) {
             driver.report(FromWorker::Probed(probe.clone()));
             if let Some(rate) = probe.typical_rate().filter(|_| measures) {
-                driver.report(FromWorker::LinkRate(rate));
+                driver.report(FromWorker::LinkRate(rate, probe.slow_rate_of(&nodes.names[node])));
             }
         }
         Ok((survey, probe))

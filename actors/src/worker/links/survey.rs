@@ -76,7 +76,28 @@ impl Survey {
         let is_dead = |node| matches!(counts.get(node), Some(&[0, failures]) if failures > 1);
         let failed = Vec::from_iter(self.failed());
         let unproven = failed.iter().filter(|(a, b)| !is_dead(a) && !is_dead(b));
-        unproven.copied().chain(self.slow(noise)).collect()
+        let slow = self.slow(noise);
+        unproven.copied().chain(self.cross_checks(&slow)).chain(slow).collect()
+    }
+
+    /// Pairs each node that has only `slow` links with one that has a fast link, which shows the
+    /// end that is at fault.
+    fn cross_checks(&self, slow: &[Pair]) -> Vec<Pair> {
+        let is_fast = |(link, result): &(&Pair, &Result<_, _>)| {
+            link.0 != link.1 && result.is_ok() && !slow.contains(link)
+        };
+        let fast =
+            BTreeSet::from_iter(self.links.iter().filter(is_fast).flat_map(|((a, b), _)| [*a, *b]));
+        let suspects = BTreeSet::from_iter(slow.iter().flat_map(|(a, b)| [*a, *b]));
+        let mut partners = fast.iter().cycle();
+        let check = |node: &usize| {
+            let links = partners
+                .by_ref()
+                .take(fast.len())
+                .map(|other| (*node.min(other), *node.max(other)));
+            links.into_iter().find(|link| !self.links.contains_key(link))
+        };
+        suspects.difference(&fast).filter_map(check).collect()
     }
 
     /// Only links with equally many pairs of ranks are compared, since they may share a network
@@ -144,6 +165,12 @@ mod tests {
         assert_eq!(rounds_for(once.doubtful(f64::MAX)), [[(0, 2)]]);
         once.record((0, 2), Ok(Rate { slowest: 9.0, pairs: 1 }));
         assert_eq!(once.failed().count(), 0);
+    }
+
+    #[test]
+    fn link_1_both_ends_of_a_slow_link_are_tested_with_other_nodes() {
+        let round = survey(&[((0, 1), 100.0), ((2, 3), 1.0)]);
+        assert_eq!(rounds_for(round.doubtful(f64::MAX)), [vec![(0, 2), (1, 3)], vec![(2, 3)]]);
     }
 
     #[test]

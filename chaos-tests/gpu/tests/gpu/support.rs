@@ -14,8 +14,14 @@ use engine::{
 use gpu_tests::{machine, protocol::Options};
 use job::model::Footprint;
 
-pub(crate) const DEFAULTS: Options =
-    Options { fast: false, cpu_offload: false, pinned_staging: false, muon: false, z_loss: 0.0 };
+pub(crate) const DEFAULTS: Options = Options {
+    fast: false,
+    cpu_offload: false,
+    pinned_staging: false,
+    muon: false,
+    z_loss: 0.0,
+    bfloat16_sums: false,
+};
 
 /// The longest time for which a job may make no progress.
 pub(crate) const LIMIT: Duration = Duration::from_secs(240);

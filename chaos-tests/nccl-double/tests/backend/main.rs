@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{Era, Generation, JobId, Token};
+use job_types::{Era, Generation, JobId, Token};
 // Only to have the library built.
 use nccl_double as _;
 use transport::collective::{AbortHandle, Gpu, Libraries, Listener, MeshSpec, NcclMesh, Reduction};

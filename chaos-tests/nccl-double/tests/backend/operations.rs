@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Instant};
 
 use half::{bf16, f16};
-use job::shares::Shares;
+use layouts::shares::Shares;
 use transport::collective::{
     Buffer, Communicator, Counter, Element, Error, Reduce, Reduction, View, ViewMut, groups,
 };

@@ -4,12 +4,12 @@
 //! The literals are what those releases wrote. They do not follow later rewordings.
 
 use super::FailureKind;
-use crate::{Step, divergence::Divergence};
+use crate::divergence::Divergence;
 
 /// Of a worker's fatal error, or of the job failure that it caused.
 #[must_use]
 pub fn fatal_error(text: &str) -> FailureKind {
-    divergence(text).map_or_else(|| build_error(text), FailureKind::Diverged)
+    Divergence::parse(text).map_or_else(|| build_error(text), FailureKind::Diverged)
 }
 
 /// Of an error in building a trainer, which cannot have diverged.
@@ -33,13 +33,6 @@ pub(crate) fn removal(cause: &str) -> FailureKind {
 /// Whether the reason of an exclusion for bad health is an error that no later check finds.
 pub(crate) fn is_gpu_fault(reason: &str) -> bool {
     [" had XID ", " has new uncorrected ECC errors: "].iter().any(|text| reason.contains(text))
-}
-
-fn divergence(text: &str) -> Option<Divergence> {
-    const PREFIX: &str = "training diverged: the loss or gradient was not finite from step ";
-    let (first, rest) = text.split_once(PREFIX)?.1.split_once(" to step ")?;
-    let last = rest.split(|c: char| !c.is_ascii_digit()).next()?;
-    Some(Divergence { first: Step(first.parse().ok()?), last: Step(last.parse().ok()?) })
 }
 
 /// Whether the way in which a worker's process ended may be the fault of its machine.

@@ -5,10 +5,14 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     incident::Incident,
     mesh::Mesh,
-    plan::{Member, Plan, Timestamp},
-    planner::{Limits, Observed, layout, mesh::distinct_nodes},
+    plan::{Member, Plan, Purpose, Stop, Timestamp},
+    planner::{
+        Limits, Observed, layout,
+        mesh::{distinct_nodes, mesh},
+    },
     report::WorkerState,
     state::{JobState, Standing},
+    suspicion::among,
 };
 
 /// Incidents that say what is to be expected.
@@ -21,6 +25,8 @@ const LARGE_JOB: (usize, Duration) = (8, Duration::from_secs(5));
 
 /// A smaller share of a step is within the error of its estimate.
 const MIN_GAIN: f64 = 0.01;
+/// The seconds that abandoning a step must save. The new mesh cannot connect in the background.
+const MIN_ABANDONED: f64 = 60.0;
 
 /// In seconds. Without measurements, in the micro-batches of the busiest pipeline.
 fn step_time(state: &JobState, view: &Observed, mesh: Mesh) -> f64 {
@@ -59,6 +65,62 @@ pub(super) fn grows(
     let nodes = distinct_nodes(&plan.members);
     let waits = nodes >= MIN_NODES_TO_WAIT && (nodes >= LARGE_JOB.0 || step >= LARGE_JOB.1);
     !waits && worth(plan.members.len(), joiners)
+}
+
+/// Whether to abandon the step that is under way, because the `wanted` ranks would finish it much
+/// sooner. They include all ranks that compute it, so no state is lost.
+pub(super) fn abandons_step(
+    state: &JobState,
+    view: &Observed,
+    plan: &Plan,
+    wanted: &[Member],
+) -> bool {
+    let is_under_way = state.is_sealed() || plan.stop == Stop::AtStepBoundary;
+    let grows = wanted.len() > state.sealed_members.len();
+    let sooner = || {
+        let [remaining, restarted] = times_to_finish(state, view, plan, wanted.len())?;
+        Some(remaining - restarted > restarted.max(MIN_ABANDONED))
+    };
+    is_under_way && grows && plan.purpose == Purpose::Train && sooner() == Some(true) && {
+        let is_wanted = among(wanted.iter().map(|member| &member.worker));
+        state.sealed_members.iter().all(is_wanted)
+    }
+}
+
+/// The estimated seconds until the ranks that train finish their step, and those in which so many
+/// `ranks` would compute it anew. `None` unless a step is under way.
+fn times_to_finish(
+    state: &JobState,
+    view: &Observed,
+    plan: &Plan,
+    ranks: usize,
+) -> Option<[f64; 2]> {
+    let generation = state.chain.last()?.generation;
+    let report = view.worker(state, state.sealed_members.first()?)?;
+    let progress = report.progress.filter(|progress| progress.generation == generation);
+    let has_restored =
+        progress.is_some() || report.resumed.is_some_and(|of| of.generation == generation);
+    let has_stopped = !state.is_sealed()
+        && report.sealed.as_ref().is_some_and(|of| of.generation == plan.generation);
+    let is_last = progress.is_some_and(|progress| progress.step >= state.spec.total_steps);
+    if !has_restored || has_stopped || is_last {
+        return None;
+    }
+    let now = state.sealed_mesh().or_else(|| mesh(state, state.sealed_members.len() as u32))?;
+    let next = layout::of(state, view, ranks)?;
+    let known = view.pricing.known().filter(|(_, given)| given.speeds.turn > 0.0);
+    let [before, after] = [now, next].map(|mesh| match known {
+        Some((costs, given)) => costs.price(mesh).seconds(given.speeds),
+        None => step_time(state, view, mesh),
+    });
+    let sealed = state.seal.as_ref().map(|seal| seal.at);
+    let sealed =
+        sealed.or_else(|| state.incidents().iter().rev().find_map(|incident| incident.sealed));
+    let elapsed = view.clock.0.saturating_sub(view.last_step.max(sealed?).0) as f64 / 1e6;
+    // A step of unknown length is expected to take as long again as it has.
+    let measured = progress.map(|progress| progress.micros as f64 / 1e6);
+    let step = measured.unwrap_or(if known.is_some() { before } else { 2.0 * elapsed });
+    Some([step - elapsed, step * after / before])
 }
 
 /// Nobody else is about to be ready, or that has lasted.

@@ -1,4 +1,4 @@
-//! How many ranks train, and under `sharding = "auto"` in which layout and order (GR).
+//! How many ranks train, in which order, and under `sharding = "auto"` in which layout (GR).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::{
     },
     state::JobState,
     suspicion::among,
-    unstable::cost::saves,
+    unstable::cost::{Candidate, order, saves},
 };
 
 /// The share of a step that such a plan must save.
@@ -102,48 +102,25 @@ pub(super) fn size(state: &JobState, view: &Observed, candidates: &[Member]) -> 
     }
 }
 
-/// Orders the nodes of `members` so that each replica stays within a zone, and a node keeps its
-/// shards where it can.
+/// Puts the nodes of `members` in rank order. Under a fixed sharding in one zone, their names do that.
 pub(super) fn arrange(state: &JobState, view: &Observed, members: &mut Vec<Member>) {
-    let Some((costs, _)) = view.pricing.auto() else { return };
+    let known = view.pricing.known().map(|(costs, _)| costs);
+    let Some(costs) = known.filter(|costs| costs.model.auto || costs.machine.zones > 1) else {
+        return;
+    };
     let Some(next) = of(state, view, members.len()) else { return };
-    let (now, on_node) = (state.mesh(), costs.machine.ranks as usize);
-    let ranks = BTreeMap::from_iter(workers_of_plan(state).zip(0_usize..));
+    let (now, ranks) = (state.mesh(), BTreeMap::from_iter(workers_of_plan(state).zip(0_u32..)));
     if next == now && members.iter().all(|member| ranks.contains_key(&member.worker)) {
         return members.sort_by_cached_key(|member| ranks[&member.worker]);
     }
-    let zone = |node: &[Member]| view.pricing.zone(&node[0].worker.node);
-    let nodes = members.chunk_by(|a, b| a.worker.node == b.worker.node);
-    let (mut whole, odd): (Vec<_>, Vec<_>) = nodes.partition(|of| of.len().is_multiple_of(on_node));
-    whole.sort_by_cached_key(|node| zone(node));
-    let group = next.shards as usize * next.team() / on_node;
-    if group > 1 && next.replicas > 1 && next.stages == 1 {
-        let slot = |node: &[Member]| {
-            let rank = ranks.get(&node[0].worker).filter(|_| now.shards == next.shards)?;
-            Some(rank / on_node % group)
-        };
-        let mut pool = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-        for node in whole.drain(..).rev() {
-            pool.entry(zone(node)).or_default().entry(slot(node)).or_default().push(node);
-        }
-        // What no zone has a whole replica for is mixed.
-        let mut rest = BTreeMap::<_, Vec<_>>::new();
-        for mut slots in pool.into_values() {
-            whole.extend(replicas(&mut slots, group));
-            slots.into_iter().for_each(|(slot, nodes)| rest.entry(slot).or_default().extend(nodes));
-        }
-        whole.extend(replicas(&mut rest, group));
-        whole.extend(rest.into_values().flatten());
-    }
-    *members = [whole, odd].concat().concat();
-}
-
-/// Takes whole replicas of `group` nodes. Nodes are listed by their former place in a replica.
-fn replicas<T>(slots: &mut BTreeMap<Option<usize>, Vec<T>>, group: usize) -> Vec<T> {
-    let count = slots.values().map(Vec::len).sum::<usize>() / group * group;
-    let kept = Vec::from_iter((0..count).map(|at| slots.get_mut(&Some(at % group))?.pop()));
-    let fill = |kept: Option<T>| kept.or_else(|| slots.values_mut().find_map(Vec::pop));
-    kept.into_iter().filter_map(fill).collect()
+    let nodes = Vec::from_iter(members.chunk_by(|a, b| a.worker.node == b.worker.node));
+    let candidates = nodes.iter().map(|node| Candidate {
+        ranks: node.len() as u32,
+        zone: view.pricing.zone(&node[0].worker.node),
+        shard: ranks.get(&node[0].worker).map(|rank| now.shard(*rank)),
+    });
+    let order = order(next, costs.machine.ranks, &Vec::from_iter(candidates));
+    *members = order.into_iter().flat_map(|at| nodes[at]).cloned().collect();
 }
 
 /// Whether the `wanted` ranks, which all train already, are worth a new layout.
@@ -161,9 +138,9 @@ pub(super) fn improves(state: &JobState, view: &Observed, plan: &Plan, wanted: &
         && handover::hold_every_shard(state, view, plan, wanted)
 }
 
-/// For the console, once the current mesh is measured: why ranks stand by, and whether `auto`
-/// would be much faster.
-pub(crate) fn notes(state: &JobState, view: &Observed) -> Option<[Option<String>; 2]> {
+/// For the console, once the current mesh is measured: why ranks stand by, and which keys
+/// would make it much faster.
+pub(crate) fn notes(state: &JobState, view: &Observed) -> Option<(Option<String>, Vec<String>)> {
     let is_measured = view.pricing.step_seconds(state.generation()).is_some();
     let (costs, given) = view.pricing.calibrated().filter(|_| is_measured)?;
     let (now, on_node) = (state.mesh(), costs.machine.ranks);
@@ -180,5 +157,5 @@ pub(crate) fn notes(state: &JobState, view: &Observed) -> Option<[Option<String>
         )
     });
     let least = state.spec.min_nodes.max(2).saturating_mul(on_node);
-    Some([standby, costs.hint(now, least..=most, given)])
+    Some((standby, costs.hints(now, least..=most, given)))
 }

@@ -51,7 +51,7 @@ mod tests;
 pub use crate::compat::planner::{Decision, DecisionExt, decide};
 pub(crate) use handover::is_complete;
 pub(crate) use health::Observed;
-pub(crate) use planning::first_of;
+pub(crate) use job_types::first_of;
 
 /// What the leader has heard. Soft state: it is rebuilt from beats.
 #[derive(Clone, Debug)]

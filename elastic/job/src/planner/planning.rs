@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use job_types::first_of;
+
 use crate::{
     NodeId, Step,
     failure::FailureKind,
@@ -12,7 +14,7 @@ use crate::{
         Limits, Observed, View, absence,
         agreement::{self, Canary},
         cover, ending,
-        growth::{grows, settled},
+        growth::{abandons_step, grows, settled},
         handover::{self, Save},
         idle, layout,
         mesh::{
@@ -24,6 +26,7 @@ use crate::{
     report::{WorkerReport, WorkerState},
     shares::Shares,
     state::{JobState, Phase, Standing},
+    suspicion::among,
     trust::Trust,
     unstable::{
         Command, Decision, PlanCause,
@@ -358,6 +361,20 @@ fn cause(
     {
         return because(Stop::AtStepBoundary, false, "enough nodes are ready".into());
     }
+    if (purpose, enough) == (Purpose::Train, true)
+        && leaving.is_empty()
+        && abandons_step(state, view, plan, wanted)
+        && settled(state, view, limits)
+    {
+        let computes = among(state.sealed_members.iter());
+        let mut joiners = Vec::from_iter(wanted.iter().filter(|member| !computes(&member.worker)));
+        joiners.dedup_by_key(|member| &member.worker.node);
+        let reason = format!(
+            "the step finishes sooner if it restarts with {}",
+            first_of(&joiners, ", ", name)
+        );
+        return because(Stop::Now, false, reason);
+    }
     if !state.is_sealed() || save == Some(Save::Pending) {
         return Cause::None;
     }
@@ -443,20 +460,6 @@ fn only_joiners(state: &JobState, plan: &Plan, lost: &[&Member]) -> bool {
 fn counted(ranks: &[Member], one: &str, many: &str) -> String {
     format!("{} {}", ranks.len(), if ranks.len() == 1 { one } else { many })
 }
-
-/// Some of them, and how many more: a reason is read by people, and travels to
-/// thousands of nodes.
-pub(crate) fn first_of<T>(of: &[T], between: &str, name: impl Fn(&T) -> String) -> String {
-    let named: Vec<String> = of.iter().take(MOST_NAMED).map(name).collect();
-    let more = match of.len() - named.len() {
-        0 => String::new(),
-        more => format!("{between}and {more} more"),
-    };
-    named.join(between) + &more
-}
-
-/// Names in a reason.
-const MOST_NAMED: usize = 8;
 
 /// A member could not load what the seal says: the choice has to be made again. The
 /// next one reads the checkpoint through before it is believed (CKPT-1).

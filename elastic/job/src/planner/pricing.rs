@@ -1,17 +1,19 @@
 //! The leader's cost model, which it builds from the nodes' measurements.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::{
     Generation, NodeId,
     plan::Timestamp,
     state::JobState,
     stragglers::median,
-    unstable::cost::{Conditions, Costs, Machine, Measurements, Model},
+    unstable::cost::{Conditions, Costs, Machine, Measurements, Model, Node},
 };
 
 /// Changes of the mesh from which the time to the next one is estimated.
 const RECENT: usize = 8;
+/// A standby is not probed, so after so many microseconds a slow link gets another try.
+const SLOW_LINK_LIFETIME: u64 = 3600 * 1_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Pricing {
@@ -22,11 +24,15 @@ pub(crate) struct Pricing {
     timed: Option<(Generation, f64)>,
     /// Whether the links were measured too.
     is_calibrated: bool,
+    /// The nodes with a slow link: the number of the probe that found it, when that was heard, and
+    /// its bytes per second unless that is too long ago.
+    slow_links: BTreeMap<NodeId, (u32, Timestamp, Option<f64>)>,
 }
 
 impl Pricing {
     pub(crate) fn refresh(&mut self, state: &JobState, now: Timestamp) {
         self.nodes.retain(|name, _| state.nodes.get(name).is_some_and(|of| of.fenced().is_none()));
+        self.refresh_slow_links(now);
         let (old, all) = (self.known.take(), || self.nodes.values());
         (self.timed, self.is_calibrated) = (None, false);
         let Some((first, machine)) = all().next().zip(self.machine(state)) else { return };
@@ -46,17 +52,23 @@ impl Pricing {
             // A standby's probe may be old, and a joiner may have none yet.
             let trained =
                 all().filter(|of| of.timing.is_some_and(|of| of.generation == timing.generation));
-            let link = median(trained.filter_map(|node| node.link));
+            let link = median(trained.clone().filter_map(|node| node.link));
+            let slowest = trained.filter_map(|node| node.slow_link).min();
             self.timed = Some((timing.generation, timing.step as f64 / 1e6));
             if let Some(link) = link.or_else(|| median(all().filter_map(|node| node.link))) {
-                given.speeds = costs.calibrate(timing, link as f64);
+                let seconds = [timing.step.max(1), timing.busy].map(|micros| micros as f64 / 1e6);
+                given.speeds =
+                    costs.calibrate(timing.mesh, seconds, slowest.unwrap_or(link) as f64);
+                if slowest.is_some() {
+                    given.speeds.link = link as f64;
+                }
                 self.is_calibrated = true;
             }
         }
         let peaks = all().filter_map(|node| node.peak).filter(|_| model.is_script);
-        let beyond = peaks.map(|(mesh, peak)| (peak as f64 - costs.price(mesh).memory).max(0.0));
+        let beyond =
+            peaks.map(|(mesh, peak)| (peak as f64 - costs.price(mesh).memory.total()).max(0.0));
         given.activations = beyond.reduce(f64::max);
-        given.zones = BTreeSet::from_iter(all().map(|node| &node.profile.zone)).len() as u32;
         given.current = state.sealed_mesh();
         if let Some(oldest) = state.incidents().iter().rev().nth(RECENT - 1) {
             let seconds = now.0.saturating_sub(oldest.noticed.0) as f64 / 1e6;
@@ -65,19 +77,38 @@ impl Pricing {
         self.known = Some((costs, given));
     }
 
-    /// A node of the usual size, with the least memory of any.
-    fn machine(&self, state: &JobState) -> Option<Machine> {
-        let slots = |name| state.nodes[name].slots.max(1);
-        let mut tenants = BTreeMap::<&str, u64>::new();
-        for (name, node) in &self.nodes {
-            *tenants.entry(&node.profile.machine).or_default() += u64::from(slots(name));
+    fn refresh_slow_links(&mut self, now: Timestamp) {
+        let before = std::mem::take(&mut self.slow_links);
+        for (name, node) in self.nodes.iter().filter(|(_, of)| of.profile.replaces_slow_nodes) {
+            let Some(rate) = node.slow_link else { continue };
+            let known = before.get(name).filter(|(probe, ..)| *probe == node.probes);
+            let since = known.map_or(now, |(_, since, _)| *since);
+            let is_recent = now.0.saturating_sub(since.0) < SLOW_LINK_LIFETIME;
+            self.slow_links
+                .insert(name.clone(), (node.probes, since, is_recent.then_some(rate as f64)));
         }
-        let profiles = || self.nodes.values().map(|node| &node.profile);
-        Some(Machine {
-            ranks: median(self.nodes.keys().map(slots))?,
-            gpu_bytes: profiles().filter_map(|of| of.gpu_bytes).min(),
-            host_bytes: profiles().map(|of| of.host_bytes / tenants[&*of.machine]).min()?,
-        })
+    }
+
+    fn machine(&self, state: &JobState) -> Option<Machine> {
+        let node = |(name, of): (&NodeId, &Measurements)| Node {
+            ranks: state.nodes[name].slots.max(1),
+            ..of.profile.node.clone()
+        };
+        let mut machine =
+            Machine::of(&Vec::from_iter(self.nodes.iter().map(|(name, of)| node((name, of)))))?;
+        machine.rates.nvlink =
+            self.nodes.values().map(|of| of.profile.within_node).reduce(f64::min)?;
+        Some(machine)
+    }
+
+    /// The nodes whose links are far slower than the others', with their bytes per second.
+    pub(super) fn slow_links(&self) -> impl Iterator<Item = (&NodeId, f64)> {
+        self.slow_links.iter().filter_map(|(name, (.., rate))| Some((name, (*rate)?)))
+    }
+
+    /// The model, with assumed speeds until there are measurements.
+    pub(super) fn known(&self) -> Option<&(Costs, Conditions)> {
+        self.known.as_ref()
     }
 
     /// The model, if the job chooses its layout.
@@ -105,6 +136,6 @@ impl Pricing {
     }
 
     pub(super) fn zone(&self, node: &NodeId) -> Option<&str> {
-        self.nodes.get(node)?.profile.zone.as_deref()
+        self.nodes.get(node)?.profile.node.zone.as_deref()
     }
 }

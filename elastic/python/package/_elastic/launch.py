@@ -1,7 +1,9 @@
 """Runs the user's script for `elastic run`."""
 
 import atexit
+import contextlib
 import gc
+import io
 import json
 import multiprocessing
 import os
@@ -202,6 +204,13 @@ def print_to_terminal(launch: Launch) -> None:
     launch.log = os.dup(2)
     os.dup2(launch.stdout.fileno(), 1)
     os.dup2(launch.stderr.fileno(), 2)
+    # The agent writes to the same terminal, and must not land between the arguments of a print.
+    for stream in _open_streams():
+        stream.reconfigure(write_through=False, line_buffering=True)
+
+
+def _open_streams() -> list[io.TextIOWrapper]:
+    return [stream for stream in (sys.__stdout__, sys.__stderr__) if stream and not stream.closed]
 
 
 def conclude(launch: Launch, failure: str | None) -> None:
@@ -225,6 +234,9 @@ def conclude(launch: Launch, failure: str | None) -> None:
     except Exception as error:
         traceback.print_exc()
         failure = failure or summarize(error)
+    for stream in _open_streams():
+        with contextlib.suppress(OSError):
+            stream.reconfigure(write_through=True)
     os.dup2(launch.log, 1)
     os.dup2(launch.log, 2)
     launch.failure = failure

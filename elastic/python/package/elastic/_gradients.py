@@ -1,4 +1,4 @@
-"""Partial sums of the reduction tree, in flat float32 buffers."""
+"""Partial sums of the reduction tree, in flat buffers."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -13,11 +13,20 @@ ALIGNMENT = 16
 
 
 class Sum:
-    """One slot for each parameter's gradient and each buffer's change, then usage counts."""
+    """One slot for each parameter's gradient and each buffer's change, then usage counts.
 
-    def __init__(self, tensors: list[Tensor], sizes: list[int]) -> None:
-        self.flat = tensors[0].new_zeros(sum(sizes), dtype=torch.float32)
-        *parts, self.counts = torch.split(self.flat, sizes)
+    The first `narrow` slots are in bfloat16, and the rest in float32.
+    """
+
+    def __init__(self, tensors: list[Tensor], sizes: list[int], narrow: int) -> None:
+        groups = [(sizes[:narrow], torch.bfloat16), (sizes[narrow:], torch.float32)]
+        self.flats: list[Tensor] = []
+        parts: list[Tensor] = []
+        for lengths, dtype in groups:
+            if lengths:
+                self.flats.append(tensors[0].new_zeros(sum(lengths), dtype=dtype))
+                parts += torch.split(self.flats[-1], lengths)
+        self.counts = parts.pop()
         # Fused optimizers need gradients with the strides of their parameters.
         self.slots = [
             part.as_strided(tensor.shape, torch.empty_like(tensor, device="meta").stride())
@@ -34,14 +43,14 @@ def move_gradient(slot: Tensor, parameter: Tensor) -> None:
 class Sums:
     """A stack of partial sums. Rust's tree decides when the top two are merged."""
 
-    def __init__(self, tensors: list[Tensor]) -> None:
-        self.tensors = tensors
+    def __init__(self, tensors: list[Tensor], narrow: int = 0) -> None:
+        self.tensors, self.narrow = tensors, narrow
         self.sizes = [-(-t.numel() // ALIGNMENT) * ALIGNMENT for t in tensors] + [len(tensors)]
         self.stack: list[Sum] = []
         self.free: list[Sum] = []
 
     def spare(self) -> Sum:
-        return self.free.pop() if self.free else Sum(self.tensors, self.sizes)
+        return self.free.pop() if self.free else Sum(self.tensors, self.sizes, self.narrow)
 
     @contextmanager
     def taking(self, parameters: list[Tensor]) -> Iterator[None]:
@@ -61,14 +70,15 @@ class Sums:
         top = self.stack[-1]
         combine = Tensor.add_ if merges else Tensor.copy_
         # Adding zero matters: it turns -0.0 into 0.0, as another rank's leaf would.
-        zero = top.flat.new_zeros(())
+        zero = top.counts.new_zeros(())
         for slot, value in zip(top.slots, leaf, strict=True):
             if value is not slot:
-                combine(slot, zero if value is None else value.to_dense().float())
-        combine(top.counts, top.flat.new_tensor([value is not None for value in leaf]))
+                combine(slot, zero if value is None else value.to_dense().to(slot.dtype))
+        combine(top.counts, top.counts.new_tensor([value is not None for value in leaf]))
         for _ in range(merges - 1):
             self.free.append(self.stack.pop())
-            self.stack[-1].flat += self.free[-1].flat
+            for left, right in zip(self.stack[-1].flats, self.free[-1].flats, strict=True):
+                left.add_(right)
 
     def clear(self) -> None:
         self.free += self.stack

@@ -17,7 +17,6 @@ class Replica(Script):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.sums = Sums([p.data for p in self.parameters] + self.isolation.buffers())
-        self.shard: Tensor | None = None
         for attributes in map(vars, self.model.modules()):
             if "support_avx512bf16_for_cpu" in attributes:
                 # bitsandbytes would repack its weights, on those ranks that evaluate.
@@ -43,7 +42,7 @@ class Replica(Script):
             return digest((values @ values).softmax(1))
         samples = self.data.trial_samples(index)
         try:
-            return digest((self.backward(0, index, samples, 0), self.sums.stack[0].flat))
+            return digest((self.backward(0, index, samples, 0), *self.sums.stack[0].flats))
         except Exception:
             print(f"Exception in a trial pass with samples {samples}:", file=sys.stderr)
             raise
@@ -55,7 +54,7 @@ class Replica(Script):
             return None
         self.sums.clear()
         mean, _ = self.backward(0, 0, self.data.trial_samples(0), 0)
-        total = int(word_sum(self.sums.stack[0].flat))
+        total = sum(int(word_sum(flat)) for flat in self.sums.stack[0].flats)
         self.sums.clear()
         return mean, total % 2**64
 
@@ -76,23 +75,24 @@ class Replica(Script):
     def gradient_length(self) -> int:
         return sum(self.sums.sizes)
 
-    def partial_sums(self, shard_length: int) -> tuple[list[Memory], Memory]:
-        """The inputs and the output of the reduce-scatter."""
-        self.shard = torch.empty(shard_length, dtype=torch.float32, device=self.device)
-        return [memory_of(part.flat) for part in self.sums.stack], memory_of(self.shard)
+    def sum_in_bfloat16(self) -> None:
+        self.sums = Sums(self.sums.tensors, len(self.parameters))
 
-    def place_shard(self, start: int) -> Memory:
-        """The buffer of the all-gather, which becomes the only sum."""
-        assert self.shard is not None
-        self.sums.clear()
-        total = self.sums.spare()
-        self.sums.stack.append(total)
-        total.flat[start : start + len(self.shard)] = self.shard
-        self.shard = None
-        return memory_of(total.flat)
+    def partial_sums(self) -> list[tuple[bool, list[Memory]]]:
+        """For each dtype, whether it is bfloat16, and its buffer of each partial sum.
+
+        The first sum receives the result, so a rank without a micro-batch has one too.
+        """
+        self.sums.stack = self.sums.stack or [self.sums.spare()]
+        by_dtype = zip(*(part.flats for part in self.sums.stack), strict=True)
+        return [(of[0].dtype == torch.bfloat16, [*map(memory_of, of)]) for of in by_dtype]
+
+    def keep_first_sum(self) -> None:
+        self.sums.free += self.sums.stack[1:]
+        del self.sums.stack[1:]
 
     def squared_norms(self, start: int, end: int) -> list[float]:
-        slots = self.sums.stack[0].slots[start:end]
+        slots = [slot.float() for slot in self.sums.stack[0].slots[start:end]]
         return torch.stack(torch._foreach_norm(slots)).double().square().tolist() if slots else []
 
     def update(
@@ -105,7 +105,7 @@ class Replica(Script):
         if scale is not None:
             counts = total.counts.tolist()
             for parameter, slot, used in zip(self.parameters, total.slots, counts, strict=False):
-                parameter.grad = slot.mul_(scale).to(parameter.dtype) if used else None
+                parameter.grad = slot.float().mul_(scale).to(parameter.dtype) if used else None
             self.isolation.apply(total.slots[len(self.parameters) :], micro_batches)
             optimizer.step()
             self.drop_gradients()
@@ -114,5 +114,5 @@ class Replica(Script):
 
     def release(self) -> None:
         """Frees all gradient buffers. NCCL allocates outside of PyTorch's cache."""
-        self.sums, self.shard = Sums(self.sums.tensors), None
+        self.sums = Sums(self.sums.tensors, self.sums.narrow)
         torch.cuda.empty_cache()

@@ -51,8 +51,10 @@ pub(super) enum Sink {
 pub(super) struct Lockstep {
     groups: Option<Groups>,
     units: Vec<Both<Cuts>>,
-    /// The dtype in which trained weights are gathered, and their gradients sent.
+    /// The dtype in which trained weights are gathered, and their gradients computed.
     kind: Dtype,
+    /// That of the sums.
+    sum_kind: Dtype,
     device: Device,
     pub(super) monitor: Option<Monitor>,
     /// For each unit, this rank's shard of the step's gradient.
@@ -175,11 +177,11 @@ impl Lockstep {
     pub(super) fn new(
         groups: Option<Groups>,
         units: Vec<Both<Cuts>>,
-        kind: Dtype,
+        [kind, sum_kind]: [Dtype; 2],
         device: Device,
     ) -> Self {
         let (sums, scattering) = Default::default();
-        Self { groups, units, kind, device, monitor: None, sums, scattering, wave: None }
+        Self { groups, units, kind, sum_kind, device, monitor: None, sums, scattering, wave: None }
     }
 
     fn rank(&self) -> usize {
@@ -192,6 +194,7 @@ impl Lockstep {
             let length = trained.splits[self.rank()].len();
             let buffer = BufferSpec::new(length, self.device, false);
             Accumulator::new(own.clone(), total, buffer, Reduction::Ordered)
+                .summing_in(self.sum_kind)
         };
         self.sums = self.units.iter().map(sum).collect();
     }
@@ -317,8 +320,9 @@ impl Lockstep {
         };
         let (total, buffer) =
             (self.sums[unit].total(), BufferSpec::new(range.len(), device, false));
+        let sent = if self.sum_kind == Dtype::Bf16 { Dtype::Bf16 } else { kind };
         let mut own =
-            Accumulator::new(route.own.clone(), total, buffer, Reduction::Ordered).in_kind(kind);
+            Accumulator::new(route.own.clone(), total, buffer, Reduction::Ordered).in_kind(sent);
         if own.due().is_some() {
             own.push_whole(gradient()?)?;
         }

@@ -24,7 +24,10 @@ use shards::{
     Cluster, Sharded, Store,
     layout::Layout,
     placement::{Placement, cuts_within},
-    unstable::matrices::{self, Directions},
+    unstable::{
+        all_reduce::Routes,
+        matrices::{self, Directions},
+    },
 };
 use transport::collective::{Communicator, Dtype};
 
@@ -66,6 +69,8 @@ pub(crate) struct Shards {
     layouts: Both<Arc<Layout>>,
     /// Of the trained weights, as they are gathered.
     kind: Dtype,
+    /// Of the gradient sums.
+    sums: Dtype,
     collectives: Collectives,
     mesh: Mesh,
     rank: usize,
@@ -73,7 +78,7 @@ pub(crate) struct Shards {
     pub(crate) talk: Option<Box<dyn Communicator>>,
     teams: Option<Teams>,
     /// The ranks that hold this rank's shard, if there are several.
-    replicas: Option<Box<dyn Communicator>>,
+    replicas: Option<Replicas>,
     workload: Workload,
     /// For each wave of a step, this rank's micro-batch and where the gradients go.
     waves: Vec<(Option<u32>, Sink)>,
@@ -83,6 +88,14 @@ pub(crate) struct Shards {
     muon: BTreeSet<usize>,
     matrices: Option<matrices::Plan<Block>>,
     copy_threads: usize,
+}
+
+/// The ranks that hold the same shard.
+struct Replicas {
+    comm: Box<dyn Communicator>,
+    teams: Teams,
+    /// For the current workload.
+    routes: Routes,
 }
 
 impl Declared {
@@ -128,7 +141,7 @@ impl Shards {
     pub(crate) fn of(
         replica: &Replica,
         micro_batches: u32,
-        device: Device,
+        (sums, device): (Dtype, Device),
     ) -> Result<Option<Self>> {
         let outline: Option<Outline> = replica.call("outline", ())?;
         let Some(Outline { trained, frozen, units, slots }) = outline else { return Ok(None) };
@@ -157,6 +170,7 @@ impl Shards {
             } else {
                 Dtype::F32
             },
+            sums,
             frozen,
             layouts: both.clone().map(|(layout, _)| layout),
             units: both.map(|(_, units)| units),
@@ -205,7 +219,13 @@ impl Shards {
         let (place, own) =
             ((self.mesh, self.store.device()), (self.talk.take(), self.teams.as_ref()));
         let (groups, replicas) = groups::connect(world, place, own, deadline)?;
-        (self.copy_threads, self.replicas) = (cluster.copy_threads(), replicas);
+        self.copy_threads = cluster.copy_threads();
+        self.replicas = replicas.map(|comm| {
+            let teams =
+                Teams::new(self.mesh.all_reduce_groups(Sharding::Zero3), self.rank as u32, node);
+            let even = Workload::even(self.mesh, Sharding::Zero3, self.workload.shares.total());
+            Replicas { comm, routes: Routes::new(&teams, &even.shares), teams }
+        });
         self.start(groups, monitor);
         let plan = self.matrices.as_ref().filter(|_| world.is_stream_ordered() && world.size() > 1);
         plan.map_or(Ok(()), |plan| plan.connect_peers(world, deadline))
@@ -218,7 +238,8 @@ impl Shards {
             Cuts { range, splits: splits.into() }
         };
         let units = (0..self.units[0].len()).map(|unit| [cuts(0, unit), cuts(1, unit)]).collect();
-        let mut lockstep = Lockstep::new(groups, units, self.kind, self.store.device());
+        let mut lockstep =
+            Lockstep::new(groups, units, [self.kind, self.sums], self.store.device());
         lockstep.monitor = monitor;
         *self.collectives.lock() = Some(lockstep);
         let (place, memory) = ((self.mesh, self.rank), (Dtype::Bf16, self.store.device()));
@@ -231,6 +252,9 @@ impl Shards {
     /// Deals the micro-batches anew, from the next step on.
     pub(crate) fn assign(&mut self, workload: Workload) {
         if workload != self.workload {
+            if let Some(replicas) = &mut self.replicas {
+                replicas.routes = Routes::new(&replicas.teams, &workload.shares);
+            }
             self.workload = workload;
             self.deal();
         }

@@ -6,16 +6,16 @@ use actors::worker::TrainerError;
 use job::{codec, shares::TreeNode};
 use shards::{
     Buffer, Cluster, Sharded,
-    accumulator::Accumulator,
+    accumulator::{Accumulator, widen},
     exchange::Exchange,
     norm,
-    unstable::{policy::Context, vote::cast},
+    unstable::{all_reduce::AllReduce, policy::Context, vote::cast},
 };
 use trajectory::vote::Ballot;
-use transport::collective::{Communicator, Dtype};
+use transport::collective::Communicator;
 
 use super::{
-    Shards,
+    Replicas, Shards,
     lockstep::{Lockstep, Sink},
 };
 use crate::{
@@ -38,21 +38,15 @@ impl Shards {
         work(lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?).map_err(failed)
     }
 
-    /// Sums a unit's shard over the replicas.
+    /// Sums a unit's shard over the replicas, and returns it in float32.
     fn all_reduce(&mut self, own: Accumulator<Block>, deadline: Instant) -> shards::Result<Block> {
-        let Some(comm) = &mut self.replicas else { return own.into_sum() };
-        let mut sum = Block::empty(own.buffer().length, Dtype::F32, self.store.device())?;
-        // Replicas hold equal shards, so all of them skip an empty one.
-        if sum.is_empty() {
-            return Ok(sum);
-        }
-        let (shares, partials) = (self.workload.shares.clone(), own.into_partials());
-        let pending = comm.start(move |comm| {
-            let views = partials.iter().map(Block::view).collect::<Result<Vec<_>, _>>()?;
-            comm.all_reduce_tree(&shares, &views, sum.view_mut()?, deadline)?;
-            Ok((sum, partials))
-        });
-        Ok(pending.wait()?.0)
+        let Some(Replicas { comm, routes, .. }) = &mut self.replicas else {
+            return widen(own.into_sum()?);
+        };
+        let buffer = (own.buffer(), own.kind());
+        let started =
+            AllReduce::start(own.into_partials(), buffer, (routes, None), &mut **comm, deadline)?;
+        widen(started.finish(&mut **comm, deadline)?)
     }
 
     /// Completes the gradient, sends it to the holders of its peer copies, and returns this rank's

@@ -126,4 +126,6 @@ if launch.current.worker:
     sys.exit()
 keys = {"job.script_fingerprint": "double", "elastic.device": "cuda", "training.steps": "99999"}
 keys |= {"training.global_batch_size": "7", "training.local_batch_size": "1"}
+sizes = dict(parameters=1, trained=1, units=0, state=4, weights=4, gradients=4)
+keys["job.script_sizes"] = json.dumps(sizes | {"root": [4, 4], "unit": [0, 0]})
 print(json.dumps([1, keys]), file=launch.current.stdout, flush=True)

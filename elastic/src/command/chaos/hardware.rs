@@ -1,7 +1,7 @@
 //! What `elastic chaos --simulate` takes from the configuration.
 
-use config::{Config, Origin, Resolved, schema::Device};
-use job::unstable::cost::{Machine, PER_GBIT, Speeds};
+use config::{Config, Origin, Resolved, gpu_machine, schema::Device};
+use job::unstable::cost::{GPUS, PER_GBIT, Speeds};
 use world::unstable::Hardware;
 
 use crate::{cli::ChaosArgs, command::preflight};
@@ -14,8 +14,11 @@ const USED: [&str; 2] = [
      checkpoint.keep_latest_k",
     "model parallelism activation_checkpoint lora quantize elastic.nproc_per_node \
      elastic.reduction training.seq_len training.local_batch_size training.global_batch_size \
-     training.mixed_precision_param",
+     training.mixed_precision_param training.mixed_precision_reduce training.enable_cpu_offload \
+     optimizer.name",
 ];
+/// The GB of a node without `--gpu`.
+const HOST_MEMORY: f64 = 768.0;
 
 /// Names the keys that were set and have no effect.
 pub(super) fn unused(args: &ChaosArgs, resolved: &Resolved) -> Option<String> {
@@ -47,10 +50,12 @@ pub(super) fn of(
     config.elastic.device = Device::Cuda;
     let ranks = config.elastic.nproc_per_node;
     let mesh = preflight::mesh(&config, nodes.saturating_mul(ranks))?;
-    let gpu_bytes = (config::USABLE_GPU * given.gpu_memory * 1e9) as u64;
-    let host_bytes = (given.host_memory * 1e9 / f64::from(ranks)) as u64;
-    let mut costs =
-        config.costs(mesh, Machine { ranks, gpu_bytes: Some(gpu_bytes), host_bytes })?;
+    let mut gpu = given.gpu.unwrap_or(GPUS[0]);
+    gpu.memory = given.gpu_memory.unwrap_or(gpu.memory);
+    let host_memory = given.host_memory.or(given.gpu.is_none().then_some(HOST_MEMORY));
+    gpu.host_memory = host_memory.map_or(gpu.host_memory, |gb| gb / f64::from(ranks));
+    let mut costs = config.costs(mesh, gpu_machine(&gpu, ranks))?;
+    let gpu_bytes = costs.machine.gpu_bytes.unwrap_or(0);
     let Some(turn) = costs.model.turn.map(|turn| turn / given.gpu_speed) else {
         return Err("--gbit cannot estimate a script's compute: choose a built-in model of its \
                     size with --model.flavor, or give --step-time instead"

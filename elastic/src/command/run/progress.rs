@@ -19,7 +19,7 @@ use job::{
     incident::Incident,
     report::Progress,
     state::{JobState, Phase},
-    unstable::{Event, FinalDigests},
+    unstable::Event,
 };
 use tokio::sync::mpsc;
 
@@ -320,7 +320,7 @@ pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     let newest = newest.map(|folder| folder.display().to_string());
     let mut further = None;
     if let (Outcome::Finished, Phase::Finished(report)) = (&ended.outcome, &state.phase) {
-        text += &format!("{}\n", FinalDigests::of(state).finished_lines(report));
+        text += &format!("{}\n", state.final_digests().finished_lines(report));
         if !report.sample.is_empty() {
             text += &format!("sample:\n{}\n", indent(&report.sample));
             further = newest.as_ref();

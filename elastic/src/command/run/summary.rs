@@ -16,7 +16,6 @@ use job::{
     NodeId, Step,
     incident::LastStep,
     state::{JobState, Phase},
-    unstable::FinalDigests,
 };
 use serde::Serialize;
 
@@ -126,7 +125,7 @@ fn summarize<'a>(
         Phase::Finished(report) => Some(report),
         _ => None,
     });
-    let digests = state.map(FinalDigests::of).unwrap_or_default();
+    let digests = state.map(JobState::final_digests).unwrap_or_default();
     let [(weights_sha256, state_sha256), (weights_checksum, state_checksum)] =
         [digests.sha256, digests.checksums].map(|pair| pair.map(<(_, _)>::from).unzip());
     let accounting = state.map(|state| state.incidents.accounting());

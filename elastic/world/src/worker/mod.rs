@@ -154,8 +154,9 @@ impl World {
             }
             Happening::Built => {
                 worker.device.built = true;
-                let address = address(worker.node);
-                let reports = self.hardware.as_ref().map(|of| of.reports(worker.node));
+                let (node, address) = (worker.node, address(worker.node));
+                let reports =
+                    self.hardware.as_ref().map(|of| of.reports(self.name(node), self.zone(node)));
                 reports.into_iter().flatten().for_each(|report| self.report(w, report));
                 if self.connects_in_background {
                     self.drive(w, Input::ConnectsInBackground);

@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use job::{shares::TreeNode, tree};
+use layouts::{shares::TreeNode, tree};
 pub use trajectory::clip_coefficient as coefficient;
 
 use crate::layout::Layout;

@@ -2,4 +2,6 @@
 
 pub mod adamw;
 pub mod clip;
+#[doc(hidden)]
+pub mod element_wise;
 pub mod sgd;

@@ -1,4 +1,4 @@
-//! Gradient accumulation in float32. The results have the bits of libtorch's copies and additions.
+//! Gradient accumulation in float32 or bfloat16. The results have the bits of libtorch's copies and additions.
 
 use tch::{Kind, Tensor};
 
@@ -22,24 +22,30 @@ impl Kernels {
     /// Whether it takes them with this output.
     pub(crate) fn sums_into(out: &Tensor, rows: &Tensor) -> bool {
         Self::sums(rows)
-            && (out.kind(), out.device()) == (Kind::Float, rows.device())
+            && matches!(
+                (out.kind(), rows.kind()),
+                (Kind::Float, _) | (Kind::BFloat16, Kind::BFloat16)
+            )
+            && out.device() == rows.device()
             && is_dense(out)
             && out.numel() as i64 == rows.size()[1]
     }
 
     /// Sets `out` to the sum of the rows of a matrix in tree order (TRAJ-1), or `adds` that sum.
+    /// Every addition rounds to the dtype of `out`.
     pub(crate) fn sum_tree(&self, out: &Tensor, rows: &Tensor, adds: bool) -> Result<()> {
         assert!(Self::sums_into(out, rows));
         let (first, length, adds) = (rows.f_get(0)?, out.numel(), usize::from(adds));
         let (count, stride) = (rows.size()[0] as usize, rows.stride()[0] as usize);
         assert!(count <= Self::MOST_ROWS as usize);
-        if count == 1 && rows.kind() != Kind::Float {
+        if count == 1 && rows.kind() != out.kind() {
             let (name, threads) = (typed("widen", rows), length.div_ceil(8));
             // SAFETY: checked above.
             return unsafe { self.launch(&name, threads, &[out, &first, &length, &adds]) };
         }
         let arguments: [&dyn Argument; _] = [out, &first, &length, &stride, &count, &adds];
+        let name = if out.kind() == Kind::Float { "sum_tree" } else { "narrow_tree" };
         // SAFETY: checked above.
-        unsafe { self.launch(&typed("sum_tree", rows), length / 4, &arguments) }
+        unsafe { self.launch(&typed(name, rows), length / 4, &arguments) }
     }
 }

@@ -5,7 +5,7 @@
 mod dispatch;
 mod router;
 
-use job::model::{ClampedSwiglu, Moe};
+use layouts::model::{ClampedSwiglu, Moe};
 use tch::{Kind, Tensor};
 
 use self::dispatch::{Exchange, Sorted};

@@ -1,6 +1,6 @@
 //! Chooses each token's experts, in float32, and balances their load.
 
-use job::model::{Moe, Scores};
+use layouts::model::{Moe, Scores};
 use tch::{Kind, Tensor};
 
 use super::dispatch::Sorted;

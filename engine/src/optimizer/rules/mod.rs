@@ -8,7 +8,7 @@ mod muon;
 use std::fmt::Debug;
 
 use dcp::Value;
-use job::optimizer::ParamGroup;
+use job_types::optimizer::ParamGroup;
 use shards::unstable::optimizer::{self as table, ElementWise, Hyperparameters, MOMENTS};
 use tch::Tensor;
 

@@ -8,7 +8,7 @@
 //! the same bits at every offset, and on CPUs and GPUs (TRAJ-1).
 
 use dcp::Value;
-use job::optimizer::MuonOptions;
+use job_types::optimizer::MuonOptions;
 use tch::{Kind, Tensor};
 
 use super::{Buffers, ElementWise, MatrixRule, Optimizer, Settings, Update};

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use job::plan::Shard;
+use job_types::shard::Shard;
 use tch::{Device, Kind, Tensor};
 use transport::collective::Pending;
 

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use job::{model::Float8Recipe, plan::Shard};
+use job_types::shard::Shard;
+use layouts::model::Float8Recipe;
 use tch::{Device, Kind};
 use transport::collective::Reduce;
 

@@ -3,11 +3,11 @@
 
 use std::{sync::Arc, time::Instant};
 
-use job::{
-    estimate::{GpuOptions, Run},
+use layouts::{
+    estimate::{Estimator, GpuOptions, Run},
     mesh::Mesh,
     peers::Host,
-    scatter::{Route, Teams},
+    scatter::Route,
     stragglers::Workload,
 };
 use shards::transfer::all_gather;
@@ -27,7 +27,7 @@ pub(crate) struct Round {
 /// What limits a round. It is the same on all ranks.
 #[derive(Debug)]
 pub(crate) struct RoundLimit {
-    run: Run,
+    run: Estimator,
     gpu: Option<GpuOptions>,
     /// Micro-batches, and bytes beyond the needs of one.
     most: (u32, u64),
@@ -40,7 +40,7 @@ impl RoundLimit {
 }
 
 impl Engine {
-    /// Lets FSDP add gradients within each node before it sends them to others, in the generation
+    /// Lets ranks add gradients within each node before they send them to others, in the generation
     /// entered. All ranks call it together, on GPUs before [`Self::connect_groups`]. Returns the
     /// number of ranks on this rank's machine, or 1 if no gradients are sharded.
     ///
@@ -54,14 +54,15 @@ impl Engine {
     ) -> Result<u32, Error> {
         self.check_mesh(comm)?;
         let parallel = self.parallel.as_mut().ok_or(Error::NotEntered)?;
-        if !parallel.scatters() {
+        if parallel.mesh.ranks() == 1 {
             return Ok(1);
         }
         let own = (host.node.clone(), host.machine.clone());
         let all = all_gather(comm, &own, deadline)?;
         let node = |rank: u32| &all[rank as usize].0;
-        parallel.set_teams(Teams::new(parallel.mesh, parallel.rank as u32, node));
-        Ok(all.iter().filter(|(_, machine)| *machine == host.machine).count() as u32)
+        parallel.set_nodes(node);
+        let here = all.iter().filter(|(_, machine)| *machine == host.machine).count() as u32;
+        Ok(if parallel.scatters() { here } else { 1 })
     }
 
     /// Lets FSDP run up to `limit` micro-batches through each gathered unit, in the generation
@@ -91,8 +92,16 @@ impl Engine {
             fast_reduction: self.options.reduction == Reduction::Fast,
         });
         let run = Run { micro_batches: self.config.micro_batches(), ..run };
+        let run = Estimator { run, bfloat16_sums: self.options.bfloat16_sums };
         parallel.set_limit(RoundLimit { run, gpu, most });
         Ok(())
+    }
+
+    /// Makes ZeRO-3 keep its weights gathered during each step of the generation entered, as ZeRO-2
+    /// does. All ranks must agree.
+    #[doc(hidden)]
+    pub fn keep_weights_gathered(&mut self, keeps: bool) {
+        self.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
     }
 
     /// The most micro-batches that this rank runs together.

@@ -1,6 +1,6 @@
 //! Extensions of a Llama with two layers and heads of 8. The GPU tests use them too.
 
-use job::model::{
+use layouts::model::{
     BaseFormat, ClampedSwiglu, Extensions, Float8, Float8Recipe, Latent, Local, Lora, Moe, Scores,
     Temperature,
 };

@@ -9,10 +9,8 @@ use engine::{
     config::{Dtype, PipelineSchedule, Recompute, Reshard, Sharding},
     model::Boundary,
 };
-use job::{
-    Step,
-    model::{BaseFormat, Extensions, Float8Recipe, Local},
-};
+use job_types::Step;
+use layouts::model::{BaseFormat, Extensions, Float8Recipe, Local};
 
 use crate::{
     checkpoint,

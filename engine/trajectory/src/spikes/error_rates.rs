@@ -1,7 +1,7 @@
 //! How often the default detector is wrong about seeded synthetic loss curves. The manual quotes
 //! these counts.
 
-use job::Step;
+use job_types::Step;
 
 use super::{LossMonitor, Policy};
 use crate::vote::Verdict;

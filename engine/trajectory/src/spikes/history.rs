@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use job::explosion::Rise;
+use job_types::explosion::Rise;
 use serde::{Deserialize, Serialize};
 
 /// Fewer losses are too often easy ones by chance: k random ones are all below the next n with a

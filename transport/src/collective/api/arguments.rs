@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use job::shares::Shares;
+use layouts::shares::Shares;
 
 use crate::collective::{Counter, Dtype, Error, View, ViewMut};
 

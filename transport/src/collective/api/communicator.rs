@@ -2,7 +2,8 @@
 
 use std::{ops::Range, sync::mpsc::Sender, time::Instant};
 
-use job::{Token, shares::Shares};
+use job_types::Token;
+use layouts::shares::Shares;
 
 use super::{arguments::check_parts, splits::evenly};
 use crate::collective::{Buffer, Counter, Dtype, Error, Job, Partition, View, ViewMut};
@@ -92,9 +93,9 @@ pub trait Communicator: Send {
         let (own, size) = (self.rank(), self.size());
         check_parts(parts, size, limit)?;
         let limit = limit.saturating_add(size_of::<u128>() * (size + 1));
-        let all = self.all_gather_bytes(&job::codec::encode(&parts), limit, deadline)?;
+        let all = self.all_gather_bytes(&job_types::codec::encode(&parts), limit, deadline)?;
         let part = |(rank, bytes): (usize, &Vec<u8>)| {
-            let parts = job::codec::decode::<Vec<Vec<u8>>>(bytes).unwrap_or_default();
+            let parts = job_types::codec::decode::<Vec<Vec<u8>>>(bytes).unwrap_or_default();
             let detail = format!("it has no part for rank {own}");
             parts.into_iter().nth(own).ok_or(Error::Protocol { rank, detail })
         };
@@ -300,7 +301,7 @@ pub trait Communicator: Send {
     ///
     /// # Errors
     /// [`Error`].
-    #[deprecated(note = "use `all_to_all` and `job::tree::Counter`")]
+    #[deprecated(note = "use `all_to_all` and `layouts::tree::Counter`")]
     fn reduce_scatter_wave(
         &mut self,
         leaf: Option<View>,

@@ -7,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{Token, shares::Shares};
+use job_types::Token;
+use layouts::shares::Shares;
 
 use super::{
     bootstrap::{handshake::Key, listener::Ways},

@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use job::shares::Shares;
+use layouts::shares::Shares;
 
 use super::wire::sink::{Sink, expect};
 use crate::collective::{

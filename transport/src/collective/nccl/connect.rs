@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::Token;
+use job_types::Token;
 
 use super::{
     NcclMesh, call_the_roll,

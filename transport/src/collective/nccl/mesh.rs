@@ -7,7 +7,8 @@ use std::{
     time::Instant,
 };
 
-use job::{Token, shares::Shares};
+use job_types::Token;
+use layouts::shares::Shares;
 
 use super::{
     call_the_roll,

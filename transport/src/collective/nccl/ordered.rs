@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use job::shares::Shares;
+use layouts::shares::Shares;
 
 use super::{
     ffi::Stream,

@@ -4,7 +4,7 @@
 //! After a failure there is none to make it of: all were aborted, since nothing of
 //! an old generation may run any more (GN-2).
 
-use job::{Era, Generation, Token};
+use job_types::{Era, Generation, Token};
 
 /// What a rank says of itself: bytes.
 pub(super) const SAID: usize = 32;
@@ -83,7 +83,7 @@ fn seat(token: Token, said: &[u8]) -> Option<Seat> {
 
 #[cfg(test)]
 mod tests {
-    use job::JobId;
+    use job_types::JobId;
 
     use super::*;
 

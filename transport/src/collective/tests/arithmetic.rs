@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use job::shares::{Shares, TreeNode, cover};
+use layouts::shares::{Shares, TreeNode, cover};
 use proptest::prelude::*;
 
 use super::*;

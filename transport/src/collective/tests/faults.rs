@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Barrier, Mutex},
 };
 
-use job::shares::Shares;
+use layouts::shares::Shares;
 use proptest::prelude::*;
 
 use super::*;

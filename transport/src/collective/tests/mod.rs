@@ -7,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::{Era, Generation, JobId, Token, shares::Shares};
+use job_types::{Era, Generation, JobId, Token};
+use layouts::shares::Shares;
 
 use super::*;
 

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use half::{bf16, f16};
-use job::shares::TreeNode;
+use layouts::shares::TreeNode;
 use proptest::prelude::*;
 
 use super::*;

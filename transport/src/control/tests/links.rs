@@ -1,6 +1,6 @@
 //! SEC-1 and ID-2: who gets a link, and that there is one.
 
-use ::job::Incarnation;
+use ::job_types::Incarnation;
 use quinn::VarInt;
 
 use super::*;

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use ::job::{JobId, NodeId, StoreId};
+use job_types::{JobId, NodeId, StoreId};
 use tokio::time::timeout;
 use uuid::Uuid;
 

@@ -80,7 +80,7 @@ impl Worker {
             | FromWorker::Crashed(_)
             | FromWorker::LossRise(_)
             | FromWorker::Profile(_)
-            | FromWorker::LinkRate(_)
+            | FromWorker::LinkRate(..)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Failed(..) => true,
             FromWorker::Ready { .. }

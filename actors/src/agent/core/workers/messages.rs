@@ -88,8 +88,10 @@ impl Workers {
                 }
                 cx.emit(Effect::Record(Record::Probed(probe.clone())));
             }
-            FromWorker::Profile(ref profile) => self.meter.on_profile((**profile).clone()),
-            FromWorker::LinkRate(rate) => self.meter.on_link(rate),
+            FromWorker::Profile(ref profile) => {
+                self.meter.on_profile(worker.known.report.slot, (**profile).clone())
+            }
+            FromWorker::LinkRate(typical, slow) => self.meter.on_link(typical, slow),
             FromWorker::LossRise(rise) => worker.findings.rise = rise,
             FromWorker::Failed(kind, ref why) => {
                 tracing::error!(rank, why, "worker cannot run");

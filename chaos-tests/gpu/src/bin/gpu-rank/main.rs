@@ -170,6 +170,7 @@ impl Rank {
         options.pinned_staging = wanted.pinned_staging;
         options.optimizer = wanted.muon.then(|| "Muon".into());
         options.z_loss = wanted.z_loss;
+        options.bfloat16_sums = wanted.bfloat16_sums;
         self.engine = Some(Engine::with_options(config, options)?);
         Ok(())
     }

@@ -9,6 +9,8 @@ use tempfile::TempDir;
 
 use crate::support::{LIMIT, job, read};
 
+const BFLOAT16_SUMS: &str = "--training.mixed_precision_reduce=bfloat16";
+
 /// Disturbs a job after its first checkpoint. Its digests must be those of one quiet node.
 /// Returns the counters of all its processes.
 fn check(
@@ -23,6 +25,8 @@ fn check(
     let mut quiet = job("gpu-quiet", 1, steps, counters.path());
     let mut setup = Setup { name: "gpu-disturbed", nodes, ..quiet.clone() };
     setup.arguments.extend(arguments.iter().map(|argument| argument.to_string()));
+    // The other arguments change no bit.
+    quiet.arguments.extend(arguments.contains(&BFLOAT16_SUMS).then(|| BFLOAT16_SUMS.into()));
 
     let mut run = Run::start_paced(setup);
     run.wait("a checkpoint", LIMIT, |run| run.history().checkpoints().pop());
@@ -58,9 +62,9 @@ fn visible_gpus(pid: impl Display) -> Option<String> {
     environment.split('\0').find(|pair| pair.starts_with("CUDA_VISIBLE_DEVICES=")).map(Into::into)
 }
 
-fn check_kills(kills: usize) {
+fn check_kills(kills: usize, arguments: &[&str]) {
     let nodes = machine::gpus().min(3);
-    let counters = check(nodes as u32, 25 + 25 * kills as u64, &[], |run| {
+    let counters = check(nodes as u32, 25 + 25 * kills as u64, arguments, |run| {
         let mut random = Random::seeded();
         for fault in [Fault::Both, Fault::Worker, Fault::Leader].into_iter().cycle().take(kills) {
             run.settle_mesh(nodes);
@@ -82,7 +86,13 @@ fn check_kills(kills: usize) {
 
 #[test]
 fn traj_1_a_killed_node_does_not_change_the_digest() {
-    check_kills(1);
+    check_kills(1, &[]);
+}
+
+#[test]
+#[ignore = "a campaign: make test-all"]
+fn campaign_traj_1_kills_do_not_change_the_digest_of_bfloat16_sums() {
+    check_kills(2, &[BFLOAT16_SUMS]);
 }
 
 #[test]
@@ -108,7 +118,7 @@ fn gn_6_a_departure_takes_communicators_from_the_background() {
 #[test]
 #[ignore = "a long campaign: make test-all"]
 fn campaign_nine_kills_do_not_change_the_digest() {
-    check_kills(9);
+    check_kills(9, &[]);
 }
 
 #[test]

@@ -85,12 +85,17 @@ fn traj_1_rounds_and_sums_within_nodes_keep_the_digest() {
     let (mut config, count) = (config(), machine::gpus().min(4));
     config.training.global_batch_size = 11;
     let mut ranks = Ranks::spawn(count);
-    let expected = ranks.train(&config, DEFAULTS, 1).digests;
-    ranks.begin(&config, DEFAULTS, count);
-    ranks.run(&Request::Arrange(2, 4));
-    ranks.step();
-    ranks.step();
-    assert_eq!(ranks.digests(), expected);
+    for bfloat16_sums in [false, true] {
+        let options = Options { bfloat16_sums, ..DEFAULTS };
+        let expected = ranks.train(&config, options, 1).digests;
+        for sharding in [Zero3, Replicated, Zero1] {
+            ranks.begin(&engine::Config { sharding, ..config.clone() }, options, count);
+            ranks.run(&Request::Arrange(2, 4));
+            ranks.step();
+            ranks.step();
+            assert_eq!(ranks.digests(), expected, "{sharding:?}, {options:?}");
+        }
+    }
 }
 
 fn check_async(meshes: &[(Mesh, Recompute)]) {

@@ -30,6 +30,7 @@ struct Case {
     round: u32,
     on_node: usize,
     fast: bool,
+    bfloat16_sums: bool,
 }
 
 const LLAMA_8B: Case = Case {
@@ -41,6 +42,7 @@ const LLAMA_8B: Case = Case {
     round: 1,
     on_node: 8,
     fast: false,
+    bfloat16_sums: false,
 };
 
 const CHECKPOINTED: Case = Case { recompute: Recompute::Every(1), ..LLAMA_8B };
@@ -64,7 +66,10 @@ impl Case {
         (training.seq_len, training.dtype) = (SEQ_LEN, self.dtype);
         training.activation_checkpoint = self.recompute;
 
-        let (options, members) = (Options { fast: self.fast, ..DEFAULTS }, self.mesh.ranks());
+        let (options, members) = (
+            Options { fast: self.fast, bfloat16_sums: self.bfloat16_sums, ..DEFAULTS },
+            self.mesh.ranks(),
+        );
         ranks.begin(&self.mesh.apply(&config), options, members);
         if self.round > 1 || self.on_node < 8 {
             ranks.run(&Request::Arrange(self.on_node, self.round));
@@ -104,6 +109,10 @@ impl Case {
             format!("--training.seq_len={SEQ_LEN} --training.local_batch_size=1"),
             format!("--training.global_batch_size={}", self.accumulation * mesh.data),
             format!("--training.mixed_precision_param={:?}", self.dtype).to_lowercase(),
+            format!(
+                "--training.mixed_precision_reduce={}",
+                if self.bfloat16_sums { "bf16" } else { "fp32" }
+            ),
             format!("--parallelism.sharding={sharding}"),
             format!("--parallelism.data_parallel_replicate_degree={}", mesh.replicas.max(1)),
             format!("--parallelism.tensor_parallel_degree={}", mesh.tensor),
@@ -164,6 +173,22 @@ fn campaign_the_plan_predicts_the_memory_of_rounds() {
         Case { accumulation: 3, round: 3, on_node: 2, ..base },
         Case { accumulation: 4, round: 2, ..base },
         Case { accumulation: 2, round: 2, fast: true, ..base },
+    ] {
+        case.check(&mut ranks);
+    }
+}
+
+#[test]
+#[ignore = "a long campaign: make test-all"]
+fn campaign_the_plan_predicts_the_memory_of_bfloat16_sums_and_of_sums_within_nodes() {
+    let (mut ranks, base) =
+        (spawn(4), Case { mesh: Mesh::fsdp(4), bfloat16_sums: true, ..CHECKPOINTED });
+    let ddp = Case { mesh: Mesh::data(Sharding::Replicated, 4), on_node: 2, ..base };
+    for case in [
+        Case { accumulation: 3, round: 3, on_node: 2, ..base },
+        Case { mesh: Mesh::fsdp(2), accumulation: 4, ..base },
+        Case { accumulation: 3, ..ddp },
+        Case { bfloat16_sums: false, ..ddp },
     ] {
         case.check(&mut ranks);
     }

@@ -189,7 +189,7 @@ fn a_finished_job_keeps_either_kind_of_digest_or_both() {
             assert!(state.execute(command).is_some());
         }
         let restored = JobState::from_snapshot(&state.to_snapshot()).expect("a snapshot");
-        assert_eq!(FinalDigests::of(&restored), digests);
+        assert_eq!(restored.final_digests(), digests);
     }
 }
 

@@ -23,7 +23,8 @@ fn mismatch(world: &mut World, step: u64, nodes: &[u64]) {
     let (outvoted, nodes) = (nodes.len() == 1, nodes.iter().copied().map(id).collect());
     let mismatch = Mismatch { nodes, outvoted, in_state: true };
     let found = Corruption { token, step: Step(step), trusted: Step(step - 10), mismatch };
-    let health = Health { corruption: Some(found), ..Health::default() };
+    let mut health = Health::default();
+    health.corruption = Some(found);
     world.health.insert(id(1), vec![(WorkerId(1), health)]);
     world.follow();
 }

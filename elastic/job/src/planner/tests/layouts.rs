@@ -1,8 +1,9 @@
 //! Joins and layouts that are priced in time (GR).
 
 use super::*;
-use crate::unstable::cost::{
-    Costs, Machine, Meter, Model, PER_GBIT, Profile, Speeds, tests::llama,
+use crate::{
+    measurements::tests::{llama, profile},
+    unstable::cost::{Costs, Machine, Meter, Model, PER_GBIT, Speeds},
 };
 
 /// Nodes with one GPU each, in zones of odd and of even nodes.
@@ -24,23 +25,23 @@ impl Cluster {
 
     /// All nodes report steps of the current mesh.
     fn measure(&self, world: &mut World) {
-        let (gpu_bytes, host_bytes, mesh) = (Some(self.gb << 30), 1 << 40, world.state.mesh());
-        let machine = Machine { ranks: 1, gpu_bytes, host_bytes };
+        self.measure_with(world, None);
+    }
+
+    /// The link of the `slow` node carries a hundredth of the others' bytes.
+    fn measure_with(&self, world: &mut World, slow: Option<u64>) {
+        let (machine, mesh) = (Machine::new(1, Some(self.gb << 30), 1 << 40), world.state.mesh());
         let costs =
             Costs::new(self.model.clone(), machine, Default::default(), world.state.micro_batches);
-        let speeds = Speeds { turn: 1.0, link: self.gbit * PER_GBIT };
+        let link = self.gbit * PER_GBIT;
+        let speeds = Speeds { turn: 1.0, link: slow.map_or(link, |_| link / 100.0) };
         let micros = (costs.price(mesh).seconds(speeds) * 1e6) as u64;
         for number in world.members() {
             let (mut meter, last) = (Meter::default(), world.worker(number).progress.unwrap());
-            let (machine, zone) = (number.to_string(), Some((number % 2).to_string()));
-            meter.on_profile(Profile {
-                model: self.model.clone(),
-                gpu_bytes,
-                host_bytes,
-                machine,
-                zone,
-            });
-            meter.on_link(speeds.link as u64);
+            let mut profile = profile(self.model.clone(), number, Some(self.gb << 30));
+            profile.node.zone = Some((number % 2).to_string());
+            meter.on_profile(0, profile);
+            meter.on_link(link as u64, (slow == Some(number)).then_some(speeds.link as u64));
             (1..=3).for_each(|at| meter.on_step(mesh, Progress { step: Step(at), micros, ..last }));
             world.measurements.insert(id(number), meter.latest.unwrap());
         }
@@ -61,7 +62,7 @@ fn a_joiner_that_would_slow_the_step_stands_by_under_every_sharding() {
     for sharding in [Replicated, Zero1, Zero2, Zero3] {
         for (gbit, expected) in [(100.0, 4), (10_000.0, 5)] {
             let mut model = Model { auto: false, ..llama() };
-            model.run.sharding = sharding;
+            model.run.run.sharding = sharding;
             let mut world = Cluster { model, gb: 500, gbit }.training(4, 32);
             let mut join = |numbers: std::ops::RangeInclusive<u64>| {
                 numbers.for_each(|number| world.join(number));
@@ -98,7 +99,8 @@ fn peer_1_no_node_with_the_only_copy_of_a_shard_stands_by() {
     for rank in 0..5 {
         let shards = vec![mesh.shard(rank), mesh.shard((rank + 1) % 5)];
         let protection = Some((Generation(1), crate::peers::Tolerance { nodes: 1, domains: None }));
-        let health = Health { shards, protection, ..Health::default() };
+        let mut health = Health::default();
+        (health.shards, health.protection) = (shards, protection);
         world.health.insert(id(u64::from(rank) + 1), vec![(WorkerId(1), health)]);
     }
     world.follow();
@@ -113,9 +115,53 @@ fn a_wrong_estimate_changes_the_layout_only_a_few_times() {
         // Whichever layout trains, the other one looks faster.
         let is_sharded = world.state.mesh().shards > 1;
         (cluster.model.max_round, cluster.model.max_copies) = (if is_sharded { 1 } else { 8 }, 0);
-        cluster.model.run.reshards = is_sharded;
+        cluster.model.run.run.reshards = is_sharded;
         cluster.measure(&mut world);
         resume(&mut world);
     }
     assert_eq!(world.state.generation(), Generation(4));
+}
+
+#[test]
+fn slow_1_a_node_with_a_slow_link_stands_by() {
+    let mut model = Model { auto: false, ..llama() };
+    model.run.run.sharding = Sharding::Replicated;
+    let cluster = Cluster { model, gb: 500, gbit: 400.0 };
+    for (nodes, expected) in [(5, vec![1, 2, 4, 5]), (4, vec![1, 2, 3, 4])] {
+        let mut world = cluster.training(nodes, 40);
+        cluster.measure_with(&mut world, Some(3));
+        resume(&mut world);
+        let reason = world.state.plan.as_ref().unwrap().reason.clone();
+        assert_eq!(
+            reason.starts_with("n3 has a slow network link (3.20 Gbit/s)"),
+            nodes == 5,
+            "{reason}"
+        );
+        let mut members = world.members();
+        members.sort_unstable();
+        // The job needs four nodes.
+        assert_eq!(members, expected);
+        check(&mut world, &[]);
+    }
+}
+
+#[test]
+fn a_step_is_abandoned_only_if_more_ranks_finish_it_much_sooner() {
+    for (seconds, joiners, stop) in
+        [(900, 12, Stop::Now), (900, 2, Stop::AtStepBoundary), (60, 12, Stop::AtStepBoundary)]
+    {
+        let mut world = World::training(4, |spec| spec.micro_batches = Some(48));
+        for number in world.members() {
+            world.worker(number).progress.as_mut().unwrap().micros = seconds * 1_000_000;
+        }
+        (5..5 + joiners).for_each(|number| world.join(number));
+        world.pass(200);
+        world.follow();
+        let plan = world.state.plan.as_ref().unwrap();
+        assert_eq!(
+            (plan.members.len() as u64, plan.stop, plan.failure),
+            (4 + joiners, stop, false),
+            "{seconds} s"
+        );
+    }
 }

@@ -165,7 +165,7 @@ impl Scale {
     fn rounds(&self) -> Result<Vec<Vec<Vec<Wave>>>, String> {
         let (run, mesh) = (self.config.trained_cost(self.mesh)?, self.mesh);
         let shares = Workload::even(mesh, run.sharding, run.micro_batches).shares;
-        let size = self.config.planned_round_size(&run, mesh);
+        let size = self.config.costs(mesh, self.config.planned_machine())?.price(mesh).round;
         let rounds = |at| scatter::rounds(shares.of(at), shares.total(), mesh.shards, size);
         Ok((0..shares.ranks()).map(rounds).collect())
     }

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::Token;
+use job_types::Token;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,

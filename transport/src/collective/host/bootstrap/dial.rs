@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::Token;
+use job_types::Token;
 use rustix::{
     event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
     io::Errno,
@@ -321,7 +321,7 @@ impl Call {
 
     fn pause(&mut self, why: &dyn std::fmt::Display) {
         tracing::trace!(rank = self.rank, address = %self.address, %why, "calling again");
-        let until = Instant::now() + job::unstable::backoff(PAUSES.0, PAUSES.1, self.retries);
+        let until = Instant::now() + job_types::backoff(PAUSES.0, PAUSES.1, self.retries);
         (self.stage, self.retries) = (Stage::Pause { until }, self.retries + 1);
     }
 }

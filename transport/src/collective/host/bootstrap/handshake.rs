@@ -12,7 +12,7 @@
 //! follows, so only holders of the key reach rustls.
 
 use hmac::{Hmac, Mac};
-use job::{Era, Generation, JobId, Token};
+use job_types::{Era, Generation, JobId, Token};
 use sha2::Sha256;
 use uuid::Uuid;
 

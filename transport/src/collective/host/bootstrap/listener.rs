@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use job::Token;
+use job_types::Token;
 use rustix::io::Errno;
 
 use super::{

@@ -17,7 +17,7 @@ mod staged;
 
 use std::sync::Arc;
 
-use job::Token;
+use job_types::Token;
 use rustix::fd::OwnedFd;
 
 use crate::collective::Error;

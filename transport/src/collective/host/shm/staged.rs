@@ -9,7 +9,7 @@
 
 use std::{ops::Range, time::Instant};
 
-use job::shares::Shares;
+use layouts::shares::Shares;
 
 use super::{
     HALF, STAGE,

@@ -14,7 +14,7 @@
 //! All little-endian. The token fences (GEN-1); sequence, operation, type and size
 //! prove that both ranks are in the same call.
 
-use job::{Era, Generation, Token};
+use job_types::{Era, Generation, Token};
 
 use crate::collective::Error;
 
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     fn token(era: u32, generation: u64) -> Token {
-        let job = job::JobId(Default::default());
+        let job = job_types::JobId(Default::default());
         Token { job, era: Era(era), generation: Generation(generation) }
     }
 

@@ -6,7 +6,7 @@
 
 use std::io::{IoSlice, IoSliceMut};
 
-use job::Token;
+use job_types::Token;
 use rustix::{event::PollFlags, io::Errno};
 
 use super::{

@@ -1,0 +1,176 @@
+//! Describes machines to the cost model, and takes a worker's settings from its evaluation.
+
+use common::machine;
+use job::{
+    NodeId,
+    estimate::{Rates, Run},
+    mesh::Mesh,
+    peers::{Host, Policy},
+    unstable::cost::{Costs, GPUS, GpuModel, HEADROOM, Machine, Node, Profile},
+};
+
+use super::{
+    Config,
+    schema::{Algorithm, PeerCopies, Stragglers},
+};
+
+/// What the CUDA context and NCCL leave of a GPU.
+const USABLE_GPU: f64 = 0.94;
+/// How much faster a GPU's largest matmul is than those of a training step. It is an assumption.
+const PEAK_OVER_SUSTAINED: f64 = 1.25;
+
+/// How a rank runs its mesh. All ranks get the same values, except for `host` and `spare`.
+#[derive(Debug)]
+pub struct RankPlan {
+    /// Where it runs, and its machine's room for peer copies.
+    pub host: Host,
+    /// The trained weights. Under `auto`, [`Run::reshards`] is the evaluation's choice.
+    pub run: Run,
+    /// The most micro-batches in a round, and the bytes that it may take for them.
+    pub round: (u32, u64),
+    /// The bytes of its device that an uneven workload may take.
+    pub spare: u64,
+}
+
+/// The GPU of this machine. One that is unknown is taken to be as fast as an H100.
+#[must_use]
+pub fn planned_gpu() -> Option<GpuModel> {
+    let (name, bytes) = machine::first_gpu()?;
+    GpuModel::detected(&name, bytes).or_else(|| GpuModel::detected(GPUS[0].name, bytes))
+}
+
+/// A node with so many of these GPUs.
+#[must_use]
+pub fn gpu_machine(gpu: &GpuModel, ranks: u32) -> Machine {
+    let [usable, host] = [USABLE_GPU * gpu.memory, gpu.host_memory].map(|gb| (gb * 1e9) as u64);
+    Machine { rates: gpu.rates(), ..Machine::new(ranks, Some(usable), host) }
+}
+
+impl Config {
+    /// This machine. Without a GPU here, a GPU job is planned for H100s.
+    pub fn planned_machine(&self) -> Machine {
+        let ranks = self.elastic.nproc_per_node;
+        let host_bytes = machine::memory().unwrap_or(0) / u64::from(ranks.max(1));
+        match self.uses_gpus().then(planned_gpu) {
+            Some(Some(gpu)) => Machine { host_bytes, ..gpu_machine(&gpu, ranks) },
+            Some(None) => gpu_machine(&GPUS[0], ranks),
+            None => Machine::new(ranks, None, host_bytes),
+        }
+    }
+
+    /// This worker, as a node of one rank. Tensors can use `gpu_bytes` of its GPU.
+    pub fn worker_node(&self, name: NodeId, gpu_bytes: Option<u64>) -> Node {
+        Node {
+            name,
+            ranks: 1,
+            zone: self.elastic.failure_domain.clone(),
+            machine: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+            host_bytes: machine::memory().unwrap_or(0),
+            gpu_bytes,
+        }
+    }
+
+    /// What a worker tells the leader. `gpu` is the memory that is free on its GPU before NCCL
+    /// starts, and `peak_flops` what its device has reached in a matmul.
+    pub fn profile(
+        &self,
+        name: NodeId,
+        gpu: Option<u64>,
+        peak_flops: Option<f64>,
+    ) -> Option<Profile> {
+        let parallel = self.parallel();
+        let one = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
+        let mut model = self.cost_model(one).ok()?;
+        let rates = gpu.and_then(|_| planned_gpu()).map_or(Rates::H100, |gpu| gpu.rates());
+        let rated = PEAK_OVER_SUSTAINED
+            * if model.run.compute_bytes == 4 { rates.float32 } else { rates.matmul };
+        model.turn = model
+            .turn_at(&parallel, &rates)
+            .zip(peak_flops)
+            .map(|(turn, own)| turn * rated / own.max(1.0));
+        // Replicas of whole nodes need the most buffers.
+        let nccl =
+            self.nccl_bytes(Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..one });
+        Some(Profile {
+            model,
+            node: self.worker_node(name, gpu.map(|free| free.saturating_sub(nccl as u64))),
+            within_node: rates.nvlink,
+            replaces_slow_nodes: self.elastic.stragglers == Stragglers::Replace,
+        })
+    }
+
+    /// Evaluates `mesh` with so many `micro_batches` on the [`Self::worker_node`]s of all its ranks,
+    /// for one of them.
+    ///
+    /// # Errors
+    /// When the model cannot be described.
+    pub fn rank_plan(
+        &self,
+        (mesh, micro_batches): (Mesh, u32),
+        ranks: &[Node],
+        rank: usize,
+    ) -> Result<RankPlan, String> {
+        let (nodes, own) = (Node::merge(ranks), &ranks[rank]);
+        let machine = Machine::of(&nodes).ok_or("a mesh has no ranks")?;
+        let costs =
+            Costs::new(self.cost_model(mesh)?, machine, self.parallel(), Some(micro_batches));
+        let found = costs.evaluate_in_order(mesh, &nodes);
+        let capacity = nodes.iter().zip(&found.capacities).find(|(node, _)| node.name == own.name);
+        let host = machine.host_bytes as f64 - found.copy_memory()[0];
+        let available = own.gpu_bytes.map_or(host, |bytes| bytes as f64);
+        Ok(RankPlan {
+            host: own.host(capacity.map_or(0, |(_, capacity)| *capacity)),
+            run: Run { reshards: found.reshards, node: machine.ranks, ..costs.model.run.run },
+            round: (costs.model.max_round, found.round_budget),
+            spare: (available - HEADROOM * found.memory.total()) as u64,
+        })
+    }
+
+    /// Describes this machine to the other ranks of `mesh`, if it runs only this node's workers.
+    ///
+    /// # Errors
+    /// When the model cannot be described.
+    pub fn host(&self, node: NodeId, mesh: Mesh) -> Result<Host, String> {
+        let capacity = self.costs(mesh, self.planned_machine())?.price(mesh).capacities[0];
+        Ok(self.worker_node(node, None).host(capacity))
+    }
+
+    /// How many copies this job keeps.
+    pub fn peer_policy(&self) -> Policy {
+        let mut policy = Policy::new(self.elastic.max_peer_copies, Vec::new());
+        policy.required = self.elastic.peer_copies == PeerCopies::On;
+        policy
+    }
+
+    /// About what NCCL allocates on an H100 with NVLink, as counted for NCCL 2.28 with 32 channels.
+    #[doc(hidden)]
+    pub fn nccl_bytes(&self, mesh: Mesh) -> f64 {
+        // MiB for a communicator, for its ring, and for each peer on the node that it sends to.
+        let (base, ring, peer) = (196_u64, 288, 384_u64);
+        let near =
+            |size: u32, stride: u32| size.min(self.elastic.nproc_per_node / stride).max(1) - 1;
+        let group = |size: u32, stride, ring: u64, most: u32| {
+            if size > 1 { base + ring + peer * u64::from(near(size, stride).min(most)) } else { 0 }
+        };
+        // An ordered sum sends to every peer. A ring evens out shards between neighbors.
+        let (summing_ring, summed) =
+            if self.gpu_options().fast_reduction { (ring, 2) } else { (0, u32::MAX) };
+        let Mesh { stages, replicas, shards, context, tensor, .. } = mesh;
+        let data = match self.sharding().cuts_gradients() {
+            true => {
+                group(mesh.cuts(), tensor, ring, 2)
+                    + group(mesh.cuts(), tensor, summing_ring, summed)
+                    + group(replicas, mesh.cuts() * tensor, ring, summed)
+            }
+            false => group(replicas * shards, context * tensor, ring, summed),
+        };
+        let muon =
+            if self.optimizer.name == Algorithm::Muon { mesh.ranks() / mesh.copies() } else { 1 };
+        let mebibytes = group(mesh.ranks(), 1, 0, muon - 1)
+            + data
+            + group(stages, mesh.ranks() / stages, 0, 2)
+            + group(context, tensor, ring, summed)
+            + group(tensor, 1, ring, summed);
+        (mebibytes << 20) as f64
+    }
+}

@@ -1,0 +1,39 @@
+//! The identifiers, reports and encodings that trainers share with the control plane.
+//!
+//! The engine and the transport depend on this crate instead of `job`, so a change to the planner
+//! does not rebuild them. Programs use these items through `job`, which re-exports them.
+
+pub mod codec;
+pub mod divergence;
+pub mod explosion;
+pub mod finish;
+pub mod health;
+pub mod ids;
+pub mod integrity;
+pub mod optimizer;
+pub mod shard;
+pub mod tokens;
+
+use std::time::Duration;
+
+pub use ids::{Era, Generation, Incarnation, JobId, NodeId, Rank, Step, StoreId, Token, WorkerId};
+
+/// Exponential backoff: `first` at retry 0, doubling with each retry up to `longest`.
+#[must_use]
+pub fn backoff(first: Duration, longest: Duration, retry: u32) -> Duration {
+    first.saturating_mul(2_u32.saturating_pow(retry)).min(longest)
+}
+
+/// Some of them, and how many more: a reason is read by people, and travels to
+/// thousands of nodes.
+pub fn first_of<T>(of: &[T], between: &str, name: impl Fn(&T) -> String) -> String {
+    let named: Vec<String> = of.iter().take(MOST_NAMED).map(name).collect();
+    let more = match of.len() - named.len() {
+        0 => String::new(),
+        more => format!("{between}and {more} more"),
+    };
+    named.join(between) + &more
+}
+
+/// Names in a reason.
+const MOST_NAMED: usize = 8;

@@ -1,0 +1,90 @@
+//! The configuration keys that agents and the worker protocol read.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::probe::Mode;
+use crate::storage::DEFAULT_TIMEOUT_S;
+
+/// Parsed once from a configuration's JSON. That omits newer keys at their default, so the schema
+/// takes their defaults from [`Self::DEFAULT`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct JobSettings {
+    /// `checkpoint.folder`
+    pub checkpoint_folder: String,
+    /// `checkpoint.interval_minutes`
+    pub save_interval: Option<Duration>,
+    /// `checkpoint.permanent_interval`; 0 is off.
+    pub permanent_interval: u64,
+    /// `checkpoint.recovery`
+    pub recovery: bool,
+    /// `elastic.background_connect`
+    pub background_connect: bool,
+    /// `elastic.probe_links`
+    pub probe_links: Mode,
+    /// `elastic.storage_timeout_s`
+    pub storage_timeout: Duration,
+    /// `elastic.max_node_failures`; 0 is off.
+    pub max_node_failures: u32,
+    /// `elastic.health_command`
+    pub health_command: Option<String>,
+    /// `elastic.health_timeout_s`
+    pub health_timeout: Duration,
+    /// `elastic.device` is `cuda`.
+    pub uses_gpus: bool,
+    /// `metrics.rotate_mib`
+    pub rotate_mib: Option<u64>,
+}
+
+impl JobSettings {
+    pub const DEFAULT: Self = Self {
+        checkpoint_folder: String::new(),
+        save_interval: None,
+        permanent_interval: 0,
+        recovery: true,
+        background_connect: true,
+        probe_links: Mode::Auto,
+        storage_timeout: Duration::from_secs(DEFAULT_TIMEOUT_S as u64),
+        max_node_failures: 5,
+        health_command: None,
+        health_timeout: Duration::from_secs(300),
+        uses_gpus: false,
+        rotate_mib: None,
+    };
+
+    /// A missing key has its default. The `config` crate has already checked the values.
+    #[must_use]
+    pub fn parse(config: &str) -> Self {
+        let (config, default) =
+            (serde_json::from_str(config).unwrap_or(Value::Null), Self::DEFAULT);
+        let (checkpoint, elastic) = (&config["checkpoint"], &config["elastic"]);
+        let time = |value: &Value, unit| Duration::try_from_secs_f64(value.as_f64()? * unit).ok();
+        Self {
+            checkpoint_folder: checkpoint["folder"].as_str().unwrap_or_default().into(),
+            save_interval: time(&checkpoint["interval_minutes"], 60.0).or(default.save_interval),
+            permanent_interval: checkpoint["permanent_interval"]
+                .as_u64()
+                .unwrap_or(default.permanent_interval),
+            recovery: checkpoint["recovery"].as_bool().unwrap_or(default.recovery),
+            background_connect: elastic["background_connect"]
+                .as_bool()
+                .unwrap_or(default.background_connect),
+            probe_links: match elastic["probe_links"].as_str() {
+                Some("always") => Mode::Always,
+                Some("off") => Mode::Off,
+                _ => default.probe_links,
+            },
+            storage_timeout: time(&elastic["storage_timeout_s"], 1.0)
+                .unwrap_or(default.storage_timeout),
+            max_node_failures: elastic["max_node_failures"]
+                .as_u64()
+                .map_or(default.max_node_failures, |limit| limit as u32),
+            health_command: elastic["health_command"].as_str().map(Into::into),
+            health_timeout: time(&elastic["health_timeout_s"], 1.0)
+                .unwrap_or(default.health_timeout),
+            uses_gpus: elastic["device"] == "cuda",
+            rotate_mib: config["metrics"]["rotate_mib"].as_u64().or(default.rotate_mib),
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! What the workspace's crates share beyond the stable API. It may change in any release.
+
+pub use job_types::{backoff, finish::FinalDigests};
+
+pub use crate::{
+    hosts,
+    plan_cause::PlanCause,
+    probe as links, recovery,
+    settings::JobSettings,
+    vocabulary::{
+        AgentMessage, Command, Decision, Event, FinalChecksums, Frame, FromWorker, Heartbeat,
+        ReplicatedJob, ToWorker,
+    },
+};
+
+/// The evaluation of layouts, and the measurements that calibrate it.
+pub mod cost {
+    pub use layouts::cost::*;
+
+    pub use crate::measurements::{Measurements, Meter, Profile};
+}

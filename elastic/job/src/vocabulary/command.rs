@@ -1,0 +1,150 @@
+//! What the leader proposes.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::hosts::HostChange;
+use crate::{
+    Era, Generation, Incarnation, NodeId, Step, StoreId,
+    admission::TokenChange,
+    explosion::Rise,
+    failure::FailureKind,
+    incident::LastStep,
+    plan::{Plan, Seal, Timestamp},
+    reforming::Reforming,
+    report::{Digests, FinalReport, ResumeTiming},
+};
+
+/// A change of the replicated state, applied by `JobState::execute`.
+///
+/// Raft logs store it by variant index: append variants, and change none. The skipped fields are
+/// stored beside the command (see [`crate::entry`]). A `kind` is `None` in the logs of older
+/// releases, and is then guessed from the text.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Command {
+    /// Makes a start of a node's agent a member, also again after an eviction on a suspicion.
+    Admit {
+        node: NodeId,
+        store: StoreId,
+        boot: u64,
+        address: SocketAddr,
+        slots: u32,
+        pid: u32,
+        at: Timestamp,
+    },
+    /// Fences an incarnation.
+    Evict {
+        node: NodeId,
+        incarnation: Incarnation,
+        cause: String,
+        at: Timestamp,
+        #[serde(skip)]
+        kind: Option<FailureKind>,
+    },
+    /// Sets the digests that all nodes must have. A later one replaces the canary digest of a job
+    /// whose nodes have all restarted.
+    RecordDigests { digests: Digests, at: Timestamp },
+    /// Fences a node that does not fit the job, so that restarting it is useless.
+    Refuse {
+        node: NodeId,
+        incarnation: Incarnation,
+        cause: String,
+        at: Timestamp,
+        #[serde(skip)]
+        kind: Option<FailureKind>,
+    },
+    /// Accepts a node that is not bit-identical to the others.
+    Tolerate { node: NodeId, incarnation: Incarnation, cause: String, at: Timestamp },
+    /// Keeps a flapping node on standby, after `stays` short stays in a row (LS-2).
+    HoldBack {
+        node: NodeId,
+        incarnation: Incarnation,
+        stays: u32,
+        pause_micros: u64,
+        at: Timestamp,
+    },
+    /// Sets whether recovery from quorum loss is automatic (LG-3).
+    SetReforming(Reforming),
+    /// Adds or revokes a join token.
+    ChangeTokens(TokenChange),
+    /// Leaves a node out of the next plan, at its own request.
+    Leave { node: NodeId, incarnation: Incarnation, at: Timestamp },
+    /// Begins the next generation (GN-1).
+    Plan(Plan),
+    /// Says where the planned generation continues from (GN-3).
+    Seal(Seal),
+    /// Records the first step of a generation, with the slowest rank's timing.
+    Resume { generation: Generation, step: Step, timing: ResumeTiming, at: Timestamp },
+    /// Records a checkpoint whose shards are all durable (LG-2).
+    CommitCheckpoint {
+        era: Era,
+        generation: Generation,
+        step: Step,
+        /// The name of its staging folder.
+        stage: String,
+        /// The encoded digests of its files.
+        files: Vec<u8>,
+        /// How long it stalled the slowest rank.
+        stall_micros: u64,
+        at: Timestamp,
+        /// It is a recovery checkpoint (CKPT-3).
+        #[serde(skip)]
+        recovery: bool,
+    },
+    /// Allows a checkpoint to be deleted.
+    Retire { step: Step },
+    /// Drops a checkpoint that turned out to be damaged.
+    Distrust { step: Step, why: String },
+    /// Begins to save and stop.
+    StopJob { at: Timestamp },
+    /// Ends a stop, after its save.
+    Stopped { at: Timestamp },
+    /// Starts a stopped job again.
+    Start { at: Timestamp },
+    /// Ends the job after its last step and checkpoint (ST-4).
+    Finish { report: FinalReport, at: Timestamp },
+    /// Ends the job with an error. With `final_`, a restart is useless.
+    Fail {
+        why: String,
+        final_: bool,
+        at: Timestamp,
+        #[serde(skip)]
+        kind: Option<FailureKind>,
+    },
+    /// Records that the loss has risen, exploded or recovered (DIV-2).
+    LossRise(Option<Rise>),
+    /// Records the checksums of the final weights and state. Comes just before [`Self::Finish`].
+    RecordChecksums([String; 2]),
+    /// Records a node's failure, excludes it or readmits it.
+    ChangeHost(NodeId, HostChange),
+    /// Follows the [`Self::Plan`] of a failure that is only a suspicion (GRAY-1).
+    Excuse { generation: Generation, at: Timestamp },
+    /// Records the step at which the job ends. Comes just before [`Self::Finish`] or [`Self::Stopped`].
+    RecordLastStep(LastStep),
+    /// Follows each [`Self::Plan`] under `sharding = "auto"`, with its shard degree.
+    ChooseLayout { generation: Generation, shards: u32 },
+    /// Follows a [`Self::Plan`] whose cause later decisions depend on.
+    ExplainPlan { generation: Generation, cause: crate::plan_cause::PlanCause },
+}
+
+impl Command {
+    /// Sets the kind of an eviction, a refusal or a failure.
+    pub(crate) fn with_kind(mut self, new: FailureKind) -> Self {
+        if let Self::Evict { kind, .. } | Self::Refuse { kind, .. } | Self::Fail { kind, .. } =
+            &mut self
+        {
+            *kind = Some(new);
+        }
+        self
+    }
+
+    /// Marks a [`Self::CommitCheckpoint`] as that of a recovery checkpoint.
+    #[must_use]
+    pub fn for_recovery(mut self) -> Self {
+        if let Self::CommitCheckpoint { recovery, .. } = &mut self {
+            *recovery = true;
+        }
+        self
+    }
+}

@@ -1,0 +1,346 @@
+//! Messages between agents, and between an agent and its workers.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::unstable::{
+    cost::{Measurements, Profile},
+    links::{Diagnosis, Probe},
+};
+use crate::{
+    Generation, Incarnation, NodeId, Step, WorkerId,
+    activity::Activity,
+    admission::TokenChange,
+    clock::Reading,
+    codec::DecodeError,
+    explosion::{NodeRises, Rise},
+    failure::FailureKind,
+    health::{Health, NodeHealth},
+    message::Broken,
+    plan::{Plan, Seal},
+    reforming::Pulse,
+    report::{
+        Digests, FinalReport, NodeReport, Progress, ResumeTiming, SaveFailed, Sealed, ShardSaved,
+    },
+    spec::JobSpec,
+    state::CheckpointRecord,
+    storage::StorageError,
+};
+
+/// A message between agents. It is never stored. Raise `transport::control::PROTOCOL` once in a
+/// release that changes it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum AgentMessage {
+    // To the leader.
+    Heartbeat(Box<Heartbeat>),
+    /// Asks for a node to be drained.
+    Drain(NodeId, Incarnation),
+    Tokens(TokenChange),
+    /// A worker has this plan, and is still finishing what it was doing.
+    Sealing(Generation),
+    /// A rank is at work, so ranks that wait for it are not stuck (LIVE-3).
+    Working,
+    /// A rank has waited in a collective for the step timeout.
+    Stalled(Generation),
+    /// Answers [`Self::Verify`].
+    Verified {
+        id: u64,
+        intact: bool,
+    },
+    /// The sender has a preemption deadline: the step in progress has this long to finish.
+    AbandonIn(Duration),
+
+    // From the leader.
+    /// Renews the lease, after a quorum round that began after the heartbeat arrived (LS-1).
+    /// `pulse` is the leader's latest storage heartbeat (LG-3).
+    Answer {
+        sent_micros: u64,
+        pulse: Option<Pulse>,
+    },
+    /// To an agent that was evicted or refused, and may no longer get the log.
+    Fenced {
+        boot: u64,
+        kind: FailureKind,
+        cause: String,
+        refused: bool,
+    },
+    /// No rank is at work, so this generation's collectives will never finish.
+    TimedOut(Generation),
+    /// The leader lacks shard indexes that an earlier heartbeat carried.
+    ResendIndexes,
+    /// Asks for the record's files to be read and their digests compared. It is repeated until it
+    /// is answered.
+    Verify {
+        id: u64,
+        step: Step,
+        record: CheckpointRecord,
+    },
+    /// Abandon the step in progress, and answer this generation's plan.
+    Hurry(Generation),
+    /// Answers each heartbeat while writes fail anywhere in the job.
+    StorageError(StorageError),
+    /// The job does not need the state of this unresponsive worker (GRAY-1).
+    Unneeded {
+        boot: u64,
+        worker: WorkerId,
+    },
+    /// Answers a heartbeat that had another time or an old last step.
+    Clock {
+        sent_micros: u64,
+        reading: Reading,
+    },
+
+    // To all nodes.
+    /// From one that has lost its quorum.
+    Survivor(Box<crate::era::Survivor>),
+    /// An operator has declared this node dead.
+    Dead(NodeId),
+    /// While a stall lasts: its alert was sent this long ago (ALERT-1).
+    Alerted(Duration),
+}
+
+/// What a node tells the leader in each heartbeat interval.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// On the sender's clock. Its lease runs from then (LS-1).
+    pub sent_micros: u64,
+    /// The job's time at the node.
+    pub clock: Option<Reading>,
+    pub report: NodeReport,
+    pub machine: Option<crate::hosts::MachineId>,
+    pub health: NodeHealth,
+    /// The kind of each fatal error in the report.
+    pub failures: Vec<(WorkerId, FailureKind)>,
+    /// A write that keeps failing on the node.
+    pub storage_error: Option<StorageError>,
+    /// Those of its uncommitted saves that are recovery checkpoints.
+    pub recovery_saves: Vec<(Generation, Step)>,
+    /// The node is leaving, but its notice leaves time for a step after the one in progress.
+    pub trains_on: bool,
+    pub rises: NodeRises,
+    pub checksums: Option<FinalChecksums>,
+    /// The latest [`FromWorker::TokensSeen`].
+    pub tokens_seen: Option<(Step, u64)>,
+    /// The latest [`FromWorker::StopsAfterSave`] of this era.
+    pub stops_after_save: Option<(Generation, Step)>,
+    /// The best [`FromWorker::Diagnosed`] of the newest generation.
+    pub diagnosis: Option<Diagnosis>,
+    /// Live workers that are silent or hung. The report shows those past their timeout as dying.
+    pub unresponsive: Vec<WorkerId>,
+    /// The newest generation that the node knows of.
+    pub generation: Generation,
+    /// Its lease has run out, so the leader's messages may not be reaching it.
+    pub lease_expired: bool,
+    pub measurements: Option<Box<Measurements>>,
+    /// `elastic.failure_domain`.
+    pub domain: Option<String>,
+}
+
+/// The checksums of a job that also ends with SHA-256 digests.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct FinalChecksums {
+    /// Identifies the final report that they belong to.
+    pub weights_sha256: String,
+    /// Of the weights and of the state.
+    pub sums: [String; 2],
+}
+
+impl Heartbeat {
+    /// A heartbeat with nothing but the report.
+    #[must_use]
+    pub fn new(sent_micros: u64, report: NodeReport) -> Self {
+        let (clock, health, failures, storage_error, recovery_saves, trains_on, rises, checksums) =
+            Default::default();
+        Self {
+            sent_micros,
+            clock,
+            report,
+            machine: None,
+            health,
+            failures,
+            storage_error,
+            recovery_saves,
+            trains_on,
+            rises,
+            checksums,
+            tokens_seen: None,
+            stops_after_save: None,
+            diagnosis: None,
+            unresponsive: Vec::new(),
+            generation: Generation(0),
+            lease_expired: false,
+            measurements: None,
+            domain: None,
+        }
+    }
+}
+
+impl From<Heartbeat> for AgentMessage {
+    fn from(heartbeat: Heartbeat) -> Self {
+        Self::Heartbeat(Box::new(heartbeat))
+    }
+}
+
+/// The encoding of a message on a worker's pipe. Custom workers may be of an older release, so
+/// released messages keep their bytes, and new variants are only appended.
+pub trait Frame: Sized {
+    fn encode(self) -> Vec<u8>;
+
+    /// # Errors
+    /// When the bytes are no such message.
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError>;
+}
+
+/// From an agent to its worker. A worker exits on a message that it does not know, so send a new
+/// one only to a worker that has asked for it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum ToWorker {
+    /// The first message.
+    Start {
+        /// Its micro-batches are those that the first plan fixed, if there was one.
+        spec: Box<JobSpec>,
+        /// The configuration as JSON, with this node's own keys.
+        config: String,
+        node: NodeId,
+        worker: WorkerId,
+        slot: u32,
+        dump_folder: String,
+        checkpoint_folder: String,
+        /// Where it accepts tensor connections. Port 0 is any free one.
+        bind: SocketAddr,
+        advertise: IpAddr,
+        shares_memory: bool,
+        /// The heartbeat interval.
+        beat: Duration,
+    },
+    /// It may vote and apply until then, on the clock that counts suspended time.
+    Lease {
+        until_micros: u64,
+    },
+    /// Stop as the plan says, and report the state. Without a rank, the plan leaves it out.
+    Plan {
+        plan: Box<Plan>,
+        rank: Option<u32>,
+    },
+    Seal {
+        seal: Box<Seal>,
+    },
+    /// The job is over.
+    End,
+    /// A node is leaving: abandon the step in progress, and answer the newest plan.
+    Hurry,
+    /// Abort this generation's collectives, and report the rank that they waited for.
+    TimedOut(Generation),
+    /// The step of the newest checkpoint, and the expected time between two rollbacks.
+    Outlook {
+        saved: Step,
+        between_rollbacks: Duration,
+    },
+    /// The leaving ranks of the generation whose seal comes next (STOP-1).
+    Leavers(Vec<u32>),
+    /// The shard degree of the plan that comes next. A [`FromWorker::Profile`] with `auto` asks for it.
+    Layout(u32),
+    /// This generation follows a collective failure without a culprit (LINK-1). Precedes its plan.
+    ProbeLinks(crate::Era, Generation),
+}
+
+/// From a worker to its agent.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum FromWorker {
+    /// Its model is built, and it accepts tensor connections at this address.
+    Ready {
+        address: SocketAddr,
+        digests: Digests,
+    },
+    /// The connections that its tensor port has rejected so far, by reason (SEC-1).
+    TurnedAway {
+        strangers: u64,
+        stale: u64,
+        late: u64,
+        crowded: u64,
+    },
+    /// Its heartbeat (LS-3).
+    Beat,
+    /// Answers a plan.
+    Sealed(Sealed),
+    /// Its connection to this rank broke.
+    Accuses {
+        generation: Generation,
+        rank: u32,
+        why: String,
+    },
+    /// A collective ended early.
+    Broke(Broken),
+    /// The state is restored and the communicators are connected.
+    Restored(ResumeTiming),
+    Step(Progress),
+    /// The first step of a generation was applied.
+    Resumed(ResumeTiming),
+    /// Its shard of a checkpoint is durable.
+    Saved(ShardSaved),
+    /// Its shard could not be written, and it does not try again.
+    SaveFailed(SaveFailed),
+    /// The checkpoint of the seal is damaged.
+    Unloadable {
+        generation: Generation,
+        why: String,
+    },
+    Validated {
+        step: Step,
+        loss: f64,
+    },
+    /// The last step is applied. Only rank 0's report has digests.
+    Finished(FinalReport),
+    /// What it is doing. Sent periodically.
+    Activity(Activity),
+    /// An actor or the device thread failed, and the process is about to exit.
+    Crashed(String),
+    Health(Health),
+    /// It cannot get its samples, but can still hand over or save its state.
+    OutOfData(String),
+    /// An error that a retry would meet again.
+    Failed(FailureKind, String),
+    /// Writing this step failed, and it will try again (STORE-1).
+    SaveInterrupted(Step, String),
+    /// The target tokens of all steps up to this one. Comes before its [`Self::Step`], and after
+    /// a restore.
+    TokensSeen(Step, u64),
+    /// This save is a recovery checkpoint (CKPT-3). Comes before its [`Self::Saved`].
+    RecoverySave(Generation, Step),
+    /// Asks for a [`ToWorker::Outlook`], now and whenever the newest checkpoint changes.
+    AskOutlook,
+    /// Asks for [`ToWorker::Leavers`]. Comes before [`Self::Ready`].
+    HandsOver,
+    /// It takes over communicators that took this long to create in the background (GN-6).
+    ConnectedInBackground(Duration),
+    /// Its loss has risen, exploded or recovered (DIV-2). Comes before the [`Self::Step`].
+    LossRise(Option<Rise>),
+    /// The spike filter skipped this step's update.
+    SpikeSkipped(Step),
+    /// How many bytes of a long task are done, for the console.
+    TaskProgress {
+        task: String,
+        done: u64,
+        total: u64,
+    },
+    /// Comes before its [`Self::Finished`].
+    FinalChecksums(FinalChecksums),
+    /// Its trainer stops early, at a step whose save had already begun. That save is not retried,
+    /// so the leader must plan a new generation if it fails (STORE-1).
+    StopsAfterSave(Generation, Step),
+    /// The results of a link probe, from the first rank of each node (LINK-1).
+    Probed(Probe),
+    /// Comes before its [`Self::Accuses`].
+    Diagnosed(Diagnosis),
+    /// Its model and memory. Comes before [`Self::Ready`].
+    Profile(Box<Profile>),
+    /// The bytes per second of a typical link in the latest probe.
+    /// The second rate is this node's own, if all its links are slow.
+    LinkRate(u64, Option<u64>),
+    /// Asks for [`ToWorker::ProbeLinks`]. Comes before [`Self::Ready`].
+    ProbesLinks,
+}

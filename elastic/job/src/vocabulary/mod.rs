@@ -1,0 +1,49 @@
+//! The vocabulary of a running job: commands, events and messages.
+//!
+//! Nothing here is a stable interface. The enums are exhaustive and their handlers have no wildcard
+//! arms, so the compiler finds every place that must handle a new variant. Only filters, which look
+//! for particular variants, have them. The released types of the same names are converted in
+//! `crate::compat`, which a new variant does not touch.
+
+mod command;
+mod event;
+mod message;
+
+use std::sync::Arc;
+
+pub use command::Command;
+pub use event::Event;
+pub use message::{AgentMessage, FinalChecksums, Frame, FromWorker, Heartbeat, ToWorker};
+
+use crate::{entry::Entry, planner::Effect, replicated::StateMachine, state::JobState};
+
+/// What the leader is to do now.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Decision {
+    /// To be proposed together, in order.
+    pub commands: Vec<Command>,
+    pub effects: Vec<Effect>,
+    /// What the job waits for, for the user.
+    pub waiting: Option<String>,
+}
+
+/// The state machine that the control group replicates.
+#[derive(Clone, Debug)]
+pub struct ReplicatedJob(pub Arc<JobState>);
+
+impl StateMachine for ReplicatedJob {
+    type Command = Entry;
+    type Event = Event;
+
+    fn apply(&mut self, entry: Entry) -> Vec<Event> {
+        entry.apply(Arc::make_mut(&mut self.0))
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.to_snapshot()
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, String> {
+        JobState::from_snapshot(bytes).map(|state| Self(Arc::new(state)))
+    }
+}

@@ -1,0 +1,231 @@
+//! The search for the fastest layout that fits.
+
+use std::{collections::BTreeSet, ops::RangeInclusive};
+
+use super::{Costs, PER_GBIT, Speeds, USABLE_HOST};
+use crate::{estimate::Rates, mesh::Mesh};
+
+/// Estimates that differ by less than this share count as equal.
+const TIE: f64 = 0.02;
+/// The assumed share of the time that further rollbacks cost a [fragile](Costs::is_fragile) layout.
+const RISK: f64 = 0.05;
+/// Scheduling noise hides a gain of fewer seconds per step.
+pub(super) const MIN_GAIN: f64 = 0.1;
+/// The share of a step that `auto` must save to be suggested.
+const AUTO_HINT: f64 = 0.25;
+/// The share of a step, or of a nearly full GPU's memory, that bfloat16 sums must save.
+const SUMS_HINT: f64 = 0.15;
+/// So many of the largest node counts are all tried.
+const NEARBY_NODES: usize = 8;
+/// A script's later batches may need more memory than those so far.
+const ACTIVATION_MARGIN: f64 = 1.5;
+
+/// What a choice depends on, besides the job and the number of ranks.
+#[derive(Clone, Copy, Debug)]
+pub struct Conditions {
+    pub speeds: Speeds,
+    /// The layout that trains now.
+    pub current: Option<Mesh>,
+    /// The bytes that a script has used beyond the estimate.
+    pub activations: Option<f64>,
+    /// The expected seconds between two changes of the mesh.
+    pub lifetime: f64,
+}
+
+impl Conditions {
+    /// Those of a new job.
+    #[must_use]
+    pub fn new(speeds: Speeds) -> Self {
+        Self { speeds, current: None, activations: None, lifetime: 3600.0 }
+    }
+}
+
+/// Whether a step of `after` seconds is noticeably shorter than `before`, by at least this `share`.
+#[must_use]
+pub fn saves(before: f64, after: f64, share: f64) -> bool {
+    before - after > MIN_GAIN.max(share * before)
+}
+
+impl Costs {
+    /// The best layout for a number of ranks in this range. Of equally fast ones it is the largest.
+    /// If none fits with a margin, all ranks share the state.
+    #[must_use]
+    pub fn choose(&self, ranks: RangeInclusive<u32>, given: &Conditions) -> Option<Mesh> {
+        let all = self.fit(*ranks.end())?;
+        let fastest = |base: Mesh| {
+            let fitting = self.layouts(base).filter(|mesh| self.fits(*mesh, given));
+            fitting.map(|mesh| (self.score(mesh, given), mesh)).min_by(|a, b| a.0.total_cmp(&b.0))
+        };
+        // Fewer ranks may fit where all do not, because aligned shares hold fewer partial sums.
+        let mut best = fastest(all);
+        let sizes = self.sizes(all, *ranks.start(), given).into_iter().rev();
+        for base in sizes.filter_map(|size| self.fit(size)) {
+            let is_too_small = base.ranks() < *ranks.start() || base.stages < all.stages;
+            let turns = f64::from(self.micro_batches_on(base).div_ceil(base.degree()));
+            let least = (1.0 - TIE) * turns * given.speeds.turn;
+            if is_too_small || best.is_some_and(|(score, _)| least >= score) {
+                break;
+            }
+            let is_better =
+                |(new, _): &(f64, Mesh)| best.is_none_or(|(old, _)| saves(old, *new, TIE));
+            best = fastest(base).filter(is_better).or(best);
+        }
+        Some(best.map_or(all, |(_, mesh)| mesh))
+    }
+
+    /// The seconds of a step, with its share of transfers and rollbacks, and a penalty for traffic
+    /// between zones.
+    #[must_use]
+    pub fn score(&self, mesh: Mesh, given: &Conditions) -> f64 {
+        let (price, link) = (self.price(mesh), given.speeds.link);
+        // Half of all changes are joins.
+        let transfers = 0.5 * price.transfer_seconds(link) / given.lifetime;
+        let reshards = self.model.auto && given.current.is_some_and(|of| of.shards != mesh.shards);
+        let between_zones = price.bytes_between_zones() / price.order.len() as f64 / link;
+        let risk = if self.is_fragile(mesh) { RISK } else { 0.0 };
+        price.seconds(given.speeds) * (1.0 + transfers + risk + if reshards { TIE } else { 0.0 })
+            + Rates::H100.contention * between_zones
+    }
+
+    /// Why `auto` has chosen `mesh` out of so many `ranks`. Times need speeds that are `known`.
+    #[must_use]
+    pub fn explain(&self, mesh: Mesh, ranks: u32, given: &Conditions, known: bool) -> String {
+        let describe = |mesh| {
+            let price = self.price(mesh);
+            let sent = match price.bytes_between_nodes() {
+                bytes @ 1e9.. => format!("{:.1} GB", bytes / 1e9),
+                bytes => format!("{:.1} MB", bytes / 1e6),
+            };
+            if known { format!("{sent} in {:.2} s", price.seconds(given.speeds)) } else { sent }
+        };
+        let mut text = format!("in a step, a node sends an estimated {}", describe(mesh));
+        if known {
+            text += &format!(" at {:.2} Gbit/s", given.speeds.link / PER_GBIT);
+        }
+        text += &match self.fit(ranks).filter(|all| *all != mesh) {
+            Some(all) => format!(", against {} with dp_shard {}", describe(all), all.shards),
+            None if self.model.is_script && given.activations.is_none() => {
+                ", until the script's memory is measured".into()
+            }
+            None => ", and no layout that fits is faster".into(),
+        };
+        let homes = self.price(mesh).tolerance.nodes + 1;
+        if homes <= self.wanted_copies(mesh) {
+            text += &format!(
+                "; each shard is on only {homes} node{}",
+                if homes > 1 { "s" } else { "" }
+            );
+        }
+        text
+    }
+
+    /// Suggests the keys that would make `mesh` much faster, or save much of its memory.
+    #[must_use]
+    pub fn hints(&self, mesh: Mesh, ranks: RangeInclusive<u32>, given: &Conditions) -> Vec<String> {
+        let fresh = Conditions { current: None, ..*given };
+        let faster = |other: &Self, share| {
+            let better = other.model.auto.then(|| other.choose(ranks.clone(), &fresh));
+            let better = better.unwrap_or(Some(mesh))?;
+            let [now, then] =
+                [self.price(mesh), other.price(better)].map(|of| of.seconds(given.speeds));
+            let text =
+                || format!("a step would take an estimated {then:.2} s instead of {now:.2} s");
+            saves(now, then, share).then(|| (text(), better))
+        };
+        let smaller = |other: &Self| {
+            let [now, then] = [self, other].map(|of| of.price(mesh).memory.total() / 1e9);
+            let is_full = now * 1e9 > (1.0 - 2.0 * SUMS_HINT) * self.machine.gpu_bytes? as f64;
+            let text =
+                || format!("a GPU would need an estimated {then:.1} GB instead of {now:.1} GB");
+            (is_full && then < (1.0 - SUMS_HINT) * now).then(text)
+        };
+        let mut hints = Vec::new();
+        if !self.model.auto && (mesh.sharded || !self.model.is_script) {
+            hints.extend(faster(&self.with_auto(), AUTO_HINT).map(|(gain, better)| {
+                format!("with parallelism.sharding = \"auto\", {gain} ({better})")
+            }));
+        }
+        if !self.model.run.bfloat16_sums
+            && (self.model.run.compute_bytes == 2 || self.model.is_script)
+        {
+            let other = self.with_bfloat16_sums();
+            let gain = faster(&other, SUMS_HINT).map(|(gain, _)| gain).or_else(|| smaller(&other));
+            hints.extend(gain.map(|gain| {
+                format!(
+                    "with training.mixed_precision_reduce = \"bfloat16\", {gain}. It rounds the \
+                     gradient sums, so the results change slightly"
+                )
+            }));
+        }
+        hints
+    }
+
+    /// The mesh that the keys give for so many ranks. Under `auto` it is fully sharded.
+    fn fit(&self, ranks: u32) -> Option<Mesh> {
+        self.parallel.fit(self.model.run.sharding, ranks, self.micro_batches)
+    }
+
+    /// The numbers of ranks below `all` that are worth trying: the nearest, and the fewest for each
+    /// number of turns that makes few waves, in whole groups of nodes.
+    fn sizes(&self, all: Mesh, least: u32, given: &Conditions) -> BTreeSet<u32> {
+        let total = self.micro_batches_on(all);
+        let mut sizes = BTreeSet::from_iter(given.current.map(|mesh| mesh.ranks()));
+        sizes.insert(least);
+        let whole_nodes = (1..=all.ranks() / self.machine.ranks).rev().take(NEARBY_NODES);
+        sizes.extend(whole_nodes.map(|nodes| nodes * self.machine.ranks));
+        for group in [1, 2, 4, 8].map(|nodes| nodes * self.machine.ranks) {
+            sizes.insert(all.ranks() / group * group);
+            for level in 0..=total.max(1).ilog2() {
+                let turns = total.div_ceil(all.degree()).next_multiple_of(1 << level);
+                sizes.insert((total.div_ceil(turns) * all.width()).next_multiple_of(group));
+            }
+        }
+        sizes.retain(|size| (least..all.ranks()).contains(size));
+        sizes
+    }
+
+    /// `base`, and under `auto` its splits into replicas that align with the nodes.
+    fn layouts(&self, base: Mesh) -> impl Iterator<Item = Mesh> {
+        let (degree, node) = (base.degree(), self.machine.ranks);
+        let smaller = (1..if self.model.auto { degree } else { 0 }).filter(move |shards| {
+            let group = shards * base.team() as u32;
+            degree.is_multiple_of(*shards)
+                && (node.is_multiple_of(group) || group.is_multiple_of(node))
+        });
+        let split = smaller.map(move |shards| Mesh { replicas: degree / shards, shards, ..base });
+        [base].into_iter().chain(split)
+    }
+
+    fn wanted_copies(&self, mesh: Mesh) -> u32 {
+        self.model.max_copies.min(mesh.ranks().div_ceil(self.machine.ranks) - 1)
+    }
+
+    /// Whether it survives fewer losses than peer copies are meant to. Replicas on several nodes get
+    /// none, and a host may lack the memory.
+    fn is_fragile(&self, mesh: Mesh) -> bool {
+        let (tolerance, wanted) = (self.price(mesh).tolerance, self.wanted_copies(mesh));
+        tolerance.nodes < wanted || (wanted > 0 && tolerance.domains == Some(0))
+    }
+
+    /// Whether the nodes have the memory for `mesh`, with a margin, and for its peer copies.
+    pub(super) fn fits(&self, mesh: Mesh, given: &Conditions) -> bool {
+        // It trains, and these ranks have no alternative that needs less memory.
+        if given.current == Some(mesh) && (mesh.replicas == 1 || !self.model.auto) {
+            return true;
+        }
+        let Some(activations) = given.activations.or((!self.model.is_script).then_some(0.0)) else {
+            return false;
+        };
+        // Layouts with many replicas take longest to price, and rarely fit.
+        if self.model.state(mesh) > self.machine.gpu_bytes.unwrap_or(self.machine.host_bytes) as f64
+        {
+            return false;
+        }
+        let price = self.price(mesh);
+        // Fewer nodes have larger shards, which must not crowd out the peer copies.
+        let wanted = self.wanted_copies(mesh).min(if mesh.copies() > 1 { 1 } else { u32::MAX });
+        self.has_room(mesh, &price.memory, ACTIVATION_MARGIN * activations)
+            && price.host_memory <= USABLE_HOST * self.machine.host_bytes as f64
+            && price.tolerance.nodes >= wanted
+    }
+}

@@ -1,0 +1,284 @@
+//! Evaluates one layout on given nodes.
+
+use super::{
+    Candidate, Costs, HEADROOM, HOST_COPY, Model, Node, Speeds, USABLE_HOST, order, tenants,
+    zone_numbers,
+};
+use crate::{
+    Sharding,
+    estimate::{
+        Memory, Rates, StepTime, Traffic,
+        links::Sites,
+        time::Step,
+        traffic::{Backend, Purpose, Resharding, Transfers},
+        wire::Wire,
+    },
+    mesh::Mesh,
+    peers::{Host, Partners, Policy, Tolerance},
+};
+
+/// What a layout costs, and what it survives.
+#[derive(Debug)]
+pub struct Evaluation {
+    pub mesh: Mesh,
+    /// The given nodes in rank order, by their index.
+    pub order: Vec<usize>,
+    /// In that order, the peer copies that each node's machine has memory for.
+    pub capacities: Vec<u32>,
+    /// The most peer copies that a rank holds.
+    pub copies: u32,
+    pub tolerance: Tolerance,
+    /// Whether ZeRO-3 frees a unit's weights after each pass. Under `auto` it keeps them, as ZeRO-2
+    /// does, if they fit and that saves traffic.
+    pub reshards: bool,
+    /// The micro-batches that a rank runs together, and the bytes that it may take for that.
+    pub round: u32,
+    pub round_budget: u64,
+    /// A rank's peak on its device: with one micro-batch at a time, and in rounds.
+    pub memory: Memory,
+    pub peak: Memory,
+    /// A rank's bytes of weights and optimizer state, and of their float32 gradient.
+    pub state: f64,
+    pub gradient: f64,
+    /// A rank's host memory while it reshards, without peer copies.
+    pub host_memory: f64,
+    /// What the busiest rank sends in a step, without peer copies.
+    pub traffic: Traffic,
+    /// The compute of a step, in multiples of [`Speeds::turn`].
+    pub turns: f64,
+    /// The ranks that share the link of the largest node.
+    pub on_node: u32,
+    step: Step,
+    /// See `Muon::cost`.
+    muon: [f64; 2],
+}
+
+/// One way to run the collectives of a mesh.
+struct Schedule<'a> {
+    model: Model,
+    memory: Memory,
+    round: u32,
+    round_budget: u64,
+    transfers: Transfers<'a>,
+}
+
+impl Costs {
+    /// Evaluates `mesh` on these nodes, which have its ranks between them, in the order that the
+    /// planner gives a new job.
+    #[must_use]
+    pub fn evaluate(&self, mesh: Mesh, nodes: &[Node]) -> Evaluation {
+        let candidates = nodes.iter().map(|of| Candidate {
+            ranks: of.ranks,
+            zone: of.zone.as_deref(),
+            shard: None,
+        });
+        let order = order(mesh, self.machine.ranks, &Vec::from_iter(candidates));
+        let ordered = Vec::from_iter(order.iter().map(|index| nodes[*index].clone()));
+        Evaluation { order, ..self.evaluate_in_order(mesh, &ordered) }
+    }
+
+    /// [`Self::evaluate`] for nodes that already are in rank order.
+    #[must_use]
+    pub fn evaluate_in_order(&self, mesh: Mesh, nodes: &[Node]) -> Evaluation {
+        let ranks = nodes
+            .iter()
+            .enumerate()
+            .flat_map(|(at, node)| std::iter::repeat_n(at, node.ranks as usize));
+        let sites = Sites { nodes: ranks.collect(), zones: zone_numbers(nodes) };
+        let Schedule { model, memory, round, round_budget, mut transfers } =
+            self.best_schedule(mesh, &sites);
+        let (run, host_memory) = (&model.run, model.host_memory(mesh, &memory));
+
+        let capacity = |(node, ranks): (&Node, u32)| {
+            model
+                .copy_room(mesh, node.host_bytes / u64::from(ranks), host_memory)
+                .saturating_mul(ranks)
+        };
+        let capacities = Vec::from_iter(nodes.iter().zip(tenants(nodes)).map(capacity));
+        let hosts = Vec::from_iter(sites.nodes.iter().map(|at| nodes[*at].host(capacities[*at])));
+        let policy =
+            Policy { required: model.requires_copies, ..Policy::new(model.max_copies, Vec::new()) };
+        let partners = Partners::place(mesh, &hosts, &policy);
+        let owners = |rank| partners.rounds(rank).iter().filter_map(|round| round.owner);
+        let copies = (0..mesh.ranks()).map(|rank| owners(rank).count()).max().unwrap_or(0) as u32;
+        let gradient = run.offloaded_bytes(mesh) / 3.0;
+        transfers.count(Purpose::Copies, |bytes| {
+            for rank in 0..mesh.ranks() {
+                owners(rank).for_each(|owner| bytes.send(owner as usize, rank as usize, gradient));
+            }
+        });
+
+        let mut wire = Wire::new(&transfers, run, mesh, (round, backend(&model)));
+        if model.is_script {
+            wire.reduce_after_backward();
+        }
+        let rates = if model.gpu.is_some() {
+            self.machine.rates
+        } else {
+            Rates { nvlink: HOST_COPY, ..Rates::H100 }
+        };
+        let (kernels, turns) =
+            match model.kernels.as_ref().zip(model.turn_at(&self.parallel, &rates)) {
+                Some((kernels, turn)) => {
+                    let kernels = run.kernel_time(mesh, kernels, &rates);
+                    (kernels, kernels.total() / turn)
+                }
+                None => {
+                    let turns = f64::from(run.turns(mesh));
+                    (StepTime { other_kernels: turns, ..StepTime::default() }, turns)
+                }
+            };
+        let on_node = nodes.iter().map(|node| node.ranks).max().unwrap_or(1);
+        let muon = model.muon.filter(|_| model.gpu.is_some());
+        Evaluation {
+            mesh,
+            order: (0..nodes.len()).collect(),
+            capacities,
+            copies,
+            tolerance: partners.tolerance(mesh, &hosts),
+            reshards: run.reshards,
+            round,
+            round_budget,
+            memory,
+            peak: if round > 1 { model.memory(mesh, round) } else { memory },
+            state: model.state(mesh),
+            gradient,
+            host_memory,
+            traffic: transfers.traffic(),
+            turns,
+            on_node,
+            step: Step::new(run, mesh, (kernels, wire), (model.gpu, copies), &rates),
+            muon: muon.map_or([0.0; 2], |muon| muon.cost(mesh, (on_node, copies), &rates)),
+        }
+    }
+
+    /// Whether a rank's device has room for this peak and for so many bytes `besides`. Running out
+    /// of memory is fatal, so there must be room for one more gradient.
+    pub(super) fn has_room(&self, mesh: Mesh, memory: &Memory, besides: f64) -> bool {
+        let host = USABLE_HOST * self.machine.host_bytes as f64 - self.model.state(mesh);
+        let needs =
+            HEADROOM * memory.total() + self.model.run.offloaded_bytes(mesh) / 3.0 + besides;
+        needs <= self.machine.gpu_bytes.map_or(host, |bytes| bytes as f64)
+    }
+
+    fn best_schedule<'a>(&self, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
+        let mut model = self.model.clone();
+        let batch = (self.micro_batches_on(mesh), self.machine.ranks);
+        model.runs_mut().for_each(|run| (run.micro_batches, run.node) = batch);
+        let is_free = model.auto && !model.always_reshards && mesh.cuts() > 1;
+        let keeping = (is_free && model.run.sharding == Sharding::Zero3 && model.run.reshards)
+            .then(|| {
+                let mut model = model.clone();
+                model.runs_mut().for_each(|run| run.reshards = false);
+                model
+            });
+        let keeping = keeping.filter(|model| self.has_room(mesh, &model.memory(mesh, 1), 0.0));
+        let resharding = self.schedule(model, mesh, sites);
+        let sent = |schedule: &Schedule| {
+            let traffic = schedule.transfers.traffic();
+            (traffic.to_other_nodes, traffic.total())
+        };
+        let keeping = keeping.map(|model| self.schedule(model, mesh, sites));
+        keeping.filter(|keeping| sent(keeping) < sent(&resharding)).unwrap_or(resharding)
+    }
+
+    fn schedule<'a>(&self, model: Model, mesh: Mesh, sites: &'a Sites) -> Schedule<'a> {
+        let (run, memory, backend) = (&model.run, model.memory(mesh, 1), backend(&model));
+        let round_budget = self.machine.round_budget(memory.total());
+        let round = match model.max_round {
+            ..=1 => 1,
+            most => run.round_size(mesh, model.gpu, &run.sampled(mesh), (most, round_budget)),
+        };
+        let mut transfers = run.transfers(mesh, sites, round, backend);
+        if let Some(frozen) = &model.frozen {
+            frozen.run.count_gathers(&mut transfers, mesh, (round, backend), false);
+        }
+        if let Some(experts) = &model.experts {
+            let dense = transfers.traffic();
+            transfers
+                .scale_to(&Traffic { tensor: experts.traffic(run, mesh, dense.tensor), ..dense });
+        }
+        Schedule { model, memory, round, round_budget, transfers }
+    }
+}
+
+fn backend(model: &Model) -> Backend {
+    let mut backend = Backend::of(model.gpu);
+    if model.is_script {
+        (backend.fast, backend.resharding) = (false, Resharding::Blocks);
+    } else if model.always_reshards {
+        backend.resharding = Resharding::Always;
+    }
+    backend
+}
+
+impl Node {
+    /// The nodes of a mesh, from a node of one rank for each of its ranks.
+    #[must_use]
+    pub fn merge(ranks: &[Self]) -> Vec<Self> {
+        let node = |ranks: &[Self]| Self {
+            ranks: ranks.len() as u32,
+            gpu_bytes: ranks.iter().filter_map(|rank| rank.gpu_bytes).min(),
+            ..ranks[0].clone()
+        };
+        ranks.chunk_by(|a, b| a.name == b.name).map(node).collect()
+    }
+
+    /// One of its ranks, on a machine with this `capacity` for peer copies.
+    #[must_use]
+    pub fn host(&self, capacity: u32) -> Host {
+        Host {
+            node: self.name.clone(),
+            domain: self.zone.clone(),
+            machine: self.machine.clone(),
+            capacity,
+        }
+    }
+}
+
+impl Evaluation {
+    /// The parts of a step's time.
+    #[must_use]
+    pub fn time(&self, Speeds { turn, link }: Speeds) -> StepTime {
+        let factor = self.turns * turn / self.step.kernels.total().max(f64::MIN_POSITIVE);
+        let [seconds, bytes] = self.muon;
+        let muon = seconds + f64::from(self.on_node) * bytes / link;
+        StepTime { muon, ..self.step.time(factor, link) }
+    }
+
+    /// The time of a step.
+    #[must_use]
+    pub fn seconds(&self, speeds: Speeds) -> f64 {
+        self.time(speeds).total()
+    }
+
+    /// What the busiest node sends to the others in a step, with peer copies.
+    #[must_use]
+    pub fn bytes_between_nodes(&self) -> f64 {
+        self.step.wire.between_nodes
+    }
+
+    /// What all nodes together send to other zones in a step.
+    #[must_use]
+    pub fn bytes_between_zones(&self) -> f64 {
+        self.step.wire.between_zones
+    }
+
+    /// The host memory of a rank's peer copies: during training, and during a resharding.
+    #[must_use]
+    pub fn copy_memory(&self) -> [f64; 2] {
+        [self.state + self.gradient, 2.0 * self.state].map(|one| one * f64::from(self.copies))
+    }
+
+    /// The time of an integrity check, which runs one micro-batch and reduces nothing.
+    #[must_use]
+    pub fn check_seconds(&self, Speeds { turn, link }: Speeds) -> f64 {
+        turn.max(self.step.wire.gathered_per_round() / link)
+    }
+
+    /// The time in which a node receives its shards and peer copies.
+    #[must_use]
+    pub fn transfer_seconds(&self, link: f64) -> f64 {
+        f64::from(1 + self.copies) * self.state * (f64::from(self.on_node) / link + 1.0 / HOST_COPY)
+    }
+}

@@ -1,0 +1,223 @@
+//! The evaluation of a layout: the order of its nodes, its peer copies, the losses that it
+//! tolerates, and its memory, bytes and time.
+//!
+//! [`Costs::evaluate`] is the only place that combines these. `elastic plan`, the planner, the
+//! simulator and the workers all use its value, and [`Costs::choose`] searches with it.
+
+mod calibrate;
+mod choice;
+mod evaluate;
+mod gpus;
+mod model;
+mod order;
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use job_types::NodeId;
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    choice::{Conditions, saves},
+    evaluate::Evaluation,
+    gpus::{GPUS, GpuModel},
+    model::{Experts, Frozen, Model, Muon},
+    order::{Candidate, order},
+};
+pub use crate::estimate::time::Kernels;
+use crate::{
+    Sharding,
+    estimate::Rates,
+    mesh::{Mesh, Parallel},
+    stragglers::median,
+};
+
+/// Workspaces and fragmentation are not planned: Llama 8B reserves 3% more than its tensors.
+pub const HEADROOM: f64 = 1.05;
+/// The part of host memory that estimated needs may take.
+pub const USABLE_HOST: f64 = 0.8;
+/// The part of a device's spare memory that rounds may take. The rest is for errors of the
+/// estimate, which grow with the round, and for fragmentation.
+const OF_SPARE: f64 = 0.75;
+/// The part of a machine's memory that they may take on CPUs. Peer copies leave a fifth.
+const OF_HOST: f64 = 0.125;
+/// Bytes per second that a rank copies into new host memory. It is an assumption.
+const HOST_COPY: f64 = 5e9;
+/// Bytes per second that collectives reach for each Gbit/s of a link. It is an assumption.
+pub const PER_GBIT: f64 = 0.8e9 / 8.0;
+const MAX_CACHED: usize = 1024;
+
+/// A node with its ranks in a mesh.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    pub name: NodeId,
+    pub ranks: u32,
+    /// `elastic.failure_domain`
+    pub zone: Option<String>,
+    /// All ranks on one machine share its `host_bytes`.
+    pub machine: String,
+    pub host_bytes: u64,
+    /// What tensors can use of its smallest GPU.
+    pub gpu_bytes: Option<u64>,
+}
+
+/// A typical node.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Machine {
+    pub ranks: u32,
+    /// What tensors can use of a GPU.
+    pub gpu_bytes: Option<u64>,
+    /// Host memory per rank.
+    pub host_bytes: u64,
+    /// Of its GPUs, and of the links between them.
+    pub rates: Rates,
+    /// The zones that such nodes are spread over.
+    pub zones: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Speeds {
+    /// Seconds that a rank computes for one micro-batch.
+    pub turn: f64,
+    /// Bytes per second from a node to the others.
+    pub link: f64,
+}
+
+/// Evaluates the layouts of one job.
+#[derive(Debug)]
+pub struct Costs {
+    pub model: Model,
+    pub machine: Machine,
+    pub parallel: Parallel,
+    /// `None` until the first mesh fixes the batch.
+    pub micro_batches: Option<u32>,
+    prices: Mutex<BTreeMap<[usize; 5], Arc<Evaluation>>>,
+}
+
+impl Machine {
+    /// With the rates of H100s, in one zone.
+    #[must_use]
+    pub fn new(ranks: u32, gpu_bytes: Option<u64>, host_bytes: u64) -> Self {
+        Self { ranks, gpu_bytes, host_bytes, rates: Rates::H100, zones: 1 }
+    }
+
+    /// A node of the usual size among these, with the least memory of any.
+    #[must_use]
+    pub fn of(nodes: &[Node]) -> Option<Self> {
+        let ranks = median(nodes.iter().map(|node| node.ranks))?;
+        let gpu_bytes = nodes.iter().filter_map(|node| node.gpu_bytes).min();
+        let host_bytes = nodes
+            .iter()
+            .zip(tenants(nodes))
+            .map(|(node, ranks)| node.host_bytes / u64::from(ranks));
+        let zones = zone_numbers(nodes).into_iter().max()? as u32 + 1;
+        Some(Self { zones, ..Self::new(ranks, gpu_bytes, host_bytes.min()?) })
+    }
+
+    /// Such nodes with so many ranks in all.
+    #[must_use]
+    pub fn nodes(&self, ranks: u32) -> Vec<Node> {
+        let node = |number: u32| {
+            let name = format!("n{number:07}");
+            Some(Node {
+                name: NodeId::new(name.clone()).ok()?,
+                ranks: self.ranks.min(ranks - number * self.ranks),
+                zone: (self.zones > 1).then(|| (number % self.zones).to_string()),
+                machine: name,
+                host_bytes: self.host_bytes.saturating_mul(self.ranks.into()),
+                gpu_bytes: self.gpu_bytes,
+            })
+        };
+        (0..ranks.div_ceil(self.ranks)).filter_map(node).collect()
+    }
+
+    /// The bytes that rounds may take on a rank that `needs` so many for one micro-batch.
+    #[must_use]
+    pub fn round_budget(&self, needs: f64) -> u64 {
+        let (host, needs) = (self.host_bytes as f64, HEADROOM * needs);
+        (match self.gpu_bytes {
+            Some(usable) => OF_SPARE * (usable as f64 - needs),
+            None => (OF_SPARE * (host - needs)).min(OF_HOST * host),
+        }) as u64
+    }
+}
+
+/// For each node, the ranks on its machine.
+fn tenants(nodes: &[Node]) -> Vec<u32> {
+    let mut ranks = BTreeMap::<&str, u32>::new();
+    nodes.iter().for_each(|node| *ranks.entry(&node.machine).or_default() += node.ranks);
+    nodes.iter().map(|node| ranks[&*node.machine].max(1)).collect()
+}
+
+/// For each node, the number of its zone, from 0 on.
+fn zone_numbers(nodes: &[Node]) -> Vec<usize> {
+    let mut numbers = BTreeMap::new();
+    let number = |zone| {
+        let next = numbers.len();
+        *numbers.entry(zone).or_insert(next)
+    };
+    nodes.iter().map(|node| &node.zone).map(number).collect()
+}
+
+impl Costs {
+    #[must_use]
+    pub fn new(
+        model: Model,
+        machine: Machine,
+        parallel: Parallel,
+        micro_batches: Option<u32>,
+    ) -> Self {
+        Self { model, machine, parallel, micro_batches, prices: Mutex::default() }
+    }
+
+    /// The same job with `sharding = "auto"`.
+    #[must_use]
+    pub fn with_auto(&self) -> Self {
+        let mut model = Model { auto: true, ..self.model.clone() };
+        model.runs_mut().for_each(|run| run.sharding = Sharding::Zero3);
+        let parallel = Parallel { shards: 0, replicas: 0, ..self.parallel };
+        Self::new(model, self.machine, parallel, self.micro_batches)
+    }
+
+    /// The same job with its gradients summed in bfloat16.
+    #[must_use]
+    pub fn with_bfloat16_sums(&self) -> Self {
+        let mut model = self.model.clone();
+        model.run.bfloat16_sums = true;
+        Self::new(model, self.machine, self.parallel, self.micro_batches)
+    }
+
+    /// The speeds before any measurement: 100 Gbit/s. If the compute is unknown, only bytes count.
+    #[must_use]
+    pub fn assumed_speeds(&self) -> Speeds {
+        Speeds { turn: self.model.turn.unwrap_or(0.0), link: 100.0 * PER_GBIT }
+    }
+
+    /// The evaluation of `mesh` on typical nodes.
+    #[must_use]
+    pub fn price(&self, mesh: Mesh) -> Arc<Evaluation> {
+        let mut prices = self.prices.lock().unwrap_or_else(PoisonError::into_inner);
+        if prices.len() >= MAX_CACHED {
+            prices.clear();
+        }
+        let evaluate = || Arc::new(self.evaluate(mesh, &self.machine.nodes(mesh.ranks())));
+        Arc::clone(prices.entry(mesh.shape()).or_insert_with(evaluate))
+    }
+
+    fn micro_batches_on(&self, mesh: Mesh) -> u32 {
+        self.micro_batches.unwrap_or(self.parallel.micro_batches(mesh))
+    }
+}
+
+/// Useful over available node time. Each of the `steps` that were not rolled back is worth the
+/// node time of an undisturbed `step` at the job's largest size.
+#[must_use]
+pub fn goodput(steps: u64, step: f64, available: f64) -> f64 {
+    if available > 0.0 { (steps as f64 * step / available).min(1.0) } else { 0.0 }
+}

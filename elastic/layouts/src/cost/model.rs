@@ -1,0 +1,251 @@
+//! A job, as far as its cost depends on the layout.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Kernels, USABLE_HOST};
+use crate::{
+    Sharding,
+    estimate::{Estimator, GpuOptions, Memory, Rates, Run},
+    mesh::{Mesh, Parallel},
+    peers::DEFAULT_COPIES,
+    recompute::Keeps,
+};
+
+/// The turns over which the time of one is averaged, so that the optimizer hardly counts.
+const SAMPLE_TURNS: u32 = 64;
+/// The elements that the engine packs for one round of Muon, unless a single matrix has more.
+const MUON_ROUND: f64 = (64 << 20) as f64;
+/// Bytes that Muon's element-wise kernels move for each element, beyond those of AdamW.
+const MUON_BYTES: f64 = 135.0;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Model {
+    /// The trained weights.
+    pub run: Estimator,
+    pub frozen: Option<Frozen>,
+    /// `None` on CPUs.
+    pub gpu: Option<GpuOptions>,
+    /// `parallelism.sharding = "auto"`
+    pub auto: bool,
+    /// A script's activations are unknown until it runs, and its replicas all-reduce after the
+    /// backward pass.
+    pub is_script: bool,
+    /// Even a small model is gathered for every pass.
+    pub always_reshards: bool,
+    pub max_round: u32,
+    pub max_copies: u32,
+    /// `elastic.peer_copies = "on"`
+    pub requires_copies: bool,
+    pub checkpoints: bool,
+    /// `None` where the compute cannot be estimated: on CPUs, and for scripts.
+    pub kernels: Option<Kernels>,
+    pub experts: Option<Experts>,
+    pub muon: Option<Muon>,
+    /// The elements that take one byte each after their all-gather.
+    pub gathered_in_float8: f64,
+    /// An estimate of [`Speeds::turn`](super::Speeds::turn).
+    pub turn: Option<f64>,
+}
+
+/// The weights that LoRA or a script does not train.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Frozen {
+    /// As a model of 32-bit words, which are sharded and gathered like float32 weights.
+    pub run: Estimator,
+    /// Bytes of the largest dequantized matrix.
+    pub dequantized: f64,
+}
+
+/// The layers of a mixture of experts, whose experts are evenly loaded.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Experts {
+    pub layers: Vec<usize>,
+    pub top_k: usize,
+    /// With expert parallelism, the tensor-parallel degree within its groups.
+    pub inner_degree: Option<u32>,
+}
+
+/// The matrices that Muon orthogonalizes. Each pair is the sum over all, and the largest one.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Muon {
+    pub elements: [f64; 2],
+    pub flops: [f64; 2],
+}
+
+impl Model {
+    /// Full training of a dense model on CPUs, with the default keys.
+    #[must_use]
+    pub fn new(run: Estimator) -> Self {
+        Self {
+            run,
+            frozen: None,
+            gpu: None,
+            auto: false,
+            is_script: false,
+            always_reshards: false,
+            max_round: u32::MAX,
+            max_copies: DEFAULT_COPIES,
+            requires_copies: false,
+            checkpoints: true,
+            kernels: None,
+            experts: None,
+            muon: None,
+            gathered_in_float8: 0.0,
+            turn: None,
+        }
+    }
+
+    /// The seconds that a GPU with these `rates` computes for one micro-batch.
+    #[must_use]
+    pub fn turn_at(&self, parallel: &Parallel, rates: &Rates) -> Option<f64> {
+        let run = Run { micro_batches: SAMPLE_TURNS, ..self.run.run.clone() };
+        let mesh = parallel.over(run.sharding, parallel.stages() * parallel.team(), 1);
+        Some(run.kernel_time(mesh, self.kernels.as_ref()?, rates).total() / f64::from(SAMPLE_TURNS))
+    }
+
+    /// A rank's bytes of weights and optimizer state.
+    #[must_use]
+    pub fn state(&self, mesh: Mesh) -> f64 {
+        self.run.offloaded_bytes(mesh) + self.frozen_shard(mesh)
+    }
+
+    /// A rank's bytes of frozen weights.
+    #[must_use]
+    pub fn frozen_shard(&self, mesh: Mesh) -> f64 {
+        self.frozen.as_ref().map_or(0.0, |of| of.run.offloaded_bytes(mesh) / 3.0)
+    }
+
+    /// The peak of the fullest rank on its device, in rounds of so many micro-batches.
+    #[must_use]
+    pub fn memory(&self, mesh: Mesh, round: u32) -> Memory {
+        self.complete(mesh, self.run.memory_in_rounds(mesh, self.gpu_kernels(), round))
+    }
+
+    /// What a rank needs on any GPU and with any documents. Only this may refuse a job.
+    #[must_use]
+    pub fn least_gpu_memory(&self, mesh: Mesh) -> Memory {
+        self.complete(mesh, self.run.least_gpu_memory(mesh, self.gpu.unwrap_or_default()))
+    }
+
+    /// The memory of so many ranks on CPUs, those that need most.
+    #[must_use]
+    pub fn memory_of_ranks(&self, mesh: Mesh, ranks: u32) -> Memory {
+        let memory = self.run.memory_of_ranks(mesh, ranks);
+        let frozen = self.frozen_memory(mesh) * f64::from(ranks.min(mesh.ranks()));
+        Memory { weights: memory.weights + frozen, ..memory }
+    }
+
+    /// The host memory that a rank on a GPU needs, by purpose.
+    #[must_use]
+    pub fn host_parts(&self, mesh: Mesh) -> [(&'static str, f64); 2] {
+        let offloaded =
+            if self.gpu.is_some_and(|gpu| gpu.cpu_offload) { self.state(mesh) } else { 0.0 };
+        let staged = if self.checkpoints { self.run.staging_bytes(mesh) } else { 0.0 };
+        [("CPU offload", offloaded), ("checkpoint staging", staged)]
+    }
+
+    /// A rank's host memory while it reshards, since its new shard may pass through there.
+    pub(super) fn host_memory(&self, mesh: Mesh, device: &Memory) -> f64 {
+        let resident = if self.gpu.is_some() { 0.0 } else { device.total() };
+        self.state(mesh)
+            + resident
+            + self.host_parts(mesh).iter().map(|(_, bytes)| bytes).sum::<f64>()
+    }
+
+    /// The peer copies that a rank has room for in `host_bytes`, beside the `host_memory` that it
+    /// needs itself. During a resharding it holds each copy twice.
+    pub(super) fn copy_room(&self, mesh: Mesh, host_bytes: u64, host_memory: f64) -> u32 {
+        let room = (USABLE_HOST * host_bytes as f64 - host_memory) / (2.0 * self.state(mesh));
+        if self.max_copies == 0 { 0 } else { room as u32 }
+    }
+
+    pub(super) fn runs_mut(&mut self) -> impl Iterator<Item = &mut Run> {
+        let frozen = self.frozen.iter_mut().map(|of| &mut of.run.run);
+        frozen.chain([&mut self.run.run])
+    }
+
+    /// A script does not run the engine's kernels, so their workspaces do not count.
+    fn gpu_kernels(&self) -> Option<GpuOptions> {
+        self.gpu.filter(|_| !self.is_script)
+    }
+
+    fn frozen_memory(&self, mesh: Mesh) -> f64 {
+        let memory = |of: &Frozen| {
+            of.run.memory_in_rounds(mesh, self.gpu_kernels(), 1).weights + of.dequantized
+        };
+        self.frozen.as_ref().map_or(0.0, memory)
+    }
+
+    /// Corrects the memory of the `trained` weights for float8, Muon and the frozen weights.
+    fn complete(&self, mesh: Mesh, mut trained: Memory) -> Memory {
+        let is_released = self.run.sharding == Sharding::Zero3 && self.run.reshards;
+        // With resharding, only two blocks are gathered at a time.
+        if mesh.cuts() > 1 && !is_released {
+            let saved = f64::from(self.run.compute_bytes - 1) * self.gathered_in_float8;
+            trained.weights -= saved / f64::from(mesh.stages * mesh.tensor);
+        }
+        if let Some(muon) = self.muon {
+            let (shard, [elements, largest]) =
+                (self.run.offloaded_bytes(mesh) / 3.0, share(muon.elements, mesh));
+            // The directions and a round in bfloat16, and two float32 copies of one matrix.
+            let working = 2.0 * (elements + elements.min(MUON_ROUND).max(largest)) + 8.0 * largest;
+            let muon = Memory {
+                weights: if is_released { trained.weights.min(shard) } else { trained.weights },
+                optimizer: trained.optimizer + working,
+                gradients: shard,
+                activations: 0.0,
+            };
+            trained = if muon.total() > trained.total() { muon } else { trained };
+        }
+        Memory { weights: trained.weights + self.frozen_memory(mesh), ..trained }
+    }
+}
+
+impl Experts {
+    /// What a rank sends within the mesh's tensor dimension, where a `dense` model would send so much.
+    pub(super) fn traffic(&self, run: &Run, mesh: Mesh, dense: f64) -> f64 {
+        let (ranks, stages) = (f64::from(mesh.tensor), f64::from(mesh.stages));
+        let keeps = run.recompute.blocks(&run.model, mesh.tensor);
+        let passes = |layer: &usize| if keeps[*layer] == Keeps::Input { 3.0 } else { 2.0 };
+        let passes: f64 = self.layers.iter().map(passes).sum();
+        let tokens = f64::from(run.turns(mesh)) * run.tokens(mesh) / ranks;
+        let row = run.model.facts.dim as f64 * f64::from(run.compute_bytes);
+        let to_others = (ranks - 1.0) / ranks;
+        let all_to_alls = 2.0 * passes / stages * tokens * self.top_k as f64 * row * to_others;
+        let Some(inner) = self.inner_degree.filter(|_| mesh.tensor > 1) else {
+            return dense + all_to_alls;
+        };
+        // Activations stay within TP groups. Between those, the replicated float32 gradients are
+        // all-reduced, or under FSDP reduce-scattered.
+        let model = &run.model;
+        let copied = model.embedding.copied + model.layers * model.block.copied + model.head.copied;
+        let passes = if run.sharding.cuts_gradients() { 1.0 } else { 2.0 };
+        let gradients = passes * 4.0 * copied as f64 / stages / f64::from(mesh.cuts()) * to_others;
+        dense * f64::from(inner - 1) / (ranks - 1.0) + all_to_alls + gradients
+    }
+}
+
+impl Muon {
+    /// The seconds of its kernels and of its transfers within a node, and the bytes that a rank
+    /// sends to other nodes. Nothing else runs meanwhile.
+    pub(super) fn cost(
+        &self,
+        mesh: Mesh,
+        (on_node, copies): (u32, u32),
+        rates: &Rates,
+    ) -> [f64; 2] {
+        let ([elements, largest], [flops, most]) =
+            (share(self.elements, mesh), share(self.flops, mesh));
+        let seconds = flops.max(most) / rates.matmul + MUON_BYTES * elements / rates.memory;
+        let (gathered, copied) = (4.0 * elements.max(largest), 2.0 * elements * f64::from(copies));
+        match mesh.ranks() / mesh.copies() <= on_node {
+            true => [seconds + gathered / rates.nvlink, copied],
+            false => [seconds, gathered + copied],
+        }
+    }
+}
+
+/// A rank's share of a sum over all matrices, and the largest matrix.
+fn share([all, largest]: [f64; 2], mesh: Mesh) -> [f64; 2] {
+    [all / f64::from(mesh.ranks() / mesh.copies()), largest]
+}

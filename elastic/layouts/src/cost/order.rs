@@ -1,0 +1,61 @@
+//! The order of a mesh's nodes: each replica stays within a zone, and a node keeps its shards where
+//! it can.
+
+use std::collections::BTreeMap;
+
+use job_types::shard::Shard;
+
+use crate::mesh::Mesh;
+
+/// A node that is to be in a mesh.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate<'a> {
+    pub ranks: u32,
+    pub zone: Option<&'a str>,
+    /// What its first rank holds now.
+    pub shard: Option<Shard>,
+}
+
+/// The indexes of `nodes` in rank order. Those whose ranks are no multiple of `on_node` come last.
+#[must_use]
+pub fn order(mesh: Mesh, on_node: u32, nodes: &[Candidate]) -> Vec<usize> {
+    let (mut whole, odd): (Vec<_>, Vec<_>) =
+        (0..nodes.len()).partition(|at| nodes[*at].ranks.is_multiple_of(on_node));
+    whole.sort_by_key(|at| nodes[*at].zone);
+    // The ranks and the nodes that hold one stage's state once.
+    let width = (mesh.cuts() * mesh.tensor) as usize;
+    let (group, stages) = ((width / on_node as usize).max(1), mesh.stages as usize);
+    let is_regular = nodes.iter().all(|node| node.ranks == on_node)
+        && nodes.len().is_multiple_of(stages * group);
+    if stages * group == 1 || mesh.copies() == 1 || (stages > 1 && !is_regular) {
+        return [whole, odd].concat();
+    }
+    let slot = |at: usize| {
+        let index =
+            nodes[at].shard.filter(|of| of.layout() == mesh.shard(0).layout())?.index as usize;
+        Some(index / width * group + index % width / on_node as usize % group)
+    };
+    let mut pool = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+    for at in whole.drain(..).rev() {
+        pool.entry(nodes[at].zone).or_default().entry(slot(at)).or_default().push(at);
+    }
+    // What no zone has a whole replica for is mixed.
+    let mut rest = BTreeMap::<_, Vec<_>>::new();
+    for mut slots in pool.into_values() {
+        whole.extend(replicas(&mut slots, stages * group));
+        slots.into_iter().for_each(|(slot, nodes)| rest.entry(slot).or_default().extend(nodes));
+    }
+    whole.extend(replicas(&mut rest, stages * group));
+    whole.extend(rest.into_values().flatten());
+    // So far each replica's stages follow each other. In a mesh, each stage's replicas do.
+    let of_stage = |stage| whole.chunks(group).skip(stage).step_by(stages).flatten().copied();
+    (0..stages).flat_map(of_stage).chain(odd).collect()
+}
+
+/// Takes whole replicas of `group` nodes. Nodes are listed by their former place in a replica.
+fn replicas<T>(slots: &mut BTreeMap<Option<usize>, Vec<T>>, group: usize) -> Vec<T> {
+    let count = slots.values().map(Vec::len).sum::<usize>() / group * group;
+    let kept = Vec::from_iter((0..count).map(|at| slots.get_mut(&Some(at % group))?.pop()));
+    let fill = |kept: Option<T>| kept.or_else(|| slots.values_mut().find_map(Vec::pop));
+    kept.into_iter().filter_map(fill).collect()
+}

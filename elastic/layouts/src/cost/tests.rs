@@ -1,0 +1,151 @@
+use super::*;
+use crate::{
+    estimate::{GpuOptions, Run},
+    model::{Footprint, find},
+    recompute::Recompute,
+    shares::Shares,
+};
+
+/// A model in bfloat16 on GPUs under `auto`.
+pub(super) fn on_gpus(name: &str, flavor: &str) -> Model {
+    let outline = find(name, flavor).unwrap().outline().unwrap();
+    let (schedule, deal) = Default::default();
+    let run = Run {
+        model: Footprint::of(&outline),
+        seq_len: 2048,
+        local_batch: 1,
+        micro_batches: 1,
+        compute_bytes: 2,
+        sharding: Sharding::Zero3,
+        schedule,
+        chunks: 1,
+        deal,
+        recompute: Recompute::Every(1),
+        reshards: true,
+        node: 1,
+    };
+    Model {
+        gpu: Some(GpuOptions::default()),
+        auto: true,
+        turn: Some(1.0),
+        ..Model::new(run.into())
+    }
+}
+
+/// Llama 8B, whose weights are gathered for every pass.
+fn llama() -> Model {
+    Model { always_reshards: true, ..on_gpus("llama3", "8B") }
+}
+
+/// On nodes with 8 GPUs of so many GB.
+fn costs(model: Model, gb: u64, micro_batches: u32) -> Costs {
+    let machine = Machine::new(8, Some(gb << 30), 250 << 30);
+    Costs::new(model, machine, Parallel::default(), Some(micro_batches))
+}
+
+fn at(gbit: f64) -> Conditions {
+    Conditions::new(Speeds { turn: 1.0, link: gbit * PER_GBIT })
+}
+
+fn mesh(replicas: u32, shards: u32) -> Mesh {
+    Mesh { replicas, shards, sharded: true, ..Mesh::SOLO }
+}
+
+#[test]
+fn auto_shards_within_a_node_if_that_fits_and_saves_traffic() {
+    let single = Model { max_round: 1, ..llama() };
+    let roomy = costs(single.clone(), 75, 512);
+    assert_eq!(roomy.choose(64..=64, &at(100.0)), Some(mesh(8, 8)));
+    let sent = |mesh| (roomy.price(mesh).bytes_between_nodes() / 1e9).round();
+    // One all-reduce of 32 GB, against two all-gathers and a reduce-scatter in each of 8 turns.
+    assert_eq!([mesh(8, 8), mesh(1, 64)].map(sent), [56.0, 486.0]);
+    assert_eq!(costs(single, 8, 512).choose(64..=64, &at(100.0)), Some(mesh(1, 64)));
+}
+
+#[test]
+fn two_replicas_replace_two_peer_copies_only_if_they_are_clearly_faster() {
+    let choice = |(max_copies, gbit)| {
+        let model = Model { max_round: 1, max_copies, ..llama() };
+        costs(model, 28, 256).choose(32..=32, &at(gbit)).unwrap().replicas
+    };
+    assert_eq!([(1, 3200.0), (2, 3200.0), (2, 25.0)].map(choice), [2, 1, 2]);
+}
+
+#[test]
+fn a_script_stays_fully_sharded_until_its_memory_is_known() {
+    let costs = costs(Model { is_script: true, max_round: 1, ..llama() }, 75, 512);
+    let choice = |activations| costs.choose(64..=64, &Conditions { activations, ..at(100.0) });
+    let choices = [None, Some(10e9), Some(60e9)].map(|bytes| choice(bytes).unwrap().shards);
+    assert_eq!(choices, [64, 8, 64]);
+}
+
+#[test]
+fn auto_keeps_the_weights_gathered_if_they_fit() {
+    let price = |gb| costs(on_gpus("llama3", "8B"), gb, 512).price(mesh(1, 64));
+    let (roomy, tight) = (price(75), price(20));
+    assert_eq!([roomy.reshards, tight.reshards], [false, true]);
+    assert!(2.0 * roomy.traffic.gather <= tight.traffic.gather);
+}
+
+#[test]
+fn a_replica_within_a_zone_sends_only_its_all_reduce_to_the_others() {
+    let between = |zones| {
+        let mut costs = costs(llama(), 75, 512);
+        costs.machine.zones = zones;
+        costs.price(mesh(4, 16)).bytes_between_zones() / (4.0 * llama().run.model.parameters as f64)
+    };
+    // Each of four replicas sends half of its gradient there, and half of the sum.
+    assert_eq!([1, 2].map(between).map(f64::round), [0.0, 4.0]);
+}
+
+/// Llama 70B on four nodes has 26 GB of state on each rank, and stages as much for a checkpoint.
+#[test]
+fn a_ranks_own_memory_counts_once_beside_its_peer_copies() {
+    let copies = |gb: u64| {
+        let machine = Machine::new(8, Some(80 << 30), gb * 1_000_000_000);
+        let costs = Costs::new(on_gpus("llama3", "70B"), machine, Parallel::default(), Some(64));
+        costs.price(mesh(1, 32)).copies
+    };
+    assert_eq!([100, 150, 200].map(copies), [0, 1, 2]);
+}
+
+#[test]
+fn bfloat16_sums_are_suggested_on_a_slow_network_only() {
+    let hints = |gbit| costs(llama(), 75, 512).hints(mesh(1, 64), 64..=64, &at(gbit)).concat();
+    assert!(hints(10.0).contains("mixed_precision_reduce"), "{}", hints(10.0));
+    assert_eq!(hints(3200.0), "");
+}
+
+#[test]
+fn aligned_shares_take_no_more_turns_and_have_fewer_pieces() {
+    let pieces = |of: &Shares| (0..of.ranks()).map(|at| of.pieces(at).len()).max().unwrap();
+    assert_eq!(
+        [Shares::even(2048, 22), Shares::aligned(2048, 22, 8)].each_ref().map(pieces),
+        [10, 2]
+    );
+    for total in 0..200_u32 {
+        for (groups, size) in (1..12).flat_map(|groups| [1, 2, 3, 8].map(|size| (groups, size))) {
+            let shares = Shares::aligned(total, groups, size);
+            let most = (0..shares.ranks()).map(|at| shares.of(at).len() as u32).max().unwrap();
+            assert_eq!(
+                (shares.total(), most.div_ceil(size)),
+                (total, total.div_ceil(groups * size))
+            );
+        }
+    }
+}
+
+#[test]
+fn measured_steps_correct_the_speeds_but_waiting_is_not_blamed_on_a_fast_link() {
+    let (mesh, near) = (mesh(1, 64), |a: f64, b: f64| (a / b - 1.0).abs() < 0.01);
+    let gpus = costs(llama(), 75, 512);
+    // GPUs that are slower than estimated, and a link that is slower than its probe.
+    for (turn, link, probed) in [(3.0, 40e9, 40e9), (1.0, 2e9, 2.4e9)] {
+        let step = gpus.price(mesh).seconds(Speeds { turn, link });
+        let found = gpus.calibrate(mesh, [step, 0.0], probed);
+        assert!(near(found.turn, turn) && near(found.link, link), "{found:?}");
+    }
+    let cpus = costs(Model { gpu: None, ..llama() }, 75, 512);
+    let found = cpus.calibrate(mesh, [10_000.0, 8.0], 40e9);
+    assert!(near(found.turn, 1.0) && near(found.link, 20e9), "{found:?}");
+}

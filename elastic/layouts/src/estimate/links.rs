@@ -1,0 +1,143 @@
+//! Counts the bytes of collectives on each link: within nodes, between them, and between zones.
+
+use std::ops::Range;
+
+/// Where the ranks of a mesh run.
+#[derive(Debug)]
+pub(crate) struct Sites {
+    /// The node of each rank.
+    pub(crate) nodes: Vec<usize>,
+    /// The zone of each node. Both are numbered from 0.
+    pub(crate) zones: Vec<usize>,
+}
+
+/// Equally spaced ranks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Group {
+    pub(crate) first: u32,
+    pub(crate) stride: u32,
+    pub(crate) size: u32,
+}
+
+/// The bytes of one kind of collective in a step.
+#[derive(Debug)]
+pub(crate) struct Bytes<'a> {
+    sites: &'a Sites,
+    /// By rank, what it sends within its node and to other nodes.
+    pub(super) near: Vec<f64>,
+    pub(super) far: Vec<f64>,
+    /// By node, what it receives from others.
+    pub(super) received: Vec<f64>,
+    /// What all ranks send to other zones.
+    pub(super) between_zones: f64,
+}
+
+impl Sites {
+    /// Nodes with `on_node` ranks each, in one zone.
+    pub(crate) fn equal(ranks: u32, on_node: u32) -> Self {
+        let nodes = (0..ranks).map(|rank| (rank / on_node.max(1)) as usize).collect();
+        Self { nodes, zones: vec![0; ranks.div_ceil(on_node.max(1)) as usize] }
+    }
+
+    /// Adds up a value of each rank by node.
+    pub(super) fn by_node(&self, of_ranks: impl Iterator<Item = f64>) -> Vec<f64> {
+        let mut sums = vec![0.0; self.zones.len()];
+        self.nodes.iter().zip(of_ranks).for_each(|(node, value)| sums[*node] += value);
+        sums
+    }
+}
+
+impl Group {
+    /// All groups of this shape among so many `ranks`.
+    pub(crate) fn all(ranks: u32, stride: u32, size: u32) -> impl Iterator<Item = Self> {
+        let firsts =
+            (0..ranks).step_by((stride * size) as usize).flat_map(move |at| at..at + stride);
+        firsts.filter(move |_| size > 1).map(move |first| Self { first, stride, size })
+    }
+
+    fn rank(self, member: u32) -> usize {
+        (self.first + member * self.stride) as usize
+    }
+}
+
+impl<'a> Bytes<'a> {
+    pub(super) fn new(sites: &'a Sites) -> Self {
+        let (ranks, received) = (vec![0.0; sites.nodes.len()], vec![0.0; sites.zones.len()]);
+        Self { sites, near: ranks.clone(), far: ranks, received, between_zones: 0.0 }
+    }
+
+    /// One rank sends to another.
+    pub(crate) fn send(&mut self, from: usize, to: usize, bytes: f64) {
+        let [here, there] = [from, to].map(|rank| self.sites.nodes[rank]);
+        if here == there {
+            self.near[from] += bytes;
+            return;
+        }
+        self.far[from] += bytes;
+        self.received[there] += bytes;
+        if self.sites.zones[here] != self.sites.zones[there] {
+            self.between_zones += bytes;
+        }
+    }
+
+    /// Each rank sends to some other node.
+    pub(super) fn send_away(&mut self, bytes: f64) {
+        self.far.iter_mut().for_each(|far| *far += bytes);
+    }
+
+    /// Each member sends `bytes` to the next, as NCCL's rings do.
+    pub(super) fn ring(&mut self, group: Group, bytes: f64) {
+        for member in 0..group.size {
+            self.send(group.rank(member), group.rank((member + 1) % group.size), bytes);
+        }
+    }
+
+    /// Each member sends `bytes` in equal parts to the others.
+    pub(crate) fn direct(&mut self, group: Group, bytes: f64) {
+        let whole = bytes * f64::from(group.size) / f64::from(group.size - 1);
+        self.scatter(group, &Vec::from_iter(0..=group.size), |_| whole, false);
+    }
+
+    /// One hop of a reduce-scatter among the teams with these `bounds`. Each team holds `bytes`,
+    /// and every member ends up with an equal part of those of all teams. `reversed`, the same
+    /// bytes travel back, as in an all-gather.
+    pub(super) fn scatter(
+        &mut self,
+        group: Group,
+        bounds: &[u32],
+        bytes: impl Fn(Range<u32>) -> f64,
+        reversed: bool,
+    ) {
+        let Sites { nodes, zones } = self.sites;
+        // Each member's rank, the size of its team, and the bytes that it holds.
+        let mut members = Vec::new();
+        for team in bounds.windows(2).map(|pair| pair[0]..pair[1]) {
+            let (size, all) = (team.len() as f64, bytes(team.clone()));
+            members.extend(team.map(|member| (group.rank(member), size, all / size)));
+        }
+        let count = members.len() as f64;
+        let held = |members: &[(usize, f64, f64)]| members.iter().map(|of| of.2).sum::<f64>();
+        let (total, mut in_zone) = (held(&members), Vec::new());
+        for zone in members.iter().map(|(rank, ..)| zones[nodes[*rank]]) {
+            in_zone.resize(in_zone.len().max(zone + 1), 0.0);
+            in_zone[zone] += 1.0;
+        }
+        for on_node in members.chunk_by(|a, b| nodes[a.0] == nodes[b.0]) {
+            let (node, size, here) = (nodes[on_node[0].0], on_node.len() as f64, held(on_node));
+            for &(rank, team, own) in on_node {
+                let leaves = own * (1.0 - size.max(team) / count);
+                let arrives = (total - if team > size { own * team } else { here }) / count;
+                let (sent, received) = if reversed { (arrives, leaves) } else { (leaves, arrives) };
+                self.near[rank] += own * (size - team).max(0.0) / count;
+                self.far[rank] += sent;
+                self.received[node] += received;
+                self.between_zones += own * (1.0 - team.max(in_zone[zones[node]]) / count);
+            }
+        }
+    }
+
+    pub(super) fn scale(&mut self, factor: f64) {
+        let all = self.near.iter_mut().chain(&mut self.far).chain(&mut self.received);
+        all.chain([&mut self.between_zones]).for_each(|bytes| *bytes *= factor);
+    }
+}

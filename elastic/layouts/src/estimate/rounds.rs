@@ -1,0 +1,168 @@
+//! What it costs and saves when FSDP runs several micro-batches through each gathered unit.
+
+use super::{Estimator, F32, GpuOptions, Memory, attention::SMS, peak::SEARCHED_RANKS};
+use crate::{
+    mesh::Mesh,
+    recompute::Keeps,
+    scatter::{self, Wave},
+    shares::{Shares, covering},
+    stragglers::Workload,
+};
+
+/// A bound on the search for the round with the most partial sums.
+const SEARCHED_ROUNDS: usize = 64;
+
+impl Estimator {
+    /// See [`super::Run::round_size`].
+    #[must_use]
+    pub fn round_size(
+        &self,
+        mesh: Mesh,
+        gpu: Option<GpuOptions>,
+        workload: &Workload,
+        (limit, spare): (u32, u64),
+    ) -> u32 {
+        if !self.scatters(mesh) || mesh.stages > 1 {
+            return 1;
+        }
+        let turns = replicas(mesh, workload).map(|(own, ranks)| (own.len() as u32).div_ceil(ranks));
+        let most = turns.max().unwrap_or(1).min(limit).max(1);
+        let available = self.peak(mesh, 0, gpu).total() + spare as f64;
+        let fits = |size: &u32| {
+            *size > 1 && self.round_peak(mesh, gpu, workload, *size).total() <= available
+        };
+        let smaller = (1..=most.ilog2()).rev().map(|level| 1 << level);
+        [most].into_iter().chain(smaller).find(fits).unwrap_or(1)
+    }
+
+    /// The peak of the fullest rank in rounds of a [`Self::round_size`].
+    #[must_use]
+    pub fn memory_in_rounds(&self, mesh: Mesh, gpu: Option<GpuOptions>, size: u32) -> Memory {
+        match gpu {
+            _ if size > 1 => self.round_peak(mesh, gpu, &self.even(mesh), size),
+            Some(_) => self.fullest(mesh, gpu, SMS),
+            None => self.memory(mesh),
+        }
+    }
+
+    /// Whether gradients are reduce-scattered during the backward pass.
+    pub(super) fn scatters(&self, mesh: Mesh) -> bool {
+        self.sharding.cuts_gradients() && mesh.cuts() > 1
+    }
+
+    /// The first replicas of the even workload, which stand for all in an estimate.
+    pub(crate) fn sampled(&self, mesh: Mesh) -> Workload {
+        let Workload { shares, idle } = self.even(mesh);
+        let counts = (0..shares.ranks().min(SEARCHED_RANKS)).map(|at| shares.of(at).len() as u32);
+        Workload { shares: Shares::uneven(&Vec::from_iter(counts)), idle }
+    }
+
+    /// The rounds of each [sampled](Self::sampled) replica.
+    pub(super) fn dealt_rounds(
+        &self,
+        mesh: Mesh,
+        size: u32,
+    ) -> impl Iterator<Item = Vec<Vec<Wave>>> {
+        let (shares, total) = (self.sampled(mesh).shares, self.micro_batches);
+        (0..shares.ranks()).map(move |at| scatter::rounds(shares.of(at), total, mesh.shards, size))
+    }
+
+    /// Bytes for each element of a unit that a wave's later hops send and receive, on equal nodes.
+    pub(super) fn relay_bytes(&self, mesh: Mesh) -> f64 {
+        let on_node = (self.node / mesh.team() as u32).clamp(1, mesh.shards);
+        let widths = scatter::widths(mesh.shards, mesh.shards.div_ceil(on_node), on_node);
+        let later: f64 = widths.into_iter().flatten().map(|width| 1.0 / f64::from(width)).sum();
+        2.0 * self.sum_bytes() * later
+    }
+
+    /// Bytes for each element in a wave's first hop.
+    pub(super) fn wire_bytes(&self, wave: &Wave) -> f64 {
+        if wave.size > 1 { self.sum_bytes() } else { self.gradient_bytes() }
+    }
+
+    /// A backward pass frees activations as it accumulates gradients, so the peak is at the head,
+    /// the last block or the embedding.
+    fn round_peak(
+        &self,
+        mesh: Mesh,
+        gpu: Option<GpuOptions>,
+        workload: &Workload,
+        size: u32,
+    ) -> Memory {
+        let fast = gpu.is_some_and(|gpu| gpu.fast_reduction);
+        let (units, compute) = (self.units(mesh, 0), f64::from(self.compute_bytes));
+        let model = &self.model;
+        let [embedding, block, head] =
+            [&model.embedding, &model.block, &model.head].map(|unit| unit.part(mesh.tensor));
+        let lanes = if fast { 1.0 } else { f64::from(mesh.context) };
+        let (bytes, cut) = (self.sum_bytes(), units.iter().sum::<f64>() / f64::from(mesh.cuts()));
+        let shard = bytes * lanes * cut;
+        let (state, relay) = (self.state(mesh, 0, gpu), self.relay_bytes(mesh));
+        let working = gpu.map(|gpu| self.working_bytes(mesh, gpu, SMS));
+        let one = self.activations(mesh, 0, 1, working);
+        let (transient, kept) = (one(1), one(0) - one(1));
+        let recomputed = self.kept_bytes(Keeps::All, mesh, gpu.is_some());
+        // Of each micro-batch, the embedding's output and what flows between two units.
+        let hidden = compute * self.tokens(mesh) * model.facts.dim as f64;
+        let flowing = 2.0 * hidden / f64::from(mesh.tensor);
+        // On a GPU, these two are part of what a block keeps and works with.
+        let recomputed = recomputed + working.map_or(0.0, |working| working - flowing);
+        let each = kept + if gpu.is_some() { flowing / 2.0 } else { flowing };
+
+        let mut moments = Vec::new();
+        for (own, ranks) in replicas(mesh, workload) {
+            let sums = |end| {
+                let count = covering(own.start..end, self.micro_batches).count();
+                shard * if fast { count.min(1) } else { count } as f64
+            };
+            // The last reduce-scatters of a round are awaited in the next backward pass.
+            let (mut pending, mut before) = (0.0, 0.0);
+            let rounds = scatter::rounds(own.clone(), self.micro_batches, ranks, size);
+            for round in rounds.iter().take(SEARCHED_ROUNDS) {
+                let count = f64::from(round.iter().map(|wave| wave.size).sum::<u32>());
+                let end = round[round.len() - 1].micro_batches.end;
+                // The complete sum is widened to float32.
+                let after = sums(end).max(if end == own.end { F32 * cut } else { 0.0 });
+                // Bytes for each element of the unit that computes, and of the one before it.
+                let (filling, in_flight) = if fast {
+                    (compute + bytes, bytes + bytes / f64::from(mesh.cuts()))
+                } else {
+                    let sent: f64 = round.iter().map(|wave| self.wire_bytes(wave)).sum();
+                    let levels = round.iter().map(|wave| wave.size.ilog2()).max().unwrap_or(0);
+                    let partial = bytes * f64::from(levels.saturating_sub(1));
+                    (compute + sent + partial, 2.0 * sent + relay * round.len() as f64)
+                };
+                let activations = count * each;
+                let last = (filling * embedding + in_flight * block).max(in_flight * embedding);
+                moments.extend([
+                    (before + pending + filling * head, activations + transient),
+                    (
+                        before + in_flight * head.max(block) + filling * block,
+                        activations + recomputed,
+                    ),
+                    (before.max(after) + last, count * flowing),
+                    (
+                        before.max(after) + (in_flight + filling) * block,
+                        count * flowing + recomputed,
+                    ),
+                ]);
+                (pending, before) = (in_flight * embedding, after);
+            }
+        }
+        let memory = |(gradients, activations)| Memory { gradients, activations, ..state };
+        moments
+            .into_iter()
+            .map(memory)
+            .max_by(|a, b| a.total().total_cmp(&b.total()))
+            .unwrap_or(state)
+    }
+}
+
+/// The micro-batches of each replica, and its data-parallel ranks that compute.
+fn replicas(mesh: Mesh, workload: &Workload) -> impl Iterator<Item = (std::ops::Range<u32>, u32)> {
+    (0..workload.shares.ranks()).map(move |replica| {
+        let first = replica as u32 * mesh.shards;
+        let idle = workload.idle.range(first..first + mesh.shards).count() as u32;
+        (workload.shares.of(replica), (mesh.shards - idle).max(1))
+    })
+}

@@ -1,0 +1,356 @@
+//! The collectives of a step, counted along the routes that the engine takes.
+
+use std::ops::Range;
+
+use super::{
+    Estimator, F32, GpuOptions, IDLE_WEIGHTS, Traffic,
+    links::{Bytes, Group, Sites},
+};
+use crate::{
+    Sharding,
+    mesh::Mesh,
+    recompute::Keeps,
+    scatter::{self, Teams, Wave},
+    shares::covering,
+};
+
+/// Waves are sampled beyond this many for all ranks together.
+const COUNTED_WAVES: usize = 1 << 16;
+
+/// What a collective moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Weights that stay gathered for the whole step.
+    GatherOnce,
+    /// Weights that each pass gathers.
+    Gather,
+    /// FSDP's gradients.
+    Scatter,
+    /// The accumulated gradients of DDP and ZeRO-1.
+    Reduce,
+    /// Those of HSDP.
+    Replicas,
+    Pipeline,
+    Tensor,
+    Context,
+    /// Gradients for the holders of peer copies.
+    Copies,
+}
+
+/// How collectives run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Backend {
+    /// The backend's own reductions.
+    pub(crate) fast: bool,
+    /// NCCL gathers in rings, and the host backend sends to each peer.
+    rings: bool,
+    pub(crate) resharding: Resharding,
+}
+
+/// Which weights ZeRO-3 frees after each pass, if it reshards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Resharding {
+    #[default]
+    UnlessSmall,
+    Always,
+    /// A script's root unit stays gathered.
+    Blocks,
+}
+
+/// The collectives of a step. Those with one purpose follow each other.
+#[derive(Debug)]
+pub(crate) struct Transfers<'a> {
+    pub(super) sites: &'a Sites,
+    pub(super) all: Vec<(Purpose, Bytes<'a>)>,
+}
+
+impl Backend {
+    pub(crate) fn of(gpu: Option<GpuOptions>) -> Self {
+        let fast = gpu.is_some_and(|gpu| gpu.fast_reduction);
+        Self { fast, rings: gpu.is_some(), ..Self::default() }
+    }
+
+    /// Each rank of a group sends `bytes` in one of the backend's own collectives.
+    fn collective(self, counted: &mut Bytes, group: Group, bytes: f64) {
+        if self.rings { counted.ring(group, bytes) } else { counted.direct(group, bytes) }
+    }
+}
+
+impl<'a> Transfers<'a> {
+    pub(crate) fn count(&mut self, purpose: Purpose, count: impl FnOnce(&mut Bytes<'a>)) {
+        let mut bytes = Bytes::new(self.sites);
+        count(&mut bytes);
+        if bytes.near.iter().chain(&bytes.far).any(|bytes| *bytes > 0.0) {
+            self.all.push((purpose, bytes));
+        }
+    }
+
+    /// What the busiest rank sends, without peer copies. A node's ranks share its link equally.
+    pub(crate) fn traffic(&self) -> Traffic {
+        let counted = || self.all.iter().filter(|(purpose, _)| *purpose != Purpose::Copies);
+        let of_rank = |rank: usize| {
+            let mut traffic = Traffic::default();
+            counted().for_each(|(purpose, of)| {
+                *part(&mut traffic, *purpose) += of.near[rank] + of.far[rank]
+            });
+            traffic
+        };
+        let ranks = 0..self.sites.nodes.len();
+        let busiest = ranks.clone().map(of_rank).max_by(|a, b| a.total().total_cmp(&b.total()));
+        let far =
+            self.sites.by_node(ranks.clone().map(|at| counted().map(|(_, of)| of.far[at]).sum()));
+        let sizes = self.sites.by_node(ranks.map(|_| 1.0));
+        let most = far.into_iter().zip(sizes).max_by(|a, b| a.0.total_cmp(&b.0));
+        let busiest = busiest.unwrap_or_default();
+        let to_other_nodes = most.map_or(0.0, |(far, ranks)| far / ranks).min(busiest.total());
+        Traffic { to_other_nodes, ..busiest }
+    }
+
+    /// Makes the busiest rank send so many bytes of each kind.
+    pub(crate) fn scale_to(&mut self, wanted: &Traffic) {
+        let (mut counted, mut wanted) = (self.traffic(), *wanted);
+        for (purpose, bytes) in self.all.iter_mut().filter(|(of, _)| *of != Purpose::Copies) {
+            let counted = *part(&mut counted, *purpose);
+            bytes.scale(if counted > 0.0 { *part(&mut wanted, *purpose) / counted } else { 1.0 });
+        }
+    }
+
+    /// Counts a reduce-scatter of each FSDP group of `mesh`, hop by hop. `held` has the bytes of a
+    /// team, given the group's first rank, its teams and the hop.
+    fn route(
+        &mut self,
+        (purpose, reversed): (Purpose, bool),
+        mesh: Mesh,
+        held: impl Fn(u32, &Teams, usize, Range<u32>) -> f64,
+    ) {
+        let (sites, mut hops) = (self.sites, Vec::new());
+        for (first, teams) in Teams::all(mesh, |rank| sites.nodes[rank as usize]) {
+            let group = Group { first, stride: mesh.tensor, size: mesh.cuts() };
+            hops.resize_with(teams.hops(), || Bytes::new(sites));
+            for (hop, (levels, counted)) in teams.levels.windows(2).zip(&mut hops).enumerate() {
+                let index = |rank: u32| levels[0].partition_point(|start| *start < rank);
+                for team in levels[1].windows(2) {
+                    let bounds = &levels[0][index(team[0])..=index(team[1])];
+                    counted.scatter(group, bounds, |of| held(first, &teams, hop, of), reversed);
+                }
+            }
+        }
+        self.all.extend(hops.into_iter().map(|bytes| (purpose, bytes)));
+    }
+}
+
+fn part(traffic: &mut Traffic, purpose: Purpose) -> &mut f64 {
+    match purpose {
+        Purpose::GatherOnce | Purpose::Gather => &mut traffic.gather,
+        Purpose::Scatter | Purpose::Reduce | Purpose::Copies => &mut traffic.reduce,
+        Purpose::Replicas => &mut traffic.replicas,
+        Purpose::Pipeline => &mut traffic.pipeline,
+        Purpose::Tensor => &mut traffic.tensor,
+        Purpose::Context => &mut traffic.context,
+    }
+}
+
+/// The share of a buffer that a rank of such a group does not own.
+fn others(ranks: u32) -> f64 {
+    f64::from(ranks - 1) / f64::from(ranks)
+}
+
+impl Estimator {
+    /// The collectives of a step, in rounds of `size` micro-batches.
+    pub(crate) fn transfers<'a>(
+        &self,
+        mesh: Mesh,
+        sites: &'a Sites,
+        size: u32,
+        backend: Backend,
+    ) -> Transfers<'a> {
+        let mut transfers = Transfers { sites, all: Vec::new() };
+        let stages = (0..mesh.stages).map(|stage| self.units(mesh, stage).iter().sum());
+        let stages: Vec<f64> = stages.collect();
+        let elements = |rank: u32| stages[mesh.place(rank).stage as usize];
+        self.count_gathers(&mut transfers, mesh, (size, backend), true);
+        if self.scatters(mesh) {
+            self.count_scatters(&mut transfers, mesh, (size, backend), elements);
+        }
+        self.count_all_reduces(&mut transfers, mesh, backend, elements);
+        self.count_activations(&mut transfers, mesh);
+        transfers
+    }
+
+    /// The all-gathers, in the compute dtype. Weights that are not `trained` never change, so they
+    /// travel only if they were freed.
+    pub(crate) fn count_gathers(
+        &self,
+        transfers: &mut Transfers,
+        mesh: Mesh,
+        (size, backend): (u32, Backend),
+        trained: bool,
+    ) {
+        let rounds = self.dealt_rounds(mesh, size).map(|rounds| rounds.len()).max().unwrap_or(0);
+        let bytes = |stage| {
+            let all: f64 = self.units(mesh, stage).iter().sum();
+            let freed = match backend.resharding {
+                _ if self.sharding != Sharding::Zero3 || !self.reshards => 0.0,
+                Resharding::UnlessSmall if all <= IDLE_WEIGHTS as f64 => 0.0,
+                Resharding::UnlessSmall | Resharding::Always => all,
+                Resharding::Blocks => all - self.model.embedding.part(mesh.tensor),
+            };
+            let each =
+                f64::from(self.compute_bytes) * (1.0 - self.held(mesh, stage) / all.max(1.0));
+            [if trained { all - freed } else { 0.0 }, 2.0 * rounds as f64 * freed]
+                .map(|of| each * of)
+        };
+        let stages = Vec::from_iter((0..mesh.stages).map(bytes));
+        // With expert parallelism, the dense weights may be sharded over its ranks alone.
+        let (stride, ranks) = match mesh.cuts() {
+            1 if self.shards_dense(mesh) => (1, mesh.tensor),
+            cuts => (mesh.tensor, cuts),
+        };
+        for (at, purpose) in [Purpose::GatherOnce, Purpose::Gather].into_iter().enumerate() {
+            transfers.count(purpose, |counted| {
+                for group in Group::all(mesh.ranks(), stride, ranks) {
+                    let bytes = stages[mesh.place(group.first).stage as usize][at];
+                    backend.collective(counted, group, bytes);
+                }
+            });
+        }
+    }
+
+    /// FSDP's reduce-scatters. A rank has so many `elements` of a gradient.
+    fn count_scatters(
+        &self,
+        transfers: &mut Transfers,
+        mesh: Mesh,
+        (size, backend): (u32, Backend),
+        elements: impl Fn(u32) -> f64,
+    ) {
+        let (shares, total) = (self.even(mesh).shares, self.micro_batches);
+        let rounds = |replica| scatter::rounds(shares.of(replica), total, mesh.shards, size);
+        let replica = |rank| mesh.place(rank).replica as usize;
+        if backend.fast {
+            let counts = Vec::from_iter((0..shares.ranks()).map(|at| rounds(at).len() as f64));
+            return transfers.count(Purpose::Scatter, |counted| {
+                for group in Group::all(mesh.ranks(), mesh.tensor, mesh.cuts()) {
+                    let sums = counts[replica(group.first)] * elements(group.first);
+                    backend.collective(
+                        counted,
+                        group,
+                        sums * self.sum_bytes() * others(group.size),
+                    );
+                }
+            });
+        }
+        let most = (COUNTED_WAVES / mesh.ranks() as usize).max(4);
+        let waves = Vec::from_iter((0..shares.ranks()).map(|at| sample(rounds(at).concat(), most)));
+        transfers.route((Purpose::Scatter, false), mesh, |first, teams, hop, team| {
+            let bytes = |(wave, weight): &(Wave, f64)| {
+                let item = if hop == 0 { self.wire_bytes(wave) } else { self.sum_bytes() };
+                weight * item * teams.sums(wave, team.clone(), total) as f64
+            };
+            elements(first) * waves[replica(first)].iter().map(bytes).sum::<f64>()
+        });
+    }
+
+    /// The reductions of accumulated gradients.
+    fn count_all_reduces(
+        &self,
+        transfers: &mut Transfers,
+        mesh: Mesh,
+        backend: Backend,
+        elements: impl Fn(u32) -> f64,
+    ) {
+        let (groups, is_fsdp) =
+            (mesh.all_reduce_groups(self.sharding), self.sharding.cuts_gradients());
+        let purpose = if is_fsdp { Purpose::Replicas } else { Purpose::Reduce };
+        // ZeRO-1 has no all-gather of gradients.
+        let passes = if self.sharding == Sharding::Zero1 { 1.0 } else { 2.0 };
+        let lanes = if backend.fast { 1 } else { mesh.context };
+        let part = if is_fsdp { f64::from(lanes) / f64::from(mesh.cuts()) } else { 1.0 };
+        let bytes = |rank| self.sum_bytes() * part * elements(rank);
+        if backend.fast {
+            transfers.count(purpose, |counted| {
+                for group in Group::all(mesh.ranks(), groups.tensor, groups.shards) {
+                    backend.collective(
+                        counted,
+                        group,
+                        passes * bytes(group.first) * others(group.size),
+                    );
+                }
+            });
+        } else if groups.shards > 1 {
+            let shares = self.even(mesh).shares;
+            transfers.route((purpose, false), groups, |first, _, _, team| {
+                let [start, last] = [team.start, team.end - 1].map(|at| shares.of(at as usize));
+                bytes(first) * covering(start.start..last.end, shares.total()).count() as f64
+            });
+            if passes > 1.0 {
+                transfers.route((purpose, true), groups, |first, _, _, _| bytes(first));
+            }
+        }
+        if !is_fsdp {
+            let part = if mesh.sharded { 1.0 / f64::from(mesh.degree()) } else { 2.0 };
+            transfers.count(purpose, |counted| {
+                for group in Group::all(mesh.ranks(), mesh.tensor, mesh.context) {
+                    counted.direct(group, part * F32 * elements(group.first) * others(group.size));
+                }
+            });
+        }
+    }
+
+    /// Pipeline, tensor and context parallelism.
+    fn count_activations(&self, transfers: &mut Transfers, mesh: Mesh) {
+        let (turns, tensor) = (f64::from(self.turns(mesh)), f64::from(mesh.tensor));
+        let hidden =
+            f64::from(self.compute_bytes) * self.tokens(mesh) * self.model.facts.dim as f64;
+        let stages = Vec::from_iter((0..mesh.stages).map(|stage| self.parts(mesh, stage)));
+        let parts = |rank: u32| &stages[mesh.place(rank).stage as usize];
+        let (ranks, stage) = (mesh.ranks(), mesh.ranks() / mesh.stages);
+        transfers.count(Purpose::Pipeline, |counted| {
+            for rank in 0..ranks {
+                for (part, parts, _) in parts(rank) {
+                    let boundaries = [(*part > 0, ranks - stage), (part + 1 < *parts, stage)];
+                    for (_, distance) in boundaries.into_iter().filter(|(exists, _)| *exists) {
+                        let other = (rank + distance) % ranks;
+                        counted.send(rank as usize, other as usize, turns * hidden / tensor);
+                    }
+                }
+            }
+        });
+        let blocks = |rank| parts(rank).iter().flat_map(|(.., blocks)| blocks);
+        let count = |rank, keeps| blocks(rank).filter(|own| **own == keeps).count();
+        // Attention and the feed-forward layer each have an all-gather and a reduce-scatter in both
+        // passes. Recomputation repeats the forward ones, or only the all-gathers.
+        transfers.count(Purpose::Tensor, |counted| {
+            for group @ Group { first, .. } in Group::all(ranks, 1, mesh.tensor) {
+                let ends = |(part, parts, _): &(u32, u32, _)| {
+                    usize::from(*part == 0) + usize::from(part + 1 == *parts)
+                };
+                let exchanges = 8 * blocks(first).count()
+                    + 4 * count(first, Keeps::Input)
+                    + 2 * count(first, Keeps::Expensive)
+                    + 2 * parts(first).iter().map(ends).sum::<usize>();
+                counted.direct(group, turns * exchanges as f64 * hidden * others(mesh.tensor));
+            }
+        });
+        // Keys and values visit all other ranks in each pass, and their float32 gradients go round.
+        transfers.count(Purpose::Context, |counted| {
+            let width = self.model.facts.keys as f64 / self.model.facts.dim as f64;
+            let round = f64::from(mesh.context) * F32 / f64::from(self.compute_bytes);
+            for group @ Group { first, .. } in Group::all(ranks, mesh.tensor, mesh.context) {
+                let (blocks, again) =
+                    (blocks(first).count() as f64, count(first, Keeps::Input) as f64);
+                let visits = (2.0 * blocks + again) * f64::from(mesh.context - 1);
+                let pairs = 2.0 * width * hidden / tensor;
+                counted.direct(group, turns * pairs * (visits + blocks * round));
+            }
+        });
+    }
+}
+
+/// About `most` of the waves, each with the number that it stands for. The last ones are shorter.
+fn sample(mut waves: Vec<Wave>, most: usize) -> Vec<(Wave, f64)> {
+    let last = waves.split_off(waves.len().saturating_sub(most / 2));
+    let runs = waves.chunks(waves.len().div_ceil(most / 2).max(1));
+    let sampled = runs.map(|run| (run[run.len() / 2].clone(), run.len() as f64));
+    sampled.chain(last.into_iter().map(|wave| (wave, 1.0))).collect()
+}

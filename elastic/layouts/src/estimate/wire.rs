@@ -1,0 +1,149 @@
+//! The time that a step's collectives add, given the compute that can hide them.
+
+use super::{
+    Estimator, Rates,
+    traffic::{Backend, Purpose, Transfers},
+};
+use crate::mesh::Mesh;
+
+/// The forward pass's share of a micro-batch.
+const FORWARD: f64 = 0.3;
+
+/// The compute that a collective overlaps with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum During {
+    FirstForward,
+    EveryPass,
+    EveryBackward,
+    LastBackward,
+    Nothing,
+}
+
+/// The bytes of a collective on its busiest links.
+#[derive(Clone, Copy, Debug)]
+struct Flow {
+    purpose: Purpose,
+    during: During,
+    /// What a rank sends within its node.
+    near: f64,
+    /// What a node sends or receives.
+    far: f64,
+}
+
+/// Equal rounds in a row, and each one's share of the step's compute and of its reduce-scatters.
+#[derive(Clone, Copy, Debug)]
+struct Rounds {
+    count: f64,
+    compute: f64,
+    reduce: f64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Wire {
+    flows: Vec<Flow>,
+    /// Never empty.
+    rounds: Vec<Rounds>,
+    /// Passes through a unit. The traffic of one has nothing to overlap with.
+    units: f64,
+    /// What the busiest node sends to the others.
+    pub(crate) between_nodes: f64,
+    /// What all nodes send to other zones.
+    pub(crate) between_zones: f64,
+}
+
+impl Wire {
+    /// Of a step in rounds of `size`.
+    pub(crate) fn new(
+        Transfers { sites, all }: &Transfers,
+        run: &Estimator,
+        mesh: Mesh,
+        (size, backend): (u32, Backend),
+    ) -> Self {
+        let most = |bytes: &[f64]| bytes.iter().copied().fold(0.0, f64::max);
+        let (mut flows, mut by_node) = (Vec::new(), vec![0.0; sites.zones.len()]);
+        for &(purpose, ref bytes) in all {
+            let during = match purpose {
+                Purpose::GatherOnce => During::FirstForward,
+                Purpose::Gather | Purpose::Pipeline => During::EveryPass,
+                Purpose::Scatter => During::EveryBackward,
+                Purpose::Reduce | Purpose::Replicas | Purpose::Copies => During::LastBackward,
+                Purpose::Tensor | Purpose::Context => During::Nothing,
+            };
+            let sent = sites.by_node(bytes.far.iter().copied());
+            by_node.iter_mut().zip(&sent).for_each(|(sum, bytes)| *sum += bytes);
+            let far = most(&sent).max(most(&bytes.received));
+            flows.push(Flow { purpose, during, near: most(&bytes.near), far });
+        }
+        Self {
+            flows,
+            rounds: run.rounds(mesh, size, backend.fast),
+            units: (run.units(mesh, 0).len() as f64 * f64::from(run.turns(mesh))).max(1.0),
+            between_nodes: most(&by_node),
+            between_zones: all.iter().map(|(_, bytes)| bytes.between_zones).sum(),
+        }
+    }
+
+    /// A script reduces its accumulated gradients only after the backward pass.
+    pub(crate) fn reduce_after_backward(&mut self) {
+        let late = self.flows.iter_mut().filter(|flow| flow.during == During::LastBackward);
+        late.for_each(|flow| flow.during = During::Nothing);
+    }
+
+    /// The bytes of one round's all-gathers on a node's link.
+    pub(crate) fn gathered_per_round(&self) -> f64 {
+        let gathers = self.flows.iter().filter(|flow| flow.purpose == Purpose::Gather);
+        gathers.map(|flow| flow.far).sum::<f64>() / self.round_count()
+    }
+
+    fn round_count(&self) -> f64 {
+        self.rounds.iter().map(|of| of.count).sum()
+    }
+
+    /// The seconds that communication adds to a step with `compute` seconds, with or without peer
+    /// `copies`. A node's `link` carries so many bytes per second.
+    pub(crate) fn exposed(&self, compute: f64, (rates, link): (&Rates, f64), copies: bool) -> f64 {
+        let mut seconds = [0.0; 5];
+        for flow in self.flows.iter().filter(|flow| copies || flow.purpose != Purpose::Copies) {
+            seconds[flow.during as usize] += (flow.near / rates.nvlink).max(flow.far / link);
+        }
+        let [first, every, reduce, last, blocking] = seconds;
+        let gather = every / 2.0 / self.round_count();
+        let pass = |share: f64, wire: f64| {
+            let compute = share * compute;
+            (wire - compute).max(wire / self.units + rates.contention * wire.min(compute))
+        };
+        let forward = |of: &Rounds, extra: f64| pass(FORWARD * of.compute, gather + extra);
+        let backward = |of: &Rounds, extra: f64| {
+            pass((1.0 - FORWARD) * of.compute, gather + of.reduce * reduce + extra)
+        };
+        let (head, tail) = (&self.rounds[0], &self.rounds[self.rounds.len() - 1]);
+        let rounds = self.rounds.iter().map(|of| of.count * (forward(of, 0.0) + backward(of, 0.0)));
+        rounds.sum::<f64>()
+            + (forward(head, first) - forward(head, 0.0))
+            + (backward(tail, last) - backward(tail, 0.0))
+            + blocking
+    }
+}
+
+impl Estimator {
+    /// The rounds of the replica with the most reduce-scatters.
+    fn rounds(&self, mesh: Mesh, size: u32, fast: bool) -> Vec<Rounds> {
+        let busiest = (size > 1).then(|| self.dealt_rounds(mesh, size));
+        let busiest = busiest.and_then(|all| all.max_by_key(|of| of.iter().flatten().count()));
+        let Some(busiest) = busiest else {
+            let count = f64::from(self.turns(mesh).max(1));
+            return vec![Rounds { count, compute: 1.0 / count, reduce: 1.0 / count }];
+        };
+        let sizes = Vec::from_iter(busiest.iter().map(|waves| {
+            let turns = waves.iter().map(|wave| f64::from(wave.size)).sum();
+            [turns, if fast { 1.0 } else { waves.len() as f64 }]
+        }));
+        let [turns, sums] = [0, 1].map(|at| sizes.iter().map(|size| size[at]).sum::<f64>());
+        let rounds = |equal: &[[f64; 2]]| Rounds {
+            count: equal.len() as f64,
+            compute: equal[0][0] / turns,
+            reduce: equal[0][1] / sums,
+        };
+        sizes.chunk_by(PartialEq::eq).map(rounds).collect()
+    }
+}

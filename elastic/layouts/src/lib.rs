@@ -1,0 +1,25 @@
+//! How a model is laid out over ranks, and what that costs.
+//!
+//! This crate knows nothing of the control group, and has no clocks, sockets or tensors. Programs
+//! use its items through `job`, which re-exports them.
+//!
+//! Start with [`mesh`], which arranges the ranks. [`shares`], [`tree`] and [`scatter`] say who adds
+//! which gradients, [`pipeline`] when each stage computes, and [`peers`] who copies which shard.
+//! [`model`] has the architectures' shapes. [`estimate`] counts memory, bytes and FLOPs, and
+//! [`cost`] combines all of that into one evaluation of a layout.
+
+#[allow(missing_docs, reason = "only reachable through `job::unstable`")]
+pub mod cost;
+pub mod estimate;
+pub mod mesh;
+pub mod model;
+pub mod peers;
+pub mod pipeline;
+pub mod recompute;
+pub mod scatter;
+mod sharding;
+pub mod shares;
+pub mod stragglers;
+pub mod tree;
+
+pub use sharding::Sharding;

@@ -1,0 +1,149 @@
+//! The machines that a job is planned for, its layout on them, and the traffic that clouds bill.
+
+use std::sync::Arc;
+
+use clap::Args;
+use config::{Config, gpu_machine, planned_gpu};
+use job::{
+    estimate::{Rates, StepTime},
+    mesh::Mesh,
+    unstable::cost::{Conditions, Costs, Evaluation, GPUS, GpuModel, PER_GBIT, Speeds},
+};
+
+use super::{Table, size};
+use crate::cli::{PlanArgs, quantity};
+
+#[derive(Default, Args)]
+pub(super) struct ClusterArgs {
+    #[arg(long, value_name = "NAME", value_parser = GpuModel::named, help = gpu_help())]
+    pub(super) gpu: Option<GpuModel>,
+    /// Host memory of a node. By default it is this machine's, or with other GPUs that of a typical
+    /// cloud machine.
+    #[arg(long, value_name = "GB", value_parser = quantity)]
+    host_memory: Option<f64>,
+    /// Network bandwidth of a node in Gbit/s. By default, each GPU sends 45 GB/s.
+    #[arg(long, value_name = "RATE", value_parser = quantity)]
+    gbit: Option<f64>,
+    /// Number of zones (--failure-domain) that the nodes are spread over.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    zones: Option<u32>,
+}
+
+/// A job's layout on a cluster.
+pub(super) struct Planned {
+    pub(super) layout: Arc<Evaluation>,
+    pub(super) costs: Costs,
+    /// `None` on CPUs.
+    pub(super) gpu: Option<GpuModel>,
+    pub(super) speeds: Speeds,
+    /// Why `auto` has chosen it.
+    pub(super) reason: Option<String>,
+}
+
+fn gpu_help() -> String {
+    let names = |nvlink| {
+        let gpus = GPUS.iter().filter(|gpu| gpu.has_nvlink() == nvlink);
+        gpus.map(|gpu| gpu.name).collect::<Vec<_>>().join(", ")
+    };
+    format!(
+        "Plan for this GPU. With NVLink: {}. Without: {}. A GPU job is otherwise planned for this \
+         machine's GPU, or for H100s",
+        names(true),
+        names(false)
+    )
+}
+
+impl ClusterArgs {
+    /// `mesh` is the one that the keys give.
+    pub(super) fn plan(
+        &self,
+        args: &PlanArgs,
+        config: &Config,
+        mesh: Mesh,
+    ) -> Result<Planned, String> {
+        let (ranks, on_node) = (args.gpus_per_node, f64::from(args.gpus_per_node));
+        let mut machine =
+            self.gpu.map_or_else(|| config.planned_machine(), |gpu| gpu_machine(&gpu, ranks));
+        machine.host_bytes =
+            self.host_memory.map_or(machine.host_bytes, |gb| (gb * 1e9 / on_node) as u64);
+        machine.rates.network =
+            self.gbit.map_or(Rates::H100.network, |gbit| gbit * PER_GBIT / on_node);
+        machine.zones = self.zones.unwrap_or(1);
+        if machine.zones > args.nodes {
+            return Err(format!(
+                "--zones {} exceeds --nodes {}: lower it",
+                machine.zones, args.nodes
+            ));
+        }
+        let costs = config.costs(mesh, machine)?;
+        let speeds = Speeds { link: machine.rates.network * on_node, ..costs.assumed_speeds() };
+        let given = Conditions::new(speeds);
+        // As in a job, no node stands by unless the speeds are known.
+        let (is_timed, most) = (costs.model.turn.is_some(), mesh.ranks());
+        let fewest = config.elastic.min_nodes.max(2).saturating_mul(ranks);
+        let ranks = if is_timed { fewest } else { most }..=most;
+        let chosen = costs.model.auto.then(|| costs.choose(ranks.clone(), &given)).flatten();
+        let mesh = chosen.unwrap_or(mesh);
+        if is_timed {
+            costs
+                .hints(mesh, ranks, &given)
+                .iter()
+                .for_each(|hint| eprintln!("elastic: note: {hint}"));
+        } else if self.gbit.is_some() {
+            eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
+        }
+        Ok(Planned {
+            layout: costs.price(mesh),
+            gpu: config.uses_gpus().then(|| self.gpu.or_else(planned_gpu).unwrap_or(GPUS[0])),
+            speeds,
+            reason: chosen.map(|mesh| costs.explain(mesh, most, &given, is_timed)),
+            costs,
+        })
+    }
+}
+
+impl Planned {
+    /// `None` where the compute cannot be estimated.
+    pub(super) fn step(&self) -> Option<StepTime> {
+        self.costs.model.turn.map(|_| self.layout.time(self.speeds))
+    }
+
+    /// The bytes per hour between zones and to the checkpoint folder, at `step` seconds per step.
+    pub(super) fn per_hour(&self, config: &Config, checkpoint: f64, step: f64) -> [f64; 2] {
+        let keys = &config.checkpoint;
+        let by_time = keys.interval_minutes.map_or(f64::INFINITY, |minutes| 60.0 * minutes);
+        let interval = by_time.min(step * keys.interval as f64).max(step);
+        let saved = if keys.enable { checkpoint / interval } else { 0.0 };
+        [3600.0 * self.layout.bytes_between_zones() / step, 3600.0 * saved]
+    }
+
+    /// Adds the lines on the checkpoint and on billed traffic.
+    pub(super) fn bills(
+        &self,
+        table: &mut Table,
+        config: &Config,
+        checkpoint: f64,
+        step: Option<f64>,
+    ) {
+        table.row("checkpoint", size(checkpoint));
+        let hourly = step.map(|step| self.per_hour(config, checkpoint, step));
+        if let Some([_, mut saved]) = hourly.filter(|_| config.checkpoint.enable) {
+            let mut text = format!("{} per hour", size(saved));
+            if config.checkpoint.recovery {
+                saved = saved.max(3600.0 * checkpoint / shortest_recovery_interval());
+                text += &format!(", up to {} with recovery checkpoints", size(saved));
+            }
+            table.row("  to the bucket or disk", text);
+        }
+        if self.costs.machine.zones > 1 {
+            let hourly = hourly.map(|[sent, _]| format!(", {} per hour", size(sent)));
+            let (sent, hourly) =
+                (size(self.layout.bytes_between_zones()), hourly.unwrap_or_default());
+            table.row("between zones", format!("{sent} per step{hourly}, which clouds bill"));
+        }
+    }
+}
+
+fn shortest_recovery_interval() -> f64 {
+    job::recovery::interval(Default::default(), Default::default()).as_secs_f64()
+}

@@ -1,0 +1,204 @@
+//! The details of a plan for a built-in model.
+
+use config::{Config, Field, memory_parts};
+use job::estimate::{best_interval, goodput, tree_cost};
+use serde_json::json;
+
+use super::{Planned, Table, size, summary::Verdict};
+use crate::{cli::PlanArgs, command::grouped};
+
+pub(super) fn figures(config: &Config, planned: &Planned, verdict: &Verdict) -> serde_json::Value {
+    let (layout, run) = (&planned.layout, &planned.costs.model.run);
+    let mesh = layout.mesh;
+    let step = planned.step().map(|step| {
+        let [zones, saved] = planned.per_hour(config, run.checkpoint_bytes(), step.total());
+        json!({
+            "seconds": step.total(),
+            "tokens_per_s_per_gpu": run.tokens_per_rank(mesh) / step.total(),
+            "parts": step,
+            "rates": planned.costs.machine.rates,
+            "bytes_between_zones_per_hour": zones as u64,
+            "checkpoint_bytes_per_hour": saved as u64,
+        })
+    });
+    let model = config.footprint().unwrap_or_else(|_| run.model.clone());
+    json!({
+        "fits": verdict.fits,
+        "steps": config.training.steps,
+        "gpu": planned.gpu.map(|gpu| gpu.name),
+        "tolerance": layout.tolerance,
+        "parameters": model.parameters,
+        "layers": model.layers,
+        "mesh": mesh,
+        "micro_batches": run.micro_batches,
+        "micro_batches_per_round": layout.round,
+        "device_bytes_per_rank": layout.peak.total() as u64,
+        "nccl_bytes_per_rank": config.uses_gpus().then(|| config.nccl_bytes(mesh) as u64),
+        "sent_bytes_per_step": layout.traffic.total() as u64,
+        "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
+        "bytes_between_zones_per_step": layout.bytes_between_zones() as u64,
+        "pipeline_bubble": run.bubble(mesh),
+        "checkpoint_bytes": run.checkpoint_bytes() as u64,
+        "estimated_step": step,
+    })
+}
+
+pub(super) fn text(args: &PlanArgs, config: &Config, planned: &Planned) -> String {
+    let (layout, model) = (&planned.layout, &planned.costs.model);
+    let (run, mesh, mut table) = (&model.run, layout.mesh, Table::default());
+    let parameters = config.footprint().map_or(0, |model| model.parameters);
+    table.row("model", format!("{} parameters", grouped(parameters as u64)));
+    if let Some(text) = config.describe_experts() {
+        table.row("experts", text);
+    }
+    if let Some(frozen) = &model.frozen {
+        table.row("LoRA adapters", format!("{} parameters", grouped(run.model.parameters as u64)));
+        table.row(
+            "frozen weights",
+            format!(
+                "{}, {} per rank",
+                size(4.0 * frozen.run.model.parameters as f64),
+                size(model.frozen_shard(mesh))
+            ),
+        );
+    }
+    table.row("device", format!("{}, backend {}", config.elastic.device.text(), config.backend()));
+    table.mesh(args, planned);
+    let global = u64::from(run.micro_batches) * u64::from(run.local_batch);
+    table.row(
+        "global batch",
+        format!(
+            "{global} sequences = {} micro-batches of {}, {} per pipeline",
+            run.micro_batches,
+            run.local_batch,
+            run.turns(mesh)
+        ),
+    );
+    if run.sharding.cuts_gradients() && mesh.cuts() > 1 && run.turns(mesh) > 1 {
+        table.row(
+            "  run together",
+            format!("up to {} (parallelism.fsdp_max_micro_batches)", layout.round),
+        );
+    }
+    if run.reshards && !layout.reshards {
+        table.row("  weights", "stay gathered during a step, as under ZeRO-2");
+    }
+    table.row(
+        "training state",
+        format!(
+            "{} per rank: weights, gradients and optimizer state in float32",
+            size(run.state_bytes(mesh))
+        ),
+    );
+    let memory = layout.peak;
+    if config.uses_gpus() {
+        table.breakdown("GPU memory per rank", &memory_parts(memory));
+        table.breakdown("host memory per rank", &model.host_parts(mesh));
+        table
+            .row("NCCL's GPU buffers", format!("about {} per rank", size(config.nccl_bytes(mesh))));
+    } else {
+        table.breakdown("host memory per rank", &memory_parts(memory));
+    }
+    let traffic = layout.traffic;
+    table.row(
+        "communication per step",
+        format!("{} sent by the busiest rank", size(traffic.total())),
+    );
+    table.row("  intra-node", size(traffic.total() - traffic.to_other_nodes));
+    table.row("  inter-node", size(traffic.to_other_nodes));
+    table.row("  weight all-gather", size(traffic.gather));
+    table.row("  gradient reduction (DP)", size(traffic.reduce));
+    table.row("  replica all-reduce (HSDP)", size(traffic.replicas));
+    table.row("  pipeline parallel (PP)", size(traffic.pipeline));
+    if mesh.context > 1 {
+        table.row("  context parallel (CP)", size(traffic.context));
+    }
+    if config.expert_batches() > 1 {
+        table.row("  expert parallel (EP)", size(traffic.tensor));
+    } else if mesh.tensor > 1 {
+        table.row("  tensor parallel (TP)", size(traffic.tensor));
+    }
+    if !run.sharding.cuts_gradients() && !config.gpu_options().fast_reduction {
+        let cost = tree_cost(run.micro_batches, mesh.degree());
+        table.row("  ordered reduction", format!("{cost:.2} times the bytes of a ring all-reduce"));
+    }
+    if layout.copies > 0 {
+        let (key, [memory, peak]) = (config.elastic.peer_copies.text(), layout.copy_memory());
+        table.row(
+            "peer copies",
+            format!(
+                "{} per rank (elastic.peer_copies = {key}), in addition to the above",
+                layout.copies
+            ),
+        );
+        table.row(
+            "  host memory per rank",
+            format!("{}, {} while resharding", size(memory), size(peak)),
+        );
+        table.row(
+            "  inter-node per step",
+            format!("{} sent by each rank", size(f64::from(layout.copies) * layout.gradient)),
+        );
+    }
+    table.row(
+        "on a node's network link",
+        format!("{} per step, with peer copies", size(layout.bytes_between_nodes())),
+    );
+    table.row("pipeline bubble", format!("{:.1} %", 100.0 * run.bubble(mesh)));
+    let step = planned.step();
+    let seconds = args.step_seconds.or(step.map(|step| step.total()));
+    planned.bills(&mut table, config, run.checkpoint_bytes(), seconds);
+    if let Some((step, gpu)) = step.zip(planned.gpu) {
+        let (seconds, rate) = (step.total(), run.tokens_per_rank(mesh) / step.total());
+        let rate = grouped(rate as u64);
+        table.row(
+            "estimated step time",
+            format!("{seconds:.3} s on {}s, {rate} tokens/s per GPU", gpu.name),
+        );
+        for (name, seconds) in step.parts().into_iter().filter(|(_, seconds)| *seconds > 0.0) {
+            table.row(&format!("  {name}"), format!("{seconds:.3} s"));
+        }
+    }
+    if let Some(step) = args.step_seconds {
+        let mtbf = 3600.0 / (args.failures_per_node_hour * f64::from(args.nodes)).max(1e-12);
+        let recovery =
+            args.recovery_seconds.unwrap_or(config.elastic.failure_budget_ms as f64 / 1e3);
+        let interval = step * config.checkpoint.interval as f64;
+        let live =
+            layout.tolerance.nodes > 0 || (layout.order.len() == 1 && run.survives_live(mesh));
+        let redo = if live { step } else { interval };
+        let share = goodput(mtbf, recovery, redo, args.save_seconds, interval);
+        table.row(
+            "goodput",
+            format!(
+                "{:.2} % with a failure every {:.0} s; a lost rank's state is {}",
+                100.0 * share,
+                mtbf,
+                match (live, layout.copies) {
+                    (true, 0) => "restored from a replica",
+                    (true, _) => "restored from a peer copy",
+                    (false, _) => "read from a checkpoint",
+                }
+            ),
+        );
+        if !live && args.save_seconds > 0.0 {
+            let best = best_interval(args.save_seconds, mtbf) / step;
+            table.row(
+                "best checkpoint.interval",
+                format!("{:.0} steps (Young's formula)", best.max(1.0)),
+            );
+        }
+    }
+    let mut out = table.0;
+    if config.uses_gpus() {
+        out += "\nGPU memory counts the live tensors at the peak, which may come before any \
+                gradient exists.\nLeave room for NCCL's buffers, the CUDA context and fragmentation.\n";
+        out += "The step time is a roofline estimate that has not been checked on GPUs.\n";
+    }
+    if mesh.stages > 1 {
+        let turns = run.turns(mesh).min(3 * mesh.stages);
+        out += &format!("\nthe first {turns} micro-batches of the pipeline schedule:\n");
+        out += &run.schedule.timeline(mesh.stages, run.chunks, turns).text();
+    }
+    out
+}

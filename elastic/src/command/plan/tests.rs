@@ -1,0 +1,286 @@
+use job::estimate::Rates;
+
+use super::*;
+use crate::{
+    cli::{Cli, Command},
+    command::command_line,
+};
+use config::split_arguments;
+
+fn plan_of(arguments: &[&str]) -> Result<String, String> {
+    let all = ["elastic", "plan"].iter().chain(arguments).map(|text| (*text).to_owned());
+    let (rest, overrides) = split_arguments(all.collect());
+    let matches = command_line().try_get_matches_from(rest).map_err(|why| why.to_string())?;
+    match Cli::from_arg_matches(&matches).map_err(|error| error.to_string())?.command {
+        Command::Plan(args) => text(&PlanArgs { overrides, ..args }, &FormatArgs::of(&matches)),
+        other => Err(format!("{other:?} is no plan")),
+    }
+}
+
+/// A plan says all of `expected`.
+#[track_caller]
+fn check(arguments: &[&str], expected: &[&str]) {
+    let text = plan_of(arguments).expect("a plan");
+    for expected in expected {
+        assert!(text.contains(expected), "{expected}\n{text}");
+    }
+}
+
+#[test]
+fn a_plan_says_what_a_mesh_costs() {
+    check(
+        &[
+            "--nodes=2",
+            "--gpus-per-node=4",
+            "--parallelism.sharding=FULL_SHARD",
+            "--parallelism.pipeline_parallel_degree=2",
+            "--model.flavor=debugmodel",
+            "--step-seconds=1",
+        ],
+        &[
+            "6,163,712 parameters",
+            "pp 2 × dp_replicate 1 × dp_shard 4 = 8 ranks, 0 stand by",
+            "checkpoint                  74.0 MB",
+            "restored from a peer copy",
+            "1 per rank (elastic.peer_copies = auto)",
+            "rank 1   ·  F0 B0",
+        ],
+    );
+}
+
+#[test]
+fn a_plan_counts_every_peer_copy() {
+    let job = ["--nodes=4", "--parallelism.sharding=FULL_SHARD", "--model.flavor=debugmodel"];
+    check(&job, &["2 per rank (", "49.3 MB, 74.0 MB while resharding"]);
+    let capped = [&job[..], &["--elastic.max_peer_copies=1"]].concat();
+    check(&capped, &["1 per rank (", "24.7 MB, 37.0 MB while resharding"]);
+}
+
+#[test]
+fn a_plan_chooses_the_layout_and_shows_the_billed_traffic() {
+    let job = LLAMA_8B.replace("FULL_SHARD", "auto")
+        + " --nodes=8 --gpus-per-node=8 --gbit=100 --zones=2 --step-seconds=10 \
+           --training.global_batch_size=512 --checkpoint.interval=360 \
+           --activation_checkpoint.mode=selective";
+    let job = Vec::from_iter(job.split_whitespace());
+    check(
+        &job,
+        &[
+            "dp_replicate 8 × dp_shard 8",
+            "sends an estimated 56.2 GB",
+            "96.4 GB per hour",
+            "92.5 TB per hour",
+        ],
+    );
+    let fixed = [&job[..], &["--parallelism.data_parallel_shard_degree=8"]].concat();
+    assert!(plan_of(&fixed).unwrap_err().contains("\"auto\" chooses it"));
+}
+
+const LLAMA_8B: &str = "--elastic.device=cuda --model.flavor=8B --training.seq_len=8192 \
+    --training.local_batch_size=1 --parallelism.sharding=FULL_SHARD \
+    --training.mixed_precision_param=bfloat16";
+
+/// The estimated step of Llama 8B with these arguments.
+fn step(arguments: &str) -> serde_json::Value {
+    let arguments = format!("--json {LLAMA_8B} {arguments}");
+    let text = plan_of(&arguments.split_whitespace().collect::<Vec<_>>()).expect("a plan");
+    serde_json::from_str::<serde_json::Value>(&text).expect("JSON")["estimated_step"].take()
+}
+
+#[test]
+fn only_a_gpu_plan_estimates_the_step_time() {
+    let seconds = step("--gpus-per-node=8")["seconds"].as_f64().expect("seconds");
+    let arguments: Vec<_> = LLAMA_8B.split_whitespace().chain(["--gpus-per-node=8"]).collect();
+    check(&arguments, &[&format!("estimated step time         {seconds:.3} s on H100s")]);
+    assert!(!plan_of(&[]).expect("a plan").contains("step time"));
+    assert!(plan_of(&["--json"]).expect("a plan").contains(r#""estimated_step": null"#));
+}
+
+/// The real NCCL 2.28.9 held 1,644 MiB on 2 ranks, and up to 4,332 MiB on 8.
+#[test]
+fn a_plan_counts_nccls_buffers() {
+    for (ranks, size) in
+        [("--gpus-per-node=2", "about 1.7 GB"), ("--gpus-per-node=8", "about 4.5 GB")]
+    {
+        check(&LLAMA_8B.split_whitespace().chain([ranks]).collect::<Vec<_>>(), &[size]);
+    }
+}
+
+#[test]
+fn a_plan_counts_the_micro_batches_that_run_together() {
+    let figures = |keys: &str| {
+        let arguments = format!(
+            "--json {LLAMA_8B} --nodes=128 --gpus-per-node=8 --training.global_batch_size=16384 \
+             --activation_checkpoint.mode=full --parallelism.fsdp_max_micro_batches={keys}"
+        );
+        let text = plan_of(&arguments.split_whitespace().collect::<Vec<_>>()).expect("a plan");
+        let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        ["micro_batches_per_round", "device_bytes_per_rank", "sent_bytes_per_step"]
+            .map(|name| json[name].as_u64().expect("a count"))
+    };
+    let ([one, memory, sent], [four, more, fewer]) = (figures("1"), figures("4"));
+    assert_eq!((one, four), (1, 4));
+    assert!(more > memory && 3 * fewer < sent, "{memory} {more} {sent} {fewer}");
+}
+
+#[test]
+fn the_step_time_follows_the_settings() {
+    let part = |name: &str, arguments: &str| {
+        let step = step(&format!("--gpus-per-node=8 {arguments}"));
+        step["parts"][name].as_f64().expect("seconds")
+    };
+    // A traced step has 369 TFLOP of matmuls.
+    assert_eq!((part("matmuls", "") * Rates::H100.matmul / 1e12).round(), 369.0);
+    for (name, arguments, ratio) in [
+        ("matmuls", "--training.global_batch_size=32", 3.99..4.01),
+        ("matmuls", "--activation_checkpoint.mode=full", 1.3..1.34),
+        ("matmuls", "--model.converters=quantize.linear.float8", 0.55..0.6),
+        ("matmuls", "--lora.r=8", 0.66..0.68),
+        ("matmuls", "--parallelism.tensor_parallel_degree=2", 0.49..0.51),
+        ("attention", "--parallelism.context_parallel_degree=2", 0.49..0.51),
+        ("attention", "--elastic.reduction=fast", 0.4..0.7),
+        ("communication", "--parallelism.tensor_parallel_degree=2", 1.3..2.0),
+    ] {
+        let found = part(name, arguments) / part(name, "");
+        assert!(ratio.contains(&found), "{name} with {arguments}: {found}");
+    }
+    for (name, arguments) in [
+        ("host_optimizer", "--nodes=2"),
+        ("host_optimizer", "--training.enable_cpu_offload=true"),
+        ("muon", "--optimizer.name=Muon"),
+        ("bubble", "--parallelism.pipeline_parallel_degree=2"),
+    ] {
+        assert!(part(name, "") == 0.0 && part(name, arguments) > 0.0, "{arguments}");
+    }
+}
+
+/// peft counts the same adapters. The blocks have 6.98 G weights, the rest 1.05 G.
+#[test]
+fn frozen_weights_have_no_training_state() {
+    for (format, frozen) in
+        [("none", "16.1 GB, 8.0 GB"), ("nf4", "6.0 GB, 3.0 GB"), ("nf4-dq", "5.7 GB, 2.9 GB")]
+    {
+        let keys = format!(
+            "--model.flavor=8B --lora.r=8 --quantize.base={format} --nodes=2 \
+             --parallelism.sharding=zero3 --training.mixed_precision_param=bf16"
+        );
+        let expected = ["3,407,872 parameters", "checkpoint                  40.9 MB", frozen];
+        check(&keys.split_whitespace().collect::<Vec<_>>(), &expected);
+    }
+}
+
+/// The sums that guides to other tools print.
+#[test]
+fn batches_and_degrees_are_the_published_ones() {
+    let batch = |local, global| {
+        let local = format!("--training.local_batch_size={local}");
+        [local, format!("--training.global_batch_size={global}")]
+    };
+    // 512 / (8 · 2) = 32 accumulation steps.
+    let [local, global] = &batch(2, 512);
+    check(
+        &["--gpus-per-node=8", local, global],
+        &["512 sequences = 256 micro-batches of 2, 32 per pipeline"],
+    );
+    // 16 micro-batches · 2 · 4 = 128 sequences, and 16 / (2 · 2) = 4 pipelines.
+    let [local, global] = &batch(2, 128);
+    let degrees = ["tensor", "pipeline"].map(|of| format!("--parallelism.{of}_parallel_degree=2"));
+    check(
+        &["--nodes=2", "--gpus-per-node=8", local, global, &degrees[0], &degrees[1]],
+        &["128 sequences = 64 micro-batches of 2, 16 per pipeline", "dp_replicate 4"],
+    );
+}
+
+/// GPT from 7 to 175 billion parameters on as many devices as is usual, nodes of eight with
+/// 80 GB each: data-parallel degree, training state and memory of a device.
+#[test]
+fn large_models_fit_where_they_are_trained() {
+    for (dim, layers, heads, nodes, tensor, stages, expected) in [
+        (4096, 32, 32, 1, 1, 1, ["dp_shard 8", "13.3 GB per rank", "per rank         16.0 GB"]),
+        (5120, 40, 40, 1, 2, 1, ["dp_shard 4", "25.7 GB per rank", "per rank         27.8 GB"]),
+        (6144, 44, 48, 2, 4, 1, ["dp_shard 4", "20.3 GB per rank", "per rank         22.2 GB"]),
+        (8192, 48, 64, 4, 4, 2, ["dp_shard 4", "19.5 GB per rank", "per rank         32.1 GB"]),
+        (8192, 80, 64, 8, 8, 2, ["dp_shard 4", "16.2 GB per rank", "per rank         25.4 GB"]),
+        (12288, 96, 96, 16, 8, 4, ["dp_shard 4", "21.8 GB per rank", "per rank         41.3 GB"]),
+    ] {
+        let keys = format!(
+            "--nodes={nodes} --gpus-per-node=8 --elastic.device=cuda --model.name=gpt2 --model.flavor=124M \
+             --model.dim={dim} --model.n_layers={layers} --model.n_heads={heads} \
+             --model.n_kv_heads={heads} --model.hidden_dim={} --model.vocab_size=50304 \
+             --model.max_seq_len=2048 --training.local_batch_size=1 \
+             --training.mixed_precision_param=bfloat16 --activation_checkpoint.mode=full \
+             --parallelism.sharding=FULL_SHARD --parallelism.tensor_parallel_degree={tensor} \
+             --parallelism.pipeline_parallel_degree={stages}",
+            4 * dim
+        );
+        check(&keys.split_whitespace().collect::<Vec<_>>(), &expected);
+    }
+}
+
+#[test]
+fn a_plan_knows_who_shares_matrices_and_sequences() {
+    let degrees =
+        ["--parallelism.tensor_parallel_degree=2", "--parallelism.context_parallel_degree=2"];
+    let with = |ranks| plan_of(&[&[ranks][..], &degrees].concat());
+    let text = with("--nodes=9").expect("a plan");
+    for expected in [
+        "pp 1 × dp_replicate 2 × dp_shard 1 × cp 2 × tp 2 = 8 ranks, 1 stand by",
+        "context parallel (CP)",
+        "tensor parallel (TP)",
+    ] {
+        assert!(text.contains(expected), "{expected}\n{text}");
+    }
+    let why = with("--nodes=3").expect_err("no group");
+    assert!(why.starts_with("3 ranks are fewer than the 4 that one model replica needs"), "{why}");
+}
+
+#[test]
+fn the_impossible_is_refused_with_numbers() {
+    let why = plan_of(&["--nodes=1", "--parallelism.pipeline_parallel_degree=9"]);
+    let why = why.expect_err("four blocks");
+    assert!(why.contains("9 layers, but the model has 4: at most 4 stages"), "{why}");
+    let why =
+        plan_of(&["--parallelism.sharding=none", "--parallelism.data_parallel_shard_degree=2"]);
+    assert!(why.expect_err("no sharding").contains("zero2 or zero3"));
+}
+
+#[test]
+fn a_plan_takes_the_jobs_own_size_and_answers_first() {
+    let job = format!(
+        "{LLAMA_8B} --elastic.min_nodes=4 --elastic.nproc_per_node=8 --training.steps=1000"
+    );
+    let first = |more: &str| {
+        let text = plan_of(&Vec::from_iter(format!("{job} {more}").split_whitespace())).unwrap();
+        let values = text.lines().take(5).map(|line| line.get(28..).unwrap_or("").to_owned());
+        Vec::from_iter(values)
+    };
+    let lines = first("--gpu=h100");
+    assert_eq!(
+        lines[0],
+        "4 nodes × 8 H100s with NVLink (from elastic.min_nodes and elastic.nproc_per_node)"
+    );
+    assert!(
+        lines[1].starts_with("yes: a GPU needs ") && lines[3].contains(" minutes"),
+        "{lines:?}"
+    );
+    assert_eq!(lines[2], "1,000 of 262,144 tokens");
+    assert_eq!(lines[4], "the loss of any 2 nodes at once without a rollback");
+    let lines = first("--gpu=A10G --nodes=2 --gpus-per-node=1 --zones=2");
+    assert!(lines[0] == "2 nodes × 1 A10G" && lines[1].starts_with("no: "), "{lines:?}");
+    assert!(lines[4].contains("too few for 1 peer"), "{lines:?}");
+    assert!(plan_of(&["--gpu=H1000"]).unwrap_err().contains("choose one of H100, "));
+}
+
+#[test]
+fn the_ranks_of_a_node_together_send_what_its_link_carries() {
+    let job = format!("{LLAMA_8B} --nodes=8 --gpus-per-node=8 --elastic.peer_copies=off");
+    let text = plan_of(&Vec::from_iter(job.split_whitespace())).unwrap();
+    let gb = |name: &str| {
+        let value = text.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        value.trim().split_once(" GB").unwrap().0.parse::<f64>().unwrap()
+    };
+    assert!(
+        (8.0 * gb("  inter-node") / gb("on a node's network link") - 1.0).abs() < 0.01,
+        "{text}"
+    );
+}
