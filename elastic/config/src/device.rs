@@ -7,7 +7,7 @@ use common::print::grouped;
 use common::process;
 use job::{
     estimate::Rates,
-    unstable::cost::{GPUS, Speeds},
+    unstable::cost::{GPUS, GpuModel, Speeds},
 };
 
 use super::{
@@ -54,9 +54,10 @@ impl Config {
         if self.uses_gpus() { "nccl" } else { "host" }
     }
 
-    /// Says what float32 costs, if the job computes in it on about `ranks` GPUs.
+    /// Says what float32 costs, if the job computes in it on about `ranks` GPUs, by default H100s.
     #[doc(hidden)]
-    pub fn precision_note(&self, ranks: u32) -> Option<String> {
+    pub fn precision_note(&self, ranks: u32, gpu: Option<GpuModel>) -> Option<String> {
+        let gpu = gpu.unwrap_or(GPUS[0]);
         let is_float32 = self.training.mixed_precision_param == ComputePrecision::Float32;
         if !self.uses_gpus() {
             return None;
@@ -76,7 +77,7 @@ impl Config {
             parallel.fit(self.sharding(), ranks.max(parallel.team()), self.micro_batches())?;
         let rate = |config: &Self| {
             let costs =
-                config.costs(mesh, gpu_machine(&GPUS[0], self.elastic.nproc_per_node)).ok()?;
+                config.costs(mesh, gpu_machine(&gpu, self.elastic.nproc_per_node)).ok()?;
             let link = Rates::H100.network * f64::from(costs.machine.ranks);
             let step = costs.price(mesh).seconds(Speeds { turn: costs.model.turn?, link });
             Some(costs.model.run.tokens_per_rank(mesh) / step)
@@ -84,8 +85,9 @@ impl Config {
         let cost = match (rate(self)?, rate(&faster)?) {
             (now, then) if then < 1.2 * now => "which is slow for larger models".into(),
             (now, then) => format!(
-                "at an estimated {} tokens/s per H100, against {} in bfloat16",
+                "at an estimated {} tokens/s per {}, against {} in bfloat16",
                 grouped(now as u64),
+                gpu.name,
                 grouped(then as u64)
             ),
         };

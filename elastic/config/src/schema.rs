@@ -425,8 +425,8 @@ schema! {
         dtype: Precision = Precision::Float32, Anything, Identity;
         /// Compute dtype of the forward and backward passes.
         mixed_precision_param: ComputePrecision = ComputePrecision::Float32, Anything, Identity later;
-        /// Dtype in which gradients are accumulated and sent. bfloat16 halves their memory and
-        /// traffic, and rounds every addition.
+        /// Dtype in which gradients are accumulated and sent. bfloat16 halves the bytes of these
+        /// sums, and rounds every addition.
         mixed_precision_reduce: ReducePrecision = ReducePrecision::Float32, Anything, Identity added;
         /// On GPUs, keep master weights and optimizer state in host memory and run the
         /// optimizer on the CPU.

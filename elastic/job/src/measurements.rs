@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use layouts::cost::{Model, Node};
-
+use layouts::{
+    cost::{Frozen, Model, Node},
+    estimate::{GpuOptions, Rates, Run},
+};
 use serde::{Deserialize, Serialize};
 
-use crate::{Generation, mesh::Mesh, report::Progress, stragglers::median};
+use crate::{Generation, NodeId, mesh::Mesh, report::Progress, stragglers::median};
 
 /// The steps whose median counts.
 const WINDOW: usize = 9;
@@ -21,6 +23,47 @@ pub struct Profile {
     pub within_node: f64,
     /// `elastic.stragglers = "replace"`
     pub replaces_slow_nodes: bool,
+}
+
+/// The [`Profile`] of 0.2.0. Its fields are frozen.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FirstProfile {
+    run: Run,
+    frozen: Option<Run>,
+    gpu: Option<GpuOptions>,
+    auto: bool,
+    is_script: bool,
+    always_reshards: bool,
+    max_round: u32,
+    max_copies: u32,
+    checkpoints: bool,
+    turn: Option<f64>,
+    gpu_bytes: Option<u64>,
+    host_bytes: u64,
+    machine: String,
+    zone: Option<String>,
+}
+
+impl FirstProfile {
+    /// The profile of a worker on the node `name`.
+    #[must_use]
+    pub fn upgrade(self, name: NodeId) -> Profile {
+        let Self { gpu_bytes, host_bytes, machine, zone, .. } = self;
+        let model = Model {
+            frozen: self.frozen.map(|run| Frozen { run: run.into(), dequantized: 0.0 }),
+            gpu: self.gpu,
+            auto: self.auto,
+            is_script: self.is_script,
+            always_reshards: self.always_reshards,
+            max_round: self.max_round,
+            max_copies: self.max_copies,
+            checkpoints: self.checkpoints,
+            turn: self.turn,
+            ..Model::new(self.run.into())
+        };
+        let node = Node { name, ranks: 1, zone, machine, host_bytes, gpu_bytes };
+        Profile { model, node, within_node: Rates::H100.nvlink, replaces_slow_nodes: false }
+    }
 }
 
 /// A node's part of the cost model. It travels with each heartbeat, so a new leader has it at once.
@@ -74,11 +117,16 @@ impl Meter {
         }
     }
 
-    /// Takes the `typical` bytes per second of a probe, and this node's own if they are `slow`.
-    pub fn on_link(&mut self, typical: u64, slow: Option<u64>) {
+    /// Takes the typical bytes per second of a probe.
+    pub fn on_link(&mut self, rate: u64) {
         let Some(known) = &mut self.latest else { return };
-        (known.link, known.slow_link) = (Some(typical.max(1)), slow.map(|rate| rate.max(1)));
+        (known.link, known.slow_link) = (Some(rate.max(1)), None);
         known.probes = known.probes.wrapping_add(1);
+    }
+
+    /// Takes this node's own bytes per second in that probe, which found its links slow.
+    pub fn on_slow_link(&mut self, rate: u64) {
+        self.latest.iter_mut().for_each(|known| known.slow_link = Some(rate.max(1)));
     }
 
     /// Takes a step of any of the node's workers.
@@ -120,8 +168,7 @@ impl Meter {
 pub(crate) mod tests {
     use super::*;
     use crate::{
-        NodeId, Step,
-        estimate::{GpuOptions, Rates, Run},
+        Step,
         model::{Footprint, find},
         recompute::Recompute,
         report::Usage,

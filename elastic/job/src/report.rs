@@ -243,7 +243,6 @@ impl NodeReport {
     }
 }
 
-/// JSON has no NaN, and serde writes `null` for it.
 #[cfg(test)]
 mod tests {
     use super::*;

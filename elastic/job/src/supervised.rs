@@ -199,7 +199,9 @@ impl Supervised {
             | FromWorker::Probed(_)
             | FromWorker::Diagnosed(_)
             | FromWorker::Profile(_)
-            | FromWorker::LinkRate(..)
+            | FromWorker::FirstProfile(_)
+| FromWorker::LinkRate(_)
+| FromWorker::SlowLink(_)
             | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }
         Urgency::Now

@@ -17,5 +17,5 @@ pub use crate::{
 pub mod cost {
     pub use layouts::cost::*;
 
-    pub use crate::measurements::{Measurements, Meter, Profile};
+    pub use crate::measurements::{FirstProfile, Measurements, Meter, Profile};
 }

@@ -257,7 +257,8 @@ fn print_config(args: &RunArgs) -> Exit {
     let checked = args.load().map_err(|error| error.to_string()).and_then(|resolved| {
         resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
         let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
-        preflight::dry_run(&resolved, nodes, args.fresh)?;
+        resolved.config.check_pipelines(nodes)?;
+        preflight::dry_run(&resolved, args.fresh)?;
         preflight::check_group(&resolved.config, args.standalone).map(|()| resolved)
     });
     match checked {

@@ -43,12 +43,11 @@ fn check_min_nodes(config: &Config) -> Result<(), String> {
     ))
 }
 
-/// For commands that start nothing: [`check`], and what `run` checks later about a job that begins
-/// with so many nodes. This machine's memory, GPUs and programs are not checked.
+/// For commands that start nothing: [`check`], and what `run` checks later about the data and the
+/// initial weights. This machine's memory, GPUs and programs are not checked.
 /// Returns the configuration with the keys that follow from the data.
-pub(super) fn dry_run(resolved: &Resolved, nodes: u32, is_fresh: bool) -> Result<Config, String> {
+pub(super) fn dry_run(resolved: &Resolved, is_fresh: bool) -> Result<Config, String> {
     check(resolved, is_fresh)?;
-    resolved.config.check_pipelines(nodes)?;
     let mut resolved = resolved.clone();
     let data = dataset::preview(&mut resolved, is_fresh)?;
     for what in data.into_iter().chain(initial::preview(&resolved, is_fresh)?) {

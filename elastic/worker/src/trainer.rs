@@ -397,12 +397,18 @@ impl Trainer for EngineTrainer {
         let own = self.config.worker_node(self.node.clone(), self.usable_gpu_memory()?);
         let ranks = self.call(|_| Ok(all_gather(mesh, &own, deadline)?))?;
         let step = (self.mesh, self.engine()?.config().micro_batches());
-        let RankPlan { host, run, round, spare } =
+        let RankPlan { host, mut run, round, spare } =
             self.config.rank_plan(step, &ranks, self.rank).map_err(TrainerError::Fatal)?;
         let peers = self.peers.clone();
         self.call(|engine| {
             engine.locate(mesh, &host, deadline)?;
+            // Keys such as `training.enable_cpu_offload` are each node's own.
+            let all = all_gather(mesh, &(run.reshards, spare), deadline)?;
+            run.reshards = all.iter().any(|(reshards, _)| *reshards);
             engine.keep_weights_gathered(!run.reshards);
+            if all.iter().any(|(_, spare)| *spare == 0) {
+                engine.all_reduce_in_one_hop();
+            }
             engine.group_micro_batches(mesh, run.clone(), round, deadline)?;
             engine.introduce_with(mesh, &host, &peers, deadline)?;
             engine.limit_rebalancing(mesh, run, spare, deadline)

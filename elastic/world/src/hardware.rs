@@ -59,7 +59,7 @@ impl Hardware {
         };
         [
             FromWorker::Profile(Box::new(profile)),
-            FromWorker::LinkRate(self.speeds.link as u64, None),
+            FromWorker::LinkRate(self.speeds.link as u64),
         ]
     }
 

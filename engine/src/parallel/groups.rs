@@ -177,6 +177,13 @@ impl ParallelContext {
         self.deal();
     }
 
+    /// Makes the all-reduce treat all ranks as those of one node.
+    pub(crate) fn flatten_replicas(&mut self) {
+        let groups = self.mesh.all_reduce_groups(self.sharding);
+        self.replicas = Teams::new(groups, self.rank as u32, |_| ());
+        self.deal();
+    }
+
     pub(crate) fn set_limit(&mut self, limit: RoundLimit) {
         self.limit = Some(limit);
         self.deal();

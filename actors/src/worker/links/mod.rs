@@ -290,7 +290,10 @@ impl Links {
         if let Some(node) = node.filter(|_| !probe.links.is_empty()) {
             driver.report(FromWorker::Probed(probe.clone()));
             if let Some(rate) = probe.typical_rate().filter(|_| measures) {
-                driver.report(FromWorker::LinkRate(rate, probe.slow_rate_of(&nodes.names[node])));
+                driver.report(FromWorker::LinkRate(rate));
+                if let Some(own) = probe.slow_rate_of(&nodes.names[node]) {
+                    driver.report(FromWorker::SlowLink(own));
+                }
             }
         }
         Ok((survey, probe))

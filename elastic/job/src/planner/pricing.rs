@@ -59,7 +59,9 @@ impl Pricing {
                 let seconds = [timing.step.max(1), timing.busy].map(|micros| micros as f64 / 1e6);
                 given.speeds =
                     costs.calibrate(timing.mesh, seconds, slowest.unwrap_or(link) as f64);
-                if slowest.is_some() {
+                // `link_factor` prices the slow nodes that the job can do without.
+                let (slow, least) = (self.slow_links().count(), state.spec.min_nodes as usize);
+                if slowest.is_some() && slow > 0 && self.nodes.len() - slow >= least {
                     given.speeds.link = link as f64;
                 }
                 self.is_calibrated = true;

@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::unstable::{
-    cost::{Measurements, Profile},
+    cost::{FirstProfile, Measurements, Profile},
     links::{Diagnosis, Probe},
 };
 use crate::{
@@ -336,11 +336,14 @@ pub enum FromWorker {
     Probed(Probe),
     /// Comes before its [`Self::Accuses`].
     Diagnosed(Diagnosis),
-    /// Its model and memory. Comes before [`Self::Ready`].
-    Profile(Box<Profile>),
+    /// What workers of 0.2.0 send in place of [`Self::Profile`].
+    FirstProfile(Box<FirstProfile>),
     /// The bytes per second of a typical link in the latest probe.
-    /// The second rate is this node's own, if all its links are slow.
-    LinkRate(u64, Option<u64>),
+    LinkRate(u64),
     /// Asks for [`ToWorker::ProbeLinks`]. Comes before [`Self::Ready`].
     ProbesLinks,
+    /// Its model and memory. Comes before [`Self::Ready`].
+    Profile(Box<Profile>),
+    /// The bytes per second of this node's links, if all are slow. Follows [`Self::LinkRate`].
+    SlowLink(u64),
 }

@@ -142,7 +142,9 @@ impl Costs {
         let mut hints = Vec::new();
         if !self.model.auto && (mesh.sharded || !self.model.is_script) {
             hints.extend(faster(&self.with_auto(), AUTO_HINT).map(|(gain, better)| {
-                format!("with parallelism.sharding = \"auto\", {gain} ({better})")
+                let is_fixed = self.parallel.shards > 0 || self.parallel.replicas > 1;
+                let degrees = if is_fixed { " and no data-parallel degrees" } else { "" };
+                format!("with parallelism.sharding = \"auto\"{degrees}, {gain} ({better})")
             }));
         }
         if !self.model.run.bfloat16_sums

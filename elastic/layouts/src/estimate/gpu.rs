@@ -21,7 +21,12 @@ impl Estimator {
     /// What the fullest GPU holds with the smallest workspace that attention has on any GPU and data.
     #[must_use]
     pub fn least_gpu_memory(&self, mesh: Mesh, options: GpuOptions) -> Memory {
-        self.fullest(mesh, Some(options), 1)
+        let mut least = self.clone();
+        // Ranks that are short of memory all-reduce as if they were on one node.
+        if !self.scatters(mesh) {
+            least.run.node = mesh.ranks();
+        }
+        least.fullest(mesh, Some(options), 1)
     }
 }
 

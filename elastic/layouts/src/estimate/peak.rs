@@ -60,6 +60,7 @@ impl Estimator {
         let (cut, held) = (all / f64::from(mesh.cuts()), self.held(mesh, stage));
         let (compute, scatters) = (f64::from(self.compute_bytes), self.scatters(mesh));
         let bytes = self.sum_bytes();
+        let has_two_hops = mesh.ranks() > self.node && self.node > mesh.team() as u32;
         // Elements of one partial sum, and bytes per element of a reduction's buffers.
         let (sum, in_flight) = match (scatters, fast_reduction) {
             (true, false) => (
@@ -68,9 +69,7 @@ impl Estimator {
             ),
             (true, true) => (cut, bytes + bytes / f64::from(mesh.cuts())),
             // A sum within each node first receives a whole bucket, beside the result.
-            (false, false) if mesh.ranks() > self.node && self.node > mesh.team() as u32 => {
-                (all, 2.0 * bytes)
-            }
+            (false, false) if mesh.degree() > 1 && has_two_hops => (all, 2.0 * bytes),
             (false, _) if mesh.degree() > 1 => (all, F32),
             (false, _) => (all, 0.0),
         };

@@ -8,6 +8,7 @@ import ctypes
 import json
 import os
 import sys
+from array import array
 from ctypes import byref, c_float, c_size_t, c_uint64, c_void_p
 from types import SimpleNamespace as Record
 from typing import Any
@@ -65,6 +66,13 @@ class Blocks:
     def copy(self, to: Any, source: Any) -> None:
         write(to[0], to[1], read(*source))
 
+    def zero(self, part: Any) -> None:
+        write(part[0], part[1], bytes(part[2]))
+
+    def add(self, to: Any, source: Any) -> None:
+        pairs = zip(array("f", read(*to)), array("f", read(*source)), strict=True)
+        write(to[0], to[1], array("f", map(sum, pairs)).tobytes())
+
     def word_sums(self, parts: list[Any]) -> list[int]:
         return [sum(read(*part)) for part in parts]
 
@@ -98,13 +106,12 @@ class DeviceReplica:
         self.sums.append(upload(samples[0] + sum(download(self.sums.pop()) for _ in range(merges))))
         return 1.0, 1
 
-    def partial_sums(self, length: int) -> Any:
-        self.shard = upload(0)
-        return self.sums, Record(**vars(self.shard) | {"nbytes": 4 * length})
+    def partial_sums(self) -> Any:
+        self.sums = self.sums or [upload(0)]
+        return [(False, self.sums)]
 
-    def place_shard(self, start: int) -> Record:
-        self.sums = [self.shard]
-        return self.shard
+    def keep_first_sum(self) -> None:
+        del self.sums[1:]
 
     def squared_norms(self, start: int, end: int) -> list[float]:
         return [1.0] * (end - start)

@@ -21,7 +21,7 @@ pub(super) struct ClusterArgs {
     /// cloud machine.
     #[arg(long, value_name = "GB", value_parser = quantity)]
     host_memory: Option<f64>,
-    /// Network bandwidth of a node in Gbit/s. By default, each GPU sends 45 GB/s.
+    /// Network bandwidth of a node in Gbit/s. By default 450 for each GPU, as with InfiniBand.
     #[arg(long, value_name = "RATE", value_parser = quantity)]
     gbit: Option<f64>,
     /// Number of zones (--failure-domain) that the nodes are spread over.
@@ -38,6 +38,8 @@ pub(super) struct Planned {
     pub(super) speeds: Speeds,
     /// Why `auto` has chosen it.
     pub(super) reason: Option<String>,
+    /// The network's speed is not the user's.
+    pub(super) assumes_link: bool,
 }
 
 fn gpu_help() -> String {
@@ -96,6 +98,7 @@ impl ClusterArgs {
             layout: costs.price(mesh),
             gpu: config.uses_gpus().then(|| self.gpu.or_else(planned_gpu).unwrap_or(GPUS[0])),
             speeds,
+            assumes_link: self.gbit.is_none(),
             reason: chosen.map(|mesh| costs.explain(mesh, most, &given, is_timed)),
             costs,
         })

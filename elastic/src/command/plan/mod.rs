@@ -77,11 +77,23 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
             args.nodes, args.gpus_per_node
         ));
     };
-    let config = preflight::dry_run(&resolved, args.nodes, false)?;
-    for note in config.schedule_note().into_iter().chain(config.precision_note(ranks)) {
+    match resolved.config.check_pipelines(args.nodes) {
+        // The batch of a torchtitan file follows from the cluster, so the plan may be the way to it.
+        Err(why) if !resolved.origins.contains_key("training.global_batch_size") => {
+            eprintln!("elastic: warning: `elastic run` would refuse this job: {why}");
+        }
+        checked => checked?,
+    }
+    let config = preflight::dry_run(&resolved, false)?;
+    let precision = config.precision_note(ranks, format.cluster.gpu);
+    for note in config.schedule_note().into_iter().chain(precision) {
         eprintln!("elastic: note: {note}");
     }
-    let whole = preflight::mesh(&config, ranks)?;
+    let most = config.elastic.max_nodes;
+    if most < args.nodes {
+        eprintln!("elastic: note: nodes beyond elastic.max_nodes = {most} stand by");
+    }
+    let whole = preflight::mesh(&config, args.nodes.min(most) * args.gpus_per_node)?;
     let planned = format.cluster.plan(&args, &config, whole)?;
     if config.is_script() {
         return script::text(&args, &config, (&planned, &size_origin), format.json);
@@ -98,7 +110,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         return Ok(run.schedule.timeline(mesh.stages, chunks, run.turns(mesh)).svg());
     }
     if format.json {
-        return Ok(format!("{:#}\n", report::figures(&config, &planned, &verdict)));
+        return Ok(format!("{:#}\n", report::figures(&args, &config, &planned, &verdict)));
     }
     let summary = summary::text(&args, &config, (&planned, &size_origin), &verdict);
     Ok(summary + &report::text(&args, &config, &planned))

@@ -4,10 +4,10 @@ use config::{Config, Field, memory_parts};
 use job::estimate::{best_interval, goodput, tree_cost};
 use serde_json::json;
 
-use super::{Planned, Table, size, summary::Verdict};
+use super::{Planned, Table, size, summary::{Verdict, steps}};
 use crate::{cli::PlanArgs, command::grouped};
 
-pub(super) fn figures(config: &Config, planned: &Planned, verdict: &Verdict) -> serde_json::Value {
+pub(super) fn figures(args: &PlanArgs, config: &Config, planned: &Planned, verdict: &Verdict) -> serde_json::Value {
     let (layout, run) = (&planned.layout, &planned.costs.model.run);
     let mesh = layout.mesh;
     let step = planned.step().map(|step| {
@@ -24,7 +24,9 @@ pub(super) fn figures(config: &Config, planned: &Planned, verdict: &Verdict) -> 
     let model = config.footprint().unwrap_or_else(|_| run.model.clone());
     json!({
         "fits": verdict.fits,
-        "steps": config.training.steps,
+        "steps": steps(config),
+        "training_seconds": planned.step().zip(steps(config)).map(|(it, n)| it.total() * n as f64),
+        "standby_ranks": args.nodes * args.gpus_per_node - mesh.ranks(),
         "gpu": planned.gpu.map(|gpu| gpu.name),
         "tolerance": layout.tolerance,
         "parameters": model.parameters,

@@ -2,10 +2,10 @@
 
 use common::print::counted;
 use config::Config;
-use job::unstable::cost::HEADROOM;
+use job::unstable::cost::{HEADROOM, PER_GBIT};
 
 use super::{Planned, Table, size};
-use crate::{cli::PlanArgs, command::grouped};
+use crate::{cli::PlanArgs, command::{grouped, preflight}};
 
 /// What the CUDA context takes of a GPU.
 const CONTEXT_BYTES: f64 = 1e9;
@@ -15,6 +15,8 @@ pub(super) struct Verdict {
     /// `None` if it is too close to tell.
     pub(super) fits: Option<bool>,
     text: String,
+    /// The fewest nodes whose GPUs hold the model.
+    fewest: Option<u32>,
 }
 
 impl Verdict {
@@ -29,9 +31,17 @@ impl Verdict {
         let usable = (gpu.memory * 1e9 - CONTEXT_BYTES - nccl) as u64;
         let mut verdict = Self::of_bytes(planned, [needs, layout.peak.total()], "");
         if let Err(why) = config.check_usable_gpu_memory(layout.mesh, usable) {
+            let why = why.replace("elastic.min_nodes = ", "--nodes and elastic.min_nodes = ");
             eprintln!("elastic: warning: on {}s, {why}", gpu.name);
             verdict.fits = Some(false);
         }
+        let holds = |nodes: &u32| {
+            let mesh = preflight::mesh(config, nodes * layout.on_node);
+            mesh.is_ok_and(|it| planned.costs.model.least_gpu_memory(it).total() <= usable as f64)
+        };
+        let smaller = |nodes: &u32| Some(nodes - nodes.div_ceil(16)).filter(|it| *it > 0);
+        let sizes = std::iter::successors(Some(layout.order.len() as u32), smaller);
+        verdict.fewest = sizes.take_while(holds).last();
         let host: f64 =
             planned.costs.model.host_parts(layout.mesh).iter().map(|(_, bytes)| bytes).sum();
         let [host, has] = [host, planned.costs.machine.host_bytes as f64]
@@ -42,7 +52,7 @@ impl Verdict {
                 size(host),
                 size(has)
             );
-            verdict = Self { fits: Some(false), text };
+            verdict = Self { fits: Some(false), text, fewest: None };
         }
         verdict
     }
@@ -54,11 +64,13 @@ impl Verdict {
         let (device, has) = planned.gpu.map_or(("rank", usable), |gpu| ("GPU", gpu.memory * 1e9));
         let fits =
             if HEADROOM * needs <= usable { Some(true) } else { (needs > has).then_some(false) };
-        let mut text = format!("a {device} needs {}{besides} of its {}", size(needs), size(has));
-        if peak > HEADROOM * needs {
+        let takes_more = peak > HEADROOM * needs;
+        let needs = size(if takes_more || fits != Some(true) { needs } else { peak });
+        let mut text = format!("a {device} needs {needs}{besides} of its {}", size(has));
+        if takes_more {
             text += &format!(", and takes {} to save traffic", size(peak));
         }
-        Self { fits, text }
+        Self { fits, text, fewest: None }
     }
 }
 
@@ -86,22 +98,46 @@ pub(super) fn text(
     table.row("cluster", format!("{} × {devices}{origin}", counted(args.nodes as usize, "node")));
     let answer = verdict.fits.map_or("barely, if at all", |fits| if fits { "yes" } else { "no" });
     table.row("fits", format!("{answer}: {}", verdict.text));
-    let (steps, batch) =
-        (config.training.steps, u64::from(run.micro_batches) * u64::from(run.local_batch));
+    let batch = u64::from(run.micro_batches) * u64::from(run.local_batch);
     let each = match config.is_script() {
         true => format!("{} samples", grouped(batch)),
         false => format!("{} tokens", grouped(batch * u64::from(run.seq_len))),
     };
-    table.row("steps", format!("{} of {each}", grouped(steps)));
-    let time = match args.step_seconds.or(planned.step().map(|step| step.total())) {
-        Some(step) => format!("about {} without failures", duration(step * steps as f64)),
-        None => "unknown: measure a step, and pass --step-seconds".into(),
+    match steps(config) {
+        Some(steps) => table.row("steps", format!("{} of {each}", grouped(steps))),
+        None => table.row("steps", format!("unknown until the data is read; each has {each}")),
+    }
+    let seconds = args.step_seconds.or(planned.step().map(|step| step.total()));
+    let mut time = match (seconds, steps(config)) {
+        _ if verdict.fits == Some(false) => "none, until the job fits".into(),
+        (Some(step), Some(steps)) => {
+            format!("about {} without failures", duration(step * steps as f64))
+        }
+        (Some(step), None) => format!("about {} for each step", duration(step)),
+        (None, _) => "unknown: measure a step, and pass --step-seconds".into(),
     };
+    let nodes = layout.order.len() as u32;
+    if time.starts_with("about") && args.step_seconds.is_none() && planned.assumes_link && nodes > 1
+    {
+        time += &format!(", at an assumed {:.0} Gbit/s (--gbit)", planned.speeds.link / PER_GBIT);
+    }
     table.row("training time", time);
-    if layout.order.len() > 1 {
+    if nodes > 1 {
         table.row("survives", survives(planned));
     }
+    if let Some(fewest @ 2..) = verdict.fewest {
+        table.row("fewest nodes", format!("about {fewest}: on fewer, the job does not fit"));
+    }
+    if let idle @ 1.. = args.nodes - nodes {
+        table.row("idle nodes", format!("{idle} of {} stand by: see the mesh below", args.nodes));
+    }
     table.0 + "\n"
+}
+
+/// `None` if they follow from epochs of data that has not been read.
+pub(super) fn steps(config: &Config) -> Option<u64> {
+    let training = &config.training;
+    Some(training.steps).filter(|steps| training.epochs.is_none() || *steps != u64::from(u32::MAX))
 }
 
 /// The losses after which training goes on from memory.
@@ -124,8 +160,9 @@ fn survives(planned: &Planned) -> String {
     if tolerance.nodes < wanted && room < wanted && planned.layout.mesh.copies() == 1 {
         let has = planned.costs.machine.host_bytes as f64 * f64::from(planned.layout.on_node);
         text += &format!(
-            "; {} of host memory are too few for {wanted} peer copies (--host-memory)",
-            size(has)
+            "; {} of host memory are too few for {wanted} peer {} (--host-memory)",
+            size(has),
+            if wanted == 1 { "copy" } else { "copies" }
         );
     }
     text

@@ -85,10 +85,10 @@ impl Engine {
             return Ok(());
         }
         let device = self.config.device.torch();
-        let all = all_gather(comm, &(limit, spare), deadline)?;
-        let most = all.into_iter().fold((limit, spare), |a, b| (a.0.min(b.0), a.1.min(b.1)));
+        let all = all_gather(comm, &(limit, spare, self.options.cpu_offload), deadline)?;
+        let most = all.iter().fold((limit, spare), |a, b| (a.0.min(b.0), a.1.min(b.1)));
         let gpu = device.is_cuda().then_some(GpuOptions {
-            cpu_offload: self.options.cpu_offload,
+            cpu_offload: all.iter().all(|(.., offloads)| *offloads),
             fast_reduction: self.options.reduction == Reduction::Fast,
         });
         let run = Run { micro_batches: self.config.micro_batches(), ..run };
@@ -102,6 +102,13 @@ impl Engine {
     #[doc(hidden)]
     pub fn keep_weights_gathered(&mut self, keeps: bool) {
         self.parallel.iter_mut().for_each(|parallel| parallel.keeps_weights = keeps);
+    }
+
+    /// Makes DDP, ZeRO-1 and HSDP skip the sum within each node, which needs a further buffer, in the
+    /// generation entered. The bits are the same. All ranks must agree.
+    #[doc(hidden)]
+    pub fn all_reduce_in_one_hop(&mut self) {
+        self.parallel.iter_mut().for_each(|parallel| parallel.flatten_replicas());
     }
 
     /// The most micro-batches that this rank runs together.

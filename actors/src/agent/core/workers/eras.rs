@@ -80,7 +80,9 @@ impl Worker {
             | FromWorker::Crashed(_)
             | FromWorker::LossRise(_)
             | FromWorker::Profile(_)
-            | FromWorker::LinkRate(..)
+            | FromWorker::FirstProfile(_)
+| FromWorker::LinkRate(_)
+| FromWorker::SlowLink(_)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Failed(..) => true,
             FromWorker::Ready { .. }

@@ -91,7 +91,12 @@ impl Workers {
             FromWorker::Profile(ref profile) => {
                 self.meter.on_profile(worker.known.report.slot, (**profile).clone())
             }
-            FromWorker::LinkRate(typical, slow) => self.meter.on_link(typical, slow),
+            FromWorker::FirstProfile(ref profile) => {
+                let profile = profile.clone().upgrade(cx.me.node.clone());
+                self.meter.on_profile(worker.known.report.slot, profile)
+            }
+            FromWorker::LinkRate(rate) => self.meter.on_link(rate),
+            FromWorker::SlowLink(rate) => self.meter.on_slow_link(rate),
             FromWorker::LossRise(rise) => worker.findings.rise = rise,
             FromWorker::Failed(kind, ref why) => {
                 tracing::error!(rank, why, "worker cannot run");

@@ -41,7 +41,10 @@ impl Cluster {
             let mut profile = profile(self.model.clone(), number, Some(self.gb << 30));
             profile.node.zone = Some((number % 2).to_string());
             meter.on_profile(0, profile);
-            meter.on_link(link as u64, (slow == Some(number)).then_some(speeds.link as u64));
+            meter.on_link(link as u64);
+            if slow == Some(number) {
+                meter.on_slow_link(speeds.link as u64);
+            }
             (1..=3).for_each(|at| meter.on_step(mesh, Progress { step: Step(at), micros, ..last }));
             world.measurements.insert(id(number), meter.latest.unwrap());
         }
