@@ -122,7 +122,8 @@ def adapters() -> None:
         weights["lm_head.weight"]
     )
 
-    assert "ckpt to-hf" in elastic(f"finetune first/checkpoint/step-2 {TUNE}", fails=True)
+    assert "/adapter-2" in elastic(f"finetune first/checkpoint/step-2 {TUNE} --print-config")
+    assert "ckpt to-hf" in elastic(f"finetune first/checkpoint/base {TUNE}", fails=True)
     settings = read("adapter/adapter_config.json")
     for keys, cause in [
         ({"use_dora": True}, "use_dora = true: not supported"),

@@ -1,6 +1,6 @@
 """Checks fine-tuning against transformers and peft, in the current folder.
 
-finetune.py model                       writes a tiny chat model into `model`
+finetune.py model [MODEL_TYPE]          writes a tiny chat model into `model`
 finetune.py job ELASTIC MODEL DUMP      checks a LoRA job that has trained on alpaca.json
 finetune.py templates ELASTIC           checks the tokens and masks of several templates
 """
@@ -54,7 +54,7 @@ def chat(*texts: str) -> list[Record]:
     return [{"role": ["user", "assistant"][n % 2], "content": t} for n, t in enumerate(texts)]
 
 
-def write_model() -> None:
+def write_model(kind: str = "llama") -> None:
     bpe = tokenizers.ByteLevelBPETokenizer()
     text = "user assistant Add the numbers. The sum is"
     bpe.train_from_iterator([text] * 2, 300, special_tokens=["<s>", "</s>"], show_progress=False)
@@ -65,8 +65,9 @@ def write_model() -> None:
         chat_template=CHATML,
     ).save_pretrained("model")
     config = transformers.AutoConfig.for_model(
-        "llama",
+        kind,
         vocab_size=320,
+        head_dim=8,
         hidden_size=32,
         intermediate_size=64,
         num_hidden_layers=2,

@@ -60,6 +60,27 @@ QWEN: dict[str, list[Any]] = DECODER | {
     "max_window_layers": [ABSENT, 1, 2],
     "layer_types": [ABSENT, None],
 }
+NO_BIAS: dict[str, list[Any]] = {"attention_bias": [ABSENT, False]}
+# These families have a padding token by default, which must be in the vocabulary.
+PADDED: dict[str, list[Any]] = {"pad_token_id": [None, ord("e")]}
+WINDOWS: dict[str, list[Any]] = {"sliding_window": [5, SEQ_LEN], "layer_types": [ABSENT, None]}
+BY_LAYER_TYPE: dict[str, list[Any]] = {
+    "rope_scaling": [ABSENT, {"rope_type": "linear", "factor": 3.0}],
+    "rope_parameters": [
+        ABSENT,
+        {
+            "full_attention": {"rope_type": "default", "rope_theta": 50.0},
+            "sliding_attention": {"rope_type": "default", "rope_theta": 20.0},
+        },
+    ],
+}
+GEMMA: dict[str, list[Any]] = (DECODER | NO_BIAS | WINDOWS) | {
+    "hidden_activation": [ABSENT, "gelu_pytorch_tanh"],
+    "query_pre_attn_scalar": [ABSENT, 6],
+    "final_logit_softcapping": [ABSENT, None, 2.0],
+    "attn_logit_softcapping": [ABSENT, None],
+    "use_bidirectional_attention": [ABSENT, False],
+}
 SUPPORTED: dict[str, dict[str, list[Any]]] = {
     "llama": DECODER
     | {
@@ -71,6 +92,39 @@ SUPPORTED: dict[str, dict[str, list[Any]]] = {
     "mistral": DECODER | {"sliding_window": [ABSENT, None, 5, SEQ_LEN]},
     "qwen2": QWEN,
     "qwen3": QWEN | {"attention_bias": [ABSENT, False]},
+    "gemma2": GEMMA | {"attn_logit_softcapping": [ABSENT, None, 1.0]},
+    "gemma3_text": (GEMMA | BY_LAYER_TYPE)
+    | {
+        "sliding_window_pattern": [ABSENT, 2],
+        "_sliding_window_pattern": [ABSENT],
+        "rope_local_base_freq": [ABSENT, 30.0],
+    },
+    "olmo3": DECODER | NO_BIAS | WINDOWS | BY_LAYER_TYPE,
+    "phi3": (DECODER | PADDED)
+    | {
+        "head_dim": [ABSENT],
+        "sliding_window": [ABSENT, None, 5],
+        "rope_scaling": [ABSENT, None],
+        "rope_parameters": [ABSENT, {"rope_type": "default", "partial_rotary_factor": 0.5}],
+        "original_max_position_embeddings": [ABSENT, 24],
+        "resid_pdrop": [ABSENT, 0.0],
+        "embd_pdrop": [ABSENT, 0],
+    },
+    "smollm3": (DECODER | NO_BIAS | PADDED | WINDOWS)
+    | {
+        "mlp_bias": [ABSENT, False],
+        "use_sliding_window": [ABSENT, False, True],
+        "no_rope_layers": [ABSENT, [0, 1]],
+        "no_rope_layer_interval": [ABSENT, 2],
+    },
+    "granite": (DECODER | NO_BIAS)
+    | {
+        "mlp_bias": [ABSENT, False],
+        "attention_multiplier": [0.1, 0.5],
+        "embedding_multiplier": [ABSENT, 3],
+        "residual_multiplier": [ABSENT, 0.4],
+        "logits_scaling": [ABSENT, 2.0],
+    },
     "gpt2": COMMON
     | {
         "n_embd": [32, 48],
@@ -183,7 +237,7 @@ def main() -> None:
     torch.set_num_threads(1)
     (scratch / "text.txt").write_bytes(TEXT)
     elastic(scratch, "data prepare text.txt --out data --validation-fraction 0").check_returncode()
-    for family, choices in SUPPORTED.items():
+    for index, (family, choices) in enumerate(SUPPORTED.items()):
         check_keys_are_covered(family)
         for number in range(count):
             folder = scratch / f"{family}-{number}"
@@ -194,8 +248,8 @@ def main() -> None:
             if number == 0:
                 config = with_accepted_keys(folder, config)
             print(f"seed={seed} {json.dumps(config)}", flush=True)
-            model = save_random_model(folder, config, layout=number % 3)
-            is_split = number % 3 == 2 and config.get("num_key_value_heads") != 1
+            model = save_random_model(folder, config, layout=(index + number) % 3)
+            is_split = (index + number) % 3 == 2 and config.get("num_key_value_heads") != 1
             compare_step(folder, config, model, tensor_parallel=2 if is_split else 1)
 
 

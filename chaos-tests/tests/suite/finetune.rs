@@ -127,6 +127,20 @@ fn traj_1_lora_survives_a_kill_and_peft_gives_its_logits() {
 }
 
 #[test]
+fn traj_1_gemma_with_a_batch_of_examples_survives_a_kill_and_peft_gives_its_logits() {
+    let user = User::new(40);
+    user.oracle(&["model", "gemma3_text"]);
+    let line = "finetune model --data alpaca.json --sft.examples_per_step 8 --train.epochs 2 \
+                --training.global_batch_size 4 --train.learning_rate 3e-3 --train.lr_warmup_steps 1 \
+                --data.val_split_fraction 0.2 --eval.interval 4";
+    user.train(0, line);
+    let quiet = user.result();
+    user.train_through_a_kill(&format!("{line} --standalone 2 --min-nodes 2"));
+    assert_eq!((quiet.0, user.result()), (8, quiet));
+    user.oracle(&["job", elastic().to_str().unwrap(), "model", "."]);
+}
+
+#[test]
 fn exports_carry_what_training_knew_and_start_other_jobs() {
     let arguments = ["context", "adapters", "vocabulary"];
     User::new(0).python("exports.py", &[&[elastic().to_str().unwrap()], &arguments[..]].concat());

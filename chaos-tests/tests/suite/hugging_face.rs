@@ -2,6 +2,7 @@
 
 mod by_name;
 mod experts;
+mod families;
 mod from_bucket;
 mod mock_hub;
 
@@ -105,13 +106,13 @@ fn random_configs(seed: u64, count: usize) {
 
 #[test]
 fn a_config_means_what_it_means_in_transformers_or_is_refused() {
-    random_configs(1, 2);
+    random_configs(1, 1);
 }
 
 #[test]
-#[ignore = "trains 45 models"]
+#[ignore = "trains 55 models"]
 fn campaign_random_configs() {
-    random_configs(2, 9);
+    random_configs(2, 5);
 }
 
 fn write_parquet(path: &Path) {

@@ -67,6 +67,16 @@ fn accelerator() {
 }
 
 #[test]
+fn guides() {
+    pytest(&["test_guides.py"]);
+}
+
+#[test]
+fn paths_and_keys() {
+    pytest(&["test_paths.py", "test_keys.py"]);
+}
+
+#[test]
 fn stacks() {
     pytest(&["test_stacks.py"]);
 }

@@ -54,6 +54,13 @@ pub fn bytes(number: u64) -> String {
     format!("{size:.1} TB")
 }
 
+/// A word for a command that users paste into a shell.
+#[must_use]
+pub fn quoted(word: &str) -> String {
+    // Fails only for a zero byte, which no path or argument has.
+    shlex::try_quote(word).map_or_else(|_| "PATH".into(), Into::into)
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

@@ -81,16 +81,14 @@ impl Resolved {
     pub(super) fn complete_architecture(&mut self) -> Result<(), String> {
         let config = &self.config;
         // A fault of the model itself is reported later.
-        let Some(family) = config.shape().ok().and_then(|shape| Family::named(&shape.name).ok())
-        else {
-            return Ok(());
-        };
+        let Ok(shape) = config.shape() else { return Ok(()) };
+        let Ok(family) = Family::named(&shape.name) else { return Ok(()) };
         let is_balanced = config.moe().is_some_and(|moe| moe.load_balance_coeff.is_some());
         let exports = config.checkpoint.last_save_in_hf || config.checkpoint.last_save_in_litgpt;
         if is_balanced && exports && !config.uses_lora() {
             self.notes.extend(weights::lost_bias_warning(family));
         }
-        if family.block_causal.contains(&config.model.flavor.0.as_str()) {
+        if family.block_causal.contains(&shape.flavor.as_str()) {
             self.derive(
                 "model.attn_mask_type",
                 &Value::Text("block_causal".into()),

@@ -84,7 +84,9 @@ pub(super) fn conflicts(config: &Config) -> Vec<String> {
         rule(false, format!("checkpoint.{key} needs checkpoint.enable = true"));
     }
     rule(
-        training.epochs.is_none() || training.global_batch_size > 0,
+        training.epochs.is_none()
+            || training.global_batch_size > 0
+            || config.sft.examples_per_step.is_some(),
         "training.epochs needs training.global_batch_size, to compute the number of steps".into(),
     );
     broken.extend(config.check_recipe().err());

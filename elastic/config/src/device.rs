@@ -76,8 +76,7 @@ impl Config {
         let mesh =
             parallel.fit(self.sharding(), ranks.max(parallel.team()), self.micro_batches())?;
         let rate = |config: &Self| {
-            let costs =
-                config.costs(mesh, gpu_machine(&gpu, self.elastic.nproc_per_node)).ok()?;
+            let costs = config.costs(mesh, gpu_machine(&gpu, self.elastic.nproc_per_node)).ok()?;
             let link = Rates::H100.network * f64::from(costs.machine.ranks);
             let step = costs.price(mesh).seconds(Speeds { turn: costs.model.turn?, link });
             Some(costs.model.run.tokens_per_rank(mesh) / step)

@@ -19,7 +19,9 @@ pub const BASE_FOLDER: &str = "base";
 const FLOAT8: [&str; 2] = ["quantize.linear.float8", "float8"];
 
 /// transformers' names of linear layers, and ours.
-const MODULES: [(&str, &str); 12] = [
+const MODULES: [(&str, &str); 14] = [
+    ("qkv_proj", "wq wk wv"),
+    ("gate_up_proj", "w1 w3"),
     ("q_proj", "wq"),
     ("k_proj", "wk"),
     ("v_proj", "wv"),
@@ -177,7 +179,8 @@ impl Config {
             } else {
                 let bare = name.trim_start_matches("self_attn.").trim_start_matches("mlp.");
                 let known = MODULES.iter().find(|(theirs, _)| *theirs == bare);
-                lora.target_modules.push(known.map_or(name.as_str(), |(_, ours)| ours).into());
+                let ours = known.map_or(name.as_str(), |(_, ours)| ours);
+                lora.target_modules.extend(ours.split(' ').map(String::from));
             }
         }
         lora.target_modules.sort();
@@ -317,6 +320,25 @@ impl Resolved {
             return Err(format!(
                 "sft.chat_template has no effect with sft.prompt_style = {style}: remove one"
             ));
+        }
+        if let Some(examples) = sft.examples_per_step {
+            let (micro, batch) =
+                (self.config.micro_batch_size(), self.config.training.global_batch_size);
+            let why = if !sft.packing {
+                "without sft.packing, training.global_batch_size counts examples: set that instead"
+                    .into()
+            } else if !examples.is_multiple_of(micro) {
+                format!("it must be a multiple of the micro-batch size, {micro}")
+            } else if batch > i64::from(examples) {
+                format!(
+                    "that is fewer than the {batch} sequences of training.global_batch_size: leave that unset"
+                )
+            } else {
+                String::new()
+            };
+            if !why.is_empty() {
+                return Err(format!("sft.examples_per_step = {examples}: {why}"));
+            }
         }
         if sft.enable
             && !self.origins.contains_key("training.seq_len")

@@ -50,6 +50,7 @@ mod tests;
 mod torchtitan;
 mod torchtitan_file;
 mod types;
+mod unused;
 pub mod value;
 pub mod weights;
 

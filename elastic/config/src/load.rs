@@ -10,20 +10,10 @@ use dcp::{Dir, Folder};
 
 use super::{
     Config, ConfigError, Key, Origin, Problem, Resolved, pretrained, resolve,
-    schema::KEYS,
     source::{self, Assignment},
     torchtitan_file,
     value::Value,
 };
-
-/// Keys by their prefix, and the key and value that they need to take effect.
-const SWITCHES: [(&str, &str, &str); 5] = [
-    ("activation_checkpoint.memory_budget", "activation_checkpoint.mode", "memory_budget"),
-    ("activation_checkpoint.selective_ac_option", "activation_checkpoint.mode", "selective"),
-    ("optimizer.momentum", "optimizer.name", "SGD"),
-    ("profiling.", "profiling.enable_profiling", "true"),
-    ("validation.", "validation.enable", "true"),
-];
 
 /// What the command says about the job.
 #[derive(Clone, Copy, Debug, Default)]
@@ -121,36 +111,8 @@ impl Resolved {
             ));
         }
         pretrained::apply(self, context)?;
-        // Files are exempt, because torchtitan's list the keys of features that are off.
-        let flags = self.origins.iter().filter(|(_, from)| matches!(from, Origin::CommandLine(_)));
-        for ((name, _), (prefix, switch, on)) in flags.flat_map(|it| SWITCHES.map(|of| (it, of))) {
-            // `elastic finetune` passes the keys of validation even if nothing is held out.
-            let is_exempt = name == switch || prefix == "validation." && self.config.sft.enable;
-            if name.starts_with(prefix) && !is_exempt && self.get(switch) != Value::guess(on) {
-                self.notes.push(format!("{name} has no effect without {switch} = {on}"));
-            }
-        }
-        self.note_unused_parallelism();
+        self.note_unused_keys();
         self.complete_extensions()
-    }
-
-    /// Default values are exempt, because torchtitan's files list them.
-    fn note_unused_parallelism(&mut self) {
-        let (keys, default) = (&self.config.parallelism, Config::default());
-        let is_off = |key: &&Key| match key.name {
-            "disable_loss_parallel" | "enable_async_tensor_parallel" => {
-                keys.tensor_parallel_degree == 1
-            }
-            "context_parallel_rotate_method" => keys.context_parallel_degree == 1,
-            "module_fqns_per_model_part" => keys.pipeline_parallel_degree == 1,
-            name => name.starts_with("pipeline_parallel_") && keys.pipeline_parallel_degree == 1,
-        };
-        let set =
-            KEYS.iter().filter(is_off).filter(|it| (it.get)(&self.config) != (it.get)(&default));
-        let names = Vec::from_iter(set.map(Key::full_name)).join(", ");
-        if !names.is_empty() {
-            self.notes.push(format!("no effect at a parallel degree of 1: {names}"));
-        }
     }
 
     pub(super) fn get(&self, name: &str) -> Value {
@@ -185,9 +147,11 @@ fn check_dataset_name(layers: &[Vec<Assignment>]) -> Result<(), Problem> {
     let find = |key: &str| layers.iter().flatten().rfind(|given| given.key == key);
     match (find("training.dataset"), find("training.dataset_path")) {
         (Some(Assignment { value: Value::Text(name), origin, .. }), None) if name != "c4_test" => {
+            let hub = if name == "c4" { "allenai/c4#en" } else { "OWNER/NAME" };
             Err(Problem::Conflict(format!(
-                "{origin}: training.dataset = {name:?}: datasets are not downloaded by name; set \
-                 training.dataset_path to its files"
+                "{origin}: training.dataset = {name:?}: datasets are not downloaded by this name; \
+                 set training.dataset_path to its files, or add --training.dataset_path \
+                 hf://datasets/{hub} to download all of it"
             )))
         }
         _ => Ok(()),

@@ -37,7 +37,8 @@ impl Config {
         if self.is_foreign() {
             return Err(format!(
                 "model.name = {name:?}: the built-in models are {}; for a custom model, set \
-                 elastic.worker_bin to the program that implements it",
+                 elastic.worker_bin to the program that implements it, or call elastic.fit in a \
+                 Python script, like the train.py of `elastic init`",
                 Family::names().join(", ")
             ));
         }

@@ -34,7 +34,9 @@ pub fn litgpt_config(model: &Pretrained, context: usize) -> Result<String, Strin
     let name = model.shape.name.as_str();
     let lost = match read {
         _ if !["llama2", "llama3", "mistral", "qwen2", "qwen3", "qwen3_moe"].contains(&name) => {
-            return Err(format!("{name} models cannot be exported for LitGPT"));
+            return Err(format!(
+                "{name} models cannot be exported for LitGPT: export for Hugging Face, with `elastic ckpt to-hf` or --checkpoint.last_save_in_hf"
+            ));
         }
         Ok(mut read) => {
             // LitGPT stores a tied matrix twice.
@@ -64,10 +66,7 @@ pub fn updated_config(
     if config["model_type"] != format.model_type {
         return None;
     }
-    config["torch_dtype"] = json!(dtype);
-    if let Some(newer) = config.get_mut("dtype") {
-        *newer = json!(dtype);
-    }
+    set_dtype(&mut config, dtype);
     let is_short = config["max_position_embeddings"].as_u64().is_some_and(|it| it < context as u64);
     // A model that only lends its tokenizer says nothing about the context.
     let is_other = config["hidden_size"].as_u64().is_some_and(|dim| dim != model.shape.dim as u64);
@@ -83,6 +82,14 @@ pub fn updated_config(
         config = format.describe(model, config);
     }
     fits(&config).then(|| pretty(&config))
+}
+
+/// States the dtype of the stored weights.
+pub fn set_dtype(config: &mut Value, dtype: &str) {
+    config["torch_dtype"] = json!(dtype);
+    if let Some(newer) = config.get_mut("dtype") {
+        *newer = json!(dtype);
+    }
 }
 
 /// What the section `model` has to say for a model with this `config.json`; empty when
@@ -228,8 +235,9 @@ mod tests {
             ])
         );
         let other = differing(&json!({"model_type": "bert"}), &shape);
-        let expected = "model_type = \"bert\": the supported types are deepseek_v3, gpt2, gpt_oss, \
-                        llama, llama4_text, mistral, qwen2, qwen3, qwen3_moe";
+        let expected = "model_type = \"bert\": the supported types are deepseek_v3, gemma2, \
+                        gemma3_text, gpt2, gpt_oss, granite, llama, llama4_text, mistral, mixtral, \
+                        olmo3, phi3, qwen2, qwen3, qwen3_moe, smollm3";
         assert_eq!(other, Err(expected.into()));
         let other = differing(&json!({"model_type": "gpt2"}), &shape);
         assert_eq!(other, Ok(vec!["name = \"gpt2\"".into()]));

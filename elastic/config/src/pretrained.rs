@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use common::print::quoted;
 use dcp::storage::is_url;
 use hub::{CONFIG_FILE, Files, assets, is_commit, peft, weights};
 use job::model::{PRETRAINED, hugging_face::Pretrained};
@@ -15,6 +16,7 @@ use super::{
 };
 
 pub(super) fn apply(resolved: &mut Resolved, context: Context) -> Result<(), String> {
+    follow_paths(resolved, context)?;
     match resolved.config.model.pretrained.clone() {
         Some(name) => named(resolved, &name, context)
             .map_err(|why| format!("model.pretrained = {name:?}: {why}")),
@@ -26,6 +28,50 @@ pub(super) fn apply(resolved: &mut Resolved, context: Context) -> Result<(), Str
     start_from_export(resolved, context)?;
     keep_derived(resolved, context)?;
     resolved.complete_architecture()
+}
+
+/// Replaces a job, a checkpoint or a model's file by the folder of that model.
+fn follow_paths(resolved: &mut Resolved, context: Context) -> Result<(), String> {
+    let job = resolved.config.model.pretrained.as_ref().and_then(|_| context.job(resolved));
+    let (config, text) = (&mut resolved.config, |it: PathBuf| it.to_string_lossy().into_owned());
+    if let Some(name) = &mut config.model.pretrained {
+        // An existing job keeps its model, whatever has become of the job that exported it.
+        let kept = job.and_then(|job| job.model.pretrained).filter(|it| led_to(name, it));
+        let behind = match kept {
+            Some(kept) => Ok(Some(kept.into())),
+            None => hub::model_behind(name),
+        };
+        let behind = behind.map_err(|why| format!("model.pretrained = {name:?}: {why}"))?;
+        *name = behind.map_or_else(|| name.clone(), text);
+    }
+    // A checkpoint or a single file of safetensors can be loaded as it is.
+    let is_part = |it: &&mut String| Path::new(it).is_file() && !it.ends_with(".safetensors");
+    if let Some(name) = config.checkpoint.initial_load_path.as_mut().filter(is_part) {
+        *name = hub::model_behind(name).ok().flatten().map_or_else(|| name.clone(), text);
+    }
+    Ok(())
+}
+
+/// Whether `model` is what [`hub::model_behind`] may have made of the path `given`.
+fn led_to(given: &str, model: &str) -> bool {
+    let (given, model) = (Path::new(given), Path::new(model));
+    let name = model.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let step = ["export-", "adapter-"].into_iter().find_map(|kind| name.strip_prefix(kind));
+    let is_export =
+        |step| model.starts_with(given) || model.with_file_name(format!("step-{step}")) == given;
+    step.is_some_and(is_export)
+        || given.parent() == Some(model) && !given.is_dir() && given.extension().is_some()
+}
+
+/// What to do about a model of transformers that no built-in family can express.
+pub(super) fn trainer_advice(model: &str, data: Option<&str>, from_scratch: bool) -> String {
+    let data = data.map(|path| format!(" --data {}", quoted(path))).unwrap_or_default();
+    let scratch = if from_scratch { " --from-scratch" } else { "" };
+    format!(
+        "`elastic init trainer --trainer {}{data}{scratch}` writes a script that trains this model \
+         with elastic.hf",
+        quoted(model)
+    )
 }
 
 /// Recognizes a Hugging Face model, a LitGPT model or an adapter as what a new job starts from.
@@ -102,6 +148,14 @@ fn train_added_rows(
 }
 
 impl Config {
+    /// The folder with the model's `tokenizer.json`. PEFT saves an adapter without one.
+    #[doc(hidden)]
+    pub fn tokenizer_folder(&self) -> Option<PathBuf> {
+        let own = PathBuf::from(self.model.hf_assets_path.as_ref()?);
+        let has_one = |folder: &PathBuf| folder.join(job::tokens::TOKENIZER_FILE).exists();
+        Some(own.clone()).filter(has_one).or_else(|| peft::base(&own).filter(has_one))
+    }
+
     /// Says that the model has dropout, unless the user has agreed to train without it.
     pub fn dropout_warning(&self, model: &Pretrained) -> Option<String> {
         (!model.dropout.is_empty() && !self.model.disable_dropout).then(|| {
@@ -130,10 +184,17 @@ fn named(resolved: &mut Resolved, name: &str, context: Context) -> Result<(), St
         Some(folder) => folder,
         None => hub::locate(name, pinned.as_deref().or(asked.as_deref()), Files::Assets)?,
     };
-    if folder.join(".metadata").exists() && !folder.join(CONFIG_FILE).exists() {
-        return Err("it is a DCP checkpoint: convert it with `elastic ckpt to-hf`".into());
-    }
-    let model = hub::read(&folder)?;
+    let model = hub::read(&folder).map_err(|why| {
+        let files = assets::read(&folder).unwrap_or_default();
+        let config = files.get(CONFIG_FILE).and_then(|file| hub::parse(file).ok());
+        if !config.is_some_and(|it| it["model_type"].is_string()) {
+            return why;
+        }
+        let (config, is_set) = (&resolved.config, |key| resolved.origins.contains_key(key));
+        let data = is_set("training.dataset_path").then_some(&*config.training.dataset_path);
+        let is_random = is_set("checkpoint.initial_load_in_hf") && !config.loads_weights();
+        format!("{why}. {}", trainer_advice(name, data, is_random))
+    })?;
     if let Some(warning) = resolved.config.dropout_warning(&model) {
         return Err(format!("{warning}: add --model.disable_dropout to train without it"));
     }
@@ -152,6 +213,14 @@ fn named(resolved: &mut Resolved, name: &str, context: Context) -> Result<(), St
     resolved.derive("model.padding_idx", &padding_idx, "model.pretrained")?;
     check_overrides(resolved, &model)?;
     train_added_rows(resolved, &model, job.as_ref())?;
+    let config = &resolved.config;
+    let has_no_place = model.is_nested || model.shape.name == "gpt2";
+    if has_no_place && config.uses_lora() && config.checkpoint.last_save_in_hf && !config.lora.merge
+    {
+        let note = "PEFT could not load adapters into this model, so lora.merge exports it whole";
+        resolved.derive("lora.merge", &Value::Bool(true), "lora.r")?;
+        resolved.notes.extend(resolved.config.lora.merge.then(|| note.into()));
+    }
 
     let is_chosen = resolved.origins.contains_key("checkpoint.initial_load_in_hf");
     let Config { model: keys, checkpoint, .. } = &mut resolved.config;

@@ -10,21 +10,40 @@ use super::resolve::Resolved;
 use super::schema::{Config, KEYS, Key, SECTIONS, one_line};
 use super::value::Value;
 
+/// The keys that may follow from the data.
+const FITTED: [&str; 3] = ["training.seq_len", "training.steps", "training.global_batch_size"];
+
 impl Resolved {
     /// Every key with value, range, default and where it was set; then the time
     /// limits that follow.
     #[must_use]
     pub fn print(&self) -> String {
+        self.print_beside(None)
+    }
+
+    /// [`Self::print`], with the values that a run would take from the data, if they are `fitted`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn print_beside(&self, fitted: Option<&Config>) -> String {
+        // In the file, the length is set, and would no longer follow the data.
+        let mut config = self.config.clone();
+        config.sft.fit_seq_len |=
+            config.sft.enable && !self.origins.contains_key("training.seq_len");
         let mut text =
             String::from("# The configuration of this run. It is itself a valid file.\n");
         for (section, about) in SECTIONS {
             let _ = write!(text, "\n# {}\n[{section}]\n", one_line(about));
             for key in KEYS.iter().filter(|key| key.section == *section) {
-                let value = match (key.get)(&self.config) {
+                let name = key.full_name();
+                let (own, found) = ((key.get)(&config), fitted.map(key.get));
+                let mut origin = self.origins.get(&name).unwrap_or(&Origin::Default).to_string();
+                if let Some(found) = found.filter(|it| FITTED.contains(&&*name) && *it != own) {
+                    origin += &format!("; the data makes it {found}");
+                }
+                let value = match own {
                     Value::Unset => format!("# {} is unset", key.name),
                     value => format!("{} = {value}", key.name),
                 };
-                let origin = self.origins.get(&key.full_name()).unwrap_or(&Origin::Default);
                 let _ = writeln!(text, "{value:<34}  # {}; {origin}", facts(key));
             }
         }

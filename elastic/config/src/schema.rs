@@ -165,8 +165,8 @@ schema! {
         revision: Option<String> = None, NonEmpty, Job;
         /// Accept a model.pretrained whose config.json has dropout, and train it without.
         disable_dropout: bool = false, Anything, Node;
-        /// Architecture: llama2, llama3, llama4, mistral, qwen2, qwen3, qwen3_moe, deepseek_v3,
-        /// gpt_oss, gpt2, or a custom one in elastic.worker_bin.
+        /// A built-in architecture, such as llama3, qwen3, gemma3 or deepseek_v3, or a custom one in
+        /// elastic.worker_bin.
         name: Name = Name("llama3".into()), NonEmpty, Identity;
         /// Model size: a torchtitan flavor such as 8B, an OpenAI size for gpt2, or byte-1M.
         flavor: Name = Name("byte-1M".into()), NonEmpty, Identity;
@@ -266,6 +266,31 @@ schema! {
         yarn_mscale: Option<f64> = None, Reals(0.0, 1e6), Identity later;
         /// YaRN's mscale_all_dim, as in transformers.
         yarn_mscale_all_dim: Option<f64> = None, Reals(0.0, 1e6), Identity later;
+        /// The layers with a sliding window have unscaled RoPE with this base; 0 gives them that of
+        /// the other layers.
+        sliding_rope_theta: Option<f64> = None, Reals(0.0, f64::MAX), Identity added;
+        /// Fraction of each head that RoPE rotates.
+        partial_rotary_factor: Option<f64> = None, Above(0.0, 1.0), Identity added;
+        /// LongRoPE's divisor of each frequency, separated by commas; empty disables LongRoPE.
+        longrope_short_factor: Option<String> = None, Anything, Identity added;
+        /// The divisors that apply if training.seq_len exceeds longrope_original_seq_len.
+        longrope_long_factor: Option<String> = None, Anything, Identity added;
+        /// Context length before LongRoPE.
+        longrope_original_seq_len: Option<u32> = None, Integers(1, 1 << 31), Identity added;
+        /// LongRoPE's factor on the rotated queries and keys.
+        longrope_attention_factor: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        /// Factor on the attention logits; 0 means 1 / sqrt(head_dim).
+        attention_multiplier: Option<f64> = None, Reals(0.0, 1e6), Identity added;
+        /// Factor on the token embeddings.
+        embedding_multiplier: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        /// Factor on what attention and the feed-forward layer add to the residual stream.
+        residual_multiplier: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        /// Divisor of the output logits.
+        logits_scaling: Option<f64> = None, Above(0.0, 1e6), Identity added;
+        /// Soft cap of the attention logits, cap × tanh(logit / cap); 0 disables it.
+        attn_logit_softcapping: Option<f64> = None, Reals(0.0, 1e3), Identity added;
+        /// The same for the output logits.
+        final_logit_softcapping: Option<f64> = None, Reals(0.0, 1e6), Identity added;
         /// Attention mask. block_causal keeps attention within each document, as delimited by the
         /// tokenizer's EOS or BOS token.
         attn_mask_type: MaskType = MaskType::Causal, Anything, Identity later;
@@ -291,6 +316,12 @@ schema! {
         mask_prompt: bool = true, Anything, Node;
         /// Put several examples into a sequence. They do not attend to each other.
         packing: bool = true, Anything, Node;
+        /// Examples per optimizer step, on average. training.global_batch_size and a shorter
+        /// training.seq_len then follow from the data.
+        examples_per_step: Option<u32> = None, Integers(1, 1 << 24), Node added;
+        /// Treat training.seq_len as a limit, and shorten it to what the examples need. That also
+        /// happens if it is unset.
+        fit_seq_len: bool = false, Anything, Node added;
         /// Fraction of the examples that is held out for validation.
         val_split_fraction: f64 = 0.0, Below(0.0, 1.0), Node;
         /// Other names for the fields of records and messages, as FIELD=COLUMN pairs such as
@@ -379,14 +410,17 @@ schema! {
     }
     /// Dataset, batch sizes, precision and number of steps.
     training: Training {
-        /// A prepared dataset or raw files, by path or bucket URL. "0.7:web,0.3:code" is a weighted
-        /// mixture.
+        /// A prepared dataset or raw files, by path, bucket URL or hf://datasets/OWNER/NAME.
+        /// "0.7:web,0.3:code" is a weighted mixture.
         dataset_path: String = "./data".into(), NonEmpty, Node;
+        /// The commits of datasets on the hub, as OWNER/NAME@REVISION=COMMIT. A job records them
+        /// when it starts, so leave this unset.
+        dataset_commits: NameList = NameList::default(), Anything, Node added;
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;
         /// Version of the rules that turn raw files into tokens. If unset, the one that the job
-        /// began with, or 2 for a new job.
-        dataset_reader: Option<u32> = None, Integers(1, 2), Node added;
+        /// began with, or 3 for a new job.
+        dataset_reader: Option<u32> = None, Integers(1, 3), Node added;
         /// Folder for tokenized raw files and for shards from buckets. If unset,
         /// ~/.cache/elastic/datasets.
         dataset_cache_folder: Option<String> = None, NonEmpty, Node;

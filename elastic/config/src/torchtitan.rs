@@ -137,7 +137,11 @@ pub(super) static ROWS: &[Row] = &[
     ("fault_tolerance.fragment_update_alpha", ANY, "there is no semi-synchronous training"),
     ("fault_tolerance.module_fqns_per_model_fragment", EMPTY, SYNCHRONOUS),
     ("fault_tolerance.num_fragments", ONE, SYNCHRONOUS),
-    ("experimental.custom_import", UNSET, ""),
+    (
+        "experimental.custom_import",
+        UNSET,
+        "train a model of your own with elastic.fit, as in `elastic init`'s train.py",
+    ),
     ("experimental.custom_args_module", UNSET, ""),
     ("validation.dataset", &["unset", "\"c4_validation\"", REST], TOKENS),
     ("validation.dataset_path", UNSET, "the validation set is read from training.dataset_path"),

@@ -26,12 +26,13 @@ use tokio::runtime::Runtime;
 
 use super::{
     CONFIG_FILE,
-    assets::is_asset,
+    assets::{is_asset, read_file},
     peft,
     retry::{Failure, Retry, requested_wait, retry},
     weights,
 };
 
+const CARD: &str = "README.md";
 const PARALLEL_DOWNLOADS: usize = 4;
 /// Downloads of this many bytes are announced, and resumed by the next process.
 const LARGE: u64 = 50_000_000;
@@ -77,9 +78,7 @@ pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathB
         return Err(format!("{revision:?} is not a branch, tag or commit"));
     }
     let cache = Cache::new(cache_folder()?);
-    let is_true = |value: String| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase());
-    let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
-    if let Some(offline) = offline.into_iter().find(|key| variable(key).is_some_and(is_true)) {
+    if let Some(offline) = offline() {
         return cached(&cache, name, revision).ok_or_else(|| {
             format!(
                 "there is no such folder, {offline} is set, and revision {revision} is not in the \
@@ -89,14 +88,62 @@ pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathB
         });
     }
     // The caller may be on a thread of another runtime.
-    let fetch = || Hub::new(&cache, name)?.fetch(revision, files);
-    std::thread::scope(|scope| joined(scope.spawn(fetch))).map_err(|Failure { why, retry }| {
-        if retry == Retry::Never {
-            return why;
+    let fetch = || Hub::new(&cache, name, RepoType::Model)?.fetch(revision, files);
+    std::thread::scope(|scope| joined(scope.spawn(fetch))).map_err(|failure| match failure.retry {
+        Retry::Never => failure.why,
+        _ => format!("there is no such folder, and {}", failure.reported()),
+    })
+}
+
+/// Selects among the files of a dataset, given its card.
+type Choose<'a> = &'a (dyn Fn(&[String], &str) -> Result<Vec<String>, String> + Sync);
+
+/// Downloads some files of a dataset. Returns its commit, and their paths in the cache.
+pub(super) fn dataset(
+    name: &str,
+    revision: &str,
+    choose: Choose,
+) -> Result<(String, Vec<PathBuf>), Failure> {
+    if let Some(offline) = offline() {
+        return Err(format!(
+            "{offline} is set: unset it, or run `hf download --repo-type dataset {name} --local-dir \
+             DIR` where the hub can be reached, and give the data files in DIR"
+        )
+        .into());
+    }
+    let cache = Cache::new(cache_folder()?);
+    let fetch = || {
+        let hub = Hub::new(&cache, name, RepoType::Dataset)?;
+        let (commit, mut listed) = hub.listing(retry(|| 0, || hub.info(revision))?)?;
+        listed.retain(|name| is_relative(name));
+        let folder = cache.repo(hub.repo(&commit)).pointer_path(&commit);
+        let cards = Vec::from_iter(listed.iter().filter(|name| *name == CARD).cloned());
+        hub.download_all(&commit, &cards)?;
+        let card = cards.first().map(|name| read_file(&folder.join(name))).transpose()?;
+        let chosen = choose(&listed, &String::from_utf8_lossy(&card.unwrap_or_default()))?;
+        hub.download_all(&commit, &chosen)?;
+        Ok((commit, chosen.iter().map(|name| folder.join(name)).collect()))
+    };
+    std::thread::scope(|scope| joined(scope.spawn(fetch)))
+}
+
+/// The variable that forbids requests, if one is set.
+pub(super) fn offline() -> Option<&'static str> {
+    let is_true = |value: String| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase());
+    ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"]
+        .into_iter()
+        .find(|key| variable(key).is_some_and(is_true))
+}
+
+impl Failure {
+    /// The message for a command that gives up.
+    pub(super) fn reported(self) -> String {
+        if self.retry == Retry::Never {
+            return self.why;
         }
         UNAVAILABLE.store(true, Ordering::Relaxed);
-        format!("there is no such folder, and the hub is unavailable: {why}; try again later")
-    })
+        format!("the hub is unavailable: {}; try again later", self.why)
+    }
 }
 
 fn has_weights(folder: &Path) -> bool {
@@ -106,7 +153,7 @@ fn has_weights(folder: &Path) -> bool {
 }
 
 fn cached(cache: &Cache, name: &str, revision: &str) -> Option<PathBuf> {
-    let model = cache.repo(repo(name, revision));
+    let model = cache.repo(Repo::with_revision(name.into(), RepoType::Model, revision.into()));
     if is_commit(revision) {
         return Some(model.pointer_path(revision)).filter(|path| path.join(CONFIG_FILE).exists());
     }
@@ -116,6 +163,7 @@ fn cached(cache: &Cache, name: &str, revision: &str) -> Option<PathBuf> {
 struct Hub<'a> {
     cache: &'a Cache,
     name: &'a str,
+    kind: RepoType,
     endpoint: String,
     token: Option<String>,
     api: Api,
@@ -126,7 +174,7 @@ struct Hub<'a> {
 }
 
 impl<'a> Hub<'a> {
-    fn new(cache: &'a Cache, name: &'a str) -> Result<Self, Failure> {
+    fn new(cache: &'a Cache, name: &'a str, kind: RepoType) -> Result<Self, Failure> {
         let endpoint = variable("HF_ENDPOINT").unwrap_or_else(|| "https://huggingface.co".into());
         let (endpoint, token) = (endpoint.trim_end_matches('/').to_owned(), token());
         let api = ApiBuilder::from_cache(cache.clone()).with_endpoint(endpoint.clone());
@@ -143,7 +191,7 @@ impl<'a> Hub<'a> {
             .worker_threads(PARALLEL_DOWNLOADS)
             .enable_all()
             .build()?;
-        Ok(Self { cache, name, endpoint, token, api, metadata, timeout, runtime })
+        Ok(Self { cache, name, kind, endpoint, token, api, metadata, timeout, runtime })
     }
 
     fn fetch(&self, revision: &str, files: Files) -> Result<PathBuf, Failure> {
@@ -158,12 +206,9 @@ impl<'a> Hub<'a> {
                 }
             },
         };
-        let (commit, model) = (&info.sha, self.cache.repo(repo(self.name, revision)));
-        if !is_commit(commit) {
-            return Err(format!("{} names the invalid commit {commit:?}", self.endpoint).into());
-        }
+        let (commit, listed) = &self.listing(info)?;
+        let model = self.cache.repo(self.repo(revision));
         let folder = model.pointer_path(commit);
-        let listed: Vec<String> = info.siblings.into_iter().map(|file| file.rfilename).collect();
         let has = |name: &str| listed.iter().any(|listed| listed == name);
         let needs_model = files == Files::All || files == Files::Assets && !has(CONFIG_FILE);
         if needs_model && has(peft::CONFIG_FILE) && weights::entry(has).is_err() {
@@ -192,8 +237,23 @@ impl<'a> Hub<'a> {
         Ok(folder)
     }
 
+    fn repo(&self, revision: &str) -> Repo {
+        Repo::with_revision(self.name.into(), self.kind, revision.into())
+    }
+
+    /// The commit and its files.
+    fn listing(
+        &self,
+        RepoInfo { sha, siblings }: RepoInfo,
+    ) -> Result<(String, Vec<String>), Failure> {
+        if !is_commit(&sha) {
+            return Err(format!("{} names the invalid commit {sha:?}", self.endpoint).into());
+        }
+        Ok((sha, siblings.into_iter().map(|file| file.rfilename).collect()))
+    }
+
     fn info(&self, revision: &str) -> Result<RepoInfo, Failure> {
-        let request = self.api.repo(repo(self.name, revision)).info_request();
+        let request = self.api.repo(self.repo(revision)).info_request();
         self.wait(self.send(request)?.json())
     }
 
@@ -212,7 +272,7 @@ impl<'a> Hub<'a> {
     }
 
     fn download(&self, commit: &str, name: &str) -> Result<(), Failure> {
-        let repo = repo(self.name, commit);
+        let repo = self.repo(commit);
         let model = self.cache.repo(repo.clone());
         let link = model.pointer_path(commit).join(name);
         if link.exists() {
@@ -322,6 +382,10 @@ impl<'a> Hub<'a> {
             Some(_) => "check that HF_TOKEN is valid and has access",
             None => "set HF_TOKEN",
         };
+        let (what, page, key) = match self.kind {
+            RepoType::Dataset => ("dataset", "datasets/", "revision"),
+            _ => ("model", "", "model.revision"),
+        };
         let advice = match (status.as_u16(), code) {
             (..400, _) => return Ok(response),
             (408 | 429 | 500.., _) => {
@@ -330,13 +394,13 @@ impl<'a> Hub<'a> {
             }
             (_, Some("GatedRepo")) => {
                 format!(
-                    "the model is gated; accept its terms at {endpoint}/{} and {access}",
+                    "the {what} is gated; accept its terms at {endpoint}/{page}{} and {access}",
                     self.name
                 )
             }
-            (_, Some("RevisionNotFound")) => "the model has no such model.revision".into(),
-            (_, Some("EntryNotFound")) => "the model has no such file".into(),
-            _ => format!("no folder or public model has this name; if it is private, {access}"),
+            (_, Some("RevisionNotFound")) => format!("the {what} has no such {key}"),
+            (_, Some("EntryNotFound")) => format!("the {what} has no such file"),
+            _ => format!("no folder or public {what} has this name; if it is private, {access}"),
         };
         Err(format!("{endpoint} answers {status}: {advice}").into())
     }
@@ -366,10 +430,6 @@ fn matches_etag(path: &Path, etag: &str) -> io::Result<bool> {
 
 fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-}
-
-fn repo(name: &str, revision: &str) -> Repo {
-    Repo::with_revision(name.into(), RepoType::Model, revision.into())
 }
 
 /// Whether a path stays inside the folder that it is joined to.

@@ -3,11 +3,14 @@
 //! This crate is internal. The `elastic` crate re-exports its stable items.
 
 pub mod assets;
+pub mod datasets;
 mod download;
+pub mod left_out;
 pub mod litgpt;
 pub mod merged;
 pub mod peft;
 mod retry;
+pub mod saved;
 pub mod tokenizer;
 pub mod torchtitan;
 pub mod weights;
@@ -27,6 +30,7 @@ use serde_json::{Value, json};
 
 use crate::tokenizer::{SPECIAL_FILE, Tokenizer};
 pub use download::{Files, is_commit, was_unavailable};
+pub use format::is_tied;
 
 /// The file that describes a model.
 pub const CONFIG_FILE: &str = "config.json";
@@ -56,9 +60,28 @@ pub fn locate(name: &str, revision: Option<&str>, files: Files) -> Result<PathBu
     }
 }
 
+/// The folder of the model that `name` stands for, if it is a model's file, a checkpoint or a job.
+pub fn model_behind(name: &str) -> Result<Option<PathBuf>, String> {
+    let path = expand_home(name);
+    if !path.exists() || path.join(CONFIG_FILE).exists() || weights::is_model(&path) {
+        return Ok(None);
+    }
+    let saved = saved::Saved::at(&path).map_err(|error| error.to_string())?;
+    match (saved.model(), saved) {
+        (None, saved::Saved::Checkpoint(path)) if path.join(".metadata").exists() => Err(format!(
+            "it is a DCP checkpoint: convert it with `elastic ckpt to-hf {} DIR`, and give DIR",
+            common::print::quoted(&path.to_string_lossy())
+        )),
+        (model, _) => Ok(model),
+    }
+}
+
 /// A local folder with the configuration and tokenizer of a hub model or folder.
 pub fn assets_folder(name: &str) -> Result<PathBuf, String> {
-    locate(name, None, Files::Tokenizer)
+    match model_behind(name) {
+        Ok(Some(folder)) => Ok(folder),
+        _ => locate(name, None, Files::Tokenizer),
+    }
 }
 
 fn expand_home(path: &str) -> PathBuf {
@@ -147,13 +170,6 @@ pub fn pretty(config: &Value) -> Vec<u8> {
 /// One line on an architecture that is none of ours.
 pub fn name(config: &Value) -> Result<&'static str, String> {
     format::family(config).map(|family| family.name)
-}
-
-/// Whether the output projection is the embedding; of GPT-2 it is where nothing is said.
-#[must_use]
-pub fn is_tied(config: &Value) -> bool {
-    let said = config.get("tie_word_embeddings").and_then(Value::as_bool);
-    said.unwrap_or(name(config) == Ok("gpt2"))
 }
 
 /// The files of a tokenizer; none for bytes.

@@ -98,7 +98,9 @@ impl Changes {
             weights.insert(fqn, (tensor, stored, mean));
         }
         for it in self.adapters.iter().flat_map(Checkpoint::tensors) {
-            let is_known = used.contains(&it) || it.fqn.starts_with("optimizer.");
+            let is_known = used.contains(&it)
+                || it.fqn.starts_with("optimizer.")
+                || self.is_peft && crate::peft::whole::replaced(it.fqn).is_some();
             check(is_known, it.fqn, "of the adapter cannot be merged into its base model")?;
         }
         Ok(Merged { base, changes: self, weights })
@@ -115,7 +117,13 @@ impl Changes {
             (_, true) => format!("base_model.model.{}", factor(weight, which)),
             (_, false) => factor(weight, which),
         };
-        self.adapters.as_ref()?.tensor(&name).filter(|it| is_possible(it.dtype, Dtype::F32))
+        // A multimodal model holds the layers of its language model one level down.
+        let nested = name.replacen(".model.model.", ".model.model.language_model.", 1);
+        let adapters = self.adapters.as_ref()?;
+        adapters
+            .tensor(&name)
+            .or_else(|| adapters.tensor(&nested))
+            .filter(|it| is_possible(it.dtype, Dtype::F32))
     }
 
     /// What a region of a weight needs of a factor. It is empty without an adapter.

@@ -13,7 +13,7 @@ use dcp::{
 use job::model::{Block, Family, Moe};
 use sha2::{Digest, Sha256};
 
-use super::{CONFIG_FILE, Files, download, litgpt, peft, read_json};
+use super::{CONFIG_FILE, Files, download, left_out, litgpt, peft, read_json};
 
 /// The files that hold or list the weights, in transformers' order of preference.
 const ENTRIES: [&str; 4] = [
@@ -43,6 +43,22 @@ impl Names {
     /// A Hugging Face model under our names.
     pub fn import<'a>(&self, source: &'a dyn Source) -> Result<Renamed<'a>, Error> {
         from_hf_with(source, self.layout(), self.family.hugging_face.layer_tensors, self.tied)
+    }
+
+    /// Warns if [`Self::import`] leaves out an output projection that is not the embedding.
+    pub fn check_head(&self, source: &dyn Source) -> Result<(), String> {
+        let checked = if self.tied { left_out::check_tied_head(source) } else { Ok(()) };
+        checked.map_err(|error| error.to_string())
+    }
+
+    /// The parameters that form one tensor with `weight` in transformers, in their order there.
+    pub fn fused_with(&self, weight: &str) -> Vec<String> {
+        let rows = self.family.hugging_face.layer_tensors.iter();
+        let parts = rows.map(|row| row.1).find_map(|parts| {
+            let layer = parts.iter().find_map(|part| weight.strip_suffix(part))?;
+            Some(parts.iter().map(|part| format!("{layer}{part}")).collect())
+        });
+        parts.unwrap_or_else(|| vec![weight.to_owned()])
     }
 
     /// Our model under the names of transformers.
@@ -86,6 +102,19 @@ pub fn is_model(folder: &Path) -> bool {
     is_plain || litgpt::is_model(folder) || peft::is_adapter(folder)
 }
 
+/// Whether the model in a folder is read from the file of this name.
+pub(super) fn is_part(folder: &Path, name: &str) -> bool {
+    let own: Vec<String> = if litgpt::is_model(folder) {
+        [litgpt::WEIGHTS_FILE, litgpt::CONFIG_FILE].map(String::from).into()
+    } else if peft::is_adapter(folder) {
+        [peft::WEIGHTS_FILE, peft::CONFIG_FILE].map(String::from).into()
+    } else {
+        let Ok(entry) = local_entry(folder) else { return false };
+        [shards(folder, entry).unwrap_or_default(), vec![entry.into()]].concat()
+    };
+    name == CONFIG_FILE || own.iter().any(|own| own == name)
+}
+
 /// Whether all weights of a model are on this machine, including those of an adapter's base model.
 pub fn are_local(folder: &Path) -> bool {
     match peft::is_adapter(folder) {
@@ -103,14 +132,16 @@ pub fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
         return stacked(model.map_err(|error| error.to_string())?);
     }
     if peft::is_adapter(folder) {
-        let (base, changes, _) = peft::read(folder, Files::All)?;
-        return Ok(Box::new(changes.apply(open(&base)?).map_err(|it| it.to_string())?));
+        return peft::open(folder);
     }
     if let Ok(entry) = local_entry(folder) {
         let paths: Vec<_> = shards(folder, entry)?.iter().map(|name| folder.join(name)).collect();
-        return stacked(WeightFiles::open(&paths).map_err(|error| error.to_string())?);
+        let files = WeightFiles::open(&paths).map_err(|error| error.to_string())?;
+        left_out::note_other_parts(&files);
+        return stacked(files);
     }
     let weights = open_files(folder)?;
+    left_out::note_other_parts(&weights);
     if !are_safetensors(&weights) {
         weights.verify().map_err(|error| error.to_string())?;
     }

@@ -200,8 +200,8 @@ impl Supervised {
             | FromWorker::Diagnosed(_)
             | FromWorker::Profile(_)
             | FromWorker::FirstProfile(_)
-| FromWorker::LinkRate(_)
-| FromWorker::SlowLink(_)
+            | FromWorker::LinkRate(_)
+            | FromWorker::SlowLink(_)
             | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }
         Urgency::Now

@@ -54,7 +54,7 @@ pub fn prepared(
         shard_tokens: SHARD_TOKENS,
     };
     let stamp = |inputs: &[Input]| recipe.stamps(inputs).remove(inputs.len());
-    get_or_build(path, config, reader, stamp, |listing, staging, out| {
+    get_or_build(path, config, reader.min(Reader::Second), stamp, |listing, staging, out| {
         note(&format!("tokenizing {}", path.display()));
         listing.report();
         let dataset = build(&recipe, &listing.inputs, staging).map_err(|error| match error {

@@ -61,7 +61,7 @@ pub(super) fn list(arguments: &[PathBuf], out: &Path, reader: Reader) -> Result<
                 return Err(Error::input(&path, "is empty: it holds no data"));
             }
         }
-        if reader == Reader::Current {
+        if reader != Reader::Legacy {
             assign_splits(&mut listing.inputs[first..]);
         }
     }

@@ -12,41 +12,49 @@ use datasets::mixture;
 const PREPARED: &str = "prepared";
 
 /// `training.dataset_reader`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Reader {
     /// It ignores many fields of records, and most names of held-out splits.
     Legacy = 1,
-    /// That of new jobs.
-    Current = 2,
+    /// It ignores token ids in examples, and of the marks on a message it knows only `weight`.
+    Second = 2,
+    /// That of new jobs. It reads text as [`Self::Second`] does.
+    Current = 3,
 }
 
 impl Reader {
+    /// The newest first.
+    pub const ALL: [Self; 3] = [Self::Current, Self::Second, Self::Legacy];
+
     /// The one that `training.dataset_reader` asks for.
     #[must_use]
     pub fn chosen(config: &Config) -> Option<Self> {
         let is_chosen = |reader: &Self| config.training.dataset_reader == Some(*reader as u32);
-        [Self::Legacy, Self::Current].into_iter().find(is_chosen)
+        Self::ALL.into_iter().find(is_chosen)
     }
 
     /// The one that prepared the datasets of a recorded job.
     #[must_use]
     pub fn of_job(job: &Config) -> Self {
-        let is_legacy = |(_, path): &(f64, PathBuf)| {
-            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-            path.parent().is_some_and(|parent| parent.ends_with(PREPARED))
-                && name.len() == 32
-                && name.iter().all(u8::is_ascii_hexdigit)
+        let of_path = |(_, path): &(f64, PathBuf)| {
+            let name = path
+                .file_name()?
+                .to_str()
+                .filter(|_| path.parent().is_some_and(|it| it.ends_with(PREPARED)))?;
+            let (reader, stamp) =
+                name.strip_prefix("2-").map_or((Self::Legacy, name), |it| (Self::Second, it));
+            (stamp.len() == 32 && stamp.bytes().all(|it| it.is_ascii_hexdigit())).then_some(reader)
         };
         let entries = mixture::parse(Path::new(&job.training.dataset_path)).unwrap_or_default();
-        if entries.iter().any(is_legacy) { Self::Legacy } else { Self::Current }
+        entries.iter().filter_map(of_path).min().unwrap_or(Self::Current)
     }
 
     /// The cache's folder for a stamp of 32 hex digits.
     pub(super) fn folder(self, cache: &Path, stamp: &str) -> PathBuf {
         cache.join(PREPARED).join(match self {
             Self::Legacy => stamp.to_owned(),
-            Self::Current => format!("{}-{stamp}", self as u32),
+            _ => format!("{}-{stamp}", self as u32),
         })
     }
 }

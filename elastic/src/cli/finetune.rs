@@ -4,7 +4,8 @@ use clap::Args;
 
 const FLAGS: &str = "\
 Flags, as LitGPT spells them:
-  --data FILE, --data.json_path FILE   Alpaca records or chat messages
+  --data FILE, --data.json_path FILE   Alpaca records, chat messages or token ids
+  --data NAME                          OWNER/NAME on the hub, or LitGPT's name, such as Alpaca2k
   --data.val_split_fraction F          Fraction held out for validation [0.05]
   --data.prompt_style STYLE            auto, chat or alpaca [auto]
   --data.mask_prompt BOOL              Compute the loss on responses only [true]
@@ -19,7 +20,8 @@ Flags, as LitGPT spells them:
   --train.epochs N                     [5, unless --train.max_steps is given]
   --train.max_steps N
   --train.max_seq_length N             [the longest example, up to 2048]
-  --train.global_batch_size N          Packed sequences per step [16]
+  --sft.examples_per_step N            Examples per step, like LitGPT's global batch
+  --train.global_batch_size N          Packed sequences per step, without that flag [16]
   --train.micro_batch_size N           [1]
   --train.learning_rate LR             [2e-4, or 2e-5 without LoRA]
   --train.lr_warmup_steps N            [100]
@@ -34,7 +36,7 @@ Every flag and configuration key of `elastic run` works too, and takes precedenc
 --print-config shows the result, and --print-examples [N] what is trained on.
 
 Example:
-  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json";
+  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json --sft.examples_per_step 16";
 
 /// Arguments of `elastic finetune`.
 #[derive(Clone, Debug, Args)]

@@ -3,7 +3,7 @@
 use clap::{Arg, ArgMatches};
 use config::import::{finetune_keys, litgpt_names, pretrain_keys};
 
-use super::{Status, dispatch_with, fail, parse, print};
+use super::{Status, dispatch_with, fail, parse_as, print};
 use crate::{
     cli::{Command, FinetuneArgs, RunArgs},
     exit::Exit,
@@ -30,13 +30,27 @@ const NAMES: [&str; 14] = [
 const PREFIXES: [&str; 5] = ["data.", "eval.", "lora_", "optimizer.init_args.", "train."];
 
 /// The same for those that only `litgpt pretrain` has.
-const PRETRAIN_NAMES: [&str; 3] = ["initial_checkpoint_dir", "model_name", "tokenizer_dir"];
+const PRETRAIN_NAMES: [&str; 5] =
+    ["compiler", "strategy", "initial_checkpoint_dir", "model_name", "tokenizer_dir"];
 const PRETRAIN_PREFIXES: [&str; 2] = ["log.", "model_config."];
+
+/// Flags of other tools, and ours for the same.
+const SYNONYMS: [(&str, &str); 8] = [
+    ("lr learning_rate", "--train.learning_rate"),
+    ("max_steps steps", "--train.max_steps"),
+    ("batch_size global_batch_size", "--train.global_batch_size"),
+    ("micro_batch_size per_device_train_batch_size", "--train.micro_batch_size"),
+    ("max_length max_seq_length seq_len", "--train.max_seq_length"),
+    ("output_dir output", "--out_dir"),
+    ("dataset dataset_name data_path", "--data"),
+    ("gpus num_processes", "--devices"),
+];
 
 const PRETRAIN_FLAGS: &str = "\
 Flags, as LitGPT spells them:
   --data PATH, --data.train_data_path PATH   Text files, or a prepared dataset
-  --tokenizer_dir DIR                  A folder with tokenizer.json, or a hub name
+  --data NAME                          OWNER/NAME on the hub, or LitGPT's name, such as TinyStories
+  --tokenizer_dir DIR                  A folder with tokenizer.json, or a hub name [the model's]
   --initial_checkpoint_dir DIR         Weights to continue from: a LitGPT or Hugging Face model
   --model_config.FIELD VALUE           The fields of LitGPT's Config, instead of a model's name
   --out_dir DIR                        Logs, checkpoints and the export [out/pretrain]
@@ -54,14 +68,16 @@ Flags, as LitGPT spells them:
   --optimizer NAME, --optimizer.init_args.lr LR   [AdamW, 1e-3]
   --logger_name NAME                   tensorboard, wandb or mlflow [tensorboard]
   --eval.interval N, --eval.max_iters N, --seed N
+  --strategy NAME                      fsdp or ddp [FSDP within each node]
+  --profile                            Write profiler traces
   --config FILE                        A LitGPT YAML file
 
 Every flag and configuration key of `elastic run` works too, and takes precedence.
 --print-config shows the result. The weights end up in OUT_DIR/checkpoint/export-N/lit_model.pth.
+LitGPT's Gemma 2 and 3, Phi-4-mini and Mixtral work too, and are exported for Hugging Face.
 
 Example:
-  elastic pretrain SmolLM2-135M --data texts --tokenizer_dir HuggingFaceTB/SmolLM2-135M \\
-      --train.max_tokens 10_000_000 --train.max_seq_length 512";
+  elastic pretrain SmolLM2-135M --data texts --train.max_tokens 10_000_000 --train.max_seq_length 512";
 
 /// What to do instead of a command that only LitGPT has.
 pub(super) fn instead_of(command: &str) -> Option<String> {
@@ -137,6 +153,19 @@ fn run_as(
     while let Some(argument) = arguments.next() {
         let (flag, inline) = argument.split_at(argument.find('=').unwrap_or(argument.len()));
         let name = flag.strip_prefix("--").unwrap_or_default().replace('-', "_");
+        if name == "profile" {
+            let value = inline.strip_prefix('=').map(str::to_owned);
+            let value =
+                value.or_else(|| arguments.next_if(|it| it.to_lowercase().parse::<bool>().is_ok()));
+            rest.push(
+                format!(
+                    "--profiling.enable_profiling={}",
+                    value.as_deref().unwrap_or("true").to_lowercase()
+                )
+                .into(),
+            );
+            continue;
+        }
         let is_common = NAMES.contains(&&*name) || PREFIXES.iter().any(|it| name.starts_with(it));
         if !is_common && !is_theirs(&name) {
             rest.push(argument.into());
@@ -148,7 +177,8 @@ fn run_as(
             None => return fail(Exit::Usage, &format!("{flag} needs a value")).into(),
         }
     }
-    let (mut cli, added) = match parse(rest) {
+    let command = if model == "model_name" { "pretrain" } else { "finetune" };
+    let (mut cli, added) = match parse_as(rest, &|flag| Some(unknown_flag(command, flag))) {
         Ok(parsed) => parsed,
         Err(exit) => return exit,
     };
@@ -161,6 +191,17 @@ fn run_as(
         }
     }
     dispatch_with(cli, &added)
+}
+
+fn unknown_flag(command: &str, flag: &str) -> String {
+    let name = flag.trim_start_matches('-').replace('-', "_");
+    let length = if command == "finetune" { "--train.epochs" } else { "--train.max_tokens" };
+    let mut synonyms = SYNONYMS.into_iter().chain([("epochs num_epochs num_train_epochs", length)]);
+    let advice = match synonyms.find(|(names, _)| names.split(' ').any(|it| it == name)) {
+        Some((_, ours)) => format!("use {ours}"),
+        None => format!("see `elastic {command} --help`"),
+    };
+    format!("`elastic {command}` has no flag {flag}: {advice}")
 }
 
 fn complete(

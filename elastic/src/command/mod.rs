@@ -81,6 +81,7 @@ struct Added {
     examples: ExamplesArgs,
     plan: plan::FormatArgs,
     silent: bench::SilentArgs,
+    starter: init::StarterArgs,
 }
 
 fn dispatch_with(cli: Cli, added: &Added) -> Status {
@@ -92,7 +93,7 @@ fn dispatch_with(cli: Cli, added: &Added) -> Status {
     }
 }
 
-fn run_command(cli: Cli, Added { remote, examples, plan, silent }: &Added) -> Status {
+fn run_command(cli: Cli, Added { remote, examples, plan, silent, starter }: &Added) -> Status {
     let exit = match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => match examples.print_examples {
@@ -102,7 +103,7 @@ fn run_command(cli: Cli, Added { remote, examples, plan, silent }: &Added) -> St
         Command::Status(args) => job::status(&args, remote),
         Command::Events(args) => job::events(&args, remote),
         Command::Torchrun(args) => torchrun::run(*args),
-        Command::Init { folder } => init::run(&folder),
+        Command::Init { folder } => init::run(&folder, starter),
         Command::Doctor(args) => doctor::run(&args),
         Command::Finetune(args) => return finetune::run(args, false),
         Command::FinetuneFull(args) => return finetune::run(args, true),
@@ -151,7 +152,15 @@ fn run_command(cli: Cli, Added { remote, examples, plan, silent }: &Added) -> St
 fn command_line() -> clap::Command {
     let scale = WorkerArgs::augment_args(clap::Command::new("scale"))
         .about("Measure what each phase of a large job costs one rank (runs elastic-worker)");
-    plan::FormatArgs::add_to(ExamplesArgs::add_to(RemoteArgs::add_to(Cli::command())))
+    let added = [
+        RemoteArgs::add_to,
+        ExamplesArgs::add_to,
+        plan::FormatArgs::add_to,
+        init::StarterArgs::add_to,
+    ];
+    added
+        .into_iter()
+        .fold(Cli::command(), |cli, add| add(cli))
         .subcommand(evict::command())
         .subcommand(readmit::command())
         .subcommand(finetune::pretrain_command())
@@ -175,6 +184,14 @@ fn run_added(matches: &ArgMatches) -> Option<Status> {
 }
 
 fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Status> {
+    parse_as(arguments, &foreign_flag)
+}
+
+/// `unknown` gives the advice for a flag that `elastic run` does not have.
+fn parse_as(
+    arguments: Vec<OsString>,
+    unknown: &dyn Fn(&str) -> Option<String>,
+) -> Result<(Cli, Added), Status> {
     let arguments = arguments.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>();
     let arguments = arguments
         .map_err(|argument| fail(Exit::Usage, &format!("argument {argument:?} is not UTF-8")))?;
@@ -210,11 +227,14 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Status> {
             examples: ExamplesArgs::of(&found),
             plan: plan::FormatArgs::of(&found),
             silent: bench::SilentArgs::of(&found),
+            starter: init::StarterArgs::of(&found),
         };
         Ok((Cli::from_arg_matches(&found)?, added))
     });
     let (mut cli, added) = parsed.map_err(|error| {
-        if let Some(advice) = foreign_flag(&error).filter(|_| is_run) {
+        let is_unknown = is_run && error.kind() == ErrorKind::UnknownArgument;
+        let flag = error.get(ContextKind::InvalidArg).filter(|_| is_unknown);
+        if let Some(advice) = flag.and_then(|flag| unknown(&flag.to_string())) {
             return fail(Exit::Usage, &advice);
         }
         // A closed pipe on the other side is no failure of ours.
@@ -234,11 +254,7 @@ fn parse(arguments: Vec<OsString>) -> Result<(Cli, Added), Status> {
 
 /// Advice for a flag of another launcher. clap would suggest the closest spelling, which for
 /// `--resume` is its opposite, `--fresh`.
-fn foreign_flag(error: &clap::Error) -> Option<String> {
-    if error.kind() != ErrorKind::UnknownArgument {
-        return None;
-    }
-    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+fn foreign_flag(flag: &str) -> Option<String> {
     let advice = match flag.replace('_', "-").as_str() {
         "--resume" => "a job resumes automatically when it is started with the same dump folder",
         "--devices" | "--gpus" | "--gpus-per-node" | "--num-processes" => {
@@ -247,6 +263,10 @@ fn foreign_flag(error: &clap::Error) -> Option<String> {
         "--num-nodes" | "--num-machines" => "use --nodes MIN:MAX",
         "--main-process-ip" | "--main-process-port" => "use --join HOST:PORT",
         "--module" => ::config::import::RECIPE_ADVICE,
+        "-m" => {
+            "in place of `-m torchtitan.train`, give only its arguments, such as \
+                 --job.config_file FILE. `elastic torchrun -m MODULE` runs any module unchanged"
+        }
         "--machine-rank" => "ranks are assigned automatically",
         _ => return None,
     };
@@ -258,12 +278,12 @@ fn print_config(args: &RunArgs) -> Exit {
         resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
         let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
         resolved.config.check_pipelines(nodes)?;
-        preflight::dry_run(&resolved, args.fresh)?;
-        preflight::check_group(&resolved.config, args.standalone).map(|()| resolved)
+        let fitted = preflight::dry_run(&resolved, args.fresh)?;
+        preflight::check_group(&resolved.config, args.standalone).map(|()| (resolved, fitted))
     });
     match checked {
-        Ok(resolved) => {
-            let text = resolved.print();
+        Ok((resolved, fitted)) => {
+            let text = resolved.print_beside(Some(&fitted));
             let shown = dcp::storage::hide_passwords(&text);
             if shown != text {
                 eprintln!("elastic: warning: secrets in URLs are hidden: restore them to run this");

@@ -50,6 +50,11 @@ pub(crate) fn is_one_of_many() -> Result<bool, String> {
     Ok(Allocation::of_scheduler(0, &variable)?.size.is_some())
 }
 
+/// The nodes that a scheduler has started this process on.
+pub(crate) fn scheduled_nodes() -> Option<u32> {
+    Some(Allocation::of_scheduler(0, &variable).ok()?.size?.nodes)
+}
+
 /// Whether a job has admitted the node of this folder. Later eras have subfolders.
 pub(crate) fn is_member(folder: &Path) -> bool {
     let eras = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());

@@ -15,7 +15,7 @@ use config::{
 };
 use dcp::{Checkpoint, convert::Source};
 use engine::{Engine, config::Parallelism};
-use hub::{merged::VOCABULARY, tokenizer::Tokenizer, weights};
+use hub::{merged::VOCABULARY, saved::Saved, tokenizer::Tokenizer, weights};
 use job::tokens::TOKENIZER_FILE;
 
 use crate::settings::{engine_config, options, shape};
@@ -26,7 +26,7 @@ const MAX_CONTEXT: usize = 1 << 17;
 /// Arguments of `elastic generate`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Arguments {
-    /// A checkpoint, `…/checkpoint/step-N`, or a Hugging Face model, LitGPT model or PEFT adapter.
+    /// A checkpoint, a job to take the newest one from, or a Hugging Face model, LitGPT model or PEFT adapter.
     #[arg(long, value_name = "DIR")]
     ckpt: PathBuf,
     /// The training configuration. Needed only if the checkpoint folder has no ledger.
@@ -74,10 +74,12 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
 }
 
 fn generate(arguments: &Arguments) -> Result<String, String> {
-    let checkpoint = arguments.ckpt.canonicalize().unwrap_or_else(|_| arguments.ckpt.clone());
+    let saved = Saved::at(&arguments.ckpt).map_err(|error| error.to_string())?;
+    let is_export = matches!(saved, Saved::Model(_));
+    let (Saved::Model(named) | Saved::Checkpoint(named)) = saved;
+    let checkpoint = named.canonicalize().unwrap_or_else(|_| named.clone());
     let job = checkpoint.parent().unwrap_or(&checkpoint);
     let recorded = Config::recorded(job).filter(|_| arguments.config.is_none());
-    let is_export = weights::is_model(&checkpoint);
     let mut config = match recorded {
         _ if is_export => of_export(&checkpoint, recorded)?,
         Some(config) => config,
@@ -122,9 +124,13 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
         engine.import(weights, &checkpoint, &|| false).map_err(|error| error.to_string())
     };
     match stored {
-        _ if is_export => with_imported(&config, &*weights::open(&checkpoint)?, import)?,
+        _ if is_export => {
+            let model = weights::open(&checkpoint)?;
+            config::weights::names(&config)?.check_head(&*model)?;
+            with_imported(&config, &*model, import)?
+        }
         Some(stored) => import(&stored),
-        None => engine.load(&arguments.ckpt).map(drop).map_err(|error| error.to_string()),
+        None => engine.load(&named).map(drop).map_err(|error| error.to_string()),
     }?;
     if let Some(path) = &arguments.logits {
         let logits = engine.logits(&prompt).map_err(|error| error.to_string())?;
@@ -174,13 +180,11 @@ fn speak_until(
 
 fn tokenizer(arguments: &Arguments, config: &Config) -> Result<Tokenizer, String> {
     let dataset = Path::new(&config.training.dataset_path);
-    let of_model =
-        config.model.hf_assets_path.as_ref().map(|it| Path::new(it).join(TOKENIZER_FILE));
     let known = match &arguments.tokenizer {
         Some(name) => Tokenizer::open(name).map(Some),
         None if config::dataset::describe(dataset).is_ok() => Tokenizer::of_dataset(dataset),
-        None => match of_model.filter(|file| file.exists()) {
-            Some(file) => Tokenizer::open(&file).map(Some),
+        None => match config.tokenizer_folder() {
+            Some(folder) => Tokenizer::open(&folder.join(TOKENIZER_FILE)).map(Some),
             None => Ok((shape(config)?.vocab_size == 256).then_some(Tokenizer::Byte)),
         },
     };

@@ -57,10 +57,7 @@ impl Hardware {
             within_node: machine.rates.nvlink,
             replaces_slow_nodes: true,
         };
-        [
-            FromWorker::Profile(Box::new(profile)),
-            FromWorker::LinkRate(self.speeds.link as u64),
-        ]
+        [FromWorker::Profile(Box::new(profile)), FromWorker::LinkRate(self.speeds.link as u64)]
     }
 
     /// Sets the times and the memory of the generation that `job` has just sealed.

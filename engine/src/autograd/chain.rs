@@ -37,6 +37,8 @@ pub struct Chain {
     /// What each block keeps between its passes.
     pub(super) keeps: Vec<Keeps>,
     rotations: Rotations,
+    /// For the layers with a RoPE base of their own.
+    unscaled: Rotations,
     padding_idx: Option<i64>,
     extensions: Extensions,
     z_loss: f64,
@@ -95,7 +97,7 @@ impl Chain {
         let keeps = training.activation_checkpoint.blocks(&Footprint::of(whole), lanes);
         let mut chain =
             Self::unbound(model, config.device, training.seq_len, training.dtype.kind(), keeps);
-        chain.rotations.yarn = extensions.attention.yarn;
+        chain.rotations = chain.unscaled.stretched(&extensions.attention);
         let mut frozen = whole.units().filter(|_| adapters.is_some());
         let weights = |(unit, trained)| {
             Weights::unbound(
@@ -144,6 +146,7 @@ impl Chain {
             compute,
             keeps,
             rotations: Rotations::new(context, compute, device.torch()),
+            unscaled: Rotations::new(context, compute, device.torch()),
             model,
         }
     }
@@ -203,8 +206,10 @@ impl Chain {
                 weights.bind(weights.all().into_iter().map(copy).collect::<Result<_, _>>()?)
             })
         });
-        let rotations = Rotations::new(self.context(), self.compute, device.torch());
-        Self { device, failure: copied.err().map(|error| error.to_string()), rotations, ..self }
+        let unscaled = Rotations::new(self.context(), self.compute, device.torch());
+        let rotations = unscaled.stretched(&self.extensions.attention);
+        let failure = copied.err().map(|error| error.to_string());
+        Self { device, failure, rotations, unscaled, ..self }
     }
 
     /// Forward and backward of one micro-batch. Returns the sum of the losses
@@ -352,7 +357,9 @@ impl Chain {
         peers: &'a Peers,
         notes: Notes<'a>,
     ) -> Result<Unit<'a>, Error> {
-        let (weights, rotations, kind) = (self.bound(index)?, &self.rotations, self.compute);
+        let (weights, kind) = (self.bound(index)?, self.compute);
+        let own_base = self.extensions.attention.local_theta(index.saturating_sub(1));
+        let rotations = if own_base.is_some() { &self.unscaled } else { &self.rotations };
         let widened = weights.slots.iter().map(|_| OnceCell::new()).collect();
         let [tensor, _] = peers.tensor.factors(self.expert_ranks);
         Ok(Unit {

@@ -19,6 +19,7 @@ mod llama3;
 pub(crate) mod loss;
 pub(crate) mod matmul;
 mod moe;
+mod norms;
 pub mod registry;
 pub(crate) mod rope;
 mod tokens;

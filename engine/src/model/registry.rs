@@ -61,10 +61,11 @@ pub fn build(shape: &Shape) -> Result<Box<dyn Model>, Error> {
     if let Some(family) = brought(&shape.name) {
         return (family.build)(shape);
     }
-    Ok(match layouts::model::Family::named(&shape.name)?.block {
+    let family = layouts::model::Family::named(&shape.name)?;
+    Ok(match family.block {
         Block::Llama { interleaved_rope, qk_norm } => {
             let pairs = if interleaved_rope { Pairs::Neighbours } else { Pairs::Halves };
-            Box::new(Llama3::new(shape, pairs, qk_norm)?)
+            Box::new(Llama3::new(shape, pairs, qk_norm, family.variant)?)
         }
         Block::Gpt2 => Box::new(Gpt2::new(shape)?),
     })

@@ -3,10 +3,10 @@
 
 use std::cell::RefCell;
 
-use layouts::model::Yarn;
+use layouts::model::{Attention, LongRope, Yarn};
 use tch::{Device, Kind, Tensor};
 
-use super::{Error, Group, Shape, registry::RopeScaling};
+use super::{Error, Group, Shape, batch::upload, registry::RopeScaling};
 use crate::{
     device::{cuda, fused},
     ffi::link,
@@ -41,7 +41,8 @@ pub(crate) struct Rotations {
     /// Angles are computed in f32 as PyTorch does, in f64 for references.
     kind: Kind,
     device: Device,
-    pub(crate) yarn: Option<Yarn>,
+    yarn: Option<Yarn>,
+    long_rope: Option<LongRope>,
     /// Complex, `[context, head_dim / 2]` each, and its elements as those of a head lie.
     tables: RefCell<Vec<(Rotary, [Tensor; 2])>>,
 }
@@ -57,21 +58,24 @@ impl Rotary {
     fn table(
         &self,
         positions: usize,
-        yarn: Option<Yarn>,
-        kind: Kind,
-        device: Device,
+        Rotations { yarn, long_rope, kind, device, .. }: &Rotations,
     ) -> Result<Tensor, Error> {
+        let (kind, device) = (*kind, *device);
         let head_dim = self.head_dim as i64;
         let exponents =
             Tensor::f_arange_start_step(0, head_dim, 2, (kind, device))?.f_div_scalar(head_dim)?;
         let frequencies = Tensor::f_pow_scalar(self.theta, &exponents)?.f_reciprocal()?;
-        let frequencies = match (&yarn, &self.scaling) {
-            (Some(yarn), _) => self.interpolate(&frequencies, yarn)?,
-            (None, Some(scaling)) => stretch(&frequencies, scaling)?,
-            (None, None) => frequencies,
+        let (frequencies, magnitude) = match (yarn, long_rope, &self.scaling) {
+            (Some(yarn), ..) => (self.interpolate(&frequencies, yarn)?, yarn.attention_factor),
+            (_, Some(long), _) => {
+                let factors = Tensor::f_from_slice(&long.factors)?.f_to_kind(kind)?;
+                (frequencies.f_div(&upload(&factors, device)?)?, long.attention_factor)
+            }
+            (.., Some(scaling)) => (stretch(&frequencies, scaling)?, 1.0),
+            _ => (frequencies, 1.0),
         };
         let angles = Tensor::f_arange(positions as i64, (kind, device))?.f_outer(&frequencies)?;
-        let magnitude = angles.f_full_like(yarn.map_or(1.0, |yarn| yarn.attention_factor))?;
+        let magnitude = angles.f_full_like(magnitude)?;
         Ok(Tensor::f_polar(&magnitude, &angles)?)
     }
 
@@ -99,7 +103,13 @@ impl Rotary {
 impl Rotations {
     pub(crate) fn new(context: usize, compute: Kind, device: Device) -> Self {
         let kind = if compute == Kind::Double { Kind::Double } else { Kind::Float };
-        Self { context, kind, device, yarn: None, tables: RefCell::default() }
+        Self { context, kind, device, yarn: None, long_rope: None, tables: RefCell::default() }
+    }
+
+    /// The same positions, with the YaRN or LongRoPE of `attention`.
+    pub(crate) fn stretched(&self, attention: &Attention) -> Self {
+        let (yarn, long_rope) = (attention.yarn, attention.long_rope.clone());
+        Self { yarn, long_rope, ..Self::new(self.context, self.kind, self.device) }
     }
 
     /// Number of positions.
@@ -161,7 +171,7 @@ impl Rotations {
         if let Some((_, known)) = tables.iter().find(|(known, _)| known == rotary) {
             return Ok(shared(known));
         }
-        let table = rotary.table(self.context, self.yarn, self.kind, self.device)?;
+        let table = rotary.table(self.context, self)?;
         let angles = match rotary.pairs {
             Pairs::Neighbours => table.f_view_as_real()?,
             Pairs::Halves => table.f_view_as_real()?.f_transpose(1, 2)?.f_contiguous()?,

@@ -80,7 +80,7 @@ impl Unit<'_> {
     }
 
     /// A parameter in its own dtype, for any use but a matmul.
-    fn parameter(&self, module: &str) -> Result<(usize, &Tensor), Error> {
+    pub(super) fn parameter(&self, module: &str) -> Result<(usize, &Tensor), Error> {
         let (place, weight) = self.weights.plain(module, "weight")?;
         if let Some(products) = self.notes.products {
             products.note_other(place);
@@ -305,7 +305,8 @@ impl Unit<'_> {
             .find("attention", "sinks")
             .filter(|_| self.extensions.attention.sinks)
             .map(|(_, sinks)| sinks);
-        let is_windowed = window.is_some() || sinks.is_some();
+        let cap = self.extensions.attention.logit_cap;
+        let is_windowed = window.is_some() || sinks.is_some() || cap.is_some();
         let apart = is_windowed || self.peers.context.size() > 1 || !fused::suits(query);
         if let Some(rotary) = rotary.filter(|_| apart) {
             let (query, key) = (self.rotate(query, rotary)?, self.rotate(key, rotary)?);
@@ -315,7 +316,7 @@ impl Unit<'_> {
         let documents = self.sequences.documents();
         let alone = |query: &_, key: &_, value: &_| {
             if is_windowed {
-                return windowed::attend([query, key, value], window, sinks);
+                return windowed::attend([query, key, value], (window, cap), sinks);
             }
             let angles = rotary.map(|rotary| self.rotations.angles(rotary)).transpose()?;
             fused::attention(query, key, value, angles)
@@ -335,7 +336,8 @@ impl Unit<'_> {
         }
         // Otherwise libtorch chooses the kernel, and prefers cuDNN's if it need not be deterministic.
         let needs_flash = lengths.is_some() || is_windowed || is_deterministic();
-        let uses_flash = needs_flash && rotary.is_none() && flash::suits([query, key, value])?;
+        let uses_flash =
+            needs_flash && rotary.is_none() && cap.is_none() && flash::suits([query, key, value])?;
         let mixed = match (self.peers.context.size(), lengths) {
             (1, lengths) if uses_flash => {
                 flash::attend([query, key, value], lengths, window, sinks)?
@@ -355,7 +357,7 @@ impl Unit<'_> {
             _ => {
                 let [query, key, value] = [query, key, value].map(|x| x.f_transpose(1, 2));
                 let local = local.map(|(local, _)| *local);
-                attend([&query?, &key?, &value?], &self.peers, self.sequences, local, sinks)?
+                attend([&query?, &key?, &value?], &self.peers, self.sequences, (local, cap), sinks)?
                     .f_transpose(1, 2)?
             }
         };

@@ -1,4 +1,4 @@
-//! Causal attention with a sliding window, with sinks (arXiv 2309.17453), or with both.
+//! Causal attention with any of a sliding window, sinks (arXiv 2309.17453) and soft-capped logits.
 
 use tch::{Kind, Tensor};
 
@@ -23,14 +23,14 @@ pub(super) enum Visible {
 /// Takes and returns `[batch, time, heads, head_dim]`. `sinks` has one logit for each head.
 pub(super) fn attend(
     inputs: [&Tensor; 3],
-    window: Option<i64>,
+    (window, cap): (Option<i64>, Option<f64>),
     sinks: Option<&Tensor>,
 ) -> Result<Tensor, Error> {
     let (batch, time, heads, _) = inputs[0].size4()?;
     let [query, key, value] = inputs.map(|x| repeat_heads(&x.f_transpose(1, 2)?, heads));
     let (query, key, value) = (query?, key?, value?);
     let Some(window) = window.filter(|window| *window < time) else {
-        return Ok(block([&query, &key, &value], Visible::Causal, sinks)?.f_transpose(1, 2)?);
+        return Ok(block([&query, &key, &value], Visible::Causal, sinks, cap)?.f_transpose(1, 2)?);
     };
     // A block of queries sees its own keys, and the end of the block before.
     let size = window.max(MIN_BLOCK).min(time);
@@ -53,7 +53,12 @@ pub(super) fn attend(
             .f_narrow(0, 0, rows)?
             .f_slice(1, first, window + rows, 1)?
             .f_expand([batch, 1, -1, -1], false)?;
-        blocks.push(block([query, &seen(&keys)?, &seen(&values)?], Visible::Masked(mask), sinks)?);
+        blocks.push(block(
+            [query, &seen(&keys)?, &seen(&values)?],
+            Visible::Masked(mask),
+            sinks,
+            cap,
+        )?);
     }
     Ok(Tensor::f_cat(&blocks, TOKENS)?.f_transpose(1, 2)?)
 }
@@ -65,11 +70,12 @@ pub(super) fn block(
     inputs: [&Tensor; 3],
     visible: Visible,
     sinks: Option<&Tensor>,
+    cap: Option<f64>,
 ) -> Result<Tensor, Error> {
     let (query, key, value) = (inputs[0].f_detach()?, inputs[1].f_detach()?, inputs[2].f_detach()?);
     let [mut out, mut logsumexp] = match &visible {
-        Visible::Causal => attention([&query, &key, &value], None, true),
-        Visible::Masked(mask) => attention([&query, &key, &value], Some(mask), false),
+        Visible::Causal => attention([&query, &key, &value], None, true, cap),
+        Visible::Masked(mask) => attention([&query, &key, &value], Some(mask), false, cap),
         Visible::Packed(packed) => packed.attention([&query, &key, &value]),
     }?;
     let logits = sinks.map(|sinks| sinks.f_detach()?.f_view([1, -1, 1])).transpose()?;
@@ -82,8 +88,8 @@ pub(super) fn block(
     link(&result, &Vec::from_iter(inputs.into_iter().chain(sinks)), move |gradient| {
         let saved = [gradient, &query, &key, &value, &out, &logsumexp];
         let mut gradients = Vec::from(match &visible {
-            Visible::Causal => attention_backward(saved, None, true),
-            Visible::Masked(mask) => attention_backward(saved, Some(mask), false),
+            Visible::Causal => attention_backward(saved, None, true, cap),
+            Visible::Masked(mask) => attention_backward(saved, Some(mask), false, cap),
             Visible::Packed(packed) => packed.attention_backward(saved),
         }?);
         if let Some(logits) = &logits {

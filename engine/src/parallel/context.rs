@@ -16,6 +16,7 @@ use std::cmp::Ordering;
 use layouts::model::Local;
 use tch::{Kind, Tensor};
 
+use super::softcap::Capped;
 use super::tensor::{Group, Peers, Started, TIME};
 use crate::{
     device::cuda::attention_kind,
@@ -47,16 +48,16 @@ struct Partial {
 
 /// Attention of `query` `[batch, heads, time, head_dim]` over the keys and values
 /// (fewer heads where they are grouped) of all ranks. Tokens see those of their own document that
-/// are `local`. `sinks` has one logit for each head.
+/// are `local`, and `cap` is the soft cap of the logits. `sinks` has one logit for each head.
 pub(crate) fn attend(
     [query, key, value]: [&Tensor; 3],
     peers: &Peers,
     sequences: &Sequences,
-    local: Option<Local>,
+    (local, cap): (Option<Local>, Option<f64>),
     sinks: Option<&Tensor>,
 ) -> Result<Tensor, Error> {
     let (queries, own) = (query.f_detach()?, Tensor::f_stack(&[key, value], 0)?.f_detach()?);
-    let ring = Ring::new(peers, sequences, local)?;
+    let ring = Ring { cap, ..Ring::new(peers, sequences, local)? };
     let logits = sinks.map(|sinks| sinks.f_detach()?.f_view([1, -1, 1])).transpose()?;
     let Partial { out, sums } = tch::no_grad(|| ring.forward(&queries, &own, logits.as_ref()))?;
     let out = out.f_to_kind(query.kind())?;
@@ -81,6 +82,8 @@ struct Ring {
     reach: Option<Tensor>,
     /// The size of the window or of the chunks.
     span: Option<i64>,
+    /// The soft cap of the logits.
+    cap: Option<f64>,
 }
 
 /// What is added to the logarithm of a probability that is to be 0, in any type.
@@ -99,7 +102,7 @@ impl Ring {
                 Some(sequences.positions(&group)?.f_remainder(size as i64)?)
             }
         };
-        Ok(Self { group, rotates: peers.rotates, reach, span })
+        Ok(Self { group, rotates: peers.rotates, reach, span, cap: None })
     }
 
     fn forward(
@@ -117,7 +120,7 @@ impl Ring {
                 let query = query.f_narrow(TOKENS, block.rows.0, block.rows.1)?;
                 let [key, value] = heads(pair, block.columns, &query)?;
                 let [out, sums] =
-                    attention([&query, &key, &value], mask.as_ref(), block.is_causal)?;
+                    attention([&query, &key, &value], mask.as_ref(), block.is_causal, self.cap)?;
                 let part = Partial { out: out.f_to_kind(Kind::Float)?, sums };
                 merged = Some(match merged.take() {
                     Some(merged) => merged.merge(&part, block.rows.0)?,
@@ -157,7 +160,7 @@ impl Ring {
                 let [gradient, out, sums] = [gradient, &merged.out, &merged.sums].map(part);
                 let inputs = [&gradient?, &query, &key, &value, &out?, &sums?];
                 let [of_query, of_key, of_value] =
-                    attention_backward(inputs, mask.as_ref(), is_causal)?;
+                    attention_backward(inputs, mask.as_ref(), is_causal, self.cap)?;
                 _ = part(&for_query)?.f_add_(&of_query)?;
                 let all = sum.take().map_or_else(&mut arrived, Ok)?;
                 for (index, of) in (0..).zip([of_key, of_value]) {
@@ -278,8 +281,12 @@ pub(crate) fn attention(
     inputs: [&Tensor; 3],
     mask: Option<&Tensor>,
     causal: bool,
+    cap: Option<f64>,
 ) -> Result<[Tensor; 2], Error> {
     let ([query, key, value], causal) = (inputs, causal && mask.is_none());
+    if let Some(cap) = cap {
+        return Capped { cap, mask, causal }.forward(inputs);
+    }
     if attention_kind(query)? != query.kind() {
         let ([query, key, value], mask) = (inputs.map(widened), mask.map(widened).transpose()?);
         let [out, logsumexp] = cuda::attention([&query?, &key?, &value?], mask.as_ref(), causal)?;
@@ -297,9 +304,13 @@ pub(crate) fn attention_backward(
     inputs: [&Tensor; 6],
     mask: Option<&Tensor>,
     causal: bool,
+    cap: Option<f64>,
 ) -> Result<[Tensor; 3], Error> {
     let [gradient, query, key, value, out, logsumexp] = inputs;
     let causal = causal && mask.is_none();
+    if let Some(cap) = cap {
+        return Capped { cap, mask, causal }.backward(inputs);
+    }
     if mask.is_none() && flash::suits([query, key, value])? {
         return flash::backward(inputs, causal);
     }

@@ -9,6 +9,7 @@ pub(crate) mod ddp;
 pub(crate) mod fsdp;
 pub(crate) mod groups;
 pub(crate) mod pipeline;
+mod softcap;
 pub(crate) mod tensor;
 pub(crate) mod tied_weights;
 

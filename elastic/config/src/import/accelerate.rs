@@ -119,6 +119,8 @@ fn megatron(import: &mut Import) -> Result<(), String> {
             ("tp_degree", "parallelism.tensor_parallel_degree"),
             ("pp_degree", "parallelism.pipeline_parallel_degree"),
             ("context_parallel_size", "parallelism.context_parallel_degree"),
+            ("learning_rate_decay_iters", "lr_scheduler.total_steps"),
+            ("lr_decay_iters", "lr_scheduler.total_steps"),
         ],
     )?;
     if import.take(&key("use_distributed_optimizer"))? == Some(true) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use common::machine;
 
 use super::{
-    Import,
+    Import, datasets,
     flags::{Flags, argument},
     litgpt,
 };
@@ -125,10 +125,17 @@ pub fn finetune_keys(
     let model = import
         .peek("checkpoint_dir")
         .ok_or("name the model: elastic finetune MODEL --data FILE")?;
-    if import.peek("data.init_args.json_path").is_none() {
-        return Err(
-            "give the examples with --data FILE; datasets are not downloaded by name".into()
-        );
+    let class = import.peek("data.class_path").or(import.peek("data")).unwrap_or_default();
+    let has_path = import.peek("data.init_args.json_path").is_some();
+    datasets::resolve(&mut import, "data.init_args.json_path", "Alpaca2k")?;
+    if let Some((_, fraction)) =
+        HELD_OUT.iter().find(|(name, _)| !has_path && class.ends_with(name))
+    {
+        import.default_to("data.init_args.val_split_fraction", fraction);
+    }
+    let counts_examples = flags.given("sft.examples_per_step").is_some_and(|it| it != Value::Unset);
+    if counts_examples {
+        import.skip("train.global_batch_size", "sft.examples_per_step replaces it");
     }
     if let Some(devices @ ("auto" | "-1")) = import.peek("devices").as_deref() {
         return Err(format!("--devices {devices}: give the number of GPUs of a node"));
@@ -158,7 +165,10 @@ pub fn finetune_keys(
         }
         import.skipped.splice(..0, notes);
     }
-    if Path::new(&model).is_dir() {
+    if counts_examples {
+        import.ours.remove("training.global_batch_size");
+    }
+    if Path::new(&model).exists() {
         import.set("model.pretrained", model)?;
     }
     if flags.given("checkpoint.enable") == Some(Value::Bool(false)) {

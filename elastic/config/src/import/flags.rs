@@ -47,9 +47,14 @@ impl<'a> Flags<'a> {
             let is_path = text.contains(['.', '/']) && !text.starts_with("litgpt.")
                 || Path::new(text).exists();
             let is_text = flag == data_path || TEXTS.split(' ').any(|name| name == flag);
+            if flag == "data" && super::data_path(text) != *text {
+                import.skipped.push(format!(
+                    "--data {text} is no local path, so it names a dataset on the hub"
+                ));
+            }
             let (key, value) = match flag.as_str() {
                 "config" => continue,
-                "data" if is_path => (yaml_key(data_path), Value::Text(text.clone())),
+                "data" if is_path => (yaml_key(data_path), Value::Text(super::data_path(text))),
                 _ if is_text => (yaml_key(flag), Value::Text(text.clone())),
                 _ if text == "null" => (yaml_key(flag), Value::Unset),
                 _ => (yaml_key(flag), Value::guess(text.trim_matches(['[', ']']))),

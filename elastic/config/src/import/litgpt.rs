@@ -74,6 +74,11 @@ pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<(
         import.skip("devices", "set elastic.nproc_per_node to the number of GPUs of a node");
     }
     import.rename("", &RENAMED)?;
+    // LitGPT's FSDP strategy for fine-tuning recomputes every block.
+    let is_several = |key| import.get::<u32>(key).is_some_and(|count| count > 1);
+    if finetunes && ["elastic.nproc_per_node", "elastic.min_nodes"].into_iter().any(is_several) {
+        import.set("activation_checkpoint.mode", "full")?;
+    }
     optimizer(import)?;
     schedule(import, finetunes)?;
     import.set("parallelism.sharding", if finetunes { "zero3" } else { "hybrid" })?;
@@ -147,7 +152,15 @@ fn schedule(import: &mut Import, finetunes: bool) -> Result<(), String> {
         2048.0
     });
     let (least, peak) = (import.take("train.min_lr")?.unwrap_or(4e-5), import.get("optimizer.lr"));
-    import.set("lr_scheduler.min_lr_factor", least / peak.unwrap_or(1.0_f64))?;
+    let peak: f64 = peak.unwrap_or(1.0);
+    if least > peak {
+        return Err(format!(
+            "the final learning rate, {least:e}, is above the peak of {peak:e}: add \
+             --train.min_lr {:.1e}",
+            peak / 10.0
+        ));
+    }
+    import.set("lr_scheduler.min_lr_factor", least / peak)?;
     let batch: f64 = import.get("training.global_batch_size").unwrap_or(1.0);
     let total =
         (import.take::<f64>("train.max_tokens")?.unwrap_or(3e12) / (batch * seq_len)) as u64;

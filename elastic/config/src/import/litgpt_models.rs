@@ -8,6 +8,7 @@ use super::{Import, plain};
 use crate::model_json::essential_keys;
 
 const TABLE: &str = include_str!("litgpt_models.txt");
+const HUB: &str = include_str!("litgpt_hub.txt");
 /// The settings in the first columns of the table.
 const COLUMNS: &str = "n_embd n_layer n_head n_query_groups head_size intermediate_size \
                        padded_vocab_size block_size rope_base norm_eps";
@@ -28,9 +29,37 @@ fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
     TABLE.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "))
 }
 
-/// The names of LitGPT's models that can be trained here.
+/// The names of LitGPT's models that can be trained here without the hub's `config.json`.
 pub fn litgpt_names() -> impl Iterator<Item = &'static str> {
     rows().flat_map(|(_, names)| names.split(' '))
+}
+
+/// One of LitGPT's models on the hub.
+pub(super) struct OnHub {
+    /// As LitGPT spells it.
+    name: &'static str,
+    pub(super) repository: String,
+    /// A built-in family reads its `config.json`, although [`TABLE`] cannot express it.
+    pub(super) has_family: bool,
+}
+
+/// Finds a name of LitGPT or of the hub, in any case and with or without `-hf`.
+pub(super) fn on_hub(given: &str) -> Option<OnHub> {
+    let bare = |name: &str| name.to_lowercase().trim_end_matches("-hf").to_owned();
+    let wanted = bare(given.rsplit('/').next().unwrap_or_default());
+    let rows =
+        HUB.lines().filter(|line| !line.starts_with('#')).filter_map(|it| it.split_once(": "));
+    rows.flat_map(|(owner, names)| names.split(' ').map(move |name| (owner, name))).find_map(
+        |(owner, entry)| {
+            let (name, theirs) = entry.split_once('=').unwrap_or((entry, entry));
+            let repository = format!("{}/{theirs}", owner.trim_start_matches('+'));
+            (bare(name) == wanted || bare(theirs) == wanted).then(|| OnHub {
+                name,
+                repository,
+                has_family: owner.starts_with('+'),
+            })
+        },
+    )
 }
 
 fn named(name: &str) -> Option<Settings> {
@@ -55,7 +84,10 @@ fn named(name: &str) -> Option<Settings> {
 pub(super) fn convert(import: &mut Import) -> Result<Option<String>, String> {
     let name: Option<String> = import.take("model_name")?;
     let name = import.take("model_config.name")?.or(name).unwrap_or_else(|| "unnamed".into());
-    let short = name.rsplit('/').next().unwrap_or_default();
+    let (short, known) = (name.rsplit('/').next().unwrap_or_default(), on_hub(&name));
+    // With an owner, any other spelling is that of a model on the hub.
+    let respelled = known.as_ref().filter(|_| !name.contains('/') && named(short).is_none());
+    let short = respelled.map_or(short, |known| known.name);
     let mut custom = Settings::new();
     import.theirs.retain(|key, value| {
         let field = key.strip_prefix("model_config.");
@@ -88,6 +120,11 @@ pub(super) fn convert(import: &mut Import) -> Result<Option<String>, String> {
         (None, None) if name.contains('/') => {
             import.set("model.pretrained", &name)?;
             import.set("checkpoint.initial_load_in_hf", false)?;
+        }
+        (None, None) if known.as_ref().is_some_and(|known| known.has_family) => {
+            import.set("model.pretrained", known.map(|it| it.repository).unwrap_or_default())?;
+            import.set("checkpoint.initial_load_in_hf", false)?;
+            import.set("checkpoint.last_save_in_hf", true)?;
         }
         (None, config) => {
             import.set("model.name", &name)?;

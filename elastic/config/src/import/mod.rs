@@ -2,6 +2,7 @@
 //! converter takes the keys that it understands; all that remain are reported.
 
 mod accelerate;
+mod datasets;
 mod finetune;
 mod flags;
 mod litgpt;
@@ -17,8 +18,8 @@ use std::{
 };
 
 pub use self::{
-    finetune::finetune_keys, litgpt_models::litgpt_names, pretrain::pretrain_keys,
-    recipe::RECIPE_ADVICE,
+    datasets::path as data_path, finetune::finetune_keys, litgpt_models::litgpt_names,
+    pretrain::pretrain_keys, recipe::RECIPE_ADVICE,
 };
 use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
 

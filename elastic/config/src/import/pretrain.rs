@@ -2,14 +2,16 @@
 
 use std::path::Path;
 
+use ::datasets::{Split, TokenFile, mixture};
 use common::machine;
 
 use super::{
+    datasets,
     flags::Flags,
     litgpt,
     litgpt_models::{self, hub_name},
 };
-use crate::value::Value;
+use crate::{pretrained::trainer_advice, value::Value};
 
 const DATA: &str = "data.init_args.train_data_path";
 
@@ -38,11 +40,12 @@ pub fn pretrain_keys(
     if !import.theirs.keys().any(|key| key.starts_with("model_")) {
         return Err("name the model: elastic pretrain MODEL --data PATH".into());
     }
-    if import.peek(DATA).is_none() {
-        return Err(
-            "give the text or tokens with --data PATH; datasets are not downloaded by name".into(),
-        );
-    }
+    datasets::resolve(
+        &mut import,
+        DATA,
+        "TinyStories or --data HuggingFaceFW/fineweb-edu#sample-10BT",
+    )?;
+    let data = import.peek(DATA).unwrap_or_default();
     // The path replaces the dataset that a file names.
     import.theirs.remove("data");
     import.theirs.insert("data.class_path".into(), Value::Text("TextFiles".into()));
@@ -52,11 +55,34 @@ pub fn pretrain_keys(
     }
     import.default_to("precision", if machine::has_gpu() { "bf16-mixed" } else { "32-true" });
     let initial = import.peek("initial_checkpoint_dir").and_then(|folder| local(&folder));
-    let tokenizer: Option<String> = import.take("tokenizer_dir")?;
+    let mut tokenizer: Option<String> = import.take("tokenizer_dir")?;
+    let name = import.peek("model_config.name").or(import.peek("model_name"));
+    let repository = name.and_then(|name| match name.contains('/') {
+        true => Some(hub_name(&name).to_owned()),
+        false => litgpt_models::on_hub(&name).map(|it| it.repository),
+    });
     if let Some(why) = litgpt_models::convert(&mut import)? {
-        return Err(format!("{why}; `elastic pretrain list` names the supported models"));
+        let advice =
+            repository.map(|it| format!(", and {}", trainer_advice(&it, Some(&data), true)));
+        let advice = advice.unwrap_or_default();
+        return Err(format!("{why}; `elastic pretrain list` names the supported models{advice}"));
+    }
+    let has_tokenizer = tokenizer.is_some()
+        || import.get::<String>("model.pretrained").is_some()
+        || flags.given("model.hf_assets_path").or(flags.given("model.pretrained")).is_some();
+    let vocabulary =
+        flags.given("model.vocab_size").or(import.ours.get("model.vocab_size").cloned());
+    let is_implied = !has_tokenizer && vocabulary != Some(Value::Integer(256)) && has_text(&data);
+    if is_implied {
+        tokenizer = repository;
     }
     litgpt::convert_training(&mut import, false)?;
+    import.skip("compiler", "the engine has its own kernels, and compiles nothing");
+    for (strategy, sharding) in [("fsdp", "zero3"), ("ddp", "none")] {
+        if import.take_if("strategy", strategy) {
+            import.set("parallelism.sharding", sharding)?;
+        }
+    }
     if let Some(flag) = flags.unsupported(&import) {
         return Err(format!("--{flag} is not supported: see `elastic pretrain --help`"));
     }
@@ -66,7 +92,12 @@ pub fn pretrain_keys(
     if let Some(name) = tokenizer {
         let download = || hub::assets_folder(hub_name(&name)).map(|it| it.display().to_string());
         let folder = local(&name).map_or_else(download, Ok);
-        let folder = folder.map_err(|why| format!("--tokenizer_dir {name}: {why}"))?;
+        let folder = folder.map_err(|why| match is_implied {
+            true => format!(
+                "the model's tokenizer, {name}: {why}; or name another with --tokenizer_dir"
+            ),
+            false => format!("--tokenizer_dir {name}: {why}"),
+        })?;
         import.set("model.hf_assets_path", folder)?;
     }
     // LitGPT ends with a `lit_model.pth` too. A hub model's architecture is not known yet.
@@ -76,12 +107,30 @@ pub fn pretrain_keys(
             .all(|key| flags.given(&format!("checkpoint.{key}")).is_none())
         && import.get("checkpoint.initial_load_in_hf") != Some(false);
     import.set("checkpoint.last_save_in_litgpt", exports)?;
+    if flags.given("checkpoint.enable") == Some(Value::Bool(false)) {
+        import.ours.remove("checkpoint.last_save_in_hf");
+    }
     Ok(flags.finish(import))
+}
+
+/// Whether the data is known to need a tokenizer.
+fn has_text(data: &str) -> bool {
+    let is_token_file = |path: &Path| {
+        let mut ends = ["bin", "idx", "npy"].into_iter();
+        ends.any(|end| path.extension().is_some_and(|it| it == end))
+    };
+    let is_text = |path: &Path| {
+        let inside = std::fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path());
+        let has_tokens = inside.chain([path.to_owned()]).any(|it| is_token_file(&it));
+        path.exists() && !has_tokens && TokenFile::open_split(path, Split::Train).is_err()
+    };
+    let entries = mixture::parse(Path::new(data)).unwrap_or_default();
+    entries.iter().any(|(_, path)| hub::datasets::is_path(path) || is_text(path))
 }
 
 /// The folder that LitGPT would take for a name, if it exists.
 fn local(name: &str) -> Option<String> {
-    [name.to_owned(), format!("checkpoints/{name}")].into_iter().find(|it| Path::new(it).is_dir())
+    [name.to_owned(), format!("checkpoints/{name}")].into_iter().find(|it| Path::new(it).exists())
 }
 
 #[cfg(test)]
@@ -150,7 +199,8 @@ mod tests {
         for (flags, cause) in [
             ("data=a.txt", "name the model"),
             ("model_name=pythia-14m data=a.txt", "\"pythia-14m\" is not built in"),
-            ("model_name=Qwen3-8B data=OpenWebText", "not downloaded by name"),
+            ("model_name=pythia-14m data=a.txt", "--trainer EleutherAI/pythia-14m --data a.txt"),
+            ("model_name=Qwen3-8B data=RedPajama", "as in --data TinyStories"),
             ("model_config.n_layer=2 data=a.txt", "norm_class_name = \"LayerNorm\": only"),
             ("model_name=Qwen3-8B data=a.txt train.max_time=9", "--train.max_time is not"),
         ] {

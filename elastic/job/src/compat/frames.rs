@@ -84,12 +84,14 @@ mod tests {
     /// A custom worker of 0.2.0 writes the variant's number, and then the fields in this order.
     #[test]
     fn the_profile_and_link_rate_of_an_older_worker_are_read() {
-        let mut bytes = Live::LinkRate(7).encode();
-        assert_eq!(bytes[1..], [7]);
+        let frame = |number: u32, fields: Vec<u8>| {
+            [codec::encode(&(u32::MAX, u32::MAX, number)), fields].concat()
+        };
+        assert_eq!(Live::LinkRate(7).encode(), frame(33, codec::encode(&7_u64)));
         let run = crate::measurements::tests::llama().run.run;
-        let model = (&run, None::<u8>, None::<u8>, true, false, false, 3_u32, 1_u32, true, Some(2.0));
-        bytes = [&[bytes[0] - 1][..], &codec::encode(&(model, Some(9_u64), 8_u64, "m", Some("z")))]
-            .concat();
+        let model =
+            (&run, None::<u8>, None::<u8>, true, false, false, 3_u32, 1_u32, true, Some(2.0));
+        let bytes = frame(32, codec::encode(&(model, Some(9_u64), 8_u64, "m", Some("z"))));
         let Ok(Live::FirstProfile(profile)) = Live::decode(&bytes) else { panic!("{bytes:?}") };
         let profile = profile.upgrade(crate::NodeId::new("n").unwrap());
         assert!(profile.model.auto && profile.model.run.run == run && profile.model.max_round == 3);

@@ -2,8 +2,9 @@
 //! [`FAMILIES`]; configuration, engine and converters read nothing else about it.
 
 use super::{
-    Error, Extensions, Features, Outline, Shape, deepseek_v3, gpt_oss, gpt2, hugging_face::Format,
-    llama2, llama3, llama4, mistral, qwen2, qwen3, qwen3_moe,
+    Error, Extensions, Features, Outline, Shape, Variant, deepseek_v3, gemma2, gemma3, gpt_oss,
+    gpt2, granite, hugging_face::Format, llama2, llama3, llama4, mistral, mixtral, olmo3, phi3,
+    qwen2, qwen3, qwen3_moe, smollm3,
 };
 
 /// The built-in families. The first one of a `model_type` loads such models.
@@ -18,6 +19,13 @@ pub static FAMILIES: &[&Family] = &[
     &deepseek_v3::FAMILY,
     &llama4::FAMILY,
     &gpt_oss::FAMILY,
+    &gemma2::FAMILY,
+    &gemma3::FAMILY,
+    &phi3::FAMILY,
+    &mixtral::FAMILY,
+    &smollm3::FAMILY,
+    &olmo3::FAMILY,
+    &granite::FAMILY,
 ];
 
 /// An architecture with its flavors, parameters and Hugging Face format.
@@ -31,6 +39,9 @@ pub struct Family {
     pub block_causal: &'static [&'static str],
     /// The forward pass.
     pub block: Block,
+    /// Its norms and its activation.
+    #[doc(hidden)]
+    pub variant: Variant,
     /// Its `config.json` and tensor names in transformers.
     pub hugging_face: Format,
     /// transformers also pairs adjacent elements in RoPE, so no rows are permuted.

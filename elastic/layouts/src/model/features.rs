@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{
-    Attention, Block, Error, Extensions, Family, Latent, Local, Moe, PRETRAINED, Scores, Shape,
-    Temperature, Yarn, check, layers,
+    Attention, Block, Error, Extensions, Family, Latent, Local, LongRope, Moe, PRETRAINED, Scales,
+    Scores, Shape, Temperature, Yarn, check, layers,
 };
 
 /// torchtitan's default.
@@ -19,6 +19,7 @@ const LATENT_NORM_EPS: f64 = 1e-6;
 ///
 /// Each field is the `[model]` key of its name, which `docs/configuration.md` describes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Features {
     pub(super) num_experts: usize,
     pub(super) top_k: usize,
@@ -50,6 +51,18 @@ pub struct Features {
     pub(super) yarn_truncate: bool,
     pub(super) yarn_mscale: f64,
     pub(super) yarn_mscale_all_dim: f64,
+    pub(super) sliding_rope_theta: f64,
+    pub(super) partial_rotary_factor: f64,
+    pub(super) longrope_short_factor: String,
+    pub(super) longrope_long_factor: String,
+    pub(super) longrope_original_seq_len: usize,
+    pub(super) longrope_attention_factor: f64,
+    pub(super) attention_multiplier: f64,
+    pub(super) embedding_multiplier: f64,
+    pub(super) residual_multiplier: f64,
+    pub(super) logits_scaling: f64,
+    pub(super) attn_logit_softcapping: f64,
+    pub(super) final_logit_softcapping: f64,
 }
 
 impl Default for Features {
@@ -85,6 +98,18 @@ impl Default for Features {
             yarn_truncate: true,
             yarn_mscale: 0.0,
             yarn_mscale_all_dim: 0.0,
+            sliding_rope_theta: 0.0,
+            partial_rotary_factor: 1.0,
+            longrope_short_factor: String::new(),
+            longrope_long_factor: String::new(),
+            longrope_original_seq_len: 4096,
+            longrope_attention_factor: 1.0,
+            attention_multiplier: 0.0,
+            embedding_multiplier: 1.0,
+            residual_multiplier: 1.0,
+            logits_scaling: 1.0,
+            attn_logit_softcapping: 0.0,
+            final_logit_softcapping: 0.0,
         }
     }
 }
@@ -113,10 +138,13 @@ impl Features {
             "q_lora_rank" | "qk_rope_head_dim" | "v_head_dim" => {
                 ("kv_lora_rank", self.kv_lora_rank > 0)
             }
-            "sliding_layers" => ("sliding_window", self.sliding_window > 0),
+            "sliding_layers" | "sliding_rope_theta" => ("sliding_window", self.sliding_window > 0),
             "attn_scale" => ("nope_layers", !self.nope_layers.is_empty()),
             "floor_scale" => ("attn_scale", self.attn_scale > 0.0),
             _ if key.starts_with("yarn_") => ("yarn_factor", self.yarn_factor > 1.0),
+            _ if key.starts_with("longrope_") => {
+                ("longrope_short_factor", !self.longrope_short_factor.is_empty())
+            }
             _ => return None,
         };
         (!is_on && key != switch).then_some(switch)
@@ -131,6 +159,9 @@ impl Features {
                 *text = layers::text(n_layers, |layer| set.contains(&layer));
             }
         }
+        if own.sliding_layers.is_empty() {
+            own.sliding_window = 0;
+        }
         own.keys().into_iter().filter(|(key, _)| own.disabled_by(key).is_none()).collect()
     }
 
@@ -143,6 +174,7 @@ impl Features {
         let mut extensions = Extensions {
             moe: (self.num_experts > 0).then(|| self.moe(shape)).transpose()?,
             attention: self.attention(shape, seq_len)?,
+            scales: self.scales(shape),
             ..Extensions::default()
         };
         (Family::named(&shape.name)?.specialize)(&mut extensions);
@@ -161,10 +193,31 @@ impl Features {
         excludes("yarn_factor", self.yarn_factor, 1.0, &[norm, scaling])?;
         let nope = ("nope_layers", !self.nope_layers.is_empty());
         excludes("kv_lora_rank", self.kv_lora_rank as f64, 0.0, &[norm, nope])?;
+        let others = [
+            ("partial_rotary_factor", self.partial_rotary_factor != 1.0),
+            ("longrope_short_factor", !self.longrope_short_factor.is_empty()),
+            ("sliding_rope_theta", self.sliding_rope_theta > 0.0),
+            ("attention_multiplier", self.attention_multiplier > 0.0),
+        ];
+        excludes("kv_lora_rank", self.kv_lora_rank as f64, 0.0, &others)?;
+        excludes("yarn_factor", self.yarn_factor, 1.0, &others[1..2])?;
+        excludes("partial_rotary_factor", self.partial_rotary_factor, 1.0, &[norm])?;
+        let factor = shape.rope_scaling.map_or(1.0, |scaling| scaling.factor);
+        excludes("rope_scaling_factor", factor, 1.0, &others[1..2])?;
+        let rule = "must exceed 1, or be 0 for the RoPE of the other layers";
+        let theta = self.sliding_rope_theta;
+        check(theta == 0.0 || theta > 1.0, "sliding_rope_theta", theta, rule)?;
         let chunks = ("attention_chunk_size", self.attention_chunk_size > 0);
         excludes("sliding_window", self.sliding_window as f64, 0.0, &[chunks])?;
-        let has_norm =
-            matches!(Family::named(&shape.name)?.block, Block::Llama { qk_norm: true, .. });
+        let Family { block, variant, .. } = Family::named(&shape.name)?;
+        let has_norm = variant.joint_qk_norm || matches!(block, Block::Llama { qk_norm: true, .. });
+        let rule = "latent attention has norms of its own";
+        check(
+            self.kv_lora_rank == 0 || !variant.post_norms,
+            "kv_lora_rank",
+            self.kv_lora_rank,
+            rule,
+        )?;
         let rule = "the model already normalizes queries and keys";
         check(!(self.qk_l2_norm && has_norm), "qk_l2_norm", true, rule)
     }
@@ -196,6 +249,8 @@ impl Features {
     fn attention(&self, shape: &Shape, seq_len: usize) -> Result<Attention, Error> {
         let nope_layers = layer_set("nope_layers", &self.nope_layers, shape)?;
         let sliding = layer_set("sliding_layers", &self.sliding_layers, shape)?;
+        let has_own_rope = self.sliding_window > 0 && self.sliding_rope_theta > 0.0;
+        let local_rope = has_own_rope.then(|| (self.sliding_rope_theta, sliding.clone()));
         // A window or chunk that covers the sequence changes nothing, and would rule out CP.
         let local = if (1..seq_len).contains(&self.sliding_window) {
             Some((Local::Window(self.sliding_window), sliding))
@@ -205,18 +260,13 @@ impl Features {
         } else {
             None
         };
-        let magnitude = |mscale: f64| 0.1 * mscale * self.yarn_factor.ln() + 1.0;
         let yarn = Yarn {
             factor: self.yarn_factor,
             original_context: self.yarn_original_seq_len,
             beta_fast: self.yarn_beta_fast,
             beta_slow: self.yarn_beta_slow,
             truncate: self.yarn_truncate,
-            attention_factor: if self.yarn_mscale > 0.0 && self.yarn_mscale_all_dim > 0.0 {
-                magnitude(self.yarn_mscale) / magnitude(self.yarn_mscale_all_dim)
-            } else {
-                magnitude(1.0)
-            },
+            attention_factor: self.yarn_attention_factor(),
         };
         let latent = Latent {
             q_lora_rank: self.q_lora_rank,
@@ -224,7 +274,7 @@ impl Features {
             qk_rope_head_dim: self.qk_rope_head_dim,
             v_head_dim: self.v_head_dim,
             norm_eps: LATENT_NORM_EPS,
-            logit_scale: magnitude(self.yarn_mscale_all_dim).powi(2),
+            logit_scale: self.yarn_magnitude(self.yarn_mscale_all_dim).powi(2),
         };
         let temperature = Temperature { floor: self.floor_scale as f64, scale: self.attn_scale };
         Ok(Attention {
@@ -234,8 +284,71 @@ impl Features {
             temperature: (self.attn_scale > 0.0).then_some(temperature),
             qk_l2_norm: self.qk_l2_norm,
             yarn: (self.yarn_factor > 1.0).then_some(yarn),
+            local_rope,
+            rotary_dim: Some(self.rotary_dim(shape)?).filter(|size| *size != shape.head_dim()),
+            long_rope: self.long_rope(shape, seq_len)?,
+            logit_cap: Some(self.attn_logit_softcapping).filter(|cap| *cap > 0.0),
             ..Attention::default()
         })
+    }
+
+    fn yarn_magnitude(&self, mscale: f64) -> f64 {
+        0.1 * mscale * self.yarn_factor.ln() + 1.0
+    }
+
+    pub(super) fn yarn_attention_factor(&self) -> f64 {
+        if self.yarn_mscale > 0.0 && self.yarn_mscale_all_dim > 0.0 {
+            self.yarn_magnitude(self.yarn_mscale) / self.yarn_magnitude(self.yarn_mscale_all_dim)
+        } else {
+            self.yarn_magnitude(1.0)
+        }
+    }
+
+    /// The elements of a head that RoPE rotates.
+    fn rotary_dim(&self, shape: &Shape) -> Result<usize, Error> {
+        let (factor, all) = (self.partial_rotary_factor, shape.head_dim());
+        let size = (all as f64 * factor) as usize;
+        let fits = size == all || (2..all).contains(&size) && size.is_multiple_of(2);
+        let rule = format!("must select an even number of the {all} elements of a head");
+        check(fits, "partial_rotary_factor", factor, &rule).map(|()| size)
+    }
+
+    /// LongRoPE's divisors of the frequencies, for short and for long sequences.
+    pub(super) fn longrope_factors(&self) -> Result<Option<[Vec<f64>; 2]>, Error> {
+        let parse = |field: &'static str, text: &str| {
+            let number =
+                |it: &str| it.trim().parse().ok().filter(|it: &f64| it.is_normal() && *it > 0.0);
+            let all: Option<Vec<f64>> = text.split(',').map(number).collect();
+            let rule = "must be positive numbers, separated by commas".into();
+            all.ok_or_else(|| Error::Invalid { field, value: format!("{text:?}"), rule })
+        };
+        if self.longrope_short_factor.is_empty() {
+            return Ok(None);
+        }
+        let short = parse("longrope_short_factor", &self.longrope_short_factor)?;
+        Ok(Some([short, parse("longrope_long_factor", &self.longrope_long_factor)?]))
+    }
+
+    fn long_rope(&self, shape: &Shape, seq_len: usize) -> Result<Option<LongRope>, Error> {
+        let Some([short, long]) = self.longrope_factors()? else { return Ok(None) };
+        let count = self.rotary_dim(shape)? / 2;
+        let rule = format!("must be {count} numbers, one for each frequency");
+        for (field, all) in [("longrope_short_factor", &short), ("longrope_long_factor", &long)] {
+            check(all.len() == count, field, format!("{} numbers", all.len()), &rule)?;
+        }
+        let factors = if seq_len > self.longrope_original_seq_len { long } else { short };
+        Ok(Some(LongRope { factors, attention_factor: self.longrope_attention_factor }))
+    }
+
+    fn scales(&self, shape: &Shape) -> Scales {
+        let factor = |factor: f64| Some(factor).filter(|it| *it != 1.0 && *it > 0.0);
+        Scales {
+            embedding: factor(self.embedding_multiplier),
+            query: factor(self.attention_multiplier * (shape.head_dim() as f64).sqrt()),
+            residual: factor(self.residual_multiplier),
+            logits: factor(self.logits_scaling.recip()),
+            logit_cap: Some(self.final_logit_softcapping).filter(|cap| *cap > 0.0),
+        }
     }
 }
 

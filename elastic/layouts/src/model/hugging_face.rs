@@ -1,12 +1,17 @@
 //! Reads and writes `config.json` with the meanings and defaults of transformers. A key that
 //! changes the computation is either honored or refused by name.
 
+mod rope;
+
 use serde_json::{Value, json};
 
-use super::{FAMILIES, Family, Features, LLAMA_3_1, PRETRAINED, RopeScaling, Shape, layers};
+pub(super) use self::rope::rope_scaling;
+use super::{FAMILIES, Family, Features, PRETRAINED, Shape, layers};
 
 /// As many as `model.n_layers` allows.
 const MAX_LAYERS: u64 = 1 << 16;
+
+pub(super) type Row = (&'static str, &'static [&'static str], bool);
 
 /// A family's format in transformers.
 #[derive(Debug)]
@@ -17,7 +22,7 @@ pub struct Format {
     pub architecture: &'static str,
     /// Tensors of a layer beyond those of the family's [`Block`](super::Block): the name in
     /// transformers, the parameters that it concatenates, and whether it is transposed.
-    pub layer_tensors: &'static [(&'static str, &'static [&'static str], bool)],
+    pub layer_tensors: &'static [Row],
     /// The values of absent keys.
     pub(super) defaults: fn() -> Value,
     pub(super) read: fn(&Keys) -> Result<Pretrained, String>,
@@ -36,6 +41,9 @@ pub struct Pretrained {
     pub padding_idx: Option<usize>,
     /// Dropout probabilities other than zero, as `key = value`.
     pub dropout: Vec<String>,
+    /// transformers loads the file as a multimodal model, whose layers have other names.
+    #[doc(hidden)]
+    pub is_nested: bool,
 }
 
 impl Pretrained {
@@ -43,6 +51,44 @@ impl Pretrained {
     #[must_use]
     pub fn new(shape: Shape, features: Features) -> Self {
         Self { shape, features, ..Self::default() }
+    }
+
+    /// The factor on the attention logits.
+    pub(super) fn attention_multiplier(&self) -> f64 {
+        match self.features.attention_multiplier {
+            0.0 => (self.shape.head_dim() as f64).powf(-0.5),
+            given => given,
+        }
+    }
+
+    pub(super) fn set_attention_multiplier(&mut self, factor: f64) {
+        self.features.attention_multiplier = 0.0;
+        if factor != self.attention_multiplier() {
+            self.features.attention_multiplier = factor;
+        }
+    }
+
+    /// The RoPE base of the layers with a sliding window.
+    pub(super) fn sliding_rope_theta(&self) -> f64 {
+        match self.features.sliding_rope_theta {
+            0.0 => self.shape.rope_theta.unwrap_or_default(),
+            given => given,
+        }
+    }
+
+    /// Reads the window, and the layers that have it: those of `layer_types`, or else the `default`.
+    pub(super) fn read_sliding_layers(
+        &mut self,
+        keys: &Keys,
+        default: String,
+    ) -> Result<(), String> {
+        let sliding =
+            keys.layer_types("sliding_attention", self.shape.n_layers)?.unwrap_or(default);
+        if !sliding.is_empty() {
+            self.features.sliding_window = keys.size("sliding_window")?;
+            self.features.sliding_layers = sliding;
+        }
+        Ok(())
     }
 }
 
@@ -53,13 +99,18 @@ pub fn imported(config: &Value) -> Value {
     let mut config = if config["model_type"] == "llama4" {
         let text = merged(json!({}), config["text_config"].clone());
         merged(text, json!({"model_type": "llama4_text", "architectures": ["Llama4ForCausalLM"]}))
+    } else if config["model_type"] == "gemma3" {
+        let shared = ["bos_token_id", "eos_token_id", "pad_token_id", "torch_dtype", "dtype"];
+        let shared = shared.into_iter().filter_map(|key| Some((key, config.get(key)?.clone())));
+        let text = merged(shared.collect(), config["text_config"].clone());
+        merged(text, json!({"model_type": "gemma3_text", "architectures": ["Gemma3ForCausalLM"]}))
     } else {
         config.clone()
     };
     if let Some(keys) = config.as_object_mut() {
         keys.remove("quantization_config");
         // Code files are not copied.
-        if keys.get("model_type").is_some_and(|kind| kind == "deepseek_v3") {
+        if keys.get("model_type").is_some_and(|kind| kind == "deepseek_v3" || kind == "phi3") {
             keys.remove("auto_map");
             keys.entry("num_nextn_predict_layers").and_modify(|count| *count = json!(0));
         }
@@ -128,7 +179,16 @@ pub fn read(config: &Value) -> Result<Pretrained, String> {
         ..model.shape
     };
     model.shape.validate().map_err(|error| error.to_string())?;
-    Ok(model)
+    Ok(Pretrained { is_nested: config["model_type"] == "gemma3", ..model })
+}
+
+/// Whether a `config.json` ties the output projection to the embedding, by its family's default if
+/// it does not say.
+#[doc(hidden)]
+#[must_use]
+pub fn is_tied(config: &Value) -> bool {
+    let defaults = family(config).map_or(json!({}), |family| (family.hugging_face.defaults)());
+    merged(defaults, imported(config))["tie_word_embeddings"] == true
 }
 
 impl Format {
@@ -142,7 +202,12 @@ impl Format {
             "vocab_size": shape.vocab_size,
             "tie_word_embeddings": shape.enable_weight_tying,
         });
-        merged(merged(config, common), (self.write)(model))
+        let mut config = merged(merged(config, common), (self.write)(model));
+        // The family's default may lie outside this vocabulary.
+        if config.get("pad_token_id").is_none() && (self.defaults)()["pad_token_id"].is_number() {
+            config["pad_token_id"] = json!(model.padding_idx);
+        }
+        config
     }
 }
 
@@ -224,8 +289,35 @@ impl Keys {
 
     /// A copy in which `key` has a `default` for null.
     pub(super) fn or(&self, key: &str, default: Value) -> Self {
-        let value = if self.get(key).is_null() { default } else { self.get(key).clone() };
+        self.with(key, if self.get(key).is_null() { default } else { self.get(key).clone() })
+    }
+
+    /// A copy in which `key` has this value.
+    pub(super) fn with(&self, key: &str, value: Value) -> Self {
         Self(merged(self.0.clone(), json!({key: value})))
+    }
+
+    /// A list of positive numbers, separated by commas.
+    pub(super) fn numbers(&self, key: &str) -> Result<String, String> {
+        let numbers = serde_json::from_value::<Vec<f64>>(self.get(key).clone()).ok();
+        let numbers = numbers.filter(|all| !all.is_empty() && all.iter().all(|it| *it > 0.0));
+        let text = numbers.map(|all| Vec::from_iter(all.iter().map(f64::to_string)).join(","));
+        text.ok_or_else(|| self.refuse(key, "must be a list of positive numbers"))
+    }
+
+    /// For each of `count` layers, whether it has RoPE.
+    pub(super) fn rotating_layers(&self, count: usize) -> Result<Vec<bool>, String> {
+        // Despite its name, the list has a 1 for each layer with RoPE.
+        match self.indexes("no_rope_layers")?.unwrap_or_default() {
+            listed if listed.len() >= count => {
+                Ok(listed[..count].iter().map(|it| *it != 0).collect())
+            }
+            listed if listed.is_empty() => {
+                let interval = self.size("no_rope_layer_interval")?;
+                Ok((1..=count).map(|number| !number.is_multiple_of(interval)).collect())
+            }
+            _ => Err(self.refuse("no_rope_layers", &format!("must list all {count} layers"))),
+        }
     }
 
     pub(super) fn number(&self, key: &str) -> Result<f64, String> {
@@ -263,67 +355,6 @@ impl Keys {
             _ => Err(self.refuse("pad_token_id", "must be a token of the vocabulary")),
         }
     }
-
-    /// Base and scaling of RoPE, in the spelling of transformers 4 or 5.
-    pub(super) fn rope(&self) -> Result<(f64, Option<RopeScaling>, Features), String> {
-        const ORIGINAL: &str = "original_max_position_embeddings";
-        let is_set = |key: &&str| ![Value::Null, json!({})].contains(self.get(key));
-        let section = ["rope_scaling", "rope_parameters"].into_iter().find(is_set);
-        let given = section.map_or(json!({}), |key| self.get(key).clone());
-        let section = section.unwrap_or_default();
-        if given.as_object().is_none_or(|keys| keys.values().any(Value::is_object)) {
-            return Err(self.refuse(section, "must be one set of parameters for all layers"));
-        }
-        let inherited = json!({
-            "rope_type": given.get("type").unwrap_or(&json!("default")),
-            "rope_theta": self.get("rope_theta"),
-            "partial_rotary_factor": self.get("partial_rotary_factor"),
-            "truncate": true,
-            ORIGINAL: self.get("max_position_embeddings"),
-        });
-        let rope = Self(merged(inherited, given));
-        rope.only("partial_rotary_factor", &[json!(1.0), json!(1), Value::Null])?;
-        let original = || self.optional_size(ORIGINAL)?.map_or_else(|| rope.size(ORIGINAL), Ok);
-        let mut features = Features::default();
-        let mut scaling = || match rope.get("rope_type").as_str() {
-            Some("default") => Ok(None),
-            Some("linear") => Ok(Some(RopeScaling {
-                factor: rope.number("factor")?,
-                original_context: 0,
-                ..LLAMA_3_1
-            })),
-            Some("llama3") => Ok(Some(RopeScaling {
-                factor: rope.number("factor")?,
-                low_freq_factor: rope.number("low_freq_factor")?,
-                high_freq_factor: rope.number("high_freq_factor")?,
-                original_context: original()?,
-            })),
-            Some("yarn") => {
-                features = rope.yarn(original()?)?;
-                Ok(None)
-            }
-            _ => {
-                Err(rope.refuse("rope_type", "only default, linear, llama3 and yarn are supported"))
-            }
-        };
-        let scaling = scaling().map_err(|why: String| format!("{section}.{why}"))?;
-        Ok((rope.number("rope_theta")?, scaling.filter(|scaling| scaling.factor != 1.0), features))
-    }
-
-    fn yarn(&self, yarn_original_seq_len: usize) -> Result<Features, String> {
-        self.only("attention_factor", &[Value::Null])?;
-        let default = Features::default();
-        Ok(Features {
-            yarn_factor: self.number("factor")?,
-            yarn_original_seq_len,
-            yarn_beta_fast: self.number_or("beta_fast", default.yarn_beta_fast)?,
-            yarn_beta_slow: self.number_or("beta_slow", default.yarn_beta_slow)?,
-            yarn_truncate: self.flag("truncate")?,
-            yarn_mscale: self.number_or("mscale", 0.0)?,
-            yarn_mscale_all_dim: self.number_or("mscale_all_dim", 0.0)?,
-            ..default
-        })
-    }
 }
 
 /// Null for 0.
@@ -340,33 +371,7 @@ pub(super) fn layer_types(Pretrained { shape, features, .. }: &Pretrained) -> Ve
     (0..shape.n_layers).map(kind).collect()
 }
 
-/// The value of `rope_scaling`.
-pub(super) fn rope_scaling(Pretrained { shape, features, .. }: &Pretrained) -> Value {
-    if features.yarn_factor > 1.0 {
-        let mut yarn = json!({
-            "rope_type": "yarn",
-            "factor": features.yarn_factor,
-            "original_max_position_embeddings": features.yarn_original_seq_len,
-            "beta_fast": features.yarn_beta_fast,
-            "beta_slow": features.yarn_beta_slow,
-            "truncate": features.yarn_truncate,
-        });
-        let scales =
-            [("mscale", features.yarn_mscale), ("mscale_all_dim", features.yarn_mscale_all_dim)];
-        for (key, scale) in scales.into_iter().filter(|(_, scale)| *scale > 0.0) {
-            yarn[key] = json!(scale);
-        }
-        return yarn;
-    }
-    let Some(scaling) = shape.rope_scaling else { return Value::Null };
-    if scaling.original_context == 0 {
-        return json!({"rope_type": "linear", "factor": scaling.factor});
-    }
-    json!({
-        "rope_type": "llama3",
-        "factor": scaling.factor,
-        "low_freq_factor": scaling.low_freq_factor,
-        "high_freq_factor": scaling.high_freq_factor,
-        "original_max_position_embeddings": scaling.original_context,
-    })
+/// Null for 0.
+pub(super) fn nonzero_number(number: f64) -> Option<f64> {
+    (number != 0.0).then_some(number)
 }

@@ -36,6 +36,11 @@ pub(super) fn text(count: usize, chosen: impl Fn(usize) -> bool) -> String {
     }
 }
 
+/// The text of all layers but every `period`th.
+pub(super) fn all_but_every(count: usize, period: usize) -> String {
+    text(count, |layer| !(layer + 1).is_multiple_of(period))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{
     Block, Declaration, Elements, Facts, Family, Features, Initial, Outline, RopeScaling, Shape,
-    Split,
+    Split, Variant,
     hugging_face::{Format, Keys, Pretrained, merged, rope_scaling},
 };
 
@@ -13,6 +13,7 @@ pub(super) const FAMILY: Family = Family {
     name: "llama3",
     flavors: &["debugmodel", "8B", "70B", "405B", "byte-1M"],
     block: Block::Llama { interleaved_rope: true, qk_norm: false },
+    variant: Variant::LLAMA,
     shape,
     outline: |shape| Ok(outline(shape)),
     block_causal: &[],
@@ -67,7 +68,7 @@ fn shape(flavor: &str) -> Option<Shape> {
 }
 
 /// Hidden size, layers, query heads, key/value heads, intermediate size and vocabulary.
-type Sizes = [usize; 6];
+pub(super) type Sizes = [usize; 6];
 
 pub(super) fn sized(sizes: Sizes, rope_theta: f64) -> Shape {
     let [dim, n_layers, n_heads, n_kv_heads, hidden_dim, vocab_size] = sizes;
@@ -189,7 +190,7 @@ pub(super) fn read_config(keys: &Keys) -> Result<Pretrained, String> {
         ..Shape::default()
     };
     let (padding_idx, dropout) = (keys.padding_idx()?, keys.dropout(&["attention_dropout"]));
-    Ok(Pretrained { shape, features, padding_idx, dropout })
+    Ok(Pretrained { padding_idx, dropout, ..Pretrained::new(shape, features) })
 }
 
 /// Writes the keys that all Llama-like families share, and a family's `own`.

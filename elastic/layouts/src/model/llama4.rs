@@ -121,15 +121,7 @@ fn read(keys: &Keys) -> Result<Pretrained, String> {
     keys.only("attention_bias", &[json!(false)])?;
     let mut model = llama3::read_config(keys)?;
     let count = model.shape.n_layers;
-    // Despite its name, the list has a 1 for each layer with RoPE.
-    let rotates: Vec<bool> = match keys.indexes("no_rope_layers")?.unwrap_or_default() {
-        listed if listed.len() >= count => listed.iter().map(|flag| *flag != 0).collect(),
-        listed if listed.is_empty() => {
-            let interval = keys.size("no_rope_layer_interval")?;
-            (1..=count).map(|number| !number.is_multiple_of(interval)).collect()
-        }
-        _ => return Err(keys.refuse("no_rope_layers", &format!("must list all {count} layers"))),
-    };
+    let rotates = keys.rotating_layers(count)?;
     let attention_chunk_size = match keys.layer_types("chunked_attention", count)? {
         Some(chunked) if chunked.is_empty() => 0,
         Some(chunked) if chunked != layers::text(count, |layer| rotates[layer]) => {
@@ -143,7 +135,7 @@ fn read(keys: &Keys) -> Result<Pretrained, String> {
             keys.size("interleave_moe_layer_step").map(|step| format!("{}::{step}", step - 1))?
         }
     };
-    let is_tuned = keys.flag("attn_temperature_tuning")? && rotates[..count].contains(&false);
+    let is_tuned = keys.flag("attn_temperature_tuning")? && rotates.contains(&false);
     model.shape.hidden_dim = Some(keys.size("intermediate_size_mlp")?);
     model.features = Features {
         num_experts: keys.size("num_local_experts")?,

@@ -9,21 +9,34 @@ mod extensions;
 mod family;
 mod features;
 mod footprint;
+mod gemma2;
+mod gemma3;
 mod gpt2;
 mod gpt_oss;
+mod granite;
 pub mod hugging_face;
 mod layers;
 mod llama2;
 mod llama3;
 mod llama4;
 mod mistral;
+mod mixtral;
+mod olmo3;
 mod outline;
+mod phi3;
 mod qwen2;
 mod qwen3;
 mod qwen3_moe;
+mod smollm3;
+mod variant;
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::{
+    extensions::{LongRope, Scales},
+    variant::Variant,
+};
 pub use extensions::{
     Attention, BaseFormat, ClampedSwiglu, Extensions, Float8, Float8Recipe, Latent, Local, Lora,
     Moe, Scores, Temperature, Yarn,
@@ -140,6 +153,8 @@ pub fn find(name: &str, flavor: &str) -> Result<Shape, Error> {
     let has_experts =
         name == "qwen3" && flavor != "byte-1M" && qwen3_moe::FAMILY.flavors.contains(&flavor);
     let name = if has_experts { qwen3_moe::FAMILY.name } else { name };
+    let known = flavors(name).iter().copied().find(|known| known.eq_ignore_ascii_case(flavor));
+    let flavor = known.unwrap_or(flavor);
     let shape = (Family::named(name)?.shape)(if flavor == PRETRAINED { "byte-1M" } else { flavor });
     let (name, flavor) = (name.to_owned(), flavor.to_owned());
     match shape {
@@ -204,7 +219,8 @@ impl Shape {
     /// field that breaks its rule.
     pub fn outline(&self) -> Result<Outline, Error> {
         self.validate()?;
-        (Family::named(&self.name)?.outline)(self)
+        let family = Family::named(&self.name)?;
+        Ok(family.variant.apply(self, (family.outline)(self)?))
     }
 
     /// Checks the rules that the fields document.
@@ -293,6 +309,13 @@ mod tests {
         check("qwen2", "14B", 13824, 14_770_033_664);
         check("qwen2", "32B", 27648, 32_763_876_352);
         check("qwen2", "72B", 29568, 72_706_203_648);
+        check("gemma2", "2B", 9216, 2_614_341_888);
+        check("gemma2", "9B", 14336, 9_241_705_984);
+        check("gemma3", "1B", 6912, 999_885_952);
+        check("phi3", "14B", 17920, 14_659_507_200);
+        check("smollm3", "3B", 11008, 3_075_098_624);
+        check("olmo3", "7B", 11008, 7_298_011_136);
+        check("granite", "8B", 12800, 8_170_864_640);
         check("gpt2", "124M", 3072, 124_439_808);
         check("gpt2", "1558M", 6400, 1_557_611_200);
     }

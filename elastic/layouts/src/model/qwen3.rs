@@ -61,7 +61,7 @@ fn shape(flavor: &str) -> Option<Shape> {
     })
 }
 
-fn outline(shape: &Shape) -> Outline {
+pub(super) fn outline(shape: &Shape) -> Outline {
     let mut outline = llama3::outline(shape);
     let norm = |name| Declaration::new(name, &[shape.head_dim()], Split::Copied, Initial::Ones);
     for block in &mut outline.blocks {

@@ -3,7 +3,7 @@
 use crate::{Error, records::is_named};
 
 /// The fields of a record.
-const FIELDS: [&str; 19] = [
+const FIELDS: [&str; 24] = [
     "instruction",
     "prompt",
     "input",
@@ -23,6 +23,11 @@ const FIELDS: [&str; 19] = [
     "chat_template_kwargs",
     "label",
     "kto_tag",
+    "input_ids",
+    "labels",
+    "attention_mask",
+    "completion_mask",
+    "assistant_masks",
 ];
 
 /// The keys and roles of messages that may have other names, like LLaMA-Factory's `tags`.

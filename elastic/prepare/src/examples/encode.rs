@@ -49,6 +49,7 @@ impl Encoder<'_> {
         let tokens = match example {
             Example::Empty => return Ok(Encoded::default()),
             Example::Conversation(conversation) => return self.conversation(conversation, remarks),
+            Example::Tokens(tokens) => return self.given(tokens),
             Example::Instruction(record) => {
                 let prompt = self.head(&record.alpaca())?.into_iter().map(|(id, _)| id);
                 let response = self.head(&record.output)?.into_iter().map(|(id, _)| (id, true));
@@ -71,6 +72,17 @@ impl Encoder<'_> {
         let is_plain = matches!(example, Example::Plain { prompt, .. }
             if !prompt.is_empty() || self.prompter.stamp().is_none());
         Ok(Encoded { sequences: vec![tokens], is_plain, ..Encoded::default() })
+    }
+
+    fn given(&self, tokens: &[(u32, bool)]) -> Result<Encoded, String> {
+        let size = self.tokenizer.vocab_size();
+        if let Some((id, _)) = tokens.iter().find(|(id, _)| u64::from(*id) >= size) {
+            return Err(format!(
+                "it has the token {id}, but the model's tokenizer has only {size}: tokenize with that one"
+            ));
+        }
+        let sequences = vec![tokens.iter().take(self.max_len + 1).copied().collect()];
+        Ok(Encoded { sequences, has_excluded: true, ..Encoded::default() })
     }
 
     fn conversation(

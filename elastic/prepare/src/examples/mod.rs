@@ -1,6 +1,7 @@
 //! Prepares instructions and conversations for supervised fine-tuning, in the format of
 //! [`datasets::examples`]. Every node gets the same bytes from the same files.
 
+mod batch;
 mod columns;
 mod encode;
 mod legacy;
@@ -32,14 +33,15 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 pub(super) use self::show::escaped;
-pub use self::show::show;
 use self::{
+    batch::Batch,
     columns::Columns,
     encode::{Encoded, Encoder},
     notes::{Notes, Remark, Remarks},
-    pack::{Layout, Spool},
+    pack::{Layout, Packing, Spool},
     record::Forms,
 };
+pub use self::{batch::Counts, show::show};
 use super::{
     Error, Reader, cache,
     content::Stored,
@@ -76,25 +78,35 @@ struct Recipe {
     /// The model's vocabulary size, if the tokenizer has more tokens.
     #[serde(skip_serializing_if = "Option::is_none")]
     model_vocab: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    batch: Option<Batch>,
 }
 
-/// The folder with the examples of the raw files at `path`. With `shrinks`, `training.seq_len` is
-/// only an upper limit.
+/// How far the sequences may follow the data.
+#[derive(Clone, Copy)]
+pub struct Leeway {
+    /// `training.seq_len` is only an upper limit.
+    pub shrinks: bool,
+    /// An unset global batch becomes a multiple of so many sequences.
+    pub batch_unit: usize,
+}
+
+/// The folder with the examples of the raw files at `path`.
 pub fn prepared(
     path: &Path,
     config: &Config,
     tokenizer: &Tokenizer,
     prompter: &Prompter,
-    shrinks: bool,
+    Leeway { shrinks, batch_unit }: Leeway,
     reader: Reader,
 ) -> Result<PathBuf, Error> {
     let (columns, style) = (&config.sft.columns.0, config.sft.prompt_style);
     let has_template = prompter.stamp().is_some();
-    let forms = Forms { columns: Columns::parse(columns)?, style, has_template };
+    let forms = Forms { columns: Columns::parse(columns)?, style, has_template, reader };
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
-            "{setting} needs training.dataset_reader = 2, but this job has 1: set that key, and \
+            "{setting} needs training.dataset_reader = 3, but this job has 1: set that key, and \
              add --job.reconfigure or --fresh"
         )));
     }
@@ -111,6 +123,7 @@ pub fn prepared(
             .ok()
             .map(|it| it.vocab_size as u64)
             .filter(|it| *it < tokenizer.vocab_size()),
+        batch: Batch::of(config, batch_unit),
     };
     let stamp = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
@@ -121,7 +134,7 @@ pub fn prepared(
             prompter.stamp(),
             inputs
         ]);
-        if reader == Reader::Current {
+        if reader != Reader::Legacy {
             all = serde_json::json!([all, columns, style.text()]);
             // Earlier releases wrote no `PLAIN_FILE`.
             if style == PromptStyle::Auto {
@@ -164,7 +177,7 @@ pub fn prepared(
         if builder.is_plain {
             std::fs::write(out.join(PLAIN_FILE), "").map_err(Error::write(out))?;
         }
-        builder.publish(tokenizer, sources)
+        builder.publish(tokenizer, sources, out)
     })?;
     // Unlike the notes on single records, this one is about a mistake in every run.
     if is_cached && let Ok(notes) = std::fs::read_to_string(folder.join(NOTES_FILE)) {
@@ -326,19 +339,31 @@ impl Builder<'_> {
         Err(Error::input(path, format!("has no example to train on: {why}")))
     }
 
-    fn publish(mut self, tokenizer: &Tokenizer, sources: Vec<Source>) -> Result<(), Error> {
+    fn publish(
+        mut self,
+        tokenizer: &Tokenizer,
+        sources: Vec<Source>,
+        out: &Path,
+    ) -> Result<(), Error> {
         let recipe = self.recipe;
         let fits = |size: &u64| self.spools.iter().all(|it| u64::from(it.highest_id) < *size);
         let vocab_size = recipe.model_vocab.filter(fits).unwrap_or_else(|| tokenizer.vocab_size());
         let longest = self.spools.iter().flat_map(Spool::lengths).max().unwrap_or(1);
+        let trained = &self.spools[Split::Train as usize];
+        let fitted = recipe.batch.map(|batch| batch.fit(trained, recipe.max_len)).transpose()?;
+        Counts { examples: trained.lengths().len(), batch: fitted.map(|[batch, ..]| batch) }
+            .write(out)?;
+        let longest = fitted.map_or(longest, |[.., fullest]| fullest.max(longest));
         let seq_len = longest.next_multiple_of(recipe.multiple).min(recipe.max_len);
-        let mut write = |split: Split, batch| {
+        let mut write = |split: Split, packing, batch| {
             let path = self.staging.path().join(split.shard_file(0));
-            let layout = Layout { vocab_size, seq_len, packing: recipe.packing, batch };
+            let layout = Layout { vocab_size, seq_len, packing, batch };
             self.spools[split as usize].write(&path, layout).map_err(Error::write(&path))
         };
-        let (train, validation) =
-            (write(Split::Train, 1)?, write(Split::Validation, recipe.validation_batch)?);
+        let usual = if recipe.packing { Packing::Tight } else { Packing::None };
+        let packing = fitted.map_or(usual, |[_, sequences, _]| Packing::Even(sequences));
+        let train = write(Split::Train, packing, 1)?;
+        let validation = write(Split::Validation, usual, recipe.validation_batch)?;
         let [trained, held_out] = &self.spools;
         note(&format!(
             "{} in {} of {seq_len} tokens, {:.0} % full; {} held out",

@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    collections::BTreeSet,
+    collections::{BTreeSet, BinaryHeap},
     fs::File,
     io::{self, BufWriter, Write},
     os::unix::fs::FileExt,
@@ -28,9 +28,20 @@ pub(super) struct Spool {
 pub(super) struct Layout {
     pub(super) vocab_size: u64,
     pub(super) seq_len: usize,
-    pub(super) packing: bool,
+    pub(super) packing: Packing,
     /// Empty sequences fill the last batch of this size.
     pub(super) batch: usize,
+}
+
+/// How examples are put into sequences.
+#[derive(Clone, Copy)]
+pub(super) enum Packing {
+    /// Each has its own.
+    None,
+    /// Into as few as possible.
+    Tight,
+    /// Into so many, as evenly as possible.
+    Even(usize),
 }
 
 impl Spool {
@@ -51,11 +62,18 @@ impl Spool {
         self.examples.iter().map(|(_, length)| *length)
     }
 
+    /// The tokens of the fullest of so many sequences under [`Packing::Even`].
+    pub(super) fn longest_of(&self, sequences: usize) -> usize {
+        let tokens = |examples: Vec<(usize, usize)>| examples.iter().map(|it| it.1).sum();
+        even(self.examples.clone(), sequences).into_iter().map(tokens).max().unwrap_or(0)
+    }
+
     pub(super) fn write(&mut self, path: &Path, layout: Layout) -> io::Result<Header> {
         self.file.flush()?;
         let mut sequences = match layout.packing {
-            true => best_fit(self.examples.clone(), layout.seq_len),
-            false => self.examples.iter().map(|example| vec![*example]).collect(),
+            Packing::Tight => best_fit(self.examples.clone(), layout.seq_len),
+            Packing::Even(count) => even(self.examples.clone(), count),
+            Packing::None => self.examples.iter().map(|example| vec![*example]).collect(),
         };
         sequences.resize(sequences.len().next_multiple_of(layout.batch), Vec::new());
         let (mut file, mut hash) = (File::create(path)?, Sha256::new());
@@ -102,6 +120,20 @@ fn best_fit(mut examples: Vec<(usize, usize)>, seq_len: usize) -> Vec<Vec<(usize
         rooms.remove(&(room, index));
         rooms.insert((room - length, index));
         sequences[index].push((start, length));
+    }
+    sequences
+}
+
+/// The longest example goes first, each into the emptiest of `count` sequences.
+fn even(mut examples: Vec<(usize, usize)>, count: usize) -> Vec<Vec<(usize, usize)>> {
+    examples.sort_by_key(|(_, length)| Reverse(*length));
+    let mut sequences = vec![Vec::new(); count];
+    let mut loads = BinaryHeap::from_iter((0..count).map(|index| Reverse((0, index))));
+    for example in examples {
+        if let Some(mut emptiest) = loads.peek_mut() {
+            sequences[emptiest.0.1].push(example);
+            emptiest.0.0 += example.1;
+        }
     }
     sequences
 }

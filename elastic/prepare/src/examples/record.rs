@@ -9,7 +9,10 @@ use super::{
     notes::{Remark, Remarks},
     turn::{Turn, decoded, entries, field, items, wrapped},
 };
-use crate::records::{is_named, position};
+use crate::{
+    Reader,
+    records::{is_named, position},
+};
 
 pub(super) enum Example {
     /// Nothing to train on.
@@ -22,6 +25,8 @@ pub(super) enum Example {
     /// For Alpaca's prompt.
     Instruction(Instruction),
     Conversation(Conversation),
+    /// Token ids, and whether each is in the loss.
+    Tokens(Vec<(u32, bool)>),
 }
 
 pub(super) struct Conversation {
@@ -36,6 +41,7 @@ pub(super) struct Forms {
     pub(super) columns: Columns,
     pub(super) style: PromptStyle,
     pub(super) has_template: bool,
+    pub(super) reader: Reader,
 }
 
 impl Forms {
@@ -64,6 +70,8 @@ struct Record<'a> {
     used: Vec<usize>,
 }
 
+/// The label of a token that is not in the loss.
+const IGNORED: i64 = -100;
 const MESSAGES: [&str; 3] = ["messages", "conversations", "conversation"];
 const PROMPT: [&str; 2] = ["instruction", "prompt"];
 const INPUT: [&str; 3] = ["input", "context", "query"];
@@ -80,6 +88,11 @@ impl Record<'_> {
                 return Ok(Example::Empty);
             }
             self.used.extend((label == "true").then_some(at));
+        }
+        if self.forms.reader >= Reader::Current
+            && let Some(ids) = self.integers("input_ids", None)?
+        {
+            return self.tokens(&ids);
         }
         if let Some(messages) = self.list(&MESSAGES)? {
             let turns = self.turns("message", messages)?;
@@ -134,6 +147,45 @@ impl Record<'_> {
         self.conversation(vec![question, Turn::new("assistant", &output)])
     }
 
+    /// A tokenized record, with the labels and masks of transformers and TRL.
+    fn tokens(&mut self, ids: &[i64]) -> Result<Example, String> {
+        let mut column = |name| self.integers(name, Some(ids.len()));
+        let (labels, attended) = (column("labels")?, column("attention_mask")?);
+        let masks = [column("completion_mask")?, column("assistant_masks")?];
+        let is_on = |mask: &Option<Vec<i64>>, at: usize| mask.as_ref().is_none_or(|it| it[at] != 0);
+        let token = |at: usize| {
+            let (id, label) = (ids[at], labels.as_ref().map_or(ids[at], |labels| labels[at]));
+            if label != id && label != IGNORED {
+                return Err(format!(
+                    "its label {label} at index {at} is neither {IGNORED} nor the token {id}: labels \
+                     must not be shifted"
+                ));
+            }
+            let id = u32::try_from(id).map_err(|_| format!("its \"input_ids\" include {id}"))?;
+            Ok((id, label != IGNORED && masks.iter().all(|mask| is_on(mask, at))))
+        };
+        let tokens = (0..ids.len()).filter(|at| is_on(&attended, *at)).map(token);
+        tokens.collect::<Result<_, _>>().map(Example::Tokens)
+    }
+
+    /// A list of integers, which must have this `length`.
+    fn integers(
+        &mut self,
+        field: &'static str,
+        length: Option<usize>,
+    ) -> Result<Option<Vec<i64>>, String> {
+        let Some(items) = self.list(&[field])? else { return Ok(None) };
+        if let Some(length) = length.filter(|length| *length != items.len()) {
+            return Err(format!("it has {} {field:?} for {length} \"input_ids\"", items.len()));
+        }
+        let integer = |item: &Value| match item.kind() {
+            ValueKind::Bool => Some(i64::from(item.is_true())),
+            _ => item.as_i64(),
+        };
+        let all = items.iter().map(integer).collect::<Option<_>>();
+        all.map(Some).ok_or_else(|| format!("its {field:?} are not integers"))
+    }
+
     /// A record for language modeling, an empty one, or a malformed one.
     fn without_response(&mut self) -> Result<Example, String> {
         let has_prompt = self.find(&PROMPT).or(self.find(&INPUT)).is_some();
@@ -163,7 +215,7 @@ impl Record<'_> {
         }
         format!(
             "it has none of the fields \"messages\", \"instruction\" with \"output\", \"prompt\" \
-             with \"completion\", or \"text\", only {names:?}: name yours with sft.columns, such as \
+             with \"completion\", \"input_ids\" or \"text\", only {names:?}: name yours with sft.columns, such as \
              \"instruction=question,output=answer\""
         )
     }
@@ -215,7 +267,12 @@ impl Record<'_> {
 
     fn turns(&self, noun: &str, messages: Vec<Value>) -> Result<Vec<Turn>, String> {
         let parse = |(number, message)| {
+            let marked = |mut turn: Turn| match self.forms.reader >= Reader::Current {
+                true => turn.read_marks().map(|()| turn),
+                false => Ok(turn),
+            };
             Turn::parse(message, &self.forms.columns)
+                .and_then(marked)
                 .map_err(|why| format!("{noun} {number} {why}"))
         };
         (1..).zip(messages).map(parse).collect()

@@ -37,7 +37,8 @@ impl Case {
             fs::write(path, text).unwrap();
         }
         let prompter = Prompter::new(&self.config, &Tokenizer::Byte).unwrap();
-        prepared(data.path(), &self.config, &Tokenizer::Byte, &prompter, true, self.reader)
+        let leeway = Leeway { shrinks: true, batch_unit: 2 };
+        prepared(data.path(), &self.config, &Tokenizer::Byte, &prompter, leeway, self.reader)
             .map_err(|error| error.to_string())
     }
 
@@ -148,7 +149,7 @@ fn each_form_means_what_its_tool_means() {
         plain,
         "fields: \"prompt\"",
     );
-    case.check(answer(json!({"content": "a", "loss": false})), plain, "fields: \"messages.loss\"");
+    case.check(answer(json!({"content": "a", "score": 0})), plain, "fields: \"messages.score\"");
     for (record, cause) in [
         (answer(json!({"content": "a", "weight": 0.5})), "message 2 has the \"weight\" 0.5"),
         (answer(json!({"content": [{"type": "image_url"}]})), "a part of type \"image_url\""),
@@ -288,5 +289,60 @@ fn a_job_s_dataset_path_tells_its_reader() {
         assert_eq!(text(&out, Split::Train).contains("«bad.»"), reader == Reader::Legacy);
         case.config.training.dataset_path = format!("1:data,2:{}", out.display());
         assert_eq!(Reader::of_job(&case.config), reader);
+    }
+}
+
+#[test]
+fn marked_answers_stay_out_of_the_loss() {
+    let mut case = Case::new(CHAT);
+    let marked = |key: &str, value: Value| {
+        let bad = json!({"role": "assistant", "content": "bad", key: value});
+        json!({"messages": [say("user", "q"), bad, say("user", "no"), say("assistant", "a")]})
+    };
+    let [left_out, trained] =
+        ["bad.", "«bad.»"].map(|bad| format!("<user>q.<assistant>{bad}<user>no.<assistant>«a.»"));
+    for key in ["train", "training", "trainable", "loss", "loss_mask", "masked"] {
+        case.check(marked(key, json!(key == "masked")), &left_out, "");
+        case.check(marked(key, json!(u8::from(key != "masked"))), &trained, "");
+    }
+    case.check(marked("loss", json!(0.5)), "", "must be true or false");
+    case.reader = Reader::Second;
+    case.check(marked("train", json!(false)), &trained, "messages.train");
+}
+
+#[test]
+fn token_ids_are_read_with_their_labels_and_masks() {
+    let case = Case::new(CHAT);
+    for (mut record, example, note) in [
+        (json!({}), "a«bcd»", ""),
+        (json!({"labels": [-100, -100, 99, -100]}), "ab«c»d", ""),
+        (json!({"completion_mask": [0, 0, 1, 1], "attention_mask": [1, 1, 1, 0]}), "ab«c»", ""),
+        (json!({"labels": [98, 99, 100, -100]}), "", "labels must not be shifted"),
+        (json!({"labels": [97]}), "", "1 \"labels\" for 4"),
+    ] {
+        record["input_ids"] = json!([97, 98, 99, 100]);
+        case.check(record, example, note);
+    }
+    case.check(json!({"input_ids": [1, 256]}), "", "tokenizer has only 256");
+}
+
+#[test]
+fn a_step_holds_the_wanted_examples_whatever_their_lengths() {
+    let mut case = Case::new(CHAT);
+    for (seed, examples) in (1..12_usize).zip([2, 8, 64].into_iter().cycle()) {
+        let length = |n: usize| if n == 0 { 512 } else { 2 + n * n * seed * 7 % (40 * seed) };
+        let records = (0..100).map(|n| format!("{}\n", json!({"input_ids": vec![97; length(n)]})));
+        case.config.sft.examples_per_step = Some(examples as u32);
+        let out = case.prepare(&[("a.jsonl", records.collect())]).unwrap();
+        let file = TokenFile::open_split(&out, Split::Train).unwrap();
+        let batch = Counts::of(&out).unwrap().batch.unwrap();
+        let sequences = file.header().count as usize / file.seq_len().unwrap() as usize;
+        assert_eq!(sequences.div_ceil(batch), 100_usize.div_ceil(examples), "{seed}");
+        assert!(
+            batch.is_multiple_of(2) && (examples == 2 || seed > 3 || batch < examples),
+            "{seed}"
+        );
+        let tokens = text(&out, Split::Train).matches('a').count();
+        assert_eq!(tokens, (0..100).map(length).sum::<usize>(), "{seed}");
     }
 }

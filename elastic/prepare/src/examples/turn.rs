@@ -22,6 +22,17 @@ const ROLES: [(&str, &[&str]); 7] = [
 /// The names of a message's reasoning, in transformers' order of precedence.
 const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
 
+/// The keys by which Axolotl, ms-swift, XTuner and torchtune mark a message, and the value that keeps
+/// it out of the loss.
+const MARKS: [(&str, bool); 6] = [
+    ("train", false),
+    ("training", false),
+    ("trainable", false),
+    ("loss", false),
+    ("loss_mask", false),
+    ("masked", true),
+];
+
 pub(super) struct Turn {
     /// In the record's order, without nulls. The content is text, and arguments are objects.
     fields: Vec<(String, Value)>,
@@ -30,7 +41,7 @@ pub(super) struct Turn {
     /// The tool calls, with their arguments as JSON in a string.
     quoted_calls: Option<Value>,
     pub(super) is_trained: bool,
-    /// It has `weight: 0`.
+    /// It has `weight: 0`, or one of the [`MARKS`].
     pub(super) is_excluded: bool,
     pub(super) is_sharegpt: bool,
 }
@@ -262,6 +273,28 @@ impl Turn {
         let (calls, quoted_calls) = (spelled(decoded)?, spelled(quoted)?);
         self.set("tool_calls", calls);
         self.quoted_calls = Some(quoted_calls);
+        Ok(())
+    }
+
+    /// Applies the [`MARKS`]. One that asks for a prompt in the loss stays, and is reported as ignored.
+    pub(super) fn read_marks(&mut self) -> Result<(), String> {
+        for (key, excluding) in MARKS {
+            let value = self.get(key).map(|value| value.to_string().to_lowercase());
+            let excludes = match value.as_deref() {
+                None => continue,
+                Some("0" | "0.0" | "false") => !excluding,
+                Some("1" | "1.0" | "true") => excluding,
+                Some(other) => {
+                    return Err(format!("has the {key:?} {other:.40}: it must be true or false"));
+                }
+            };
+            if self.role() == "assistant" && excludes {
+                (self.is_trained, self.is_excluded) = (false, true);
+            }
+            if self.role() == "assistant" || excludes {
+                self.remove(key);
+            }
+        }
         Ok(())
     }
 

@@ -111,7 +111,7 @@ fn left_out(skipped: &[String], kept: &str) -> Option<String> {
 
 /// The checkpoint that is meant: of a folder of them the newest, which is told.
 pub(super) fn chosen(path: &Path) -> Result<PathBuf, Error> {
-    let found = newest(path)?;
+    let found = newest(&super::readable(path)?)?;
     if found != path {
         eprintln!("elastic: {} is the newest in {}", found.display(), path.display());
     }
@@ -142,6 +142,9 @@ fn verified_file(path: &Path) -> Result<TorchFile, Error> {
 
 /// A checkpoint, or a file of torch.save.
 fn any(path: &Path) -> Result<Box<dyn Source>, Error> {
+    if hub::litgpt::is_model(path) {
+        return any(&path.join(hub::litgpt::WEIGHTS_FILE));
+    }
     if path.is_file() && !is_checkpoint(path) {
         return Ok(Box::new(verified_file(path)?));
     }

@@ -10,6 +10,7 @@ use hub::{
     CONFIG_FILE, Files,
     assets::{self, Assets},
     litgpt,
+    saved::Saved,
     tokenizer::SPECIAL_FILE,
     torchtitan,
     weights::{self, Names},
@@ -19,7 +20,7 @@ use job::model::{Family, Moe, Shape, hugging_face::Pretrained};
 use super::{
     Error, Selected,
     convert::{chosen, dtype, opened},
-    is_model, whole,
+    is_model, newest, whole,
 };
 use crate::{
     cli::{ExportDtype, FromHfArgs, HfModel, ToHfArgs},
@@ -36,8 +37,13 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Of a folder of checkpoints, the newest is taken.
+    /// Of a job or a folder of checkpoints, the newest is taken.
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
+        if let Saved::Model(folder) = Saved::at(path)?
+            && !has_our_names(path)
+        {
+            return Self::of_folder(folder);
+        }
         let path = chosen(path)?;
         let source = opened(&path)?;
         let absolute = whole(&path).unwrap_or_else(|_| path.clone());
@@ -49,6 +55,19 @@ impl Model {
             files = assets::read(folder).map_err(about(folder))?;
         }
         Ok(Self { path, weights, job, files })
+    }
+
+    /// A Hugging Face model, a LitGPT model, or an adapter with its base model.
+    fn of_folder(path: PathBuf) -> Result<Self, Error> {
+        let none =
+            HfModel { heads: None, hf_assets_path: None, model_name: None, model_flavor: None };
+        let stored = weights::open(&path).map_err(about(&path))?;
+        let mut files = assets::read(&path).map_err(about(&path))?;
+        let names = names(&shape(&none, &mut files, &path)?, &none)?;
+        names.check_head(&*stored).map_err(about(&path))?;
+        // The import borrows the files, which stay open until the command ends.
+        let weights = Box::new(names.import(Box::leak(stored))?);
+        Ok(Self { path, weights, job: None, files })
     }
 
     /// Its tokenizer, and a `config.json` if that can describe it.
@@ -95,6 +114,13 @@ impl Model {
             Some(shape) => shape,
             None => shape(given, &mut files, &self.path)?,
         };
+        if let (None, Some(dtype), Some(file)) =
+            (&self.job, export_dtype, files.get_mut(CONFIG_FILE))
+        {
+            let mut config = hub::parse(file).map_err(about(&self.path))?;
+            config::model_json::set_dtype(&mut config, &dtype.text());
+            *file = hub::pretty(&config);
+        }
         let names = names(&shape, given)?;
         let stored = Selected { source: &*self.weights, keep: &is_model };
         let model: &dyn Source = match torchtitan::is_fused(&stored) {
@@ -107,6 +133,15 @@ impl Model {
         }
         with_hf_names(&names, model, export_dtype, |weights| write(weights, files))
     }
+}
+
+/// Whether a checkpoint lies beside the `config.json` of a model, or has its file names.
+fn has_our_names(path: &Path) -> bool {
+    let is_ours = |fqn: &str| {
+        fqn.ends_with("tok_embeddings.weight")
+            || fqn.starts_with("layers.") && fqn.contains(".lora_A.")
+    };
+    dcp::Checkpoint::open(path).is_ok_and(|it| it.tensors().any(|tensor| is_ours(tensor.fqn)))
 }
 
 /// Calls `write` with the tensors that transformers has a place for, under its names.
@@ -189,9 +224,16 @@ pub(super) fn to_litgpt(args: &ToLitgptArgs, progress: Progress<'_>) -> Result<R
 
 pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Report, Error> {
     let failed = about(&args.source);
-    let locate = |files| match args.source.is_file() || dcp::storage::is_url(&args.source) {
-        true => Ok(args.source.clone()),
-        false => hub::locate(&args.source.to_string_lossy(), None, files).map_err(&failed),
+    let (name, source) = (args.source.to_string_lossy(), &args.source);
+    let is_direct = dcp::storage::is_url(source) || source.is_file();
+    let behind = hub::model_behind(&name).ok().flatten().filter(|_| !dcp::storage::is_url(source));
+    if behind.is_none() && !is_direct && has_our_names(&newest(source)?) {
+        return Err(failed("it has torchtitan's tensor names, and needs no conversion".into()));
+    }
+    let locate = |files| match &behind {
+        Some(folder) => Ok(folder.clone()),
+        None if is_direct => Ok(source.clone()),
+        None => hub::locate(&name, None, files).map_err(&failed),
     };
     // An unsupported model is refused before its weights are downloaded.
     let folder = locate(Files::Assets)?;
@@ -204,6 +246,7 @@ pub(super) fn from_hf(args: &FromHfArgs, progress: Progress<'_>) -> Result<Repor
     // torchtitan's Llama cannot tie weights, and needs both matrices.
     names.tied &= names.family.name != "llama3";
     let source = weights::open(&locate(Files::All)?).map_err(&failed)?;
+    names.check_head(&*source).map_err(&failed)?;
     let renamed = names.import(&*source)?;
     let cast = cast(&renamed, args.export_dtype.map(dtype)).except(Moe::is_balance_bias);
     Ok(to_dcp_with(&cast, &args.target, args.ranks, &Vec::from_iter(files), progress)?)

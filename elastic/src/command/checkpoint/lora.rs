@@ -1,28 +1,22 @@
 //! Exports the adapters of a LoRA job: merged into the frozen weights, or in PEFT's format.
 
+mod names;
 mod tokens;
 
-use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::{collections::BTreeSet, path::Path};
 
 use config::{BASE_FOLDER, Config};
 use dcp::{
-    Checkpoint, Dir, Dtype, Region,
+    Checkpoint, Dir, Dtype,
     convert::{self, Progress, Report, Source, Tensor, cast, to_safetensors, write_files},
 };
-use hub::{
-    CONFIG_FILE, assets, is_commit,
-    merged::{Changes, factor},
-};
+use hub::{CONFIG_FILE, assets, is_commit, merged::Changes};
 use serde_json::json;
 
+pub(super) use self::names::with_peft_names;
 use super::{
     Error,
     convert::{chosen, dtype, opened, verified},
-    hugging_face::with_hf_names,
     whole,
 };
 use crate::cli::ExportDtype;
@@ -78,6 +72,11 @@ pub(super) fn to_peft(
     export_dtype: Option<ExportDtype>,
     progress: Progress<'_>,
 ) -> Result<Report, Error> {
+    if hub::peft::is_adapter(source) {
+        return Err(refused(source)(
+            "it is a PEFT adapter already, and needs no conversion".into(),
+        ));
+    }
     let path = chosen(source)?;
     let (adapters, path) = (verified(&path)?, whole(&path).unwrap_or_else(|_| path.clone()));
     let refused = refused(&path);
@@ -98,14 +97,22 @@ pub(super) fn to_peft(
     let mut files = assets::of_checkpoint(&path).map_err(&refused)?;
     super::hugging_face::add_prompt_format(&job, &mut files);
     // transformers would take the folder for a whole model.
-    files.remove(CONFIG_FILE);
+    let base = files.remove(CONFIG_FILE).and_then(|file| hub::parse(&file).ok());
+    if base.is_some_and(|it| job::model::hugging_face::read(&it).is_ok_and(|model| model.is_nested))
+    {
+        return Err(refused(
+            "PEFT would not find these layers in the multimodal model: merge the \
+             adapters, with lora.merge or `elastic ckpt to-hf`"
+                .into(),
+        ));
+    }
     let mut files = Vec::from_iter(files);
     let (ids, merge) =
         (tokens::trained(&job), || merged(opened(&path)?, &path, Some(&mut job.clone())));
     let model = (!ids.is_empty()).then(merge).transpose()?;
-    let report = with_peft_names(&job, &adapters, &path, |adapters, modules| {
+    let report = with_peft_names(&job, &adapters, &path, |adapters, modules, rank| {
         let all = tokens::WithTokens { adapters, model, ids };
-        let config = adapter_config(&job, modules, all.indices());
+        let config = adapter_config(&job, (modules, rank), all.indices());
         files.push((ADAPTER_CONFIG.into(), config.into_bytes()));
         let weights = cast(&all, export_dtype.map(dtype));
         Ok(to_safetensors(&weights, &target.join("adapter_model.safetensors"), progress)?)
@@ -115,26 +122,16 @@ pub(super) fn to_peft(
     Ok(report)
 }
 
-/// Calls `write` with the `adapters` from `path` under PEFT's names, and with their modules.
-pub(super) fn with_peft_names<T>(
+fn adapter_config(
     job: &Config,
-    adapters: &dyn Source,
-    path: &Path,
-    write: impl FnOnce(&dyn Source, &[String]) -> Result<T, Error>,
-) -> Result<T, Error> {
-    let model = UpProjections::new(job, adapters).map_err(refused(path))?;
-    with_hf_names(&config::weights::names(job).map_err(refused(path))?, &model, None, |renamed| {
-        let peft = Peft::new(&model, renamed)?;
-        write(&peft, &peft.modules)
-    })
-}
-
-fn adapter_config(job: &Config, modules: &[String], tokens: serde_json::Value) -> String {
+    (modules, rank): (&[String], u64),
+    tokens: serde_json::Value,
+) -> String {
     // A short name would match the layers of routed experts too.
     let is_dense = job.extensions().is_ok_and(|model| model.moe.is_none());
     let modules =
         modules.iter().map(|name| name.rsplit('.').next().filter(|_| is_dense).unwrap_or(name));
-    let (model, alpha) = (&job.model, job.lora.alpha);
+    let (model, alpha) = (&job.model, job.lora.alpha * (rank / u64::from(job.lora.r)) as f64);
     let path =
         job.checkpoint.initial_load_path.as_ref().filter(|_| job.checkpoint.initial_load_in_hf);
     let mut config = json!({
@@ -142,7 +139,7 @@ fn adapter_config(job: &Config, modules: &[String], tokens: serde_json::Value) -
         "task_type": "CAUSAL_LM",
         "base_model_name_or_path": path.or(model.pretrained.as_ref()).or(model.hf_assets_path.as_ref()),
         "revision": model.revision.as_deref().filter(|revision| is_commit(revision)),
-        "r": job.lora.r,
+        "r": rank,
         "lora_alpha": if alpha.fract() == 0.0 { json!(alpha as u64) } else { json!(alpha) },
         "lora_dropout": job.lora.dropout,
         "target_modules": BTreeSet::from_iter(modules),
@@ -153,95 +150,4 @@ fn adapter_config(job: &Config, modules: &[String], tokens: serde_json::Value) -
         config["trainable_token_indices"] = tokens;
     }
     format!("{config:#}\n")
-}
-
-/// The model with each adapter's `B` in place of its weight. Exporting that gives `B` the name and
-/// the row order that the weight has in transformers. All other tensors are bfloat16 placeholders.
-struct UpProjections<'a> {
-    adapters: &'a dyn Source,
-    factors: BTreeMap<String, Tensor>,
-    tensors: Vec<Tensor>,
-    /// The weight that was read last.
-    last: RefCell<String>,
-}
-
-impl<'a> UpProjections<'a> {
-    fn new(job: &Config, adapters: &'a dyn Source) -> Result<Self, String> {
-        let factors =
-            BTreeMap::from_iter(adapters.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
-        let mut tensors = Vec::new();
-        for param in job.outline()?.parameters() {
-            let shape: Vec<_> = param.shape.iter().map(|size| *size as u64).collect();
-            tensors.push(match factors.get(&factor(&param.name, 'B')) {
-                Some(b) => tensor(&param.name, Dtype::F32, &b.shape),
-                None => tensor(&param.name, Dtype::BF16, &shape),
-            });
-        }
-        tensors.sort_by(|a, b| a.fqn.cmp(&b.fqn));
-        Ok(Self { adapters, factors, tensors, last: RefCell::default() })
-    }
-}
-
-impl Source for UpProjections<'_> {
-    fn tensors(&self) -> Vec<Tensor> {
-        self.tensors.clone()
-    }
-
-    fn read(
-        &self,
-        weight: &Tensor,
-        region: &Region,
-        into: &mut [u8],
-    ) -> Result<(), convert::Error> {
-        self.last.replace(weight.fqn.clone());
-        self.adapters.read(
-            &tensor(&factor(&weight.fqn, 'B'), Dtype::F32, &weight.shape),
-            region,
-            into,
-        )
-    }
-}
-
-/// The adapters under PEFT's names.
-#[derive(Default)]
-struct Peft<'a> {
-    tensors: BTreeMap<String, (&'a dyn Source, Tensor)>,
-    modules: Vec<String>,
-}
-
-impl<'a> Peft<'a> {
-    fn new(model: &UpProjections<'a>, renamed: &'a dyn Source) -> Result<Self, convert::Error> {
-        let mut peft = Self::default();
-        for b in renamed.tensors().into_iter().filter(|tensor| tensor.dtype == Dtype::F32) {
-            // Reading an element shows which of our weights this is.
-            renamed.read(&b, &Region::whole(&[1, 1]), &mut [0; 4])?;
-            let a = factor(&model.last.take(), 'A');
-            let shape =
-                &model.factors.get(&a).ok_or_else(|| convert::Error::Missing(a.clone()))?.shape;
-            let name = |which| format!("base_model.model.{}", factor(&b.fqn, which));
-            peft.modules.push(b.fqn.trim_end_matches(".weight").into());
-            peft.tensors.insert(name('A'), (model.adapters, tensor(&a, Dtype::F32, shape)));
-            peft.tensors.insert(name('B'), (renamed, b));
-        }
-        Ok(peft)
-    }
-}
-
-impl Source for Peft<'_> {
-    fn tensors(&self) -> Vec<Tensor> {
-        self.tensors.iter().map(|(name, (_, own))| tensor(name, own.dtype, &own.shape)).collect()
-    }
-
-    fn read(
-        &self,
-        tensor: &Tensor,
-        region: &Region,
-        into: &mut [u8],
-    ) -> Result<(), convert::Error> {
-        let (source, own) = self
-            .tensors
-            .get(&tensor.fqn)
-            .ok_or_else(|| convert::Error::Missing(tensor.fqn.clone()))?;
-        source.read(own, region, into)
-    }
 }

@@ -13,16 +13,13 @@ mod select;
 mod show;
 mod torchtitan;
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
-use common::print::{bytes, counted, grouped};
+use common::print::{bytes, counted, grouped, quoted};
 use dcp::folder::Commit;
-use dcp::storage::is_url;
 use dcp::value::shown;
-use dcp::{Checkpoint, Dir, Folder};
+use dcp::{Checkpoint, Dir};
+use hub::saved::{self, Found, Saved, found, is_checkpoint, whole};
 
 use super::{fail, print};
 use crate::cli::CkptCommand;
@@ -33,6 +30,7 @@ pub(super) use bar::Lines;
 pub(crate) use export::export_patiently;
 pub(super) use export::{copy_aside, locked};
 pub(super) use rehearsal::rehearse_export;
+pub(super) use saved::newest;
 pub(super) use select::{Selected, is_model};
 
 /// The size of the files that a large converted checkpoint is sharded into.
@@ -40,12 +38,8 @@ pub(super) const FILE_BYTES: u64 = 5_000_000_000;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("cannot read {}: {error}", .path.display())]
-    Io { path: PathBuf, error: io::Error },
-    #[error("{} holds no checkpoint: no .metadata, no step-N", .0.display())]
-    Nothing(PathBuf),
     #[error(transparent)]
-    Folder(#[from] dcp::folder::Error),
+    Path(Box<saved::Error>),
     #[error(transparent)]
     Checkpoint(#[from] dcp::Error),
     #[error(transparent)]
@@ -61,6 +55,12 @@ pub(super) enum Error {
     Config { path: PathBuf, detail: String },
     #[error("{0}")]
     Arguments(String),
+}
+
+impl From<saved::Error> for Error {
+    fn from(error: saved::Error) -> Self {
+        Self::Path(error.into())
+    }
 }
 
 /// The commands that [`CkptCommand`] lacks.
@@ -109,7 +109,8 @@ pub(super) fn run(command: CkptCommand) -> Exit {
 
 /// Lists the checkpoints of a folder, or the content of one.
 fn list(dir: &Path) -> Exit {
-    let text = if is_checkpoint(dir) { tensors(dir) } else { steps(dir) };
+    let list = |dir: PathBuf| if is_checkpoint(&dir) { tensors(&dir) } else { steps(&dir) };
+    let text = readable(&saved::checkpoint_folder(dir)).and_then(list);
     match text {
         Ok(text) => {
             print(&text);
@@ -121,7 +122,7 @@ fn list(dir: &Path) -> Exit {
 
 /// Verifies one checkpoint, or all of a folder.
 fn verify(dir: &Path) -> Exit {
-    let all = match found(dir) {
+    let all = match readable(dir).and_then(|dir| Ok(found(&dir)?)) {
         Ok(all) => all,
         Err(error) => return fail(Exit::Failed, &error),
     };
@@ -135,89 +136,19 @@ fn verify(dir: &Path) -> Exit {
     exit
 }
 
-/// A checkpoint, or the newest of a folder of them.
-pub(super) fn newest(dir: &Path) -> Result<PathBuf, Error> {
-    // Anything else is told by whoever opens it.
-    let is_folder =
-        |name: &String| name == "ledger" || name.starts_with(".stage-") || step_of(name).is_some();
-    if is_checkpoint(dir) || !names(dir).is_ok_and(|names| names.iter().any(is_folder)) {
-        return Ok(dir.to_owned());
+/// Refuses a model whose weights are in a file of `torch.save`, which has no index.
+fn readable(path: &Path) -> Result<PathBuf, Error> {
+    match Saved::at(path) {
+        Ok(Saved::Model(folder)) if !is_checkpoint(&folder) => {
+            let folder = quoted(&folder.to_string_lossy());
+            let detail = format!(
+                "it is a model in PyTorch's format: convert it with `elastic ckpt from-hf {folder} \
+                 DIR`, and give DIR"
+            );
+            Err(Error::Config { path: path.to_owned(), detail })
+        }
+        _ => Ok(path.to_owned()),
     }
-    let all = found(dir)?;
-    let there = all.into_iter().rev().find(|found| found.size().is_some());
-    Ok(there.ok_or_else(|| Error::Nothing(dir.to_owned()))?.path)
-}
-
-/// A checkpoint, with its record where there is a ledger.
-struct Found {
-    step: Option<u64>,
-    path: PathBuf,
-    commit: Option<Commit>,
-}
-
-/// Whether a folder has an index of its own: one for all ranks, one for each, or
-/// that of safetensors, which is in the files. A single one of these is enough.
-fn is_checkpoint(path: &Path) -> bool {
-    let is_index = |name: &str| name.ends_with(".metadata") || name.ends_with(".safetensors");
-    match names(path) {
-        Ok(names) if !names.is_empty() => names.iter().any(|name| is_index(name)),
-        _ => path.extension().is_some_and(|end| end == "safetensors"),
-    }
-}
-
-/// The names in a folder, or below a URL.
-fn names(path: &Path) -> Result<Vec<String>, dcp::Error> {
-    Dir::at(path)?.list()
-}
-
-/// A path without links and dots; a URL has none.
-fn whole(path: &Path) -> Result<PathBuf, Error> {
-    let whole = if is_url(path) { Ok(path.to_owned()) } else { fs::canonicalize(path) };
-    whole.map_err(|error| Error::Io { path: path.to_owned(), error })
-}
-
-/// The checkpoint `path`, or those in it and those that its ledger says exist.
-fn found(path: &Path) -> Result<Vec<Found>, Error> {
-    let whole = whole(path)?;
-    if is_checkpoint(path) {
-        let step = whole.file_name().and_then(|name| step_of(name.to_str()?));
-        let mut commits = whole.parent().map(commits).transpose()?.unwrap_or_default();
-        let commit = step.and_then(|step| commits.remove(&step));
-        return Ok(vec![Found { step, path: path.to_owned(), commit }]);
-    }
-    let (dir, mut commits) = (Dir::at(path)?, commits(path)?);
-    let names = dir.list()?;
-    let mut steps: BTreeMap<_, _> =
-        names.iter().filter_map(|name| Some((step_of(name)?, dir.path_of(name)))).collect();
-    // A record without a folder is a loss, unless the job has moved it to quarantine.
-    let folder = Folder::look(dir);
-    let quarantined = |step: u64| {
-        !is_url(path) && names.iter().any(|name| name.starts_with(&format!("quarantine-{step}-")))
-    };
-    for (step, commit) in commits.iter().filter(|(step, _)| !quarantined(**step)) {
-        // In a bucket, a quarantined checkpoint stays where it is.
-        let is_marked = names.contains(&format!("quarantine-{}", commit.stage));
-        let path = if is_marked { folder.step(*step) } else { folder.dir_of(commit).path() };
-        steps.entry(*step).or_insert(path);
-    }
-    if steps.is_empty() {
-        return Err(Error::Nothing(path.to_owned()));
-    }
-    let found = steps.into_iter().map(|(step, path)| Found {
-        step: Some(step),
-        path,
-        commit: commits.remove(&step),
-    });
-    Ok(found.collect())
-}
-
-fn step_of(name: &str) -> Option<u64> {
-    name.strip_prefix("step-")?.parse().ok()
-}
-
-/// The checkpoints that the ledger of a folder says exist; none without one.
-fn commits(root: &Path) -> Result<BTreeMap<u64, Commit>, Error> {
-    Ok(Folder::look(Dir::at(root)?).commits()?)
 }
 
 fn check(path: &Path, commit: Option<&Commit>) -> Result<String, Error> {
@@ -244,7 +175,7 @@ fn steps(dir: &Path) -> Result<String, Error> {
     let mut text = format!("{:>12}  {:<28}  {:>10}  folder\n", "step", "state", "size");
     let kept = kept(dir)?;
     let all = match found(dir) {
-        Err(Error::Nothing(_)) if !kept.is_empty() => Vec::new(),
+        Err(saved::Error::Nothing(_)) if !kept.is_empty() => Vec::new(),
         all => all?,
     };
     let kept = kept.into_iter().map(|found| (found, "set aside"));
@@ -281,19 +212,6 @@ fn kept(path: &Path) -> Result<Vec<Found>, Error> {
     Ok(found)
 }
 
-impl Found {
-    /// Bytes of all files; `None` when there are none.
-    fn size(&self) -> Option<u64> {
-        let dir = Dir::at(&self.path).ok()?;
-        let names = dir.list().ok().filter(|names| !names.is_empty())?;
-        Some(match &self.commit {
-            // An object store is asked for each file.
-            Some(commit) => commit.files.iter().map(|file| file.bytes).sum(),
-            None => names.iter().filter_map(|name| Some(dir.open(name).ok()?.len())).sum(),
-        })
-    }
-}
-
 fn tensors(dir: &Path) -> Result<String, Error> {
     let checkpoint = Checkpoint::open(dir)?;
     let mut text = String::new();
@@ -318,6 +236,9 @@ fn tensors(dir: &Path) -> Result<String, Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use dcp::Folder;
     use dcp::folder::{Record, stage_name};
     use dcp::{Dtype, FileDigest, Region, Segment, ShardWriter, write_metadata};
 

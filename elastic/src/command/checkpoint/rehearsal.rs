@@ -26,7 +26,7 @@ fn rehearse(config: &Config, format: Format) -> Result<(), String> {
         Format::Dcp | Format::MergedDcp => return Ok(()),
         Format::Peft => {
             let adapters = Zeros::of(&config.trained_outline()?);
-            with_peft_names(config, &adapters, "".as_ref(), |_, _| Ok(()))
+            with_peft_names(config, &adapters, "".as_ref(), |_, _, _| Ok(()))
         }
         Format::HuggingFace | Format::Litgpt => {
             let (names, model) = (config::weights::names(config)?, Zeros::of(&config.outline()?));

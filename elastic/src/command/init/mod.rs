@@ -1,39 +1,131 @@
-//! `elastic init`: writes a starter job that needs no download.
+//! `elastic init`: writes a starter job.
 
 use std::{fs, path::Path};
+
+use clap::{ArgGroup, ArgMatches, Args, FromArgMatches};
+use serde_json::json;
 
 use super::{fail, print};
 use crate::exit::Exit;
 
-pub(super) fn run(folder: &Path) -> Exit {
-    let text = sums();
-    let files = [
-        ("job.toml", include_str!("job.toml")),
-        ("train.py", include_str!("train.py")),
-        ("text.txt", &text),
-    ];
-    let files = files.map(|(name, content)| (folder.join(name), content));
-    if let Some((path, _)) = files.iter().find(|(path, _)| path.symlink_metadata().is_ok()) {
+/// The placeholders in the starters.
+const EXAMPLES: &str = "data.jsonl";
+const FINETUNE_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+const TRAINER_MODEL: &str = "distilbert/distilgpt2";
+
+// Not a part of `Command::Init`, which programs build by literal. clap would take a doc comment here
+// for the description of the command.
+#[derive(Default, Args)]
+#[command(group(ArgGroup::new("starter").args(["finetune", "trainer"])))]
+pub(super) struct StarterArgs {
+    /// Write a LoRA fine-tuning job for this hub model or folder.
+    #[arg(long, value_name = "MODEL", num_args = 0..=1, default_missing_value = FINETUNE_MODEL)]
+    finetune: Option<String>,
+    /// Write a script that trains any model of transformers with elastic.hf.
+    #[arg(long, value_name = "MODEL")]
+    trainer: Option<String>,
+    /// Your data, instead of a file of examples.
+    #[arg(long, value_name = "PATH", requires = "starter")]
+    data: Option<String>,
+    /// Make the script start from random weights.
+    #[arg(long, requires = "trainer")]
+    from_scratch: bool,
+}
+
+impl StarterArgs {
+    pub(super) fn add_to(cli: clap::Command) -> clap::Command {
+        cli.mut_subcommands(|it| if it.get_name() == "init" { Self::augment_args(it) } else { it })
+    }
+
+    pub(super) fn of(matches: &ArgMatches) -> Self {
+        let init = matches.subcommand_matches("init");
+        init.and_then(|init| Self::from_arg_matches(init).ok()).unwrap_or_default()
+    }
+
+    /// A starter, with the user's model and data in place of its own.
+    fn filled(&self, text: &str, [ours, theirs]: [&str; 2]) -> String {
+        let data = self.data.as_deref().map(config::import::data_path);
+        let pairs = [(ours, theirs)].into_iter().chain(data.as_deref().map(|it| (EXAMPLES, it)));
+        let pairs = Vec::from_iter(pairs.map(|(ours, theirs)| (json!(ours).to_string(), theirs)));
+        let fill =
+            |line: &str| match pairs.iter().find(|(placeholder, _)| line.contains(placeholder)) {
+                Some((placeholder, value)) => line.replacen(placeholder, &literal(value), 1),
+                None if self.from_scratch => line.replace("SCRATCH = False", "SCRATCH = True"),
+                None => line.to_owned(),
+            };
+        text.split_inclusive('\n').map(fill).collect()
+    }
+}
+
+pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
+    let (mut files, commands) = match (&args.finetune, &args.trainer) {
+        (Some(model), _) => (
+            vec![(
+                "finetune.toml",
+                args.filled(include_str!("finetune.toml"), [FINETUNE_MODEL, model]),
+            )],
+            "run:\n  elastic run --standalone 1 finetune.toml",
+        ),
+        (_, Some(model)) => (
+            vec![("train.py", args.filled(include_str!("trainer.py"), [TRAINER_MODEL, model]))],
+            "run:\n  elastic run --standalone 1 train.py    # needs the Python package, \
+             transformers, accelerate and datasets",
+        ),
+        (None, None) => (
+            vec![
+                ("job.toml", include_str!("job.toml").into()),
+                ("train.py", include_str!("train.py").into()),
+                ("text.txt", sums()),
+            ],
+            "run one of:\n  \
+             elastic run --standalone 4 job.toml    # a Llama on the built-in engine\n  \
+             elastic run --standalone 4 train.py    # a PyTorch module; needs the Python package",
+        ),
+    };
+    if args.data.is_none() && (args.finetune.is_some() || args.trainer.is_some()) {
+        files.push((EXAMPLES, examples()));
+    }
+    let mut paths = files.iter().map(|(name, _)| folder.join(name));
+    if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
         let why =
             format!("{} exists: name a new folder, as in `elastic init demo`", path.display());
         return fail(Exit::Usage, &why);
     }
-    for (path, content) in files {
+    for (name, content) in &files {
+        let path = folder.join(name);
         if let Err(error) = fs::create_dir_all(folder).and_then(|()| fs::write(&path, content)) {
             return fail(Exit::Failed, &format!("cannot write {}: {error}", path.display()));
         }
     }
-    print(&format!(
-        "wrote job.toml, train.py and text.txt to {}; in that folder, run one of:\n  \
-         elastic run --standalone 4 job.toml    # a Llama on the built-in engine\n  \
-         elastic run --standalone 4 train.py    # a PyTorch module; needs the Python package\n",
-        folder.display()
-    ));
+    let mut names = Vec::from_iter(files.iter().map(|(name, _)| *name)).join(", ");
+    if let Some(last) = names.rfind(", ") {
+        names.replace_range(last..last + 1, " and");
+    }
+    print(&format!("wrote {names} to {}; in that folder, {commands}\n", folder.display()));
     Exit::Finished
+}
+
+/// A string in TOML or Python. A local path stays valid in the starter's folder.
+fn literal(value: &str) -> String {
+    let path = Path::new(value).exists().then(|| std::path::absolute(value).ok()).flatten();
+    json!(path.as_deref().and_then(Path::to_str).unwrap_or(value)).to_string()
 }
 
 /// Every sum of two numbers below 100, shuffled.
 pub(super) fn sums() -> String {
     let pairs = (0..10_000).map(|index| index * 7919 % 10_000).map(|pair| (pair / 100, pair % 100));
     pairs.map(|(a, b)| format!("{a} plus {b} is {}.\n", a + b)).collect()
+}
+
+/// Some of the sums, as conversations.
+fn examples() -> String {
+    let record = |line: &str| {
+        let question = format!("What is {}?", line.split(" is ").next().unwrap_or_default());
+        let turns = [("user", &*question), ("assistant", line)];
+        format!(
+            "{}\n",
+            json!({"messages": turns.map(|(role, text)| json!({"role": role, "content": text}))})
+        )
+    };
+    sums().lines().take(100).map(record).collect()
 }

@@ -4,10 +4,18 @@ use config::{Config, Field, memory_parts};
 use job::estimate::{best_interval, goodput, tree_cost};
 use serde_json::json;
 
-use super::{Planned, Table, size, summary::{Verdict, steps}};
+use super::{
+    Planned, Table, size,
+    summary::{Verdict, steps},
+};
 use crate::{cli::PlanArgs, command::grouped};
 
-pub(super) fn figures(args: &PlanArgs, config: &Config, planned: &Planned, verdict: &Verdict) -> serde_json::Value {
+pub(super) fn figures(
+    args: &PlanArgs,
+    config: &Config,
+    planned: &Planned,
+    verdict: &Verdict,
+) -> serde_json::Value {
     let (layout, run) = (&planned.layout, &planned.costs.model.run);
     let mesh = layout.mesh;
     let step = planned.step().map(|step| {

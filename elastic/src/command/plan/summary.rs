@@ -5,7 +5,10 @@ use config::Config;
 use job::unstable::cost::{HEADROOM, PER_GBIT};
 
 use super::{Planned, Table, size};
-use crate::{cli::PlanArgs, command::{grouped, preflight}};
+use crate::{
+    cli::PlanArgs,
+    command::{grouped, preflight},
+};
 
 /// What the CUDA context takes of a GPU.
 const CONTEXT_BYTES: f64 = 1e9;

@@ -8,17 +8,20 @@ use std::{
 };
 
 use config::{
-    Config, Resolved,
+    Config, Recorded, Resolved,
     chat::Prompter,
     dataset::{Separator, cache_folder, describe, explain},
     schema::PromptStyle,
 };
 use datasets::{Corpus, Split, TokenFile, mixture};
 use job::tokens::{self, Header, TOKENIZER_FILE};
-use prepare::{cache, examples};
+use prepare::{
+    cache,
+    examples::{self, Counts, Leeway},
+};
 
-use super::epochs::last_step;
 use super::reader::Choice;
+use super::{batch, epochs::last_step};
 use crate::{console, exit::Exit, launch::STANDALONE, tokenizer::Tokenizer};
 
 /// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
@@ -26,11 +29,20 @@ const PREVIEW_BYTES: u64 = 8 << 20;
 
 /// Prepares the data, and sets the keys that follow from it.
 pub(super) fn prepare(resolved: &mut Resolved, is_fresh: bool) -> Result<(), (Exit, String)> {
+    let leeway = batch::leeway(resolved, is_fresh);
     let Resolved { config, origins, recorded, .. } = resolved;
-    tokenize(config, !origins.contains_key("training.seq_len"), &Choice::new(is_fresh, recorded))?;
+    download(config, Some(&*recorded).filter(|_| !is_fresh || config.checkpoint.load_step >= 0))?;
+    tokenize(config, leeway, &Choice::new(is_fresh, recorded))?;
     let Some(epochs) = config.training.epochs else { return Ok(()) };
     let corpus = open(config).map_err(unreadable)?;
     let steps = last_step(config, epochs, corpus.train.files(), is_fresh);
+    // The launcher of a local group has said it, and a job that exists keeps its batch.
+    if let Some(warning) = batch::packing_warning(config, epochs, steps)
+        && std::env::var_os(STANDALONE).is_none()
+        && (is_fresh || recorded.get(config).is_none())
+    {
+        console::err(&format!("elastic: warning: {warning}"));
+    }
     let training = &mut config.training;
     if steps > training.steps && !origins.contains_key("training.steps") {
         let why = format!(
@@ -93,6 +105,35 @@ pub(in crate::command) fn preview(
     }
 }
 
+/// Replaces the datasets of the hub in `training.dataset_path` with their local files. A `job` that
+/// exists stays on its commits.
+fn download(config: &mut Config, job: Option<&Recorded>) -> Result<(), (Exit, String)> {
+    if has_own_reader(config) || !config.training.dataset_path.contains(hub::datasets::PREFIX) {
+        return Ok(());
+    }
+    let usage = |why| (Exit::Usage, why);
+    let mut entries = entries(config).map_err(usage)?;
+    let mut pins = config.training.dataset_commits.0.clone();
+    if let Some(job) = job.and_then(|job| job.get(config)).filter(|_| pins.is_empty()) {
+        pins.clone_from(&job.training.dataset_commits.0);
+    }
+    for (_, path) in entries.iter_mut().filter(|(_, path)| hub::datasets::is_path(path)) {
+        *path = hub::datasets::fetch(path, &cache_folder(config), &mut pins).map_err(usage)?;
+    }
+    config.training.dataset_commits.0 = pins;
+    config.training.dataset_path = joined(&entries);
+    Ok(())
+}
+
+/// The opposite of [`entries`].
+fn joined(entries: &[(f64, PathBuf)]) -> String {
+    let weighted = |(weight, path): &(f64, PathBuf)| format!("{weight}:{}", path.display());
+    match entries {
+        [(_, path)] => path.display().to_string(),
+        entries => entries.iter().map(weighted).collect::<Vec<_>>().join(","),
+    }
+}
+
 /// A worker that does not use the engine may read raw files itself.
 fn has_own_reader(config: &Config) -> bool {
     config.is_script()
@@ -129,11 +170,11 @@ fn unreadable(error: datasets::Error) -> (Exit, String) {
     (if error.is_transient() { Exit::Failed } else { Exit::Usage }, explain(&error))
 }
 
-/// The prepared examples of raw files. With `shrinks`, `training.seq_len` becomes what they need.
+/// The prepared examples of raw files. The length and the batch follow them within the `leeway`.
 fn prepare_examples(
     path: &Path,
     config: &mut Config,
-    shrinks: bool,
+    leeway: Leeway,
     choice: &Choice,
 ) -> Result<PathBuf, (Exit, String)> {
     let usage = |why: String| (Exit::Usage, why);
@@ -143,7 +184,7 @@ fn prepare_examples(
         let prompter = Prompter::new(config, &tokenizer).map_err(usage)?;
         folder = choice
             .prepare(config, |it| {
-                examples::prepared(path, config, &tokenizer, &prompter, shrinks, it)
+                examples::prepared(path, config, &tokenizer, &prompter, leeway, it)
             })
             .map_err(|error| (error.exit(), error.to_string()))?;
     }
@@ -159,24 +200,43 @@ fn prepare_examples(
             "validation.enable needs held-out examples: set sft.val_split_fraction".into(),
         ));
     }
-    if shrinks {
+    if leeway.shrinks {
         config.training.seq_len = seq_len;
+    }
+    if config.sft.examples_per_step.is_some() {
+        let batch = Counts::of(&folder).and_then(|counts| counts.batch).ok_or_else(|| {
+            usage(format!(
+                "{} is packed already: sft.examples_per_step needs raw files",
+                path.display()
+            ))
+        })?;
+        config.training.global_batch_size = batch as i64;
     }
     Ok(folder)
 }
 
 /// Replaces raw files in `training.dataset_path` with their prepared datasets, and compares the
 /// tokenizers.
-fn tokenize(config: &mut Config, may_shrink: bool, choice: &Choice) -> Result<(), (Exit, String)> {
+fn tokenize(config: &mut Config, leeway: Leeway, choice: &Choice) -> Result<(), (Exit, String)> {
     if has_own_reader(config) {
         return Ok(());
     }
     let usage = |why| (Exit::Usage, why);
     let mut entries = entries(config).map_err(usage)?;
-    let shrinks = may_shrink && entries.len() == 1;
+    let leeway = Leeway { shrinks: leeway.shrinks && entries.len() == 1, ..leeway };
+    // The datasets of a mixture share the batch of the one with the longest examples.
+    if config.sft.examples_per_step.is_some() && entries.len() > 1 {
+        let batch = |(_, path): &(f64, PathBuf)| {
+            let mut alone = config.clone();
+            prepare_examples(path, &mut alone, leeway, choice)
+                .map(|_| alone.training.global_batch_size)
+        };
+        let batches = entries.iter().map(batch).collect::<Result<Vec<_>, _>>()?;
+        config.training.global_batch_size = batches.into_iter().max().unwrap_or(-1);
+    }
     for (_, path) in &mut entries {
         if config.sft.enable {
-            *path = prepare_examples(path, config, shrinks, choice)?;
+            *path = prepare_examples(path, config, leeway, choice)?;
         } else if cache::is_raw(path).map_err(|error| (error.exit(), error.to_string()))? {
             let tokenizer = text_tokenizer(config, path).map_err(usage)?;
             *path = choice
@@ -191,11 +251,7 @@ fn tokenize(config: &mut Config, may_shrink: bool, choice: &Choice) -> Result<()
     if is_unset && entries.iter().all(is_plain) {
         config.sft.prompt_style = PromptStyle::Plain;
     }
-    let weighted = |(weight, path): &(f64, PathBuf)| format!("{weight}:{}", path.display());
-    config.training.dataset_path = match &entries[..] {
-        [(_, path)] => path.display().to_string(),
-        entries => entries.iter().map(weighted).collect::<Vec<_>>().join(","),
-    };
+    config.training.dataset_path = joined(&entries);
     // The launcher of a local group has compared them.
     if std::env::var_os(STANDALONE).is_none() {
         check_tokenizers(config, &entries).map_err(usage)?;
@@ -204,9 +260,12 @@ fn tokenize(config: &mut Config, may_shrink: bool, choice: &Choice) -> Result<()
 }
 
 fn model_tokenizer(config: &Config) -> Result<Option<Tokenizer>, String> {
-    let folder = config.model.hf_assets_path.as_deref().map(Path::new);
-    let folder = folder.filter(|folder| folder.join(TOKENIZER_FILE).exists());
-    folder.map(Tokenizer::open).transpose().map_err(|error| error.to_string())
+    config
+        .tokenizer_folder()
+        .as_deref()
+        .map(Tokenizer::open)
+        .transpose()
+        .map_err(|error| error.to_string())
 }
 
 /// Datasets that do not record their tokenizer pass.

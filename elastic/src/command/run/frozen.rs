@@ -122,9 +122,8 @@ pub(super) fn check_source(
 /// Adapters on the blocks cannot prefer a token to one with nearly the same row in the output head,
 /// as the chat tokens of base models often have.
 fn untrained_end_of_turn(config: &Config, model: &dyn Source) -> Option<String> {
-    let assets = config.model.hf_assets_path.as_deref().filter(|_| config.sft.enable)?;
-    let (tokenizer, lora) =
-        (Tokenizer::open(Path::new(assets)).ok()?, config.extensions().ok()?.lora?);
+    let assets = config.tokenizer_folder().filter(|_| config.sft.enable)?;
+    let (tokenizer, lora) = (Tokenizer::open(&assets).ok()?, config.extensions().ok()?.lora?);
     let id = *Prompter::new(config, &tokenizer).ok()?.end_of_turn().tokens.first()?;
     if lora.tokens.contains(&(id as usize)) || lora.target_modules.contains(&"output".into()) {
         return None;

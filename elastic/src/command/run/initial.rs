@@ -24,6 +24,8 @@ use hub::{
 };
 use job::model::{Declaration, Outline};
 
+pub(super) use hub::saved::step_of;
+
 use super::{fresh, frozen, rollback};
 use crate::{
     command::checkpoint::{FILE_BYTES, Lines, Selected, is_model, locked, newest},
@@ -195,10 +197,6 @@ pub(super) fn latest_step(folder: &Path) -> Option<u64> {
     names.filter_map(|name| step_of(name.to_str()?)).max()
 }
 
-pub(super) fn step_of(name: &str) -> Option<u64> {
-    name.strip_prefix("step-")?.parse().ok()
-}
-
 /// Verifies a `step-N` folder that came without its ledger, to commit it where it is (RES-1).
 fn adopt(config: &Config, named: u64, folder: &Folder) -> Result<Commit, String> {
     check_load_step(config, named, folder)?;
@@ -336,7 +334,7 @@ fn source(config: &Config, earlier: Option<PathBuf>) -> Result<Option<PathBuf>, 
         _ => return Ok(None),
     };
     match step {
-        Some(step) => Ok(Some(folder.join(format!("step-{step}")))),
+        Some(step) => Ok(Some(hub::saved::checkpoint_folder(&folder).join(format!("step-{step}")))),
         None => newest(&folder).map(Some).map_err(|error| error.to_string()),
     }
 }
@@ -346,6 +344,7 @@ fn copy(config: &Config, path: &Path, folder: &Folder) -> Result<Option<Commit>,
     let files = assets::of_checkpoint(path)?;
     check_description(config, path)?;
     if let Some(weights) = RemoteWeights::pin(config, path)? {
+        config::weights::names(config)?.check_head(&*hub::weights::open(path)?)?;
         weights.with(config, |source| check_model(&source.tensors(), config))??;
         keep_assets(config, files, folder)?;
         return weights.write(folder.dir()).map(|()| None);
@@ -383,11 +382,18 @@ fn with_weights<T>(
     store: impl FnOnce(&dyn Source) -> Result<T, String>,
 ) -> Result<T, String> {
     if config.checkpoint.initial_load_in_hf {
-        config::weights::with_imported(config, &*weights::open(path)?, store)?
+        let model = weights::open(path)?;
+        if verify == Verify::All {
+            config::weights::names(config)?.check_head(&*model)?;
+        }
+        config::weights::with_imported(config, &*model, store)?
     } else {
         let checkpoint = Checkpoint::open(path).map_err(text)?;
         if verify == Verify::All {
             checkpoint.verify().map_err(text)?;
+            if let Ok(names) = config::weights::names(config) {
+                names.check_head(&checkpoint)?;
+            }
         }
         let loaded = Selected { source: &checkpoint, keep: &|key| is_loaded(config, key) };
         if needs_split(config, &loaded) {

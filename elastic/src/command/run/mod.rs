@@ -1,6 +1,7 @@
 //! `elastic run`: this node's agent, or with `--standalone` a whole group of
 //! them on this machine.
 
+mod batch;
 pub(super) mod dataset;
 mod epochs;
 pub(super) mod examples;
@@ -75,7 +76,9 @@ pub(super) fn run(args: RunArgs) -> Status {
     if let Err(error) = console::detach() {
         return fail(Exit::Failed, &format!("cannot start a thread: {error}")).into();
     }
-    let folder = || Some(without_script(&args)?.checkpoint_folder());
+    // Nobody waits for the launcher of a local group.
+    let is_awaited = args.standalone.is_none();
+    let folder = || Some(without_script(&args).filter(|_| is_awaited)?.checkpoint_folder());
     let mut resolved = match announced("loading the model or the script", folder, || args.load()) {
         Ok(resolved) => resolved,
         Err(error) => return fail(Exit::Usage, &error).into(),
@@ -110,9 +113,19 @@ pub(super) fn run(args: RunArgs) -> Status {
     if let Some(Err(error)) = args.token.as_deref().map(str::parse::<JoinToken>) {
         return fail(Exit::Usage, &error).into();
     }
-    let folder = resolved.config.checkpoint_folder();
+    let (folder, mut derived) = (resolved.config.checkpoint_folder(), resolved.script_keys());
+    // A batch of examples is sized for the whole group, whose nodes know only `elastic.min_nodes`.
+    let min_nodes = resolved.config.elastic.min_nodes;
+    let group = args.standalone.filter(|_| resolved.config.sft.examples_per_step.is_some());
+    let group =
+        group.filter(|nodes| *nodes > min_nodes && resolved.config.training.global_batch_size < 0);
+    resolved.config.elastic.min_nodes = group.unwrap_or(min_nodes);
     let prepare = || dataset::prepare(&mut resolved, args.fresh);
-    if let Err((exit, why)) = announced("preparing the data", || Some(folder), prepare) {
+    let prepared = announced("preparing the data", || Some(folder).filter(|_| is_awaited), prepare);
+    resolved.config.elastic.min_nodes = min_nodes;
+    let batch = resolved.config.training.global_batch_size;
+    derived.extend(group.map(|_| format!("--training.global_batch_size={batch}")));
+    if let Err((exit, why)) = prepared {
         let exit = fail(exit, &why);
         return if args.standalone.is_some() {
             exit.into()
@@ -129,7 +142,7 @@ pub(super) fn run(args: RunArgs) -> Status {
             {
                 return fail(Exit::Usage, &why).into();
             }
-            let overrides = [args.overrides, resolved.script_keys()].concat();
+            let overrides = [args.overrides, derived].concat();
             standalone(&RunArgs { overrides, ..args }, &resolved.config, nodes).into()
         }
         None => node(&args, &resolved),

@@ -85,8 +85,9 @@ pub(super) async fn print(
                 let line = join_line::keep(&door.folder, &line);
                 let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
                 let notices = super::preemption::note(config).filter(|_| !standalone);
-                for note in
-                    [config.schedule_note(), config.precision_note(ranks, None), notices].iter().flatten()
+                for note in [config.schedule_note(), config.precision_note(ranks, None), notices]
+                    .iter()
+                    .flatten()
                 {
                     console::err(&format!("elastic: note: {note}"));
                 }

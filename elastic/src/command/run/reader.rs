@@ -48,6 +48,9 @@ impl<'a> Choice<'a> {
         if current.as_ref().is_ok_and(is_used) {
             return current;
         }
+        if let Some(folder) = prepare(Reader::Second).ok().filter(is_used) {
+            return Ok(folder);
+        }
         prepare(Reader::Legacy).ok().filter(is_used).inspect(|_| note_legacy()).map_or(current, Ok)
     }
 
@@ -76,7 +79,7 @@ impl<'a> Choice<'a> {
                 let aside = fresh::latest_aside(&folder).map(|(_, path)| path);
                 [source, aside, Some(folder)].iter().flatten().map(|it| step(it, wanted)).collect()
             }
-            (None, Err(_)) => source.iter().flat_map(|source| newest(source)).collect(),
+            (None, Err(_)) => source.iter().filter_map(|source| newest(source).ok()).collect(),
         };
         let cursor = Vec::from_iter(checkpoints.iter().filter_map(|path| cursor(path)).flatten());
         if cursor.is_empty() { Origin::Known(Reader::Current) } else { Origin::Cursor(cursor) }
@@ -103,7 +106,7 @@ fn note_legacy() {
     if std::env::var_os(STANDALONE).is_none() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
-             jobs have 2, which honors more fields of records and more names of held-out files; to \
+             jobs have 3, which honors more fields of records and more names of held-out files; to \
              switch, set it and add --job.reconfigure",
         );
     }

@@ -8,7 +8,7 @@
 //! | Llama 4, in `feed_forward` | Those two, transposed |
 //! | GPT-OSS, with biases | Those two, transposed; gate and up are interleaved and stay together |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::dequantize::Dequantized;
 use super::hugging_face::odd;
@@ -91,18 +91,29 @@ pub(super) fn stacked_name(module: &str, projection: &str) -> String {
     format!("{module}{EXPERTS}*.{projection}.weight")
 }
 
+/// The prefixes of the tensors that [`stack`] leaves out.
+#[doc(hidden)]
+pub fn omitted(source: &dyn Source) -> BTreeSet<String> {
+    let prefix = |fqn: String| {
+        let rest = fqn.strip_prefix("model.").unwrap_or(&fqn);
+        let parts = ["vision_model.", "vision_tower.", "multi_modal_projector."];
+        let vision = parts.into_iter().find_map(|part| fqn.strip_suffix(rest.strip_prefix(part)?));
+        // Only a multi-token prediction layer has this projection.
+        vision.or(fqn.strip_suffix("eh_proj.weight")).map(str::to_owned)
+    };
+    source.tensors().into_iter().filter_map(|tensor| prefix(tensor.fqn)).collect()
+}
+
 fn language_model<'a>(source: impl Source + 'a) -> Result<Views<'a>, Error> {
     let mut views = Views::of(source);
-    views.retain(|fqn| {
-        !["vision_model.", "multi_modal_projector."].iter().any(|part| fqn.starts_with(part))
-    });
+    let omitted = omitted(&views);
+    views.retain(|fqn| !omitted.iter().any(|part| fqn.starts_with(part)));
     for own in views.tensors() {
-        // Only a multi-token prediction layer has this projection.
-        if let Some(layer) = own.fqn.strip_suffix("eh_proj.weight") {
-            views.retain(|fqn| !fqn.starts_with(layer));
-        } else if let Some(name) = own.fqn.strip_prefix("language_model.") {
+        // transformers stores the first prefix, and has the second one in memory.
+        let inner = own.fqn.strip_prefix("model.language_model.").map(|it| format!("model.{it}"));
+        if let Some(name) = own.fqn.strip_prefix("language_model.").or(inner.as_deref()) {
             let view = View::Whole(views.take(&own.fqn)?);
-            views.add(name, own.dtype, own.shape, view)?;
+            views.add(name, own.dtype, own.shape.clone(), view)?;
         }
     }
     Ok(views)

@@ -119,7 +119,7 @@ impl Family {
         }
         let (layer, rest) = hf.strip_prefix(bare.unwrap_or(layers))?.split_once('.')?;
         let layer: u32 = layer.parse().ok()?;
-        let (_, own, transposed) = inner.iter().chain(extra).find(|row| row.0 == rest)?;
+        let (_, own, transposed) = extra.iter().chain(inner).find(|row| row.0 == rest)?;
         Some((own.iter().map(|own| format!("layers.{layer}.{own}")).collect(), *transposed))
     }
 }
@@ -197,7 +197,7 @@ pub fn from_hf_with<'a>(
     let mut tensors = Vec::new();
     // What is computed, and not learned.
     let buffers = ["rotary_emb.inv_freq", ".attn.bias", ".attn.masked_bias"];
-    for own in all {
+    for own in &all {
         if buffers.iter().any(|buffer| own.fqn.ends_with(buffer)) {
             continue;
         }
@@ -206,9 +206,15 @@ pub fn from_hf_with<'a>(
         if tied && names == ["output.weight"] {
             continue;
         }
-        let parts = names.len() as u64;
-        for (part, name) in names.into_iter().enumerate() {
-            tensors.push(Found::part(name, &own, (part as u64, parts), transposed, head)?);
+        // With grouped heads there are more queries than keys: as many as the output projection takes.
+        let output = own.fqn.strip_suffix("qkv_proj.weight").map(|it| format!("{it}o_proj.weight"));
+        let queries = output.map(|name| {
+            let found = all.iter().find(|tensor| tensor.fqn == name);
+            found.and_then(|tensor| tensor.shape.get(1).copied()).ok_or(Error::Missing(name))
+        });
+        let (parts, queries) = (names.len() as u64, queries.transpose()?);
+        for (part, name) in (0..).zip(names) {
+            tensors.push(Found::part(name, own, (part, parts, queries), transposed, head)?);
         }
     }
     let has = |name: &str| tensors.iter().find(|found: &&Found| found.tensor.fqn == name);
@@ -216,7 +222,7 @@ pub fn from_hf_with<'a>(
         let embedding = has("tok_embeddings.weight");
         let embedding = embedding.ok_or_else(|| Error::Missing("the embedding".to_owned()))?;
         let own = embedding.own[0].clone();
-        tensors.push(Found::part("output.weight".to_owned(), &own, (0, 1), false, head)?);
+        tensors.push(Found::part("output.weight".to_owned(), &own, (0, 1, None), false, head)?);
     }
     tensors.sort_by(|a, b| a.tensor.fqn.cmp(&b.tensor.fqn));
     let twice = tensors.windows(2).find(|pair| pair[0].tensor.fqn == pair[1].tensor.fqn);
@@ -362,24 +368,32 @@ impl Found {
         Self::new(name, own, (shape, 0), transposed, head.filter(|_| permuted))
     }
 
-    /// One of several equal parts, along its rows, of what may be transposed first.
+    /// One of several parts, along its rows, of what may be transposed first. They are equal, unless
+    /// the first one has so many `leading` rows.
     fn part(
         name: String,
         own: &Tensor,
-        (part, parts): (u64, u64),
+        (part, parts, leading): (u64, u64, Option<u64>),
         transposed: bool,
         head: Option<u64>,
     ) -> Result<Self, Error> {
         let mut shape = own.shape.clone();
         // Of a matrix that lies transposed, the rows are the second dimension.
         let rows = shape.get_mut(usize::from(transposed && own.shape.len() == 2));
-        let first = match rows {
-            Some(rows) if rows.is_multiple_of(parts) => {
+        let first = match (rows, leading) {
+            (Some(rows), Some(leading))
+                if parts > 1 && *rows > leading && (*rows - leading).is_multiple_of(parts - 1) =>
+            {
+                let each = (*rows - leading) / (parts - 1);
+                *rows = if part == 0 { leading } else { each };
+                part.checked_sub(1).map_or(0, |before| leading + before * each)
+            }
+            (Some(rows), None) if rows.is_multiple_of(parts) => {
                 *rows /= parts;
                 part * *rows
             }
-            None if parts == 1 => 0,
-            _ => return Err(odd(own, "does not split into queries, keys and values")),
+            (None, _) if parts == 1 => 0,
+            _ => return Err(odd(own, "does not split into the projections that it fuses")),
         };
         let permuted = name.ends_with(".wq.weight") || name.ends_with(".wk.weight");
         Self::new(name, vec![own.clone()], (shape, first), transposed, head.filter(|_| permuted))

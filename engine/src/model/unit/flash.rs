@@ -46,7 +46,7 @@ pub(super) fn attend(
     let (batch, time, ..) = inputs[0].size4()?;
     let call = |inputs: [&Tensor; 3], visible| -> Result<Tensor, Error> {
         let [query, key, value] = inputs.map(|x| x.f_contiguous()?.f_transpose(1, 2));
-        Ok(block([&query?, &key?, &value?], visible, sinks)?.f_transpose(1, 2)?)
+        Ok(block([&query?, &key?, &value?], visible, sinks, None)?.f_transpose(1, 2)?)
     };
     let lengths = lengths.unwrap_or_else(|| vec![time; batch as usize]);
     let window = window.filter(|window| *window < time);
@@ -150,9 +150,9 @@ mod tests {
         for groups in [2, 4] {
             let [gradient, query] = [0.3, 0.7].map(|seed| some(4, seed));
             let [key, value] = [1.1, 1.3].map(|seed| some(groups, seed));
-            let [out, logsumexp] = attention([&query, &key, &value], None, true).unwrap();
+            let [out, logsumexp] = attention([&query, &key, &value], None, true, None).unwrap();
             let inputs = [&gradient, &query, &key, &value, &out, &logsumexp];
-            let kernel = |inputs: [&Tensor; 6]| attention_backward(inputs, None, true);
+            let kernel = |inputs: [&Tensor; 6]| attention_backward(inputs, None, true, None);
             let padded = with_heads(5, inputs, kernel).unwrap();
             for (padded, plain) in padded.iter().zip(kernel(inputs).unwrap()) {
                 assert!(padded.allclose(&plain, 0.0, 1e-12, false));

@@ -81,8 +81,8 @@ impl Worker {
             | FromWorker::LossRise(_)
             | FromWorker::Profile(_)
             | FromWorker::FirstProfile(_)
-| FromWorker::LinkRate(_)
-| FromWorker::SlowLink(_)
+            | FromWorker::LinkRate(_)
+            | FromWorker::SlowLink(_)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Failed(..) => true,
             FromWorker::Ready { .. }

@@ -2,7 +2,14 @@
 
 use super::job::Job;
 
-const FAMILIES: [&str; 10] = [
+const FAMILIES: [&str; 17] = [
+    "gemma2",
+    "gemma3",
+    "phi3",
+    "mixtral",
+    "smollm3",
+    "olmo3",
+    "granite",
     "llama2",
     "llama3",
     "llama4",
@@ -52,19 +59,19 @@ fn check_families(dtype: &str) {
 }
 
 #[test]
-#[ignore = "campaign: 20 jobs"]
+#[ignore = "campaign: 34 jobs"]
 fn campaign_every_family_in_float32() {
     check_families("float32");
 }
 
 #[test]
-#[ignore = "campaign: 20 jobs"]
+#[ignore = "campaign: 34 jobs"]
 fn campaign_every_family_in_bfloat16() {
     check_families("bfloat16");
 }
 
 #[test]
-#[ignore = "campaign: 20 jobs"]
+#[ignore = "campaign: 34 jobs"]
 fn campaign_every_family_in_float16() {
     check_families("float16");
 }

@@ -26,6 +26,33 @@ pub struct Attention {
     pub qk_l2_norm: bool,
     /// Stretches RoPE, in place of [`Shape::rope_scaling`].
     pub yarn: Option<Yarn>,
+    /// The same in another way.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub long_rope: Option<LongRope>,
+    /// These layers have unscaled RoPE with this base.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub local_rope: Option<(f64, BTreeSet<usize>)>,
+    /// RoPE rotates only so many of the first elements of a head.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub rotary_dim: Option<usize>,
+    /// Attention logits become `cap · tanh(logit / cap)`.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub logit_cap: Option<f64>,
+}
+
+/// LongRoPE (arXiv 2402.13753).
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LongRope {
+    /// A divisor for each frequency.
+    pub factors: Vec<f64>,
+    /// A factor on the rotated queries and keys.
+    pub attention_factor: f64,
 }
 
 /// Multi-head latent attention (arXiv 2405.04434). [`Shape::head_dim`] is the size of a query
@@ -82,6 +109,13 @@ pub struct Yarn {
 }
 
 impl Attention {
+    /// The base of a layer's RoPE, if it has one of its own.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn local_theta(&self, layer: usize) -> Option<f64> {
+        self.local_rope.as_ref().filter(|(_, layers)| layers.contains(&layer)).map(|it| it.0)
+    }
+
     pub(super) fn apply(&self, shape: &Shape, outline: &mut Outline) -> Result<(), Error> {
         if let Some((Local::Window(size) | Local::Chunks(size), _)) = self.local {
             check(size > 0, "sliding_window", size, "must be positive")?;

@@ -4,14 +4,16 @@ mod attention;
 mod float8;
 mod lora;
 mod moe;
+mod scales;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    attention::{Attention, Latent, Local, Temperature, Yarn},
+    attention::{Attention, Latent, Local, LongRope, Temperature, Yarn},
     float8::{Float8, Float8Recipe},
     lora::{BaseFormat, Lora},
     moe::{ClampedSwiglu, Moe, Scores},
+    scales::Scales,
 };
 use super::{Block, Error, Family, Outline, Shape, check};
 
@@ -27,6 +29,10 @@ pub struct Extensions {
     pub lora: Option<Lora>,
     /// Computes linear layers in float8.
     pub float8: Option<Float8>,
+    /// Constant factors on activations.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub scales: Scales,
 }
 
 impl Extensions {
@@ -37,7 +43,9 @@ impl Extensions {
     pub fn apply(&self, shape: &Shape, mut outline: Outline) -> Result<Outline, Error> {
         let is_llama =
             Family::named(&shape.name).is_ok_and(|of| matches!(of.block, Block::Llama { .. }));
-        let is_plain = self.moe.is_none() && self.attention == Attention::default();
+        let is_plain = self.moe.is_none()
+            && self.attention == Attention::default()
+            && self.scales == Scales::default();
         check(
             is_llama || is_plain,
             "name",
@@ -46,6 +54,8 @@ impl Extensions {
         )?;
         let rule = "float8 needs trained weights, and LoRA freezes them: use quantize.base instead";
         check(self.float8.is_none() || self.lora.is_none(), "converters", "float8", rule)?;
+        let has_gelu = Family::named(&shape.name).is_ok_and(|of| of.variant.gelu);
+        check(!has_gelu || self.moe.is_none(), "name", &shape.name, "it has no experts")?;
         self.attention.apply(shape, &mut outline)?;
         if let Some(moe) = &self.moe {
             moe.apply(shape, &mut outline)?;

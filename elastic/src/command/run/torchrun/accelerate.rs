@@ -26,7 +26,14 @@ pub(crate) fn command() -> clap::Command {
 /// Becomes Python, unless `arguments` lack the word `launch`.
 pub(crate) fn exec(arguments: &[String]) -> Exit {
     if !arguments.iter().any(|argument| argument == "launch") {
-        return fail(Exit::Usage, &format!("the word `launch` is missing: {USAGE}"));
+        let advice = match arguments.first().filter(|word| !word.starts_with('-')) {
+            Some(_) => {
+                "Run Accelerate's other commands, such as `accelerate config`, without \
+                        elastic: `launch` reads the file that it writes"
+            }
+            None => "Accelerate's flags follow it",
+        };
+        return fail(Exit::Usage, &format!("the word `launch` is missing: {USAGE}. {advice}"));
     }
     let error = match std::env::current_exe() {
         Ok(elastic) => {

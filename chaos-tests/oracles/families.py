@@ -1,6 +1,8 @@
-"""Compares models with experts or local attention with transformers, in logits and gradients.
+"""Compares model families with transformers, in logits, gradients and LoRA adapters.
 
-Usage: experts.py ELASTIC SCRATCH_FOLDER [CASE...]
+Usage: families.py ELASTIC SCRATCH_FOLDER CASE...
+
+A case is one of `CASES`, that with `-lora` appended, or FAMILY-flavor.
 
 A random model is stored as its family's repositories are. elastic imports it, takes one SGD step
 at a learning rate of 1 and exports it, so the change in the weights is the gradient.
@@ -15,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import peft
 import torch
 import transformers
 from safetensors.torch import load_file, save_file
@@ -97,6 +100,45 @@ GPT_OSS = DENSE | {
     "num_local_experts": 6,
     "sliding_window": 20,
 }
+WINDOWED = DENSE | {"sliding_window": 20, "pad_token_id": None}
+GEMMA = WINDOWED | {"head_dim": 16, "query_pre_attn_scalar": 6}
+GEMMA2 = GEMMA | {
+    "model_type": "gemma2",
+    "attn_logit_softcapping": 2.0,
+    "final_logit_softcapping": 3.0,
+}
+GEMMA3 = GEMMA | {
+    "model_type": "gemma3_text",
+    "sliding_window_pattern": 2,
+    "rope_local_base_freq": 50.0,
+    "rope_scaling": {"rope_type": "linear", "factor": 8.0},
+}
+PHI = WINDOWED | {"model_type": "phi3"}
+LONGROPE = {
+    "partial_rotary_factor": 0.75,
+    "max_position_embeddings": 2048,
+    "original_max_position_embeddings": 64,
+    "rope_scaling": {"type": "longrope", "short_factor": [1, 2, 3], "long_factor": [2, 5, 9.5]},
+}
+OLMO = WINDOWED | {
+    "model_type": "olmo3",
+    "layer_types": ["sliding_attention", "full_attention"],
+    "rope_scaling": {
+        "rope_type": "yarn",
+        "factor": 8.0,
+        "original_max_position_embeddings": 64,
+        "attention_factor": 1.2079441541679836,
+    },
+}
+GRANITE = DENSE | {
+    "model_type": "granite",
+    "attention_multiplier": 0.1,
+    "embedding_multiplier": 3.0,
+    "residual_multiplier": 0.4,
+    "logits_scaling": 2.0,
+}
+SMOLLM = DENSE | {"model_type": "smollm3", "no_rope_layer_interval": 2, "pad_token_id": None}
+MIXTRAL = DENSE | {"model_type": "mixtral", "num_local_experts": 4}
 
 
 def unchanged(config: Config, weights: Weights) -> tuple[Config, Weights]:
@@ -140,10 +182,16 @@ def multimodal(config: Config, weights: Weights) -> tuple[Config, Weights]:
     return {"model_type": "llama4", "text_config": text, "vision_config": {}}, stored
 
 
+def with_vision(config: Config, weights: Weights) -> tuple[Config, Weights]:
+    stored = {f"language_model.{name}": tensor for name, tensor in weights.items()}
+    stored["vision_tower.vision_model.post_layernorm.weight"] = torch.ones(8)
+    return {"model_type": "gemma3", "text_config": config, "vision_config": {}}, stored
+
+
 def state_dict(config: Config, weights: Weights) -> tuple[Config, Weights]:
     """The tensors as transformers holds them in memory."""
     settings = transformers.AutoConfig.for_model(**config)
-    kind: Any = transformers.Qwen3MoeForCausalLM
+    kind: Any = transformers.MODEL_FOR_CAUSAL_LM_MAPPING[type(settings)]
     return config, kind.from_pretrained(None, config=settings, state_dict=weights).state_dict()
 
 
@@ -157,8 +205,18 @@ CASES: dict[str, tuple[Config, Publisher, str | None]] = {
     "gpt_oss-mxfp4": (GPT_OSS, mxfp4, "expert"),
     "gpt_oss": (GPT_OSS, unchanged, "tensor"),
     "mistral": (DENSE | {"model_type": "mistral", "sliding_window": 50}, unchanged, None),
+    "gemma2": (GEMMA2, unchanged, None),
+    "gemma2-context": (GEMMA2, unchanged, "context"),
+    "gemma3": (GEMMA3, unchanged, "tensor"),
+    "gemma3-vision": (GEMMA3, with_vision, None),
+    "phi3": (PHI | LONGROPE, unchanged, "tensor"),
+    "phi3-context": (PHI | LONGROPE, unchanged, "context"),
+    "mixtral": (MIXTRAL, unchanged, "expert"),
+    "mixtral-state": (MIXTRAL | {"sliding_window": 50}, state_dict, None),
+    "smollm3": (SMOLLM, unchanged, None),
+    "olmo3": (OLMO, unchanged, "tensor"),
+    "granite": (GRANITE, unchanged, None),
 }
-FAMILIES = ["qwen3_moe", "deepseek_v3", "llama4", "gpt_oss"]
 
 
 def elastic(folder: Path, line: str) -> None:
@@ -205,10 +263,10 @@ def train(folder: Path, flags: str, parallelism: str | None) -> Any:
     return load(folder / "outputs/checkpoint/export-1")
 
 
-def logit_error(folder: Path, step: int, model: Any) -> float:
+def logit_error(folder: Path, step: int, model: Any, job: str = "outputs") -> float:
     length = SEQ_LEN - 1
-    flags = f"--tokens=0 --logits=logits --prompt={TEXT[:length]}"
-    elastic(folder, f"generate --ckpt=outputs/checkpoint/step-{step} {flags}")
+    flags = f"--raw --tokens=0 --logits=logits --prompt={TEXT[:length]}"
+    elastic(folder, f"generate --ckpt={job}/checkpoint/step-{step} {flags}")
     ours = torch.frombuffer(bytearray((folder / "logits").read_bytes()), dtype=torch.float32)
     with torch.no_grad():
         theirs = model(IDS[:1, :length], use_cache=False).logits.flatten()
@@ -232,10 +290,32 @@ def compare(folder: Path, config: Config, publisher: Publisher, parallelism: str
     return f"logits {logits:.1e}, gradients {worst:.1e}"
 
 
+def compare_adapters(folder: Path, config: Config, publisher: Publisher) -> str:
+    """The default adapters of `elastic finetune` change the model, and PEFT computes the same."""
+    model = publish(folder, config, publisher)
+    (folder / "data.jsonl").write_text(json.dumps({"text": TEXT[:99]}))
+    elastic(
+        folder,
+        "finetune . --data data.jsonl --data.val_split_fraction 0 --train.max_steps 1 "
+        f"--train.global_batch_size 1 --train.max_seq_length {SEQ_LEN} --train.lr_warmup_steps 0 "
+        "--train.learning_rate 0.02 --out_dir outputs --elastic.device=cpu --precision 32-true",
+    )
+    assert logit_error(folder, 1, model) > 10 * TOLERANCE
+    if publisher is with_vision:
+        tuned = load(folder / "outputs/checkpoint/export-1")
+    else:
+        tuned = peft.PeftModel.from_pretrained(model, folder / "outputs/checkpoint/adapter-1")
+    logits = logit_error(folder, 1, tuned)
+    assert logits < TOLERANCE, logits
+    return f"logits {logits:.1e}"
+
+
 def compare_flavor(folder: Path, family: str) -> str:
     """A model without a source gets a config.json that means the same."""
     balance = 0.1 if family == "deepseek_v3" else 0
-    flags = f"--model.name={family} --model.dim=32 --model.load_balance_coeff={balance}"
+    flags = f"--model.name={family} --model.dim=32 "
+    if family in ("qwen3_moe", "deepseek_v3", "llama4", "gpt_oss"):
+        flags += f"--model.load_balance_coeff={balance}"
     model = train(folder, flags, None)
     logits = logit_error(folder, 1, model)
     assert logits < TOLERANCE, logits
@@ -248,13 +328,15 @@ def main() -> None:
     (scratch / "text.txt").write_text(TEXT)
     elastic(scratch, "data prepare text.txt --out data --validation-fraction 0")
     failed = []
-    for case in sys.argv[3:] or [*CASES, *(f"{family}-flavor" for family in FAMILIES)]:
+    for case in sys.argv[3:]:
         torch.manual_seed(0)
         folder = scratch / case
         folder.mkdir()
         try:
             if case in CASES:
                 result = compare(folder, *CASES[case])
+            elif case.endswith("-lora"):
+                result = compare_adapters(folder, *CASES[case.removesuffix("-lora")][:2])
             else:
                 result = compare_flavor(folder, case.removesuffix("-flavor"))
             print(f"{case} matches: {result}", flush=True)

@@ -1,14 +1,17 @@
 //! Reads a local folder with a PEFT adapter as a model: its base model with the adapter merged in.
 
+pub(crate) mod whole;
+
 use std::path::{Path, PathBuf};
 
-use dcp::Checkpoint;
+use dcp::{Checkpoint, convert::Source};
 use serde_json::{Value, json};
 
 use super::{
     Files,
     assets::{self, Assets},
-    merged::Changes,
+    left_out,
+    merged::{Changes, HF_VOCABULARY},
     weights,
 };
 
@@ -26,6 +29,27 @@ const UNSUPPORTED: &str =
 /// Whether a folder has an adapter, and no whole model.
 pub fn is_adapter(folder: &Path) -> bool {
     folder.join(CONFIG_FILE).exists() && !weights::are_complete(folder)
+}
+
+/// The folder with the configuration and the tokenizer of an adapter's base model.
+pub fn base(folder: &Path) -> Option<PathBuf> {
+    is_adapter(folder).then(|| read(folder, Files::Assets).ok()).flatten().map(|(base, ..)| base)
+}
+
+/// The base model with the adapter merged in.
+pub(super) fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
+    let (base, changes, _) = read(folder, Files::All)?;
+    let (model, config) = (weights::open(&base)?, assets::read(&base)?.remove(super::CONFIG_FILE));
+    let was_tied = super::is_tied(&super::parse(&config.unwrap_or_default())?);
+    let merge = || {
+        if was_tied {
+            left_out::check_tied_head(&*model)?;
+        }
+        let file = Checkpoint::open(&folder.join(WEIGHTS_FILE))?;
+        let model = whole::Replaced::over(model, file, was_tied && !changes.is_tied)?;
+        Ok::<_, dcp::convert::Error>(Box::new(changes.apply(model)?) as Box<dyn Source>)
+    };
+    merge().map_err(|error| error.to_string())
 }
 
 /// The base model's folder with its `wanted` files, what changes it, and the result's assets.
@@ -59,16 +83,27 @@ pub(super) fn read(folder: &Path, wanted: Files) -> Result<(PathBuf, Changes, As
     let mut files = assets::read(&base)?;
     let model = files.get(super::CONFIG_FILE).ok_or_else(|| refuse(BASE, "it has no config.json"));
     let mut model = job::model::hugging_face::imported(&super::parse(model?)?);
-    let rows = tokens.iter().map(|id| u64::from(*id) + 1).chain(model["vocab_size"].as_u64());
+    let file = Checkpoint::open(&folder.join(WEIGHTS_FILE)).map_err(|it| it.to_string())?;
+    let is_vocabulary = |fqn| whole::replaced(fqn).is_some_and(|it| HF_VOCABULARY.contains(&&*it));
+    let saved = Vec::from_iter(file.tensors().filter(|it| is_vocabulary(it.fqn)));
+    // A module of `modules_to_save` is a copy, which is no longer tied.
+    let copies =
+        config["modules_to_save"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let unties = copies.clone().any(|it| it.ends_with("lm_head") || it.ends_with("embed_tokens"));
+    let stored = saved.iter().filter_map(|it| it.shape.first().copied()).max();
+    let rows =
+        tokens.iter().map(|id| u64::from(*id) + 1).chain(stored.or(model["vocab_size"].as_u64()));
     let changes = Changes {
-        adapters: Some(Checkpoint::open(&folder.join(WEIGHTS_FILE)).map_err(|it| it.to_string())?),
+        adapters: Some(file),
         is_peft: true,
         scale: (number("lora_alpha")? / rank) as f32,
-        is_tied: super::is_tied(&model),
+        is_tied: super::is_tied(&model) && !unties,
         tokens: tokens.iter().map(|id| *id as usize).collect(),
         vocab_size: rows.max().unwrap_or(0),
     };
-    model["vocab_size"] = json!(changes.vocab_size);
+    if changes.vocab_size > 0 {
+        model["vocab_size"] = json!(changes.vocab_size);
+    }
     model["tie_word_embeddings"] = json!(changes.is_tied && changes.head_rows().is_none());
     files.insert(super::CONFIG_FILE.into(), super::pretty(&model));
     Ok((base, changes, files))

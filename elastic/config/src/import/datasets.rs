@@ -1,0 +1,53 @@
+//! What `--data` means if it is no local path: one of LitGPT's datasets, or a name on the hub.
+
+use hub::datasets::{PREFIX, is_bare_name};
+
+use super::Import;
+use crate::value::Value;
+
+/// LitGPT's name, the dataset on the hub, and whether LitGPT reads that very dataset.
+const ON_HUB: [(&str, &str, bool); 7] = [
+    ("Alpaca", "yahma/alpaca-cleaned", false),
+    ("Alpaca2k", "mhenrichsen/alpaca_2k_test", true),
+    ("AlpacaGPT4", "vicgalle/alpaca-gpt4", false),
+    ("Deita", "HuggingFaceH4/deita-10k-v0-sft#/train_sft", true),
+    ("LongForm", "akoksal/LongForm", false),
+    ("OpenWebText", "Skylion007/openwebtext", true),
+    ("TinyStories", "roneneldan/TinyStories", false),
+];
+
+/// Sets their `key` for the data's path if the dataset is named instead, and has no path yet.
+/// `example` is a dataset to suggest.
+pub(super) fn resolve(import: &mut Import, key: &str, example: &str) -> Result<(), String> {
+    if import.peek(key).is_some() {
+        return Ok(());
+    }
+    let advice = format!(
+        "give local files with --data PATH, or a dataset on the hub, as in --data {example}"
+    );
+    let Some(class) = import.peek("data.class_path").or(import.peek("data")) else {
+        return Err(format!("the data is missing: {advice}"));
+    };
+    let class = class.trim_start_matches("litgpt.data.");
+    let Some((name, path, is_same)) = ON_HUB.iter().find(|it| it.0.eq_ignore_ascii_case(class))
+    else {
+        let names = ON_HUB.map(|(name, ..)| name).join(", ");
+        return Err(format!(
+            "--data {class}: there is no such file, and of LitGPT's datasets only {names} are \
+             downloaded by name: {advice}"
+        ));
+    };
+    if !is_same {
+        let note =
+            format!("{name} is read from {path} on the hub, which may differ from LitGPT's files");
+        import.skipped.push(note);
+    }
+    import.theirs.retain(|key, _| key != "data" && key != "data.class_path");
+    import.theirs.insert(key.into(), Value::Text(format!("{PREFIX}{path}")));
+    Ok(())
+}
+
+/// The path for a value of `--data`.
+pub fn path(text: &str) -> String {
+    if is_bare_name(text) { format!("{PREFIX}{text}") } else { text.to_owned() }
+}

@@ -1,0 +1,105 @@
+//! Notes on the keys that are set, but have no effect because of other keys.
+
+use job::model::{Family, Shape};
+
+use super::{
+    Config, Key, Origin, Resolved,
+    schema::{Algorithm, KEYS},
+    value::Value,
+};
+
+/// Keys by their prefix, and the key and value that they need to take effect.
+const SWITCHES: [(&str, &str, &str); 5] = [
+    ("activation_checkpoint.memory_budget", "activation_checkpoint.mode", "memory_budget"),
+    ("activation_checkpoint.selective_ac_option", "activation_checkpoint.mode", "selective"),
+    ("optimizer.momentum", "optimizer.name", "SGD"),
+    ("profiling.", "profiling.enable_profiling", "true"),
+    ("validation.", "validation.enable", "true"),
+];
+
+/// The names of keys, when they have no effect, and why.
+type Idle = (&'static [&'static str], fn(&Config) -> bool, &'static str);
+
+const IDLE: [Idle; 9] = [
+    (
+        &["mixture_schedule"],
+        |it| it.mixture_schedule().is_ok_and(|stages| stages.iter().all(|it| it.1.len() == 1)),
+        "with a single dataset",
+    ),
+    (
+        &["beta1", "beta2", "eps"],
+        |it| it.optimizer.name == Algorithm::Sgd,
+        "with optimizer.name = SGD",
+    ),
+    (
+        &["decay_type", "min_lr_factor"],
+        |it| it.lr_scheduler.decay_ratio == Some(0.0),
+        "with lr_scheduler.decay_ratio = 0",
+    ),
+    (&["dataset_text_key"], |it| it.sft.enable, "on examples: name their fields with sft.columns"),
+    (
+        &["attn_mask_type"],
+        |it| it.sft.enable && !it.masks_by_flavor(),
+        "on examples, which never attend to each other",
+    ),
+    (
+        &["disable_loss_parallel", "enable_async_tensor_parallel"],
+        |it| it.parallelism.tensor_parallel_degree == 1,
+        AT_DEGREE_1,
+    ),
+    (
+        &["context_parallel_rotate_method"],
+        |it| it.parallelism.context_parallel_degree == 1,
+        AT_DEGREE_1,
+    ),
+    (
+        &["module_fqns_per_model_part", "pipeline_parallel_"],
+        |it| it.parallelism.pipeline_parallel_degree == 1,
+        AT_DEGREE_1,
+    ),
+    (
+        &["fsdp_max_micro_batches", "fsdp_reshard_after_forward"],
+        |it| !it.sharding().cuts_gradients(),
+        "without ZeRO-2 or FSDP",
+    ),
+];
+const AT_DEGREE_1: &str = "at a parallel degree of 1";
+
+impl Config {
+    fn masks_by_flavor(&self) -> bool {
+        let masks = |shape: Shape| {
+            Family::named(&shape.name).is_ok_and(|it| it.block_causal.contains(&&*shape.flavor))
+        };
+        self.shape().is_ok_and(masks)
+    }
+}
+
+impl Resolved {
+    pub(super) fn note_unused_keys(&mut self) {
+        // Files are exempt, because torchtitan's list the keys of features that are off.
+        let flags = self.origins.iter().filter(|(_, from)| matches!(from, Origin::CommandLine(_)));
+        for ((name, _), (prefix, switch, on)) in flags.flat_map(|it| SWITCHES.map(|of| (it, of))) {
+            // `elastic finetune` passes the keys of validation even if nothing is held out.
+            let is_exempt = name == switch || prefix == "validation." && self.config.sft.enable;
+            if name.starts_with(prefix) && !is_exempt && self.get(switch) != Value::guess(on) {
+                self.notes.push(format!("{name} has no effect without {switch} = {on}"));
+            }
+        }
+        // For the same reason, default values are exempt.
+        let (config, default) = (&self.config, Config::default());
+        let mut idle = Vec::new();
+        for key in KEYS.iter().filter(|key| (key.get)(config) != (key.get)(&default)) {
+            let is_meant = |name: &&str| {
+                key.name == *name || name.ends_with('_') && key.name.starts_with(name)
+            };
+            let rule = IDLE
+                .iter()
+                .find(|(names, is_idle, _)| names.iter().any(is_meant) && is_idle(config));
+            idle.extend(rule.map(|(.., why)| (*why, Key::full_name(key))));
+        }
+        for same in idle.chunk_by(|a, b| a.0 == b.0) {
+            let names = Vec::from_iter(same.iter().map(|(_, name)| name.as_str())).join(", ");
+            self.notes.push(format!("no effect {}: {names}", same[0].0));
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Tells the user about the tensors of a model that are not loaded.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+};
+
+use common::console;
+use dcp::{
+    Dtype, Region,
+    convert::{Error, Source, Tensor, cast, experts},
+};
+
+/// The rows that are compared at a time.
+const ROWS: u64 = 1024;
+
+/// Names the vision encoder and the multi-token prediction layers of a model's files.
+pub fn note_other_parts(files: &dyn Source) {
+    let parts = Vec::from_iter(experts::omitted(files).into_iter().map(|it| format!("{it}*")));
+    if !parts.is_empty() {
+        say_once(format!("note: only the language model is loaded, without {}", parts.join(", ")));
+    }
+}
+
+/// For a model that is loaded with tied embeddings: warns if it stores another output projection.
+pub fn check_tied_head(model: &dyn Source) -> Result<(), Error> {
+    let all = model.tensors();
+    let find = |names: &[&str]| all.iter().find(|it| names.contains(&it.fqn.as_str()));
+    let embeddings = [
+        "model.embed_tokens.weight",
+        "transformer.wte.weight",
+        "wte.weight",
+        "tok_embeddings.weight",
+    ];
+    if let Some((head, embedding)) =
+        find(&["lm_head.weight", "output.weight"]).zip(find(&embeddings))
+        && differ(model, head, embedding)?
+    {
+        say_once(format!(
+            "warning: {} is not loaded, although it differs from {}, because the model ties the \
+             two. To keep it, add --model.enable_weight_tying=false, or set tie_word_embeddings \
+             to false in config.json",
+            head.fqn, embedding.fqn
+        ));
+    }
+    Ok(())
+}
+
+fn differ(model: &dyn Source, first: &Tensor, second: &Tensor) -> Result<bool, Error> {
+    let (&[rows, columns], true) = (&first.shape[..], first.shape == second.shape) else {
+        return Ok(true);
+    };
+    let wide = cast(model, Some(Dtype::F32));
+    for row in (0..rows).step_by(ROWS as usize) {
+        let region = Region { offsets: vec![row, 0], sizes: vec![ROWS.min(rows - row), columns] };
+        let read = |tensor: &Tensor| {
+            let mut bytes = vec![0; 4 * region.elements() as usize];
+            let tensor = Tensor { dtype: Dtype::F32, ..tensor.clone() };
+            wide.read(&tensor, &region, &mut bytes).map(|()| bytes)
+        };
+        if read(first)? != read(second)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// A command may open the same model several times.
+fn say_once(line: String) {
+    static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(line.clone()) {
+        console::err(&format!("elastic: {line}"));
+    }
+}

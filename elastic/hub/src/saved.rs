@@ -1,0 +1,186 @@
+//! What a path names: a model, an adapter, a checkpoint, a folder of checkpoints, or a job. Every
+//! command that reads weights resolves its argument here.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use dcp::{Dir, Folder, folder::Commit, storage::is_url};
+
+use super::weights;
+
+/// The default of `checkpoint.folder`, within a job's dump folder.
+const CHECKPOINTS: &str = "checkpoint";
+
+/// Why a path names nothing that can be read.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// It does not exist, or is not accessible.
+    #[error("cannot read {}: {error}", .path.display())]
+    Io {
+        /// As it was given.
+        path: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// It is a folder of something else.
+    #[error("{} holds no checkpoint: no .metadata, no step-N", .0.display())]
+    Nothing(PathBuf),
+    /// The ledger cannot be read.
+    #[error(transparent)]
+    Folder(#[from] dcp::folder::Error),
+    /// The folder cannot be listed.
+    #[error(transparent)]
+    Checkpoint(#[from] dcp::Error),
+}
+
+/// Stored weights.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Saved {
+    /// The folder of a Hugging Face model, a LitGPT model or a PEFT adapter.
+    Model(PathBuf),
+    /// One checkpoint. Anything unknown is taken for one, and reported by whoever opens it.
+    Checkpoint(PathBuf),
+}
+
+impl Saved {
+    /// A file of a model stands for its folder. A job, or a folder of checkpoints, stands for its
+    /// newest checkpoint.
+    pub fn at(path: &Path) -> Result<Self, Error> {
+        let parent =
+            path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let folder = if path.is_file() && weights::is_part(parent, name) { parent } else { path };
+        match weights::is_model(folder) {
+            true => Ok(Self::Model(folder.to_owned())),
+            false => newest(path).map(Self::Checkpoint),
+        }
+    }
+
+    /// The folder of the model, or of the export that a job has made of this checkpoint.
+    pub fn model(&self) -> Option<PathBuf> {
+        let path = match self {
+            Self::Model(folder) => return Some(folder.clone()),
+            Self::Checkpoint(path) => path,
+        };
+        let step = step_of(path.file_name()?.to_str()?)?;
+        let exports =
+            ["export", "adapter"].map(|kind| path.with_file_name(format!("{kind}-{step}")));
+        exports.into_iter().find(|folder| weights::is_model(folder))
+    }
+}
+
+/// A checkpoint, with its record where there is a ledger.
+pub struct Found {
+    /// From its name.
+    pub step: Option<u64>,
+    /// Where it is, or should be.
+    pub path: PathBuf,
+    /// Its record.
+    pub commit: Option<Commit>,
+}
+
+/// The checkpoint folder of a job's dump folder. Any other path stays as it is.
+pub fn checkpoint_folder(path: &Path) -> PathBuf {
+    let inner = path.join(CHECKPOINTS);
+    let is_job = !is_url(path) && !is_checkpoint(path) && !has_steps(path) && has_steps(&inner);
+    if is_job { inner } else { path.to_owned() }
+}
+
+/// A checkpoint, or the newest of a job or a folder of them.
+pub fn newest(path: &Path) -> Result<PathBuf, Error> {
+    let dir = checkpoint_folder(path);
+    if is_checkpoint(&dir) || !has_steps(&dir) {
+        return Ok(dir);
+    }
+    let there = found(&dir)?.into_iter().rev().find(|found| found.size().is_some());
+    Ok(there.ok_or(Error::Nothing(dir))?.path)
+}
+
+fn has_steps(dir: &Path) -> bool {
+    let is_ours =
+        |name: &String| name == "ledger" || name.starts_with(".stage-") || step_of(name).is_some();
+    names(dir).is_ok_and(|names| names.iter().any(is_ours))
+}
+
+/// Whether a folder has an index of its own: one for all ranks, one for each, or
+/// that of safetensors, which is in the files. A single one of these is enough.
+pub fn is_checkpoint(path: &Path) -> bool {
+    let is_index = |name: &str| name.ends_with(".metadata") || name.ends_with(".safetensors");
+    match names(path) {
+        Ok(names) if !names.is_empty() => names.iter().any(|name| is_index(name)),
+        _ => path.extension().is_some_and(|end| end == "safetensors"),
+    }
+}
+
+/// The names in a folder, or below a URL.
+fn names(path: &Path) -> Result<Vec<String>, dcp::Error> {
+    Dir::at(path)?.list()
+}
+
+/// A path without links and dots; a URL has none.
+pub fn whole(path: &Path) -> Result<PathBuf, Error> {
+    let whole = if is_url(path) { Ok(path.to_owned()) } else { fs::canonicalize(path) };
+    whole.map_err(|error| Error::Io { path: path.to_owned(), error })
+}
+
+/// The checkpoint `path`, or those in it and those that its ledger says exist.
+pub fn found(path: &Path) -> Result<Vec<Found>, Error> {
+    let path = &checkpoint_folder(path);
+    let whole = whole(path)?;
+    if is_checkpoint(path) {
+        let step = whole.file_name().and_then(|name| step_of(name.to_str()?));
+        let mut commits = whole.parent().map(commits).transpose()?.unwrap_or_default();
+        let commit = step.and_then(|step| commits.remove(&step));
+        return Ok(vec![Found { step, path: path.to_owned(), commit }]);
+    }
+    let (dir, mut commits) = (Dir::at(path)?, commits(path)?);
+    let names = dir.list()?;
+    let mut steps: BTreeMap<_, _> =
+        names.iter().filter_map(|name| Some((step_of(name)?, dir.path_of(name)))).collect();
+    // A record without a folder is a loss, unless the job has moved it to quarantine.
+    let folder = Folder::look(dir);
+    let quarantined = |step: u64| {
+        !is_url(path) && names.iter().any(|name| name.starts_with(&format!("quarantine-{step}-")))
+    };
+    for (step, commit) in commits.iter().filter(|(step, _)| !quarantined(**step)) {
+        // In a bucket, a quarantined checkpoint stays where it is.
+        let is_marked = names.contains(&format!("quarantine-{}", commit.stage));
+        let path = if is_marked { folder.step(*step) } else { folder.dir_of(commit).path() };
+        steps.entry(*step).or_insert(path);
+    }
+    if steps.is_empty() {
+        return Err(Error::Nothing(path.to_owned()));
+    }
+    let found = steps.into_iter().map(|(step, path)| Found {
+        step: Some(step),
+        path,
+        commit: commits.remove(&step),
+    });
+    Ok(found.collect())
+}
+
+/// The N of `step-N`.
+pub fn step_of(name: &str) -> Option<u64> {
+    name.strip_prefix("step-")?.parse().ok()
+}
+
+/// The checkpoints that the ledger of a folder says exist; none without one.
+fn commits(root: &Path) -> Result<BTreeMap<u64, Commit>, Error> {
+    Ok(Folder::look(Dir::at(root)?).commits()?)
+}
+
+impl Found {
+    /// Bytes of all files; `None` when there are none.
+    pub fn size(&self) -> Option<u64> {
+        let dir = Dir::at(&self.path).ok()?;
+        let names = dir.list().ok().filter(|names| !names.is_empty())?;
+        Some(match &self.commit {
+            // An object store is asked for each file.
+            Some(commit) => commit.files.iter().map(|file| file.bytes).sum(),
+            None => names.iter().filter_map(|name| Some(dir.open(name).ok()?.len())).sum(),
+        })
+    }
+}

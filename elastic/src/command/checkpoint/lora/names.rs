@@ -1,0 +1,182 @@
+//! A job's adapters under PEFT's names.
+//!
+//! Where transformers fuses projections, as in Phi-3, their adapters become one of a higher rank:
+//! the `A` matrices are stacked, and the `B` matrices lie on a diagonal. All other adapters are padded
+//! with zeros to that rank.
+
+use std::{cell::RefCell, collections::BTreeMap, path::Path};
+
+use config::Config;
+use dcp::{
+    Dtype, Region,
+    convert::{self, Source, Tensor},
+};
+use hub::{merged::factor, weights::Names};
+
+use super::{Error, refused, tensor};
+use crate::command::checkpoint::hugging_face::with_hf_names;
+
+/// Calls `write` with the `adapters` from `path` under PEFT's names, their modules and their rank.
+pub(in crate::command::checkpoint) fn with_peft_names<T>(
+    job: &Config,
+    adapters: &dyn Source,
+    path: &Path,
+    write: impl FnOnce(&dyn Source, &[String], u64) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let names = config::weights::names(job).map_err(refused(path))?;
+    let model = UpProjections::new(job, &names, adapters).map_err(refused(path))?;
+    with_hf_names(&names, &model, None, |renamed| {
+        let peft = Peft::new(&model, renamed)?;
+        write(&peft, &peft.modules, model.rank)
+    })
+}
+
+/// The model with each adapter's `B` in place of its weight. Exporting that gives `B` the name and
+/// the row order that the weight has in transformers. All other tensors are bfloat16 placeholders.
+struct UpProjections<'a> {
+    adapters: &'a dyn Source,
+    factors: BTreeMap<String, Tensor>,
+    /// For each weight, those that have an adapter among it and the ones that it is fused with.
+    groups: BTreeMap<String, Vec<String>>,
+    /// The job's, and the export's.
+    own_rank: u64,
+    rank: u64,
+    tensors: Vec<Tensor>,
+    /// The weight that was read last.
+    last: RefCell<String>,
+}
+
+impl<'a> UpProjections<'a> {
+    fn new(job: &Config, names: &Names, adapters: &'a dyn Source) -> Result<Self, String> {
+        let factors =
+            BTreeMap::from_iter(adapters.tensors().into_iter().map(|it| (it.fqn.clone(), it)));
+        let (params, own_rank) = (job.outline()?.parameters(), u64::from(job.lora.r));
+        let groups = BTreeMap::from_iter(params.iter().map(|param| {
+            let mut group = names.fused_with(&param.name);
+            group.retain(|weight| factors.contains_key(&factor(weight, 'B')));
+            (param.name.clone(), group)
+        }));
+        let rank = own_rank * groups.values().map(Vec::len).max().unwrap_or(1) as u64;
+        let mut tensors = Vec::from_iter(params.iter().map(|param| {
+            let shape = Vec::from_iter(param.shape.iter().map(|size| *size as u64));
+            match groups[&param.name].is_empty() {
+                true => tensor(&param.name, Dtype::BF16, &shape),
+                false => tensor(&param.name, Dtype::F32, &[shape[0], rank]),
+            }
+        }));
+        tensors.sort_by(|a, b| a.fqn.cmp(&b.fqn));
+        Ok(Self { adapters, factors, groups, own_rank, rank, tensors, last: RefCell::default() })
+    }
+
+    fn factor(&self, weight: &str, which: char) -> Result<&Tensor, convert::Error> {
+        let name = factor(weight, which);
+        self.factors.get(&name).ok_or(convert::Error::Missing(name))
+    }
+
+    /// Copies what a `region` of a larger matrix has of a factor, which lies `at` this place in it.
+    fn place(
+        &self,
+        factor: &Tensor,
+        at: [u64; 2],
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), convert::Error> {
+        let start = [0, 1].map(|dim| at[dim].max(region.offsets[dim]));
+        let end =
+            |dim: usize| (at[dim] + factor.shape[dim]).min(region.offsets[dim] + region.sizes[dim]);
+        let sizes = Vec::from([0, 1].map(|dim| end(dim).saturating_sub(start[dim])));
+        let part = Region { offsets: vec![start[0] - at[0], start[1] - at[1]], sizes };
+        if part.is_empty() {
+            return Ok(());
+        }
+        let (mut bytes, width) =
+            (vec![0; 4 * part.elements() as usize], 4 * part.sizes[1] as usize);
+        self.adapters.read(factor, &part, &mut bytes)?;
+        let [row, column] = [0, 1].map(|dim| (start[dim] - region.offsets[dim]) as usize);
+        let rows = into.chunks_exact_mut(4 * region.sizes[1] as usize).skip(row);
+        rows.zip(bytes.chunks_exact(width))
+            .for_each(|(to, from)| to[4 * column..][..width].copy_from_slice(from));
+        Ok(())
+    }
+}
+
+impl Source for UpProjections<'_> {
+    fn tensors(&self) -> Vec<Tensor> {
+        self.tensors.clone()
+    }
+
+    fn read(
+        &self,
+        weight: &Tensor,
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), convert::Error> {
+        self.last.replace(weight.fqn.clone());
+        into.fill(0);
+        let group = self.groups.get(&weight.fqn).into_iter().flatten();
+        match (0..).zip(group).find(|(_, name)| **name == weight.fqn) {
+            Some((index, name)) => {
+                self.place(self.factor(name, 'B')?, [0, index * self.own_rank], region, into)
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// The adapters under PEFT's names.
+struct Peft<'a> {
+    model: &'a UpProjections<'a>,
+    renamed: &'a dyn Source,
+    tensors: BTreeMap<String, (Tensor, Origin<'a>)>,
+    modules: Vec<String>,
+}
+
+enum Origin<'a> {
+    /// The `A` matrices of these weights.
+    Stacked(&'a [String]),
+    Renamed(Tensor),
+}
+
+impl<'a> Peft<'a> {
+    fn new(model: &'a UpProjections<'a>, renamed: &'a dyn Source) -> Result<Self, convert::Error> {
+        let mut peft = Self { model, renamed, tensors: BTreeMap::new(), modules: Vec::new() };
+        for b in renamed.tensors().into_iter().filter(|tensor| tensor.dtype == Dtype::F32) {
+            // Reading an element shows which of our weights this is.
+            renamed.read(&b, &Region::whole(&[1, 1]), &mut [0; 4])?;
+            let group = &model.groups[&model.last.take()];
+            let inputs = model.factor(&group[0], 'A')?.shape[1];
+            let name = |which| format!("base_model.model.{}", factor(&b.fqn, which));
+            peft.modules.push(b.fqn.trim_end_matches(".weight").into());
+            let [a, up] = [('A', &[model.rank, inputs][..]), ('B', &b.shape)]
+                .map(|(which, shape)| tensor(&name(which), Dtype::F32, shape));
+            peft.tensors.insert(a.fqn.clone(), (a, Origin::Stacked(group)));
+            peft.tensors.insert(up.fqn.clone(), (up, Origin::Renamed(b)));
+        }
+        Ok(peft)
+    }
+}
+
+impl Source for Peft<'_> {
+    fn tensors(&self) -> Vec<Tensor> {
+        self.tensors.values().map(|(tensor, _)| tensor.clone()).collect()
+    }
+
+    fn read(
+        &self,
+        tensor: &Tensor,
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), convert::Error> {
+        let found = self.tensors.get(&tensor.fqn);
+        match &found.ok_or_else(|| convert::Error::Missing(tensor.fqn.clone()))?.1 {
+            Origin::Renamed(own) => self.renamed.read(own, region, into),
+            Origin::Stacked(group) => {
+                into.fill(0);
+                (0..).zip(*group).try_for_each(|(index, weight)| {
+                    let at = [index * self.model.own_rank, 0];
+                    self.model.place(self.model.factor(weight, 'A')?, at, region, into)
+                })
+            }
+        }
+    }
+}
