@@ -34,7 +34,7 @@ fn render(url: &str) -> String {
     // Exceptions, and requests that the content security policy blocked.
     assert!(!log.contains(":CONSOLE"), "{log}");
     let page = between(&dom, "<body>", "<script").to_owned();
-    assert_eq!(page.matches("<canvas").count(), 3, "{page}\n{log}");
+    assert_eq!(page.matches("<canvas").count(), 5, "{page}\n{log}");
     page
 }
 

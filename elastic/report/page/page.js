@@ -16,7 +16,8 @@ const MARKS = { failure: "#d9485f", resize: "#9aa4b5", checkpoint: "#a85cc9", va
 const $ = (id) => document.getElementById(id);
 let data = JSON.parse($("data").textContent);
 let nodes = [];
-let zoom = null;
+// The range that is zoomed to on each x axis.
+const zoom = { time: null, step: null };
 const rowLimits = new Map();
 
 function element(tag, properties, ...children) {
@@ -28,6 +29,8 @@ function element(tag, properties, ...children) {
 const seconds = (timestamp) => (timestamp - data.start) / 1e6;
 const count = new Intl.NumberFormat("en").format;
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 }).format;
+const digits = (value) => Number(value.toPrecision(4));
+const scientific = (value) => (value ? digits(value).toExponential() : "0");
 const percent = (share) => `${(100 * (share || 0)).toFixed(1)}%`;
 const label = (kind) => kind.replaceAll("_", " ");
 const status = (text, good) => element("span", { className: good ? "good" : "bad" }, text);
@@ -35,6 +38,9 @@ const key = (text, color) =>
   element("span", { className: "key" }, element("i", { style: `background:${color}` }), text);
 const keys = (colors) => Object.entries(colors).map(([name, color]) => key(name, color));
 const spent = (kinds) => Object.keys(KINDS).filter((kind) => kinds[kind]);
+// Nodes come and go between steps, so their chart is always by time.
+const axisOf = (id) => (id === "timeline" ? "time" : $("axis").value);
+const shownSeries = () => ($("axis").value === "step" && data.series_by_step) || data.series;
 
 function duration(micros) {
   const units = [[86400e6, "d"], [3600e6, "h"], [60e6, "min"], [1e6, "s"]];
@@ -70,24 +76,33 @@ function table(id, head, items, cells) {
   $(id).replaceChildren(element("table", {}, row("th", head), ...rows), more);
 }
 
-/** Fills a time range of a plot, at least one pixel wide. `top` and `height` are shares. */
+/** Fills a range of a plot's x axis, at least one pixel wide. `top` and `height` are shares. */
 function band(plot, from, to, color, top = 0, height = 1) {
   const { min, max } = plot.scales.x;
-  if (seconds(to) < min || seconds(from) > max) return;
-  const left = plot.valToPos(Math.max(seconds(from), min), "x", true);
-  const right = plot.valToPos(Math.min(seconds(to), max), "x", true);
+  if (to < min || from > max) return;
+  const left = plot.valToPos(Math.max(from, min), "x", true);
+  const right = plot.valToPos(Math.min(to, max), "x", true);
   plot.ctx.fillStyle = color;
   plot.ctx.fillRect(left, plot.bbox.top + top * plot.bbox.height,
     Math.max(right - left, devicePixelRatio), Math.max(height * plot.bbox.height, 1));
 }
 
+/** Where an incident lies on an x axis: its pause, or the steps that it rolled back. */
+const extent = ({ start, end, step, steps_redone }, axis) =>
+  axis === "step" ? [step - steps_redone, step] : [seconds(start), seconds(end)];
+
 function drawMarks(plot) {
-  for (const { start, end, failure } of data.incidents) {
-    const color = failure ? MARKS.failure : MARKS.resize;
-    if (zoom || data.incidents.length <= PAGE_ROWS) band(plot, start, end, `${color}38`);
+  const axis = $("axis").value;
+  for (const incident of data.incidents) {
+    const [start, end] = extent(incident, axis);
+    const color = incident.failure ? MARKS.failure : MARKS.resize;
+    if (zoom[axis] || data.incidents.length <= PAGE_ROWS) band(plot, start, end, `${color}38`);
     band(plot, start, end, color, 0, 0.04);
   }
-  for (const { at } of data.checkpoints) band(plot, at, at, MARKS.checkpoint, 0.93, 0.07);
+  for (const { at, step } of data.checkpoints) {
+    const x = axis === "step" ? step : seconds(at);
+    band(plot, x, x, MARKS.checkpoint, 0.93, 0.07);
+  }
 }
 
 function drawNodes(plot) {
@@ -97,40 +112,47 @@ function drawNodes(plot) {
     nodes.forEach(([, changes], row) => changes.forEach(([from, entered, cause], index) => {
       if (entered !== state) return;
       const top = (row + 0.1) / nodes.length;
-      band(plot, from, changes[index + 1]?.[0] ?? data.end, color, top, height);
-      if (cause && state === "absent") band(plot, from, from, MARKS.failure, top, height);
+      band(plot, seconds(from), seconds(changes[index + 1]?.[0] ?? data.end), color, top, height);
+      if (cause && state === "absent") band(plot, seconds(from), seconds(from), MARKS.failure, top, height);
     }));
   }
   for (const { start, end } of data.incidents) {
     const pixels = plot.valToPos(seconds(end), "x") - plot.valToPos(seconds(start), "x");
-    if (pixels >= 1) band(plot, start, end, "#fff8");
+    if (pixels >= 1) band(plot, seconds(start), seconds(end), "#fff8");
   }
 }
 
-function describeCursor(plot) {
+function describeCursor(plot, id) {
   const { left, top } = plot.cursor;
   const time = plot.posToVal(left, "x");
-  const x = (timestamp) => plot.valToPos(seconds(timestamp), "x");
-  const incident = data.incidents.find(({ start, end }) => x(start) - 3 <= left && left <= x(end) + 3);
-  const node = plot.root.parentNode === $("timeline") && nodes[Math.floor(plot.posToVal(top, "y"))];
+  const incident = data.incidents.find((incident) => {
+    const [start, end] = extent(incident, axisOf(id)).map((x) => plot.valToPos(x, "x"));
+    return start - 3 <= left && left <= end + 3;
+  });
+  const node = id === "timeline" && nodes[Math.floor(plot.posToVal(top, "y"))];
   const change = node && node[1].findLast(([from]) => seconds(from) <= time);
   const lines = [change && `${node[0]}: ${change[1]}`, change && change[2], ...(incident?.causes ?? [])];
   plot.over.title = lines.filter(Boolean).join("\n");
 }
 
-function setZoom(range) {
-  zoom = range;
+function setZoom(id, range) {
+  zoom[axisOf(id)] = range;
   renderCharts();
 }
 
+/** By step, it includes the steps that were rolled back and are not yet redone. */
+const fullRange = (axis) => [0, Math.max(1, ...(axis === "step" ? data.series.step : [seconds(data.end)]))];
+
 function chart(id, series, y, yAxis, draw) {
   const axis = { stroke: "#7d8696", grid: { stroke: "#8882", width: 1 }, ticks: { show: false } };
-  const incrs = [0.1, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200,
+  const byStep = () => axisOf(id) === "step";
+  const stepIncrs = [...Array(16).keys()].flatMap((power) => [1, 2, 5].map((digit) => digit * 10 ** power));
+  const timeIncrs = [0.1, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200,
     ...[1, 2, 7, 30, 365].map((days) => days * 86400)];
   const select = (plot) => {
     const { left, width } = plot.select;
     plot.setSelect({ width: 0, height: 0 }, false);
-    if (width > 2) setZoom([left, left + width].map((x) => plot.posToVal(x, "x")));
+    if (width > 2) setZoom(id, [left, left + width].map((x) => plot.posToVal(x, "x")));
   };
   // uPlot caches the context's styles.
   const drawClear = (plot) => {
@@ -141,34 +163,55 @@ function chart(id, series, y, yAxis, draw) {
   const plot = new uPlot({
     width: $(id).clientWidth,
     height: 150,
-    padding: [6, 16, 0, 0],
+    padding: [6, 32, 0, 0],
     legend: { show: id !== "timeline" },
     cursor: { y: false, drag: { setScale: false } },
-    scales: { x: { time: false, range: () => zoom ?? [0, Math.max(seconds(data.end), 1)] }, y },
+    scales: { x: { time: false, range: () => zoom[axisOf(id)] ?? fullRange(axisOf(id)) }, y },
     axes: [
-      { ...axis, size: 24, space: 100, incrs, values: (_, ticks) => ticks.map((t) => clock(t, ticks[1] - ticks[0] < 1)) },
+      {
+        ...axis, size: 24, space: 100,
+        incrs: () => (byStep() ? stepIncrs : timeIncrs),
+        values: (_, ticks) => ticks.map((x) => (byStep() ? count(x) : clock(x, ticks[1] - ticks[0] < 1))),
+      },
       { ...axis, size: 76, ...yAxis },
     ],
     series: [
-      { label: "step", value: (_plot, _time, _series, index) => data.series.step[index] ?? "" },
+      { label: "step", value: (_plot, _time, _series, index) => shownSeries().step[index] ?? "" },
       ...series.map((line) => ({ width: 1.5, ...line })),
     ],
-    hooks: { drawClear: [drawClear], setSelect: [select], setCursor: [describeCursor] },
+    hooks: { drawClear: [drawClear], setSelect: [select], setCursor: [(plot) => describeCursor(plot, id)] },
   }, [[], ...series.map(() => [])], $(id));
-  plot.over.addEventListener("dblclick", () => setZoom(null));
+  plot.over.addEventListener("dblclick", () => setZoom(id, null));
   return plot;
 }
 
+function lossChart() {
+  // uPlot's own range and ticks are powers of ten, between which a whole run may lie.
+  const range = (_plot, min, max) => (min > 0 ? [min / 1.05, max * 1.05] : [1, 10]);
+  const splits = (_plot, _axis, min, max) =>
+    [0.05, 0.275, 0.5, 0.725, 0.95].map((share) => min * (max / min) ** share)
+      .map((tick) => Number(tick.toPrecision(max > 2 * min ? 2 : 3)));
+  const values = (_, ticks) => ticks.map((tick) => (tick < 1e-3 ? scientific(tick) : compact(tick)));
+  const log = $("scale").value === "log";
+  return chart("loss", [
+    { label: "max", stroke: "#3572d855" }, { label: "loss", stroke: "#3572d8" },
+    { label: "validation", stroke: MARKS.validation, spanGaps: true, points: { show: true } },
+  ], log ? { distr: 3, range } : {}, log ? { splits, values, filter: (_, ticks) => ticks } : {}, drawMarks);
+}
+
+const fromZero = { range: (_plot, _min, max) => [0, 1.15 * max || 1] };
 // A rate holds for the time before its point.
 const stepped = uPlot.paths.stepped({ align: -1 });
 const charts = {
-  loss: chart("loss", [
-    { label: "max", stroke: "#3572d855" }, { label: "loss", stroke: "#3572d8" },
-    { label: "validation", stroke: MARKS.validation, spanGaps: true, points: { show: true } },
-  ], {}, {}, drawMarks),
+  loss: lossChart(),
+  learning_rate: chart("learning_rate",
+    [{ label: "learning rate", stroke: "#a9805b", value: (_, rate) => (rate == null ? "" : scientific(rate)) }],
+    fromZero, { space: 16, values: (_, ticks) => ticks.map(scientific) }, drawMarks),
+  grad_norm: chart("grad_norm",
+    [{ label: "gradient norm", stroke: "#4aa8d8", value: (_, norm) => (norm == null ? "" : digits(norm)) }],
+    fromZero, { space: 24, values: (_, ticks) => ticks.map(compact) }, drawMarks),
   throughput: chart("throughput", [{ label: "tokens/s", stroke: "#2f9e77", fill: "#2f9e7718", paths: stepped }],
-    { range: (_plot, _min, max) => [0, 1.15 * max || 1] },
-    { space: 24, values: (_, ticks) => ticks.map((tick) => `${compact(tick)} tok/s`) }, drawMarks),
+    fromZero, { space: 24, values: (_, ticks) => ticks.map((tick) => `${compact(tick)} tok/s`) }, drawMarks),
   timeline: chart("timeline", [{}], { dir: -1, range: () => [0, nodes.length || 1] }, {
     grid: { show: false },
     splits: () => nodes.map((_, row) => row + 0.5).filter((_, row) => row % Math.ceil(nodes.length / 24) === 0),
@@ -181,26 +224,34 @@ function renderCharts() {
   nodes = Object.entries(data.nodes.changes)
     .filter(([name]) => name.includes($("filter").value))
     .sort(([a], [b]) => order(a, b));
-  const { series } = data;
-  const time = series.time.map(seconds);
+  const series = shownSeries();
+  const byStep = $("axis").value === "step";
+  const x = byStep ? series.step : series.time.map(seconds);
+  const onScale = (losses) => ($("scale").value === "log" ? losses.map((loss) => (loss > 0 ? loss : null)) : losses);
   const update = (id, height, columns) => {
     charts[id].setSize({ width: $(id).clientWidth, height });
     charts[id].setData(columns);
   };
-  update("loss", 180, [time, series.max_loss, series.loss, series.validation_loss]);
-  update("throughput", 130, [time, series.tokens_per_s]);
+  update("loss", 180, [x, ...[series.max_loss, series.loss, series.validation_loss].map(onScale)]);
+  for (const id of ["learning_rate", "grad_norm"]) {
+    $(id).parentNode.hidden = !series[id].length;
+    if (series[id].length) update(id, 110, [x, series[id]]);
+  }
+  update("throughput", 130, [x, series.tokens_per_s]);
   update("timeline", 32 + 18 * Math.min(nodes.length, 24), [[0, seconds(data.end)], [null, null]]);
   const averaged = series.steps_per_point > 1 ? ` A point is ${count(series.steps_per_point)} steps.` : "";
   $("chart-key").replaceChildren(...keys(MARKS), `Drag to zoom, double-click to reset.${averaged}`);
-  $("node-key").replaceChildren(...keys(STATES), `${count(nodes.length)} shown`);
+  $("node-key").replaceChildren(...keys(STATES), `${count(nodes.length)} shown${byStep ? ", by time" : ""}`);
 }
 
 function renderHeader() {
   const { about, chaos } = data;
-  $("title").textContent = document.title = about?.description ?? "elastic job";
+  const described = !["", "default job", undefined].includes(about?.description);
+  const name = described ? about.description : [data.folder, about?.model.trim()].filter(Boolean).join(" · ");
+  $("title").textContent = document.title = name || "elastic job";
   const date = (timestamp) => new Date(timestamp / 1e3).toLocaleString();
   const logged = data.start && `logged from ${date(data.start)} to ${date(data.end)}`;
-  $("subtitle").textContent = [about?.model, logged].filter(Boolean).join(" · ");
+  $("subtitle").textContent = [described && about.model, logged].filter(Boolean).join(" · ");
   const silence = data.silent_for && `No sign of life for at least ${duration(data.silent_for)}.`;
   $("error").textContent = data.error ?? silence ?? data.storage ?? "";
   $("doing").textContent = data.doing ?? "";
@@ -296,4 +347,10 @@ async function poll(previous) {
 render();
 addEventListener("resize", renderCharts);
 $("filter").addEventListener("input", renderCharts);
+$("axis").addEventListener("change", renderCharts);
+$("scale").addEventListener("change", () => {
+  charts.loss.destroy();
+  charts.loss = lossChart();
+  renderCharts();
+});
 if ($("data").dataset.live === "true") setTimeout(poll, POLL_MS);

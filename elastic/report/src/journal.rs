@@ -112,6 +112,9 @@ pub(crate) struct Step {
     pub(crate) step: u64,
     /// None if it is not finite.
     pub(crate) loss: Option<f32>,
+    /// None if it is not finite or not logged. Some trainers log zero instead.
+    pub(crate) grad_norm: Option<f32>,
+    pub(crate) learning_rate: Option<f32>,
     pub(crate) tokens: u64,
     pub(crate) micros: u64,
 }
@@ -126,6 +129,8 @@ struct Metrics {
 #[derive(Debug)]
 pub struct Journal {
     dump: PathBuf,
+    /// The last part of `dump`.
+    pub(crate) folder: Option<String>,
     pub(crate) about: Option<About>,
     pub(crate) events: Events,
     pub(crate) history: Option<History>,
@@ -139,8 +144,10 @@ impl Journal {
     /// Names the file that cannot be read.
     pub fn read(dump: &Path) -> io::Result<Self> {
         let (events, metrics) = Default::default();
+        let full = dump.canonicalize().unwrap_or_default();
+        let folder = full.file_name().map(|name| name.to_string_lossy().into_owned());
         let mut journal =
-            Self { dump: dump.to_owned(), about: None, history: None, events, metrics };
+            Self { dump: dump.to_owned(), folder, about: None, history: None, events, metrics };
         journal.refresh()?;
         Ok(journal)
     }

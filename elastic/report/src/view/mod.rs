@@ -26,6 +26,8 @@ const PACE_STEPS: usize = 1000;
 #[derive(Debug, Default, Serialize)]
 pub struct View<'a> {
     about: Option<&'a About>,
+    /// The name of the dump folder.
+    folder: Option<&'a str>,
     state: &'static str,
     error: Option<&'a str>,
     step: u64,
@@ -39,6 +41,8 @@ pub struct View<'a> {
     /// What a live job is doing instead of steps.
     doing: Option<String>,
     series: Series,
+    /// `series` without the steps that were rolled back. None if there are no such steps.
+    series_by_step: Option<Series>,
     nodes: Nodes<'a>,
     /// The node of each rank.
     ranks: &'a [NodeId],
@@ -65,6 +69,7 @@ impl Journal {
     #[must_use]
     pub fn view(&self) -> View<'_> {
         let mut view = View { about: self.about.as_ref(), state: "starting", ..View::default() };
+        view.folder = self.folder.as_deref();
         view.time.history = self.history.as_ref();
         let (mut eras, mut saved, mut restores) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
         for (era, event) in self.events.with_eras() {
@@ -92,13 +97,14 @@ impl Journal {
                 }
             }
         }
-        view.series = Series::of(&generations);
         let observed = &self.events.observations;
         let last = view.validation_loss.map(|loss| (u64::MAX, Some(loss)));
-        for (at, loss) in observed.validations.iter().map(|(at, loss)| (*at, *loss)).chain(last) {
-            view.series.validated(at, loss);
-            view.validation_loss = loss;
-        }
+        let validations: Vec<_> =
+            observed.validations.iter().map(|(at, loss)| (*at, *loss)).chain(last).collect();
+        let steps: Vec<&Step> = generations.iter().copied().flatten().collect();
+        view.series = Series::of(&steps, &validations);
+        view.series_by_step = Series::without_rolled_back(&steps, &validations);
+        view.validation_loss = validations.last().and_then(|(_, loss)| *loss);
         view.outages = observed.outages.values().rev().take(MAX_ROWS).collect();
         view.time_left = generations.last().and_then(|steps| view.time_left(steps));
         view.time.finish();
