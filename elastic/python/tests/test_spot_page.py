@@ -1,0 +1,230 @@
+"""Runs the code blocks of docs/spot.md. Each machine is a folder, and the bucket is moto."""
+
+import contextlib
+import json
+import logging
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+from commands import hub_double, result, write_model, write_records
+from harness import PROGRAMS, PYTHON, ROOT, Process, free_port
+from moto.moto_server.werkzeug_app import create_backend_app
+from werkzeug.serving import make_server
+
+# Every code block of the page, in order: its name here, and words that it contains.
+BLOCKS = {
+    "install": "pip install",
+    "secrets": "> job.env",
+    "doctor": "elastic doctor",
+    "job.toml": "[training]",
+    "prepare": "elastic data prepare",
+    "plan": "elastic plan",
+    "node.sh": "elastic run",
+    "start": "bash node.sh",
+    "watch": "elastic dashboard",
+    "stop": "elastic stop",
+    "export": "elastic ckpt to-hf",
+    "load.py": "from transformers",
+}
+SKIPPED = {"install"}
+# The hub's test double serves a tiny model under this name.
+MODEL = "Qwen/Qwen3-8B-Base"
+LOCAL = '--node-id "$NAME" --listen "127.0.0.1:$PORT"'
+SUBSTITUTIONS = {
+    "seq_len = 4096": "seq_len = 16",
+    "global_batch_size = 1536": "global_batch_size = 6",
+    # The test shortens the job once its faults are over, which must not change the schedule.
+    "steps = 2500": "steps = 100000",
+    "[optimizer]": "[lr_scheduler]\ntotal_steps = 100000\n[optimizer]",
+    'device = "cuda"': 'device = "cpu"',
+    "nproc_per_node = 8": "nproc_per_node = 1",
+    # So that two of the three nodes train on.
+    "min_nodes = 3": "min_nodes = 2",
+    'preemption_notice = "aws"': 'preemption_notice = "file:notice"',
+    "https://hooks.example.com/my-hook": "$SERVER/alerts",
+    "elastic doctor": f"elastic doctor {LOCAL} --training.steps 100",
+    "elastic run": f"elastic run {LOCAL}",
+    "elastic dashboard": 'elastic dashboard --listen "127.0.0.1:$PORT"',
+    "us-east-1a": '"zone-$NAME"',
+    "sleep 30": 'echo "exit code $code"; sleep 0.2',
+}
+
+
+class Page:
+    def __init__(self) -> None:
+        text = (ROOT / "docs/spot.md").read_text()
+        found = re.findall(r"^ *```.*\n((?s:.*?))^ *```", text, re.MULTILINE)
+        assert len(found) == len(BLOCKS), "name each block in BLOCKS, and run or skip it"
+        for old, new in SUBSTITUTIONS.items():
+            assert any(old in block for block in found), f"no block has {old!r}"
+            found = [block.replace(old, new) for block in found]
+        # No node may poll a cloud's metadata service.
+        assert re.findall(r"preemption[_-]\w+\W+(\w+)", "".join(found)) == ["file"]
+        self.blocks: dict[str, str] = dict(zip(BLOCKS, found, strict=True))
+        for name, words in BLOCKS.items():
+            assert words in self.blocks[name], name
+        self.unused = set(BLOCKS) - SKIPPED
+        self.shells: list[Process] = []
+
+    def take(self, name: str) -> str:
+        self.unused.discard(name)
+        return self.blocks[name]
+
+    def shell(self, script: str, machine: str, port: int | None = None) -> Process:
+        """In its own process group, so that the test can end what the shell has started."""
+        command = ["setsid", "env", f"--chdir={machine}", "bash", "-ec", script]
+        cache = str(Path(machine, "cache").absolute())
+        env = {"XDG_CACHE_HOME": cache, "HF_HOME": cache, "PORT": str(port or free_port())}
+        self.shells.append(Process(*command, NAME=machine, **env))
+        return self.shells[-1]
+
+    def start(self, name: str, machine: str = "laptop", port: int | None = None) -> Process:
+        # The reader loads the variables in each shell, but a machine that boots has none.
+        prelude = "" if name in ("secrets", "start") else ". ./job.env\n"
+        return self.shell(prelude + self.take(name), machine, port)
+
+    def kill_all(self) -> None:
+        for shell in self.shells:
+            if shell.child.poll() is None:
+                os.killpg(shell.child.pid, signal.SIGKILL)
+                shell.child.wait()
+
+    def run(self, name: str) -> str:
+        return self.start(name).finish()
+
+    def launch(self, name: str, *machines: str) -> dict[str, Process]:
+        for machine in machines:
+            Path(machine).mkdir(exist_ok=True)
+            shutil.copy("laptop/job.env", machine)
+            for file in ("job.toml", "node.sh"):
+                Path(machine, file).write_text(self.take(file))
+        return {machine: self.start(name, machine) for machine in machines}
+
+
+@pytest.fixture
+def page() -> Iterator[Page]:
+    page = Page()
+    yield page
+    page.kill_all()
+
+
+@pytest.fixture
+def alerts(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Serves the hub, the bucket and the webhook. Yields the events that the webhook gets."""
+    events: list[str] = []
+    s3, lock = create_backend_app("s3"), threading.Lock()
+    assert s3.test_client().put("/my-bucket").status_code == 200
+
+    def serve(request: Any, respond: Any) -> Any:
+        if request["PATH_INFO"] == "/alerts":
+            body = request["wsgi.input"].read(int(request["CONTENT_LENGTH"]))
+            events.append(json.loads(body)["event"])
+            respond("200 OK", [])
+            return []
+        # moto checks a precondition and writes in two steps, while S3 does so atomically.
+        with lock:
+            return s3(request, respond)
+
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    server = make_server("127.0.0.1", 0, serve, threaded=True)
+    threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+    address = f"http://127.0.0.1:{server.port}"
+    for name in [it for it in os.environ if it.startswith(("AWS_", "HF_"))]:
+        monkeypatch.delenv(name)
+    # Without keys, the client would ask the metadata service for a role.
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "testing")
+    for name in ("AWS_ENDPOINT_URL", "SERVER"):
+        monkeypatch.setenv(name, address)
+    monkeypatch.setenv("PATH", str(PROGRAMS), prepend=os.pathsep)
+    with hub_double(Path("hub").absolute()) as hub:
+        monkeypatch.setenv("HF_ENDPOINT", hub)
+        yield events
+    server.shutdown()
+
+
+def status(machine: str) -> Any:
+    """None while that machine's node is not running."""
+    command = ["elastic", "status", "--json", f"--dump-folder={machine}/outputs"]
+    return json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "null")
+
+
+def await_training(nodes: dict[str, Process]) -> dict[str, int]:
+    """Waits until all three nodes make a step together, and returns their agents' IDs."""
+    machine, shell = next(iter(nodes.items()))
+    steps: dict[int, int] = {}
+
+    def has_stepped() -> bool:
+        now = status(machine)
+        if not now or not now["mesh"] or now["mesh"]["world_size"] < 3:
+            return False
+        return bool(now["step"] > steps.setdefault(now["job"]["generation"], now["step"]) + 1)
+
+    shell.until(has_stepped, 0.1)
+    return {it["id"]: it["pid"] for name in nodes for it in status(name)["nodes"] if it["pid"]}
+
+
+def await_restart(shell: Process) -> int:
+    """The exit code after which `node.sh` restarts its node."""
+    shell.until(lambda: "\nexit code" in shell.output())
+    (code,) = re.findall(r"^exit code (\d+)$", shell.output(), re.MULTILINE)
+    return int(code)
+
+
+def fetch(port: int) -> bytes | None:
+    with contextlib.suppress(OSError), urlopen(f"http://127.0.0.1:{port}") as response:
+        return bytes(response.read())
+    return None
+
+
+def test_campaign_the_spot_page_leads_to_an_export(page: Page, alerts: list[str]) -> None:
+    write_model(f"hub/models/{MODEL}", "qwen3", head_dim=16)
+    write_records("laptop/corpus/part.jsonl", 1000)
+    page.run("secrets")
+    for doctor in page.launch("doctor", "a", "b", "c").values():
+        doctor.finish()
+    Path("laptop/job.toml").write_text(page.take("job.toml"))
+    page.run("prepare")
+    page.run("plan")
+
+    nodes = page.launch("start", "a", "b", "c")
+    for machine, number, code in [("b", signal.SIGTERM, 75), ("c", signal.SIGKILL, 137)]:
+        os.kill(await_training(nodes)[machine], number)
+        assert await_restart(nodes[machine]) == code
+    await_training(nodes)
+    port = free_port()
+    page.start("watch", "a", port).until(lambda: fetch(port))
+    page.run("stop")
+    for shell in nodes.values():
+        shell.finish(130)
+
+    # The same machines resume and are all lost. New ones finish the job.
+    await_training(page.launch("start", "a", "b", "c"))
+    steps = status("a")["step"] + 10
+    page.kill_all()
+    page.blocks["job.toml"] = page.take("job.toml").replace(
+        "\nsteps = 100000", f"\nsteps = {steps}"
+    )
+    nodes = page.launch("start", "d", "e", "f")
+    said = "".join(shell.finish() for shell in nodes.values())
+    assert {"failure", "stopped", "finished"} <= set(alerts)
+    quiet = (
+        "elastic run job.toml --standalone 1 --nodes 1 --checkpoint.folder saved --dump-folder q"
+    )
+    assert result(said) == result(page.shell(quiet, "d").finish())
+    assert result(said)[0] == steps
+
+    page.run("export")
+    loaded = page.shell(shlex.join([PYTHON, "-c", page.take("load.py")]), "laptop").finish()
+    assert "Spot machines are" in loaded
+    assert not page.unused
