@@ -38,7 +38,7 @@ def flags(elastic: Elastic, program: str, *command: str) -> Iterator[str]:
         listed = re.findall(r"\[possible\s+values:\s+([^]]*)|^ +- ([\w-]+)", about, re.MULTILINE)
         for values in listed:
             yield from (f"{prefix} {flag}={v}" for v in re.findall(r"[^,\s]+", "".join(values)))
-    subcommands = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
+    subcommands = "".join(re.findall(r"\nCommands.*:\n((?:.+\n)+)", text))
     for name in re.findall(r"^  ([\w-]+)", subcommands, re.MULTILINE):
         if name != "help":
             yield from flags(elastic, program, *command, name)

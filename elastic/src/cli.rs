@@ -23,16 +23,17 @@ pub use prepare::PrepareArgs;
 
 const START_HERE: &str = "\
 Start here:
-  elastic data prepare YOUR_TEXT.txt --out data
-  elastic run --standalone 2 --training.seq_len 128 --training.steps 500
-  elastic status --watch      (in another terminal)";
+  elastic init    writes starter jobs, and prints the commands that run them
+  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json --sft.examples_per_step 16
 
-/// Fault-tolerant, elastic pretraining.
+`elastic COMMAND --help` describes a command.";
+
+/// Fault-tolerant, elastic training and fine-tuning.
 #[derive(Debug, Parser)]
 #[command(
     name = "elastic",
     version = crate::version::text(),
-    long_about = "Fault-tolerant, elastic pretraining.\n\nRun the same command on every node. \
+    long_about = "Fault-tolerant, elastic training and fine-tuning.\n\nRun the same command on every node. \
          When a node dies, hangs, is preempted or joins, training continues with the same global \
          batch. By default the result is bit-identical to that of an uninterrupted run.",
     after_help = START_HERE,
@@ -60,9 +61,9 @@ pub enum Command {
         #[arg(default_value = ".")]
         folder: PathBuf,
     },
-    /// Check libtorch, GPUs, NCCL, ports and the checkpoint folder, or test a whole cluster.
+    /// Check this machine's GPUs, libraries, ports and storage, or test a whole cluster.
     Doctor(DoctorArgs),
-    /// Fine-tune a Hugging Face model on instructions or conversations, with LoRA by default.
+    /// Fine-tune a Hugging Face model on instructions or chats, with LoRA by default.
     #[command(aliases = ["finetune_lora", "finetune-lora"])]
     Finetune(FinetuneArgs),
     /// Fine-tune all weights, like `elastic finetune --lora_r 0`.
@@ -74,20 +75,20 @@ pub enum Command {
     Events(EventsArgs),
     /// Serve a live, read-only web page of a job.
     Dashboard(DashboardArgs),
-    /// Write that page as one HTML file.
+    /// Write the dashboard as one HTML file.
     Report(ReportArgs),
     /// Remove a node at the next step boundary, without losing a step.
     Drain(DrainArgs),
     /// Save a checkpoint and stop the job.
     Stop(StopArgs),
-    /// Estimate memory, communication, pipeline bubble and goodput before training.
+    /// Estimate whether a job fits, and how long it takes.
     Plan(PlanArgs),
     /// Inject faults into a job on this machine, check its results and measure its goodput.
     Chaos(Box<ChaosArgs>),
     /// Create, list and revoke join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Inspect and convert checkpoints.
+    /// Export, inspect and convert checkpoints.
     #[command(subcommand)]
     Ckpt(CkptCommand),
     /// Convert the configuration files of other tools.
@@ -96,7 +97,7 @@ pub enum Command {
     /// Prepare datasets.
     #[command(subcommand)]
     Data(DataCommand),
-    /// Generate text from a checkpoint (runs elastic-worker).
+    /// Generate text from a checkpoint, an export or an adapter.
     Generate(WorkerArgs),
     /// Benchmark recovery, training steps, checkpoints and collectives.
     #[command(subcommand)]
@@ -146,7 +147,7 @@ pub struct PlanArgs {
 #[derive(Clone, Debug, Default, Args)]
 #[command(
     after_help = "Every configuration key is also a flag: --training.steps 100, \
-         --optimizer.lr=3e-3, --checkpoint.no_enable. `elastic run --help` lists them.",
+         --optimizer.lr=3e-3, --checkpoint.no_enable. `elastic run --help` lists them, and all other flags.",
     after_long_help = run_help(),
 )]
 pub struct RunArgs {

@@ -34,7 +34,7 @@ fn check(arguments: &[&str], code: i32, part: &str) {
 #[test]
 fn help_teaches() {
     check(&["--help"], 0, "Exit codes:");
-    check(&["-h"], 0, "elastic run --standalone 2 --training.seq_len 128");
+    check(&["-h"], 0, "Commands to get started:\n  init ");
     check(&["--version"], 0, "elastic 0.");
     check(&["run", "--help"], 0, "[lr_scheduler]");
     check(&["run", "--help"], 0, "ELASTIC_JOIN");

@@ -67,6 +67,11 @@ fn accelerator() {
 }
 
 #[test]
+fn console() {
+    pytest(&["test_console.py"]);
+}
+
+#[test]
 fn guides() {
     pytest(&["test_guides.py"]);
 }

@@ -10,6 +10,33 @@ use actors::observer::BackgroundWriter;
 
 static OUT: OnceLock<BackgroundWriter> = OnceLock::new();
 static ERR: OnceLock<BackgroundWriter> = OnceLock::new();
+static FLAGS: OnceLock<Vec<(String, String)>> = OnceLock::new();
+
+/// From now on, [`err`] names each of these configuration keys by its flag. This is for commands
+/// that translate flags of their own into keys.
+pub fn set_flags(flags: Vec<(String, String)>) {
+    let _ = FLAGS.set(flags);
+}
+
+/// The keys and flags of [`set_flags`].
+pub fn flags() -> &'static [(String, String)] {
+    FLAGS.get().map_or(&[], Vec::as_slice)
+}
+
+/// A message with the [`flags`] in place of their keys.
+pub fn with_flags(message: &str) -> String {
+    replace_keys(message, flags())
+}
+
+/// Replaces only whole words, so `--training.steps`, paths and quoted values stay.
+fn replace_keys(message: &str, flags: &[(String, String)]) -> String {
+    let replace = |word: &str| {
+        let bare = word.trim_start_matches('(').trim_end_matches([' ', ',', '.', ':', ';', ')']);
+        let found = flags.iter().find(|(key, _)| key == bare);
+        found.map_or_else(|| word.to_owned(), |(key, flag)| word.replacen(key, flag, 1))
+    };
+    message.split_inclusive(' ').map(replace).collect()
+}
 
 /// From now on, [`out`] and [`err`] give up on a blocked reader.
 pub fn detach() -> io::Result<()> {
@@ -28,6 +55,7 @@ pub fn out(line: &str) {
 
 /// Prints a line to standard error.
 pub fn err(line: &str) {
+    let line = &with_flags(line);
     match ERR.get() {
         Some(writer) => write(writer, line),
         None => write(io::stderr(), line),
@@ -39,4 +67,15 @@ pub fn err(line: &str) {
 fn write(mut to: impl Write, line: &str) {
     let line = dcp::storage::hide_passwords(line);
     let _ = to.write_all(format!("{line}\n").as_bytes()).and_then(|()| to.flush());
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_whole_keys_become_flags() {
+        let flags = [("lora.r".to_owned(), "--lora_r".to_owned())];
+        let kept = "--lora.r=8 a/lora.r \"lora.r\" lora.rank";
+        let replaced = super::replace_keys(&format!("lora.r = 0 (lora.r): {kept} lora.r."), &flags);
+        assert_eq!(replaced, format!("--lora_r = 0 (--lora_r): {kept} --lora_r."));
+    }
 }

@@ -30,7 +30,7 @@ impl Config {
         if name == "flux" {
             return Err(
                 "model.name = \"flux\": diffusion models are not built in: train one with \
-                        its own Python script, by `elastic run train.py` (docs/python.md)"
+                        its own Python script, by `elastic run train.py`"
                     .into(),
             );
         }

@@ -174,7 +174,7 @@ impl Resolved {
         let request = serde_json::json!([self.config, Vec::from_iter(self.origins.keys()), stored]);
         let mut command = python_module("_elastic.describe");
         command.arg(request.to_string());
-        let install = format!("install elastic-train (`make wheel`), or set {PYTHON}");
+        let install = format!("install the Python package elastic-train, or set {PYTHON}");
         let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
         let output = output
             .map_err(|error| format!("cannot start {}: {error}: {install}", python.display()))?;

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -58,7 +59,7 @@ def old_driver() -> dict[str, str]:
 def test_a_late_node_of_a_slurm_step_trains_and_one_too_many_is_named() -> None:
     port, step = free_port(), {"SLURM_STEP_NODELIST": "127.0.0.[1-2]"}
     says(first := node(1, port, **step), "\nstep ")
-    assert "global batch is 2 sequences, sized for 2 nodes (a Slurm step of 2)" in first.output()
+    assert re.search(r"2 sequences .*, sized for 2 nodes \(a Slurm step of 2\)", first.output())
     second = node(2, port, **step)
     says(first, "mesh dp2")
     advice = "raise training.global_batch_size to 3"

@@ -165,7 +165,7 @@ fn package() -> Finding {
     match query(&python, &["-c", code]) {
         Ok([version, _]) => Ok(format!("{} has elastic and torch {version}", python.display())),
         Err(why) => Err(format!(
-            "{}: {}. For elastic.fit, install the wheel of `make wheel`",
+            "{}: {}. For elastic.fit, install the Python package elastic-train",
             python.display(),
             last_line(&why)
         )),

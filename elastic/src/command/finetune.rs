@@ -1,11 +1,12 @@
 //! `elastic finetune` and `elastic pretrain`: `elastic run` with LitGPT's flags and defaults.
 
 use clap::{Arg, ArgMatches};
-use config::import::{finetune_keys, litgpt_names, pretrain_keys};
+use config::import::{finetune_keys, flags_by_key, litgpt_names, pretrain_keys};
 
-use super::{Status, dispatch_with, fail, parse_as, print};
+use super::{Status, dispatch_with, fail, join_line, parse_as, print};
 use crate::{
     cli::{Command, FinetuneArgs, RunArgs},
+    console,
     exit::Exit,
     launch,
 };
@@ -184,13 +185,36 @@ fn run_as(
     };
     if let Command::Run(run) = &mut cli.command {
         // The model stands where `run` has its file.
-        flags.extend(run.config.take().map(|name| (model.into(), name.display().to_string())));
+        let name = run.config.take().map(|name| name.display().to_string());
+        let words = ["elastic".into(), command.into()].into_iter().chain(name.clone());
+        let words = words.chain(flags.iter().map(|(flag, value)| format!("--{flag}={value}")));
+        join_line::repeat(words.chain(run.keys()).collect());
+        flags.extend(name.map(|name| (model.into(), name)));
+        answer_in_flags(command == "finetune", &flags, &run.keys());
         if let Err(why) = complete(run, &flags, translate) {
             return fail(if hub::was_unavailable() { Exit::Left } else { Exit::Usage }, &why)
                 .into();
         }
     }
     dispatch_with(cli, &added)
+}
+
+/// Makes messages name this command's flags, except where setting one would have no effect.
+fn answer_in_flags(finetunes: bool, flags: &[(String, String)], keys: &[String]) {
+    let is_given = |key: &str| {
+        let mut names = keys.iter().filter_map(|it| it.strip_prefix("--")?.split('=').next());
+        names.any(|name| name.replace('-', "_") == key)
+    };
+    let takes_effect = |key: &str| match key {
+        // Keys take precedence over flags.
+        _ if is_given(key) => false,
+        "training.global_batch_size" => !is_given("sft.examples_per_step"),
+        // Otherwise --train.max_tokens decides.
+        "training.steps" => finetunes || flags.iter().any(|(flag, _)| flag == "train.max_steps"),
+        _ => true,
+    };
+    let usable = flags_by_key(finetunes).filter(|(key, _)| takes_effect(key));
+    console::set_flags(usable.map(|(key, flag)| (key.into(), flag)).collect());
 }
 
 fn unknown_flag(command: &str, flag: &str) -> String {
@@ -210,7 +234,7 @@ fn complete(
     translate: Translate,
 ) -> Result<(), String> {
     let (keys, notes) = translate(flags, &run.keys())?;
-    notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
+    notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
     run.overrides.extend(keys);
     let counts_nodes = |key: &String| {
         key.starts_with("--elastic.m") && key.contains("_nodes") && !key.ends_with("=1")

@@ -320,6 +320,7 @@ pub(super) fn events(args: &EventsArgs, remote: &RemoteArgs) -> Exit {
         print_line("no incidents");
     } else {
         print(&timeline::table(incidents.iter().map(|incident| &**incident)));
+        print_line(timeline::LEGEND);
         for Broken { rank, generation, reason, operations } in of_kind(&records, COLLECTIVE_BROKE) {
             print_line(&format!("generation {generation}, rank {rank} saw: {reason}"));
             operations.iter().for_each(|line| print_line(&format!("    {line}")));

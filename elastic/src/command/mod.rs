@@ -10,6 +10,7 @@ mod evict;
 mod exit_status;
 mod finetune;
 mod heartbeat;
+mod help;
 mod init;
 mod job;
 mod page;
@@ -32,7 +33,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches};
 
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs, WorkerArgs};
-use crate::exit::Exit;
+use crate::{console, exit::Exit};
 use ::config::split_arguments;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
 use exit_status::Status;
@@ -40,7 +41,8 @@ use remote::RemoteArgs;
 use run::examples::ExamplesArgs;
 pub use run::script::run_as_worker;
 pub(crate) use run::{
-    FOUNDER, explosion, join_line, leave_weights, start_anew, time_to_finish, torchrun, uncreatable,
+    FOUNDER, explosion, join_line, leave_result, leave_weights, start_anew, time_to_finish,
+    torchrun, uncreatable,
 };
 
 /// Runs the command line of this process. [`Exit`] has no variant for exit code 77, so in that
@@ -158,7 +160,7 @@ fn command_line() -> clap::Command {
         plan::FormatArgs::add_to,
         init::StarterArgs::add_to,
     ];
-    added
+    let cli = added
         .into_iter()
         .fold(Cli::command(), |cli, add| add(cli))
         .subcommand(evict::command())
@@ -169,7 +171,8 @@ fn command_line() -> clap::Command {
             "bench" => bench::SilentArgs::add_to(command).subcommand(scale.clone()),
             _ => command,
         })
-        .subcommand(torchrun::accelerate::command())
+        .subcommand(torchrun::accelerate::command());
+    help::arrange(cli)
 }
 
 /// Runs the command if it is one that [`Command`] lacks.
@@ -275,7 +278,7 @@ fn foreign_flag(flag: &str) -> Option<String> {
 
 fn print_config(args: &RunArgs) -> Exit {
     let checked = args.load().map_err(|error| error.to_string()).and_then(|resolved| {
-        resolved.notes.iter().for_each(|note| eprintln!("elastic: note: {note}"));
+        resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
         let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
         resolved.config.check_pipelines(nodes)?;
         let fitted = preflight::dry_run(&resolved, args.fresh)?;

@@ -1,6 +1,6 @@
 //! Incidents for people: a sentence while they happen, a table afterwards.
 
-use std::{cmp::Reverse, fmt::Write as _};
+use std::{cmp::Reverse, fmt::Write as _, time::Duration};
 
 use job::incident::{Accounting, Incident};
 
@@ -52,6 +52,11 @@ impl Phases {
     }
 }
 
+/// From when an incident was noticed to the start of the next step.
+pub(super) fn pause(incident: &Incident) -> Duration {
+    Duration::from_secs_f64(Phases::of_pause(incident).pause() / 1e3)
+}
+
 /// How training went on after an incident.
 pub(super) fn sentence(incident: &Incident) -> String {
     let phases = Phases::of_pause(incident);
@@ -74,6 +79,10 @@ pub(super) fn sentence(incident: &Incident) -> String {
     )
 }
 
+/// What the numbers of [`table`] mean.
+pub(super) const LEGEND: &str =
+    "Times are in ms from when the cause was noticed. The four phases are the pause's main parts.";
+
 /// A line for each incident, with its phases in milliseconds.
 pub(super) fn table<'a>(incidents: impl Iterator<Item = &'a Incident>) -> String {
     let mut text = format!(
@@ -84,15 +93,15 @@ pub(super) fn table<'a>(incidents: impl Iterator<Item = &'a Incident>) -> String
         "state",
         "redone",
         "pause",
-        "= agree",
-        "+ stop",
-        "+rebuild",
-        "+restore",
+        "agree",
+        "stop",
+        "rebuild",
+        "restore",
         "a step"
     );
     for incident in incidents {
         let phases = Phases::of_pause(incident);
-        let noticed = std::time::UNIX_EPOCH + std::time::Duration::from_micros(incident.noticed.0);
+        let noticed = std::time::UNIX_EPOCH + Duration::from_micros(incident.noticed.0);
         let _ = writeln!(
             text,
             "{:<20} {:>9} {:>7} {:<10} {:>6} {:>7.0} {:>7.0} {:>6.0} {:>8.0} {:>8.0} {:>7.0}  {} {}",

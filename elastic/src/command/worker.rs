@@ -29,7 +29,7 @@ pub(super) fn exec(command: &[&str], arguments: &[String]) -> Exit {
     // On success this does not return.
     let error = Command::new(&worker).args(command).args(arguments).exec();
     let text = format!(
-        "cannot start {}: {error}: build it with `make build` and keep it next to `elastic`",
+        "cannot start {}: {error}: it must be installed next to `elastic`",
         worker.display()
     );
     fail(Exit::Failed, &text)

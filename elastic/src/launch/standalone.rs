@@ -24,7 +24,7 @@ use super::{STANDALONE, STANDALONE_CUDA, gpus::VISIBLE_DEVICES, voices::Voices};
 use crate::{
     cli::RunArgs,
     command::{
-        FOUNDER, counted, explosion, fail, grouped, join_line, leave_weights, start_anew,
+        FOUNDER, explosion, fail, join_line, leave_result, leave_weights, start_anew,
         time_to_finish, uncreatable,
     },
     console,
@@ -88,7 +88,6 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     if let Err(error) = count_interrupts() {
         return fail(Exit::Failed, &format!("cannot listen for signals: {error}"));
     }
-    console::out(&greeting(config, nodes));
     let now = Instant::now();
     let node = |number: u32| Node {
         name: format!("n{number}"),
@@ -108,26 +107,9 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
         node.kill();
     }
     if exit == Exit::DoNotRequeue && explosion::has_finished_exploded(config) {
-        leave_weights(config);
+        let _ = leave_weights(config);
     }
-    if exit == Exit::Finished { leave_weights(config) } else { exit }
-}
-
-/// What is about to happen, and how to watch it.
-fn greeting(config: &Config, nodes: u32) -> String {
-    let (name, flavor) = (&config.model.name.0, &config.model.flavor.0);
-    let size = config.footprint().map(|model| grouped(model.parameters as u64)).unwrap_or_default();
-    let adapters = if config.uses_lora() { "LoRA adapters for " } else { "" };
-    let model = format!("{adapters}{name} {flavor} ({size} parameters)");
-    let model = config.job.script.as_ref().unwrap_or(&model);
-    format!(
-        "training {model} for {} steps with {} on this machine, \
-         backend {}; watch from another terminal:\n  elastic status --watch --dump-folder {}",
-        config.training.steps,
-        counted(nodes as usize, "node"),
-        config.backend(),
-        config.job.dump_folder
-    )
+    if exit == Exit::Finished { leave_result(config) } else { exit }
 }
 
 impl Group<'_> {
@@ -224,6 +206,10 @@ impl Group<'_> {
         let name = &self.nodes[index].name;
         command.args(["--node-id", name, "--listen", "127.0.0.1:0"]);
         command.env(super::STANDALONE_NODES, self.nodes.len().to_string());
+        command.env(super::STANDALONE_FLAGS, serde_json::json!(console::flags()).to_string());
+        if index == 0 && self.nodes[0].starts == 0 {
+            command.env(super::STANDALONE_OPENS, "1");
+        }
         // Other users can read the arguments of a process.
         command.env("ELASTIC_TOKEN", &self.token);
         if args.token.is_none() {

@@ -37,6 +37,36 @@ const RENAMED: [(&str, &str); 16] = [
     ("seed", "training.seed"),
 ];
 
+/// The keys that a flag of `elastic finetune` or `elastic pretrain` sets to its own value, each with
+/// that flag.
+pub fn flags_by_key(finetunes: bool) -> impl Iterator<Item = (&'static str, String)> {
+    let common = [
+        ("data", "training.dataset_path"),
+        ("train.max_steps", "training.steps"),
+        ("optimizer", "optimizer.name"),
+    ];
+    let own: &[_] = match finetunes {
+        true => &[
+            ("train.learning_rate", "optimizer.lr"),
+            ("train.epochs", "training.epochs"),
+            ("data.val_split_fraction", "sft.val_split_fraction"),
+            ("data.prompt_style", "sft.prompt_style"),
+            ("data.mask_prompt", "sft.mask_prompt"),
+            ("lora_r", "lora.r"),
+            ("lora_alpha", "lora.alpha"),
+            ("lora_dropout", "lora.dropout"),
+            ("quantize", "quantize.base"),
+        ],
+        false => &[("optimizer.init_args.lr", "optimizer.lr")],
+    };
+    let renamed = RENAMED.into_iter().filter(move |(flag, _)| match *flag {
+        "precision" => false,
+        "tokenizer_dir" => !finetunes,
+        _ => true,
+    });
+    renamed.chain(common).chain(own.iter().copied()).map(|(flag, key)| (key, format!("--{flag}")))
+}
+
 pub(super) fn convert(import: &mut Import) -> Result<(), String> {
     let finetunes = import.peek("checkpoint_dir").is_some();
     if let Some(why) = super::litgpt_models::convert(import)? {
@@ -97,9 +127,10 @@ pub(super) fn convert_training(import: &mut Import, finetunes: bool) -> Result<(
     if ["data", "data.class_path"].map(text_files).contains(&true) {
         import.rename("data.init_args.", &[("train_data_path", "training.dataset_path")])?;
         if import.peek("data.init_args.val_data_path").is_none() {
-            import
-                .skipped
-                .push("validation on the first file: a part of all files is held out".into());
+            import.skipped.push(
+                "5% of each text file is held out for validation, where LitGPT takes the first file"
+                    .into(),
+            );
         }
     }
     for key in ["data", "data.class_path"] {

@@ -18,8 +18,8 @@ use std::{
 };
 
 pub use self::{
-    datasets::path as data_path, finetune::finetune_keys, litgpt_models::litgpt_names,
-    pretrain::pretrain_keys, recipe::RECIPE_ADVICE,
+    datasets::path as data_path, finetune::finetune_keys, litgpt::flags_by_key,
+    litgpt_models::litgpt_names, pretrain::pretrain_keys, recipe::RECIPE_ADVICE,
 };
 use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
 
@@ -277,7 +277,7 @@ mod tests {
             ("checkpoint_dir: m\ntrain: {lr_warmup_steps: null}", "steps = null: the default"),
             (
                 "out_dir: o\ndata: {class_path: litgpt.data.TextFiles}",
-                "validation on the first file",
+                "5% of each text file is held out",
             ),
         ] {
             let toml = convert(yaml).unwrap().0;

@@ -67,7 +67,7 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
             "run:\n  elastic run --standalone 1 finetune.toml",
         ),
         (_, Some(model)) => (
-            vec![("train.py", args.filled(include_str!("trainer.py"), [TRAINER_MODEL, model]))],
+            vec![("train.py", args.filled(include_str!("hf_starter.py"), [TRAINER_MODEL, model]))],
             "run:\n  elastic run --standalone 1 train.py    # needs the Python package, \
              transformers, accelerate and datasets",
         ),

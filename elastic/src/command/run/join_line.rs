@@ -1,7 +1,11 @@
 //! The command that adds a node. Its token is printed only if elastic generated it: output often
 //! ends up in logs that others can read.
 
-use std::{fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path};
+use std::{fs, io::Write, os::unix::fs::OpenOptionsExt, path::Path, sync::OnceLock};
+
+use config::Config;
+
+use crate::cli::RunArgs;
 
 /// File in the node's folder with the whole command, readable by its owner only.
 const FILE: &str = "join-line";
@@ -10,6 +14,37 @@ const GIVEN: &str = "token-given";
 
 /// Set by the standalone launcher when it has generated its nodes' token.
 pub(crate) const GENERATED_TOKEN: &str = "ELASTIC_STANDALONE_GENERATED_TOKEN";
+
+/// The words of a command that was translated into `elastic run`, without this node's own flags.
+static TYPED: OnceLock<Vec<String>> = OnceLock::new();
+
+/// Makes the join line repeat this command, instead of the keys that it stands for.
+pub(crate) fn repeat(words: Vec<String>) {
+    let _ = TYPED.set(words);
+}
+
+/// What another node gives, up to where it joins: the same configuration.
+pub(super) fn command(args: &RunArgs, job: &Config) -> String {
+    // Fails only for a zero byte, which no argument has.
+    let join = |words: &mut dyn Iterator<Item = &str>| shlex::try_join(words).unwrap_or_default();
+    if let Some(words) = TYPED.get() {
+        return join(&mut words.iter().map(String::as_str));
+    }
+    let config = args.config.as_ref().map(|path| path.display().to_string());
+    // Machines may differ in their number of GPUs.
+    let limit = args
+        .nproc_per_node
+        .filter(|&workers| job.uses_gpus() && (workers as usize) < crate::machine::gpu_count());
+    let mut keys = RunArgs { nproc_per_node: limit, ..args.clone() }.keys();
+    if job.uses_gpus()
+        && !keys.iter().any(|key| key.contains("nproc_per_node"))
+        && job.elastic.nproc_per_node == args.nproc_per_node.unwrap_or(1)
+    {
+        keys.extend(["--nproc-per-node".into(), "gpu".into()]);
+    }
+    let words = ["elastic", "run"].into_iter();
+    join(&mut words.chain(config.as_deref()).chain(keys.iter().map(String::as_str)))
+}
 
 /// Remembers that the token is the user's, also for later starts without `--token`.
 pub(super) fn mark_given(folder: &Path) -> Result<(), String> {

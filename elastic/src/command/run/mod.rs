@@ -2,6 +2,7 @@
 //! them on this machine.
 
 mod batch;
+mod closing;
 pub(super) mod dataset;
 mod epochs;
 pub(super) mod examples;
@@ -13,10 +14,12 @@ pub(super) mod initial;
 pub(crate) mod join_line;
 mod logs;
 mod metrics;
+mod opening;
 mod pace;
 pub(super) mod preemption;
 mod progress;
 mod reader;
+mod recovery;
 mod restart;
 mod rollback;
 pub(super) mod script;
@@ -46,6 +49,7 @@ use job::{
 };
 use transport::control::JoinToken;
 
+pub(crate) use closing::{leave_result, leave_weights};
 pub(crate) use fresh::start_anew;
 pub(crate) use watch::time_to_finish;
 
@@ -54,7 +58,7 @@ use config::{
     schema::{Device, Reduction, Scope, TensorTransport},
 };
 
-use super::{Status, checkpoint::export_patiently, fail, preflight, usage};
+use super::{Status, fail, preflight, usage};
 use crate::{
     cli::RunArgs,
     console,
@@ -73,6 +77,7 @@ pub(super) fn run(args: RunArgs) -> Status {
     {
         return fail(Status::NodeUnfit, &why);
     }
+    launch::inherit_flags();
     if let Err(error) = console::detach() {
         return fail(Exit::Failed, &format!("cannot start a thread: {error}")).into();
     }
@@ -120,6 +125,7 @@ pub(super) fn run(args: RunArgs) -> Status {
     let group =
         group.filter(|nodes| *nodes > min_nodes && resolved.config.training.global_batch_size < 0);
     resolved.config.elastic.min_nodes = group.unwrap_or(min_nodes);
+    let data = resolved.config.training.dataset_path.clone();
     let prepare = || dataset::prepare(&mut resolved, args.fresh);
     let prepared = announced("preparing the data", || Some(folder).filter(|_| is_awaited), prepare);
     resolved.config.elastic.min_nodes = min_nodes;
@@ -145,7 +151,7 @@ pub(super) fn run(args: RunArgs) -> Status {
             let overrides = [args.overrides, derived].concat();
             standalone(&RunArgs { overrides, ..args }, &resolved.config, nodes).into()
         }
-        None => node(&args, &resolved),
+        None => node(&args, &resolved, data),
     }
 }
 
@@ -219,7 +225,7 @@ fn cannot_train(args: &RunArgs, config: &Config, node: &NodeId, refusal: (Exit, 
     }
 }
 
-fn node(args: &RunArgs, resolved: &Resolved) -> Status {
+fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
     let config = &resolved.config;
     let (mut options, size) = match options(args, resolved) {
         Ok(found) => found,
@@ -277,7 +283,14 @@ fn node(args: &RunArgs, resolved: &Resolved) -> Status {
         Ok(watch) => watch,
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let exit = runtime.block_on(serve(args, resolved, options, batch, &watch, &received));
+    let policy = restart::Restart {
+        resolved: resolved.clone(),
+        data,
+        is_first: options.founds,
+        reform: args.reform,
+        batch,
+    };
+    let exit = runtime.block_on(serve(args, &policy, options, &watch, &received));
     runtime.block_on(watch.finish(received.interrupt(watch::FLUSH)));
     runtime.shutdown_background();
     appender::flush_all();
@@ -292,13 +305,12 @@ const PRINT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 async fn serve(
     args: &RunArgs,
-    resolved: &Resolved,
+    policy: &restart::Restart,
     options: Options,
-    batch: Option<(u32, Size)>,
     watch: &watch::Watch,
     received: &signals::Received,
 ) -> Status {
-    let config = &resolved.config;
+    let config = &policy.resolved.config;
     let (notices, lines) = tokio::sync::mpsc::channel(NOTICES);
     let preemption = match preemption::Source::new(config) {
         Ok(source) => source,
@@ -313,20 +325,14 @@ async fn serve(
     let folder = node_folder(config, &options.node);
     let started = std::time::Instant::now();
     let node = options.node.clone();
-    let door = progress::Door { folder: folder.clone(), command: command_line(args, config) };
-    let policy = restart::Restart {
-        resolved: resolved.clone(),
-        is_first: options.founds,
-        reform: args.reform,
-        batch,
-    };
+    let door = progress::Door { folder: folder.clone(), command: join_line::command(args, config) };
     let (shown, speaker, runtime) =
         (policy.clone(), node.clone(), tokio::runtime::Handle::current());
     let (watching, told) = (watch.clone(), received.clone());
     let silence = silence::Silence::new(options.timeouts, &options.dump_folder, options.founds);
     // On a thread of its own: the terminal and TensorBoard's file may block.
     let printer = tokio::task::spawn_blocking(move || {
-        runtime.block_on(progress::print(lines, &shown, &speaker, door, silence, &watching, &told));
+        runtime.block_on(progress::print(lines, &shown, &speaker, door, silence, &watching, &told))
     });
     let scraped = match scraped(config) {
         Ok(listener) => {
@@ -335,14 +341,15 @@ async fn serve(
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
     let ending =
-        actors::unstable::serve(options, &policy, wishes, notices, watch.take_commands()).await;
+        actors::unstable::serve(options, policy, wishes, notices, watch.take_commands()).await;
     let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
     let refused = ending.as_ref().err().map(|error| unfit::exit_of(config, error));
     let mut ended = ending.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
     if let Some(scraped) = scraped {
         scraped.abort();
     }
-    let _ = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
+    let printed = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
+    let recoveries = printed.ok().and_then(Result::ok).unwrap_or_default();
     ended.iter().for_each(|ended| watch.on_end(ended));
     if let Ok(Ended { outcome: Outcome::Finished, state, .. }) = &mut ended {
         // A node that learned of the end from the ledger holds an outdated state.
@@ -361,7 +368,7 @@ async fn serve(
     // The launcher of a group speaks for its nodes.
     let alone = std::env::var_os(STANDALONE).is_none();
     if ended.speaks {
-        progress::farewell(&ended, kind, config);
+        closing::farewell(&ended, kind, config, &recoveries);
     }
     // A node that found the job finished in the ledger has no report of it.
     if ended.speaks && ended.outcome == Outcome::Finished && ended.state.is_none() {
@@ -369,7 +376,7 @@ async fn serve(
     }
     if let Some(why) = explosion::verdict(&ended, config) {
         if alone && ended.speaks {
-            leave_weights(config);
+            let _ = leave_weights(config);
         }
         return if ended.speaks || alone {
             fail(Exit::DoNotRequeue, &why).into()
@@ -382,8 +389,9 @@ async fn serve(
         let advice = format!("Without a reboot, it may then need `elastic readmit {node}`");
         return fail(Status::NodeUnfit, &format!("node {node} has left the job: {why}. {advice}"));
     }
+    closing::last_line(&ended, &node).filter(|_| alone).inspect(|line| console::out(line));
     let exit = match &ended.outcome {
-        Outcome::Finished if alone && ended.speaks => match leave_weights(config) {
+        Outcome::Finished if alone && ended.speaks => match leave_result(config) {
             Exit::Finished => success,
             exit => exit,
         },
@@ -437,18 +445,6 @@ fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Sta
     (Status::NodeUnfit, format!("node {node} was refused by the job: {why}"))
 }
 
-/// At the end of a job: the weights alone, if they are asked for.
-pub(crate) fn leave_weights(config: &Config) -> Exit {
-    match export_patiently(config) {
-        Ok(None) => Exit::Finished,
-        Ok(Some(path)) => {
-            console::out(&format!("weights {}", path.display()));
-            Exit::Finished
-        }
-        Err(why) => fail(Exit::Failed, &why),
-    }
-}
-
 /// Where this node is to be scraped. Nodes of one launcher share their configuration,
 /// and so the address: the one that founds has it.
 fn scraped(config: &Config) -> Result<Option<tokio::net::TcpListener>, String> {
@@ -462,26 +458,6 @@ fn scraped(config: &Config) -> Result<Option<tokio::net::TcpListener>, String> {
     let listener = std::net::TcpListener::bind(address).map_err(cannot)?;
     listener.set_nonblocking(true).map_err(cannot)?;
     tokio::net::TcpListener::from_std(listener).map_err(cannot).map(Some)
-}
-
-/// What another node gives, up to where it joins: the same configuration.
-fn command_line(args: &RunArgs, job: &Config) -> String {
-    let config = args.config.as_ref().map(|path| path.display().to_string());
-    // Machines may differ in their number of GPUs.
-    let limit = args
-        .nproc_per_node
-        .filter(|&workers| job.uses_gpus() && (workers as usize) < crate::machine::gpu_count());
-    let mut keys = RunArgs { nproc_per_node: limit, ..args.clone() }.keys();
-    if job.uses_gpus()
-        && !keys.iter().any(|key| key.contains("nproc_per_node"))
-        && job.elastic.nproc_per_node == args.nproc_per_node.unwrap_or(1)
-    {
-        keys.extend(["--nproc-per-node".into(), "gpu".into()]);
-    }
-    let words = ["elastic", "run"].into_iter();
-    let words = words.chain(config.as_deref()).chain(keys.iter().map(String::as_str));
-    // Fails only for a zero byte, which no argument has.
-    shlex::try_join(words).unwrap_or_else(|_| "elastic run".into())
 }
 
 /// A store in use is a running job: say how to join it.
@@ -536,7 +512,7 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, Option<Size>
     let worker = config.worker_program()?;
     if !worker.exists() {
         return Err(format!(
-            "worker program {} does not exist: build it with `make build`, or set elastic.worker_bin",
+            "worker program {} does not exist: put it next to `elastic`, or set elastic.worker_bin",
             worker.display()
         ));
     }

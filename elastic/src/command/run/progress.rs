@@ -6,27 +6,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actors::unstable::Notice;
 pub(super) use actors::unstable::format_duration as clock;
-use actors::{
-    agent::{Ended, Outcome},
-    unstable::Notice,
-};
 use common::print::bytes;
 use config::{Config, schema::ComputePrecision};
-use job::{
-    NodeId, Step,
-    failure::FailureKind,
-    incident::Incident,
-    report::Progress,
-    state::{JobState, Phase},
-    unstable::Event,
-};
+use job::{NodeId, failure::FailureKind, report::Progress, state::JobState, unstable::Event};
 use tokio::sync::mpsc;
 
 use super::{
     gpus::DeadGpu,
-    join_line,
+    join_line, opening,
     pace::Pace,
+    recovery::Recoveries,
     restart::Restart,
     signals::Received,
     silence::{Silence, TICK},
@@ -34,9 +25,9 @@ use super::{
     watch::Watch,
 };
 use crate::{
-    command::{counted, timeline, usage::Usage},
+    command::{timeline, usage::Usage},
     console::{self, out as say},
-    launch::{STANDALONE, allocation::Size},
+    launch::{STANDALONE, STANDALONE_OPENS},
 };
 
 /// How other nodes get in.
@@ -47,7 +38,7 @@ pub(super) struct Door {
     pub(super) command: String,
 }
 
-/// Prints until the agent ended.
+/// Prints until the agent has ended. Returns what it has seen of the job's failures.
 pub(super) async fn print(
     mut notices: mpsc::Receiver<Notice>,
     restart: &Restart,
@@ -56,7 +47,7 @@ pub(super) async fn print(
     mut silence: Silence,
     watch: &Watch,
     received: &Received,
-) {
+) -> Recoveries {
     let config = &restart.resolved.config;
     let mut pace = Pace::new(config);
     let mut board = Board::new(config, node.as_str());
@@ -64,7 +55,31 @@ pub(super) async fn print(
     let standalone = std::env::var_os(STANDALONE).is_some();
     let mut warns_of_loss = !standalone;
     let (mut dead_gpu, mut noted) = (DeadGpu::default(), Vec::new());
-    while let Some(notice) = next(&mut notices, &mut wait, || silence.tick(watch)).await {
+    let mut recoveries = Recoveries::default();
+    let mut opens = !standalone || std::env::var_os(STANDALONE_OPENS).is_some();
+    loop {
+        let tick = || {
+            silence.tick(watch);
+            recoveries.overdue(Instant::now()).inspect(|line| say(line));
+        };
+        let Some(notice) = next(&mut notices, &mut wait, tick).await else {
+            recoveries.release().inspect(|line| say(line));
+            return recoveries;
+        };
+        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
+            && std::mem::take(&mut opens)
+        {
+            let how = match notice {
+                Notice::Joined { .. } if !standalone => "joined",
+                _ if state.has_advanced() => "resumed",
+                _ => "created",
+            };
+            say(&format!("{how} job {}\n{}", short(state), opening::summary(restart, state)));
+        }
+        if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice {
+            // The summary has said it.
+            noted.extend(batch_note(state, restart));
+        }
         if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
             && let Some(line) = restart.not_applied(state)
         {
@@ -80,7 +95,7 @@ pub(super) async fn print(
             newest = Some(std::sync::Arc::clone(state));
         }
         match notice {
-            Notice::Founded { address, token, state } => {
+            Notice::Founded { address, token, .. } => {
                 let line = format!("{} --join {address} --token {token}", door.command);
                 let line = join_line::keep(&door.folder, &line);
                 let ranks = config.elastic.min_nodes.saturating_mul(config.elastic.nproc_per_node);
@@ -91,21 +106,13 @@ pub(super) async fn print(
                 {
                     console::err(&format!("elastic: note: {note}"));
                 }
-                let how = if state.has_advanced() { "resumed" } else { "created" };
                 if !standalone {
                     say(&format!(
-                        "job {} {how}, backend {}, listening on {address}; run this on every \
-                         other node:\n  {line}",
-                        short(&state),
-                        config.backend()
+                        "listening on {address}; run this on every other node:\n  {line}"
                     ));
                 }
             }
-            Notice::Joined { state } => {
-                if !standalone {
-                    say(&format!("joined job {}, backend {}", short(&state), config.backend()));
-                }
-            }
+            Notice::Joined { .. } => {}
             Notice::Stepped { progress, state } => {
                 wait = None;
                 board.iter_mut().for_each(|board| board.stepped(&progress, &state));
@@ -136,9 +143,11 @@ pub(super) async fn print(
                         warns_of_loss = false;
                     }
                 }
+                recoveries.on_event(&event, &state, leads).iter().for_each(|line| say(line));
                 if let Some(line) = describe(&event, &state) {
                     tracing::info!("{}", line.trim_start_matches(['!', '-', ' ']));
-                    if leads {
+                    // The log has the details of a recovery, and the console its plain line.
+                    if leads && !matches!(event, Event::Planned { .. } | Event::Resumed { .. }) {
                         say(&line);
                     }
                 }
@@ -181,15 +190,16 @@ fn note_usage(state: &JobState, restart: &Restart, noted: &mut Vec<String>) {
     else {
         return;
     };
-    let sized = restart.batch.as_ref().filter(|(count, _)| Some(*count) == state.micro_batches);
     let mut notes = usage.idle();
-    let nodes = |size: &Size| counted(size.nodes.min(state.spec.max_nodes) as usize, "node");
-    let sized_for = sized.map(|(_, size)| format!("{} ({})", nodes(size), size.source));
-    notes.extend(usage.derived_batch(sized_for.as_deref()));
+    notes.extend(batch_note(state, restart));
     for note in notes.iter().filter(|note| !noted.contains(note)) {
         console::err(&format!("elastic: note: {note}"));
     }
     *noted = notes;
+}
+
+fn batch_note(state: &JobState, restart: &Restart) -> Option<String> {
+    Usage::new(state)?.derived_batch(restart.sized_for(state).as_deref())
 }
 
 /// What losing one of the live nodes would cost, if that is much more than its share.
@@ -308,100 +318,6 @@ fn trains(state: &JobState, node: &NodeId) -> bool {
     plan.is_some_and(|plan| plan.members.iter().any(|member| member.worker.node == *node))
 }
 
-/// The last lines of a run.
-pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
-    let Some(state) = &ended.state else { return };
-    let mut text = String::new();
-    let healthy = |step: &&Step| {
-        kind.divergence()
-            .is_none_or(|found| found.is_healthy(**step) && !state.is_recovery_checkpoint(**step))
-    };
-    let newest = state.checkpoints.keys().rfind(healthy);
-    let newest = newest.map(|step| config.checkpoint_folder().join(format!("step-{step}")));
-    let newest = newest.map(|folder| folder.display().to_string());
-    let mut further = None;
-    if let (Outcome::Finished, Phase::Finished(report)) = (&ended.outcome, &state.phase) {
-        text += &format!("{}\n", state.final_digests().finished_lines(report));
-        if !report.sample.is_empty() {
-            text += &format!("sample:\n{}\n", indent(&report.sample));
-            further = newest.as_ref();
-        }
-    }
-    if state.committed > Step(0) || state.incidents.last_step().is_some() {
-        text += &incidents(state);
-        text += &format!("{}\n", timeline::wall_time(&state.incidents.accounting()));
-    }
-    if let Some(folder) = &newest {
-        text += &format!("checkpoint {folder}");
-    }
-    if let Some(folder) = further {
-        // Who knows the model also speaks with it.
-        let own = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
-        let program = own.unwrap_or("elastic");
-        text += &format!(
-            "; to generate more text:\n  {program} generate --ckpt {folder} --prompt ROMEO:"
-        );
-    }
-    if ended.outcome == Outcome::Stopped {
-        text = format!("{}\n{}", text.trim_end(), stopped(state));
-    }
-    if !text.is_empty() {
-        say(text.trim());
-    }
-}
-
-/// Failures that are listed at the end.
-const LISTED: usize = 20;
-
-fn incidents(state: &JobState) -> String {
-    let all = state.incidents();
-    let failures: Vec<&Incident> =
-        all.iter().map(|incident| &**incident).filter(|incident| incident.failure).collect();
-    let (count, _) = state.incidents.counts();
-    if count == 0 {
-        return "no failures\n".into();
-    }
-    let newest = &failures[failures.len().saturating_sub(LISTED)..];
-    let all = match newest.len() as u64 == count {
-        true => "",
-        false => ", of which these are the latest (elastic events shows all)",
-    };
-    let noun = if count == 1 { "failure" } else { "failures" };
-    format!("{count} {noun}{all}:\n{}", timeline::table(newest.iter().copied()))
-}
-
-/// Whether a stop kept everything, and if not, why.
-fn stopped(state: &JobState) -> String {
-    let saved = state.checkpoints.keys().next_back().copied();
-    // A restore from a checkpoint sets `committed` back, but its incident remembers.
-    let unresolved = state
-        .incidents()
-        .last()
-        .filter(|incident| incident.resumed.is_none() && incident.to == state.generation());
-    let reached = state.committed.max(unresolved.map_or(Step(0), |incident| incident.committed));
-    if reached == Step(0) {
-        return "stopped before the first step: there was nothing to save\n".into();
-    }
-    if saved.is_some_and(|saved| saved >= reached) {
-        return "stopped with a checkpoint; the same command resumes from it\n".into();
-    }
-    let why = match state.spec.checkpoints {
-        true => "the remaining nodes do not hold all shards of the state",
-        false => "checkpoints are off (checkpoint.enable = false)",
-    };
-    let from =
-        saved.map_or("the beginning".into(), |saved| format!("the checkpoint of step {saved}"));
-    let lost = reached.0 - saved.unwrap_or_default().0;
-    format!(
-        "stopped without saving step {reached}: {why}; the same command resumes from {from}, so \
-         {lost} steps are lost\n"
-    )
-}
-
-fn indent(text: &str) -> String {
-    text.lines().map(|line| format!("  | {line}")).collect::<Vec<_>>().join("\n")
-}
-
 /// Ranks whose nodes are named.
 const NAMED: usize = 16;
 
@@ -415,63 +331,4 @@ fn names(mesh: &[NodeId]) -> String {
 
 fn short(state: &JobState) -> String {
     state.spec.job.to_string().chars().take(8).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use job::{
-        Era, Generation, JobId,
-        plan::Timestamp,
-        spec::{JobSpec, Sharding},
-        state::CheckpointRecord,
-    };
-
-    use super::*;
-
-    #[track_caller]
-    fn check(checkpoints: bool, saved: &[u64], reached: u64, expected: &str) {
-        let spec = JobSpec {
-            job: JobId(uuid::Uuid::nil()),
-            config: String::new(),
-            config_digest: [0; 32],
-            min_nodes: 2,
-            max_nodes: 2,
-            micro_batches: None,
-            total_steps: Step(100),
-            sharding: Sharding::Zero1,
-            parallel: Default::default(),
-            max_failures: 5,
-            max_preemptions: 5,
-            exact: true,
-            checkpoints,
-            keep_latest_k: 2,
-            encrypt_tensors: false,
-            authority: String::new(),
-            join_secret: String::new(),
-        };
-        let mut state = JobState::found(spec, Era(0), Timestamp(0));
-        state.committed = Step(reached);
-        state.checkpoints.extend(saved.iter().map(|step| {
-            let (stage, files) = (String::new(), Vec::new());
-            let (era, generation, micro_batches) = (Era(0), Generation(1), None);
-            let record = CheckpointRecord { era, generation, stage, files, micro_batches };
-            (Step(*step), record)
-        }));
-        let text = stopped(&state);
-        assert!(text.contains(expected), "{text:?} does not say {expected:?}");
-    }
-
-    #[test]
-    fn a_stop_says_what_it_kept() {
-        check(true, &[], 0, "nothing to save");
-        check(true, &[10, 20], 20, "stopped with a checkpoint");
-        check(true, &[10], 15, "without saving step 15: the remaining nodes do not hold");
-        check(true, &[10], 15, "resumes from the checkpoint of step 10, so 5 steps are lost");
-        check(
-            false,
-            &[],
-            15,
-            "(checkpoint.enable = false); the same command resumes from the beginning",
-        );
-    }
 }

@@ -11,14 +11,19 @@ use job::{
 };
 
 use super::{dataset, proposal, rollback};
-use crate::launch::allocation::Size;
+use crate::{command::counted, launch::allocation::Size};
 
 /// A script may compute these anew at each start, and it reports the differences that matter.
 const FACTS: &str = "job.script_facts";
 
+/// What to do with a command that means another job than the one in its folder.
+const START_ANOTHER: &str = "choose another job.dump_folder, or add --fresh to move it aside";
+
 #[derive(Clone)]
 pub(super) struct Restart {
     pub(super) resolved: Resolved,
+    /// `training.dataset_path` as it was given, before the data was prepared.
+    pub(super) data: String,
     /// The first node's configuration counts in full. The others may leave job-scope keys out.
     pub(super) is_first: bool,
     /// `--reform`.
@@ -28,6 +33,13 @@ pub(super) struct Restart {
 }
 
 impl Restart {
+    /// The launcher's nodes, if the job's batch is sized for them.
+    pub(super) fn sized_for(&self, state: &JobState) -> Option<String> {
+        let (_, size) = self.batch.as_ref().filter(|it| Some(it.0) == state.micro_batches)?;
+        let nodes = counted(size.nodes.min(state.spec.max_nodes) as usize, "node");
+        Some(format!("{nodes} ({})", size.source))
+    }
+
     fn wanted(&self, job: &Config) -> Config {
         let Resolved { config, origins, .. } = &self.resolved;
         let counts_in_full = self.is_first || job.checkpoint.create_seed_checkpoint;
@@ -65,7 +77,7 @@ impl Restart {
 
     fn dataset_change(&self, job: &Previous) -> Option<String> {
         let (old, new) = (job.dataset.as_ref()?, self.dataset(&job.config)?);
-        let path = &self.resolved.config.training.dataset_path;
+        let path = &self.data;
         (*old != new).then(|| {
             format!(
                 "training.dataset_path = {path:?} holds other data (digest {new:.12}) than the job \
@@ -123,8 +135,28 @@ impl Policy for Restart {
         let dataset = self.dataset_change(previous);
         // Without a checkpoint there is nothing that a change could contradict.
         if let Some(step) = previous.checkpoint {
-            wanted.check_changes(&job, step.0)?;
+            let checked = wanted.check_changes(&job, step.0);
             let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
+            // Other keys follow from the model and the data, so name these first.
+            if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
+                && new != old
+                && mine.model.revision != job.model.revision
+                && checked.is_err()
+            {
+                return Err(format!("it trains {old}, not {new}: {START_ANOTHER}"));
+            }
+            if previous.finished.is_some() && dataset.is_some() && !may_change {
+                let further = match checked {
+                    Ok(()) => ". To train it further, add steps and --job.reconfigure",
+                    Err(_) => "",
+                };
+                return Err(format!(
+                    "it finished at step {step}, and {} is other data or is prepared differently: \
+                     {START_ANOTHER}{further}",
+                    self.data
+                ));
+            }
+            checked?;
             if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
                 return Err(format!("{change}: {RECONFIGURE}"));
             }

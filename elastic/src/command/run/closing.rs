@@ -1,0 +1,195 @@
+//! The last lines of a run, and its export.
+
+use std::path::{Path, PathBuf};
+
+use actors::agent::{Ended, Outcome};
+use common::print::quoted;
+use config::Config;
+use job::{
+    NodeId, Step,
+    failure::FailureKind,
+    state::{JobState, Phase},
+};
+
+use super::recovery::Recoveries;
+use crate::{
+    command::{checkpoint::export_patiently, fail, timeline},
+    console::out as say,
+    exit::Exit,
+};
+
+/// Prints the job's result and failures, on the node that speaks for the job.
+pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config, seen: &Recoveries) {
+    let Some(state) = &ended.state else { return };
+    let mut text = String::new();
+    let healthy = |step: &&Step| {
+        kind.divergence()
+            .is_none_or(|found| found.is_healthy(**step) && !state.is_recovery_checkpoint(**step))
+    };
+    let newest = state.checkpoints.keys().rfind(healthy);
+    let newest = newest.map(|step| config.checkpoint_folder().join(format!("step-{step}")));
+    let newest = newest.map(|folder| folder.display().to_string());
+    if let (Outcome::Finished, Phase::Finished(report)) = (&ended.outcome, &state.phase) {
+        text += &format!("{}\n", state.final_digests().finished_lines(report));
+        if !report.sample.is_empty() {
+            text += &format!("sample:\n{}\n", indent(&report.sample));
+        }
+    }
+    if state.committed > Step(0) || state.incidents.last_step().is_some() {
+        text += &seen.list(state);
+        text += &format!("{}\n", timeline::wall_time(&state.incidents.accounting()));
+    }
+    if let Some(folder) = &newest {
+        text += &format!("checkpoint {folder}");
+    }
+    if ended.outcome == Outcome::Stopped {
+        text = format!("{}\n{}", text.trim_end(), stopped(state));
+    }
+    if !text.is_empty() {
+        say(text.trim());
+    }
+}
+
+/// The last line of a node, unless [`farewell`] or an error says why it ends.
+pub(super) fn last_line(ended: &Ended, node: &NodeId) -> Option<String> {
+    let why = match ended.outcome {
+        Outcome::Finished if !ended.speaks => "is done: the job has finished",
+        Outcome::Stopped if !ended.speaks => {
+            "is done: the job has stopped; the same command resumes it"
+        }
+        Outcome::Left => "has left the job; start it again to rejoin",
+        Outcome::Interrupted => "was interrupted; start it again to rejoin",
+        _ => return None,
+    };
+    Some(format!("node {node} {why}"))
+}
+
+/// Exports the weights, if the job asks for that.
+pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
+    let export = export_patiently(config).map_err(|why| fail(Exit::Failed, &why))?;
+    export.iter().for_each(|path| say(&format!("weights {}", path.display())));
+    Ok(export)
+}
+
+/// [`leave_weights`] for a job that has ended well, with the commands that use its result.
+pub(crate) fn leave_result(config: &Config) -> Exit {
+    let Ok(export) = leave_weights(config) else { return Exit::Failed };
+    if config.checkpoint.enable && !config.checkpoint.create_seed_checkpoint {
+        say(&format!("to use the result:\n  {}", uses(config, export.as_deref()).join("\n  ")));
+    }
+    Exit::Finished
+}
+
+fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
+    let folder = quoted(&config.checkpoint_folder().to_string_lossy());
+    if config.is_script() {
+        return vec![format!("elastic ckpt dcp-to-torch {folder} checkpoint.pt")];
+    }
+    // Only a custom worker knows its model.
+    let own = config.elastic.worker_bin.as_deref().filter(|_| config.is_foreign());
+    let program = quoted(own.unwrap_or("elastic"));
+    let generate = format!("{program} generate --ckpt {folder} --prompt Hello");
+    let classes = [
+        ("adapter_config.json", "peft.AutoPeftModelForCausalLM"),
+        ("config.json", "transformers.AutoModelForCausalLM"),
+    ];
+    let load = export.and_then(|path| {
+        let (_, class) = classes.iter().find(|(file, _)| path.join(file).exists())?;
+        Some(format!("{class}.from_pretrained({:?})  # in Python", path.to_string_lossy()))
+    });
+    let convert = own.is_none().then(|| format!("elastic ckpt to-hf {folder} hf-model"));
+    [generate].into_iter().chain(load.or(convert)).collect()
+}
+
+/// Whether a stop kept everything, and if not, why.
+fn stopped(state: &JobState) -> String {
+    let saved = state.checkpoints.keys().next_back().copied();
+    // A restore from a checkpoint sets `committed` back, but its incident remembers.
+    let unresolved = state
+        .incidents()
+        .last()
+        .filter(|incident| incident.resumed.is_none() && incident.to == state.generation());
+    let reached = state.committed.max(unresolved.map_or(Step(0), |incident| incident.committed));
+    if reached == Step(0) {
+        return "stopped before the first step: there was nothing to save\n".into();
+    }
+    if saved.is_some_and(|saved| saved >= reached) {
+        return "stopped with a checkpoint; the same command resumes from it\n".into();
+    }
+    let why = match state.spec.checkpoints {
+        true => "the remaining nodes do not hold all shards of the state",
+        false => "checkpoints are off (checkpoint.enable = false)",
+    };
+    let from =
+        saved.map_or("the beginning".into(), |saved| format!("the checkpoint of step {saved}"));
+    let lost = reached.0 - saved.unwrap_or_default().0;
+    format!(
+        "stopped without saving step {reached}: {why}; the same command resumes from {from}, so \
+         {lost} steps are lost\n"
+    )
+}
+
+/// A barely trained byte model writes control characters, which would make a log a binary file.
+fn indent(text: &str) -> String {
+    let visible = |line: &str| line.replace(|c: char| c.is_control() && c != '\t', "\u{fffd}");
+    text.lines().map(|line| format!("  | {}", visible(line))).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use job::{
+        Era, Generation, JobId,
+        plan::Timestamp,
+        spec::{JobSpec, Sharding},
+        state::CheckpointRecord,
+    };
+
+    use super::*;
+
+    #[track_caller]
+    fn check(checkpoints: bool, saved: &[u64], reached: u64, expected: &str) {
+        let spec = JobSpec {
+            job: JobId(uuid::Uuid::nil()),
+            config: String::new(),
+            config_digest: [0; 32],
+            min_nodes: 2,
+            max_nodes: 2,
+            micro_batches: None,
+            total_steps: Step(100),
+            sharding: Sharding::Zero1,
+            parallel: Default::default(),
+            max_failures: 5,
+            max_preemptions: 5,
+            exact: true,
+            checkpoints,
+            keep_latest_k: 2,
+            encrypt_tensors: false,
+            authority: String::new(),
+            join_secret: String::new(),
+        };
+        let mut state = JobState::found(spec, Era(0), Timestamp(0));
+        state.committed = Step(reached);
+        state.checkpoints.extend(saved.iter().map(|step| {
+            let (stage, files) = (String::new(), Vec::new());
+            let (era, generation, micro_batches) = (Era(0), Generation(1), None);
+            let record = CheckpointRecord { era, generation, stage, files, micro_batches };
+            (Step(*step), record)
+        }));
+        let text = stopped(&state);
+        assert!(text.contains(expected), "{text:?} does not say {expected:?}");
+    }
+
+    #[test]
+    fn a_stop_says_what_it_kept() {
+        check(true, &[], 0, "nothing to save");
+        check(true, &[10, 20], 20, "stopped with a checkpoint");
+        check(true, &[10], 15, "without saving step 15: the remaining nodes do not hold");
+        check(true, &[10], 15, "resumes from the checkpoint of step 10, so 5 steps are lost");
+        check(
+            false,
+            &[],
+            15,
+            "(checkpoint.enable = false); the same command resumes from the beginning",
+        );
+    }
+}

@@ -1,0 +1,88 @@
+//! The summary that a run opens with.
+
+use common::{console, print::quoted};
+use config::Config;
+use job::{mesh::Mesh, state::JobState};
+
+use super::restart::Restart;
+use crate::{
+    command::{counted, grouped},
+    launch,
+};
+
+/// Describes the job that this node has entered. The node may have left the job's keys out.
+pub(super) fn summary(node: &Restart, state: &JobState) -> String {
+    let mine = &node.resolved.config;
+    let job = serde_json::from_str(&state.spec.config).map(|job| mine.adopt(&job));
+    let job = job.as_ref().unwrap_or(mine);
+    let start = state.checkpoints.keys().next_back().filter(|step| step.0 > 0);
+    let saved = start.map(|step| format!(", with a checkpoint of step {step}")).unwrap_or_default();
+    let rows = [
+        ("model", Some(model(job))),
+        ("data", (!job.is_script()).then(|| node.data.clone())),
+        ("batch", Some(batch(node, job, state))),
+        ("steps", Some(grouped(state.spec.total_steps.0) + &saved)),
+        ("devices", Some(devices(job, state))),
+        ("watch", Some(format!("elastic status --dump-folder {}", quoted(&job.job.dump_folder)))),
+    ];
+    let rows = rows.into_iter().filter_map(|(name, text)| Some(format!("  {name:<8} {}", text?)));
+    Vec::from_iter(rows).join("\n")
+}
+
+fn model(job: &Config) -> String {
+    let built_in = format!("{} {}", job.model.name.0, job.model.flavor.0);
+    let name = job.job.script.clone().or(job.model.pretrained.clone()).unwrap_or(built_in);
+    let Ok((all, trained)) = parameters(job) else { return name };
+    let trained = match (trained == all, job.uses_lora()) {
+        (_, true) => format!("{} trained in LoRA adapters", grouped(trained)),
+        (true, _) => "all trained".into(),
+        (false, _) => format!("{} trained", grouped(trained)),
+    };
+    format!("{name}: {} parameters, {trained}", grouped(all))
+}
+
+/// The model's parameters, and those that the optimizer updates.
+fn parameters(job: &Config) -> Result<(u64, u64), String> {
+    if job.is_script() {
+        return job.script_sizes().map(|sizes| (sizes.parameters, sizes.trained));
+    }
+    let trained = job.cost_model(Mesh::SOLO)?.run.model.parameters;
+    Ok((job.footprint()?.parameters as u64, trained as u64))
+}
+
+fn batch(node: &Restart, job: &Config, state: &JobState) -> String {
+    let size = |micro_batches: u32| {
+        let samples = micro_batches as usize * job.micro_batch_size() as usize;
+        match job.is_script() {
+            true => counted(samples, "sample"),
+            false => format!("{} of {} tokens", counted(samples, "sequence"), job.training.seq_len),
+        }
+    };
+    let Some(micro_batches) = state.micro_batches else {
+        return format!("{} for each data-parallel rank that the job starts with", size(1));
+    };
+    let origin = if job.is_script() {
+        "set by the script".into()
+    } else if let Some(examples) = job.sft.examples_per_step {
+        format!("packed from {examples} examples on average (sft.examples_per_step)")
+    } else if job.micro_batches().is_some() {
+        "set by training.global_batch_size".into()
+    } else {
+        let nodes = node.sized_for(state).unwrap_or("the ranks that the job started with".into());
+        format!("sized for {nodes}; training.global_batch_size sets it")
+    };
+    format!("{}, {}", size(micro_batches), console::with_flags(&origin))
+}
+
+fn devices(job: &Config, state: &JobState) -> String {
+    let unit = if job.uses_gpus() { "GPU" } else { "CPU worker" };
+    let workers = counted(job.elastic.nproc_per_node as usize, unit);
+    let (least, backend) = (counted(state.spec.min_nodes as usize, "node"), job.backend());
+    match launch::standalone_nodes() {
+        Some(nodes) => {
+            let nodes = counted(nodes as usize, "node");
+            format!("{nodes} on this machine, with {workers} per node, backend {backend}")
+        }
+        None => format!("{workers} on this node, backend {backend}; training needs {least}"),
+    }
+}
