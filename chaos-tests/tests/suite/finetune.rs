@@ -318,7 +318,7 @@ fn bad_input_is_refused_before_a_job_exists() {
         (chat, "--sft.chat_template strict", "roles must alternate"),
         (&*chat.replace("user", "bot"), "", "message 1 has the role \"bot\""),
         (good, "", "all are held out"),
-        (good, "--train.max_seq_length 8", "raise training.seq_len"),
+        (good, "--train.max_seq_length 8", "raise --train.max_seq_length"),
         (good, "--train.typo 1", "--train.typo is not supported"),
         (good, "--quantize bnb.fp4", "none or nf4 or nf4-dq"),
         (good, "--quantize bnb.nf4 --lora_r 0", "needs LoRA"),

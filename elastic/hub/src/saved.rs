@@ -49,6 +49,7 @@ impl Saved {
     /// A file of a model stands for its folder. A job, or a folder of checkpoints, stands for its
     /// newest checkpoint.
     pub fn at(path: &Path) -> Result<Self, Error> {
+        whole(path)?;
         let parent =
             path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();

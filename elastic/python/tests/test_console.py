@@ -50,7 +50,7 @@ def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
     job.until(lambda: re.search("No step was lost|redone", job.output()))
     elastic("stop")
     said = job.finish(130)
-    assert said.count("created job") == 1, said
+    assert said.count("\n  model ") == 1, said
     for row in [
         r"model +llama3 byte-1M: [\d,]+ parameters, all trained",
         r"data +text.txt",
@@ -89,7 +89,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
         (
             "data.jsonl",
             "other.jsonl",
-            "other.jsonl is other data or is prepared differently: choose another --out_dir",
+            '--data = "other.jsonl" is other data or is prepared differently: choose another --out_dir',
         ),
         ("--data", "--lora_r 4 --data", "--lora_r is 4"),
         ("--data", "--lora.r 4 --data", "lora.r is 4"),
@@ -102,7 +102,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
 def test_the_join_line_repeats_the_command_and_each_node_says_why_it_ends() -> None:
     write_model()
     write_records()
-    line = f"{TUNE} --num_nodes 2 --node-id a --listen 127.0.0.1:{free_port()}"
+    line = f"{TUNE} --num_nodes 2 --failure-domain x --node-id a --listen 127.0.0.1:{free_port()}"
     first = Process(ELASTIC, *line.split())
     first.until(lambda: " --token " in first.output())
     (join,) = re.findall(r"(?m)^  elastic (finetune model .*)", first.output())

@@ -85,11 +85,11 @@ def test_litgpts_lines_are_accepted() -> None:
         config = dict(zip(SIZES.split(), sizes, strict=True)) | {"model_type": "llama"}
         Path(f"hub/models/{name}/config.json").write_text(json.dumps(config))
     for line, keys in LINES.items():
-        config = tomllib.loads(printed(line))
+        resolved = tomllib.loads(printed(line))
         for key, value in keys.items():
-            section, name = key.split(".")
-            assert config[section][name] == value, (line, key)
-        assert Path(config["model"]["hf_assets_path"], "tokenizer.json").exists(), line
+            section, field = key.split(".")
+            assert resolved[section][field] == value, (line, key)
+        assert Path(resolved["model"]["hf_assets_path"], "tokenizer.json").exists(), line
 
 
 def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,6 +139,16 @@ def test_a_batch_of_examples_makes_the_updates_of_litgpt() -> None:
     resumed = elastic(f"{line} {warning[1]} --devices 2 --lr_scheduler.total_steps 7")
     assert result(resumed) == result(elastic(f"{line} {warning[1]} --out_dir quiet"))
     assert result(resumed)[0] == 7 and "from step 3" in resumed
+
+
+def test_packing_does_not_select_the_long_factors_of_longrope() -> None:
+    factors = {"short_factor": [1.0] * 8, "long_factor": [4.0] * 8}
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, **factors}
+    sizes = {"original_max_position_embeddings": 64, "max_position_embeddings": 4096}
+    write_model("phi", "phi3", rope_parameters=rope, **sizes)
+    line = "finetune phi --data data.jsonl --sft.examples_per_step 16 --print-examples 0"
+    length = re.search(r"sequences of (\d+) tokens", elastic(line))
+    assert length and int(length[1]) <= 64
 
 
 def test_the_fine_tuning_starter_trains() -> None:

@@ -10,6 +10,7 @@ import peft
 import pytest
 import torch
 from commands import AUTO, elastic, write_model, write_records
+from harness import ELASTIC, Process
 from safetensors.torch import load_file, save_file
 
 SHORT = "--train.max_steps 1 --train.global_batch_size 2 --train.learning_rate 0.05"
@@ -152,3 +153,20 @@ def test_no_tensor_is_dropped_in_silence() -> None:
 
 def test_campaign_no_command_drops_a_tensor_in_silence() -> None:
     check_tensors([(name, loader) for name in EXTRA for loader in LOADERS])
+
+
+def test_adapters_do_not_change_their_meaning_in_silence() -> None:
+    write_model()
+    write_records()
+    tune = f"--data data.jsonl {SHORT} --out_dir"
+    elastic(f"finetune model {tune} first")
+    elastic(f"finetune first/checkpoint/adapter-1 {tune} second")
+    assert "on top of the adapter" in elastic("ckpt to-peft second stacked", 1)
+    start = "--checkpoint.initial_load_path second"
+    said = elastic(f"finetune model {tune} third {start} --lora_alpha 64")
+    assert "--lora_alpha = 64 rescales" in said and "would have the wrong base" in said, said
+    assert "merge them with" in elastic(f"finetune-full model {tune} fourth {start}", 2)
+    elastic("ckpt average first second --out mean")
+    Process(ELASTIC, "generate", "--ckpt=mean", "--tokens=0").finish()
+    for command in ("generate --ckpt nothing", "ckpt show nothing", "ckpt to-hf nothing out"):
+        assert "cannot read nothing: No such file" in elastic(command, 1)

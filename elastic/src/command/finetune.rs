@@ -80,10 +80,11 @@ LitGPT's Gemma 2 and 3, Phi-4-mini and Mixtral work too, and are exported for Hu
 Example:
   elastic pretrain SmolLM2-135M --data texts --train.max_tokens 10_000_000 --train.max_seq_length 512";
 
-/// What to do instead of a command that only LitGPT has.
+/// What to do instead of a command that only LitGPT or Accelerate has.
 pub(super) fn instead_of(command: &str) -> Option<String> {
     let advice = match command.replace('-', "_").as_str() {
         "download" => "`elastic finetune OWNER/MODEL` and model.pretrained download what they need",
+        "launch" => "use `elastic accelerate launch`",
         "generate_full" => "use `elastic generate --ckpt CHECKPOINT --prompt TEXT`",
         "chat" => {
             "`elastic generate --ckpt CHECKPOINT --prompt TEXT` answers one prompt; for a session, \
@@ -188,7 +189,7 @@ fn run_as(
         let name = run.config.take().map(|name| name.display().to_string());
         let words = ["elastic".into(), command.into()].into_iter().chain(name.clone());
         let words = words.chain(flags.iter().map(|(flag, value)| format!("--{flag}={value}")));
-        join_line::repeat(words.chain(run.keys()).collect());
+        join_line::repeat(words.chain(join_line::shared(run.keys())).collect());
         flags.extend(name.map(|name| (model.into(), name)));
         answer_in_flags(command == "finetune", &flags, &run.keys());
         if let Err(why) = complete(run, &flags, translate) {
@@ -214,7 +215,11 @@ fn answer_in_flags(finetunes: bool, flags: &[(String, String)], keys: &[String])
         _ => true,
     };
     let usable = flags_by_key(finetunes).filter(|(key, _)| takes_effect(key));
-    console::set_flags(usable.map(|(key, flag)| (key.into(), flag)).collect());
+    let mut usable = Vec::from_iter(usable.map(|(key, flag)| (key.to_owned(), flag)));
+    let key = "lora.target_modules";
+    let derived = format!("--{key} (from --lora_query, --lora_mlp and the like)");
+    usable.extend(takes_effect(key).then(|| (key.into(), derived)));
+    console::set_flags(usable);
 }
 
 fn unknown_flag(command: &str, flag: &str) -> String {

@@ -268,7 +268,8 @@ fn foreign_flag(flag: &str) -> Option<String> {
         "--module" => ::config::import::RECIPE_ADVICE,
         "-m" => {
             "in place of `-m torchtitan.train`, give only its arguments, such as \
-                 --job.config_file FILE. `elastic torchrun -m MODULE` runs any module unchanged"
+                 --job.config_file FILE. For `-m litgpt`, use `elastic pretrain` or `elastic \
+                 finetune`. `elastic torchrun -m MODULE` runs any module unchanged"
         }
         "--machine-rank" => "ranks are assigned automatically",
         _ => return None,
@@ -281,7 +282,7 @@ fn print_config(args: &RunArgs) -> Exit {
         resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
         let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
         resolved.config.check_pipelines(nodes)?;
-        let fitted = preflight::dry_run(&resolved, args.fresh)?;
+        let fitted = preflight::dry_run(&resolved, args.fresh, args.standalone)?;
         preflight::check_group(&resolved.config, args.standalone).map(|()| (resolved, fitted))
     });
     match checked {

@@ -8,7 +8,7 @@ use job::mesh::Mesh;
 
 use super::{
     checkpoint::rehearse_export,
-    run::{dataset, initial, preemption},
+    run::{batch, dataset, initial, preemption},
 };
 
 /// Refuses settings that would fail in the agent, in a worker or in the final export.
@@ -46,10 +46,14 @@ fn check_min_nodes(config: &Config) -> Result<(), String> {
 /// For commands that start nothing: [`check`], and what `run` checks later about the data and the
 /// initial weights. This machine's memory, GPUs and programs are not checked.
 /// Returns the configuration with the keys that follow from the data.
-pub(super) fn dry_run(resolved: &Resolved, is_fresh: bool) -> Result<Config, String> {
+pub(super) fn dry_run(
+    resolved: &Resolved,
+    is_fresh: bool,
+    standalone: Option<u32>,
+) -> Result<Config, String> {
     check(resolved, is_fresh)?;
     let mut resolved = resolved.clone();
-    let data = dataset::preview(&mut resolved, is_fresh)?;
+    let data = batch::for_group(&mut resolved, standalone, |it| dataset::preview(it, is_fresh)).0?;
     for what in data.into_iter().chain(initial::preview(&resolved, is_fresh)?) {
         crate::console::err(&format!("elastic: note: not checked: {what}"));
     }

@@ -80,9 +80,15 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
     let checkpoint = named.canonicalize().unwrap_or_else(|_| named.clone());
     let job = checkpoint.parent().unwrap_or(&checkpoint);
     let recorded = Config::recorded(job).filter(|_| arguments.config.is_none());
+    let mut is_described = is_export;
     let mut config = match recorded {
         _ if is_export => of_export(&checkpoint, recorded)?,
         Some(config) => config,
+        // `elastic ckpt average` describes its result.
+        None if arguments.config.is_none() && checkpoint.join(hub::CONFIG_FILE).exists() => {
+            is_described = true;
+            of_export(&checkpoint, None)?
+        }
         None => {
             Config::load(arguments.config.as_deref(), &[]).map_err(|error| error.to_string())?
         }
@@ -96,7 +102,7 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
     }
     // There is one document, and the dataset may be elsewhere.
     config.model.attn_mask_type = MaskType::Causal;
-    let _assets = (config.sft.enable && !is_export)
+    let _assets = (config.sft.enable && !is_described)
         .then(|| config::chat::use_job_assets(&mut config, job))
         .transpose()?;
     let tokenizer = tokenizer(arguments, &config)?;
@@ -107,7 +113,7 @@ fn generate(arguments: &Arguments) -> Result<String, String> {
     };
     let context = prompt.len().saturating_add(*tokens);
     let context = context.min(shape(&config)?.max_seq_len.unwrap_or(MAX_CONTEXT));
-    if is_export {
+    if is_described {
         config.training.seq_len = context as u32;
     }
     let micro_batches = config.micro_batches().unwrap_or(1);

@@ -80,6 +80,9 @@ struct Recipe {
     model_vocab: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     batch: Option<Batch>,
+    /// LongRoPE changes its factors beyond this length, which packing alone must not cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    short_context: Option<usize>,
 }
 
 /// How far the sequences may follow the data.
@@ -124,6 +127,8 @@ pub fn prepared(
             .map(|it| it.vocab_size as u64)
             .filter(|it| *it < tokenizer.vocab_size()),
         batch: Batch::of(config, batch_unit),
+        short_context: (config.model.longrope_original_seq_len.map(|it| it as usize))
+            .filter(|it| shrinks && *it < max_len),
     };
     let stamp = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
@@ -350,11 +355,12 @@ impl Builder<'_> {
         let vocab_size = recipe.model_vocab.filter(fits).unwrap_or_else(|| tokenizer.vocab_size());
         let longest = self.spools.iter().flat_map(Spool::lengths).max().unwrap_or(1);
         let trained = &self.spools[Split::Train as usize];
-        let fitted = recipe.batch.map(|batch| batch.fit(trained, recipe.max_len)).transpose()?;
+        let max_len = recipe.short_context.filter(|it| longest <= *it).unwrap_or(recipe.max_len);
+        let fitted = recipe.batch.map(|batch| batch.fit(trained, max_len)).transpose()?;
         Counts { examples: trained.lengths().len(), batch: fitted.map(|[batch, ..]| batch) }
             .write(out)?;
         let longest = fitted.map_or(longest, |[.., fullest]| fullest.max(longest));
-        let seq_len = longest.next_multiple_of(recipe.multiple).min(recipe.max_len);
+        let seq_len = longest.next_multiple_of(recipe.multiple).min(max_len);
         let mut write = |split: Split, packing, batch| {
             let path = self.staging.path().join(split.shard_file(0));
             let layout = Layout { vocab_size, seq_len, packing, batch };

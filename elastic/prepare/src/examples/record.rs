@@ -151,14 +151,18 @@ impl Record<'_> {
     fn tokens(&mut self, ids: &[i64]) -> Result<Example, String> {
         let mut column = |name| self.integers(name, Some(ids.len()));
         let (labels, attended) = (column("labels")?, column("attention_mask")?);
-        let masks = [column("completion_mask")?, column("assistant_masks")?];
+        let masks = [column("completion_mask")?, column("assistant_masks")?, column("loss_mask")?];
+        if attended.iter().flatten().any(|mark| *mark > 1) {
+            let why = "its \"attention_mask\" numbers packed examples: give each its own record";
+            return Err(why.into());
+        }
         let is_on = |mask: &Option<Vec<i64>>, at: usize| mask.as_ref().is_none_or(|it| it[at] != 0);
         let token = |at: usize| {
             let (id, label) = (ids[at], labels.as_ref().map_or(ids[at], |labels| labels[at]));
             if label != id && label != IGNORED {
                 return Err(format!(
-                    "its label {label} at index {at} is neither {IGNORED} nor the token {id}: labels \
-                     must not be shifted"
+                    "its label {label} at index {at} is neither {IGNORED} nor the token {id}: only \
+                     {IGNORED} leaves a token out of the loss, and labels must not be shifted"
                 ));
             }
             let id = u32::try_from(id).map_err(|_| format!("its \"input_ids\" include {id}"))?;

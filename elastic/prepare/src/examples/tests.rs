@@ -306,6 +306,8 @@ fn marked_answers_stay_out_of_the_loss() {
         case.check(marked(key, json!(u8::from(key != "masked"))), &trained, "");
     }
     case.check(marked("loss", json!(0.5)), "", "must be true or false");
+    let parts = json!([{"type": "text", "text": "no", "train": false}]);
+    case.check(marked("content", parts), "", "only a whole message");
     case.reader = Reader::Second;
     case.check(marked("train", json!(false)), &trained, "messages.train");
 }
@@ -318,6 +320,8 @@ fn token_ids_are_read_with_their_labels_and_masks() {
         (json!({"labels": [-100, -100, 99, -100]}), "ab«c»d", ""),
         (json!({"completion_mask": [0, 0, 1, 1], "attention_mask": [1, 1, 1, 0]}), "ab«c»", ""),
         (json!({"labels": [98, 99, 100, -100]}), "", "labels must not be shifted"),
+        (json!({"loss_mask": [0, 0, 0, 1]}), "abc«d»", ""),
+        (json!({"attention_mask": [1, 1, 2, 2]}), "", "numbers packed examples"),
         (json!({"labels": [97]}), "", "1 \"labels\" for 4"),
     ] {
         record["input_ids"] = json!([97, 98, 99, 100]);

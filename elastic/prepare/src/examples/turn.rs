@@ -278,6 +278,15 @@ impl Turn {
 
     /// Applies the [`MARKS`]. One that asks for a prompt in the loss stays, and is reported as ignored.
     pub(super) fn read_marks(&mut self) -> Result<(), String> {
+        let parts = self.parts.as_ref().and_then(items).filter(|_| self.role() == "assistant");
+        for (key, excluding) in MARKS.into_iter().chain([("weight", false)]) {
+            let excludes = |mark: Value| !mark.is_undefined() && mark.is_true() == excluding;
+            if parts.iter().flatten().any(|part| excludes(field(part, key))) {
+                return Err(format!(
+                    "has a part with {key:?}, but only a whole message can be left out of the loss"
+                ));
+            }
+        }
         for (key, excluding) in MARKS {
             let value = self.get(key).map(|value| value.to_string().to_lowercase());
             let excludes = match value.as_deref() {

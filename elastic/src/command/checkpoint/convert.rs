@@ -88,12 +88,13 @@ fn converted(
     if let Some(note) = left_out(&report.skipped, kept) {
         eprintln!("elastic: note: {note}");
     }
+    let objects = (report.objects > 0).then(|| format!(", {}", counted(report.objects, "object")));
     print(&format!(
-        "{}: {}, {}, {}, in {:.1} s\n",
+        "{}: {}, {}{}, in {:.1} s\n",
         target.display(),
         counted(report.tensors, "tensor"),
         bytes(report.bytes),
-        counted(report.objects, "object"),
+        objects.unwrap_or_default(),
         started.elapsed().as_secs_f64(),
     ));
     Ok(())

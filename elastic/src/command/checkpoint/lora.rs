@@ -85,6 +85,12 @@ pub(super) fn to_peft(
     }
     let job = path.parent().and_then(Config::recorded).ok_or_else(|| refused(NO_JOB.into()))?;
     job.check_lora_export(false).map_err(&refused)?;
+    if let Some(base) = base_model(&job).filter(|base| hub::peft::is_adapter(Path::new(base))) {
+        return Err(refused(format!(
+            "it was trained on top of the adapter {base}, which PEFT cannot use as a base model: \
+             merge both with `elastic ckpt to-hf`"
+        )));
+    }
     let keys = &job.checkpoint;
     if let Some(start) = keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf) {
         let advice = "check that base_model_name_or_path has its frozen weights";
@@ -122,6 +128,13 @@ pub(super) fn to_peft(
     Ok(report)
 }
 
+/// The name or path of the model that the job's adapters belong to.
+fn base_model(job: &Config) -> Option<&String> {
+    let (keys, model) = (&job.checkpoint, &job.model);
+    let path = keys.initial_load_path.as_ref().filter(|_| keys.initial_load_in_hf);
+    path.or(model.pretrained.as_ref()).or(model.hf_assets_path.as_ref())
+}
+
 fn adapter_config(
     job: &Config,
     (modules, rank): (&[String], u64),
@@ -132,12 +145,10 @@ fn adapter_config(
     let modules =
         modules.iter().map(|name| name.rsplit('.').next().filter(|_| is_dense).unwrap_or(name));
     let (model, alpha) = (&job.model, job.lora.alpha * (rank / u64::from(job.lora.r)) as f64);
-    let path =
-        job.checkpoint.initial_load_path.as_ref().filter(|_| job.checkpoint.initial_load_in_hf);
     let mut config = json!({
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": path.or(model.pretrained.as_ref()).or(model.hf_assets_path.as_ref()),
+        "base_model_name_or_path": base_model(job),
         "revision": model.revision.as_deref().filter(|revision| is_commit(revision)),
         "r": rank,
         "lora_alpha": if alpha.fract() == 0.0 { json!(alpha as u64) } else { json!(alpha) },

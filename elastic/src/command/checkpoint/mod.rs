@@ -136,7 +136,7 @@ fn verify(dir: &Path) -> Exit {
     exit
 }
 
-/// Refuses a model whose weights are in a file of `torch.save`, which has no index.
+/// Refuses a missing path, and a model in a file of `torch.save`, which has no index.
 fn readable(path: &Path) -> Result<PathBuf, Error> {
     match Saved::at(path) {
         Ok(Saved::Model(folder)) if !is_checkpoint(&folder) => {
@@ -147,6 +147,7 @@ fn readable(path: &Path) -> Result<PathBuf, Error> {
             );
             Err(Error::Config { path: path.to_owned(), detail })
         }
+        Err(error @ saved::Error::Io { .. }) => Err(error.into()),
         _ => Ok(path.to_owned()),
     }
 }

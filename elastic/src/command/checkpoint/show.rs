@@ -82,7 +82,7 @@ fn path_json<S: serde::Serializer>(path: &[Segment], serializer: S) -> Result<S:
 }
 
 fn content(args: &ShowArgs) -> Result<Content, Error> {
-    let checkpoint = Checkpoint::open(&newest(&args.dir)?)?;
+    let checkpoint = Checkpoint::open(&newest(&super::readable(&args.dir)?)?)?;
     let path_of =
         |fqn: &str| checkpoint.path(fqn).map_or_else(|| vec![fqn.into()], <[Segment]>::to_vec);
     let bar = Bar::new("hashing");

@@ -3,7 +3,8 @@
     elastic run --standalone 1 train.py [-- --epochs 1 --lora_r 0]
 
 It needs transformers, accelerate and datasets, and peft for LoRA. A record has `messages`,
-`instruction` and `output`, or `text`. A text file is cut into sequences.
+`instruction` and `output`, `input_ids` and `labels`, or `text`.
+A text file is cut into sequences.
 """
 
 import argparse
@@ -71,29 +72,43 @@ def render(messages: list[dict[str, str]], is_prompt: bool) -> list[int]:
     return list(tokenizer(text + end).input_ids)
 
 
-def examples(record: dict[str, Any]) -> list[tuple[list[int], int]]:
-    """The tokens of each example, and how many of them are its prompt."""
+def is_trained(message: dict[str, Any]) -> bool:
+    """Whether this is an answer that the record does not keep out of the loss."""
+    marks = ["weight", "train", "training", "trainable", "loss", "loss_mask"]
+    is_marked = message.get("masked") or any(message.get(mark) == 0 for mark in marks)
+    return message["role"] == "assistant" and not is_marked
+
+
+def examples(record: dict[str, Any]) -> list[tuple[list[int], list[int]]]:
+    """The tokens of each example, and their labels."""
     messages, length = record.get("messages"), args.max_seq_length
+    if ids := record.get("input_ids"):
+        masks = ["attention_mask", "completion_mask", "assistant_masks", "loss_mask"]
+        columns = [record[mask] for mask in masks if record.get(mask)]
+        labels = zip(record.get("labels") or ids, *columns, strict=True)
+        return [(ids[:length], [label if all(on) else -100 for label, *on in labels][:length])]
     if not messages and record.get("output"):
         question = "\n\n".join(filter(None, [record.get("instruction"), record.get("input")]))
         turns = {"user": question, "assistant": record["output"]}
         messages = [{"role": role, "content": text} for role, text in turns.items()]
     if messages:
-        # Only the last message is in the loss.
-        return [(render(messages, False)[:length], len(render(messages[:-1], True)))]
+        # Only the last trained answer is in the loss.
+        while messages and not is_trained(messages[-1]):
+            messages = messages[:-1]
+        if not messages:
+            return []
+        ids, prompt = render(messages, False), len(render(messages[:-1], True))
+        return [(ids[:length], ([-100] * prompt + ids[prompt:])[: len(ids[:length])])]
     if "text" not in record:
         raise SystemExit(f"a record has only the fields {list(record)}: adapt examples()")
     ids = tokenizer((record["text"] or "") + tokenizer.eos_token).input_ids
-    return [(ids[start : start + length], 1) for start in range(0, len(ids), length)]
+    return [(ids[start : start + length],) * 2 for start in range(0, len(ids), length)]
 
 
 def encode(batch: dict[str, list[Any]]) -> dict[str, list[list[int]]]:
     records = [dict(zip(batch, row, strict=True)) for row in zip(*batch.values(), strict=True)]
-    found = [(ids, n) for record in records for ids, n in examples(record) if n < len(ids)]
-    return {
-        "input_ids": [ids for ids, _ in found],
-        "labels": [[-100] * n + ids[n:] for ids, n in found],
-    }
+    found = [it for record in records for it in examples(record) if set(it[1][1:]) - {-100}]
+    return {"input_ids": [ids for ids, _ in found], "labels": [labels for _, labels in found]}
 
 
 data = load(args.data)

@@ -69,7 +69,7 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
         (_, Some(model)) => (
             vec![("train.py", args.filled(include_str!("hf_starter.py"), [TRAINER_MODEL, model]))],
             "run:\n  elastic run --standalone 1 train.py    # needs the Python package, \
-             transformers, accelerate and datasets",
+             transformers, accelerate and datasets\nit trains all weights; for LoRA, add `-- --lora_r 8`",
         ),
         (None, None) => (
             vec![

@@ -84,7 +84,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         }
         checked => checked?,
     }
-    let config = preflight::dry_run(&resolved, false)?;
+    let config = preflight::dry_run(&resolved, false, None)?;
     let precision = config.precision_note(ranks, format.cluster.gpu);
     for note in config.schedule_note().into_iter().chain(precision) {
         eprintln!("elastic: note: {note}");

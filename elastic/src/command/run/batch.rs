@@ -12,6 +12,24 @@ use crate::launch::allocation;
 /// Packing is reported once it divides the number of steps by this.
 const FEWER_STEPS: f64 = 1.5;
 
+/// Runs `prepare` for a whole `--standalone` group, whose nodes know only `elastic.min_nodes`. If
+/// that has sized a batch of examples, also returns the key that tells the nodes.
+pub(in crate::command) fn for_group<T>(
+    resolved: &mut Resolved,
+    standalone: Option<u32>,
+    prepare: impl FnOnce(&mut Resolved) -> T,
+) -> (T, Option<String>) {
+    let (config, min_nodes) = (&resolved.config, resolved.config.elastic.min_nodes);
+    let is_derived =
+        config.sft.examples_per_step.is_some() && config.training.global_batch_size < 0;
+    let group = standalone.filter(|nodes| is_derived && *nodes > min_nodes);
+    resolved.config.elastic.min_nodes = group.unwrap_or(min_nodes);
+    let prepared = prepare(resolved);
+    resolved.config.elastic.min_nodes = min_nodes;
+    let batch = resolved.config.training.global_batch_size;
+    (prepared, group.map(|_| format!("--training.global_batch_size={batch}")))
+}
+
 /// How far a job's sequences may follow its data.
 pub(super) fn leeway(resolved: &Resolved, is_fresh: bool) -> Leeway {
     let (config, is_set) = (&resolved.config, |key| resolved.origins.contains_key(key));

@@ -87,6 +87,11 @@ pub(super) fn store(
         if path.parent() == Some(folder.root()) {
             return Ok(true);
         }
+        for warning in
+            path.parent().and_then(Config::recorded).iter().flat_map(|it| changes(config, it))
+        {
+            console::err(&format!("elastic: warning: {warning}"));
+        }
         return write(config, &theirs, true, folder).map(|()| true);
     }
     let model = Selected { source, keep: &is_model };
@@ -95,6 +100,23 @@ pub(super) fn store(
         console::err(&format!("elastic: warning: {warning}"));
     }
     Ok(false)
+}
+
+/// The settings under which the adapters of an `earlier` job would mean something else.
+fn changes(config: &Config, earlier: &Config) -> impl Iterator<Item = String> {
+    let (alpha, old) = (config.lora.alpha, earlier.lora.alpha);
+    let rescaled = (alpha != old).then(|| {
+        format!("lora.alpha = {alpha} rescales the adapters, which were trained with {old}")
+    });
+    let base = earlier.model.pretrained.as_ref();
+    let base = base.filter(|_| config.model.revision != earlier.model.revision).map(|base| {
+        format!(
+            "this job takes the frozen weights of {base} with the adapters, but names another \
+             model, so an export for PEFT would have the wrong base: start again with {base}, or \
+             merge with `elastic ckpt to-hf`"
+        )
+    });
+    rescaled.into_iter().chain(base)
 }
 
 /// Checks that [`store`] can use `source`. If that holds adapters, returns their frozen weights.

@@ -403,6 +403,11 @@ fn with_weights<T>(
         }
         let checkpoint = checkpoint.with_torchtitan_names().map_err(text)?;
         match frozen::has_adapters(&checkpoint) {
+            true if !config.uses_lora() && !config.is_script() && !config.is_foreign() => {
+                Err("it holds only LoRA adapters: merge them with `elastic ckpt to-hf`, and start \
+                     from that model"
+                    .into())
+            }
             true => store(&checkpoint),
             false => store(&config::weights::fitted(&checkpoint, config)?),
         }

@@ -23,6 +23,12 @@ pub(crate) fn repeat(words: Vec<String>) {
     let _ = TYPED.set(words);
 }
 
+/// The keys without this node's zone, which would be wrong elsewhere.
+pub(crate) fn shared(mut keys: Vec<String>) -> Vec<String> {
+    keys.retain(|key| !key.starts_with("--elastic.failure_domain="));
+    keys
+}
+
 /// What another node gives, up to where it joins: the same configuration.
 pub(super) fn command(args: &RunArgs, job: &Config) -> String {
     // Fails only for a zero byte, which no argument has.
@@ -35,7 +41,7 @@ pub(super) fn command(args: &RunArgs, job: &Config) -> String {
     let limit = args
         .nproc_per_node
         .filter(|&workers| job.uses_gpus() && (workers as usize) < crate::machine::gpu_count());
-    let mut keys = RunArgs { nproc_per_node: limit, ..args.clone() }.keys();
+    let mut keys = shared(RunArgs { nproc_per_node: limit, ..args.clone() }.keys());
     if job.uses_gpus()
         && !keys.iter().any(|key| key.contains("nproc_per_node"))
         && job.elastic.nproc_per_node == args.nproc_per_node.unwrap_or(1)

@@ -1,7 +1,7 @@
 //! `elastic run`: this node's agent, or with `--standalone` a whole group of
 //! them on this machine.
 
-mod batch;
+pub(super) mod batch;
 mod closing;
 pub(super) mod dataset;
 mod epochs;
@@ -119,18 +119,12 @@ pub(super) fn run(args: RunArgs) -> Status {
         return fail(Exit::Usage, &error).into();
     }
     let (folder, mut derived) = (resolved.config.checkpoint_folder(), resolved.script_keys());
-    // A batch of examples is sized for the whole group, whose nodes know only `elastic.min_nodes`.
-    let min_nodes = resolved.config.elastic.min_nodes;
-    let group = args.standalone.filter(|_| resolved.config.sft.examples_per_step.is_some());
-    let group =
-        group.filter(|nodes| *nodes > min_nodes && resolved.config.training.global_batch_size < 0);
-    resolved.config.elastic.min_nodes = group.unwrap_or(min_nodes);
     let data = resolved.config.training.dataset_path.clone();
-    let prepare = || dataset::prepare(&mut resolved, args.fresh);
-    let prepared = announced("preparing the data", || Some(folder).filter(|_| is_awaited), prepare);
-    resolved.config.elastic.min_nodes = min_nodes;
-    let batch = resolved.config.training.global_batch_size;
-    derived.extend(group.map(|_| format!("--training.global_batch_size={batch}")));
+    let (prepared, batch) = batch::for_group(&mut resolved, args.standalone, |resolved| {
+        let prepare = || dataset::prepare(resolved, args.fresh);
+        announced("preparing the data", || Some(folder).filter(|_| is_awaited), prepare)
+    });
+    derived.extend(batch);
     if let Err((exit, why)) = prepared {
         let exit = fail(exit, &why);
         return if args.standalone.is_some() {

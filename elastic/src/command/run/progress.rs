@@ -69,12 +69,8 @@ pub(super) async fn print(
         if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
             && std::mem::take(&mut opens)
         {
-            let how = match notice {
-                Notice::Joined { .. } if !standalone => "joined",
-                _ if state.has_advanced() => "resumed",
-                _ => "created",
-            };
-            say(&format!("{how} job {}\n{}", short(state), opening::summary(restart, state)));
+            let here = if standalone { String::new() } else { format!(", node {node}") };
+            say(&format!("job {}{here}\n{}", short(state), opening::summary(restart, state)));
         }
         if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice {
             // The summary has said it.

@@ -151,8 +151,8 @@ impl Policy for Restart {
                     Err(_) => "",
                 };
                 return Err(format!(
-                    "it finished at step {step}, and {} is other data or is prepared differently: \
-                     {START_ANOTHER}{further}",
+                    "it finished at step {step}, and training.dataset_path = {:?} is other data or \
+                     is prepared differently: {START_ANOTHER}{further}",
                     self.data
                 ));
             }
