@@ -38,7 +38,7 @@ fn traj_1_all_nodes_are_replaced_one_by_one_and_then_at_once() {
     fleet.bucket.inject(Fault::Throttle(5));
     fleet.start(1..=4);
     fleet.wait_all_train();
-    assert_eq!((1..=4).filter(|node| fleet.log(*node).contains(" created, ")).count(), 1);
+    assert_eq!((1..=4).filter(|node| fleet.log(*node).contains("listening on ")).count(), 1);
     for node in 1..=4 {
         fleet.kill([node]);
         fleet.start([node + 4]);
@@ -76,7 +76,7 @@ fn an_outage_delays_saves_but_neither_training_nor_recovery() {
     let began = fleet.step(1);
     fleet.wait("three intervals", |fleet| (fleet.step(1) > began + 30).then_some(()));
     // The founder is the first leader.
-    let founder = (1..=4).find(|node| fleet.log(*node).contains(" created, ")).unwrap();
+    let founder = (1..=4).find(|node| fleet.log(*node).contains("listening on ")).unwrap();
     let survivor = founder % 4 + 1;
     fleet.kill([founder]);
     fleet.wait("the recovery", |fleet| (fleet.step(survivor) > began + 45).then_some(()));

@@ -95,7 +95,7 @@ fn obs_1_nodes_that_did_not_compute_the_last_step_report_its_results() {
     job.spawn("a", command.env(actors::breakpoint::VARIABLE, job.path("")));
     job.wait("first step", |job| (!job.read("computing").is_empty()).then_some(()));
     job.start(&["spare"], "a", flags);
-    job.wait("spare", |job| job.read("spare.out").contains("joined").then_some(()));
+    job.wait("spare", |job| job.read("spare.out").contains(", node spare").then_some(()));
     fs::remove_file(job.path("computing")).unwrap();
     job.exit(&["a", "spare"], 0);
     let expected = [20.into(), (20 * 256).into(), job.steps("a")[19]["loss"].clone()];

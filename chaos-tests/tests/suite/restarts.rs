@@ -270,7 +270,7 @@ fn res_2_a_rollback_on_every_node_happens_once_and_deletes_nothing() {
     assert_eq!(job.checkpoints().pop(), Some(20));
     let flags = "--fresh --checkpoint.load_step 10 --min-nodes 3";
     job.start(&["b", "a"], "a", flags);
-    job.wait("new job", |job| job.read("b.out").contains("joined").then_some(()));
+    job.wait("new job", |job| job.read("b.out").contains(", node b").then_some(()));
     job.start(&["c"], "a", flags);
     job.exit(&["a", "b", "c"], 0);
     assert_eq!((job.steps("b").len(), job.digest("c")), (10, digest));

@@ -41,6 +41,12 @@ def weights(output: str) -> str:
     return str(re.findall(r"weights sha256 (\w{64})", output)[-1])
 
 
+def failures() -> str:
+    """The rows of `elastic events` for the failures of the job in `outputs`."""
+    table = Process(ELASTIC, "events").finish()
+    return "".join(row for row in table.splitlines(keepends=True) if "  ! " in row)
+
+
 def logged() -> int:
     """The bytes of steps and events that jobs have logged below the current folder."""
     total = 0

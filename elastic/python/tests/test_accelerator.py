@@ -10,7 +10,7 @@ import accelerate
 import pytest
 import torch
 from differential import assert_same, files
-from harness import EXAMPLES, PYTHON, ROOT, SCRIPTS, Process, run, weights
+from harness import EXAMPLES, PYTHON, ROOT, SCRIPTS, Process, failures, run, weights
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -33,7 +33,7 @@ def test_the_gpt2_loop_keeps_its_bits_and_its_files_through_two_kills() -> None:
     for folder in Path().glob("checkpoint-*"):
         shutil.rmtree(folder)
     output = run(2, "--min-nodes=2", SCRIPTS / "with_kills.py", "--", example, 20, 33).finish()
-    assert len(re.findall(r" live +0 ", output)) == 2, output
+    assert len(re.findall(r" live +0 ", failures())) == 2, output
     assert weights(output) == weights(quiet)
     assert_same([files(f"checkpoint-epoch-{epoch}") for epoch in range(3)], saved, tolerance=0)
 

@@ -89,7 +89,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
         (
             "data.jsonl",
             "other.jsonl",
-            '--data = "other.jsonl" is other data or is prepared differently: choose another --out_dir',
+            '"other.jsonl" is other data or is prepared differently: choose another --out_dir',
         ),
         ("--data", "--lora_r 4 --data", "--lora_r is 4"),
         ("--data", "--lora.r 4 --data", "lora.r is 4"),

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from differential import assert_same, files
-from harness import PYTHON, ROOT, SCRIPTS, Process, free_port, run, weights
+from harness import PYTHON, ROOT, SCRIPTS, Process, failures, free_port, run, weights
 
 TRAINER = SCRIPTS / "trainer.py"
 
@@ -38,7 +38,8 @@ def survives(*faults: str, flags: str = "", **changes: Any) -> str:
 def test_a_kill_in_a_save_changes_no_file_and_another_experiment_is_refused() -> None:
     import transformers
 
-    assert re.search(" live +0 ", survives("save-3", load_best_model_at_end=True))
+    survives("save-3", load_best_model_at_end=True)
+    assert re.search(" live +0 ", failures())
     transformers.AutoModelForCausalLM.from_pretrained("out/checkpoint-3")
     assert "output_dir=other" in job(1, output_dir="other").finish(2)
 
@@ -82,7 +83,7 @@ def test_campaign_a_stop_at_a_saved_step_does_not_stop_the_resumed_job() -> None
 
 def test_campaign_a_rollback_in_an_evaluation() -> None:
     output = survives("predict-4", flags="--elastic.peer_copies=off", eval_steps=2)
-    assert re.search(" checkpoint +1 ", output), output
+    assert re.search(" checkpoint +1 ", failures()), output
 
 
 def test_campaign_qlora_with_an_8_bit_optimizer() -> None:
@@ -152,8 +153,10 @@ def test_campaign_sft_through_a_kill_and_a_join(model: str) -> None:
     job = run(4, *flags, script, "--", model, "elastic", "stormy")
 
     def meshes() -> list[int]:
-        found = re.findall(r"generation \d+: .*; mesh((?: n\d)+)", job.output())
-        return [len(nodes.split()) for nodes in found]
+        logs = [path.read_text() for path in Path("outputs/nodes").glob("*/events.jsonl")]
+        found = re.findall(r'"planned".*?"generation":(\d+).*?"mesh":\[(.+?)\]', "".join(logs))
+        sizes = {int(generation): nodes.count('"') // 2 for generation, nodes in found}
+        return [sizes[generation] for generation in sorted(sizes) if sizes[generation]]
 
     for step in (1, 3, 4):
         reached = Path(f"stormy/reached-{step}")
@@ -166,7 +169,7 @@ def test_campaign_sft_through_a_kill_and_a_join(model: str) -> None:
             job.until(lambda: meshes()[-1] == 4)
         reached.unlink()
     output = job.finish()
-    assert meshes()[-3:] == [4, 3, 4] and re.search(r"4 > 3 +3 live +0 ", output), output
+    assert meshes()[-3:] == [4, 3, 4] and re.search(r"4 > 3 +3 live +0 ", failures()), output
     assert weights(output) == weights(quiet) and losses("stormy") == losses("quiet")
     assert losses("quiet") == pytest.approx(losses("stock"), abs=1e-5)
     saved = [Path(folder, "model/model.safetensors") for folder in ("quiet", "stormy")]

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from harness import EXAMPLES, PYTHON, SCRIPTS, Process, chaos, run, weights
+from harness import EXAMPLES, PYTHON, SCRIPTS, Process, chaos, failures, run, weights
 from torch import nn
 
 LOOP = SCRIPTS / "own_loop.py"
@@ -166,7 +166,7 @@ def survives(kind: str, nodes: int, flags: list[str], *faults: str) -> str:
 def test_a_sharded_body_continues_through_kills_and_joins() -> None:
     output = survives("sharded", 2, ["--min-nodes=2"], "kill-map-2", "kill-once-4", "kill-other-5")
     assert Path("outputs/checkpoint/step-3").exists() and Path("stormy/5.txt").exists()
-    assert len(re.findall(r" live +0 ", output)) == 3, output
+    assert len(re.findall(r" live +0 ", failures())) == 3, output
 
 
 @pytest.mark.parametrize(
@@ -182,7 +182,7 @@ def test_a_sharded_body_continues_through_kills_and_joins() -> None:
 )
 def test_campaign_faults_in_the_body(kind: str, nodes: int, flags: str, faults: str) -> None:
     output = survives(kind, nodes, flags.split(), *faults.split())
-    assert "hang" not in faults or len(re.findall(r" live +0 ", output)) == 1, output
+    assert "hang" not in faults or len(re.findall(r" live +0 ", failures())) == 1, output
 
 
 @pytest.mark.parametrize("faults", ["raise-main-2 raise-main-4", "raise-map-4 raise2-map-4"])

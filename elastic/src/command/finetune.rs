@@ -187,15 +187,21 @@ fn run_as(
     if let Command::Run(run) = &mut cli.command {
         // The model stands where `run` has its file.
         let name = run.config.take().map(|name| name.display().to_string());
-        let words = ["elastic".into(), command.into()].into_iter().chain(name.clone());
-        let words = words.chain(flags.iter().map(|(flag, value)| format!("--{flag}={value}")));
-        join_line::repeat(words.chain(join_line::shared(run.keys())).collect());
-        flags.extend(name.map(|name| (model.into(), name)));
+        let (typed, keys) = (flags.clone(), join_line::shared(run));
+        flags.extend(name.clone().map(|name| (model.into(), name)));
         answer_in_flags(command == "finetune", &flags, &run.keys());
         if let Err(why) = complete(run, &flags, translate) {
             return fail(if hub::was_unavailable() { Exit::Left } else { Exit::Usage }, &why)
                 .into();
         }
+        // Other machines need the folder that --resume has named, but may not have it yet.
+        let folder = run.overrides.iter().find_map(|it| it.strip_prefix("--job.dump_folder="));
+        let typed = typed.iter().filter_map(|(flag, value)| match flag.as_str() {
+            "resume" => folder.map(|folder| format!("--out_dir={folder}")),
+            _ => Some(format!("--{flag}={value}")),
+        });
+        let words = ["elastic".into(), command.into()].into_iter().chain(name);
+        join_line::repeat(words.chain(typed).chain(keys).collect());
     }
     dispatch_with(cli, &added)
 }
@@ -218,7 +224,7 @@ fn answer_in_flags(finetunes: bool, flags: &[(String, String)], keys: &[String])
     let mut usable = Vec::from_iter(usable.map(|(key, flag)| (key.to_owned(), flag)));
     let key = "lora.target_modules";
     let derived = format!("--{key} (from --lora_query, --lora_mlp and the like)");
-    usable.extend(takes_effect(key).then(|| (key.into(), derived)));
+    usable.extend((finetunes && takes_effect(key)).then(|| (key.into(), derived)));
     console::set_flags(usable);
 }
 

@@ -109,7 +109,7 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     if exit == Exit::DoNotRequeue && explosion::has_finished_exploded(config) {
         let _ = leave_weights(config);
     }
-    if exit == Exit::Finished { leave_result(config) } else { exit }
+    if exit == Exit::Finished { leave_result(config, config.checkpoint.enable) } else { exit }
 }
 
 impl Group<'_> {

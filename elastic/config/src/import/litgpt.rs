@@ -40,11 +40,7 @@ const RENAMED: [(&str, &str); 16] = [
 /// The keys that a flag of `elastic finetune` or `elastic pretrain` sets to its own value, each with
 /// that flag.
 pub fn flags_by_key(finetunes: bool) -> impl Iterator<Item = (&'static str, String)> {
-    let common = [
-        ("data", "training.dataset_path"),
-        ("train.max_steps", "training.steps"),
-        ("optimizer", "optimizer.name"),
-    ];
+    let common = [("data", "training.dataset_path"), ("train.max_steps", "training.steps")];
     let own: &[_] = match finetunes {
         true => &[
             ("train.learning_rate", "optimizer.lr"),

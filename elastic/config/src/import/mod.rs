@@ -115,7 +115,10 @@ impl Import {
         for (theirs, ours) in pairs {
             let theirs = format!("{prefix}{theirs}");
             if let Some(value) = self.theirs.remove(&theirs) {
-                self.set(ours, plain(&value)).map_err(|why| format!("{theirs} becomes {why}"))?;
+                // The console would name our key by their flag.
+                let is_same = common::console::flags().iter().any(|(key, _)| key == ours);
+                let explain = |why| if is_same { why } else { format!("{theirs} becomes {why}") };
+                self.set(ours, plain(&value)).map_err(explain)?;
             }
         }
         Ok(())

@@ -128,7 +128,7 @@ pub fn prepared(
             .filter(|it| *it < tokenizer.vocab_size()),
         batch: Batch::of(config, batch_unit),
         short_context: (config.model.longrope_original_seq_len.map(|it| it as usize))
-            .filter(|it| shrinks && *it < max_len),
+            .filter(|it| *it < max_len),
     };
     let stamp = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
@@ -355,7 +355,14 @@ impl Builder<'_> {
         let vocab_size = recipe.model_vocab.filter(fits).unwrap_or_else(|| tokenizer.vocab_size());
         let longest = self.spools.iter().flat_map(Spool::lengths).max().unwrap_or(1);
         let trained = &self.spools[Split::Train as usize];
-        let max_len = recipe.short_context.filter(|it| longest <= *it).unwrap_or(recipe.max_len);
+        let short = recipe.short_context.filter(|it| longest <= *it);
+        let max_len = short.filter(|_| recipe.multiple < recipe.max_len).unwrap_or(recipe.max_len);
+        if let Some(short) = short.filter(|it| *it < max_len) {
+            note(&format!(
+                "training.seq_len = {max_len} selects LongRoPE's long factors, but transformers uses \
+                 the short ones for these examples: lower it to {short}"
+            ));
+        }
         let fitted = recipe.batch.map(|batch| batch.fit(trained, max_len)).transpose()?;
         Counts { examples: trained.lengths().len(), batch: fitted.map(|[batch, ..]| batch) }
             .write(out)?;

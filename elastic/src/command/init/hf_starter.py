@@ -76,6 +76,8 @@ def is_trained(message: dict[str, Any]) -> bool:
     """Whether this is an answer that the record does not keep out of the loss."""
     marks = ["weight", "train", "training", "trainable", "loss", "loss_mask"]
     is_marked = message.get("masked") or any(message.get(mark) == 0 for mark in marks)
+    if message["role"] not in ("system", "developer", "user", "assistant", "tool", "ipython"):
+        raise SystemExit(f"a message has the role {message['role']!r}: adapt examples()")
     return message["role"] == "assistant" and not is_marked
 
 
@@ -83,10 +85,12 @@ def examples(record: dict[str, Any]) -> list[tuple[list[int], list[int]]]:
     """The tokens of each example, and their labels."""
     messages, length = record.get("messages"), args.max_seq_length
     if ids := record.get("input_ids"):
+        ones = [1] * len(ids)
         masks = ["attention_mask", "completion_mask", "assistant_masks", "loss_mask"]
-        columns = [record[mask] for mask in masks if record.get(mask)]
-        labels = zip(record.get("labels") or ids, *columns, strict=True)
-        return [(ids[:length], [label if all(on) else -100 for label, *on in labels][:length])]
+        columns = [record.get("labels") or ids, *(record.get(mask) or ones for mask in masks)]
+        rows = zip(ids, *columns, strict=True)
+        kept = [(id, label if all(on) else -100) for id, label, seen, *on in rows if seen][:length]
+        return [([id for id, _ in kept], [label for _, label in kept])]
     if not messages and record.get("output"):
         question = "\n\n".join(filter(None, [record.get("instruction"), record.get("input")]))
         turns = {"user": question, "assistant": record["output"]}

@@ -72,9 +72,9 @@ pub(crate) fn leave_weights(config: &Config) -> Result<Option<PathBuf>, Exit> {
 }
 
 /// [`leave_weights`] for a job that has ended well, with the commands that use its result.
-pub(crate) fn leave_result(config: &Config) -> Exit {
+pub(crate) fn leave_result(config: &Config, has_checkpoint: bool) -> Exit {
     let Ok(export) = leave_weights(config) else { return Exit::Failed };
-    if config.checkpoint.enable && !config.checkpoint.create_seed_checkpoint {
+    if has_checkpoint && !config.checkpoint.create_seed_checkpoint {
         say(&format!("to use the result:\n  {}", uses(config, export.as_deref()).join("\n  ")));
     }
     Exit::Finished

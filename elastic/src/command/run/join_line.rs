@@ -23,9 +23,14 @@ pub(crate) fn repeat(words: Vec<String>) {
     let _ = TYPED.set(words);
 }
 
-/// The keys without this node's zone, which would be wrong elsewhere.
-pub(crate) fn shared(mut keys: Vec<String>) -> Vec<String> {
+/// This node's keys for other machines, which may be in another zone and have other GPUs.
+pub(crate) fn shared(args: &RunArgs) -> Vec<String> {
+    let gpus = crate::machine::gpu_count();
+    let has_all_gpus = args.nproc_per_node.is_some_and(|workers| workers as usize == gpus);
+    let nproc_per_node = args.nproc_per_node.filter(|_| !has_all_gpus);
+    let mut keys = RunArgs { nproc_per_node, ..args.clone() }.keys();
     keys.retain(|key| !key.starts_with("--elastic.failure_domain="));
+    keys.extend(has_all_gpus.then(|| "--nproc-per-node=gpu".into()));
     keys
 }
 
@@ -41,7 +46,7 @@ pub(super) fn command(args: &RunArgs, job: &Config) -> String {
     let limit = args
         .nproc_per_node
         .filter(|&workers| job.uses_gpus() && (workers as usize) < crate::machine::gpu_count());
-    let mut keys = shared(RunArgs { nproc_per_node: limit, ..args.clone() }.keys());
+    let mut keys = shared(&RunArgs { nproc_per_node: limit, ..args.clone() });
     if job.uses_gpus()
         && !keys.iter().any(|key| key.contains("nproc_per_node"))
         && job.elastic.nproc_per_node == args.nproc_per_node.unwrap_or(1)

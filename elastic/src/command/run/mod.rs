@@ -384,8 +384,9 @@ async fn serve(
         return fail(Status::NodeUnfit, &format!("node {node} has left the job: {why}. {advice}"));
     }
     closing::last_line(&ended, &node).filter(|_| alone).inspect(|line| console::out(line));
+    let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);
     let exit = match &ended.outcome {
-        Outcome::Finished if alone && ended.speaks => match leave_result(config) {
+        Outcome::Finished if alone && ended.speaks => match leave_result(config, has_checkpoint) {
             Exit::Finished => success,
             exit => exit,
         },

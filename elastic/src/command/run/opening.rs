@@ -2,7 +2,7 @@
 
 use common::{console, print::quoted};
 use config::Config;
-use job::{mesh::Mesh, state::JobState};
+use job::{mesh::Mesh, model::PRETRAINED, state::JobState};
 
 use super::restart::Restart;
 use crate::{
@@ -10,27 +10,29 @@ use crate::{
     launch,
 };
 
-/// Describes the job that this node has entered. The node may have left the job's keys out.
+/// Describes the job that this node has entered. The node may have left the job's keys out, and
+/// `state` may be an old snapshot, so this says nothing about the job's progress.
 pub(super) fn summary(node: &Restart, state: &JobState) -> String {
-    let mine = &node.resolved.config;
-    let job = serde_json::from_str(&state.spec.config).map(|job| mine.adopt(&job));
+    let (mine, job) = (&node.resolved.config, serde_json::from_str(&state.spec.config));
     let job = job.as_ref().unwrap_or(mine);
-    let start = state.checkpoints.keys().next_back().filter(|step| step.0 > 0);
-    let saved = start.map(|step| format!(", with a checkpoint of step {step}")).unwrap_or_default();
     let rows = [
         ("model", Some(model(job))),
         ("data", (!job.is_script()).then(|| node.data.clone())),
         ("batch", Some(batch(node, job, state))),
-        ("steps", Some(grouped(state.spec.total_steps.0) + &saved)),
-        ("devices", Some(devices(job, state))),
-        ("watch", Some(format!("elastic status --dump-folder {}", quoted(&job.job.dump_folder)))),
+        ("steps", Some(grouped(state.spec.total_steps.0))),
+        ("devices", Some(devices(mine, state))),
+        ("watch", Some(format!("elastic status --dump-folder {}", quoted(&mine.job.dump_folder)))),
     ];
     let rows = rows.into_iter().filter_map(|(name, text)| Some(format!("  {name:<8} {}", text?)));
     Vec::from_iter(rows).join("\n")
 }
 
 fn model(job: &Config) -> String {
-    let built_in = format!("{} {}", job.model.name.0, job.model.flavor.0);
+    let built_in = match job.model.flavor.0.as_str() {
+        // The sizes come from other keys.
+        PRETRAINED => job.model.name.0.clone(),
+        flavor => format!("{} {flavor}", job.model.name.0),
+    };
     let name = job.job.script.clone().or(job.model.pretrained.clone()).unwrap_or(built_in);
     let Ok((all, trained)) = parameters(job) else { return name };
     let trained = match (trained == all, job.uses_lora()) {
@@ -59,7 +61,7 @@ fn batch(node: &Restart, job: &Config, state: &JobState) -> String {
         }
     };
     let Some(micro_batches) = state.micro_batches else {
-        return format!("{} for each data-parallel rank that the job starts with", size(1));
+        return format!("micro-batches of {}; the job's first mesh decides how many", size(1));
     };
     let origin = if job.is_script() {
         "set by the script".into()
@@ -74,10 +76,10 @@ fn batch(node: &Restart, job: &Config, state: &JobState) -> String {
     format!("{}, {}", size(micro_batches), console::with_flags(&origin))
 }
 
-fn devices(job: &Config, state: &JobState) -> String {
-    let unit = if job.uses_gpus() { "GPU" } else { "CPU worker" };
-    let workers = counted(job.elastic.nproc_per_node as usize, unit);
-    let (least, backend) = (counted(state.spec.min_nodes as usize, "node"), job.backend());
+fn devices(mine: &Config, state: &JobState) -> String {
+    let unit = if mine.uses_gpus() { "GPU" } else { "CPU worker" };
+    let workers = counted(mine.elastic.nproc_per_node as usize, unit);
+    let (least, backend) = (counted(state.spec.min_nodes as usize, "node"), mine.backend());
     match launch::standalone_nodes() {
         Some(nodes) => {
             let nodes = counted(nodes as usize, "node");

@@ -59,11 +59,7 @@ impl Recoveries {
                 let Some(incident) = incident.as_ref().filter(|_| leads) else {
                     return Vec::from_iter(held.map(|(line, _)| line));
                 };
-                let cause = match (held, has_printed) {
-                    (_, false) => headline(incident.failure, &incident.cause) + ".",
-                    (Some((line, _)), true) => line + ".",
-                    (None, true) => "-".into(),
-                };
+                let cause = unprinted_cause(incident, held.map(|(line, _)| line), has_printed);
                 vec![format!("{cause} {}", self.outcome(incident))]
             }
             Event::JobFailed { .. } | Event::JobStopping { .. } | Event::JobFinished { .. } => {
@@ -149,6 +145,22 @@ impl Recoveries {
     }
 }
 
+/// The start of an incident's last line. `held` is the cause of its last plan.
+fn unprinted_cause(incident: &Incident, held: Option<String>, has_printed: bool) -> String {
+    let first = headline(incident.failure, &incident.cause);
+    let cause = match held {
+        None if has_printed => return "-".into(),
+        Some(last) if has_printed || !incident.failure => last,
+        // Another leader has planned for the first failure, and may not have reported it.
+        Some(last) => match last.strip_prefix("! ").filter(|last| !first.contains(last)) {
+            Some(last) => format!("{first}, then {last}"),
+            None => first,
+        },
+        None => first,
+    };
+    cause + "."
+}
+
 fn headline(failure: bool, reason: &str) -> String {
     format!("{} {}", if failure { '!' } else { '-' }, without_layout(reason))
 }
@@ -191,11 +203,13 @@ mod tests {
         assert_eq!(without_layout(&reasons), "b joins, then lost node a (x); 1 rank stands by (c)");
     }
 
-    #[test]
-    fn the_pause_of_a_hang_includes_the_time_to_notice_it() {
-        let at = |millis: u64| Timestamp(millis * 1000);
-        let incident = Incident {
-            cause: String::new(),
+    fn at(millis: u64) -> Timestamp {
+        Timestamp(millis * 1000)
+    }
+
+    fn rollback() -> Incident {
+        Incident {
+            cause: "lost node x".into(),
             failure: true,
             from: Generation(1),
             to: Generation(2),
@@ -210,7 +224,27 @@ mod tests {
             sealed: Some(at(40_100)),
             resumed: Some(at(43_200)),
             timing: ResumeTiming { step_micros: 3_000_000, ..Default::default() },
-        };
+        }
+    }
+
+    #[test]
+    fn every_cause_is_printed_once() {
+        for (failure, held, has_printed, expected) in [
+            (true, Some("! lost node x"), false, "! lost node x."),
+            (true, Some("! lost node a"), false, "! lost node x, then lost node a."),
+            (true, Some("- started with 2 ranks"), false, "! lost node x."),
+            (true, Some("- 2 ranks are ready"), true, "- 2 ranks are ready."),
+            (true, None, true, "-"),
+            (false, Some("- restarted after a stop"), false, "- restarted after a stop."),
+        ] {
+            let incident = Incident { failure, ..rollback() };
+            assert_eq!(unprinted_cause(&incident, held.map(Into::into), has_printed), expected);
+        }
+    }
+
+    #[test]
+    fn the_pause_of_a_hang_includes_the_time_to_notice_it() {
+        let incident = rollback();
         let mut recoveries = Recoveries::default();
         assert_eq!(recoveries.pause(&incident), "at least 0.20 s");
         recoveries.remember(at(40_000), at(10_000));

@@ -16,9 +16,6 @@ use crate::{command::counted, launch::allocation::Size};
 /// A script may compute these anew at each start, and it reports the differences that matter.
 const FACTS: &str = "job.script_facts";
 
-/// What to do with a command that means another job than the one in its folder.
-const START_ANOTHER: &str = "choose another job.dump_folder, or add --fresh to move it aside";
-
 #[derive(Clone)]
 pub(super) struct Restart {
     pub(super) resolved: Resolved,
@@ -137,13 +134,14 @@ impl Policy for Restart {
         if let Some(step) = previous.checkpoint {
             let checked = wanted.check_changes(&job, step.0);
             let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
+            let another = start_another(mine);
             // Other keys follow from the model and the data, so name these first.
             if let (Some(new), Some(old)) = (&mine.model.pretrained, &job.model.pretrained)
                 && new != old
                 && mine.model.revision != job.model.revision
                 && checked.is_err()
             {
-                return Err(format!("it trains {old}, not {new}: {START_ANOTHER}"));
+                return Err(format!("it trains {old}, not {new}: {another}"));
             }
             if previous.finished.is_some() && dataset.is_some() && !may_change {
                 let further = match checked {
@@ -152,7 +150,7 @@ impl Policy for Restart {
                 };
                 return Err(format!(
                     "it finished at step {step}, and training.dataset_path = {:?} is other data or \
-                     is prepared differently: {START_ANOTHER}{further}",
+                     is prepared differently: {another}{further}",
                     self.data
                 ));
             }
@@ -198,6 +196,15 @@ impl Policy for Restart {
     fn ignored(&self, job: &Previous) -> Option<String> {
         self.not_applied_to(&job.config, || job.finished.is_some())
     }
+}
+
+/// What to do with a command that means another job than the one in its checkpoint folder.
+fn start_another(config: &Config) -> String {
+    let key = match config.checkpoint_folder().starts_with(&config.job.dump_folder) {
+        true => "job.dump_folder",
+        false => "checkpoint.folder and job.dump_folder",
+    };
+    format!("choose another {key}, or add --fresh to move it aside")
 }
 
 /// The last step that a job was configured with. A script may have `finished` before it.
