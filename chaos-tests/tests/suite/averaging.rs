@@ -37,7 +37,9 @@ fn the_mean_of_checkpoints_is_exported_and_starts_a_job() {
     assert!(weights(&job, "next/checkpoint/step-0") == expected);
 
     assert_says(&job.output("ckpt average mean latest --weights 1 --out bad", 2), "one for each");
-    assert_says(&job.output("ckpt average mean exported --out bad", 1), "missing in source 2");
+    // An export has other names for the same weights.
+    job.output("ckpt average mean exported --out same", 0);
+    assert!(weights(&job, "same") == expected);
     let (file, value) = (job.path("mean/__0_0.distcp"), expected[0].to_le_bytes());
     let mut bytes = fs::read(&file).unwrap();
     let at = bytes.windows(4).position(|window| window == value).expect("the first weight");

@@ -276,7 +276,7 @@ fn traj_1_auto_changes_its_layout_in_the_engine() {
     chaos.write("s.toml", scenario);
     let keys = "--parallelism.sharding=auto --training.mixed_precision_param=bfloat16";
     let json = chaos.run(&format!("--scenario=s.toml --reference-nodes=1 {keys}"), &[]);
-    let log = fs::read_to_string(folder(&json).join("run/run.log")).unwrap();
+    let log = fs::read_to_string(folder(&json).join("run/nodes/n1/events.jsonl")).unwrap();
     for layout in ["dp_replicate 2 × dp_shard 2 (auto: ", "dp_replicate 2 × dp_shard 1 (auto: "] {
         assert!(log.contains(layout), "{log}");
     }

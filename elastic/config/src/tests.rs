@@ -76,8 +76,9 @@ fn a_model_is_known_here_or_to_its_program() {
         "",
         &["--model.name=bert"],
         "model.name = \"bert\": the built-in models are llama3, qwen3, gpt2, llama2, mistral, \
-         qwen2, qwen3_moe, deepseek_v3, llama4, gpt_oss; for a custom model, set \
-         elastic.worker_bin to the program that implements it",
+         qwen2, qwen3_moe, deepseek_v3, llama4, gpt_oss, gemma2, gemma3, phi3, mixtral, smollm3, \
+         olmo3, granite; for a custom model, set elastic.worker_bin to the program that implements \
+         it, or call elastic.fit in a Python script, like the train.py of `elastic init`",
     );
     let theta = "model.rope_theta: gpt2 does not use RoPE; leave it unset";
     refuse("", &["--model.name=gpt2", "--training.seq_len=64", "--model.rope_theta=1e4"], theta);

@@ -167,8 +167,8 @@ def test_what_cannot_work_is_named(changes: Any, message: str) -> None:
 
 def test_a_resize_a_kill_and_a_join_read_no_checkpoint_and_keep_the_bits() -> None:
     """`auto` starts fully sharded, and moves to replicas once it knows the memory."""
-    output = resize_and_kill("--parallelism.sharding=auto")
-    degrees = re.findall(r"dp_replicate (\d) . dp_shard (\d)", output)
+    events = resize_and_kill("--parallelism.sharding=auto")
+    degrees = re.findall(r"dp_replicate (\d) . dp_shard (\d)", events)
     assert degrees[0][0] == "1" and ("2", "1") in degrees, degrees
 
 
@@ -177,7 +177,7 @@ def test_campaign_a_fully_sharded_job_keeps_the_bits_through_the_same_faults() -
 
 
 def resize_and_kill(*keys: str) -> str:
-    result, output = chaos(SHARDED, "--training.steps=99999", *keys)
+    result, _ = chaos(SHARDED, "--training.steps=99999", *keys)
     assert {check["result"] for check in result["checks"]} == {"pass"}
     assert result["recoveries"].keys() == {"live"}
 
@@ -189,7 +189,7 @@ def resize_and_kill(*keys: str) -> str:
     checkpoint = Path(result["folder"], f"run/checkpoint/step-{result['steps']}")
     load(loaded, checkpoint_id=checkpoint, no_dist=True)
     torch.testing.assert_close(loaded, dict(expected), rtol=0, atol=0)
-    return output
+    return Path(result["folder"], "run/nodes/n1/events.jsonl").read_text()
 
 
 def test_campaign_replicas_of_shards_keep_the_bits_and_share_the_checkpoint() -> None:
@@ -198,7 +198,8 @@ def test_campaign_replicas_of_shards_keep_the_bits_and_share_the_checkpoint() ->
     Path("outputs").rename("alone")
     job += ["--nproc-per-node=2", "--min-nodes=2", "--parallelism.sharding=hsdp"]
     _, resumed = (run(2, *job, f"--training.steps={steps}").finish() for steps in (4, 8))
-    assert "dp_replicate 2 \N{MULTIPLICATION SIGN} dp_shard 2" in resumed
+    events = Path("outputs/nodes/n1/events.jsonl").read_text()
+    assert "dp_replicate 2 \N{MULTIPLICATION SIGN} dp_shard 2" in events
     assert weights(resumed) == weights(alone)
 
 
