@@ -50,7 +50,7 @@ fn resume_continues_the_job_in_that_folder_and_a_long_warmup_is_noted() {
         dataset().display()
     );
     let first = job.output(&format!("{pretrain} --out_dir first --train.max_steps 1"), 0);
-    assert_eq!(first.matches("warmup_steps = 2000 covers all 1 steps").count(), 1, "{first}");
+    assert_eq!(first.matches("warmup_steps = 2000 covers all 1 step:").count(), 1, "{first}");
     let next = job.output(&format!("{pretrain} --resume first/ --train.max_steps 2"), 0);
     assert_says(&next, "resuming from step 1");
     assert_says(&job.output(&format!("{pretrain} --resume frist"), 2), "--resume frist is not");

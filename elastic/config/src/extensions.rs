@@ -183,6 +183,16 @@ impl Config {
                 lora.target_modules.extend(ours.split(' ').map(String::from));
             }
         }
+        if let Some(latent) = self.architecture().ok().and_then(|it| it.attention.latent) {
+            // Latent attention computes queries, keys and values in these layers.
+            for name in &mut lora.target_modules {
+                match name.as_str() {
+                    "wq" if latent.q_lora_rank > 0 => *name = "wq_b".into(),
+                    "wk" | "wv" => *name = "wkv_b".into(),
+                    _ => {}
+                }
+            }
+        }
         lora.target_modules.sort();
         lora.target_modules.dedup();
         Ok(lora)

@@ -64,7 +64,10 @@ impl Config {
         let (ratio, total) = (self.lr_scheduler.decay_ratio.unwrap_or(0.0), self.schedule_steps());
         let effect = match total.saturating_sub(warmup) {
             _ if self.is_script() || steps == 0 => return None,
-            _ if warmup >= steps => format!("covers all {steps} steps: the rate never decays"),
+            _ if warmup >= steps => {
+                let steps = common::print::counted(steps as usize, "step");
+                format!("covers all {steps}: the rate never decays; a tenth of the steps is usual")
+            }
             left if ratio >= 1.0 || (total as f64 * ratio).floor() <= left as f64 => return None,
             left => format!("shortens the decay of decay_ratio = {ratio} to {left} steps"),
         };

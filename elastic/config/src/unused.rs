@@ -20,7 +20,8 @@ const SWITCHES: [(&str, &str, &str); 5] = [
 /// The names of keys, when they have no effect, and why.
 type Idle = (&'static [&'static str], fn(&Config) -> bool, &'static str);
 
-const IDLE: [Idle; 9] = [
+const IDLE: [Idle; 10] = [
+    (&["dataset_text_key"], |it| it.training.dataset_path.ends_with(".txt"), "on plain text"),
     (
         &["mixture_schedule"],
         |it| it.mixture_schedule().is_ok_and(|stages| stages.iter().all(|it| it.1.len() == 1)),

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 from pathlib import Path
 
@@ -68,7 +69,10 @@ def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
 
 
 def test_a_finished_job_says_how_to_use_its_result() -> None:
-    assert follow_advice(elastic(f"run --standalone 1 {PRETRAIN} --training.steps 2")) == 2
+    for name, flag in {"plain": "enable", "litgpt": "last_save_in_litgpt"}.items():
+        line = f"run --standalone 1 {PRETRAIN} --training.steps 2 --checkpoint.{flag}"
+        assert follow_advice(elastic(f"{line} --dump-folder {name}")) == 2
+        shutil.rmtree("hf-model")
 
 
 def test_finetune_answers_in_its_own_flags() -> None:
@@ -78,7 +82,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
     write_records("other.jsonl", 20)
     said = elastic(TUNE)
     assert re.search(r"model +model: [\d,]+ parameters, 1,024 trained in LoRA adapters", said), said
-    assert "set by --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
+    assert "the value of --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
     assert follow_advice(said) == 2
     for old, new, expected in [
         (

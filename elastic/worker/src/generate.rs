@@ -48,7 +48,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "FILE")]
     tokenizer: Option<PathBuf>,
     /// The maximum number of tokens to generate.
-    #[arg(long, default_value_t = 500)]
+    #[arg(long, default_value_t = 500, aliases = ["max-new-tokens", "max_new_tokens"])]
     tokens: usize,
     /// The sampling temperature; 0 is greedy decoding.
     #[arg(long, default_value_t = 0.8)]

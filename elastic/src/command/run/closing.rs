@@ -57,6 +57,7 @@ pub(super) fn last_line(ended: &Ended, node: &NodeId) -> Option<String> {
         Outcome::Stopped if !ended.speaks => {
             "is done: the job has stopped; the same command resumes it"
         }
+        Outcome::Left if ended.state.is_none() => "was interrupted before it joined the job",
         Outcome::Left => "has left the job; start it again to rejoin",
         Outcome::Interrupted => "was interrupted; start it again to rejoin",
         _ => return None,
@@ -91,7 +92,8 @@ fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
     let generate = format!("{program} generate --ckpt {folder} --prompt Hello");
     let classes = [
         ("adapter_config.json", "peft.AutoPeftModelForCausalLM"),
-        ("config.json", "transformers.AutoModelForCausalLM"),
+        ("model.safetensors", "transformers.AutoModelForCausalLM"),
+        ("model.safetensors.index.json", "transformers.AutoModelForCausalLM"),
     ];
     let load = export.and_then(|path| {
         let (_, class) = classes.iter().find(|(file, _)| path.join(file).exists())?;

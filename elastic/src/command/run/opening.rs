@@ -68,7 +68,7 @@ fn batch(node: &Restart, job: &Config, state: &JobState) -> String {
     } else if let Some(examples) = job.sft.examples_per_step {
         format!("packed from {examples} examples on average (sft.examples_per_step)")
     } else if job.micro_batches().is_some() {
-        "set by training.global_batch_size".into()
+        "the value of training.global_batch_size".into()
     } else {
         let nodes = node.sized_for(state).unwrap_or("the ranks that the job started with".into());
         format!("sized for {nodes}; training.global_batch_size sets it")

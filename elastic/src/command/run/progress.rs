@@ -310,8 +310,9 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
 }
 
 fn trains(state: &JobState, node: &NodeId) -> bool {
-    let plan = state.plan.as_ref();
-    plan.is_some_and(|plan| plan.members.iter().any(|member| member.worker.node == *node))
+    // The plan without the node may be applied together with its eviction.
+    let planned = state.plan.iter().flat_map(|plan| &plan.members).map(|member| &member.worker);
+    planned.chain(&state.sealed_members).any(|worker| worker.node == *node)
 }
 
 /// Ranks whose nodes are named.

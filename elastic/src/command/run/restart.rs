@@ -145,7 +145,9 @@ impl Policy for Restart {
             }
             if previous.finished.is_some() && dataset.is_some() && !may_change {
                 let further = match checked {
-                    Ok(()) => ". To train it further, add steps and --job.reconfigure",
+                    Ok(()) => {
+                        ". To train it further, raise training.steps and add --job.reconfigure"
+                    }
                     Err(_) => "",
                 };
                 return Err(format!(
