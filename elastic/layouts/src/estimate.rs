@@ -410,8 +410,10 @@ mod tests {
         let memory = |size| run.memory_in_rounds(mesh, gpu, size).total();
         assert!(memory(4) <= memory(1) + (20_u64 << 30) as f64 && memory(4) > memory(2));
         let [single, together] = [1, 16].map(|size| run.traffic_in_rounds(mesh, size));
-        assert_eq!(single.gather, 16.0 * together.gather);
-        assert!(single.to_other_nodes > 15.9 * together.to_other_nodes);
+        // Each round after the first reuses the embedding.
+        let embedding = 2.0 * run.model.embedding.part(1) * 1023.0 / 1024.0;
+        assert_eq!(single.gather, 16.0 * together.gather - 15.0 * embedding);
+        assert!(single.to_other_nodes > 15.5 * together.to_other_nodes);
         let pipeline = Mesh { stages: 2, ..mesh };
         assert_eq!(run.round_size(pipeline, gpu, &run.even(pipeline), (u32::MAX, u64::MAX)), 1);
     }

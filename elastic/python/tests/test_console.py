@@ -82,7 +82,9 @@ def test_finetune_answers_in_its_own_flags() -> None:
     write_records("other.jsonl", 20)
     said = elastic(TUNE)
     assert re.search(r"model +model: [\d,]+ parameters, 1,024 trained in LoRA adapters", said), said
-    assert "the value of --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
+    assert (
+        "the value of --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
+    )
     assert follow_advice(said) == 2
     for old, new, expected in [
         (

@@ -60,7 +60,6 @@ impl Job {
         let mut config = Config { sharding: self.sharding, ..plain.clone() };
         (config.parallelism.mesh, config.parallelism.reshard_after_forward) =
             (self.parallel, Reshard::Always);
-        config.model.n_layers = self.parallel.layers as usize;
         let training = &mut config.training;
         (training.seq_len, training.local_batch_size) = (8, 1);
         (training.global_batch_size, training.dtype) = (self.micro_batches, self.dtype);
@@ -143,10 +142,8 @@ fn jobs() -> impl Strategy<Value = Job> {
         round,
     ): ((Sharding, _), [u32; 3], _, Vec<u32>, _, _)| {
         let shards = if sharding.cuts_gradients() { shards } else { 0 };
-        // The plan counts two gathers of every unit, but the engine keeps the unit at which a pass
-        // turns around. In a stage of one block, that is half of all gathers.
-        let layers = if sharding == Zero3 { 3 * stages.max(context) } else { 2 };
-        let parallel = Parallel { stages, context, tensor, shards, layers, ..Parallel::default() };
+        let parallel =
+            Parallel { stages, context, tensor, shards, layers: 2, ..Parallel::default() };
         let nodes =
             Vec::from_iter(nodes.into_iter().map(|ranks| ranks.next_multiple_of(parallel.team())));
         let ranks = nodes.iter().sum();

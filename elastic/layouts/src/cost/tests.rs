@@ -58,7 +58,7 @@ fn auto_shards_within_a_node_if_that_fits_and_saves_traffic() {
     assert_eq!(roomy.choose(64..=64, &at(100.0)), Some(mesh(8, 8)));
     let sent = |mesh| (roomy.price(mesh).bytes_between_nodes() / 1e9).round();
     // One all-reduce of 32 GB, against two all-gathers and a reduce-scatter in each of 8 turns.
-    assert_eq!([mesh(8, 8), mesh(1, 64)].map(sent), [56.0, 486.0]);
+    assert_eq!([mesh(8, 8), mesh(1, 64)].map(sent), [56.0, 470.0]);
     assert_eq!(costs(single, 8, 512).choose(64..=64, &at(100.0)), Some(mesh(1, 64)));
 }
 
@@ -84,7 +84,7 @@ fn auto_keeps_the_weights_gathered_if_they_fit() {
     let price = |gb| costs(on_gpus("llama3", "8B"), gb, 512).price(mesh(1, 64));
     let (roomy, tight) = (price(75), price(20));
     assert_eq!([roomy.reshards, tight.reshards], [false, true]);
-    assert!(2.0 * roomy.traffic.gather <= tight.traffic.gather);
+    assert!(1.9 * roomy.traffic.gather <= tight.traffic.gather);
 }
 
 #[test]

@@ -1,14 +1,15 @@
 //! The collectives of a step, counted along the routes that the engine takes.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use super::{
-    Estimator, F32, GpuOptions, IDLE_WEIGHTS, Traffic,
+    Estimator, F32, Footprint, GpuOptions, IDLE_WEIGHTS, Traffic,
     links::{Bytes, Group, Sites},
 };
 use crate::{
     Sharding,
     mesh::Mesh,
+    pipeline::{Action, Pass},
     recompute::Keeps,
     scatter::{self, Teams, Wave},
     shares::covering,
@@ -186,34 +187,72 @@ impl Estimator {
         (size, backend): (u32, Backend),
         trained: bool,
     ) {
-        let rounds = self.dealt_rounds(mesh, size).map(|rounds| rounds.len()).max().unwrap_or(0);
-        let bytes = |stage| {
-            let all: f64 = self.units(mesh, stage).iter().sum();
-            let freed = match backend.resharding {
-                _ if self.sharding != Sharding::Zero3 || !self.reshards => 0.0,
-                Resharding::UnlessSmall if all <= IDLE_WEIGHTS as f64 => 0.0,
-                Resharding::UnlessSmall | Resharding::Always => all,
-                Resharding::Blocks => all - self.model.embedding.part(mesh.tensor),
-            };
-            let each =
-                f64::from(self.compute_bytes) * (1.0 - self.held(mesh, stage) / all.max(1.0));
-            [if trained { all - freed } else { 0.0 }, 2.0 * rounds as f64 * freed]
-                .map(|of| each * of)
-        };
-        let stages = Vec::from_iter((0..mesh.stages).map(bytes));
         // With expert parallelism, the dense weights may be sharded over its ranks alone.
         let (stride, ranks) = match mesh.cuts() {
             1 if self.shards_dense(mesh) => (1, mesh.tensor),
             cuts => (mesh.tensor, cuts),
         };
+        let reshards = self.sharding == Sharding::Zero3 && self.reshards && ranks > 1;
+        let bytes = |stage, rounds: u32| {
+            let all: f64 = self.units(mesh, stage).iter().sum();
+            let (freed, reused) = match backend.resharding {
+                _ if !reshards => (0.0, 0.0),
+                Resharding::UnlessSmall if all <= IDLE_WEIGHTS as f64 => (0.0, 0.0),
+                Resharding::UnlessSmall | Resharding::Always => {
+                    (all, self.reused(mesh, stage, rounds))
+                }
+                Resharding::Blocks => (all - self.model.embedding.part(mesh.tensor), 0.0),
+            };
+            let each =
+                f64::from(self.compute_bytes) * (1.0 - self.held(mesh, stage) / all.max(1.0));
+            [if trained { all - freed } else { 0.0 }, 2.0 * f64::from(rounds) * freed - reused]
+                .map(|of| each * of)
+        };
+        let (shares, total) = (self.even(mesh).shares, self.micro_batches);
+        let mut known = BTreeMap::new();
+        let groups = Vec::from_iter(Group::all(mesh.ranks(), stride, ranks).map(|group| {
+            let place = mesh.place(group.first);
+            let rounds = match reshards {
+                true => {
+                    scatter::rounds(shares.of(place.replica as usize), total, mesh.shards, size)
+                        .len() as u32
+                }
+                false => 0,
+            };
+            (
+                group,
+                *known.entry((place.stage, rounds)).or_insert_with(|| bytes(place.stage, rounds)),
+            )
+        }));
         for (at, purpose) in [Purpose::GatherOnce, Purpose::Gather].into_iter().enumerate() {
             transfers.count(purpose, |counted| {
-                for group in Group::all(mesh.ranks(), stride, ranks) {
-                    let bytes = stages[mesh.place(group.first).stage as usize][at];
-                    backend.collective(counted, group, bytes);
+                for (group, bytes) in &groups {
+                    backend.collective(counted, *group, bytes[at]);
                 }
             });
         }
+    }
+
+    /// The elements that a stage need not gather again, because one pass begins with the unit at
+    /// which the previous one ended.
+    fn reused(&self, mesh: Mesh, stage: u32, rounds: u32) -> f64 {
+        let Footprint { embedding, block, head, .. } = &self.model;
+        let parts = self.parts(mesh, stage);
+        let timeline = self.schedule.timeline(mesh.stages, parts.len() as u32, rounds);
+        let actions = timeline.ranks[stage as usize].iter().map(|slot| slot.action);
+        let actions = Vec::from_iter(actions.filter(|action| action.pass != Pass::Weight));
+        let shared_unit = |pair: &[Action]| {
+            let (part, count, _) = parts[pair[0].chunk as usize];
+            let unit = match (pair[0].pass == Pass::Forward, pair[1].pass == Pass::Forward) {
+                _ if pair[0].chunk != pair[1].chunk => return None,
+                (true, true) | (false, false) => return None,
+                (true, false) if part + 1 == count => head,
+                (false, true) if part == 0 => embedding,
+                _ => block,
+            };
+            Some(unit.part(mesh.tensor))
+        };
+        actions.windows(2).filter_map(shared_unit).sum()
     }
 
     /// FSDP's reduce-scatters. A rank has so many `elements` of a gradient.
