@@ -24,6 +24,19 @@ parent = os.getppid()
 while os.getppid() == parent:
     time.sleep(0.2)
 """
+# A script that fails when a peer dies, as training does. Otherwise torchrun would not notice.
+# The alarm ends workers whose launcher was killed while they waited for a peer.
+ALL_REDUCE = """
+import os, signal, time, torch
+signal.alarm(300)
+parent = os.getppid()
+torch.distributed.init_process_group("gloo")
+torch.distributed.barrier()
+os.write(1, f"@ {time.monotonic()} {os.environ['WORLD_SIZE']}\\n".encode())
+while os.getppid() == parent:
+    torch.distributed.all_reduce(torch.zeros(1))
+    time.sleep(0.05)
+"""
 
 
 class Run(ExitStack):
@@ -104,6 +117,13 @@ def launcher(name: str, command: list[str], timeout: float) -> None:
         began = time.monotonic()
         run.start(*command, "--standalone", *script)
         print(f"{name}: starts the script after {run.stamps(1)[0][0] - began:.2f} s")
+    for victim in ("last", "first"):
+        print(f"{name}, {victim} of three nodes killed: {restart(command, victim, timeout)}")
+
+
+def restart(command: list[str], victim: str, timeout: float) -> str:
+    """Kills the first node, which hosts torchrun's rendezvous, or the last one."""
+    script = ["--no-python", sys.executable, "-c", ALL_REDUCE]
     with socket.create_server(("127.0.0.1", 0)) as server:
         endpoint = f"--rdzv-endpoint=127.0.0.1:{server.getsockname()[1]}"
     node = [*command, "--nnodes=2:3", "--max-restarts=9", "--rdzv-backend=c10d", endpoint, *script]
@@ -112,16 +132,16 @@ def launcher(name: str, command: list[str], timeout: float) -> None:
         # The first node must get the port.
         time.sleep(5)
         run.start(*node)
-        run.start(*node)
+        last = run.start(*node)
         stamps = run.stamps(2)
         while [size for _, size in stamps].count(3) < 3:
             stamps = run.stamps(len(stamps) + 1)
         time.sleep(2)
         began, result = time.monotonic(), f"no restart within {timeout:.0f} s"
-        first.kill()
+        (first if victim == "first" else last).kill()
         with suppress(TimeoutError):
             result = f"restarts after {run.stamps(len(stamps) + 2, timeout)[-1][0] - began:.2f} s"
-        print(f"{name}, first of three nodes killed: {result}")
+        return result
 
 
 if __name__ == "__main__":
@@ -138,4 +158,6 @@ if __name__ == "__main__":
     steps(program, args.ranks, args.width, args.steps)
     if not args.only_steps:
         launcher("elastic torchrun", [program, "torchrun"], args.timeout)
+        # With the shared store, restarted workers hang in init_process_group.
+        os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
         launcher("torchrun", TORCHRUN, args.timeout)
