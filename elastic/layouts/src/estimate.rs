@@ -414,6 +414,8 @@ mod tests {
         let embedding = 2.0 * run.model.embedding.part(1) * 1023.0 / 1024.0;
         assert_eq!(single.gather, 16.0 * together.gather - 15.0 * embedding);
         assert!(single.to_other_nodes > 15.5 * together.to_other_nodes);
+        let gpipe = Run { schedule: Schedule::GPipe, ..run.clone() };
+        assert_eq!(gpipe.traffic_in_rounds(mesh, 1).gather, single.gather);
         let pipeline = Mesh { stages: 2, ..mesh };
         assert_eq!(run.round_size(pipeline, gpu, &run.even(pipeline), (u32::MAX, u64::MAX)), 1);
     }

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     Sharding,
     mesh::Mesh,
-    pipeline::{Action, Pass},
+    pipeline::{Action, Pass, Schedule},
     recompute::Keeps,
     scatter::{self, Teams, Wave},
     shares::covering,
@@ -238,7 +238,9 @@ impl Estimator {
     fn reused(&self, mesh: Mesh, stage: u32, rounds: u32) -> f64 {
         let Footprint { embedding, block, head, .. } = &self.model;
         let parts = self.parts(mesh, stage);
-        let timeline = self.schedule.timeline(mesh.stages, parts.len() as u32, rounds);
+        let schedule =
+            if mesh.stages == 1 { Schedule::OneForwardOneBackward } else { self.schedule };
+        let timeline = schedule.timeline(mesh.stages, parts.len() as u32, rounds);
         let actions = timeline.ranks[stage as usize].iter().map(|slot| slot.action);
         let actions = Vec::from_iter(actions.filter(|action| action.pass != Pass::Weight));
         let shared_unit = |pair: &[Action]| {
