@@ -306,8 +306,12 @@ fn marked_answers_stay_out_of_the_loss() {
         case.check(marked(key, json!(u8::from(key != "masked"))), &trained, "");
     }
     case.check(marked("loss", json!(0.5)), "", "must be true or false");
-    let parts = json!([{"type": "text", "text": "no", "train": false}]);
-    case.check(marked("content", parts), "", "only a whole message");
+    let part =
+        |key: &str, mark| marked("content", json!([{"type": "text", "text": "bad", key: mark}]));
+    for mark in [json!(false), json!("false"), json!("0")] {
+        case.check(part("train", mark.clone()), "", "only a whole message");
+        case.check(part("masked", mark), &trained, "");
+    }
     case.reader = Reader::Second;
     case.check(marked("train", json!(false)), &trained, "messages.train");
 }

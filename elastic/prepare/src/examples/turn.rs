@@ -280,7 +280,9 @@ impl Turn {
     pub(super) fn read_marks(&mut self) -> Result<(), String> {
         let parts = self.parts.as_ref().and_then(items).filter(|_| self.role() == "assistant");
         for (key, excluding) in MARKS.into_iter().chain([("weight", false)]) {
-            let excludes = |mark: Value| !mark.is_undefined() && mark.is_true() == excluding;
+            let excludes = |mark: Value| {
+                !mark.is_undefined() && flag(&mark).unwrap_or(mark.is_true()) == excluding
+            };
             if parts.iter().flatten().any(|part| excludes(field(part, key))) {
                 return Err(format!(
                     "has a part with {key:?}, but only a whole message can be left out of the loss"
@@ -288,14 +290,12 @@ impl Turn {
             }
         }
         for (key, excluding) in MARKS {
-            let value = self.get(key).map(|value| value.to_string().to_lowercase());
-            let excludes = match value.as_deref() {
-                None => continue,
-                Some("0" | "0.0" | "false") => !excluding,
-                Some("1" | "1.0" | "true") => excluding,
-                Some(other) => {
-                    return Err(format!("has the {key:?} {other:.40}: it must be true or false"));
-                }
+            let Some(mark) = self.get(key) else { continue };
+            let Some(excludes) = flag(mark).map(|mark| mark == excluding) else {
+                return Err(format!(
+                    "has the {key:?} {:.40}: it must be true or false",
+                    mark.to_string()
+                ));
             };
             if self.role() == "assistant" && excludes {
                 (self.is_trained, self.is_excluded) = (false, true);
@@ -309,14 +309,14 @@ impl Turn {
 
     fn read_weight(&mut self) -> Result<(), String> {
         let is_response = self.role() == "assistant";
-        let weight = self.get("weight").map(|weight| weight.to_string().to_lowercase());
-        let is_zero = matches!(weight.as_deref(), Some("0" | "0.0" | "false"));
-        match weight.as_deref() {
-            _ if is_zero => self.is_excluded = is_response,
+        let weight =
+            self.get("weight").map(|weight| flag(weight).ok_or_else(|| weight.to_string()));
+        match weight {
+            Some(Ok(false)) => self.is_excluded = is_response,
             // It is reported as ignored.
             _ if !is_response => return Ok(()),
-            None | Some("1" | "1.0" | "true") => self.is_trained = true,
-            Some(other) => {
+            None | Some(Ok(true)) => self.is_trained = true,
+            Some(Err(other)) => {
                 return Err(format!("has the \"weight\" {other:.40}: it must be 0 or 1"));
             }
         }
@@ -402,4 +402,13 @@ pub(super) fn items(list: &Value) -> Option<Vec<Value>> {
 
 pub(super) fn field(object: &Value, name: &str) -> Value {
     object.get_attr(name).unwrap_or_default()
+}
+
+/// Reads a boolean that may also be written as a number or as text.
+fn flag(value: &Value) -> Option<bool> {
+    match value.to_string().to_lowercase().as_str() {
+        "0" | "0.0" | "false" => Some(false),
+        "1" | "1.0" | "true" => Some(true),
+        _ => None,
+    }
 }

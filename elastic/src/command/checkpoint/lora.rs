@@ -86,10 +86,10 @@ pub(super) fn to_peft(
     let job = path.parent().and_then(Config::recorded).ok_or_else(|| refused(NO_JOB.into()))?;
     job.check_lora_export(false).map_err(&refused)?;
     if let Some(base) = base_model(&job).filter(|base| hub::peft::is_adapter(Path::new(base))) {
-        return Err(refused(format!(
-            "it was trained on top of the adapter {base}, which PEFT cannot use as a base model: \
-             merge both with `elastic ckpt to-hf`"
-        )));
+        crate::console::err(&format!(
+            "elastic: warning: the job trained on top of the adapter {base}: load the result onto \
+             a model with that adapter merged, or merge both with `elastic ckpt to-hf`"
+        ));
     }
     let keys = &job.checkpoint;
     if let Some(start) = keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_in_hf) {
