@@ -1,5 +1,8 @@
 //! Notes on the keys that are set, but have no effect because of other keys.
 
+use std::path::Path;
+
+use datasets::mixture;
 use job::model::{Family, Shape};
 
 use super::{
@@ -17,11 +20,16 @@ const SWITCHES: [(&str, &str, &str); 5] = [
     ("validation.", "validation.enable", "true"),
 ];
 
+fn is_plain_text(config: &Config) -> bool {
+    mixture::parse(Path::new(&config.training.dataset_path))
+        .is_ok_and(|all| all.iter().all(|(_, path)| path.extension().is_some_and(|it| it == "txt")))
+}
+
 /// The names of keys, when they have no effect, and why.
 type Idle = (&'static [&'static str], fn(&Config) -> bool, &'static str);
 
 const IDLE: [Idle; 10] = [
-    (&["dataset_text_key"], |it| it.training.dataset_path.ends_with(".txt"), "on plain text"),
+    (&["dataset_text_key"], is_plain_text, "on plain text"),
     (
         &["mixture_schedule"],
         |it| it.mixture_schedule().is_ok_and(|stages| stages.iter().all(|it| it.1.len() == 1)),
@@ -102,5 +110,21 @@ impl Resolved {
             let names = Vec::from_iter(same.iter().map(|(_, name)| name.as_str())).join(", ");
             self.notes.push(format!("no effect {}: {names}", same[0].0));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mixture_is_plain_text_only_if_every_dataset_is() {
+        let is_plain = |path: &str| {
+            let mut config = Config::default();
+            config.training.dataset_path = path.into();
+            is_plain_text(&config)
+        };
+        let paths = ["a.txt", "1:a.txt,1:b.txt", "1:a.jsonl,1:b.txt"];
+        assert_eq!(paths.map(is_plain), [true, true, false]);
     }
 }
