@@ -18,8 +18,8 @@ use job::{
 };
 use ractor::ActorRef;
 use transport::collective::{
-    AbortHandle, Communicator, Error as Collective, HostMesh, Listener, Record, State, Topology,
-    blocked,
+    AbortHandle, Communicator, Error as Collective, HostMesh, Listener, PeerWatch, Record, State,
+    Topology, blocked,
 };
 
 use super::{
@@ -353,6 +353,7 @@ impl Device {
         self.thread.driver.arm(&abort);
         let host = self.thread.listener.connect_with(spec, topology, timeout, &abort)?;
         self.thread.driver.mesh().recorder = host.recorder().clone();
+        self.thread.driver.mesh().peers = Some(PeerWatch::new(&host)?);
         self.host = Some(host);
         Ok(Output::Done)
     }

@@ -11,7 +11,7 @@ use std::{
 use job::{plan::Plan, unstable::FromWorker};
 use ractor::ActorRef;
 use tokio::sync::mpsc;
-use transport::collective::{AbortHandle, Recorder, State};
+use transport::collective::{AbortHandle, PeerWatch, Recorder, State};
 
 use super::{
     Monitor,
@@ -45,6 +45,7 @@ pub(super) struct Driver {
 pub(super) struct Mesh {
     aborts: Vec<AbortHandle>,
     pub(super) recorder: Recorder,
+    pub(super) peers: Option<PeerWatch>,
     pub(super) lazy_backend: bool,
 }
 
@@ -77,6 +78,17 @@ impl Driver {
     pub(super) fn handle(&self, input: Input) {
         let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
         protocol.on_input(input, clock::now()).into_iter().for_each(|effect| self.perform(effect));
+    }
+
+    /// The device thread cannot notice that a peer has left while it computes, or while it is
+    /// blocked in a CUDA call behind a collective that the peer never starts.
+    pub(super) fn check_peers(&self) {
+        // Locked first, so that the mesh is that of the protocol's generation.
+        let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_left = self.mesh().peers.as_ref().is_some_and(PeerWatch::has_left);
+        if has_left {
+            protocol.on_peer_left().into_iter().for_each(|effect| self.perform(effect));
+        }
     }
 
     fn connect(&self, plan: Arc<Plan>, rank: u32, timeout: Duration) {

@@ -143,6 +143,7 @@ async fn sample(driver: Arc<Driver>, port: ListenerWatch, beat: Duration) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for count in 1_u64.. {
         ticks.tick().await;
+        driver.check_peers();
         driver.handle(Input::Sample(driver.sample()));
         if !count.is_multiple_of(SAMPLES_PER_PORT_REPORT) {
             continue;

@@ -65,6 +65,8 @@ pub use api::{
     view::{Cuda, View, ViewMut},
 };
 pub use flight_recorder::{Record, Recorder, State, blocked};
+#[doc(hidden)]
+pub use host::peer_watch::PeerWatch;
 pub use host::{
     bootstrap::listener::{Listener, ListenerStats, ListenerWatch, MeshSpec},
     mesh::HostMesh,

@@ -249,6 +249,20 @@ mod tests {
     }
 
     #[test]
+    fn a_step_is_aborted_once_a_peer_has_stopped_before_it() {
+        let aborts = |mut protocol: Protocol, is_replanned: bool| {
+            if is_replanned {
+                protocol.on_input(plan(2, Stop::AtStepBoundary), SECOND);
+            }
+            matches!(protocol.on_peer_left()[..], [Effect::Abort(_)])
+        };
+        assert!(aborts(computing("{}"), true));
+        assert!(!aborts(computing("{}"), false));
+        // The peer may have applied this step.
+        assert!(!aborts(voting("{}"), true));
+    }
+
+    #[test]
     fn gn_6_a_step_that_hangs_beside_an_attempt_ends_them_but_a_lost_quorum_does_not() {
         for (now, tries_again) in [(5 * SECOND, false), (20 * SECOND, true)] {
             let mut protocol = voting("{}");

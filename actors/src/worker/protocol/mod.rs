@@ -210,6 +210,16 @@ impl Protocol {
         std::mem::take(&mut self.effects)
     }
 
+    /// Ranks learn of a plan at different times, so one may stop at a step boundary that another
+    /// has just passed. That step can never be voted on. Without a plan, the collective's own
+    /// error is awaited, because it names the peer.
+    pub(crate) fn on_peer_left(&mut self) -> Vec<io::Effect> {
+        if self.unanswered.is_some() && matches!(self.state, State::Running(Operation::Prepare)) {
+            self.abort("another rank has stopped for the next generation".into());
+        }
+        std::mem::take(&mut self.effects)
+    }
+
     fn on_message(&mut self, message: ToWorker) {
         match message {
             ToWorker::Lease { until_micros } => {

@@ -6,6 +6,7 @@ mod connect;
 pub(crate) mod family;
 pub(crate) mod mesh;
 mod operation;
+pub(crate) mod peer_watch;
 pub(crate) mod reduce;
 pub(crate) mod route;
 pub(crate) mod shm;

@@ -197,6 +197,20 @@ fn every_flipped_bit_of_a_hello_is_noticed() {
 }
 
 #[test]
+fn a_watch_sees_a_peer_leave_and_keeps_no_connection_open() {
+    let mut meshes = with_listeners(&pair_of_listeners(), 1, |mesh, _| mesh);
+    let watches =
+        Vec::from_iter(meshes.iter().map(|mesh| crate::collective::PeerWatch::new(mesh).unwrap()));
+    assert!(!watches[0].has_left() && !watches[1].has_left());
+    drop(meshes.pop());
+    let deadline = soon();
+    while !watches[0].has_left() {
+        assert!(Instant::now() < deadline);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+#[test]
 fn a_dropped_listener_frees_its_port_and_leaves_meshes_alone() {
     let listeners = pair_of_listeners();
     let address = listeners[0].local_addr();
