@@ -181,7 +181,9 @@ def test_campaign_a_changed_learning_rate_is_refused_or_applied() -> None:
 @pytest.mark.parametrize("example", ["gpt2.py", "compiled.py", "flux.py"])
 def test_campaign_examples_keep_their_bits(example: str) -> None:
     source, steps = (EXAMPLES / example).read_text(), r"(steps=|default=)(\d+)"
-    Path(example).write_text(re.sub(steps, lambda it: f"{it[1]}{int(it[2]) // 4}", source))
+    # A quarter of compiled.py can end before the removed node has exited and the kill is due.
+    part = 1 if example == "compiled.py" else 4
+    Path(example).write_text(re.sub(steps, lambda it: f"{it[1]}{int(it[2]) // part}", source))
     quiet = Process(PYTHON, example).finish()
     assert weights(chaos("--duration=1h", Path(example).absolute())[1]) == weights(quiet)
     assert "hidden state" not in quiet
