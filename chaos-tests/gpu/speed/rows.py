@@ -64,6 +64,8 @@ class Job:
 
     def plan(self) -> Json:
         size = [f"--nodes={self.nodes}", f"--gpus-per-node={self.gpus // self.nodes}"]
+        # This machine's memory would limit the peer copies, which the estimate does not.
+        size.append("--host-memory=2000")
         plan: Json = json.loads(self.call("plan", "--json", *size, *self.keys))
         return plan
 
