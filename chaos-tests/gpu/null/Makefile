@@ -18,10 +18,8 @@ $(OUT)/null-nccl/libnull.so: $(OUT)/nccl.o $(OUT)/unsupported-nccl.o $(runtime)
 	for name in libcuda.so.1 libnccl.so.2 libnvidia-ml.so.1; do ln -sf libnull.so $(@D)/$$name; done
 	mv $@.partial $@
 
-# The first definition of a function wins, so streams that wait replace the runtime's.
 $(OUT)/real-nccl/libnull.so: $(call objects,$(wildcard real-nccl/*.cpp)) $(runtime)
-	$(CXX) $(link) $^ $(NCCL)/lib/libnccl.so.2 -Wl,-rpath,$(NCCL)/lib \
-		-Wl,--allow-multiple-definition -o $@.partial
+	$(CXX) $(link) $^ $(NCCL)/lib/libnccl.so.2 -Wl,-rpath,$(NCCL)/lib -o $@.partial
 	for name in libcuda.so.1 libnvidia-ml.so.1; do ln -sf libnull.so $(@D)/$$name; done
 	mv $@.partial $@
 

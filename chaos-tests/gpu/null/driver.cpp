@@ -6,42 +6,42 @@
 
 #include "null.h"
 
-API const char *cudaGetErrorString(int status);
-
 // A context is its GPU's number plus one.
-SUCCEEDS(cuInit)
+API int cuInit() { return process_error(); }
 API int cuDriverGetVersion(int *version) { return *version = 13000, SUCCESS; }
-API int cuGetErrorString(int status, const char **text) { return *text = cudaGetErrorString(status), SUCCESS; }
-API int cuDeviceGetCount(int *count) { return *count = gpu_count(), SUCCESS; }
-API int cuDeviceGet(int *gpu, int ordinal) { return *gpu = ordinal, ordinal < gpu_count() ? SUCCESS : INVALID_DEVICE; }
-API int cuDeviceGetName(char *name, int room) { return snprintf(name, room, "%s", GPU_NAME), SUCCESS; }
-API int cuDeviceGetAttribute(int *value, int which) { return *value = attribute(which), SUCCESS; }
-API int cuDeviceTotalMem_v2(size_t *bytes) { return *bytes = capacity(), SUCCESS; }
-API int cuDevicePrimaryCtxRetain(Handle *context, int gpu) { return *context = gpu + 1, SUCCESS; }
+API int cuDeviceGetCount(int *count) { return *count = gpu_count(), process_error(); }
+API int cuDeviceGet(int *gpu, int ordinal) { return *gpu = ordinal, ordinal < gpu_count() ? process_error() : INVALID_DEVICE; }
+API int cuDeviceGetName(char *name, int room) { return snprintf(name, room, "%s", GPU_NAME), process_error(); }
+API int cuDeviceGetAttribute(int *value, int which) { return *value = attribute(which), process_error(); }
+API int cuDeviceTotalMem_v2(size_t *bytes) { return *bytes = capacity(), process_error(); }
+API int cuDevicePrimaryCtxRetain(Handle *context, int gpu) { return *context = gpu + 1, process_error(); }
 API int cuDevicePrimaryCtxGetState(int gpu, unsigned *flags, int *active) {
-  return *flags = 0, *active = has_context(gpu), SUCCESS;
+  return *flags = 0, *active = has_context(gpu), process_error();
 }
 API int cuCtxSetCurrent(Handle context) { return set_gpu(context - 1); }
-API int cuCtxGetCurrent(Handle *context) { return *context = current_gpu + 1, SUCCESS; }
+API int cuCtxGetCurrent(Handle *context) { return *context = current_gpu + 1, process_error(); }
 // The copies of the runtime inside NVIDIA's other libraries stop here.
 API int cuGetExportTable(void **table) { return *table = nullptr, NOT_FOUND; }
 
 // A module is its PTX, or empty for machine code. A function is its name.
 API int cuModuleLoadData(std::string **module, const char *image) {
-  return *module = new std::string(strncmp(image, "\177ELF", 4) ? image : ""), SUCCESS;
+  return *module = new std::string(strncmp(image, "\177ELF", 4) ? image : ""), context_error();
 }
 API int cuModuleGetFunction(char **function, const std::string *module, const char *name) {
   if (!module->empty() && module->find(".entry " + std::string(name) + "(") == module->npos) return NOT_FOUND;
-  return *function = strdup(name), SUCCESS;
+  return *function = strdup(name), context_error();
 }
 API int cuLaunchKernel(const char *function, unsigned x, unsigned y, unsigned z, unsigned block_x,
                        unsigned block_y, unsigned block_z, unsigned, Handle stream) {
   return launch(function, {x, y, z}, {block_x, block_y, block_z}, stream);
 }
-SUCCEEDS(cuFuncSetAttribute)
+USES_CONTEXT(cuFuncSetAttribute)
 SUCCEEDS(cuTensorMapEncodeTiled)
 
-API int cuMemGetInfo_v2(size_t *free, size_t *total) { return *free = available(), *total = capacity(), SUCCESS; }
+API int cuMemGetInfo_v2(size_t *free, size_t *total) {
+  NEEDS_CONTEXT();
+  return *free = available(), *total = capacity(), SUCCESS;
+}
 API int cuMemAllocAsync(void **address, size_t bytes) { return allocate("driver", address, bytes); }
 API int cuMemFreeAsync(void *address) { return release(address); }
 API int cuMemHostRegister_v2(void *address, size_t bytes) { return pin(address, bytes); }
@@ -52,17 +52,6 @@ API int cuMemsetD8Async(void *address, char, size_t bytes, Handle stream) { retu
 COPIES(cuMemcpyDtoDAsync_v2)
 COPIES(cuMemcpyDtoHAsync_v2)
 COPIES(cuMemcpyHtoDAsync_v2)
-
-CREATES(cuStreamCreate)
-CREATES(cuEventCreate)
-SUCCEEDS(cuStreamDestroy_v2)
-SUCCEEDS(cuStreamQuery)
-SUCCEEDS(cuStreamWaitEvent)
-SUCCEEDS(cuEventDestroy_v2)
-SUCCEEDS(cuEventQuery)
-SUCCEEDS(cuEventRecord)
-API int cuStreamSynchronize() { return note("wait stream"), SUCCESS; }
-API int cuEventSynchronize() { return note("wait event"), SUCCESS; }
 
 // PyTorch counts GPUs with NVML, and lists other processes when it runs out of memory.
 SUCCEEDS(nvmlInit)

@@ -14,6 +14,8 @@
 namespace {
 
 constexpr size_t PAGE = 2 << 20;
+// Of PCIe 4.0.
+constexpr double HOST_BYTES_PER_SECOND = 25e9;
 
 struct Block {
   size_t bytes;
@@ -56,7 +58,7 @@ int refund(size_t bytes) { return state.used -= bytes, note("free %zu", bytes), 
 
 size_t capacity() {
   const char *bytes = getenv("NULL_CUDA_MEMORY");
-  return bytes ? strtoull(bytes, nullptr, 10) : size_t(81559) << 20;
+  return bytes ? strtoull(bytes, nullptr, 10) : size_t(model().memory_mib) << 20;
 }
 
 size_t available() {
@@ -65,6 +67,7 @@ size_t available() {
 }
 
 int allocate(const char *who, void **address, size_t bytes) {
+  NEEDS_CONTEXT();
   std::lock_guard lock(state.mutex);
   if (int status = charge(who, bytes)) return status;
   char *start = reserve(bytes);
@@ -75,6 +78,7 @@ int allocate(const char *who, void **address, size_t bytes) {
 
 // The addresses stay reserved, so that a later use is noticed.
 int release(void *address) {
+  NEEDS_CONTEXT();
   if (!address) return SUCCESS;
   std::lock_guard lock(state.mutex);
   auto block = state.blocks.extract(static_cast<char *>(address));
@@ -82,24 +86,28 @@ int release(void *address) {
 }
 
 // The virtual memory of libtorch's expandable segments. A page's handle is its size.
-API int cuMemAddressReserve(char **address, size_t bytes) { return *address = reserve(bytes), SUCCESS; }
-SUCCEEDS(cuMemAddressFree)
-SUCCEEDS(cuMemSetAccess)
+API int cuMemAddressReserve(char **address, size_t bytes) { return *address = reserve(bytes), context_error(); }
+USES_CONTEXT(cuMemAddressFree)
+USES_CONTEXT(cuMemSetAccess)
 API int cuMemCreate(Handle *page, size_t bytes) {
+  NEEDS_CONTEXT();
   std::lock_guard lock(state.mutex);
   return *page = bytes, charge("libtorch", bytes);
 }
 API int cuMemRelease(Handle page) {
+  NEEDS_CONTEXT();
   std::lock_guard lock(state.mutex);
   return refund(page);
 }
 API int cuMemMap(char *address, size_t bytes) {
+  NEEDS_CONTEXT();
   std::lock_guard lock(state.mutex);
   return state.blocks.emplace(address, Block{bytes, Memory::Device}).second ? SUCCESS : INVALID_VALUE;
 }
 API int cuMemUnmap(char *address) { return unpin(address); }
 
 int pin(void *address, size_t bytes) {
+  NEEDS_CONTEXT();
   note("pin %zu", bytes);
   std::lock_guard lock(state.mutex);
   bool is_new = state.blocks.emplace(static_cast<char *>(address), Block{bytes, Memory::Pinned}).second;
@@ -107,6 +115,7 @@ int pin(void *address, size_t bytes) {
 }
 
 int unpin(void *address) {
+  NEEDS_CONTEXT();
   std::lock_guard lock(state.mutex);
   return state.blocks.erase(static_cast<char *>(address)) ? SUCCESS : INVALID_VALUE;
 }
@@ -134,16 +143,21 @@ static void download(void *to, size_t bytes) {
 
 int copy(void *to, const void *from, size_t bytes, Handle stream) {
   static const char *const NAMES[] = {"pageable", "pinned", "device"};
+  NEEDS_CONTEXT();
   Memory target = kind_of(to), source = kind_of(from);
   note("copy %zx %s %s %zu", stream, NAMES[int(source)], NAMES[int(target)], bytes);
   if (source == Memory::Device || target != Memory::Device) expect_device("a copy's source", from, bytes);
   if (target == Memory::Device) expect_device("a copy's target", to, bytes);
   else download(to, bytes);
-  return SUCCESS;
+  double rate = source == target ? model().bytes_per_second / 2 : HOST_BYTES_PER_SECOND;
+  if (int status = occupy(stream, bytes / rate, Call::Other)) return status;
+  // A download into pageable memory is synchronous, whichever function asks for it.
+  return target == Memory::Pageable ? synchronize(stream, Call::Synchronize) : SUCCESS;
 }
 
 int fill(void *address, size_t bytes, Handle stream) {
+  NEEDS_CONTEXT();
   note("memset %zx %zu", stream, bytes);
   expect_device("a memset", address, bytes);
-  return SUCCESS;
+  return occupy(stream, bytes / model().bytes_per_second, Call::Other);
 }

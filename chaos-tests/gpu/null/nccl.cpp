@@ -28,7 +28,10 @@ struct UniqueId {
 };
 
 // A split's size is known only to the ranks together, so a child keeps its parent's as a bound.
-int create(Comm **comm, int size) { return *comm = new Comm{size}, note("nccl create"), 0; }
+int create(Comm **comm, int size) {
+  if (context_error(Call::Nccl)) return UNHANDLED_CUDA_ERROR;
+  return *comm = new Comm{size}, note("nccl create"), 0;
+}
 
 // By ncclDataType_t.
 size_t size_of(int dtype) {
@@ -39,6 +42,7 @@ size_t size_of(int dtype) {
 int operate(const char *name, const void *buffer, size_t count, int dtype, Comm *comm, Handle stream, int peer = 0) {
   note("nccl %s %zx %zu", name, stream, count * size_of(dtype));
   expect_device(name, buffer, count * size_of(dtype));
+  if (occupy(stream, 0, Call::Nccl)) return UNHANDLED_CUDA_ERROR;
   return peer < 0 || peer >= comm->size ? INVALID_ARGUMENT : 0;
 }
 
@@ -57,7 +61,10 @@ int collective(const char *name, const void *buffer, size_t count, int dtype, Co
 } // namespace
 
 API int ncclGetVersion(int *version) { return *version = 22809, 0; }
-API const char *ncclGetErrorString(int status) { return status == INVALID_ARGUMENT ? "invalid argument" : "Cuda failure 2 'out of memory'"; }
+API const char *ncclGetErrorString(int status) {
+  if (status == INVALID_ARGUMENT) return "invalid argument";
+  return context_error() ? "unhandled cuda error" : "Cuda failure 2 'out of memory'";
+}
 API const char *ncclGetLastError() { return ""; }
 SUCCEEDS(ncclGetUniqueId)
 SUCCEEDS(ncclGroupStart)

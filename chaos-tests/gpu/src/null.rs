@@ -38,6 +38,7 @@ pub(crate) fn exported(options: &[&str]) -> Vec<(&'static str, String)> {
         .args(VARIABLES)
         .env("CARGO_TARGET_DIR", programs().join(".."))
         .env_remove("CUDA_VISIBLE_DEVICES")
+        .env_remove("NCCL_SOCKET_IFNAME")
         .output()
         .expect("run.sh starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -18,6 +18,23 @@ pub const ALLOCATE: &str = "cuMemCreate";
 pub const IMPORT: &str = "cuMemImportFromShareableHandle";
 /// The CUDA call with which NCCL pins a buffer when it connects over sockets.
 pub const PIN: &str = "cudaHostAlloc.buffer";
+/// The middle of a transfer over a socket: half of a message has been sent.
+pub const SEND: &str = "send";
+
+/// The kind of call that is the first to see a sticky CUDA error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SeenBy {
+    /// A kernel launch.
+    Launch,
+    /// A matmul.
+    Cublas,
+    /// A query of an event or a stream.
+    Query,
+    /// A wait for an event, a stream or the GPU.
+    Synchronize,
+    /// Any of NCCL's own calls.
+    Nccl,
+}
 
 /// What happens at a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +43,8 @@ pub enum Action {
     Kill,
     /// The process gets SIGSTOP.
     Stop,
+    /// The process and its agent get SIGSTOP, so the node falls silent without a reset.
+    Vanish,
     /// The call takes five seconds.
     Stall,
     /// The call returns an error.
@@ -69,7 +88,7 @@ impl Nccl {
     /// groups of `gpus_per_host` GPUs with NVLink, and uses sockets between the groups.
     pub fn environment(&self, gpus_per_host: usize) -> Vec<(&'static str, String)> {
         let mut variables = null::exported(&["--real-nccl"]);
-        variables.push(("REAL_NCCL_DIR", self.folder.path().display().to_string()));
+        variables.push(("NULL_CUDA_DIR", self.folder.path().display().to_string()));
         variables.push(("REAL_NCCL_GPUS_PER_HOST", gpus_per_host.to_string()));
         variables
     }
@@ -78,6 +97,17 @@ impl Nccl {
     pub fn fault(&self, gpu: usize, call: &str, nth: usize, action: Action) {
         let action = format!("{action:?}").to_lowercase();
         self.write(&format!("fault.{gpu}"), format!("{call} {nth} {action}"));
+    }
+
+    /// Kills the CUDA context of a GPU's process at the `nth` such call from now on.
+    pub fn sticky(&self, gpu: usize, seen_by: SeenBy, nth: usize) {
+        self.write(&format!("sticky.{gpu}"), format!("{seen_by:?} {nth}").to_lowercase());
+    }
+
+    /// Like [`Self::sticky`], but also in later processes, until [`Self::heal`].
+    pub fn sticky_always(&self, gpu: usize, seen_by: SeenBy, nth: usize) {
+        let request = format!("{seen_by:?} {nth} 719 always");
+        self.write(&format!("sticky.{gpu}"), request.to_lowercase());
     }
 
     /// Withdraws a GPU's fault, if it has not happened yet.

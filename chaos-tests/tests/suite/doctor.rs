@@ -183,7 +183,7 @@ fn on_null_gpus(gpus: &str, nodes: u32, fault: Option<&str>) -> String {
         .args(["--model.dim=256", "--model.n_heads=2", "--model.n_kv_heads=2"])
         .args(["--model.hidden_dim=256", "--model.n_layers=1"])
         .env("CUDA_VISIBLE_DEVICES", gpus)
-        .env("REAL_NCCL_DIR", folder.path())
+        .env("NULL_CUDA_DIR", folder.path())
         .env(breakpoint::VARIABLE, folder.path())
         .current_dir(&folder)
         .stdout(Stdio::piped())

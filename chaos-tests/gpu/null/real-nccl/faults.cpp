@@ -1,12 +1,9 @@
-// Faults, which files in REAL_NCCL_DIR ask for, and the log. ../run.sh describes the files.
+// Faults, which files in NULL_CUDA_DIR ask for. ../run.sh describes the files.
 
-#include <fcntl.h>
 #include <signal.h>
-#include <sys/time.h>
 #include <unistd.h>
 
 #include <algorithm>
-#include <cstdarg>
 #include <cstdio>
 #include <cstring>
 #include <map>
@@ -28,13 +25,14 @@ struct State {
   std::map<std::string, double> busy_until;
 } &state = *new State;
 
-// Empty, which no call accepts, if there is no folder.
-std::string path_of(const std::string &name) {
-  const char *folder = getenv("REAL_NCCL_DIR");
-  return folder ? folder + ("/" + name) : "";
+bool waits_for_gpu(const char *call) {
+  const char *calls = getenv("REAL_NCCL_WAITING_CALLS");
+  std::string list = calls ? calls : "cudaFreeHost cudaHostUnregister cuMemUnmap";
+  return (list + " ").find(call + std::string(" ")) != list.npos;
 }
 
-// The action that is due at this call, if any.
+} // namespace
+
 std::string due_fault(const char *call) {
   std::lock_guard lock(state.mutex);
   std::string path = path_of("fault." + std::to_string(physical_gpu(current_gpu)));
@@ -53,27 +51,6 @@ std::string due_fault(const char *call) {
     state.calls_left = 0;
   }
   return state.calls_left && !strcmp(call, state.call) && !--state.calls_left ? state.action : "";
-}
-
-bool waits_for_gpu(const char *call) {
-  const char *calls = getenv("REAL_NCCL_WAITING_CALLS");
-  std::string list = calls ? calls : "cudaFreeHost cudaHostUnregister cuMemUnmap";
-  return (list + " ").find(call + std::string(" ")) != list.npos;
-}
-
-} // namespace
-
-void report(const char *format, ...) {
-  static const int file = open(path_of("log").c_str(), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
-  if (file < 0) return;
-  char text[512];
-  va_list arguments;
-  va_start(arguments, format);
-  vsnprintf(text, sizeof text, format, arguments);
-  va_end(arguments);
-  timeval now;
-  gettimeofday(&now, nullptr);
-  dprintf(file, "%ld.%03ld pid=%d gpu=%d %s\n", now.tv_sec, now.tv_usec / 1000, getpid(), physical_gpu(current_gpu), text);
 }
 
 Link link_to(int gpu) {
@@ -95,12 +72,18 @@ Link link_to(int gpu) {
   return link;
 }
 
-bool fails_at(const char *call) {
-  std::string action = due_fault(call);
+bool perform(const std::string &action, const char *call) {
   if (!action.empty()) report("fault %s at %s", action.c_str(), call);
   if (action == "kill") kill(getpid(), SIGKILL);
-  if (action == "stop") kill(getpid(), SIGSTOP);
+  if (action == "vanish") kill(getppid(), SIGSTOP);
+  // Unlike `kill`, `raise` stops this thread before it can go on with the call.
+  if (action == "stop" || action == "vanish") raise(SIGSTOP);
   if (action == "stall") sleep(STALL_SECONDS);
-  if (waits_for_gpu(call)) wait_for_gpu();
   return action == "fail" || action == "break";
+}
+
+bool fails_at(const char *call) {
+  bool fails = perform(due_fault(call), call);
+  if (waits_for_gpu(call)) wait_for_gpu(Call::Nccl);
+  return fails;
 }

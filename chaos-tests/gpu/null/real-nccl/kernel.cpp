@@ -1,9 +1,8 @@
-// NCCL's kernels, without data. They count steps on the connections that NCCL's host code made, so
-// they wait for their peers and proxy threads until the abort flag is raised. Only the Ring
-// algorithm and the Simple protocol are modeled.
+// NCCL's kernels, without values. They count steps on the connections that NCCL's host code made, so
+// they wait for their peers and proxy threads until the abort flag is raised. The proxy threads send
+// each step's true size. Only the Ring algorithm and the Simple protocol are modeled.
 
 #include <algorithm>
-#include <chrono>
 #include <deque>
 #include <map>
 #include <vector>
@@ -17,14 +16,15 @@ namespace {
 
 size_t ceil_div(size_t a, size_t b) { return (a + b - 1) / b; }
 
-double now() { return std::chrono::duration<double>(std::chrono::steady_clock::now().time_since_epoch()).count(); }
+size_t rest_of(size_t bytes, size_t offset) { return bytes - std::min(bytes, offset); }
 
 // One direction of an operation on one channel.
 struct Lane {
   Connection *connection;
   Link link;
   bool sends;
-  size_t bytes = 0, steps = 0;
+  // It moves `bytes` in pieces of at most `piece`, and each piece `hops` times.
+  size_t bytes = 0, piece = 0, steps = 0, hops = 1;
   // It takes `slice` steps at a time, and begins at a multiple of `chunk`.
   size_t slice = 1, chunk = 1;
   // How far it may be ahead of the previous lane, whose data it forwards.
@@ -32,10 +32,18 @@ struct Lane {
   size_t taken = 0;
   double arrival = 0;
 
+  // The size of the current slice. As in prims_simple.h, a short piece fills the first slices.
+  size_t slice_bytes() const {
+    size_t own = std::min(piece, rest_of(bytes, taken / chunk / hops * piece));
+    size_t slices = chunk / slice;
+    size_t each = std::max(ceil_div(own, 16 * slices) * 16, piece / slices / 32);
+    return std::min(each, rest_of(own, taken % chunk / slice * each));
+  }
+
   // Whether the current slice has crossed a slow link.
   bool has_arrived() {
     if (!sends || !link.bytes_per_second) return true;
-    double seconds = double(bytes) * slice / steps / link.bytes_per_second;
+    double seconds = slice_bytes() / link.bytes_per_second;
     if (!arrival) arrival = *link.busy_until = std::max(*link.busy_until, now()) + seconds;
     if (now() < arrival) return false;
     arrival = 0;
@@ -53,7 +61,7 @@ struct Lane {
     for (; taken < steps && taken < allowed; taken += slice) {
       int64_t limit = sends ? *connection->head + SLOTS : *connection->tail;
       if (limit < int64_t(step + slice) || !has_arrived()) return false;
-      if (sends && connection->slots) connection->slots[step % SLOTS].bytes = 0;
+      if (sends && connection->slots) connection->slots[step % SLOTS].bytes = slice_bytes();
       end_back_off();
       step += slice;
       *(sends ? connection->tail : connection->head) = step;
@@ -113,12 +121,12 @@ private:
     }
   }
 
-  Lane lane(int channel, int rank, bool sends, int index, size_t bytes, size_t steps) {
+  Lane lane(int channel, int rank, bool sends, int index, size_t bytes, size_t piece, size_t steps) {
     Peer *peer = comm->channels[channel].peers[rank];
     Connection *connection = &(sends ? peer->send : peer->receive)[index];
     if (!connection->tail) die("a kernel", "uses a peer that is not connected");
     if (!links.contains(rank)) links[rank] = link_to(gpu_of_rank(comm, rank));
-    return {connection, links[rank], sends, bytes, steps};
+    return {connection, links[rank], sends, bytes, piece, steps};
   }
 
   void add_transfer(Lanes &lanes, int channel, const Transfer &work) {
@@ -131,7 +139,7 @@ private:
       size_t chunk = code < 8 ? code : size_t(8 + code % 8) << (code / 8 - 1);
       size_t each = ceil_div(ceil_div(bytes, parts), 4096) * 4096;
       size_t own = std::min((part + 1) * each, bytes) - std::min(part * each, bytes);
-      lanes.push_back(lane(channel, work.peer[side], side == 0, 1, own, bytes ? ceil_div(own, chunk) : 1));
+      lanes.push_back(lane(channel, work.peer[side], side == 0, 1, own, chunk, bytes ? ceil_div(own, chunk) : 1));
     }
   }
 
@@ -166,8 +174,8 @@ private:
       size_t steps = ceil_div(bytes, chunk);
       bool receives = (kind == BROADCAST ? comm->rank : previous) != work.root;
       bool sends = (kind == BROADCAST ? next : comm->rank) != work.root;
-      if (receives) lanes.push_back(lane(channel, previous, false, 0, bytes, steps));
-      if (sends) lanes.push_back(lane(channel, next, true, 0, bytes, steps));
+      if (receives) lanes.push_back(lane(channel, previous, false, 0, bytes, chunk, steps));
+      if (sends) lanes.push_back(lane(channel, next, true, 0, bytes, chunk, steps));
       if (sends && receives) lanes.back().lead = 0;
       return lanes;
     }
@@ -175,7 +183,8 @@ private:
     size_t share = kind == ALL_REDUCE ? ceil_div(bytes, comm->ranks) : bytes;
     size_t hops = (comm->ranks - 1) * (kind == ALL_REDUCE ? 2 : 1);
     for (bool sends : {false, true}) {
-      lanes.push_back(lane(channel, sends ? next : previous, sends, 0, hops * share, hops * 4 * ceil_div(share, chunk)));
+      lanes.push_back(lane(channel, sends ? next : previous, sends, 0, share, chunk, hops * 4 * ceil_div(share, chunk)));
+      lanes.back().hops = hops;
       lanes.back().slice = 2;
       lanes.back().chunk = 4;
     }
@@ -187,12 +196,12 @@ private:
 } // namespace
 
 API int nccl_cuLaunchKernelEx(const CUlaunchConfig *config, void *, void **, void **extra) {
+  NEEDS_CONTEXT(Call::Nccl);
   if (fails_at("cuLaunchKernelEx")) return CUDA_ERROR_LAUNCH_FAILED;
   Handle started = 0;
   for (auto attribute = config->attrs; attribute < config->attrs + config->numAttrs; attribute++)
     if (attribute->id == CU_LAUNCH_ATTRIBUTE_LAUNCH_COMPLETION_EVENT)
       started = Handle(attribute->value.launchCompletionEvent.event);
   note("launch %zx %u,1,1 nccl", Handle(config->hStream), config->gridDimX);
-  enqueue(Handle(config->hStream), Kernel(static_cast<KernelArguments *>(extra[1])), started);
-  return SUCCESS;
+  return enqueue(Handle(config->hStream), Kernel(static_cast<KernelArguments *>(extra[1])), started);
 }

@@ -1,5 +1,5 @@
 // Runs the real libnccl.so.2 on the null runtime. Its initialization, proxy threads, sockets, lazy
-// connections and aborts are unchanged. Its kernels are replaced by a model that moves no data.
+// connections and aborts are unchanged. Its kernels are replaced by a model that sends zeros.
 // ../run.sh describes its use.
 
 #pragma once
@@ -22,16 +22,6 @@ void *replacement(const char *name);
 bool is_in_nccl(const void *code);
 #define CALLED_BY_NCCL is_in_nccl(__builtin_return_address(0))
 
-// polling.cpp: sleeps for a fraction of the time in which this thread has made no progress.
-void back_off();
-void end_back_off();
-
-// streams.cpp: once earlier work is done, `work` is polled until it returns true.
-void enqueue(Handle stream, std::function<bool()> work, Handle started_event);
-void wait_for_gpu();
-
-// device.cpp: a GPU's number in the machine, from its place in CUDA_VISIBLE_DEVICES.
-int physical_gpu(int ordinal);
 // GPU N is on PCI bus FIRST_BUS + N.
 constexpr int FIRST_BUS = 0xa0;
 
@@ -39,6 +29,13 @@ constexpr int FIRST_BUS = 0xa0;
 struct KernelComm;
 int gpu_of_rank(const KernelComm *comm, int rank);
 
+// memory.cpp: whether NCCL has allocated this memory for transfers.
+bool is_nccl_buffer(const void *address);
+
+// faults.cpp: the action that is due at this call, if any.
+std::string due_fault(const char *call);
+// faults.cpp: returns whether the call has to fail.
+bool perform(const std::string &action, const char *call);
 // faults.cpp: every CUDA call of NCCL that allocates, frees or launches passes through here.
 bool fails_at(const char *call);
 
@@ -51,8 +48,5 @@ struct Link {
   double *busy_until = nullptr;
 };
 Link link_to(int gpu);
-
-// faults.cpp: appends a line to REAL_NCCL_DIR/log.
-void report(const char *format, ...) __attribute__((format(printf, 1, 2)));
 
 #pragma GCC visibility pop

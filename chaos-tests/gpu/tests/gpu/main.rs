@@ -5,6 +5,7 @@ mod null {
     mod job;
     mod matrix;
     mod memory;
+    mod rules;
 }
 
 /// Tests that also run on real GPUs (`make test-gpu`).

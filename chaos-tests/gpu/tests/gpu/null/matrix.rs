@@ -77,10 +77,10 @@ fn campaign_every_family_in_float16() {
 }
 
 #[test]
-#[ignore = "campaign: 20 jobs"]
+#[ignore = "campaign: 25 jobs"]
 fn campaign_every_gpu_of_spot_fleets_finds_its_kernels_or_refuses() {
     let run = |gpu, nodes, keys: &str| Job::new(nodes, keys).with("NULL_CUDA_GPU", gpu).run();
-    for gpu in ["T4", "A10G", "L4", "RTX5090"] {
+    for gpu in ["A100", "T4", "A10G", "L4", "RTX5090"] {
         let others = [(1, DOCUMENTS), (1, "model.name=deepseek_v3"), (1, "model.name=gpt_oss")];
         for (nodes, keys) in others.into_iter().chain([(2, CP)]) {
             run(gpu, nodes, keys).unwrap_or_else(|output| panic!("{gpu}, {keys}: {output}"));

@@ -21,7 +21,7 @@ pub(super) fn setup(nccl: &Nccl, nodes: u32, gpus_per_host: usize, keys: &str) -
     let keys = KEYS.split_whitespace().filter(is_unset).chain(keys.split_whitespace());
     let mut environment = nccl.environment(gpus_per_host);
     // Steps that take no time would keep the CPUs busy while a test waits.
-    environment.push(("REAL_NCCL_WAIT_MS", "50".into()));
+    environment.push(("NULL_CUDA_TIME", "200".into()));
     Setup {
         name: "real-nccl",
         nodes,
