@@ -67,8 +67,10 @@ def reseed(*purpose: object) -> None:
     seed = derive_seed(*purpose)
     # torch.manual_seed records a stack trace for each backend that is not initialized.
     torch.default_generator.manual_seed(seed)
-    for generator in torch.cuda.default_generators:
-        generator.manual_seed(seed)
+    # Seeding calls the CUDA runtime, which fails in a forked process such as a loader worker.
+    if not torch.cuda._is_in_bad_fork():
+        for generator in torch.cuda.default_generators:
+            generator.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed % 2**32)
 
