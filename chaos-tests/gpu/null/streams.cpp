@@ -1,10 +1,3 @@
-<<<<<<< Updated upstream
-// Streams and events that wait. They replace the null runtime's, for libtorch, elastic and NCCL.
-
-#include <unistd.h>
-
-#include <condition_variable>
-=======
 // Streams and events. Work is complete as soon as it is queued, unless it takes time
 // (NULL_CUDA_TIME) or follows one of NCCL's kernels, which wait for their peers.
 
@@ -12,7 +5,6 @@
 #include <chrono>
 #include <condition_variable>
 #include <cstdlib>
->>>>>>> Stashed changes
 #include <list>
 #include <map>
 #include <memory>
@@ -21,13 +13,6 @@
 #include <utility>
 #include <vector>
 
-<<<<<<< Updated upstream
-#include "real.h"
-
-namespace {
-
-constexpr int NOT_READY = 600;
-=======
 #include "null.h"
 
 namespace {
@@ -38,19 +23,11 @@ using namespace std::chrono_literals;
 constexpr int QUEUE_DEPTH = 1024;
 // Consecutive kernels finish together, so that the GPU's thread wakes up less often.
 constexpr int KERNELS_PER_NODE = 128;
->>>>>>> Stashed changes
 
 // A piece of work on a stream.
 struct Node;
 using Ref = std::shared_ptr<Node>;
 struct Node {
-<<<<<<< Updated upstream
-  Ref after[2];
-  std::function<bool()> work;
-  bool done = false;
-};
-
-=======
   Handle stream;
   Ref after[2];
   // One of NCCL's kernels. It is polled until it returns true.
@@ -79,82 +56,17 @@ struct Event {
 };
 
 // Never destroyed, because libtorch uses streams while the process exits.
->>>>>>> Stashed changes
 struct State {
   std::mutex mutex;
   std::condition_variable has_work, has_advanced;
   std::list<Ref> pending;
-<<<<<<< Updated upstream
-  std::map<Handle, Ref> last; // of a stream or an event
-=======
   std::map<Handle, Stream> streams;
   std::map<Handle, Event> events;
->>>>>>> Stashed changes
   bool has_thread = false;
   // Held by a call that waits for the whole GPU, which so blocks launches and queries too.
   std::mutex driver;
 } &gpu = *new State;
 
-<<<<<<< Updated upstream
-void enter_driver() { std::lock_guard lock(gpu.driver); }
-
-bool is_done(const Ref &node) { return !node || node->done; }
-
-void advance() {
-  size_t finished = gpu.pending.remove_if([](const Ref &node) {
-    if (!is_done(node->after[0]) || !is_done(node->after[1]) || (node->work && !node->work())) return false;
-    *node = {{}, nullptr, true};
-    return true;
-  });
-  if (finished) end_back_off(), gpu.has_advanced.notify_all();
-}
-
-// The thread that stands in for the GPU.
-void run() {
-  pthread_setname_np(pthread_self(), "gpu");
-  for (;; back_off()) {
-    std::unique_lock lock(gpu.mutex);
-    gpu.has_work.wait(lock, [] { return !gpu.pending.empty(); });
-    advance();
-  }
-}
-
-void append(Handle stream, Ref also_after, std::function<bool()> work) {
-  gpu.pending.push_back(gpu.last[stream] = Ref(new Node{{gpu.last[stream], also_after}, work}));
-  if (!std::exchange(gpu.has_thread, true)) std::thread(run).detach();
-  gpu.has_work.notify_one();
-}
-
-int wait(const std::vector<Ref> &nodes) {
-  for (const Ref &node : nodes) {
-    std::unique_lock lock(gpu.mutex);
-    gpu.has_advanced.wait(lock, [&] { return is_done(node); });
-  }
-  return SUCCESS;
-}
-
-Ref last(Handle handle) {
-  std::lock_guard lock(gpu.mutex);
-  return gpu.last[handle];
-}
-
-int synchronize(Handle handle, bool by_nccl) {
-  static const char *delay = getenv("REAL_NCCL_WAIT_MS");
-  wait({last(handle)});
-  if (delay && !by_nccl) usleep(1000 * atoi(delay));
-  return SUCCESS;
-}
-
-int query(Handle handle) {
-  enter_driver();
-  std::lock_guard lock(gpu.mutex);
-  return is_done(gpu.last[handle]) ? 0 : NOT_READY;
-}
-
-int forget(Handle handle) {
-  std::lock_guard lock(gpu.mutex);
-  return gpu.last.erase(handle), SUCCESS;
-=======
 using Lock = std::unique_lock<std::mutex>;
 
 Lock enter_driver() {
@@ -229,26 +141,10 @@ void record(Handle event, Handle stream) {
 Ref last_of(Handle handle) {
   auto event = gpu.events.find(handle);
   return event == gpu.events.end() ? gpu.streams[handle].last : event->second.after;
->>>>>>> Stashed changes
 }
 
 } // namespace
 
-<<<<<<< Updated upstream
-void enqueue(Handle stream, std::function<bool()> work, Handle started_event) {
-  std::lock_guard driver(gpu.driver);
-  std::lock_guard lock(gpu.mutex);
-  if (started_event) gpu.last[started_event] = gpu.last[stream];
-  append(stream, nullptr, work);
-}
-
-void wait_for_gpu() {
-  std::lock_guard driver(gpu.driver);
-  std::unique_lock lock(gpu.mutex);
-  std::vector<Ref> nodes(gpu.pending.begin(), gpu.pending.end());
-  lock.unlock();
-  wait(nodes);
-=======
 int occupy(Handle stream, double estimate, Call call) {
   static const char *setting = getenv("NULL_CUDA_TIME");
   static const double factor = setting ? atof(setting) : 0;
@@ -295,41 +191,12 @@ int wait_for_gpu(Call call) {
   Lock driver(gpu.driver), lock(gpu.mutex);
   std::vector<Ref> nodes(gpu.pending.begin(), gpu.pending.end());
   return wait(lock, call, [&] { return std::ranges::all_of(nodes, is_done); });
->>>>>>> Stashed changes
 }
 
 // Defines a function of the runtime and its counterpart in the driver.
 #define BOTH(runtime, driver, parameters, ...) \
   API int runtime parameters __VA_ARGS__ API int driver parameters __VA_ARGS__
 
-<<<<<<< Updated upstream
-BOTH(cudaEventRecord, cuEventRecord, (Handle event, Handle stream), {
-  enter_driver();
-  std::lock_guard lock(gpu.mutex);
-  gpu.last[event] = gpu.last[stream];
-  return SUCCESS;
-})
-API int cudaEventRecordWithFlags(Handle event, Handle stream) { return cudaEventRecord(event, stream); }
-BOTH(cudaStreamWaitEvent, cuStreamWaitEvent, (Handle stream, Handle event), {
-  enter_driver();
-  std::lock_guard lock(gpu.mutex);
-  if (!is_done(gpu.last[event])) append(stream, gpu.last[event], nullptr);
-  return SUCCESS;
-})
-BOTH(cudaEventQuery, cuEventQuery, (Handle event), { return query(event); })
-BOTH(cudaStreamQuery, cuStreamQuery, (Handle stream), { return query(stream); })
-BOTH(cudaEventSynchronize, cuEventSynchronize, (Handle event), {
-  return note("wait event"), synchronize(event, CALLED_BY_NCCL);
-})
-BOTH(cudaStreamSynchronize, cuStreamSynchronize, (Handle stream), {
-  return note("wait stream"), synchronize(stream, CALLED_BY_NCCL);
-})
-BOTH(cudaEventDestroy, cuEventDestroy_v2, (Handle event), { return forget(event); })
-BOTH(cudaStreamDestroy, cuStreamDestroy_v2, (Handle stream), { return forget(stream); })
-CREATES(cudaStreamCreateWithFlags)
-API int cudaDeviceSynchronize() { return note("wait device"), wait_for_gpu(), SUCCESS; }
-API int cudaFree(void *address) { return address ? wait_for_gpu(), release(address) : SUCCESS; }
-=======
 CREATES(cudaStreamCreate)
 CREATES(cudaStreamCreateWithFlags)
 CREATES(cudaStreamCreateWithPriority)
@@ -375,4 +242,3 @@ API int cudaEventElapsedTime(float *milliseconds, Handle start, Handle end) {
   if (!is_done(gpu.events[start].after) || !is_done(gpu.events[end].after)) return NOT_READY;
   return *milliseconds = 1000 * (gpu.events[end].time() - gpu.events[start].time()), SUCCESS;
 }
->>>>>>> Stashed changes

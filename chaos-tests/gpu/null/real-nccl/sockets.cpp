@@ -1,16 +1,3 @@
-<<<<<<< Updated upstream
-// NCCL's threads spin while they wait for a peer or a kernel, which takes a CPU for each. Here they
-// sleep when their polls find nothing. Other callers of these functions are not delayed.
-
-#include <dlfcn.h>
-#include <sched.h>
-#include <sys/socket.h>
-#include <unistd.h>
-
-#include <algorithm>
-#include <cerrno>
-#include <ctime>
-=======
 // NCCL's calls into libc. Other callers of these functions are not affected.
 //
 // NCCL's threads spin while they wait for a peer or a kernel, which takes a CPU for each. Here they
@@ -25,48 +12,11 @@
 #include <cerrno>
 #include <cstring>
 #include <string_view>
->>>>>>> Stashed changes
 
 #include "real.h"
 
 namespace {
 
-<<<<<<< Updated upstream
-// In nanoseconds. A thread that takes longer than GAP between two polls has done something else.
-constexpr int64_t SHORTEST = 20'000, LONGEST = 5'000'000, GAP = 1'000'000;
-
-// A thread may serve many sockets in turn, and must not sleep for each.
-constexpr int POLLS_PER_SLEEP = 32;
-
-thread_local int64_t idle_since, last_poll, empty_polls;
-
-int64_t now() {
-  timespec time;
-  clock_gettime(CLOCK_MONOTONIC, &time);
-  return time.tv_sec * 1'000'000'000 + time.tv_nsec;
-}
-
-ssize_t polled(bool by_nccl, ssize_t result) {
-  if (by_nccl && result >= 0) end_back_off();
-  else if (by_nccl && errno == EAGAIN && ++empty_polls >= POLLS_PER_SLEEP) back_off(), errno = EAGAIN;
-  return result;
-}
-
-} // namespace
-
-void back_off() {
-  int64_t time = now();
-  if (time - last_poll > GAP) idle_since = time;
-  timespec pause{0, std::clamp((time - idle_since) / 16, SHORTEST, LONGEST)};
-  nanosleep(&pause, nullptr);
-  last_poll = now(), empty_polls = 0;
-}
-
-void end_back_off() { last_poll = empty_polls = 0; }
-
-#define LIBC(name) static const auto libc = reinterpret_cast<decltype(&name)>(dlsym(RTLD_NEXT, #name))
-
-=======
 // A thread may serve many sockets in turn, and must not sleep for each.
 constexpr int POLLS_PER_SLEEP = 32;
 
@@ -107,7 +57,6 @@ char *realpath(const char *path, char *resolved) noexcept {
   static const std::string &file = *new std::string(vendor_file());
   return resolved ? strcpy(resolved, file.c_str()) : strdup(file.c_str());
 }
->>>>>>> Stashed changes
 int sched_yield() noexcept {
   LIBC(sched_yield);
   return CALLED_BY_NCCL ? back_off(), 0 : libc();
@@ -130,9 +79,6 @@ ssize_t recvmsg(int socket, msghdr *message, int flags) {
 }
 ssize_t send(int socket, const void *from, size_t bytes, int flags) {
   LIBC(send);
-<<<<<<< Updated upstream
-  return polled(CALLED_BY_NCCL, libc(socket, from, bytes, flags));
-=======
   bool by_nccl = CALLED_BY_NCCL;
   std::string action = by_nccl && bytes > 1 && is_nccl_buffer(from) ? due_fault("send") : "";
   if (action.empty()) return polled(by_nccl, libc(socket, from, bytes, flags));
@@ -140,5 +86,4 @@ ssize_t send(int socket, const void *from, size_t bytes, int flags) {
   int error = errno;
   if (perform(action, "send")) return errno = ECONNRESET, -1;
   return errno = error, sent;
->>>>>>> Stashed changes
 }
