@@ -18,7 +18,9 @@ use std::{
 use crate::{
     calls::{self, Call},
     counters::Counter,
+    driver,
     fault::{self, Fault},
+    helper_thread,
     lazy::Connections,
     links::{Abort, Failure, Id, Links, Message},
     lock,
@@ -71,6 +73,8 @@ pub struct Comm {
     /// Whether a grow under way reads it.
     pub growing: AtomicBool,
     background: Mutex<Option<JoinHandle<()>>>,
+    /// Joined when the communicator is freed.
+    helper_thread: Mutex<Option<JoinHandle<()>>>,
     /// A group that is not in its stream yet.
     launching: Mutex<Option<(Vec<Call>, Stream)>>,
     /// From its first group on.
@@ -91,6 +95,7 @@ impl Comm {
             children: AtomicU64::new(0),
             growing: AtomicBool::new(false),
             background: Mutex::default(),
+            helper_thread: Mutex::default(),
             launching: Mutex::default(),
             connections: Mutex::default(),
             links: OnceLock::new(),
@@ -205,6 +210,18 @@ impl Comm {
             None => calls::perform(self, calls),
             Some(Fault::Dies) => fault::die(),
             Some(Fault::Exits) => Err(Failure::Aborted),
+            Some(Fault::Stalls) => {
+                *lock(&self.helper_thread) = Some(helper_thread::stall().expect("sockets"));
+                Err(self.abort.hang())
+            }
+            Some(Fault::IllegalAddress) => {
+                fault::set_sticky_error(driver::ILLEGAL_ADDRESS);
+                Err(Failure::Aborted)
+            }
+            Some(Fault::Assertion) => {
+                fault::set_sticky_error(driver::ASSERT);
+                Err(Failure::Aborted)
+            }
             Some(_) => Err(self.abort.hang()),
         }
     }
@@ -283,6 +300,9 @@ pub fn free(comms: Vec<Arc<Comm>>) {
             misuse("a communicator is freed while a grow reads it");
         }
         comm.wait_for_gpu();
+        if let Some(thread) = lock(&comm.helper_thread).take() {
+            thread.join().expect("a helper thread does not panic");
+        }
     }
     std::thread::sleep(fault::delay(Fault::SlowAbort).unwrap_or(ABORT));
     Counter::Communicators.sub(comms.len() as u64);

@@ -25,7 +25,8 @@ const INVALID_CONTEXT: u32 = 201;
 const INVALID_PTX: u32 = 218;
 const NOT_FOUND: u32 = 500;
 const NOT_READY: u32 = 600;
-const ILLEGAL_ADDRESS: u32 = 700;
+pub const ILLEGAL_ADDRESS: u32 = 700;
+pub const ASSERT: u32 = 710;
 const ALREADY_REGISTERED: u32 = 712;
 const NOT_REGISTERED: u32 = 713;
 
@@ -45,6 +46,20 @@ thread_local! {
 
 /// Held by a launch that finds its queue full.
 static DRIVER: Mutex<()> = Mutex::new(());
+
+/// Returns the context's sticky error from the calling function.
+macro_rules! fail_if_dead {
+    () => {
+        if let Some(code) = fault::sticky_error() {
+            return code;
+        }
+    };
+}
+
+/// The result of a wait or a query, which is where a kernel's fault usually shows first.
+fn status(is_done: bool) -> u32 {
+    fault::sticky_error().unwrap_or(if is_done { SUCCESS } else { NOT_READY })
+}
 
 /// Every call about a context, a stream or an event begins with this.
 fn enter() {
@@ -104,6 +119,7 @@ pub unsafe extern "C" fn cuGetErrorString(code: u32, text: *mut *const c_char) -
         NO_DEVICE => c"no CUDA-capable device is detected",
         INVALID_CONTEXT => c"invalid device context",
         ILLEGAL_ADDRESS => c"an illegal memory access was encountered",
+        ASSERT => c"device-side assert triggered",
         _ => c"an error of the double",
     };
     // SAFETY: the caller gives room for a pointer.
@@ -162,6 +178,7 @@ pub extern "C" fn cuDeviceTotalMem_v2(bytes: &mut u64, _: c_int) -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemGetInfo_v2(free: &mut u64, total: &mut u64) -> u32 {
+    fail_if_dead!();
     (*free, *total) = (memory::available(), memory::capacity());
     SUCCESS
 }
@@ -190,7 +207,7 @@ pub extern "C" fn cuCtxGetCurrent(context: &mut usize) -> u32 {
 pub extern "C" fn cuCtxSynchronize() -> u32 {
     let Some(device) = device() else { return INVALID_CONTEXT };
     synchronize_device(device);
-    SUCCESS
+    status(true)
 }
 
 /// The module stays in memory: its kernels may still be queued.
@@ -206,6 +223,7 @@ pub extern "C" fn cuFuncLoad(kernel: *const Kernel) -> u32 {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuModuleLoadData(module: *mut *mut Module, text: *const c_char) -> u32 {
+    fail_if_dead!();
     // SAFETY: the text ends with a zero.
     let text = unsafe { CStr::from_ptr(text) }.to_string_lossy();
     let report = |unknown| eprintln!("nccl-double: unsupported PTX: {unknown}");
@@ -247,6 +265,7 @@ pub unsafe extern "C" fn cuLaunchKernel(
     parameters: *const *const u64,
     _: *mut *mut c_void,
 ) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     wait_for_room(&stream);
     if blocks == 0 || !(1..=1024).contains(&threads) {
@@ -269,6 +288,7 @@ pub unsafe extern "C" fn cuLaunchKernel(
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuStreamCreate(stream: *mut *mut Stream, _: c_uint) -> u32 {
+    fail_if_dead!();
     let Some(device) = device() else { return INVALID_CONTEXT };
     // SAFETY: as above.
     unsafe { stream.write(Box::into_raw(Box::new(Stream::start(device)))) };
@@ -287,17 +307,18 @@ pub unsafe extern "C" fn cuStreamDestroy_v2(stream: *mut Stream) -> u32 {
 pub extern "C" fn cuStreamSynchronize(on: *mut c_void) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     synchronize([stream.record()]);
-    SUCCESS
+    status(true)
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamQuery(on: *mut c_void) -> u32 {
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
-    if stream.record().query() { SUCCESS } else { NOT_READY }
+    status(stream.record().query())
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamWaitEvent(on: *mut c_void, event: *const Event, _: c_uint) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     if let Some(event) = recording(event) {
         stream.wait_for(event);
@@ -307,6 +328,7 @@ pub extern "C" fn cuStreamWaitEvent(on: *mut c_void, event: *const Event, _: c_u
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuEventCreate(event: *mut *mut Event, _: c_uint) -> u32 {
+    fail_if_dead!();
     enter();
     // SAFETY: as above.
     unsafe { event.write(Box::into_raw(Box::default())) };
@@ -315,6 +337,7 @@ pub unsafe extern "C" fn cuEventCreate(event: *mut *mut Event, _: c_uint) -> u32
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuEventRecord(event: *const Event, on: *mut c_void) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     // SAFETY: as above.
     *lock(unsafe { &*event }) = Some(stream.record());
@@ -323,13 +346,13 @@ pub extern "C" fn cuEventRecord(event: *const Event, on: *mut c_void) -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuEventQuery(event: *const Event) -> u32 {
-    if recording(event).is_none_or(|event| event.query()) { SUCCESS } else { NOT_READY }
+    status(recording(event).is_none_or(|event| event.query()))
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuEventSynchronize(event: *const Event) -> u32 {
     synchronize(recording(event));
-    SUCCESS
+    status(true)
 }
 
 #[unsafe(no_mangle)]
@@ -342,6 +365,7 @@ pub unsafe extern "C" fn cuEventDestroy_v2(event: *mut Event) -> u32 {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemAllocAsync(to: *mut u64, bytes: usize, on: *mut c_void) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(address) = memory::allocate(bytes) else { return OUT_OF_MEMORY };
     stream.declare("allocation", &[], &[Range { address, bytes }]);
@@ -358,6 +382,7 @@ pub extern "C" fn cuMemFreeAsync(address: u64, on: *mut c_void) -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemHostRegister_v2(address: u64, bytes: usize, _: c_uint) -> u32 {
+    fail_if_dead!();
     match device() {
         None => INVALID_CONTEXT,
         Some(_) if address == 0 || bytes == 0 => INVALID_VALUE,
@@ -377,6 +402,7 @@ pub extern "C" fn cuMemHostUnregister(address: u64) -> u32 {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemsetD8Async(to: u64, value: u8, bytes: usize, on: *mut c_void) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(to) = memory::range(to, bytes) else { return ILLEGAL_ADDRESS };
     wait_for_room(&stream);
@@ -389,6 +415,7 @@ pub extern "C" fn cuMemsetD8Async(to: u64, value: u8, bytes: usize, on: *mut c_v
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemcpyDtoDAsync_v2(to: u64, from: u64, bytes: usize, on: *mut c_void) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let (Some(to), Some(from)) = (memory::range(to, bytes), memory::range(from, bytes)) else {
         return ILLEGAL_ADDRESS;
@@ -407,6 +434,7 @@ pub unsafe extern "C" fn cuMemcpyHtoDAsync_v2(
     bytes: usize,
     on: *mut c_void,
 ) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(to) = memory::range(to, bytes) else { return ILLEGAL_ADDRESS };
     transfer::upload(&stream, to, Range { address: from as u64, bytes }, false);
@@ -420,6 +448,7 @@ pub unsafe extern "C" fn cuMemcpyDtoHAsync_v2(
     bytes: usize,
     on: *mut c_void,
 ) -> u32 {
+    fail_if_dead!();
     let Some(stream) = stream(on) else { return INVALID_CONTEXT };
     let Some(from) = memory::range(from, bytes) else { return ILLEGAL_ADDRESS };
     transfer::download(&stream, Range { address: to as u64, bytes }, from, false);

@@ -21,6 +21,12 @@ pub enum Fault {
     AsyncError,
     /// `exits`: the Nth group exits without a result, and sets the asynchronous error.
     Exits,
+    /// `stalls`: the Nth group hangs, and so does a socket's helper thread, which an abort joins.
+    Stalls,
+    /// `illegal-address`: the Nth group exits without a result, and leaves a sticky error.
+    IllegalAddress,
+    /// `assertion`: the same, with the error of a device-side assertion.
+    Assertion,
     /// `init-hangs`: no init, split, shrink or grow completes, here and so on all ranks.
     InitHangs,
     /// `slow-init`: each of those takes N milliseconds.
@@ -36,6 +42,7 @@ pub enum Fault {
 struct Plan {
     faults: Vec<(Fault, u64)>,
     groups: u64,
+    sticky_error: Option<u32>,
 }
 
 static PLAN: LazyLock<Mutex<Plan>> =
@@ -49,6 +56,9 @@ fn parse(text: &str) -> Plan {
             "hangs" => Fault::Hangs,
             "async-error" => Fault::AsyncError,
             "exits" => Fault::Exits,
+            "stalls" => Fault::Stalls,
+            "illegal-address" => Fault::IllegalAddress,
+            "assertion" => Fault::Assertion,
             "init-hangs" => Fault::InitHangs,
             "slow-init" => Fault::SlowInit,
             "abort-blocks" => Fault::AbortBlocks,
@@ -59,10 +69,12 @@ fn parse(text: &str) -> Plan {
         Some((fault, number.parse().ok()?))
     };
     let faults: Option<_> = text.split_terminator(',').map(one).collect();
-    Plan { faults: faults.unwrap_or_else(|| panic!("unknown fault in {text:?}")), groups: 0 }
+    let faults = faults.unwrap_or_else(|| panic!("unknown fault in {text:?}"));
+    Plan { faults, groups: 0, sticky_error: None }
 }
 
-/// Replaces the faults, and restarts the group count. An empty text clears them.
+/// Replaces the faults, restarts the group count and clears a sticky error. An empty text
+/// injects nothing.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ncclDoubleInject(faults: *const c_char) {
     // SAFETY: the caller passes a C string.
@@ -73,8 +85,25 @@ pub unsafe extern "C" fn ncclDoubleInject(faults: *const c_char) {
 pub fn strikes() -> Option<Fault> {
     let mut plan = lock(&PLAN);
     plan.groups += 1;
-    let kinds = [Fault::Dies, Fault::Hangs, Fault::AsyncError, Fault::Exits];
+    let kinds = [
+        Fault::Dies,
+        Fault::Hangs,
+        Fault::AsyncError,
+        Fault::Exits,
+        Fault::Stalls,
+        Fault::IllegalAddress,
+        Fault::Assertion,
+    ];
     kinds.into_iter().find(|kind| plan.faults.contains(&(*kind, plan.groups - 1)))
+}
+
+/// Kills the contexts of this process.
+pub fn set_sticky_error(code: u32) {
+    lock(&PLAN).sticky_error = Some(code);
+}
+
+pub fn sticky_error() -> Option<u32> {
+    lock(&PLAN).sticky_error
 }
 
 pub fn is(fault: Fault) -> bool {

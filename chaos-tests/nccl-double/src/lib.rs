@@ -10,6 +10,7 @@
 //!   that is an error;
 //! - the first operation with a peer waits for that peer ([`lazy`]);
 //! - a rank that is gone makes the others' streams hang, until they abort;
+//! - after a kernel's fault, every call in the context fails;
 //! - kernels are interpreted from the PTX text that the driver would compile.
 //!
 //! `gpu/tests/gpu/real_nccl/conformance.py` makes the same checks of the double and of the real
@@ -41,6 +42,7 @@ pub mod comm;
 pub mod counters;
 pub mod driver;
 pub mod fault;
+pub mod helper_thread;
 pub mod lazy;
 pub mod links;
 pub mod memory;

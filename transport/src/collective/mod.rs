@@ -73,12 +73,12 @@ pub use host::{
     route::Rehearsal,
     sparse::Topology,
 };
-#[doc(hidden)]
-pub use nccl::Pair;
 pub use nccl::{
     CopyGuard, CopyStream, DeviceAllocator, DeviceBlock, Gpu, GpuProperties, Libraries, Module,
     NCCL_ENVIRONMENT, NcclMesh, Pinned,
 };
+#[doc(hidden)]
+pub use nccl::{GpuFault, NCCL_DEFAULTS, Pair};
 pub use overlap::Overlapped;
 pub use reduce::{counter::Counter, tree};
 pub use solo::Solo;

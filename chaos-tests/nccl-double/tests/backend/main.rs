@@ -14,6 +14,7 @@ use job_types::{Era, Generation, JobId, Token};
 use nccl_double as _;
 use transport::collective::{AbortHandle, Gpu, Libraries, Listener, MeshSpec, NcclMesh, Reduction};
 
+mod aborts;
 mod background;
 mod blocked_driver;
 mod cluster;
@@ -25,6 +26,7 @@ mod operations;
 mod recovery;
 mod reductions;
 mod sparse;
+mod sticky_errors;
 mod streams;
 
 fn double() -> PathBuf {

@@ -10,11 +10,12 @@ use std::{
 };
 
 use super::{
-    ffi::{Device, Event, Handle, Nccl, Stream},
+    ffi::{Calls, Device, Event, Handle, Nccl, Stream},
     gpu::Context,
     lock,
     memory::Allocation,
     registry::back_off,
+    sockets::Sockets,
 };
 use crate::collective::{
     Error,
@@ -36,6 +37,7 @@ pub(super) struct Comm {
     flights: Mutex<VecDeque<Flight>>,
     // Owned by the operations that compute has not waited for yet.
     scratch: Mutex<Weak<Allocation>>,
+    older_sockets: OnceLock<Sockets>,
 }
 
 /// A queued operation.
@@ -57,6 +59,7 @@ impl Comm {
             stream,
             flights: Mutex::default(),
             scratch: Mutex::default(),
+            older_sockets: OnceLock::new(),
         }
     }
 
@@ -76,6 +79,22 @@ impl Comm {
     ) -> Result<T, Error> {
         let _calls = lock(&self.calls);
         run(self.handle()?.ok_or_else(|| Error::refused("the communicator was not created"))?)
+    }
+
+    /// Begins to queue operations on its stream, as one group.
+    pub(super) fn launch(
+        &self,
+        nccl: &Nccl,
+        calls: impl FnOnce(&Calls<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.older_sockets.get_or_init(Sockets::in_use);
+        self.with(|handle| nccl.group(handle, &self.stream, calls))
+    }
+
+    /// The sockets that were in use before its first launch, and so belong to other
+    /// communicators. `None` if it has launched nothing.
+    pub(super) fn older_sockets(&self) -> Option<&Sockets> {
+        self.older_sockets.get()
     }
 
     /// Whether its last non-blocking call has completed; fails with its asynchronous error.
@@ -206,8 +225,14 @@ enum Activity {
 /// While a launch waits behind a hung collective, every CUDA call of the process may block
 /// (pytorch#122732). So until all abort flags are raised, this calls nothing in CUDA and waits for
 /// no thread that does. Freeing a communicator waits for every kernel on the GPU
-/// (NVIDIA/nccl#1013), so all are aborted in one group, whose end frees them.
-pub(super) fn abort(nccl: &Nccl, device: &Device, comms: &[Arc<Comm>]) -> Result<(), Error> {
+/// (NVIDIA/nccl#1013), so all are aborted in one group, whose end frees them. `is_freeing` is set
+/// just before that.
+pub(super) fn abort(
+    nccl: &Nccl,
+    device: &Device,
+    comms: &[Arc<Comm>],
+    is_freeing: &AtomicBool,
+) -> Result<(), Error> {
     let comms: Vec<_> = comms.iter().filter(|comm| comm.close()).collect();
     // NCCL forbids an abort during another call, but a stuck call does not end without one.
     wait_briefly(|| !comms.iter().any(|comm| comm.is_in_call()));
@@ -231,7 +256,9 @@ pub(super) fn abort(nccl: &Nccl, device: &Device, comms: &[Arc<Comm>]) -> Result
                 wait_briefly(|| comm.activity(nccl) != Activity::InBackground);
             }
         }
-        raised.and(raise(unborn)).and(device.enter())
+        let raised = raised.and(raise(unborn));
+        is_freeing.store(raised.is_ok(), SeqCst);
+        raised.and(device.enter())
     })
 }
 

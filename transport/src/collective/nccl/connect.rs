@@ -8,7 +8,9 @@ use std::{
 use job_types::Token;
 
 use super::{
-    NcclMesh, call_the_roll,
+    NcclMesh,
+    aborting::Transfers,
+    call_the_roll,
     comm::Comm,
     ffi::ID,
     gpu::Context,
@@ -144,7 +146,8 @@ fn create_root(
     let said = resize::say(nccl.shrinks(), nccl.grows(), earlier.as_ref().map(|(seat, _)| *seat));
     let way = resize::decide(token, &host.gather_all(Op::Connect, &said, SAID, deadline)?);
     let parent = earlier.filter(|(seat, _)| way.begins_at(*seat)).map(|(_, comm)| comm);
-    registry.free_unused()?;
+    // A rank of the earlier generation may have gone silent before it received everything.
+    registry.free_unused(Transfers::Unknown)?;
     let id = match (&way, &parent) {
         _ if rank > 0 => Vec::new(),
         (Way::Shrink(..), _) => Vec::new(),
@@ -168,7 +171,7 @@ fn create_root(
         // Peers use the parent until they are connected too.
         host.gather_all(Op::Connect, &[], 0, deadline)?;
         drop(parent);
-        registry.free_unused()?;
+        registry.free_unused(Transfers::Unknown)?;
     }
     // A slow rank uses up this deadline, and not that of the first operation.
     host.gather_all(Op::Connect, &[], 0, deadline)?;

@@ -9,6 +9,7 @@ use std::{
 use super::{
     CopyStream, DeviceAllocator, Module, NcclMesh, Pair, Pinned, Sums,
     connect::{Former, connect},
+    fault,
     ffi::{Device, Library, Nccl, Stream},
     kernels::Kernels,
     lock,
@@ -16,8 +17,8 @@ use super::{
 };
 use crate::collective::{Counter, Error, HostMesh, Partition, Reduction};
 
-/// An abort waits for all queued compute and then frees NCCL's buffers. Giving up costs the
-/// process its state, so this is only meant to catch a hung GPU or driver.
+/// An abort waits for all queued compute. Giving up costs the process its state, so this is only
+/// meant to catch a hung GPU or driver.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(300);
 
 const SCRATCH_LIMIT: usize = 256 << 20;
@@ -91,6 +92,7 @@ impl Gpu {
         let cuda = Self::cuda(libraries)?;
         let nccl = Self::nccl(libraries)?;
         let device = Arc::new(Device::open(cuda, device)?);
+        fault::register(&device);
         let compute = Stream::framework(&device);
         let context = Context {
             nccl: Arc::new(nccl),

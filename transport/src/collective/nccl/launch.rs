@@ -84,8 +84,10 @@ impl<'a> Launch<'a> {
         &mut self,
         calls: impl FnOnce(&Calls<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (stream, comm, nccl) = (self.stream()?, self.comm, &self.context.nccl);
-        comm.with(|handle| nccl.group(handle, stream, calls))?;
+        self.stream()?;
+        let comm = self.comm;
+        let nccl = &self.context.nccl;
+        comm.launch(nccl, calls)?;
         self.completion.registry.wait(self.host, self.op, self.deadline, || comm.is_ready(nccl))
     }
 

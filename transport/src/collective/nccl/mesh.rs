@@ -11,6 +11,7 @@ use job_types::Token;
 use layouts::shares::Shares;
 
 use super::{
+    aborting::Transfers,
     call_the_roll,
     comm::Comm,
     connect::Generation,
@@ -85,7 +86,7 @@ impl NcclMesh {
             meshes = host.split_off(partitions, deadline)?;
             if host.size() == host.origin.family.ranks {
                 // Every rank of the generation has just synchronized.
-                registry.free_unused()?;
+                registry.free_unused(Transfers::Complete)?;
             }
             let mut comms = Vec::with_capacity(meshes.len());
             for (partition, mesh) in partitions.iter().zip(&meshes) {

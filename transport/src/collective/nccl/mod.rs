@@ -27,16 +27,18 @@
 //! - A vote or a barrier first waits for all operations of the generation (ST-2).
 //! - No NCCL call blocks, except the abort. A watchdog looks for aborts, deadlines and
 //!   asynchronous errors, and any failure aborts all communicators together (GN-2,
-//!   `registry`). The process can then connect again. Only an abort that never ends gives
-//!   [`Error::Stuck`](super::Error::Stuck).
+//!   `registry`). The process can then connect again. Only an abort that cannot stop the
+//!   kernels gives [`Error::Stuck`](super::Error::Stuck) (`aborting`).
 //!
 //! Absent on purpose: retries, communicators that outlive a failure, and registered buffers,
 //! which NCCL requires of all ranks or none.
 
+mod aborting;
 mod comm;
 mod connect;
 mod counter;
 mod download;
+mod fault;
 mod ffi;
 mod gpu;
 mod kernels;
@@ -48,6 +50,7 @@ mod pair;
 mod rdma;
 mod registry;
 mod resize;
+mod sockets;
 mod uneven;
 mod watchdog;
 
@@ -60,6 +63,7 @@ use super::{Error, HostMesh, host::wire::frame::Op};
 
 pub(super) use counter::Sums;
 pub use download::{CopyGuard, CopyStream};
+pub use fault::GpuFault;
 pub use gpu::{Gpu, GpuProperties, Libraries};
 pub use kernels::Module;
 pub use memory::{DeviceAllocator, DeviceBlock, Pinned};
@@ -72,6 +76,13 @@ pub use pair::Pair;
 /// order, kernels of different communicators on one GPU can deadlock.
 pub const NCCL_ENVIRONMENT: &[(&str, &str)] =
     &[("NCCL_COMM_BLOCKING", "0"), ("NCCL_LAUNCH_ORDER_IMPLICIT", "1")];
+
+/// Variables that a process should set with [`NCCL_ENVIRONMENT`], unless the user has set them.
+///
+/// PXN sends through a neighboring GPU. NCCL never unmaps that GPU's buffer, so each mesh change
+/// would leak memory (NVIDIA/nccl#1968), and an abort could wait for a paused neighbor.
+#[doc(hidden)]
+pub const NCCL_DEFAULTS: &[(&str, &str)] = &[("NCCL_PXN_DISABLE", "1")];
 
 /// How long the others have to say that they are there, when a device did not finish
 /// in time: they wait for the same, and notice it at about the same moment.

@@ -119,11 +119,9 @@ fn exchange(
     report(began);
     for bytes in EXCHANGES {
         let began = Instant::now();
-        comm.with(|handle| {
-            nccl.group(handle, &comm.stream, |calls| {
-                calls.send(memory.slice(0..bytes), 1 - rank)?;
-                calls.receive(memory.slice(TIMED..TIMED + bytes), 1 - rank)
-            })
+        comm.launch(nccl, |calls| {
+            calls.send(memory.slice(0..bytes), 1 - rank)?;
+            calls.receive(memory.slice(TIMED..TIMED + bytes), 1 - rank)
         })?;
         wait(&|| comm.is_ready(nccl))?;
         let done = comm.stream.mark()?;

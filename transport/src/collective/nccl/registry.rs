@@ -8,15 +8,13 @@
 //! no lock that is held during one.
 
 use std::{
-    sync::{
-        Arc, Mutex, OnceLock,
-        mpsc::{self, Receiver},
-    },
+    sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant},
 };
 
 use super::{
-    comm::{self, Comm},
+    aborting::{Aborting, Transfers, drain},
+    comm::Comm,
     ffi::{Handle, Nccl, Stream},
     gpu::Context,
     lock,
@@ -84,12 +82,12 @@ impl Registry {
 
     /// Frees the communicators that no mesh uses. All ranks must be idle: this waits for the
     /// GPU, and discards data that a peer has not received yet.
-    pub(super) fn free_unused(&self) -> Result<(), Error> {
+    pub(super) fn free_unused(&self, transfers: Transfers) -> Result<(), Error> {
         let polling = lock(&self.polling);
         let unused =
             lock(&self.comms).extract_if(.., |comm| Arc::strong_count(comm) == 1).collect();
         drop(polling);
-        Aborting::start(&self.context, unused).wait()
+        Aborting::start(&self.context, unused, transfers).wait()
     }
 
     /// Fails if the generation has failed or was asked to abort.
@@ -100,7 +98,8 @@ impl Registry {
     /// Starts aborting all communicators, and returns the generation's first error.
     pub(super) fn fail(&self, error: Error) -> Error {
         let cause = self.failure.get_or_init(|| error);
-        self.aborting.get_or_init(|| Aborting::start(&self.context, self.comms()));
+        self.aborting
+            .get_or_init(|| Aborting::start(&self.context, self.comms(), Transfers::Unknown));
         cause.clone()
     }
 
@@ -178,56 +177,4 @@ impl Registry {
 pub(super) fn back_off(began: Instant) {
     let pause = began.elapsed() / 4;
     std::thread::sleep(pause.clamp(Duration::from_micros(10), Duration::from_millis(2)));
-}
-
-fn drain(comms: &[Arc<Comm>]) {
-    for comm in comms {
-        if let Err(error) = comm.stream.drain() {
-            tracing::warn!(%error, "the stream of an aborted communicator failed");
-        }
-    }
-}
-
-/// An abort, which runs on its own thread because it may never return.
-#[derive(Debug)]
-struct Aborting {
-    done: Mutex<Receiver<()>>,
-    timeout: Duration,
-    outcome: OnceLock<Result<(), Error>>,
-}
-
-impl Aborting {
-    fn start(context: &Context, comms: Vec<Arc<Comm>>) -> Self {
-        let (nccl, device) = (Arc::clone(&context.nccl), Arc::clone(&context.device));
-        let ((sender, done), is_empty) = (mpsc::channel(), comms.is_empty());
-        let abort = move || {
-            if let Err(error) = comm::abort(&nccl, &device, &comms) {
-                tracing::warn!(%error, "NCCL reported an error during an abort");
-            }
-            drain(&comms);
-            drop((comms, nccl, device));
-            let _ = sender.send(());
-        };
-        let outcome = if is_empty {
-            OnceLock::from(Ok(()))
-        } else if let Err(error) =
-            std::thread::Builder::new().name("nccl-abort".into()).spawn(abort)
-        {
-            OnceLock::from(Err(Error::Stuck { why: format!("no thread to abort NCCL: {error}") }))
-        } else {
-            OnceLock::new()
-        };
-        Self { done: Mutex::new(done), timeout: context.abort_timeout, outcome }
-    }
-
-    fn wait(&self) -> Result<(), Error> {
-        let stuck = |_| {
-            let why = format!("NCCL aborts did not end within {} s", self.timeout.as_secs_f64());
-            tracing::error!(why, "a GPU hangs");
-            Error::Stuck { why }
-        };
-        self.outcome
-            .get_or_init(|| lock(&self.done).recv_timeout(self.timeout).map_err(stuck))
-            .clone()
-    }
 }

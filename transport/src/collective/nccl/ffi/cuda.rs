@@ -12,10 +12,11 @@ use super::{
     super::lock,
     library::{Library, call},
 };
-use crate::collective::{Cuda, DeviceBlock, Error, GpuProperties};
+use crate::collective::{Cuda, DeviceBlock, Error, GpuFault, GpuProperties};
 
 const SUCCESS: u32 = cuda::CUresult::CUDA_SUCCESS as u32;
 const NOT_READY: u32 = cuda::CUresult::CUDA_ERROR_NOT_READY as u32;
+const ASSERT: u32 = cuda::CUresult::CUDA_ERROR_ASSERT as u32;
 
 /// Threads of a block; one thread an element.
 const BLOCK: usize = 256;
@@ -152,6 +153,22 @@ impl Device {
         // SAFETY: it writes the two numbers.
         unsafe { driver!(&self.library, cuMemGetInfo_v2(&mut free, &mut total))? };
         Ok(free as u64)
+    }
+
+    /// The context's sticky error. A query of the default stream has no other reason to fail.
+    pub(in super::super) fn fault(&self) -> Result<Option<GpuFault>, Error> {
+        // SAFETY: the context lives as long as the process, and so does its default stream.
+        let code = unsafe {
+            match call!(self.library, cuda::cuCtxSetCurrent(self.context)) {
+                SUCCESS => call!(self.library, cuda::cuStreamQuery(null_mut())),
+                code => code,
+            }
+        };
+        if matches!(code, SUCCESS | NOT_READY) {
+            return Ok(None);
+        }
+        let description = describe(&self.library, code).unwrap_or_else(|| format!("code {code}"));
+        Ok(Some(GpuFault { device: self.ordinal, description, is_assertion: code == ASSERT }))
     }
 
     /// Compiles PTX and looks up kernels, which loads them even under lazy loading.
