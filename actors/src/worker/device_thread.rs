@@ -10,7 +10,7 @@ use std::{
 
 use job::{
     Token,
-    failure::legacy,
+    failure::{FailureKind, legacy},
     health::Health,
     pipeline::Action,
     plan::{Plan, Purpose, Restore},
@@ -18,8 +18,8 @@ use job::{
 };
 use ractor::ActorRef;
 use transport::collective::{
-    AbortHandle, Communicator, Error as Collective, HostMesh, Listener, PeerWatch, Record, State,
-    Topology, blocked,
+    AbortHandle, Communicator, Error as Collective, GpuFault, HostMesh, Listener, PeerWatch,
+    Record, State, Topology, blocked,
 };
 
 use super::{
@@ -27,6 +27,7 @@ use super::{
     background::{Connected, Dialer, mesh_spec},
     checkpoint_writer::Write,
     driver::{Driver, Mesh},
+    gpu_fault,
     links::{Context, Links},
     protocol::{Failure, Operation, Output, io::Input},
     rank,
@@ -304,7 +305,8 @@ impl Device {
                 }
                 let (started, snapshot) = (Instant::now(), trainer.snapshot()?);
                 let folder = self.checkpoints.stage(&save.staging_name());
-                let write = Write { save, folder, snapshot, stall: waited + started.elapsed() };
+                let stall = waited + started.elapsed();
+                let write = Write { save, folder, snapshot, stall, upload: self.links.on_save() };
                 // A failed writer makes its supervisor end the process.
                 let _ = self.thread.writer.send_message(write);
                 Output::Done
@@ -379,7 +381,13 @@ impl Device {
     fn failure(&mut self, error: TrainerError) -> Input {
         let failure = match error {
             TrainerError::Fatal(why) => {
-                return Input::Failed(self.trainer.failure_kind(&why), why);
+                let kind = self.trainer.failure_kind(&why);
+                // A script's own bug can trip an assertion, and would do so in every new process.
+                let is_bug = |fault: &GpuFault| fault.is_assertion && kind == FailureKind::Script;
+                if let Some(fault) = GpuFault::find().filter(|fault| !is_bug(fault)) {
+                    gpu_fault::crash(&self.thread.driver, &fault, &why);
+                }
+                return Input::Failed(kind, why);
             }
             TrainerError::Aborted => Failure::Aborted,
             TrainerError::Damaged(why) => Failure::Damaged(why),
@@ -391,6 +399,11 @@ impl Device {
     fn collective_failure(&mut self, error: &Collective) -> Failure {
         tracing::info!(%error, "collective ended");
         let DeviceThread { driver, start, .. } = &self.thread;
+        let stuck = matches!(error, Collective::Stuck { .. });
+        // A driver that hangs may not answer the test either.
+        if !stuck && let Some(fault) = GpuFault::find() {
+            gpu_fault::crash(driver, &fault, error);
+        }
         if self.trainer.topology() == Topology::Sparse {
             let diagnosis =
                 self.links.on_failure(error, &start.node).filter(|_| !driver.is_aborted());
@@ -410,7 +423,7 @@ impl Device {
             peer: error.peer().or(late).map(|peer| peer as u32),
             reason: error.to_string(),
             operations: last.iter().map(ToString::to_string).collect(),
-            stuck: matches!(error, Collective::Stuck { .. }),
+            stuck,
         }
     }
 }

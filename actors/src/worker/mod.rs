@@ -9,6 +9,7 @@ mod background;
 mod checkpoint_writer;
 mod device_thread;
 mod driver;
+mod gpu_fault;
 mod links;
 mod monitor;
 #[doc(hidden)]

@@ -179,6 +179,9 @@ impl ScriptTrainer {
             if abort() {
                 return Err(TrainerError::Aborted);
             }
+            if let Some(Request::Raised(raised)) = &self.body.request {
+                raised.check_gpu()?;
+            }
             let all = all_gather(mesh, &self.body_status(), deadline).map_err(failed)?;
             match all.into_iter().collect::<Option<Vec<_>>>() {
                 Some(all) => self.act(&all, mesh, deadline)?,

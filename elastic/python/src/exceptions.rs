@@ -2,14 +2,15 @@
 //!
 //! A second node repeats the work. If it raises the same exception, the job fails. Otherwise the
 //! first worker is restarted, because a CUDA error may have left its process unusable. A rank
-//! that is alone repeats the work itself, and keeps the only copy of the state.
+//! that is alone repeats the work itself, and keeps the only copy of the state. An exception
+//! that a dead CUDA context explains skips all this: see [`Raised::check_gpu`].
 
 use std::{fmt, time::Instant};
 
 use actors::worker::TrainerError;
 use job::{codec, failure::FailureKind, report::SCRIPT_FAILED};
 use serde::{Deserialize, Serialize};
-use transport::collective::Communicator;
+use transport::collective::{Communicator, GpuFault};
 
 use crate::{
     replica::Raised,
@@ -98,6 +99,9 @@ impl ScriptTrainer {
 
     /// Succeeds if no rank has an exception. Every rank calls it.
     pub(crate) fn settle(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
+        if let Some(failed) = &self.failed {
+            failed.raised.check_gpu()?;
+        }
         let ranks = self.gather(mesh, deadline)?;
         let mut failures = ranks.iter().enumerate();
         let Some((first, node, Failed { mut task, raised })) =
@@ -137,6 +141,9 @@ impl ScriptTrainer {
                 own.and_then(|task| self.attempt(task));
             }
         }
+        if let Some(failed) = &self.failed {
+            failed.raised.check_gpu()?;
+        }
         let (other, repeated) = self.gather(mesh, deadline)?.swap_remove(second);
         if repeated.is_some_and(|repeated| repeated.raised.signature == raised.signature) {
             let nodes = match other == *node {
@@ -163,6 +170,18 @@ impl ScriptTrainer {
         let own = codec::encode(&(&self.node, &self.failed));
         let all = mesh.all_gather_bytes(&own, REPORT_LIMIT, deadline)?;
         all.iter().map(|bytes| codec::decode(bytes).map_err(fatal)).collect()
+    }
+}
+
+impl Raised {
+    /// Fails if this rank's CUDA context is dead, which makes the worker crash. Call it before
+    /// other ranks hear of the exception. A failed assertion in a kernel may be the script's own
+    /// bug, so that is judged like any other exception.
+    pub(crate) fn check_gpu(&self) -> Result<()> {
+        match GpuFault::find() {
+            Some(fault) if !fault.is_assertion => Err(fatal(&self.summary)),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -147,6 +147,7 @@ fn await_exit() -> ! {
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("DEFAULT_SEED", Config::default().training.seed)?;
     module.add("NCCL_ENVIRONMENT", transport::collective::NCCL_ENVIRONMENT.to_vec())?;
+    module.add("NCCL_DEFAULTS", transport::collective::NCCL_DEFAULTS.to_vec())?;
     let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
     module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;

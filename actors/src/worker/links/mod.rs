@@ -6,6 +6,7 @@
 mod pace;
 mod probe;
 mod survey;
+mod uploads;
 
 use std::{
     collections::BTreeSet,
@@ -31,6 +32,8 @@ use super::{Start, Trainer, driver::Driver};
 use pace::{Gauge, Pace, Wish};
 use probe::{Nodes, Prober, gather, shortened};
 use survey::{Pair, Survey, rounds_for, tournament};
+pub(super) use uploads::Upload;
+use uploads::Uploads;
 
 /// Rounds of a probe. Three give each node two partners, and up to four nodes all of them.
 const ROUNDS: usize = 3;
@@ -57,6 +60,8 @@ struct Hints {
     error: Option<(String, bool)>,
     /// The last probe blamed nobody, and no step has followed.
     missed: bool,
+    /// It is writing a checkpoint.
+    is_uploading: bool,
 }
 
 /// The device thread's parts that a probe uses.
@@ -84,6 +89,7 @@ pub(super) struct Links {
     gauge: Option<Gauge>,
     /// The highest [`Wish`] in the last vote.
     wish: u8,
+    uploads: Uploads,
 }
 
 impl Links {
@@ -112,7 +118,13 @@ impl Links {
             step_began,
             gauge,
             wish,
+            uploads: Uploads::default(),
         }
+    }
+
+    /// Postpones measurements until the result is dropped.
+    pub(super) fn on_save(&self) -> Upload {
+        self.uploads.begin()
     }
 
     pub(super) fn enter(&mut self, plan: Arc<Plan>) {
@@ -186,7 +198,9 @@ impl Links {
         if rounds.is_empty() {
             return Ok(());
         }
-        let (survey, probe) = self.probe(cx, &nodes, &rounds)?;
+        // This probe cannot wait, so the cost model ignores rates that an upload has lowered.
+        let is_quiet = !hints.iter().any(|hints| hints.is_uploading);
+        let (survey, probe) = self.probe(cx, &nodes, &rounds, is_quiet)?;
         let is_tested = |[a, b]: &[NodeId; 2]| {
             probe.links.iter().any(|Link { nodes, .. }| nodes.contains(a) && nodes.contains(b))
         };
@@ -217,7 +231,7 @@ impl Links {
             let before = self.erred_at.replace(Instant::now());
             (why, before.is_some_and(|before| before.elapsed() < REPEATED))
         });
-        Hints { suspects, error, missed: self.missed }
+        Hints { suspects, error, missed: self.missed, is_uploading: self.uploads.is_active() }
     }
 
     fn blame(&mut self, cx: &Context, broken: Vec<[NodeId; 2]>, why: String) -> Result<(), Error> {
@@ -233,7 +247,9 @@ impl Links {
     pub(super) fn before_step(&mut self, cx: &mut Context) -> Result<(), Error> {
         let (mut probed, wish) = (Ok(()), std::mem::take(&mut self.wish));
         let compares = wish == Wish::Probe as u8;
-        if let Some(plan) = self.plan.clone().filter(|_| compares || wish == Wish::Measure as u8) {
+        if let Some(plan) = self.plan.clone().filter(|_| compares || wish == Wish::Measure as u8)
+            && !self.waits_for_upload(cx)?
+        {
             let (nodes, began) = (Nodes::of(&plan), Instant::now());
             // Comparing links with each other takes three nodes.
             // In one round, a node of an odd number has no partner.
@@ -241,15 +257,24 @@ impl Links {
                 if compares { (ROUNDS, 3) } else { (1 + nodes.names.len() % 2, 2) };
             if nodes.names.len() >= fewest {
                 let first = cx.trainer.position().unwrap_or_default().0 as usize;
-                probed =
-                    self.probe(cx, &nodes, &tournament(nodes.names.len(), first, rounds)).map(drop);
+                let rounds = tournament(nodes.names.len(), first, rounds);
+                probed = self.probe(cx, &nodes, &rounds, true).map(drop);
             }
+            self.uploads.on_probe();
             if compares {
                 self.pace.on_probe(began.elapsed(), Instant::now());
             }
         }
         self.step_began = Instant::now();
         probed
+    }
+
+    /// Whether any rank postpones a probe that is due. The vote cannot tell, because a save begins
+    /// after it.
+    fn waits_for_upload(&mut self, cx: &mut Context) -> Result<bool, Error> {
+        let now = Instant::now();
+        let own = self.uploads.postpones(now, self.patience);
+        Ok(gather(cx.mesh, &own, now + self.patience)?.contains(&true))
     }
 
     /// The byte that this rank adds to its ballot. A node that is leaving has no time for a probe.
@@ -275,6 +300,7 @@ impl Links {
         cx: &mut Context,
         nodes: &Nodes,
         rounds: &[Vec<Pair>],
+        reports_rates: bool,
     ) -> Result<(Survey, Probe), Error> {
         let (driver, rank, patience) = (cx.driver, cx.mesh.rank(), self.patience);
         let aborted = &|| {
@@ -282,7 +308,7 @@ impl Links {
             driver.is_aborted()
         };
         // Also if it fails, so that a probe cannot end one generation after another.
-        let measures = self.gauge().map(Gauge::on_probe).is_some();
+        let measures = reports_rates && self.gauge().map(Gauge::on_probe).is_some();
         let (gpu, timeout) = (cx.trainer.gpu_for_probe(), MIN_TIMEOUT.max(self.step_timeout / 6));
         let (survey, probe) =
             Prober { mesh: cx.mesh, gpu, nodes, timeout, aborted, patience }.run(rounds)?;

@@ -8,7 +8,7 @@ use job::{
     unstable::links::{Link, Probe},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use transport::collective::{self, Communicator, Error, Gpu, View, ViewMut};
+use transport::collective::{self, Communicator, Error, Gpu, GpuFault, View, ViewMut};
 
 use super::survey::{Pair, Rate, Survey, rounds_for};
 
@@ -152,6 +152,7 @@ impl Prober<'_> {
             let id = |end: &collective::Pair| if rank == first { end.id() } else { Ok(Vec::new()) };
             Some(gpu.pair().transpose()?.and_then(|pair| id(end.insert(pair))).map_err(describe))
         });
+        check_context(offer.as_ref())?;
         let offers = gather(self.mesh, &offer, Instant::now() + self.patience)?;
         let measured = own.and_then(|[first, second]| {
             Some(match (offers[first].as_ref()?, offers[second].as_ref()?) {
@@ -164,6 +165,7 @@ impl Prober<'_> {
                 _ => Err(offer.clone()?.err()?),
             })
         });
+        check_context(measured.as_ref())?;
         gather(self.mesh, &measured, Instant::now() + self.patience)
     }
 
@@ -191,6 +193,16 @@ impl Prober<'_> {
         }
         Ok(rate)
     }
+}
+
+/// Ends the probe if this rank's error comes from a dead CUDA context, which is no fault of a link.
+fn check_context<T>(result: Option<&Result<T, String>>) -> Result<(), Error> {
+    if let Some(Err(_)) = result
+        && let Some(fault) = GpuFault::find()
+    {
+        return Err(Error::System { call: "the link probe", why: fault.to_string() });
+    }
+    Ok(())
 }
 
 pub(super) fn shortened(error: &Error) -> String {

@@ -1,5 +1,6 @@
 DEFAULT_SEED: int
 GATHER_LIMIT: int
+NCCL_DEFAULTS: list[tuple[str, str]]
 NCCL_ENVIRONMENT: list[tuple[str, str]]
 # The optimizers of shard=True, with the names of their state tensors.
 OPTIMIZER_STATE: dict[str, list[str]]
