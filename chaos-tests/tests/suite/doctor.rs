@@ -75,7 +75,7 @@ impl Cluster {
     }
 }
 
-/// Keeps a short job from ending before doctor has killed a worker.
+/// Keeps a short job from ending before doctor has injected its fault.
 fn pace(folder: &TempDir) -> Pacer {
     Pacer::start(folder.path().join(breakpoint::name(Phase::Computing)), Duration::from_millis(100))
 }
@@ -97,6 +97,7 @@ fn three_nodes_pass_and_write_one_report() {
         assert!(lines(&output, "ok", "training")[0].starts_with("20 steps on 3 ranks"));
         assert!(lines(&output, "ok", "recovery")[0].contains("(SIGKILL)"));
         assert!(lines(&output, "ok", "digests")[0].contains("bit-identical"));
+        assert!(lines(&output, "ok", "freeze")[0].contains("froze, and the others trained again"));
     }
     let folder = cluster.folder.path();
     let text = fs::read_to_string(folder.join("n2/doctor-report.json")).expect("a report");
@@ -107,6 +108,8 @@ fn three_nodes_pass_and_write_one_report() {
         let details = &report["stages"]["machines"][node]["details"];
         assert_eq!(details["environment"]["NCCL_DEBUG"], "WARN");
     }
+    let outcomes = report["stages"]["freeze"].as_object().expect("the outcome of each node");
+    assert_eq!(outcomes.values().filter(|outcome| outcome["frozen"].is_string()).count(), 1);
     let left = |name| fs::read_dir(folder.join(name)).expect("a folder").count();
     assert_eq!((left("n2"), left("shared/doctor")), (1, 0), "only the report is left");
 }
@@ -200,10 +203,11 @@ fn campaign_a_dead_nccl_link_is_named() {
 }
 
 #[test]
-#[ignore = "campaign: two jobs on the null CUDA runtime"]
+#[ignore = "campaign: three jobs on the null CUDA runtime"]
 fn campaign_all_gpus_are_used_and_timed_against_the_plan() {
     let output = on_null_gpus("0,1,2,3", 2, None);
     assert!(output.contains("training on 4 GPUs") && output.contains("estimates for H100s"));
     assert!(lines(&output, "ok", "training")[0].starts_with("12 steps on 4 ranks"));
     assert_eq!(lines(&output, "ok", "recovery").len(), 1);
+    assert_eq!(lines(&output, "ok", "freeze").len(), 1);
 }

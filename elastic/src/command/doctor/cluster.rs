@@ -1,5 +1,6 @@
-//! `elastic doctor --cluster`: checks every node, then trains the same model twice, without faults
-//! and with a killed worker. All nodes judge the same outcomes, so they reach the same verdict.
+//! `elastic doctor --cluster`: checks every node, then trains the same model without faults, with a
+//! killed worker and with a frozen node. All nodes judge the same outcomes, so they reach the same
+//! verdict.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +25,9 @@ use transport::{
 };
 
 use super::{
-    DoctorArgs, Line, Mark, check_machine, exit, last_line,
+    DoctorArgs, Line, Mark, check_machine, exit,
+    fault::Fault,
+    last_line,
     rendezvous::Rendezvous,
     trial::{self, Outcome},
     verdict::Verdict,
@@ -49,8 +52,8 @@ const DERIVED_KEYS: [&str; 4] =
 #[group(requires = "cluster")]
 #[command(next_help_heading = "Cluster", group = ArgGroup::new("size"))]
 pub(super) struct ClusterArgs {
-    /// Test all nodes together: measure their links, train, kill a worker, compare the results, and
-    /// write DUMP_FOLDER/doctor-report.json. Start it on each node, like a job.
+    /// Test all nodes together: measure their links, train, kill a worker, freeze a node, compare
+    /// the results, and write DUMP_FOLDER/doctor-report.json. Start it on each node, like a job.
     #[arg(long, requires = "size")]
     pub(super) cluster: bool,
     /// Test this machine as N nodes, which divide its GPUs.
@@ -81,7 +84,7 @@ pub(super) struct ClusterArgs {
     /// Output folder (job.dump_folder). Nodes that do not share it need a shared --checkpoint.folder.
     #[arg(long, value_name = "FOLDER")]
     dump_folder: Option<String>,
-    /// Time limit for the nodes to arrive, and for each of the two jobs [default: 600].
+    /// Time limit for the nodes to arrive, and for each test job [default: 600].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: Option<u64>,
 }
@@ -123,7 +126,7 @@ pub(super) fn run(args: &DoctorArgs) -> Exit {
     let path = doctor.output("doctor-report.json");
     let _ = fs::remove_file(&path);
     // Every wait has a deadline, but a call to the driver or a file system may never return.
-    let limit = 3 * doctor.timeout + 5 * GATHER_TIMEOUT;
+    let limit = 4 * doctor.timeout + 6 * GATHER_TIMEOUT;
     thread::spawn(move || {
         thread::sleep(limit);
         Line::new("cluster", true, Err("the GPU driver or a file system hangs".into())).print();
@@ -221,7 +224,7 @@ impl<'a> Doctor<'a> {
             folder.display()
         ));
 
-        let outcomes = self.train(&group, &folder, "training", nodes)?;
+        let outcomes = self.train(&group, &folder, "training", None)?;
         let quiet = Verdict::new(&outcomes);
         self.add(quiet.bandwidth().map(|found| Line::new("links", false, found)));
         self.add(quiet.problems("training"));
@@ -235,14 +238,23 @@ impl<'a> Doctor<'a> {
             return Ok(());
         }
 
-        // One node fewer, so that the job reshards instead of waiting for the killed worker.
-        let outcomes = self.train(&group, &folder, "recovery", (nodes - 1).max(1))?;
+        let outcomes = self.train(&group, &folder, "recovery", Some(Fault::Kill))?;
         let killed = Verdict::new(&outcomes);
         self.add(killed.problems("recovery"));
         if !self.has_failed() {
             self.add([Line::new("recovery", true, killed.recovery())]);
             self.add(killed.lost_state().map(|why| Line::new("recovery", false, Err(why))));
             self.add([Line::new("digests", true, killed.digests(&quiet))]);
+        }
+        // Without a peer copy, the job would only wait for the frozen node.
+        if !self.has_failed() && nodes > 1 && killed.lost_state().is_none() {
+            let outcomes = self.train(&group, &folder, "freeze", Some(Fault::Freeze))?;
+            let frozen = Verdict::new(&outcomes);
+            self.add(frozen.problems("freeze"));
+            if !self.has_failed() {
+                let found = frozen.freeze().and_then(|found| frozen.digests(&quiet).map(|_| found));
+                self.add([Line::new("freeze", true, found)]);
+            }
         }
         if !self.has_failed() {
             let _ = fs::remove_dir_all(folder);
@@ -283,14 +295,16 @@ impl<'a> Doctor<'a> {
         Machine { checks, workers, gpu_memory, lacks_bfloat16, lacks_engine, details }
     }
 
-    /// Runs the job named `stage` on all nodes. In "recovery", a worker is killed.
+    /// Runs the job named `stage` on all nodes.
     fn train(
         &mut self,
         group: &Rendezvous,
         folder: &Path,
         stage: &'static str,
-        min_nodes: u32,
+        fault: Option<Fault>,
     ) -> Result<BTreeMap<String, Outcome>, String> {
+        // One node fewer with a fault, so that the job reshards instead of waiting.
+        let min_nodes = (self.config.elastic.min_nodes - u32::from(fault.is_some())).max(1);
         let (flags, dump) = (&self.args.cluster, folder.join(stage));
         let checkpoints = group.folder(stage).path_of("checkpoint");
         // A relative folder would be taken as relative to the dump folder.
@@ -320,10 +334,10 @@ impl<'a> Doctor<'a> {
         }
         // Other users can read the arguments of a process.
         command.envs(self.token.iter().map(|token| ("ELASTIC_TOKEN", token)));
-        // The planned kill must not alert anyone.
+        // The planned fault must not alert anyone.
         command.env_remove("ELASTIC_WEBHOOK_URL");
         let is_stopped = || group.is_stopped(stage);
-        let outcome = trial::run(command, &dump, stage == "recovery", self.timeout, is_stopped)
+        let outcome = trial::run(command, &dump, fault, self.timeout, is_stopped)
             .map_err(|error| format!("cannot run a job in {}: {error}", dump.display()))
             .inspect_err(|_| group.stop(stage))?;
         if outcome.error.is_some() {

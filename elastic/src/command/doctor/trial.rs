@@ -10,29 +10,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actors::{
-    agent::{Request, Response},
-    observer::LogReader,
-};
-use common::process::{ask, die_with_launcher};
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use actors::observer::LogReader;
+use common::process::die_with_launcher;
 use report::node_folders;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::verdict::{failures, of_kind};
+use super::{
+    fault::{Fault, Frozen, kill_rank_0},
+    verdict::{failures, first_recovery, of_kind},
+};
 use crate::command::job::records;
 
-/// Rank 0 is killed after this step. Steps up to it are warm-up, and are not timed.
-const KILL_STEP: u64 = 3;
-/// Short, so that even the fastest job is still running when the kill arrives.
+/// The fault follows this step. Steps up to it are warm-up, and are not timed.
+const FAULT_STEP: u64 = 3;
+/// Short, so that even the fastest job is still running when the fault arrives.
 const POLL: Duration = Duration::from_millis(10);
 const STOP_POLL: Duration = Duration::from_millis(500);
 /// A job is stopped after this many unplanned failures.
 const MAX_FAILURES: usize = 2;
+/// The workers of a frozen node may be noticed one by one.
+const MAX_FREEZE_PLANS: usize = 8;
 const MAX_EVENTS: usize = 500;
 const LOG_LINES: usize = 40;
 
@@ -44,6 +42,9 @@ pub(super) struct Outcome {
     pub(super) joined: bool,
     /// The killed worker, as events name it.
     pub(super) killed: Option<String>,
+    /// The node whose workers were frozen.
+    #[serde(default)]
+    pub(super) frozen: Option<String>,
     pub(super) step: u64,
     pub(super) step_micros: Vec<u64>,
     pub(super) events: Vec<Value>,
@@ -55,7 +56,7 @@ pub(super) struct Outcome {
 pub(super) fn run(
     mut command: Command,
     dump: &Path,
-    kills: bool,
+    fault: Option<Fault>,
     limit: Duration,
     is_stopped: impl Fn() -> bool,
 ) -> io::Result<Outcome> {
@@ -70,14 +71,21 @@ pub(super) fn run(
         let mut lines = [&console, &errors].into_iter().flat_map(|log| tail(log));
         lines.rfind(|line| !line.starts_with("elastic: note:")).unwrap_or_default()
     };
+    let mut frozen = None;
     outcome.error = loop {
         let status = child.try_wait()?;
-        if let Some(node) = outcome.read_steps(dump, &mut metrics)
-            && kills
-            // After the kill, another node's worker becomes rank 0 and may repeat the step.
+        if let Some((node, step_time)) = outcome.read_steps(dump, &mut metrics)
+            && let Some(fault) = fault
+            // After the fault, another node's worker becomes rank 0 and may repeat the step.
             && failures(&events(dump)).is_empty()
         {
-            outcome.killed = kill_rank_0(&node);
+            match fault {
+                Fault::Kill => outcome.killed = kill_rank_0(&node),
+                Fault::Freeze => {
+                    frozen = Frozen::new(&node, step_time);
+                    outcome.frozen = frozen.as_ref().map(|frozen| frozen.node.clone());
+                }
+            }
         }
         if let Some(status) = status {
             break (!status.success()).then(|| format!("{} ({status})", last_words().trim()));
@@ -91,16 +99,25 @@ pub(super) fn run(
         if Instant::now() > next_check {
             let events = events(dump);
             let is_evicted = of_kind(&events, "node_evicted").next().is_some();
+            if first_recovery(&events).is_some() {
+                frozen = None;
+            }
+            let planned = match fault {
+                None => 0,
+                Some(Fault::Kill) => 1,
+                Some(Fault::Freeze) => MAX_FREEZE_PLANS,
+            };
             // First, since the nodes that have stopped look like failures.
             if is_stopped() {
                 break None;
-            } else if is_evicted || failures(&events).len() >= MAX_FAILURES + usize::from(kills) {
+            } else if is_evicted || failures(&events).len() >= MAX_FAILURES + planned {
                 break Some(format!("stopped at step {} after failures", outcome.step));
             }
             next_check = Instant::now() + STOP_POLL;
         }
         sleep(POLL);
     };
+    drop(frozen);
     // Agents and workers die with their parent.
     let _ = child.kill().and_then(|()| child.wait());
     outcome.events = events(dump);
@@ -118,12 +135,13 @@ pub(super) fn run(
 }
 
 impl Outcome {
-    /// Returns the folder of the node whose rank 0 has just completed [`KILL_STEP`].
+    /// Returns the folder of the node whose rank 0 has just completed [`FAULT_STEP`], and the
+    /// time that the step took.
     fn read_steps(
         &mut self,
         dump: &Path,
         logs: &mut BTreeMap<PathBuf, LogReader>,
-    ) -> Option<PathBuf> {
+    ) -> Option<(PathBuf, Duration)> {
         let mut victim = None;
         for node in node_folders(dump) {
             let open = || LogReader::new(node.join("metrics.jsonl"));
@@ -131,22 +149,16 @@ impl Outcome {
                 let line: Value = serde_json::from_str(line).unwrap_or_default();
                 let step = line["step"].as_u64().unwrap_or_default();
                 self.step = self.step.max(step);
-                if line["rank"] == 0 && step == KILL_STEP {
-                    victim = Some(node.clone());
-                } else if line["rank"] == 0 && step > KILL_STEP {
+                if line["rank"] == 0 && step == FAULT_STEP {
+                    let micros = line["micros"].as_u64().unwrap_or_default();
+                    victim = Some((node.clone(), Duration::from_micros(micros)));
+                } else if line["rank"] == 0 && step > FAULT_STEP {
                     self.step_micros.extend(line["micros"].as_u64());
                 }
             });
         }
         victim
     }
-}
-
-fn kill_rank_0(node: &Path) -> Option<String> {
-    let Ok(Response::Status(status)) = ask(node, &Request::Status) else { return None };
-    let pid = status.workers.iter().find(|worker| worker.rank == Some(0))?.pid;
-    kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok()?;
-    Some(format!("worker {pid} of node {} ", status.node))
 }
 
 fn events(dump: &Path) -> Vec<Value> {

@@ -11,6 +11,9 @@ use crate::command::{bytes, counted};
 /// The ratio of measured to estimated step time that gets a note.
 const SLOW: f64 = 1.5;
 
+/// An abort takes seconds. One that takes this many has hung, even if training resumed in the end.
+const MAX_ABORT_SECONDS: f64 = 20.0;
+
 /// The outcomes of one job, by node.
 pub(super) struct Verdict<'a> {
     outcomes: &'a BTreeMap<String, Outcome>,
@@ -23,7 +26,7 @@ impl<'a> Verdict<'a> {
         Self { outcomes, events: outcomes.values().flat_map(|it| it.events.clone()).collect() }
     }
 
-    /// Everything that went wrong in the job, apart from the planned kill.
+    /// Everything that went wrong in the job, apart from the planned fault.
     pub(super) fn problems(&self, job: &str) -> Vec<Line> {
         let mut lines = Vec::new();
         let mut add = |check: &str, text: String| lines.push(Line::new(check, true, Err(text)));
@@ -47,7 +50,9 @@ impl<'a> Verdict<'a> {
         }
         // After an error, doctor itself ends the agents.
         let is_planned = |event: &Value| {
-            self.follows_kill(event) || !errors.is_empty() && self.follows_exit(event)
+            self.follows_kill(event)
+                || self.follows_freeze(event)
+                || !errors.is_empty() && self.follows_exit(event)
         };
         let unplanned = Vec::from_iter(self.events.iter().filter(|it| !is_planned(it)).cloned());
         let failures = failures(&unplanned);
@@ -111,6 +116,36 @@ impl<'a> Verdict<'a> {
         ))
     }
 
+    /// Whether the other nodes trained on from memory while one was frozen.
+    pub(super) fn freeze(&self) -> Finding {
+        let node = self.frozen().ok_or("the job ended before a node was frozen")?;
+        let incident = first_recovery(&self.events)
+            .ok_or_else(|| format!("the job did not continue without the frozen node {node}"))?;
+        let seconds = |from: &str, to: &str| {
+            let micros = |field: &str| incident[field].as_f64().unwrap_or_default();
+            (micros(to) - micros(from)) / 1e6
+        };
+        if incident["tier"] == "initial" {
+            return Err(format!(
+                "the state was lost when {node} froze, although it survived a kill"
+            ));
+        }
+        let abort = seconds("planned", "sealed");
+        if abort > MAX_ABORT_SECONDS {
+            return Err(format!(
+                "the other nodes took {abort:.0} s to abort their transfers when {node} froze, and \
+                 a machine that vanishes may cost the state in memory: update NCCL's network \
+                 plugin, and run with NCCL_DEBUG=INFO"
+            ));
+        }
+        Ok(format!(
+            "{node} froze, and the others trained again after {:.2} s from step {} of {} state",
+            seconds("noticed", "resumed"),
+            incident["restore"],
+            text(&incident["tier"]),
+        ))
+    }
+
     /// A warning if the job had to start again from its initial weights.
     pub(super) fn lost_state(&self) -> Option<String> {
         let why = "the state was lost, so peer copies are untested: they need a second node with \
@@ -123,7 +158,8 @@ impl<'a> Verdict<'a> {
         let reports = self.final_report().zip(quiet.final_report());
         let (ours, theirs) = reports.ok_or("the job did not finish")?;
         let sizes = list(self.meshes().into_values().map(Vec::len).filter(|ranks| *ranks > 0));
-        let meshes = format!("with and without the kill (ranks of each mesh: {sizes})");
+        let fault = if self.frozen().is_some() { "freeze" } else { "kill" };
+        let meshes = format!("with and without the {fault} (ranks of each mesh: {sizes})");
         let fields = ["weights_sha256", "state_sha256", "loss_sha256"];
         match fields.iter().find(|field| ours[field] != theirs[field] || !ours[field].is_string()) {
             Some(field) => Err(format!("{field} differs {meshes}")),
@@ -133,6 +169,18 @@ impl<'a> Verdict<'a> {
 
     fn has_killed(&self) -> bool {
         self.outcomes.values().any(|outcome| outcome.killed.is_some())
+    }
+
+    fn frozen(&self) -> Option<&str> {
+        self.outcomes.values().find_map(|outcome| outcome.frozen.as_deref())
+    }
+
+    /// Whether `event` is a plan that was made while a node was frozen.
+    fn follows_freeze(&self, event: &Value) -> bool {
+        let resumed = first_recovery(&self.events).and_then(|incident| incident["to"].as_u64());
+        self.frozen().is_some()
+            && event["kind"] == "planned"
+            && resumed.is_none_or(|resumed| event["generation"].as_u64() <= Some(resumed))
     }
 
     /// Whether `event` is a plan that the kill has caused. The first failure is the kill. If the
@@ -167,8 +215,7 @@ impl<'a> Verdict<'a> {
 
     /// The recovery from the kill.
     fn incident(&self) -> Option<&Value> {
-        let mut incidents = of_kind(&self.events, "resumed").map(|event| &event["incident"]);
-        incidents.find(|incident| self.has_killed() && incident["failure"] == true)
+        if self.has_killed() { first_recovery(&self.events) } else { None }
     }
 
     fn final_report(&self) -> Option<&Value> {
@@ -212,6 +259,12 @@ impl<'a> Verdict<'a> {
 
 pub(super) fn of_kind<'a>(events: &'a [Value], kind: &'a str) -> impl Iterator<Item = &'a Value> {
     events.iter().filter(move |event| event["kind"] == kind)
+}
+
+/// The incident of the first failure after which training resumed.
+pub(super) fn first_recovery(events: &[Value]) -> Option<&Value> {
+    let mut incidents = of_kind(events, "resumed").map(|event| &event["incident"]);
+    incidents.find(|incident| incident["failure"] == true)
 }
 
 /// Each failure of a worker, a node or a link.
