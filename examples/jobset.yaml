@@ -70,6 +70,8 @@ spec:
                       valueFrom: { fieldRef: { fieldPath: status.podIP } }
                   envFrom:
                     - secretRef: { name: elastic }
+                  # NCCL needs it for NUMA-aware host memory. The baseline Pod Security Standard forbids it.
+                  securityContext: { capabilities: { add: [SYS_NICE] } }
                   resources:
                     limits: { nvidia.com/gpu: 8 }
                   volumeMounts:

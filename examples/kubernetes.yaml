@@ -72,6 +72,8 @@ spec:
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
           envFrom:
             - secretRef: { name: elastic }
+          # NCCL needs it for NUMA-aware host memory. The baseline Pod Security Standard forbids it.
+          securityContext: { capabilities: { add: [SYS_NICE] } }
           resources:
             # Add your cluster's RDMA devices, or NCCL uses TCP: see docs/clusters.md#rdma.
             limits: { nvidia.com/gpu: 8 }

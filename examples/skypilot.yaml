@@ -44,8 +44,8 @@ run: |
   short_runs=0
   while true; do
     SECONDS=0 code=0
-    docker run --rm --gpus all --network host --ipc host $rdma --env ELASTIC_TOKEN --env AWS_REGION \
-      --volume ~/job.toml:/job.toml:ro "$IMAGE" \
+    docker run --rm --gpus all --network host --ipc host --cap-add SYS_NICE $rdma \
+      --env ELASTIC_TOKEN --env AWS_REGION --volume ~/job.toml:/job.toml:ro "$IMAGE" \
       run /job.toml --nodes 3:4 --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
       --checkpoint.folder "$CHECKPOINTS" --training.dataset_path "$DATASET" \
       --elastic.device cuda --training.mixed_precision_param bfloat16 \
