@@ -32,6 +32,7 @@ pub mod scale;
 mod spot;
 mod storage;
 mod worker;
+mod worker_errors;
 mod world;
 
 pub use compat::Seen;
@@ -50,6 +51,7 @@ pub mod unstable {
         stall::{Alert, Change},
     };
 
+    pub use crate::worker_errors::{ErrorScope, WorkerError};
     pub use crate::{
         commands::CommandEvent, gray::Process, hardware::Hardware, spot::Inheritance, world::Seen,
     };

@@ -163,6 +163,7 @@ pub struct World {
     pub(crate) divergence: Option<job::divergence::Divergence>,
     /// The arguments of [`Self::fail_from`].
     pub(crate) fatal: Option<(job::Step, Option<FailureKind>, String)>,
+    pub(crate) worker_error: Option<crate::worker_errors::WorkerError>,
     /// The argument of [`Self::stop_early_at`].
     pub(crate) early_stop: Option<Step>,
     pub(crate) saves_in_background: bool,
@@ -239,6 +240,7 @@ impl World {
             phases: BTreeMap::new(),
             divergence: None,
             fatal: None,
+            worker_error: None,
             early_stop: None,
             peer_copies: !seed.is_multiple_of(5),
             max_peer_copies: job::peers::DEFAULT_COPIES,

@@ -21,7 +21,10 @@ use super::{
     mesh::What,
     shards::Shards,
 };
-use crate::world::{Event, Seen};
+use crate::{
+    worker_errors::WorkerError,
+    world::{Event, Seen},
+};
 
 /// Compute polls the abort flag between blocks, in the forward and the backward pass.
 const POLLS_PER_TURN: Micros = 64;
@@ -240,6 +243,11 @@ impl World {
     }
 
     fn result(&mut self, w: usize, operation: Operation, began: Micros) -> Result<Output, Failure> {
+        if matches!(operation, Operation::Prepare)
+            && self.raises_error(w, Some(self.workers[w].step()))
+        {
+            return Err(Failure::Fatal(WorkerError::TEXT.into()));
+        }
         let worker = &mut self.workers[w];
         let (step, at) = (worker.step(), worker.at);
         Ok(match operation {

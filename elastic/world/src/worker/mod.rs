@@ -20,6 +20,7 @@ use actors::{
 use job::{
     Era, Generation, Step,
     activity::Phase,
+    failure::FailureKind,
     plan::{Shard, WorkerRef},
     report::Digests,
     state::JobState,
@@ -30,6 +31,7 @@ use crate::{
     gray::Process,
     history::History,
     queue::Micros,
+    worker_errors::WorkerError,
     world::{Event, Seen, World, address},
 };
 use background::Background;
@@ -155,6 +157,10 @@ impl World {
             Happening::Built => {
                 worker.device.built = true;
                 let (node, address) = (worker.node, address(worker.node));
+                if self.raises_error(w, None) {
+                    let why = WorkerError::TEXT.into();
+                    return self.drive(w, Input::Failed(FailureKind::Other, why));
+                }
                 let reports =
                     self.hardware.as_ref().map(|of| of.reports(self.name(node), self.zone(node)));
                 reports.into_iter().flatten().for_each(|report| self.report(w, report));
