@@ -313,7 +313,7 @@ impl JobState {
     }
 
     /// Whether the job has trained past its initial weights or its seed checkpoint. Until
-    /// then, a worker that cannot run means that the job cannot.
+    /// then, an error that several nodes share means that the job cannot run.
     #[doc(hidden)]
     #[must_use]
     pub fn has_advanced(&self) -> bool {
@@ -347,6 +347,9 @@ impl JobState {
     pub fn execute(&mut self, command: Command) -> Option<Vec<Event>> {
         if let Command::ChangeHost(node, change) = command {
             return self.change_host(node, change);
+        }
+        if let Command::RecordWorkerError { node, incarnation, step } = command {
+            return self.record_worker_error(node, incarnation, step).then(Vec::new);
         }
         let fits_without_event = match &command {
             Command::LossRise(rise) => *rise != self.ext().rise,
@@ -518,6 +521,8 @@ impl JobState {
                 self.incidents.end(at);
                 self.phase = Phase::Failed { why: why.clone(), final_ };
                 self.ext_mut().failure = kind;
+                // A restart gets as many attempts as the first start.
+                self.ext_mut().worker_errors = Default::default();
                 vec![Event::JobFailed { why, final_, at }]
             }
             Command::LossRise(rise) => self.set_rise(rise).into_iter().collect(),
@@ -540,6 +545,7 @@ impl JobState {
             Command::RecordChecksums(_)
             | Command::RecordLastStep(_)
             | Command::ChangeHost(..)
+            | Command::RecordWorkerError { .. }
             | Command::StopJob { .. }
             | Command::Stopped { .. }
             | Command::Start { .. }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Generation, Incarnation, NodeId, Step, codec,
     explosion::Rise,
-    failure::FailureKind,
+    failure::{FailureKind, worker_errors::WorkerErrors},
     mesh::{Mesh, Parallel},
     plan::{Plan, Timestamp},
     state::{JobState, Phase, Standing},
@@ -49,6 +49,8 @@ pub struct StateExt {
     /// Failures and exclusions by node.
     #[serde(skip_serializing_if = "Hosts::is_empty")]
     pub(crate) hosts: Hosts,
+    #[serde(skip_serializing_if = "WorkerErrors::is_empty")]
+    pub(crate) worker_errors: WorkerErrors,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) excused: Option<crate::suspicion::Excused>,
     /// Nodes that were leaving when they were evicted on a suspicion.

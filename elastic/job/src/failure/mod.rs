@@ -6,6 +6,7 @@
 pub mod legacy;
 #[cfg(test)]
 mod tests;
+pub(crate) mod worker_errors;
 
 use serde::{Deserialize, Serialize};
 

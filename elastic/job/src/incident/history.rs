@@ -6,6 +6,7 @@ use super::{Doing, Incident, Incidents};
 use crate::{
     Era, Generation, JobId, Step,
     ext::StateExt,
+    failure::worker_errors::WorkerErrors,
     plan::Timestamp,
     state::{JobState, Phase},
     storage::StorageError,
@@ -51,6 +52,8 @@ pub struct History {
     committed: Step,
     /// Why it failed, if it did.
     failure: Option<String>,
+    #[serde(default, skip_serializing_if = "WorkerErrors::is_empty")]
+    worker_errors: WorkerErrors,
 }
 
 impl History {
@@ -99,6 +102,7 @@ impl JobState {
                 }
                 _ => None,
             },
+            worker_errors: self.ext().worker_errors.clone(),
         }
     }
 
@@ -109,6 +113,7 @@ impl JobState {
         let StateExt { totals, saved, recovery, hosts, .. } = std::mem::take(&mut incidents.ext);
         incidents.ext =
             StateExt { totals, saved, recovery, hosts, ..std::mem::take(&mut self.incidents.ext) };
+        incidents.ext.worker_errors = past.worker_errors;
         let last = incidents.last_step();
         incidents.observe(last);
         let reached = last.map_or(committed, |last| last.step.max(committed));

@@ -7,10 +7,7 @@ use crate::{
         Limits, Observed, View, absence, checkpoints,
         handover::{self, Save},
         mesh::can_save,
-    },
-    report::{
-        NodeReport,
-        WorkerState::{self, Ready, Starting},
+        worker_errors,
     },
     state::{JobState, Phase},
     suspicion::Excused,
@@ -23,6 +20,7 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
     let patience = limits.step.saturating_mul(absence::MAX_WAIT).as_micros();
     let is_recent = |of: &Excused| u128::from(at.0.saturating_sub(of.since.0)) < patience;
     let excused = state.ext().excused.filter(is_recent).map_or(0, |of| of.count);
+    let excused = excused.saturating_add(worker_errors::of_one_node(state));
     if state.failures_in_a_row.saturating_sub(excused) > state.spec.max_failures {
         let last = state.plan.as_ref().map_or("", |plan| &plan.reason);
         let why = format!(
@@ -43,9 +41,6 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
             state.preemptions_in_a_row, state.spec.max_preemptions
         );
         return vec![Command::Fail { why, final_: true, at, kind: Some(FailureKind::Other) }];
-    }
-    if let Some(command) = fatal(state, view) {
-        return vec![command];
     }
     if let Some(why) = last_save_failed(state, view) {
         return vec![Command::Fail { why, final_: false, at, kind: Some(FailureKind::Other) }];
@@ -140,35 +135,4 @@ fn lost_save<'a>(state: &JobState, view: &'a View, step: Step) -> Option<&'a str
     let why = unwritten.map(|failed| &failed.why).or_else(|| unassembled?.as_ref().err())?;
     let is_lost = !state.checkpoints.contains_key(&step) && view.accused_since.is_none();
     is_lost.then_some(why)
-}
-
-/// Before anything was trained, a worker that cannot run means that the job cannot: the
-/// configuration or the data are wrong. But if it failed to start where another node's worker
-/// did start, the fault is its node's.
-fn fatal(state: &JobState, view: &Observed) -> Option<Command> {
-    if state.has_advanced() {
-        return None;
-    }
-    let at = view.clock;
-    let heard = || view.live(state).filter_map(|(name, node, heard)| Some((name, node, heard?)));
-    let (name, node, worker, (kind, why)) = heard().find_map(|(name, node, heard)| {
-        let mut workers = heard.report.workers.iter();
-        workers.find_map(|worker| Some((name, node, worker, view.fatal_error(name, worker)?)))
-    })?;
-    let others = || heard().filter(|(other, ..)| *other != name).map(|(.., heard)| &heard.report);
-    let all_are = |report: &NodeReport, states: &[WorkerState]| {
-        report.workers.iter().all(|worker| states.contains(&worker.state))
-    };
-    if worker.address.is_none() {
-        if others().any(|other| !other.workers.is_empty() && all_are(other, &[Ready])) {
-            let (incarnation, cause) = (node.incarnation, format!("its worker cannot run: {why}"));
-            let kind = Some(FailureKind::Other);
-            return Some(Command::Refuse { node: name.clone(), incarnation, cause, at, kind });
-        }
-        if others().any(|other| !other.leaving && all_are(other, &[Starting, Ready])) {
-            return None;
-        }
-    }
-    let why = format!("worker on node {name}: {why}");
-    Some(Command::Fail { why, final_: true, at, kind: Some(kind) })
 }

@@ -11,7 +11,7 @@ use crate::{
         Heard, Limits, Observed, View, absence, certainly_dead, handover, idle,
         mesh::{self, workers_of_plan},
     },
-    report::{NodeReport, WorkerState},
+    report::NodeReport,
     state::{JobState, Node, Phase, Standing},
     trust::Trust,
     unstable::Command,
@@ -38,12 +38,6 @@ pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
             && *name != view.me
             && !view.late
             && !is_replaced(view, name, node);
-        let fatal = heard.and_then(|heard| {
-            heard.report.workers.iter().find_map(|worker| match &worker.state {
-                WorkerState::Fatal(why) => Some(why),
-                _ => None,
-            })
-        });
         let mut kind = FailureKind::Other;
         let cause = if !dead.is_empty() && dead.contains(&(name.clone(), node.boot)) {
             "its process is gone: connection reset, reconnect refused".to_owned()
@@ -54,8 +48,6 @@ pub(super) fn deaths(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
                 silent.as_millis(),
                 limits.suspect.as_millis()
             )
-        } else if let (Some(why), true) = (fatal, state.has_advanced()) {
-            format!("its worker cannot run: {why}")
         } else if node.standing == Standing::Leaving
             && has_left(state, view, &training, name)
             && !may_vote(view, node)

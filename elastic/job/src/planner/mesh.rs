@@ -9,7 +9,9 @@ use crate::{
     NodeId,
     mesh::{Mesh, Parallel},
     plan::{Member, Shard, WorkerRef},
-    planner::{Observed, View, absence, cover, health::is_suspect, layout, stragglers},
+    planner::{
+        Observed, View, absence, cover, health::is_suspect, layout, stragglers, worker_errors,
+    },
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
     suspicion::among,
@@ -111,6 +113,7 @@ fn best(state: &JobState, view: &Observed, ready: Vec<Member>, with_leavers: boo
     }
     heirs.sort_by(|a, b| (&a.worker.node, a.slot).cmp(&(&b.worker.node, b.slot)));
     layout::arrange(state, view, &mut heirs);
+    worker_errors::move_failing_node(state, &mut heirs);
     heirs.sort_by_cached_key(|member| is_suspect(state, &member.worker.node));
     heirs
 }

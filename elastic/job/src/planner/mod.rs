@@ -4,7 +4,8 @@
 //!
 //! [`decide`] asks in this order, each question with the answers so far taken as
 //! facts: who is gone and who has come (`membership`), who does not fit
-//! (`agreement`), may the group be formed again (`reforming`), is the job over (`ending`),
+//! (`agreement`), may the group be formed again (`reforming`), whose fault is
+//! a worker's error (`worker_errors`), is the job over (`ending`),
 //! does a new generation have to begin (`planning`, with the best mesh from
 //! `mesh`), where does a begun one go on from (`sealing`), is a checkpoint
 //! complete or superfluous (`checkpoints`).
@@ -47,6 +48,7 @@ mod sealing;
 mod stragglers;
 #[cfg(test)]
 mod tests;
+mod worker_errors;
 
 pub use crate::compat::planner::{Decision, DecisionExt, decide};
 pub(crate) use handover::is_complete;
@@ -195,9 +197,11 @@ pub(crate) fn decide_observed(
     }
     let stop = membership::nobody_stays(&next, view);
     decision.add(&mut next, stop.into());
+    let errors = worker_errors::decide(&next, view, limits);
+    decision.add(&mut next, errors);
     let ends = ending::decide(&next, view, limits);
     decision.add(&mut next, ends.into());
-    if next.is_going() {
+    if next.is_going() && !worker_errors::awaits_other_ranks(&next, view, limits) {
         let resumed = sealing::resumed(&next, view);
         decision.add(&mut next, resumed.into());
         let planned = planning::decide(&next, view, limits, entropy);

@@ -358,6 +358,7 @@ fn a_worker_that_cannot_run_fails_the_job_before_training_and_its_node_after() {
     check(
         &mut world,
         &[
+            "error on n2 after 10",
             "evict n2: its worker cannot run: no memory",
             "plan 2 [n1] now (failure): lost node n2 (its worker cannot run: no memory)",
         ],
@@ -370,18 +371,19 @@ fn initial_weights_do_not_show_that_a_job_can_train() {
     for (step, generation, furthest, expected) in
         [(0, 0, 0, fails), (0, 1, 0, fails), (7, 0, 7, fails), (7, 0, 8, evicts), (7, 1, 0, evicts)]
     {
-        let mut world = World::empty(|spec| spec.min_nodes = 2);
+        let mut world = World::empty(|_| ());
         let (generation, (stage, files, micro_batches)) =
             (Generation(generation), Default::default());
         let record =
             crate::state::CheckpointRecord { era: Era(1), generation, stage, files, micro_batches };
         world.state.checkpoints.insert(Step(step), record);
         (world.state.committed, world.state.furthest) = (Step(step), Step(furthest));
-        world.join(1);
+        world.start(1);
         world.act();
         world.worker(1).state = WorkerState::Fatal("bad key".into());
         let decided = lines(&world.decide());
-        assert!(decided[0].starts_with(expected), "{step} {generation} {furthest}: {decided:?}");
+        let is_decided = decided.iter().any(|line| line.starts_with(expected));
+        assert!(is_decided, "{step} {generation} {furthest}: {decided:?}");
     }
 }
 
@@ -390,7 +392,7 @@ fn a_worker_that_starts_on_another_node_is_not_the_fault_of_the_job() {
     let fatal = WorkerState::Fatal("no GPU".into());
     let outcomes = [
         (WorkerState::Ready, "refuse n2: its worker cannot run"),
-        (fatal.clone(), "fail: worker on node n1: no GPU"),
+        (fatal.clone(), "fail: worker on node n1 (workers on n2 failed too): no GPU"),
     ];
     for (other, expected) in outcomes {
         let mut world = World::empty(|spec| spec.min_nodes = 3);
@@ -399,7 +401,8 @@ fn a_worker_that_starts_on_another_node_is_not_the_fault_of_the_job() {
             (world.worker(node).state, world.worker(node).address) = (state, None);
         }
         let waiting = |ready| format!("... waiting for nodes: {ready} of at least 3 are ready");
-        check(&mut world, &["admit n1", "admit n2", &waiting(0)]);
+        let undecided = "... waiting to see whether other nodes share the error of n2: no GPU";
+        check(&mut world, &["admit n1", "admit n2", undecided]);
         let is_ready = other == WorkerState::Ready;
         world.worker(1).state = other;
         check(&mut world, &[expected, &waiting(0)][..1 + usize::from(is_ready)]);

@@ -33,6 +33,7 @@ mod machines;
 mod reforming;
 mod sealing;
 mod staleness;
+mod worker_errors;
 
 const LIMITS: Limits = Limits {
     suspect: Duration::from_millis(800),
@@ -408,6 +409,7 @@ fn line(command: &Command) -> String {
         Command::Finish { report, .. } => format!("finish at {}", report.step),
         Command::Fail { why, .. } => format!("fail: {why}"),
         Command::ExplainPlan { cause, .. } => format!("{cause:?}"),
+        Command::RecordWorkerError { node, step, .. } => format!("error on {node} after {step}"),
         Command::Excuse { .. } => "excuse".into(),
         Command::RecordChecksums(_) => "checksums".into(),
         Command::ChooseLayout { shards, .. } => format!("shard over {shards}"),
