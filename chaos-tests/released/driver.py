@@ -16,7 +16,7 @@ from typing import Any
 
 HERE = Path(__file__).resolve().parent
 # The fixtures of 9c79ed2 are in this folder, and those of each later release in its own.
-RELEASES = [HERE / "27db1be", HERE / "2e5bf5e", HERE / "987d6b15"]
+RELEASES = [HERE / "27db1be", HERE / "2e5bf5e", HERE / "987d6b15", HERE / "f358a09f"]
 TIMEOUT_S = 300
 # docs/arithmetic.md explains these.
 PINS = {
@@ -137,12 +137,12 @@ class Elastic:
         return {key: summary[key] for key in ("weights_sha256", "state_sha256", "loss_sha256")}
 
     @contextlib.contextmanager
-    def paced(self) -> Iterator[None]:
+    def paced(self, step_s: float) -> Iterator[None]:
         """Slows the steps of jobs that start meanwhile, as the harness's `Pacer` does."""
         done = threading.Event()
 
         def release() -> None:
-            while not done.wait(0.1):
+            while not done.wait(step_s):
                 (self.folder / "computing").write_text("")
 
         self.environment["ELASTIC_FAULT_BREAKPOINTS"] = str(self.folder)
@@ -154,9 +154,11 @@ class Elastic:
             del self.environment["ELASTIC_FAULT_BREAKPOINTS"]
 
     @contextlib.contextmanager
-    def running(self, *arguments: str, until: str = "outputs/checkpoint/step-*") -> Iterator[None]:
+    def running(
+        self, *arguments: str, until: str = "outputs/checkpoint/step-*", step_s: float = 0.1
+    ) -> Iterator[None]:
         """Enters when a new job has written such a file, and stops the job on exit."""
-        with self.paced(), self.start(*arguments) as job:
+        with self.paced(step_s), self.start(*arguments) as job:
             wait_for(until, lambda: self.has(until) or job.poll() is not None)
             if job.returncode is not None:
                 raise RuntimeError(f"{arguments} exited with {job.returncode}")

@@ -22,6 +22,8 @@ from jobs import SHARDED, SHORT
 ENDLESS = 1_000_000
 # The other fields of a log line belong to its message, and may change like its wording.
 LOG_FIELDS = {"timestamp", "level", "target", "message", "node", "rank", "generation", "step"}
+# What `elastic.Accelerator` adds to Accelerate's class. Its other methods are Accelerate's API.
+ACCELERATOR = {"__init__", "epochs", "completed_steps", "step_loss", "once"}
 
 
 def flags(elastic: Elastic, program: str, *command: str) -> Iterator[str]:
@@ -111,9 +113,25 @@ def python_api(package: Path) -> Iterator[str]:
                 yield f"python {name} requires {required}"
                 for method in node.body:
                     if isinstance(method, ast.FunctionDef) and not method.name.startswith("_"):
-                        is_property = "property" in map(ast.unparse, method.decorator_list)
-                        facts = ["is a property"] if is_property else signature(method.args)
-                        yield from (f"python {name}.{method.name} {fact}" for fact in facts)
+                        yield from method_facts(name, method)
+
+
+def accelerator_api(package: Path) -> Iterator[str]:
+    """`elastic.Accelerator` is imported on first use, so `__all__` does not list it."""
+    imports = ast.walk(ast.parse((package / "__init__.py").read_text()))
+    for node in imports:
+        if isinstance(node, ast.ImportFrom) and node.names[0].name == "Accelerator":
+            yield "python Accelerator"
+            source = package / f"{node.module}".replace(".", "/")
+            for method in ast.walk(ast.parse(source.with_suffix(".py").read_text())):
+                if isinstance(method, ast.FunctionDef) and method.name in ACCELERATOR:
+                    yield from method_facts("Accelerator", method)
+
+
+def method_facts(owner: str, method: ast.FunctionDef) -> Iterator[str]:
+    is_property = "property" in map(ast.unparse, method.decorator_list)
+    facts = ["is a property"] if is_property else signature(method.args)
+    yield from (f"python {owner}.{method.name} {fact}" for fact in facts)
 
 
 def signature(arguments: ast.arguments) -> Iterator[str]:
@@ -255,6 +273,8 @@ def plan(elastic: Elastic) -> Iterator[str]:
     yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, SHARDED)))
     auto = ["--gbit=100", "--parallelism.sharding=auto"]
     yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, *auto)))
+    gpus = ["--gpu=A100-80GB", "--zones=2", "--host-memory=500"]
+    yield from fields("plan", json.loads(elastic("plan", "--json", *cluster, *auto, *gpus)))
 
 
 def chaos(elastic: Elastic, steps: int, *faults: str) -> Any:
@@ -268,7 +288,7 @@ def chaos(elastic: Elastic, steps: int, *faults: str) -> Any:
 
 def every_fault(elastic: Elastic) -> Iterator[str]:
     """How the stored scenarios with all kinds of faults are read. The job ends before they fire."""
-    files = ("27db1be/every-fault.toml", "987d6b15/more-faults.toml")
+    files = ("27db1be/every-fault.toml", "987d6b15/more-faults.toml", "f358a09f/more-faults.toml")
     (elastic.folder / "faults.toml").write_text("".join((HERE / it).read_text() for it in files))
     result = chaos(elastic, 1, "--scenario=faults.toml")
     tables = (elastic.folder / result["scenario"]).read_text().split("[[fault]]")
@@ -318,7 +338,8 @@ UNSTEADY = (
 
 def observe(elastic: Elastic) -> set[str]:
     parts = [flags(elastic, "elastic"), flags(elastic, "elastic-worker"), config(elastic)]
-    parts += [python_api(elastic.source / "elastic/python/package/elastic")]
+    package = elastic.source / "elastic/python/package/elastic"
+    parts += [python_api(package), accelerator_api(package)]
     parts += [running_job(elastic), finished_job(elastic), aliases(elastic)]
     parts += [exploded_job(elastic), exit_codes(elastic), plan(elastic)]
     parts += [chaos_run(elastic), every_fault(elastic), simulation(elastic)]

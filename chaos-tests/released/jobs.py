@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from driver import HERE, RELEASES, Elastic, standalone
+from hub_double import FIRST_COMMIT, LATER_COMMIT, serving_hub
+from incidents import cause_incidents
 from stored_bucket import serving
 
 SHORT = "--training.steps=6"
@@ -45,6 +47,7 @@ class Stopped:
     archive: Path
     command: list[str]
     lost: tuple[str, ...] = ()
+    uses_hub: bool = False
 
     def programs(self, elastic: Elastic) -> Elastic:
         return elastic.with_python() if self.command[1].endswith(".py") else elastic
@@ -99,8 +102,18 @@ STOPPED = {
     "987d6b15-rollback": Stopped(
         HERE / "987d6b15/rollback.tar.gz", [*ROLLBACK, "--training.skip_batches=4:9"]
     ),
+    "f358a09f-sft": Stopped(
+        HERE / "f358a09f/sft.tar.gz", ["run", "sft.toml", *standalone(2, spares=1)], uses_hub=True
+    ),
+    "f358a09f-accelerator": Stopped(
+        HERE / "f358a09f/accelerator.tar.gz",
+        ["run", "accelerator_job.py", "--training.mixed_precision_reduce=bfloat16"]
+        + ["--checkpoint.interval=7", "--checkpoint.keep_latest_k=1", *standalone(1)],
+    ),
 }
 NAMES = [*LAYOUTS, *STOPPED]
+# An exclusion ends when the node runs on another machine.
+SAME_MACHINE = {"ELASTIC_MACHINE_ID": "recorded"}
 
 
 def recorded_by(name: str) -> str:
@@ -117,6 +130,10 @@ def digests(elastic: Elastic, name: str) -> dict[str, str]:
     elastic.remove("outputs", "data", "cache", "bucket")
     elastic.unpack(job.archive)
     elastic.remove(*job.lost)
+    elastic.environment |= SAME_MACHINE
+    if job.uses_hub:
+        with serving_hub(elastic, main=LATER_COMMIT):
+            return elastic.train(*job.command)
     if not elastic.has("bucket"):
         return job.programs(elastic).train(*job.command)
     with serving(elastic):
@@ -137,28 +154,20 @@ def archive(elastic: Elastic, job: Stopped, *inputs: str) -> None:
 
 def record_stopped_jobs(elastic: Elastic) -> None:
     """Those of the newest release."""
-    for name in ("small.toml", "command.sh", "steps_job.py"):
+    for name in ("sft.toml", "accelerator_job.py"):
         shutil.copy(RELEASES[-1] / name, elastic.folder)
-    elastic.unpack(HERE / "stopped-job.tar.gz", "data")
-    elastic.environment["RECORDING"] = "1"
+    elastic.environment |= SAME_MACHINE
 
-    job = STOPPED["987d6b15-auto"]
-    with elastic.running(*job.command, until="outputs/checkpoint/step-12"):
+    job = STOPPED["f358a09f-sft"]
+    (elastic.folder / "sick-n3").touch()
+    with (
+        serving_hub(elastic, main=FIRST_COMMIT),
+        elastic.running(*job.command, until="outputs/nodes/n1/metrics.jsonl", step_s=0.7),
+    ):
+        cause_incidents(elastic)
+    archive(elastic, job, "sft.toml")
+
+    job = STOPPED["f358a09f-accelerator"]
+    with job.programs(elastic).running(*job.command, step_s=0.5):
         pass
-    archive(elastic, job, "small.toml", "command.sh", "commands.txt", "data")
-
-    job = STOPPED["987d6b15-steps"]
-    with job.programs(elastic).running(*job.command):
-        pass
-    archive(elastic, job, "steps_job.py")
-
-    job = STOPPED["987d6b15-rollback"]
-    with serving(elastic) as download:
-        for command in (IN_BUCKET, FIRST_ROLLBACK, job.command):
-            elastic.remove("outputs")
-            saved = "--checkpoint.command=touch outputs/saved"
-            with elastic.running(*command, saved, until="outputs/saved"):
-                pass
-        download()
-    archive(elastic, job, "small.toml", "data", "bucket")
-    del elastic.environment["RECORDING"]
+    archive(elastic, job, "accelerator_job.py", "tracked.jsonl")

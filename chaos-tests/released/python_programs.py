@@ -29,6 +29,15 @@ from trl import SFTConfig, SFTTrainer
 model, data = "openai-community/gpt2", datasets.Dataset.from_dict({"text": ["1 + 2"] * 8})
 args = SFTConfig("out", max_steps=2, per_device_train_batch_size=1, use_cpu=True, bf16=False)
 """
+LOOP = """
+import elastic, torch
+from transformers import AutoModelForCausalLM
+model = AutoModelForCausalLM.from_pretrained("openai-community/gpt2")
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
+rows = [{"input_ids": row, "labels": row} for row in torch.load("tokens.pt")]
+loader, ema = torch.utils.data.DataLoader(rows), torch.nn.Linear(1, 1)
+"""
 ELIDED = "model, optimizer, data, loss, steps=9, global_batch_size=1, local_batch_size=1"
 # Without their dependencies, which would bring a second PyTorch.
 FROM_PYPI = {
@@ -52,6 +61,12 @@ GROUPS = {
     "examples": {
         "train": Program(writes="model.pt"),
         "gpt2": Program(f"{RUN} -- --steps=2", writes="outputs/gpt2/model.safetensors"),
+        "gpt2_accelerator": Program(writes="checkpoint-epoch-0/model.safetensors"),
+        "hf_starter": Program(
+            f"{RUN} -- --model=openai-community/gpt2 --data=text.txt --max_seq_length=16 "
+            "--batch_size=2 --max_steps=2",
+            writes="out/trainer/model.safetensors",
+        ),
         "nanogpt": Program(writes="ckpt.pt", prints="step 0: val loss"),
         "sft": Program(RUN, 4, writes="outputs/sft/model.safetensors"),
         "torchrun_ddp": Program(
@@ -76,6 +91,7 @@ GROUPS = {
             preamble=MODEL,
         ),
         "transformers_and_trl": Program(RUN, writes="out/model.safetensors", preamble=TRAINER),
+        "accelerate": Program(RUN, 3, writes="epoch-2/model.safetensors", preamble=LOOP),
         "inspect_and_convert": Program(None, None, prints="torch.Size([256, 16])"),
     },
     "compile": {"compiled": Program()},
@@ -106,13 +122,14 @@ def check(elastic: Elastic, groups: list[str]) -> None:
 
 def record(source: Path, release: Path) -> None:
     """Stores the programs of a checkout. One from the documentation is named by its heading."""
-    files = [*source.glob("examples/python/*.py"), source / "elastic/src/command/init/train.py"]
+    files = [*source.glob("examples/python/*.py"), *source.glob("elastic/src/command/init/*.py")]
     found = [(file.stem, file.read_text()) for file in files if not file.stem.endswith("_plain")]
     for page in (*source.glob("*.md"), *source.glob("docs/*.md")):
         name, parts = page.stem, r"^#+ ([^\n]*)|^```(\w*)\n(.*?)^```"
         for heading, language, code in re.findall(parts, page.read_text(), re.M | re.S):
             name = re.sub(r"\W+", "_", heading.lower()) or name
-            if language == "python":
+            # Some only load an export with another library.
+            if language == "python" and "from transformers import pipeline" not in code:
                 found.append((name, code))
     known = {file.read_text() for file in HERE.glob("*/programs/*")}
     (release / "programs").mkdir(exist_ok=True)
