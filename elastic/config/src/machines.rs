@@ -11,13 +11,17 @@ use job::{
 
 use super::{
     Config,
-    schema::{Algorithm, PeerCopies, Stragglers},
+    schema::{Algorithm, ComputePrecision, PeerCopies, Stragglers},
 };
 
 /// What the CUDA context and NCCL leave of a GPU.
 const USABLE_GPU: f64 = 0.94;
 /// How much faster a GPU's largest matmul is than those of a training step. It is an assumption.
 const PEAK_OVER_SUSTAINED: f64 = 1.25;
+/// The oldest compute capability that the engine's kernels and PyPI's torch 2.11 are built for.
+const OLDEST_SM: u32 = 75;
+/// The first compute capability with bfloat16 tensor cores.
+const BFLOAT16_SM: u32 = 80;
 
 /// How a rank runs its mesh. All ranks get the same values, except for `host` and `spare`.
 #[derive(Debug)]
@@ -32,11 +36,11 @@ pub struct RankPlan {
     pub spare: u64,
 }
 
-/// The GPU of this machine. One that is unknown is taken to be as fast as an H100.
+/// The GPU of this machine.
 #[must_use]
 pub fn planned_gpu() -> Option<GpuModel> {
     let (name, bytes) = machine::first_gpu()?;
-    GpuModel::detected(&name, bytes).or_else(|| GpuModel::detected(GPUS[0].name, bytes))
+    Some(GpuModel::detected(&name, bytes))
 }
 
 /// A node with so many of these GPUs.
@@ -55,6 +59,37 @@ impl Config {
             Some(Some(gpu)) => Machine { host_bytes, ..gpu_machine(&gpu, ranks) },
             Some(None) => gpu_machine(&GPUS[0], ranks),
             None => Machine::new(ranks, None, host_bytes),
+        }
+    }
+
+    /// Says what this job's GPU lacks, or that the planner does not know it. The GPU is the `chosen`
+    /// one, or else this machine's.
+    pub fn gpu_note(&self, chosen: Option<GpuModel>) -> Option<String> {
+        if !self.uses_gpus() {
+            return None;
+        }
+        let gpu = chosen.or_else(planned_gpu)?;
+        let is_bfloat16 = self.training.mixed_precision_param == ComputePrecision::Bfloat16;
+        if !gpu.is_known() {
+            let (driver_name, _) = machine::first_gpu()?;
+            Some(format!(
+                "the planner does not know the GPU \"{driver_name}\", and assumes an H100's speed \
+                 without NVLink: `elastic plan --gpu NAME` estimates for a similar one"
+            ))
+        } else if gpu.sm < OLDEST_SM {
+            Some(format!(
+                "the {} has compute capability sm_{}, but the built-in engine and PyPI's torch 2.11 \
+                 need sm_{OLDEST_SM} or newer: choose a newer GPU",
+                gpu.name, gpu.sm
+            ))
+        } else if gpu.sm < BFLOAT16_SM && is_bfloat16 {
+            Some(format!(
+                "the {} has no bfloat16 tensor cores, so this job is much slower than estimated: \
+                 set training.mixed_precision_param = \"float16\"",
+                gpu.name
+            ))
+        } else {
+            None
         }
     }
 

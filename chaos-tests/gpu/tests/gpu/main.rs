@@ -35,6 +35,7 @@ mod simulated {
     mod faults;
     mod memory;
     mod peer_copies;
+    mod planning;
     mod speed;
     mod streams;
     mod transfers;

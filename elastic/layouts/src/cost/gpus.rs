@@ -1,4 +1,4 @@
-//! The GPUs that `--gpu` names, with the peak figures of NVIDIA's data sheets.
+//! The GPUs that `--gpu` names, with their published peak figures.
 //!
 //! Only [`Rates::H100`] is fitted to published runs. Every other GPU is assumed to sustain the same
 //! share of its peak.
@@ -11,6 +11,8 @@ const WITHOUT_NVLINK: f64 = 5e9;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GpuModel {
     pub name: &'static str,
+    /// Its compute capability, as in `sm_90`.
+    pub sm: u32,
     /// The memory that the driver reports, in GB.
     pub memory: f64,
     /// The host memory for each GPU in typical cloud machines, in GB.
@@ -23,30 +25,85 @@ pub struct GpuModel {
 
 const fn gpu(
     name: &'static str,
+    sm: u32,
     [memory, host_memory]: [f64; 2],
     tflops: [f64; 3],
     bandwidth: [f64; 2],
 ) -> GpuModel {
-    GpuModel { name, memory, host_memory, tflops, bandwidth }
+    GpuModel { name, sm, memory, host_memory, tflops, bandwidth }
 }
 
-/// The H100 is the first.
-pub const GPUS: [GpuModel; 14] = [
-    gpu("H100", [85.0, 250.0], [989.0, 1979.0, 67.0], [3350.0, 900.0]),
-    gpu("H100-PCIe", [85.0, 180.0], [756.0, 1513.0, 51.0], [2000.0, 0.0]),
-    gpu("H200", [150.0, 250.0], [989.0, 1979.0, 67.0], [4800.0, 900.0]),
-    gpu("B200", [191.0, 250.0], [2250.0, 4500.0, 75.0], [7700.0, 1800.0]),
-    gpu("A100-80GB", [85.0, 150.0], [312.0, 312.0, 19.5], [2039.0, 600.0]),
-    gpu("A100-40GB", [42.0, 90.0], [312.0, 312.0, 19.5], [1555.0, 600.0]),
-    gpu("A100-80GB-PCIe", [85.0, 120.0], [312.0, 312.0, 19.5], [1935.0, 0.0]),
-    gpu("A100-40GB-PCIe", [42.0, 90.0], [312.0, 312.0, 19.5], [1555.0, 0.0]),
-    gpu("L40S", [48.0, 100.0], [362.0, 733.0, 91.6], [864.0, 0.0]),
-    gpu("L4", [24.0, 50.0], [121.0, 242.0, 30.3], [300.0, 0.0]),
-    gpu("A10G", [24.0, 50.0], [70.0, 70.0, 35.0], [600.0, 0.0]),
-    gpu("RTX-4090", [25.0, 50.0], [165.0, 330.0, 82.6], [1008.0, 0.0]),
-    gpu("V100", [16.9, 60.0], [125.0, 125.0, 15.7], [900.0, 300.0]),
-    gpu("T4", [15.8, 30.0], [65.0, 65.0, 8.1], [320.0, 0.0]),
+/// The H100 is the first. A card whose NVLink is an optional bridge between two or four GPUs, such
+/// as the H100 NVL, counts as having none. The rates are those with float32 accumulation.
+pub const GPUS: [GpuModel; 25] = [
+    gpu("H100", 90, [85.0, 250.0], [989.0, 1979.0, 67.0], [3350.0, 900.0]),
+    gpu("H100-PCIe", 90, [85.0, 180.0], [756.0, 1513.0, 51.0], [2000.0, 0.0]),
+    gpu("H100-NVL", 90, [100.0, 180.0], [835.0, 1671.0, 60.0], [3900.0, 0.0]),
+    gpu("H200", 90, [150.0, 250.0], [989.0, 1979.0, 67.0], [4800.0, 900.0]),
+    gpu("H200-NVL", 90, [150.0, 180.0], [835.0, 1671.0, 60.0], [4800.0, 0.0]),
+    gpu("B200", 100, [191.0, 250.0], [2250.0, 4500.0, 75.0], [7700.0, 1800.0]),
+    // Its float32 rate and its bandwidths are assumed to be the B200's.
+    gpu("B300", 103, [287.0, 250.0], [2250.0, 4500.0, 75.0], [7700.0, 1800.0]),
+    gpu("A100-80GB", 80, [85.0, 150.0], [312.0, 312.0, 19.5], [2039.0, 600.0]),
+    gpu("A100-40GB", 80, [42.0, 90.0], [312.0, 312.0, 19.5], [1555.0, 600.0]),
+    gpu("A100-80GB-PCIe", 80, [85.0, 120.0], [312.0, 312.0, 19.5], [1935.0, 0.0]),
+    gpu("A100-40GB-PCIe", 80, [42.0, 90.0], [312.0, 312.0, 19.5], [1555.0, 0.0]),
+    gpu("L40S", 89, [48.0, 100.0], [362.0, 733.0, 91.6], [864.0, 0.0]),
+    gpu("L40", 89, [48.0, 100.0], [181.0, 362.0, 90.5], [864.0, 0.0]),
+    gpu("L4", 89, [24.0, 50.0], [121.0, 242.0, 30.3], [300.0, 0.0]),
+    gpu("A40", 86, [48.0, 50.0], [149.7, 149.7, 37.4], [696.0, 0.0]),
+    gpu("A10G", 86, [24.0, 50.0], [70.0, 70.0, 35.0], [600.0, 0.0]),
+    // These two have the Workstation Edition's rates and the Server Edition's bandwidth. Some
+    // sources give half of these tensor rates.
+    gpu("RTX-PRO-6000", 120, [102.0, 180.0], [504.0, 1008.0, 125.0], [1597.0, 0.0]),
+    gpu("RTX-PRO-4500", 120, [34.0, 50.0], [220.0, 440.0, 54.9], [800.0, 0.0]),
+    gpu("RTX-6000-Ada", 89, [51.0, 100.0], [364.0, 728.0, 91.1], [960.0, 0.0]),
+    gpu("RTX-A6000", 86, [51.0, 50.0], [154.8, 154.8, 38.7], [768.0, 0.0]),
+    gpu("RTX-5090", 120, [34.0, 50.0], [209.5, 419.0, 104.8], [1792.0, 0.0]),
+    gpu("RTX-4090", 89, [25.0, 50.0], [165.0, 330.0, 82.6], [1008.0, 0.0]),
+    gpu("RTX-3090", 86, [25.0, 50.0], [71.0, 71.0, 35.6], [936.0, 0.0]),
+    gpu("V100", 70, [16.9, 60.0], [125.0, 125.0, 15.7], [900.0, 300.0]),
+    gpu("T4", 75, [15.8, 30.0], [65.0, 65.0, 8.1], [320.0, 0.0]),
 ];
+
+/// What the driver calls each of [`GPUS`]. Only a whole name matches, because a further word often
+/// means another card: an `H100 NVL` is not an `H100`.
+const DRIVER_NAMES: &[(&str, &str)] = &[
+    ("NVIDIA H100", "H100"),
+    ("NVIDIA H100 80GB HBM3", "H100"),
+    ("NVIDIA H100 PCIe", "H100-PCIe"),
+    ("NVIDIA H100 NVL", "H100-NVL"),
+    ("NVIDIA H200", "H200"),
+    ("NVIDIA H200 NVL", "H200-NVL"),
+    ("NVIDIA B200", "B200"),
+    ("NVIDIA B300 SXM6 AC", "B300"),
+    ("NVIDIA A100-SXM4-80GB", "A100-80GB"),
+    ("NVIDIA A100-SXM4-40GB", "A100-40GB"),
+    ("NVIDIA A100 80GB PCIe", "A100-80GB-PCIe"),
+    ("NVIDIA A100-PCIE-40GB", "A100-40GB-PCIe"),
+    ("NVIDIA L40S", "L40S"),
+    ("NVIDIA L40", "L40"),
+    ("NVIDIA L4", "L4"),
+    ("NVIDIA A40", "A40"),
+    ("NVIDIA A10G", "A10G"),
+    ("NVIDIA RTX PRO 6000 Blackwell Server Edition", "RTX-PRO-6000"),
+    ("NVIDIA RTX PRO 6000 Blackwell Workstation Edition", "RTX-PRO-6000"),
+    ("NVIDIA RTX PRO 6000 Blackwell Max-Q Workstation Edition", "RTX-PRO-6000"),
+    ("NVIDIA RTX PRO 4500 Blackwell", "RTX-PRO-4500"),
+    ("NVIDIA RTX PRO 4500 Blackwell Server Edition", "RTX-PRO-4500"),
+    ("NVIDIA RTX 6000 Ada Generation", "RTX-6000-Ada"),
+    ("NVIDIA RTX A6000", "RTX-A6000"),
+    ("NVIDIA GeForce RTX 5090", "RTX-5090"),
+    ("NVIDIA GeForce RTX 4090", "RTX-4090"),
+    ("NVIDIA GeForce RTX 3090", "RTX-3090"),
+    ("Tesla V100-SXM2-16GB", "V100"),
+    ("Tesla V100-SXM2-32GB", "V100"),
+    ("Tesla T4", "T4"),
+];
+
+/// Stands for any other GPU: an H100 without NVLink.
+const UNKNOWN: GpuModel =
+    GpuModel { name: "unknown GPU", bandwidth: [GPUS[0].bandwidth[0], 0.0], ..GPUS[0] };
 
 impl GpuModel {
     /// The GPU of this name, in any case.
@@ -58,14 +115,19 @@ impl GpuModel {
         found.ok_or_else(|| format!("choose one of {}", GPUS.map(|gpu| gpu.name).join(", ")))
     }
 
-    /// The GPU that the driver calls so, such as `NVIDIA A100-SXM4-40GB`, with so much memory.
+    /// The GPU that the driver calls so, such as `NVIDIA A100-SXM4-40GB`, with so much memory. One
+    /// that is not [known](Self::is_known) has an H100's rates and no NVLink.
     #[must_use]
-    pub fn detected(name: &str, bytes: u64) -> Option<Self> {
-        let words = Vec::from_iter(name.split([' ', '-']).map(str::to_ascii_lowercase));
-        let has = |word: &str| words.contains(&word.to_ascii_lowercase());
-        let matching = GPUS.into_iter().filter(|gpu| gpu.name.split('-').all(has));
-        let gpu = matching.max_by_key(|gpu| gpu.name.len())?;
-        Some(Self { memory: bytes as f64 / 1e9, ..gpu })
+    pub fn detected(driver_name: &str, bytes: u64) -> Self {
+        let listed = DRIVER_NAMES.iter().find(|(known, _)| *known == driver_name);
+        let gpu = listed.and_then(|(_, name)| Self::named(name).ok()).unwrap_or(UNKNOWN);
+        Self { memory: bytes as f64 / 1e9, ..gpu }
+    }
+
+    /// Whether it is one of [`GPUS`].
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        self.name != UNKNOWN.name
     }
 
     #[must_use]
@@ -97,18 +159,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_drivers_names_are_recognized() {
-        for (name, expected) in [
-            ("NVIDIA H100 80GB HBM3", Some("H100")),
-            ("NVIDIA H100 PCIe", Some("H100-PCIe")),
-            ("NVIDIA A100-SXM4-40GB", Some("A100-40GB")),
-            ("NVIDIA A100 80GB PCIe", Some("A100-80GB-PCIe")),
-            ("NVIDIA GeForce RTX 4090", Some("RTX-4090")),
-            ("NVIDIA L40", None),
-            ("Tesla T4", Some("T4")),
-        ] {
-            assert_eq!(GpuModel::detected(name, 1).map(|gpu| gpu.name), expected);
+    fn every_gpu_is_detected_by_its_own_driver_names() {
+        for (driver_name, name) in DRIVER_NAMES {
+            assert_eq!(GpuModel::detected(driver_name, 1).name, *name);
+        }
+        for gpu in GPUS {
+            assert!(DRIVER_NAMES.iter().any(|(_, name)| *name == gpu.name), "{}", gpu.name);
         }
         assert_eq!(GpuModel::named("h100").unwrap().rates(), Rates::H100);
+    }
+
+    #[test]
+    fn only_sxm_modules_have_nvlink() {
+        let linked = GPUS.iter().filter(|gpu| gpu.has_nvlink()).map(|gpu| gpu.name);
+        assert_eq!(
+            Vec::from_iter(linked),
+            ["H100", "H200", "B200", "B300", "A100-80GB", "A100-40GB", "V100"]
+        );
+    }
+
+    #[test]
+    fn a_similar_name_is_an_unknown_gpu_without_nvlink() {
+        for driver_name in [
+            "NVIDIA A10",
+            "NVIDIA RTX A4500",
+            "NVIDIA RTX 4500 Ada Generation",
+            "Quadro RTX 6000",
+            "NVIDIA GeForce RTX 5090 Laptop GPU",
+            "NVIDIA H100 80GB HBM3 MIG 1g.10gb",
+            "Tesla V100-PCIE-16GB",
+            "",
+        ] {
+            let gpu = GpuModel::detected(driver_name, 20_000_000_000);
+            assert!(!gpu.is_known(), "{driver_name} is taken for {}", gpu.name);
+            assert_eq!(gpu.rates(), Rates { nvlink: WITHOUT_NVLINK, ..Rates::H100 });
+            assert_eq!(gpu.memory, 20.0);
+        }
     }
 }

@@ -33,11 +33,17 @@ impl Random {
     }
 }
 
+/// The GPUs that the seeds choose from. A new row in [`GPUS`] thus leaves each seed's job as it is.
+const SAMPLED_GPUS: &str = "H100 H100-PCIe H200 B200 A100-80GB A100-40GB A100-80GB-PCIe \
+    A100-40GB-PCIe L40S L4 A10G RTX-4090 V100 T4";
+
 /// A job under `auto` on rentable machines.
 fn job(random: &mut Random) -> (Costs, Conditions) {
     let (name, flavor) = random.pick(&[("qwen2", "3B"), ("llama3", "8B"), ("llama3", "70B")]);
     let mut model = on_gpus(name, flavor);
-    let (run, gpu, ranks) = (&mut model.run, random.pick(&GPUS), random.pick(&[1, 2, 4, 8]));
+    let gpu = GpuModel::named(random.pick(&Vec::from_iter(SAMPLED_GPUS.split(' ')))).unwrap();
+    let ranks = random.pick(&[1, 2, 4, 8]);
+    let run = &mut model.run;
     run.bfloat16_sums = random.pick(&[false, true]);
     run.run.seq_len = random.pick(&[2048, 8192]);
     run.run.recompute = random.pick(&[Recompute::Every(1), Recompute::Every(1), Recompute::Cheap]);

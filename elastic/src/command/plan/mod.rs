@@ -86,7 +86,8 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
     }
     let config = preflight::dry_run(&resolved, false, None)?;
     let precision = config.precision_note(ranks, format.cluster.gpu);
-    for note in config.schedule_note().into_iter().chain(precision) {
+    let gpu = config.gpu_note(format.cluster.gpu);
+    for note in [config.schedule_note(), precision, gpu].into_iter().flatten() {
         eprintln!("elastic: note: {note}");
     }
     let most = config.elastic.max_nodes;

@@ -197,7 +197,9 @@ fn assign_gpus(
                 )
             }),
         };
-        unused.inspect(|note| console::err(&format!("elastic: note: {note}")));
+        for note in unused.into_iter().chain(config.gpu_note(None)) {
+            console::err(&format!("elastic: note: {note}"));
+        }
         let is_networked = args.standalone.is_none() && config.elastic.max_nodes > 1;
         let rdma = is_networked.then(transport::collective::Gpu::rdma_warning).flatten();
         let shared =
