@@ -145,6 +145,7 @@ fn status(agent: &Agent) -> Status {
     let name = |raft_id: u64| agent.job().node_of_raft(raft_id).map(|(name, _)| name.clone());
     let mut job = agent.job_now();
     job.report_storage_error(agent.storage_error().cloned());
+    job.report_standbys(agent.standbys());
     // The chosen layout is in a part of the state that is not sent.
     job.spec.parallel = job.parallel();
     "hidden".clone_into(&mut job.spec.authority);

@@ -183,6 +183,11 @@ impl JobState {
     #[doc(hidden)]
     #[must_use]
     pub fn stays_out(&self, name: &NodeId) -> bool {
+        self.stays_out_given(name, |_| true)
+    }
+
+    /// [`Self::stays_out`], if only the members that are `usable` can replace it.
+    pub(crate) fn stays_out_given(&self, name: &NodeId, usable: impl Fn(&NodeId) -> bool) -> bool {
         // A sharded state that cannot be saved might not survive the departure.
         let holds_shards = || {
             let mut members = self.plan.iter().flat_map(|plan| &plan.members);
@@ -191,18 +196,17 @@ impl JobState {
         self.exclusions().contains_key(name)
             && self.nodes.get(name).is_some_and(|node| node.is_live())
             && (self.spec.checkpoints || !holds_shards())
-            && self.can_train_without(name)
+            && self.can_train_without(name, usable)
     }
 
-    fn can_train_without(&self, name: &NodeId) -> bool {
+    fn can_train_without(&self, name: &NodeId, usable: impl Fn(&NodeId) -> bool) -> bool {
         let others = self.nodes.iter().filter(|(other, node)| {
             node.standing == Standing::Active
                 && *other != name
                 && !self.exclusions().contains_key(other)
+                && usable(other)
         });
-        let (nodes, slots) = others.fold((0, 0), |sum, (_, node)| (sum.0 + 1, sum.1 + node.slots));
-        nodes >= self.spec.min_nodes.max(1)
-            && self.spec.parallel.fit(self.spec.sharding, slots, self.micro_batches).is_some()
+        self.is_enough(others.map(|(_, node)| (node, node.slots)))
     }
 
     /// The number of a node's failures, if that is reason enough to exclude it.
@@ -215,7 +219,7 @@ impl JobState {
         let out = out.filter(|exclusion| exclusion.cause == Cause::Failures).count();
         let is_excess = own >= limit as usize + allowance
             && out < nodes.div_ceil(EXCLUDED_SHARE)
-            && self.can_train_without(name);
+            && self.can_train_without(name, |_| true);
         is_excess.then_some(own)
     }
 

@@ -303,6 +303,13 @@ impl Leader {
         standby.into_iter().chain(hints).collect()
     }
 
+    /// The nodes without a rank, each with its reason.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn standbys(&self, state: &JobState) -> Vec<crate::unstable::Standby> {
+        planner::standbys::standbys(state, &self.observed(&JobSettings::DEFAULT))
+    }
+
     /// Takes `unresponsive` of the heartbeat that was just accepted.
     #[doc(hidden)]
     pub fn hear_unresponsive(&mut self, node: &NodeId, workers: Vec<WorkerId>) {

@@ -163,6 +163,7 @@ pub mod report;
 #[doc(hidden)]
 mod settings;
 pub mod spec;
+mod standby;
 pub mod state;
 mod state_ext;
 pub mod storage;

@@ -13,7 +13,7 @@ use crate::{
     plan::{Plan, Timestamp},
     state::{JobState, Phase, Standing},
     storage::StorageError,
-    unstable::{Event, hosts::Hosts},
+    unstable::{Event, Standby, hosts::Hosts},
 };
 
 /// Extends [`JobState`]. A snapshot holds it as JSON, after the bincode of the frozen fields.
@@ -76,6 +76,9 @@ pub struct StateExt {
     /// See [`JobState::report_storage_error`].
     #[serde(skip)]
     pub(crate) storage_error: Option<StorageError>,
+    /// See [`JobState::report_standbys`].
+    #[serde(skip)]
+    pub(crate) standbys: Vec<Standby>,
 }
 
 impl JobState {

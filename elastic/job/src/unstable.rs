@@ -7,6 +7,7 @@ pub use crate::{
     plan_cause::PlanCause,
     probe as links, recovery,
     settings::JobSettings,
+    standby::Standby,
     vocabulary::{
         AgentMessage, Command, Decision, Event, FinalChecksums, Frame, FromWorker, Heartbeat,
         ReplicatedJob, ToWorker,

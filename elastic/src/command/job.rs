@@ -225,8 +225,9 @@ fn table(status: &Status, agents: &[Status], dump: &Path) -> String {
         list(mesh),
         list(job.checkpoints.keys().map(ToString::to_string).collect()),
     );
+    let standbys = super::status_health::standbys(status, agents);
     let usage = super::usage::Usage::new(job).filter(|_| job.is_going());
-    text.extend(usage.iter().flat_map(|usage| usage.lines(dump)).map(|line| line + "\n"));
+    text.extend(usage.iter().flat_map(|usage| usage.lines(dump, standbys)).map(|line| line + "\n"));
     if status.leader.is_none() && job.is_going() {
         text += "no leader: training stands still until a quorum elects one, and this is the last \
                  known state\n";

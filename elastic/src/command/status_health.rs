@@ -1,7 +1,7 @@
 //! What `elastic status` says about redundancy, slow ranks and excluded nodes.
 
 use actors::agent::Status;
-use job::{NodeId, failure::FailureKind, peers::Tolerance, state::JobState};
+use job::{NodeId, failure::FailureKind, peers::Tolerance, state::JobState, unstable::Standby};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -10,6 +10,13 @@ pub(super) struct HealthSummary<'a> {
     tolerates: Option<Tolerance>,
     stragglers: Vec<Straggler<'a>>,
     excluded: Vec<Excluded<'a>>,
+    standbys: &'a [Standby],
+}
+
+/// The leader's reasons why nodes do not train, if it is among the `agents`.
+pub(super) fn standbys<'a>(status: &Status, agents: &'a [Status]) -> &'a [Standby] {
+    let leader = agents.iter().find(|agent| status.leader.as_ref() == Some(&agent.node));
+    leader.map_or(&[], |leader| leader.job.standbys())
 }
 
 #[derive(Serialize)]
@@ -46,7 +53,7 @@ struct Straggler<'a> {
 
 impl<'a> HealthSummary<'a> {
     /// All ranks of a generation come to the same findings, so any one's will do.
-    pub(super) fn new(status: &'a Status, agents: &[Status]) -> Self {
+    pub(super) fn new(status: &'a Status, agents: &'a [Status]) -> Self {
         let (job, generation) = (&status.job, status.job.generation());
         let mut all = agents
             .iter()
@@ -69,6 +76,7 @@ impl<'a> HealthSummary<'a> {
                 .filter_map(straggler)
                 .collect(),
             excluded: excluded(job),
+            standbys: standbys(status, agents),
         }
     }
 

@@ -6,12 +6,14 @@ use config::Config;
 use job::{
     NodeId,
     state::{JobState, Standing},
+    unstable::Standby,
 };
 
 use super::counted;
 
 /// In a node's folder: the number of GPUs that it sees.
 const GPUS_FILE: &str = "gpus";
+const MAX_STANDBY_LINES: usize = 16;
 
 /// Records the GPUs of a node for `elastic status`. A CPU job has none.
 pub(super) fn record_gpus(folder: &Path, gpus: usize) {
@@ -24,6 +26,15 @@ pub(super) fn unused_gpus(machine: &str, gpus: usize, workers: usize) -> Option<
     (gpus > workers).then(|| {
         format!("{machine} uses {workers} of its {gpus} GPUs: --nproc-per-node gpu uses all")
     })
+}
+
+/// How many workers can train, and the lines that say what keeps the others from it.
+#[derive(Default)]
+struct Limits {
+    usable: u32,
+    /// On the nodes beyond `--max-nodes`.
+    spares: Option<String>,
+    idle: Vec<String>,
 }
 
 pub(super) struct Usage<'a> {
@@ -41,7 +52,7 @@ impl<'a> Usage<'a> {
     }
 
     /// The lines of `elastic status`. `dump` has the folders of some nodes.
-    pub(super) fn lines(&self, dump: &Path) -> Vec<String> {
+    pub(super) fn lines(&self, dump: &Path, standbys: &[Standby]) -> Vec<String> {
         let gpus_of = |name: &NodeId| {
             let text = fs::read_to_string(dump.join("nodes").join(name.as_str()).join(GPUS_FILE));
             text.ok().and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -60,9 +71,18 @@ impl<'a> Usage<'a> {
         let (nodes, devices) = (counted(self.nodes.len(), "node"), counted(devices, self.unit()));
         lines
             .insert(0, format!("training on {ranks} of {devices}, and {} of {nodes}", hosts.len()));
-        let (usable, reasons) = self.limits();
-        lines.extend(reasons);
-        if (1..usable as usize).contains(&ranks) {
+        let Limits { usable, spares, idle } = self.limits();
+        if standbys.is_empty() {
+            lines.extend(spares);
+        }
+        lines.extend(idle);
+        for standby in standbys.iter().take(MAX_STANDBY_LINES) {
+            lines.push(format!("standing by: node {} {}", standby.node, standby.reason));
+        }
+        if let Some(more @ 1..) = standbys.len().checked_sub(MAX_STANDBY_LINES) {
+            lines.push(format!("standing by: {}, which --json lists", counted(more, "more node")));
+        }
+        if standbys.is_empty() && (1..usable as usize).contains(&ranks) {
             let waiting = counted(usable as usize - ranks, self.unit());
             lines
                 .push(format!("standing by: {waiting} (starting, or a step would not get faster)"));
@@ -72,27 +92,29 @@ impl<'a> Usage<'a> {
 
     /// Why some workers cannot train, however long they wait.
     pub(super) fn idle(&self) -> Vec<String> {
-        self.limits().1
+        let Limits { spares, idle, .. } = self.limits();
+        spares.into_iter().chain(idle).collect()
     }
 
-    /// The workers that can train, and what keeps the others from it.
-    fn limits(&self) -> (u32, Vec<String>) {
-        let (spec, mut reasons) = (&self.state.spec, Vec::new());
+    fn limits(&self) -> Limits {
+        let spec = &self.state.spec;
+        let mut limits = Limits::default();
         let healthy = self.nodes.iter().filter(|(name, _)| !self.state.stays_out(name));
         let mut workers: Vec<u32> = healthy.map(|(_, workers)| *workers).collect();
         if let Some(spares @ 1..) = workers.len().checked_sub(spec.max_nodes as usize) {
             workers.truncate(spec.max_nodes as usize);
             let spares = counted(spares, "node");
-            reasons.push(format!("standing by: {spares}, beyond --max-nodes {}", spec.max_nodes));
+            limits.spares =
+                Some(format!("standing by: {spares}, beyond --max-nodes {}", spec.max_nodes));
         }
         let all: u32 = workers.iter().sum();
         let fit = |batch| spec.parallel.fit(spec.sharding, all, batch);
         let (Some(widest), Some(mesh)) = (fit(None), fit(self.state.micro_batches)) else {
-            return (0, reasons);
+            return limits;
         };
         let count = |workers: u32| counted(workers as usize, self.unit());
         if widest.ranks() < all {
-            reasons.push(format!(
+            limits.idle.push(format!(
                 "idle: {}, because the degrees under `parallelism` give a mesh of {}",
                 count(all - widest.ranks()),
                 widest.ranks()
@@ -103,7 +125,7 @@ impl<'a> Usage<'a> {
                 true => "the script's global batch",
                 false => "training.global_batch_size",
             };
-            reasons.push(format!(
+            limits.idle.push(format!(
                 "idle: {}, because the global batch is {}. To use all, stop the job, raise {key} \
                  to {}, and start it with --job.reconfigure",
                 count(widest.ranks() - mesh.ranks()),
@@ -111,7 +133,7 @@ impl<'a> Usage<'a> {
                 self.samples(spec.parallel.micro_batches(widest)),
             ));
         }
-        (mesh.ranks(), reasons)
+        Limits { usable: mesh.ranks(), ..limits }
     }
 
     /// The global batch, if no key has set it. `sized_for` names the launcher's nodes.

@@ -104,6 +104,10 @@ impl Leadership {
         self.waiting.clone()
     }
 
+    pub(super) fn standbys(&self, cx: &Context) -> Vec<job::unstable::Standby> {
+        self.planner.standbys(&cx.job)
+    }
+
     /// The time since a rank was at work.
     pub(super) fn idle(&self, cx: &Context) -> Duration {
         cx.since(self.last_work)

@@ -258,6 +258,11 @@ impl Agent {
             .or_else(|| self.workers.slowest(&self.cx))
     }
 
+    /// The nodes without a rank. Only the leader knows why they have none.
+    pub(super) fn standbys(&self) -> Vec<job::unstable::Standby> {
+        self.leadership.as_ref().map_or_else(Vec::new, |leadership| leadership.standbys(&self.cx))
+    }
+
     /// The job's clock.
     pub(super) fn time(&self) -> Timestamp {
         self.cx.at.clock

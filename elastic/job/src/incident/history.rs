@@ -10,7 +10,7 @@ use crate::{
     plan::Timestamp,
     state::{JobState, Phase},
     storage::StorageError,
-    unstable::hosts::Hosts,
+    unstable::{Standby, hosts::Hosts},
 };
 
 /// Characters of a job's error that become an incident's cause.
@@ -239,13 +239,16 @@ impl Serialize for Incidents {
             rise: Option<crate::explosion::Rise>,
             #[serde(skip_serializing_if = "Hosts::is_empty")]
             hosts: &'a Hosts,
+            #[serde(skip_serializing_if = "<[_]>::is_empty")]
+            standbys: &'a [Standby],
         }
         match serializer.is_human_readable() {
             true => {
                 let StateExt { totals, saved, recovery, storage_error, hosts, .. } = &self.ext;
                 let (saved, storage_error) = (*saved, storage_error.as_ref());
                 let rise = self.ext.rise;
-                Json { frozen: self, totals, saved, recovery, storage_error, rise, hosts }
+                let standbys = &self.ext.standbys;
+                Json { frozen: self, totals, saved, recovery, storage_error, rise, hosts, standbys }
                     .serialize(serializer)
             }
             false => Self::serialize(self, serializer),
@@ -268,14 +271,24 @@ impl<'de> Deserialize<'de> for Incidents {
             rise: Option<crate::explosion::Rise>,
             #[serde(default)]
             hosts: Hosts,
+            #[serde(default)]
+            standbys: Vec<Standby>,
         }
         if !deserializer.is_human_readable() {
             return Self::deserialize(deserializer);
         }
-        let Json { mut frozen, totals, saved, recovery, storage_error, rise, hosts } =
+        let Json { mut frozen, totals, saved, recovery, storage_error, rise, hosts, standbys } =
             Json::deserialize(deserializer)?;
-        frozen.ext =
-            StateExt { totals, saved, recovery, storage_error, rise, hosts, ..StateExt::default() };
+        frozen.ext = StateExt {
+            totals,
+            saved,
+            recovery,
+            storage_error,
+            rise,
+            hosts,
+            standbys,
+            ..StateExt::default()
+        };
         Ok(frozen)
     }
 }

@@ -180,7 +180,7 @@ pub(super) fn postpones_plan(
             && state.removal(&member.worker.node) != Some(FailureKind::BrokenLinks)
     };
     let hurries = state.phase != Phase::Running
-        || plan.members.iter().any(|member| is_leaving(state, &member.worker.node));
+        || plan.members.iter().any(|member| is_leaving(state, view, &member.worker.node));
     if !state.is_sealed() || hurries || !lost.iter().all(is_silent) {
         return None;
     }

@@ -17,8 +17,8 @@ use crate::{
     unstable::cost::{Candidate, order, saves},
 };
 
-/// The share of a step that such a plan must save.
-const MIN_SAVING: f64 = 0.07;
+/// The share of a step that a plan must save, if it changes nothing but the layout.
+pub(super) const MIN_SAVING: f64 = 0.07;
 /// A wrong estimate must not keep the job resharding: so many such plans in so many microseconds.
 const MAX_CHANGES: (usize, u64) = (LAYOUT_CHANGES, 6 * 3600 * 1_000_000);
 
@@ -38,7 +38,8 @@ pub(super) fn planned(
     members: &[Member],
     saves: bool,
 ) -> Option<Mesh> {
-    let hurries = saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
+    let hurries =
+        saves || members.iter().any(|member| is_leaving(state, view, &member.worker.node));
     let is_same = members.iter().map(|member| &member.worker).eq(&state.sealed_members);
     let kept = state.sealed_mesh().filter(|_| hurries && is_same);
     kept.or_else(|| of(state, view, members.len()))

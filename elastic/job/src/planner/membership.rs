@@ -8,12 +8,13 @@ use crate::{
     failure::FailureKind,
     plan::Timestamp,
     planner::{
-        Heard, Limits, Observed, View, absence, certainly_dead, handover, idle,
-        mesh::{self, workers_of_plan},
+        Heard, Limits, Observed, View, absence, certainly_dead,
+        exclusion::{self, Exclusion, Reason},
+        handover, idle,
+        mesh::workers_of_plan,
     },
     report::NodeReport,
     state::{JobState, Node, Phase, Standing},
-    trust::Trust,
     unstable::Command,
 };
 
@@ -89,19 +90,17 @@ fn admit(report: &NodeReport, at: Timestamp) -> Command {
 }
 
 /// Says of nodes that come and go that they stand by, and for how long (LS-2).
-pub(super) fn held_back(state: &JobState, view: &View) -> Vec<Command> {
-    let said = |name: NodeId| {
-        let Some(Trust::HeldBack { stays, pause }) = view.trust.get(&name) else { return None };
-        let node = state.nodes.get(&name).filter(|node| !node.held_back)?;
-        Some(Command::HoldBack {
-            incarnation: node.incarnation,
-            node: name,
-            stays: *stays,
-            pause_micros: u64::try_from(pause.as_micros()).unwrap_or(u64::MAX),
-            at: view.clock,
-        })
+pub(super) fn held_back(state: &JobState, view: &Observed) -> Vec<Command> {
+    if view.trust.is_empty() {
+        return Vec::new();
+    }
+    let announce = |Exclusion { node, reason }| {
+        let Reason::Unstable { stays, pause } = reason else { return None };
+        let incarnation = state.nodes.get(&node).filter(|known| !known.held_back)?.incarnation;
+        let pause_micros = u64::try_from(pause.as_micros()).unwrap_or(u64::MAX);
+        Some(Command::HoldBack { node, incarnation, stays, pause_micros, at: view.clock })
     };
-    mesh::held_back(state, view).into_iter().filter_map(said).collect()
+    exclusion::eligible(state, view).exclusions.into_iter().filter_map(announce).collect()
 }
 
 /// Whether its store speaks under a newer process start, which is about to be admitted.
@@ -112,7 +111,12 @@ fn is_replaced(view: &View, name: &NodeId, node: &Node) -> bool {
 }
 
 /// A leaving node has left once a sealed (or an empty) plan goes without it.
-fn has_left(state: &JobState, view: &View, training: &BTreeSet<&NodeId>, name: &NodeId) -> bool {
+fn has_left(
+    state: &JobState,
+    view: &Observed,
+    training: &BTreeSet<&NodeId>,
+    name: &NodeId,
+) -> bool {
     match &state.plan {
         None => true,
         Some(plan) if plan.members.is_empty() => !handover::holds_unsaved(state, view, name),

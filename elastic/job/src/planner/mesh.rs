@@ -10,12 +10,11 @@ use crate::{
     mesh::{Mesh, Parallel},
     plan::{Member, Shard, WorkerRef},
     planner::{
-        Observed, View, absence, cover, health::is_suspect, layout, stragglers, worker_errors,
+        Observed, View, absence, cover, exclusion, health::is_suspect, layout, worker_errors,
     },
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
     suspicion::among,
-    trust::Trust,
 };
 
 /// The best mesh of at most `ranks` ranks, if they can form one.
@@ -28,15 +27,7 @@ pub(super) fn mesh(state: &JobState, ranks: u32) -> Option<Mesh> {
 /// different parts of it before the same; the rest stands by. Leaving nodes are not in it, except when nobody who stays has
 /// the state: then they hand it over before they go.
 pub(super) fn wanted(state: &JobState, view: &Observed) -> Vec<Member> {
-    let all = best(state, view, ready(state, view), false);
-    let slow = stragglers::slow_nodes(view);
-    if slow.is_empty() {
-        return all;
-    }
-    let mut healthy = ready(state, view);
-    healthy.retain(|member| !slow.contains(&member.worker.node));
-    let healthy = best(state, view, healthy, false);
-    if stragglers::is_better(state, view, &healthy, &all) { healthy } else { all }
+    exclusion::fastest(state, view).ranks(state, view).to_vec()
 }
 
 /// The ranks that save the state, leaving ones included: the current mesh if it is intact, so
@@ -45,7 +36,7 @@ pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
     if let Some(members) = outgoing(state, view) {
         return members;
     }
-    let able: BTreeSet<Member> = able(state, view).into_iter().collect();
+    let able: BTreeSet<Member> = exclusion::able(state, view).workers.into_iter().collect();
     let current = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
     let is_intact = !current.is_empty() && current.iter().all(|member| able.contains(member));
     match is_intact && absence::returned(state, view).is_empty() {
@@ -55,18 +46,23 @@ pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
 }
 
 /// The mesh that an unsealed plan is about to replace, if it is intact. It still holds the shards.
-pub(super) fn outgoing(state: &JobState, view: &View) -> Option<Vec<Member>> {
+pub(super) fn outgoing(state: &JobState, view: &Observed) -> Option<Vec<Member>> {
     state.plan.as_ref().filter(|plan| !plan.members.is_empty() && !plan.breaks_mesh())?;
     if state.is_sealed() || state.sealed_members.is_empty() {
         return None;
     }
-    let able = able(state, view);
+    let able = exclusion::able(state, view).workers;
     let able: BTreeMap<_, _> = able.iter().map(|member| (&member.worker, member)).collect();
     state.sealed_members.iter().map(|worker| able.get(worker).copied().cloned()).collect()
 }
 
-fn best(state: &JobState, view: &Observed, ready: Vec<Member>, with_leavers: bool) -> Vec<Member> {
-    let leaves = |member: &Member| is_leaving(state, &member.worker.node);
+pub(super) fn best(
+    state: &JobState,
+    view: &Observed,
+    ready: Vec<Member>,
+    with_leavers: bool,
+) -> Vec<Member> {
+    let leaves = |member: &Member| is_leaving(state, view, &member.worker.node);
     // The best mesh of the same ranks is the same.
     let is_same = state.plan.as_ref().is_some_and(|plan| plan.members == ready);
     if is_same && !ready.iter().any(leaves) && view.pricing.auto().is_none() {
@@ -184,20 +180,18 @@ pub(super) fn is_training(state: &JobState, view: &View) -> bool {
     })
 }
 
-/// Whether these ranks may train. Standbys count towards `min_nodes` if all their workers are
-/// ready, except for the first mesh of a job that takes its global batch from that mesh.
-pub(super) fn can_train(state: &JobState, view: &View, ranks: &[Member]) -> bool {
-    let least = state.spec.min_nodes.max(1) as usize;
+/// Whether these ranks may train. Standbys count towards `min_nodes`, except for the first mesh of a
+/// job that takes its global batch from that mesh.
+pub(super) fn can_train(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
     let with_standbys = || {
+        let training: BTreeSet<&NodeId> = ranks.iter().map(|member| &member.worker.node).collect();
+        let counts = |name: &NodeId| training.contains(name) || !is_leaving(state, view, name);
         let ready = ready(state, view);
-        let healthy = ready.chunk_by(|a, b| a.worker.node == b.worker.node).filter(|workers| {
-            let name = &workers[0].worker.node;
-            !is_leaving(state, name) && workers.len() >= state.nodes[name].slots as usize
-        });
-        BTreeSet::from_iter(healthy.flatten().chain(ranks).map(|of| &of.worker.node)).len()
+        let nodes = exclusion::by_node(state, &ready).filter(|(name, ..)| counts(name));
+        state.is_enough(nodes.map(|(_, node, workers)| (node, workers)))
     };
-    distinct_nodes(ranks) >= least
-        || (!ranks.is_empty() && state.micro_batches.is_some() && with_standbys() >= least)
+    distinct_nodes(ranks) >= state.spec.min_nodes.max(1) as usize
+        || (!ranks.is_empty() && state.micro_batches.is_some() && with_standbys())
 }
 
 /// How many nodes the members are on.
@@ -207,14 +201,14 @@ pub(super) fn distinct_nodes(members: &[Member]) -> usize {
     names.len()
 }
 
-pub(super) fn is_leaving(state: &JobState, name: &NodeId) -> bool {
+pub(super) fn is_leaving(state: &JobState, view: &View, name: &NodeId) -> bool {
     state.nodes.get(name).is_some_and(|node| node.standing == Standing::Leaving)
-        || state.stays_out(name)
+        || exclusion::is_drained(state, view, name)
 }
 
 /// Whether a stopping job has something to save and somebody to save it. That takes
 /// fewer nodes than training does: below `min_nodes` what is left saves too.
-pub(super) fn can_save(state: &JobState, view: &View) -> bool {
+pub(super) fn can_save(state: &JobState, view: &Observed) -> bool {
     let ready = ready(state, view);
     state.spec.checkpoints
         && (state.has_trained() || !state.chain.is_empty())
@@ -229,34 +223,12 @@ fn has_state(report: &WorkerReport) -> bool {
 }
 
 /// Workers that can train now.
-pub(super) fn ready(state: &JobState, view: &View) -> Vec<Member> {
-    let held_back = held_back(state, view);
-    let mut ready = able(state, view);
-    ready.retain(|member| !held_back.contains(&member.worker.node));
-    ready
+pub(super) fn ready(state: &JobState, view: &Observed) -> Vec<Member> {
+    exclusion::eligible(state, view).workers
 }
 
-/// Nodes that could train and come and go too much for it, while the others are
-/// enough (LIVE-1).
-pub(super) fn held_back(state: &JobState, view: &View) -> BTreeSet<NodeId> {
-    let is_held = |name: &NodeId| matches!(view.trust.get(name), Some(Trust::HeldBack { .. }));
-    if !view.trust.keys().any(is_held) {
-        return BTreeSet::new();
-    }
-    let able = able(state, view);
-    let mut nodes: BTreeSet<&NodeId> = able.iter().map(|member| &member.worker.node).collect();
-    nodes.retain(|name| !is_leaving(state, name));
-    // GRAY-1: the next seal may need them.
-    let held_state = among(state.holders());
-    let holders = able.iter().map(|member| &member.worker).filter(|worker| held_state(worker));
-    let holders: BTreeSet<&NodeId> = holders.map(|worker| &worker.node).collect();
-    let (held, others): (Vec<&NodeId>, Vec<&NodeId>) =
-        nodes.into_iter().partition(|name| is_held(name) && !holders.contains(name));
-    let enough = others.len() >= state.spec.min_nodes as usize;
-    held.into_iter().filter(|_| enough).cloned().collect()
-}
-
-fn able(state: &JobState, view: &View) -> Vec<Member> {
+/// The ready workers of all live nodes, before any exclusion.
+pub(super) fn ready_workers(state: &JobState, view: &View) -> Vec<Member> {
     let planned = LazyCell::new(|| {
         let mut planned: BTreeMap<&NodeId, Vec<&Member>> = BTreeMap::new();
         for member in state.plan.iter().flat_map(|plan| &plan.members) {
@@ -265,8 +237,7 @@ fn able(state: &JobState, view: &View) -> Vec<Member> {
         planned
     });
     let mut ready: Vec<Member> = Vec::new();
-    let trusted = |name: &NodeId| view.trust.get(name) != Some(&Trust::Apart);
-    for (name, node, heard) in view.live(state).filter(|(name, ..)| trusted(name)) {
+    for (name, node, heard) in view.live(state) {
         let Some(heard) = heard else {
             // A leader that has just begun has not heard everybody yet: who trains
             // stays until it is suspected.

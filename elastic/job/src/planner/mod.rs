@@ -5,9 +5,10 @@
 //! [`decide`] asks in this order, each question with the answers so far taken as
 //! facts: who is gone and who has come (`membership`), who does not fit
 //! (`agreement`), may the group be formed again (`reforming`), whose fault is
-//! a worker's error (`worker_errors`), is the job over (`ending`),
-//! does a new generation have to begin (`planning`, with the best mesh from
-//! `mesh`), where does a begun one go on from (`sealing`), is a checkpoint
+//! a worker's error (`worker_errors`), is the job over (`ending`), does a new
+//! generation have to begin (`cause`) and with which ranks (`planning`, with the
+//! best `mesh` of those that no `exclusion` keeps out), where does a begun one
+//! go on from (`sealing`), is a checkpoint
 //! complete or superfluous (`checkpoints`).
 //!
 //! Absent on purpose: memory. A decision that needs to know how long something
@@ -30,9 +31,12 @@ use crate::{
 
 pub(crate) mod absence;
 mod agreement;
+mod broken_links;
+mod cause;
 mod checkpoints;
 mod cover;
 mod ending;
+mod exclusion;
 mod growth;
 mod handover;
 mod health;
@@ -45,7 +49,8 @@ mod planning;
 pub(crate) mod pricing;
 mod reforming;
 mod sealing;
-mod stragglers;
+pub(crate) mod standbys;
+mod step_time;
 #[cfg(test)]
 mod tests;
 mod worker_errors;

@@ -1,6 +1,6 @@
 //! The leader's cost model, which it builds from the nodes' measurements.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     Generation, NodeId,
@@ -59,9 +59,8 @@ impl Pricing {
                 let seconds = [timing.step.max(1), timing.busy].map(|micros| micros as f64 / 1e6);
                 given.speeds =
                     costs.calibrate(timing.mesh, seconds, slowest.unwrap_or(link) as f64);
-                // `link_factor` prices the slow nodes that the job can do without.
-                let (slow, least) = (self.slow_links().count(), state.spec.min_nodes as usize);
-                if slowest.is_some() && slow > 0 && self.nodes.len() - slow >= least {
+                // `step_time` prices the slow nodes that the job can do without.
+                if slowest.is_some() && self.can_drop_slow_links(state) {
                     given.speeds.link = link as f64;
                 }
                 self.is_calibrated = true;
@@ -77,6 +76,13 @@ impl Pricing {
             given.lifetime = (seconds / RECENT as f64).max(60.0);
         }
         self.known = Some((costs, given));
+    }
+
+    fn can_drop_slow_links(&self, state: &JobState) -> bool {
+        let slow: BTreeSet<&NodeId> = self.slow_links().map(|(name, _)| name).collect();
+        let others = self.nodes.keys().filter(|name| !slow.contains(name));
+        let others = others.filter_map(|name| state.nodes.get(name));
+        !slow.is_empty() && state.is_enough(others.map(|node| (node, node.slots)))
     }
 
     fn refresh_slow_links(&mut self, now: Timestamp) {

@@ -22,33 +22,16 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
     if state.is_sealed() {
         return decision;
     }
-    let patience = match plan.stop {
-        Stop::Now => limits.seal,
-        Stop::AtStepBoundary => limits.seal + limits.step,
-    };
     let mut answers = Vec::with_capacity(plan.members.len());
     for member in &plan.members {
         let answer = view
             .worker(state, &member.worker)
             .and_then(|report| report.sealed.as_ref())
             .filter(|sealed| sealed.generation == plan.generation);
-        let Some(answer) = answer else {
-            if view.now.saturating_sub(view.planned_since) > patience && !view.late {
-                decision.propose(Command::Evict {
-                    node: member.worker.node.clone(),
-                    incarnation: member.worker.incarnation,
-                    cause: format!(
-                        "its worker did not seal generation {} within {} ms",
-                        plan.generation,
-                        patience.as_millis()
-                    ),
-                    at: view.clock,
-                    kind: Some(FailureKind::Silent),
-                });
-            }
-            continue;
-        };
-        answers.push(answer);
+        match answer {
+            Some(answer) => answers.push(answer),
+            None => decision.commands.extend(evict_if_overdue(view, limits, plan, member)),
+        }
     }
     if answers.len() < plan.members.len() {
         if decision.commands.is_empty() {
@@ -86,6 +69,26 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
         Choice::Distrust(step, why) => decision.propose(Command::Distrust { step, why }),
     }
     decision
+}
+
+/// For a member that has not answered the plan.
+fn evict_if_overdue(view: &View, limits: &Limits, plan: &Plan, member: &Member) -> Option<Command> {
+    let timeout = match plan.stop {
+        Stop::Now => limits.seal,
+        Stop::AtStepBoundary => limits.seal + limits.step,
+    };
+    let is_overdue = view.now.saturating_sub(view.planned_since) > timeout && !view.late;
+    is_overdue.then(|| Command::Evict {
+        node: member.worker.node.clone(),
+        incarnation: member.worker.incarnation,
+        cause: format!(
+            "its worker did not seal generation {} within {} ms",
+            plan.generation,
+            timeout.as_millis()
+        ),
+        at: view.clock,
+        kind: Some(FailureKind::Silent),
+    })
 }
 
 /// GN-4: a seal needs proof that the generation before is over. Each vote

@@ -210,7 +210,8 @@ impl Costs {
     }
 
     /// Whether the nodes have the memory for `mesh`, with a margin, and for its peer copies.
-    pub(super) fn fits(&self, mesh: Mesh, given: &Conditions) -> bool {
+    #[must_use]
+    pub fn fits(&self, mesh: Mesh, given: &Conditions) -> bool {
         // It trains, and these ranks have no alternative that needs less memory.
         if given.current == Some(mesh) && (mesh.replicas == 1 || !self.model.auto) {
             return true;

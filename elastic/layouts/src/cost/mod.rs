@@ -89,6 +89,9 @@ pub struct Speeds {
     pub link: f64,
 }
 
+/// The shape of a mesh, and the ranks of each of its nodes unless those are typical.
+type PriceKey = ([usize; 5], Vec<u32>);
+
 /// Evaluates the layouts of one job.
 #[derive(Debug)]
 pub struct Costs {
@@ -97,7 +100,7 @@ pub struct Costs {
     pub parallel: Parallel,
     /// `None` until the first mesh fixes the batch.
     pub micro_batches: Option<u32>,
-    prices: Mutex<BTreeMap<[usize; 5], Arc<Evaluation>>>,
+    prices: Mutex<BTreeMap<PriceKey, Arc<Evaluation>>>,
 }
 
 impl Machine {
@@ -202,12 +205,30 @@ impl Costs {
     /// The evaluation of `mesh` on typical nodes.
     #[must_use]
     pub fn price(&self, mesh: Mesh) -> Arc<Evaluation> {
+        let evaluate = || self.evaluate(mesh, &self.machine.nodes(mesh.ranks()));
+        self.cached((mesh.shape(), Vec::new()), evaluate)
+    }
+
+    /// The evaluation of `mesh` on typical nodes that have so many of its ranks each, in rank order.
+    #[must_use]
+    pub fn price_on(&self, mesh: Mesh, sizes: Vec<u32>) -> Arc<Evaluation> {
+        let is_typical = sizes.iter().all(|ranks| *ranks == self.machine.ranks);
+        if is_typical || sizes.iter().sum::<u32>() != mesh.ranks() {
+            return self.price(mesh);
+        }
+        self.cached((mesh.shape(), sizes.clone()), || {
+            let mut nodes = self.machine.nodes(sizes.len() as u32 * self.machine.ranks);
+            nodes.iter_mut().zip(sizes).for_each(|(node, ranks)| node.ranks = ranks);
+            self.evaluate_in_order(mesh, &nodes)
+        })
+    }
+
+    fn cached(&self, key: PriceKey, evaluate: impl FnOnce() -> Evaluation) -> Arc<Evaluation> {
         let mut prices = self.prices.lock().unwrap_or_else(PoisonError::into_inner);
         if prices.len() >= MAX_CACHED {
             prices.clear();
         }
-        let evaluate = || Arc::new(self.evaluate(mesh, &self.machine.nodes(mesh.ranks())));
-        Arc::clone(prices.entry(mesh.shape()).or_insert_with(evaluate))
+        Arc::clone(prices.entry(key).or_insert_with(|| Arc::new(evaluate())))
     }
 
     fn micro_batches_on(&self, mesh: Mesh) -> u32 {

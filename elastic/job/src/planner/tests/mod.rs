@@ -23,6 +23,7 @@ use crate::{
 mod absence;
 mod agreement;
 mod ending;
+mod exclusion;
 mod failures;
 mod growth;
 mod handover;

@@ -1,0 +1,432 @@
+//! Why a new generation begins now, if one does (GN-1).
+
+use std::collections::BTreeSet;
+
+use job_types::first_of;
+
+use crate::{
+    NodeId,
+    plan::{Member, Plan, Purpose, Stop, WorkerRef},
+    planner::{
+        Limits, Observed, View, absence, broken_links, ending,
+        growth::{abandons_step, grows, settled},
+        handover::{self, Save},
+        layout,
+        mesh::{can_train, is_leaving, is_training, outgoing, wanted, workers_of_plan},
+        planning::{NextMesh, reached},
+    },
+    report::{WorkerReport, WorkerState},
+    state::{JobState, Phase, Standing},
+    suspicion::among,
+    unstable::{PlanCause, links::UNEXPLAINED},
+};
+
+pub(super) enum Cause {
+    None,
+    Settling,
+    Waiting(String),
+    Evict(Vec<WorkerRef>, String),
+    Plan(Because),
+}
+
+pub(super) struct Because {
+    pub(super) stop: Stop,
+    pub(super) reason: String,
+    pub(super) failure: bool,
+    /// Nothing is known to have died.
+    pub(super) suspected: bool,
+    pub(super) kind: Option<PlanCause>,
+}
+
+/// What the rules look at.
+struct Situation<'a> {
+    state: &'a JobState,
+    view: &'a Observed<'a>,
+    limits: &'a Limits,
+    /// The newest plan.
+    plan: &'a Plan,
+    /// Its members whose nodes are leaving.
+    leaving: Vec<&'a Member>,
+    /// Its checkpoint, if it was planned for one.
+    save: Option<Save<'a>>,
+    next: &'a NextMesh,
+}
+
+/// The first rule that applies decides.
+const RULES: &[fn(&Situation) -> Option<Cause>] = &[
+    // Failures, and a job without a mesh.
+    failed_integrity_check,
+    lost_members,
+    no_mesh,
+    lost_rank_blocks_step,
+    unloadable_checkpoint,
+    broken_collective,
+    // Changes that do not wait for the plan to be sealed.
+    holders_came_back,
+    save_instead_of_resharding,
+    new_leavers,
+    enough_nodes_during_save,
+    step_restarts_sooner,
+    plan_in_progress,
+    // Stops and departures.
+    graceful_change,
+    // Changes that only make steps faster.
+    nothing_to_gain,
+    slow_members,
+    faster_layout,
+    joiners,
+];
+
+pub(super) fn cause(state: &JobState, view: &Observed, limits: &Limits, next: &NextMesh) -> Cause {
+    let Some(plan) = &state.plan else {
+        let reason = format!("started with {}", counted(&next.ranks, "rank", "ranks"));
+        return start(state, view, limits, next, reason);
+    };
+    let members = plan.members.iter();
+    let leaving = members.filter(|member| is_leaving(state, view, &member.worker.node)).collect();
+    let save = handover::save(state, view);
+    let situation = Situation { state, view, limits, plan, leaving, save, next };
+    RULES.iter().find_map(|rule| rule(&situation)).unwrap_or(Cause::None)
+}
+
+impl Because {
+    fn change(stop: Stop, reason: impl Into<String>) -> Self {
+        Self { stop, reason: reason.into(), failure: false, suspected: false, kind: None }
+    }
+
+    fn failure(reason: String) -> Self {
+        Self { failure: true, ..Self::change(Stop::Now, reason) }
+    }
+}
+
+fn now(reason: impl Into<String>) -> Cause {
+    Cause::Plan(Because::change(Stop::Now, reason))
+}
+
+fn after_step(reason: impl Into<String>) -> Cause {
+    Cause::Plan(Because::change(Stop::AtStepBoundary, reason))
+}
+
+/// Training begins once enough nodes are ready, and no more are about to be.
+fn start(
+    state: &JobState,
+    view: &Observed,
+    limits: &Limits,
+    next: &NextMesh,
+    reason: String,
+) -> Cause {
+    match next.enough {
+        true if settled(state, view, limits) => now(reason),
+        true => Cause::Settling,
+        false => Cause::None,
+    }
+}
+
+fn failed_integrity_check(&Situation { state, view, .. }: &Situation) -> Option<Cause> {
+    let found = view.corruption(state)?;
+    state.is_sealed().then(|| Cause::Plan(Because::failure(found.to_string())))
+}
+
+fn lost_members(&Situation { state, view, limits, plan, next, .. }: &Situation) -> Option<Cause> {
+    let members = plan.members.iter();
+    let lost: Vec<&Member> =
+        members.filter(|rank| !is_working(state, view, &rank.worker)).collect();
+    if lost.is_empty() {
+        return None;
+    }
+    let stopped = plan.purpose == Purpose::SaveAndStop && state.incidents.is_starting();
+    if stopped && state.is_restarted() {
+        return Some(now("restarted after a stop"));
+    }
+    if let Some(line) = absence::postpones_plan(state, view, limits, (plan, &lost), next.enough) {
+        return Some(Cause::Waiting(line));
+    }
+    let suspected = lost.iter().all(|member| absence::is_suspected(state, view, &member.worker));
+    let only_joiners = only_joiners(state, view, plan, &lost);
+    let stop = if only_joiners { Stop::AtStepBoundary } else { Stop::Now };
+    let lost = first_of(&lost, "; ", |member| {
+        why_lost(state, view, &member.worker) + &stage_of(state, plan, member)
+    });
+    Some(Cause::Plan(Because { stop, suspected, ..Because::failure(format!("lost {lost}")) }))
+}
+
+fn no_mesh(&Situation { state, view, limits, plan, next, .. }: &Situation) -> Option<Cause> {
+    if !plan.members.is_empty() {
+        return None;
+    }
+    if next.enough && state.phase == Phase::Stopping {
+        return Some(now("a stop was requested"));
+    }
+    if next.enough && next.purpose == Purpose::SaveAndStop {
+        return Some(match state.nodes.keys().any(|name| is_leaving(state, view, name)) {
+            true => now("saving before a node leaves"),
+            false => now("saving while waiting for nodes"),
+        });
+    }
+    let reason = format!("{} ready", counted(&next.ranks, "rank is", "ranks are"));
+    Some(start(state, view, limits, next, reason))
+}
+
+/// LIVE-4: a rank that is planned out has been lost since, while the others wait for it to finish
+/// their last step.
+fn lost_rank_blocks_step(
+    &Situation { state, view, limits, plan, .. }: &Situation,
+) -> Option<Cause> {
+    let has_stopped = |member: &Member| {
+        let answer = view.worker(state, &member.worker).and_then(|report| report.sealed.as_ref());
+        answer.is_some_and(|answer| answer.generation == plan.generation)
+    };
+    let waits = plan.stop == Stop::AtStepBoundary
+        && !state.is_sealed()
+        && view.now.saturating_sub(view.evicted_at) > limits.accusation
+        && !plan.members.iter().all(has_stopped);
+    if !waits {
+        return None;
+    }
+    let gone = state.sealed_members.iter().find(|worker| !is_working(state, view, worker))?;
+    let suspected = absence::is_suspected(state, view, gone);
+    let reason = format!("lost {}", why_lost(state, view, gone));
+    Some(Cause::Plan(Because { suspected, ..Because::failure(reason) }))
+}
+
+/// A member could not load what the seal says, so the leader chooses again. It verifies the next
+/// checkpoint before it uses it (CKPT-1).
+fn unloadable_checkpoint(&Situation { state, view, plan, .. }: &Situation) -> Option<Cause> {
+    let step = state.seal.as_ref()?.restore.step();
+    plan.members.iter().find_map(|member| {
+        let (generation, why) = view.worker(state, &member.worker)?.unloadable.as_ref()?;
+        let node = &member.worker.node;
+        (*generation == plan.generation).then(|| {
+            let reason = format!("node {node} could not load the checkpoint of step {step}: {why}");
+            Cause::Plan(Because::failure(reason))
+        })
+    })
+}
+
+/// A collective has failed, although all members are alive.
+fn broken_collective(&Situation { state, view, limits, plan, .. }: &Situation) -> Option<Cause> {
+    if view.now.saturating_sub(view.accused_since?) < limits.accusation || !state.is_sealed() {
+        return None;
+    }
+    let diagnosis = view.diagnosis.filter(|diagnosis| diagnosis.generation == plan.generation);
+    let (culprits, why) = broken_links::culprits(state, view, plan, diagnosis);
+    if !culprits.is_empty() && !view.late {
+        return Some(Cause::Evict(culprits, why));
+    }
+    let reason = match diagnosis {
+        Some(diagnosis) => format!("{UNEXPLAINED} ({})", diagnosis.why),
+        None => UNEXPLAINED.into(),
+    };
+    let kind = Some(PlanCause::BrokenCollective);
+    Some(Cause::Plan(Because { suspected: state.has_trained(), kind, ..Because::failure(reason) }))
+}
+
+fn holders_came_back(&Situation { state, view, next, .. }: &Situation) -> Option<Cause> {
+    let returned = BTreeSet::from_iter(absence::returned(state, view));
+    let back = Vec::from_iter(next.ranks.iter().filter(|rank| returned.contains(&rank.worker)));
+    (next.enough && !back.is_empty()).then(|| now(node_names(back) + " came back"))
+}
+
+/// STOP-1: signals reach nodes a moment apart, so the first leaver may already be planned out when
+/// it turns out that training cannot go on. Sealing that plan would put a resharding, and on GPUs
+/// a start of NCCL, between the signal and the save.
+fn save_instead_of_resharding(
+    &Situation { state, view, plan, next, .. }: &Situation,
+) -> Option<Cause> {
+    let saves = (plan.purpose, next.purpose) == (Purpose::Train, Purpose::SaveAndStop)
+        && outgoing(state, view).is_some()
+        && (state.phase == Phase::Stopping || !can_train(state, view, &wanted(state, view)));
+    saves.then(|| after_step("saving instead of resharding"))
+}
+
+fn new_leavers(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, plan, next, .. } = situation;
+    if next.purpose != Purpose::Train || !handover::is_outdated(state, view, plan, &next.ranks) {
+        return None;
+    }
+    let hands_over = next.ranks.iter().any(|member| is_leaving(state, view, &member.worker.node));
+    let prefix = if hands_over { "handing over before " } else { "" };
+    Some(after_step(format!("{prefix}{}", situation.who_leaves())))
+}
+
+/// LIVE-4: a save that nothing depends on must not keep enough nodes from training.
+fn enough_nodes_during_save(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, plan, next, .. } = situation;
+    let resumes = situation.save == Some(Save::Pending)
+        && next.can_train()
+        && !state.live_nodes().any(|(name, _)| is_leaving(state, view, name))
+        && handover::hold_every_shard(state, view, plan, &next.ranks);
+    resumes.then(|| after_step("enough nodes are ready"))
+}
+
+fn step_restarts_sooner(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, limits, plan, next, .. } = situation;
+    let restarts = next.can_train()
+        && situation.leaving.is_empty()
+        && abandons_step(state, view, plan, &next.ranks)
+        && settled(state, view, limits);
+    restarts.then(|| {
+        let computes = among(state.sealed_members.iter());
+        let joiners = next.ranks.iter().filter(|member| !computes(&member.worker)).collect();
+        now(format!("the step finishes sooner if it restarts with {}", node_names(joiners)))
+    })
+}
+
+/// The later rules wait until the plan is sealed and has saved what it was made for.
+fn plan_in_progress(situation: &Situation) -> Option<Cause> {
+    (!situation.state.is_sealed() || situation.save == Some(Save::Pending)).then_some(Cause::None)
+}
+
+fn graceful_change(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, plan, next, ref leaving, ref save, .. } = situation;
+    let reason = match save {
+        _ if state.phase == Phase::Stopping => Some("a stop was requested".into()),
+        Some(Save::Failed(step, why)) => Some(format!("step {step} was not saved: {why}")),
+        Some(_) if leaving.is_empty() => Some("the state is saved".into()),
+        None if next.purpose == Purpose::SaveAndStop => {
+            Some(format!("saving before {}", situation.who_leaves()))
+        }
+        // A node that hands over its state stays until another one has it.
+        None if leaving.is_empty() || next.ranks == plan.members => None,
+        None if handover::train_on(state, view, leaving, &next.ranks) => None,
+        _ => Some(situation.who_leaves()),
+    };
+    reason.or_else(|| ending::early_stop_unsaved(state, view)).map(after_step)
+}
+
+/// The later rules wait for a first step. After the last one, a new mesh would only repeat the final
+/// digests.
+fn nothing_to_gain(&Situation { state, view, plan, next, .. }: &Situation) -> Option<Cause> {
+    let is_same = next.ranks == plan.members && view.pricing.auto().is_none();
+    let stays =
+        is_same || !is_training(state, view) || reached(state, view) >= state.spec.total_steps;
+    stays.then_some(Cause::None)
+}
+
+/// Only speed is a reason to drop a member that works. One with a mandatory exclusion is in the mesh
+/// because the job needed it.
+fn slow_members(&Situation { plan, next, .. }: &Situation) -> Option<Cause> {
+    let has =
+        |ranks: &[Member], name: &NodeId| ranks.iter().any(|member| member.worker.node == *name);
+    let mut dropped = Vec::from_iter(&next.exclusions);
+    dropped.retain(|found| found.reason.is_about_speed());
+    dropped.retain(|found| has(&plan.members, &found.node) && !has(&next.ranks, &found.node));
+    let reasons = first_of(&dropped, ", ", |found| format!("{} {}", found.node, found.reason));
+    (!dropped.is_empty()).then(|| after_step(reasons))
+}
+
+fn faster_layout(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, plan, next, .. } = situation;
+    let improves = situation.joiners().is_empty()
+        && situation.leaving.is_empty()
+        && layout::improves(state, view, plan, &next.ranks);
+    improves.then(|| {
+        let because = Because::change(Stop::AtStepBoundary, "another layout is faster");
+        Cause::Plan(Because { kind: Some(PlanCause::FasterLayout), ..because })
+    })
+}
+
+fn joiners(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, limits, plan, next, .. } = situation;
+    let joiners = situation.joiners();
+    // STOP-1: nobody joins at the price of a rollback.
+    if joiners.is_empty() || !handover::hold_every_shard(state, view, plan, &next.ranks) {
+        return None;
+    }
+    if !settled(state, view, limits) {
+        return Some(Cause::Settling);
+    }
+    grows(state, view, plan, &next.ranks, joiners.len()).then(|| {
+        let verb = if joiners.len() == 1 { " joins" } else { " join" };
+        after_step(first_of(&joiners, ", ", node_name) + verb)
+    })
+}
+
+impl Situation<'_> {
+    /// The ranks of the next mesh that the plan lacks.
+    fn joiners(&self) -> Vec<&Member> {
+        let planned: BTreeSet<&WorkerRef> = workers_of_plan(self.state).collect();
+        self.next.ranks.iter().filter(|member| !planned.contains(&member.worker)).collect()
+    }
+
+    fn who_leaves(&self) -> String {
+        match self.leaving.len() {
+            0 => "nodes leave".to_owned(),
+            1 => first_of(&self.leaving, ", ", node_name) + " leaves",
+            _ => first_of(&self.leaving, ", ", node_name) + " leave",
+        }
+    }
+}
+
+fn node_name(member: &&Member) -> String {
+    member.worker.node.to_string()
+}
+
+/// Names each node of these members once.
+fn node_names(mut members: Vec<&Member>) -> String {
+    members.dedup_by_key(|member| &member.worker.node);
+    first_of(&members, ", ", node_name)
+}
+
+/// GN-6: whether the mesh that still trains has lost nobody, so that it need not abort its step.
+fn only_joiners(state: &JobState, view: &View, plan: &Plan, lost: &[&Member]) -> bool {
+    let lost: BTreeSet<&WorkerRef> = lost.iter().map(|member| &member.worker).collect();
+    (plan.stop, plan.purpose, &state.phase)
+        == (Stop::AtStepBoundary, Purpose::Train, &Phase::Running)
+        && !state.is_sealed()
+        && state
+            .sealed_members
+            .iter()
+            .all(|worker| !lost.contains(worker) && !is_leaving(state, view, &worker.node))
+}
+
+fn counted(ranks: &[Member], one: &str, many: &str) -> String {
+    format!("{} {}", ranks.len(), if ranks.len() == 1 { one } else { many })
+}
+
+/// Whether a member can go on. A node that this leader has not heard yet has
+/// the benefit of the doubt until it is suspected.
+fn is_working(state: &JobState, view: &View, worker: &WorkerRef) -> bool {
+    let Some(node) = state.current(worker) else { return false };
+    match view.heard.get(&worker.node).filter(|heard| heard.report.boot == node.boot) {
+        Some(heard) => {
+            let report = heard.report.workers.iter().find(|report| report.worker == worker.worker);
+            report.is_some_and(|report| report.state == WorkerState::Ready)
+        }
+        None => true,
+    }
+}
+
+fn stage_of(state: &JobState, plan: &Plan, member: &Member) -> String {
+    let mesh = state.mesh();
+    let rank = plan.members.iter().position(|other| other == member).filter(|_| mesh.stages > 1);
+    rank.map_or_else(String::new, |rank| {
+        format!(" in pipeline stage {}", mesh.place(rank as u32).stage)
+    })
+}
+
+fn why_lost(state: &JobState, view: &View, worker: &WorkerRef) -> String {
+    let name = &worker.node;
+    match state.nodes.get(name) {
+        Some(node) if node.incarnation != worker.incarnation => {
+            format!("node {name} (its agent restarted)")
+        }
+        Some(node) => match (&node.standing, view.worker(state, worker)) {
+            (Standing::Gone(cause) | Standing::Refused(cause), _) => {
+                format!("node {name} ({cause})")
+            }
+            (
+                _,
+                Some(WorkerReport {
+                    state: WorkerState::Dying(why) | WorkerState::Lost(why),
+                    pid,
+                    ..
+                }),
+            ) => {
+                format!("worker {pid} of node {name} ({why})")
+            }
+            _ => format!("a worker of node {name} (its process was replaced)"),
+        },
+        None => format!("node {name}"),
+    }
+}

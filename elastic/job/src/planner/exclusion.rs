@@ -1,0 +1,288 @@
+//! Which nodes are kept out of the mesh, and why.
+//!
+//! Detectors only name nodes. [`Pool::exclude`] decides for all of them: a mandatory exclusion always
+//! holds, and any other only if the job [can do without](Pool::can_shrink_to) those nodes.
+//!
+//! A bad host differs in one way. It is worth a transfer or a save to get its shards off it, so it
+//! stays in the pool and is [drained](is_drained) like a node that leaves.
+
+use std::{
+    cell::{LazyCell, OnceCell},
+    collections::BTreeSet,
+    fmt,
+    time::Duration,
+};
+
+use crate::{
+    NodeId,
+    plan::Member,
+    planner::{Observed, View, handover, health::is_suspect, layout, mesh, step_time::step_time},
+    state::{JobState, Node},
+    suspicion::among,
+    trust::Trust,
+};
+
+/// A node that a detector wants out of the mesh.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Exclusion {
+    pub(super) node: NodeId,
+    pub(super) reason: Reason,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Reason {
+    /// Its tensor connections broke (LINK-1).
+    BrokenLinks,
+    /// It keeps being lost soon after it joins (LS-2).
+    Unstable { stays: u32, pause: Duration },
+    /// A worker needs this percentage of the median compute time (SLOW-1).
+    Straggler { percent: u32 },
+    /// All its links carry only so many bytes per second (SLOW-1).
+    SlowLink { rate: f64 },
+    /// It lacks a worker, so that replicas may no longer align with nodes.
+    Incomplete { ready: u32, slots: u32 },
+}
+
+/// When an exclusion holds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Condition {
+    Always,
+    /// The job can do without the node.
+    IfPossible,
+    /// It can, and its steps are then faster.
+    IfFaster,
+}
+
+/// The workers that a mesh may use.
+pub(super) struct Pool {
+    /// In the order of their nodes.
+    pub(super) workers: Vec<Member>,
+    /// Those that hold.
+    pub(super) exclusions: Vec<Exclusion>,
+    /// The best mesh of the workers, which is costly to find.
+    ranks: OnceCell<Vec<Member>>,
+}
+
+/// The ready workers, less those that a mesh cannot use at all.
+pub(super) fn able(state: &JobState, view: &Observed) -> Pool {
+    let workers = mesh::ready_workers(state, view);
+    let pool = Pool { workers, exclusions: Vec::new(), ranks: OnceCell::new() };
+    pool.exclude(state, view, broken_links(view))
+}
+
+/// The workers that can train now.
+pub(super) fn eligible(state: &JobState, view: &Observed) -> Pool {
+    let pool = able(state, view);
+    let unstable = unstable(state, view, &pool.workers);
+    pool.exclude(state, view, unstable)
+}
+
+/// Those of them that train fastest.
+pub(super) fn fastest(state: &JobState, view: &Observed) -> Pool {
+    let pool = eligible(state, view).exclude(state, view, slow(view));
+    let incomplete = incomplete(state, view, &pool.workers);
+    pool.exclude(state, view, incomplete)
+}
+
+/// Whether a bad host has to hand over its state and stand by. Nodes that are still starting can
+/// replace it, but those with a mandatory exclusion cannot.
+pub(super) fn is_drained(state: &JobState, view: &View, name: &NodeId) -> bool {
+    state.stays_out_given(name, |other| !has_broken_links(view, other))
+}
+
+impl Pool {
+    /// The ranks of the best mesh, in rank order.
+    pub(super) fn ranks(&self, state: &JobState, view: &Observed) -> &[Member] {
+        self.ranks.get_or_init(|| mesh::best(state, view, self.workers.clone(), false))
+    }
+
+    /// The reason why a node was taken out of the pool.
+    pub(super) fn reason(&self, name: &NodeId) -> Option<&Reason> {
+        let exclusion = self.exclusions.iter().find(|exclusion| exclusion.node == *name)?;
+        Some(&exclusion.reason)
+    }
+
+    /// Applies the findings of one detector: all of them, or none.
+    fn exclude(self, state: &JobState, view: &Observed, mut found: Vec<Exclusion>) -> Self {
+        found.retain(|new| {
+            self.workers.binary_search_by(|member| member.worker.node.cmp(&new.node)).is_ok()
+        });
+        let Some(condition) = found.iter().map(|new| new.reason.condition()).max() else {
+            return self;
+        };
+        let nodes: BTreeSet<&NodeId> = found.iter().map(|new| &new.node).collect();
+        let mut workers = self.workers.clone();
+        workers.retain(|member| !nodes.contains(&member.worker.node));
+        let exclusions = [&self.exclusions[..], &found].concat();
+        let rest = Self { workers, exclusions, ranks: OnceCell::new() };
+        let holds = match condition {
+            Condition::Always => true,
+            Condition::IfPossible => self.can_shrink_to(state, view, &rest, &nodes),
+            Condition::IfFaster => {
+                self.can_shrink_to(state, view, &rest, &nodes)
+                    && self.is_slower_than(state, view, &rest)
+            }
+        };
+        if holds { rest } else { self }
+    }
+
+    /// Whether the job can do without the nodes that `rest` has `dropped`: enough nodes remain
+    /// (LIVE-1), and their mesh loses no state (GRAY-1).
+    fn can_shrink_to(
+        &self,
+        state: &JobState,
+        view: &Observed,
+        rest: &Self,
+        dropped: &BTreeSet<&NodeId>,
+    ) -> bool {
+        let counts = |name: &NodeId| {
+            !mesh::is_leaving(state, view, name) && rest.reason(name).is_none_or(Reason::is_healthy)
+        };
+        let nodes = by_node(state, &self.workers).filter(|(name, ..)| counts(name));
+        if !state.is_enough(nodes.map(|(_, node, workers)| (node, workers))) {
+            return false;
+        }
+        let held_state = among(state.holders());
+        let drops_holder = self
+            .workers
+            .iter()
+            .any(|member| dropped.contains(&member.worker.node) && held_state(&member.worker));
+        !drops_holder
+            || state.plan.as_ref().is_some_and(|plan| {
+                handover::hold_every_shard(state, view, plan, rest.ranks(state, view))
+            })
+    }
+
+    fn is_slower_than(&self, state: &JobState, view: &Observed, rest: &Self) -> bool {
+        let with = self.ranks(state, view);
+        let without = rest.ranks(state, view);
+        if with == without {
+            return true;
+        }
+        // Unlike a straggler, a healthy node has no backoff that would keep a wrong estimate from
+        // moving it in and out.
+        let is_healthy = rest.exclusions.last().is_some_and(|last| last.reason.is_healthy());
+        let trains = state.plan.as_ref().is_some_and(|plan| plan.members == with);
+        let margin = if is_healthy && trains { layout::MIN_SAVING } else { 0.0 };
+        match (step_time(state, view, with), step_time(state, view, without)) {
+            (Some(with), Some(without)) => without < (1.0 - margin) * with,
+            _ => false,
+        }
+    }
+}
+
+/// Each node of `workers` with its number of them.
+pub(super) fn by_node<'a>(
+    state: &'a JobState,
+    workers: &'a [Member],
+) -> impl Iterator<Item = (&'a NodeId, &'a Node, u32)> {
+    workers.chunk_by(|a, b| a.worker.node == b.worker.node).filter_map(|workers| {
+        let name = &workers.first()?.worker.node;
+        Some((name, state.nodes.get(name)?, workers.len() as u32))
+    })
+}
+
+fn has_broken_links(view: &View, name: &NodeId) -> bool {
+    view.trust.get(name) == Some(&Trust::Apart)
+}
+
+fn broken_links(view: &View) -> Vec<Exclusion> {
+    let nodes = view.trust.keys().filter(|name| has_broken_links(view, name));
+    nodes.map(|name| Exclusion { node: name.clone(), reason: Reason::BrokenLinks }).collect()
+}
+
+/// An unstable node is kept from joining. Once it holds state, dropping it would only add a pause.
+fn unstable(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion> {
+    let held_state = LazyCell::new(|| among(state.holders()));
+    let exclusion = |(name, trust): (&NodeId, &Trust)| {
+        let Trust::HeldBack { stays, pause } = *trust else { return None };
+        let holds_state =
+            workers.iter().any(|member| member.worker.node == *name && held_state(&member.worker));
+        let is_joiner = !holds_state && !mesh::is_leaving(state, view, name);
+        is_joiner
+            .then(|| Exclusion { node: name.clone(), reason: Reason::Unstable { stays, pause } })
+    };
+    view.trust.iter().filter_map(exclusion).collect()
+}
+
+/// The nodes with a worker that asks to be replaced, or with a slow link.
+fn slow(view: &Observed) -> Vec<Exclusion> {
+    let stragglers = view.health.iter().filter_map(|(name, workers)| {
+        let percent = workers.iter().filter_map(|(_, health)| health.slowdown).max()?;
+        Some((name, Reason::Straggler { percent }))
+    });
+    let links = view.pricing.slow_links().map(|(name, rate)| (name, Reason::SlowLink { rate }));
+    stragglers.chain(links).map(|(name, reason)| Exclusion { node: name.clone(), reason }).collect()
+}
+
+/// Losing one GPU must not make a step slower than losing its whole node.
+fn incomplete(state: &JobState, view: &Observed, workers: &[Member]) -> Vec<Exclusion> {
+    let exclusion = |(name, node, ready): (&NodeId, &Node, u32)| {
+        let reason = Reason::Incomplete { ready, slots: node.slots };
+        let is_incomplete = ready < node.slots && !mesh::is_leaving(state, view, name);
+        is_incomplete.then(|| Exclusion { node: name.clone(), reason })
+    };
+    let found: Vec<Exclusion> = by_node(state, workers).filter_map(exclusion).collect();
+    // SDC-1: any rank may be needed to outvote a faulty node.
+    let needs_all = || {
+        view.corruption(state).is_some()
+            || state.live_nodes().any(|(name, _)| is_suspect(state, name))
+    };
+    if found.is_empty() || needs_all() { Vec::new() } else { found }
+}
+
+impl Reason {
+    fn condition(&self) -> Condition {
+        match self {
+            Self::BrokenLinks => Condition::Always,
+            Self::Unstable { .. } => Condition::IfPossible,
+            Self::Straggler { .. } | Self::SlowLink { .. } | Self::Incomplete { .. } => {
+                Condition::IfFaster
+            }
+        }
+    }
+
+    pub(super) fn is_about_speed(&self) -> bool {
+        self.condition() == Condition::IfFaster
+    }
+
+    /// Whether nothing speaks against the node's ready workers, so that it still counts towards
+    /// `min_nodes`.
+    fn is_healthy(&self) -> bool {
+        matches!(self, Self::Incomplete { .. })
+    }
+
+    /// Its name in `elastic status --json`.
+    pub(super) fn cause(&self) -> &'static str {
+        match self {
+            Self::BrokenLinks => "broken_links",
+            Self::Unstable { .. } => "held_back",
+            Self::Straggler { .. } => "straggler",
+            Self::SlowLink { .. } => "slow_link",
+            Self::Incomplete { .. } => "incomplete",
+        }
+    }
+}
+
+/// Completes a sentence whose subject is the node.
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::BrokenLinks => f.write_str("has broken tensor links, and is tried again later"),
+            Self::Unstable { stays, pause } => write!(
+                f,
+                "was lost soon after joining {stays} times, and is held back for {:.0} s",
+                pause.as_secs_f64()
+            ),
+            Self::Straggler { percent } => {
+                write!(f, "is slow ({percent} % of the median compute time)")
+            }
+            Self::SlowLink { rate } => {
+                write!(f, "has a slow network link ({:.2} Gbit/s)", rate * 8e-9)
+            }
+            Self::Incomplete { ready, slots } => {
+                write!(f, "has only {ready} of {slots} workers, and steps are faster without it")
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Gives each node without a rank the one reason why it has none.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    NodeId,
+    planner::{
+        Observed,
+        exclusion::{self, Pool},
+        mesh,
+    },
+    state::{JobState, Standing},
+    unstable::Standby,
+};
+
+/// Empty while the job has no mesh: it then says what it waits for instead.
+pub(crate) fn standbys(state: &JobState, view: &Observed) -> Vec<Standby> {
+    let training: BTreeSet<&NodeId> = mesh::workers_of_plan(state).map(|rank| &rank.node).collect();
+    if training.is_empty() || !state.is_going() {
+        return Vec::new();
+    }
+    let pool = exclusion::fastest(state, view);
+    let ready: BTreeSet<&NodeId> = pool.workers.iter().map(|member| &member.worker.node).collect();
+    let (spare_cause, spare_reason) = surplus(state, view, &pool, training.len());
+    let standby = |name: &NodeId| {
+        let (cause, reason) = if let Some(reason) = pool.reason(name) {
+            (reason.cause(), reason.to_string())
+        } else if exclusion::is_drained(state, view, name) {
+            ("excluded", "is excluded as a bad host".into())
+        } else if !ready.contains(name) {
+            ("starting", "has no ready worker yet".into())
+        } else {
+            (spare_cause, spare_reason.clone())
+        };
+        Standby { node: name.clone(), cause: cause.into(), reason }
+    };
+    let active = state.nodes.iter().filter(|(_, node)| node.standing == Standing::Active);
+    active.map(|(name, _)| name).filter(|name| !training.contains(name)).map(standby).collect()
+}
+
+/// Why a mesh on so many `nodes` does not take one more that is ready.
+fn surplus(state: &JobState, view: &Observed, pool: &Pool, nodes: usize) -> (&'static str, String) {
+    let max_nodes = state.spec.max_nodes;
+    if nodes >= max_nodes as usize {
+        return ("max_nodes", format!("is a spare beyond --max-nodes {max_nodes}"));
+    }
+    let ranks = mesh::workers_of_plan(state).count();
+    let staying =
+        pool.workers.iter().filter(|member| !mesh::is_leaving(state, view, &member.worker.node));
+    let largest = mesh::mesh(state, staying.count() as u32).map_or(0, |mesh| mesh.ranks());
+    if largest as usize <= ranks {
+        let reason =
+            "has no place in the mesh that the global batch and the parallel degrees allow";
+        ("no_place", reason.into())
+    } else if pool.ranks(state, view).len() > ranks {
+        ("waiting", "joins once that saves more time than the pause costs".into())
+    } else {
+        ("not_faster", "would not make a step faster".into())
+    }
+}

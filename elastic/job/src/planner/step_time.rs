@@ -1,0 +1,48 @@
+//! Compares the step times of meshes on given nodes, with their slow ranks and links.
+
+use crate::{
+    NodeId,
+    mesh::Mesh,
+    plan::Member,
+    planner::{Observed, layout, mesh::distinct_nodes},
+    state::JobState,
+    stragglers::{NORMAL, Workload},
+    unstable::cost::{PER_GBIT, Speeds, saves},
+};
+
+/// Until a probe has measured the network, a layout must also do well on an ordinary one.
+const UNMEASURED_LINK: f64 = 25.0 * PER_GBIT;
+
+/// The time of a step on these ranks, in percent of a micro-batch. `None` if they cannot train.
+pub(super) fn step_time(state: &JobState, view: &Observed, ranks: &[Member]) -> Option<f64> {
+    let mesh = layout::of(state, view, ranks.len())?;
+    if distinct_nodes(ranks) < state.spec.min_nodes as usize && !has_memory(state, view, mesh) {
+        return None;
+    }
+    let slowdown = |member: &Member| view.health(state, &member.worker)?.slowdown;
+    let slowdowns: Vec<u32> = ranks.iter().map(|rank| slowdown(rank).unwrap_or(NORMAL)).collect();
+    let (_, compute) =
+        Workload::balanced(mesh, state.spec.sharding, state.micro_batches?, &slowdowns);
+    let depth = f64::from(state.spec.parallel.stages()) / f64::from(mesh.stages);
+    Some(compute as f64 * depth * network_factor(view, mesh, ranks).unwrap_or(1.0))
+}
+
+/// Users promise only that `min_nodes` nodes have the memory for the job.
+fn has_memory(state: &JobState, view: &Observed, mesh: Mesh) -> bool {
+    state.sealed_mesh().is_some_and(|sealed| sealed.shard(0).of <= mesh.shard(0).of)
+        || view.pricing.known().is_none_or(|(costs, given)| costs.fits(mesh, given))
+}
+
+/// How many times as long the network makes a step, if that is known and noticeable.
+fn network_factor(view: &Observed, mesh: Mesh, ranks: &[Member]) -> Option<f64> {
+    let (costs, given) = view.pricing.known().filter(|(_, given)| given.speeds.turn > 0.0)?;
+    let typical = view.pricing.calibrated().map_or(UNMEASURED_LINK, |_| given.speeds.link);
+    let is_member = |name: &NodeId| ranks.iter().any(|member| member.worker.node == *name);
+    let slow_links = view.pricing.slow_links().filter(|(name, _)| is_member(name));
+    let link = slow_links.map(|(_, rate)| rate).fold(typical, f64::min);
+    let nodes = ranks.chunk_by(|a, b| a.worker.node == b.worker.node);
+    let price = costs.price_on(mesh, nodes.map(|node| node.len() as u32).collect());
+    let real = price.seconds(Speeds { link, ..given.speeds });
+    let instant = price.seconds(Speeds { link: f64::MAX, ..given.speeds });
+    saves(real, instant, 0.0).then_some(real / instant)
+}
