@@ -3,9 +3,14 @@
 
 use std::{process::Command, sync::Barrier};
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::{
+    io::Errno,
+    net::{AddressFamily, SocketType},
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+};
 
 use super::*;
+use crate::collective::host::bootstrap::listener::REFUSAL;
 
 /// Names the test that runs here alone.
 const ALONE: &str = "ELASTIC_TEST_ALONE";
@@ -96,6 +101,35 @@ fn whoever_is_out_of_descriptors_says_so() {
         assert!(ends.iter().any(named), "{spare} to spare: {ends:?}");
     }
     assert!(formed > 0, "it needs few");
+}
+
+/// A peer that gives up frees a descriptor, and this rank's own deadline follows at once.
+#[test]
+fn a_shortage_that_has_just_ended_still_explains_a_missing_peer() {
+    if !alone("a_shortage_that_has_just_ended_still_explains_a_missing_peer") {
+        return;
+    }
+    let listener = listener();
+    let caller = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+    let most = getrlimit(Resource::Nofile).current.unwrap();
+    let wait_until = |done: &dyn Fn() -> bool| {
+        let deadline = soon();
+        while !done() {
+            assert!(Instant::now() < deadline);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    };
+    // `poll` refuses more entries than the limit.
+    limit(Resource::Nofile, 3);
+    rustix::net::connect(&caller, &listener.local_addr()).unwrap();
+    let began = Instant::now();
+    wait_until(&|| listener.refused().is_some());
+    drop(caller);
+    limit(Resource::Nofile, most);
+    wait_until(&|| listener.stats().strangers == 1);
+    let refused = listener.refused();
+    // On a stalled machine, the refusal may have expired.
+    assert!(refused == Some(Errno::MFILE) || began.elapsed() >= REFUSAL, "{refused:?}");
 }
 
 /// In a network of its own, which has two ports to give.

@@ -178,13 +178,13 @@ impl Acceptor {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
                     // Out of descriptors: the oldest guest gives its one back.
-                    self.shared.lock().refused = Errno::from_io_error(&error);
+                    let errno = Errno::from_io_error(&error);
+                    self.shared.lock().refused = errno.map(|errno| (errno, Instant::now()));
                     self.evict();
                     std::thread::sleep(RELIEF);
                     return;
                 }
             };
-            self.shared.lock().refused = None;
             if stream.set_nonblocking(true).is_err() {
                 continue;
             }

@@ -44,6 +44,10 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 /// ended first, it would accuse that one.
 const LINGER: Duration = Duration::from_millis(500);
 
+/// How long a failed `accept` explains a missing peer. One that succeeds does not end that: it may
+/// only have got the descriptor or the connection of a peer that has given up.
+pub(crate) const REFUSAL: Duration = Duration::from_secs(1);
+
 /// Calls that the kernel may hold until the thread accepts them.
 const BACKLOG: i32 = 1024;
 
@@ -112,8 +116,8 @@ pub(crate) struct State {
     /// Subgroups that are being connected, and sparse meshes. Their keys tell them apart.
     subgroups: Vec<Expected>,
     pub(crate) closing: bool,
-    /// Why no call was taken last, since the newest generation is being connected.
-    pub(crate) refused: Option<Errno>,
+    /// Why and when `accept` last failed, since the newest generation is being connected.
+    pub(crate) refused: Option<(Errno, Instant)>,
     lingering: VecDeque<(Instant, TcpStream)>,
 }
 
@@ -281,7 +285,8 @@ impl Listener {
 
     /// What keeps this machine from taking calls.
     pub(crate) fn refused(&self) -> Option<Errno> {
-        self.shared.lock().refused
+        let (errno, at) = self.shared.lock().refused?;
+        (at.elapsed() < REFUSAL).then_some(errno)
     }
 
     /// Takes the connections of `wanted` ranks that have proven themselves.
