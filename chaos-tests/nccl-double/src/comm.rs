@@ -214,14 +214,8 @@ impl Comm {
                 *lock(&self.helper_thread) = Some(helper_thread::stall().expect("sockets"));
                 Err(self.abort.hang())
             }
-            Some(Fault::IllegalAddress) => {
-                fault::set_sticky_error(driver::ILLEGAL_ADDRESS);
-                Err(Failure::Aborted)
-            }
-            Some(Fault::Assertion) => {
-                fault::set_sticky_error(driver::ASSERT);
-                Err(Failure::Aborted)
-            }
+            Some(Fault::IllegalAddress) => Err(kill_context(driver::ILLEGAL_ADDRESS)),
+            Some(Fault::Assertion) => Err(kill_context(driver::ASSERT)),
             Some(_) => Err(self.abort.hang()),
         }
     }
@@ -291,6 +285,13 @@ impl Comm {
             thread.join().expect("start-up does not panic");
         }
     }
+}
+
+/// A kernel faults some time after its launch has returned.
+fn kill_context(code: u32) -> Failure {
+    std::thread::sleep(Duration::from_millis(50));
+    fault::set_sticky_error(code);
+    Failure::Aborted
 }
 
 /// The second half of an abort, for the communicators of one group.

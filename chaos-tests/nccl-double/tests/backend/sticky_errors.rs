@@ -1,9 +1,11 @@
 //! A dead CUDA context is told from the errors that a new mesh cures.
 
+use std::sync::Barrier;
+
 use transport::collective::{Communicator, Dtype, GpuFault, Reduce, Reduction};
 
 use super::{
-    cluster::Cluster,
+    cluster::{Cluster, duplicate},
     double::{exclusive, inject},
     soon,
 };
@@ -28,6 +30,30 @@ fn a_kernel_fault_fails_the_vote_and_is_found_in_the_context() {
     assert_eq!(fault.description, "an illegal memory access was encountered");
     assert!(!fault.is_assertion);
     assert!(found_after("assertion").unwrap().is_assertion);
+}
+
+#[test]
+fn a_kernel_fault_ends_a_wait_in_another_host_mesh_of_the_generation() {
+    let _double = exclusive();
+    let ended = Barrier::new(2);
+    Cluster::new(2).hosts(&[0, 1], |gpu, mut host, _| {
+        let mut other = duplicate(&mut host);
+        let mut mesh = gpu.connect_with(host, Reduction::Fast, soon()).unwrap();
+        let mut alone = mesh.split(&[vec![vec![0], vec![1]]], soon()).unwrap().remove(0);
+        let mut buffer = alone.allocate(Dtype::F32, 8, soon()).unwrap();
+        mesh.barrier(soon()).unwrap();
+        if mesh.rank() == 1 {
+            ended.wait();
+            return;
+        }
+        inject("illegal-address");
+        // The launch may already see the fault.
+        let launched = alone.all_reduce(Reduce::Sum, buffer.view_mut(), soon());
+        let error = launched.and_then(|()| other.barrier(soon())).unwrap_err();
+        inject("");
+        ended.wait();
+        assert!(error.to_string().contains("illegal memory access"), "{error}");
+    });
 }
 
 #[test]

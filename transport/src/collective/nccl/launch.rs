@@ -33,6 +33,7 @@ impl Drop for Completion {
         let Some(done) = &self.done else { return };
         let Context { device, compute, .. } = &self.registry.context;
         if let Err(error) = device.enter().and_then(|()| compute.wait_for(done)) {
+            self.registry.fail_outside_operation(error.clone());
             self.registry.finish(error);
         }
     }

@@ -103,6 +103,16 @@ impl Registry {
         cause.clone()
     }
 
+    /// [`Self::fail`] where no operation returns the error, and so none tells the peers. An error
+    /// of this machine then also aborts the generation's host meshes. The rank might otherwise wait
+    /// in one of those for peers that wait for its GPU.
+    pub(super) fn fail_outside_operation(&self, error: Error) {
+        let cause = self.fail(error);
+        if matches!(cause, Error::System { .. }) && !cause.is_remote() {
+            self.abort.abort(cause.to_string());
+        }
+    }
+
     fn comms(&self) -> Vec<Arc<Comm>> {
         lock(&self.comms).clone()
     }

@@ -61,7 +61,7 @@ impl Watchdog {
         let run = move || {
             loop {
                 if let Err(error) = check(&registry) {
-                    registry.fail(error);
+                    registry.fail_outside_operation(error);
                     return;
                 }
                 let mut set = [
