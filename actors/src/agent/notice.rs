@@ -40,6 +40,8 @@ pub enum Notice {
     Stall(super::core::stall::Alert),
     /// What the leader waits for, when that changes.
     Waiting(String),
+    /// The leader no longer waits for anything.
+    WaitEnded,
     /// Something went wrong on this node without ending anything.
     Warning(String),
     /// How many bytes of a long task a worker on this node has done.

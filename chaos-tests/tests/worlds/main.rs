@@ -30,6 +30,7 @@ mod restarts;
 mod scripted;
 mod slow_storage;
 mod spot;
+mod waiting;
 mod worker_errors;
 
 use std::{

@@ -219,6 +219,7 @@ impl Leader {
         let before = self.view.heard.get(&name).map(|heard| &heard.report);
         let news = before.map_or(News::Other, |before| News::between(before, &heard.report));
         self.awaited.hear(&heard.report);
+        self.absences.hear(&heard.report, at.now);
         let ready_before = before.map(ready).unwrap_or_default();
         let ready_now = ready(&heard.report);
         if news == News::Other
@@ -426,6 +427,7 @@ impl Leader {
                 self.training_on.remove(node);
                 self.rises.remove(node);
                 self.absences.unresponsive.remove(node);
+                self.absences.starting.remove(node);
                 if heard.is_some_and(|heard| !ready(&heard.report).1.is_empty()) {
                     self.view.quiet_since = at.now;
                 }
@@ -507,6 +509,7 @@ impl Leader {
             self.view.trust.extend(self.reputation.not_worth_trying(at.now, limits.step));
         }
         self.absences.durations = absence::advance(state, &self.observed(settings), elapsed);
+        self.absences.waited = self.absences.waited.after(state, &self.observed(settings), elapsed);
         // DIV-2: retention and the end of the job must already know of a rise.
         let rise = explosion::update(state, &self.view, &self.rises);
         let mut next = std::borrow::Cow::Borrowed(state);

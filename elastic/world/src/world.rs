@@ -290,6 +290,12 @@ impl World {
         self.phases.insert(phase, longest);
     }
 
+    /// From now on a phase takes exactly this long on every rank.
+    #[doc(hidden)]
+    pub fn set_exact_length(&mut self, phase: activity::Phase, length: Micros) {
+        self.exact.insert(phase, length);
+    }
+
     /// Sets `checkpoint.interval_minutes`. Call it before the first [`World::step`].
     pub fn set_save_interval(&mut self, interval: Micros) {
         self.save_minutes = Some(interval as f64 / 60e6);

@@ -573,9 +573,8 @@ impl Leadership {
             }
         }
         if decision.waiting != self.waiting {
-            if let Some(line) = &decision.waiting {
-                cx.emit(Effect::Notice(Notice::Waiting(line.clone())));
-            }
+            let notice = decision.waiting.clone().map_or(Notice::WaitEnded, Notice::Waiting);
+            cx.emit(Effect::Notice(notice));
             self.waiting = decision.waiting;
         }
     }

@@ -8,6 +8,7 @@ mod gen_1;
 mod gen_2;
 mod gn_4;
 mod gray_1;
+mod gray_3;
 mod heal_1;
 mod live_1;
 mod live_3;
@@ -21,11 +22,15 @@ mod stop_2;
 mod store_1;
 mod val_1;
 
-use std::{cell::RefCell, rc::Rc};
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+};
 
 use world::{Micros, World, unstable::Seen};
 
 use crate::chronicle::Chronicle;
+pub(crate) use gray_3::Loss;
 
 /// A promise, watched in a running world.
 pub(crate) trait Invariant {
@@ -92,6 +97,25 @@ pub(crate) fn of_gray_world(quiet: Micros, kills: bool, starves: bool) -> Vec<Bo
     }));
     all.push(Box::new(store_1::EndsWithItsCheckpoint));
     all.push(Box::new(live_1::StepsGoOn::new(quiet)));
+    all
+}
+
+/// For a world with long steps, whose only faults are short pauses.
+pub(crate) fn of_short_pauses() -> Vec<Box<dyn Invariant>> {
+    let mut all = safety();
+    all.push(Box::new(gray_1::NoProcessExits));
+    all.push(Box::new(gray_3::NoStepIsAbandoned));
+    all
+}
+
+/// For a world with long steps and one loss, at the time that `lost_at` will hold.
+pub(crate) fn of_one_loss(
+    loss: Loss,
+    lost_at: &Rc<Cell<Option<Micros>>>,
+) -> Vec<Box<dyn Invariant>> {
+    let mut all = safety();
+    all.push(Box::<gray_1::OnlyDeathsLoseSteps>::default());
+    all.push(Box::new(gray_3::OneMeshChange::new(loss, lost_at)));
     all
 }
 

@@ -3,6 +3,8 @@
 //! One of the [`JobState::holders`] of the newest state is *absent* if it is out on a suspicion.
 //! No seal loses a step until it is back, dead or out of time.
 
+mod patience;
+
 use std::{
     cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
@@ -13,24 +15,22 @@ use crate::{
     Generation, NodeId, WorkerId,
     era::EVICT_ADVICE,
     failure::FailureKind,
-    plan::{Member, Plan, WorkerRef},
+    plan::{Member, Plan, Purpose, Stop, WorkerRef},
     planner::{
         Limits, Observed, certainly_dead, first_of, handover,
         mesh::{self, is_leaving, workers_of_plan},
         sealing,
     },
     reforming::former,
-    report::{Progress, WorkerState},
-    spec::SELF_MANAGED,
+    report::{NodeReport, Progress, WorkerState},
     state::{JobState, Phase},
     suspicion::among,
     trust::Trust,
 };
+use patience::{Missing, Waited};
 
 /// The longest wait for an absent rank, in step timeouts.
 pub(super) const MAX_WAIT: u32 = 10;
-/// How many suspicion timeouts pass before a plan that is probably a mistake.
-const GRACE: u32 = 4;
 
 /// The leader's soft state.
 #[derive(Clone, Debug, Default)]
@@ -41,9 +41,23 @@ pub(crate) struct Absences {
     pub(crate) declared: BTreeSet<NodeId>,
     /// How long each rank has been absent while this leader was running.
     pub(crate) durations: BTreeMap<WorkerRef, Duration>,
+    pub(crate) waited: Waited,
+    /// Since when each node has had a worker that is starting.
+    pub(crate) starting: BTreeMap<NodeId, Duration>,
+    /// How long the latest start of a node's workers took, or zero if this leader has seen none.
+    pub(crate) start_time: Duration,
 }
 
 impl Absences {
+    /// Times the starts of workers.
+    pub(crate) fn hear(&mut self, report: &NodeReport, now: Duration) {
+        if report.workers.iter().any(|worker| worker.state == WorkerState::Starting) {
+            self.starting.entry(report.node.clone()).or_insert(now);
+        } else if let Some(since) = self.starting.remove(&report.node) {
+            self.start_time = now.saturating_sub(since);
+        }
+    }
+
     fn is_unresponsive(&self, worker: &WorkerRef) -> bool {
         self.unresponsive.get(&worker.node).is_some_and(|ids| ids.contains(&worker.worker))
     }
@@ -166,7 +180,7 @@ pub(super) fn is_suspected(state: &JobState, view: &Observed, worker: &WorkerRef
 }
 
 /// Tells the user why the mesh is kept although it has `lost` members, if it is. The generation
-/// then simply continues when they answer.
+/// then simply continues when they answer, or the next one includes their replacements.
 pub(super) fn postpones_plan(
     state: &JobState,
     view: &Observed,
@@ -174,16 +188,35 @@ pub(super) fn postpones_plan(
     (plan, lost): (&Plan, &[&Member]),
     enough: bool,
 ) -> Option<String> {
-    let awaited = BTreeSet::from_iter(awaited(state, view, limits));
-    let is_silent = |member: &&Member| {
-        awaited.contains(&member.worker)
-            && state.removal(&member.worker.node) != Some(FailureKind::BrokenLinks)
-    };
+    // The previous mesh trains on while a plan waits for its step boundary.
+    let has_mesh =
+        state.is_sealed() || (plan.stop, plan.purpose) == (Stop::AtStepBoundary, Purpose::Train);
     let hurries = state.phase != Phase::Running
-        || plan.members.iter().any(|member| is_leaving(state, view, &member.worker.node));
-    if !state.is_sealed() || hurries || !lost.iter().all(is_silent) {
+        || state.latest_workers().any(|worker| is_leaving(state, view, &worker.node));
+    if !has_mesh || hurries {
         return None;
     }
+    let awaited = BTreeSet::from_iter(awaited(state, view, limits));
+    let is_silent_joiner = |worker: &WorkerRef| {
+        !state.is_sealed()
+            && !state.sealed_members.contains(worker)
+            && is_suspected(state, view, worker)
+    };
+    let (silent, crashed): (Vec<&Member>, Vec<&Member>) = lost.iter().partition(|member| {
+        (awaited.contains(&member.worker) || is_silent_joiner(&member.worker))
+            && state.removal(&member.worker.node) != Some(FailureKind::BrokenLinks)
+    });
+    if !patience::are_restarted(state, view, &crashed) {
+        return None;
+    }
+    if crashed.is_empty() && hold_only_copy(state, view, plan, &silent) {
+        return forbids_rollback(state, view, limits);
+    }
+    patience::waits(state, view, limits, plan, &Missing { silent, crashed }, enough)
+}
+
+/// Whether the mesh is known to lose unsaved steps without these members.
+fn hold_only_copy(state: &JobState, view: &Observed, plan: &Plan, lost: &[&Member]) -> bool {
     let gone: BTreeSet<&WorkerRef> = lost.iter().map(|member| &member.worker).collect();
     let mut rest = plan.members.clone();
     rest.retain(|member| !gone.contains(&member.worker));
@@ -192,21 +225,9 @@ pub(super) fn postpones_plan(
         let progress = view.worker(state, &member.worker).and_then(|report| report.progress);
         progress.is_some_and(|of| of.generation == plan.generation && of.step > state.saved_step())
     };
-    if rest.iter().all(has_unsaved_step) && !handover::hold_every_shard(state, view, plan, &rest) {
-        return forbids_rollback(state, view, limits);
-    }
-    let nodes: BTreeSet<&NodeId> = plan.members.iter().map(|member| &member.worker.node).collect();
-    let lags = |name: &&&NodeId| {
-        let silence = view.heard.get(**name).map(|heard| view.now.saturating_sub(heard.at));
-        (**name != &view.me && silence.is_none_or(|silence| silence > limits.suspect / 2))
-            || view.absences.unresponsive.contains_key(**name)
-    };
-    let lagging = nodes.iter().filter(lags).count();
-    let is_widespread = lagging >= 2 && lagging * 2 > nodes.len();
-    let is_recent = gone.iter().all(|gone| view.absences.duration(gone) < limits.suspect * GRACE);
-    // Any new mesh restarts the script of `elastic torchrun`.
-    let is_costly = !enough || state.spec.total_steps == SELF_MANAGED;
-    (is_recent && (is_widespread || is_costly)).then(|| "waiting for unresponsive nodes".into())
+    state.is_sealed()
+        && rest.iter().all(has_unsaved_step)
+        && !handover::hold_every_shard(state, view, plan, &rest)
 }
 
 /// The holders that are back from an absence, if the unsealed plan would lose steps without them.

@@ -29,7 +29,7 @@ const MIN_GAIN: f64 = 0.01;
 const MIN_ABANDONED: f64 = 60.0;
 
 /// In seconds. Without measurements, in the micro-batches of the busiest pipeline.
-fn step_time(state: &JobState, view: &Observed, mesh: Mesh) -> f64 {
+pub(super) fn step_time(state: &JobState, view: &Observed, mesh: Mesh) -> f64 {
     match view.pricing.calibrated() {
         Some((costs, given)) => costs.price(mesh).seconds(given.speeds),
         None => state.micro_batches.unwrap_or(1).div_ceil(mesh.degree()).into(),
@@ -141,17 +141,22 @@ pub(super) fn settled(state: &JobState, view: &Observed, limits: &Limits) -> boo
 /// take at least as long again as it has not.
 pub(super) fn worth(past: &[Arc<Incident>], now: Timestamp, ranks: usize, more: usize) -> bool {
     let incidents = || past.iter().rev();
-    let pauses = incidents().filter(|incident| !incident.failure).filter_map(|i| pause(i));
-    let mut pauses: Vec<u64> = pauses.take(RECENT).collect();
-    pauses.sort_unstable();
-    let Some(pause) = pauses.get(pauses.len() / 2) else { return true };
+    let announced = past.iter().map(AsRef::as_ref).filter(|incident: &&Incident| !incident.failure);
+    let Some(pause) = median_pause(announced) else { return true };
     let failures: Vec<u64> =
         incidents().filter(|i| i.failure).take(RECENT).map(|i| i.noticed.0).collect();
     let [last, .., first] = failures[..] else { return true };
     let mean = last.saturating_sub(first) / (failures.len() as u64 - 1);
     let expected = mean.max(now.0.saturating_sub(last));
     let (ranks, more) = (ranks as u128, more as u128);
-    u128::from(*pause) * (ranks + more) < u128::from(expected) * more
+    u128::from(pause) * (ranks + more) < u128::from(expected) * more
+}
+
+/// The median [`pause`] of the latest of these incidents, which come oldest first.
+pub(super) fn median_pause<'a>(past: impl DoubleEndedIterator<Item = &'a Incident>) -> Option<u64> {
+    let mut pauses: Vec<u64> = past.rev().filter_map(pause).take(RECENT).collect();
+    pauses.sort_unstable();
+    pauses.get(pauses.len() / 2).copied()
 }
 
 /// Microseconds without training. The step that ended before the seal and the first one after it

@@ -171,6 +171,7 @@ pub(super) async fn print(
                     wait.take().map_or_else(|| Instant::now() + PATIENCE, |wait: Wait| wait.due);
                 wait = Some(Wait { what, due });
             }
+            Notice::WaitEnded => wait = None,
             Notice::Warning(what) => console::err(&format!("elastic: {what}")),
             Notice::TaskProgress { task, done, total } => {
                 say(&format!("{task}: {} of {}", bytes(done), bytes(total)))

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use job::{WorkerId, activity::Activity, report::WorkerState};
+use job::{WorkerId, activity::Activity, plan::Stop, report::WorkerState};
 
 use super::{Context, Worker, Workers};
 
@@ -100,10 +100,15 @@ impl Worker {
         }
     }
 
-    /// A suspect is back once it has answered the newest plan, so it cannot delay the next.
+    /// A suspect is back once it has answered the newest plan, so it cannot delay the next. A
+    /// member of a plan that waits for the step boundary answers only there (GRAY-3).
     pub(super) fn check_return(&mut self, cx: &mut Context) {
+        let finishes_step = cx.job.plan.as_ref().is_some_and(|plan| {
+            plan.stop == Stop::AtStepBoundary && self.known.rank_in(plan.generation).is_some()
+        });
+        let is_current = self.unanswered.is_none() || finishes_step;
         let Suspicion { silent_ticks, hang, why, .. } = &mut self.suspicion;
-        let is_back = *silent_ticks == 0 && hang.is_none() && self.unanswered.is_none();
+        let is_back = *silent_ticks == 0 && hang.is_none() && is_current;
         if let Some(why) = why.take_if(|_| is_back) {
             tracing::info!(pid = self.known.report.pid, why, "worker responds again");
             cx.doubt();

@@ -5,7 +5,46 @@ use super::*;
 const WAITS: &str = "... waiting up to 60 s for unresponsive workers on n2, which hold the newest \
                      state (`elastic evict NODE` declares a node dead)";
 
+const SILENT: &str = "unresponsive workers on n2";
+const RESTART: &str = "workers to restart on n2";
+
+fn postponed(seconds: u64, whom: &str) -> String {
+    format!("... waiting up to {seconds} s for {whom}, because changing the mesh would cost more")
+}
+
 impl World {
+    /// Three replicas with two micro-batches each, whose mesh took `change_s` to start. A step on
+    /// two of them takes half as long again.
+    fn slow(step_s: u64, change_s: u64) -> Self {
+        let mut world = Self::training(3, |spec| spec.micro_batches = Some(6));
+        for number in 1..=3 {
+            let worker = world.worker(number);
+            worker.progress.as_mut().unwrap().micros = step_s * 1_000_000;
+            worker.resumed.as_mut().unwrap().rebuild_micros = change_s * 1_000_000;
+        }
+        world
+    }
+
+    /// The leader evicts a node that it has not heard for the suspicion timeout.
+    fn lose_node(&mut self, number: u64) {
+        let heard = self.view.heard[&id(number)].clone();
+        self.pass(801);
+        self.view.heard.insert(id(number), heard);
+        self.act();
+    }
+
+    /// Checks that the job waits for `millis` and then goes on without n2.
+    #[track_caller]
+    fn check_wait(&mut self, millis: u64, whom: &str) {
+        if millis > 0 {
+            self.pass(millis - 1);
+            check(self, &[&postponed(millis.div_ceil(1000), whom)]);
+            self.pass(1);
+        }
+        self.follow();
+        assert_eq!(self.members(), [1, 3]);
+    }
+
     fn sharded(nodes: u64) -> Self {
         Self::training(nodes, |spec| spec.sharding = Sharding::Zero3)
     }
@@ -153,7 +192,7 @@ fn gray_2_many_suspects_at_once_get_four_timeouts() {
     world.set_silent(2, true);
     world.absences.unresponsive.insert(id(3), vec![WorkerId(1)]);
     world.pass(3_199);
-    check(&mut world, &["... waiting for unresponsive nodes"]);
+    check(&mut world, &[&postponed(4, SILENT)]);
     world.pass(1);
     world.follow();
     assert_eq!(world.members(), [1, 3]);
@@ -185,4 +224,77 @@ fn gray_1_a_drain_outlasts_an_eviction() {
     world.view.heard.insert(id(2), Heard { at: world.view.now, ..heard });
     world.act();
     assert_eq!(world.state.nodes[&id(2)].standing, crate::state::Standing::Leaving);
+}
+
+#[test]
+fn gray_3_silence_is_awaited_for_a_share_of_two_mesh_changes_and_the_lost_work() {
+    // The lost work is the step in progress, and half of each of the next two.
+    for (step_s, change_s, worker_ms, node_ms) in
+        [(1, 1, 0, 0), (4, 2, 6_000, 3_000), (20, 10, 30_000, 4_900), (100, 30, 60_000, 4_900)]
+    {
+        let mut world = World::slow(step_s, change_s);
+        world.set_silent(2, true);
+        world.check_wait(worker_ms, SILENT);
+        let mut world = World::slow(step_s, change_s);
+        world.lose_node(2);
+        world.check_wait(node_ms, SILENT);
+    }
+}
+
+#[test]
+fn gray_3_the_pauses_of_one_step_share_a_limit() {
+    let mut world = World::slow(20, 10);
+    world.set_silent(2, true);
+    world.pass(29_000);
+    world.set_silent(2, false);
+    world.pass(1_000);
+    check(&mut world, &[]);
+    let mut next_step = world.clone();
+    next_step.worker(1).progress.as_mut().unwrap().step = Step(11);
+    next_step.set_silent(2, true);
+    next_step.check_wait(30_000, SILENT);
+    world.set_silent(2, true);
+    world.pass(1_000);
+    world.check_wait(0, SILENT);
+}
+
+#[test]
+fn gray_3_a_restart_is_awaited_if_that_is_cheaper_than_a_second_mesh_change() {
+    let mut world = World::slow(20, 10);
+    world.kill_worker(2);
+    world.clone().check_wait(30_000, RESTART);
+    let mut starts_slowly = world.clone();
+    starts_slowly.absences.start_time = Duration::from_secs(31);
+    starts_slowly.check_wait(0, RESTART);
+    world.pass(5_000);
+    world.worker(2).state = WorkerState::Ready;
+    check(&mut world, &["plan 2 [n1 n2 n3] now (failure): lost worker 1002 of node n2 (killed)"]);
+    // It crashes again before a step.
+    world.seal_members(|_| Position::Open(Step(10)));
+    world.follow();
+    world.kill_worker(2);
+    world.check_wait(0, RESTART);
+}
+
+#[test]
+fn gray_3_neither_a_death_nor_a_hang_nor_a_departure_waits() {
+    let endings: [fn(&mut World); 5] = [
+        |world| world.report(1).dead_peers = vec![(id(2), 2)],
+        |world| _ = world.absences.declared.insert(id(2)),
+        |world| world.report(1).stop_job = true,
+        |world| world.report(3).leaving = true,
+        |world| {
+            *world = World::slow(100, 30);
+            world.set_silent(2, true);
+            world.failures.insert(id(2), vec![(WorkerId(1), FailureKind::Crashed)]);
+        },
+    ];
+    for (number, ending) in endings.into_iter().enumerate() {
+        let mut world = World::slow(100, 30);
+        world.lose_node(2);
+        assert!(world.members().contains(&2));
+        ending(&mut world);
+        world.follow();
+        assert!(!world.members().contains(&2), "ending {number}");
+    }
 }

@@ -131,6 +131,8 @@ impl World {
         for elapsed in [0, millis].map(Duration::from_millis) {
             self.absences.durations =
                 self.observe(|view| super::absence::advance(&self.state, view, elapsed));
+            self.absences.waited =
+                self.observe(|view| self.absences.waited.after(&self.state, view, elapsed));
         }
     }
 
