@@ -87,7 +87,8 @@ impl Driver {
         let mut protocol = self.protocol.lock().unwrap_or_else(PoisonError::into_inner);
         let has_left = self.mesh().peers.as_ref().is_some_and(PeerWatch::has_left);
         if has_left {
-            protocol.on_peer_left().into_iter().for_each(|effect| self.perform(effect));
+            let effects = protocol.on_input(Input::PeerLeft, clock::now());
+            effects.into_iter().for_each(|effect| self.perform(effect));
         }
     }
 

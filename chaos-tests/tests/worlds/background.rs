@@ -69,6 +69,23 @@ fn gn_6_a_departure_connects_during_its_last_step_and_takes_no_further_one() {
     }
 }
 
+/// One node hears of a join late, so its rank begins a step that the others have stopped before.
+#[test]
+fn gn_6_a_rank_aborts_a_step_that_its_peers_have_stopped_before() {
+    for seed in 0..4 {
+        let mut job = training(seed, false, SECOND / 10);
+        job.world.add_node();
+        let generation = planned(&mut job);
+        let began = job.world.now();
+        let follower = (0..3).find(|node| !job.world.leaders().contains(node)).expect("a follower");
+        job.world.stop_agent(follower, began + SECOND / 3);
+        job.seal();
+        // Otherwise the rank is blocked until the step timeout.
+        assert!(job.world.now() < began + 2 * SECOND, "seed={seed}");
+        resumes(&mut job, generation);
+    }
+}
+
 #[test]
 fn gn_6_neither_a_loss_nor_a_signal_waits_for_an_attempt() {
     for seed in 0..16 {

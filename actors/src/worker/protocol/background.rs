@@ -254,7 +254,7 @@ mod tests {
             if is_replanned {
                 protocol.on_input(plan(2, Stop::AtStepBoundary), SECOND);
             }
-            matches!(protocol.on_peer_left()[..], [Effect::Abort(_)])
+            matches!(protocol.on_input(Input::PeerLeft, SECOND)[..], [Effect::Abort(_)])
         };
         assert!(aborts(computing("{}"), true));
         assert!(!aborts(computing("{}"), false));

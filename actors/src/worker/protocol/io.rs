@@ -28,6 +28,8 @@ pub enum Input {
     /// The background write ended, with this report.
     Written(FromWorker),
     Sample(Sample),
+    /// A peer has closed its connection in the current mesh. It is repeated with each sample.
+    PeerLeft,
     /// The [`Effect::Connect`] of this generation has ended, and whether it succeeded.
     Connected(Era, Generation, bool),
 }

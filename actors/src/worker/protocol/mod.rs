@@ -201,6 +201,7 @@ impl Protocol {
             }
             Input::Written(report) => self.on_written(report),
             Input::Sample(sample) => self.report(FromWorker::Activity(self.activity(sample))),
+            Input::PeerLeft => self.on_peer_left(),
             Input::ConnectsInBackground => self.background.enabled = self.job.background_connect,
             Input::Connected(era, generation, succeeded) => {
                 self.background.on_end((era, generation), succeeded, now)
@@ -213,11 +214,10 @@ impl Protocol {
     /// Ranks learn of a plan at different times, so one may stop at a step boundary that another
     /// has just passed. That step can never be voted on. Without a plan, the collective's own
     /// error is awaited, because it names the peer.
-    pub(crate) fn on_peer_left(&mut self) -> Vec<io::Effect> {
+    fn on_peer_left(&mut self) {
         if self.unanswered.is_some() && matches!(self.state, State::Running(Operation::Prepare)) {
             self.abort("another rank has stopped for the next generation".into());
         }
-        std::mem::take(&mut self.effects)
     }
 
     fn on_message(&mut self, message: ToWorker) {

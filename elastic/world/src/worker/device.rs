@@ -57,6 +57,8 @@ enum Part {
     /// Work that polls the abort flag.
     Blocks(Phase),
     Collective(What),
+    /// A CUDA call behind a collective that a peer never starts. Only an abort ends it.
+    Stuck,
 }
 
 impl Device {
@@ -92,7 +94,7 @@ impl World {
 
     pub(super) fn sample(&self, w: usize) -> Sample {
         let device = &self.workers[w].device;
-        let in_collective = matches!(device.parts.front(), Some(Part::Collective(_)));
+        let in_collective = matches!(device.parts.front(), Some(Part::Collective(_) | Part::Stuck));
         let works =
             !device.built || !(device.parts.is_empty() || in_collective || device.is_hung());
         let blocks = if device.is_hung() { 0 } else { self.now / self.block() };
@@ -107,6 +109,9 @@ impl World {
     pub(super) fn run(&mut self, w: usize, operation: Operation) {
         self.workers[w].device.adopts =
             matches!(operation, Operation::StartBackend) && self.adopts_background(w);
+        if matches!(operation, Operation::Prepare) {
+            self.begin_step(w);
+        }
         let (worker, phase) = (&mut self.workers[w], operation.phase());
         let parts = match &operation {
             Operation::Connect { plan, rank, .. } => {
@@ -173,7 +178,8 @@ impl World {
         device.ticket += 1;
         let (ticket, aborted) = (device.ticket, device.aborted);
         match device.parts.front().copied() {
-            Some(Part::Blocks(_) | Part::Collective(_)) if aborted => self.abort(w),
+            Some(Part::Blocks(_) | Part::Collective(_) | Part::Stuck) if aborted => self.abort(w),
+            Some(Part::Stuck) => {}
             Some(Part::Atomic(phase) | Part::Blocks(phase)) => {
                 let (adopts, length) = (device.adopts, self.length(phase));
                 self.wake(w, if adopts { foreground(length) } else { length });
@@ -197,7 +203,13 @@ impl World {
 
     pub(super) fn end_part(&mut self, w: usize) {
         if !self.workers[w].device.is_hung() {
-            self.workers[w].device.parts.pop_front();
+            let computes = matches!(self.workers[w].device.running, Some((Operation::Prepare, _)));
+            let is_stuck = computes && self.has_peer_stopped_before_step(w);
+            let parts = &mut self.workers[w].device.parts;
+            parts.pop_front();
+            if is_stuck {
+                parts.push_front(Part::Stuck);
+            }
             self.begin_part(w);
         }
     }
@@ -209,7 +221,7 @@ impl World {
                 Some(turn) => turn / POLLS_PER_TURN,
                 None => (self.length(phase) / 4).min(self.block()),
             },
-            Some(Part::Collective(_)) => 2_000,
+            Some(Part::Collective(_) | Part::Stuck) => 2_000,
             Some(Part::Atomic(_)) | None => return,
         };
         let (after, ticket) = (self.random.range(0, longest), self.next_ticket(w));

@@ -40,6 +40,8 @@ pub(crate) struct Mesh {
     left: Vec<bool>,
     /// Rounds that each rank has entered.
     entered: Vec<usize>,
+    /// Steps that each rank has begun to compute.
+    begun: Vec<u64>,
     rounds: Vec<Round>,
 }
 
@@ -47,7 +49,7 @@ impl Mesh {
     pub(crate) fn new(workers: Vec<usize>) -> Self {
         let ranks = workers.len();
         let (left, entered) = (vec![false; ranks], vec![0; ranks]);
-        Self { workers, adopts: None, left, entered, rounds: Vec::new() }
+        Self { workers, adopts: None, left, entered, begun: vec![0; ranks], rounds: Vec::new() }
     }
 
     /// Whether a rank waits for others.
@@ -162,6 +164,32 @@ impl World {
                 self.breaks(peer, at.rank as u32, after);
             }
         }
+    }
+
+    pub(super) fn begin_step(&mut self, w: usize) {
+        let Some(at) = self.workers[w].at else { return };
+        if let Some(mesh) = self.meshes.get_mut(&(at.era, at.generation)) {
+            mesh.begun[at.rank] += 1;
+        }
+    }
+
+    /// Whether a live peer has left the mesh before the step that this worker computes.
+    pub(super) fn has_peer_stopped_before_step(&self, w: usize) -> bool {
+        let Some((mesh, rank)) = self.mesh_of(w) else { return false };
+        (0..mesh.workers.len()).any(|peer| {
+            mesh.left[peer]
+                && mesh.begun[peer] < mesh.begun[rank]
+                && self.workers[mesh.workers[peer]].alive
+        })
+    }
+
+    /// Whether a worker can see that a peer has closed its connection.
+    pub(super) fn sees_peer_leave(&self, w: usize) -> bool {
+        let Some((mesh, _)) = self.mesh_of(w) else { return false };
+        let node = self.workers[w].node;
+        mesh.workers.iter().zip(&mesh.left).any(|(peer, left)| {
+            *left && self.links.tensors_cut(node, self.workers[*peer].node, self.now).is_none()
+        })
     }
 
     fn mesh_of(&self, w: usize) -> Option<(&Mesh, usize)> {

@@ -171,6 +171,9 @@ impl World {
             }
             Happening::Order(order) => self.drive(w, Input::Agent(order)),
             Happening::Sample => {
+                if self.sees_peer_leave(w) {
+                    self.drive(w, Input::PeerLeft);
+                }
                 self.drive(w, Input::Sample(self.sample(w)));
                 let interval = (self.timeouts.beat * BEATS_PER_SAMPLE).as_micros() as Micros;
                 self.later(interval, Event::Worker(w, Happening::Sample));
