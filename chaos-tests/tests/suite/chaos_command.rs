@@ -309,6 +309,15 @@ fn a_simulation_charges_bytes_and_memory_and_names_the_keys_that_it_ignores() {
 }
 
 #[test]
+fn gray_3_simulated_pauses_change_no_mesh() {
+    let chaos = Chaos::new(Some("none"));
+    let pauses = "--faults=pause:2s,pause-worker:2s --every=2m --duration=10m";
+    let json = chaos.run(&format!("--simulate --nodes=3 {pauses} --seed=1 --seeds=1"), &[]);
+    assert_eq!(list(&json["faults"]).count(), 4);
+    assert!(list(&json["simulations"]).all(|row| row["recoveries"] == serde_json::json!({})));
+}
+
+#[test]
 fn bad_input_is_refused_before_anything_starts() {
     let chaos = Chaos::new(None);
     chaos.write("bad.toml", "nodes = 2\n[[fault]]\nkind = 'flood'");
@@ -323,6 +332,8 @@ fn bad_input_is_refused_before_anything_starts() {
         ("--nodes=2 --elastic.min_nodes=3", "starts with 2"),
         ("--nodes=2 --report=job.toml/x.html", "cannot write job.toml/x.html"),
         ("--nodes=2 --step-time=1s", "--simulate"),
+        ("--nodes=2 --simulate --faults=pause", "--duration"),
+        ("--nodes=2 --simulate --faults=kill-node --duration=1h", "only pause and pause-worker"),
         ("--nodes=2 --notice=1s", "--trace"),
         ("--nodes=2 --outages=pause", "give it to --faults"),
         ("--nodes=2 --outages=disk-full:soon", "must be a time"),

@@ -132,10 +132,11 @@ impl Args for ExactFaults {
 
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Simulation")]
-#[group(conflicts_with_all = ["scenario", "faults", "outages", "every", "count", "shrink", "timeout", "reference_nodes", "dump_folder", "report"])]
+#[group(conflicts_with_all = ["scenario", "outages", "count", "shrink", "timeout", "reference_nodes", "dump_folder", "report"])]
 pub(crate) struct SimulationArgs {
-    /// Replay the trace in the simulator, and compare checkpoint intervals and recovery tiers.
-    #[arg(long, requires = "trace")]
+    /// Replay the trace, or the pauses of --faults, in the simulator, and compare checkpoint
+    /// intervals and recovery tiers.
+    #[arg(long)]
     pub(crate) simulate: bool,
     /// Network bandwidth of a node in Gbit/s. The times of steps, saves and transfers are then
     /// estimated for the configured model, on elastic.nproc_per_node GPUs a node.

@@ -16,6 +16,7 @@ use job::{
 
 use crate::{
     Micros, Nodes, Settings, World,
+    gray::Process,
     hardware::{Hardware, Held},
     worker::Happening,
     world::{Event, Seen},
@@ -36,6 +37,16 @@ pub enum Change {
     Warn(Micros),
     /// Its machine is gone.
     Remove,
+}
+
+/// SIGSTOP to a rank that the seed chooses, and later SIGCONT.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct Pause {
+    pub at: Micros,
+    pub length: Micros,
+    /// Whether its agent and the other workers of its node pause too.
+    pub whole_node: bool,
 }
 
 /// A job and its trace.
@@ -96,6 +107,8 @@ pub struct Replayed {
 
 struct Player<'a> {
     replay: &'a Replay,
+    /// Those that are yet to come.
+    pauses: &'a [Pause],
     world: World,
     result: Replayed,
     /// Nothing is skipped until then, because the control plane has work.
@@ -132,16 +145,28 @@ impl Replay {
         hardware: Option<Arc<Hardware>>,
         options: Options,
     ) -> Result<Replayed, String> {
-        self.play(hardware, options, true)
+        self.run_with_pauses(hardware, options, &[])
+    }
+
+    /// [`Self::run_on`], with pauses in order of time.
+    #[doc(hidden)]
+    pub fn run_with_pauses(
+        &self,
+        hardware: Option<Arc<Hardware>>,
+        options: Options,
+        pauses: &[Pause],
+    ) -> Result<Replayed, String> {
+        self.play(hardware, options, pauses, true)
     }
 
     fn play(
         &self,
         hardware: Option<Arc<Hardware>>,
         options: Options,
+        pauses: &[Pause],
         skips: bool,
     ) -> Result<Replayed, String> {
-        let mut player = Player::new(self, options);
+        let mut player = Player::new(self, options, pauses);
         if let Some(hardware) = hardware {
             player.world.turn = Some((hardware.speeds.turn * 1e6) as Micros);
             player.world.set_hardware(hardware);
@@ -182,7 +207,7 @@ impl Replay {
 }
 
 impl<'a> Player<'a> {
-    fn new(replay: &'a Replay, options: Options) -> Self {
+    fn new(replay: &'a Replay, options: Options, pauses: &'a [Pause]) -> Self {
         // A skip is no starvation, so it must not stretch the timeouts (GRAY-2).
         let timeouts = Timeouts { fence: replay.timeouts.suspect, ..replay.timeouts };
         let mut world = World::new(replay.seed, replay.settings.clone(), timeouts);
@@ -203,6 +228,7 @@ impl<'a> Player<'a> {
         ]);
         let mut player = Self {
             replay,
+            pauses,
             world,
             result: Replayed::default(),
             busy_until: 0,
@@ -216,6 +242,17 @@ impl<'a> Player<'a> {
     }
 
     fn run_until(&mut self, end: Micros, skips: bool) -> Result<(), String> {
+        while let Some((pause, later)) = self.pauses.split_first()
+            && pause.at < end
+        {
+            self.advance(pause.at, skips)?;
+            self.pause(*pause);
+            self.pauses = later;
+        }
+        self.advance(end, skips)
+    }
+
+    fn advance(&mut self, end: Micros, skips: bool) -> Result<(), String> {
         while self.world.now < end {
             if self.world.queue.is_empty() {
                 self.world.now = end;
@@ -258,6 +295,32 @@ impl<'a> Player<'a> {
             }
         }
         self.stay_busy(2);
+    }
+
+    fn pause(&mut self, pause: Pause) {
+        let world = &mut self.world;
+        let mut ranks = Vec::from_iter(0..world.workers.len());
+        ranks.retain(|w| world.workers[*w].alive && world.workers[*w].at.is_some());
+        let Some(victim) = world.random.pick(&ranks) else { return };
+        let node = world.workers[victim].node;
+        let until = world.now + pause.length;
+        let mut workers = vec![victim];
+        if pause.whole_node {
+            workers = world.workers_on(node);
+            world.pause(Process::Agent(node), until);
+        }
+        // Their work stands still, so the step takes that much longer.
+        let events: Vec<_> = std::iter::from_fn(|| world.queue.pop()).collect();
+        for (at, event) in events {
+            let is_held =
+                matches!(&event, Event::Worker(w, Happening::Wake(_)) if workers.contains(w));
+            world.queue.push(if is_held { at + pause.length } else { at }, event);
+        }
+        for worker in workers {
+            world.pause(Process::Worker(worker), until);
+        }
+        // An evicted node needs time to find the leader again.
+        self.busy_until = self.busy_until.max(self.after_budgets(5) + pause.length);
     }
 
     fn observe(&mut self, seen: Seen) -> Result<(), String> {
@@ -431,12 +494,31 @@ mod tests {
     }
 
     #[test]
+    fn gray_3_short_pauses_cost_only_their_own_length() {
+        let replay = Replay { changes: Vec::new(), ..replay(true) };
+        let pause = |number: u64| Pause {
+            at: number * 53 * S,
+            length: 2 * S,
+            whole_node: number.is_multiple_of(2),
+        };
+        let pauses = Vec::from_iter((1..=10).map(pause));
+        let paused = replay.run_with_pauses(None, Options::default(), &pauses).unwrap();
+        assert_eq!(paused.recoveries, BTreeMap::new());
+        assert_eq!(paused.steps + 1, replay.run().unwrap().steps);
+    }
+
+    #[test]
     fn skipping_idle_time_changes_the_result_by_at_most_a_step() {
         for (peer_copies, redone) in [(false, 4), (true, 0)] {
             // Rarely, no reset proves the death, and the job first waits for the node.
             let [full, fast] = [false, true].map(|skips| {
                 let play = |seed| {
-                    Replay { seed, ..replay(peer_copies) }.play(None, Options::default(), skips)
+                    Replay { seed, ..replay(peer_copies) }.play(
+                        None,
+                        Options::default(),
+                        &[],
+                        skips,
+                    )
                 };
                 (1..=2).map(|seed| play(seed).unwrap()).max_by_key(|result| result.steps).unwrap()
             });

@@ -1,10 +1,10 @@
-//! `elastic chaos --simulate`: a whole trace in the simulator, for each tier and interval.
+//! `elastic chaos --simulate`: a whole trace or a series of pauses in the simulator, for each tier and interval.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use chaos::{
-    Scenario,
-    scenario::{Fault, Kind, Time},
+    Scenario, ScenarioExt,
+    scenario::{Fault, FaultExt, Kind, KindExt, Time},
 };
 use config::{
     Config, Resolved,
@@ -15,7 +15,7 @@ use rayon::prelude::*;
 use serde_json::json;
 use world::{
     Micros, Settings,
-    replay::{Change, MAX_NODES, Options, Replay, Replayed},
+    replay::{Change, MAX_NODES, Options, Pause, Replay, Replayed},
 };
 
 use super::{
@@ -33,7 +33,13 @@ const TIERS: [(&str, Sharding, bool); 3] = [
 pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure> {
     let config = &resolved.config;
     hardware::unused(args, resolved).iter().for_each(|note| eprintln!("elastic: note: {note}"));
-    let scenario = schedule::choose(args, config).map_err(usage)?.base();
+    if args.trace.is_none() && (args.faults.is_empty() || args.duration.is_none()) {
+        return Err(usage("--simulate needs --trace, or --faults and --duration".into()));
+    }
+    let schedule = schedule::choose(args, config).map_err(usage)?;
+    let pauses = pauses(args, config, &schedule).map_err(usage)?;
+    let faults = schedule.faults.iter().map(FaultExt::closest).collect();
+    let scenario = Scenario { faults, ..schedule.base() };
     let mut base = replay(args, config, &scenario).map_err(usage)?;
     let peak = base.settings.max_nodes;
     let hardware = hardware::of(args, config, peak).map_err(usage)?.map(Arc::new);
@@ -66,11 +72,15 @@ pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure
         intervals.extend([1, 5, 25].map(|part| config.checkpoint.interval.div_ceil(part)));
         intervals.dedup();
     }
+    let removals = scenario.faults.iter().filter(|fault| fault.kind == Kind::RemoveNode);
+    let faults = match pauses.len() {
+        0 => format!("{} removals", removals.count()),
+        count => format!("{count} pauses"),
+    };
     print_line(&format!(
-        "simulating {:.1} h with up to {} nodes and {} removals, seed {}, mean of {} runs\n{times}, connect {} s, start-up {} s\n",
+        "simulating {:.1} h with up to {} nodes and {faults}, seed {}, mean of {} runs\n{times}, connect {} s, start-up {} s\n",
         seconds(base.length) / 3600.0,
         scenario.capacity(),
-        scenario.faults.iter().filter(|fault| fault.kind == Kind::RemoveNode).count(),
         scenario.seed,
         runs.len(),
         args.simulation.connect_time.0.as_secs_f64(),
@@ -99,7 +109,8 @@ pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure
         options.max_peer_copies = Some(config.elastic.max_peer_copies);
         let run = |seeded: &Replay| {
             let settings = Settings { sharding, save_every, ..base.settings.clone() };
-            Replay { settings, peer_copies, ..seeded.clone() }.run_on(hardware.clone(), options)
+            let replay = Replay { settings, peer_copies, ..seeded.clone() };
+            replay.run_with_pauses(hardware.clone(), options, &pauses)
         };
         runs.par_iter().map(run).collect::<Result<Vec<_>, _>>()
     });
@@ -170,6 +181,28 @@ fn mean(runs: &[Replayed]) -> Replayed {
         steps_redone: mean(|run| run.steps_redone),
         recoveries,
     }
+}
+
+/// The faults of `--faults`.
+fn pauses(args: &ChaosArgs, config: &Config, schedule: &ScenarioExt) -> Result<Vec<Pause>, String> {
+    if args.trace.is_some() {
+        return Ok(Vec::new());
+    }
+    let default = config.timeouts().map_err(|error| error.to_string())?.budget * 2;
+    let pause = |fault: &FaultExt| {
+        let whole_node = fault.kind == Kind::Pause;
+        if !(whole_node || fault.kind == KindExt::PauseWorker) || fault.phase.is_some() {
+            return Err(format!(
+                "--simulate cannot inject this {} fault: --faults takes only pause and \
+                 pause-worker there, without a phase",
+                fault.kind
+            ));
+        }
+        let at = fault.at.map_or(0, |at| at.0.as_micros() as Micros);
+        let length = fault.lasts.map_or(default, |lasts| lasts.0).as_micros() as Micros;
+        Ok(Pause { at, length, whole_node })
+    };
+    schedule.faults.iter().map(pause).collect()
 }
 
 fn replay(args: &ChaosArgs, config: &Config, scenario: &Scenario) -> Result<Replay, String> {
