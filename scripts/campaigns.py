@@ -41,6 +41,7 @@ NEEDS = {
     "published_model": HUB,
     "SmolLM2": HUB,
     "campaign_vanished_nodes": NAMESPACES,
+    "campaign_spot_job": NAMESPACES,
 }
 # These need many gigabytes of memory and files, so they run one at a time, and write to a disk.
 LARGE = re.compile("100m_parameters|published_model|SmolLM2|debug_flavors|another_torch")

@@ -71,6 +71,37 @@ impl Link {
     }
 }
 
+/// A line of the runtime's log.
+#[derive(Clone, Debug)]
+pub struct Record {
+    /// In microseconds since the Unix epoch.
+    pub at: u64,
+    /// The process that wrote it.
+    pub pid: i32,
+    /// The GPU of that process.
+    pub gpu: usize,
+    /// What has happened.
+    pub text: String,
+}
+
+impl Record {
+    fn parse(line: &str) -> Option<Self> {
+        let mut words = line.splitn(4, ' ');
+        let seconds: f64 = words.next()?.parse().ok()?;
+        Some(Self {
+            at: (seconds * 1e6) as u64,
+            pid: words.next()?.strip_prefix("pid=")?.parse().ok()?,
+            gpu: words.next()?.strip_prefix("gpu=")?.parse().ok()?,
+            text: words.next()?.to_owned(),
+        })
+    }
+
+    /// Whether a fault has happened.
+    pub fn is_fault(&self) -> bool {
+        self.text.starts_with("fault ")
+    }
+}
+
 /// Injects faults into the processes that have its [environment](Self::environment).
 #[derive(Debug)]
 pub struct Nccl {
@@ -110,6 +141,12 @@ impl Nccl {
         self.write(&format!("sticky.{gpu}"), request.to_lowercase());
     }
 
+    /// Withdraws a GPU's sticky error. A context that is dead already stays so.
+    pub fn repair(&self, gpu: usize) {
+        // There may be none.
+        let _ = fs::remove_file(self.folder.path().join(format!("sticky.{gpu}")));
+    }
+
     /// Withdraws a GPU's fault, if it has not happened yet.
     pub fn disarm(&self, gpu: usize) {
         self.fault(gpu, LAUNCH, 0, Action::Fail);
@@ -137,11 +174,29 @@ impl Nccl {
 
     /// The process in which each fault at a call has happened, in order.
     pub fn victims(&self) -> Vec<i32> {
-        let pid = |line: &str| line.split_once("pid=")?.1.split(' ').next()?.parse().ok();
-        self.log().lines().filter(|line| line.contains(" fault ")).filter_map(pid).collect()
+        self.records().into_iter().filter(Record::is_fault).map(|record| record.pid).collect()
     }
 
-    /// A line for each fault at a call, and for each communicator that was created or freed.
+    /// The beginnings of the calls of `ncclCommAbort` that have not returned.
+    pub fn open_aborts(&self) -> Vec<Record> {
+        let mut open = Vec::new();
+        for record in self.records() {
+            if record.text.starts_with("abort begins ") {
+                open.push(record);
+            } else if let Some(number) = record.text.strip_prefix("abort returns ") {
+                let text = format!("abort begins {number}");
+                open.retain(|begun| begun.pid != record.pid || begun.text != text);
+            }
+        }
+        open
+    }
+
+    /// The lines of [`Self::log`].
+    pub fn records(&self) -> Vec<Record> {
+        self.log().lines().filter_map(Record::parse).collect()
+    }
+
+    /// Lines for each fault at a call, each abort, and each communicator that was created or freed.
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }

@@ -4,6 +4,7 @@
 #include <dlfcn.h>
 #include <elf.h>
 #include <fcntl.h>
+#include <link.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
@@ -61,6 +62,40 @@ bool is_in_nccl(const void *code) { return first <= code && code <= last; }
 
 static void missing(const char *name) { die(name, "is not implemented for NCCL"); }
 
+static void patch(char *address, const void *bytes, size_t count) {
+  char *page = address - uintptr_t(address) % 4096;
+  mprotect(page, address + count - page, PROT_READ | PROT_WRITE);
+  memcpy(address, bytes, count);
+  mprotect(page, address + count - page, PROT_READ | PROT_EXEC);
+}
+
+static int (*real_abort)(void *);
+
+static int logged_abort(void *comm) {
+  Handle number = fresh();
+  report("abort begins %zu", number);
+  int status = real_abort(comm);
+  report("abort returns %zu", number);
+  return status;
+}
+
+// A program that opens NCCL itself bypasses preloaded functions, so NCCL's own export has to change.
+static void log_aborts() {
+  Dl_info library;
+  link_map *map;
+  dladdr1(reinterpret_cast<void *>(ncclGetVersion), &library, reinterpret_cast<void **>(&map), RTLD_DL_LINKMAP);
+  Elf64_Sym *symbol = nullptr;
+  const char *names = nullptr;
+  for (Elf64_Dyn *entry = map->l_ld; entry->d_tag; entry++) {
+    if (entry->d_tag == DT_SYMTAB) symbol = reinterpret_cast<Elf64_Sym *>(entry->d_un.d_ptr);
+    if (entry->d_tag == DT_STRTAB) names = reinterpret_cast<const char *>(entry->d_un.d_ptr);
+  }
+  while (strcmp(names + symbol->st_name, "ncclCommAbort")) symbol++;
+  real_abort = reinterpret_cast<int (*)(void *)>(map->l_addr + symbol->st_value);
+  uintptr_t value = reinterpret_cast<uintptr_t>(logged_abort) - map->l_addr;
+  patch(reinterpret_cast<char *>(&symbol->st_value), &value, sizeof value);
+}
+
 __attribute__((constructor)) static void redirect() {
   int version = 0;
   if (ncclGetVersion(&version) || version != NCCL_VERSION) {
@@ -81,9 +116,7 @@ __attribute__((constructor)) static void redirect() {
     if (!target) append("\x48\xbf", strdup(name));                             // mov rdi, name
     append("\x49\xbb", target ? target : reinterpret_cast<void *>(missing));  // mov r11, target
     code += "\x41\xff\xe3";                                                   // jmp r11
-    char *page = address - uintptr_t(address) % 4096;
-    mprotect(page, 8192, PROT_READ | PROT_WRITE);
-    memcpy(address, code.data(), code.size());
-    mprotect(page, 8192, PROT_READ | PROT_EXEC);
+    patch(address, code.data(), code.size());
   });
+  log_aborts();
 }

@@ -41,4 +41,14 @@ mod simulated {
     mod transfers;
 }
 
+/// The job of docs/spot.md on the real NCCL, through silent deaths, pauses and GPU errors.
+mod spot {
+    mod campaign;
+    mod fleet;
+    mod invariants;
+    mod pinned;
+    mod scenario;
+    mod trial;
+}
+
 mod support;

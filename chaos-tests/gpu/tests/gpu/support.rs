@@ -1,8 +1,8 @@
 //! Tiny models, meshes and jobs.
 
-use std::{fs, path::Path, time::Duration};
+use std::{env, fs, os::unix::fs::symlink, path::Path, process::Command, time::Duration};
 
-use chaos_tests::harness::{Run, Setup, dataset};
+use chaos_tests::harness::{Run, Setup, dataset, program};
 use engine::{
     Config, Device,
     config::{
@@ -169,4 +169,15 @@ pub(crate) fn job(name: &'static str, nodes: u32, steps: u64, counters: &Path) -
 /// A file in the folder of a job.
 pub(crate) fn read(run: &Run, name: &str) -> String {
     fs::read_to_string(run.folder().join(name)).expect(name)
+}
+
+/// Installs the Python package into the folder `site`, and returns the environment of its scripts.
+pub(crate) fn python_environment(site: &Path) -> [(&'static str, String); 2] {
+    const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../elastic/python/package/.");
+    let copy = Command::new("cp").args(["-r", PACKAGE]).arg(site).status();
+    assert!(copy.expect("cp starts").success());
+    let module = site.join("_elastic/native.abi3.so");
+    symlink(program("libelastic_native.so"), module).expect("a link");
+    let python = env::var("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
+    [("ELASTIC_PYTHON", python), ("PYTHONPATH", site.display().to_string())]
 }

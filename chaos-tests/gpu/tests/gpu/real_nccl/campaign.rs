@@ -1,13 +1,11 @@
 //! Workers die, freeze, stall and get errors at random calls inside NCCL.
 
-use std::{env, os::unix::fs::symlink, process::Command};
-
-use chaos_tests::harness::{Random, Run, Setup, program};
+use chaos_tests::harness::{Random, Run, Setup};
 use gpu_tests::real_nccl::{Action, CREATE, IMPORT, LAUNCH, Nccl, PIN};
 use tempfile::TempDir;
 
 use super::job::{NVLINK, SOCKETS, assert_continued_from_memory, setup, wait_for_mesh};
-use crate::support::{LIMIT, read};
+use crate::support::{LIMIT, python_environment, read};
 
 const NODES: usize = 3;
 const ACTIONS: [Action; 4] = [Action::Kill, Action::Stop, Action::Stall, Action::Fail];
@@ -133,18 +131,10 @@ fn check_engine(gpus_per_host: usize) {
 fn check_sharded_python(gpus_per_host: usize, phases: &[Phase]) {
     const CRATE: &str = env!("CARGO_MANIFEST_DIR");
     let (nccl, site) = (Nccl::default(), TempDir::new().expect("a folder"));
-    let mut copy = Command::new("cp");
-    copy.arg("-r").arg(format!("{CRATE}/../../elastic/python/package/.")).arg(site.path());
-    assert!(copy.status().expect("cp starts").success());
-    let module = site.path().join("_elastic/native.abi3.so");
-    symlink(program("libelastic_native.so"), module).expect("a link");
-
     let mut setup = setup(&nccl, NODES as u32, gpus_per_host, "");
     setup.arguments =
         vec![format!("--{TIMEOUT}"), format!("{CRATE}/tests/gpu/real_nccl/sharded_job.py")];
-    let python = env::var("ELASTIC_TEST_PYTHON").expect("make sets ELASTIC_TEST_PYTHON");
-    let path = site.path().display().to_string();
-    setup.environment.extend([("ELASTIC_PYTHON", python), ("PYTHONPATH", path)]);
+    setup.environment.extend(python_environment(site.path()));
     check(&nccl, setup, gpus_per_host, phases);
 }
 

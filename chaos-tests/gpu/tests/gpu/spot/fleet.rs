@@ -1,0 +1,324 @@
+//! Spot machines that run the tutorial's job: each one under `node.sh`, in an autoscaling group.
+
+use std::{
+    fs,
+    net::{Ipv4Addr, SocketAddr},
+    ops::Range,
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::{Child, Command},
+    thread,
+    time::{Duration, Instant},
+};
+
+use actors::breakpoint;
+use chaos::{Cluster, History, Place, Process, proxy::Wires};
+use chaos_tests::harness::{dataset, elastic};
+use gpu_tests::real_nccl::Nccl;
+use nix::sys::signal::Signal;
+use tempfile::TempDir;
+
+use super::scenario::{Job, MIN_NODES, Trainer};
+use crate::support::python_environment;
+
+/// The machines of a run, replacements included.
+const MAX_MACHINES: usize = 10;
+/// The null runtime has eight GPUs, which the running machines share.
+const GPUS: usize = 8;
+
+/// `node.sh` starts no node again after these exit codes.
+const FINAL_CODES: [i32; 5] = [0, 2, 3, 77, 130];
+const REPLACE_MACHINE: i32 = 77;
+/// `node.sh` starts a node 20 times, 30 s apart.
+const MAX_STARTS: u32 = 3;
+const RESTART_DELAY: Duration = Duration::from_secs(2);
+
+/// `NULL_CUDA_TIME`: the smallest kernel takes 2 ms.
+const KERNEL_TIME: &str = "1000";
+
+/// What is between the machines.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Network {
+    /// No link can go down, but no privileges are needed.
+    Loopback,
+    Namespaces,
+}
+
+/// Dropping it ends every process. Its folder stays if the test fails.
+pub(super) struct Fleet {
+    pub(super) job: Job,
+    pub(super) nccl: Nccl,
+    /// The node and the code of each exit that no signal of the test forced.
+    pub(super) exits: Vec<(String, i32)>,
+    machines: Vec<Machine>,
+    places: Vec<Place>,
+    environment: Vec<(&'static str, String)>,
+    cluster: Cluster,
+    wires: Option<Wires>,
+    folder: TempDir,
+}
+
+/// Its index in the fleet is also that of its place in the network.
+struct Machine {
+    gpus: Range<usize>,
+    state: State,
+    starts: u32,
+}
+
+enum State {
+    StartsAt(Instant),
+    Running(Child),
+    /// Its link is down. Its agent is still to be waited for.
+    Vanished(Child),
+    Ended,
+}
+
+impl Fleet {
+    /// The first machines start with the first [`Self::wait`].
+    pub(super) fn new(job: Job, network: Network) -> Self {
+        eprintln!("{job:?}");
+        let folder = TempDir::with_prefix("spot-").expect("a folder");
+        let nccl = Nccl::default();
+        let mut environment = nccl.environment(job.gpus_per_node);
+        environment.extend(python_environment(&folder.path().join("site")));
+        environment.push(("NULL_CUDA_GPU", "A100".into()));
+        environment.push(("NULL_CUDA_TIME", KERNEL_TIME.into()));
+        environment.push(("REAL_NCCL_CLOUD", job.cloud.into()));
+        let wires = match network {
+            Network::Loopback => None,
+            Network::Namespaces => {
+                environment.push(("NCCL_SOCKET_IFNAME", "eth0".into()));
+                Some(Wires::start(MAX_MACHINES).expect("root and network namespaces"))
+            }
+        };
+        let mut fleet = Self {
+            job,
+            nccl,
+            exits: Vec::new(),
+            machines: Vec::new(),
+            places: wires.as_ref().map_or_else(loopback_places, Wires::places),
+            environment,
+            cluster: Cluster::new(folder.path().join("run")),
+            wires,
+            folder,
+        };
+        fs::create_dir(fleet.cluster.folder()).expect("a folder");
+        for _ in 0..job.nodes {
+            fleet.add_machine();
+        }
+        fleet
+    }
+
+    /// Rents another machine, with GPUs that no running one has.
+    pub(super) fn add_machine(&mut self) {
+        assert!(self.machines.len() < MAX_MACHINES, "too many machines were replaced");
+        let taken: Vec<_> = self.live().into_iter().map(|node| self.gpus(node).start).collect();
+        let mut firsts = (0..GPUS).step_by(self.job.gpus_per_node);
+        let first = firsts.find(|first| !taken.contains(first)).expect("free GPUs");
+        let gpus = first..first + self.job.gpus_per_node;
+        gpus.clone().for_each(|gpu| self.nccl.repair(gpu));
+        fs::create_dir_all(self.breakpoints(self.machines.len())).expect("a folder");
+        self.machines.push(Machine { gpus, state: State::StartsAt(Instant::now()), starts: 0 });
+    }
+
+    /// The machines that run, or are about to.
+    pub(super) fn live(&self) -> Vec<usize> {
+        let is_live = |node: &usize| {
+            matches!(self.machines[*node].state, State::StartsAt(_) | State::Running(_))
+        };
+        (0..self.machines.len()).filter(is_live).collect()
+    }
+
+    pub(super) fn gpus(&self, node: usize) -> Range<usize> {
+        self.machines[node].gpus.clone()
+    }
+
+    /// The folder of a node's breakpoints.
+    pub(super) fn breakpoints(&self, node: usize) -> PathBuf {
+        self.folder.path().join("breakpoints").join(name(node))
+    }
+
+    pub(super) fn agent(&self, node: usize) -> Option<Process> {
+        self.cluster.agent(&name(node))
+    }
+
+    pub(super) fn workers(&self, node: usize) -> Vec<Process> {
+        self.cluster.workers(&name(node))
+    }
+
+    /// Sends a signal to a node's agent and workers.
+    pub(super) fn signal(&self, node: usize, signal: Signal) {
+        let workers = self.workers(node);
+        for process in self.agent(node).into_iter().chain(workers) {
+            // It may have exited since.
+            let _ = process.signal(signal);
+        }
+    }
+
+    /// Takes a machine away for good. Its link is down before `signal` can reset a connection.
+    pub(super) fn vanish(&mut self, node: usize, signal: Signal) {
+        self.signal(node, Signal::SIGSTOP);
+        match &self.wires {
+            Some(wires) => wires.plug(&[node], false),
+            None => assert_eq!(signal, Signal::SIGSTOP, "loopback would deliver the reset"),
+        }
+        self.signal(node, signal);
+        let state = &mut self.machines[node].state;
+        if let State::Running(agent) = std::mem::replace(state, State::Ended) {
+            *state = State::Vanished(agent);
+        }
+    }
+
+    /// The newest step that any rank has applied.
+    pub(super) fn step(&self) -> u64 {
+        self.cluster.step()
+    }
+
+    pub(super) fn history(&self) -> History {
+        History::read(self.cluster.folder())
+    }
+
+    /// Keeps the machines running until `seen` gives something, for at most `limit`.
+    pub(super) fn wait<T>(
+        &mut self,
+        limit: Duration,
+        mut seen: impl FnMut(&Self) -> Option<T>,
+    ) -> Option<T> {
+        let began = Instant::now();
+        loop {
+            (0..self.machines.len()).for_each(|node| self.tend(node));
+            let polled = Instant::now();
+            let found = seen(self);
+            if found.is_some() || began.elapsed() >= limit {
+                return found;
+            }
+            // A poll that reads whole logs must leave the CPUs to the job.
+            let pause = polled.elapsed() * 100;
+            thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(500)));
+        }
+    }
+
+    pub(super) fn sleep(&mut self, duration: Duration) {
+        self.wait(duration, |_| None::<()>);
+    }
+
+    fn tend(&mut self, node: usize) {
+        match &mut self.machines[node].state {
+            State::StartsAt(at) if *at <= Instant::now() => {
+                let agent = self.command(node).spawn().expect("elastic starts");
+                self.machines[node].state = State::Running(agent);
+                self.machines[node].starts += 1;
+            }
+            State::Running(agent) => {
+                if let Some(status) = agent.try_wait().expect("a child") {
+                    self.on_exit(node, status.code().unwrap_or(-1));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_exit(&mut self, node: usize, code: i32) {
+        eprintln!("  {} exits with {code}", name(node));
+        self.exits.push((name(node), code));
+        let machine = &mut self.machines[node];
+        let gives_up = !FINAL_CODES.contains(&code) && machine.starts == MAX_STARTS;
+        if code == REPLACE_MACHINE || gives_up {
+            machine.state = State::Ended;
+            self.add_machine();
+        } else if FINAL_CODES.contains(&code) {
+            machine.state = State::Ended;
+        } else {
+            machine.state = State::StartsAt(Instant::now() + RESTART_DELAY);
+        }
+    }
+
+    fn command(&self, node: usize) -> Command {
+        let mut command = match self.places[node].prefix.split_first() {
+            Some((program, arguments)) => {
+                let mut command = Command::new(program);
+                command.args(arguments).arg(elastic());
+                command
+            }
+            None => Command::new(elastic()),
+        };
+        let known = &self.places[..self.machines.len()];
+        let gpus: Vec<_> = self.gpus(node).map(|gpu| gpu.to_string()).collect();
+        command
+            .args(["run", "--node-id", &name(node)])
+            .args(Place::arguments(known, node))
+            .args(arguments(&self.job, self.cluster.folder()))
+            .envs(self.environment.iter().cloned())
+            .env("CUDA_VISIBLE_DEVICES", gpus.join(","))
+            .env("ELASTIC_TOKEN", "a-token-for-this-test-only")
+            .env("ELASTIC_MACHINE_ID", name(node))
+            .env(breakpoint::VARIABLE, self.breakpoints(node))
+            .process_group(0);
+        self.cluster.adopt(&mut command);
+        command
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        self.cluster.kill_everything();
+        for machine in &mut self.machines {
+            if let State::Running(agent) | State::Vanished(agent) = &mut machine.state {
+                let _ = agent.wait();
+            }
+        }
+        if thread::panicking() {
+            self.folder.disable_cleanup(true);
+            let _ = fs::write(self.folder.path().join("nccl.log"), self.nccl.log());
+            eprintln!("run.log:\n  {}", self.cluster.last_output(30));
+            eprintln!("the run's folder is kept: {}", self.folder.path().display());
+        }
+    }
+}
+
+pub(super) fn name(node: usize) -> String {
+    format!("n{}", node + 1)
+}
+
+fn loopback_places() -> Vec<Place> {
+    let place = |_| {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, chaos_tests::ports::reserve()));
+        Place { prefix: Vec::new(), listen: address, advertise: None, tensor_port: 0 }
+    };
+    (0..MAX_MACHINES).map(place).collect()
+}
+
+/// The job file of docs/spot.md, with a tiny model, a folder for the bucket, and frequent saves.
+fn arguments(job: &Job, folder: &Path) -> Vec<String> {
+    const COMMON: &str = "training.local_batch_size=1 training.steps=1000000 \
+        training.mixed_precision_reduce=bfloat16 parallelism.sharding=auto checkpoint.interval=3 \
+        elastic.device=cuda elastic.max_nodes=8";
+    const ENGINE: &str = "model.dim=64 model.n_layers=1 model.n_heads=2 model.n_kv_heads=2 \
+        model.hidden_dim=64 training.seq_len=16 training.mixed_precision_param=bfloat16";
+    // What the kernels of one micro-batch take with `KERNEL_TIME`.
+    let micro_batch = match job.trainer {
+        Trainer::Engine => Duration::from_millis(150),
+        Trainer::ShardedScript => Duration::from_millis(80),
+    };
+    let per_rank = job.step.div_duration_f64(micro_batch) as usize;
+    // Three and four nodes both divide it evenly.
+    let batch = per_rank.next_multiple_of(4) * MIN_NODES * job.gpus_per_node;
+    let flag = |key: &str| format!("--{key}");
+    let mut arguments: Vec<_> = COMMON.split_whitespace().map(flag).collect();
+    arguments.extend([
+        format!("--job.dump_folder={}", folder.display()),
+        format!("--training.global_batch_size={batch}"),
+        format!("--elastic.min_nodes={MIN_NODES}"),
+        format!("--elastic.nproc_per_node={}", job.gpus_per_node),
+    ]);
+    match job.trainer {
+        Trainer::Engine => {
+            arguments.extend(ENGINE.split_whitespace().map(flag));
+            arguments.push(format!("--training.dataset_path={}", dataset().display()));
+        }
+        Trainer::ShardedScript => {
+            arguments.push(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gpu/spot/script.py").into());
+        }
+    }
+    arguments
+}
