@@ -183,11 +183,6 @@ impl JobState {
     #[doc(hidden)]
     #[must_use]
     pub fn stays_out(&self, name: &NodeId) -> bool {
-        self.stays_out_given(name, |_| true)
-    }
-
-    /// [`Self::stays_out`], if only the members that are `usable` can replace it.
-    pub(crate) fn stays_out_given(&self, name: &NodeId, usable: impl Fn(&NodeId) -> bool) -> bool {
         // A sharded state that cannot be saved might not survive the departure.
         let holds_shards = || {
             let mut members = self.plan.iter().flat_map(|plan| &plan.members);
@@ -196,17 +191,27 @@ impl JobState {
         self.exclusions().contains_key(name)
             && self.nodes.get(name).is_some_and(|node| node.is_live())
             && (self.spec.checkpoints || !holds_shards())
-            && self.can_train_without(name, usable)
+            && self.can_train_without(name)
     }
 
-    fn can_train_without(&self, name: &NodeId, usable: impl Fn(&NodeId) -> bool) -> bool {
+    fn can_train_without(&self, name: &NodeId) -> bool {
         let others = self.nodes.iter().filter(|(other, node)| {
             node.standing == Standing::Active
                 && *other != name
                 && !self.exclusions().contains_key(other)
-                && usable(other)
+                && !self.may_have_broken_links(other)
         });
         self.is_enough(others.map(|(_, node)| (node, node.slots)))
+    }
+
+    /// Whether a node was last removed for broken links, and has not got back into the mesh.
+    fn may_have_broken_links(&self, name: &NodeId) -> bool {
+        let is_back = || {
+            let mut planned = self.plan.iter().flat_map(|plan| &plan.members);
+            planned.any(|member| member.worker.node == *name)
+                && self.sealed_members.iter().any(|worker| worker.node == *name)
+        };
+        matches!(self.ext().removals.get(name), Some((_, FailureKind::BrokenLinks))) && !is_back()
     }
 
     /// The number of a node's failures, if that is reason enough to exclude it.
@@ -219,7 +224,7 @@ impl JobState {
         let out = out.filter(|exclusion| exclusion.cause == Cause::Failures).count();
         let is_excess = own >= limit as usize + allowance
             && out < nodes.div_ceil(EXCLUDED_SHARE)
-            && self.can_train_without(name, |_| true);
+            && self.can_train_without(name);
         is_excess.then_some(own)
     }
 

@@ -192,7 +192,7 @@ pub(super) fn postpones_plan(
     let has_mesh =
         state.is_sealed() || (plan.stop, plan.purpose) == (Stop::AtStepBoundary, Purpose::Train);
     let hurries = state.phase != Phase::Running
-        || state.latest_workers().any(|worker| is_leaving(state, view, &worker.node));
+        || state.latest_workers().any(|worker| is_leaving(state, &worker.node));
     if !has_mesh || hurries {
         return None;
     }

@@ -83,7 +83,7 @@ pub(super) fn cause(state: &JobState, view: &Observed, limits: &Limits, next: &N
         return start(state, view, limits, next, reason);
     };
     let members = plan.members.iter();
-    let leaving = members.filter(|member| is_leaving(state, view, &member.worker.node)).collect();
+    let leaving = members.filter(|member| is_leaving(state, &member.worker.node)).collect();
     let save = handover::save(state, view);
     let situation = Situation { state, view, limits, plan, leaving, save, next };
     RULES.iter().find_map(|rule| rule(&situation)).unwrap_or(Cause::None)
@@ -142,7 +142,7 @@ fn lost_members(&Situation { state, view, limits, plan, next, .. }: &Situation) 
         return Some(Cause::Waiting(line));
     }
     let suspected = lost.iter().all(|member| absence::is_suspected(state, view, &member.worker));
-    let only_joiners = only_joiners(state, view, plan, &lost);
+    let only_joiners = only_joiners(state, plan, &lost);
     let stop = if only_joiners { Stop::AtStepBoundary } else { Stop::Now };
     let lost = first_of(&lost, "; ", |member| {
         why_lost(state, view, &member.worker) + &stage_of(state, plan, member)
@@ -158,7 +158,7 @@ fn no_mesh(&Situation { state, view, limits, plan, next, .. }: &Situation) -> Op
         return Some(now("a stop was requested"));
     }
     if next.enough && next.purpose == Purpose::SaveAndStop {
-        return Some(match state.nodes.keys().any(|name| is_leaving(state, view, name)) {
+        return Some(match state.nodes.keys().any(|name| is_leaving(state, name)) {
             true => now("saving before a node leaves"),
             false => now("saving while waiting for nodes"),
         });
@@ -244,7 +244,7 @@ fn new_leavers(situation: &Situation) -> Option<Cause> {
     if next.purpose != Purpose::Train || !handover::is_outdated(state, view, plan, &next.ranks) {
         return None;
     }
-    let hands_over = next.ranks.iter().any(|member| is_leaving(state, view, &member.worker.node));
+    let hands_over = next.ranks.iter().any(|member| is_leaving(state, &member.worker.node));
     let prefix = if hands_over { "handing over before " } else { "" };
     Some(after_step(format!("{prefix}{}", situation.who_leaves())))
 }
@@ -254,7 +254,7 @@ fn enough_nodes_during_save(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, .. } = situation;
     let resumes = situation.save == Some(Save::Pending)
         && next.can_train()
-        && !state.live_nodes().any(|(name, _)| is_leaving(state, view, name))
+        && !state.live_nodes().any(|(name, _)| is_leaving(state, name))
         && handover::hold_every_shard(state, view, plan, &next.ranks);
     resumes.then(|| after_step("enough nodes are ready"))
 }
@@ -369,7 +369,7 @@ fn node_names(mut members: Vec<&Member>) -> String {
 }
 
 /// GN-6: whether the mesh that still trains has lost nobody, so that it need not abort its step.
-fn only_joiners(state: &JobState, view: &View, plan: &Plan, lost: &[&Member]) -> bool {
+fn only_joiners(state: &JobState, plan: &Plan, lost: &[&Member]) -> bool {
     let lost: BTreeSet<&WorkerRef> = lost.iter().map(|member| &member.worker).collect();
     (plan.stop, plan.purpose, &state.phase)
         == (Stop::AtStepBoundary, Purpose::Train, &Phase::Running)
@@ -377,7 +377,7 @@ fn only_joiners(state: &JobState, view: &View, plan: &Plan, lost: &[&Member]) ->
         && state
             .sealed_members
             .iter()
-            .all(|worker| !lost.contains(worker) && !is_leaving(state, view, &worker.node))
+            .all(|worker| !lost.contains(worker) && !is_leaving(state, &worker.node))
 }
 
 fn counted(ranks: &[Member], one: &str, many: &str) -> String {

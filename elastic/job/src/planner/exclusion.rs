@@ -4,7 +4,7 @@
 //! holds, and any other only if the job [can do without](Pool::can_shrink_to) those nodes.
 //!
 //! A bad host differs in one way. It is worth a transfer or a save to get its shards off it, so it
-//! stays in the pool and is [drained](is_drained) like a node that leaves.
+//! stays in the pool and is drained like a node that leaves ([`JobState::stays_out`]).
 
 use std::{
     cell::{LazyCell, OnceCell},
@@ -81,13 +81,12 @@ pub(super) fn eligible(state: &JobState, view: &Observed) -> Pool {
 pub(super) fn fastest(state: &JobState, view: &Observed) -> Pool {
     let pool = eligible(state, view).exclude(state, view, slow(view));
     let incomplete = incomplete(state, view, &pool.workers);
-    pool.exclude(state, view, incomplete)
-}
-
-/// Whether a bad host has to hand over its state and stand by. Nodes that are still starting can
-/// replace it, but those with a mandatory exclusion cannot.
-pub(super) fn is_drained(state: &JobState, view: &View, name: &NodeId) -> bool {
-    state.stays_out_given(name, |other| !has_broken_links(view, other))
+    // Those that train and the others are each judged alone, and then together.
+    let (members, others) =
+        incomplete.iter().cloned().partition(|found| trains(state, &found.node));
+    [others, members, incomplete]
+        .into_iter()
+        .fold(pool, |pool, found| pool.exclude(state, view, found))
 }
 
 impl Pool {
@@ -120,7 +119,7 @@ impl Pool {
             Condition::IfPossible => self.can_shrink_to(state, view, &rest, &nodes),
             Condition::IfFaster => {
                 self.can_shrink_to(state, view, &rest, &nodes)
-                    && self.is_slower_than(state, view, &rest)
+                    && self.is_slower_than(state, view, &rest, &found)
             }
         };
         if holds { rest } else { self }
@@ -136,7 +135,7 @@ impl Pool {
         dropped: &BTreeSet<&NodeId>,
     ) -> bool {
         let counts = |name: &NodeId| {
-            !mesh::is_leaving(state, view, name) && rest.reason(name).is_none_or(Reason::is_healthy)
+            !mesh::is_leaving(state, name) && rest.reason(name).is_none_or(Reason::is_healthy)
         };
         let nodes = by_node(state, &self.workers).filter(|(name, ..)| counts(name));
         if !state.is_enough(nodes.map(|(_, node, workers)| (node, workers))) {
@@ -153,7 +152,13 @@ impl Pool {
             })
     }
 
-    fn is_slower_than(&self, state: &JobState, view: &Observed, rest: &Self) -> bool {
+    fn is_slower_than(
+        &self,
+        state: &JobState,
+        view: &Observed,
+        rest: &Self,
+        found: &[Exclusion],
+    ) -> bool {
         let with = self.ranks(state, view);
         let without = rest.ranks(state, view);
         if with == without {
@@ -161,9 +166,10 @@ impl Pool {
         }
         // Unlike a straggler, a healthy node has no backoff that would keep a wrong estimate from
         // moving it in and out.
-        let is_healthy = rest.exclusions.last().is_some_and(|last| last.reason.is_healthy());
-        let trains = state.plan.as_ref().is_some_and(|plan| plan.members == with);
-        let margin = if is_healthy && trains { layout::MIN_SAVING } else { 0.0 };
+        let is_ready = among(self.workers.iter().map(|member| &member.worker));
+        let breaks_up_mesh = mesh::workers_of_plan(state).all(is_ready)
+            && found.iter().any(|new| new.reason.is_healthy() && trains(state, &new.node));
+        let margin = if breaks_up_mesh { layout::MIN_SAVING } else { 0.0 };
         match (step_time(state, view, with), step_time(state, view, without)) {
             (Some(with), Some(without)) => without < (1.0 - margin) * with,
             _ => false,
@@ -182,13 +188,13 @@ pub(super) fn by_node<'a>(
     })
 }
 
-fn has_broken_links(view: &View, name: &NodeId) -> bool {
-    view.trust.get(name) == Some(&Trust::Apart)
+fn trains(state: &JobState, name: &NodeId) -> bool {
+    mesh::workers_of_plan(state).any(|worker| worker.node == *name)
 }
 
 fn broken_links(view: &View) -> Vec<Exclusion> {
-    let nodes = view.trust.keys().filter(|name| has_broken_links(view, name));
-    nodes.map(|name| Exclusion { node: name.clone(), reason: Reason::BrokenLinks }).collect()
+    let apart = view.trust.iter().filter(|(_, trust)| **trust == Trust::Apart);
+    apart.map(|(name, _)| Exclusion { node: name.clone(), reason: Reason::BrokenLinks }).collect()
 }
 
 /// An unstable node is kept from joining. Once it holds state, dropping it would only add a pause.
@@ -198,7 +204,7 @@ fn unstable(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion>
         let Trust::HeldBack { stays, pause } = *trust else { return None };
         let holds_state =
             workers.iter().any(|member| member.worker.node == *name && held_state(&member.worker));
-        let is_joiner = !holds_state && !mesh::is_leaving(state, view, name);
+        let is_joiner = !holds_state && !mesh::is_leaving(state, name);
         is_joiner
             .then(|| Exclusion { node: name.clone(), reason: Reason::Unstable { stays, pause } })
     };
@@ -219,7 +225,7 @@ fn slow(view: &Observed) -> Vec<Exclusion> {
 fn incomplete(state: &JobState, view: &Observed, workers: &[Member]) -> Vec<Exclusion> {
     let exclusion = |(name, node, ready): (&NodeId, &Node, u32)| {
         let reason = Reason::Incomplete { ready, slots: node.slots };
-        let is_incomplete = ready < node.slots && !mesh::is_leaving(state, view, name);
+        let is_incomplete = ready < node.slots && !mesh::is_leaving(state, name);
         is_incomplete.then(|| Exclusion { node: name.clone(), reason })
     };
     let found: Vec<Exclusion> = by_node(state, workers).filter_map(exclusion).collect();

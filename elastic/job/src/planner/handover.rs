@@ -50,17 +50,17 @@ pub(super) fn must_save(state: &JobState, view: &Observed, heirs: &[Member]) -> 
         return false;
     }
     if plan.members.is_empty() {
-        let at_risk = |name| is_leaving(state, view, name) && holds_unsaved(state, view, name);
+        let at_risk = |name| is_leaving(state, name) && holds_unsaved(state, view, name);
         return state.nodes.keys().any(at_risk);
     }
-    if absence::returned(state, view).iter().any(|worker| is_leaving(state, view, &worker.node)) {
+    if absence::returned(state, view).iter().any(|worker| is_leaving(state, &worker.node)) {
         return true;
     }
     if state.preemptions_in_a_row > state.spec.max_preemptions {
         // The job is about to fail.
         return true;
     }
-    plan.members.iter().any(|member| is_leaving(state, view, &member.worker.node))
+    plan.members.iter().any(|member| is_leaving(state, &member.worker.node))
         && !hold_every_shard(state, view, plan, heirs)
 }
 
@@ -68,13 +68,13 @@ pub(super) fn must_save(state: &JobState, view: &Observed, heirs: &[Member]) -> 
 /// if that is not needed or would not help.
 pub(super) fn givers(state: &JobState, view: &Observed, heirs: &[Member]) -> Option<Vec<Member>> {
     let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train)?;
-    let any_leaves = state.nodes.keys().any(|name| is_leaving(state, view, name));
+    let any_leaves = state.nodes.keys().any(|name| is_leaving(state, name));
     let is_loading = state.is_sealed() && !restores_from_memory(state) && !is_training(state, view);
     let is_failing = state.preemptions_in_a_row > state.spec.max_preemptions;
     if !any_leaves || is_loading || is_failing || !view.has_copies() {
         return None;
     }
-    let leaves = |member: &Member| is_leaving(state, view, &member.worker.node);
+    let leaves = |member: &Member| is_leaving(state, &member.worker.node);
     let is_safe = match plan.members.iter().any(leaves) {
         true => hold_every_shard(state, view, plan, heirs),
         // A loss during the transfer may have left a shard only with a node that is planned out.
@@ -84,9 +84,8 @@ pub(super) fn givers(state: &JobState, view: &Observed, heirs: &[Member]) -> Opt
         return None;
     }
     let givers = savers(state, view);
-    let has_tried = givers == plan.members
-        && !has_new_leavers(state, view, plan)
-        && has_settled(state, view, plan);
+    let has_tried =
+        givers == plan.members && !has_new_leavers(state, plan) && has_settled(state, view, plan);
     let helps = givers.iter().any(leaves)
         && !givers.iter().all(leaves)
         && report_every_shard(state, view, &givers);
@@ -101,7 +100,7 @@ pub(super) fn is_outdated(
     plan: &Plan,
     wanted: &[Member],
 ) -> bool {
-    if plan.purpose != Purpose::Train || !has_new_leavers(state, view, plan) || !view.has_copies() {
+    if plan.purpose != Purpose::Train || !has_new_leavers(state, plan) || !view.has_copies() {
         return false;
     }
     if !state.is_sealed() {
@@ -109,7 +108,7 @@ pub(super) fn is_outdated(
         return !plan.breaks_mesh();
     }
     let mut staying = wanted.to_vec();
-    staying.retain(|member| !is_leaving(state, view, &member.worker.node));
+    staying.retain(|member| !is_leaving(state, &member.worker.node));
     // The copies that are on their way will probably do, and until then the old ones do.
     let may_wait = !has_settled(state, view, plan) && report_every_shard(state, view, &staying);
     staying.len() < wanted.len() && !may_wait
@@ -126,7 +125,7 @@ pub(super) fn train_on(
     let has_copies = |worker| is_protected(state, view, worker, state.generation());
     leaving.iter().all(|member| view.training_on.contains(&member.worker.node))
         && state.sealed_members.iter().any(has_copies)
-        && !wanted.iter().any(|member| is_leaving(state, view, &member.worker.node))
+        && !wanted.iter().any(|member| is_leaving(state, &member.worker.node))
 }
 
 /// Whether the new mesh still builds its shards and copies. Nodes that are planned out stay for
@@ -154,10 +153,9 @@ fn restores_from_memory(state: &JobState) -> bool {
     state.seal.as_ref().is_some_and(|seal| matches!(seal.restore, Restore::Live { .. }))
 }
 
-fn has_new_leavers(state: &JobState, view: &View, plan: &Plan) -> bool {
+fn has_new_leavers(state: &JobState, plan: &Plan) -> bool {
     (0..).zip(&plan.members).any(|(rank, member)| {
-        is_leaving(state, view, &member.worker.node)
-            && state.leavers().binary_search(&rank).is_err()
+        is_leaving(state, &member.worker.node) && state.leavers().binary_search(&rank).is_err()
     })
 }
 

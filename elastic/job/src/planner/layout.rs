@@ -38,8 +38,7 @@ pub(super) fn planned(
     members: &[Member],
     saves: bool,
 ) -> Option<Mesh> {
-    let hurries =
-        saves || members.iter().any(|member| is_leaving(state, view, &member.worker.node));
+    let hurries = saves || members.iter().any(|member| is_leaving(state, &member.worker.node));
     let is_same = members.iter().map(|member| &member.worker).eq(&state.sealed_members);
     let kept = state.sealed_mesh().filter(|_| hurries && is_same);
     kept.or_else(|| of(state, view, members.len()))

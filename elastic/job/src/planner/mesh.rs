@@ -62,7 +62,7 @@ pub(super) fn best(
     ready: Vec<Member>,
     with_leavers: bool,
 ) -> Vec<Member> {
-    let leaves = |member: &Member| is_leaving(state, view, &member.worker.node);
+    let leaves = |member: &Member| is_leaving(state, &member.worker.node);
     // The best mesh of the same ranks is the same.
     let is_same = state.plan.as_ref().is_some_and(|plan| plan.members == ready);
     if is_same && !ready.iter().any(leaves) && view.pricing.auto().is_none() {
@@ -185,7 +185,7 @@ pub(super) fn is_training(state: &JobState, view: &View) -> bool {
 pub(super) fn can_train(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
     let with_standbys = || {
         let training: BTreeSet<&NodeId> = ranks.iter().map(|member| &member.worker.node).collect();
-        let counts = |name: &NodeId| training.contains(name) || !is_leaving(state, view, name);
+        let counts = |name: &NodeId| training.contains(name) || !is_leaving(state, name);
         let ready = ready(state, view);
         let nodes = exclusion::by_node(state, &ready).filter(|(name, ..)| counts(name));
         state.is_enough(nodes.map(|(_, node, workers)| (node, workers)))
@@ -201,9 +201,9 @@ pub(super) fn distinct_nodes(members: &[Member]) -> usize {
     names.len()
 }
 
-pub(super) fn is_leaving(state: &JobState, view: &View, name: &NodeId) -> bool {
+pub(super) fn is_leaving(state: &JobState, name: &NodeId) -> bool {
     state.nodes.get(name).is_some_and(|node| node.standing == Standing::Leaving)
-        || exclusion::is_drained(state, view, name)
+        || state.stays_out(name)
 }
 
 /// Whether a stopping job has something to save and somebody to save it. That takes

@@ -200,7 +200,7 @@ fn arrangement(state: &JobState, view: &Observed, mesh: Mesh, members: &[Member]
     let train: BTreeSet<&WorkerRef> = members.iter().map(|member| &member.worker).collect();
     let mut spare = ready(state, view);
     spare.retain(|member| {
-        !train.contains(&member.worker) && !is_leaving(state, view, &member.worker.node)
+        !train.contains(&member.worker) && !is_leaving(state, &member.worker.node)
     });
     if let Some((costs, given)) = view.pricing.auto() {
         let (ranks, known) = (members.len() + spare.len(), view.pricing.calibrated().is_some());
@@ -222,7 +222,7 @@ fn missing(state: &JobState, view: &Observed, nodes: usize) -> String {
         let are = if ready == 1 { "is" } else { "are" };
         return format!("waiting for ranks: {ready} {are} ready, but cp × tp needs {team}");
     }
-    staying.retain(|member| !is_leaving(state, view, &member.worker.node));
+    staying.retain(|member| !is_leaving(state, &member.worker.node));
     let (there, min_nodes) = (distinct_nodes(&staying), state.spec.min_nodes);
     if nodes > 0 && there >= min_nodes as usize {
         return format!(

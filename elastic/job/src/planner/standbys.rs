@@ -25,7 +25,7 @@ pub(crate) fn standbys(state: &JobState, view: &Observed) -> Vec<Standby> {
     let standby = |name: &NodeId| {
         let (cause, reason) = if let Some(reason) = pool.reason(name) {
             (reason.cause(), reason.to_string())
-        } else if exclusion::is_drained(state, view, name) {
+        } else if state.stays_out(name) {
             ("excluded", "is excluded as a bad host".into())
         } else if !ready.contains(name) {
             ("starting", "has no ready worker yet".into())
@@ -46,7 +46,7 @@ fn surplus(state: &JobState, view: &Observed, pool: &Pool, nodes: usize) -> (&'s
     }
     let ranks = mesh::workers_of_plan(state).count();
     let staying =
-        pool.workers.iter().filter(|member| !mesh::is_leaving(state, view, &member.worker.node));
+        pool.workers.iter().filter(|member| !mesh::is_leaving(state, &member.worker.node));
     let largest = mesh::mesh(state, staying.count() as u32).map_or(0, |mesh| mesh.ranks());
     if largest as usize <= ranks {
         let reason =

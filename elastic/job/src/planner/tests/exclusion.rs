@@ -211,6 +211,16 @@ fn a_node_that_lacks_a_gpu_stands_by_until_it_has_all_again() {
 }
 
 #[test]
+fn a_second_node_that_loses_a_gpu_stands_by_too() {
+    let mut fleet = Fleet::new(SPOT, true);
+    for number in [1, 2] {
+        fleet.lose_gpus(number, 1);
+        fleet.settle();
+    }
+    assert_eq!(fleet.world.members(), [3; 8], "{}", fleet.reason());
+}
+
+#[test]
 fn on_a_fast_network_the_other_gpus_of_that_node_train_on() {
     let mut fleet = Fleet::new(Job { gbit: 3_200.0, ..SPOT }, true);
     fleet.lose_gpus(1, 1);
@@ -271,11 +281,12 @@ proptest! {
         // The first three nodes train, and the others arrive with the troubles.
         let job = Job { nodes: 3, gpus: 4, min_nodes, replica: None, gbit };
         let mut fleet = Fleet::new(job, true);
+        for number in job.nodes + 1..=nodes.len() as u64 {
+            add_node(&mut fleet.world, number, job.gpus);
+        }
+        fleet.world.follow();
         let mut usable = 0;
         for (number, troubles) in (1..).zip(&nodes) {
-            if number > job.nodes {
-                add_node(&mut fleet.world, number, job.gpus);
-            }
             for trouble in troubles {
                 fleet.inflict(number, *trouble);
             }
@@ -304,7 +315,17 @@ impl Fleet {
     fn inflict(&mut self, number: u64, trouble: Trouble) {
         let name = id(number);
         match trouble {
-            Trouble::BrokenLinks => _ = self.world.view.trust.insert(name, Trust::Apart),
+            Trouble::BrokenLinks => {
+                let incarnation = self.world.state.nodes[&name].incarnation;
+                self.world.view.trust.insert(name.clone(), Trust::Apart);
+                self.world.state.execute(Command::Evict {
+                    node: name,
+                    incarnation,
+                    cause: String::new(),
+                    at: self.world.view.clock,
+                    kind: Some(FailureKind::BrokenLinks),
+                });
+            }
             Trouble::Unstable => {
                 let held_back = Trust::HeldBack { stays: 5, pause: Duration::from_secs(5) };
                 self.world.view.trust.entry(name).or_insert(held_back);
