@@ -99,6 +99,11 @@ impl ScriptTrainer {
 
     /// Succeeds if no rank has an exception. Every rank calls it.
     pub(crate) fn settle(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
+        // With a dead CUDA context, the worker may not survive the next collective.
+        let is_shown = self.failed.is_some() && GpuFault::find().is_some();
+        if is_shown {
+            self.show_exception()?;
+        }
         if let Some(failed) = &self.failed {
             failed.raised.check_gpu()?;
         }
@@ -109,9 +114,8 @@ impl ScriptTrainer {
         else {
             return Ok(());
         };
-        if let Some(own) = self.failed.as_ref().filter(|_| self.rank == first) {
-            let text = format!("Exception on node {node} {task}:\n{}", own.raised.traceback);
-            self.replica.run("show", (text,))?;
+        if self.rank == first && !is_shown {
+            self.show_exception()?;
         }
         // Without another node, another rank has to do.
         let second = (0..ranks.len()).min_by_key(|&rank| (ranks[rank].0 == *node, rank == first));
@@ -159,6 +163,14 @@ impl ScriptTrainer {
         }
         self.failed = None;
         Err(TrainerError::Aborted)
+    }
+
+    fn show_exception(&self) -> Result<()> {
+        if let Some(Failed { task, raised }) = &self.failed {
+            let text = format!("Exception on node {} {task}:\n{}", self.node, raised.traceback);
+            self.replica.run("show", (text,))?;
+        }
+        Ok(())
     }
 
     /// Each rank's node and exception.

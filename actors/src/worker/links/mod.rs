@@ -247,7 +247,12 @@ impl Links {
     pub(super) fn before_step(&mut self, cx: &mut Context) -> Result<(), Error> {
         let (mut probed, wish) = (Ok(()), std::mem::take(&mut self.wish));
         let compares = wish == Wish::Probe as u8;
-        if let Some(plan) = self.plan.clone().filter(|_| compares || wish == Wish::Measure as u8)
+        let is_due = compares || wish == Wish::Measure as u8;
+        if !is_due {
+            self.uploads.end_wait();
+        }
+        if is_due
+            && let Some(plan) = self.plan.clone()
             && !self.waits_for_upload(cx)?
         {
             let (nodes, began) = (Nodes::of(&plan), Instant::now());
@@ -260,7 +265,7 @@ impl Links {
                 let rounds = tournament(nodes.names.len(), first, rounds);
                 probed = self.probe(cx, &nodes, &rounds, true).map(drop);
             }
-            self.uploads.on_probe();
+            self.uploads.end_wait();
             if compares {
                 self.pace.on_probe(began.elapsed(), Instant::now());
             }

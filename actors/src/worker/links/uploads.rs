@@ -33,7 +33,8 @@ impl Uploads {
         self.is_active() && now - due_since < limit
     }
 
-    pub(super) fn on_probe(&mut self) {
+    /// Call it after a probe, and when none is due any more.
+    pub(super) fn end_wait(&mut self) {
         self.due_since = None;
     }
 }
@@ -55,7 +56,7 @@ mod tests {
         let _second = uploads.begin();
         assert!(uploads.postpones(start + limit / 2, limit));
         assert!(!uploads.postpones(start + limit, limit));
-        uploads.on_probe();
+        uploads.end_wait();
         assert!(uploads.postpones(start + limit * 2, limit));
     }
 }
