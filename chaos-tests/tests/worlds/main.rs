@@ -258,6 +258,8 @@ fn worlds_that_were_wrong_once() {
     check(storm, PINNED);
     // GN-4: all ranks are replaced while their nodes still renew their leases.
     check(long::scenario, [1891, 5377, 9930]);
+    // GN-4: the only rank hangs after its abort, while its node renews its lease.
+    check(long::scenario, [382]);
     // STOP-1: a standby with a stale shard displaces a rank whose first step is not reported yet.
     check(long::scenario, [5785]);
     // STORE-1: a disk fills up while the leader still probes its node's log.

@@ -320,12 +320,13 @@ impl World {
         self.nodes[node].agent.as_ref().map(|agent| agent.core.soft_state())
     }
 
-    /// Whether every rank of a generation is still in its mesh, with a valid lease.
+    /// Whether every rank of a generation is still in its mesh, with a valid lease and no abort.
     #[must_use]
     pub fn can_vote(&self, era: Era, generation: Generation) -> bool {
         let votes = |w: &usize| {
             let Worker { at, node, .. } = self.workers[*w];
             at.is_some_and(|at| (at.era, at.generation) == (era, generation))
+                && !self.workers[*w].device.aborted
                 && self.leases.get(w).is_some_and(|until| *until > self.clock(node))
         };
         self.meshes.get(&(era, generation)).is_some_and(|mesh| mesh.workers.iter().all(votes))

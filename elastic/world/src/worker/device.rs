@@ -43,7 +43,7 @@ pub(crate) struct Device {
     /// The running operation, and when it began.
     running: Option<(Operation, Micros)>,
     parts: VecDeque<Part>,
-    aborted: bool,
+    pub(crate) aborted: bool,
     pub(super) shards: Shards,
     pub(super) background: Option<Background>,
     /// Its backend starts from communicators that were created in the background.
