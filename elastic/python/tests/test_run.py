@@ -120,6 +120,21 @@ def test_campaign_a_callback_on_rank_0_gets_no_node_quarantined(
     assert f"the script failed: {error}" in output and "quarantined" not in output
 
 
+def test_campaign_autotuned_kernels_train_with_the_flags_that_the_error_names() -> None:
+    job = ["--min-nodes=2", SCRIPTS / "autotuned.py"]
+    output = run(2, *job).finish(3)
+    assert "quarantined" not in output
+    [flags] = set(re.findall(r"likely cause is kernels.*autotunes.*restart with (.*?),", output))
+    assert "finished: step 4" in run(2, *flags.split(), *job).finish()
+
+
+def test_flash_attention_is_deterministic_unless_the_user_says_otherwise() -> None:
+    show = "import elastic, os; print('value', os.environ['FLASH_ATTENTION_DETERMINISTIC'])"
+    Path("show.py").write_text(show)
+    assert "value 1" in Process(PYTHON, "show.py").finish()
+    assert "value 0" in Process(PYTHON, "show.py", FLASH_ATTENTION_DETERMINISTIC="0").finish()
+
+
 def test_campaign_a_lone_rank_survives_one_exception() -> None:
     output = run(1, SCRIPTS / "ends.py", "--", "once").finish()
     assert "OSError" in output

@@ -1,10 +1,13 @@
 //! What the ranks of a generation know about each other, and the check for silent data corruption
 //! among them (SDC-1).
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use job_types::{
-    Step, Token,
+    NodeId, Step, Token,
     health::Health,
     integrity::{Checksum, Corruption, Mismatch},
     shard::Source,
@@ -132,6 +135,25 @@ impl Cluster {
         Ok(Some(Corruption { token: self.token, step, trusted: checked.trusted, mismatch }))
     }
 
+    /// The nodes whose ranks computed other checksums on their `second` try than on their `first`,
+    /// if one faulty node cannot explain that. All ranks call it together.
+    pub(crate) fn unrepeatable(
+        &self,
+        comm: &mut dyn Communicator,
+        first: &[Checksum],
+        second: &[Checksum],
+        deadline: Instant,
+    ) -> Result<Option<BTreeSet<NodeId>>> {
+        let has_changed = |old: &&Checksum| {
+            let mut same = second.iter().filter(|new| new.order == old.order);
+            same.any(|new| new.slice == old.slice && new.value != old.value)
+        };
+        let own = first.iter().filter(has_changed).map(|checksum| checksum.order).min();
+        let orders = all_gather(comm, &own, deadline)?;
+        let nodes = Vec::from_iter(self.hosts.iter().map(|host| &host.node));
+        Ok(independent_sources(&orders, &nodes, self.mesh.team()))
+    }
+
     /// Adds the protection and the stragglers. This rank reports itself after it has been slow for
     /// as long as `patience`.
     pub fn report(&self, health: &mut Health, patience: Option<Duration>) {
@@ -140,5 +162,42 @@ impl Cluster {
             health.stragglers.clone_from(&balancer.slowest);
             health.slowdown = patience.and_then(|after| balancer.slow_for(self.rank, after));
         }
+    }
+}
+
+/// The nodes on which a difference arose, if it did so on several. `orders` has each rank's first
+/// checksum that changed. A difference spreads to later orders, and within a TP or CP group of
+/// `group_size` ranks.
+fn independent_sources(
+    orders: &[Option<u32>],
+    nodes: &[&NodeId],
+    group_size: usize,
+) -> Option<BTreeSet<NodeId>> {
+    let first = *orders.iter().flatten().min()?;
+    let ranks = (0..orders.len()).filter(|rank| orders[*rank] == Some(first));
+    let groups: BTreeSet<usize> = ranks.clone().map(|rank| rank / group_size).collect();
+    let sources: BTreeSet<NodeId> = ranks.map(|rank| nodes[rank].clone()).collect();
+    (groups.len() > 1 && sources.len() > 1).then_some(sources)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `nodes` has one letter for each rank.
+    fn sources(nodes: &str, orders: [Option<u32>; 4], group_size: usize) -> Option<String> {
+        let nodes =
+            Vec::from_iter(nodes.chars().map(|name| NodeId::new(name.to_string()).unwrap()));
+        let found = independent_sources(&orders, &Vec::from_iter(&nodes), group_size)?;
+        Some(found.iter().map(NodeId::as_str).collect())
+    }
+
+    #[test]
+    fn blame_1_only_differences_that_one_node_cannot_cause_point_to_the_kernels() {
+        assert_eq!(sources("abcd", [Some(1), None, Some(1), None], 1), Some("ac".into()));
+        assert_eq!(sources("abcd", [None; 4], 1), None);
+        assert_eq!(sources("aabb", [Some(1), Some(1), None, None], 1), None, "one node");
+        assert_eq!(sources("abcd", [Some(1), None, Some(2), None], 1), None, "the next stage");
+        assert_eq!(sources("abcd", [Some(1), Some(1), None, None], 2), None, "one TP group");
     }
 }

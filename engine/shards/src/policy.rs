@@ -12,7 +12,7 @@ use job_types::{
     explosion::Rise,
     finish::{FinalDigests, FinalReport},
     health::Health,
-    integrity::{Checksum, Corruption},
+    integrity::{Checksum, Corruption, Mismatch},
     shard::{Shard, Source},
 };
 use layouts::{
@@ -200,12 +200,36 @@ pub fn check_integrity<R: Rank>(rank: &mut R, cx: &mut Context) -> Result<(), R:
         return Ok(());
     };
     let found = cluster.compare(cx.comm, &own, (step, checked), cx.deadline);
-    let Some(corruption) = found.map_err(R::error)? else { return Ok(()) };
+    let Some(mut corruption) = found.map_err(R::error)? else { return Ok(()) };
+    let retried = try_again(rank, &own, &mut corruption.mismatch, cx);
     rank.drop_state();
     tracing::error!("{corruption}");
     let (protection, _) = rank.protection();
     (protection.corruption, protection.cluster) = (Some(corruption), None);
+    retried?;
     Err(R::error(Error::Aborted))
+}
+
+/// BLAME-1: repeats a computation in which nodes were outvoted. If ranks on several nodes differ
+/// from their own `first` try, the vote was chance, and does not count.
+fn try_again<R: Rank>(
+    rank: &mut R,
+    first: &[Checksum],
+    mismatch: &mut Mismatch,
+    cx: &mut Context,
+) -> Result<(), R::Error> {
+    if !mismatch.outvoted || mismatch.in_state {
+        return Ok(());
+    }
+    let second = rank.integrity_checksums(cx)?;
+    let Some(cluster) = cluster(rank) else { return Ok(()) };
+    let nodes = cluster.unrepeatable(cx.comm, first, &second, cx.deadline).map_err(R::error)?;
+    if let Some(nodes) = nodes {
+        tracing::warn!(?nodes, "ranks differ from their own second try");
+        mismatch.nodes.extend(nodes);
+        mismatch.outvoted = false;
+    }
+    Ok(())
 }
 
 /// Checks the final state, and returns this rank's report and the checksums that it has no room

@@ -8,10 +8,17 @@ use engine::{
 };
 use job_types::{
     NodeId, Step,
-    integrity::Mismatch,
+    integrity::{Checksum, Mismatch},
     shard::{Shard, Source},
 };
-use layouts::peers::{Host, Policy};
+use layouts::{
+    peers::{Host, Policy},
+    stragglers::Workload,
+};
+use shards::{
+    Checked,
+    unstable::policy::{self, Context, Protection, Rank, Status},
+};
 use transport::collective::Communicator;
 
 use crate::{
@@ -210,6 +217,64 @@ fn sdc_1_a_flipped_bit_names_its_node() {
             let found = engine.health().corruption.unwrap();
             assert_eq!((found.step, found.trusted, &found.mismatch), (Step(4), Step(2), &expected));
             assert_eq!(engine.position(), None, "the state is dropped");
+        });
+    }
+}
+
+/// An engine whose bit flips end after one computation of its checksums.
+struct FlipsOnce<'a>(&'a mut Engine);
+
+impl Rank for FlipsOnce<'_> {
+    type Error = engine::Error;
+
+    fn integrity_checksums(&mut self, cx: &mut Context) -> Result<Vec<Checksum>, Self::Error> {
+        let checksums = self.0.integrity_checksums(cx);
+        self.0.flip_gradient_bits(false);
+        checksums
+    }
+
+    fn error(error: shards::Error) -> Self::Error {
+        error.into()
+    }
+
+    fn status(&self) -> Result<Status, Self::Error> {
+        Rank::status(self.0)
+    }
+
+    fn protection(&mut self) -> (&mut Protection, &mut Checked) {
+        Rank::protection(self.0)
+    }
+
+    fn begin_step(&mut self, cx: &mut Context) -> Result<bool, Self::Error> {
+        Rank::begin_step(self.0, cx)
+    }
+
+    fn copy_to_peers(&mut self, sources: &[Source], cx: &mut Context) -> Result<(), Self::Error> {
+        Rank::copy_to_peers(self.0, sources, cx)
+    }
+
+    fn drop_state(&mut self) {
+        Rank::drop_state(self.0);
+    }
+
+    fn assign(&mut self, workload: Workload) {
+        Rank::assign(self.0, workload);
+    }
+}
+
+#[test]
+fn blame_1_ranks_of_several_nodes_that_do_not_repeat_their_bits_are_not_outvoted() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = configure(folder.path(), (Sharding::Replicated, [1, 1, 1, 0], 5));
+    for (flipping, outvoted) in [(&[1][..], true), (&[1, 3], false)] {
+        let nodes = flipping.iter().copied().map(node).collect();
+        let expected = Mismatch { nodes, outvoted, in_state: false };
+        generation(&config, 5, Vec::new(), |engine, comm| {
+            train(engine, comm, Step(1));
+            engine.flip_gradient_bits(flipping.contains(&comm.rank()));
+            let mut cx = Context { comm, abort: &|| false, deadline: deadline() };
+            policy::check_integrity(&mut FlipsOnce(engine), &mut cx).unwrap_err();
+            assert_eq!(engine.health().corruption.unwrap().mismatch, expected);
         });
     }
 }

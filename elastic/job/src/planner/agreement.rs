@@ -11,8 +11,8 @@ use std::{cell::LazyCell, collections::BTreeMap};
 use crate::{
     failure::FailureKind,
     plan::Member,
-    planner::{Limits, View},
-    report::{Digests, WorkerReport, WorkerState},
+    planner::{Limits, View, health},
+    report::{Digests, SCRIPT_FAILED, WorkerReport, WorkerState},
     state::{JobState, hex},
     unstable::Command,
 };
@@ -20,7 +20,33 @@ use crate::{
 /// Nodes that do not fit.
 pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
     let Some(common) = &state.digests else { return Vec::new() };
-    misfits(state, view, common, || is_binding(state, view))
+    let refusals = misfits(state, view, common, || is_binding(state, view));
+    match no_node_agrees(state, view, &refusals) {
+        Some(failure) => vec![failure],
+        None => refusals,
+    }
+}
+
+/// BLAME-1: fails a new job if all its nodes would be refused for their canary digest. The recorded
+/// digest is that of one of their workers, so even the workers of one machine differ.
+fn no_node_agrees(state: &JobState, view: &View, refusals: &[Command]) -> Option<Command> {
+    if state.has_run() || refusals.len() < 2 || !health::is_script(state) {
+        return None;
+    }
+    let differs = |command: &&Command| {
+        matches!(command, Command::Refuse { kind: Some(FailureKind::CanaryMismatch), .. })
+    };
+    let heard = view.live(state).filter_map(|(_, _, heard)| heard);
+    let nodes = heard.filter(|heard| ready_digests(&heard.report.workers).next().is_some()).count();
+    if refusals.iter().filter(differs).count() < nodes {
+        return None;
+    }
+    let why = format!(
+        "{SCRIPT_FAILED}: its workers compute different results for one micro-batch, even those \
+         of one node. Unless its initial weights differ between processes, the likely cause is {}",
+        health::SCRIPT_KERNELS
+    );
+    Some(Command::Fail { why, final_: true, at: view.clock, kind: Some(FailureKind::Script) })
 }
 
 /// What has to happen before a mesh can be planned.

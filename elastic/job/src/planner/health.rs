@@ -17,6 +17,19 @@ use crate::{
     unstable::{Command, JobSettings, links::Diagnosis},
 };
 
+/// For a script whose ranks differ although no node stands out. Only without exact arithmetic may
+/// its workers also have different canary digests.
+pub(super) const SCRIPT_KERNELS: &str = "kernels that do not give the same bits in every run and \
+    process, such as those that Triton autotunes. To train with them, restart with \
+    --elastic.reduction=fast --job.reconfigure, which gives up bit-identical results";
+
+const ENGINE_KERNELS: &str = "kernels that do not repeat their bits. To train with them, restart \
+    with --elastic.sdc_check_interval=0, which turns these checks off";
+
+const CALLBACKS: &str = "Callbacks that only rank 0 runs, such as on_step, must not change the \
+    model, the optimizer or anything that the loss reads. Use after_update, in the same way on \
+    every rank";
+
 /// All that the leader has heard.
 pub(crate) struct Observed<'a> {
     pub(crate) view: &'a View,
@@ -95,6 +108,11 @@ pub(super) fn is_suspect(state: &JobState, node: &NodeId) -> bool {
     state.spec.exact && state.nodes.get(node).is_some_and(|node| node.differs)
 }
 
+pub(super) fn is_script(state: &JobState) -> bool {
+    let config = serde_json::from_str(&state.spec.config).unwrap_or(serde_json::Value::Null);
+    config["job"]["script"].is_string()
+}
+
 /// Responds to a failed check, beyond the rollback.
 ///
 /// A script can make ranks differ too, above all in the callbacks that only rank 0 runs. There, a
@@ -103,8 +121,9 @@ pub(super) fn is_suspect(state: &JobState, node: &NodeId) -> bool {
 /// node or rank 0.
 pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
     let Some(found) = view.corruption(state) else { return Vec::new() };
-    let config = serde_json::from_str(&state.spec.config).unwrap_or(serde_json::Value::Null);
-    let (is_script, at) = (config["job"]["script"].is_string(), view.clock);
+    let is_script = is_script(state);
+    let at = view.clock;
+    let names_culprits = found.mismatch.outvoted && !outvotes_most_nodes(state, found);
     // Suspects are judged before the next plan and recorded after it, so no check counts twice.
     let is_judged = state.is_sealed();
     if is_judged && let Some(failure) = repeated(state, view, found, is_script) {
@@ -113,10 +132,10 @@ pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
     let respond = |name: &NodeId| {
         let (node, incarnation) = (name.clone(), state.nodes.get(name)?.incarnation);
         let followed_node = is_judged && is_suspect(state, name) && !has_rank_0(state, name);
-        if found.mismatch.outvoted && (!is_script || followed_node) {
+        if names_culprits && (!is_script || followed_node) {
             let cause = format!(
-                "{QUARANTINED} after {found}. Test its hardware; once repaired, it can join under \
-                 another --node-id"
+                "{QUARANTINED} after {found}. Replace the machine, or repair it and run \
+                 `elastic readmit {name}`"
             );
             let kind = Some(FailureKind::Quarantined);
             return Some(Command::Refuse { node, incarnation, cause, at, kind });
@@ -143,6 +162,19 @@ pub(super) fn quarantine(state: &JobState, view: &Observed) -> Vec<Command> {
     found.mismatch.nodes.iter().filter_map(respond).chain(failure).collect()
 }
 
+fn mesh_nodes(state: &JobState) -> BTreeSet<&NodeId> {
+    state.sealed_members.iter().map(|worker| &worker.node).collect()
+}
+
+/// BLAME-1: most machines do not break at once. The only node of a mesh is blamed only if another
+/// can take its place.
+fn outvotes_most_nodes(state: &JobState, found: &Corruption) -> bool {
+    let outvoted = &found.mismatch.nodes;
+    let nodes = mesh_nodes(state).len();
+    let has_standby = state.live_nodes().any(|(name, _)| !outvoted.contains(name));
+    found.mismatch.outvoted && 2 * outvoted.len() > nodes && (nodes > 1 || !has_standby)
+}
+
 fn has_rank_0(state: &JobState, node: &NodeId) -> bool {
     state.sealed_members.first().is_some_and(|worker| worker.node == *node)
 }
@@ -163,39 +195,73 @@ fn repeated(
         return None;
     }
     let fail = |why, kind| Command::Fail { why, final_: true, at: view.clock, kind: Some(kind) };
-    let advice = "Callbacks that only rank 0 runs, such as on_step, must not change the model, the \
-                  optimizer or anything that the loss reads. Use after_update, in the same way on \
-                  every rank. If the script already does, test the hardware";
-    if mismatch.outvoted {
+    let has_suspects = state.live_nodes().any(|(node, _)| is_suspect(state, node));
+    let is_widespread = outvotes_most_nodes(state, found);
+    // A script that changes rank 0 outvotes one node, which may be the only one.
+    let may_follow_rank_0 = is_script && mismatch.nodes.len() == 1;
+    if mismatch.outvoted && (!is_widespread || may_follow_rank_0) {
         let node = mismatch.nodes.iter().find(|node| has_rank_0(state, node))?;
         let why = format!(
             "{SCRIPT_FAILED}: rank 0, now on node {node}, differs from the other ranks at step \
-             {step}, again after a rollback. {advice}"
+             {step}, again after a rollback. {}",
+            script_advice(false)
         );
-        let has_suspects = state.live_nodes().any(|(node, _)| is_suspect(state, node));
         return (is_script && has_suspects).then(|| fail(why, FailureKind::Script));
     }
-    // A worker that is starting or joining may bring a majority.
-    let heard = view.live(state).filter_map(|(_, _, heard)| heard);
-    let mut workers = heard.flat_map(|heard| &heard.report.workers);
-    if workers.any(|worker| worker.state == WorkerState::Starting)
-        || mesh::wanted(state, view).len() > state.sealed_members.len()
-        || !mismatch.nodes.iter().all(|node| is_suspect(state, node))
-    {
+    let is_confirmed = match is_widespread {
+        true => has_suspects,
+        false => {
+            mismatch.nodes.iter().all(|node| is_suspect(state, node))
+                && !may_gain_majority(state, view)
+        }
+    };
+    if !is_confirmed {
         return None;
     }
     let nodes = first_of(&Vec::from_iter(&mismatch.nodes), ", ", |node| node.to_string());
     let what = format!(
-        "the ranks on {nodes} differ at step {step}, again after a rollback, and there is no majority"
+        "the ranks on {nodes} differ at step {step}, again after a rollback, and no node stands out"
     );
-    Some(match is_script {
-        true => fail(format!("{SCRIPT_FAILED}: {what}. {advice}"), FailureKind::Script),
-        false => fail(
-            format!(
-                "silent data corruption: {what}. Test their hardware, and restart without the \
-                     faulty node"
-            ),
-            FailureKind::Other,
+    let blames_kernels = is_widespread || points_to_kernels(state, found);
+    if is_script {
+        let why = format!("{SCRIPT_FAILED}: {what}. {}", script_advice(blames_kernels));
+        return Some(fail(why, FailureKind::Script));
+    }
+    let why = match blames_kernels {
+        true => format!(
+            "an integrity check failed: {what}. The likely cause is {ENGINE_KERNELS}. A faulty \
+             device is possible too"
         ),
-    })
+        false => format!(
+            "silent data corruption: {what}. Test their hardware, and restart without the faulty \
+             node. Another possible cause is {ENGINE_KERNELS}"
+        ),
+    };
+    Some(fail(why, FailureKind::Other))
+}
+
+/// Whether a worker is starting or joining.
+fn may_gain_majority(state: &JobState, view: &Observed) -> bool {
+    let heard = view.live(state).filter_map(|(_, _, heard)| heard);
+    let mut workers = heard.flat_map(|heard| &heard.report.workers);
+    workers.any(|worker| worker.state == WorkerState::Starting)
+        || mesh::wanted(state, view).len() > state.sealed_members.len()
+}
+
+/// For a check without a majority: whether the ranks have never agreed on a computation, or are so
+/// many that one faulty node would have been outvoted.
+fn points_to_kernels(state: &JobState, found: &Corruption) -> bool {
+    let is_first_check = found.trusted == Step(0) || found.trusted == found.step;
+    let could_outvote = state.mesh().degree() > 2 && mesh_nodes(state).len() > 2;
+    !found.mismatch.in_state && (is_first_check || could_outvote)
+}
+
+fn script_advice(blames_kernels: bool) -> String {
+    match blames_kernels {
+        true => format!("The likely cause is {SCRIPT_KERNELS}. {CALLBACKS}"),
+        false => format!(
+            "{CALLBACKS}. If the script already does, test the hardware. Another possible cause \
+             is {SCRIPT_KERNELS}"
+        ),
+    }
 }

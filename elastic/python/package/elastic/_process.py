@@ -78,6 +78,9 @@ def reseed(*purpose: object) -> None:
 def prepare_process() -> None:
     os.environ.setdefault("MKL_CBWR", "AUTO")
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    if setting("elastic.reduction", "ordered") != "fast":
+        # transformers reads this for flash-attention, which ignores PyTorch's setting.
+        os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")
     if "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(1)
     if device().type == "cuda":

@@ -435,7 +435,8 @@ fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Sta
         FailureKind::Quarantined => return (Exit::Left.into(), format!("node {node} is {why}")),
         FailureKind::CanaryMismatch if is_script => {
             "its script, packages, thread count, initial weights or hardware differ from the other \
-             nodes'. To apply a change, restart all nodes"
+             nodes'. To apply a change, restart all nodes. If it uses autotuned kernels, such as \
+             Triton's, restart them with --elastic.reduction=fast --job.reconfigure"
         }
         _ => why,
     };

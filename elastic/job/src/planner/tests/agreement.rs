@@ -138,3 +138,30 @@ fn a_running_job_keeps_its_canary_digest() {
     world.follow();
     assert_eq!((world.state.digests, world.members()), (Some(digests(1, 3)), vec![]));
 }
+
+#[test]
+fn blame_1_a_script_whose_workers_differ_on_every_node_has_no_node_refused() {
+    // Each node's second worker has the given canary digest, and its first one has 1.
+    for (second, refused, fails) in [([2, 3], 0, true), ([1, 3], 1, false)] {
+        let mut world = World::empty(|spec| spec.config = r#"{"job":{"script":"a.py"}}"#.into());
+        for (number, canary) in (1..).zip(second) {
+            world.join(number);
+            world.worker(number).digests = Some(digests(1, 1));
+            let mut worker = world.worker(number).clone();
+            worker.worker = WorkerId(2);
+            worker.slot = 1;
+            worker.digests = Some(digests(1, canary));
+            world.report(number).workers.push(worker);
+            world.report(number).slots = 2;
+        }
+        world.act();
+        world.pass(100);
+        world.follow();
+        assert_eq!(2 - world.state.live_nodes().count(), refused);
+        let names_key = matches!(
+            &world.state.phase,
+            Phase::Failed { why, .. } if why.contains("--elastic.reduction=fast")
+        );
+        assert_eq!(names_key, fails);
+    }
+}

@@ -17,11 +17,15 @@ fn job(nodes: u64, config: &str) -> World {
 /// The check at `step` fails, ten steps after one that passed. One of the `nodes` is outvoted, and
 /// several are tied.
 fn mismatch(world: &mut World, step: u64, nodes: &[u64]) {
+    let outvoted = nodes.len() == 1;
+    let nodes = nodes.iter().copied().map(id).collect();
+    fail_check(world, step, Mismatch { nodes, outvoted, in_state: true });
+}
+
+fn fail_check(world: &mut World, step: u64, mismatch: Mismatch) {
     world.step(step);
     let state = &world.state;
     let token = Token { job: state.spec.job, era: state.era, generation: state.generation() };
-    let (outvoted, nodes) = (nodes.len() == 1, nodes.iter().copied().map(id).collect());
-    let mismatch = Mismatch { nodes, outvoted, in_state: true };
     let found = Corruption { token, step: Step(step), trusted: Step(step - 10), mismatch };
     let mut health = Health::default();
     health.corruption = Some(found);
@@ -93,4 +97,55 @@ fn sdc_1_a_tie_waits_for_a_third_node_and_leaves_no_unchecked_checkpoint() {
         mismatch(&mut world, 10, &[1, 2]);
         assert!(world.state.is_going() && !world.state.is_sealed());
     }
+}
+
+/// The error that ends a job whose check at `step` keeps failing like this. No node is quarantined.
+fn error(nodes: u64, config: &str, step: u64, mismatch: &Mismatch) -> String {
+    let mut world = job(nodes, config);
+    fail_check(&mut world, step, mismatch.clone());
+    assert_eq!(world.state.live_nodes().count() as u64, nodes, "{mismatch:?}");
+    roll_back(&mut world);
+    fail_check(&mut world, step, mismatch.clone());
+    assert_eq!(world.state.live_nodes().count() as u64, nodes, "{mismatch:?}");
+    match world.state.phase {
+        Phase::Failed { why, final_: true } => why,
+        phase => panic!("{phase:?} after {mismatch:?}"),
+    }
+}
+
+#[test]
+fn blame_1_kernels_are_named_if_no_node_stands_out() {
+    let keys = [(ENGINE, "--elastic.sdc_check_interval=0"), (SCRIPT, "--elastic.reduction=fast")];
+    // The job's nodes, those that differ, whether they are outvoted, and the step. The check at
+    // step 10 is the first one.
+    let cases = [
+        (3, 3, true, 10, "likely"),
+        (3, 2, true, 50, "likely"),
+        (8, 5, true, 50, "likely"),
+        (2, 2, false, 10, "likely"),
+        (8, 2, false, 50, "likely"),
+        (2, 2, false, 50, "possible"),
+    ];
+    for (config, key) in keys {
+        for (nodes, differing, outvoted, step, certainty) in cases {
+            let differing = (1..=differing).map(id).collect();
+            let mismatch = Mismatch { nodes: differing, outvoted, in_state: false };
+            let why = error(nodes, config, step, &mismatch);
+            assert!(why.contains(&format!("{certainty} cause is kernels")), "{why}");
+            assert!(why.contains(key), "{why}");
+            assert_eq!(why.contains("autotunes"), config == SCRIPT, "{why}");
+        }
+        let alone = Mismatch { nodes: [id(1)].into(), outvoted: true, in_state: false };
+        assert!(error(1, config, 10, &alone).contains(key));
+    }
+}
+
+#[test]
+fn blame_1_up_to_half_of_the_nodes_are_quarantined() {
+    let mut world = job(4, ENGINE);
+    let nodes = [id(2), id(3)].into();
+    fail_check(&mut world, 10, Mismatch { nodes, outvoted: true, in_state: false });
+    assert_eq!(world.members(), [1, 4]);
+    let (cause, _) = world.state.nodes[&id(2)].fenced().expect("it is quarantined");
+    assert!(cause.ends_with("`elastic readmit n2`"), "{cause}");
 }
