@@ -1,4 +1,4 @@
-//! BLAME-1: worlds in which workers report a fatal error. One bad node never ends the job, and an
+//! BLAME-1: worlds in which workers report a fatal error or crash. One bad node never ends the job, and an
 //! error that is not a node's ends the job and blames no node.
 
 use job::{Step, mesh::Parallel, spec::Sharding, state::Phase, unstable::Event};
@@ -32,6 +32,7 @@ struct Case {
     random: Random,
     settings: Settings,
     onset: Onset,
+    crashes: bool,
     about: String,
 }
 
@@ -51,7 +52,9 @@ impl Case {
         let about = format!("seed={seed}: {onset:?}, {settings:?}");
         let mut job = Script::new(seed, settings.clone());
         job.world.set_max_failures(MAX_FAILURES);
-        Self { job, random, settings, onset, about }
+        let is_in_step = !matches!(onset, Onset::BeforeReady | Onset::ResumeBeforeReady);
+        let crashes = is_in_step && seed % 2 == 1;
+        Self { job, random, settings, onset, crashes, about }
     }
 
     /// Runs the job up to the onset, and injects the error.
@@ -70,7 +73,8 @@ impl Case {
                 (self.onset == Onset::ResumeFirstStep).then_some(0)
             }
         };
-        let error = WorkerError { scope, from: from.map(Step), is_transient };
+        let error =
+            WorkerError { scope, from: from.map(Step), is_transient, crashes: self.crashes };
         self.about += &format!(", {error:?}");
         println!("{}", self.about);
         self.job.events.clear();
@@ -113,7 +117,7 @@ const ALL_ONSETS: [Onset; 5] = [
 
 #[test]
 fn blame_1_one_bad_node_never_ends_the_job() {
-    for seed in seeds(0..20) {
+    for seed in seeds(0..30) {
         let mut case = Case::new(seed, &ALL_ONSETS);
         let bad = case.random.range(0, case.settings.nodes as u64 - 1) as usize;
         let is_transient = case.random.percent(30);
@@ -153,7 +157,8 @@ fn blame_1_an_error_of_the_job_ends_it_and_blames_no_node() {
         case.inject(scope, false);
         case.job.until(|job| failure(job).is_some());
         let why = failure(&case.job).unwrap_or_default();
-        assert!(why.contains(WorkerError::TEXT), "{why}: {}", case.about);
+        let cause = if case.crashes { "the last one: lost worker" } else { WorkerError::TEXT };
+        assert!(why.contains(cause), "{why}: {}", case.about);
         assert_eq!(case.blamed(), [0; 0], "{}", case.about);
 
         let exits = case.count(|event| match event {

@@ -348,8 +348,8 @@ impl JobState {
         if let Command::ChangeHost(node, change) = command {
             return self.change_host(node, change);
         }
-        if let Command::RecordWorkerError { node, incarnation, step } = command {
-            return self.record_worker_error(node, incarnation, step).then(Vec::new);
+        if let Command::RecordWorkerError(failure) = &command {
+            return self.record_worker_failure(failure).then(Vec::new);
         }
         let fits_without_event = match &command {
             Command::LossRise(rise) => *rise != self.ext().rise,
@@ -545,7 +545,7 @@ impl JobState {
             Command::RecordChecksums(_)
             | Command::RecordLastStep(_)
             | Command::ChangeHost(..)
-            | Command::RecordWorkerError { .. }
+            | Command::RecordWorkerError(_)
             | Command::StopJob { .. }
             | Command::Stopped { .. }
             | Command::Start { .. }

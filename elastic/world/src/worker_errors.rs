@@ -13,6 +13,8 @@ pub struct WorkerError {
     pub from: Option<Step>,
     /// It disappears after it has occurred once.
     pub is_transient: bool,
+    /// In a step, the worker crashes instead of reporting it, as with a dead CUDA context.
+    pub crashes: bool,
 }
 
 /// The workers that have a [`WorkerError`].
@@ -39,9 +41,9 @@ impl World {
         self.worker_error = Some(error);
     }
 
-    /// Whether worker `w` fails in the step that begins at `step`, or with `None`, at its start.
-    pub(crate) fn raises_error(&mut self, w: usize, step: Option<Step>) -> bool {
-        let Some(error) = self.worker_error else { return false };
+    /// The error of worker `w` in the step that begins at `step`, or with `None`, at its start.
+    pub(crate) fn take_error(&mut self, w: usize, step: Option<Step>) -> Option<WorkerError> {
+        let error = self.worker_error?;
         let worker = &self.workers[w];
         let is_affected = match error.scope {
             ErrorScope::Node(node) => worker.node == node,
@@ -56,6 +58,6 @@ impl World {
         if raises && error.is_transient {
             self.worker_error = None;
         }
-        raises
+        raises.then_some(error)
     }
 }

@@ -1,70 +1,101 @@
-//! The nodes whose workers had a fatal error at one step (BLAME-1). Such a node exits, so the job
-//! has to remember this across restarts of nodes, and across eras.
+//! The nodes whose workers failed at one step (BLAME-1). A node exits after a fatal error, so the
+//! job has to remember this across restarts of nodes, and across eras.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Incarnation, NodeId, Step, state::JobState};
+use crate::{Generation, Incarnation, NodeId, Step, state::JobState};
 
 /// Bounds the record of a fleet whose nodes keep coming with new names.
 const MAX_NODES: usize = 1024;
 
-/// How often each node has exited for a fatal error at the step of the latest such error.
+/// A worker's fatal error or crash.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WorkerFailure {
+    pub(crate) node: NodeId,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) generation: Generation,
+    /// The steps that the worker had applied.
+    pub(crate) step: Step,
+    /// Its node exits. After a crash, only the worker is replaced.
+    pub(crate) is_fatal: bool,
+}
+
+/// How often each node's workers have failed at the step of the latest failure.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct WorkerErrors {
     step: Step,
-    counts: BTreeMap<NodeId, u32>,
+    nodes: BTreeMap<NodeId, Counts>,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Counts {
+    /// Fatal errors and crashes.
+    all: u32,
+    fatal: u32,
+    /// Workers of a node that fail together count once.
+    latest: Option<(Incarnation, Generation, bool)>,
 }
 
 impl WorkerErrors {
     pub(crate) fn is_empty(&self) -> bool {
-        self.counts.is_empty()
+        self.nodes.is_empty()
     }
 
-    pub(crate) fn counts(&self) -> &BTreeMap<NodeId, u32> {
-        &self.counts
-    }
-
-    /// Counts an error. One at another step starts a new record.
-    pub(crate) fn add(&mut self, node: NodeId, step: Step) {
-        if step != self.step {
-            *self = Self { step, counts: BTreeMap::new() };
+    /// Returns whether the failure is new. One at another step starts a new record.
+    pub(crate) fn add(&mut self, failure: &WorkerFailure) -> bool {
+        let id = Some((failure.incarnation, failure.generation, failure.is_fatal));
+        if self.nodes.get(&failure.node).is_some_and(|counts| counts.latest == id) {
+            return false;
         }
-        if self.counts.len() < MAX_NODES || self.counts.contains_key(&node) {
-            let count = self.counts.entry(node).or_default();
-            *count = count.saturating_add(1);
+        if failure.step != self.step {
+            *self = Self { step: failure.step, nodes: BTreeMap::new() };
         }
+        if self.nodes.len() >= MAX_NODES && !self.nodes.contains_key(&failure.node) {
+            return false;
+        }
+        let counts = self.nodes.entry(failure.node.clone()).or_default();
+        counts.all = counts.all.saturating_add(1);
+        counts.fatal = counts.fatal.saturating_add(failure.is_fatal.into());
+        counts.latest = id;
+        true
     }
 
-    /// Whether an error at `step` would repeat an earlier one.
-    pub(crate) fn has_error_at(&self, step: Step) -> bool {
-        self.step == step && !self.is_empty()
+    /// The number of fatal errors of each node that had any.
+    pub(crate) fn fatal_counts(&self) -> BTreeMap<&NodeId, u32> {
+        let nodes = self.nodes.iter().filter(|(_, counts)| counts.fatal > 0);
+        nodes.map(|(node, counts)| (node, counts.fatal)).collect()
+    }
+
+    /// Whether a fatal error at `step` would repeat an earlier one.
+    pub(crate) fn has_fatal_error_at(&self, step: Step) -> bool {
+        self.step == step && !self.fatal_counts().is_empty()
+    }
+
+    /// How many more failures a node has than any other.
+    pub(crate) fn excess(&self, node: &NodeId) -> u32 {
+        let own = self.nodes.get(node).map_or(0, |counts| counts.all);
+        let others = self.nodes.iter().filter(|(other, _)| *other != node);
+        own.saturating_sub(others.map(|(_, counts)| counts.all).max().unwrap_or(0))
     }
 }
 
 impl JobState {
-    /// The node with the most errors at a step that the job has yet to get past, and their number.
+    /// The node with the most failures at a step that the job has yet to get past, and their number.
     pub(crate) fn most_failing_node(&self) -> Option<(&NodeId, u32)> {
-        let WorkerErrors { step, counts } = &self.ext().worker_errors;
+        let WorkerErrors { step, nodes } = &self.ext().worker_errors;
         if self.committed > *step {
             return None;
         }
-        counts.iter().map(|(node, count)| (node, *count)).max_by_key(|(_, count)| *count)
+        nodes.iter().map(|(node, counts)| (node, counts.all)).max_by_key(|(_, count)| *count)
     }
 
-    /// Returns whether the command fits. The node's removal follows it, so it applies only once.
-    pub(crate) fn record_worker_error(
-        &mut self,
-        name: NodeId,
-        incarnation: Incarnation,
-        step: Step,
-    ) -> bool {
-        let node = self.nodes.get(&name);
-        let fits = node.is_some_and(|node| node.is_live() && node.incarnation == incarnation);
-        if fits {
-            self.ext_mut().worker_errors.add(name, step);
-        }
-        fits
+    /// Returns whether the command fits.
+    pub(crate) fn record_worker_failure(&mut self, failure: &WorkerFailure) -> bool {
+        let node = self.nodes.get(&failure.node);
+        node.is_some_and(|node| node.is_live() && node.incarnation == failure.incarnation)
+            && failure.generation == self.generation()
+            && self.ext_mut().worker_errors.add(failure)
     }
 }

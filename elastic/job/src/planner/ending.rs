@@ -21,7 +21,10 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
     let is_recent = |of: &Excused| u128::from(at.0.saturating_sub(of.since.0)) < patience;
     let excused = state.ext().excused.filter(is_recent).map_or(0, |of| of.count);
     let excused = excused.saturating_add(worker_errors::of_one_node(state));
-    if state.failures_in_a_row.saturating_sub(excused) > state.spec.max_failures {
+    // Another node's failure lowers that number. The plan that follows it has the cause to print.
+    let has_cause =
+        state.most_failing_node().is_none() || state.plan.as_ref().is_none_or(|plan| plan.failure);
+    if has_cause && state.failures_in_a_row.saturating_sub(excused) > state.spec.max_failures {
         let last = state.plan.as_ref().map_or("", |plan| &plan.reason);
         let why = format!(
             "{} failures in a row without a committed step between them (elastic.max_failures = \

@@ -202,6 +202,8 @@ pub(crate) fn decide_observed(
     }
     let stop = membership::nobody_stays(&next, view);
     decision.add(&mut next, stop.into());
+    let crashes = worker_errors::record_crashes(&next, view);
+    decision.add(&mut next, crashes.into());
     let errors = worker_errors::decide(&next, view, limits);
     decision.add(&mut next, errors);
     let ends = ending::decide(&next, view, limits);

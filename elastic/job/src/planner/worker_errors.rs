@@ -3,23 +3,29 @@
 //! The error itself does not tell: a bad GPU and a bad token id both give a CUDA error. So the node
 //! exits, and the job watches where the error occurs next. It is the job's if it occurs on other
 //! nodes too, and the node's if it follows that node to other ranks.
+//!
+//! Crashes are counted too, since a GPU's error can cause one. They can have a node refused, but only
+//! `elastic.max_failures` of them end the job.
 
 use std::collections::BTreeSet;
 
 use crate::{
     NodeId, Step,
-    failure::{FailureKind, worker_errors::WorkerErrors},
+    failure::{
+        FailureKind,
+        worker_errors::{WorkerErrors, WorkerFailure},
+    },
     plan::{Member, WorkerRef},
-    planner::{Heard, Limits, Observed, first_of, mesh::workers_of_plan},
+    planner::{Heard, Limits, Observed, absence, first_of, mesh::workers_of_plan},
     report::{WorkerReport, WorkerState},
     state::{JobState, Node, Phase, Standing},
     unstable::{Command, Decision},
 };
 
-/// Errors of one node at one step after which it gets other ranks.
+/// Failures of one node at one step after which it gets other ranks.
 const MOVE_AFTER: u32 = 2;
 
-/// The first fatal error that a node reports.
+/// The first fatal error, or the first crash, that a node reports.
 struct NodeError<'a> {
     worker: WorkerRef,
     kind: FailureKind,
@@ -29,14 +35,53 @@ struct NodeError<'a> {
     was_ready: bool,
 }
 
-/// Removes the nodes whose workers report a fatal error, or fails the job.
+impl<'a> NodeError<'a> {
+    fn new(
+        state: &JobState,
+        worker: WorkerRef,
+        report: &WorkerReport,
+        kind: FailureKind,
+        why: &'a str,
+    ) -> Self {
+        let sealed = state.chain.last().map(|link| link.generation);
+        let progress = report.progress.filter(|progress| Some(progress.generation) == sealed);
+        let step = progress.map_or(state.committed, |progress| progress.step);
+        Self { worker, kind, why, step, was_ready: report.address.is_some() }
+    }
+
+    /// Nodes that fail together all get one `step`.
+    fn failure(&self, state: &JobState, step: Step) -> WorkerFailure {
+        WorkerFailure {
+            node: self.worker.node.clone(),
+            incarnation: self.worker.incarnation,
+            generation: state.generation(),
+            step,
+            is_fatal: self.kind != FailureKind::Crashed,
+        }
+    }
+}
+
+pub(super) fn record_crashes(state: &JobState, view: &Observed) -> Vec<Command> {
+    let crashes = crashes(state, view);
+    let Some(first) = crashes.first() else { return Vec::new() };
+    let failures = crashes.iter().map(|crash| crash.failure(state, first.step));
+    failures.map(Command::RecordWorkerError).collect()
+}
+
+/// Removes the nodes whose workers report a fatal error or keep crashing, or fails the job.
 pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Decision {
-    let errors = reported(state, view);
-    let Some(first) = errors.first().filter(|_| state.is_going()) else {
+    if !state.is_going() {
         return Decision::default();
-    };
+    }
+    let errors = reported(state, view);
+    let crashes = crashes(state, view);
+    let Some(first) = errors.first().or(crashes.first()) else { return Decision::default() };
     if awaits_other_ranks(state, view, limits) {
         return wait(first);
+    }
+    if errors.is_empty() {
+        return Vec::from_iter(refuse_if_bad(state, view, first, &state.ext().worker_errors))
+            .into();
     }
     let has_working_node = view.live(state).any(|(_, _, heard)| heard.is_some_and(has_started));
     let (unfit, unexplained): (Vec<_>, Vec<_>) =
@@ -47,17 +92,16 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
 
     let mut record = state.ext().worker_errors.clone();
     for error in &unexplained {
-        record.add(error.worker.node.clone(), first.step);
+        record.add(&error.failure(state, first.step));
     }
     match verdict(state, view, limits, first, &record) {
         Verdict::Wait => return Decision { commands, ..wait(first) },
         Verdict::FailJob => commands.push(fail(view, first, &record)),
         Verdict::RemoveNodes => {
             for error in &unexplained {
-                let node = error.worker.node.clone();
-                let incarnation = error.worker.incarnation;
-                commands.push(Command::RecordWorkerError { node, incarnation, step: first.step });
-                commands.push(remove(state, view, error, &record));
+                commands.push(Command::RecordWorkerError(error.failure(state, first.step)));
+                let refusal = refuse_if_bad(state, view, error, &record);
+                commands.push(refusal.unwrap_or_else(|| evict(view, error)));
             }
         }
     }
@@ -71,10 +115,15 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &Observed, limits: &Lim
     if state.phase != Phase::Running || view.now.saturating_sub(view.quiet_since) >= limits.seal {
         return false;
     }
-    let errors = reported(state, view);
-    let is_in_doubt = |error: &NodeError| {
-        workers_of_plan(state).any(|worker| *worker == error.worker)
-            && (!state.has_advanced() || state.ext().worker_errors.has_error_at(error.step))
+    let mut errors = reported(state, view);
+    errors.extend(crashes(state, view));
+    let record = &state.ext().worker_errors;
+    let is_in_doubt = |error: &NodeError| match error.kind {
+        FailureKind::Crashed => record.excess(&error.worker.node) > MOVE_AFTER,
+        _ => {
+            workers_of_plan(state).any(|worker| *worker == error.worker)
+                && (!state.has_advanced() || record.has_fatal_error_at(error.step))
+        }
     };
     let is_running = |report: &WorkerReport| {
         report.state == WorkerState::Ready
@@ -89,15 +138,18 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &Observed, limits: &Lim
 
 /// The failures that do not count against `elastic.max_failures`, because one node caused them.
 pub(super) fn of_one_node(state: &JobState) -> u32 {
-    let Some((node, count)) = state.most_failing_node() else { return 0 };
+    let Some((node, _)) = state.most_failing_node() else { return 0 };
     let is_alone = state.spec.min_nodes <= 1 && state.live_nodes().all(|(other, _)| other == node);
-    if is_alone { 0 } else { count }
+    if is_alone { 0 } else { state.ext().worker_errors.excess(node) }
 }
 
 /// Gives other ranks, and so other samples and layers, to a node that keeps failing at one step.
-/// `members` are grouped by node.
+/// It alternates between its usual ranks and those. `members` are grouped by node.
 pub(super) fn move_failing_node(state: &JobState, members: &mut [Member]) {
-    let Some((node, MOVE_AFTER..)) = state.most_failing_node() else { return };
+    let Some((node, failures)) = state.most_failing_node() else { return };
+    if !failures.is_multiple_of(MOVE_AFTER) {
+        return;
+    }
     let is_first = members.first().is_some_and(|member| member.worker.node == *node);
     // To the back if it is first, and otherwise to the front.
     members.sort_by_key(|member| (member.worker.node == *node) == is_first);
@@ -117,7 +169,7 @@ fn verdict(
     first: &NodeError,
     record: &WorkerErrors,
 ) -> Verdict {
-    let counts = record.counts();
+    let counts = record.fatal_counts();
     let is_unaffected = |(name, node, heard): &(&NodeId, &Node, Option<&Heard>)| {
         node.standing == Standing::Active
             && !counts.contains_key(name)
@@ -150,27 +202,36 @@ fn verdict(
 }
 
 fn reported<'a>(state: &'a JobState, view: &'a Observed) -> Vec<NodeError<'a>> {
-    let sealed = state.chain.last().map(|link| link.generation);
     let mut errors = Vec::new();
     for (name, node, heard) in view.live(state) {
         let mut reports = heard.iter().flat_map(|heard| &heard.report.workers);
         errors.extend(reports.find_map(|report| {
             let (kind, why) = view.fatal_error(name, report)?;
-            let progress = report.progress.filter(|progress| Some(progress.generation) == sealed);
-            Some(NodeError {
-                worker: WorkerRef {
-                    node: name.clone(),
-                    incarnation: node.incarnation,
-                    worker: report.worker,
-                },
-                kind,
-                why,
-                step: progress.map_or(state.committed, |progress| progress.step),
-                was_ready: report.address.is_some(),
-            })
+            let incarnation = node.incarnation;
+            let worker = WorkerRef { node: name.clone(), incarnation, worker: report.worker };
+            Some(NodeError::new(state, worker, report, kind, why))
         }));
     }
     errors
+}
+
+/// Of the ranks of the newest plan. One that only hangs may still return.
+fn crashes<'a>(state: &'a JobState, view: &'a Observed) -> Vec<NodeError<'a>> {
+    if view.failures.is_empty() || !state.is_going() {
+        return Vec::new();
+    }
+    let crash = |worker: &WorkerRef| {
+        let kinds = view.failures.get(&worker.node)?;
+        let report = view.worker(state, worker)?;
+        let (WorkerState::Dying(why) | WorkerState::Lost(why)) = &report.state else { return None };
+        let has_crashed = kinds.contains(&(worker.worker, FailureKind::Crashed))
+            && !absence::is_suspected(state, view, worker);
+        has_crashed
+            .then(|| NodeError::new(state, worker.clone(), report, FailureKind::Crashed, why))
+    };
+    let mut crashes = Vec::from_iter(workers_of_plan(state).filter_map(crash));
+    crashes.dedup_by(|a, b| a.worker.node == b.worker.node);
+    crashes
 }
 
 fn has_error(heard: &Heard) -> bool {
@@ -192,7 +253,7 @@ fn wait(error: &NodeError) -> Decision {
 
 fn fail(view: &Observed, error: &NodeError, record: &WorkerErrors) -> Command {
     let node = &error.worker.node;
-    let others = Vec::from_iter(record.counts().keys().filter(|other| *other != node));
+    let others = Vec::from_iter(record.fatal_counts().into_keys().filter(|other| *other != node));
     let mut place = format!("worker on node {node}");
     if !others.is_empty() {
         place += &format!(
@@ -206,32 +267,39 @@ fn fail(view: &Observed, error: &NodeError, record: &WorkerErrors) -> Command {
 
 /// Removes a node whose worker cannot start, although those of another node can.
 fn remove_unfit(state: &JobState, view: &Observed, error: &NodeError) -> Command {
-    let cause = format!("its worker cannot run: {}", error.why);
-    if state.has_advanced() { evict(view, error, cause) } else { refuse(view, error, cause) }
+    match state.has_advanced() {
+        true => evict(view, error),
+        false => refuse(view, error, format!("its worker cannot run: {}", error.why)),
+    }
 }
 
 /// A job that needs the node cannot exclude it. It refuses it instead, so that it gets replaced.
-fn remove(state: &JobState, view: &Observed, error: &NodeError, record: &WorkerErrors) -> Command {
+fn refuse_if_bad(
+    state: &JobState,
+    view: &Observed,
+    error: &NodeError,
+    record: &WorkerErrors,
+) -> Option<Command> {
     let node = &error.worker.node;
-    let count = record.counts().get(node).copied().unwrap_or_default();
+    let count = record.excess(node);
     let limit = view.settings.max_node_failures;
     let follows_node = count > MOVE_AFTER
-        && record.counts().len() == 1
         && workers_of_plan(state).any(|worker| *worker == error.worker)
         && workers_of_plan(state).any(|worker| worker.node != *node);
-    if follows_node && (1..=count).contains(&limit) {
-        let cause = format!(
-            "its workers failed {count} times at step {}, also as other ranks, and no other \
-             node's did (elastic.max_node_failures). Replace the machine. The last error: {}",
-            error.step.next(),
-            error.why
-        );
-        return refuse(view, error, cause);
+    if !follows_node || !(1..=count).contains(&limit) {
+        return None;
     }
-    evict(view, error, format!("its worker cannot run: {}", error.why))
+    let cause = format!(
+        "its workers failed {count} more times at step {} than any other node's, also as other \
+         ranks (elastic.max_node_failures). Replace the machine. The last error: {}",
+        error.step.next(),
+        error.why
+    );
+    Some(refuse(view, error, cause))
 }
 
-fn evict(view: &Observed, error: &NodeError, cause: String) -> Command {
+fn evict(view: &Observed, error: &NodeError) -> Command {
+    let cause = format!("its worker cannot run: {}", error.why);
     let WorkerRef { node, incarnation, .. } = error.worker.clone();
     Command::Evict { node, incarnation, cause, at: view.clock, kind: Some(FailureKind::Other) }
 }

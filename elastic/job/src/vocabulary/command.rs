@@ -126,8 +126,8 @@ pub enum Command {
     ChooseLayout { generation: Generation, shards: u32 },
     /// Follows a [`Self::Plan`] whose cause later decisions depend on.
     ExplainPlan { generation: Generation, cause: crate::plan_cause::PlanCause },
-    /// Precedes the removal of a node whose worker had a fatal error after `step` (BLAME-1).
-    RecordWorkerError { node: NodeId, incarnation: Incarnation, step: Step },
+    /// Counts a worker's fatal error or crash (BLAME-1).
+    RecordWorkerError(crate::failure::worker_errors::WorkerFailure),
 }
 
 impl Command {

@@ -195,10 +195,23 @@ impl World {
             }
             None => {
                 let Some((operation, began)) = device.running.take() else { return };
+                if matches!(operation, Operation::Prepare) && self.fails_step(w) {
+                    return;
+                }
                 let result = self.result(w, operation, began);
                 self.drive(w, Input::Done(result));
             }
         }
+    }
+
+    /// Injects the [`WorkerError`] of a step, if the worker has one.
+    fn fails_step(&mut self, w: usize) -> bool {
+        let Some(error) = self.take_error(w, Some(self.workers[w].step())) else { return false };
+        match error.crashes {
+            true => self.exit(w, "crashes"),
+            false => self.drive(w, Input::Done(Err(Failure::Fatal(WorkerError::TEXT.into())))),
+        }
+        true
     }
 
     pub(super) fn end_part(&mut self, w: usize) {
@@ -255,11 +268,6 @@ impl World {
     }
 
     fn result(&mut self, w: usize, operation: Operation, began: Micros) -> Result<Output, Failure> {
-        if matches!(operation, Operation::Prepare)
-            && self.raises_error(w, Some(self.workers[w].step()))
-        {
-            return Err(Failure::Fatal(WorkerError::TEXT.into()));
-        }
         let worker = &mut self.workers[w];
         let (step, at) = (worker.step(), worker.at);
         Ok(match operation {

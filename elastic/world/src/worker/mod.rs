@@ -157,7 +157,7 @@ impl World {
             Happening::Built => {
                 worker.device.built = true;
                 let (node, address) = (worker.node, address(worker.node));
-                if self.raises_error(w, None) {
+                if self.take_error(w, None).is_some() {
                     let why = WorkerError::TEXT.into();
                     return self.drive(w, Input::Failed(FailureKind::Other, why));
                 }

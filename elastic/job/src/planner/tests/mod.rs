@@ -412,7 +412,9 @@ fn line(command: &Command) -> String {
         Command::Finish { report, .. } => format!("finish at {}", report.step),
         Command::Fail { why, .. } => format!("fail: {why}"),
         Command::ExplainPlan { cause, .. } => format!("{cause:?}"),
-        Command::RecordWorkerError { node, step, .. } => format!("error on {node} after {step}"),
+        Command::RecordWorkerError(failure) => {
+            format!("error on {} after {}", failure.node, failure.step)
+        }
         Command::Excuse { .. } => "excuse".into(),
         Command::RecordChecksums(_) => "checksums".into(),
         Command::ChooseLayout { shards, .. } => format!("shard over {shards}"),
