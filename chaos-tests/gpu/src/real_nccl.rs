@@ -177,7 +177,7 @@ impl Nccl {
         self.records().into_iter().filter(Record::is_fault).map(|record| record.pid).collect()
     }
 
-    /// The beginnings of the calls of `ncclCommAbort` that have not returned.
+    /// The beginnings of NCCL's aborts that have not returned.
     pub fn open_aborts(&self) -> Vec<Record> {
         let mut open = Vec::new();
         for record in self.records() {

@@ -18,6 +18,9 @@ void *nccl_symbol(const char *name);
 // redirect.cpp: what NCCL calls for a CUDA function: `nccl_NAME`, or else NAME, or else null.
 void *replacement(const char *name);
 
+// redirect.cpp: makes later lookups of one of NCCL's functions find this one. Returns NCCL's.
+void *replace_export(const char *name, void *function);
+
 // redirect.cpp
 bool is_in_nccl(const void *code);
 #define CALLED_BY_NCCL is_in_nccl(__builtin_return_address(0))

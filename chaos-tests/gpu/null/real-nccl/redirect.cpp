@@ -69,18 +69,8 @@ static void patch(char *address, const void *bytes, size_t count) {
   mprotect(page, address + count - page, PROT_READ | PROT_EXEC);
 }
 
-static int (*real_abort)(void *);
-
-static int logged_abort(void *comm) {
-  Handle number = fresh();
-  report("abort begins %zu", number);
-  int status = real_abort(comm);
-  report("abort returns %zu", number);
-  return status;
-}
-
 // A program that opens NCCL itself bypasses preloaded functions, so NCCL's own export has to change.
-static void log_aborts() {
+void *replace_export(const char *name, void *function) {
   Dl_info library;
   link_map *map;
   dladdr1(reinterpret_cast<void *>(ncclGetVersion), &library, reinterpret_cast<void **>(&map), RTLD_DL_LINKMAP);
@@ -90,10 +80,11 @@ static void log_aborts() {
     if (entry->d_tag == DT_SYMTAB) symbol = reinterpret_cast<Elf64_Sym *>(entry->d_un.d_ptr);
     if (entry->d_tag == DT_STRTAB) names = reinterpret_cast<const char *>(entry->d_un.d_ptr);
   }
-  while (strcmp(names + symbol->st_name, "ncclCommAbort")) symbol++;
-  real_abort = reinterpret_cast<int (*)(void *)>(map->l_addr + symbol->st_value);
-  uintptr_t value = reinterpret_cast<uintptr_t>(logged_abort) - map->l_addr;
+  while (strcmp(names + symbol->st_name, name)) symbol++;
+  void *original = reinterpret_cast<void *>(map->l_addr + symbol->st_value);
+  uintptr_t value = reinterpret_cast<uintptr_t>(function) - map->l_addr;
   patch(reinterpret_cast<char *>(&symbol->st_value), &value, sizeof value);
+  return original;
 }
 
 __attribute__((constructor)) static void redirect() {
@@ -118,5 +109,4 @@ __attribute__((constructor)) static void redirect() {
     code += "\x41\xff\xe3";                                                   // jmp r11
     patch(address, code.data(), code.size());
   });
-  log_aborts();
 }
