@@ -23,7 +23,7 @@ const PROMPTLY: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Strike {
     pub(super) fault: Fault,
-    /// The workers of the other nodes.
+    /// The workers of the other nodes that train.
     pub(super) bystanders: Vec<Process>,
     /// How many the runtime had logged.
     pub(super) earlier_faults: usize,

@@ -145,8 +145,9 @@ fn inject(fleet: &mut Fleet, fault: Fault) -> Option<Strike> {
         None => {}
     })?;
 
-    let bystanders =
-        fleet.live().into_iter().filter(|other| ![Some(node), leaver].contains(&Some(*other)));
+    let bystanders = training_nodes(fleet)
+        .into_iter()
+        .filter(|other| ![Some(node), leaver].contains(&Some(*other)));
     let mut strike = Strike {
         fault,
         bystanders: bystanders.flat_map(|other| fleet.workers(other)).collect(),
