@@ -168,8 +168,8 @@ fn blame_1_an_error_of_the_job_ends_it_and_blames_no_node() {
         let most = match (case.onset, scope) {
             (Onset::BeforeReady | Onset::FirstStep, ErrorScope::All) => 0,
             (Onset::FirstStep, _) => 2,
-            // Each node fails at its own pace until the slowest has done so twice.
-            (Onset::ResumeBeforeReady, _) => 8 * case.settings.nodes,
+            // Each node fails at its own pace until the slowest has used up `max_failures`.
+            (Onset::ResumeBeforeReady, _) => 44 * case.settings.nodes,
             _ => 2 * case.settings.nodes + 2,
         };
         assert!(exits <= most, "nodes exited {exits} times: {}", case.about);

@@ -444,6 +444,7 @@ impl JobState {
                 }
                 self.count_recovery(step);
                 self.ext_mut().left_out.clear();
+                self.ext_mut().worker_errors.on_step(step);
                 self.preemptions_in_a_row = 0;
                 self.committed = self.committed.max(step);
                 let last = self.incidents().last();
@@ -467,6 +468,7 @@ impl JobState {
                     return Vec::new();
                 }
                 self.committed = self.committed.max(step);
+                self.ext_mut().worker_errors.on_step(step);
                 self.incidents.stall(at, stall_micros);
                 let micro_batches = self.micro_batches;
                 let record = CheckpointRecord {

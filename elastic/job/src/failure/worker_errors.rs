@@ -62,6 +62,18 @@ impl WorkerErrors {
         true
     }
 
+    /// Forgets failures that the job has got past by completing `step`.
+    pub(crate) fn on_step(&mut self, step: Step) {
+        if step > self.step {
+            *self = Self::default();
+        }
+    }
+
+    /// Incarnations and generations are counted anew.
+    pub(crate) fn on_new_era(&mut self) {
+        self.nodes.values_mut().for_each(|counts| counts.latest = None);
+    }
+
     /// The number of fatal errors of each node that had any.
     pub(crate) fn fatal_counts(&self) -> BTreeMap<&NodeId, u32> {
         let nodes = self.nodes.iter().filter(|(_, counts)| counts.fatal > 0);

@@ -114,6 +114,7 @@ impl JobState {
         incidents.ext =
             StateExt { totals, saved, recovery, hosts, ..std::mem::take(&mut self.incidents.ext) };
         incidents.ext.worker_errors = past.worker_errors;
+        incidents.ext.worker_errors.on_new_era();
         let last = incidents.last_step();
         incidents.observe(last);
         let reached = last.map_or(committed, |last| last.step.max(committed));

@@ -64,6 +64,10 @@ impl<'a> NodeError<'a> {
 pub(super) fn record_crashes(state: &JobState, view: &Observed) -> Vec<Command> {
     let crashes = crashes(state, view);
     let Some(first) = crashes.first() else { return Vec::new() };
+    // Workers of a node that die one after another would otherwise count once for each new plan.
+    if !state.is_sealed() {
+        return Vec::new();
+    }
     let failures = crashes.iter().map(|crash| crash.failure(state, first.step));
     failures.map(Command::RecordWorkerError).collect()
 }
@@ -139,7 +143,9 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &Observed, limits: &Lim
 /// The failures that do not count against `elastic.max_failures`, because one node caused them.
 pub(super) fn of_one_node(state: &JobState) -> u32 {
     let Some((node, _)) = state.most_failing_node() else { return 0 };
-    let is_alone = state.spec.min_nodes <= 1 && state.live_nodes().all(|(other, _)| other == node);
+    let could_replace = |other: &NodeId| other != node && !state.exclusions().contains_key(other);
+    let is_alone =
+        state.spec.min_nodes <= 1 && !state.live_nodes().any(|(other, _)| could_replace(other));
     if is_alone { 0 } else { state.ext().worker_errors.excess(node) }
 }
 
@@ -174,13 +180,17 @@ fn verdict(
         node.standing == Standing::Active
             && !counts.contains_key(name)
             && !heard.is_some_and(has_error)
+            // One that has failed its health check starts no worker, and so shows nothing.
+            && (!state.exclusions().contains_key(name) || heard.is_some_and(has_started))
     };
     let unaffected = view.live(state).filter(is_unaffected).count();
     let min_nodes = state.spec.min_nodes.max(1) as usize;
 
     if state.has_advanced() {
-        // The job has worked, so a restart may cure an error that all nodes share.
-        let repeats = counts.values().filter(|count| **count > 1).count();
+        // The job has worked, so a restart may cure an error that all nodes share. At a worker's
+        // start, that may be an outage of the storage, which takes more attempts to outlast.
+        let attempts = if first.was_ready { 1 } else { state.spec.max_failures.max(1) };
+        let repeats = counts.values().filter(|count| **count > attempts).count();
         let needed = if first.was_ready { min_nodes } else { 1 };
         let is_shared = repeats > 1 && unaffected < needed;
         return if is_shared { Verdict::FailJob } else { Verdict::RemoveNodes };

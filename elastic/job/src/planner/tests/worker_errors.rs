@@ -66,3 +66,41 @@ fn blame_1_errors_outlast_a_restart_unless_they_have_failed_the_job() {
     world.state.execute(Command::Fail { why: String::new(), final_: true, at, kind: None });
     assert_eq!(restarted(&world.state).most_failing_node(), None);
 }
+
+/// The node fails its health check, and starts no worker.
+fn make_unhealthy(world: &mut World, number: u64) {
+    world.start(number);
+    world.follow();
+    world.fail(number, FailureKind::Unhealthy);
+    world.report(number).workers.pop();
+    world.follow();
+    assert!(world.state.exclusions().contains_key(&id(number)));
+}
+
+#[test]
+fn blame_1_an_unhealthy_node_does_not_hide_an_error_that_all_others_share() {
+    let mut world = World::empty(|_| ());
+    make_unhealthy(&mut world, 2);
+    fail_at_start(&mut world, 1);
+    assert_eq!(world.state.failure(), Some(FailureKind::Other));
+}
+
+#[test]
+fn blame_1_the_crashes_of_the_only_healthy_node_count_against_the_job() {
+    let mut world = World::training(1, |_| ());
+    make_unhealthy(&mut world, 2);
+    world.fail(1, FailureKind::Crashed);
+    world.follow();
+    assert_eq!(world.state.most_failing_node(), Some((&id(1), 1)));
+    assert_eq!(crate::planner::worker_errors::of_one_node(&world.state), 0);
+}
+
+#[test]
+fn blame_1_errors_are_forgotten_once_the_job_has_got_past_their_step() {
+    let mut world = World::training(2, |_| ());
+    world.worker(2).state = WorkerState::Fatal("no memory".into());
+    world.follow();
+    assert!(!world.state.ext().worker_errors.is_empty());
+    world.settle();
+    assert!(world.state.ext().worker_errors.is_empty());
+}
