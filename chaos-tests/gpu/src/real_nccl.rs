@@ -114,6 +114,18 @@ impl Default for Nccl {
     }
 }
 
+/// Removes what killed processes have left in `/dev/shm`.
+impl Drop for Nccl {
+    fn drop(&mut self) {
+        for record in self.records() {
+            if let Some(name) = record.text.strip_prefix("shared file /dev/shm/nccl-") {
+                // NCCL has removed most of them.
+                let _ = fs::remove_file(format!("/dev/shm/nccl-{name}"));
+            }
+        }
+    }
+}
+
 impl Nccl {
     /// Builds the runtime, and returns the environment of processes that use it. NCCL connects
     /// groups of `gpus_per_host` GPUs with NVLink, and uses sockets between the groups.
@@ -196,7 +208,8 @@ impl Nccl {
         self.log().lines().filter_map(Record::parse).collect()
     }
 
-    /// Lines for each fault at a call, each abort, and each communicator that was created or freed.
+    /// Lines for each fault at a call, each abort, each file in `/dev/shm`, and each communicator
+    /// that was created or freed.
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
