@@ -114,9 +114,16 @@ def test_doctor_does_not_pass_on_the_cpus_of_a_machine_whose_driver_is_too_old()
 
 
 def test_doctor_trains_a_script_where_the_engine_cannot_load() -> None:
-    cluster = "--cluster", "--standalone=2"
+    cluster = "--cluster", "--standalone=1"
     output = Process(ELASTIC, "doctor", *cluster, ELASTIC_NO_ENGINE="another torch").finish()
     assert "ok   recovery" in output and "ok   digests" in output
+
+
+@pytest.mark.usefixtures("cold")
+def test_campaign_doctor_kills_and_freezes_the_workers_of_a_script() -> None:
+    cluster = "--cluster", "--standalone=2"
+    output = Process(ELASTIC, "doctor", *cluster, ELASTIC_NO_ENGINE="another torch").finish()
+    assert "of live state" in output and "ok   digests" in output and "ok   freeze" in output
 
 
 def test_a_node_with_a_dead_gpu_hands_over_and_exits_with_77() -> None:
