@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs::File, ops::Range, path::Path};
 
 use object::{Object, ObjectSegment, ObjectSymbol, ReadCache, SymbolKind};
 
-use super::{Stacks, Thread};
+use super::{Cause, Stacks, Thread};
 
 /// Limits of a record: threads of each kind, frames of a thread, and characters of a frame.
 const MAX_THREADS: usize = 16;
@@ -43,7 +43,11 @@ impl Stacks {
             threads.entry(id).or_default().frames = frames.collect();
         }
         threads.entry(pid).and_modify(|thread| thread.name = "main".into());
-        let mut threads: Vec<_> = threads.into_values().filter(|it| it.name != "stacks").collect();
+        let mut threads = Vec::from_iter(threads.into_values());
+        // A crash has only one thread. A signal from outside may reach any, even the dump's own.
+        if self.cause != Cause::Crashed {
+            threads.retain(|thread| thread.name != "stacks");
+        }
         threads.sort_by_key(|thread| !thread.is_notable());
         for thread in threads {
             if self.native.len() < MAX_THREADS && !self.native.contains(&thread) {

@@ -20,6 +20,10 @@ fn faulty(fault: &str) {
         "abort" => std::process::abort(),
         "panic" => panic!("injected"),
         "overflow" => faulty(black_box(fault)),
+        "in the dump's thread" => {
+            let thread = std::thread::Builder::new().name("stacks".into());
+            thread.spawn(|| faulty("abort")).unwrap().join().unwrap();
+        }
         name => nix::sys::signal::raise(name.parse().unwrap()).unwrap(),
     }
     black_box(fault);
@@ -42,6 +46,7 @@ fn a_crash_leaves_its_stack_and_keeps_its_exit_status() {
         ("SIGFPE", Some(libc::SIGFPE), "SIGFPE", ""),
         ("SIGILL", Some(libc::SIGILL), "SIGILL", ""),
         ("abort", Some(libc::SIGABRT), "SIGABRT", ""),
+        ("in the dump's thread", Some(libc::SIGABRT), "SIGABRT", ""),
         ("overflow", Some(libc::SIGABRT), "SIGSEGV", "has overflowed its stack"),
         ("panic", None, "panic: injected", "panicked at"),
     ] {
@@ -54,7 +59,7 @@ fn a_crash_leaves_its_stack_and_keeps_its_exit_status() {
             .unwrap();
         assert_eq!(output.status.signal(), signal, "{fault}: {output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(report), "{output:?}");
-        let mut stacks = Stacks::default();
+        let mut stacks = Stacks { cause: Cause::Crashed, ..Stacks::default() };
         stacks.parse(&lifeline.take_dump(), 0, Default::default());
         assert_eq!(stacks.error.as_deref(), Some(error));
         let frames = &stacks.native[0].frames;
