@@ -246,20 +246,37 @@ impl<'a> Doctor<'a> {
             self.add(killed.lost_state().map(|why| Line::new("recovery", false, Err(why))));
             self.add([Line::new("digests", true, killed.digests(&quiet))]);
         }
+        if self.has_failed() {
+            return Ok(());
+        }
+
         // Without a peer copy, the job would only wait for the frozen node.
-        if !self.has_failed() && nodes > 1 && killed.lost_state().is_none() {
-            let outcomes = self.train(&group, &folder, "freeze", Some(Fault::Freeze))?;
-            let frozen = Verdict::new(&outcomes);
-            self.add(frozen.problems("freeze"));
-            if !self.has_failed() {
-                let found = frozen.freeze().and_then(|found| frozen.digests(&quiet).map(|_| found));
-                self.add([Line::new("freeze", true, found)]);
+        if nodes > 1 && killed.lost_state().is_none() {
+            let lines = self.freeze(&group, &folder, &quiet);
+            let has_passed = lines.iter().all(|line| line.mark == Mark::Ok);
+            self.add(lines);
+            if !has_passed || self.has_failed() {
+                return Ok(());
             }
         }
-        if !self.has_failed() {
-            let _ = fs::remove_dir_all(folder);
-        }
+        let _ = fs::remove_dir_all(folder);
         Ok(())
+    }
+
+    /// Trains through the freeze of a node. A cluster that fails this can still train, so its
+    /// problems are notes.
+    fn freeze(&mut self, group: &Rendezvous, folder: &Path, quiet: &Verdict) -> Vec<Line> {
+        let outcomes = match self.train(group, folder, "freeze", Some(Fault::Freeze)) {
+            Ok(outcomes) => outcomes,
+            Err(why) => return vec![Line::new("freeze", false, Err(why))],
+        };
+        let frozen = Verdict::new(&outcomes);
+        let problems = frozen.problems("freeze");
+        if problems.is_empty() {
+            let found = frozen.freeze().and_then(|found| frozen.digests(quiet).map(|_| found));
+            return vec![Line::new("freeze", false, found)];
+        }
+        problems.into_iter().map(|line| Line { mark: Mark::Note, ..line }).collect()
     }
 
     fn machine(&self) -> Machine {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::command::job::records;
 
-/// The fault follows this step. Steps up to it are warm-up, and are not timed.
+/// The fault follows this step at the earliest. Steps up to it are warm-up, and are not timed.
 const FAULT_STEP: u64 = 3;
 /// Short, so that even the fastest job is still running when the fault arrives.
 const POLL: Duration = Duration::from_millis(10);
@@ -74,15 +74,16 @@ pub(super) fn run(
     let mut frozen = None;
     outcome.error = loop {
         let status = child.try_wait()?;
-        if let Some((node, step_time)) = outcome.read_steps(dump, &mut metrics)
+        if let Some(step) = outcome.read_steps(dump, &mut metrics)
             && let Some(fault) = fault
-            // After the fault, another node's worker becomes rank 0 and may repeat the step.
-            && failures(&events(dump)).is_empty()
+            && outcome.killed.is_none()
+            && outcome.frozen.is_none()
+            && is_due(fault, &step, &events(dump))
         {
             match fault {
-                Fault::Kill => outcome.killed = kill_rank_0(&node),
+                Fault::Kill => outcome.killed = kill_rank_0(&step.node),
                 Fault::Freeze => {
-                    frozen = Frozen::new(&node, step_time);
+                    frozen = Frozen::new(&step.node, step.time);
                     outcome.frozen = frozen.as_ref().map(|frozen| frozen.node.clone());
                 }
             }
@@ -134,14 +135,28 @@ pub(super) fn run(
     Ok(outcome)
 }
 
+/// A step that rank 0 has completed.
+struct Step {
+    /// The folder of its node.
+    node: PathBuf,
+    generation: Value,
+    time: Duration,
+}
+
+/// Whether the fault should follow this step.
+fn is_due(fault: Fault, step: &Step, events: &[Value]) -> bool {
+    // A job of two nodes may start on one. Freezing that node would lose the state.
+    let has_other_node = of_kind(events, "planned")
+        .filter(|plan| plan["generation"] == step.generation)
+        .filter_map(|plan| plan["mesh"].as_array())
+        .any(|nodes| nodes.iter().any(|node| *node != nodes[0]));
+    // After the fault, another node's worker becomes rank 0.
+    failures(events).is_empty() && (fault == Fault::Kill || has_other_node)
+}
+
 impl Outcome {
-    /// Returns the folder of the node whose rank 0 has just completed [`FAULT_STEP`], and the
-    /// time that the step took.
-    fn read_steps(
-        &mut self,
-        dump: &Path,
-        logs: &mut BTreeMap<PathBuf, LogReader>,
-    ) -> Option<(PathBuf, Duration)> {
+    /// Returns the step that rank 0 has just completed on this machine, from [`FAULT_STEP`] on.
+    fn read_steps(&mut self, dump: &Path, logs: &mut BTreeMap<PathBuf, LogReader>) -> Option<Step> {
         let mut victim = None;
         for node in node_folders(dump) {
             let open = || LogReader::new(node.join("metrics.jsonl"));
@@ -149,10 +164,12 @@ impl Outcome {
                 let line: Value = serde_json::from_str(line).unwrap_or_default();
                 let step = line["step"].as_u64().unwrap_or_default();
                 self.step = self.step.max(step);
-                if line["rank"] == 0 && step == FAULT_STEP {
-                    let micros = line["micros"].as_u64().unwrap_or_default();
-                    victim = Some((node.clone(), Duration::from_micros(micros)));
-                } else if line["rank"] == 0 && step > FAULT_STEP {
+                if line["rank"] == 0 && step >= FAULT_STEP {
+                    let generation = line["generation"].clone();
+                    let time = Duration::from_micros(line["micros"].as_u64().unwrap_or_default());
+                    victim = Some(Step { node: node.clone(), generation, time });
+                }
+                if line["rank"] == 0 && step > FAULT_STEP {
                     self.step_micros.extend(line["micros"].as_u64());
                 }
             });
@@ -169,4 +186,27 @@ fn tail(log: &Path) -> Vec<String> {
     let bytes = fs::read(log).unwrap_or_default();
     let mut lines: Vec<_> = String::from_utf8_lossy(&bytes).lines().map(String::from).collect();
     lines.split_off(lines.len().saturating_sub(LOG_LINES))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_only_node_of_a_mesh_is_not_frozen() {
+        let events = [
+            json!({ "kind": "planned", "generation": 1, "mesh": ["n1", "n1"] }),
+            json!({ "kind": "planned", "generation": 2, "mesh": ["n1", "n1", "n2", "n2"] }),
+        ];
+        let step = |generation: u64| Step {
+            node: PathBuf::new(),
+            generation: generation.into(),
+            time: Duration::ZERO,
+        };
+        assert!(is_due(Fault::Kill, &step(1), &events));
+        assert!(!is_due(Fault::Freeze, &step(1), &events));
+        assert!(is_due(Fault::Freeze, &step(2), &events));
+    }
 }
