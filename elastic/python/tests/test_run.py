@@ -128,11 +128,16 @@ def test_campaign_autotuned_kernels_train_with_the_flags_that_the_error_names() 
     assert "finished: step 4" in run(2, *flags.split(), *job).finish()
 
 
-def test_flash_attention_is_deterministic_unless_the_user_says_otherwise() -> None:
-    show = "import elastic, os; print('value', os.environ['FLASH_ATTENTION_DETERMINISTIC'])"
-    Path("show.py").write_text(show)
-    assert "value 1" in Process(PYTHON, "show.py").finish()
-    assert "value 0" in Process(PYTHON, "show.py", FLASH_ATTENTION_DETERMINISTIC="0").finish()
+def test_flash_attention_is_deterministic_unless_the_user_or_the_kernel_objects() -> None:
+    def value(kernel: str, head_dim: int, **env: str) -> str:
+        output = Process(PYTHON, SCRIPTS / "flash.py", kernel, str(head_dim), **env).finish()
+        [found] = set(re.findall(r"deterministic=(\w+)", output))
+        assert ("may have no deterministic backward pass" in output) == (found == "unset")
+        return found
+
+    assert value("flash_attention_2", 256) == "1"
+    assert value("flash_attention_2", 128, FLASH_ATTENTION_DETERMINISTIC="0") == "0"
+    assert value("kernels-community/vllm-flash-attn3", 256) == "unset"
 
 
 def test_campaign_a_lone_rank_survives_one_exception() -> None:

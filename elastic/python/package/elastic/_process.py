@@ -11,6 +11,8 @@ import torch
 
 from _elastic import launch, native
 
+from . import _flash_attention
+
 # The `seed` of `fit`, which varies a run beside `training.seed`.
 script_seed: int | None = None
 
@@ -79,8 +81,7 @@ def prepare_process() -> None:
     os.environ.setdefault("MKL_CBWR", "AUTO")
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     if setting("elastic.reduction", "ordered") != "fast":
-        # transformers reads this for flash-attention, which ignores PyTorch's setting.
-        os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")
+        _flash_attention.set_default()
     if "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(1)
     if device().type == "cuda":
@@ -90,9 +91,12 @@ def prepare_process() -> None:
     reseed("initialization")
 
 
-def require_determinism(model_device: torch.device) -> None:
+def require_determinism(model: torch.nn.Module, model_device: torch.device) -> None:
     if setting("elastic.reduction", "ordered") == "fast":
         return
+    warning = _flash_attention.withdraw_default(model)
+    if warning and not (launch.current and launch.current.worker):
+        warn(warning)
     if model_device.type == "cuda":
         torch.use_deterministic_algorithms(True)
         torch.backends.cudnn.benchmark = False

@@ -23,7 +23,7 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     """
     if setting("elastic.device", "auto") not in ("auto", script.device.type):
         raise ValueError(f"the model is on {script.device}: move it to elastic.device()")
-    require_determinism(script.device)
+    require_determinism(script.model, script.device)
     run = launch.current
     if not (run and run.worker):
         check_replica(script)

@@ -11,7 +11,9 @@ trainer = os.getpid()
 
 
 def collate(rows: list[Tensor]) -> Tensor:
-    print("loaded by", "the trainer" if os.getpid() == trainer else "a worker", flush=True)
+    loader = "the trainer" if os.getpid() == trainer else "a worker"
+    # One string, because two workers print at once.
+    print(f"loaded by {loader}", flush=True)
     return torch.stack(rows)
 
 
