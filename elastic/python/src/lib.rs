@@ -143,11 +143,17 @@ fn await_exit() -> ! {
     }
 }
 
+/// The variables to set unless the user has chosen their values.
+#[pyfunction]
+fn nccl_defaults() -> Vec<(&'static str, &'static str)> {
+    transport::collective::nccl_defaults()
+}
+
 #[pymodule]
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("DEFAULT_SEED", Config::default().training.seed)?;
     module.add("NCCL_ENVIRONMENT", transport::collective::NCCL_ENVIRONMENT.to_vec())?;
-    module.add("NCCL_DEFAULTS", transport::collective::NCCL_DEFAULTS.to_vec())?;
+    module.add_function(wrap_pyfunction!(nccl_defaults, module)?)?;
     let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
     module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;

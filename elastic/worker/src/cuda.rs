@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use common::machine;
 use config::schema;
 use engine::Device;
-use transport::collective::{Gpu, Libraries, NCCL_DEFAULTS, NCCL_ENVIRONMENT};
+use transport::collective::{Gpu, Libraries, NCCL_ENVIRONMENT, nccl_defaults};
 
 /// Makes cuBLAS deterministic; it is read when cuBLAS is first used.
 const REPEATABLE: (&str, &str) = ("CUBLAS_WORKSPACE_CONFIG", ":4096:8");
@@ -94,9 +94,8 @@ pub(crate) fn explain_first_use(error: impl ToString) -> String {
 
 /// To be called before there are threads.
 pub(crate) fn prepare() {
-    let defaults = [REPEATABLE, ALLOCATOR].iter().chain(NCCL_DEFAULTS);
-    let unset = defaults.filter(|(name, _)| std::env::var_os(name).is_none());
-    for (name, value) in NCCL_ENVIRONMENT.iter().chain(unset) {
+    let unset = [REPEATABLE, ALLOCATOR].iter().filter(|(name, _)| std::env::var_os(name).is_none());
+    for (name, value) in NCCL_ENVIRONMENT.iter().chain(unset).chain(&nccl_defaults()) {
         // SAFETY: nobody reads the environment meanwhile, for there is one thread.
         unsafe { std::env::set_var(name, value) };
     }

@@ -78,7 +78,7 @@ pub use nccl::{
     NCCL_ENVIRONMENT, NcclMesh, Pinned,
 };
 #[doc(hidden)]
-pub use nccl::{GpuFault, NCCL_DEFAULTS, Pair};
+pub use nccl::{GpuFault, Pair, nccl_defaults};
 pub use overlap::Overlapped;
 pub use reduce::{counter::Counter, tree};
 pub use solo::Solo;

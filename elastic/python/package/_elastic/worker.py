@@ -18,8 +18,7 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: None)
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     os.environ.update(native.NCCL_ENVIRONMENT)
-    for name, value in native.NCCL_DEFAULTS:
-        os.environ.setdefault(name, value)
+    os.environ.update(native.nccl_defaults())
     stdout, stderr = (os.fdopen(fd, "w", buffering=1, errors="replace") for fd in console)
     # The worker takes this handler over. It needs a descriptor that stays open.
     faulthandler.register(signal.SIGURG, os.dup(agent[1]), all_threads=True)

@@ -127,7 +127,9 @@ impl NcclMesh {
         if let Err(error) = self.generation.registry.check() {
             return self.operate(Op::Synchronize, State::Done, |_, _, _| Err(error));
         }
-        run(&mut self.host).map_err(|error| self.generation.registry.finish(error))
+        let registry = &self.generation.registry;
+        // If an error of the GPU has aborted the operation, that error is the cause.
+        run(&mut self.host).map_err(|error| registry.finish(registry.fail(error)))
     }
 
     /// [`Self::on_host`] without some peers. A rank whose views are all empty cannot tell which

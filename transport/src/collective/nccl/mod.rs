@@ -37,6 +37,7 @@ mod aborting;
 mod comm;
 mod connect;
 mod counter;
+mod defaults;
 mod download;
 mod fault;
 mod ffi;
@@ -62,6 +63,7 @@ use std::{
 use super::{Error, HostMesh, host::wire::frame::Op};
 
 pub(super) use counter::Sums;
+pub use defaults::nccl_defaults;
 pub use download::{CopyGuard, CopyStream};
 pub use fault::GpuFault;
 pub use gpu::{Gpu, GpuProperties, Libraries};
@@ -76,13 +78,6 @@ pub use pair::Pair;
 /// order, kernels of different communicators on one GPU can deadlock.
 pub const NCCL_ENVIRONMENT: &[(&str, &str)] =
     &[("NCCL_COMM_BLOCKING", "0"), ("NCCL_LAUNCH_ORDER_IMPLICIT", "1")];
-
-/// Variables that a process should set with [`NCCL_ENVIRONMENT`], unless the user has set them.
-///
-/// PXN sends through a neighboring GPU. NCCL never unmaps that GPU's buffer, so each mesh change
-/// would leak memory (NVIDIA/nccl#1968), and an abort could wait for a paused neighbor.
-#[doc(hidden)]
-pub const NCCL_DEFAULTS: &[(&str, &str)] = &[("NCCL_PXN_DISABLE", "1")];
 
 /// How long the others have to say that they are there, when a device did not finish
 /// in time: they wait for the same, and notice it at about the same moment.
