@@ -70,11 +70,12 @@ impl Config {
         }
         let gpu = chosen.or_else(planned_gpu)?;
         let is_bfloat16 = self.training.mixed_precision_param == ComputePrecision::Bfloat16;
-        if !gpu.is_known() {
+        if !gpu.is_known {
             let (driver_name, _) = machine::first_gpu()?;
             Some(format!(
-                "the planner does not know the GPU \"{driver_name}\", and assumes an H100's speed \
-                 without NVLink: `elastic plan --gpu NAME` estimates for a similar one"
+                "the planner does not know the GPU \"{driver_name}\", and assumes the speed of \
+                 the {} without NVLink: `elastic plan --gpu NAME` estimates for another one",
+                gpu.name
             ))
         } else if gpu.sm < OLDEST_SM {
             Some(format!(

@@ -11,6 +11,8 @@ const WITHOUT_NVLINK: f64 = 5e9;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GpuModel {
     pub name: &'static str,
+    /// False for a GPU that is only assumed to have this one's rates.
+    pub is_known: bool,
     /// Its compute capability, as in `sm_90`.
     pub sm: u32,
     /// The memory that the driver reports, in GB.
@@ -30,7 +32,7 @@ const fn gpu(
     tflops: [f64; 3],
     bandwidth: [f64; 2],
 ) -> GpuModel {
-    GpuModel { name, sm, memory, host_memory, tflops, bandwidth }
+    GpuModel { name, is_known: true, sm, memory, host_memory, tflops, bandwidth }
 }
 
 /// The H100 is the first. A card whose NVLink is an optional bridge between two or four GPUs, such
@@ -101,10 +103,6 @@ const DRIVER_NAMES: &[(&str, &str)] = &[
     ("Tesla T4", "T4"),
 ];
 
-/// Stands for any other GPU: an H100 without NVLink.
-const UNKNOWN: GpuModel =
-    GpuModel { name: "unknown GPU", bandwidth: [GPUS[0].bandwidth[0], 0.0], ..GPUS[0] };
-
 impl GpuModel {
     /// The GPU of this name, in any case.
     ///
@@ -115,19 +113,21 @@ impl GpuModel {
         found.ok_or_else(|| format!("choose one of {}", GPUS.map(|gpu| gpu.name).join(", ")))
     }
 
-    /// The GPU that the driver calls so, such as `NVIDIA A100-SXM4-40GB`, with so much memory. One
-    /// that is not [known](Self::is_known) has an H100's rates and no NVLink.
+    /// The GPU that the driver calls so, such as `NVIDIA A100-SXM4-40GB`, with so much memory. Any
+    /// other has no NVLink, and the rates of the GPU whose name its own contains, or else an H100's.
     #[must_use]
     pub fn detected(driver_name: &str, bytes: u64) -> Self {
         let listed = DRIVER_NAMES.iter().find(|(known, _)| *known == driver_name);
-        let gpu = listed.and_then(|(_, name)| Self::named(name).ok()).unwrap_or(UNKNOWN);
-        Self { memory: bytes as f64 / 1e9, ..gpu }
+        let gpu = listed.and_then(|(_, name)| Self::named(name).ok());
+        Self { memory: bytes as f64 / 1e9, ..gpu.unwrap_or_else(|| Self::similar(driver_name)) }
     }
 
-    /// Whether it is one of [`GPUS`].
-    #[must_use]
-    pub fn is_known(&self) -> bool {
-        self.name != UNKNOWN.name
+    fn similar(driver_name: &str) -> Self {
+        let words = Vec::from_iter(driver_name.split([' ', '-']));
+        let has = |word: &str| words.iter().any(|own| own.eq_ignore_ascii_case(word));
+        let matching = GPUS.into_iter().filter(|gpu| gpu.name.split('-').all(has));
+        let gpu = matching.max_by_key(|gpu| gpu.name.len()).unwrap_or(GPUS[0]);
+        Self { is_known: false, bandwidth: [gpu.bandwidth[0], 0.0], ..gpu }
     }
 
     #[must_use]
@@ -180,19 +180,21 @@ mod tests {
 
     #[test]
     fn a_similar_name_is_an_unknown_gpu_without_nvlink() {
-        for driver_name in [
-            "NVIDIA A10",
-            "NVIDIA RTX A4500",
-            "NVIDIA RTX 4500 Ada Generation",
-            "Quadro RTX 6000",
-            "NVIDIA GeForce RTX 5090 Laptop GPU",
-            "NVIDIA H100 80GB HBM3 MIG 1g.10gb",
-            "Tesla V100-PCIE-16GB",
-            "",
+        for (driver_name, similar) in [
+            ("NVIDIA A10", "H100"),
+            ("NVIDIA RTX A4500", "H100"),
+            ("NVIDIA RTX 4500 Ada Generation", "H100"),
+            ("Quadro RTX 6000", "H100"),
+            ("NVIDIA GeForce RTX 5090 Laptop GPU", "RTX-5090"),
+            ("NVIDIA A100-SXM4-40GB MIG 1g.5gb", "A100-40GB"),
+            ("Tesla V100-PCIE-16GB", "V100"),
+            ("GRID T4-16Q", "T4"),
+            ("", "H100"),
         ] {
             let gpu = GpuModel::detected(driver_name, 20_000_000_000);
-            assert!(!gpu.is_known(), "{driver_name} is taken for {}", gpu.name);
-            assert_eq!(gpu.rates(), Rates { nvlink: WITHOUT_NVLINK, ..Rates::H100 });
+            assert_eq!((gpu.name, gpu.is_known), (similar, false), "{driver_name}");
+            let rates = GpuModel::named(similar).unwrap().rates();
+            assert_eq!(gpu.rates(), Rates { nvlink: WITHOUT_NVLINK, ..rates });
             assert_eq!(gpu.memory, 20.0);
         }
     }

@@ -27,7 +27,7 @@ fn plan(arguments: &str) -> (String, String) {
 #[test]
 fn an_unknown_gpu_is_planned_without_nvlink() {
     let (text, notes) = plan("");
-    assert!(text.contains("4 unknown GPUs without NVLink"), "{text}");
+    assert!(text.contains("4 H100s without NVLink"), "{text}");
     assert!(notes.contains(UNKNOWN), "{notes}");
 
     let (text, notes) = plan("--gpu=B300");
