@@ -42,7 +42,6 @@
 #
 #     fault.GPU  "CALL N ACTION": at NCCL's Nth call of this CUDA function, `kill` or `stop` the
 #                process, `stall` for 5 s, or `fail`. `break` fails every Nth while the file exists.
-#                `vanish` stops the process and its parent, the agent, so no connection is reset.
 #                The CALL `send` is the middle of a transfer: half of a message has left its socket.
 #     mute.LINK  transfers never arrive. LINK is a GPU, or a pair such as 0-2, lower number first.
 #     slow.LINK  transfers are limited to the bytes per second in the file

@@ -43,8 +43,6 @@ pub enum Action {
     Kill,
     /// The process gets SIGSTOP.
     Stop,
-    /// The process and its agent get SIGSTOP, so the node falls silent without a reset.
-    Vanish,
     /// The call takes five seconds.
     Stall,
     /// The call returns an error.

@@ -75,9 +75,8 @@ Link link_to(int gpu) {
 bool perform(const std::string &action, const char *call) {
   if (!action.empty()) report("fault %s at %s", action.c_str(), call);
   if (action == "kill") kill(getpid(), SIGKILL);
-  if (action == "vanish") kill(getppid(), SIGSTOP);
   // Unlike `kill`, `raise` stops this thread before it can go on with the call.
-  if (action == "stop" || action == "vanish") raise(SIGSTOP);
+  if (action == "stop") raise(SIGSTOP);
   if (action == "stall") sleep(STALL_SECONDS);
   return action == "fail" || action == "break";
 }

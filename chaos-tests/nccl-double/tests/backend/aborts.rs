@@ -10,6 +10,9 @@ use super::{
     soon,
 };
 
+/// When a slow abort shuts down every socket that may be NCCL's.
+const LAST_RESORT: Duration = Duration::from_secs(20);
+
 fn all_reduce(mesh: &mut NcclMesh, deadline: Instant) -> Result<(), Error> {
     let mut buffer = mesh.allocate(Dtype::F32, 8, soon())?;
     mesh.all_reduce(Reduce::Sum, buffer.view_mut(), deadline)?;
@@ -31,7 +34,9 @@ fn gn_2_an_abort_ends_a_helper_thread_that_waits_for_a_silent_peer() {
     let before = counter("communicators");
     let cluster = Cluster::new(1);
     inject("stalls");
+    let began = Instant::now();
     cluster.run(Reduction::Fast, times_out);
+    assert!(began.elapsed() < LAST_RESORT, "shutting down the sockets in use did not end it");
     assert_eq!(counter("communicators"), before, "NCCL has freed it");
     cluster.run(Reduction::Fast, succeeds);
 }

@@ -135,7 +135,7 @@ fn seen(event: &Value) -> u64 {
     event["seen"].as_u64().expect("a time")
 }
 
-fn is_stopped(pid: i32) -> bool {
+pub(super) fn is_stopped(pid: i32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|text| text.contains("State:\tT"))
 }
 

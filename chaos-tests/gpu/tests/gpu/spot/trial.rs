@@ -228,6 +228,9 @@ fn reach(
         }
         Phase::FirstInit | Phase::LaterInit => inside_nccl(fleet, node, gpu, CREATE, trigger),
         Phase::Transfer => inside_nccl(fleet, node, gpu, SEND, trigger),
+        Phase::FirstStep | Phase::Compute if fault.percent == 0 => {
+            at_breakpoint(fleet, node, activity::Phase::Computing, trigger)
+        }
         Phase::FirstStep | Phase::Compute => {
             at_breakpoint(fleet, node, activity::Phase::Computing, trigger)?.release();
             fleet.sleep(fleet.job.step * fault.percent / 100);
@@ -267,7 +270,10 @@ fn inside_nccl(
     trigger(fleet);
     let stopped = |fleet: &Fleet| {
         let records = fleet.nccl.records().into_iter().filter(|record| record.is_fault());
-        records.skip(earlier).find(|record| record.text.starts_with("fault stop"))
+        // The worker logs the fault first. A SIGCONT before it has stopped would be lost.
+        records.skip(earlier).find(|record| {
+            record.text.starts_with("fault stop") && invariants::is_stopped(record.pid)
+        })
     };
     let Some(record) = wait_for_phase(fleet, stopped) else {
         fleet.nccl.disarm(gpu);
