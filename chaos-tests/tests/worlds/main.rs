@@ -262,6 +262,9 @@ fn worlds_that_were_wrong_once() {
     check(long::scenario, [382]);
     // STOP-1: a standby with a stale shard displaces a rank whose first step is not reported yet.
     check(long::scenario, [5785]);
+    // LIVE-1: leavers form a generation to save a step that is saved already.
+    // LIVE-3: a leaver that is planned out is lost during its last step.
+    check(long::scenario, [20992, 21174, 22468]);
     // STORE-1: a disk fills up while the leader still probes its node's log.
     check(failing_storage::scenario, [352, 660]);
 }

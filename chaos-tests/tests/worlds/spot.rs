@@ -206,6 +206,8 @@ fn spot_fleets_that_were_wrong_once() {
     check(scenario, [3388, 4552]);
     // Only leaving nodes hold the state, after a loss during their handover.
     check(scenario, [4291]);
+    // A node alerts just as it begins to exit.
+    check(scenario, [21662]);
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Case {
         let mut job = Script::new(seed, settings.clone());
         job.world.set_max_failures(MAX_FAILURES);
         let is_in_step = !matches!(onset, Onset::BeforeReady | Onset::ResumeBeforeReady);
-        let crashes = is_in_step && seed % 2 == 1;
+        let crashes = is_in_step && (seed as usize / onsets.len()) % 2 == 1;
         Self { job, random, settings, onset, crashes, about }
     }
 
@@ -123,7 +123,10 @@ fn blame_1_one_bad_node_never_ends_the_job() {
         let is_transient = case.random.percent(30);
         case.inject(ErrorScope::Node(bad), is_transient);
         // Its launcher starts it again, whatever the exit code.
-        let end = case.job.world.now() + 45 * SECOND;
+        let is_needed = case.settings.min_nodes as usize == case.settings.nodes;
+        // With the pauses between restarts, `MAX_FAILURES` crashes take over a minute.
+        let seconds = if case.crashes && is_needed && !is_transient { 120 } else { 45 };
+        let end = case.job.world.now() + seconds * SECOND;
         case.job.until(|job| {
             job.world.bring_back(bad);
             job.world.now() > end || failure(job).is_some()
@@ -132,7 +135,6 @@ fn blame_1_one_bad_node_never_ends_the_job() {
 
         let blamed = case.blamed();
         assert!(blamed.iter().all(|node| *node == bad), "{blamed:?} are blamed: {}", case.about);
-        let is_needed = case.settings.min_nodes as usize == case.settings.nodes;
         let fails_in_step = matches!(case.onset, Onset::FirstStep | Onset::Later);
         if fails_in_step && (is_transient || is_needed) {
             assert_eq!(blamed.is_empty(), is_transient, "{}", case.about);
@@ -148,8 +150,9 @@ fn blame_1_one_bad_node_never_ends_the_job() {
 #[test]
 fn blame_1_an_error_of_the_job_ends_it_and_blames_no_node() {
     for seed in seeds(0..30) {
-        let mut case = Case::new(seed, &ALL_ONSETS);
-        let has_ranks = !matches!(case.onset, Onset::BeforeReady | Onset::ResumeBeforeReady);
+        let onsets = [Onset::BeforeReady, Onset::FirstStep, Onset::Later, Onset::ResumeFirstStep];
+        let mut case = Case::new(seed, &onsets);
+        let has_ranks = case.onset != Onset::BeforeReady;
         let scope = match has_ranks && case.random.percent(50) {
             true => ErrorScope::Sample(case.random.range(0, 99) as usize),
             false => ErrorScope::All,
@@ -168,10 +171,22 @@ fn blame_1_an_error_of_the_job_ends_it_and_blames_no_node() {
         let most = match (case.onset, scope) {
             (Onset::BeforeReady | Onset::FirstStep, ErrorScope::All) => 0,
             (Onset::FirstStep, _) => 2,
-            // Each node fails at its own pace until the slowest has used up `max_failures`.
-            (Onset::ResumeBeforeReady, _) => 44 * case.settings.nodes,
-            _ => 2 * case.settings.nodes + 2,
+            _ => (MAX_FAILURES as usize + 2) * case.settings.nodes,
         };
         assert!(exits <= most, "nodes exited {exits} times: {}", case.about);
+    }
+}
+
+#[test]
+fn blame_1_a_resumed_job_outlasts_an_outage_in_which_no_worker_starts() {
+    for seed in seeds(0..6) {
+        let mut case = Case::new(seed, &[Onset::ResumeBeforeReady]);
+        case.inject(ErrorScope::All, false);
+        let end = case.job.world.now() + 90 * SECOND;
+        case.job.until(|job| job.world.now() > end || failure(job).is_some());
+        assert_eq!(failure(&case.job), None, "{}", case.about);
+        assert_eq!(case.blamed(), [0; 0], "{}", case.about);
+        case.job.world.clear_worker_error();
+        case.job.train(3);
     }
 }

@@ -204,14 +204,22 @@ impl JobState {
         self.is_enough(others.map(|(_, node)| (node, node.slots)))
     }
 
-    /// Whether a node was last removed for broken links, and has not got back into the mesh.
+    /// Whether a node was last removed for broken links, and has not trained since.
     fn may_have_broken_links(&self, name: &NodeId) -> bool {
-        let is_back = || {
-            let mut planned = self.plan.iter().flat_map(|plan| &plan.members);
-            planned.any(|member| member.worker.node == *name)
-                && self.sealed_members.iter().any(|worker| worker.node == *name)
-        };
-        matches!(self.ext().removals.get(name), Some((_, FailureKind::BrokenLinks))) && !is_back()
+        matches!(self.ext().removals.get(name), Some((_, FailureKind::BrokenLinks)))
+    }
+
+    /// Call it when the newest mesh has made a step, which shows that its links work.
+    pub(crate) fn forget_broken_links(&mut self) {
+        let mut repaired = Vec::new();
+        for worker in &self.sealed_members {
+            if self.may_have_broken_links(&worker.node) && self.is_current(worker) {
+                repaired.push(worker.node.clone());
+            }
+        }
+        for name in repaired {
+            self.ext_mut().removals.remove(&name);
+        }
     }
 
     /// The number of a node's failures, if that is reason enough to exclude it.
@@ -271,6 +279,7 @@ impl JobState {
             known.standing = Standing::Gone("readmitted after a quarantine".into());
             self.ext_mut().removals.remove(&node);
         }
+        self.forget_worker_failures(&node);
         let hosts = &mut self.ext_mut().hosts;
         hosts.excluded.remove(&node);
         hosts.failures.retain(|failure| failure.node != node);

@@ -137,6 +137,7 @@ pub fn inherit_history(new: &mut JobState, old: &JobState) {
         return;
     }
     new.chain.clone_from(&old.chain);
+    new.ext_mut().sealed_to_save = old.ext().sealed_to_save;
     let survivors =
         old.sealed_members.iter().filter(|worker| old.is_going() && old.may_be_alive(worker));
     new.sealed_members = survivors.map(former).collect();

@@ -18,7 +18,7 @@ use crate::{
     failure::{FailureKind, legacy},
     incident::{Incident, Incidents},
     mesh::Mesh,
-    plan::{Plan, Restore, Seal, Timestamp, WorkerRef},
+    plan::{Plan, Purpose, Restore, Seal, Timestamp, WorkerRef},
     reforming::Reforming,
     report::{Digests, FinalReport},
     shares::Shares,
@@ -443,6 +443,7 @@ impl JobState {
                     return Vec::new();
                 }
                 self.count_recovery(step);
+                self.forget_broken_links();
                 self.ext_mut().left_out.clear();
                 self.ext_mut().worker_errors.on_step(step);
                 self.preemptions_in_a_row = 0;
@@ -719,6 +720,8 @@ impl JobState {
         self.leave_out(&members, &seal.restore);
         self.sealed_members = members;
         self.ext_mut().origin = None;
+        self.ext_mut().sealed_to_save =
+            self.plan.as_ref().is_some_and(|plan| plan.purpose == Purpose::SaveAndStop);
         self.ext_mut().sealed_mesh = self.chosen_shards().map(|_| self.mesh());
         let event = Event::Sealed {
             era: self.era,

@@ -73,6 +73,9 @@ pub struct StateExt {
     /// The layout of the newest sealed generation, if it was chosen.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sealed_mesh: Option<Mesh>,
+    /// The newest sealed generation only saves, and so makes no step.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) sealed_to_save: bool,
     /// See [`JobState::report_storage_error`].
     #[serde(skip)]
     pub(crate) storage_error: Option<StorageError>,

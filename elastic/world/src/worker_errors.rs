@@ -41,6 +41,12 @@ impl World {
         self.worker_error = Some(error);
     }
 
+    /// Ends the error that was set.
+    #[doc(hidden)]
+    pub fn clear_worker_error(&mut self) {
+        self.worker_error = None;
+    }
+
     /// The error of worker `w` in the step that begins at `step`, or with `None`, at its start.
     pub(crate) fn take_error(&mut self, w: usize, step: Option<Step>) -> Option<WorkerError> {
         let error = self.worker_error?;

@@ -161,7 +161,10 @@ impl Invariant for StallsAreReported {
                 Ok(())
             }
             Seen::Alert(node, alert) => {
-                self.observe(world);
+                // A node may alert just as it begins to exit, which would clear its record.
+                if world.agent_process(*node).is_some() {
+                    self.observe(world);
+                }
                 let checked = match alert.change {
                     Change::Stalled => self.on_stalled(now, *node, alert),
                     Change::Resumed => self.on_resumed(now, *node),

@@ -1,13 +1,17 @@
 //! LIVE-3: slow is not dead. On a working network, no healthy node is evicted and no generation
 //! of healthy ranks fails, however long a phase takes.
 
-use job::{Generation, command::LEFT, unstable::Event};
+use job::{Era, Generation, command::LEFT, unstable::Event};
 use world::{World, unstable::Seen};
 
 use super::Invariant;
 use crate::chronicle::Chronicle;
 
-pub(crate) struct SlowIsNotDead;
+#[derive(Default)]
+pub(crate) struct SlowIsNotDead {
+    /// The generation that still trains, if no failure has ended it. It may outlast its plan.
+    training: Option<(Era, Generation)>,
+}
 
 impl Invariant for SlowIsNotDead {
     fn label(&self) -> &'static str {
@@ -24,11 +28,18 @@ impl Invariant for SlowIsNotDead {
             }
             Event::Planned { generation, failure: true, reason, .. } => {
                 let failed = Generation(generation.0 - 1);
-                let mut ranks = (0..).map_while(|rank| world.rank(*era, failed, rank));
-                match ranks.all(|worker| world.is_healthy(worker)) {
+                let is_healthy = |(era, generation)| {
+                    let mut ranks = (0..).map_while(|rank| world.rank(era, generation, rank));
+                    ranks.all(|worker| world.is_healthy(worker))
+                };
+                match self.training.take().is_none_or(is_healthy) && is_healthy((*era, failed)) {
                     true => Err(format!("generation {failed} fails with healthy ranks: {reason}")),
                     false => Ok(()),
                 }
+            }
+            Event::Sealed { generation, .. } => {
+                self.training = Some((*era, *generation));
+                Ok(())
             }
             _ => Ok(()),
         }

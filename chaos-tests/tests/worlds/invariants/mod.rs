@@ -141,7 +141,7 @@ pub(crate) fn of_spot_fleet(orders: &Rc<RefCell<Orders>>) -> Vec<Box<dyn Invaria
 /// For a world in which only storage fails, and nodes leave or stop gracefully.
 pub(crate) fn of_failing_storage() -> Vec<Box<dyn Invariant>> {
     let mut all = safety();
-    all.push(Box::new(live_3::SlowIsNotDead));
+    all.push(Box::new(live_3::SlowIsNotDead::default()));
     all.push(Box::new(stop_1::NoStepIsLost::new(Micros::MAX)));
     all.push(Box::new(store_1::EndsWithItsCheckpoint));
     all
@@ -150,7 +150,7 @@ pub(crate) fn of_failing_storage() -> Vec<Box<dyn Invariant>> {
 /// `notice` is the time that a node has to leave, in a world without failures.
 pub(crate) fn of_long_world(notice: Option<Micros>) -> Vec<Box<dyn Invariant>> {
     let mut all = safety();
-    all.push(Box::new(live_3::SlowIsNotDead));
+    all.push(Box::new(live_3::SlowIsNotDead::default()));
     all.push(Box::new(val_1::EveryValidationIsReported));
     if let Some(notice) = notice {
         all.push(Box::new(stop_1::NoStepIsLost::new(notice)));

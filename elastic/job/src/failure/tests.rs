@@ -115,6 +115,29 @@ fn stored_kinds_are_read_by_name() {
     assert!(JobState::restore(&bytes).is_err());
 }
 
+#[test]
+fn stored_worker_errors_are_read_from_a_snapshot_and_from_the_history() {
+    let stored = r#"{"step":7,"nodes":{
+        "n1":{"all":3,"has_fatal":true,"latest":[1,4,true]},
+        "n2":{"all":1,"has_fatal":false,"latest":null}}}"#;
+    let found = || JobState::found(JobSpec::plain(), Era(1), AT);
+    let mut bytes = codec::encode(&found());
+    bytes.extend(format!(r#"{{"sealed_to_save":true,"worker_errors":{stored}}}"#).bytes());
+    let restored = JobState::restore(&bytes).unwrap();
+    assert!(restored.ext().sealed_to_save);
+
+    let mut history = serde_json::to_value(found().history()).unwrap();
+    history["worker_errors"] = serde_json::from_str(stored).unwrap();
+    let mut continued = found();
+    continued.continue_history(serde_json::from_value(history).unwrap(), "", AT);
+
+    for state in [restored, continued] {
+        assert_eq!(state.most_failing_node(), Some((&name(), 3)));
+        assert_eq!(state.ext().worker_errors.with_fatal_errors(), [&name()]);
+        assert_eq!(state.ext().worker_errors.excess(&name()), 2);
+    }
+}
+
 /// Programs that name no kinds build their texts from these.
 #[test]
 fn the_public_wordings_are_recognized() {

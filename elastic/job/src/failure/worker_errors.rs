@@ -33,7 +33,7 @@ pub(crate) struct WorkerErrors {
 struct Counts {
     /// Fatal errors and crashes.
     all: u32,
-    fatal: u32,
+    has_fatal: bool,
     /// Workers of a node that fail together count once.
     latest: Option<(Incarnation, Generation, bool)>,
 }
@@ -57,7 +57,7 @@ impl WorkerErrors {
         }
         let counts = self.nodes.entry(failure.node.clone()).or_default();
         counts.all = counts.all.saturating_add(1);
-        counts.fatal = counts.fatal.saturating_add(failure.is_fatal.into());
+        counts.has_fatal |= failure.is_fatal;
         counts.latest = id;
         true
     }
@@ -74,15 +74,19 @@ impl WorkerErrors {
         self.nodes.values_mut().for_each(|counts| counts.latest = None);
     }
 
-    /// The number of fatal errors of each node that had any.
-    pub(crate) fn fatal_counts(&self) -> BTreeMap<&NodeId, u32> {
-        let nodes = self.nodes.iter().filter(|(_, counts)| counts.fatal > 0);
-        nodes.map(|(node, counts)| (node, counts.fatal)).collect()
+    /// The nodes that had a fatal error.
+    pub(crate) fn with_fatal_errors(&self) -> Vec<&NodeId> {
+        self.nodes.iter().filter(|(_, counts)| counts.has_fatal).map(|(node, _)| node).collect()
+    }
+
+    /// How many nodes have failed more often than this.
+    pub(crate) fn nodes_beyond(&self, limit: u32) -> usize {
+        self.nodes.values().filter(|counts| counts.all > limit).count()
     }
 
     /// Whether a fatal error at `step` would repeat an earlier one.
     pub(crate) fn has_fatal_error_at(&self, step: Step) -> bool {
-        self.step == step && !self.fatal_counts().is_empty()
+        self.step == step && !self.with_fatal_errors().is_empty()
     }
 
     /// How many more failures a node has than any other.
@@ -101,6 +105,18 @@ impl JobState {
             return None;
         }
         nodes.iter().map(|(node, counts)| (node, counts.all)).max_by_key(|(_, count)| *count)
+    }
+
+    /// Forgets the failures that a node was refused for, so that they count against neither its next
+    /// machine nor the job. Fewer may be the job's own, whatever machine the node runs on.
+    pub(crate) fn forget_worker_failures(&mut self, node: &NodeId) {
+        let excess = self.ext().worker_errors.excess(node);
+        if excess <= self.spec.max_failures {
+            return;
+        }
+        self.ext_mut().worker_errors.nodes.remove(node);
+        self.failures_in_a_row = self.failures_in_a_row.saturating_sub(excess);
+        self.trim_excused();
     }
 
     /// Returns whether the command fits.

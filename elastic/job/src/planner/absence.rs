@@ -87,12 +87,11 @@ pub(crate) fn advance(
     durations
 }
 
-/// Whether the last sealed generation was formed to save, and has done so.
+/// Whether the last sealed generation was formed to save, and its step has a checkpoint. An earlier
+/// generation may have written that.
 fn is_saved(state: &JobState) -> bool {
-    state.chain.last().is_some_and(|link| {
-        let saved = state.checkpoints.get(&link.restore);
-        saved.is_some_and(|saved| (saved.era, saved.generation) == (link.era, link.generation))
-    })
+    state.ext().sealed_to_save
+        && state.chain.last().is_some_and(|link| state.checkpoints.contains_key(&link.restore))
 }
 
 fn absent<'a>(state: &'a JobState, view: &Observed) -> Vec<&'a WorkerRef> {

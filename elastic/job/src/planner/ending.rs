@@ -20,7 +20,7 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
     let patience = limits.step.saturating_mul(absence::MAX_WAIT).as_micros();
     let is_recent = |of: &Excused| u128::from(at.0.saturating_sub(of.since.0)) < patience;
     let excused = state.ext().excused.filter(is_recent).map_or(0, |of| of.count);
-    let excused = excused.saturating_add(worker_errors::of_one_node(state));
+    let excused = excused.saturating_add(worker_errors::of_one_node(state, view));
     // Another node's failure lowers that number. The plan that follows it has the cause to print.
     let has_cause =
         state.most_failing_node().is_none() || state.plan.as_ref().is_none_or(|plan| plan.failure);

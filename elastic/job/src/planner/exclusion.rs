@@ -22,6 +22,9 @@ use crate::{
     trust::Trust,
 };
 
+/// Standbys count towards `min_nodes`, but the state must survive the loss of a node that trains.
+const MIN_TRAINING_NODES: u32 = 2;
+
 /// A node that a detector wants out of the mesh.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Exclusion {
@@ -126,7 +129,7 @@ impl Pool {
     }
 
     /// Whether the job can do without the nodes that `rest` has `dropped`: enough nodes remain
-    /// (LIVE-1), and their mesh loses no state (GRAY-1).
+    /// (LIVE-1), and their mesh loses no state (GRAY-1). A node that only lacks a worker still counts.
     fn can_shrink_to(
         &self,
         state: &JobState,
@@ -134,11 +137,16 @@ impl Pool {
         rest: &Self,
         dropped: &BTreeSet<&NodeId>,
     ) -> bool {
-        let counts = |name: &NodeId| {
-            !mesh::is_leaving(state, name) && rest.reason(name).is_none_or(Reason::is_healthy)
-        };
-        let nodes = by_node(state, &self.workers).filter(|(name, ..)| counts(name));
-        if !state.is_enough(nodes.map(|(_, node, workers)| (node, workers))) {
+        let training = by_node(state, &rest.workers);
+        let standbys = rest.exclusions.iter().filter_map(|found| match found.reason {
+            Reason::Incomplete { ready, .. } => Some((state.nodes.get(&found.node)?, ready)),
+            _ => None,
+        });
+        let staying = training.filter(|(name, ..)| !mesh::is_leaving(state, name));
+        let staying = Vec::from_iter(staying.map(|(_, node, workers)| (node, workers)));
+        if staying.len() < state.spec.min_nodes.clamp(1, MIN_TRAINING_NODES) as usize
+            || !state.is_enough(staying.into_iter().chain(standbys))
+        {
             return false;
         }
         let held_state = among(state.holders());
@@ -252,8 +260,7 @@ impl Reason {
         self.condition() == Condition::IfFaster
     }
 
-    /// Whether nothing speaks against the node's ready workers, so that it still counts towards
-    /// `min_nodes`.
+    /// Whether nothing speaks against the node's ready workers.
     fn is_healthy(&self) -> bool {
         matches!(self, Self::Incomplete { .. })
     }

@@ -166,13 +166,14 @@ fn mesh_nodes(state: &JobState) -> BTreeSet<&NodeId> {
     state.sealed_members.iter().map(|worker| &worker.node).collect()
 }
 
-/// BLAME-1: most machines do not break at once. The only node of a mesh is blamed only if another
-/// can take its place.
+/// BLAME-1: most machines do not break at once. The only node of a mesh is blamed if another can
+/// take its place, or if the kernels have passed an earlier check.
 fn outvotes_most_nodes(state: &JobState, found: &Corruption) -> bool {
     let outvoted = &found.mismatch.nodes;
     let nodes = mesh_nodes(state).len();
     let has_standby = state.live_nodes().any(|(name, _)| !outvoted.contains(name));
-    found.mismatch.outvoted && 2 * outvoted.len() > nodes && (nodes > 1 || !has_standby)
+    let may_be_kernels = nodes > 1 || (!has_standby && points_to_kernels(state, found));
+    found.mismatch.outvoted && 2 * outvoted.len() > nodes && may_be_kernels
 }
 
 fn has_rank_0(state: &JobState, node: &NodeId) -> bool {
@@ -248,8 +249,8 @@ fn may_gain_majority(state: &JobState, view: &Observed) -> bool {
         || mesh::wanted(state, view).len() > state.sealed_members.len()
 }
 
-/// For a check without a majority: whether the ranks have never agreed on a computation, or are so
-/// many that one faulty node would have been outvoted.
+/// For a check in which no node stands out: whether the ranks have never agreed on a computation, or
+/// are so many that one faulty node would have been outvoted.
 fn points_to_kernels(state: &JobState, found: &Corruption) -> bool {
     let is_first_check = found.trusted == Step(0) || found.trusted == found.step;
     let could_outvote = state.mesh().degree() > 2 && mesh_nodes(state).len() > 2;

@@ -4,8 +4,8 @@
 //! exits, and the job watches where the error occurs next. It is the job's if it occurs on other
 //! nodes too, and the node's if it follows that node to other ranks.
 //!
-//! Crashes are counted too, since a GPU's error can cause one. They can have a node refused, but only
-//! `elastic.max_failures` of them end the job.
+//! Only a job that has yet to make its first step ends at once. For any other, a restart may cure an
+//! error that all nodes share, so errors count against `elastic.max_failures`, as crashes do.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +24,8 @@ use crate::{
 
 /// Failures of one node at one step after which it gets other ranks.
 const MOVE_AFTER: u32 = 2;
+/// Failures after which it has had both the first and the last ranks.
+const MOVED_TWICE: u32 = 2 * MOVE_AFTER;
 
 /// The first fatal error, or the first crash, that a node reports.
 struct NodeError<'a> {
@@ -84,12 +86,14 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Deci
         return wait(first);
     }
     if errors.is_empty() {
-        return Vec::from_iter(refuse_if_bad(state, view, first, &state.ext().worker_errors))
-            .into();
+        let refusal = refuse_if_bad(state, view, first, &state.ext().worker_errors);
+        return Vec::from_iter(refusal).into();
     }
     let has_working_node = view.live(state).any(|(_, _, heard)| heard.is_some_and(has_started));
+    // A job that has trained can start, so its failed starts are never held against it.
+    let can_start = has_working_node || state.has_advanced();
     let (unfit, unexplained): (Vec<_>, Vec<_>) =
-        errors.iter().partition(|error| !error.was_ready && has_working_node);
+        errors.iter().partition(|error| !error.was_ready && can_start);
     let mut commands =
         Vec::from_iter(unfit.into_iter().map(|error| remove_unfit(state, view, error)));
     let Some(first) = unexplained.first() else { return commands.into() };
@@ -125,7 +129,7 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &Observed, limits: &Lim
     let is_in_doubt = |error: &NodeError| match error.kind {
         FailureKind::Crashed => record.excess(&error.worker.node) > MOVE_AFTER,
         _ => {
-            workers_of_plan(state).any(|worker| *worker == error.worker)
+            is_rank(state, error)
                 && (!state.has_advanced() || record.has_fatal_error_at(error.step))
         }
     };
@@ -141,24 +145,31 @@ pub(super) fn awaits_other_ranks(state: &JobState, view: &Observed, limits: &Lim
 }
 
 /// The failures that do not count against `elastic.max_failures`, because one node caused them.
-pub(super) fn of_one_node(state: &JobState) -> u32 {
-    let Some((node, _)) = state.most_failing_node() else { return 0 };
-    let could_replace = |other: &NodeId| other != node && !state.exclusions().contains_key(other);
-    let is_alone =
-        state.spec.min_nodes <= 1 && !state.live_nodes().any(|(other, _)| could_replace(other));
-    if is_alone { 0 } else { state.ext().worker_errors.excess(node) }
+pub(super) fn of_one_node(state: &JobState, view: &Observed) -> u32 {
+    match state.most_failing_node() {
+        Some((node, _)) if can_blame(state, view, node) => state.ext().worker_errors.excess(node),
+        _ => 0,
+    }
+}
+
+/// Whether failures that follow a node are evidence against it. One with more than half of the ranks
+/// computes some samples wherever it is placed.
+fn can_blame(state: &JobState, view: &Observed, node: &NodeId) -> bool {
+    let ranks = &state.sealed_members;
+    let own = ranks.iter().filter(|worker| worker.node == *node).count();
+    view.settings.max_node_failures > 0 && !ranks.is_empty() && 2 * own <= ranks.len()
 }
 
 /// Gives other ranks, and so other samples and layers, to a node that keeps failing at one step.
-/// It alternates between its usual ranks and those. `members` are grouped by node.
+/// It gets the first and the last ranks in turn. `members` are grouped by node.
 pub(super) fn move_failing_node(state: &JobState, members: &mut [Member]) {
     let Some((node, failures)) = state.most_failing_node() else { return };
     if !failures.is_multiple_of(MOVE_AFTER) {
         return;
     }
     let is_first = members.first().is_some_and(|member| member.worker.node == *node);
-    // To the back if it is first, and otherwise to the front.
-    members.sort_by_key(|member| (member.worker.node == *node) == is_first);
+    let to_back = is_first != failures.is_multiple_of(MOVED_TWICE);
+    members.sort_by_key(|member| (member.worker.node == *node) == to_back);
 }
 
 enum Verdict {
@@ -175,37 +186,31 @@ fn verdict(
     first: &NodeError,
     record: &WorkerErrors,
 ) -> Verdict {
-    let counts = record.fatal_counts();
+    if state.has_advanced() {
+        // `failures_in_a_row` starts anew if all nodes exit and lose their stores. The record lasts.
+        let is_shared = is_rank(state, first) && record.nodes_beyond(state.spec.max_failures) > 1;
+        return if is_shared { Verdict::FailJob } else { Verdict::RemoveNodes };
+    }
+    let failed = record.with_fatal_errors();
     let is_unaffected = |(name, node, heard): &(&NodeId, &Node, Option<&Heard>)| {
         node.standing == Standing::Active
-            && !counts.contains_key(name)
+            && !failed.contains(name)
             && !heard.is_some_and(has_error)
             // One that has failed its health check starts no worker, and so shows nothing.
             && (!state.exclusions().contains_key(name) || heard.is_some_and(has_started))
     };
-    let unaffected = view.live(state).filter(is_unaffected).count();
-    let min_nodes = state.spec.min_nodes.max(1) as usize;
-
-    if state.has_advanced() {
-        // The job has worked, so a restart may cure an error that all nodes share. At a worker's
-        // start, that may be an outage of the storage, which takes more attempts to outlast.
-        let attempts = if first.was_ready { 1 } else { state.spec.max_failures.max(1) };
-        let repeats = counts.values().filter(|count| **count > attempts).count();
-        let needed = if first.was_ready { min_nodes } else { 1 };
-        let is_shared = repeats > 1 && unaffected < needed;
-        return if is_shared { Verdict::FailJob } else { Verdict::RemoveNodes };
-    }
-    if unaffected > 0 && !first.was_ready {
+    let has_unaffected = view.live(state).any(|node| is_unaffected(&node));
+    if has_unaffected && !first.was_ready {
         // Their workers are starting, and will show whether any can.
         return Verdict::Wait;
     }
-    if counts.len() > 1 {
+    if failed.len() > 1 {
         return Verdict::FailJob;
     }
-    if unaffected > 0 {
+    if has_unaffected {
         return Verdict::RemoveNodes;
     }
-    let expects_nodes = min_nodes > 1
+    let expects_nodes = state.spec.min_nodes > 1
         && state.phase == Phase::Running
         && view.now.saturating_sub(view.quiet_since) < limits.step;
     if expects_nodes { Verdict::Wait } else { Verdict::FailJob }
@@ -244,7 +249,11 @@ fn crashes<'a>(state: &'a JobState, view: &'a Observed) -> Vec<NodeError<'a>> {
     crashes
 }
 
-fn has_error(heard: &Heard) -> bool {
+fn is_rank(state: &JobState, error: &NodeError) -> bool {
+    workers_of_plan(state).any(|worker| *worker == error.worker)
+}
+
+pub(super) fn has_error(heard: &Heard) -> bool {
     heard.report.workers.iter().any(|worker| matches!(worker.state, WorkerState::Fatal(_)))
 }
 
@@ -263,7 +272,8 @@ fn wait(error: &NodeError) -> Decision {
 
 fn fail(view: &Observed, error: &NodeError, record: &WorkerErrors) -> Command {
     let node = &error.worker.node;
-    let others = Vec::from_iter(record.fatal_counts().into_keys().filter(|other| *other != node));
+    let mut others = record.with_fatal_errors();
+    others.retain(|other| *other != node);
     let mut place = format!("worker on node {node}");
     if !others.is_empty() {
         place += &format!(
@@ -275,7 +285,7 @@ fn fail(view: &Observed, error: &NodeError, record: &WorkerErrors) -> Command {
     Command::Fail { why, final_: true, at: view.clock, kind: Some(error.kind) }
 }
 
-/// Removes a node whose worker cannot start, although those of another node can.
+/// Removes a node whose worker cannot start, although others have started.
 fn remove_unfit(state: &JobState, view: &Observed, error: &NodeError) -> Command {
     match state.has_advanced() {
         true => evict(view, error),
@@ -283,7 +293,7 @@ fn remove_unfit(state: &JobState, view: &Observed, error: &NodeError) -> Command
     }
 }
 
-/// A job that needs the node cannot exclude it. It refuses it instead, so that it gets replaced.
+/// Refuses a node whose failures alone would end the job, so that its machine gets replaced.
 fn refuse_if_bad(
     state: &JobState,
     view: &Observed,
@@ -292,16 +302,15 @@ fn refuse_if_bad(
 ) -> Option<Command> {
     let node = &error.worker.node;
     let count = record.excess(node);
-    let limit = view.settings.max_node_failures;
-    let follows_node = count > MOVE_AFTER
-        && workers_of_plan(state).any(|worker| *worker == error.worker)
-        && workers_of_plan(state).any(|worker| worker.node != *node);
-    if !follows_node || !(1..=count).contains(&limit) {
+    let follows_node = count > state.spec.max_failures.max(MOVED_TWICE)
+        && can_blame(state, view, node)
+        && is_rank(state, error);
+    if !follows_node {
         return None;
     }
     let cause = format!(
         "its workers failed {count} more times at step {} than any other node's, also as other \
-         ranks (elastic.max_node_failures). Replace the machine. The last error: {}",
+         ranks (elastic.max_failures). Replace the machine. The last error: {}",
         error.step.next(),
         error.why
     );

@@ -9,7 +9,7 @@ use crate::{
     Generation, NodeId, Step,
     failure::FailureKind,
     plan::{Member, Plan},
-    planner::{Limits, Observed, first_of, growth, layout, mesh},
+    planner::{Limits, Observed, first_of, growth, layout, mesh, worker_errors},
     report::{WorkerReport, WorkerState},
     spec::SELF_MANAGED,
     state::JobState,
@@ -75,7 +75,7 @@ pub(super) fn waits(
     missing: &Missing,
     enough: bool,
 ) -> Option<String> {
-    let step = step_time(state, view, plan);
+    let step = latest_step_time(state, view, plan);
     let is_step_lost = !missing.crashed.is_empty() || view.accused_since.is_some();
     let mut cost = detour(state, view, plan, step.unwrap_or_default(), enough);
     if !is_step_lost {
@@ -134,12 +134,11 @@ pub(super) fn waits(
 /// Whether the processes of these lost members have died, and their agents start others. A crash
 /// before the generation's first step may repeat, so the job then goes on without them.
 pub(super) fn are_restarted(state: &JobState, view: &Observed, lost: &[&Member]) -> bool {
-    let is_fatal = |report: &WorkerReport| matches!(report.state, WorkerState::Fatal(_));
     let is_restarted = |member: &&Member| {
         state.is_current(&member.worker)
             && !view.absences.is_unresponsive(&member.worker)
             && !state.exclusions().contains_key(&member.worker.node)
-            && !workers_beside(view, member).iter().any(is_fatal)
+            && !view.heard.get(&member.worker.node).is_some_and(worker_errors::has_error)
     };
     lost.is_empty() || (lost.iter().all(is_restarted) && mesh::is_training(state, view))
 }
@@ -172,7 +171,7 @@ fn most_nodes_lag(view: &Observed, limits: &Limits, plan: &Plan) -> bool {
 
 /// The latest step, or else the cost model's estimate. All of it counts, wherever in the step the
 /// member was lost, so that a pause has the same outcome at any moment.
-fn step_time(state: &JobState, view: &Observed, plan: &Plan) -> Option<Duration> {
+fn latest_step_time(state: &JobState, view: &Observed, plan: &Plan) -> Option<Duration> {
     let reports = plan.members.iter().filter_map(|member| view.worker(state, &member.worker));
     let latest = reports
         .filter_map(|report| report.progress)

@@ -211,13 +211,18 @@ fn a_node_that_lacks_a_gpu_stands_by_until_it_has_all_again() {
 }
 
 #[test]
-fn a_second_node_that_loses_a_gpu_stands_by_too() {
-    let mut fleet = Fleet::new(SPOT, true);
+fn further_nodes_that_lose_a_gpu_stand_by_while_two_others_train() {
+    let mut fleet = Fleet::new(Job { nodes: 4, min_nodes: 4, ..SPOT }, true);
     for number in [1, 2] {
         fleet.lose_gpus(number, 1);
         fleet.settle();
     }
-    assert_eq!(fleet.world.members(), [3; 8], "{}", fleet.reason());
+    assert_eq!(fleet.world.members(), [[3; 8], [4; 8]].concat(), "{}", fleet.reason());
+
+    let mut pair = Fleet::new(Job { nodes: 2, min_nodes: 2, ..SPOT }, true);
+    pair.lose_gpus(1, 1);
+    pair.settle();
+    assert!(pair.world.members().contains(&1), "{}", pair.reason());
 }
 
 #[test]
@@ -231,7 +236,7 @@ fn on_a_fast_network_the_other_gpus_of_that_node_train_on() {
 #[test]
 fn losing_a_gpu_never_makes_a_step_slower_than_losing_its_node() {
     let mut slower = Vec::new();
-    for (nodes, min_nodes) in [(2, 1), (2, 2), (3, 3), (4, 3), (6, 6)] {
+    for (nodes, min_nodes) in [(2, 1), (3, 3), (4, 3), (6, 6)] {
         for (gpus, replica) in [(8, None), (4, None), (8, Some(1)), (4, Some(2))] {
             for (gbit, is_probed) in [(25.0, false), (25.0, true), (100.0, true), (800.0, true)] {
                 let job = Job { nodes, gpus, min_nodes, replica, gbit };

@@ -1,7 +1,10 @@
 //! Which nodes are excluded, and above all which are not.
 
 use super::*;
-use crate::{reforming::inherit_history, unstable::hosts::Cause};
+use crate::{
+    reforming::inherit_history,
+    unstable::hosts::{Cause, Exclusion, HostChange},
+};
 
 impl World {
     pub(super) fn fail(&mut self, number: u64, kind: FailureKind) {
@@ -168,4 +171,21 @@ fn sdc_1_a_quarantined_node_joins_once_it_is_readmitted() {
     world.state.execute(Command::ChangeHost(id(3), HostChange::Readmit { at }));
     world.settle();
     assert_eq!(world.members(), [1, 2, 3]);
+}
+
+#[test]
+fn a_node_whose_links_were_broken_can_replace_a_bad_host_once_it_has_trained_again() {
+    let mut world = World::training(2, |_| {});
+    let incarnation = world.state.nodes[&id(2)].incarnation;
+    world.state.record_removal(&id(2), incarnation, Some(FailureKind::BrokenLinks));
+    world.crash(&[2]);
+    world.fail(2, FailureKind::Crashed);
+    world.settle();
+    assert_eq!(world.members(), [1]);
+    world.worker(2).state = WorkerState::Ready;
+
+    let exclusion =
+        Exclusion { cause: Cause::GpuFault, reason: String::new(), at: world.view.clock };
+    world.state.execute(Command::ChangeHost(id(1), HostChange::Exclude(exclusion)));
+    assert!(world.state.stays_out(&id(1)));
 }

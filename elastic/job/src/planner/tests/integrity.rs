@@ -149,3 +149,10 @@ fn blame_1_up_to_half_of_the_nodes_are_quarantined() {
     let (cause, _) = world.state.nodes[&id(2)].fenced().expect("it is quarantined");
     assert!(cause.ends_with("`elastic readmit n2`"), "{cause}");
 }
+
+#[test]
+fn sdc_1_the_only_node_is_quarantined_if_an_earlier_check_has_passed() {
+    let mut world = job(1, ENGINE);
+    fail_check(&mut world, 50, Mismatch { nodes: [id(1)].into(), outvoted: true, in_state: false });
+    assert!(world.state.is_quarantined(&id(1)));
+}
