@@ -45,12 +45,16 @@ struct Output {
     pid: i32,
 }
 
+#[repr(C, align(4096))]
+struct Stack([u8; 256 << 10]);
+
 /// Runs its argument while it holds the GIL.
 type WithGil = fn(&dyn Fn());
 
 static OUTPUT: OnceLock<Output> = OnceLock::new();
 static PYTHON: OnceLock<(extern "C" fn(c_int), WithGil)> = OnceLock::new();
 static PREVIOUS: OnceLock<[SigHandler; FATAL.len()]> = OnceLock::new();
+static mut CRASH_STACK: Stack = Stack([0; _]);
 static DEVICE: AtomicI32 = AtomicI32::new(0);
 /// Threads that have yet to answer [`TRACE`].
 static UNANSWERED: AtomicI32 = AtomicI32::new(0);
@@ -236,6 +240,16 @@ extern "C" fn on_crash(number: c_int, info: *mut libc::siginfo_t, context: *mut 
         }
         return die(Signal::try_from(c_int::from(first as u8)).unwrap_or(signal));
     }
+    // The unwinder overflows the signal stack that Rust gives its threads.
+    // SAFETY: only the first thread to crash gets here, and a panic cannot leave `report_crash`.
+    unsafe {
+        let stack = (&raw mut CRASH_STACK).cast();
+        psm::on_stack(stack, size_of::<Stack>(), || report_crash(signal, info, context));
+    }
+}
+
+extern "C" fn report_crash(signal: Signal, info: *mut libc::siginfo_t, context: *mut c_void) {
+    let number = signal as c_int;
     set_handler(Signal::SIGALRM, SigHandler::SigAction(on_crash));
     nix::unistd::alarm::set(1);
     dump_error(format_args!("{}", signal.as_str()));

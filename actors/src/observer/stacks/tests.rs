@@ -24,9 +24,27 @@ fn faulty(fault: &str) {
             let thread = std::thread::Builder::new().name("stacks".into());
             thread.spawn(|| faulty("abort")).unwrap().join().unwrap();
         }
+        "on a small signal stack" => {
+            shrink_signal_stack();
+            faulty("abort");
+        }
         name => nix::sys::signal::raise(name.parse().unwrap()).unwrap(),
     }
     black_box(fault);
+}
+
+/// Leaves a handler 1 KiB above a guard page. With AMX, Rust's own signal stacks leave no more.
+fn shrink_signal_stack() {
+    const GUARD: usize = 4096;
+    let memory = Box::leak(Box::new(memmap2::MmapMut::map_anon(64 << 10).unwrap()));
+    // SAFETY: the mapping is never freed, has no other use, and is larger than both parts.
+    unsafe {
+        let ss_size = (libc::getauxval(libc::AT_MINSIGSTKSZ) as usize).max(4096) + 1024;
+        let ss_sp = memory.as_mut_ptr().add(GUARD).cast();
+        assert_eq!(libc::mprotect(memory.as_mut_ptr().cast(), GUARD, libc::PROT_NONE), 0);
+        let stack = libc::stack_t { ss_sp, ss_flags: 0, ss_size };
+        assert_eq!(libc::sigaltstack(&raw const stack, std::ptr::null_mut()), 0);
+    }
 }
 
 /// The worker's part, in the process that the other test starts.
@@ -47,6 +65,7 @@ fn a_crash_leaves_its_stack_and_keeps_its_exit_status() {
         ("SIGILL", Some(libc::SIGILL), "SIGILL", ""),
         ("abort", Some(libc::SIGABRT), "SIGABRT", ""),
         ("in the dump's thread", Some(libc::SIGABRT), "SIGABRT", ""),
+        ("on a small signal stack", Some(libc::SIGABRT), "SIGABRT", ""),
         ("overflow", Some(libc::SIGABRT), "SIGSEGV", "has overflowed its stack"),
         ("panic", None, "panic: injected", "panicked at"),
     ] {
