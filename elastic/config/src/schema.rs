@@ -655,7 +655,7 @@ schema! {
         /// The job fails after this many failures without a committed step between them.
         max_failures: u32 = 10, Integers(1, 1 << 20), Job;
         /// Exclude a node whose workers crash or hang this many times in a day, or more if other
-        /// nodes fail too. 0 excludes none, so that one node's failures can end the job.
+        /// nodes fail too. 0 never blames a node.
         max_node_failures: u32 = JobSettings::DEFAULT.max_node_failures, Integers(0, 100), Job added;
         /// Command that runs before workers start, without a shell. Unless it exits with 0, the
         /// node is excluded.
