@@ -18,6 +18,8 @@ cd "$(dirname "$0")/.."
 . scripts/phase.sh
 
 SMOKE='test(=worlds) | test(=peers::peer_1_single_kills_read_no_checkpoint_in_the_engine)'
+# Tests that only compute. They read no clock, so they can run at the lowest CPU priority.
+CLOCKLESS='binary_id(chaos-tests::worlds) | package(/^(job|job-types|layouts|trajectory|world)$/)'
 
 all='' tests=1 campaigns='' minutes=() minio='' lint='' run=1 packages=() filter='all()'
 while [ $# -gt 0 ]; do
@@ -161,10 +163,21 @@ if [ "${ELASTIC_TEST_GPUS:-4}" -lt 4 ]; then
     skipped+=("*_on_four_gpus: need 4 GPUs, not $ELASTIC_TEST_GPUS")
 fi
 
+preload=chaos-tests/preload/run.sh
+nextest=(cargo nextest run --binaries-metadata "$binaries" --run-ignored all)
+nextest+=(--config "target.'cfg(unix)'.runner = ['$ELASTIC_TEST_MEASURE']")
+is_whole_suite='' foreground=$filter$no_campaigns
+if [ -n "$tests" ] && [ ${#packages[@]} = 0 ] && [ ${#names[@]} = 0 ]; then
+    is_whole_suite=1
+    foreground+=" - ($CLOCKLESS)"
+fi
+
 # Most tests wait more than they compute, so these take the CPU time that is left over.
 background() {
     local failed=0
-    if [ -n "$tests" ] && [ ${#packages[@]} = 0 ] && [ ${#names[@]} = 0 ]; then
+    if [ -n "$is_whole_suite" ]; then
+        phase "clockless tests (during the tests)" nice -n 19 "${nextest[@]}" --profile background \
+            --filterset "($CLOCKLESS)$no_campaigns" || failed=1
         phase "doc tests (during the tests)" nice -n 19 cargo test --release --quiet --workspace --doc ||
             failed=1
     fi
@@ -175,13 +188,11 @@ background >"$TMPDIR/background.log" 2>&1 &
 beside=$!
 
 failed=0
-preload=chaos-tests/preload/run.sh
-nextest=("$preload" cargo nextest run --binaries-metadata "$binaries" --run-ignored all)
-nextest+=(--config "target.'cfg(unix)'.runner = ['$ELASTIC_TEST_MEASURE']")
+nextest=("$preload" "${nextest[@]}")
 if [ -n "$tests" ]; then
     # With --all, the names may be those of campaigns only.
-    phase "tests" "${nextest[@]}" ${all:+--no-tests warn} --filterset "$filter$no_campaigns" \
-        "${names[@]}" || failed=1
+    phase "tests" "${nextest[@]}" ${all:+--no-tests warn} --filterset "$foreground" "${names[@]}" ||
+        failed=1
 fi
 if [ -n "$campaigns" ]; then
     phase "campaigns" "$preload" python3 -B scripts/campaigns.py "$binaries" \
