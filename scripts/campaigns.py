@@ -60,7 +60,14 @@ class Campaign:
     @property
     def limit(self) -> float:
         """After so many seconds it counts as hung. Other campaigns may slow it down."""
+        if self.has_chosen_seeds:
+            return math.inf
         return 3 * self.seconds + 180 if self.passed else max(LONGEST, 3 * self.seconds)
+
+    @property
+    def has_chosen_seeds(self) -> bool:
+        """Its duration then depends on their number. Each of its waits has a limit of its own."""
+        return "spot_job_keeps" in self.name and "ELASTIC_SPOT_SEEDS" in os.environ
 
     @property
     def is_large(self) -> bool:
@@ -157,7 +164,9 @@ class Attempt:
         if code != 0:
             result, campaign.passed = "failed", ""
         elif re.search(r"\b1 passed", output):
-            result, campaign.seconds = "passed", seconds
+            result = "passed"
+            if not campaign.has_chosen_seeds:
+                campaign.seconds = seconds
             campaign.passed = time.strftime("%Y-%m-%dT%H:%M", time.gmtime())
         else:
             result = "skipped"

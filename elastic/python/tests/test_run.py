@@ -133,7 +133,7 @@ def test_flash_attention_is_deterministic_unless_the_user_or_the_kernel_objects(
         output = Process(PYTHON, SCRIPTS / "flash.py", kernel, str(head_dim), **env).finish()
         [found] = set(re.findall(r"deterministic=(\w+)", output))
         assert ("may have no deterministic backward pass" in output) == (found == "unset")
-        return found
+        return str(found)
 
     assert value("flash_attention_2", 256) == "1"
     assert value("flash_attention_2", 128, FLASH_ATTENTION_DETERMINISTIC="0") == "0"
