@@ -4,6 +4,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use object_store::client::{HttpRequest, HttpResponse};
@@ -25,7 +26,15 @@ pub const BUCKET_EXPIRED: &str = "bucket-expired";
 pub const BUCKET_ERROR: &str = "bucket-error";
 /// While this file exists, requests to buckets wait.
 pub const BUCKET_HANG: &str = "bucket-hang";
+/// While this file exists, each request to a bucket takes a second longer, and one in fifty 20 s.
+#[doc(hidden)]
+pub const BUCKET_SLOW: &str = "bucket-slow";
 
+const LATENCY: Duration = Duration::from_secs(1);
+const TAIL_LATENCY: Duration = Duration::from_secs(20);
+const TAIL_PERIOD: u32 = 50;
+
+static SLOW_REQUESTS: AtomicU32 = AtomicU32::new(0);
 static FOLDER: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os(VARIABLE).map(PathBuf::from));
 
@@ -46,6 +55,11 @@ pub(crate) async fn before_request(request: &HttpRequest) -> Option<HttpResponse
         while hang.exists() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+    if hit(BUCKET_SLOW) {
+        let number = SLOW_REQUESTS.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        let is_late = number.is_multiple_of(TAIL_PERIOD);
+        tokio::time::sleep(if is_late { TAIL_LATENCY } else { LATENCY }).await;
     }
     let (_, status, code, message) = [
         (BUCKET_DENIED, StatusCode::FORBIDDEN, "AccessDenied", "Access Denied"),

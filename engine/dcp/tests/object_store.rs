@@ -76,6 +76,28 @@ fn lg_1_refused_requests_and_lost_responses_change_no_result_in_s3() {
 }
 
 #[test]
+fn an_unanswered_part_is_repeated_and_holds_up_no_other() {
+    let server = Bucket::start();
+    let dir = server.faulty_dir("run");
+    let bytes = b"0123456789abc".repeat((33 << 20) / 13);
+    server.inject(Fault::Unanswered("partNumber=1&"));
+    let mut upload = dir.create("x").unwrap();
+    upload.set_parallelism(2);
+    upload.write(&bytes).unwrap();
+    upload.finish().unwrap();
+    let requests = server.requests();
+    let sends =
+        |part: &str| Vec::from_iter((0..requests.len()).filter(|at| requests[*at].contains(part)));
+    assert!(sends("partNumber=3&")[0] < sends("partNumber=1&")[1], "{requests:#?}");
+
+    server.inject(Fault::Unanswered("bytes=0-"));
+    let mut read = vec![0; bytes.len()];
+    dir.open("x").unwrap().read_at(0, &mut read).unwrap();
+    assert!(read == bytes);
+    assert_eq!(server.injected(), 2);
+}
+
+#[test]
 fn lg_2_only_its_record_publishes_a_checkpoint_in_a_bucket() {
     let server = Bucket::start();
     let folder = Folder::found(server.dir("run")).unwrap();
@@ -100,6 +122,17 @@ fn lg_2_only_its_record_publishes_a_checkpoint_in_a_bucket() {
     assert!(!folder.holds(&damaged).unwrap() && folder.publish(&damaged).is_err());
     let _in_progress = save(2, 6);
     assert_eq!(folder.recover().unwrap().orphans, [".stage-0-1-1"]);
+
+    // The record, a listing of the snapshots, the new one, and the removal of the oldest.
+    let folder = Folder::look(server.faulty_dir("run"));
+    let seq = dcp::folder::next_seq(&folder.history().unwrap());
+    let before = server.requests().len();
+    folder.append(seq, &Record::Finish { step: 9 }).unwrap();
+    let mut requests = server.requests().split_off(before);
+    // A late request is repeated.
+    requests.dedup();
+    requests.retain(|request| !request.starts_with("HEAD"));
+    assert_eq!(requests.len(), 4, "{requests:#?}");
 }
 
 #[test]

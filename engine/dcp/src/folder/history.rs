@@ -47,6 +47,16 @@ impl Folder {
         Ok(Arc::clone(&self.refreshed()?.records))
     }
 
+    /// The [`history`](Self::history) as this process last read it, which costs a bucket no request.
+    /// It may be behind. An [`append`](Self::append) then fails with [`Error::Taken`].
+    ///
+    /// # Errors
+    /// As [`history`](Self::history).
+    #[doc(hidden)]
+    pub fn known_history(&self) -> Result<Arc<Vec<(u64, Record)>>, Error> {
+        Ok(Arc::clone(&self.known()?.records))
+    }
+
     /// For frequent callers who have seen the records before `seq`: the further ones, usually for
     /// one request. If those were deleted, a later call returns the whole [`history`](Self::history).
     ///
@@ -69,7 +79,7 @@ impl Folder {
     /// # Errors
     /// When the record cannot be read, or its note is not a `T`.
     pub fn note<T: DeserializeOwned>(&self, seq: u64) -> Result<Option<T>, Error> {
-        let cache = self.refreshed()?;
+        let cache = self.known()?;
         let note = match cache.records.iter().any(|(known, _)| *known == seq) {
             true => cache.notes.get(&seq).cloned(),
             false => ledger::read_one(&self.ledger, seq)?.note,
@@ -86,18 +96,22 @@ impl Folder {
     pub fn salvage(&self) -> Result<(), Error> {
         let mut cache = self.refreshed()?;
         if cache.records.is_empty() {
+            let listed = snapshot::list(&self.snapshots)?;
             let entry = |commit| Entry { record: Record::Commit(commit), note: None };
             cache.extend((0..).zip(self.unrecorded()?.into_iter().map(entry)).collect());
             salvage::imply_era(Arc::make_mut(&mut cache.records));
             // Until it is written, these records must not count.
-            self.save_snapshot(&mut cache).inspect_err(|_| *cache = Cache::default())?;
+            self.save_snapshot(&mut cache, listed).inspect_err(|_| *cache = Cache::default())?;
         }
         Ok(())
     }
 
     /// Creates record `seq`, which must be the next one (LG-1), and the snapshot that ends in it.
     pub(super) fn write_record(&self, seq: u64, entry: &Entry) -> Result<(), Error> {
-        let mut cache = self.refreshed()?;
+        let mut cache = self.known()?;
+        if seq > next_seq(&cache.records) {
+            self.refresh(&mut cache)?;
+        }
         if matches!(cache.base, Some(Base::Record(..)))
             && ledger::numbers(&self.ledger)?.last() >= Some(&seq)
         {
@@ -118,7 +132,15 @@ impl Folder {
         }
         ledger::append(&self.ledger, seq, entry)?;
         // This process may have been paused while the number was used and its record deleted.
-        let mut cache = self.refreshed()?;
+        let mut cache = self.lock();
+        let listed = snapshot::list(&self.snapshots)?;
+        let is_current =
+            matches!(&cache.base, Some(Base::Snapshot(name)) if listed.last() == Some(name));
+        if is_current && next_seq(&cache.records) == seq {
+            cache.extend(vec![(seq, entry.clone())]);
+        } else {
+            self.refresh_from(&mut cache, listed.last().cloned())?;
+        }
         let is_mine = |(known, record): &(u64, Record)| {
             *known == seq
                 && match (record, &entry.record) {
@@ -131,13 +153,13 @@ impl Folder {
             return Err(Error::Taken { seq });
         }
         // The record counts without it, and the next snapshot covers this one's records.
-        if let Err(error) = self.save_snapshot(&mut cache) {
+        if let Err(error) = self.save_snapshot(&mut cache, listed) {
             tracing::warn!(%error, "cannot write a snapshot of the ledger");
         }
         Ok(())
     }
 
-    fn save_snapshot(&self, cache: &mut Cache) -> Result<(), Error> {
+    fn save_snapshot(&self, cache: &mut Cache, listed: Vec<snapshot::Name>) -> Result<(), Error> {
         #[derive(Serialize)]
         struct Borrowed<'a> {
             #[serde(flatten)]
@@ -149,14 +171,35 @@ impl Folder {
         let records = cache.records.iter();
         let entries =
             records.map(|(seq, record)| (seq, Borrowed { record, note: cache.notes.get(seq) }));
-        let name = snapshot::write(&self.snapshots, *last, Vec::from_iter(entries))?;
+        let name = snapshot::write(&self.snapshots, *last, Vec::from_iter(entries), listed)?;
         cache.base = Some(Base::Snapshot(name));
         Ok(())
     }
 
+    fn lock(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A file system is always read again: that is cheap, and it may have been unmounted.
+    fn known(&self) -> Result<MutexGuard<'_, Cache>, Error> {
+        let mut cache = self.lock();
+        if !self.is_bucket() || !matches!(cache.base, Some(Base::Snapshot(_))) {
+            self.refresh(&mut cache)?;
+        }
+        Ok(cache)
+    }
+
     fn refreshed(&self) -> Result<MutexGuard<'_, Cache>, Error> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let newest = snapshot::list(&self.snapshots)?.pop();
+        let mut cache = self.lock();
+        self.refresh(&mut cache)?;
+        Ok(cache)
+    }
+
+    fn refresh(&self, cache: &mut Cache) -> Result<(), Error> {
+        self.refresh_from(cache, snapshot::list(&self.snapshots)?.pop())
+    }
+
+    fn refresh_from(&self, cache: &mut Cache, newest: Option<snapshot::Name>) -> Result<(), Error> {
         let is_current = match (&cache.base, &newest) {
             (Some(Base::Snapshot(name)), Some(newest)) => name == newest,
             (Some(Base::Record(seq, digest)), None) => {
@@ -180,7 +223,7 @@ impl Folder {
                 (_, None) => None,
             };
         }
-        Ok(cache)
+        Ok(())
     }
 
     fn load(&self, mut newest: Option<snapshot::Name>) -> Result<Cache, Error> {

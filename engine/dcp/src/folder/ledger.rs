@@ -15,7 +15,7 @@ use super::{Error, Record};
 const RECORD_LIMIT: u64 = 64 << 20;
 
 /// What a record's file holds.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Entry {
     #[serde(flatten)]
     pub(super) record: Record,
@@ -101,7 +101,7 @@ pub(crate) fn digest(ledger: &Dir, seq: u64) -> Result<Digest, Error> {
 }
 
 pub(super) fn remove(ledger: &Dir, seq: u64) -> Result<(), Error> {
-    Ok(ledger.remove(&name_of(seq))?)
+    Ok(ledger.remove_file(&name_of(seq))?)
 }
 
 pub(super) fn path(ledger: &Dir, seq: u64) -> PathBuf {

@@ -117,7 +117,7 @@ impl Folder {
         let probed = folder.ledger.make().and_then(|()| {
             folder.ledger.claim(&probe, b"probe")?;
             let overwrites = folder.is_bucket() && folder.ledger.claim(&probe, b"probe")?;
-            folder.ledger.remove(&probe).map(|()| overwrites)
+            folder.ledger.remove_file(&probe).map(|()| overwrites)
         });
         let overwrites = probed.map_err(|error| match error {
             crate::Error::Io { source, .. } if folder.is_bucket() => folder.unusable(source).into(),

@@ -70,16 +70,17 @@ impl Folder {
         let live = live(&records);
         let renames = self.root.storage().renames();
         let mut done = Recovery::default();
-        let mut stages = self.root.list()?;
-        stages.retain(|name| name.starts_with(".stage-"));
+        let mut names = self.root.list()?;
         for commit in live.values().filter(|_| renames) {
             // Where the checkpoint is already, the stage is another attempt at it.
-            if stages.contains(&stage_key(&commit.stage)) && !self.is_published(commit)? {
+            if names.contains(&stage_key(&commit.stage)) && !self.is_published(commit)? {
                 self.publish(commit)?;
                 done.published.push(commit.step);
             }
         }
-        let names = self.root.list()?;
+        if renames {
+            names = self.root.list()?;
+        }
         let marked = |stage: &str| {
             ["quarantine", "kept"].iter().any(|mark| names.contains(&format!("{mark}-{stage}")))
         };

@@ -62,16 +62,24 @@ pub(super) fn read(dir: &Dir, name: &Name) -> Result<Option<Vec<(u64, Entry)>>, 
         .map_err(|source| super::Error::Record { path: dir.path_of(&name.file()), source })
 }
 
-/// Writes the snapshot of the records up to `seq`, and removes older ones.
-pub(super) fn write(dir: &Dir, seq: u64, records: impl Serialize) -> Result<Name, super::Error> {
+/// Writes the snapshot of the records up to `seq`, and removes the oldest of the `listed` ones.
+pub(super) fn write(
+    dir: &Dir,
+    seq: u64,
+    records: impl Serialize,
+    mut listed: Vec<Name>,
+) -> Result<Name, super::Error> {
     let bytes = serde_json::to_vec(&Snapshot { records })
         .map_err(|source| super::Error::Record { path: dir.path(), source })?;
     let name = Name { seq, digest: Digest::of(&bytes) };
     dir.make()?;
     dir.claim(&name.file(), &bytes)?;
     dir.sync()?;
-    for old in list(dir)?.iter().rev().skip(KEPT) {
-        dir.remove(&old.file())?;
+    if let Err(place) = listed.binary_search(&name) {
+        listed.insert(place, name.clone());
+    }
+    for old in listed.iter().rev().skip(KEPT) {
+        dir.remove_file(&old.file())?;
     }
     Ok(name)
 }

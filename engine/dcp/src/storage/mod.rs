@@ -191,6 +191,15 @@ pub trait Storage: fmt::Debug + Send + Sync {
     /// # Errors
     /// When the storage refuses.
     fn remove(&self, key: &str) -> io::Result<()>;
+
+    /// [`remove`](Self::remove) for a key that is never a folder, which saves a bucket a listing.
+    ///
+    /// # Errors
+    /// When the storage refuses.
+    #[doc(hidden)]
+    fn remove_file(&self, key: &str) -> io::Result<()> {
+        self.remove(key)
+    }
 }
 
 /// A file open for reading; threads may share it.
@@ -437,6 +446,15 @@ impl Dir {
     /// [`Error::Io`]
     pub fn remove(&self, name: &str) -> Result<(), Error> {
         self.told("remove", name, self.storage.remove(&self.key_of(name)))
+    }
+
+    /// See [`Storage::remove_file`].
+    ///
+    /// # Errors
+    /// [`Error::Io`]
+    #[doc(hidden)]
+    pub fn remove_file(&self, name: &str) -> Result<(), Error> {
+        self.told("remove", name, self.storage.remove_file(&self.key_of(name)))
     }
 
     fn key_of(&self, name: &str) -> String {

@@ -3,6 +3,7 @@
 mod client;
 mod credentials;
 mod environment;
+mod limit;
 mod retry;
 #[cfg(test)]
 mod tests;
@@ -12,7 +13,6 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::path::Path;
@@ -25,7 +25,8 @@ use super::beneath::check_key;
 use super::{Object, Storage, Upload};
 use crate::index::METADATA;
 use client::{Client, Location, Store};
-use retry::{LONG, Pending, SHORT, is_refusal, limit_for, retry, transient};
+use limit::{LISTING, Limit, SHORT};
+use retry::{Pending, Window, is_refusal, retry, transient};
 pub use retry::{outlast_outages, take_outage};
 
 /// Requests at once, which hide the latency of each.
@@ -100,18 +101,20 @@ impl Storage for Remote {
 
     fn read_small(&self, key: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
         let limit = limit.min(REQUEST_COST);
-        let bytes =
-            self.object(key)?.request(limit_for(limit as usize), move |key| async move {
+        let bytes = self.object(key)?.request(
+            Limit::of_transfer(limit as usize),
+            move |key| async move {
                 let found = key.store.get(&key.path).await?;
                 if found.meta.size > limit { Ok(None) } else { found.bytes().await.map(Some) }
-            })?;
+            },
+        )?;
         Ok(bytes.inspect(|bytes| super::count_transfer(bytes.len())).map(Vec::from))
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
         let list = |key: Key| async move { key.store.list_with_delimiter(Some(&key.path)).await };
         let folder = self.object(folder)?;
-        let found = folder.request(LONG, list)?;
+        let found = folder.request(LISTING, list)?;
         let objects = found.objects.into_iter().map(|object| object.location);
         let paths = found.common_prefixes.into_iter().chain(objects);
         // Web consoles create an empty object that stands for the folder itself.
@@ -125,7 +128,7 @@ impl Storage for Remote {
     fn exists(&self, key: &str) -> io::Result<bool> {
         let first =
             |key: Key| async move { key.store.list(Some(&key.path)).next().await.transpose() };
-        Ok(self.file_exists(key)? || self.object(key)?.request(LONG, first)?.is_some())
+        Ok(self.file_exists(key)? || self.object(key)?.request(LISTING, first)?.is_some())
     }
 
     fn file_exists(&self, key: &str) -> io::Result<bool> {
@@ -154,7 +157,7 @@ impl Storage for Remote {
 
     fn replace(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
         let payload = PutPayload::from(bytes.to_vec());
-        self.object(key)?.request(limit_for(bytes.len()), move |key| {
+        self.object(key)?.request(Limit::of_transfer(bytes.len()), move |key| {
             let payload = payload.clone();
             async move { key.store.put(&key.path, payload).await.map(drop) }
         })
@@ -175,7 +178,7 @@ impl Storage for Remote {
 
     fn remove(&self, key: &str) -> io::Result<()> {
         let key = self.object(key)?;
-        let below: Vec<Path> = key.request(LONG, |key| {
+        let below: Vec<Path> = key.request(LISTING, |key| {
             key.store.list(Some(&key.path)).map_ok(|object| object.location).try_collect()
         })?;
         let (indexes, rest): (Vec<_>, Vec<_>) =
@@ -186,6 +189,10 @@ impl Storage for Remote {
             pending.into_iter().try_for_each(Pending::wait)?;
         }
         key.delete_emptied()
+    }
+
+    fn remove_file(&self, key: &str) -> io::Result<()> {
+        self.object(key)?.delete()?.wait()
     }
 }
 
@@ -206,20 +213,33 @@ struct Key {
 }
 
 impl Key {
-    /// Starts a request with retries. `limit` applies to each attempt.
-    fn start<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+    /// A request with its retries.
+    fn retried<T, F, A>(
         &self,
-        limit: Duration,
-        attempt: impl Fn(Self) -> F + Send + Sync + 'static,
-    ) -> io::Result<Pending<T>> {
+        limit: Limit,
+        attempt: A,
+    ) -> impl Future<Output = io::Result<T>> + use<T, F, A>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+        A: Fn(Self) -> F + Send + Sync + 'static,
+    {
         let key = self.clone();
         let attempt = move |store| attempt(Self { store, ..key.clone() });
-        Pending::start(retry(Arc::clone(&self.client), limit, attempt))
+        retry(Arc::clone(&self.client), limit, attempt)
+    }
+
+    fn start<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+        &self,
+        limit: Limit,
+        attempt: impl Fn(Self) -> F + Send + Sync + 'static,
+    ) -> io::Result<Pending<T>> {
+        Pending::start(self.retried(limit, attempt))
     }
 
     fn request<T: Send + 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
         &self,
-        limit: Duration,
+        limit: Limit,
         attempt: impl Fn(Self) -> F + Send + Sync + 'static,
     ) -> io::Result<T> {
         self.start(limit, attempt)?.wait()
@@ -245,7 +265,7 @@ impl Key {
     fn create(&self, payload: PutPayload) -> io::Result<()> {
         let name = Attribute::Metadata("writer".into());
         let mine = Attributes::from_iter([(name.clone(), uuid::Uuid::new_v4().to_string())]);
-        let is_mine = self.request(limit_for(payload.content_length()), move |key| {
+        let is_mine = self.request(Limit::of_transfer(payload.content_length()), move |key| {
             let (payload, name, mine) = (payload.clone(), name.clone(), mine.clone());
             async move {
                 let options = PutOptions { attributes: mine.clone(), ..PutMode::Create.into() };
@@ -272,7 +292,7 @@ impl Key {
         if self.client.may_have_directories {
             let list =
                 |key: Self| async move { key.store.list_with_delimiter(Some(&key.path)).await };
-            for path in self.request(LONG, list)?.common_prefixes {
+            for path in self.request(LISTING, list)?.common_prefixes {
                 if path != self.path {
                     Self { path, ..self.clone() }.delete_emptied()?;
                 }
@@ -299,10 +319,10 @@ struct Opened {
 }
 
 impl Opened {
-    fn get(&self, at: u64, len: usize) -> io::Result<Pending<bytes::Bytes>> {
+    fn get(&self, at: u64, len: usize) -> impl Future<Output = io::Result<bytes::Bytes>> + use<> {
         let (range, if_match) = (Some((at..at + len as u64).into()), self.e_tag.clone());
         let options = GetOptions { range, if_match, ..GetOptions::default() };
-        self.key.start(limit_for(len), move |key| {
+        self.key.retried(Limit::of_transfer(len), move |key| {
             let options = options.clone();
             async move { key.store.get_opts(&key.path, options).await?.bytes().await }
         })
@@ -318,26 +338,24 @@ impl Object for Opened {
         self.e_tag.clone()
     }
 
-    fn read_at(&self, mut at: u64, into: &mut [u8]) -> io::Result<()> {
+    fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
         if at.checked_add(into.len() as u64).is_none_or(|end| end > self.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for batch in into.chunks_mut(RANGE * RANGES_IN_FLIGHT) {
-            let mut pending = Vec::new();
-            for range in batch.chunks(RANGE) {
-                pending.push(self.get(at, range.len())?);
-                at += range.len() as u64;
+        let mut ranges = Vec::from_iter(into.chunks_mut(RANGE));
+        let mut unsent = 0..ranges.len();
+        let mut window = Window::new();
+        loop {
+            for index in unsent.by_ref().take(RANGES_IN_FLIGHT - window.len()) {
+                window.start(index, self.get(at + (index * RANGE) as u64, ranges[index].len()))?;
             }
-            for (range, request) in batch.chunks_mut(RANGE).zip(pending) {
-                let bytes = request.wait()?;
-                if bytes.len() != range.len() {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-                range.copy_from_slice(&bytes);
-                super::count_transfer(range.len());
+            let Some((index, bytes)) = window.next_result()? else { return Ok(()) };
+            if bytes.len() != ranges[index].len() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
+            ranges[index].copy_from_slice(&bytes);
+            super::count_transfer(bytes.len());
         }
-        Ok(())
     }
 
     fn request_cost(&self) -> u64 {

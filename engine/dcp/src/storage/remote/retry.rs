@@ -17,6 +17,7 @@ use reqwest::StatusCode;
 use tokio::runtime::{Builder, Runtime};
 
 use super::client::{Client, Store};
+use super::limit::Limit;
 
 static RETRY_SECONDS: AtomicU64 = AtomicU64::new(20);
 static OUTAGE: Mutex<Option<String>> = Mutex::new(None);
@@ -24,12 +25,10 @@ static OUTAGE: Mutex<Option<String>> = Mutex::new(None);
 const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 /// Short, because nodes take a leader for dead if its heartbeat does not resume after an outage.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// Time limit of an attempt that transfers next to nothing.
-pub(super) const SHORT: Duration = Duration::from_secs(10);
-/// Time limit of an attempt at a listing or at the completion of an upload.
-pub(super) const LONG: Duration = Duration::from_secs(120);
-/// A transfer with fewer bytes per second counts as stalled.
-const SLOWEST: u64 = 128 << 10;
+/// A request that has been retried for this long is reported.
+const OUTAGE_AFTER: Duration = Duration::from_secs(10);
+/// How often a running attempt is compared with those that have ended meanwhile.
+const LATE_CHECK: Duration = Duration::from_millis(250);
 
 /// Makes this process retry a request to a bucket for 15 minutes instead of 20 s. For processes
 /// that know their configuration to be right, and lose work by giving up.
@@ -44,23 +43,21 @@ pub fn take_outage() -> Option<String> {
     OUTAGE.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
-/// Time limit of an attempt that transfers so many bytes.
-pub(super) fn limit_for(bytes: usize) -> Duration {
-    SHORT + Duration::from_secs(bytes as u64 / SLOWEST)
-}
-
 /// Repeats an idempotent request. Fails with `TimedOut` if the store stays unavailable. A refused
 /// request is repeated once, if there are newer credentials.
 pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
     client: Arc<Client>,
-    limit: Duration,
+    limit: Limit,
     attempt: impl Fn(Arc<dyn Store>) -> F,
 ) -> io::Result<T> {
     let (started, mut backoff) = (Instant::now(), FIRST_BACKOFF);
-    let (mut warn_after, mut is_renewed) = (SHORT, false);
+    let (mut warn_after, mut is_renewed) = (OUTAGE_AFTER, false);
+    let mut cancelled = 0;
     loop {
         let store = client.store();
-        let result = tokio::time::timeout(limit, attempt(Arc::clone(&store))).await;
+        let result = unless_late(&client, limit, cancelled, attempt(Arc::clone(&store))).await;
+        // An attempt that was cancelled early may only have been slow.
+        let has_failed = !matches!(result, Err(waited) if waited < limit.longest);
         let why = match result {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) if is_transient(&error) => describe(&error),
@@ -77,14 +74,20 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
                 return Err(error);
             }
             Ok(Err(error)) => return Err(to_io(error)),
-            Err(_) => format!("no response within {} s", limit.as_secs()),
+            Err(waited) => {
+                cancelled += 1;
+                if started.elapsed() < limit.longest || waited * 2 < limit.longest {
+                    continue;
+                }
+                format!("no response within {} s", waited.as_secs())
+            }
         };
         let seconds = started.elapsed().as_secs();
-        if seconds >= RETRY_SECONDS.load(Ordering::Relaxed) {
+        if has_failed && seconds >= RETRY_SECONDS.load(Ordering::Relaxed) {
             let text = format!("the object store has been unavailable for {seconds} s: {why}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
-        if started.elapsed() >= SHORT {
+        if started.elapsed() >= OUTAGE_AFTER {
             let text = format!("the object store is unavailable: {why}");
             *OUTAGE.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
         }
@@ -97,6 +100,28 @@ pub(super) async fn retry<T: Send, F: Future<Output = Result<T, Error>>>(
         let jitter = f64::from(uuid::Uuid::new_v4().as_bytes()[0]) / 512.0;
         tokio::time::sleep(backoff.mul_f64(1.0 - jitter)).await;
         backoff = MAX_BACKOFF.min(backoff * 2);
+    }
+}
+
+/// Runs an attempt, or cancels it and returns how long it has run.
+async fn unless_late<T>(
+    client: &Client,
+    limit: Limit,
+    cancelled: u32,
+    attempt: impl Future<Output = Result<T, Error>>,
+) -> Result<Result<T, Error>, Duration> {
+    let started = Instant::now();
+    let mut attempt = std::pin::pin!(attempt);
+    loop {
+        if let Ok(result) = tokio::time::timeout(LATE_CHECK, &mut attempt).await {
+            if matches!(result, Ok(_) | Err(Error::NotFound { .. })) {
+                client.timings.record(limit, started.elapsed());
+            }
+            return Ok(result);
+        }
+        if started.elapsed() >= client.timings.allowed(limit, cancelled) {
+            return Err(started.elapsed());
+        }
     }
 }
 
@@ -220,6 +245,48 @@ impl<T: Send + 'static> Pending<T> {
 
     pub(super) fn wait(self) -> io::Result<T> {
         self.0.recv().map_err(io::Error::other)?
+    }
+}
+
+/// Numbered requests in flight, whose results come in the order in which they end.
+pub(super) struct Window<T> {
+    sender: mpsc::Sender<io::Result<(usize, T)>>,
+    results: mpsc::Receiver<io::Result<(usize, T)>>,
+    len: usize,
+}
+
+impl<T: Send + 'static> Window<T> {
+    pub(super) fn new() -> Self {
+        let (sender, results) = mpsc::channel();
+        Self { sender, results, len: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn start(
+        &mut self,
+        number: usize,
+        request: impl Future<Output = io::Result<T>> + Send + 'static,
+    ) -> io::Result<()> {
+        let runtime = runtime()?;
+        // A task of its own, so that its panic becomes a result.
+        let task = runtime.spawn(request);
+        let sender = self.sender.clone();
+        runtime.spawn(async move {
+            let result = task.await.unwrap_or_else(|error| Err(error.into()));
+            sender.send(result.map(|value| (number, value)))
+        });
+        self.len += 1;
+        Ok(())
+    }
+
+    /// Waits for any request. `None` if there is none.
+    pub(super) fn next_result(&mut self) -> io::Result<Option<(usize, T)>> {
+        let Some(len) = self.len.checked_sub(1) else { return Ok(None) };
+        self.len = len;
+        self.results.recv().map_err(io::Error::other)?.map(Some)
     }
 }
 

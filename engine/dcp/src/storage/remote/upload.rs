@@ -1,13 +1,14 @@
 //! Uploads an object: with one request if it is small, and in parts otherwise.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::io;
 
 use object_store::multipart::PartId;
 use object_store::{Error, MultipartId, PutPayload};
 
 use super::Key;
-use super::retry::{LONG, Pending, SHORT, limit_for};
+use super::limit::{COMPLETION, Limit, SHORT};
+use super::retry::Window;
 use crate::storage::{Upload, count_transfer};
 
 /// Parts in flight, besides the one that is being filled.
@@ -23,16 +24,23 @@ pub(super) struct Multipart {
     key: Key,
     id: Option<MultipartId>,
     buffer: Vec<u8>,
-    in_flight: VecDeque<Pending<PartId>>,
-    parts: Vec<PartId>,
+    in_flight: Window<PartId>,
+    parts: BTreeMap<usize, PartId>,
     len: u64,
     most_in_flight: usize,
 }
 
 impl Multipart {
     pub(super) fn new(key: Key) -> Self {
-        let (buffer, in_flight, parts) = Default::default();
-        Self { key, id: None, buffer, in_flight, parts, len: 0, most_in_flight: IN_FLIGHT }
+        Self {
+            key,
+            id: None,
+            buffer: Vec::new(),
+            in_flight: Window::new(),
+            parts: BTreeMap::new(),
+            len: 0,
+            most_in_flight: IN_FLIGHT,
+        }
     }
 
     fn next_index(&self) -> usize {
@@ -40,8 +48,8 @@ impl Multipart {
     }
 
     fn wait_until_in_flight(&mut self, most: usize) -> io::Result<()> {
-        for part in self.in_flight.drain(..self.in_flight.len().saturating_sub(most)) {
-            self.parts.push(part.wait()?);
+        while self.in_flight.len() > most {
+            self.parts.extend(self.in_flight.next_result()?);
         }
         Ok(())
     }
@@ -54,11 +62,11 @@ impl Multipart {
         };
         self.wait_until_in_flight(self.most_in_flight - 1)?;
         let (index, part) = (self.next_index(), PutPayload::from(std::mem::take(&mut self.buffer)));
-        self.in_flight.push_back(self.key.start(limit_for(part.content_length()), move |key| {
+        let request = self.key.retried(Limit::of_transfer(part.content_length()), move |key| {
             let (id, part) = (id.clone(), part.clone());
             async move { key.store.put_part(&key.path, &id, index, part).await }
-        })?);
-        Ok(())
+        });
+        self.in_flight.start(index, request)
     }
 }
 
@@ -90,8 +98,9 @@ impl Upload for Multipart {
             self.send_part()?;
         }
         self.wait_until_in_flight(0)?;
-        let (parts, len) = (std::mem::take(&mut self.parts), self.len);
-        self.key.request(LONG, move |key| {
+        let parts = Vec::from_iter(std::mem::take(&mut self.parts).into_values());
+        let len = self.len;
+        self.key.request(COMPLETION, move |key| {
             let (id, parts) = (id.clone(), parts.clone());
             async move {
                 let Err(error) = key.store.complete_multipart(&key.path, &id, parts).await else {

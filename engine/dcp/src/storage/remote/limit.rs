@@ -1,0 +1,112 @@
+//! How long an attempt at a request may take before it is repeated.
+//!
+//! A store answers a few requests very late or never, and then takes the same request again at once.
+//! So an attempt is cancelled once it has taken several times as long as recent ones. Each repeat
+//! gets twice the time, so a store or a link that has become slow is not taken for a broken one.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// For a request that transfers next to nothing.
+pub(super) const SHORT: Limit = Limit::of_transfer(0);
+/// For a listing, which may have many pages.
+pub(super) const LISTING: Limit = Limit {
+    bytes: 0,
+    shortest: Duration::from_secs(5),
+    longest: Duration::from_secs(120),
+    is_typical: false,
+};
+/// For the completion of an upload, whose time depends on the number of parts.
+pub(super) const COMPLETION: Limit = Limit { shortest: Duration::from_secs(30), ..LISTING };
+
+/// A transfer with fewer bytes per second counts as stalled.
+const SLOWEST: u64 = 128 << 10;
+/// The bytes per second that are expected until a transfer has been timed.
+const ASSUMED: u64 = 1 << 20;
+/// The time of a request for up to so many bytes is mostly latency.
+const SMALL: usize = 1 << 20;
+/// An attempt is late after so many times the upper quartile of the recent ones.
+const FACTOR: u32 = 4;
+const RECENT: usize = 16;
+
+/// The time limits of one kind of request.
+#[derive(Clone, Copy)]
+pub(super) struct Limit {
+    bytes: usize,
+    /// No attempt is cancelled earlier.
+    shortest: Duration,
+    /// An attempt that takes this long has failed.
+    pub(super) longest: Duration,
+    /// Whether its time says anything about other requests of its size.
+    is_typical: bool,
+}
+
+impl Limit {
+    pub(super) const fn of_transfer(bytes: usize) -> Self {
+        let longest = Duration::from_secs(10 + bytes as u64 / SLOWEST);
+        Self { bytes, shortest: Duration::from_secs(2), longest, is_typical: true }
+    }
+}
+
+/// The sizes and times of a client's latest successful attempts: small ones, and transfers.
+#[derive(Default)]
+pub(super) struct Timings([Mutex<VecDeque<(usize, Duration)>>; 2]);
+
+impl Timings {
+    pub(super) fn record(&self, limit: Limit, time: Duration) {
+        if !limit.is_typical {
+            return;
+        }
+        let mut recent = self.like(limit);
+        recent.push_front((limit.bytes, time));
+        recent.truncate(RECENT);
+    }
+
+    /// The time for an attempt that follows so many `cancelled` ones.
+    pub(super) fn allowed(&self, limit: Limit, cancelled: u32) -> Duration {
+        let scale = |&(bytes, time): &(usize, Duration)| {
+            time.mul_f64((limit.bytes as f64 / bytes.max(SMALL) as f64).max(1.0))
+        };
+        let mut times = Vec::from_iter(self.like(limit).iter().map(scale));
+        times.sort_unstable();
+        let first = match times.get(times.len() * 3 / 4) {
+            Some(quartile) => *quartile * FACTOR,
+            None => SHORT.longest + Duration::from_secs(limit.bytes as u64 / ASSUMED),
+        };
+        let doubled = first.max(limit.shortest).saturating_mul(2_u32.saturating_pow(cancelled));
+        doubled.min(limit.longest)
+    }
+
+    fn like(&self, limit: Limit) -> MutexGuard<'_, VecDeque<(usize, Duration)>> {
+        self.0[usize::from(limit.bytes > SMALL)].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_gets_several_times_the_usual_time_and_each_repeat_twice_that() {
+        let timings = Timings::default();
+        let part = Limit::of_transfer(16 << 20);
+        let seconds = |limit| [0, 1, 9].map(|repeat| timings.allowed(limit, repeat).as_secs());
+        assert_eq!(seconds(part), [26, 52, 138]);
+        assert_eq!(seconds(SHORT), [10, 10, 10]);
+
+        // One late answer changes nothing, and a smaller part counts by its size.
+        timings.record(part, Duration::from_secs(20));
+        for _ in 0..7 {
+            timings.record(Limit::of_transfer(8 << 20), Duration::from_secs(1));
+        }
+        timings.record(SHORT, Duration::from_millis(20));
+        assert_eq!(seconds(part), [8, 16, 138]);
+        assert_eq!(seconds(SHORT), [2, 4, 10]);
+        assert_eq!(seconds(COMPLETION), [30, 60, 120]);
+
+        // The link has become slow.
+        (0..4).for_each(|_| timings.record(part, Duration::from_secs(20)));
+        assert_eq!(seconds(part), [80, 138, 138]);
+    }
+}
