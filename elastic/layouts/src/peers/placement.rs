@@ -39,7 +39,8 @@ pub(super) fn copies(mesh: Mesh, hosts: &[Host], policy: &Policy) -> Vec<(u32, u
     // These come last, so that no other copy moves when nodes announce their departure.
     let mut leaves = vec![false; hosts.len()];
     leaves.iter_mut().zip(0..).for_each(|(leaves, rank)| *leaves = policy.leavers.contains(&rank));
-    for owner in owners {
+    let first_owners = placement.holders.iter().filter_map(|ranks| ranks.first().copied());
+    for owner in Vec::from_iter(first_owners) {
         if placement.holders(owner).iter().all(|rank| leaves[*rank]) {
             placement.add_anywhere(owner, |rank, _| !leaves[rank]);
         }

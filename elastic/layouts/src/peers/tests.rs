@@ -145,3 +145,13 @@ fn any_leavers_hand_over_without_moving_another_copy() {
         }
     }
 }
+
+#[test]
+fn a_shard_whose_replicas_all_leave_is_handed_over() {
+    let cluster = cluster(2, "a0 a1 a2 a3", u32::MAX);
+    for set in 1..15 {
+        let leavers: Vec<u32> = (0..4).filter(|rank| set >> rank & 1 == 1).collect();
+        let partners = cluster.place(1, &leavers);
+        assert!(cluster.is_complete_without(&partners, &leavers), "{leavers:?}");
+    }
+}
