@@ -170,7 +170,8 @@ test-image: wheel venv
 worlds: setup
 	ELASTIC_WORLDS=$(WORLDS) cargo test --release -p workspace-features -p chaos-tests --test worlds -- \
 		--exact --nocapture worlds spot::live_4_stop_2_worlds_like_a_spot_fleet \
-		waiting::gray_3_a_short_pause_abandons_no_long_step
+		waiting::gray_3_a_short_pause_abandons_no_long_step \
+		storage_views::store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage
 
 broken-rules: setup
 	@scripts/broken_rules.sh

@@ -34,6 +34,19 @@ pub mod admin {
 /// What drives the agent core, through `Agent::on_input`.
 pub mod agent {
     pub use crate::agent::core::io::{Effect, Input, Record, WorkerEvent};
+    pub use crate::agent::{
+        fate::{Fate, look_up as look_up_fate},
+        probe::{ProbeError, probe},
+    };
+
+    /// Records that a job has stopped, finished or failed. `boot` is the recording agent's.
+    pub fn record_end(
+        shared: &impl crate::agent::storage::SharedFolder,
+        job: &job::state::JobState,
+        boot: u64,
+    ) {
+        crate::agent::restart::record_end(shared, job, boot);
+    }
 }
 
 /// What drives the worker protocol, through `Protocol::on_input`.

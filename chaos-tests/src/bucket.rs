@@ -35,6 +35,8 @@ pub enum Fault {
     LoseResponse(usize),
     /// Answers the next request with this status, without forwarding it.
     Once(u16),
+    /// Gives the next request that contains this text no answer, but a 403 after 100 s.
+    Unanswered(&'static str),
     /// Reports success for every conditional write, as older stores do.
     Unconditional,
 }
@@ -195,10 +197,28 @@ impl Proxy {
             let accepted = "HTTP/1.1 200 OK\r\nConnection: close\r\nETag: \"0\"";
             return write!(client, "{accepted}\r\nContent-Length: 0\r\n\r\n");
         }
+        let is_ignored = self.ignores(&head);
         let (forwards, error) = self.decide(&head);
+        if is_ignored {
+            thread::sleep(Duration::from_secs(100));
+            return write!(
+                client,
+                "HTTP/1.1 403 \r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+            );
+        }
         let response = if forwards { self.forward(&head, &body)? } else { Vec::new() };
         let Some(status) = error else { return client.write_all(&response) };
         write!(client, "HTTP/1.1 {status} \r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+    }
+
+    fn ignores(&self, head: &str) -> bool {
+        let mut state = self.state();
+        let is_chosen = matches!(state.fault, Fault::Unanswered(text) if head.contains(text));
+        if is_chosen {
+            state.fault = Fault::None;
+            state.injected += 1;
+        }
+        is_chosen
     }
 
     /// Whether to forward a request, and the status to answer it with instead of the server's.

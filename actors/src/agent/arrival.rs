@@ -23,7 +23,7 @@ use super::{
     knocking::Knocking,
     ledger,
     notice::Notice,
-    pulse,
+    probe, pulse,
     restart::{self, Found, Policy},
     storage::{self, WriteError},
     survivors, tokens,
@@ -240,7 +240,12 @@ impl Arrival<'_> {
                 time::sleep(pulse::paced(folder, timeouts.lease)).await;
                 continue;
             };
+            let was_full = !folder.is_bucket() && probe::write(folder).is_err();
             let running = restart::is_running(folder, timeouts).await;
+            // STORE-3: a leader could not write its heartbeats either.
+            if was_full && probe::write(folder).is_ok() {
+                continue;
+            }
             if self.find()?.is_none_or(|found| found.era != era) {
                 continue;
             }

@@ -34,11 +34,26 @@ pub fn assemble(
     shards: &[ShardSaved],
     at: Timestamp,
 ) -> Result<Option<Command>, String> {
-    try_assemble(folder, era, generation, step, shards, at)
-        .map_err(|(Doubt::Damaged(why) | Doubt::Unread(why))| why)
+    try_assemble(folder, era, generation, step, shards, at).map_err(|error| error.why)
 }
 
-/// [`assemble`], with [`Doubt::Unread`] for an error that a retry may not meet.
+/// Why a save was not completed.
+pub(crate) struct AssemblyError {
+    pub(crate) kind: AssemblyErrorKind,
+    pub(crate) why: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AssemblyErrorKind {
+    /// Another attempt with the same shards may succeed.
+    Interrupted,
+    /// This folder lacks a shard, which its rank may have written into another one.
+    MissingShard,
+    /// The shards do not make a checkpoint.
+    Invalid,
+}
+
+/// [`assemble`], with the kind of its error.
 pub(super) fn try_assemble(
     folder: &Folder,
     era: Era,
@@ -46,22 +61,27 @@ pub(super) fn try_assemble(
     step: Step,
     shards: &[ShardSaved],
     at: Timestamp,
-) -> Result<Option<Command>, Doubt> {
-    if newer_era(folder, era).map_err(Doubt::Unread)?.is_some() {
+) -> Result<Option<Command>, AssemblyError> {
+    use AssemblyErrorKind::{Interrupted, Invalid, MissingShard};
+    if newer_era(folder, era).map_err(|why| AssemblyError { kind: Interrupted, why })?.is_some() {
         return Ok(None);
     }
     let stage = stage_name(era.0, generation.0, step.0);
     let indexes: Vec<ShardIndex> = shards
         .iter()
-        .map(|shard| codec::decode(&shard.index).map_err(|error| Doubt::Damaged(error.to_string())))
-        .collect::<Result<_, _>>()?;
-    let index =
-        dcp::write_index(&folder.stage_dir(&stage), &indexes).map_err(|error| match &error {
+        .map(|shard| codec::decode(&shard.index))
+        .collect::<Result<_, _>>()
+        .map_err(|error| AssemblyError { kind: Invalid, why: error.to_string() })?;
+    let index = dcp::write_index(&folder.stage_dir(&stage), &indexes).map_err(|error| {
+        let kind = match &error {
             dcp::Error::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
-                Doubt::Unread(error.to_string())
+                Interrupted
             }
-            _ => Doubt::Damaged(error.to_string()),
-        })?;
+            dcp::Error::Io { .. } | dcp::Error::FileSize { .. } => MissingShard,
+            _ => Invalid,
+        };
+        AssemblyError { kind, why: error.to_string() }
+    })?;
     let mut files: Vec<_> = indexes.into_iter().map(|shard| shard.file).collect();
     files.push(index);
     let stall_micros = shards.iter().map(|shard| shard.stall_micros).max().unwrap_or(0);
@@ -196,7 +216,7 @@ pub(super) fn count_pending(
     folder: &Folder,
     records: &BTreeMap<Step, CheckpointRecord>,
 ) -> Result<usize, String> {
-    let history = folder.history().map_err(|error| error.to_string())?;
+    let history = folder.known_history().map_err(|error| error.to_string())?;
     let stages = history.iter().filter_map(|(_, record)| match record {
         Record::Commit(commit) => Some(&commit.stage),
         _ => None,

@@ -71,48 +71,39 @@ pub(super) fn node_folder(options: &Options) -> PathBuf {
 }
 
 /// Why a node enters.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Occasion {
     /// Its process has started.
     Start,
-    /// It has made a store in a newer era.
-    NewEra,
+    /// It has made a store in a newer era. Its workers hold state, so it goes on with the folder that
+    /// it has open, whether or not that works now.
+    NewEra(Arc<dcp::Folder>),
     /// The job has failed and restarts by itself.
     Retry,
+}
+
+impl Occasion {
+    pub(super) fn is_new_era(&self) -> bool {
+        matches!(self, Self::NewEra(_))
+    }
 }
 
 /// Breaks if there is no job to take part in.
 pub(super) async fn enter(
     options: &Options,
     policy: &dyn Policy,
-    occasion: Occasion,
+    occasion: &Occasion,
     notices: &mpsc::Sender<Notice>,
 ) -> Result<ControlFlow<Outcome, Entered>, Error> {
     let folder = node_folder(options);
     fs::create_dir_all(&folder).map_err(file("cannot create", &folder))?;
-    let checkpoints = match open_checkpoints(&options.checkpoint_folder) {
-        Ok(checkpoints) => Arc::new(checkpoints),
-        // An outage, so the same command may work later.
-        Err(FolderError::Checkpoint(ref error @ dcp::Error::Io { ref source, .. }))
-            if source.kind() == io::ErrorKind::TimedOut =>
-        {
-            let line = format!("{error}; check the endpoint and the credentials, or try again");
-            let _ = notices.try_send(Notice::Warning(line));
-            return Ok(ControlFlow::Break(Outcome::Left));
-        }
-        Err(
-            FolderError::NotWritable { source, .. }
-            | FolderError::Checkpoint(dcp::Error::Io { source, .. }),
-        ) if dcp::storage::is_transient(&source) => {
-            let path = options.checkpoint_folder.display();
-            let line = format!("cannot use {path}: {source}; check the mount, or try again");
-            let _ = notices.try_send(Notice::Warning(line));
-            return Ok(ControlFlow::Break(Outcome::Left));
-        }
-        Err(error) => return Err(Error::Checkpoints(error.to_string())),
+    let checkpoints = match occasion {
+        Occasion::NewEra(checkpoints) => Arc::clone(checkpoints),
+        Occasion::Start | Occasion::Retry => match open(options, notices)? {
+            Some(checkpoints) => Arc::new(checkpoints),
+            None => return Ok(ControlFlow::Break(Outcome::Left)),
+        },
     };
-    dcp::storage::outlast_outages();
-    check_layout(&checkpoints)?;
+    checkpoints.forget();
     let home = home::current(&folder);
     home::leave_older(&folder, &home);
     let mut store = Store::open(&home).map_err(|error| Error::Group(error.into()))?;
@@ -142,7 +133,7 @@ pub(super) async fn enter(
     let is_member = known.is_some();
     // Before anybody can knock: a copy may take longer than they wait.
     let initial = if is_member { None } else { initial(options, &checkpoints, notices).await? };
-    let (endpoint, links) = bind(options, &folder, occasion != Occasion::Start).await?;
+    let (endpoint, links) = bind(options, &folder, !matches!(occasion, Occasion::Start)).await?;
     let bound = endpoint.local_addr().map_err(|error| Error::Control(error.to_string()))?;
     fs::write(folder.join(ADDRESS), bound.to_string())
         .map_err(file("cannot write", &folder.join(ADDRESS)))?;
@@ -151,7 +142,7 @@ pub(super) async fn enter(
         None => reachable(bound, &options.join).await,
     };
 
-    let stored = (is_member && occasion != Occasion::NewEra).then(|| store.states::<JobState>());
+    let stored = (is_member && !occasion.is_new_era()).then(|| store.states::<JobState>());
     let stored = stored.transpose().map_err(|error| Error::Group(error.into()))?;
     // CKPT-1: the commit index is stored lazily, and a checkpoint is complete once it is logged.
     let stored = stored.map(|(mut known, all)| {
@@ -205,10 +196,23 @@ pub(super) async fn enter(
 
     let state = Arc::clone(&group.state().borrow().state.0);
     check_configuration(options, policy, &state)?;
-    if let Err(error) = meeting::leave(&checkpoints, &options.node, address) {
-        let root = checkpoints.root().display();
-        let line = format!("cannot record this node's address in {root}: {error}");
-        let _ = notices.try_send(Notice::Warning(line));
+    let record_address = {
+        let checkpoints = Arc::clone(&checkpoints);
+        let node = options.node.clone();
+        let notices = notices.clone();
+        move || {
+            if let Err(error) = meeting::leave(&checkpoints, &node, address) {
+                let root = checkpoints.root().display();
+                let line = format!("cannot record this node's address in {root}: {error}");
+                let _ = notices.try_send(Notice::Warning(line));
+            }
+        }
+    };
+    // The pause between two eras includes no request.
+    if occasion.is_new_era() {
+        tokio::task::spawn_blocking(record_address);
+    } else {
+        record_address();
     }
     let authority = Authority::from_pem(&state.spec.authority).map_err(control)?;
     let token: JoinToken = state.spec.join_secret.parse().map_err(control)?;
@@ -304,6 +308,34 @@ async fn reachable(bound: SocketAddr, peers: &[String]) -> SocketAddr {
         }
     }
     (std::net::Ipv4Addr::LOCALHOST, bound.port()).into()
+}
+
+/// Opens the checkpoint folder. `None` after an outage, which the user is told of.
+fn open(options: &Options, notices: &mpsc::Sender<Notice>) -> Result<Option<dcp::Folder>, Error> {
+    let checkpoints = match open_checkpoints(&options.checkpoint_folder) {
+        Ok(checkpoints) => checkpoints,
+        // An outage, so the same command may work later.
+        Err(FolderError::Checkpoint(ref error @ dcp::Error::Io { ref source, .. }))
+            if source.kind() == io::ErrorKind::TimedOut =>
+        {
+            let line = format!("{error}; check the endpoint and the credentials, or try again");
+            let _ = notices.try_send(Notice::Warning(line));
+            return Ok(None);
+        }
+        Err(
+            FolderError::NotWritable { source, .. }
+            | FolderError::Checkpoint(dcp::Error::Io { source, .. }),
+        ) if dcp::storage::is_transient(&source) => {
+            let path = options.checkpoint_folder.display();
+            let line = format!("cannot use {path}: {source}; check the mount, or try again");
+            let _ = notices.try_send(Notice::Warning(line));
+            return Ok(None);
+        }
+        Err(error) => return Err(Error::Checkpoints(error.to_string())),
+    };
+    dcp::storage::outlast_outages();
+    check_layout(&checkpoints)?;
+    Ok(Some(checkpoints))
 }
 
 /// A job trains on while its folder is full or failing, so that must not keep a node out of it.

@@ -109,7 +109,8 @@ impl Founder<'_> {
         commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
         state.checkpoints = checkpoints::recorded(commits.clone());
         let (home, at) = (super::enter::node_folder(options), state.founded);
-        history::inherit(&mut state, stored, (folder, &home), history::LOST_ALL_NODES, at);
+        let shared = history::Shared::read(folder);
+        history::inherit(&mut state, stored, (shared, &home), history::LOST_ALL_NODES, at);
         self.admit(state, commits, &authority).map(Some)
     }
 

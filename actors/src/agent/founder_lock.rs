@@ -77,7 +77,7 @@ impl FounderLock {
                 }
             }
             // A file that stays only delays the next node.
-            let _ = sidecar::dir(&folder).remove(&name);
+            let _ = sidecar::dir(&folder).remove_file(&name);
         });
         Ok(Self(Some((release, thread.map_err(failed)?))))
     }

@@ -40,25 +40,40 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long an exit waits for the last writes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// What the last leader has written beside the ledger.
+#[derive(Default)]
+pub(super) struct Shared {
+    history: Option<History>,
+    last_step: Option<(JobId, LastStep)>,
+}
+
+impl Shared {
+    /// Blocking.
+    pub(super) fn read(folder: &Folder) -> Self {
+        let history = sidecar::dir(folder).read(HISTORY, observer::MAX_HISTORY_BYTES).ok();
+        let last_step = sidecar::read(folder, LAST_STEP);
+        Self {
+            history: history.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+            last_step: last_step.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+        }
+    }
+}
+
 /// Makes the first state of an era continue the newest history that can be found. `known` is the
 /// job as this node last saw it. Blocking.
 pub(super) fn inherit(
     state: &mut JobState,
     known: Option<&JobState>,
-    (folder, node_folder): (&Folder, &Path),
+    (shared, node_folder): (Shared, &Path),
     cause: &str,
     at: Timestamp,
 ) {
     let job = state.spec.job;
-    let shared = sidecar::dir(folder).read(HISTORY, observer::MAX_HISTORY_BYTES).ok();
-    let shared = shared.and_then(|bytes| serde_json::from_slice::<History>(&bytes).ok());
-    let copies = [shared, known.map(JobState::history)].into_iter().flatten();
+    let copies = [shared.history, known.map(JobState::history)].into_iter().flatten();
     let Some(mut past) = copies.filter(|past| past.job == job).max_by_key(History::version) else {
         return;
     };
-    let shared = sidecar::read(folder, LAST_STEP)
-        .and_then(|bytes| serde_json::from_slice::<(JobId, LastStep)>(&bytes).ok())
-        .and_then(|(owner, last)| (owner == job).then_some(last));
+    let shared = shared.last_step.and_then(|(owner, last)| (owner == job).then_some(last));
     let own =
         known.and_then(|known| known.incidents.last_step().max(observer::last_step(node_folder)));
     past.incidents.observe(shared.max(own));

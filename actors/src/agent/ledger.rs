@@ -20,7 +20,7 @@ use transport::control::JoinToken;
 
 use super::{checkpoints, restart::Settings};
 pub(super) use marks::{Marks, load_marks, record_promotion};
-pub(super) use restore::restore;
+pub(super) use restore::{is_of_job, restore};
 
 /// The job that a folder belongs to, if there is one.
 ///
@@ -164,12 +164,43 @@ pub fn reform(folder: &Folder, era: Era, founder: &Founder) -> Result<Contest, S
     reform_with(folder, era, founder, None)
 }
 
+/// [`reform`] for the simulator, which restarts a job with the configuration of `spec`.
+///
+/// # Errors
+/// As [`reform`].
+#[doc(hidden)]
+pub fn restart_as(
+    folder: &Folder,
+    era: Era,
+    founder: &Founder,
+    spec: &job::spec::JobSpec,
+) -> Result<Contest, String> {
+    let state = JobState::found(spec.clone(), era, Timestamp(0));
+    reform_with(folder, era, founder, Some(&Settings::of(&state)))
+}
+
 /// [`reform`], recording the settings of the new era. Without any, the previous ones stay.
 pub(super) fn reform_with(
     folder: &Folder,
     era: Era,
     founder: &Founder,
     settings: Option<&Settings>,
+) -> Result<Contest, String> {
+    let contest = claim_era(folder, era, founder, settings, |_| Ok(()))?;
+    if let Contest::Won { .. } = contest {
+        folder.recover().map_err(|error| error.to_string())?;
+    }
+    Ok(contest)
+}
+
+/// Only appends the era's record, and leaves repairs to its leader. `check` gets the records before
+/// it, and runs just before each attempt.
+pub(super) fn claim_era(
+    folder: &Folder,
+    era: Era,
+    founder: &Founder,
+    settings: Option<&Settings>,
+    check: impl Fn(&[(u64, Record)]) -> Result<(), String>,
 ) -> Result<Contest, String> {
     let text = |error: FolderError| error.to_string();
     loop {
@@ -181,11 +212,9 @@ pub(super) fn reform_with(
             return Err(format!("the ledger of {} is empty", folder.root().display()));
         };
         let record = founder.record(folder, era, last + 1);
+        check(&records)?;
         match folder.append_with_note(last + 1, &record, &settings) {
-            Ok(()) => {
-                folder.recover().map_err(text)?;
-                return Ok(Contest::Won { checkpoints: committed(&records) });
-            }
+            Ok(()) => return Ok(Contest::Won { checkpoints: committed(&records) }),
             Err(FolderError::Taken { .. }) => {}
             Err(error) => return Err(text(error)),
         }
@@ -268,8 +297,10 @@ pub(super) fn append_unless(
     note: Option<&Marks>,
     is_unnecessary: impl Fn(&[(u64, Record)]) -> Result<bool, String>,
 ) -> Result<(), String> {
+    // If these records are behind, the append fails.
+    let mut history = folder.known_history();
     loop {
-        let records = folder.history().map_err(|error| error.to_string())?;
+        let records = history.map_err(|error| error.to_string())?;
         if is_unnecessary(&records)? {
             return Ok(());
         }
@@ -283,7 +314,7 @@ pub(super) fn append_unless(
         };
         match appended {
             Ok(()) => return Ok(()),
-            Err(FolderError::Taken { .. }) => {}
+            Err(FolderError::Taken { .. }) => history = folder.history(),
             Err(error) => return Err(error.to_string()),
         }
     }

@@ -26,9 +26,11 @@ use super::{
         io::{Effect, Input, Record, WorkerEvent},
     },
     enter::Entered,
+    fate,
     history::HistoryWriter,
     links::Links,
     notice::Notice,
+    probe,
     processes::{self, Processes},
     reforming,
     storage::TaskResult,
@@ -483,9 +485,10 @@ impl EraState {
                 let (folder, options) = (Arc::clone(&self.checkpoints), self.options.clone());
                 let address = self.core.me().address;
                 self.offload(myself, move || {
-                    Message::Core(Input::EraChanged(reforming::begin(
-                        &era, &folder, &options, address,
-                    )))
+                    Message::Core(match reforming::begin(&era, &folder, &options, address) {
+                        Ok(begun) => Input::EraClaimed(begun),
+                        Err(why) => Input::EraChanged(Err(why)),
+                    })
                 });
             }
             Effect::EnterEra(begun) => {
@@ -496,15 +499,22 @@ impl EraState {
                     self.core.job(),
                 );
                 let control = self.control.clone();
-                let enter =
-                    async move { Message::Core(Input::EraChanged(ask.enter(&control).await)) };
+                let enter = async move { Message::Core(ask.enter(&control).await) };
                 self.forward(myself, tokio::spawn(enter));
             }
-            Effect::LookForStop => {
+            Effect::LookUpFate => {
                 let folder = Arc::clone(&self.checkpoints);
-                let (era, boot) = (self.core.job().era, self.core.me().boot);
+                let job = Arc::clone(self.core.job());
+                let boot = self.core.me().boot;
                 self.offload(myself, move || {
-                    Message::Core(Input::FoundStop(super::restart::was_stopped(&folder, era, boot)))
+                    Message::Core(Input::Fate(fate::look_up(&*folder, &job, boot)))
+                });
+            }
+            Effect::Probe { checks_owner } => {
+                let folder = Arc::clone(&self.checkpoints);
+                let job = Arc::clone(self.core.job());
+                self.offload(myself, move || {
+                    Message::Core(Input::Probed(probe::probe(&folder, &job, checks_owner)))
                 });
             }
             Effect::AnnounceSurvivors => {

@@ -38,6 +38,12 @@ pub enum Notice {
     Vitals(Box<super::vitals::Vitals>),
     /// The job has stalled or resumed, and this node is to say so.
     Stall(super::core::stall::Alert),
+    /// Something that no committed event shows, for the console and the webhook. `event` is its name
+    /// there.
+    Alert {
+        event: &'static str,
+        message: String,
+    },
     /// What the leader waits for, when that changes.
     Waiting(String),
     /// The leader no longer waits for anything.

@@ -8,7 +8,7 @@ use std::{io, time::Duration};
 use dcp::Folder;
 use job::{codec, reforming::Pulse, timeouts::Timeouts};
 
-use super::sidecar;
+use super::{probe, sidecar};
 use crate::clock;
 
 const NAME: &str = ".pulse";
@@ -17,8 +17,13 @@ const NAME: &str = ".pulse";
 pub(super) const BUCKET_INTERVAL: Duration = Duration::from_millis(1200);
 /// How much later a heartbeat may show in a bucket: one interval and a few retries.
 pub(super) const BUCKET_DELAY: Duration = Duration::from_secs(5);
-/// A request that takes longer suggests an outage, which holds up the leader's heartbeats too.
 const SLOW_REQUEST: Duration = Duration::from_secs(3);
+
+/// Whether requests took so much longer than `usual` that there may have been an outage, which holds
+/// up the leader's heartbeats too. A store that is always slow has none.
+pub(super) fn is_stall(took: Duration, usual: Duration) -> bool {
+    took > SLOW_REQUEST + usual * 2
+}
 
 /// Replaces the pulse.
 pub(super) fn write(folder: &Folder, pulse: Pulse) -> io::Result<()> {
@@ -49,12 +54,14 @@ pub(super) async fn watch(
 ) -> bool {
     let timeout = timeouts.reform + BUCKET_DELAY * u32::from(folder.is_bucket());
     let mut until = clock::now() + timeout;
+    let mut previous = Duration::ZERO;
     loop {
         let asked = clock::now();
         if let Some(answer) = is_alive() {
             return answer;
         }
-        if folder.is_bucket() && clock::now() > asked + SLOW_REQUEST {
+        let took = clock::now().saturating_sub(asked);
+        if folder.is_bucket() && is_stall(took, std::mem::replace(&mut previous, took)) {
             until = clock::now() + timeout;
         }
         if asked >= until {
@@ -67,17 +74,11 @@ pub(super) async fn watch(
 /// Makes a write, and returns whether the bucket held it up. If so, a missing heartbeat means
 /// nothing.
 pub(super) fn writes_were_stalled(folder: &Folder) -> bool {
-    let (name, asked) = (format!(".draft-{}", uuid::Uuid::new_v4()), clock::now());
-    let _ = sidecar::write(folder, &name, b"probe");
-    let stalled = clock::now() > asked + SLOW_REQUEST;
-    let _ = sidecar::dir(folder).remove(&name);
-    stalled
-}
-
-/// Before nodes without a quorum begin an era, gives a heartbeat in a bucket time to show.
-pub(super) fn allow_for_delay(folder: &Folder, timeouts: &Timeouts) {
-    if folder.is_bucket() {
-        let waited = (timeouts.reform + timeouts.suspect) * u32::from(!writes_were_stalled(folder));
-        std::thread::sleep(BUCKET_DELAY.saturating_sub(waited));
-    }
+    let timed_write = || {
+        let asked = clock::now();
+        let _ = probe::write(folder);
+        clock::now().saturating_sub(asked)
+    };
+    let took = timed_write();
+    is_stall(took, Duration::ZERO) && is_stall(took, timed_write())
 }

@@ -1,6 +1,6 @@
 //! Creates this node's store in a newer era, as its founder or by joining it (LG-3).
 
-use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
 use job::{
     NodeId, codec,
@@ -8,11 +8,16 @@ use job::{
     reforming::{Begun, LOST_QUORUM},
     replicated::StateMachine,
     state::JobState,
+    timeouts::Timeouts,
 };
 use tokio::task::JoinSet;
-use transport::control::{Authority, Control, Identity, JoinToken};
+use transport::control::{Authority, Control, Identity, JoinError, JoinToken};
 
-use super::{Options, core::NewEra, enter, history, home, join, pulse, tokens};
+use super::{
+    Options,
+    core::{NewEra, io::Input},
+    enter, history, home, join, tokens,
+};
 use crate::{
     clock,
     control_group::{Founding, Store},
@@ -24,26 +29,32 @@ pub(super) fn begin(
     folder: &dcp::Folder,
     options: &Options,
     address: SocketAddr,
-) -> Result<(), String> {
+) -> Result<Begun, String> {
     let authority =
         Authority::generate(new.previous.spec.job).map_err(|error| error.to_string())?;
-    let trust = (authority.to_pem(), authority.fingerprint().to_string());
+    let ca_pin = authority.fingerprint().to_string();
+    let trust = (authority.to_pem(), ca_pin.clone());
     // STORE-1: an era whose founder cannot write its store would cost the state in memory.
     let (node, home) = (options.node.clone(), home::of_era(&enter::node_folder(options), new.era));
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let mut store = Store::open(&home).map_err(|error| text(&error))?;
-    pulse::allow_for_delay(folder, &options.timeouts);
-    let mut state = new.claim(folder, address, trust, clock::timestamp())?;
     // This node's view may be behind what the last leader wrote.
+    let (claimed, shared) = std::thread::scope(|scope| {
+        let reader =
+            std::thread::Builder::new().spawn_scoped(scope, || history::Shared::read(folder));
+        let claimed = new.claim(folder, address, trust, clock::timestamp());
+        (claimed, reader.ok().and_then(|reader| reader.join().ok()).unwrap_or_default())
+    });
+    let mut state = claimed?;
     let (known, at) = (Some(&*new.previous), new.previous.incidents.until());
-    history::inherit(&mut state, known, (folder, &enter::node_folder(options)), LOST_QUORUM, at);
+    history::inherit(&mut state, known, (shared, &enter::node_folder(options)), LOST_QUORUM, at);
     let identity = Identity::found(&authority, node, store.id()).map_err(|error| text(&error))?;
     let (founder, snapshot) = (store.id().raft_id(), StateMachine::snapshot(&state));
     store
         .found(Founding { job: state.spec.job, founder, state: snapshot })
         .map_err(|error| text(&error))?;
     identity.save(&home.join(home::IDENTITY)).map_err(|error| text(&error))?;
-    Ok(())
+    Ok(Begun { era: new.era, address: address.to_string(), ca_pin })
 }
 
 /// One round of asking to be let into a newer era.
@@ -55,7 +66,7 @@ pub(super) struct Ask {
     node: NodeId,
     job: job::JobId,
     digest: [u8; 32],
-    limit: Duration,
+    timeouts: Timeouts,
 }
 
 impl Ask {
@@ -74,11 +85,20 @@ impl Ask {
             node: options.node.clone(),
             job: job.spec.job,
             digest: options.proposal.config_digest,
-            limit: options.timeouts.connect,
+            timeouts: options.timeouts,
         }
     }
 
-    pub(super) async fn enter(&self, control: &Control) -> Result<(), String> {
+    pub(super) async fn enter(&self, control: &Control) -> Input {
+        let mut refusal = None;
+        match (self.ask(control, &mut refusal).await, refusal) {
+            (Err(_), Some(why)) => Input::EraRefused(why),
+            (result, _) => Input::EraChanged(result),
+        }
+    }
+
+    /// Sets `refusal` if a member of that era does not want this node.
+    async fn ask(&self, control: &Control, refusal: &mut Option<String>) -> Result<(), String> {
         fn text(error: impl std::fmt::Display) -> String {
             error.to_string()
         }
@@ -95,20 +115,43 @@ impl Ask {
             for (turn, token) in (place..).zip(&self.tokens) {
                 let token: JoinToken = token.parse().map_err(text)?;
                 let token = ca_pin.parse().map_or_else(|_| token.clone(), |pin| token.pinned(pin));
-                let (control, node, id, limit) =
-                    (control.clone(), self.node.clone(), store.id(), self.limit);
+                let control = control.clone();
+                let node = self.node.clone();
+                let id = store.id();
+                let limit = self.timeouts.join;
+                // The founder tells its peers of the era before it listens in it.
+                let retry_until = clock::now() + self.timeouts.connect * u32::from(place == 0);
                 requests.spawn(async move {
                     tokio::time::sleep(join::STAGGER * turn).await;
-                    (address, control.join(address, &token, node, id, Vec::new(), limit).await)
+                    loop {
+                        let answer = control
+                            .join(address, &token, node.clone(), id, Vec::new(), limit)
+                            .await;
+                        if answer.is_ok() || clock::now() >= retry_until {
+                            return (address, answer);
+                        }
+                        tokio::time::sleep(join::STAGGER).await;
+                    }
                 });
             }
         }
+        let mut unanswered = Vec::new();
         while let Some(answer) = requests.join_next().await {
             let (address, joined) = answer.map_err(text)?;
             let joined = match joined {
                 Ok(joined) => joined,
                 Err(error) => {
                     last = error.to_string();
+                    if matches!(error, JoinError::Unanswered(_)) {
+                        unanswered.push(address);
+                    }
+                    let ignored_tokens =
+                        unanswered.iter().filter(|other| **other == address).count();
+                    if matches!(error, JoinError::Refused { .. })
+                        || (ignored_tokens == self.tokens.len() && refusal.is_none())
+                    {
+                        *refusal = Some(last.clone());
+                    }
                     continue;
                 }
             };

@@ -23,7 +23,9 @@ use super::{
     Proposal,
     founder_lock::FounderLock,
     ledger::{self, Marks},
-    pulse, sidecar, survivors,
+    pulse,
+    storage::SharedFolder,
+    survivors,
 };
 
 /// Decides what a node's settings mean for an existing job.
@@ -296,22 +298,22 @@ pub(super) fn check_not_purged(folder: &Folder) -> Result<(), String> {
 
 /// Left next to the ledger when a job ends, so that a restart need not wait for a timeout.
 #[derive(Serialize, Deserialize)]
-struct End {
-    era: Era,
+pub(super) struct End {
+    pub(super) era: Era,
     /// The agents at that time. A heartbeat of any other one means that the job runs again.
-    boots: Vec<u64>,
+    pub(super) boots: Vec<u64>,
     failure: Option<String>,
     /// Of the failure. Older releases wrote none.
     kind: Option<FailureKind>,
     /// Its last generation, if `elastic stop` ended it.
-    stopped_in: Option<job::Generation>,
+    pub(super) stopped_in: Option<job::Generation>,
 }
 
 impl End {
     const NAME: &str = ".ended";
 
-    fn read(folder: &Folder, era: Era) -> Option<Self> {
-        let end: Self = serde_json::from_slice(&sidecar::read(folder, Self::NAME)?).ok()?;
+    pub(super) fn read(shared: &impl SharedFolder, era: Era) -> Option<Self> {
+        let end: Self = serde_json::from_slice(&shared.read_sidecar(Self::NAME)?).ok()?;
         (end.era == era).then_some(end)
     }
 
@@ -321,7 +323,7 @@ impl End {
 }
 
 /// Records that a job has stopped, finished or failed. `boot` is this agent's.
-pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
+pub(crate) fn record_end(shared: &impl SharedFolder, job: &JobState, boot: u64) {
     let failure = match &job.phase {
         Phase::Running | Phase::Stopping => return,
         Phase::Failed { why, .. } => Some(why.clone()),
@@ -332,23 +334,9 @@ pub(super) fn record_end(folder: &Folder, job: &JobState, boot: u64) {
     let stopped_in = requested.then(|| job.generation());
     let end =
         serde_json::json!(End { stopped_in, era: job.era, boots, failure, kind: job.failure() });
-    if let Err(error) = sidecar::write(folder, End::NAME, end.to_string().as_bytes()) {
+    if let Err(error) = shared.write_sidecar(End::NAME, end.to_string().as_bytes()) {
         tracing::warn!(%error, "cannot record the end of the job");
     }
-}
-
-/// Whether `elastic stop` has ended the job since this agent of the era `own` joined it, and nobody
-/// has started it again.
-pub(super) fn was_stopped(folder: &Folder, own: Era, boot: u64) -> bool {
-    let Some(pulse) = pulse::read(folder) else { return false };
-    let newest = || Some(ledger::begun(&folder.history().ok()?).map_or(Era(0), |begun| begun.era));
-    newest().and_then(|era| End::read(folder, era)).is_some_and(|end| {
-        // A leader that wakes up in an older era may write one more heartbeat.
-        let is_last = pulse.era < end.era || end.boots.contains(&pulse.boot);
-        end.stopped_in.is_some_and(|last| job::era::named_seal(pulse) <= (end.era, last))
-            && is_last
-            && (own < end.era || end.boots.contains(&boot))
-    })
 }
 
 /// Whether the job of a checkpoint folder has a leader, or survivors that hold its state. Unless the
@@ -427,7 +415,7 @@ mod tests {
         folder.append(0, &Record::Genesis(genesis)).unwrap();
         let found = |fields: &str| {
             let end = format!(r#"{{"era":0,"boots":[1],{fields}}}"#);
-            sidecar::write(&folder, End::NAME, end.as_bytes()).unwrap();
+            folder.write_sidecar(End::NAME, end.as_bytes()).unwrap();
             let found = find(&folder, None).unwrap().unwrap();
             assert!(found.has_ended, "{end}");
             found.job.divergence

@@ -42,10 +42,10 @@ async fn serve_eras(
     loop {
         let entered = tokio::select! {
             biased;
-            entered = enter_patiently(&options, policy, occasion, &notices) => entered?,
+            entered = enter_patiently(&options, policy, &occasion, &notices) => entered?,
             // A node outside the job has nothing to hand over, except between two eras (STOP-2).
             Some(_) = async {
-                if occasion == enter::Occasion::NewEra {
+                if occasion.is_new_era() {
                     tokio::time::sleep(options.timeouts.join).await;
                 }
                 wishes.lock().await.recv().await
@@ -66,7 +66,7 @@ async fn serve_eras(
         let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
         let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
         let Some(ending) = served.await? else {
-            occasion = enter::Occasion::NewEra;
+            occasion = enter::Occasion::NewEra(folder);
             continue;
         };
         // A node that was suspended may read its eviction after the others have finished.
@@ -81,7 +81,7 @@ async fn serve_eras(
         let Some(state) = ended.state.clone() else { return Ok(ending) };
         let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
         if ended.speaks {
-            let record = move || restart::record_end(&folder, &state, boot);
+            let record = move || restart::record_end(&*folder, &state, boot);
             let recorded = tokio::task::spawn_blocking(record);
             let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
         }
@@ -92,22 +92,21 @@ async fn serve_eras(
     }
 }
 
-/// GRAY-1: between two eras the workers hold state, so an outage is waited out.
+/// GRAY-1: between two eras the workers hold state, so a failing disk is waited out.
 async fn enter_patiently(
     options: &Options,
     policy: &dyn restart::Policy,
-    occasion: enter::Occasion,
+    occasion: &enter::Occasion,
     notices: &mpsc::Sender<Notice>,
 ) -> Result<ControlFlow<Outcome, enter::Entered>, Error> {
     let until = clock::now() + options.timeouts.long_phase();
     loop {
         let entered = enter::enter(options, policy, occasion, notices).await;
-        let retries = occasion == enter::Occasion::NewEra && clock::now() < until;
+        let retries = occasion.is_new_era() && clock::now() < until;
         match entered {
             Err(error) if retries && !matches!(error, Error::Refused(_)) => {
                 _ = notices.try_send(Notice::Warning(format!("{error}; retrying")))
             }
-            Ok(ControlFlow::Break(Outcome::Left)) if retries => {}
             entered => return entered,
         }
         tokio::time::sleep(options.timeouts.reform).await;

@@ -3,7 +3,7 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use dcp::Folder;
+use dcp::{Folder, folder::Record};
 use job::{
     Era, Generation, NodeId, Step,
     command::Command,
@@ -15,8 +15,9 @@ use job::{
 };
 
 use super::{
-    checkpoints::{self, Doubt},
+    checkpoints::{self, AssemblyError, AssemblyErrorKind, Doubt},
     core::{NewEra, io::Input},
+    fate,
     ledger::{self, Contest, Founder, Marks},
     meeting, pulse,
 };
@@ -28,7 +29,11 @@ pub trait SharedFolder {
     fn write_pulse(&self, pulse: Pulse) -> io::Result<()>;
     /// The addresses that the other nodes left.
     fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr>;
-    /// Replaces a small file beside the ledger.
+    /// Reads a small file beside the ledger.
+    fn read_sidecar(&self, name: &str) -> Option<Vec<u8>> {
+        super::sidecar::read(self.folder(), name)
+    }
+    /// Replaces such a file.
     fn write_sidecar(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         super::sidecar::write(self.folder(), name, bytes)
     }
@@ -129,27 +134,36 @@ impl Task {
     pub fn execute(self, shared: &impl SharedFolder) -> Input {
         match self.attempt(shared) {
             Ok(result) => Input::Storage(result),
-            Err((step, generation, why)) => Input::AssemblyInterrupted(step, generation, why),
+            Err((
+                step,
+                generation,
+                AssemblyError { kind: AssemblyErrorKind::MissingShard, why },
+            )) => Input::ShardMissing(step, generation, why),
+            Err((step, generation, error)) => {
+                Input::AssemblyInterrupted(step, generation, error.why)
+            }
         }
     }
 
-    /// Unlike [`Self::run`], it keeps the shards of a save whose index may be written later, and
-    /// returns that save as an error.
+    /// Unlike [`Self::run`], it returns a save that may still succeed as an error, and keeps its
+    /// shards if only the index is missing.
     pub(crate) fn attempt(
         self,
         shared: &impl SharedFolder,
-    ) -> Result<TaskResult, (Step, Generation, String)> {
+    ) -> Result<TaskResult, (Step, Generation, AssemblyError)> {
         let Self::Assemble { era, generation, step, shards, at } = self else {
             return Ok(self.run(shared));
         };
         let folder = shared.folder();
-        let result = match checkpoints::try_assemble(folder, era, generation, step, &shards, at) {
-            Ok(command) => Ok(command),
-            Err(Doubt::Unread(why)) => return Err((step, generation, why)),
-            Err(Doubt::Damaged(why)) => {
-                let _ = checkpoints::discard(folder, era, generation, step);
-                Err(why)
+        let result = checkpoints::try_assemble(folder, era, generation, step, &shards, at);
+        if result.as_ref().is_err_and(|error| error.kind != AssemblyErrorKind::Interrupted) {
+            let _ = checkpoints::discard(folder, era, generation, step);
+        }
+        let result = match result {
+            Err(error) if error.kind != AssemblyErrorKind::Invalid => {
+                return Err((step, generation, error));
             }
+            result => result.map_err(|error| error.why),
         };
         Ok(TaskResult::Leader(LeaderResult::Assembled(step, generation, result)))
     }
@@ -268,15 +282,21 @@ impl NewEra {
         (authority, ca_pin): (String, String),
         at: Timestamp,
     ) -> Result<JobState, String> {
-        if shared.read_pulse().filter(|pulse| pulse.era.0 + 1 >= self.era.0) != self.last_pulse {
-            return Err(
-                "a leader with a quorum has just written a heartbeat to the checkpoint folder"
-                    .into(),
-            );
-        }
+        let check = |records: &[(u64, Record)]| {
+            if let Some(why) = fate::replacement(shared.folder(), records, &self.previous) {
+                return Err(why);
+            }
+            let pulse = shared.read_pulse().filter(|pulse| pulse.era.0 + 1 >= self.era.0);
+            if pulse != self.last_pulse {
+                let why =
+                    "a node with a quorum has just written a heartbeat to the checkpoint folder";
+                return Err(why.into());
+            }
+            Ok(())
+        };
         let nodes = self.members.iter().map(NodeId::to_string).collect();
         let founder = Founder { nodes, address: address.to_string(), ca_pin };
-        match ledger::reform(shared.folder(), self.era, &founder)? {
+        match ledger::claim_era(shared.folder(), self.era, &founder, None, check)? {
             Contest::Won { checkpoints } => {
                 let mut job = ledger::succeed(&self.previous, self.era, authority, checkpoints, at);
                 ledger::load_marks(shared.folder(), &mut job);

@@ -5,10 +5,12 @@ use std::{
     collections::VecDeque,
     net::SocketAddr,
     sync::{Arc, Mutex, PoisonError},
+    thread,
     time::Duration,
 };
 
 use dcp::Folder;
+use job::NodeId;
 
 use super::{
     core::{Agent, io::Input},
@@ -68,7 +70,7 @@ impl StorageQueue {
         let due = self.tasks.iter().position(|task| self.is_due(task, agent, now))?;
         let (task, folder) = (self.tasks.remove(due)?, Arc::clone(&self.folder));
         match task {
-            Task::Pulse(_) => return Some(self.pulse(task, agent, now)),
+            Task::Pulse(_) if agent.leads() => return Some(self.pulse(task, agent, now)),
             Task::Look { from, .. } if folder.is_bucket() => {
                 return Some(self.look(from, agent, now));
             }
@@ -112,17 +114,33 @@ impl StorageQueue {
         let has_lease = now < agent.lease_until();
         (self.read_at, self.reads) = (now, self.reads.saturating_add(has_lease.into()));
         let (folder, cache) = (Arc::clone(&self.folder), Arc::clone(&self.peers));
-        let node = agent.me().node.clone();
+        if !has_lease {
+            self.list_peers(agent.me().node.clone(), now);
+        }
         Box::new(move || {
             let mut result = Task::Look { from, peers_of: None }.run(&*folder);
             if !has_lease && let TaskResult::Looked { peers, .. } = &mut result {
-                let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
-                if now >= cache.1 {
-                    *cache = (folder.peers_of(&node), now + PEERS_INTERVAL);
-                }
-                peers.clone_from(&cache.0);
+                peers.clone_from(&cache.lock().unwrap_or_else(PoisonError::into_inner).0);
             }
             Input::Storage(result)
         })
+    }
+
+    /// Renews the listing on a thread of its own, so that no look waits for its three requests.
+    fn list_peers(&self, node: NodeId, now: Duration) {
+        let mut listing = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        if now < listing.1 {
+            return;
+        }
+        let folder = Arc::clone(&self.folder);
+        let cache = Arc::clone(&self.peers);
+        let list = move || {
+            let peers = folder.peers_of(&node);
+            *cache.lock().unwrap_or_else(PoisonError::into_inner) =
+                (peers, clock::now() + PEERS_INTERVAL);
+        };
+        if thread::Builder::new().name("list peers".into()).spawn(list).is_ok() {
+            listing.1 = Duration::MAX;
+        }
     }
 }

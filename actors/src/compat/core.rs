@@ -22,6 +22,10 @@ use crate::{
         core::{Agent, NewEra, RaftCall, RaftResult, Request},
         storage::{SharedFolder, Task, TaskResult},
     },
+    agent::{
+        checkpoints::{AssemblyError, AssemblyErrorKind},
+        storage::LeaderResult,
+    },
     control_group::Status,
     observer::Recorder,
     unstable::agent::{
@@ -127,7 +131,12 @@ impl Agent {
 
     pub fn handle_any(&mut self, input: AnyInput, at: Moment) -> Vec<AnyEffect> {
         let before = self.job().loss_explosion();
-        let effects = self.on_input(live(input), at).into_iter().filter_map(released);
+        let mut effects = self.on_input(live(input), at);
+        // A released driver knows no probes.
+        if effects.iter().any(|effect| matches!(effect, LiveEffect::Probe { .. })) {
+            effects.extend(self.on_input(LiveInput::Probed(Ok(())), at));
+        }
+        let effects = effects.into_iter().filter_map(released);
         // The released events do not include explosions.
         let now = self.job().loss_explosion();
         let change = now.or(before).filter(|_| now != before);
@@ -142,8 +151,14 @@ impl Task {
     pub fn perform(self, shared: &impl SharedFolder) -> AnyInput {
         match self.attempt(shared) {
             Ok(result) => Input::Storage(result).into(),
-            Err((step, generation, why)) => {
-                InputExt::AssemblyInterrupted(step, generation, why).into()
+            Err((
+                step,
+                generation,
+                AssemblyError { kind: AssemblyErrorKind::Interrupted, why },
+            )) => InputExt::AssemblyInterrupted(step, generation, why).into(),
+            Err((step, generation, error)) => {
+                let result = LeaderResult::Assembled(step, generation, Err(error.why));
+                Input::Storage(TaskResult::Leader(result)).into()
             }
         }
     }

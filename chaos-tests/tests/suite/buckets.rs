@@ -131,7 +131,10 @@ fn only_the_leader_polls_and_a_login_node_needs_the_token() {
         let heartbeats = requests.iter().filter(|line| *line == "PUT /bucket/run/ledger/.pulse");
         (heartbeats.count() >= 5).then_some(requests)
     });
-    assert!(requests.len() <= 30, "{requests:#?}");
+    // Once a minute, each node writes and removes a probe.
+    let (probes, others): (Vec<_>, Vec<_>) =
+        requests.iter().partition(|line| line.contains("/.draft-"));
+    assert!(others.len() <= 30 && probes.len() <= 8, "{requests:#?}");
 
     let address = status["nodes"][0]["address"].as_str().unwrap();
     says(fleet.login(&["drain", "n9", "--join", address, "--token", TOKEN]), 1, "not a live");

@@ -102,3 +102,23 @@ fn a_node_without_the_dataset_does_not_fail_a_running_job() {
     job.start(&["b"], "a", "--training.dataset_path unmounted");
     assert_says(&job.exit(&["b"], 77), "running on other nodes");
 }
+
+#[test]
+fn store_2_a_node_with_its_own_disk_stands_by_and_the_job_is_saved() {
+    let (mut job, server) = (Job::fake(), Server::start());
+    for (node, flags) in [("a", "--min-nodes 2"), ("b", "--min-nodes 2 --checkpoint.folder own")] {
+        let mut command = job.command(node, "a", flags);
+        server.receive(&mut command);
+        job.spawn(node, &mut command);
+    }
+    job.write("pace", "50000");
+    let alert = job.wait("an alert", |_| server.alerts("node_excluded").pop());
+    assert_says(&alert["text"].to_string(), "node b cannot write checkpoints");
+    job.wait("a standby", |job| {
+        (status(job)?["standbys"][0]["cause"] == "cannot_write").then_some(())
+    });
+    job.write("pace", "0");
+    assert_says(&job.exit(&["a", "b"], 0), "own is not the job's checkpoint folder");
+    assert_eq!(job.checkpoints().pop(), Some(400));
+    assert_eq!((job.history().redone(), &job.digest("a")), (0, &quiet().state));
+}

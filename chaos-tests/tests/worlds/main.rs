@@ -30,6 +30,7 @@ mod restarts;
 mod scripted;
 mod slow_storage;
 mod spot;
+mod storage_views;
 mod waiting;
 mod worker_errors;
 
@@ -182,6 +183,9 @@ fn live(scenario: fn(u64) -> Scenario, seed: u64) -> Result<(Micros, String), St
                 }
                 Seen::Alert(node, alert) => {
                     note(world.now(), format!("{} sends {alert:?}", world.name(*node)));
+                }
+                Seen::Announced { event, message } => {
+                    note(world.now(), format!("{event}: {message}"))
                 }
                 Seen::Trace(what) => note(world.now(), format!("  {what:.400}")),
                 Seen::Broken(what) => break 'life what.clone(),

@@ -32,6 +32,10 @@ pub(crate) struct Script {
     /// The highest step that any rank has applied.
     pub(crate) applied: u64,
     pub(crate) events: Vec<Event>,
+    /// The messages of the alerts that are not about a stall.
+    pub(crate) alerts: Vec<String>,
+    /// How agents have ended.
+    pub(crate) exits: Vec<(usize, String)>,
     seed: u64,
     chronicle: Chronicle,
     invariants: Vec<Box<dyn Invariant>>,
@@ -41,7 +45,16 @@ impl Script {
     pub(crate) fn new(seed: u64, settings: Settings) -> Self {
         let (world, (events, chronicle)) =
             (World::new(seed, settings, timeouts()), Default::default());
-        Self { world, applied: 0, seed, events, chronicle, invariants: invariants::safety() }
+        Self {
+            world,
+            applied: 0,
+            seed,
+            events,
+            alerts: Vec::new(),
+            exits: Vec::new(),
+            chronicle,
+            invariants: invariants::safety(),
+        }
     }
 
     /// Runs until `done`, for at most ten simulated minutes.
@@ -63,6 +76,10 @@ impl Script {
                         self.events.push(event);
                     }
                     Seen::Applied { state, .. } => self.applied = self.applied.max(state.steps()),
+                    Seen::Announced { message, .. } => self.alerts.push(message),
+                    Seen::AgentExited { node, outcome } => {
+                        self.exits.push((node, format!("{outcome:?}")))
+                    }
                     Seen::Broken(what) => panic!("seed={seed}: {what}"),
                     _ => {}
                 }

@@ -227,7 +227,7 @@ fn training(seed: u64, settings: Settings, zones: usize) -> Script {
 }
 
 /// The leader, the other voters, and then the rest.
-fn by_vote(world: &World) -> Vec<usize> {
+pub(crate) fn by_vote(world: &World) -> Vec<usize> {
     let leader = world.leaders()[0];
     let raft = |node| world.agent(node).expect("an agent").raft();
     let mut nodes = Vec::from_iter(0..world.nodes());

@@ -75,6 +75,8 @@ pub struct Survivor {
     pub leaves: bool,
     /// The job was told to stop.
     pub stops: bool,
+    /// It cannot write to the ledger, and so starts no era.
+    pub cannot_write: bool,
 }
 
 impl Survivor {
@@ -137,6 +139,8 @@ pub struct Situation<'a> {
     pub survivors: &'a BTreeMap<NodeId, Survivor>,
     /// Nodes that are known to be dead.
     pub dead: &'a BTreeSet<NodeId>,
+    /// The checkpoint folder says that the job has ended, and that nobody has started it since.
+    pub has_ended: bool,
 }
 
 /// What follows from a [`Situation`].
@@ -214,7 +218,7 @@ pub(crate) const EVICT_ADVICE: &str = " (`elastic evict NODE` declares a node de
 
 /// Decides whether and when a survivor starts an era.
 #[must_use]
-pub fn decide(&Situation { me, job, survivors, dead }: &Situation<'_>) -> Verdict {
+pub fn decide(&Situation { me, job, survivors, dead, has_ended }: &Situation<'_>) -> Verdict {
     let hears =
         survivors.iter().map(|(name, of)| (name.clone(), of.reaches.iter().cloned().collect()));
     let members =
@@ -225,14 +229,17 @@ pub fn decide(&Situation { me, job, survivors, dead }: &Situation<'_>) -> Verdic
     let holds_unsaved = !is_saved && is_complete(current().flat_map(|of| &of.shards).copied());
 
     // A node that is behind does not know the holders, so it waits for every member.
-    let is_up_to_date = job.is_going() && survivors.get(me).is_some_and(|of| of.is_up_to_date);
+    let knows_last_seal = survivors.get(me).is_some_and(|of| of.is_up_to_date);
+    let is_up_to_date = job.is_going() && knows_last_seal;
     let holders = job.holders().filter(|of| job.may_be_alive(of)).map(|of| &of.node);
     let others = job.live_nodes().map(|(name, _)| name).filter(|_| !is_up_to_date);
-    let is_silent = |name: &&NodeId| !members.contains(name) && !dead.contains(name);
+    // RES-3: the processes of a job that has ended hold nothing.
+    let is_idle = has_ended || (!job.is_going() && knows_last_seal);
+    let is_silent = |name: &&NodeId| !is_idle && !members.contains(name) && !dead.contains(name);
     let awaited = BTreeSet::from_iter(holders.chain(others).filter(is_silent).cloned());
     let loses_nothing = match is_up_to_date {
         true => is_saved || holds_unsaved || awaited.is_empty(),
-        false => awaited.is_empty() && !dead.is_empty(),
+        false => is_idle || (awaited.is_empty() && !dead.is_empty()),
     };
 
     let staying = group().filter(|(_, of)| !of.leaves).count();
@@ -247,7 +254,7 @@ pub fn decide(&Situation { me, job, survivors, dead }: &Situation<'_>) -> Verdic
     };
     // The era inherits the log of its first node, which should be the longest.
     let mut order = Vec::from_iter(group());
-    order.sort_by_key(|(_, of)| (!of.is_up_to_date, Reverse(of.seal), of.leaves));
+    order.sort_by_key(|(_, of)| (of.cannot_write, !of.is_up_to_date, Reverse(of.seal), of.leaves));
     let turn = order.iter().take_while(|(name, _)| *name != me).count() as u32;
     let unsaved = group().map(|(_, of)| of.unsaved).max().unwrap_or_default();
     Verdict { unsaved, claim, members, turn, holds_unsaved, awaited }

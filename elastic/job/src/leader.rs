@@ -14,6 +14,7 @@ use std::{
 
 use crate::{
     Era, Generation, NodeId, Step, StoreId, WorkerId,
+    access::Probes,
     explosion::{self, NodeRises},
     failure::FailureKind,
     health::NodeHealth,
@@ -26,10 +27,11 @@ use crate::{
         pricing::Pricing,
     },
     report::{NodeReport, WorkerState},
-    state::{JobState, Standing},
+    state::{JobState, Node, Standing},
     trust::Reputation,
     unstable::{
-        Decision, Event, JobSettings, cost::Measurements, hosts::MachineId, links::Diagnosis,
+        Access, Decision, Event, JobSettings, cost::Measurements, hosts::MachineId,
+        links::Diagnosis,
     },
     voters,
 };
@@ -87,6 +89,8 @@ pub struct Leader {
     health: BTreeMap<NodeId, NodeHealth>,
     failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     domains: BTreeMap<NodeId, String>,
+    probes: Probes,
+    incomplete_save: Option<(Generation, Step)>,
     machines: BTreeMap<NodeId, MachineId>,
     training_on: BTreeSet<NodeId>,
     rises: BTreeMap<NodeId, NodeRises>,
@@ -149,6 +153,8 @@ impl Leader {
             health: BTreeMap::new(),
             failures: BTreeMap::new(),
             domains: BTreeMap::new(),
+            probes: Probes::default(),
+            incomplete_save: None,
             machines: BTreeMap::new(),
             training_on: BTreeSet::new(),
             rises: BTreeMap::new(),
@@ -323,6 +329,34 @@ impl Leader {
         self.domains.extend(domain.map(|domain| (node.clone(), domain)));
     }
 
+    /// Takes `access` of the heartbeat that was just accepted.
+    #[doc(hidden)]
+    pub fn hear_access(
+        &mut self,
+        node: &NodeId,
+        access: Option<Access>,
+        limits: &Limits,
+        now: Duration,
+    ) {
+        match access {
+            Some(access) => self.probes.hear(node, &access, limits.seal / 2, now),
+            None => self.probes.remove(node),
+        }
+    }
+
+    /// Whether the latest probe of any node has succeeded.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_a_writer(&self) -> bool {
+        self.probes.any_works()
+    }
+
+    /// The folder lacks shards of this save. If the job waits for it, a new generation repeats it.
+    #[doc(hidden)]
+    pub fn repeat_save(&mut self, generation: Generation, step: Step) {
+        self.incomplete_save = Some((generation, step));
+    }
+
     /// Sets the nodes that an operator has declared dead.
     #[doc(hidden)]
     pub fn set_declared_dead(&mut self, nodes: BTreeSet<NodeId>) {
@@ -363,6 +397,8 @@ impl Leader {
             diagnosis: self.diagnosis.as_ref(),
             absences: &self.absences,
             pricing: &self.pricing,
+            probes: &self.probes,
+            incomplete_save: self.incomplete_save,
         }
     }
 
@@ -421,6 +457,7 @@ impl Leader {
                 // Whoever speaks under this name next speaks for itself.
                 let heard = self.view.heard.remove(node);
                 self.domains.remove(node);
+                self.probes.remove(node);
                 self.health.remove(node);
                 self.failures.remove(node);
                 self.machines.remove(node);
@@ -583,11 +620,12 @@ impl Leader {
         let alive: BTreeSet<u64> = state.live_nodes().map(|(_, n)| n.store.raft_id()).collect();
         let all = members.voters.iter().chain(members.learners).copied();
         let gone: Vec<u64> = all.filter(|id| !alive.contains(id)).collect();
+        let (live, leaving) = self.candidates(state, members.voters);
         let view = voters::View {
             voters: members.voters,
             learners: members.learners,
-            live: &self.answering(state, members.voters, Standing::Active),
-            leaving: &self.answering(state, members.voters, Standing::Leaving),
+            live: &live,
+            leaving: &leaving,
             gone: &gone,
             leader: members.leader,
         };
@@ -628,12 +666,28 @@ impl Leader {
         }
     }
 
-    /// Raft members of a standing that answer, best suited to vote first: the leader,
+    /// The Raft members that may vote, and those that are to give their vote up. A leader completes
+    /// the checkpoints, so a node that leaves is still better than one that cannot write (STORE-2).
+    fn candidates(&self, state: &JobState, voters: &[u64]) -> (Vec<u64>, Vec<u64>) {
+        let keeps_leavers = !state.non_writers().is_empty() && state.all_writers_leave();
+        let may_vote = |name: &NodeId, node: &Node| {
+            state.is_writer(name) && (node.standing == Standing::Active || keeps_leavers)
+        };
+        let others = self.answering(state, voters, |name, node| !may_vote(name, node));
+        (self.answering(state, voters, may_vote), others)
+    }
+
+    /// The `chosen` Raft members that answer, best suited to vote first: the leader,
     /// then by failure domain and name.
-    fn answering(&self, state: &JobState, voters: &[u64], standing: Standing) -> Vec<u64> {
+    fn answering(
+        &self,
+        state: &JobState,
+        voters: &[u64],
+        chosen: impl Fn(&NodeId, &Node) -> bool,
+    ) -> Vec<u64> {
         let mut live: Vec<(bool, &NodeId, u64)> = state
             .live_nodes()
-            .filter(|(_, node)| node.standing == standing)
+            .filter(|(name, node)| chosen(name, node))
             .filter(|(name, node)| {
                 self.view.heard.get(*name).is_some_and(|heard| heard.report.boot == node.boot)
             })

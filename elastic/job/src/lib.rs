@@ -131,6 +131,7 @@
 //! # Ok::<(), job::ids::InvalidNodeId>(())
 //! ```
 
+mod access;
 pub mod activity;
 pub mod admission;
 pub mod clock;

@@ -351,6 +351,9 @@ impl JobState {
         if let Command::RecordWorkerError(failure) = &command {
             return self.record_worker_failure(failure).then(Vec::new);
         }
+        if let Command::SetNonWriters(nodes) = command {
+            return self.set_non_writers(nodes).then(Vec::new);
+        }
         let fits_without_event = match &command {
             Command::LossRise(rise) => *rise != self.ext().rise,
             Command::RecordChecksums(_) | Command::RecordLastStep(_) => self.is_going(),
@@ -496,9 +499,7 @@ impl JobState {
             },
             Command::StopJob { at } if self.phase == Phase::Running => {
                 self.phase = Phase::Stopping;
-                let all_left =
-                    self.live_nodes().all(|(_, node)| node.standing == Standing::Leaving);
-                self.ext_mut().all_left = all_left;
+                self.ext_mut().all_left = self.all_writers_leave();
                 vec![Event::JobStopping { at }]
             }
             Command::Stopped { at } if self.phase == Phase::Stopping => {
@@ -549,6 +550,7 @@ impl JobState {
             | Command::RecordLastStep(_)
             | Command::ChangeHost(..)
             | Command::RecordWorkerError(_)
+            | Command::SetNonWriters(_)
             | Command::StopJob { .. }
             | Command::Stopped { .. }
             | Command::Start { .. }
@@ -587,6 +589,7 @@ impl JobState {
         let (incarnation, address) = (new.incarnation, new.address);
         self.incarnations = incarnation.0;
         self.nodes.insert(node.clone(), new);
+        self.ext_mut().non_writers.remove(&node);
         self.forget_departed();
         events.push(Event::NodeAdmitted { node, incarnation, address, at });
         events

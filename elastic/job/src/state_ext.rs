@@ -6,7 +6,9 @@ use job_types::finish::FinalDigests;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Generation, Incarnation, NodeId, Step, codec,
+    Generation, Incarnation, NodeId, Step,
+    access::NonWriters,
+    codec,
     explosion::Rise,
     failure::{FailureKind, worker_errors::WorkerErrors},
     mesh::{Mesh, Parallel},
@@ -76,6 +78,8 @@ pub struct StateExt {
     /// The newest sealed generation only saves, and so makes no step.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) sealed_to_save: bool,
+    #[serde(skip_serializing_if = "NonWriters::is_empty")]
+    pub(crate) non_writers: NonWriters,
     /// See [`JobState::report_storage_error`].
     #[serde(skip)]
     pub(crate) storage_error: Option<StorageError>,
@@ -97,8 +101,8 @@ impl JobState {
         self.ext().all_left
     }
 
-    /// The ranks of the newest plan whose nodes were leaving when it was committed, in order.
-    /// Its generation copies their shards to ranks that stay (STOP-1).
+    /// The ranks of the newest plan whose nodes were leaving, or could not write, when it was
+    /// committed, in order. Its generation copies their shards to ranks that stay (STOP-1).
     #[must_use]
     pub fn leavers(&self) -> &[u32] {
         &self.ext().leavers
@@ -112,14 +116,22 @@ impl JobState {
     /// Records the standing of a new plan's members.
     pub(crate) fn enlist(&mut self, plan: &Plan) {
         let mut leavers = Vec::new();
+        let mut non_writers = Vec::new();
         for (rank, member) in (0..).zip(&plan.members) {
-            let stays_out = self.stays_out(&member.worker.node);
+            let is_writer = self.is_writer(&member.worker.node);
+            non_writers.extend((!is_writer).then_some(rank));
+            let stays_out = !is_writer || self.stays_out(&member.worker.node);
             if let Some(node) = self.nodes.get_mut(&member.worker.node) {
                 node.held_back = false;
                 leavers.extend((node.standing == Standing::Leaving || stays_out).then_some(rank));
             }
         }
+        // STORE-2: if no rank stays, those that can save get the copies.
+        if leavers.len() == plan.members.len() && !non_writers.is_empty() {
+            leavers = non_writers;
+        }
         self.ext_mut().leavers = leavers;
+        self.ext_mut().non_writers.on_plan(plan);
         self.ext_mut().shards = None;
         self.ext_mut().plan_cause = None;
     }

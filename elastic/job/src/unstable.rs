@@ -3,6 +3,7 @@
 pub use job_types::{backoff, finish::FinalDigests};
 
 pub use crate::{
+    access::Access,
     hosts,
     plan_cause::PlanCause,
     probe as links, recovery,

@@ -160,6 +160,17 @@ impl Witness {
         begun.filter(|_| !overtaken)
     }
 
+    /// A peer says that the ledger has this era. Returns whether this node, of the era `own`, has to
+    /// leave its own for it, once.
+    #[doc(hidden)]
+    pub fn hear_of(&mut self, own: Era, begun: Begun, now: Duration) -> bool {
+        let was_overtaken = self.is_overtaken();
+        if begun.era > own {
+            self.overtaken(begun, now);
+        }
+        self.is_overtaken() && !was_overtaken
+    }
+
     /// The leader names the pulse that it wrote last.
     pub fn told(&mut self, pulse: Pulse) {
         if self.told.back() != Some(&pulse) {

@@ -18,7 +18,8 @@ Phases: starting, connecting, initializing, loading, resharding, computing, voti
 saving, validating, finishing, stopping
 
 Outages: disk-full, disk-error, disk-hang, bucket-denied, bucket-expired, bucket-error, \
-bucket-hang; also in the phases launching, committing, stop-saving, final-saving, exporting
+bucket-hang, bucket-slow; also in the phases launching, committing, stop-saving, final-saving, \
+exporting
 
 Examples:
   elastic chaos job.toml --nodes 4 --report chaos.html

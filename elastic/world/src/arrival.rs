@@ -26,6 +26,9 @@ impl Arrival {
 impl World {
     /// Looks at the checkpoint folder, and returns whether the node restarts the job now.
     pub(crate) fn restarts_job(&mut self, node: usize) -> bool {
+        let can_write = self.can_write(node);
+        // A bucket's heartbeat may show late, and each look at it takes several requests.
+        let slack = if self.memory.is_bucket() { 5_000_000 + 10 * self.latency.typical } else { 0 };
         let node = &mut self.nodes[node];
         let Some(arrival) = &mut node.arrival else { return false };
         let begun = ledger::look(node.mount.folder(), 0).ok().and_then(|sight| sight.begun);
@@ -33,7 +36,10 @@ impl World {
         if arrival.signs.replace(signs).is_some_and(|before| before != signs) {
             (arrival.changed_at, arrival.trusts_folder) = (self.now, true);
         }
-        let silence = Duration::from_micros(self.now - arrival.changed_at);
+        if !can_write {
+            arrival.changed_at = self.now;
+        }
+        let silence = Duration::from_micros((self.now - arrival.changed_at).saturating_sub(slack));
         let claim = Claim::Restart { is_first: node.is_first };
         silence > self.timeouts.reform.max(claim.delay(&self.timeouts))
     }

@@ -7,11 +7,14 @@ use std::{
 };
 
 use actors::{
-    agent::{core::Identity, storage},
+    agent::{
+        core::Identity,
+        storage::{self, SharedFolder},
+    },
     control_group::Outbound,
     unstable::{
         Notice,
-        agent::{Effect, Input},
+        agent::{self, Effect, Input},
     },
 };
 use job::{
@@ -30,8 +33,9 @@ use crate::{
     world::{Event, Mail, Seen, Task, World},
 };
 
-/// Work on the checkpoint folder, which another thread does.
-pub(crate) type Work = Box<dyn FnOnce() -> Done + Send>;
+/// Work on the checkpoint folder, which another thread does. It also returns the number of its
+/// requests after the first.
+pub(crate) type Work = Box<dyn FnOnce() -> (Done, u64) + Send>;
 
 pub(crate) enum Done {
     Task(Box<Input>),
@@ -64,18 +68,16 @@ impl World {
                 let reads =
                     matches!(task, storage::Task::CheckFiles(..) | storage::Task::Examine(..));
                 let reading = if reads { self.length(Phase::Loading) } else { 0 };
-                self.offload(
-                    (node, boot),
-                    reading,
-                    Box::new(move || Done::Task(Box::new(task.execute(&*mount)))),
-                );
+                self.offload((node, boot), reading, move || {
+                    Done::Task(Box::new(task.execute(&*mount)))
+                });
             }
             Effect::BeginEra(era) => {
                 let at = self.moment(node).clock;
                 let claim = move || {
                     Done::Claimed(era.claim(&*mount, address, Default::default(), at).map(Box::new))
                 };
-                self.offload((node, boot), 0, Box::new(claim));
+                self.offload((node, boot), 0, claim);
             }
             Effect::EnterEra(begun) => {
                 let entered = self.enter_era(node, begun.era, &begun.address);
@@ -83,14 +85,18 @@ impl World {
                 let after = self.random.range(5_000, 60_000);
                 self.input_later(after, (node, boot), Input::EraChanged(result));
             }
-            Effect::LookForStop => {
-                let is_stopped = self.truth().is_some_and(|job| {
-                    job.phase == job::state::Phase::Stopped && !job.stopped_by_departures()
+            Effect::LookUpFate => {
+                self.query((node, boot), move || {
+                    Input::Fate(agent::look_up_fate(&*mount, &job, boot))
                 });
-                self.input_later(10_000, (node, boot), Input::FoundStop(is_stopped));
+            }
+            Effect::Probe { checks_owner } => {
+                self.query((node, boot), move || {
+                    Input::Probed(agent::probe(mount.folder(), &job, checks_owner))
+                });
             }
             Effect::AnnounceSurvivors => {
-                self.announcements += u64::from(self.now >= self.full_until);
+                self.announcements += u64::from(self.can_write(node));
                 self.input_later(10_000, (node, boot), Input::Announced);
             }
             Effect::Spawn { worker, .. } => {
@@ -112,6 +118,15 @@ impl World {
             Effect::Command(task) => self.start_command_task(node, task),
             Effect::Exit(ended) => {
                 self.reclaim_backlog(node, ended.as_ref());
+                if let Some(state) = ended
+                    .as_ref()
+                    .filter(|ended| ended.speaks)
+                    .and_then(|ended| ended.state.as_ref())
+                {
+                    self.memory.set_full(self.now < self.full_until);
+                    agent::record_end(&*mount, state, boot);
+                    self.memory.set_full(false);
+                }
                 self.ended(node, ended.map(|ended| ended.outcome));
             }
             Effect::Send(_, AgentMessage::Alerted(_)) if !self.alerts => {}
@@ -136,20 +151,55 @@ impl World {
             Effect::Notice(Notice::Stall(alert)) if self.alerts => {
                 self.seen.push(Seen::Alert(node, alert))
             }
+            Effect::Notice(Notice::Alert { event, message }) => {
+                self.seen.push(Seen::Announced { event, message })
+            }
             Effect::Notice(notice) => self.trace(Process::Agent(node), "->", &notice),
             Effect::Raft(_) | Effect::Reply(..) | Effect::Record(_) => {}
         }
     }
 
-    fn offload(&mut self, (node, boot): (usize, u64), at_least: Micros, work: Work) {
+    fn offload(
+        &mut self,
+        (node, boot): (usize, u64),
+        at_least: Micros,
+        work: impl FnOnce() -> Done + Send + 'static,
+    ) {
         self.numbers += 1;
         let number = self.numbers;
-        self.tasks.insert(number, (boot, Task::Open(work)));
+        let storage = self.nodes[node].storage.clone();
+        let counted = move || {
+            let before = storage.view().requests();
+            let done = work();
+            (done, storage.view().requests().saturating_sub(before + 1))
+        };
+        self.tasks.insert(number, (boot, Task::Open(Box::new(counted))));
+        let at_least = at_least + self.request_time(node, 1);
         let after = match self.now < self.slow_until || self.random.percent(10) {
             true => self.random.range(50_000, 700_000),
             false => self.random.range(500, 20_000),
         };
         self.later(at_least + after, Event::Work { node, boot, number });
+    }
+
+    /// Work on the checkpoint folder that races with no other.
+    fn query(&mut self, (node, boot): (usize, u64), work: impl FnOnce() -> Input + Send + 'static) {
+        let after = 1_000 + self.request_time(node, 1);
+        self.later(after, Event::Query { node, boot, work: Box::new(work) });
+    }
+
+    pub(crate) fn answer_query(
+        &mut self,
+        (node, boot): (usize, u64),
+        work: impl FnOnce() -> Input,
+    ) {
+        let before = self.nodes[node].storage.view().requests();
+        self.memory.set_full(self.now < self.full_until);
+        let input = work();
+        self.memory.set_full(false);
+        let requests = self.nodes[node].storage.view().requests().saturating_sub(before + 1);
+        let after = self.request_time(node, requests);
+        self.input_later(after, (node, boot), input);
     }
 
     fn worker_of(&self, boot: u64, id: WorkerId) -> Option<usize> {
@@ -220,19 +270,25 @@ impl World {
     /// Work on the checkpoint folder. What others do there at the same time may come
     /// between its look at the ledger and its claim of a record.
     pub(crate) fn work(&mut self, node: usize, number: u64) {
-        let done = match self.tasks.remove(&number) {
-            Some((_, Task::Open(work))) => self.beside_others(work),
-            Some((_, Task::Done(done))) => done,
+        let (boot, (done, requests)) = match self.tasks.remove(&number) {
+            Some((boot, Task::Open(work))) => (boot, self.beside_others(work)),
+            Some((boot, Task::Done(done, requests))) => (boot, (done, requests)),
             None => return,
         };
+        let remaining = self.request_time(node, requests);
+        if remaining > 0 {
+            self.tasks.insert(number, (boot, Task::Done(done, 0)));
+            return self.later(remaining, Event::Work { node, boot, number });
+        }
         let input = match done {
             Done::Task(input) => *input,
-            Done::Claimed(state) => Input::EraChanged(state.map(|state| self.begin(node, &state))),
+            Done::Claimed(Ok(state)) => Input::EraClaimed(self.begin(node, &state)),
+            Done::Claimed(Err(why)) => Input::EraChanged(Err(why)),
         };
         self.input(node, input);
     }
 
-    fn beside_others(&mut self, work: Work) -> Done {
+    fn beside_others(&mut self, work: Work) -> (Done, u64) {
         let open = self.tasks.iter().filter(|(_, (_, task))| matches!(task, Task::Open(_)));
         let open: Vec<u64> = open.map(|(number, _)| *number).collect();
         let mut others = Vec::new();
@@ -247,7 +303,8 @@ impl World {
         let told = Arc::clone(&outcomes);
         self.memory.meanwhile(move || {
             for (number, boot, work) in others {
-                let done = (boot, Task::Done(work()));
+                let (done, requests) = work();
+                let done = (boot, Task::Done(done, requests));
                 told.lock().unwrap_or_else(PoisonError::into_inner).push((number, done));
             }
         });

@@ -185,6 +185,19 @@ impl World {
         (0..self.settings.nodes).for_each(|_| self.add_node());
     }
 
+    /// Changes a key that defines the trajectory, for the machines that are added from now on.
+    #[doc(hidden)]
+    pub fn revise(&mut self) {
+        self.revision += 1;
+    }
+
+    /// Whether a node's command line lacks such a change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_outdated(&self, node: usize) -> bool {
+        self.nodes[node].revision != self.revision
+    }
+
     /// A node is told to save and stop the job.
     pub fn stop_job(&mut self, node: usize) {
         self.wish(node, Wish::StopJob);

@@ -31,6 +31,7 @@ mod replica;
 pub mod scale;
 mod spot;
 mod storage;
+mod views;
 mod worker;
 mod worker_errors;
 mod world;
@@ -51,6 +52,7 @@ pub mod unstable {
         stall::{Alert, Change},
     };
 
+    pub use crate::views::{Access, Latency};
     pub use crate::worker_errors::{ErrorScope, WorkerError};
     pub use crate::{
         commands::CommandEvent, gray::Process, hardware::Hardware, spot::Inheritance, world::Seen,

@@ -13,8 +13,8 @@ use actors::{
 };
 use dcp::folder::Genesis;
 use job::{
-    Era, JobId, NodeId, Step, StoreId, plan::Timestamp, replicated::StateMachine, spec::JobSpec,
-    state::JobState, unstable::ToWorker,
+    Era, JobId, NodeId, Step, StoreId, plan::Timestamp, reforming::Begun, replicated::StateMachine,
+    spec::JobSpec, state::JobState, unstable::ToWorker,
 };
 
 use crate::{
@@ -22,7 +22,8 @@ use crate::{
     arrival::Arrival,
     links::Connection,
     queue::Micros,
-    storage::Mount,
+    storage::{BUCKET, Memory, Mount},
+    views::{Access, Latency},
     worker::Happening,
     world::{Costs, Event, Seen, World, address},
 };
@@ -71,7 +72,12 @@ pub(crate) struct Node {
     pub(crate) between_eras: Option<(Box<core::Agent>, Vec<Input>)>,
     /// The boot ids that the current process had in earlier eras.
     pub(crate) former_boots: Vec<u64>,
+    pub(crate) storage: Memory,
+    /// Its own, if that differs from the others'.
+    pub(crate) latency: Option<Latency>,
     pub(crate) mount: Arc<Mount>,
+    /// The [`World::revision`] that its command line has.
+    pub(crate) revision: u8,
     pub(crate) costs: Costs,
     /// Its command is that of the first node of `--join`.
     pub(crate) is_first: bool,
@@ -136,11 +142,12 @@ impl World {
         JobSpec {
             job: JobId(uuid::Uuid::nil()),
             config: format!(
-                r#"{{"checkpoint": {{"recovery": {}, "interval_minutes": {}}}}}"#,
+                r#"{{"checkpoint": {{"recovery": {}, "interval_minutes": {}, "folder": "{}"}}}}"#,
                 self.saves_for_recovery,
                 self.save_minutes.map_or("null".into(), |minutes| minutes.to_string()),
+                if self.memory.is_bucket() { BUCKET } else { "" },
             ),
-            config_digest: [0; 32],
+            config_digest: [self.revision; 32],
             min_nodes: settings.min_nodes,
             max_nodes: settings.max_nodes,
             micro_batches: settings.micro_batches,
@@ -173,6 +180,7 @@ impl World {
             drift: self.random.range(0, 200) as i64 - 100,
             wall: self.random.range(0, 2_000_000) as i64 - 1_000_000,
         };
+        let storage = self.memory.for_new_node();
         self.nodes.push(Node {
             name: NodeId::new(name).unwrap_or_else(|error| unreachable!("{error}")),
             clock,
@@ -181,7 +189,10 @@ impl World {
             between_eras: None,
             former_boots: Vec::new(),
             turn_asked: false,
-            mount: self.memory.mount(),
+            mount: storage.mount(),
+            storage,
+            latency: None,
+            revision: self.revision,
             costs: Costs::default(),
             is_first: number == 0,
             arrival: None,
@@ -206,7 +217,10 @@ impl World {
         if self.nodes[node].agent.is_some() || self.nodes[node].left {
             return;
         }
-        if self.drains_commands(node) {
+        // A process that cannot open its folder exits, and its launcher tries again.
+        let is_new_process = self.nodes[node].between_eras.is_none();
+        let is_refused = matches!(self.access(node), Access::Failing | Access::ReadOnly);
+        if self.drains_commands(node) || (is_new_process && is_refused) {
             return self.later(RETRY, Event::Start(node));
         }
         let home = self.nodes[node].home.clone().or_else(|| self.join(node));
@@ -220,7 +234,10 @@ impl World {
             pid: 1,
         };
         let (boot, store) = (me.boot, me.store);
-        (self.nodes[node].mount, self.nodes[node].costs) = (self.memory.mount(), Costs::default());
+        if is_new_process {
+            self.nodes[node].mount = self.nodes[node].storage.mount();
+            self.nodes[node].costs = Costs::default();
+        }
         let Home { disk, founding } = home.clone();
         self.nodes[node].home = Some(home);
         match Agent::start(me, &disk, founding, self.timeouts, self.moment(node)) {
@@ -287,6 +304,8 @@ impl World {
             self.links.pass(node, *peer, self.now) && self.links.pass(*peer, node, self.now)
         };
         let runs = |peer: &usize| self.runs(*peer) && (knows_all || self.nodes[*peer].is_first);
+        let runs =
+            |peer: &usize| runs(peer) && self.nodes[*peer].revision == self.nodes[node].revision;
         let peers: Vec<usize> = (0..self.nodes.len()).filter(runs).filter(both).collect();
         let Some(peer) = self.random.pick(&peers) else { return self.found_again(node) };
         let agent = self.nodes[peer].agent.as_ref()?;
@@ -302,12 +321,17 @@ impl World {
     /// No store is left anywhere: a person says so, and the job is founded again from
     /// the folder (`--reform`).
     fn found_again(&mut self, node: usize) -> Option<Home> {
+        if !self.can_write(node) || self.nodes[node].revision != self.revision {
+            return None;
+        }
         if !std::mem::take(&mut self.requeued) && self.nodes.iter().any(|node| node.home.is_some())
         {
             return None;
         }
-        let claim = ledger::claim(&self.memory.open(), &genesis(), &founder(node), true).ok()?;
-        let ledger::Claim::Resumes { era, checkpoints, .. } = claim else { return None };
+        let folder = self.memory.open();
+        let era = Era(folder.next_era().ok()?);
+        let contest = ledger::restart_as(&folder, era, &founder(node), &self.spec()).ok()?;
+        let ledger::Contest::Won { checkpoints } = contest else { return None };
         let at = Timestamp(self.nodes[node].clock.wall(self.now));
         let recorded = checkpoints::recorded(checkpoints);
         let state = JobState::found(self.spec(), era, at).going_on(recorded);
@@ -317,10 +341,11 @@ impl World {
     }
 
     /// This node has won an era, and a store of its own in it.
-    pub(crate) fn begin(&mut self, node: usize, state: &JobState) {
+    pub(crate) fn begin(&mut self, node: usize, state: &JobState) -> Begun {
         self.seen.push(Seen::EraBegun { era: state.era, node });
         let store = self.store();
         self.nodes[node].home = Some(home(store, state));
+        Begun { era: state.era, address: address(node).to_string(), ca_pin: String::new() }
     }
 
     /// A member of a newer era lets a node in: its founder if it is there, or another
@@ -335,6 +360,8 @@ impl World {
         let mut peers: Vec<usize> = (0..self.nodes.len()).filter(there).collect();
         peers.sort_by_key(|peer| address(*peer).to_string() != founder);
         let host = peers.first().and_then(|peer| self.nodes[*peer].agent.as_ref());
+        let digest = [self.nodes[node].revision; 32];
+        let host = host.filter(|agent| agent.core.job().spec.config_digest == digest);
         let Some(founding) = host.map(|agent| agent.group.founding().clone()) else { return false };
         let store = self.store();
         let home = Home { disk: VirtualDisk::new(store), founding: Some(founding) };
@@ -499,7 +526,7 @@ fn home(store: StoreId, state: &JobState) -> Home {
 fn genesis() -> Genesis {
     Genesis {
         job: uuid::Uuid::nil().to_string(),
-        config_digest: String::new(),
+        config_digest: job::state::hex(&[0; 32]),
         seed: 0,
         ca_pin: String::new(),
         config: Default::default(),

@@ -358,6 +358,7 @@ impl Scale {
                 self.later(after, Happens::Worker { node, worker, message });
             }
             Effect::Flush => self.later(5_000, Happens::Decide(node)),
+            Effect::Probe { .. } => self.input(node, Input::Probed(Ok(()))),
             Effect::Storage(task) => self.input(node, Input::Storage(task.run(&*self.mount))),
             Effect::Spawn { worker, .. } => {
                 self.input(

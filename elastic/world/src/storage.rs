@@ -19,14 +19,27 @@ use dcp::{
 };
 use job::{NodeId, reforming::Pulse};
 
-use crate::history::History;
+use crate::{
+    history::History,
+    views::{Access, View},
+};
+
+pub(crate) const BUCKET: &str = "simulated://checkpoints";
 
 /// What another node does at the same time.
 type Meanwhile = Box<dyn FnOnce() + Send>;
 
-/// Files by key, and how many shard files were read through this mount. Clones share both.
+/// The storage as one node sees it. Clones share everything.
+///
+/// It counts the requests that `dcp::storage::Remote` makes for each method.
 #[derive(Clone, Default)]
-pub(crate) struct Memory(Arc<Mutex<State>>, Arc<AtomicU64>);
+pub(crate) struct Memory {
+    shared: Arc<Mutex<State>>,
+    /// The folder of [`Access::OtherFolder`].
+    own: Arc<Mutex<State>>,
+    view: Arc<View>,
+    shards_read: Arc<AtomicU64>,
+}
 
 /// The folder as one agent has it open.
 pub(crate) struct Mount {
@@ -36,7 +49,7 @@ pub(crate) struct Mount {
 
 impl Mount {
     pub(crate) fn shards_read(&self) -> u64 {
-        self.memory.1.load(Ordering::Relaxed)
+        self.memory.shards_read.load(Ordering::Relaxed)
     }
 }
 
@@ -46,12 +59,16 @@ impl SharedFolder for Mount {
     }
 
     fn read_pulse(&self) -> Option<Pulse> {
-        self.memory.state().pulse
+        self.memory.read(1).ok()?.pulse
     }
 
     fn write_pulse(&self, pulse: Pulse) -> io::Result<()> {
-        self.memory.writable()?.pulse = Some(pulse);
+        self.memory.write(1)?.pulse = Some(pulse);
         Ok(())
+    }
+
+    fn read_sidecar(&self, name: &str) -> Option<Vec<u8>> {
+        self.memory.read(1).ok()?.files.get(&format!("ledger/{name}")).map(|file| file.to_vec())
     }
 
     fn write_sidecar(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
@@ -70,6 +87,7 @@ struct State {
     pulse: Option<Pulse>,
     meanwhile: Option<Meanwhile>,
     is_full: bool,
+    is_bucket: bool,
 }
 
 impl Memory {
@@ -90,8 +108,25 @@ impl Memory {
         late.into_iter().for_each(|act| act());
     }
 
+    /// The same storage, as another machine sees it.
+    pub(crate) fn for_new_node(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared), ..Self::default() }
+    }
+
+    pub(crate) fn view(&self) -> &View {
+        &self.view
+    }
+
+    pub(crate) fn make_bucket(&self) {
+        self.state().is_bucket = true;
+    }
+
+    pub(crate) fn is_bucket(&self) -> bool {
+        self.state().is_bucket
+    }
+
     pub(crate) fn mount(&self) -> Arc<Mount> {
-        let memory = Self(Arc::clone(&self.0), Arc::default());
+        let memory = Self { shards_read: Arc::default(), ..self.clone() };
         Arc::new(Mount { folder: memory.open(), memory })
     }
 
@@ -112,7 +147,7 @@ impl Memory {
     /// What a checkpoint holds, as a rank reads it, published or in its stage.
     pub(crate) fn load(&self, step: u64, stage: &str) -> Result<History, String> {
         let published = format!("step-{step}");
-        let there = self.state().exists(&published);
+        let there = self.read(0).is_ok_and(|state| state.exists(&published));
         let key = if there { published } else { format!(".stage-{stage}") };
         let dir = Dir::new(Arc::new(self.clone()), &key);
         let checkpoint = Checkpoint::open_in(dir).map_err(|error| error.to_string())?;
@@ -134,12 +169,32 @@ impl Memory {
         self.state().is_full = is_full;
     }
 
-    fn writable(&self) -> io::Result<MutexGuard<'_, State>> {
-        Some(self.state()).filter(|state| !state.is_full).ok_or(io::ErrorKind::StorageFull.into())
+    /// The node's folder, for a read that takes so many requests.
+    fn read(&self, requests: u64) -> io::Result<MutexGuard<'_, State>> {
+        self.view.count(requests);
+        match self.view.access() {
+            Access::Works | Access::ReadOnly => Ok(self.state()),
+            Access::Failing => Err(io::ErrorKind::PermissionDenied.into()),
+            Access::OtherFolder => Ok(self.own.lock().unwrap_or_else(PoisonError::into_inner)),
+        }
+    }
+
+    /// The same for a rename or a removal, which need no space.
+    fn change(&self, requests: u64) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.read(requests)?;
+        match self.view.access() {
+            Access::ReadOnly => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+            _ => Ok(state),
+        }
+    }
+
+    fn write(&self, requests: u64) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.change(requests)?;
+        if state.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(state) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -167,12 +222,15 @@ impl State {
 
 impl Storage for Memory {
     fn path(&self, key: &str) -> PathBuf {
-        PathBuf::from("checkpoints").join(key)
+        PathBuf::from(if self.is_bucket() { BUCKET } else { "checkpoints" }).join(key)
     }
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Object>> {
-        let file = self.state().files.get(key).cloned().ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(Opened(file, key.ends_with(".distcp").then(|| Arc::clone(&self.1)))))
+        let is_shard = key.ends_with(".distcp");
+        // The shards of a checkpoint are opened together.
+        let requests = u64::from(!is_shard || key.contains("/__0_"));
+        let file = self.read(requests)?.files.get(key).cloned().ok_or(io::ErrorKind::NotFound)?;
+        Ok(Box::new(Opened(file, is_shard.then(|| Arc::clone(&self.shards_read)))))
     }
 
     fn parallelism(&self) -> usize {
@@ -180,7 +238,7 @@ impl Storage for Memory {
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let (state, prefix) = (self.state(), below(folder).len());
+        let (state, prefix) = (self.read(1)?, below(folder).len());
         let mut names: Vec<String> = Vec::new();
         for (key, _) in state.in_folder(folder) {
             let name = key[prefix..].split('/').next().unwrap_or_default();
@@ -194,7 +252,11 @@ impl Storage for Memory {
     }
 
     fn exists(&self, key: &str) -> io::Result<bool> {
-        Ok(self.state().exists(key))
+        Ok(self.read(2)?.exists(key))
+    }
+
+    fn file_exists(&self, key: &str) -> io::Result<bool> {
+        Ok(self.read(1)?.exists(key))
     }
 
     fn make_folder(&self, _: &str) -> io::Result<()> {
@@ -202,7 +264,7 @@ impl Storage for Memory {
     }
 
     fn create(&self, key: &str) -> io::Result<Box<dyn Upload>> {
-        let mut state = self.writable()?;
+        let mut state = self.write(1)?;
         if state.exists(key) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -212,7 +274,7 @@ impl Storage for Memory {
 
     fn claim(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
         self.after();
-        let mut state = self.writable()?;
+        let mut state = self.write(1)?;
         if state.exists(key) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -222,7 +284,7 @@ impl Storage for Memory {
 
     fn replace(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
         self.after();
-        self.writable()?.files.insert(key.to_owned(), Arc::new(bytes.to_vec()));
+        self.write(1)?.files.insert(key.to_owned(), Arc::new(bytes.to_vec()));
         Ok(())
     }
 
@@ -231,11 +293,11 @@ impl Storage for Memory {
     }
 
     fn renames(&self) -> bool {
-        true
+        !self.is_bucket()
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.change(1)?;
         if !state.exists(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -253,7 +315,12 @@ impl Storage for Memory {
 
     fn remove(&self, key: &str) -> io::Result<()> {
         let prefix = below(key);
-        self.state().files.retain(|name, _| name != key && !name.starts_with(&prefix));
+        self.change(2)?.files.retain(|name, _| name != key && !name.starts_with(&prefix));
+        Ok(())
+    }
+
+    fn remove_file(&self, key: &str) -> io::Result<()> {
+        self.change(1)?.files.remove(key);
         Ok(())
     }
 }
@@ -289,7 +356,7 @@ impl Upload for Writing {
     }
 
     fn finish(self: Box<Self>) -> io::Result<()> {
-        self.storage.state().files.insert(self.key, Arc::new(self.bytes));
+        self.storage.change(1)?.files.insert(self.key, Arc::new(self.bytes));
         Ok(())
     }
 }

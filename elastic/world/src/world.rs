@@ -36,6 +36,7 @@ use crate::{
     random::Random,
     replica::Facts,
     storage::Memory,
+    views::Latency,
     worker::{Happening, Mesh, Place, Worker},
 };
 
@@ -107,6 +108,11 @@ pub enum Seen {
     Command(usize, crate::commands::CommandEvent),
     /// A node sends an alert, after [`World::enable_alerts`].
     Alert(usize, actors::unstable::stall::Alert),
+    /// The leader sends an alert of this kind, which is not about a stall.
+    Announced {
+        event: &'static str,
+        message: String,
+    },
     /// An input or an effect of a process, after [`World::enable_trace`].
     Trace(String),
     /// Something that must be impossible, whatever was decided.
@@ -134,6 +140,7 @@ pub(crate) enum Event {
     Input { node: usize, boot: u64, input: Box<Input> },
     Mail { to: StoreId, from: usize, sender: StoreId, mail: Mail },
     Work { node: usize, boot: u64, number: u64 },
+    Query { node: usize, boot: u64, work: Box<dyn FnOnce() -> Input + Send> },
     Worker(usize, Happening),
     Deschedule { process: Process, until: Micros, gap: Option<Micros> },
     KeepAlive,
@@ -149,7 +156,8 @@ pub(crate) enum Mail {
 /// Work on the checkpoint folder that is under way, or its outcome.
 pub(crate) enum Task {
     Open(Work),
-    Done(Done),
+    /// With the requests that are still to be answered.
+    Done(Done, u64),
 }
 
 /// A job and everything around it.
@@ -205,6 +213,11 @@ pub struct World {
     pub(crate) meshes: BTreeMap<(Era, Generation), Mesh>,
     pub(crate) links: Links,
     pub(crate) memory: Memory,
+    pub(crate) latency: Latency,
+    /// For latencies, so that they change nothing else in a world.
+    pub(crate) storage_random: Random,
+    /// How often the job was restarted with changed keys.
+    pub(crate) revision: u8,
     pub(crate) commands: crate::commands::Commands,
     pub(crate) alerts: bool,
     /// Until when the checkpoint folder is slow.
@@ -267,6 +280,9 @@ impl World {
             meshes: BTreeMap::new(),
             links: Links::new(),
             memory: Memory::default(),
+            latency: Latency::default(),
+            storage_random: Random::new(!seed),
+            revision: 0,
             commands: Default::default(),
             alerts: false,
             slow_until: 0,
@@ -518,6 +534,7 @@ impl World {
             Event::Synced { node, boot, .. }
             | Event::Tick { node, boot }
             | Event::Work { node, boot, .. }
+            | Event::Query { node, boot, .. }
             | Event::Input { node, boot, .. } => (*node, Some(*boot)),
             _ => return,
         };
@@ -527,7 +544,7 @@ impl World {
         }
         let hangs_until = match event {
             Event::Synced { .. } => self.nodes[node].disk_hangs_until,
-            Event::Work { .. } => self.nodes[node].folder_hangs_until,
+            Event::Work { .. } | Event::Query { .. } => self.nodes[node].folder_hangs_until,
             _ => 0,
         };
         let hangs = Some(hangs_until).filter(|until| *until > self.now);
@@ -549,6 +566,7 @@ impl World {
                 self.later(beat + late, Event::Tick { node, boot });
             }
             Event::Work { number, .. } => self.work(node, number),
+            Event::Query { boot, work, .. } => self.answer_query((node, boot), work),
             Event::Input { input, .. } => self.input(node, *input),
             _ => {}
         }

@@ -60,6 +60,7 @@ pub(super) struct Context {
     pub(super) loopback: VecDeque<AgentMessage>,
     pub(super) writes: Writes,
     pub(super) write_ahead: super::write_ahead::WriteAhead,
+    pub(super) prober: super::prober::Prober,
     pub(super) settings: JobSettings,
     /// Set if this node has a `checkpoint.command`.
     pub(super) backlog: Option<super::backlog::Backlog>,
@@ -75,6 +76,15 @@ impl Context {
 
     pub(super) fn since(&self, earlier: Duration) -> Duration {
         self.at.now.saturating_sub(earlier)
+    }
+
+    pub(super) fn is_bucket(&self) -> bool {
+        dcp::storage::is_url(self.settings.checkpoint_folder.as_ref())
+    }
+
+    /// Whether the job has found that this node cannot write checkpoints (STORE-2).
+    pub(super) fn is_non_writer(&self) -> bool {
+        self.job.non_writers().contains_key(&self.me.node)
     }
 
     /// The timeouts for accusing others (GRAY-2).

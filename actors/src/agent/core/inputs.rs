@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use job::{
-    StoreId, WorkerId,
+    Era, Step, StoreId, WorkerId,
     failure::FailureKind,
     leader::Moment,
+    reforming::Begun,
     report::NodeReport,
     state::{Node, Phase, Standing},
     supervised::Urgency,
@@ -13,7 +14,7 @@ use job::{
 };
 
 use super::{
-    Agent, Identity, Leadership,
+    Agent, Identity, Leadership, announcements,
     io::{Effect, Input, RaftCall, RaftResult, Record, WorkerEvent},
 };
 use crate::{
@@ -21,6 +22,9 @@ use crate::{
     clock::micros,
     control_group::{Role, Status},
 };
+
+/// The heartbeats that tell the leader which step a node had reached in an earlier era.
+const REACHED_REPORTS: u32 = 24;
 
 impl Agent {
     /// Returns the effects that the driver is to perform, in order.
@@ -90,7 +94,8 @@ impl Agent {
                 self.heartbeat();
             }
             Input::Announced => self.survival.on_announced(&self.cx),
-            Input::FoundStop(is_stopped) => self.on_stop_lookup(is_stopped),
+            Input::Fate(fate) => self.on_fate(fate),
+            Input::Probed(result) => self.on_probed(result),
             Input::DeclareDead(nodes) => {
                 for node in nodes {
                     self.cx.broadcast(AgentMessage::Dead(node.clone()));
@@ -98,20 +103,22 @@ impl Agent {
                 }
             }
             Input::Request(id, request) => self.requests.submit(&mut self.cx, id, request),
-            Input::EraChanged(result) => {
-                if self.quorum.attempt_ended(&self.cx) {
-                    self.survival.on_folder(&self.cx, None);
-                }
-                match result {
-                    Ok(()) => self.end(None),
-                    Err(why) => tracing::warn!(why, "this node is in no newer era yet"),
-                }
+            Input::EraChanged(result) => self.on_era_changed(result),
+            Input::EraClaimed(begun) => self.on_era_claimed(begun),
+            Input::EraRefused(why) => self.on_era_refused(why),
+            Input::Outage(why) => {
+                self.cx.on_folder(Some(why.clone()));
+                self.on_stalled_request(why, self.cx.timeouts.join);
             }
-            Input::Outage(why) => self.cx.on_folder(Some(why)),
             Input::Store(error) => self.on_store(error),
             Input::AssemblyInterrupted(step, generation, why) => {
                 if let Some(leadership) = &mut self.leadership {
                     leadership.on_interrupted_assembly(&mut self.cx, step, generation, why);
+                }
+            }
+            Input::ShardMissing(step, generation, why) => {
+                if let Some(leadership) = &mut self.leadership {
+                    leadership.on_missing_shard(&mut self.cx, step, generation, why);
                 }
             }
         }
@@ -141,6 +148,7 @@ impl Agent {
         self.reconcile();
         self.requests.retry(&mut self.cx);
         self.survive();
+        self.probe_if_due();
         if let Some(outcome) = self.quorum.tick(&mut self.cx) {
             self.end(Some(outcome));
         }
@@ -196,6 +204,8 @@ impl Agent {
             (false, true) => {
                 tracing::info!(term, "this node leads the job no more");
                 self.leadership = None;
+                // The next leader records it.
+                self.cx.writes.unrecorded = None;
             }
             _ => {}
         }
@@ -242,19 +252,24 @@ impl Agent {
         match result {
             TaskResult::Written(kind, result) => {
                 self.cx.on_written(kind, result);
+                if !self.leads() && !self.is_exiting() {
+                    self.cx.writes.unrecorded = None;
+                }
                 self.cx.check_saved();
                 if self.leadership.as_ref().is_some_and(Leadership::awaits_ledger) {
                     self.decide();
                 }
             }
             TaskResult::Looked { sight, .. } => {
-                self.survival.on_folder(&self.cx, sight.as_ref().ok().and_then(|of| of.pulse));
+                self.survival.on_pulse(&self.cx, sight.as_ref().ok().and_then(|of| of.pulse));
                 let stays = !self.shutdown.has_begun();
                 if self.quorum.on_look(&mut self.cx, sight, stays) {
                     self.workers.suspend(&mut self.cx);
                 }
             }
-            TaskResult::Pulsed(pulse) => self.quorum.on_pulse_written(&mut self.cx, pulse),
+            TaskResult::Pulsed(pulse) => {
+                self.quorum.on_pulse_written(&mut self.cx, pulse, self.leadership.is_some())
+            }
             TaskResult::FilesChecked { intact } => self.verifier.on_checked(&mut self.cx, intact),
             TaskResult::Leader(result) => {
                 if let Some(leadership) = &mut self.leadership {
@@ -289,6 +304,11 @@ impl Agent {
                 }
             }
             AgentMessage::Alerted(age) => self.on_alerted(age),
+            AgentMessage::EraBegun { era, address, ca_pin } => {
+                if self.quorum.on_era_begun(&mut self.cx, &Begun { era, address, ca_pin }) {
+                    self.workers.suspend(&mut self.cx);
+                }
+            }
             AgentMessage::ResendIndexes => self.workers.resend_indexes(),
             AgentMessage::Verify { id, step, record } => {
                 self.verifier.on_request(&mut self.cx, from, id, step, record);
@@ -405,6 +425,8 @@ impl Agent {
             tokens_seen: self.cx.time.latest_tokens_seen(),
             unresponsive: self.workers.unresponsive(&self.cx),
             domain: self.domain.clone(),
+            access: self.cx.prober.report(self.cx.now()),
+            reached_before: self.report_reached(),
             generation,
             lease_expired: self.cx.now() >= self.quorum.lease_until(),
             report,
@@ -415,6 +437,15 @@ impl Agent {
             None if is_stale || self.cx.raft.leader.is_none() => self.cx.broadcast(beat),
             None => {}
         }
+    }
+
+    /// Heartbeats may be lost, so many of them carry it.
+    fn report_reached(&mut self) -> Option<(Era, Step)> {
+        let (era, _) = self.reached_before?;
+        let is_heard = self.has_quorum() && announcements::restored_after(&self.cx, era).is_some();
+        self.reached_reports += u32::from(is_heard);
+        self.reached_before.take_if(|_| self.reached_reports > REACHED_REPORTS);
+        self.reached_before
     }
 
     /// Decides once for all queued inputs: a decision looks at every node.

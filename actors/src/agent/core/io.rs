@@ -19,7 +19,9 @@ use super::Request;
 use crate::{
     agent::{
         Ended, Wish,
+        fate::Fate,
         notice::Notice,
+        probe::ProbeError,
         storage::{Task, TaskResult},
     },
     control_group::{Handle, Status},
@@ -51,10 +53,16 @@ pub enum Input {
     Request(u64, Request),
     /// Answers [`Effect::BeginEra`] and [`Effect::EnterEra`].
     EraChanged(Result<(), String>),
+    /// Answers [`Effect::BeginEra`] instead, with the era that this node has won.
+    EraClaimed(Begun),
+    /// Answers [`Effect::EnterEra`] instead, if a member of that era has refused this node.
+    EraRefused(String),
+    /// Answers [`Effect::Probe`].
+    Probed(Result<(), ProbeError>),
     /// Answers [`Effect::AnnounceSurvivors`].
     Announced,
-    /// Answers [`Effect::LookForStop`].
-    FoundStop(bool),
+    /// Answers [`Effect::LookUpFate`].
+    Fate(Fate),
     /// `elastic evict`.
     DeclareDead(Vec<NodeId>),
     /// Before each tick: why the Raft store cannot be written, if it cannot.
@@ -63,6 +71,8 @@ pub enum Input {
     Outage(String),
     /// The index of this save could not be written, and its shards are intact.
     AssemblyInterrupted(Step, Generation, String),
+    /// The folder lacks a shard of this save, which was therefore discarded.
+    ShardMissing(Step, Generation, String),
 }
 
 #[derive(Debug)]
@@ -99,8 +109,12 @@ pub enum Effect {
     EnterEra(Begun),
     /// Writes the survivors' heartbeat, which replacements look for (LG-3).
     AnnounceSurvivors,
-    /// Asks the checkpoint folder whether `elastic stop` has ended the job without this member.
-    LookForStop,
+    /// Asks the checkpoint folder what has become of the job.
+    LookUpFate,
+    /// Tests whether this node can write to the folder, and optionally whether that is the job's.
+    Probe {
+        checks_owner: bool,
+    },
     Reply(u64, Result<(), &'static str>),
     Notice(Notice),
     Record(Record),

@@ -19,6 +19,7 @@ use job::{
 
 use super::{
     Context,
+    announcements::Announcements,
     commits::Commits,
     deadline::Deadlines,
     io::{Effect, RaftCall, RaftResult},
@@ -31,6 +32,8 @@ use crate::agent::{
 
 /// The longest pause between two attempts at an index.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// The longest pause before a save is repeated while some node is known to be unable to write.
+const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(60);
 
 /// A shard index by generation, step and rank.
 type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
@@ -47,7 +50,10 @@ pub(super) struct Leadership {
     ending_since: Option<Duration>,
     /// The newest save whose index could not be written, and whether it waits for a retry.
     reassembly: Option<((Step, Generation), Retry, bool)>,
-    /// The oldest error that a node reports.
+    /// The same for the newest save of which the folder lacks a shard.
+    incomplete: Option<((Step, Generation), Retry, bool)>,
+    announcements: Announcements,
+    /// The oldest error that a node reports, unless that node stands by for it.
     storage_error: Option<StorageError>,
     /// Commits the predecessor of a damaged checkpoint again. The job may have retired it, while
     /// the folder kept it because the damage came to light before the deletion.
@@ -89,6 +95,8 @@ impl Leadership {
             republish_at: cx.now(),
             ending_since: None,
             reassembly: None,
+            incomplete: None,
+            announcements: Announcements::default(),
             storage_error: None,
             fallback: None,
             last_work: cx.now(),
@@ -149,7 +157,16 @@ impl Leadership {
         {
             self.planner.reassemble(*step, *generation);
         }
-        let errors = self.nodes.values().filter_map(|node| node.storage_error.as_ref());
+        if let Some(((step, generation), retry, waits)) = &mut self.incomplete
+            && (cx.now() >= retry.due || retry.due > cx.now() + repeat_pause(cx))
+            && std::mem::take(waits)
+        {
+            self.planner.repeat_save(*generation, *step);
+        }
+        self.announcements.tick(cx);
+        let errors = self.nodes.iter().filter_map(|(name, node)| {
+            node.storage_error.as_ref().filter(|_| !stands_by_as_non_writer(cx, name))
+        });
         self.storage_error = errors.min_by_key(|error| error.since).cloned();
         let members =
             Members { voters: &cx.raft.voters, learners: &cx.raft.learners, leader: cx.raft.id };
@@ -200,6 +217,7 @@ impl Leadership {
             | AgentMessage::Verify { .. }
             | AgentMessage::Hurry(_)
             | AgentMessage::Alerted(_)
+            | AgentMessage::EraBegun { .. }
             | AgentMessage::StorageError(_)
             | AgentMessage::Clock { .. }
             | AgentMessage::Survivor(_)
@@ -228,6 +246,8 @@ impl Leadership {
             generation,
             lease_expired,
             domain,
+            access,
+            reached_before,
             // `Context::hear_time` has taken it.
             clock: _,
         } = heartbeat;
@@ -287,6 +307,10 @@ impl Leadership {
         }
         self.planner.hear_unresponsive(&name, unresponsive);
         self.planner.hear_domain(&name, domain);
+        self.planner.hear_access(&name, access, &Limits::from(&cx.timeouts), cx.now());
+        if let Some(reached) = reached_before {
+            self.announcements.on_reached(cx, reached);
+        }
         self.planner.hear_health(&name, health);
         self.planner.hear_failures(&name, failures);
         self.planner.hear_trains_on(&name, trains_on);
@@ -453,6 +477,27 @@ impl Leadership {
         self.commits.on_assembled(cx, save, None);
     }
 
+    /// STORE-2: a rank or this node has used another folder. If the job waits for that save, a new
+    /// generation repeats it, until the storage timeout.
+    pub(super) fn on_missing_shard(
+        &mut self,
+        cx: &mut Context,
+        step: Step,
+        generation: Generation,
+        why: String,
+    ) {
+        let previous = self.incomplete.filter(|((known, _), ..)| *known == step);
+        let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), repeat_pause(cx));
+        if cx.since(retry.since) >= cx.settings.storage_timeout {
+            return self.on_storage(cx, LeaderResult::Assembled(step, generation, Err(why)));
+        }
+        if self.incomplete.is_none_or(|(known, ..)| known <= (step, generation)) {
+            self.incomplete = Some(((step, generation), retry, true));
+        }
+        cx.on_save_error(step, format!("checkpoint of step {step} was not completed: {why}"));
+        self.commits.on_assembled(cx, (step, generation), None);
+    }
+
     /// STORE-1: nodes exit when the job ends, so it ends only once the ledger has its checkpoints.
     /// Until the storage timeout, removes the end from `commands`.
     fn await_ledger(&mut self, cx: &Context, commands: &mut Vec<Command>) {
@@ -548,6 +593,12 @@ impl Leadership {
         }
         for effect in decision.effects {
             match effect {
+                // CKPT-1: in another folder, every checkpoint would seem to be gone.
+                planner::Effect::Verify(step)
+                    if !cx.prober.works() && self.planner.knows_a_writer() =>
+                {
+                    self.planner.unread(step)
+                }
                 planner::Effect::Verify(step) => {
                     self.verifications.start(cx, step, self.planner.taint(&cx.job, step))
                 }
@@ -578,6 +629,15 @@ impl Leadership {
             self.waiting = decision.waiting;
         }
     }
+}
+
+fn repeat_pause(cx: &Context) -> Duration {
+    if cx.job.non_writers().is_empty() { MAX_RETRY_PAUSE } else { MAX_REPEAT_PAUSE }
+}
+
+fn stands_by_as_non_writer(cx: &Context, name: &NodeId) -> bool {
+    let mut members = cx.job.plan.iter().flat_map(|plan| &plan.members);
+    cx.job.non_writers().contains_key(name) && members.all(|member| member.worker.node != *name)
 }
 
 fn key(shard: &ShardSaved) -> (Generation, Step, u32) {

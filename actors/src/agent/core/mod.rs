@@ -4,6 +4,7 @@
 //! the leader the job, with what they should be. The `NodeAgent` actor and the simulator drive
 //! the same core. This module is public for the simulator only.
 
+mod announcements;
 pub(crate) mod backlog;
 mod commits;
 mod context;
@@ -14,6 +15,7 @@ mod inputs;
 pub(crate) mod io;
 mod leader;
 mod patience;
+mod prober;
 mod quorum;
 mod requests;
 mod shutdown;
@@ -90,6 +92,10 @@ pub struct Agent {
     flush: Option<bool>,
     next_tick: Duration,
     was_admitted: bool,
+    /// See `Heartbeat::reached_before`.
+    reached_before: Option<(job::Era, Step)>,
+    /// Heartbeats that have carried it under a lease, since this era's first seal.
+    reached_reports: u32,
     machine: Option<job::unstable::hosts::MachineId>,
     /// Whether the events are past the admission of this boot ID. Earlier ones are not news.
     has_replayed: bool,
@@ -122,6 +128,7 @@ impl Agent {
                 patience,
                 declared: Default::default(),
                 write_ahead: Default::default(),
+                prober: Default::default(),
             },
             leadership: None,
             quorum: Quorum::new(at.now),
@@ -135,6 +142,8 @@ impl Agent {
             flush: None,
             next_tick: at.now,
             was_admitted: false,
+            reached_before: None,
+            reached_reports: 0,
             machine: None,
             has_replayed: false,
             entropy,
@@ -154,6 +163,11 @@ impl Agent {
         self.cx.time = previous.cx.time;
         self.cx.patience = previous.cx.patience;
         self.cx.declared = previous.cx.declared;
+        self.cx.prober = previous.cx.prober.into_next_era();
+        self.reached_before = previous.reached_before;
+        if let Some(step) = previous.workers.latest_step(&previous.cx.job) {
+            self.reached_before = Some((previous.cx.job.era, step));
+        }
         self.stall = previous.stall;
         self.workers = previous.workers;
         self.workers.enter_era(&mut self.cx, &previous.cx.job);

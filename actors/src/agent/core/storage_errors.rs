@@ -17,6 +17,8 @@ pub(super) struct StorageErrors {
     /// The checkpoint folder fails between saves, and when it last did.
     folder: Option<StorageError>,
     folder_failed_at: Duration,
+    /// Its probes of the folder fail.
+    access: Option<StorageError>,
     store: Option<StorageError>,
     store_failed_at: Duration,
     /// When the group was seen to commit long after this node's store had failed.
@@ -28,7 +30,7 @@ pub(super) struct StorageErrors {
 impl StorageErrors {
     /// The error of this node that matters most.
     pub(super) fn own(&self) -> Option<&StorageError> {
-        self.save.as_ref().or(self.store.as_ref()).or(self.folder.as_ref())
+        self.save.as_ref().or(self.store.as_ref()).or(self.folder.as_ref()).or(self.access.as_ref())
     }
 
     pub(super) fn any(&self, now: Duration) -> Option<&StorageError> {
@@ -59,6 +61,26 @@ impl Context {
         if StorageError::record(&mut self.errors.folder, &named, self.at.clock) {
             self.warn_rarely(why);
         }
+    }
+
+    /// Takes the result of a probe.
+    pub(super) fn on_access(&mut self, error: Option<&str>) {
+        let Some(why) = error else {
+            self.errors.access = None;
+            return;
+        };
+        let named = format!("node {}: {why}", self.me.node);
+        if StorageError::record(&mut self.errors.access, &named, self.at.clock) {
+            self.warn_rarely(why.into());
+        }
+    }
+
+    /// Whether a write has begun to fail within the step timeout, on any node.
+    pub(super) fn has_new_storage_error(&self) -> bool {
+        self.errors.any(self.now()).is_some_and(|error| {
+            Duration::from_micros(self.at.clock.0.saturating_sub(error.since.0))
+                < self.timeouts.step
+        })
     }
 
     /// Forgets the errors that are over. A checkpoint counts once the ledger has it.

@@ -10,17 +10,19 @@ use std::{
 use job::{
     NodeId, StoreId,
     era::{self, Claim, SealId, Situation, Survivor, Verdict},
-    reforming::Pulse,
+    reforming::{Begun, Pulse},
     state::{Phase, Standing},
     unstable::AgentMessage,
 };
 
-use super::{Agent, Context, NewEra, io::Effect};
-use crate::agent::Outcome;
+use super::{Agent, Context, NewEra, io::Effect, quorum};
+use crate::agent::{Outcome, fate::Fate, pulse::BUCKET_DELAY};
 
 /// A peer that was not heard for so many `reform` timeouts is a new contact. A link that flaps
 /// faster delays an era only once.
 const FORGET: u32 = 5;
+/// The founder of an era makes three more requests after its record, and then writes its heartbeat.
+const WRITE_DELAY_REQUESTS: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Survival {
@@ -28,13 +30,21 @@ pub(super) struct Survival {
     peers: BTreeMap<NodeId, (Duration, Survivor)>,
     /// The newest seal that a storage heartbeat or a peer has named.
     newest_seal: SealId,
-    /// The first and the last of the latest reads of the storage heartbeat that had no gap.
-    watched: Option<(Duration, Duration)>,
+    /// When this node noticed that it had lost the quorum.
+    lost_at: Option<Duration>,
+    /// Since then, from when on all its probes have succeeded without a stall.
+    writable_since: Option<Duration>,
+    /// The folder says that the job has ended, and that nobody has started it since.
+    has_ended: bool,
+    /// When this node won the next era.
+    claimed_at: Option<Duration>,
+    /// Since when the members of a newer era have refused it.
+    refused_since: Option<Duration>,
     /// When a voter became a new contact. The voters may then elect a leader.
     met_voter: Duration,
     /// When to write the survivors' heartbeat again. One write runs at a time.
     announce_at: Duration,
-    /// The same for looking whether the job has been stopped.
+    /// The same for looking up what has become of the job.
     look_at: Duration,
     /// `None` while a quorum answers.
     verdict: Option<Verdict>,
@@ -52,13 +62,20 @@ impl Survival {
         }
     }
 
-    /// Takes the storage heartbeat, or `None` if the folder has failed. A leader may not have been
-    /// able to write to it either.
-    pub(super) fn on_folder(&mut self, cx: &Context, pulse: Option<Pulse>) {
-        let unbroken = self.watched.filter(|(_, last)| cx.since(*last) <= cx.timeouts.reform);
-        self.watched = pulse.map(|_| (unbroken.map_or(cx.now(), |(first, _)| first), cx.now()));
+    /// Takes the storage heartbeat, if it could be read.
+    pub(super) fn on_pulse(&mut self, cx: &Context, pulse: Option<Pulse>) {
         if let Some(pulse) = pulse.filter(|pulse| pulse.era >= cx.job.era) {
             self.newest_seal = self.newest_seal.max(era::named_seal(pulse));
+        }
+    }
+
+    /// Takes the result of a probe that began at this time.
+    pub(super) fn on_probe(&mut self, cx: &Context, began: Duration) {
+        if cx.prober.troubled_at() == Some(cx.now()) {
+            self.writable_since = None;
+        }
+        if cx.prober.works() && self.lost_at.is_some_and(|lost_at| began >= lost_at) {
+            self.writable_since.get_or_insert(cx.now());
         }
     }
 
@@ -73,22 +90,48 @@ impl Survival {
         }
     }
 
-    /// Whether the folder has worked for long enough that a live leader would have written to it.
+    /// STORE-3: whether the folder has taken writes for so long that a live group would have written a
+    /// heartbeat. After an outage, its requests may still be waiting for a retry.
     fn has_watched(&self, cx: &Context) -> bool {
-        let reform = cx.timeouts.reform;
-        self.watched.is_some_and(|(first, last)| last >= first + reform && cx.since(last) < reform)
+        let timeouts = &cx.timeouts;
+        let Some((lost_at, writable_since)) = self.lost_at.zip(self.writable_since) else {
+            return false;
+        };
+        let had_outage = cx.prober.troubled_at().is_some_and(|at| at + timeouts.join > lost_at);
+        let retry = match had_outage {
+            true if cx.is_bucket() => timeouts.join,
+            true => timeouts.reform,
+            false => Duration::ZERO,
+        };
+        let window = timeouts.reform - timeouts.lease * 2 + write_delay(cx) + retry;
+        cx.since(writable_since) >= window && !cx.prober.is_stalled(cx.now())
     }
+}
+
+/// How much later another node's heartbeat may show on storage that is as slow as this node's.
+fn write_delay(cx: &Context) -> Duration {
+    cx.prober.latency() * WRITE_DELAY_REQUESTS
 }
 
 impl Agent {
     /// Runs in each tick.
     pub(super) fn survive(&mut self) {
+        if let Some(claimed_at) = self.survival.claimed_at {
+            // Closing the connections would drop the news.
+            if self.cx.since(claimed_at) >= self.cx.timeouts.beat / 2 {
+                self.end(None);
+            }
+            return;
+        }
         let is_answered = !self.has_lost_quorum();
         let (cx, survival) = (&mut self.cx, &mut self.survival);
         survival.peers.retain(|_, (at, _)| cx.since(*at) < cx.timeouts.reform * FORGET);
         let before = survival.verdict.take();
         cx.declared.prune(&cx.job, self.quorum.lease_until().saturating_sub(cx.timeouts.fence));
         if is_answered {
+            survival.lost_at = None;
+            survival.writable_since = None;
+            survival.has_ended = false;
             // A group of survivors that is too small still takes any replacement.
             let is_idle = cx.job.plan.as_ref().is_some_and(|plan| plan.members.is_empty());
             if is_idle && cx.job.era.0 > 0 && self.leadership.is_some() {
@@ -96,13 +139,21 @@ impl Agent {
             }
             return;
         }
-        if cx.myself().is_some() && cx.now() >= survival.look_at {
+        survival.lost_at.get_or_insert(cx.now());
+        // It would hold up the requests of a claim.
+        if cx.now() >= survival.look_at && !self.quorum.is_starting_era() {
             survival.look_at = Duration::MAX;
-            cx.emit(Effect::LookForStop);
+            cx.emit(Effect::LookUpFate);
         }
-        let (survivors, dead) = (self.exchange_reports(), self.dead_nodes());
+        if let Some(why) = self.why_lost_for_good() {
+            return self.end(Some(Outcome::Fenced(why)));
+        }
+        let survivors = self.exchange_reports();
+        let dead = self.dead_nodes(&survivors);
+        let has_ended = self.survival.has_ended;
         let (me, job) = (&self.cx.me.node, &self.cx.job);
-        let verdict = era::decide(&Situation { me, job, survivors: &survivors, dead: &dead });
+        let verdict =
+            era::decide(&Situation { me, job, survivors: &survivors, dead: &dead, has_ended });
         if before.is_none_or(|of| {
             of.claim != verdict.claim
                 || (of.turn, of.holds_unsaved) != (verdict.turn, verdict.holds_unsaved)
@@ -134,16 +185,70 @@ impl Agent {
         }
     }
 
-    /// A node that was paused or cut off during a stop must not start the job again.
-    pub(super) fn on_stop_lookup(&mut self, is_stopped: bool) {
+    pub(super) fn on_fate(&mut self, fate: Fate) {
         self.survival.look_at = self.cx.now() + self.cx.timeouts.seal;
-        if is_stopped && !self.is_exiting() {
-            self.cx.warn(
-                "the job was stopped while this node was unreachable; the same command resumes it",
-            );
-            self.shutdown.mark_outdated();
-            self.end(Some(Outcome::Stopped));
+        self.survival.has_ended = matches!(fate, Fate::Ended | Fate::Stopped);
+        let outcome = match fate {
+            _ if self.is_exiting() => return,
+            // A node that was paused or cut off during a stop must not start the job again.
+            Fate::Stopped if self.cx.myself().is_some() => {
+                self.cx.warn("the job was stopped while this node was unreachable; the same command resumes it");
+                Outcome::Stopped
+            }
+            Fate::Replaced(why) => Outcome::Refused(why),
+            Fate::Unknown | Fate::Ended | Fate::Stopped => return,
+        };
+        self.shutdown.mark_outdated();
+        self.end(Some(outcome));
+    }
+
+    pub(super) fn on_era_claimed(&mut self, begun: Begun) {
+        quorum::tell_peers(&mut self.cx, begun);
+        self.survival.claimed_at = Some(self.cx.now());
+    }
+
+    /// An attempt to start or enter an era has ended.
+    pub(super) fn on_era_changed(&mut self, result: Result<(), String>) {
+        self.survival.refused_since = None;
+        if self.quorum.attempt_ended(&self.cx) {
+            self.survival.writable_since = None;
         }
+        match result {
+            Ok(()) => self.end(None),
+            Err(why) => tracing::warn!(why, "this node is in no newer era yet"),
+        }
+    }
+
+    /// RES-3: a refusal may pass, but not after so long.
+    pub(super) fn on_era_refused(&mut self, why: String) {
+        let since = self.survival.refused_since.unwrap_or(self.cx.now());
+        self.on_era_changed(Err(why.clone()));
+        // That era has died, and its address may belong to another job by now.
+        if self.quorum.silence(&self.cx) > self.cx.timeouts.join {
+            return;
+        }
+        self.survival.refused_since = Some(since);
+        let line = format!("cannot join the group that continues the job: {why}");
+        if self.cx.since(since) > self.cx.timeouts.step {
+            self.shutdown.mark_outdated();
+            self.end(Some(Outcome::Fenced(line)));
+        } else if self.cx.since(since) > self.cx.timeouts.reform {
+            self.cx.warn_rarely(line);
+        }
+    }
+
+    /// RES-3: a node without the job's folder cannot find a new group. If it had a rank, it stays for
+    /// as long as the job would wait for it (GRAY-1).
+    fn why_lost_for_good(&self) -> Option<String> {
+        let cx = &self.cx;
+        let is_alone = cx.is_non_writer() || !cx.prober.has_worked();
+        if !cx.job.spec.checkpoints || !cx.prober.is_other_folder() || !is_alone {
+            return None;
+        }
+        let had_rank = cx.job.sealed_members.iter().any(|worker| worker.node == cx.me.node);
+        let patience = cx.timeouts.step + cx.timeouts.long_phase() * u32::from(had_rank);
+        let why = cx.prober.error().filter(|_| self.quorum.unanswered_for(cx) > patience)?;
+        Some(format!("it has lost its leader, and cannot find another one, because {why}"))
     }
 
     /// Whether a node without a quorum hears this other survivor.
@@ -171,17 +276,14 @@ impl Agent {
 
     /// Whether a leader has written storage heartbeats long after it last answered this node.
     pub(in crate::agent) fn is_cut_off(&self) -> bool {
-        let (cx, silence) = (&self.cx, self.quorum.silence(&self.cx));
-        silence < cx.timeouts.reform
-            && self.quorum.unanswered_for(cx) > silence + cx.timeouts.reform
+        self.quorum.is_cut_off(&self.cx)
     }
 
-    /// A node that joined without a quorum never got the log. The storage heartbeat shows that it
-    /// has the job's folder.
+    /// A node that joined without a quorum never got the log. Its probes show that it has the
+    /// job's folder.
     fn may_start_era(&self) -> bool {
         let job = &self.cx.job;
-        let is_newcomer =
-            job.nodes.is_empty() && job.spec.checkpoints && self.survival.watched.is_some();
+        let is_newcomer = job.nodes.is_empty() && job.spec.checkpoints && self.cx.prober.works();
         (job.reforming.automatic || is_newcomer) && (job.is_going() || job.can_start())
     }
 
@@ -205,6 +307,7 @@ impl Agent {
             reaches: all.keys().cloned().collect(),
             leaves: self.shutdown.is_leaving(),
             stops: self.shutdown.stops_job(),
+            cannot_write: cx.prober.error().is_some(),
             ..Survivor::of(&cx.me.node, &cx.job, survival.newest_seal, self.workers.holdings())
         };
         cx.broadcast(AgentMessage::Survivor(Box::new(me.clone())));
@@ -213,7 +316,11 @@ impl Agent {
     }
 
     /// A node that moves to a newer era resets its connections too, so resets count only before that.
-    fn dead_nodes(&self) -> BTreeSet<NodeId> {
+    fn dead_nodes(&self, survivors: &BTreeMap<NodeId, Survivor>) -> BTreeSet<NodeId> {
+        if self.survival.has_ended {
+            let others = self.cx.job.nodes.keys().filter(|name| !survivors.contains_key(*name));
+            return others.cloned().collect();
+        }
         let nodes = self.cx.job.nodes.iter().filter(|_| !self.quorum.is_overtaken());
         let reset = nodes.filter(|(_, node)| self.dead.contains(&(node.store, node.boot)));
         reset.map(|(name, _)| name).chain(self.cx.declared.nodes()).cloned().collect()
@@ -228,7 +335,7 @@ impl Agent {
         let is_needed = holds_state
             && self.may_start_era()
             && (has_future || is_unsettled || self.quorum.is_changing_era())
-            && unanswered < cx.timeouts.step + cx.timeouts.reform * 3;
+            && unanswered < cx.timeouts.step + cx.timeouts.reform * 3 + write_delay(cx) * 4;
         !is_needed && self.shutdown.leaves_without_quorum(cx, unanswered)
     }
 
@@ -237,10 +344,11 @@ impl Agent {
         let Some(patience) = verdict.patience(&timeouts).filter(|_| self.may_start_era()) else {
             return;
         };
-        let doubt = timeouts.step * u32::from(!self.survival.has_watched(cx));
+        let least = BUCKET_DELAY * u32::from(cx.is_bucket());
+        let is_silent = self.quorum.silence(cx) > patience.max(least) + write_delay(cx);
         let may_elect = cx.since(self.survival.met_voter) < timeouts.suspect * 3;
         let defers = cx.since(self.survival.changed) < verdict.deference(&timeouts);
-        if may_elect || defers || self.quorum.silence(cx) <= patience + doubt {
+        if may_elect || defers || !is_silent || !self.survival.has_watched(cx) {
             return;
         }
         let Some((era, last_pulse)) = self.quorum.begin_attempt(cx) else { return };

@@ -10,6 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use job::{
     Generation, Step, WorkerId,
     activity::Activity,
+    activity::Phase,
     failure::FailureKind,
     health::NodeHealth,
     report::{WorkerReport, WorkerState},
@@ -111,6 +112,16 @@ impl Workers {
 
     pub(super) fn reached(&self) -> Step {
         self.reached
+    }
+
+    /// The latest step that they have made in the newest sealed generation.
+    pub(super) fn latest_step(&self, job: &job::state::JobState) -> Option<Step> {
+        let link = job.chain.last().filter(|link| link.era == job.era)?;
+        let progress = self.running.values().filter_map(|worker| worker.known.report.progress);
+        progress
+            .filter(|progress| progress.generation == link.generation)
+            .map(|progress| progress.step)
+            .max()
     }
 
     pub(super) fn pace(&self) -> &Pace {
@@ -263,7 +274,13 @@ impl Workers {
 
     pub(super) fn tick(&mut self, cx: &mut Context, late: bool) {
         let mut sealing = None;
-        for worker in self.running.values_mut() {
+        for (id, worker) in &mut self.running {
+            // STORE-2: a write that hangs must not keep the others from going on without this rank.
+            let is_saving =
+                worker.watchdog.activity().is_some_and(|now| now.phase == Phase::Saving);
+            if is_saving && worker.unanswered.is_some() && cx.is_non_writer() {
+                cx.tell(*id, ToWorker::Hurry);
+            }
             worker.check_silence(cx, late);
             worker.findings.tick(cx, worker.known.rank_in(cx.job.generation()));
             let watched = worker.known.report.state == WorkerState::Ready

@@ -39,7 +39,7 @@ impl Marks {
 
 /// Gives the first state of an era the ledger's marks. Without any, it keeps those it inherited.
 pub(in crate::agent) fn load_marks(folder: &Folder, job: &mut JobState) {
-    let records = folder.history().map_err(|error| error.to_string());
+    let records = folder.known_history().map_err(|error| error.to_string());
     match records.and_then(|records| Marks::read(folder, &records)) {
         Ok(Some(marks)) => recovery::set_marks(job, marks.recovery),
         Ok(None) => {}

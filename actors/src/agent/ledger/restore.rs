@@ -60,6 +60,15 @@ pub(in crate::agent) fn restore(folder: &Folder, job: &JobState) -> Result<(), E
     }
 }
 
+/// Whether this is the job's folder: it has its ledger, or one of its checkpoints.
+pub(in crate::agent) fn is_of_job(folder: &Folder, job: &JobState) -> Result<bool, Error> {
+    let records = folder.known_history()?;
+    Ok(match genesis(&records) {
+        Some(owner) => owner.job == job.spec.job.to_string(),
+        None => holds_checkpoint(folder, job),
+    })
+}
+
 /// Tells the job's own folder from an empty mount point, and from a mistyped path.
 fn holds_checkpoint(folder: &Folder, job: &JobState) -> bool {
     let mut commits =

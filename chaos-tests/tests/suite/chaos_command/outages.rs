@@ -86,4 +86,5 @@ campaigns! {
     campaign_a_bucket_token_that_expired_on_one_node: "bucket-expired", Some("n2"), 5, true;
     campaign_a_failing_bucket: "bucket-error", None, 5, true;
     campaign_a_hanging_bucket: "bucket-hang", None, 25, true;
+    campaign_a_slow_bucket: "bucket-slow", None, 25, true;
 }

@@ -16,20 +16,24 @@ mod live_4;
 mod newest;
 mod obs_1;
 mod res_1;
+mod res_3;
 mod step_1;
 mod stop_1;
 mod stop_2;
 mod store_1;
+mod store_2;
+mod store_3;
 mod val_1;
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     rc::Rc,
 };
 
 use world::{Micros, World, unstable::Seen};
 
-use crate::chronicle::Chronicle;
+use crate::{chronicle::Chronicle, scripted::SECOND};
 pub(crate) use gray_3::Loss;
 
 /// A promise, watched in a running world.
@@ -128,6 +132,10 @@ pub(crate) struct Orders {
     pub(crate) death: Micros,
     /// The node that has accepted `elastic stop`, until the job stops.
     pub(crate) stop: Option<usize>,
+    /// The end of the latest partition.
+    pub(crate) cut_until: Micros,
+    /// When each warned node got its notice, and its deadline.
+    pub(crate) notices: BTreeMap<usize, (Micros, Micros)>,
 }
 
 pub(crate) fn of_spot_fleet(orders: &Rc<RefCell<Orders>>) -> Vec<Box<dyn Invariant>> {
@@ -135,6 +143,22 @@ pub(crate) fn of_spot_fleet(orders: &Rc<RefCell<Orders>>) -> Vec<Box<dyn Invaria
     all.push(Box::<gen_2::NoFork>::default());
     all.push(Box::new(stop_2::StateIsSaved::new(orders)));
     all.push(Box::new(live_4::PausesAreBounded::new(orders)));
+    all
+}
+
+/// For a fleet whose nodes have their own views of the storage. No request takes longer than
+/// `latency`, but for a rare tail.
+pub(crate) fn of_storage_views(
+    orders: &Rc<RefCell<Orders>>,
+    latency: Micros,
+    save_every: u64,
+) -> Vec<Box<dyn Invariant>> {
+    let bound = 25 * SECOND + 40 * latency;
+    let mut all = safety();
+    all.push(Box::<gen_2::NoFork>::default());
+    all.push(Box::new(store_2::WritersSave::new(orders, bound, save_every)));
+    all.push(Box::new(store_3::NoOlderGroupTakesOver::new(4 * SECOND + 10 * latency)));
+    all.push(Box::new(res_3::NoWaitInVain::new(orders, bound)));
     all
 }
 

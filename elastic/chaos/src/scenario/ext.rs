@@ -95,15 +95,18 @@ pub enum KindExt {
     NetworkDown,
     /// Some of a node's control packets are lost.
     PacketLoss,
+    /// Buckets answer each request after a second, and one in fifty after 20 s.
+    BucketSlow,
 }
 
-const KINDS: [(KindExt, &str); 14] = [
+const KINDS: [(KindExt, &str); 15] = [
     (KindExt::DiskFull, "disk-full"),
     (KindExt::DiskError, "disk-error"),
     (KindExt::BucketDenied, dcp::fault::BUCKET_DENIED),
     (KindExt::BucketExpired, dcp::fault::BUCKET_EXPIRED),
     (KindExt::BucketError, dcp::fault::BUCKET_ERROR),
     (KindExt::BucketHang, dcp::fault::BUCKET_HANG),
+    (KindExt::BucketSlow, dcp::fault::BUCKET_SLOW),
     (KindExt::DiskHang, "disk-hang"),
     (KindExt::PauseWorker, "pause-worker"),
     (KindExt::PauseWorkers, "pause-workers"),
@@ -388,8 +391,8 @@ impl KindExt {
     /// Whether it needs checkpoints in a bucket.
     #[must_use]
     pub fn is_bucket(self) -> bool {
-        use KindExt::{BucketDenied, BucketError, BucketExpired, BucketHang};
-        matches!(self, BucketDenied | BucketExpired | BucketError | BucketHang)
+        use KindExt::{BucketDenied, BucketError, BucketExpired, BucketHang, BucketSlow};
+        matches!(self, BucketDenied | BucketExpired | BucketError | BucketHang | BucketSlow)
     }
 
     pub(crate) fn is_disk(self) -> bool {

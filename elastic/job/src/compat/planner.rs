@@ -68,6 +68,8 @@ pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32])
         diagnosis: None,
         absences: &Default::default(),
         pricing: &Default::default(),
+        probes: &Default::default(),
+        incomplete_save: None,
     };
     let live::Decision { commands, effects, waiting } =
         planner::decide_observed(state, &observed, limits, entropy);

@@ -138,6 +138,15 @@ fn stored_worker_errors_are_read_from_a_snapshot_and_from_the_history() {
     }
 }
 
+#[test]
+fn stored_non_writers_are_read_from_a_snapshot() {
+    let mut bytes = codec::encode(&JobState::found(JobSpec::plain(), Era(1), AT));
+    bytes.extend(br#"{"non_writers":{"nodes":{"n1":"read-only"},"handed_over":true}}"#);
+    let restored = JobState::restore(&bytes).unwrap();
+    assert_eq!(restored.non_writers()[&name()], "read-only");
+    assert!(restored.non_writers_handed_over());
+}
+
 /// Programs that name no kinds build their texts from these.
 #[test]
 fn the_public_wordings_are_recognized() {

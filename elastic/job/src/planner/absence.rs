@@ -232,7 +232,9 @@ fn hold_only_copy(state: &JobState, view: &Observed, plan: &Plan, lost: &[&Membe
 /// The holders that are back from an absence, if the unsealed plan would lose steps without them.
 pub(super) fn returned(state: &JobState, view: &Observed) -> Vec<WorkerRef> {
     let members = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
-    if state.is_sealed() || members.is_empty() || !state.is_recovering() || is_saved(state) {
+    let may_lack_holder =
+        || state.is_recovering() || state.holders().any(|holder| !state.is_writer(&holder.node));
+    if state.is_sealed() || members.is_empty() || !may_lack_holder() || is_saved(state) {
         return Vec::new();
     }
     let (planned, holds) = (among(workers_of_plan(state)), among(state.holders()));

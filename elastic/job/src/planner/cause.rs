@@ -14,6 +14,7 @@ use crate::{
         layout,
         mesh::{can_train, is_leaving, is_training, outgoing, wanted, workers_of_plan},
         planning::{NextMesh, reached},
+        writers,
     },
     report::{WorkerReport, WorkerState},
     state::{JobState, Phase, Standing},
@@ -63,6 +64,8 @@ const RULES: &[fn(&Situation) -> Option<Cause>] = &[
     broken_collective,
     // Changes that do not wait for the plan to be sealed.
     holders_came_back,
+    members_cannot_write,
+    incomplete_save,
     save_instead_of_resharding,
     new_leavers,
     enough_nodes_during_save,
@@ -225,6 +228,48 @@ fn holders_came_back(&Situation { state, view, next, .. }: &Situation) -> Option
     let returned = BTreeSet::from_iter(absence::returned(state, view));
     let back = Vec::from_iter(next.ranks.iter().filter(|rank| returned.contains(&rank.worker)));
     (next.enough && !back.is_empty()).then(|| now(node_names(back) + " came back"))
+}
+
+/// STORE-2: members that cannot write stand by, once the others hold their shards.
+fn members_cannot_write(situation: &Situation) -> Option<Cause> {
+    let &Situation { state, view, plan, next, .. } = situation;
+    let nodes = writers::non_writers(state, &plan.members);
+    if nodes.is_empty() || situation.save == Some(Save::Done) || !next.enough {
+        return None;
+    }
+    if state.checkpoints.contains_key(&ending::last_step(state, view)) {
+        return None;
+    }
+    let has_handed_over = state.non_writers_handed_over();
+    if next.precedes_save && (has_handed_over || !state.is_sealed()) {
+        return Some(Cause::None);
+    }
+    if !state.is_sealed() {
+        return None;
+    }
+    let names = first_of(&nodes, ", ", ToString::to_string);
+    if writers::non_writers(state, &next.ranks).is_empty() {
+        // A node that cannot read the checkpoint would never reach a step boundary.
+        let stop = if writers::is_loading(state, view) { Stop::Now } else { Stop::AtStepBoundary };
+        return Some(Cause::Plan(Because::change(
+            stop,
+            format!("{names} cannot write checkpoints"),
+        )));
+    }
+    (next.purpose == Purpose::Train && !has_handed_over)
+        .then(|| after_step(format!("handing over, because {names} cannot write checkpoints")))
+}
+
+/// STORE-2: a rank has written its shard into another folder, and the job waits for that save.
+fn incomplete_save(&Situation { state, view, plan, next, .. }: &Situation) -> Option<Cause> {
+    let save = view.incomplete_save.filter(|(generation, _)| *generation == plan.generation)?;
+    let (_, step) = save;
+    let is_awaited = plan.purpose == Purpose::SaveAndStop
+        || step >= ending::last_step(state, view)
+        || view.stops_after_save == Some(save);
+    (is_awaited && next.enough && !state.checkpoints.contains_key(&step)).then(|| {
+        after_step(format!("the checkpoint of step {step} lacks shards, and is saved again"))
+    })
 }
 
 /// STOP-1: signals reach nodes a moment apart, so the first leaver may already be planned out when

@@ -76,7 +76,7 @@ pub(super) fn job_failure(state: &JobState, view: &Observed) -> Option<Command> 
 }
 
 /// The configured last step, or the earlier one at which a rank's script stopped training.
-fn last_step(state: &JobState, view: &View) -> Step {
+pub(super) fn last_step(state: &JobState, view: &View) -> Step {
     let members = state.plan.iter().flat_map(|plan| &plan.members);
     let done = members.filter_map(|member| view.worker(state, &member.worker)?.finished.as_ref());
     done.map(|done| done.step).fold(state.spec.total_steps, Step::min)

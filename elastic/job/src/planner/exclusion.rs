@@ -16,7 +16,9 @@ use std::{
 use crate::{
     NodeId,
     plan::Member,
-    planner::{Observed, View, handover, health::is_suspect, layout, mesh, step_time::step_time},
+    planner::{
+        Observed, View, handover, health::is_suspect, layout, mesh, step_time::step_time, writers,
+    },
     state::{JobState, Node},
     suspicion::among,
     trust::Trust,
@@ -44,12 +46,16 @@ pub(super) enum Reason {
     SlowLink { rate: f64 },
     /// It lacks a worker, so that replicas may no longer align with nodes.
     Incomplete { ready: u32, slots: u32 },
+    /// It cannot write to the checkpoint folder (STORE-2).
+    CannotWrite { ready: u32, why: String },
 }
 
 /// When an exclusion holds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {
     Always,
+    /// The others can train without it, even if they are fewer than `min_nodes`.
+    IfOthersTrain,
     /// The job can do without the node.
     IfPossible,
     /// It can, and its steps are then faster.
@@ -82,7 +88,9 @@ pub(super) fn eligible(state: &JobState, view: &Observed) -> Pool {
 
 /// Those of them that train fastest.
 pub(super) fn fastest(state: &JobState, view: &Observed) -> Pool {
-    let pool = eligible(state, view).exclude(state, view, slow(view));
+    let pool = eligible(state, view);
+    let non_writers = non_writers(state, &pool.workers);
+    let pool = pool.exclude(state, view, non_writers).exclude(state, view, slow(view));
     let incomplete = incomplete(state, view, &pool.workers);
     // Those that train and the others are each judged alone, and then together.
     let (members, others) =
@@ -119,6 +127,7 @@ impl Pool {
         let rest = Self { workers, exclusions, ranks: OnceCell::new() };
         let holds = match condition {
             Condition::Always => true,
+            Condition::IfOthersTrain => writers::can_train(state, view, rest.ranks(state, view)),
             Condition::IfPossible => self.can_shrink_to(state, view, &rest, &nodes),
             Condition::IfFaster => {
                 self.can_shrink_to(state, view, &rest, &nodes)
@@ -129,7 +138,8 @@ impl Pool {
     }
 
     /// Whether the job can do without the nodes that `rest` has `dropped`: enough nodes remain
-    /// (LIVE-1), and their mesh loses no state (GRAY-1). A node that only lacks a worker still counts.
+    /// (LIVE-1), and their mesh loses no state (GRAY-1). A node that only lacks a worker or cannot
+    /// write still counts.
     fn can_shrink_to(
         &self,
         state: &JobState,
@@ -139,7 +149,9 @@ impl Pool {
     ) -> bool {
         let training = by_node(state, &rest.workers);
         let standbys = rest.exclusions.iter().filter_map(|found| match found.reason {
-            Reason::Incomplete { ready, .. } => Some((state.nodes.get(&found.node)?, ready)),
+            Reason::Incomplete { ready, .. } | Reason::CannotWrite { ready, .. } => {
+                Some((state.nodes.get(&found.node)?, ready))
+            }
             _ => None,
         });
         let staying = training.filter(|(name, ..)| !mesh::is_leaving(state, name));
@@ -219,6 +231,17 @@ fn unstable(state: &JobState, view: &View, workers: &[Member]) -> Vec<Exclusion>
     view.trust.iter().filter_map(exclusion).collect()
 }
 
+fn non_writers(state: &JobState, workers: &[Member]) -> Vec<Exclusion> {
+    if state.non_writers().is_empty() {
+        return Vec::new();
+    }
+    let exclusion = |(name, _, ready): (&NodeId, &Node, u32)| {
+        let why = state.non_writers().get(name)?.clone();
+        Some(Exclusion { node: name.clone(), reason: Reason::CannotWrite { ready, why } })
+    };
+    by_node(state, workers).filter_map(exclusion).collect()
+}
+
 /// The nodes with a worker that asks to be replaced, or with a slow link.
 fn slow(view: &Observed) -> Vec<Exclusion> {
     let stragglers = view.health.iter().filter_map(|(name, workers)| {
@@ -249,6 +272,7 @@ impl Reason {
     fn condition(&self) -> Condition {
         match self {
             Self::BrokenLinks => Condition::Always,
+            Self::CannotWrite { .. } => Condition::IfOthersTrain,
             Self::Unstable { .. } => Condition::IfPossible,
             Self::Straggler { .. } | Self::SlowLink { .. } | Self::Incomplete { .. } => {
                 Condition::IfFaster
@@ -273,6 +297,7 @@ impl Reason {
             Self::Straggler { .. } => "straggler",
             Self::SlowLink { .. } => "slow_link",
             Self::Incomplete { .. } => "incomplete",
+            Self::CannotWrite { .. } => "cannot_write",
         }
     }
 }
@@ -296,6 +321,7 @@ impl fmt::Display for Reason {
             Self::Incomplete { ready, slots } => {
                 write!(f, "has only {ready} of {slots} workers, and steps are faster without it")
             }
+            Self::CannotWrite { why, .. } => write!(f, "cannot write checkpoints: {why}"),
         }
     }
 }

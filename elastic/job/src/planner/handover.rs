@@ -149,7 +149,7 @@ pub(super) fn is_uninformed(state: &JobState, view: &View) -> bool {
         && nodes.any(|name| !view.heard.contains_key(name))
 }
 
-fn restores_from_memory(state: &JobState) -> bool {
+pub(super) fn restores_from_memory(state: &JobState) -> bool {
     state.seal.as_ref().is_some_and(|seal| matches!(seal.restore, Restore::Live { .. }))
 }
 
@@ -168,7 +168,7 @@ fn has_restored(state: &JobState, view: &View, plan: &Plan) -> bool {
 }
 
 /// Whether the generation has made all the copies that it will make, and reported them.
-fn has_settled(state: &JobState, view: &Observed, plan: &Plan) -> bool {
+pub(super) fn has_settled(state: &JobState, view: &Observed, plan: &Plan) -> bool {
     let reported = |member: &Member| is_protected(state, view, &member.worker, plan.generation);
     state.is_sealed() && (plan.members.iter().all(reported) || is_training(state, view))
 }

@@ -52,6 +52,9 @@ pub(crate) struct Observed<'a> {
     pub(crate) diagnosis: Option<&'a Diagnosis>,
     pub(crate) absences: &'a super::absence::Absences,
     pub(crate) pricing: &'a super::pricing::Pricing,
+    pub(crate) probes: &'a crate::access::Probes,
+    /// The latest save of which the folder lacks shards.
+    pub(crate) incomplete_save: Option<(Generation, Step)>,
 }
 
 impl Deref for Observed<'_> {

@@ -194,9 +194,8 @@ pub(super) fn wishes(state: &JobState, view: &View) -> Vec<Command> {
     commands
 }
 
-/// The state would be lost with the last nodes, so the job saves and stops.
+/// The state would be lost with the last nodes that can write, so the job saves and stops.
 pub(super) fn nobody_stays(state: &JobState, view: &View) -> Vec<Command> {
-    let mut nodes = state.live_nodes().peekable();
-    let all_leave = nodes.peek().is_some() && nodes.all(|(_, of)| of.standing == Standing::Leaving);
+    let all_leave = state.live_nodes().next().is_some() && state.all_writers_leave();
     Vec::from_iter(all_leave.then_some(Command::StopJob { at: view.clock }))
 }

@@ -11,6 +11,7 @@ use crate::{
     plan::{Member, Shard, WorkerRef},
     planner::{
         Observed, View, absence, cover, exclusion, health::is_suspect, layout, worker_errors,
+        writers,
     },
     report::{WorkerReport, WorkerState},
     state::{JobState, Standing},
@@ -33,6 +34,11 @@ pub(super) fn wanted(state: &JobState, view: &Observed) -> Vec<Member> {
 /// The ranks that save the state, leaving ones included: the current mesh if it is intact, so
 /// that no shard has to move.
 pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
+    writers::savers(state, view, holders(state, view))
+}
+
+/// The same, whether or not they can write.
+fn holders(state: &JobState, view: &Observed) -> Vec<Member> {
     if let Some(members) = outgoing(state, view) {
         return members;
     }

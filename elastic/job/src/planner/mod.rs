@@ -4,7 +4,7 @@
 //!
 //! [`decide`] asks in this order, each question with the answers so far taken as
 //! facts: who is gone and who has come (`membership`), who does not fit
-//! (`agreement`), may the group be formed again (`reforming`), whose fault is
+//! (`agreement`), who cannot write (`writers`), may the group be formed again (`reforming`), whose fault is
 //! a worker's error (`worker_errors`), is the job over (`ending`), does a new
 //! generation have to begin (`cause`) and with which ranks (`planning`, with the
 //! best `mesh` of those that no `exclusion` keeps out), where does a begun one
@@ -54,6 +54,7 @@ mod step_time;
 #[cfg(test)]
 mod tests;
 mod worker_errors;
+mod writers;
 
 pub use crate::compat::planner::{Decision, DecisionExt, decide};
 pub(crate) use handover::is_complete;
@@ -194,6 +195,8 @@ pub(crate) fn decide_observed(
     decision.effects.extend(checkpoints::discards(&next, view));
     let strangers = agreement::decide(&next, view);
     decision.add(&mut next, strangers.into());
+    let non_writers = writers::decide(&next, view, limits);
+    decision.add(&mut next, non_writers.into());
     let reforming = reforming::decide(&next, view);
     decision.add(&mut next, reforming.into());
     if idle::is_gathering(&next, view, limits) {

@@ -17,6 +17,7 @@ use crate::{
         exclusion::{self, Exclusion},
         handover, idle, layout,
         mesh::{can_save, can_train, distinct_nodes, is_leaving, ready, savers},
+        writers,
     },
     shares::Shares,
     state::{JobState, Phase},
@@ -31,11 +32,13 @@ pub(super) struct NextMesh {
     pub(super) enough: bool,
     /// The nodes that are kept out of a mesh that trains.
     pub(super) exclusions: Vec<Exclusion>,
+    /// It only copies the shards of non-writers to the other ranks, which then save (STORE-2).
+    pub(super) precedes_save: bool,
 }
 
 impl NextMesh {
     pub(super) fn can_train(&self) -> bool {
-        self.purpose == Purpose::Train && self.enough
+        self.purpose == Purpose::Train && self.enough && !self.precedes_save
     }
 }
 
@@ -157,11 +160,10 @@ fn announce(
 }
 
 fn next_mesh(state: &JobState, view: &Observed, limits: &Limits) -> NextMesh {
-    let save = |ranks, enough| NextMesh {
-        purpose: Purpose::SaveAndStop,
-        ranks,
-        enough,
-        exclusions: Vec::new(),
+    let save = |ranks: Vec<Member>, enough| {
+        let precedes_save = enough && writers::hand_over_first(state, view, &ranks);
+        let purpose = if precedes_save { Purpose::Train } else { Purpose::SaveAndStop };
+        NextMesh { purpose, ranks, enough, exclusions: Vec::new(), precedes_save }
     };
     if state.phase == Phase::Stopping {
         let savers = savers(state, view);
@@ -176,13 +178,20 @@ fn next_mesh(state: &JobState, view: &Observed, limits: &Limits) -> NextMesh {
         ranks = givers;
     } else if handover::must_save(state, view, if enough { &ranks } else { &[] })
         || (!enough && idle::must_save(state, view, limits))
+        || (!enough && writers::is_intact_handover(state, view))
     {
         let savers = savers(state, view);
         if !savers.is_empty() {
             return save(savers, true);
         }
     }
-    NextMesh { purpose: Purpose::Train, ranks, enough, exclusions: pool.exclusions }
+    NextMesh {
+        purpose: Purpose::Train,
+        ranks,
+        enough,
+        exclusions: pool.exclusions,
+        precedes_save: false,
+    }
 }
 
 /// How the ranks of a plan are arranged, as far as that was asked for, and who is left over.

@@ -15,7 +15,8 @@ fn wanted(state: &JobState, view: &View) -> Option<Reforming> {
         return Some(Reforming::off("no checkpoints are saved (checkpoint.enable = false)"));
     }
     let mut known = state.live_nodes().next().is_some();
-    for (name, _, heard) in view.live(state) {
+    // A non-writer has no vote and starts no era, so it cannot go on beside a new group.
+    for (name, _, heard) in view.live(state).filter(|(name, ..)| state.is_writer(name)) {
         match heard.and_then(|heard| heard.report.shared) {
             Some(true) => {}
             Some(false) => {

@@ -1,6 +1,6 @@
 //! What the leader proposes.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -128,6 +128,8 @@ pub enum Command {
     ExplainPlan { generation: Generation, cause: crate::plan_cause::PlanCause },
     /// Counts a worker's fatal error or crash (BLAME-1).
     RecordWorkerError(crate::failure::worker_errors::WorkerFailure),
+    /// Names the nodes that cannot write to the checkpoint folder, each with its reason (STORE-2).
+    SetNonWriters(BTreeMap<NodeId, String>),
 }
 
 impl Command {

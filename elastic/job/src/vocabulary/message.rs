@@ -101,6 +101,12 @@ pub enum AgentMessage {
     Dead(NodeId),
     /// While a stall lasts: its alert was sent this long ago (ALERT-1).
     Alerted(Duration),
+    /// The ledger has this era. A node that cannot read the ledger learns of it only in this way.
+    EraBegun {
+        era: crate::Era,
+        address: String,
+        ca_pin: String,
+    },
 }
 
 /// What a node tells the leader in each heartbeat interval.
@@ -138,6 +144,10 @@ pub struct Heartbeat {
     pub measurements: Option<Box<Measurements>>,
     /// `elastic.failure_domain`.
     pub domain: Option<String>,
+    /// Its probes of the checkpoint folder, with ages in place of times.
+    pub access: Option<crate::access::Access>,
+    /// The step that its ranks had reached in an earlier era, until the leader has heard of it.
+    pub reached_before: Option<(crate::Era, Step)>,
 }
 
 /// The checksums of a job that also ends with SHA-256 digests.
@@ -175,6 +185,8 @@ impl Heartbeat {
             lease_expired: false,
             measurements: None,
             domain: None,
+            access: None,
+            reached_before: None,
         }
     }
 }

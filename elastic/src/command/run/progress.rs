@@ -166,6 +166,11 @@ pub(super) async fn print(
                 silence.on_vitals(vitals, watch);
             }
             Notice::Stall(alert) => silence.on_alert(alert, watch),
+            Notice::Alert { event, message } => {
+                tracing::warn!("{message}");
+                say(&format!("! {message}"));
+                watch.on_alert(event, message, silence.vitals());
+            }
             Notice::Waiting(what) => {
                 let due =
                     wait.take().map_or_else(|| Instant::now() + PATIENCE, |wait: Wait| wait.due);

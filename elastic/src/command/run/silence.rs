@@ -76,6 +76,11 @@ impl Silence {
         }
     }
 
+    /// The latest that the agent has sent.
+    pub(super) fn vitals(&self) -> Option<&Vitals> {
+        self.vitals.as_deref()
+    }
+
     fn step(&self) -> Option<Step> {
         Some(self.vitals.as_ref()?.last_step?.step)
     }

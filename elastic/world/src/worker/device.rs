@@ -349,7 +349,7 @@ impl World {
                 if worker.device.shards.held.first() != worker.device.shards.wanted.first() {
                     self.confused(w, "it saves another rank's shard");
                 }
-                let after = self.length(Phase::Saving);
+                let after = self.length(Phase::Saving) + self.request_time(self.workers[w].node, 2);
                 self.later(after, Event::Worker(w, write));
                 Output::Done
             }
@@ -399,7 +399,10 @@ impl World {
         let state = match from {
             Restore::Initial => Some(History::default()),
             Restore::Checkpoint { step } => {
-                Some(self.memory.load(step.0, "").map_err(Failure::Damaged)?)
+                let saved = self.truth().and_then(|job| job.checkpoints.get(step));
+                let stage = saved.filter(|_| self.memory.is_bucket()).map_or("", |of| &of.stage);
+                let storage = &self.nodes[worker.node].storage;
+                Some(storage.load(step.0, stage).map_err(Failure::Damaged)?)
             }
             Restore::Live { .. } if worker.device.shards.is_complete() => worker.state.clone(),
             Restore::Live { sources, .. } => {

@@ -142,7 +142,7 @@ impl World {
         let worker = &mut self.workers[w];
         if !worker.alive {
             if let Happening::Write(save, _) = what {
-                self.tear(save);
+                self.tear(w, save);
             }
             return;
         }

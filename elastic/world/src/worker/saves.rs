@@ -10,7 +10,7 @@ use super::{History, World};
 impl World {
     pub(super) fn write(&mut self, w: usize, save: SaveId, state: &History) {
         self.memory.set_full(self.now < self.full_until);
-        let written = self.shard_writer(save).and_then(|mut writer| {
+        let written = self.shard_writer(w, save).and_then(|mut writer| {
             let name = format!("history-{}", save.rank);
             writer.object(&name, &[name.as_str().into()], &Value::Str(state.to_string()))?;
             writer.finish()
@@ -22,13 +22,14 @@ impl World {
     }
 
     /// A killed process leaves nothing of its shard, or a part of it.
-    pub(super) fn tear(&mut self, save: SaveId) {
+    pub(super) fn tear(&mut self, w: usize, save: SaveId) {
         if self.random.percent(50) {
-            drop(self.shard_writer(save));
+            drop(self.shard_writer(w, save));
         }
     }
 
-    fn shard_writer(&self, save: SaveId) -> Result<ShardWriter, dcp::Error> {
-        ShardWriter::create_in(&self.memory.open().stage_dir(&save.staging_name()), save.rank, 0)
+    fn shard_writer(&self, w: usize, save: SaveId) -> Result<ShardWriter, dcp::Error> {
+        let folder = self.nodes[self.workers[w].node].storage.open();
+        ShardWriter::create_in(&folder.stage_dir(&save.staging_name()), save.rank, 0)
     }
 }

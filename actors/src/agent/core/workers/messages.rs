@@ -2,12 +2,18 @@
 
 use std::sync::Arc;
 
-use job::{WorkerId, report::SaveFailed, supervised::Urgency, unstable::FromWorker};
+use job::{
+    WorkerId,
+    report::{SaveFailed, ShardSaved},
+    supervised::Urgency,
+    unstable::FromWorker,
+};
 
 use super::{Context, Workers};
 use crate::agent::{
     core::io::{Effect, Record},
     notice::Notice,
+    storage::Write,
 };
 
 /// Recovery checkpoints that may be waiting for their commit.
@@ -42,6 +48,11 @@ impl Workers {
             }
             FromWorker::Saved(ref mut shard) => {
                 self.pace.on_saved(shard.step, cx.now());
+                // STORE-2: the leader cannot see this shard, and so would never remove it.
+                if cx.is_non_writer() && cx.prober.is_other_folder() && !cx.prober.has_worked() {
+                    let ShardSaved { era, generation, step, .. } = *shard;
+                    cx.write(Write::Discard { era, generation, step });
+                }
                 let index = std::mem::take(&mut shard.index);
                 self.indexes.insert((id, shard.generation, shard.step), (index, false));
             }

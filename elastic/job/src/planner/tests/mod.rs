@@ -284,6 +284,8 @@ impl World {
         pricing.refresh(&self.state, view.clock);
         let observed = Observed {
             pricing: &pricing,
+            probes: &Default::default(),
+            incomplete_save: None,
             machines: &self.machines,
             view,
             health,
@@ -415,6 +417,7 @@ fn line(command: &Command) -> String {
         Command::RecordWorkerError(failure) => {
             format!("error on {} after {}", failure.node, failure.step)
         }
+        Command::SetNonWriters(nodes) => format!("cannot write: {:?}", nodes.keys()),
         Command::Excuse { .. } => "excuse".into(),
         Command::RecordChecksums(_) => "checksums".into(),
         Command::ChooseLayout { shards, .. } => format!("shard over {shards}"),

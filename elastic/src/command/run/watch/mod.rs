@@ -142,6 +142,12 @@ impl Watch {
         }
     }
 
+    pub(super) fn on_alert(&self, event: &'static str, message: String, vitals: Option<&Vitals>) {
+        if let Some(alerts) = &self.lock().alerts {
+            alerts.on_alert(event, message, vitals);
+        }
+    }
+
     /// Takes figures of rank 0, by TensorBoard's tags.
     pub(super) fn log(&self, step: u64, values: Vec<(&'static str, f64)>, state: &JobState) {
         self.lock().log(step, values, state);

@@ -52,6 +52,14 @@ impl Alert {
         Self { event, job: state.spec.job.to_string(), step: step.0, message }
     }
 
+    /// An agent may have something to say before its first vitals.
+    fn of_agent(event: &'static str, message: String, vitals: Option<&Vitals>) -> Self {
+        match vitals {
+            Some(vitals) => Self::new(event, message, &vitals.state),
+            None => Self { event, job: String::new(), step: 0, message },
+        }
+    }
+
     fn now(event: &'static str, message: String, vitals: &Vitals) -> Self {
         let alert = Self::new(event, message, &vitals.state);
         Self { step: vitals.last_step.map_or(alert.step, |last| last.step.0), ..alert }
@@ -78,11 +86,12 @@ impl Alerts {
             Change::Stalled => ("stalled", format!("no progress: {}", stall.message)),
             Change::Resumed => ("resumed", stall.message),
         };
-        let alert = match vitals {
-            Some(vitals) => Alert::new(event, message, &vitals.state),
-            None => Alert { event, job: String::new(), step: 0, message },
-        };
+        let alert = Alert::of_agent(event, message, vitals);
         self.outbox.push(Alert { step: stall.step.map_or(alert.step, |step| step.0), ..alert });
+    }
+
+    pub(super) fn on_alert(&self, event: &'static str, message: String, vitals: Option<&Vitals>) {
+        self.outbox.push(Alert::of_agent(event, message, vitals));
     }
 
     pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) {

@@ -1,0 +1,59 @@
+//! The leader's alerts about what no committed event shows: nodes that cannot write (STORE-2), and
+//! steps of a replaced group that are redone (STORE-3).
+
+use std::collections::BTreeSet;
+
+use job::{Era, NodeId, Step};
+
+use super::{Context, io::Effect};
+use crate::agent::notice::Notice;
+
+/// What this leader has announced.
+#[derive(Debug, Default)]
+pub(super) struct Announcements {
+    non_writers: BTreeSet<NodeId>,
+    reached: Step,
+}
+
+impl Announcements {
+    pub(super) fn tick(&mut self, cx: &mut Context) {
+        let job = std::sync::Arc::clone(&cx.job);
+        self.non_writers.retain(|name| job.non_writers().contains_key(name));
+        // The next leader speaks instead.
+        if cx.is_non_writer() {
+            return;
+        }
+        for (name, why) in job.non_writers() {
+            if self.non_writers.insert(name.clone()) {
+                let message = format!(
+                    "node {name} cannot write checkpoints, and stands by if the job can do without it: {why}"
+                );
+                cx.emit(Effect::Notice(Notice::Alert { event: "node_excluded", message }));
+            }
+        }
+    }
+
+    /// Takes the step that a node had reached in an earlier era.
+    pub(super) fn on_reached(&mut self, cx: &mut Context, (era, reached): (Era, Step)) {
+        let Some(restored) = restored_after(cx, era) else { return };
+        let mut incidents = cx.job.incidents().iter().rev();
+        let incident = incidents.find(|incident| incident.restore == Some(restored));
+        let known =
+            self.reached.0.max(restored.0 + incident.map_or(0, |incident| incident.steps_redone));
+        // A rank may be one step ahead of its mesh.
+        if reached.0 > known + 1 {
+            self.reached = reached;
+            let redone = reached.0 - restored.0;
+            let message = format!(
+                "rolled back {redone} steps, to step {restored}: a new group took the job over while the \
+                 nodes that had reached step {reached} were cut off"
+            );
+            cx.emit(Effect::Notice(Notice::Alert { event: "rollback", message }));
+        }
+    }
+}
+
+/// The step from which the job went on after `era`, once that is sealed.
+pub(super) fn restored_after(cx: &Context, era: Era) -> Option<Step> {
+    cx.job.chain.iter().find(|link| link.era > era).map(|link| link.restore)
+}

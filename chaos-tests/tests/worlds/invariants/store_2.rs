@@ -1,0 +1,160 @@
+//! STORE-2: while nodes that can write hold the newest state, or can be sent it, the job saves. A
+//! node that cannot write stands by, and the others say why.
+
+use std::{cell::RefCell, rc::Rc};
+
+use job::unstable::Event;
+use world::{Micros, Worker, World, unstable::Seen};
+
+use super::{
+    Invariant, Orders,
+    newest::{Newest, lives},
+};
+use crate::{chronicle::Chronicle, scripted::SECOND};
+
+/// A node may leave because it counts on one whose loss is too recent to be known.
+const UNNOTICED: Micros = 3 * SECOND;
+
+pub(super) struct WritersSave {
+    orders: Rc<RefCell<Orders>>,
+    newest: Newest,
+    /// The time in which a job that is able to save must do so.
+    bound: Micros,
+    save_every: u64,
+    /// The latest time at which the job could not have saved.
+    unable: Micros,
+    /// Since when a periodic checkpoint is due.
+    due: Option<Micros>,
+    /// The latest time at which each node could write, or was no member.
+    could_write: Vec<Micros>,
+    /// The messages of all `node_excluded` alerts.
+    alerts: String,
+}
+
+impl WritersSave {
+    pub(super) fn new(orders: &Rc<RefCell<Orders>>, bound: Micros, save_every: u64) -> Self {
+        Self {
+            orders: Rc::clone(orders),
+            newest: Newest::default(),
+            bound,
+            save_every,
+            unable: 0,
+            due: None,
+            could_write: Vec::new(),
+            alerts: String::new(),
+        }
+    }
+
+    fn is_able(&self, world: &World) -> bool {
+        let writes = |worker: &Worker| lives(worker) && world.can_write(worker.node);
+        let can_be_sent = || {
+            world.workers().iter().any(|worker| lives(worker) && worker.shards().len() > 1)
+                && world.workers().iter().any(writes)
+                && self.newest.is_known_to(world, lives)
+        };
+        self.newest.is_known_to(world, writes) || can_be_sent()
+    }
+
+    fn able_for(&self, world: &World) -> Micros {
+        let orders = self.orders.borrow();
+        world.now().saturating_sub(self.unable.max(orders.death).max(orders.cut_until))
+    }
+
+    /// Checks the nodes that have been unable to write for long.
+    fn check_standbys(&mut self, world: &World) -> Result<(), String> {
+        let now = world.now();
+        self.could_write.resize(world.nodes(), now);
+        let is_disturbed = now < self.orders.borrow().disturbed + self.bound;
+        let era = world.truth().map(|job| job.era);
+        let is_member =
+            |node| world.is_member(node) && world.agent(node).map(|agent| agent.job().era) == era;
+        let has_writer = (0..world.nodes()).any(|node| is_member(node) && world.can_write(node));
+        for node in 0..world.nodes() {
+            if world.can_write(node) || !is_member(node) || !has_writer {
+                self.could_write[node] = now;
+            }
+            if is_disturbed || self.able_for(world).min(now - self.could_write[node]) < self.bound {
+                continue;
+            }
+            let name = world.name(node);
+            let plan = world.truth().and_then(|job| job.plan.as_ref());
+            if plan.is_some_and(|plan| plan.members.iter().any(|rank| rank.worker.node == *name)) {
+                return Err(format!("node {name} cannot write, and still has a rank"));
+            }
+            if !self.alerts.contains(&format!("node {name} "))
+                || world.storage_error(node).is_none()
+            {
+                return Err(format!("node {name} cannot write, and no alert or status says so"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Invariant for WritersSave {
+    fn label(&self) -> &'static str {
+        "STORE-2"
+    }
+
+    fn see(&mut self, world: &World, chronicle: &Chronicle, seen: &Seen) -> Result<(), String> {
+        let newest = &self.newest;
+        match seen {
+            Seen::Fact { event: Event::JobFailed { why, .. }, .. } => {
+                return Err(format!("the job fails: {why}"));
+            }
+            Seen::Fact { event: Event::JobStopped { .. }, .. } => {
+                self.orders.borrow_mut().stop = None;
+            }
+            Seen::AgentExited { node, .. } => {
+                self.orders.borrow_mut().notices.remove(node);
+            }
+            Seen::Announced { event: "node_excluded", message } => self.alerts += message,
+            Seen::WorkerExited { worker, how } => {
+                let worker = world.worker(*worker);
+                let lived = |other: &Worker| lives(other) || std::ptr::eq(other, worker);
+                let notice = self.orders.borrow().notices.get(&worker.node).copied();
+                // A notice that has run out must have been enough.
+                let needed = match notice {
+                    // The job has been restarted with other keys.
+                    _ if world.is_outdated(worker.node) => Micros::MAX,
+                    _ if !worker.is_faulty() => UNNOTICED,
+                    Some((given, deadline)) if world.now() >= deadline => deadline - given - SECOND,
+                    _ => Micros::MAX,
+                };
+                if self.able_for(world) >= needed
+                    && !newest.is_saved(world)
+                    && newest.is_known_to(world, lived)
+                    && !newest.is_held_by(world, lives)
+                {
+                    let step = newest.committed;
+                    return Err(format!("a worker {how}, and step {step} is lost with it"));
+                }
+            }
+            _ => {}
+        }
+        self.newest.see(world, chronicle, seen);
+        Ok(())
+    }
+
+    fn watch(&mut self, world: &World) -> Result<(), String> {
+        let now = world.now();
+        if !self.is_able(world) {
+            self.unable = now;
+        }
+        let saved = world.truth().and_then(|job| job.checkpoints.keys().next_back());
+        let next = (saved.map_or(0, |step| step.0) / self.save_every + 1) * self.save_every;
+        self.due = (self.newest.committed > next).then(|| self.due.unwrap_or(now));
+        self.orders.borrow_mut().stop.take_if(|node| world.agent(*node).is_none());
+        let calm = self.able_for(world).min(now - self.orders.borrow().disturbed);
+        if self.orders.borrow().stop.is_some() && calm > self.bound {
+            return Err("a stop was accepted, but the job has not stopped".into());
+        }
+        // The pause before a retry grows with the time for which saves have failed.
+        if let Some(due) = self.due
+            && calm.min(now - due) > self.bound + (now - due).saturating_sub(calm)
+        {
+            return Err(format!("the checkpoint of step {next} is overdue"));
+        }
+        self.check_standbys(world)
+    }
+}

@@ -1,0 +1,157 @@
+//! Which nodes can write to the job's checkpoint folder (STORE-2).
+//!
+//! Every agent probes the folder and reports the result. A node that keeps failing while another one
+//! succeeds is a *non-writer*: it gets neither a rank nor a vote, if the job can do without it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    NodeId,
+    plan::{Plan, Purpose},
+    state::JobState,
+};
+
+/// A node's latest probes, which all had the same result.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Access {
+    /// Why the latest one failed.
+    pub error: Option<String>,
+    /// When the first one ended.
+    pub since: Duration,
+    /// When the latest one began.
+    pub began: Duration,
+}
+
+impl Access {
+    /// Turns times into ages, or ages into times. Heartbeats carry ages, because clocks differ.
+    #[must_use]
+    pub fn relative_to(&self, now: Duration) -> Self {
+        Self {
+            error: self.error.clone(),
+            since: now.saturating_sub(self.since),
+            began: now.saturating_sub(self.began),
+        }
+    }
+
+    /// For how long the probes have had this result.
+    fn duration(&self) -> Duration {
+        self.began.saturating_sub(self.since)
+    }
+}
+
+/// A successful probe.
+#[derive(Clone, Copy, Debug)]
+struct Success {
+    began: Duration,
+    /// It had ended by then.
+    heard: Duration,
+}
+
+/// The nodes' probes, as the leader has heard of them.
+#[derive(Debug, Default)]
+pub(crate) struct Probes {
+    /// For a node that fails, also another node's success from after its first failure.
+    nodes: BTreeMap<NodeId, (Access, Option<Success>)>,
+    /// When the latest successful probe of any node began.
+    latest_success: Option<Duration>,
+}
+
+impl Probes {
+    /// Takes the probes in a heartbeat. `margin` covers the delay of heartbeats.
+    pub(crate) fn hear(&mut self, name: &NodeId, ages: &Access, margin: Duration, now: Duration) {
+        let access = ages.relative_to(now);
+        let known = self.nodes.remove(name).and_then(|(_, success)| success);
+        let mut success = None;
+        if access.error.is_none() {
+            self.latest_success = self.latest_success.max(Some(access.began));
+        } else {
+            let latest = self.latest_success.map(|began| Success { began, heard: now });
+            let mut candidates = known.into_iter().chain(latest);
+            success = candidates.find(|success| success.began >= access.since + margin);
+        }
+        self.nodes.insert(name.clone(), (access, success));
+    }
+
+    pub(crate) fn remove(&mut self, name: &NodeId) {
+        self.nodes.remove(name);
+    }
+
+    pub(crate) fn any_works(&self) -> bool {
+        self.nodes.values().any(|(access, _)| access.error.is_none())
+    }
+
+    pub(crate) fn has_worked_for(&self, name: &NodeId, time: Duration) -> bool {
+        self.nodes
+            .get(name)
+            .is_some_and(|(access, _)| access.error.is_none() && access.duration() >= time)
+    }
+
+    /// The nodes that have failed for this `time`, both before and after another node's success, and
+    /// why. An outage of the whole storage never looks like that, in whatever order the nodes notice
+    /// its start and its end.
+    pub(crate) fn failing_alone(&self, time: Duration) -> impl Iterator<Item = (&NodeId, &String)> {
+        self.nodes.iter().filter_map(move |(name, (access, success))| {
+            let is_alone = success.as_ref()?.heard <= access.began && access.duration() >= time;
+            is_alone.then_some((name, access.error.as_ref()?))
+        })
+    }
+}
+
+/// The replicated list of non-writers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct NonWriters {
+    nodes: BTreeMap<NodeId, String>,
+    /// A generation that copies their shards to other nodes has been planned, and none has failed since.
+    handed_over: bool,
+}
+
+impl NonWriters {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    pub(crate) fn remove(&mut self, name: &NodeId) {
+        self.nodes.remove(name);
+        self.handed_over &= !self.is_empty();
+    }
+
+    pub(crate) fn on_plan(&mut self, plan: &Plan) {
+        let makes_copies = plan.purpose == Purpose::Train && !plan.members.is_empty();
+        self.handed_over = !self.is_empty() && (makes_copies || self.handed_over && !plan.failure);
+    }
+}
+
+impl JobState {
+    /// The nodes that cannot write to the checkpoint folder although others can, and why.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn non_writers(&self) -> &BTreeMap<NodeId, String> {
+        &self.ext().non_writers.nodes
+    }
+
+    pub(crate) fn is_writer(&self, name: &NodeId) -> bool {
+        !self.non_writers().contains_key(name)
+    }
+
+    pub(crate) fn non_writers_handed_over(&self) -> bool {
+        self.ext().non_writers.handed_over
+    }
+
+    /// Returns whether that changes anything.
+    pub(crate) fn set_non_writers(&mut self, nodes: BTreeMap<NodeId, String>) -> bool {
+        let is_new = nodes != *self.non_writers();
+        if is_new {
+            self.ext_mut().non_writers = NonWriters { nodes, handed_over: false };
+        }
+        is_new
+    }
+
+    /// Whether every live node that can write is leaving. Their state would be lost with them.
+    pub(crate) fn all_writers_leave(&self) -> bool {
+        let mut writers = self.live_nodes().filter(|(name, _)| self.is_writer(name));
+        writers.all(|(_, node)| node.standing == crate::state::Standing::Leaving)
+    }
+}

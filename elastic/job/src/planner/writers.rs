@@ -1,0 +1,153 @@
+//! One rule about who writes: ranks go to nodes that can write to the checkpoint folder (STORE-2).
+//!
+//! A non-writer stands by. If only non-writers hold some shard, a generation with all of them first
+//! copies it to the others, as before a departure. Until that has worked, they keep their ranks: an
+//! exclusion never loses a step, and never stops training.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    NodeId,
+    mesh::Mesh,
+    plan::{Member, Purpose, Shard},
+    planner::{
+        Limits, Observed, handover, layout,
+        mesh::{self, distinct_nodes, is_training},
+        sealing,
+    },
+    state::{JobState, Phase},
+    unstable::Command,
+};
+
+/// Updates the list of non-writers.
+pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<Command> {
+    if !state.spec.checkpoints {
+        return Vec::new();
+    }
+    // Each return costs a mesh change, so a standby first has to work for a while.
+    let is_urgent = state.all_writers_leave() || state.phase == Phase::Stopping;
+    let ranks = state.plan.as_ref().map_or(&[][..], |plan| &plan.members);
+    let with_rank = non_writers(state, ranks);
+    let mut nodes = state.non_writers().clone();
+    nodes.retain(|name, _| {
+        let is_member = state.nodes.get(name).is_some_and(|node| node.is_live());
+        let probation =
+            if is_urgent || with_rank.contains(&name) { Duration::ZERO } else { limits.step / 2 };
+        (is_member || state.may_return(name)) && !view.probes.has_worked_for(name, probation)
+    });
+    for (name, why) in view.probes.failing_alone(limits.seal) {
+        if state.nodes.get(name).is_some_and(|node| node.is_live()) {
+            nodes.entry(name.clone()).or_insert_with(|| why.clone());
+        }
+    }
+    if state.live_nodes().all(|(name, _)| nodes.contains_key(name)) {
+        nodes = BTreeMap::new();
+    }
+    Vec::from_iter((nodes != *state.non_writers()).then_some(Command::SetNonWriters(nodes)))
+}
+
+/// The non-writers among these ranks, each once.
+pub(super) fn non_writers<'a>(state: &JobState, ranks: &'a [Member]) -> Vec<&'a NodeId> {
+    if state.non_writers().is_empty() {
+        return Vec::new();
+    }
+    let nodes = ranks.iter().map(|member| &member.worker.node);
+    let mut nodes = Vec::from_iter(nodes.filter(|name| !state.is_writer(name)));
+    nodes.dedup();
+    nodes
+}
+
+/// Whether these ranks can train in place of a mesh with non-writers.
+pub(super) fn can_train(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
+    mesh::can_train(state, view, ranks)
+        && has_memory(state, view, ranks)
+        && lose_nothing(state, view, ranks)
+}
+
+/// The ranks that save in place of the `usual` ones: only writers, if they hold the state.
+pub(super) fn savers(state: &JobState, view: &Observed, usual: Vec<Member>) -> Vec<Member> {
+    if non_writers(state, &usual).is_empty() {
+        return usual;
+    }
+    let writers = all_writers(state, view);
+    let can_save = layout::of(state, view, writers.len())
+        .is_some_and(|mesh| is_no_larger(state, mesh) || view.pricing.holds_state(mesh));
+    if can_save && lose_nothing(state, view, &writers) { writers } else { usual }
+}
+
+/// Whether the `savers` must first copy the shards of non-writers among them, or are doing so.
+/// Only a generation that trains makes copies.
+pub(super) fn hand_over_first(state: &JobState, view: &Observed, savers: &[Member]) -> bool {
+    let is_copying = || {
+        let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train);
+        plan.is_some_and(|plan| !handover::has_settled(state, view, plan))
+    };
+    !non_writers(state, savers).is_empty()
+        && savers.iter().any(|member| state.is_writer(&member.worker.node))
+        && (!state.non_writers_handed_over() || is_copying())
+        && has_memory(state, view, savers)
+}
+
+/// Whether a mesh with non-writers is intact. If it has too few nodes to train, it was only formed
+/// for such a handover, and the save follows.
+pub(super) fn is_intact_handover(state: &JobState, view: &Observed) -> bool {
+    let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train);
+    plan.filter(|plan| !non_writers(state, &plan.members).is_empty()).is_some_and(|plan| {
+        let ready = mesh::ready(state, view);
+        plan.members.iter().all(|member| ready.contains(member))
+    })
+}
+
+/// The best mesh of the ready workers on nodes that can write, leaving ones included.
+fn all_writers(state: &JobState, view: &Observed) -> Vec<Member> {
+    let mut ready = mesh::ready(state, view);
+    ready.retain(|member| state.is_writer(&member.worker.node));
+    mesh::best(state, view, ready, true)
+}
+
+/// `--min-nodes` is the user's word that so many nodes have the memory to train. A trainer that
+/// describes no model is assumed to fit.
+fn has_memory(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
+    let fits = |mesh| {
+        is_no_larger(state, mesh)
+            || view.pricing.known().is_none_or(|(costs, given)| costs.fits(mesh, given))
+    };
+    distinct_nodes(ranks) >= state.spec.min_nodes as usize
+        || layout::of(state, view, ranks.len()).is_some_and(fits)
+}
+
+/// Whether the ranks of `mesh` hold no more state than those of the newest plan.
+fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
+    let has_mesh = state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
+    has_mesh && mesh.shard(0).layout() == state.mesh().shard(0).layout()
+}
+
+/// Whether a mesh of these `writers` has all the state that one with the non-writers would have.
+fn lose_nothing(state: &JobState, view: &Observed, writers: &[Member]) -> bool {
+    let Some(plan) = &state.plan else { return true };
+    if state.holders().all(|holder| state.is_writer(&holder.node)) {
+        return true;
+    }
+    if !state.is_sealed() {
+        return sealing::hold_newest(state, view, writers)
+            .unwrap_or_else(|| handover::hold_every_shard(state, view, plan, writers));
+    }
+    if is_loading(state, view) || handover::hold_every_shard(state, view, plan, writers) {
+        return true;
+    }
+    // A generation that only saves makes no step, so the copies that it has kept are current.
+    let has_restored = |member: &Member| {
+        let timing = view.worker(state, &member.worker).and_then(|report| report.resumed);
+        timing.is_some_and(|timing| timing.generation == plan.generation)
+    };
+    let shards = |member: &Member| -> &[Shard] { view.shards(state, &member.worker) };
+    let members = writers.iter().filter(|member| plan.members.contains(member));
+    plan.purpose == Purpose::SaveAndStop
+        && plan.members.iter().all(has_restored)
+        && handover::is_complete(members.flat_map(shards).copied())
+}
+
+/// Whether the sealed generation starts from a checkpoint or from initial weights, and has made no step.
+pub(super) fn is_loading(state: &JobState, view: &Observed) -> bool {
+    !handover::restores_from_memory(state) && !is_training(state, view)
+}
