@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+import habits
 import irregular
 import pytest
 import torch
@@ -128,6 +129,29 @@ def test_a_callback_cannot_read_absent_weights() -> None:
         model = layers()
         with pytest.raises(RuntimeError, match="weights exist only while"):
             fit(model=model, after_update=lambda _, use=use, model=model: use(model))
+
+
+def test_every_way_of_copying_sharded_weights_gives_their_values(capsys: Any) -> None:
+    import elastic
+
+    model, data = layers(), torch.linspace(-1, 1, 16).view(4, 4)
+    twins = {way: layers() for way in habits.COPIES}
+    job = model, torch.optim.Adam(model.parameters()), data, lambda model, x: model(x).mean()
+    double = torch.compile(lambda x: torch.tensor(2.0) * x, backend="eager", fullgraph=True)
+    sizes: Any = {"steps": 2, "global_batch_size": 2, "local_batch_size": 2}
+    for step in elastic.steps(*job, shard=True, **sizes):
+        found = {way: habits.copied(way, model, twin) for way, twin in twins.items()}
+        assert torch.equal(double(data), 2 * data)
+        if step.step == 1:
+            kept = model.state_dict()
+        found["kept"] = [value for one in kept.values() for value in one.flatten().tolist()]
+        # A rank holds the values of one unit, however many views the script has.
+        views = [parameter.data for parameter in model.parameters()]
+        with torch._C.DisableTorchFunctionSubclass():
+            assert [view.stride(0) > 0 for view in views[:4]] == [False] * 4
+    expected = nn.utils.parameters_to_vector(model.parameters()).tolist()
+    assert [way for way, values in found.items() if values != expected] == []
+    assert capsys.readouterr().err.count("does not follow the weight") == 1
 
 
 def penalty(model: nn.Module, batch: Tensor) -> Tensor:

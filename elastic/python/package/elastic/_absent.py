@@ -149,6 +149,9 @@ class Alias(StandIn, Tensor):
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         return repr(self.plain())
 
+    def __dlpack__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.plain().__dlpack__(*args, **kwargs)
+
     def settle(self) -> None:
         """Makes it an ordinary view, once the weight is whole again."""
         values = self.plain()
@@ -159,10 +162,14 @@ class Alias(StandIn, Tensor):
 
 def make_alias(view: Any, source: Source, place: Layout | None) -> Any:
     """Changes the tensor itself, which keeps its place in the autograd graph."""
-    view.data = hole(view.dtype, view.device).expand(view.shape)
+    hollow(view)
     view.__class__, view.source, view.place = Alias, source, place
     source.track(view)
     return view
+
+
+def hollow(tensor: Tensor) -> None:
+    tensor.data = hole(tensor.dtype, tensor.device).expand(tensor.shape)
 
 
 def values_of(stand_in: Any, whole: Tensor) -> Tensor:
@@ -178,7 +185,9 @@ def filled(stand_in: Any, whole: Tensor) -> Iterator[None]:
     try:
         yield
     finally:
-        stand_in.data = empty
+        # Its source keeps a copy on the CPU anyway.
+        if not stand_in.source.is_offloaded():
+            stand_in.data = empty
 
 
 def call(func: Callable[..., Any], name: str, args: Any, kwargs: dict[str, Any]) -> Any:

@@ -25,10 +25,12 @@ from ._absent import (
     Alias,
     Layout,
     StandIn,
+    hollow,
     make_alias,
     storage_id,
     unguarded,
 )
+from ._copying import Copying
 from ._loop import Pause
 from ._optimizers import members
 from ._passes import hook
@@ -115,7 +117,7 @@ class Access:
     def __init__(self, owner: "Sharded") -> None:
         self.owner, self.passes = owner, owner.passes
         self.weights = {w.parameter: w for unit in owner.units for w in unit.weights}
-        self.thread = threading.get_ident()
+        self.thread, self.copying = threading.get_ident(), Copying(self.lend)
         self.is_serving = self.is_differentiating = False
         # Whole tensors on the CPU, by part and weight.
         self.copies: dict[Key, Tensor] = {}
@@ -124,6 +126,8 @@ class Access:
         self.recent: dict[tuple[Weight, torch.dtype], Tensor] = {}
         self.pinned: dict[int, Tensor] = {}
         self.aliases: Any = WeakIdKeyDictionary()
+        # The aliases that hold some of the values in `recent`.
+        self.lent: Any = WeakIdKeyDictionary()
         inner = {module for unit in owner.units[1:] for module in unit.module.modules()}
         self.outer = [module for module in owner.model.modules() if module not in inner]
         absent = type("Parameter", (Absent,), {"source": property(partial(Access.source_of, self))})
@@ -175,7 +179,7 @@ class Access:
 
         self.reshard()
         self.passes.recover = lambda: self.request(Pause())
-        with ExitStack() as hooks:
+        with ExitStack() as hooks, self.copying.active():
             for module in self.outer:
                 first, last = hook(module, before), hook(module, after)
                 hooks.enter_context(
@@ -197,18 +201,34 @@ class Access:
     def forget_reads(self) -> None:
         self.recent.clear()
         self.pinned.clear()
+        self.take_back()
+
+    def lend(self, alias: Alias) -> None:
+        """Puts its values into its own memory, for as long as this rank has them anyway."""
+        with unguarded():
+            alias.data = alias.plain()
+        if isinstance(alias.source, Reader) and not alias.source.on_host:
+            self.lent[alias] = None
+
+    def take_back(self) -> None:
+        with unguarded():
+            for alias in list(self.lent):
+                if isinstance(alias, Alias):
+                    hollow(alias)
+        self.lent.clear()
 
     @contextmanager
     def forward_pass(self) -> Iterator[None]:
         with ExitStack() as stack:
             if self.passes.handles and not self.passes.is_running:
+                stack.enter_context(self.copying.suspended())
                 stack.enter_context(self.owner.running())
                 self.passes.need(0)
             yield
 
     @contextmanager
     def serving(self) -> Iterator[None]:
-        with _disable_current_modes(), patched(self, is_serving=True):
+        with _disable_current_modes(), self.copying.suspended(), patched(self, is_serving=True):
             yield
         # A new generation has freed all units.
         if self.passes.is_running:
@@ -242,6 +262,7 @@ class Access:
         if (weight, dtype) not in self.recent:
             if any(other.unit != weight.unit for other, _ in self.recent):
                 self.recent.clear()
+                self.take_back()
             with torch.inference_mode(False):
                 self.export_unit(weight) if needs_export else self.fetch_weight(weight, dtype)
         return self.recent[weight, dtype]
@@ -305,6 +326,7 @@ class Access:
             if name in state:
                 reader = Reader(self, weight, weight.own_dtype, on_host=True)
                 state[name] = make_alias(reader.read().data, reader, None)
+                self.lend(state[name])
 
     def slots(self) -> Iterator[tuple[torch.optim.Optimizer, str, Key]]:
         """Each tensor of optimizer state, with its optimizer and its name there."""
@@ -324,6 +346,7 @@ class Access:
             state = one.state[key[1].parameter]
             values = self.copies[key]
             state[name] = make_alias(values.data, Snapshot(values), None)
+            self.lend(state[name])
             if "betas" in one.defaults:
                 state["step"] = torch.tensor(float(counts[key[1].index]))
         yield
