@@ -1,9 +1,10 @@
 """generated.py SEED stock|elastic [kills]: a random program for two devices.
 
-It is a `Trainer` script or an Accelerate loop, and saves its outcome in `outcome.pt`. With `kills`,
-the main rank dies twice, so that a rank which has joined ends as the main one.
+It is a `Trainer` script, an Accelerate loop or a plain loop, and saves its outcome in `outcome.pt`.
+With `kills`, the main rank dies twice, so that a rank which has joined ends as the main one.
 """
 
+import copy
 import os
 import random
 import shutil
@@ -15,8 +16,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import accelerate
+import habits
 import torch
 import transformers
+from habits import Peers
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -47,21 +50,49 @@ OF_LOOP: dict[str, list[Any]] = {
     "saves": ["all", "main", "numbered"],
     "average": [False, True],
 }
+OF_STEPS: dict[str, list[Any]] = {"shard": [True, True, True, False]}
+# These are drawn last, so that a seed keeps its other choices.
+HABITS: dict[str, list[Any]] = {
+    "guard": habits.GUARDS,
+    "term": [None] * 3 + habits.HARMLESS * 2 + habits.HARMFUL,
+    "unwraps": [False, True],
+    "keeps_state": [False, False, True],
+}
+OF_EVERY_RELEASE: dict[str, list[Any]] = {
+    "loss": ["plain", "tokens", "logged gather"],
+    "callback": ["average", "patience"],
+    "sampler": ["random", "sequential"],
+}
+# Where a trainer may call a collective.
+PLACES = "constructor script count loss log callback evaluation save end".split()
 
 
 def choose(seed: int) -> SimpleNamespace:
-    rng, is_loop = random.Random(seed), seed % 3 == 2
-    options = COMMON | (OF_LOOP if is_loop else OF_TRAINER)
+    rng = random.Random(seed)
+    kind = ["trainer", "trainer", "loop", "trainer", "steps", "loop"][seed % 6]
+    options = COMMON | {"trainer": OF_TRAINER, "loop": OF_LOOP, "steps": OF_STEPS}[kind]
     chosen = {name: rng.choice(values) for name, values in options.items()}
-    return SimpleNamespace(is_loop=is_loop, kills=sorted(rng.sample([1, 2, 3], 2)), **chosen)
+    chosen["kills"] = sorted(rng.sample([1, 2, 3], 2))
+    chosen |= {name: rng.choice(values) for name, values in HABITS.items()}
+    places = rng.sample(PLACES, rng.randrange(5)) if kind == "trainer" else ["loss"]
+    chosen["collectives"] = {place: rng.choice(habits.COLLECTIVES) for place in places}
+    chosen["copies"] = rng.sample([*habits.COPIES], 6 if kind == "steps" else rng.randrange(3))
+    # One thing that a release cannot do hides all that it gets right, so many programs do less.
+    if seed % 6 == 3 or seed % 12 == 7:
+        chosen |= {name: rng.choice(values) for name, values in OF_EVERY_RELEASE.items()}
+    if seed % 5 > 2:
+        chosen |= {"term": None, "unwraps": False, "collectives": {}}
+    return SimpleNamespace(kind=kind, **chosen)
 
 
 def refusal(program: SimpleNamespace) -> str | None:
     """What elastic says if it cannot give the stock result."""
-    if not program.is_loop and program.loss == "negatives":
-        return "the loss depends on accelerator.gather"
-    if not program.is_loop and program.loss == "twice" and program.shard:
+    if program.kind == "trainer" and program.loss == "twice" and program.shard:
         return "pass shard=False"
+    if program.kind == "trainer" and program.loss == "negatives":
+        return "the loss depends on "
+    if program.kind != "steps" and program.term in habits.HARMFUL and program.guard != "off":
+        return "the loss depends on torch.distributed.all_gather"
     return None
 
 
@@ -109,6 +140,43 @@ def die_once(program: SimpleNamespace, step: int, is_main: bool) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+def meet(program: SimpleNamespace, peers: Peers, place: str) -> None:
+    if collective := program.collectives.get(place):
+        assert (found := peers.agree(collective, 1.5)) == 1.5, (place, collective, found)
+
+
+def forward(program: SimpleNamespace, peers: Peers, model: Any, inputs: Any) -> Any:
+    """The model's outputs, with what the script adds to the loss."""
+    outputs = model(**inputs)
+    if model.training:
+        meet(program, peers, "loss")
+        assert not program.unwraps or type(peers.unwrap(model).head) is nn.Linear
+        if program.term:
+            outputs["loss"] = peers.loss(program.term, outputs["loss"], outputs["logits"])
+    return outputs
+
+
+class Copier:
+    """Reads the weights between steps."""
+
+    def __init__(self, program: SimpleNamespace, model: nn.Module) -> None:
+        self.model, self.twins = model, {way: copy.deepcopy(model) for way in program.copies}
+        self.keeps_state, self.state = program.keeps_state, dict[str, Tensor]()
+
+    def read(self) -> dict[str, list[float]]:
+        found: dict[str, list[float]] = {way: [] for way in self.twins}
+        for way, twin in self.twins.items():
+            # A way that fails gives no values, and the others still count.
+            try:
+                found[way] = habits.copied(way, self.model, twin)
+            except (RuntimeError, TypeError) as error:
+                print(f"{way}: {error}")
+        if self.keeps_state:
+            self.state = self.state or self.model.state_dict()
+            found["kept state"] = self.state["head.bias"].tolist()
+        return found
+
+
 class Varying:
     """Its `len()` is an estimate, as that of a sampler which avoids duplicates."""
 
@@ -131,8 +199,11 @@ class Varying:
 class Steers(Callback):  # type: ignore[misc]
     """It is no `ExportableState`, and has no guard for the main rank."""
 
-    def __init__(self, program: SimpleNamespace) -> None:
+    peers: Peers
+
+    def __init__(self, program: SimpleNamespace, copier: Copier) -> None:
         self.program, self.seen, self.substeps, self.parity = program, list[Any](), 0, 0
+        self.copier, self.copies = copier, dict[str, list[float]]()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any, **_: Any) -> None:
         self.average = model.blocks[1].weight.detach().clone()
@@ -141,21 +212,25 @@ class Steers(Callback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self.parity = 1 - self.parity
 
-    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self.substeps += 1
-        control.should_training_stop |= (
-            self.program.callback == "stop in a substep" and state.global_step >= 4
-        )
-
     def on_step_end(self, args: Any, state: Any, control: Any, model: Any, **_: Any) -> None:
         kind, weight = self.program.callback, model.blocks[1].weight
         assert self.is_main == state.is_world_process_zero and self.parity == state.global_step % 2
         die_once(self.program, state.global_step, self.is_main)
+        meet(self.program, self.peers, "callback")
+        self.copies = self.copier.read()
         self.seen.append([state.global_step, self.substeps, args.world_size, str(weight.dtype)])
         self.average.lerp_(weight.detach(), 0.001 if kind == "average" else 0)
         control.should_epoch_stop |= kind == "short epoch" and len(self.seen) == 1
         control.should_training_stop |= kind == "patience" and len(self.seen) == 5
         control.should_training_stop |= kind == "budget" and state.global_step * args.world_size > 9
+
+
+class SteersSubsteps(Steers):
+    def on_substep_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.substeps += 1
+        control.should_training_stop |= (
+            self.program.callback == "stop in a substep" and state.global_step >= 4
+        )
 
 
 class Opens(Callback):  # type: ignore[misc]
@@ -171,6 +246,34 @@ class Opens(Callback):  # type: ignore[misc]
 
 def trainer_class(program: SimpleNamespace) -> Any:
     class Own(Trainer):  # type: ignore[misc]
+        def __init__(self, **parts: Any) -> None:
+            super().__init__(**parts)
+            self.peers = Peers(program.guard, self.accelerator, self.args)
+            meet(program, self.peers, "constructor")
+
+        def get_batch_samples(self, *arguments: Any) -> Any:
+            batches, items = super().get_batch_samples(*arguments)
+            if "count" in program.collectives and program.guard in ("world_size", "remembered"):
+                if items is not None:
+                    items = sum(batch["labels"].ne(-100).sum() for batch in batches)
+                if items is not None and self.peers.count() > 1:
+                    torch.distributed.all_reduce(items)
+            return batches, items
+
+        def log(self, *arguments: Any, **options: Any) -> None:
+            meet(program, self.peers, "log")
+            super().log(*arguments, **options)
+
+        def evaluate(self, *arguments: Any, **options: Any) -> Any:
+            meet(program, self.peers, "evaluation")
+            return super().evaluate(*arguments, **options)
+
+        def _save_checkpoint(self, model: Any, *arguments: Any, **options: Any) -> None:
+            super()._save_checkpoint(model, *arguments, **options)
+            meet(program, self.peers, "save")
+            for wrapped in (model, self.model_wrapped) if program.unwraps else ():
+                assert self.peers.unwrap(wrapped).head is self.model.head
+
         def get_train_dataloader(self) -> Any:
             if program.sampler not in ("longer", "shorter"):
                 return super().get_train_dataloader()
@@ -182,19 +285,20 @@ def trainer_class(program: SimpleNamespace) -> Any:
         ) -> Any:
             if program.loss == "twice" and model.training:
                 (model(**inputs)["logits"].square().mean() / 9).backward()
-            outputs, labels = model(**inputs), inputs["labels"]
+            outputs, labels = forward(program, self.peers, model, inputs), inputs["labels"]
             if return_outputs:
                 return outputs["loss"], outputs
             logits, loss = outputs["logits"], outputs["loss"]
             if program.loss == "tokens":
                 share = self.accelerator.num_processes / more["num_items_in_batch"]
-                return cross_entropy(logits, labels, "sum") * share
+                term = loss - cross_entropy(logits, labels)
+                return cross_entropy(logits, labels, "sum") * share + term
             if program.loss == "cached":
                 cross_entropy(leaf := logits.detach().requires_grad_(), labels).backward()  # type: ignore[no-untyped-call]
-                link = (logits * leaf.grad).sum()
-                return loss.detach() + link - link.detach()
+                link = (logits * leaf.grad).sum() - cross_entropy(logits, labels)
+                return loss + link - link.detach()
             if program.loss == "logged gather":
-                self.accelerator.gather(loss.detach()).mean().item()
+                format(self.accelerator.gather(loss.detach()).mean(), ".3f")
             if program.loss == "negatives":
                 return loss + (logits * self.accelerator.gather(logits.detach()).mean(0)).mean()
             return loss
@@ -209,7 +313,11 @@ def trainer_class(program: SimpleNamespace) -> Any:
 
 
 def with_trainer(program: SimpleNamespace, elastic: Any) -> dict[str, Any] | None:
-    kind, steers = trainer_class(program), Steers(program)
+    kind, net = trainer_class(program), Net(program)
+    # Not every release sends that event.
+    steers = (SteersSubsteps if "substep" in program.callback else Steers)(
+        program, Copier(program, net)
+    )
     if elastic:
         kind = elastic.hf(kind, devices=DEVICES, shard=program.shard)
     args = transformers.TrainingArguments(
@@ -234,7 +342,7 @@ def with_trainer(program: SimpleNamespace, elastic: Any) -> dict[str, Any] | Non
         **program.length,
     )
     trainer = kind(
-        model=Net(program),
+        model=net,
         args=args,
         train_dataset=rows(16),
         eval_dataset=rows(8, is_ragged=False),
@@ -245,13 +353,17 @@ def with_trainer(program: SimpleNamespace, elastic: Any) -> dict[str, Any] | Non
     if program.clears and trainer.is_world_process_zero():
         shutil.rmtree("out", ignore_errors=True)
     trainer.accelerator.wait_for_everyone()
+    steers.peers = trainer.peers
+    meet(program, trainer.peers, "script")
     trainer.train()
+    meet(program, trainer.peers, "end")
     kept = ("step", "epoch", "loss", "grad_norm", "learning_rate", "eval_loss", "eval_logits")
     outcome = {
         "logs": [
             {key: one[key] for key in kept if key in one} for one in trainer.state.log_history
         ],
         "weights": trainer.model.state_dict(),
+        "copies": steers.copies,
         "callback": [steers.seen, steers.average],
         "files": sorted(path.name for path in Path("out").glob("*")),
     }
@@ -291,7 +403,7 @@ def with_accelerator(program: SimpleNamespace, elastic: Any) -> dict[str, Any] |
     }
     own = {"devices": DEVICES, "max_norm": program.max_norm or None} if elastic else {}
     accelerator = (elastic or accelerate).Accelerator(**options, **own)
-    net = Net(program)
+    net, peers = Net(program), Peers(program.guard, accelerator)
     accelerate.utils.set_seed(7, device_specific=True)
     if accelerator.is_main_process:
         accelerator.init_trackers("project")
@@ -312,7 +424,11 @@ def with_accelerator(program: SimpleNamespace, elastic: Any) -> dict[str, Any] |
         step = len([line for line in records.lines if line[0] == "step"]) + 1
         die_once(program, step, accelerator.is_main_process)
         rate = optimizer.param_groups[0]["lr"]
-        records.lines.append(["step", epoch, len(loader), loss.item(), float(norm), rate])
+        # Under DDP, these terms put other devices' values into the number.
+        shown = (
+            0 if program.term in ("reported mean", "global mean", "gather layer") else loss.item()
+        )
+        records.lines.append(["step", epoch, len(loader), shown, float(norm), rate])
         if program.schedule == "unprepared":
             schedule.step()
         if program.end == "trigger" and step == 5 and accelerator.is_main_process:
@@ -337,7 +453,7 @@ def with_accelerator(program: SimpleNamespace, elastic: Any) -> dict[str, Any] |
                 loader.set_epoch(epoch)
             for batch in loader:
                 with accelerator.accumulate(model):
-                    loss, norm = model(**batch)["loss"], 0.0
+                    loss, norm = forward(program, peers, model, batch)["loss"], 0.0
                     accelerator.backward(loss)
                     if accelerator.sync_gradients and program.max_norm:
                         norm = accelerator.clip_grad_norm_(model.parameters(), program.max_norm)
@@ -365,10 +481,34 @@ def with_accelerator(program: SimpleNamespace, elastic: Any) -> dict[str, Any] |
     return outcome if accelerator.is_main_process else None
 
 
+def with_steps(program: SimpleNamespace, elastic: Any) -> dict[str, Any] | None:
+    net, data = Net(program), rows(16, is_ragged=False)
+    optimizer, copier = torch.optim.SGD(net.parameters(), 0.3), Copier(program, net)
+    copies: dict[str, Any] = {}
+
+    def loss(model: Any, batch: Any) -> Any:
+        return model(**batch)["loss"]
+
+    if elastic:
+        sizes = {"steps": 4, "global_batch_size": 4, "local_batch_size": 2, "shuffle": False}
+        for step in elastic.steps(net, optimizer, data, loss, shard=program.shard, **sizes):
+            die_once(program, step.step, step.is_main)
+            copies = copier.read()
+    else:
+        for index, batch in enumerate(DataLoader(data, 2)):  # type: ignore[arg-type]
+            (loss(net, batch) / 2).backward()
+            if index % 2:
+                optimizer.step()
+                optimizer.zero_grad()
+                copies = copier.read()
+    return {"weights": net.state_dict(), "copies": copies}
+
+
 def main(seed: int, is_elastic: bool) -> None:
     package = __import__("elastic") if is_elastic else None
     program = choose(seed)
-    if outcome := (with_accelerator if program.is_loop else with_trainer)(program, package):
+    train = {"trainer": with_trainer, "loop": with_accelerator, "steps": with_steps}[program.kind]
+    if outcome := train(program, package):
         torch.save(outcome, "outcome.pt")
 
 

@@ -1,11 +1,14 @@
 """`elastic.hf` gives what the stock trainer gives, or refuses by name."""
 
+import copy
 import os
 import random
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import generated
+import habits
 import pytest
 import torch
 import transformers
@@ -231,18 +234,100 @@ def test_loss_scaling_skips_the_steps_that_the_stock_trainer_skips(shard: bool) 
     assert_same(*found, tolerance=1e-2)
 
 
-def test_code_that_needs_other_processes_sees_one() -> None:
+def test_code_that_divides_work_sees_one_process_and_code_that_waits_sees_all() -> None:
+    seen = []
+
     class Waits(transformers.TrainerCallback):
         def on_save(self, args: Any, *_: Any, **__: Any) -> None:
+            seen.append(args.world_size)
             if args.world_size > 1:
                 torch.distributed.barrier()
 
+    class Divides(transformers.TrainerCallback):
+        def on_save(self, args: Any, *_: Any, **__: Any) -> None:
+            seen.append([1, 2, 3][args.process_index :: args.world_size])
+
     waits: Any = Waits()
     waits.cyclic = [waits.__dict__]
-    trainer = build(partial(ours, devices=2), "causal", waits, max_steps=1)
+    trainer = build(partial(ours, devices=2), "causal", waits, Divides(), max_steps=1)
     assert trainer.args.world_size == 2
     trainer.train()
+    assert seen == [2, [1, 2, 3]]
     assert trainer.args.world_size == trainer.accelerator.num_processes == 1
+
+
+def test_a_trainer_for_several_devices_finds_its_model_as_under_ddp() -> None:
+    class Own(transformers.Trainer):
+        def _wrap_model(self, model: Any, *_: Any, **__: Any) -> Any:
+            is_one = self.args.world_size == 1
+            return model if is_one else torch.nn.parallel.DistributedDataParallel(model)
+
+        def _save_checkpoint(self, model: Any, *_: Any, **__: Any) -> None:
+            assert isinstance(model.module, type(model)) and not hasattr(model.module, "module")
+            copies.extend(map(copy.deepcopy, (model, model.module)))
+
+    copies = list[Any]()
+    trainer = build(lambda _: ours(Own, devices=2), "causal", max_steps=1)
+    trainer.train()
+    assert [hasattr(one, "module") for one in (trainer.model, *copies)] == [False] * 3
+    assert_same([one.state_dict() for one in copies], [trainer.model.state_dict()] * 2, tolerance=0)
+
+
+def weights_of(**changes: Any) -> Any:
+    """Trains a generated program for two devices."""
+    import elastic
+
+    program = generated.choose(0)
+    plain = {"loss": "tokens", "sampler": "sequential", "length": {"max_steps": 1}, "tied": False}
+    vars(program).update(plain | {"copies": [], "collectives": {}, "unwraps": True} | changes)
+    return (generated.with_trainer(program, elastic) or {})["weights"]
+
+
+def test_collectives_that_leave_the_gradient_alone_train_as_without_them() -> None:
+    guards = ["world_size", "initialized", "remembered", "num_processes", "world_size"]
+    for index, (term, guard) in enumerate(zip(habits.HARMLESS, guards, strict=True)):
+        collectives = dict.fromkeys(generated.PLACES, habits.COLLECTIVES[index])
+        found = weights_of(term=term, guard=guard, collectives=collectives, shard=index % 2 == 0)
+        assert_same(found, weights_of(term=term, guard="off"))
+
+
+def test_each_collective_answers_for_all_devices(capsys: Any) -> None:
+    trainer = build(partial(ours, devices=3), "causal")
+    peers = habits.Peers("world_size", trainer.accelerator, trainer.args)
+    assert {peers.agree(name, 1.5) for name in habits.COLLECTIVES} == {1.5}
+    assert "sees only its own rank's values" in capsys.readouterr().err
+    assert not torch.distributed.is_initialized()
+    sampler = torch.utils.data.DistributedSampler[int](trainer.train_dataset, shuffle=False)
+    trainer._get_train_sampler = lambda *_: sampler
+    assert len(sampler) == 3 and len(trainer.get_train_dataloader()) == 5
+    assert list(sampler) == list(range(9))
+    build(ours, "causal")
+    with pytest.raises(ValueError, match="process group has not been initialized"):
+        torch.distributed.barrier()
+
+
+def test_a_loss_that_needs_other_devices_samples_is_refused() -> None:
+    for term, guard in zip(habits.HARMFUL, ["initialized", "world_size"] * 2, strict=False):
+        with pytest.raises(RuntimeError, match=r"depends on torch.distributed.all_gather.*habits"):
+            weights_of(term=term, guard=guard)
+
+    def with_a_queue(model: Any, inputs: Any, **_: Any) -> Any:
+        logits = model(**inputs).logits.flatten(1)
+        loss = (logits @ queue.clone().T).logsumexp(1).mean()
+        queue[:] = trainer.accelerator.gather(logits)
+        return loss
+
+    trainer, queue = build(partial(ours, devices=2), "causal"), torch.zeros(4, 96)
+    trainer.compute_loss = with_a_queue
+    with pytest.raises(RuntimeError, match="depends on accelerator.gather"):
+        trainer.train()
+    assert type(queue) is torch.Tensor
+
+    trainer = build(partial(ours, devices=2), "causal")
+    count = partial(trainer.accelerator.gather_for_metrics, torch.tensor(2))
+    trainer.compute_loss = lambda model, inputs, **_: model(**inputs).loss / count().sum()
+    with pytest.raises(RuntimeError, match="depends on accelerator.gather_for_metrics"):
+        trainer.train()
 
 
 def test_a_training_step_without_backward_is_refused() -> None:

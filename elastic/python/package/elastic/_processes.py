@@ -1,42 +1,35 @@
 """What a script learns from Accelerate about other processes.
 
 It was written for `devices` processes, and is told that number. But elastic divides the work
-itself, so code that would divide it sees one process. Micro-batches run at different times on
-different ranks, so they cannot exchange anything.
+itself, so code that would divide it sees one process.
 """
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial, wraps
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import wraps
 from types import FrameType
 from typing import Any, TypeVar
 
 import torch
-from accelerate import utils
 from accelerate.state import AcceleratorState, PartialState
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
+from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.weak import WeakIdKeyDictionary
 
 from . import _presence
+from ._collectives import answer_for, initialized, own_slots
+from ._dependence import Source, Tape
+from ._patching import patched
 from ._process import device, warn
-from ._source import is_library, names_in, place_of
-from ._units import is_compiled
+from ._sampled import sampler_of
+from ._source import is_library, place_of
+from ._wrapped import as_wrapper
 
 State = TypeVar("State")
 
-COLLECTIVES = ["gather", "gather_for_metrics", "reduce", "pad_across_processes"]
-# Of `torch.distributed`. A loss uses the first kind for other devices' samples.
-EXCHANGES = ("all_gather", "all_to_all", "reduce_scatter")
-STATISTICS = ("all_reduce", "all_gather_object", "get_world_size")
-ONE_BATCH = (
-    "but each micro-batch runs on its own. For a loss over several devices' samples, raise the "
-    "batch size per device and pass devices=1, or use `elastic torchrun`"
-)
-
-
-class Partial(Tensor):
-    """A tensor that was computed from one micro-batch, where the script expects those of all."""
+COLLECTIVES = ["gather", "gather_for_metrics", "reduce"]
 
 
 def set_shared(**values: object) -> None:
@@ -79,11 +72,20 @@ class Processes:
     def __init__(self, devices: int) -> None:
         self.devices = devices
         self.states: list[dict[str, Any]] = []
-        self.in_micro_batch = self.has_profiled = self.is_one = False
+        self.is_one = False
+        # Set in a micro-batch, if the script sees several processes.
+        self.tape: Tape | None = None
+        self.kept = WeakIdKeyDictionary()
         # `None` until it trains.
         self.rank: int | None = None
-        # Where the script has called a collective in a micro-batch.
-        self.sites: list[str] = []
+        # Where the script has called a collective.
+        self.sites: set[str] = set()
+        answer_for(self if devices > 1 else None)
+
+    def training(self, model: nn.Module) -> AbstractContextManager[None]:
+        """Surrounds a trainer's run. The script may have made another trainer since this one."""
+        answer_for(self if self.devices > 1 else None)
+        return as_wrapper(model) if self.devices > 1 else nullcontext()
 
     def copy(self, state: State) -> State:
         """Accelerate shares its state, but other objects of the script must not see `devices`."""
@@ -100,7 +102,8 @@ class Processes:
             torch.cuda.set_device(device())
         accelerator.state = self.copy(accelerator.state)
         self.show(process_index=NOT_MAIN if _presence.is_late() else 0)
-        accelerator.prepare_data_loader = self.for_one(accelerator.prepare_data_loader)
+        alone = self.showing(num_processes=1, process_index=0)
+        accelerator.prepare_data_loader = alone(accelerator.prepare_data_loader)
         for name in COLLECTIVES if self.devices > 1 else ():
             setattr(accelerator, name, self.checked(name, getattr(accelerator, name)))
 
@@ -139,70 +142,82 @@ class Processes:
 
     def for_one(self, function: Callable[..., Any]) -> Any:
         """Wraps a function that makes a data loader, so that it gives all batches."""
-        return self.showing(num_processes=1, process_index=0)(function)
 
-    def checked(self, name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(collective)
+        @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            result, caller = collective(*args, **kwargs), sys._getframe(1)
-            if not self.in_micro_batch or is_library(caller):
-                return result
-            self.note(caller, f"accelerator.{name}")
-            return tree_map_only(Tensor, lambda tensor: tensor.as_subclass(Partial), result)
+            with self.showing(num_processes=1, process_index=0):
+                result = function(*args, **kwargs)
+            sampler = sampler_of(result) if isinstance(result, DataLoader) else None
+            # The script may have made it earlier, when it saw `devices` processes.
+            if type(sampler) is DistributedSampler and sampler.num_replicas == self.devices:
+                sampler.num_replicas, sampler.rank = 1, 0
+                sampler.num_samples = sampler.total_size = len(sampler.dataset)  # type: ignore[arg-type]
+            return result
 
         return call
 
-    def note(self, caller: FrameType, name: str) -> None:
-        if (site := f"{name} at {place_of(caller)}") not in self.sites:
-            self.sites.append(site)
+    def size(self) -> int:
+        """The number of processes that the script sees now."""
+        return int(self.states[0]["num_processes"]) if self.states else self.devices
+
+    def index(self) -> int:
+        """The caller's rank in a collective. A micro-batch gives the same result on any rank."""
+        if self.tape or not self.states:
+            return 0
+        index: int = self.states[0]["process_index"]
+        return index if index < self.size() else self.size() - 1 or NOT_MAIN
+
+    def checked(self, name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
+        """In a micro-batch, a collective of the accelerator answers as `torch.distributed` does."""
+
+        @wraps(collective)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            caller, tape = sys._getframe(1), self.tape
+            result = collective(*args, **kwargs)
+            if tape is None or is_library(caller):
+                return result
+            site = self.note(caller, f"accelerator.{name}")
+            # It gives no copies, because elastic adds up TRL's metrics of all micro-batches.
+            is_incomplete = name == "gather_for_metrics"
+            is_own = own_slots(self, self.size()) if name == "gather" else [False]
+            is_sum = name == "reduce" and kwargs.get("reduction", [*args[1:], "sum"][0]) == "sum"
+
+            def receive(tensor: Tensor) -> Tensor:
+                value = tensor.detach() * self.size() if is_sum else tensor.detach()
+                parts = [value.reshape(value.shape or 1)] * len(is_own)
+                whole = torch.cat(parts) if name == "gather" else value.clone()
+                tape.add_source(Source(whole, value, is_own, is_incomplete), site)
+                return whole
+
+            return tree_map_only(Tensor, receive, result)
+
+        return call
+
+    def note(self, caller: FrameType, name: str) -> str:
+        """Warns once of each place that calls a collective, and returns its description."""
+        site = f"{name} at {place_of(caller)}"
+        if self.size() > 1 and site not in self.sites:
+            self.sites.add(site)
+            own = "micro-batch" if self.tape else "rank's values"
             warn(
-                f"{site} sees only its own micro-batch, and not those of {self.devices} devices: "
-                "use its result only for logging"
+                f"{site} sees only its own {own}, and not those of {self.devices} devices: use "
+                "its result only for logging, or for what is the same on all devices"
             )
+        return site
 
     def check_loss(self, loss: Tensor) -> None:
-        if isinstance(loss, Partial):
-            raise RuntimeError(f"the loss depends on {self.sites[0]}, {ONE_BATCH}")
+        if self.tape:
+            self.tape.check(loss)
 
     @contextmanager
-    def micro_batch(self, model: nn.Module) -> Iterator[None]:
-        """Watches the first one for collectives that the script skips without a process group."""
-        refused: list[str] = []
+    def micro_batch(self, *models: nn.Module) -> Iterator[None]:
+        """Its code finds a process group and wrapped models, as under DDP."""
         with ExitStack() as stack:
-            # Dynamo would try to compile a profiler.
-            if self.devices > 1 and not self.has_profiled and not sys.getprofile():
-                if not any(map(is_compiled, model.modules())):
-                    stack.callback(sys.setprofile, None)
-                    sys.setprofile(partial(self.profile, refused))
-            self.in_micro_batch = True
-            stack.callback(setattr, self, "in_micro_batch", False)
+            if self.size() > 1:
+                # The script may look up its part of a gathered tensor.
+                stack.enter_context(self.showing(process_index=self.index()))
+                stack.enter_context(patched(self, tape=stack.enter_context(Tape(self.kept))))
+                stack.enter_context(initialized())
+                for model in models:
+                    stack.enter_context(as_wrapper(model))
             yield
-        if refused:
-            raise RuntimeError(f"{refused[0]} exchanges tensors between processes, {ONE_BATCH}")
-        self.has_profiled = True
-
-    def profile(self, refused: list[str], frame: FrameType, event: str, _: object) -> None:
-        caller = frame.f_back
-        if event != "call" or frame.f_code not in WATCHED or not caller or is_library(caller):
-            return
-        if frame.f_code is not torch.distributed.is_initialized.__code__:
-            return self.note(caller, "a collective of accelerate.utils")
-        # The question may be in a helper of the function that would use the answer.
-        for user in filter(None, (caller, caller.f_back)):
-            for name in () if is_library(user) else sorted(names_in(user.f_code)):
-                # No gradient flows through an object.
-                if name.startswith(EXCHANGES) and not name.endswith("_object"):
-                    refused.append(f"{name} in {user.f_code.co_name} ({place_of(user)})")
-                elif name in STATISTICS:
-                    self.note(user, f"torch.distributed.{name}")
-
-
-WATCHED = {
-    function.__code__
-    for function in (
-        torch.distributed.is_initialized,
-        utils.gather,
-        utils.gather_object,
-        utils.reduce,
-    )
-}

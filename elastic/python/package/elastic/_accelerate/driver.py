@@ -375,7 +375,8 @@ class Driver(Accumulating):
                 self.advance()
                 continue
             self.accelerator.sync_gradients, self.has_batch = False, True
-            self.forward.enter_context(self.accelerator.processes.micro_batch(self.script.model))
+            models = self.accelerator._models
+            self.forward.enter_context(self.accelerator.processes.micro_batch(*models))
             self.note_settings()
             yield self.next_batch()
             self.check_iteration()
@@ -410,12 +411,14 @@ class Driver(Accumulating):
         for optimizer in accelerator._optimizers:
             checks.check_settings(optimizer)
         self.has_batch, self.has_passed = False, True
-        self.forward.close()
-        accelerator.processes.check_loss(loss)
+        # The backward pass may repeat the forward pass, or have collectives of its own.
+        with self.forward:
+            accelerator.processes.check_loss(loss)
+            if isinstance(self.message, MicroBatch):
+                scaled = loss / accelerator.gradient_accumulation_steps
+                is_trial = self.message.is_trial
+                self.message.backward(scaled if is_trial else self.scaler.scale(scaled), **options)
         if isinstance(self.message, MicroBatch):
-            scaled = loss / accelerator.gradient_accumulation_steps
-            is_trial = self.message.is_trial
-            self.message.backward(scaled if is_trial else self.scaler.scale(scaled), **options)
             self.advance(loss.item())
         self.note_settings()
         for optimizer in accelerator._optimizers:

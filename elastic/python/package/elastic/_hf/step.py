@@ -89,8 +89,13 @@ class TrainingStep(Accumulating):
         self.has_own_backward = self.is_sharded and "backward" in uses
 
     def count(self, batch: Any) -> int | None:
-        _, items = self.trainer.get_batch_samples(iter([batch]), 1, torch.device("cpu"))
+        _, items = self.samples(batch, torch.device("cpu"))
         return None if items is None else int(items)
+
+    def samples(self, batch: Any, target: torch.device) -> Any:
+        """elastic adds up the items of all devices, so the trainer must not."""
+        with self.processes.showing(num_processes=1):
+            return self.trainer.get_batch_samples(iter([batch]), 1, target)
 
     def weight(self, items: int | None) -> int:
         if items is None or getattr(self.trainer, "loss_is_scaled_for_ga", None) is False:
@@ -105,7 +110,7 @@ class TrainingStep(Accumulating):
         self, batch: Any, counts: list[int | None] | None, backward: Backward
     ) -> tuple[float, int, object]:
         trainer, devices = self.trainer, self.processes.devices
-        (batch,), items = trainer.get_batch_samples(iter([batch]), 1, device())
+        (batch,), items = self.samples(batch, device())
         own = None if items is None else int(items)
         is_trial = counts is None
         if counts is None or self.is_legacy:

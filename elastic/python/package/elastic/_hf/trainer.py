@@ -22,8 +22,8 @@ from .training import Training
 
 Stock: Any = transformers.Trainer
 Parent: Any = Stock if hasattr(Stock, "_init_training_state") else Older
-# They make data loaders, which must give all batches.
-LOADERS = ("get_train_dataloader", "get_eval_dataloader", "get_test_dataloader")
+# They see one process: data loaders must give all batches, and the model needs no DDP wrapper.
+FOR_ONE = ("get_train_dataloader", "get_eval_dataloader", "get_test_dataloader", "_wrap_model")
 
 
 class Base(Parent):  # type: ignore[misc]
@@ -73,10 +73,11 @@ class Base(Parent):  # type: ignore[misc]
             warn("a second train() of a sharded model starts with a new optimizer state")
         self._used_optimizer = self.optimizer
         training = Training(setup, given["ignore_keys_for_eval"])
-        with patched(self, _training=training):
-            training.run()
-        checkpoints.find_best(setup)
-        return self._finalize_training(None, setup.samples, training.progress.started)
+        with self._processes.training(self.model):
+            with patched(self, _training=training):
+                training.run()
+            checkpoints.find_best(setup)
+            return self._finalize_training(None, setup.samples, training.progress.started)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         if self._training is None:
@@ -151,12 +152,12 @@ def subclass(kind: Any, options: Options) -> type[Any]:
 
         @wraps(getattr(kind, name), ("__doc__", "__name__"))
         def method(self: Any, *args: Any, **kwargs: Any) -> Any:
-            view = self._processes.for_one if name in LOADERS else self._processes.as_one()
+            view = self._processes.for_one if name in FOR_ONE else self._processes.as_one()
             return view(getattr(super(Elastic, self), name))(*args, **kwargs)
 
         setattr(Elastic, name, method)
 
-    for name in (*LOADERS, "evaluate", "predict"):
+    for name in (*FOR_ONE, "evaluate", "predict"):
         for_one_process(name)
     Elastic.__name__ = Elastic.__qualname__ = kind.__name__
     return Elastic
