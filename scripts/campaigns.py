@@ -35,6 +35,7 @@ NAMESPACES = (
     "root and network namespaces",
     "unshare --net sh -c 'ip link add name br0 type bridge && ip link add type veth'",
 )
+RELEASES = "the released packages, built from git", "python3 chaos-tests/released/package.py"
 NEEDS = {
     "real_trackers": TOOLS,
     "campaign_litgpt": TOOLS,
@@ -42,7 +43,10 @@ NEEDS = {
     "SmolLM2": HUB,
     "campaign_vanished_nodes": NAMESPACES,
     "campaign_spot_job": NAMESPACES,
+    "what_a_release": RELEASES,
 }
+# The variables that choose a campaign's seeds, by a part of its name.
+SEEDS = {"spot_job_keeps": "ELASTIC_SPOT_SEEDS", "test_generated.py": "ELASTIC_PROGRAMS"}
 # These need many gigabytes of memory and files, so they run one at a time, and write to a disk.
 LARGE = re.compile("100m_parameters|published_model|SmolLM2|debug_flavors|another_torch")
 
@@ -67,7 +71,7 @@ class Campaign:
     @property
     def has_chosen_seeds(self) -> bool:
         """Its duration then depends on their number. Each of its waits has a limit of its own."""
-        return "spot_job_keeps" in self.name and "ELASTIC_SPOT_SEEDS" in os.environ
+        return any(part in self.name and name in os.environ for part, name in SEEDS.items())
 
     @property
     def is_large(self) -> bool:

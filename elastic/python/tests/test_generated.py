@@ -1,6 +1,13 @@
-"""Random programs give their result under DDP, also through joins and changes of the main rank."""
+"""Random programs give their result under DDP, also through joins and changes of the main rank.
+
+What a release trained to that result, today's package does too.
+"""
 
 import os
+import subprocess
+import sys
+from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +15,7 @@ import generated
 import pytest
 import torch
 from differential import assert_same
-from harness import PYTHON, Process, free_port, run
+from harness import PYTHON, ROOT, Process, free_port, run
 
 SCRIPT = Path(generated.__file__)
 
@@ -20,7 +27,8 @@ def under_ddp(seed: int) -> None:
         "GLOO_SOCKET_IFNAME": "lo",
     }
     group |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "OMP_NUM_THREADS": "1"}
-    ranks = [Process(PYTHON, SCRIPT, seed, "stock", **group, RANK=at, LOCAL_RANK=at) for at in "01"]
+    used = "0" if generated.choose(seed).kind == "steps" else "01"
+    ranks = [Process(PYTHON, SCRIPT, seed, "stock", **group, RANK=at, LOCAL_RANK=at) for at in used]
     for rank in ranks:
         rank.finish()
 
@@ -38,6 +46,17 @@ def outcome(name: str, start: Any, seed: int) -> Any:
         return torch.load("outcome.pt")
 
 
+def tolerance_of(seed: int) -> float:
+    # A sharded job casts all weights to bfloat16, and DDP sums bfloat16 products in another order.
+    program = generated.choose(seed)
+    return 0.1 if program.bf16 and program.kind != "steps" else 1e-4
+
+
+def seeds(default: str) -> range:
+    """ELASTIC_PROGRAMS is a range of seeds, as `100..300`."""
+    return range(*map(int, os.environ.get("ELASTIC_PROGRAMS", default).split("..")))
+
+
 def check(seed: int) -> None:
     print(seed, program := generated.choose(seed))
 
@@ -48,9 +67,7 @@ def check(seed: int) -> None:
     if why := generated.refusal(program):
         return alone(seed)
     quiet = outcome("quiet", alone, seed)
-    # A sharded job casts all weights to bfloat16, and DDP sums bfloat16 products in another order.
-    tolerance = 0.1 if program.bf16 else 1e-4
-    assert_same(quiet, outcome("stock", under_ddp, seed), tolerance=tolerance)
+    assert_same(quiet, outcome("stock", under_ddp, seed), tolerance=tolerance_of(seed))
     assert_same(outcome("stormy", through_kills, seed), quiet, tolerance=0)
 
 
@@ -60,10 +77,8 @@ def test_a_program_gives_the_result_of_ddp_or_is_refused(seed: int) -> None:
 
 
 def test_campaign_more_programs() -> None:
-    """ELASTIC_PROGRAMS is a range of seeds, as `100..300`."""
-    first, end = map(int, os.environ.get("ELASTIC_PROGRAMS", "3..24").split(".."))
     failed = {}
-    for seed in range(first, end):
+    for seed in seeds("3..24"):
         try:
             check(seed)
         except (AssertionError, ValueError) as error:
@@ -71,3 +86,55 @@ def test_campaign_more_programs() -> None:
         while Process.started:
             Process.started.pop().kill()
     assert not failed, "\n\n".join(f"seed {seed}: {why}" for seed, why in failed.items())
+
+
+def released_packages() -> dict[str, str]:
+    """Their folders, by commit."""
+    builder = ROOT / "chaos-tests/released/package.py"
+    folders = subprocess.check_output([sys.executable, builder], text=True).splitlines()
+    return {Path(folder).name: folder for folder in folders}
+
+
+def shortfalls(name: str, package: str, seed: int, stock: Any) -> dict[str, str]:
+    """Why a package does not give the stock weights, or the stock copies of them."""
+
+    def alone(package: str, seed: int) -> None:
+        Process(PYTHON, SCRIPT, seed, "elastic", PYTHONPATH=package).finish()
+
+    try:
+        ours = outcome(name, partial(alone, package), seed)
+    except AssertionError as error:
+        return dict.fromkeys(results(stock), str(error)[-600:])
+    found = {}
+    for part, expected in results(stock).items():
+        try:
+            assert_same(results(ours)[part], expected, tolerance=tolerance_of(seed))
+        except (AssertionError, ValueError) as error:
+            found[part] = str(error)
+    return found
+
+
+def results(outcome: Any) -> dict[str, Any]:
+    return {"weights": outcome["weights"], **outcome.get("copies", {})}
+
+
+def test_campaign_what_a_release_trained_rightly_still_trains() -> None:
+    """A release runs where today's package falls short, and until it has shown that it works."""
+    packages = released_packages()
+    counts, broken = Counter[str](), []
+    for seed in seeds("0..48"):
+        stock = outcome("stock", under_ddp, seed)
+        today = shortfalls("today", os.environ["PYTHONPATH"], seed, stock)
+        counts["today: wrong or refused" if today else "today: right"] += 1
+        for commit, package in packages.items():
+            if today or not counts[f"{commit}: right"]:
+                released = shortfalls(commit, package, seed, stock)
+                counts[f"{commit}: wrong or refused" if released else f"{commit}: right"] += 1
+                for part in sorted(today.keys() - released.keys())[:1]:
+                    program = generated.choose(seed)
+                    broken.append(
+                        f"seed {seed}, {part}, right on {commit}: {program}\n{today[part]}"
+                    )
+    print(dict(sorted(counts.items())))
+    assert not broken, "\n\n".join(broken)
+    assert all(counts[f"{commit}: right"] for commit in packages), counts
