@@ -1,7 +1,8 @@
 """generated.py SEED stock|elastic [kills]: a random program for two devices.
 
 It is a `Trainer` script, an Accelerate loop or a plain loop, and saves its outcome in `outcome.pt`.
-With `kills`, the main rank dies twice, so that a rank which has joined ends as the main one.
+With `kills`, the main rank dies twice, so that a rank which has joined ends as the main one. The
+variable IN_FLOAT32 turns bfloat16 off.
 """
 
 import copy
@@ -82,6 +83,7 @@ def choose(seed: int) -> SimpleNamespace:
         chosen |= {name: rng.choice(values) for name, values in OF_EVERY_RELEASE.items()}
     if seed % 5 > 2:
         chosen |= {"term": None, "unwraps": False, "collectives": {}}
+    chosen["bf16"] &= "IN_FLOAT32" not in os.environ
     return SimpleNamespace(kind=kind, **chosen)
 
 

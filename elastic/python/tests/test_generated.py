@@ -114,6 +114,14 @@ def shortfalls(name: str, package: str, seed: int, stock: Any) -> dict[str, str]
     return found
 
 
+def shortfalls_in_float32(name: str, package: str, seed: int) -> dict[str, str]:
+    """The tolerance of bfloat16 also passes a wrong loss."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("IN_FLOAT32", "1")
+        stock = outcome(f"stock-for-{name}", under_ddp, seed)
+        return shortfalls(f"{name}-float32", package, seed, stock)
+
+
 def results(outcome: Any) -> dict[str, Any]:
     return {"weights": outcome["weights"], **outcome.get("copies", {})}
 
@@ -129,6 +137,8 @@ def test_campaign_what_a_release_trained_rightly_still_trains() -> None:
         for commit, package in packages.items():
             if today or not counts[f"{commit}: right"]:
                 released = shortfalls(commit, package, seed, stock)
+                if today.keys() - released.keys() and generated.choose(seed).bf16:
+                    released |= shortfalls_in_float32(commit, package, seed)
                 counts[f"{commit}: wrong or refused" if released else f"{commit}: right"] += 1
                 for part in sorted(today.keys() - released.keys())[:1]:
                     program = generated.choose(seed)
