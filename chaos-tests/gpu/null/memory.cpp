@@ -47,6 +47,8 @@ char *reserve(size_t bytes) {
 }
 
 int charge(const char *who, size_t bytes) {
+  // A thread that has selected no GPU makes a context on the first.
+  if (int status = set_gpu(current_gpu)) return status;
   if (bytes > capacity() - state.used) return OUT_OF_MEMORY;
   state.used += bytes;
   return note("allocate %s %zu %zu", who, bytes, state.used), SUCCESS;
