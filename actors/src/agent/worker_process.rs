@@ -25,7 +25,12 @@ use super::{
     oom::OomMonitor,
     spawner::{self, Program, Started},
 };
-use crate::{clock, lifeline::Lifeline, observer::stacks::Cause, pipe};
+use crate::{
+    clock,
+    lifeline::Lifeline,
+    observer::stacks::{Cause, printable},
+    pipe,
+};
 use collector::{Order, Place};
 
 pub(super) struct WorkerProcess;
@@ -272,7 +277,7 @@ impl Actor for WorkerProcess {
             Message::Dying => {
                 // Certain by then, whoever wrote into the page.
                 state.kill();
-                state.tell(WorkerEvent::Dying(cause(state.pid, &state.oom)));
+                state.tell(WorkerEvent::Dying(state.with_reason(cause(state.pid, &state.oom))));
                 state.collect(Order::Fetch);
             }
             Message::Died(status) => {
@@ -284,7 +289,9 @@ impl Actor for WorkerProcess {
                             tokio::task::spawn_blocking(move || loader_error(&log)).await?,
                         )
                     }
-                    Ok(status) => WorkerEvent::Exited(describe(status, &state.oom)),
+                    Ok(status) => {
+                        WorkerEvent::Exited(state.with_reason(describe(status, &state.oom)))
+                    }
                     Err(error) => WorkerEvent::Exited(format!("cannot be waited for: {error}")),
                 });
                 myself.stop(None);
@@ -306,6 +313,14 @@ impl Drop for State {
 impl State {
     fn tell(&self, event: WorkerEvent) {
         let _ = self.agent.send_message(node_agent::Message::Worker(self.worker, event));
+    }
+
+    /// Adds the worker's own reason for its exit, such as a Python exception.
+    fn with_reason(&self, status: String) -> String {
+        match self.lifeline.exit_reason() {
+            Some(reason) => format!("{status}: {}", printable(&reason)),
+            None => status,
+        }
     }
 
     fn collect(&self, order: Order) {

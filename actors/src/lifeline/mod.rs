@@ -8,7 +8,8 @@
 //! It says that a process is dying, not that it is gone: other threads of it may
 //! still finish a system call. Proof of the end (GN-4) stays with the pidfd.
 //!
-//! The worker writes its stacks behind the page, at the file offset that both processes share.
+//! The worker writes its stacks behind the page, at the file offset that both processes share. In the
+//! page's second half, it can leave the reason for its exit.
 
 mod ffi;
 #[cfg(test)]
@@ -35,6 +36,9 @@ pub(crate) use ffi::Page;
 
 /// The size of the file. Only what is written takes memory.
 const SIZE: u64 = 16 << 20;
+/// Where the page has the reason for the worker's exit: text, padded with zeros.
+const EXIT_REASON_OFFSET: u64 = PAGE as u64 / 2;
+const MAX_EXIT_REASON: usize = 1024;
 
 /// The agent's end.
 #[derive(Clone, Debug)]
@@ -77,6 +81,15 @@ impl Lifeline {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
+    /// What the worker has passed to [`write_exit_reason`].
+    pub(crate) fn exit_reason(&self) -> Option<String> {
+        let mut bytes = [0; MAX_EXIT_REASON];
+        self.1.read_exact_at(&mut bytes, EXIT_REASON_OFFSET).ok()?;
+        let text = String::from_utf8_lossy(&bytes);
+        let reason = text.trim_end_matches('\0');
+        (!reason.is_empty()).then(|| reason.to_owned())
+    }
+
     /// Blocks until the worker that holds it is dying, or until it is cut. A worker
     /// that never took hold of it does not end the wait.
     pub(crate) fn wait(&self) {
@@ -95,6 +108,13 @@ impl Lifeline {
         self.0.word().fetch_or(OWNER_DIED, Ordering::AcqRel);
         wake(&self.0);
     }
+}
+
+/// The worker's end: says why it is about to exit. A long reason is cut off.
+pub(crate) fn write_exit_reason(memory: &File, reason: &str) -> io::Result<()> {
+    let mut bytes = reason.as_bytes().to_vec();
+    bytes.resize(MAX_EXIT_REASON, 0);
+    memory.write_all_at(&bytes, EXIT_REASON_OFFSET)
 }
 
 /// The worker's end: takes hold of the page for as long as this process lives.

@@ -19,6 +19,8 @@ use crate::{
 
 /// Fits the sample indices of the largest micro-batch.
 const REPORT_LIMIT: usize = 16 << 20;
+/// The signature of every exception that says that memory has run out.
+pub(crate) const OUT_OF_MEMORY: &str = "out of memory";
 
 /// A call that runs the user's code.
 #[derive(Clone, Serialize, Deserialize)]
@@ -117,9 +119,7 @@ impl ScriptTrainer {
         if self.rank == first && !is_shown {
             self.show_exception()?;
         }
-        // Without another node, another rank has to do.
-        let second = (0..ranks.len()).min_by_key(|&rank| (ranks[rank].0 == *node, rank == first));
-        let second = second.unwrap_or(first);
+        let second = second_opinion(&ranks, first);
         let is_alone = ranks.len() == 1 && self.progress.is_some();
         if is_alone {
             self.failed = None;
@@ -183,6 +183,21 @@ impl ScriptTrainer {
         let all = mesh.all_gather_bytes(&own, REPORT_LIMIT, deadline)?;
         all.iter().map(|bytes| codec::decode(bytes).map_err(fatal)).collect()
     }
+}
+
+/// The rank that repeats the task of `first`, unless it has an exception of its own to compare.
+fn second_opinion(ranks: &[(String, Option<Failed>)], first: usize) -> usize {
+    let is_out_of_memory = |rank: usize| {
+        ranks[rank].1.as_ref().is_some_and(|failed| failed.raised.signature == OUT_OF_MEMORY)
+    };
+    let preference = |&rank: &usize| {
+        // Without another node, another rank has to do.
+        let shares_node = ranks[rank].0 == ranks[first].0;
+        // That a rank with more free memory succeeds does not help the two that have run out.
+        let confirms = is_out_of_memory(first) && is_out_of_memory(rank);
+        (shares_node, rank == first, !confirms)
+    };
+    (0..ranks.len()).min_by_key(preference).unwrap_or(first)
 }
 
 impl Raised {

@@ -20,7 +20,7 @@ mod trainer;
 use std::{
     collections::BTreeMap,
     process::ExitCode,
-    sync::{Mutex, PoisonError, mpsc},
+    sync::{Mutex, OnceLock, PoisonError, mpsc},
     thread::JoinHandle,
 };
 
@@ -64,6 +64,11 @@ impl Worker {
     /// Records an exception for `elastic events`. `frames` is in faulthandler's format.
     fn record_exception(&self, summary: &str, frames: &str) {
         stacks::record_exception(summary, frames);
+    }
+
+    /// Records why the script has ended without training, for the job's error message.
+    fn record_exit_reason(&self, reason: &str) {
+        record_exit_reason(reason);
     }
 
     /// Runs the trainer's calls, until the script is to run its loop body or its rest.
@@ -130,6 +135,14 @@ fn serve(calls: &Mutex<Calls>, replica: &Bound<'_, PyAny>) -> PyResult<bool> {
     Ok(false)
 }
 
+/// Why this process is about to exit.
+static EXIT_REASON: OnceLock<String> = OnceLock::new();
+
+/// The agent notices either the exit or the trainer's error first, so both have the reason.
+fn record_exit_reason(reason: &str) {
+    stacks::record_exit_reason(EXIT_REASON.get_or_init(|| reason.to_owned()));
+}
+
 /// Skips exit handlers, because the interpreter may be in the middle of a kernel.
 fn exit(code: u8) -> ! {
     // SAFETY: `_exit` has no preconditions.
@@ -156,6 +169,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(nccl_defaults, module)?)?;
     let optimizers = shards::unstable::optimizer::TABLE.iter().map(|row| (row.name, row.state));
     module.add("OPTIMIZER_STATE", optimizers.collect::<BTreeMap<_, _>>())?;
+    module.add("OUT_OF_MEMORY", exceptions::OUT_OF_MEMORY)?;
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;
     module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
     module.add_class::<Solo>()?;

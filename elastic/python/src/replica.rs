@@ -43,7 +43,8 @@ pub(crate) struct Replica {
 pub(crate) struct Raised {
     /// Its type and the first line of its message.
     pub(crate) summary: String,
-    /// Its type and the line that raised it. Messages may name a host or a device.
+    /// Its type and the line that raised it, or [`crate::exceptions::OUT_OF_MEMORY`]. Messages may
+    /// name a host or a device.
     pub(crate) signature: String,
     #[serde(skip)]
     pub(crate) traceback: String,
@@ -156,7 +157,11 @@ impl Replica {
 }
 
 fn exited() -> Raised {
-    Raised { summary: "the script has exited".into(), ..Raised::default() }
+    let summary = match crate::EXIT_REASON.get() {
+        Some(reason) => format!("the script has exited: {reason}"),
+        None => "the script has exited".into(),
+    };
+    Raised { summary, ..Raised::default() }
 }
 
 impl From<Raised> for TrainerError {

@@ -277,6 +277,7 @@ impl ScriptTrainer {
 
 pub(crate) fn restart(why: &str) -> ! {
     eprintln!("elastic: restarting this worker: {why}");
+    crate::record_exit_reason(why);
     crate::exit(1)
 }
 

@@ -22,7 +22,10 @@ use nix::{
 };
 use rustix::{fs::OFlags, thread::futex};
 
-use crate::{clock, lifeline::Page};
+use crate::{
+    clock,
+    lifeline::{self, Page},
+};
 
 /// A request that a healthy worker tolerates. It interrupts only the device thread, whose
 /// collectives retry after EINTR, and reads Python's frames only under the GIL.
@@ -73,6 +76,13 @@ pub fn record_exception(summary: &str, frames: &str) {
     if let Some(output) = output() {
         let _ = writeln!(&output.memory, "@error {summary}\nCurrent thread\n{frames}");
         output.publish();
+    }
+}
+
+/// Records why this process is about to exit. The agent reports that with the exit status.
+pub fn record_exit_reason(reason: &str) {
+    if let Some(output) = output() {
+        let _ = lifeline::write_exit_reason(&output.memory, reason);
     }
 }
 

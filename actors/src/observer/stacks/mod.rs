@@ -14,7 +14,7 @@ use job::{Generation, NodeId};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use ffi::{ALL_THREADS, DEVICE_THREAD, install, register_device_thread};
-pub use ffi::{add_python, record_exception};
+pub use ffi::{add_python, record_exception, record_exit_reason};
 
 /// The kind of a record of [`Stacks`].
 pub const KIND: &str = "stacks";

@@ -3,11 +3,13 @@ GATHER_LIMIT: int
 NCCL_ENVIRONMENT: list[tuple[str, str]]
 # The optimizers of shard=True, with the names of their state tensors.
 OPTIMIZER_STATE: dict[str, list[str]]
+OUT_OF_MEMORY: str
 
 class Worker:
     config: str
     slot: int
     def record_exception(self, summary: str, frames: str) -> None: ...
+    def record_exit_reason(self, reason: str) -> None: ...
     def serve(self, replica: object) -> None: ...
 
 class Collectives:

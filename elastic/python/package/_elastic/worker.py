@@ -30,5 +30,7 @@ if __name__ == "__main__":
     launch.stored.resumed_at = config["job"].get("script_resumed_at", 0)
     failure = run_script(launch)
     if launch.replica is None:
-        sys.exit(1 if failure else "the script ended without calling elastic.fit")
+        reason = failure or "the script ended without calling elastic.fit"
+        worker.record_exit_reason(reason)
+        sys.exit(1 if failure else reason)
     conclude(launch, failure)
