@@ -62,6 +62,30 @@ def test_an_exception_ends_the_job_only_if_a_second_node_repeats_it() -> None:
     assert "never reached" not in output
 
 
+def test_running_out_of_memory_on_two_of_three_ranks_ends_the_job_at_once() -> None:
+    output = run(1, "--nproc-per-node=3", SCRIPTS / "fails.py", "--", "memory").finish(3)
+    expected = r"step 2, with samples \[3\]: OutOfMemoryError: .* 2 GiB\. .* lower .*batch_size"
+    assert re.search(expected, output.splitlines()[-1]) and "lost worker" not in output, output
+
+
+def test_a_job_whose_worker_keeps_raising_ends_with_that_exception() -> None:
+    flags = ["--nproc-per-node=2", "--elastic.max_failures=1"]
+    output = run(1, *flags, SCRIPTS / "fails.py", "--", "one").finish(3)
+    assert re.search("failures in a row.*OSError: bad disk", output.splitlines()[-1]), output
+
+
+@pytest.mark.usefixtures("cold")
+def test_campaign_a_job_whose_worker_raises_before_fit_ends_with_that_exception() -> None:
+    output = run(1, SCRIPTS / "fails.py", "--", "start").finish(3)
+    assert "OSError: no such dataset" in output.splitlines()[-1], output
+
+
+def test_a_loader_worker_keeps_no_copy_of_the_initial_weights() -> None:
+    output = Process(PYTHON, SCRIPTS / "large_with_loader.py").finish()
+    [megabytes] = re.findall(r"the loader worker holds (\d+) MB", output)
+    assert int(megabytes) < 40
+
+
 @pytest.mark.usefixtures("cold")
 def test_an_ordinary_script_means_what_it_does_under_plain_python() -> None:
     script = shutil.copy(SCRIPTS / "ordinary.py", ".")

@@ -12,6 +12,7 @@ import sys
 import threading
 import traceback
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
@@ -21,6 +22,8 @@ from urllib.parse import unquote
 from _elastic import files, native
 
 DEFINITIONS = (type, FunctionType, ModuleType)
+# Characters of an exception's message in its summary.
+MAX_MESSAGE = 500
 CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".py", ".gin")
 
 
@@ -77,6 +80,8 @@ class Launch:
     # What ended the script.
     error: BaseException | None = None
     has_called_exit: bool = False
+    # What to do about an exception that one of elastic's settings has caused.
+    advise: Callable[[BaseException], str | None] | None = None
     # The worker's log, while the code after `fit` prints to the terminal, and how that code failed.
     log: int = 2
     failure: str | None = None
@@ -162,13 +167,23 @@ def run_script(launch: Launch) -> str | None:
             frames = frames.tb_next
         launch.error = error.with_traceback(frames)
         traceback.print_exception(error)
+        if advice := advice_for(error):
+            print(advice, file=sys.stderr)
         return summarize(error)
     return None
 
 
+def advice_for(error: BaseException) -> str | None:
+    return current.advise(error) if current and current.advise else None
+
+
 def summarize(error: BaseException) -> str:
     """Describes the exception in one line, and records its stack for `elastic events`."""
-    message = str(error).strip().partition("\n")[0][:500]
+    message = str(error).strip().partition("\n")[0]
+    if len(message) > MAX_MESSAGE:
+        message = message[:MAX_MESSAGE].rsplit(". ", 1)[0]
+    if advice := advice_for(error):
+        message = f"{message.rstrip('.')}. {advice}"
     summary = f"{type(error).__name__}: {message}".encode(errors="replace").decode()
     if current and current.worker:
         frames = "".join(

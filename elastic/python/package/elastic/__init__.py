@@ -3,13 +3,14 @@
 See `steps`, `fit`, `hf` and `Accelerator`.
 
 Import it before building the model: the import seeds torch, random and numpy, and selects this
-worker's GPU.
+worker's GPU, also for the models that transformers and PEFT load.
 """
 
 from typing import Any
 
 from ._callbacks import StepInfo, ValidationInfo, stop
 from ._fit import fit
+from ._gpus import confine_libraries
 from ._hf import hf
 from ._hf.arguments import intercept_arguments
 from ._process import device, prepare_process
@@ -28,4 +29,5 @@ def __getattr__(name: str) -> Any:
 
 
 prepare_process()
+confine_libraries()
 intercept_arguments()

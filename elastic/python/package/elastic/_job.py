@@ -18,6 +18,7 @@ from _elastic import launch
 from ._callbacks import Callbacks
 from ._checks import ONE_CALL, check_data, check_model, check_script
 from ._data import Batches, Collate, Samples
+from ._device_map import remove_device_map
 from ._optimizers import join_optimizers, join_schedulers
 from ._process import set_script_seed, setting
 from ._replica import Replica
@@ -69,6 +70,8 @@ class Job:
         if run and run.replica is not None:
             raise RuntimeError(ONE_CALL)
         optimizer, scheduler = join_optimizers(self.optimizer), join_schedulers(self.scheduler)
+        if self.shard:
+            remove_device_map(model)
         check_model(model, optimizer, scheduler, self.shard)
         for name in ("dtype", "units", "init", "weights"):
             if not self.shard and getattr(self, name) is not None:

@@ -20,7 +20,8 @@ from ._process import reseed, warn
 from ._wire import decode, decode_all, describe, encode, rebuild
 
 if TYPE_CHECKING:
-    from ._script import Raised, Script
+    from ._exceptions import Raised
+    from ._script import Script
 
 # Ranks exchange the results of `distribute` after this many seconds or bytes.
 ROUND_SECONDS = 2.0

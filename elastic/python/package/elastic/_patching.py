@@ -1,7 +1,9 @@
-"""Sets attributes for the length of a block."""
+"""Replaces attributes of other libraries' objects."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import ModuleType
 
 
 @contextmanager
@@ -14,3 +16,15 @@ def patched(owner: object, **attributes: object) -> Iterator[None]:
     finally:
         for name in attributes:
             setattr(owner, name, before[name]) if name in before else delattr(owner, name)
+
+
+def replace_function(owner: ModuleType, name: str, replacement: object) -> None:
+    """For good, and also in the modules that have imported it by name already."""
+    stock = getattr(owner, name)
+    for module in list(sys.modules.values()):
+        if isinstance(module, ModuleType):
+            # A lazy module would load itself on any other access.
+            names = object.__getattribute__(module, "__dict__")
+            for alias, value in list(names.items()):
+                if value is stock:
+                    names[alias] = replacement

@@ -89,20 +89,3 @@ def prepare_process() -> None:
     if (seed := manual_seed()) is not None and not (launch.current and launch.current.worker):
         warn(f"`import elastic` replaces torch.manual_seed({seed}): import it before seeding")
     reseed("initialization")
-
-
-def require_determinism(model: torch.nn.Module, model_device: torch.device) -> None:
-    if setting("elastic.reduction", "ordered") == "fast":
-        return
-    warning = _flash_attention.withdraw_default(model)
-    if warning and not (launch.current and launch.current.worker):
-        warn(warning)
-    if model_device.type == "cuda":
-        torch.use_deterministic_algorithms(True)
-        torch.backends.cudnn.benchmark = False
-    if dynamo := sys.modules.get("torch._dynamo"):
-        # Otherwise a rank's kernels depend on the shapes that it happened to see before.
-        dynamo.config.automatic_dynamic_shapes = False
-        # torch 2.6 has the older name.
-        limit = "recompile" if hasattr(dynamo.config, "fail_on_recompile_limit_hit") else "cache"
-        setattr(dynamo.config, f"fail_on_{limit}_limit_hit", not dynamo.config.suppress_errors)

@@ -9,9 +9,11 @@ from functools import partial
 from _elastic import launch, native
 
 from ._checks import check_is_only_call, check_replica
+from ._determinism import require_determinism
+from ._gpus import warn_of_foreign_memory
 from ._identity import identity
 from ._loop import Turn
-from ._process import require_determinism, reseed, setting
+from ._process import reseed, setting
 from ._script import Script
 
 
@@ -37,7 +39,8 @@ def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
 
 def turns(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:
     run, loop = launch.current, script.loop
-    script.data.workers.start()
+    warn_of_foreign_memory()
+    script.data.workers.start(script.forget_host_weights)
     with ExitStack() as cleanup:
         cleanup.enter_context(closing(script.data.workers))
         if run:

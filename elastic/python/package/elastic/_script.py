@@ -5,7 +5,6 @@ import json
 import os
 import sys
 import time
-import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -22,6 +21,8 @@ from _elastic import launch
 from . import _blocks
 from ._callbacks import Callbacks, StepInfo, ValidationInfo, console
 from ._data import Batches, Order, Samples, fetch, to_device
+from ._determinism import allows_nondeterminism
+from ._exceptions import Raised, describe
 from ._identity import check_experiment
 from ._isolation import Isolation
 from ._loop import Loop
@@ -41,12 +42,6 @@ class Sizes(NamedTuple):
     validation_samples: int
     parameters: int
     gpu: int | None
-
-
-class Raised(NamedTuple):
-    summary: str
-    signature: str
-    traceback: str
 
 
 class Scaling(NamedTuple):
@@ -108,7 +103,8 @@ class Script:
         self.trainable = Trainable(self.model, self.state.optimizer)
         self.isolation = Isolation(self.model)
         self.data_seconds = 0.0
-        self.has_model_canary = self.can_run()
+        # Nodes whose canaries differ are refused.
+        self.has_model_canary = self.can_run() and not allows_nondeterminism(self.device)
         # Whether `fit` ends with `sys.exit(0)`.
         self.exits = False
         self.loop: Loop | None = None
@@ -155,6 +151,9 @@ class Script:
 
     def initial_weights(self) -> Iterable[Tensor]:
         return self.model.parameters()
+
+    def forget_host_weights(self) -> None:
+        """Runs in each loader worker, whose copy of the initial weights would outlive ours."""
 
     def initialize(self) -> None:
         if self.load_initial:
@@ -426,9 +425,6 @@ class Script:
     def explain(self, error: BaseException) -> Raised:
         if launch.current is None:
             raise error
-        text = "".join(traceback.format_exception(error))
-        sys.stderr.write(text)
-        frames = traceback.extract_tb(error.__traceback__)[-1:]
-        places = ((frame.name, frame.lineno) for frame in frames)
-        fields = (launch.summarize(error), repr([type(error).__name__, *places]), text)
-        return Raised(*(field.encode(errors="replace").decode() for field in fields))
+        raised = describe(error)
+        sys.stderr.write(raised.traceback)
+        return raised

@@ -22,6 +22,7 @@ from ._script import Script
 from ._sources import Sources
 from ._state import uncompiled
 from ._tensors import digest, tensors_in
+from ._trained import move_when_called
 from ._units import Unit, Weight, divide
 from ._updates import Plan, Updates, check_optimizer
 
@@ -81,6 +82,7 @@ class Sharded(Script):
         self.access = Access(self)
         self.access.adopt_views(self.sources.values)
         self.access.reshard()
+        self.sources.make_room()
         # Optimizer state that the job starts with, by part and weight.
         self.initial_slots: dict[tuple[int, Weight], Tensor] = {}
         self.take_optimizer_state()
@@ -159,6 +161,9 @@ class Sharded(Script):
     def forget_sources(self) -> None:
         self.sources.values.clear()
         self.initial_slots.clear()
+
+    def forget_host_weights(self) -> None:
+        self.sources.forget_host_values()
 
     def between_steps(self) -> AbstractContextManager[None]:
         return self.access.between_steps()
@@ -316,6 +321,8 @@ class Sharded(Script):
         """Gives the model back to the script. `export` then fills its weights."""
         self.release()
         self.access.hand_back()
+        if self.device.type == "cuda":
+            move_when_called(self.model)
 
     def export(self, part: int, index: int, memory: Part) -> None:
         weight, values = self.weights[part == FROZEN][index], tensor_of(memory)

@@ -17,6 +17,8 @@ from ._process import reseed, warn
 from ._state import uncompiled
 from ._units import Unit, Weight
 
+# Of a GPU's memory, for initial weights. Gradients and activations need as much later.
+MAX_GPU_SHARE = 0.25
 STORED = {
     "F64": torch.float64,
     "F32": torch.float32,
@@ -105,6 +107,20 @@ class Sources:
             own, other = weight.take(device), stored[weight]
             if (values := own if other is None else other) is not None:
                 self.values[weight] = values
+
+    def make_room(self) -> None:
+        """Moves large values off the GPU, where they would have to fit beside the shards."""
+        is_describing = launch.current and not launch.current.worker
+        on_gpu = sum(values.nbytes for values in self.values.values() if values.is_cuda)
+        if is_describing or self.device.type != "cuda":
+            return
+        if on_gpu > MAX_GPU_SHARE * torch.cuda.get_device_properties(self.device).total_memory:
+            self.values = {weight: values.cpu() for weight, values in self.values.items()}
+            torch.cuda.empty_cache()
+
+    def forget_host_values(self) -> None:
+        """For a forked process, in which freeing GPU memory could call CUDA."""
+        self.values = {weight: values for weight, values in self.values.items() if values.is_cuda}
 
     def place_buffers(self, files: Mapping[str, Tensor]) -> None:
         made, stored = {}, {}

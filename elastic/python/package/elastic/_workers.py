@@ -19,7 +19,7 @@ PR_SET_PDEATHSIG = 1
 work: Callable[..., object]
 
 
-def begin(function: Callable[..., object], parent: int) -> None:
+def begin(function: Callable[..., object], parent: int, free_memory: Callable[[], None]) -> None:
     global work
     work = function
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -27,6 +27,10 @@ def begin(function: Callable[..., object], parent: int) -> None:
         os._exit(0)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     torch.set_num_threads(1)
+    free_memory()
+    # glibc keeps freed blocks of up to 32 MiB in its heap.
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(0)
 
 
 def run(*arguments: object) -> bytes:
@@ -40,9 +44,13 @@ class Workers:
         self.pools: list[ProcessPoolExecutor] = []
         self.has_warned = False
 
-    def start(self) -> None:
-        """Forks before there are tensor connections, which children would keep open."""
-        context, arguments = multiprocessing.get_context("fork"), (self.function, os.getpid())
+    def start(self, free_memory: Callable[[], None]) -> None:
+        """Forks before there are tensor connections, which children would keep open.
+
+        Each child first calls `free_memory`, to drop what it has inherited and does not need.
+        """
+        context = multiprocessing.get_context("fork")
+        arguments = (self.function, os.getpid(), free_memory)
         for _ in range(self.count):
             self.pools.append(ProcessPoolExecutor(1, context, begin, arguments))
             self.pools[-1].submit(int).result()

@@ -17,6 +17,9 @@ import torch
 from _elastic import launch
 from _elastic.imports import when_imported
 
+from .._gpus import foreign_gpus, redirect
+from .._patching import patched
+
 # The attribute of the arguments that has the request, as plain data because they get pickled.
 REQUEST = "_elastic_request"
 # Keys of a DeepSpeed file that must be "auto" or equal the argument, as transformers demands.
@@ -81,6 +84,22 @@ def wrap_arguments(module: ModuleType) -> None:
         return main_process_first(args, *rest, **options)
 
     kind.__post_init__, kind.main_process_first = construct, in_any_order
+    if foreign_gpus():
+        keep_own_gpu(kind)
+
+
+def keep_own_gpu(kind: Any) -> None:
+    """Without a launcher, the arguments select the first GPU when they are made."""
+    post_init = kind.__post_init__
+    stock_device = kind.device.fget
+
+    @wraps(post_init)
+    def construct(args: Any) -> None:
+        with patched(torch.cuda, set_device=lambda _: None):
+            post_init(args)
+
+    kind.__post_init__ = construct
+    kind.device = property(lambda args: redirect(stock_device(args)))
 
 
 def take_request(args: Any) -> None:

@@ -10,10 +10,12 @@ import torch
 import transformers
 from torch import nn
 
+from .._device_map import STRATEGIES, remove_device_map
 from .._patching import patched
 from .._process import device, warn
 from .._processes import Processes
 from .._source import names_in
+from .._trained import move_whole
 from . import allowed, checkpoints, evaluation
 from .arguments import take_request
 from .older import Older
@@ -47,6 +49,11 @@ class Base(Parent):  # type: ignore[misc]
         settings.update(distributed_state=self._processes.copy(self.args.distributed_state))
         # There is no process group through which the main rank could send a stream's batches.
         self.accelerator.dataloader_config.dispatch_batches = False
+
+    def call_model_init(self, *args: Any, **kwargs: Any) -> Any:
+        model = super().call_model_init(*args, **kwargs)
+        remove_device_map(model)
+        return model
 
     def _move_model_to_device(self, model: nn.Module, target: torch.device) -> None:
         # With that argument, DPOTrainer's constructor runs the model.
@@ -89,6 +96,9 @@ class Base(Parent):  # type: ignore[misc]
         if self._training:
             return evaluation.run(self._training, stock, dataloader, *args, **kwargs)
         if self.place_model_on_device and next(self.model.parameters()).device != device():
+            if self._used_optimizer is not None and device().type == "cuda":
+                # A model that has been trained in shards may not fit.
+                move_whole([self.model], device())
             super()._move_model_to_device(self.model, device())
         return stock(dataloader, *args, **kwargs)
 
@@ -135,8 +145,13 @@ def subclass(kind: Any, options: Options) -> type[Any]:
             given = inspect.signature(super().__init__).bind_partial(*args, **kwargs).arguments
             config: Any = given.get("args")
             if hasattr(config, "model_init_kwargs") and isinstance(given.get("model"), str):
-                # TRL would spread the model over all GPUs of the machine.
-                config.model_init_kwargs = {"device_map": None} | (config.model_init_kwargs or {})
+                # TRL's default is "auto". As under a launcher, the model stays on the CPU instead.
+                config.model_init_kwargs = dict(config.model_init_kwargs or {})
+                if config.model_init_kwargs.get("device_map", "auto") in STRATEGIES:
+                    config.model_init_kwargs["device_map"] = None
+            elif isinstance(given.get("model"), nn.Module):
+                # Before the trainer wraps `forward`, which removing the hooks would undo.
+                remove_device_map(given["model"])
             self._processes = Processes(options.devices)
             if isinstance(config, transformers.TrainingArguments):
                 # They may be older than `import elastic`.

@@ -1,0 +1,41 @@
+"""Describes an exception of the script for Rust, which compares those of the ranks."""
+
+import traceback
+from typing import NamedTuple
+
+import torch
+
+from _elastic import launch, native
+
+# cudaErrorMemoryAllocation, from an allocation outside PyTorch's allocator.
+CUDA_OUT_OF_MEMORY = 2
+LESS_MEMORY = (
+    "To need less memory, lower per_device_train_batch_size or local_batch_size, shorten the "
+    "longest samples, use activation checkpointing, or shard the model over more GPUs"
+)
+
+
+class Raised(NamedTuple):
+    summary: str
+    # Equal for exceptions that have the same cause.
+    signature: str
+    traceback: str
+
+
+def describe(error: BaseException) -> Raised:
+    summary = launch.summarize(error)
+    if is_out_of_memory(error):
+        summary = f"{summary.rstrip('. ')}. {LESS_MEMORY}"
+        # Where it happens depends on how much memory a GPU has free.
+        signature = native.OUT_OF_MEMORY
+    else:
+        frames = traceback.extract_tb(error.__traceback__)[-1:]
+        signature = repr([type(error).__name__, *((frame.name, frame.lineno) for frame in frames)])
+    fields = (summary, signature, "".join(traceback.format_exception(error)))
+    return Raised(*(field.encode(errors="replace").decode() for field in fields))
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    if type(error).__name__ == "AcceleratorError":
+        return getattr(error, "error_code", None) == CUDA_OUT_OF_MEMORY
+    return isinstance(error, torch.OutOfMemoryError | MemoryError)
