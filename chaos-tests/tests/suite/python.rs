@@ -28,7 +28,7 @@ fn fit() {
 
 #[test]
 fn run() {
-    pytest(&["test_run.py"]);
+    pytest(&["test_run.py", "test_gpus.py"]);
 }
 
 #[test]

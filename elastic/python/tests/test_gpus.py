@@ -1,0 +1,130 @@
+"""Scripts on the null CUDA runtime, where all values are zero.
+
+That shows whether a script runs, where it allocates, and what it is told when it fails.
+"""
+
+import itertools
+import os
+import re
+from pathlib import Path
+
+import pytest
+from harness import ELASTIC, EXAMPLES, PROGRAMS, PYTHON, ROOT, SCRIPTS, Process
+
+# A range of seeds for `gpu_programs.py`, as `100..120`.
+SEEDS = range(*map(int, os.environ.get("ELASTIC_GPU_PROGRAMS", "0..7").split("..")))
+
+
+def on_two_gpus(*command: object, **env: str) -> Process:
+    Path("logs").mkdir(exist_ok=True)
+    return Process(
+        ROOT / "chaos-tests/gpu/null/run.sh",
+        *command,
+        CUDA_VISIBLE_DEVICES="0,1",
+        NULL_CUDA_LOG=str(Path("logs").absolute()),
+        CARGO_TARGET_DIR=str(PROGRAMS.parent),
+        ELASTIC_TEST_PYTHON=PYTHON,
+        USE_HUB_KERNELS="0",
+        TRITON_CACHE_DIR=str(PROGRAMS.parent / "null-cuda/triton"),
+        **env,
+    )
+
+
+def job(*arguments: object, **env: str) -> Process:
+    """One node with two workers, each of which sees both GPUs."""
+    flags = ["--standalone=1", "--nproc-per-node=2", "--dump-folder=outputs"]
+    return on_two_gpus(ELASTIC, "run", *flags, "--elastic.max_failures=1", *arguments, **env)
+
+
+def used_gpus() -> set[str]:
+    """For each process, the GPUs on which it has had a context."""
+    logs = (path.read_text() for path in Path("logs").iterdir())
+    return {" and ".join(re.findall(r"(?m)^context (\d+)", log)) for log in logs} - {""}
+
+
+def through_a_kill(script: Path, *arguments: object, **env: str) -> str:
+    output = job(SCRIPTS / "kills_gpu_0.py", "--", script, *arguments, **env).finish()
+    assert Path("killed").exists() and output.count("! lost worker") == 1, output
+    assert used_gpus() == {"0", "1"}
+    assert "a loader worker failed" not in output and "another worker's GPU" not in output
+    return output
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_campaign_a_generated_program_goes_through_a_kill(seed: int) -> None:
+    import gpu_programs
+
+    print(program := gpu_programs.choose(seed))
+    gpu_programs.write_folders()
+    output = through_a_kill(Path(gpu_programs.__file__), seed)
+    assert f"finished: step {gpu_programs.STEPS}" in output
+    assert list(Path("result").glob("*.safetensors"))
+    if program.loader_workers:
+        # Each of the two ranks loads its first micro-batch itself.
+        assert Path("loaded").read_text().count("\n") >= 2 * (gpu_programs.STEPS - 1)
+
+
+@pytest.mark.parametrize("script", ["qlora.py", "dpo.py"])
+def test_campaign_an_unchanged_script_goes_through_a_kill(script: str) -> None:
+    import gpu_programs
+
+    gpu_programs.write_folders()
+    assert "finished: step 6" in through_a_kill(SCRIPTS / script)
+    assert list(Path("result").glob("*.safetensors"))
+
+
+@pytest.mark.parametrize(
+    "example", ["gpt2.py", "gpt2_accelerator.py", "nanogpt.py", "flux.py", "sft.py"]
+)
+def test_campaign_an_example_goes_through_a_kill(example: str) -> None:
+    import gpu_programs
+
+    gpu_programs.write_folders()
+    source = (EXAMPLES / example).read_text().replace("HuggingFaceTB/SmolLM2-135M-Instruct", "base")
+    Path(example).write_text(re.sub(r"\b((?:max_)?steps ?= ?|default=)\d+", r"\g<1>6", source))
+    assert "finished: step" in through_a_kill(Path(example))
+
+
+@pytest.mark.parametrize("shard", [True, False])
+def test_campaign_a_program_of_the_cpu_tests_goes_through_a_kill(shard: bool) -> None:
+    """They vary the loss, the callbacks and the sampler instead, and evaluate while they train."""
+    import generated
+
+    def is_suitable(seed: int) -> bool:
+        program = generated.choose(seed)
+        # Only the programs with a `Trainer` choose a sampler.
+        if not hasattr(program, "sampler") or generated.refusal(program):
+            return False
+        return bool(program.shard == shard and program.accumulation > 1)
+
+    source = Path(generated.__file__).read_text().replace("use_cpu=True", "use_cpu=False")
+    Path("program.py").write_text(source)
+    seed = next(filter(is_suitable, itertools.count(SEEDS.start)))
+    paths = os.pathsep.join([os.environ["PYTHONPATH"], str(SCRIPTS.parent)])
+    through_a_kill(Path("program.py"), seed, "elastic", PYTHONPATH=paths)
+    assert Path("outcome.pt").exists()
+
+
+def test_campaign_running_out_of_memory_on_both_gpus_ends_the_job_once() -> None:
+    script = [SCRIPTS / "gpu_faults.py", "--", "memory"]
+    output = job(*script, NULL_CUDA_MEMORY="2000000000").finish(3)
+    last = output.splitlines()[-1]
+    assert re.search(r"samples \[6\]: OutOfMemoryError.* 1.86 GiB .* local_batch_size", last), (
+        output
+    )
+    assert "lost worker" not in output
+
+
+def test_campaign_a_nondeterministic_kernel_names_the_key_or_is_allowed_by_the_script() -> None:
+    script = [SCRIPTS / "gpu_faults.py", "--"]
+    last = job(*script, "strict").finish(3).splitlines()[-1]
+    assert "histc" in last and "--elastic.reduction=fast" in last
+    assert "finished: step 4" in job("--fresh", *script, "warn_only").finish()
+
+
+def test_models_are_placed_and_determinism_is_explained() -> None:
+    process = on_two_gpus(PYTHON, SCRIPTS / "two_gpus.py", NULL_CUDA_MEMORY="2000000000")
+    output = process.finish(1)
+    assert "all checks have passed" in output, output
+    assert re.search("the worker of cuda:1 holds .* on cuda:0, which is another worker's", output)
+    assert "--elastic.reduction=fast" in output.splitlines()[-1], output
