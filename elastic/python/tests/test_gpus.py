@@ -97,8 +97,9 @@ def test_campaign_a_program_of_the_cpu_tests_goes_through_a_kill(shard: bool) ->
             return False
         return bool(program.shard == shard and program.accumulation > 1)
 
-    source = Path(generated.__file__).read_text().replace("use_cpu=True", "use_cpu=False")
-    Path("program.py").write_text(source)
+    # To pad predictions, Accelerate reads their shape back from the GPU, which gives zeros.
+    source = Path(generated.__file__).read_text()
+    Path("program.py").write_text(source.replace("use_cpu=True", "prediction_loss_only=True"))
     seed = next(filter(is_suitable, itertools.count(SEEDS.start)))
     paths = os.pathsep.join([os.environ["PYTHONPATH"], str(SCRIPTS.parent)])
     through_a_kill(Path("program.py"), seed, "elastic", PYTHONPATH=paths)

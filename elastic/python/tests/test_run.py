@@ -164,6 +164,12 @@ def test_flash_attention_is_deterministic_unless_the_user_or_the_kernel_objects(
     assert value("kernels-community/vllm-flash-attn3", 256) == "unset"
 
 
+@pytest.mark.parametrize("cause", ["recompiles", "flash-attention"])
+def test_an_error_from_determinism_names_the_key(cause: str) -> None:
+    output = run(1, SCRIPTS / "varies.py", "--", cause).finish(2)
+    assert "--elastic.reduction=fast` turns that off" in output, output
+
+
 def test_campaign_a_lone_rank_survives_one_exception() -> None:
     output = run(1, SCRIPTS / "ends.py", "--", "once").finish()
     assert "OSError" in output
