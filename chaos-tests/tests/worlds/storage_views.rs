@@ -205,6 +205,7 @@ impl Fleet {
                 self.gone.push(node);
                 world.vanish(node);
                 let mut orders = self.orders.borrow_mut();
+                orders.vanished = now;
                 if orders.notices.get(&node).is_none_or(|(_, deadline)| now < *deadline) {
                     orders.death = now;
                 }
@@ -272,6 +273,12 @@ fn sole_rank(world: &World) -> Option<usize> {
 #[test]
 fn store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage() {
     check(scenario, seeds(0..40));
+}
+
+/// Worlds that have found rare faults.
+#[test]
+fn store_2_store_3_pinned() {
+    check(scenario, [331, 445, 860, 1382]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.

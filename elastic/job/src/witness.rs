@@ -160,6 +160,12 @@ impl Witness {
         begun.filter(|_| !overtaken)
     }
 
+    /// Makes the next look read the whole ledger.
+    #[doc(hidden)]
+    pub fn rewind(&mut self) {
+        self.next_record = 0;
+    }
+
     /// A peer says that the ledger has this era. Returns whether this node, of the era `own`, has to
     /// leave its own for it, once.
     #[doc(hidden)]

@@ -116,6 +116,10 @@ impl Agent {
 
     pub(super) fn on_probed(&mut self, result: Result<(), ProbeError>) {
         let Some(began) = self.cx.prober.running.take() else { return };
+        // Under a mount point, the records that it has read may have been those of another folder.
+        if !self.cx.is_bucket() {
+            self.quorum.rewind();
+        }
         let is_copy = self.quorum.has_copy_of_folder(&self.cx);
         let copy = is_copy.then(|| {
             ProbeError::of_other_folder(

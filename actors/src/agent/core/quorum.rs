@@ -261,6 +261,11 @@ impl Quorum {
         newer.is_some()
     }
 
+    /// Makes the next look read the whole ledger.
+    pub(super) fn rewind(&mut self) {
+        self.monitor.rewind();
+    }
+
     /// Takes a peer's word about the ledger. Returns whether that era is a newer one, and news.
     pub(super) fn on_era_begun(&mut self, cx: &mut Context, begun: &Begun) -> bool {
         let is_news = self.monitor.hear_of(cx.job.era, begun.clone(), cx.now());

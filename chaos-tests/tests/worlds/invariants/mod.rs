@@ -130,6 +130,8 @@ pub(crate) struct Orders {
     pub(crate) disturbed: Micros,
     /// The time of the latest death of a node.
     pub(crate) death: Micros,
+    /// The same, counting nodes whose notice has run out.
+    pub(crate) vanished: Micros,
     /// The node that has accepted `elastic stop`, until the job stops.
     pub(crate) stop: Option<usize>,
     /// The end of the latest partition.
@@ -156,7 +158,7 @@ pub(crate) fn of_storage_views(
     let bound = 25 * SECOND + 40 * latency;
     let mut all = safety();
     all.push(Box::<gen_2::NoFork>::default());
-    all.push(Box::new(store_2::WritersSave::new(orders, bound, save_every)));
+    all.push(Box::new(store_2::WritersSave::new(orders, bound, latency > 0, save_every)));
     all.push(Box::new(store_3::NoOlderGroupTakesOver::new(4 * SECOND + 10 * latency)));
     all.push(Box::new(res_3::NoWaitInVain::new(orders, bound)));
     all

@@ -24,6 +24,8 @@ pub(super) struct NoWaitInVain {
     had_folder: BTreeSet<usize>,
     /// While the job is stopped: the latest time at which it could not have resumed.
     stopped: Option<Micros>,
+    /// When it was started after that.
+    started: Option<Micros>,
 }
 
 impl NoWaitInVain {
@@ -34,6 +36,7 @@ impl NoWaitInVain {
             hopeful: Vec::new(),
             had_folder: BTreeSet::new(),
             stopped: None,
+            started: None,
         }
     }
 }
@@ -45,7 +48,11 @@ impl Invariant for NoWaitInVain {
 
     fn see(&mut self, world: &World, _: &Chronicle, seen: &Seen) -> Result<(), String> {
         match seen {
-            Seen::Fact { event: Event::JobStopped { .. }, .. } => self.stopped = Some(world.now()),
+            Seen::Fact { event: Event::JobStopped { .. }, .. } => {
+                self.stopped = Some(world.now());
+                self.started = None;
+            }
+            Seen::Fact { event: Event::JobStarted { .. }, .. } => self.started = Some(world.now()),
             Seen::Fact { event: Event::Sealed { .. }, .. } => self.stopped = None,
             _ => {}
         }
@@ -74,6 +81,10 @@ impl Invariant for NoWaitInVain {
                 }
                 Some(_) => {}
             }
+        }
+        // Nodes that vanish from a job that has started again may hold something.
+        if self.started.is_some_and(|started| self.orders.borrow().vanished > started) {
+            self.stopped = None;
         }
         let Some(stopped) = &mut self.stopped else { return Ok(()) };
         let is_back = |node: &usize| {

@@ -20,6 +20,8 @@ pub(super) struct WritersSave {
     newest: Newest,
     /// The time in which a job that is able to save must do so.
     bound: Micros,
+    /// What a node may take in addition to notice that it cannot write.
+    probe_interval: Micros,
     save_every: u64,
     /// The latest time at which the job could not have saved.
     unable: Micros,
@@ -32,11 +34,17 @@ pub(super) struct WritersSave {
 }
 
 impl WritersSave {
-    pub(super) fn new(orders: &Rc<RefCell<Orders>>, bound: Micros, save_every: u64) -> Self {
+    pub(super) fn new(
+        orders: &Rc<RefCell<Orders>>,
+        bound: Micros,
+        is_bucket: bool,
+        save_every: u64,
+    ) -> Self {
         Self {
             orders: Rc::clone(orders),
             newest: Newest::default(),
             bound,
+            probe_interval: if is_bucket { 60 * SECOND } else { 0 },
             save_every,
             unable: 0,
             due: None,
@@ -48,7 +56,8 @@ impl WritersSave {
     fn is_able(&self, world: &World) -> bool {
         let writes = |worker: &Worker| lives(worker) && world.can_write(worker.node);
         let can_be_sent = || {
-            world.workers().iter().any(|worker| lives(worker) && worker.shards().len() > 1)
+            let has_copies = |worker: &Worker| lives(worker) && worker.shards().len() > 1;
+            world.workers().iter().any(|worker| has_copies(worker) && is_member(world, worker.node))
                 && world.workers().iter().any(writes)
                 && self.newest.is_known_to(world, lives)
         };
@@ -65,15 +74,17 @@ impl WritersSave {
         let now = world.now();
         self.could_write.resize(world.nodes(), now);
         let is_disturbed = now < self.orders.borrow().disturbed + self.bound;
-        let era = world.truth().map(|job| job.era);
-        let is_member =
-            |node| world.is_member(node) && world.agent(node).map(|agent| agent.job().era) == era;
-        let has_writer = (0..world.nodes()).any(|node| is_member(node) && world.can_write(node));
+        let has_writer =
+            (0..world.nodes()).any(|node| is_member(world, node) && world.can_write(node));
         for node in 0..world.nodes() {
-            if world.can_write(node) || !is_member(node) || !has_writer {
+            if world.can_write(node) || !is_member(world, node) || !has_writer {
                 self.could_write[node] = now;
             }
-            if is_disturbed || self.able_for(world).min(now - self.could_write[node]) < self.bound {
+            let failing_for = now - self.could_write[node];
+            if is_disturbed
+                || self.able_for(world) < self.bound
+                || failing_for < self.bound + self.probe_interval
+            {
                 continue;
             }
             let name = world.name(node);
@@ -89,6 +100,12 @@ impl WritersSave {
         }
         Ok(())
     }
+}
+
+/// Whether a node is a member of the newest era.
+fn is_member(world: &World, node: usize) -> bool {
+    let era = world.agent(node).map(|agent| agent.job().era);
+    world.is_member(node) && era == world.truth().map(|job| job.era)
 }
 
 impl Invariant for WritersSave {
