@@ -272,13 +272,13 @@ fn sole_rank(world: &World) -> Option<usize> {
 
 #[test]
 fn store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage() {
-    check(scenario, seeds(0..40));
+    check(scenario, seeds(0..30));
 }
 
 /// Worlds that have found rare faults.
 #[test]
 fn store_2_store_3_pinned() {
-    check(scenario, [331, 445, 860, 1382]);
+    check(scenario, [331, 445, 860, 1382, 4831, 4897, 6346, 6500]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.

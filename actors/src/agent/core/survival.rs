@@ -332,10 +332,17 @@ impl Agent {
         let has_future = verdict.holds_unsaved && verdict.claim.is_some() && !self.is_cut_off();
         // A peer that has just gone quiet may have started an era.
         let is_unsettled = cx.since(self.survival.changed) < cx.timeouts.reform;
+        // STORE-1: no era can start during an outage.
+        let waited = match cx.prober.troubled_at() {
+            Some(at) if cx.prober.has_worked() && unanswered < cx.settings.storage_timeout => {
+                unanswered.min(cx.since(at))
+            }
+            _ => unanswered,
+        };
         let is_needed = holds_state
             && self.may_start_era()
             && (has_future || is_unsettled || self.quorum.is_changing_era())
-            && unanswered < cx.timeouts.step + cx.timeouts.reform * 3 + write_delay(cx) * 4;
+            && waited < cx.timeouts.step + cx.timeouts.reform * 3 + write_delay(cx) * 4;
         !is_needed && self.shutdown.leaves_without_quorum(cx, unanswered)
     }
 

@@ -22,6 +22,8 @@ pub(super) struct NoWaitInVain {
     hopeful: Vec<Micros>,
     /// The nodes that have had the job's folder. They wait for it to come back.
     had_folder: BTreeSet<usize>,
+    /// The leader of a stopped job. The stop is clean once it has exited, and so recorded the end.
+    leaders: Vec<usize>,
     /// While the job is stopped: the latest time at which it could not have resumed.
     stopped: Option<Micros>,
     /// When it was started after that.
@@ -35,6 +37,7 @@ impl NoWaitInVain {
             bound,
             hopeful: Vec::new(),
             had_folder: BTreeSet::new(),
+            leaders: Vec::new(),
             stopped: None,
             started: None,
         }
@@ -49,11 +52,18 @@ impl Invariant for NoWaitInVain {
     fn see(&mut self, world: &World, _: &Chronicle, seen: &Seen) -> Result<(), String> {
         match seen {
             Seen::Fact { event: Event::JobStopped { .. }, .. } => {
-                self.stopped = Some(world.now());
+                self.leaders = world.leaders();
                 self.started = None;
             }
+            Seen::AgentExited { node, .. } if self.leaders.contains(node) => {
+                self.leaders.clear();
+                self.stopped = Some(world.now());
+            }
             Seen::Fact { event: Event::JobStarted { .. }, .. } => self.started = Some(world.now()),
-            Seen::Fact { event: Event::Sealed { .. }, .. } => self.stopped = None,
+            Seen::Fact { event: Event::Sealed { .. }, .. } => {
+                self.leaders.clear();
+                self.stopped = None;
+            }
             _ => {}
         }
         Ok(())

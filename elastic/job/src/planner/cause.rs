@@ -237,10 +237,12 @@ fn members_cannot_write(situation: &Situation) -> Option<Cause> {
     if nodes.is_empty() || situation.save == Some(Save::Done) || !next.enough {
         return None;
     }
-    if state.checkpoints.contains_key(&ending::last_step(state, view)) {
+    let last_save = state.checkpoints.get(&ending::last_step(state, view));
+    if last_save.is_some_and(|save| (save.era, save.generation) == (plan.era, plan.generation)) {
         return None;
     }
-    let has_handed_over = state.non_writers_handed_over();
+    let gains_writer = !writers::plan_has_writer(state) && writers::has_writer(state, &next.ranks);
+    let has_handed_over = state.non_writers_handed_over() && !gains_writer;
     if next.precedes_save && (has_handed_over || !state.is_sealed()) {
         return Some(Cause::None);
     }

@@ -88,9 +88,8 @@ pub(super) fn eligible(state: &JobState, view: &Observed) -> Pool {
 
 /// Those of them that train fastest.
 pub(super) fn fastest(state: &JobState, view: &Observed) -> Pool {
-    let pool = eligible(state, view);
-    let non_writers = non_writers(state, &pool.workers);
-    let pool = pool.exclude(state, view, non_writers).exclude(state, view, slow(view));
+    let pool =
+        eligible(state, view).exclude_non_writers(state, view).exclude(state, view, slow(view));
     let incomplete = incomplete(state, view, &pool.workers);
     // Those that train and the others are each judged alone, and then together.
     let (members, others) =
@@ -110,6 +109,21 @@ impl Pool {
     pub(super) fn reason(&self, name: &NodeId) -> Option<&Reason> {
         let exclusion = self.exclusions.iter().find(|exclusion| exclusion.node == *name)?;
         Some(&exclusion.reason)
+    }
+
+    /// If some have to stay, one at a time makes room for a writer, to which they can hand over.
+    fn exclude_non_writers(self, state: &JobState, view: &Observed) -> Self {
+        let found = non_writers(state, &self.workers);
+        let mut pool = self.exclude(state, view, found.clone());
+        for one in found {
+            if !writers::has_writer(state, &pool.workers)
+                || writers::has_writer(state, pool.ranks(state, view))
+            {
+                break;
+            }
+            pool = pool.exclude(state, view, vec![one]);
+        }
+        pool
     }
 
     /// Applies the findings of one detector: all of them, or none.

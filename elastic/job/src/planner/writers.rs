@@ -11,7 +11,9 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Purpose, Shard},
     planner::{
-        Limits, Observed, handover, layout,
+        Limits, Observed,
+        handover::{self, Save},
+        layout,
         mesh::{self, distinct_nodes, is_training},
         sealing,
     },
@@ -57,6 +59,10 @@ pub(super) fn non_writers<'a>(state: &JobState, ranks: &'a [Member]) -> Vec<&'a 
     nodes
 }
 
+pub(super) fn has_writer(state: &JobState, ranks: &[Member]) -> bool {
+    ranks.iter().any(|member| state.is_writer(&member.worker.node))
+}
+
 /// Whether these ranks can train in place of a mesh with non-writers.
 pub(super) fn can_train(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
     mesh::can_train(state, view, ranks)
@@ -72,7 +78,14 @@ pub(super) fn savers(state: &JobState, view: &Observed, usual: Vec<Member>) -> V
     let writers = all_writers(state, view);
     let can_save = layout::of(state, view, writers.len())
         .is_some_and(|mesh| is_no_larger(state, mesh) || view.pricing.holds_state(mesh));
-    if can_save && lose_nothing(state, view, &writers) { writers } else { usual }
+    if can_save && lose_nothing(state, view, &writers) {
+        return writers;
+    }
+    if has_writer(state, &usual) {
+        return usual;
+    }
+    let wanted = mesh::wanted(state, view);
+    if has_writer(state, &wanted) && lose_nothing(state, view, &wanted) { wanted } else { usual }
 }
 
 /// Whether the `savers` must first copy the shards of non-writers among them, or are doing so.
@@ -83,19 +96,26 @@ pub(super) fn hand_over_first(state: &JobState, view: &Observed, savers: &[Membe
         plan.is_some_and(|plan| !handover::has_settled(state, view, plan))
     };
     !non_writers(state, savers).is_empty()
-        && savers.iter().any(|member| state.is_writer(&member.worker.node))
-        && (!state.non_writers_handed_over() || is_copying())
+        && has_writer(state, savers)
+        && (!state.non_writers_handed_over() || !plan_has_writer(state) || is_copying())
         && has_memory(state, view, savers)
 }
 
+pub(super) fn plan_has_writer(state: &JobState) -> bool {
+    state.plan.as_ref().is_some_and(|plan| has_writer(state, &plan.members))
+}
+
 /// Whether a mesh with non-writers is intact. If it has too few nodes to train, it was only formed
-/// for such a handover, and the save follows.
+/// for such a handover or for a save, which is still to come.
 pub(super) fn is_intact_handover(state: &JobState, view: &Observed) -> bool {
-    let plan = state.plan.as_ref().filter(|plan| plan.purpose == Purpose::Train);
-    plan.filter(|plan| !non_writers(state, &plan.members).is_empty()).is_some_and(|plan| {
-        let ready = mesh::ready(state, view);
-        plan.members.iter().all(|member| ready.contains(member))
-    })
+    let Some(plan) = &state.plan else { return false };
+    if non_writers(state, &plan.members).is_empty()
+        || matches!(handover::save(state, view), Some(Save::Done | Save::Failed(..)))
+    {
+        return false;
+    }
+    let ready = mesh::ready(state, view);
+    plan.members.iter().all(|member| ready.contains(member))
 }
 
 /// The best mesh of the ready workers on nodes that can write, leaving ones included.
