@@ -199,9 +199,12 @@ pub(super) async fn enter(
     let record_address = {
         let checkpoints = Arc::clone(&checkpoints);
         let node = options.node.clone();
-        let notices = notices.clone();
+        // A write that hangs must not keep the console open.
+        let notices = notices.downgrade();
         move || {
-            if let Err(error) = meeting::leave(&checkpoints, &node, address) {
+            if let Err(error) = meeting::leave(&checkpoints, &node, address)
+                && let Some(notices) = notices.upgrade()
+            {
                 let root = checkpoints.root().display();
                 let line = format!("cannot record this node's address in {root}: {error}");
                 let _ = notices.try_send(Notice::Warning(line));

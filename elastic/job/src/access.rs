@@ -13,6 +13,12 @@ use crate::{
     state::JobState,
 };
 
+/// The unit of the waits for a node's storage. It does not grow with long steps.
+#[must_use]
+pub fn patience(step_timeout: Duration) -> Duration {
+    step_timeout.min(Duration::from_secs(60))
+}
+
 /// A node's latest probes, which all had the same result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {

@@ -3,7 +3,7 @@
 pub use job_types::{backoff, finish::FinalDigests};
 
 pub use crate::{
-    access::Access,
+    access::{Access, patience as storage_patience},
     hosts,
     plan_cause::PlanCause,
     probe as links, recovery,

@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
-use job::{plan::Purpose, state::Phase, unstable::Access};
+use job::{
+    plan::Purpose,
+    state::Phase,
+    unstable::{Access, storage_patience},
+};
 
 use super::{Agent, Context, io::Effect};
 use crate::agent::{probe::ProbeError, pulse};
@@ -97,7 +101,7 @@ impl Agent {
         let now = self.cx.now();
         let prober = &self.cx.prober;
         if let Some(began) = prober.running {
-            let limit = self.cx.timeouts.step;
+            let limit = storage_patience(self.cx.timeouts.step);
             if self.cx.since(began) > limit {
                 let why =
                     format!("the checkpoint folder has not answered for {} s", limit.as_secs());

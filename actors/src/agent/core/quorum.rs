@@ -9,7 +9,7 @@ use job::{
     Era,
     leader::Beat,
     reforming::{Begun, Pulse},
-    unstable::{AgentMessage, ToWorker},
+    unstable::{AgentMessage, ToWorker, storage_patience},
     witness::{Sight, Witness},
 };
 
@@ -71,7 +71,8 @@ impl Quorum {
 
     /// Whether the folder is a copy of the job's. A network file system may cache a file for a minute.
     pub(super) fn has_copy_of_folder(&self, cx: &Context) -> bool {
-        self.shares_folder() == Some(false) && cx.since(self.written_after) > cx.timeouts.step * 3
+        self.shares_folder() == Some(false)
+            && cx.since(self.written_after) > storage_patience(cx.timeouts.step) * 3
     }
 
     /// Whether a group with a quorum has written a storage heartbeat recently, and long after it

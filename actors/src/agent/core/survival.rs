@@ -219,7 +219,7 @@ impl Agent {
         }
     }
 
-    /// RES-3: a refusal may pass, but not after so long.
+    /// RES-3: a refusal may pass, and an outage of UDP looks like one, so the node exits only late.
     pub(super) fn on_era_refused(&mut self, why: String) {
         let since = self.survival.refused_since.unwrap_or(self.cx.now());
         self.on_era_changed(Err(why.clone()));
@@ -229,7 +229,7 @@ impl Agent {
         }
         self.survival.refused_since = Some(since);
         let line = format!("cannot join the group that continues the job: {why}");
-        if self.cx.since(since) > self.cx.timeouts.step {
+        if self.cx.since(since) > self.cx.timeouts.long_phase() {
             self.shutdown.mark_outdated();
             self.end(Some(Outcome::Fenced(line)));
         } else if self.cx.since(since) > self.cx.timeouts.reform {

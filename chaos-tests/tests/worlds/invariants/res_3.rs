@@ -51,7 +51,9 @@ impl Invariant for NoWaitInVain {
 
     fn see(&mut self, world: &World, _: &Chronicle, seen: &Seen) -> Result<(), String> {
         match seen {
-            Seen::Fact { event: Event::JobStopped { .. }, .. } => {
+            Seen::Fact { era, .. } if world.truth().is_some_and(|job| job.era > *era) => {}
+            // Without a seal, silent nodes may hold steps that the stop could not save.
+            Seen::Fact { event: Event::JobStopped { .. }, state, .. } if state.is_sealed() => {
                 self.leaders = world.leaders();
                 self.started = None;
             }

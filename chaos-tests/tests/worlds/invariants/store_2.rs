@@ -29,6 +29,8 @@ pub(super) struct WritersSave {
     due: Option<Micros>,
     /// The latest time at which each node could write, or was no member.
     could_write: Vec<Micros>,
+    /// The number of workers that had been started when the job was last restarted from outside.
+    replaced_workers: usize,
     /// The messages of all `node_excluded` alerts.
     alerts: String,
 }
@@ -49,6 +51,7 @@ impl WritersSave {
             unable: 0,
             due: None,
             could_write: Vec::new(),
+            replaced_workers: 0,
             alerts: String::new(),
         }
     }
@@ -74,8 +77,9 @@ impl WritersSave {
         let now = world.now();
         self.could_write.resize(world.nodes(), now);
         let is_disturbed = now < self.orders.borrow().disturbed + self.bound;
-        let has_writer =
-            (0..world.nodes()).any(|node| is_member(world, node) && world.can_write(node));
+        let with_quorum = world.with_quorum();
+        let has_writer = (0..world.nodes())
+            .any(|node| with_quorum[node] && is_member(world, node) && world.can_write(node));
         for node in 0..world.nodes() {
             if world.can_write(node) || !is_member(world, node) || !has_writer {
                 self.could_write[node] = now;
@@ -126,6 +130,14 @@ impl Invariant for WritersSave {
                 self.orders.borrow_mut().notices.remove(node);
             }
             Seen::Announced { event: "node_excluded", message } => self.alerts += message,
+            // A node that starts while the job can show no sign of life restarts it (LG-3).
+            Seen::EraBegun { node, .. } if self.able_for(world) < self.bound => {
+                let has_worker = |worker: &Worker| worker.node == *node && lives(worker);
+                if !world.workers().iter().any(has_worker) {
+                    self.replaced_workers = world.workers().len();
+                }
+            }
+            Seen::WorkerExited { worker, .. } if *worker < self.replaced_workers => {}
             Seen::WorkerExited { worker, how } => {
                 let worker = world.worker(*worker);
                 let lived = |other: &Worker| lives(other) || std::ptr::eq(other, worker);

@@ -29,5 +29,13 @@ fn wanted(state: &JobState, view: &View) -> Option<Reforming> {
         }
     }
     // Whoever has just come changes nothing until it could look.
-    known.then(Reforming::on)
+    known.then(|| match state.non_writers().len() {
+        0 => Reforming::on(),
+        count => Reforming {
+            automatic: true,
+            why: format!(
+                "only for nodes that can write to the checkpoint folder, and {count} cannot"
+            ),
+        },
+    })
 }

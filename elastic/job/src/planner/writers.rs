@@ -7,14 +7,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
-    NodeId,
+    NodeId, access,
     mesh::Mesh,
     plan::{Member, Purpose, Shard},
     planner::{
         Limits, Observed,
         handover::{self, Save},
         layout,
-        mesh::{self, distinct_nodes, is_training},
+        mesh::{self, is_training},
         sealing,
     },
     state::{JobState, Phase},
@@ -33,8 +33,11 @@ pub(super) fn decide(state: &JobState, view: &Observed, limits: &Limits) -> Vec<
     let mut nodes = state.non_writers().clone();
     nodes.retain(|name, _| {
         let is_member = state.nodes.get(name).is_some_and(|node| node.is_live());
-        let probation =
-            if is_urgent || with_rank.contains(&name) { Duration::ZERO } else { limits.step / 2 };
+        let probation = if is_urgent || with_rank.contains(&name) {
+            Duration::ZERO
+        } else {
+            access::patience(limits.step) / 2
+        };
         (is_member || state.may_return(name)) && !view.probes.has_worked_for(name, probation)
     });
     for (name, why) in view.probes.failing_alone(limits.seal) {
@@ -125,15 +128,12 @@ fn all_writers(state: &JobState, view: &Observed) -> Vec<Member> {
     mesh::best(state, view, ready, true)
 }
 
-/// `--min-nodes` is the user's word that so many nodes have the memory to train. A trainer that
-/// describes no model is assumed to fit.
+/// A trainer that describes no model is assumed to fit.
 fn has_memory(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
-    let fits = |mesh| {
+    layout::of(state, view, ranks.len()).is_some_and(|mesh| {
         is_no_larger(state, mesh)
             || view.pricing.known().is_none_or(|(costs, given)| costs.fits(mesh, given))
-    };
-    distinct_nodes(ranks) >= state.spec.min_nodes as usize
-        || layout::of(state, view, ranks.len()).is_some_and(fits)
+    })
 }
 
 /// Whether the ranks of `mesh` hold no more state than those of the newest plan.

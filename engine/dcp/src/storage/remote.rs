@@ -102,7 +102,7 @@ impl Storage for Remote {
     fn read_small(&self, key: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
         let limit = limit.min(REQUEST_COST);
         let bytes = self.object(key)?.request(
-            Limit::of_transfer(limit as usize),
+            Limit::of_download_up_to(limit as usize),
             move |key| async move {
                 let found = key.store.get(&key.path).await?;
                 if found.meta.size > limit { Ok(None) } else { found.bytes().await.map(Some) }
@@ -157,7 +157,7 @@ impl Storage for Remote {
 
     fn replace(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
         let payload = PutPayload::from(bytes.to_vec());
-        self.object(key)?.request(Limit::of_transfer(bytes.len()), move |key| {
+        self.object(key)?.request(Limit::of_upload(bytes.len()), move |key| {
             let payload = payload.clone();
             async move { key.store.put(&key.path, payload).await.map(drop) }
         })
@@ -265,7 +265,7 @@ impl Key {
     fn create(&self, payload: PutPayload) -> io::Result<()> {
         let name = Attribute::Metadata("writer".into());
         let mine = Attributes::from_iter([(name.clone(), uuid::Uuid::new_v4().to_string())]);
-        let is_mine = self.request(Limit::of_transfer(payload.content_length()), move |key| {
+        let is_mine = self.request(Limit::of_upload(payload.content_length()), move |key| {
             let (payload, name, mine) = (payload.clone(), name.clone(), mine.clone());
             async move {
                 let options = PutOptions { attributes: mine.clone(), ..PutMode::Create.into() };
@@ -322,7 +322,7 @@ impl Opened {
     fn get(&self, at: u64, len: usize) -> impl Future<Output = io::Result<bytes::Bytes>> + use<> {
         let (range, if_match) = (Some((at..at + len as u64).into()), self.e_tag.clone());
         let options = GetOptions { range, if_match, ..GetOptions::default() };
-        self.key.retried(Limit::of_transfer(len), move |key| {
+        self.key.retried(Limit::of_download(len), move |key| {
             let options = options.clone();
             async move { key.store.get_opts(&key.path, options).await?.bytes().await }
         })

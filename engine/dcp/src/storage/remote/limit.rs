@@ -9,13 +9,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// For a request that transfers next to nothing.
-pub(super) const SHORT: Limit = Limit::of_transfer(0);
+pub(super) const SHORT: Limit = Limit::of_download(0);
 /// For a listing, which may have many pages.
 pub(super) const LISTING: Limit = Limit {
-    bytes: 0,
     shortest: Duration::from_secs(5),
     longest: Duration::from_secs(120),
     is_typical: false,
+    ..SHORT
 };
 /// For the completion of an upload, whose time depends on the number of parts.
 pub(super) const COMPLETION: Limit = Limit { shortest: Duration::from_secs(30), ..LISTING };
@@ -34,6 +34,7 @@ const RECENT: usize = 16;
 #[derive(Clone, Copy)]
 pub(super) struct Limit {
     bytes: usize,
+    is_upload: bool,
     /// No attempt is cancelled earlier.
     shortest: Duration,
     /// An attempt that takes this long has failed.
@@ -43,15 +44,25 @@ pub(super) struct Limit {
 }
 
 impl Limit {
-    pub(super) const fn of_transfer(bytes: usize) -> Self {
+    pub(super) const fn of_download(bytes: usize) -> Self {
+        let shortest = Duration::from_secs(2);
         let longest = Duration::from_secs(10 + bytes as u64 / SLOWEST);
-        Self { bytes, shortest: Duration::from_secs(2), longest, is_typical: true }
+        Self { bytes, is_upload: false, shortest, longest, is_typical: true }
+    }
+
+    /// For a download of unknown size.
+    pub(super) const fn of_download_up_to(bytes: usize) -> Self {
+        Self { is_typical: bytes <= SMALL, ..Self::of_download(bytes) }
+    }
+
+    pub(super) const fn of_upload(bytes: usize) -> Self {
+        Self { is_upload: true, ..Self::of_download(bytes) }
     }
 }
 
-/// The sizes and times of a client's latest successful attempts: small ones, and transfers.
+/// The sizes and times of a client's latest successful attempts: small ones, downloads and uploads.
 #[derive(Default)]
-pub(super) struct Timings([Mutex<VecDeque<(usize, Duration)>>; 2]);
+pub(super) struct Timings([Mutex<VecDeque<(usize, Duration)>>; 3]);
 
 impl Timings {
     pub(super) fn record(&self, limit: Limit, time: Duration) {
@@ -79,7 +90,8 @@ impl Timings {
     }
 
     fn like(&self, limit: Limit) -> MutexGuard<'_, VecDeque<(usize, Duration)>> {
-        self.0[usize::from(limit.bytes > SMALL)].lock().unwrap_or_else(PoisonError::into_inner)
+        let kind = if limit.bytes <= SMALL { 0 } else { 1 + usize::from(limit.is_upload) };
+        self.0[kind].lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -90,15 +102,16 @@ mod tests {
     #[test]
     fn an_attempt_gets_several_times_the_usual_time_and_each_repeat_twice_that() {
         let timings = Timings::default();
-        let part = Limit::of_transfer(16 << 20);
+        let part = Limit::of_upload(16 << 20);
         let seconds = |limit| [0, 1, 9].map(|repeat| timings.allowed(limit, repeat).as_secs());
+        timings.record(Limit::of_download(16 << 20), Duration::from_millis(100));
         assert_eq!(seconds(part), [26, 52, 138]);
         assert_eq!(seconds(SHORT), [10, 10, 10]);
 
         // One late answer changes nothing, and a smaller part counts by its size.
         timings.record(part, Duration::from_secs(20));
         for _ in 0..7 {
-            timings.record(Limit::of_transfer(8 << 20), Duration::from_secs(1));
+            timings.record(Limit::of_upload(8 << 20), Duration::from_secs(1));
         }
         timings.record(SHORT, Duration::from_millis(20));
         assert_eq!(seconds(part), [8, 16, 138]);

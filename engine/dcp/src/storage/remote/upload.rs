@@ -62,7 +62,7 @@ impl Multipart {
         };
         self.wait_until_in_flight(self.most_in_flight - 1)?;
         let (index, part) = (self.next_index(), PutPayload::from(std::mem::take(&mut self.buffer)));
-        let request = self.key.retried(Limit::of_transfer(part.content_length()), move |key| {
+        let request = self.key.retried(Limit::of_upload(part.content_length()), move |key| {
             let (id, part) = (id.clone(), part.clone());
             async move { key.store.put_part(&key.path, &id, index, part).await }
         });
