@@ -127,5 +127,6 @@ def test_models_are_placed_and_determinism_is_explained() -> None:
     process = on_two_gpus(PYTHON, SCRIPTS / "two_gpus.py", NULL_CUDA_MEMORY="2000000000")
     output = process.finish(1)
     assert "all checks have passed" in output, output
+    assert output.count("a GPU that this worker does not own") == 1
     assert re.search("the worker of cuda:1 holds .* on cuda:0, which is another worker's", output)
     assert "--elastic.reduction=fast" in output.splitlines()[-1], output

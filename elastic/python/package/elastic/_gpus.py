@@ -6,7 +6,8 @@ change what released scripts get from `torch.cuda.device_count()` and `cuda:N`.
 """
 
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, wraps
+from itertools import chain
 from types import ModuleType
 from typing import Any
 
@@ -59,6 +60,22 @@ def redirect(place: Any) -> Any:
     return place
 
 
+def redirect_request(place: Any) -> Any:
+    """For a place that the script has named."""
+    own = redirect(place)
+    if own != place and str(place) != "cuda":
+        warn_of_redirection()
+    return own
+
+
+@cache
+def warn_of_redirection() -> None:
+    warn(
+        f"the script loads a model onto a GPU that this worker does not own, so it goes to "
+        f"{device()}. Its modules take inputs on either, but its weights are on elastic.device()"
+    )
+
+
 def wrap_max_memory(module: ModuleType) -> None:
     """Every library's `device_map="auto"` takes its GPUs from this function."""
     stock = module.get_max_memory
@@ -72,7 +89,9 @@ def wrap_max_memory(module: ModuleType) -> None:
         max_memory.clear()
         for place, budget in budgets.items():
             own = redirect(place)
-            max_memory[own] = max_memory.get(own, 0) + budget
+            if own in max_memory:
+                budget = min(max_memory[own] + budget, free_memory()[own])
+            max_memory[own] = budget
         return stock(max_memory)
 
     replace_function(module, "get_max_memory", get_max_memory)
@@ -107,12 +126,15 @@ def wrap_from_pretrained(module: ModuleType) -> None:
         if given is None:
             return stock(kind, *arguments, **options)
         if isinstance(given, dict):
-            options["device_map"] = {name: redirect(place) for name, place in given.items()}
+            options["device_map"] = {name: redirect_request(to) for name, to in given.items()}
         else:
-            options["device_map"] = redirect(given)
+            options["device_map"] = redirect_request(given)
         loaded = stock(kind, *arguments, **options)
         # With `output_loading_info`, it is a pair.
-        ForeignInputs(loaded[0] if isinstance(loaded, tuple) else loaded)
+        model = loaded[0] if isinstance(loaded, tuple) else loaded
+        for part in model.modules():
+            if place_of(part) is not None:
+                ForeignInputs(part)
         return loaded
 
     module.PreTrainedModel.from_pretrained = classmethod(from_pretrained)
@@ -124,7 +146,7 @@ def wrap_pipeline(module: ModuleType) -> None:
     @wraps(stock)
     def construct(pipeline: Any, model: Any, *arguments: Any, **options: Any) -> None:
         if options.get("device") is not None:
-            options["device"] = redirect(options["device"])
+            options["device"] = redirect_request(options["device"])
         elif getattr(model, "hf_device_map", None) is None:
             options["device"] = device()
         stock(pipeline, model, *arguments, **options)
@@ -132,8 +154,12 @@ def wrap_pipeline(module: ModuleType) -> None:
     module.Pipeline.__init__ = construct
 
 
+def place_of(module: nn.Module) -> torch.device | None:
+    return next((tensor.device for tensor in chain(module.parameters(), module.buffers())), None)
+
+
 class ForeignInputs:
-    """Lets a script call a model on the GPU that it asked for, although the model is on its own."""
+    """Lets a script call a module on the GPU that it asked for, although it is on its own."""
 
     def __init__(self, model: nn.Module) -> None:
         self.own = device()
@@ -144,20 +170,22 @@ class ForeignInputs:
         model.register_forward_hook(self.return_outputs)
 
     def fetch_inputs(self, model: nn.Module, args: Any, kwargs: Any) -> Any:
-        self.origin = None
         if torch.compiler.is_compiling():
             return None
+        self.origin = None
         places = [tensor.device for tensor in tensors_in((args, kwargs))]
         if not places or places[0] not in self.foreign:
             return None
         # The script may have moved the model since.
-        if next(model.parameters()).device != self.own:
+        if place_of(model) != self.own:
             return None
         self.origin = places[0]
         return move((args, kwargs), self.origin, self.own)
 
     def return_outputs(self, model: nn.Module, args: Any, outputs: Any) -> Any:
-        return None if self.origin is None else move(outputs, self.own, self.origin)
+        if torch.compiler.is_compiling() or self.origin is None:
+            return None
+        return move(outputs, self.own, self.origin)
 
 
 def move(values: Any, source: torch.device, target: torch.device) -> Any:

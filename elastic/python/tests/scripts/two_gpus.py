@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import accelerate
 import pytest
 import safetensors.torch
 import torch
@@ -49,13 +50,18 @@ def libraries_use_the_workers_gpu() -> None:
     for device_map in ("auto", "sequential", "cuda", "cuda:0", 0, {"": 0}):
         assert places(load(device_map)) == {"cuda:1"}, device_map
     assert places(load("auto", max_memory={0: "400KB", 1: "400KB"})) == {"cuda:1"}
+    budgets = accelerate.utils.get_max_memory({0: "1500MB", 1: "1500MB"})
+    assert budgets == {1: torch.cuda.mem_get_info(1)[0]}
     loaded = safetensors.torch.load_file("base/model.safetensors", device="cuda")
     assert {str(tensor.device) for tensor in loaded.values()} == {"cuda:1"}
     log = Path(os.environ["NULL_CUDA_LOG"], f"{os.getpid()}.log").read_text()
     assert re.findall(r"(?m)^context (\d)", log) == ["1"]
     # A script that goes on to use the GPU that it has named.
-    logits = load("cuda:0")(input_ids=ids[None].to("cuda:0")).logits
-    assert logits.device.index == 0
+    teacher, inputs = load("cuda:0"), ids[None].to("cuda:0")
+    hidden = teacher.model(inputs).last_hidden_state
+    embedded = teacher.get_input_embeddings()(inputs)
+    outputs = teacher(input_ids=inputs).logits, hidden, embedded, teacher.lm_head(hidden)
+    assert [output.device.index for output in outputs] == [0] * 4
     sys.modules["elastic._gpus"].warn_of_foreign_memory()
 
 
