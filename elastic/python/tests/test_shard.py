@@ -6,6 +6,7 @@ import math
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import habits
 import irregular
@@ -152,6 +153,16 @@ def test_every_way_of_copying_sharded_weights_gives_their_values(capsys: Any) ->
     expected = nn.utils.parameters_to_vector(model.parameters()).tolist()
     assert [way for way, values in found.items() if values != expected] == []
     assert capsys.readouterr().err.count("does not follow the weight") == 1
+
+
+def test_a_list_of_numbers_is_not_searched_for_weights() -> None:
+    from elastic import _tensors
+    from elastic._patching import patched
+
+    search = Mock(wraps=_tensors.tensors_in)
+    with patched(_tensors, tensors_in=search):
+        assert list(search([list(range(1000)), [1.0, one := torch.ones(())]])) == [one]
+    assert search.call_count == 5
 
 
 def penalty(model: nn.Module, batch: Tensor) -> Tensor:

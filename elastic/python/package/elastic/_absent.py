@@ -214,6 +214,8 @@ def call(func: Callable[..., Any], name: str, args: Any, kwargs: dict[str, Any])
             return values_of(one, whole)
     if isinstance(result, np.ndarray) and not result.flags.owndata:
         result.flags.writeable = False
+    if not given:
+        return result
     by_storage = dict(zip(map(storage_id, wholes), sources, strict=True))
     for view in tensors_in(result):
         if not isinstance(view, StandIn) and (found := by_storage.get(storage_id(view))):

@@ -15,6 +15,7 @@ from ._absent import Alias, StandIn, call, unguarded
 from ._patching import patched
 from ._process import warn
 from ._source import is_library
+from ._tensors import tensors_in
 
 CONSTRUCTORS = (torch.tensor, torch.as_tensor, torch.asarray)
 SET_DATA: Any = vars(torch._C.TensorBase)["data"].__set__
@@ -70,5 +71,7 @@ class Copying(TorchFunctionMode):
 
 
 def with_values(function: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
+    if not any(isinstance(tensor, StandIn) for tensor in tensors_in((args, kwargs))):
+        return function(*args, **kwargs)
     with unguarded():
         return call(function, "", args, kwargs)

@@ -10,6 +10,8 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+NUMBERS = {bool, int, float}
+
 
 class Memory(NamedTuple):
     """The bytes of a contiguous tensor. Rust keeps `owner`, a flat view of them, alive."""
@@ -32,8 +34,11 @@ def tensors_in(value: object) -> Iterator[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         yield value
     elif isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
-            yield from tensors_in(item)
+        items = value.values() if isinstance(value, Mapping) else value
+        # A list may have millions of numbers.
+        if not NUMBERS.issuperset(map(type, items)):
+            for item in items:
+                yield from tensors_in(item)
     elif dataclasses.is_dataclass(value):
         for field in dataclasses.fields(value):
             yield from tensors_in(getattr(value, field.name, None))
