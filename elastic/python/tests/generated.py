@@ -83,6 +83,11 @@ def choose(seed: int) -> SimpleNamespace:
         chosen |= {name: rng.choice(values) for name, values in OF_EVERY_RELEASE.items()}
     if seed % 5 > 2:
         chosen |= {"term": None, "unwraps": False, "collectives": {}}
+    chosen["unusual"] = rng.choice([None] * 4 + habits.UNUSUAL)
+    chosen["shares_rows"] = rng.random() < 0.3
+    # In the pass that judges a loop's gather, the launcher's missing variable would end the script.
+    if kind == "loop" and chosen["unusual"] == "launcher":
+        chosen |= {"term": None, "collectives": {}}
     chosen["bf16"] &= "IN_FLOAT32" not in os.environ
     return SimpleNamespace(kind=kind, **chosen)
 
@@ -155,6 +160,9 @@ def forward(program: SimpleNamespace, peers: Peers, model: Any, inputs: Any) -> 
         assert not program.unwraps or type(peers.unwrap(model).head) is nn.Linear
         if program.term:
             outputs["loss"] = peers.loss(program.term, outputs["loss"], outputs["logits"])
+        if program.unusual:
+            term = peers.unusual_loss(program.unusual, model, outputs["logits"])
+            outputs["loss"] = outputs["loss"] + term / 9
     return outputs
 
 
@@ -219,6 +227,8 @@ class Steers(Callback):  # type: ignore[misc]
         assert self.is_main == state.is_world_process_zero and self.parity == state.global_step % 2
         die_once(self.program, state.global_step, self.is_main)
         meet(self.program, self.peers, "callback")
+        if self.program.unusual == "prefixed_names":
+            assert habits.head_bias(model) is model.head.bias
         self.copies = self.copier.read()
         self.seen.append([state.global_step, self.substeps, args.world_size, str(weight.dtype)])
         self.average.lerp_(weight.detach(), 0.001 if kind == "average" else 0)
@@ -251,6 +261,7 @@ def trainer_class(program: SimpleNamespace) -> Any:
         def __init__(self, **parts: Any) -> None:
             super().__init__(**parts)
             self.peers = Peers(program.guard, self.accelerator, self.args)
+            self.share = habits.Share(16)
             meet(program, self.peers, "constructor")
 
         def get_batch_samples(self, *arguments: Any) -> Any:
@@ -277,6 +288,8 @@ def trainer_class(program: SimpleNamespace) -> Any:
                 assert self.peers.unwrap(wrapped).head is self.model.head
 
         def get_train_dataloader(self) -> Any:
+            if program.sampler == "sequential" and program.shares_rows:
+                return DataLoader(rows(16), 2, sampler=self.share)  # type: ignore[arg-type]
             if program.sampler not in ("longer", "shorter"):
                 return super().get_train_dataloader()
             sampler = Varying(DEVICES if program.sampler == "longer" else -DEVICES)
@@ -427,9 +440,8 @@ def with_accelerator(program: SimpleNamespace, elastic: Any) -> dict[str, Any] |
         die_once(program, step, accelerator.is_main_process)
         rate = optimizer.param_groups[0]["lr"]
         # Under DDP, these terms put other devices' values into the number.
-        shown = (
-            0 if program.term in ("reported mean", "global mean", "gather layer") else loss.item()
-        )
+        is_mixed = program.term in ("reported mean", "global mean", "gather layer")
+        shown = 0 if is_mixed or program.unusual == "reduced_loss" else loss.item()
         records.lines.append(["step", epoch, len(loader), shown, float(norm), rate])
         if program.schedule == "unprepared":
             schedule.step()

@@ -2,8 +2,10 @@
 
 import copy
 import io
+import os
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,7 @@ import torch.distributed.nn.functional as differentiable
 from torch import Tensor, nn
 from torch.distributed import all_reduce
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.utils.data import Sampler
 
 GUARDS = ["world_size", "world_size", "num_processes", "remembered", "initialized", "off"]
 COLLECTIVES = """
@@ -22,7 +25,39 @@ COLLECTIVES = """
 """.split()
 # Losses that need no other device's samples, although they call a collective.
 HARMLESS = ["reduced count", "gathered count", "reported mean", "global mean", "gather layer"]
+# More such losses, which need the helper's memory, a launcher, or the accelerator.
+UNUSUAL = """
+    remembered_size tried_size launcher reduced_loss dropout own_part prefixed_names
+""".split()
 HARMFUL = ["negatives", "negatives in a buffer", "negatives with gradients"]
+
+
+def tried_place() -> tuple[int, int]:
+    """The rank and the number of processes."""
+    try:
+        return dist.get_rank(), dist.get_world_size()
+    except Exception:
+        return 0, 1
+
+
+def head_bias(model: Any) -> Tensor:
+    prefix = "module." if hasattr(model, "module") else ""
+    bias: Tensor = dict(model.named_parameters())[f"{prefix}head.bias"]
+    return bias
+
+
+class Share(Sampler[int]):
+    """It takes its process's part of each step's rows, in order."""
+
+    def __init__(self, rows: int) -> None:
+        rank, count = tried_place()
+        self.indices = [row for row in range(rows) if row // 2 % count == rank]
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.indices)
 
 
 class Peers:
@@ -31,6 +66,8 @@ class Peers:
     def __init__(self, guard: str, accelerator: Any, args: Any = None) -> None:
         self.guard, self.accelerator, self.args = guard, accelerator, args
         self.were_several = accelerator.num_processes > 1
+        self.first_size = dist.get_world_size() if dist.is_initialized() else 1
+        self.tried_size = tried_place()[1]
 
     def count(self) -> int:
         if self.guard == "off":
@@ -111,6 +148,37 @@ class Peers:
                 value = whole[-1]
         return value.item()
 
+    def unusual_loss(self, kind: str, model: Any, logits: Tensor) -> Tensor:
+        """A term whose gradient under DDP is that of one process."""
+        term, rows = logits.square().sum() / 9, torch.tensor(float(len(logits)))
+        count = 1 if self.guard == "off" else self.accelerator.num_processes
+        match kind:
+            case "remembered_size":
+                if dist.is_initialized():
+                    dist.all_reduce(rows)
+                rows /= self.first_size
+            case "tried_size":
+                with suppress(ValueError):
+                    dist.all_reduce(rows)
+                rows /= self.tried_size
+            case "launcher" if dist.is_initialized():
+                assert int(os.environ["LOCAL_RANK"]) in dist.get_process_group_ranks(None)
+            case "reduced_loss" if count > 1:
+                term = self.accelerator.reduce(term, "mean") * count
+            case "dropout":
+                rows = self.accelerator.gather(rows).mean() if count > 1 else rows
+                term = nn.functional.dropout(logits / rows, 0.5).square().sum()
+                return term + logits.mean() * torch.rand(())
+            case "own_part":
+                values = logits.detach()
+                if count > 1:
+                    parts = self.accelerator.gather(values).split(len(values))
+                    values = parts[self.accelerator.process_index]
+                term = (logits * values).sum() / 9
+            case "prefixed_names":
+                assert head_bias(model).requires_grad
+        return term / rows
+
     def loss(self, kind: str, loss: Tensor, logits: Tensor) -> Tensor:
         """Adds a term to a micro-batch's loss."""
         count, features = self.count(), logits.flatten(1)
@@ -184,6 +252,10 @@ def halve(values: Tensor) -> Tensor:
     return values / 2
 
 
+def same(value: Tensor) -> Tensor:
+    return value * torch.tensor(1.0)
+
+
 # Each takes a model and another of its kind, and gives the first one's weights.
 COPIES: dict[str, Callable[[Any, Any], Any]] = {
     "clone": each(lambda p: p.detach().clone()),
@@ -202,6 +274,7 @@ COPIES: dict[str, Callable[[Any, Any], Any]] = {
     "set_": each(lambda p: torch.empty(0).set_(p.detach())),
     "copy_": each(lambda p: torch.empty_like(p).copy_(p)),
     "script": each(lambda p: torch.jit.script(halve)(p) * 2),
+    "under a transform": each(lambda p: p.detach().clone() * torch.func.grad(same)(torch.ones(()))),
     "assign": assigned(lambda p: p),
     "assign data": assigned(lambda p: p.data),
     "assign cpu": assigned(lambda p: p.detach().cpu()),

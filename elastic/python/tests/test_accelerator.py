@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import accelerate
+import habits  # noqa: F401
 import pytest
 import torch
 from differential import assert_same, files
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader
 DATA = torch.linspace(-1, 1, 64).view(16, 4)
 SPLIT = accelerate.DataLoaderConfiguration(split_batches=True)
 ACROSS = accelerate.utils.GradientAccumulationPlugin(num_steps=3, sync_with_dataloader=False)
+NEGATIVES = "habits.Peers('initialized', accelerator).loss('negatives', 0, model(x))"
 
 
 @pytest.fixture(autouse=True)
@@ -112,11 +114,19 @@ def train(
         ({"each_epoch": "accelerator.gradient_accumulation_steps = 4"}, "cannot change"),
         ({"gradient_accumulation_steps": 1, "gradient_accumulation_plugin": ACROSS}, "sync_with"),
         ({"devices": 2, "loss": "accelerator.gather(model(x)).mean()"}, "depends on accelerator.g"),
+        ({"devices": 2, "loss": NEGATIVES}, "depends on torch.distributed.all_gather"),
     ],
 )
 def test_what_would_differ_from_accelerate_is_refused(arguments: Any, message: str) -> None:
     with pytest.raises((ValueError, RuntimeError), match=message):
         train(**arguments)
+
+
+def test_a_distributed_sampler_gives_all_samples() -> None:
+    accelerator = prepared(devices=2)[0]
+    sampler = torch.utils.data.DistributedSampler[int](DATA, shuffle=False)  # type: ignore[arg-type]
+    loader = accelerator.prepare(DataLoader(DATA, 2, sampler=sampler))  # type: ignore[arg-type]
+    assert torch.equal(torch.cat(list(loader)), DATA)
 
 
 def test_a_loop_without_epochs_is_refused() -> None:

@@ -3,6 +3,7 @@
 import copy
 import os
 import random
+from collections import OrderedDict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -234,12 +235,14 @@ def test_loss_scaling_skips_the_steps_that_the_stock_trainer_skips(shard: bool) 
     assert_same(*found, tolerance=1e-2)
 
 
-def test_code_that_divides_work_sees_one_process_and_code_that_waits_sees_all() -> None:
+def test_a_callback_that_divides_work_or_waits_sees_one_process() -> None:
     seen = []
 
     class Waits(transformers.TrainerCallback):
+        place = 0
+
         def on_save(self, args: Any, *_: Any, **__: Any) -> None:
-            seen.append(args.world_size)
+            seen.append([4, 5][self.place :: args.world_size])
             if args.world_size > 1:
                 torch.distributed.barrier()
 
@@ -252,7 +255,7 @@ def test_code_that_divides_work_sees_one_process_and_code_that_waits_sees_all() 
     trainer = build(partial(ours, devices=2), "causal", waits, Divides(), max_steps=1)
     assert trainer.args.world_size == 2
     trainer.train()
-    assert seen == [2, [1, 2, 3]]
+    assert seen == [[4, 5], [1, 2, 3]]
     assert trainer.args.world_size == trainer.accelerator.num_processes == 1
 
 
@@ -263,7 +266,8 @@ def test_a_trainer_for_several_devices_finds_its_model_as_under_ddp() -> None:
             return model if is_one else torch.nn.parallel.DistributedDataParallel(model)
 
         def _save_checkpoint(self, model: Any, *_: Any, **__: Any) -> None:
-            assert isinstance(model.module, type(model)) and not hasattr(model.module, "module")
+            assert model.module is model and not hasattr(model, "module")
+            assert "module" not in dir(model)
             copies.extend(map(copy.deepcopy, (model, model.module)))
 
     copies = list[Any]()
@@ -279,7 +283,8 @@ def weights_of(**changes: Any) -> Any:
 
     program = generated.choose(0)
     plain = {"loss": "tokens", "sampler": "sequential", "length": {"max_steps": 1}, "tied": False}
-    vars(program).update(plain | {"copies": [], "collectives": {}, "unwraps": True} | changes)
+    vars(program).update(plain | {"copies": [], "collectives": {}, "unwraps": True})
+    vars(program).update({"unusual": None, "shares_rows": False} | changes)
     return (generated.with_trainer(program, elastic) or {})["weights"]
 
 
@@ -291,16 +296,111 @@ def test_collectives_that_leave_the_gradient_alone_train_as_without_them() -> No
         assert_same(found, weights_of(term=term, guard="off"))
 
 
+def step_of(loss: Any, data: Any = None, rank: int = 0, **options: Any) -> Any:
+    """The weights after a step of two devices, with `loss(trainer, model, values)`."""
+
+    class Own(transformers.Trainer):
+        def compute_loss(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Any:
+            return loss(self, model, inputs["input"])
+
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(OrderedDict(head=torch.nn.Linear(2, 4)))
+    settings: Any = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0, "max_steps": 1}
+    settings |= {"per_device_train_batch_size": 2, "save_strategy": "no", "disable_tqdm": True}
+    args = transformers.TrainingArguments("out", use_cpu=True, **settings)
+    data = data or [{"input": row} for row in torch.linspace(-1, 1, 8).view(4, 2)]
+    _, earlier_size = habits.tried_place()
+    trainer = ours(Own, devices=2, **options)(model=model, args=args, train_dataset=data)
+    trainer.peers = habits.Peers("world_size", trainer.accelerator, args)
+    trainer.peers.tried_size = earlier_size
+    set_rank = trainer._processes.set_rank
+    # A test double of a larger job, in which this process has another rank.
+    trainer._processes.set_rank = lambda _: set_rank(rank)
+    try:
+        set_rank(rank)
+        trainer.train()
+    finally:
+        set_rank(0)
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("kind", habits.UNUSUAL)
+def test_an_unusual_loss_trains_as_in_one_process(kind: str, capsys: Any) -> None:
+    def loss(trainer: Any, model: Any, values: Any) -> Any:
+        return trainer.peers.unusual_loss(kind, model, model(values))
+
+    def alone(trainer: Any, model: Any, values: Any) -> Any:
+        trainer.peers.guard = "off"
+        return trainer.peers.unusual_loss(kind if kind in own else "", model, model(values))
+
+    own = ("dropout", "own_part")
+    shard = kind in ("launcher", "remembered_size")
+    assert_same(step_of(loss, rank=1, shard=shard), step_of(alone, shard=shard))
+    assert ("process group raised KeyError" in capsys.readouterr().err) == (kind == "launcher")
+
+
+def test_on_another_rank_a_gathered_number_is_a_number() -> None:
+    def loss(trainer: Any, model: Any, values: Any) -> Any:
+        assert not trainer.is_world_process_zero() and not trainer.args.should_save
+        half = trainer.accelerator.gather(torch.tensor(0.5))
+        assert half.item() == 0.5 and f"{half:.2f}" == "0.50" and half.sum().item() == 1
+        return model(values).mean()
+
+    step_of(loss, rank=1)
+
+
+def test_a_loss_that_cannot_be_judged_trains_with_a_warning(capsys: Any) -> None:
+    class Copy(torch.autograd.Function):
+        @staticmethod
+        def forward(_: Any, values: Any) -> Any:
+            return values.clone()
+
+        @staticmethod
+        def backward(_: Any, *gradients: Any) -> Any:
+            return gradients
+
+    def loss(trainer: Any, model: Any, values: Any) -> Any:
+        one = trainer.accelerator.gather(torch.ones(())).max()
+        return Copy.apply(model(values) / one).mean()  # type: ignore[no-untyped-call]
+
+    assert_same(step_of(loss), step_of(lambda _, model, values: model(values).mean()))
+    assert "operations that cannot be repeated" in capsys.readouterr().err
+
+
+def test_a_stream_that_divides_itself_gives_all_of_its_samples() -> None:
+    class Stream(torch.utils.data.IterableDataset[Any]):
+        def state_dict(self) -> dict[str, Any]:
+            return {}
+
+        def load_state_dict(self, state: Any) -> None: ...
+
+        def __iter__(self) -> Any:
+            rank, count = torch.distributed.get_rank(), torch.distributed.get_world_size()
+            return ({"input": torch.full((2,), float(row))} for row in range(rank, 4, count))
+
+    def loss(_: Any, model: Any, values: Any) -> Any:
+        seen.update(values[:, 0].tolist())
+        return model(values).mean()
+
+    seen = set[float]()
+    step_of(loss, Stream(), rank=1)
+    assert seen == {0, 1, 2, 3}
+
+
 def test_each_collective_answers_for_all_devices(capsys: Any) -> None:
     trainer = build(partial(ours, devices=3), "causal")
     peers = habits.Peers("world_size", trainer.accelerator, trainer.args)
     assert {peers.agree(name, 1.5) for name in habits.COLLECTIVES} == {1.5}
-    assert "sees only its own rank's values" in capsys.readouterr().err
-    assert not torch.distributed.is_initialized()
+    warnings = capsys.readouterr().err
+    assert "sees only its own rank's values" in warnings and "do not divide data" in warnings
+    assert not torch.distributed.is_initialized() and len(habits.Share(8)) == 8
     sampler = torch.utils.data.DistributedSampler[int](trainer.train_dataset, shuffle=False)
     trainer._get_train_sampler = lambda *_: sampler
     assert len(sampler) == 3 and len(trainer.get_train_dataloader()) == 5
     assert list(sampler) == list(range(9))
+    sampler = type("Weighted", (torch.utils.data.DistributedSampler,), {})(trainer.train_dataset)
+    trainer.get_train_dataloader()
+    assert "Weighted has num_replicas=3" in capsys.readouterr().err
     build(ours, "causal")
     with pytest.raises(ValueError, match="process group has not been initialized"):
         torch.distributed.barrier()
@@ -310,6 +410,14 @@ def test_a_loss_that_needs_other_devices_samples_is_refused() -> None:
     for term, guard in zip(habits.HARMFUL, ["initialized", "world_size"] * 2, strict=False):
         with pytest.raises(RuntimeError, match=r"depends on torch.distributed.all_gather.*habits"):
             weights_of(term=term, guard=guard)
+
+    def negatives(trainer: Any, model: Any, values: Any) -> Any:
+        peers = habits.Peers("initialized", trainer.accelerator)
+        return peers.loss("negatives", torch.zeros(()), model(values))
+
+    for shard in (False, True):
+        with pytest.raises(RuntimeError, match="depends on torch.distributed.all_gather"):
+            step_of(negatives, shard=shard)
 
     def with_a_queue(model: Any, inputs: Any, **_: Any) -> Any:
         logits = model(**inputs).logits.flatten(1)

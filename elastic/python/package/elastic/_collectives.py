@@ -3,6 +3,9 @@
 Micro-batches run at different times on different ranks, so they cannot exchange anything. Each
 collective answers as if every device had passed the caller's values. That is exact for what all
 devices agree on, and a mean over devices is the caller's own value.
+
+A script that asks whether there is a process group learns that there is none, wherever it asks. Its
+code for one process is then consistent, and does not look for a launcher's variables.
 """
 
 import copy
@@ -22,7 +25,7 @@ from torch.distributed import distributed_c10d as c10d
 from ._dependence import Source, Tape
 from ._patching import patched
 from ._process import device
-from ._source import LIBRARIES, is_library
+from ._source import LIBRARIES, conditions, expects_error, is_library
 
 
 class World(Protocol):
@@ -34,6 +37,8 @@ class World(Protocol):
     def size(self) -> int: ...
     def index(self) -> int: ...
     def note(self, caller: FrameType, name: str) -> str: ...
+    def note_rank(self, caller: FrameType) -> None: ...
+    def has_group(self, caller: FrameType) -> bool: ...
 
 
 class Done:
@@ -201,11 +206,24 @@ def answered(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
         # The script may have made a process group of its own.
         if current is None or dist.is_initialized():
             return stock(*args, **kwargs)
+        caller = sys._getframe(1)
+        if is_probe(caller) and not current.world.has_group(caller):
+            return stock(*args, **kwargs)
+        if name == "get_rank" and not is_library(caller):
+            current.world.note_rank(caller)
         if name not in QUIET:
             current.site = current.world.note(script_frame(), f"torch.distributed.{name}")
         return getattr(current, name)(*args, **kwargs)
 
     return call
+
+
+def is_probe(caller: FrameType) -> bool:
+    """Whether the script tries the call to find out if there is a process group."""
+    if not expects_error(caller, ValueError):
+        return False
+    guards = conditions(caller)
+    return "world_size" not in guards and "num_processes" not in guards
 
 
 def noted(name: str, stock: Callable[..., Any]) -> Callable[..., Any]:
@@ -227,21 +245,22 @@ def script_frame() -> FrameType:
 
 
 @contextmanager
-def initialized() -> Iterator[None]:
-    """Makes `is_initialized()` true for the script. Libraries would look for a real group.
+def asking(world: World) -> Iterator[None]:
+    """Lets `world` answer the script's `is_initialized()`. Libraries would look for a real group.
 
     The function itself stays, because `torch.compile` knows it by its identity.
     """
     kind = type(c10d._world)
     stock: Any = vars(kind)["default_pg"]
 
-    def default_group(world: object) -> object:
+    def default_group(owner: object) -> object:
+        group = stock.fget(owner)
         # Between the two is the property `GroupMember.WORLD`.
-        asking = sys._getframe(2)
-        is_asked = asking.f_code is c10d.is_initialized.__code__ and asking.f_back
-        if is_asked and not is_library(sys._getframe(3)):
+        function = sys._getframe(2)
+        caller = function.f_back if function.f_code is c10d.is_initialized.__code__ else None
+        if group is None and caller and not is_library(caller) and world.has_group(caller):
             return current
-        return stock.fget(world)
+        return group
 
     with patched(kind, default_pg=stock.getter(default_group)):
         yield

@@ -2,8 +2,9 @@
 
 import random
 from collections import deque
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -49,6 +50,16 @@ def to_device(value: Any, device: torch.device) -> Any:
     return value.to(device) if isinstance(value, Tensor) else value
 
 
+# Sets what the script's datasets, samplers and collators learn about other processes.
+script_view: Callable[[], AbstractContextManager[None]] = nullcontext
+
+
+@contextmanager
+def loading() -> Iterator[None]:
+    with script_view():
+        yield
+
+
 def fetch(data: Samples, samples: list[int]) -> list[Any]:
     many = getattr(data, "__getitems__", None)
     rows: list[Any] = many(samples) if many else [data[index] for index in samples]
@@ -82,6 +93,7 @@ class Batches:
         ahead = PREFETCH_FACTOR * self.num_workers
         return Order(order_seed(), not self.shuffle, self.epoch_steps, False, ahead)
 
+    @loading()
     def fingerprint(self) -> str:
         samples = digest([self.data[0], self.data[len(self) - 1]])[:8]
         order = "" if self.shuffle else " in order"
@@ -91,6 +103,7 @@ class Batches:
     def trial_samples(self, index: int) -> list[int]:
         return [(index * self.batch_size + row) % len(self) for row in range(self.batch_size)]
 
+    @loading()
     def load(self, step: int, index: int, samples: tuple[int, ...]) -> tuple[Any, Any]:
         """Also returns the random generators' states, from which the forward pass continues."""
         reseed(step, index)
@@ -124,6 +137,7 @@ class Batches:
         self.held[step, index, tuple(samples)] = batch, rng_state()
         return batch, size
 
+    @loading()
     def get(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
         """A micro-batch and its size, which may be 0. It seeds the forward pass."""
         reseed(step, index)

@@ -5,7 +5,6 @@ repeated with other values for the other devices, and the gradients are compared
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -19,10 +18,15 @@ from ._tensors import tensors_in
 # Of the change of a gradient, relative to its norm.
 TOLERANCE = 1e-3
 BACKWARD = (Tensor.backward, torch.autograd.backward)
+TO_NUMBER = (Tensor.item, Tensor.__float__, Tensor.__int__, Tensor.__bool__)
 ONE_BATCH = (
     "but each micro-batch runs on its own. For a loss over several devices' samples, raise the "
     "batch size per device and pass devices=1, or use `elastic torchrun`"
 )
+
+
+class Dependent(RuntimeError):
+    """The loss needs other devices' samples."""
 
 
 class Received(Tensor):
@@ -41,6 +45,8 @@ class Received(Tensor):
                 cls.tape.check(tensor)
             return func(*args, **kwargs)
         with unguarded():
+            if func in TO_NUMBER:
+                return func(cls.tape.own_number(args[0]))
             result = func(*args, **kwargs)
             cls.tape.record(func, args, kwargs, result)
         return result
@@ -49,8 +55,9 @@ class Received(Tensor):
         return self.detach().clone()
 
     def __format__(self, spec: str) -> str:
+        assert self.tape
         with unguarded():
-            return format(self.detach(), spec)
+            return format(self.tape.own_number(self) if spec else self.detach(), spec)
 
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         with unguarded():
@@ -80,9 +87,10 @@ class Operation(NamedTuple):
 
 
 class Tape:
-    def __init__(self, kept: Any) -> None:
+    def __init__(self, kept: Any, devices: int, warn: Callable[[str], None]) -> None:
         """`kept` has the script's tensors that hold received values, such as a queue of samples."""
         self.kept, self.entries = kept, list[Source | Operation]()
+        self.devices, self.warn = devices, warn
         # By `id`: each tensor that is marked, and the collective that it comes from.
         self.marked: dict[int, tuple[Tensor, str]] = {}
 
@@ -98,6 +106,10 @@ class Tape:
         self.marked.clear()
         self.entries.clear()
         Received.tape = None
+
+    def own_number(self, tensor: Tensor) -> Tensor:
+        """A script that has only run in one process takes a gathered number for a single one."""
+        return tensor.detach().flatten()[0] if tensor.numel() == self.devices else tensor.detach()
 
     def mark(self, tensor: Tensor, site: str) -> None:
         if type(tensor) in (Tensor, Received):
@@ -135,14 +147,32 @@ class Tape:
         """Raises unless other devices leave the gradient as it is. A passed loss is unmarked."""
         if id(loss) not in self.marked:
             return
-        is_independent = False
-        # What cannot be repeated may depend on them.
-        with unguarded(), suppress(RuntimeError, IndexError, TypeError, ValueError):
-            same, other = (Replay(self, is_varied).gradients(loss) for is_varied in (False, True))
-            is_independent = bool(same) and all(map(is_close, same, other))
-        if not is_independent:
-            raise RuntimeError(f"the loss depends on {self.marked[id(loss)][1]}, {ONE_BATCH}")
+        site = self.marked[id(loss)][1]
+        with unguarded():
+            is_dependent = self.is_dependent(loss)
+        if is_dependent:
+            raise Dependent(f"the loss depends on {site}, {ONE_BATCH}")
+        if is_dependent is None:
+            self.warn(
+                f"the loss uses {site} in operations that cannot be repeated. If its gradient "
+                "depends on other devices' values, the result is not that of DDP"
+            )
         loss.__class__ = Tensor
+
+    def is_dependent(self, loss: Tensor) -> bool | None:
+        """`None` if that cannot be found out."""
+        if not loss.requires_grad:
+            # It consists of received values alone.
+            return True
+        replay = Replay(self, is_varied=False)
+        try:
+            same = replay.gradients(loss)
+            other = Replay(self, is_varied=True).gradients(loss)
+        except (RuntimeError, IndexError, TypeError, ValueError):
+            return None
+        if not all(map(is_close, same, other)):
+            return True
+        return False if replay.is_complete else None
 
 
 class Replay:
@@ -153,10 +183,14 @@ class Replay:
         self.copies: dict[int, Tensor] = {}
         # The values of this micro-batch through which a gradient reaches the model.
         self.leaves: list[Tensor] = []
+        # The backward pass of an `autograd.Function` is not recorded, so gradients may be missing.
+        self.is_complete = True
 
     def gradients(self, loss: Tensor) -> list[Tensor]:
-        for entry in self.leading_to(loss):
-            self.receive(entry) if isinstance(entry, Source) else self.run(entry)
+        # Each replay draws the same random numbers, and takes none from the micro-batch.
+        with torch.random.fork_rng([device()] if device().type == "cuda" else []):
+            for entry in self.leading_to(loss):
+                self.receive(entry) if isinstance(entry, Source) else self.run(entry)
         total = self.copies[id(loss)].sum()
         return list(torch.autograd.grad(total, self.leaves, materialize_grads=True))
 
@@ -191,14 +225,19 @@ class Replay:
         return self.copies[id(tensor)]
 
     def run(self, operation: Operation) -> None:
-        args, kwargs = tree_map_only(Tensor, self.operand, operation.arguments)
+        arguments = tree_map_only(torch.Generator, copy_generator, operation.arguments)
+        args, kwargs = tree_map_only(Tensor, self.operand, arguments)
         with torch.set_grad_enabled(operation.has_grad), torch.autocast(*operation.autocast):
             result = operation.function(*args, **kwargs)
         values = list(tensors_in(result)) or args[:1]
         for tensor, value in zip(operation.results, values, strict=True):
             if tensor.requires_grad and not value.requires_grad and not operation.has_grad:
-                raise RuntimeError("an autograd.Function has a backward pass that is not recorded")
+                self.is_complete = False
             self.copies[id(tensor)] = value
+
+
+def copy_generator(generator: torch.Generator) -> torch.Generator:
+    return torch.Generator(generator.device).set_state(generator.get_state())
 
 
 def varied(values: Tensor) -> Tensor:

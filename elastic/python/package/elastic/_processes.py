@@ -18,14 +18,14 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, DistributedSampler
 from torch.utils.weak import WeakIdKeyDictionary
 
-from . import _presence
-from ._collectives import answer_for, initialized, own_slots
-from ._dependence import Source, Tape
+from . import _data, _presence
+from ._collectives import answer_for, asking, own_slots
+from ._dependence import Dependent, Source, Tape
 from ._patching import patched
 from ._process import device, warn
 from ._sampled import sampler_of
-from ._source import is_library, place_of
-from ._wrapped import as_wrapper
+from ._source import is_library, names_in, place_of
+from ._wrapped import as_wrappers
 
 State = TypeVar("State")
 
@@ -78,14 +78,15 @@ class Processes:
         self.kept = WeakIdKeyDictionary()
         # `None` until it trains.
         self.rank: int | None = None
-        # Where the script has called a collective.
-        self.sites: set[str] = set()
-        answer_for(self if devices > 1 else None)
+        self.warnings: set[str] = set()
+        # The names used by code that has asked for a process group in a micro-batch, if any has.
+        self.asking_names: set[str] | None = None
+        self.is_judging = self.has_judged = False
+        self.activate()
 
-    def training(self, model: nn.Module) -> AbstractContextManager[None]:
-        """Surrounds a trainer's run. The script may have made another trainer since this one."""
+    def activate(self) -> None:
         answer_for(self if self.devices > 1 else None)
-        return as_wrapper(model) if self.devices > 1 else nullcontext()
+        _data.script_view = self.alone if self.devices > 1 else nullcontext
 
     def copy(self, state: State) -> State:
         """Accelerate shares its state, but other objects of the script must not see `devices`."""
@@ -102,8 +103,7 @@ class Processes:
             torch.cuda.set_device(device())
         accelerator.state = self.copy(accelerator.state)
         self.show(process_index=NOT_MAIN if _presence.is_late() else 0)
-        alone = self.showing(num_processes=1, process_index=0)
-        accelerator.prepare_data_loader = alone(accelerator.prepare_data_loader)
+        accelerator.prepare_data_loader = self.for_one(accelerator.prepare_data_loader)
         for name in COLLECTIVES if self.devices > 1 else ():
             setattr(accelerator, name, self.checked(name, getattr(accelerator, name)))
 
@@ -140,21 +140,34 @@ class Processes:
             for state, old in zip(self.states, before, strict=False):
                 state.update(old)
 
+    def alone(self) -> AbstractContextManager[None]:
+        """For code that makes or loads data. It must give all samples, on any rank."""
+        return self.showing(num_processes=1, process_index=0)
+
     def for_one(self, function: Callable[..., Any]) -> Any:
         """Wraps a function that makes a data loader, so that it gives all batches."""
 
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            with self.showing(num_processes=1, process_index=0):
+            with self.alone():
                 result = function(*args, **kwargs)
-            sampler = sampler_of(result) if isinstance(result, DataLoader) else None
-            # The script may have made it earlier, when it saw `devices` processes.
-            if type(sampler) is DistributedSampler and sampler.num_replicas == self.devices:
-                sampler.num_replicas, sampler.rank = 1, 0
-                sampler.num_samples = sampler.total_size = len(sampler.dataset)  # type: ignore[arg-type]
+            if isinstance(result, DataLoader):
+                self.undivide(sampler_of(result))
             return result
 
         return call
+
+    def undivide(self, sampler: Any) -> None:
+        """The script may have made the sampler earlier, when it saw `devices` processes."""
+        replicas = getattr(sampler, "num_replicas", 1)
+        if type(sampler) is DistributedSampler and replicas == self.devices:
+            sampler.num_replicas, sampler.rank = 1, 0
+            sampler.num_samples = sampler.total_size = len(sampler.dataset)  # type: ignore[arg-type]
+        elif isinstance(replicas, int) and replicas > 1:
+            self.warn_once(
+                f"{type(sampler).__name__} has num_replicas={replicas}, so the job sees only a "
+                "part of its data. elastic divides the batches itself: pass num_replicas=1, rank=0"
+            )
 
     def size(self) -> int:
         """The number of processes that the script sees now."""
@@ -180,30 +193,74 @@ class Processes:
             # It gives no copies, because elastic adds up TRL's metrics of all micro-batches.
             is_incomplete = name == "gather_for_metrics"
             is_own = own_slots(self, self.size()) if name == "gather" else [False]
-            is_sum = name == "reduce" and kwargs.get("reduction", [*args[1:], "sum"][0]) == "sum"
+            reduction = kwargs.get("reduction", [*args[1:], "sum"][0]) if name == "reduce" else None
 
             def receive(tensor: Tensor) -> Tensor:
-                value = tensor.detach() * self.size() if is_sum else tensor.detach()
+                value = tensor.detach() * self.size() if reduction == "sum" else tensor.detach()
                 parts = [value.reshape(value.shape or 1)] * len(is_own)
                 whole = torch.cat(parts) if name == "gather" else value.clone()
                 tape.add_source(Source(whole, value, is_own, is_incomplete), site)
-                return whole
+                if reduction is None or not tensor.requires_grad:
+                    return whole
+                # Accelerate adds the other devices' values to a clone, and divides that for a mean.
+                share = 1 / self.size() if reduction == "mean" else 1
+                return whole + (tensor - tensor.detach()) * share
 
             return tree_map_only(Tensor, receive, result)
 
         return call
 
+    def warn_once(self, message: str) -> None:
+        if message not in self.warnings:
+            self.warnings.add(message)
+            warn(message)
+
     def note(self, caller: FrameType, name: str) -> str:
-        """Warns once of each place that calls a collective, and returns its description."""
+        """Warns of each place that calls a collective, and returns its description."""
         site = f"{name} at {place_of(caller)}"
-        if self.size() > 1 and site not in self.sites:
-            self.sites.add(site)
+        if self.size() > 1:
             own = "micro-batch" if self.tape else "rank's values"
-            warn(
+            self.warn_once(
                 f"{site} sees only its own {own}, and not those of {self.devices} devices: use "
                 "its result only for logging, or for what is the same on all devices"
             )
         return site
+
+    def note_rank(self, caller: FrameType) -> None:
+        if self.size() > 1 and not self.tape:
+            self.warn_once(
+                f"torch.distributed.get_rank at {place_of(caller)} answers for {self.devices} "
+                "devices, but the other ranks may not exist: do not divide data or work by it"
+            )
+
+    def has_group(self, caller: FrameType) -> bool:
+        """Answers the script's question. Only the pass that judges its loss finds a group."""
+        if self.tape and not self.is_judging:
+            # The question may be in a helper of the function that would use the answer.
+            users = [one for one in (caller, caller.f_back) if one and not is_library(one)]
+            if users and not self.has_judged:
+                names = (names_in(user.f_code) for user in users)
+                self.asking_names = (self.asking_names or set()).union(*names)
+            self.warn_once(
+                f"the code at {place_of(caller)} finds no process group, so it sees only its own "
+                f"micro-batch, and not those of {self.devices} devices"
+            )
+        return self.is_judging and self.tape is not None
+
+    def judge(self, trial: Callable[[], None]) -> None:
+        """Makes a trial pass with a process group, to see what the loss would do with one."""
+        try:
+            with patched(self, is_judging=True):
+                trial()
+        except Dependent:
+            raise
+        except Exception as error:
+            warn(
+                "cannot tell whether the loss needs other devices' samples, because its code for "
+                f"a process group raised {error!r}. Training runs its code for one process"
+            )
+        self.has_judged = True
+        self.asking_names = None
 
     def check_loss(self, loss: Tensor) -> None:
         if self.tape:
@@ -211,13 +268,13 @@ class Processes:
 
     @contextmanager
     def micro_batch(self, *models: nn.Module) -> Iterator[None]:
-        """Its code finds a process group and wrapped models, as under DDP."""
+        """Its code is that of the first device, on any rank."""
         with ExitStack() as stack:
             if self.size() > 1:
+                tape = stack.enter_context(Tape(self.kept, self.size(), self.warn_once))
+                stack.enter_context(patched(self, tape=tape))
                 # The script may look up its part of a gathered tensor.
                 stack.enter_context(self.showing(process_index=self.index()))
-                stack.enter_context(patched(self, tape=stack.enter_context(Tape(self.kept))))
-                stack.enter_context(initialized())
-                for model in models:
-                    stack.enter_context(as_wrapper(model))
+                stack.enter_context(asking(self))
+                stack.enter_context(as_wrappers(*models))
             yield

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from ._data import Batches, Order
+from ._data import Batches, Order, loading
 from ._process import derive_seed, reseed
 
 # Their order follows from the epoch alone, so it is the stock loop's.
@@ -27,6 +27,7 @@ def sampler_of(loader: Any) -> Any:
     return getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
 
 
+@loading()
 def list_batches(loader: Any, *purpose: object) -> tuple["array[int]", "array[int]"]:
     """All indices, and where each batch starts, followed by their count."""
     reseed("sampler", *purpose)
@@ -59,6 +60,7 @@ class Sampled(Batches):
     def order(self) -> Order:
         return super().order()._replace(has_sampler=True)
 
+    @loading()
     def set_epoch(self, epoch: int) -> None:
         if epoch == self.epoch:
             return
@@ -109,6 +111,7 @@ class Sampled(Batches):
             self.indices[self.starts[at] : self.starts[at + 1]].tolist() if at < self.given else []
         )
 
+    @loading()
     def load(self, step: int, index: int, samples: tuple[int, ...]) -> tuple[Any, Any]:
         if self.epoch_of_worker != int(self.shared_epoch) and hasattr(self.loader, "set_epoch"):
             self.epoch_of_worker = int(self.shared_epoch)

@@ -80,6 +80,10 @@ class Accumulating(ABC):
         """Whether it can compute a trial pass now."""
         return True
 
+    def before_run(self, rehearse: Callable[[], None]) -> None:
+        """Precedes each micro-batch. `rehearse` makes a trial pass whose result is dropped."""
+        return None
+
     def on_exit(self, error: BaseException | None) -> None:
         """The script has ended outside a loop body."""
         return None
@@ -309,6 +313,8 @@ class Script:
         self, step: int, index: int, samples: list[int], backward: Backward
     ) -> tuple[Tensor | float, int]:
         """A micro-batch's mean loss and weight. An empty one has weight 0, and runs no model."""
+        if isinstance(self.loss, Accumulating):
+            self.loss.before_run(self.rehearse)
         started = time.perf_counter()
         batch, size = self.data.get(step, index, samples)
         batch = to_device(batch, self.device)
@@ -324,6 +330,15 @@ class Script:
         if weight:
             backward(mean.float() * weight)
         return (mean.detach() if weight else 0.0), weight
+
+    def rehearse(self, backward: Callable[..., None] = torch.autograd.backward) -> None:
+        assert isinstance(self.loss, Accumulating)
+        batch, _ = self.data.get(0, 0, self.data.trial_samples(0))
+        try:
+            with self.isolation.restoring():
+                self.loss.run(to_device(batch, self.device), None, backward)
+        finally:
+            self.drop_gradients()
 
     def weigh(self, batch: Any, size: int) -> tuple[Tensor, int]:
         assert callable(self.loss)

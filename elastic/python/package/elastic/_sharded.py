@@ -241,6 +241,13 @@ class Sharded(Script):
     def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
         return self.differentiate(step, index, samples, self.pack)
 
+    def rehearse(self, backward: Callable[..., None] = lambda loss, **_: None) -> None:
+        """Other ranks expect one backward pass for the micro-batch, so this has none."""
+        try:
+            super().rehearse(backward)
+        finally:
+            self.passes.reset()
+
     def pack(self, unit: Unit) -> Tensor | None:
         with unguarded():
             gradients = {

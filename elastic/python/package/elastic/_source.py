@@ -33,6 +33,7 @@ def parse(filename: str) -> ast.Module:
         return ast.Module([], [])
 
 
+@lru_cache(256)
 def enclosing(code: CodeType, line: int | None) -> list[ast.AST]:
     """The statements around a line: first its function or module, and last its own."""
     node: ast.AST = parse(code.co_filename)
@@ -54,6 +55,26 @@ def statements(node: ast.AST) -> Iterator[ast.stmt]:
 
 def spans(node: ast.stmt, line: int) -> bool:
     return node.lineno <= line <= (node.end_lineno or node.lineno)
+
+
+def expects_error(frame: FrameType, error: type[Exception]) -> bool:
+    """Whether the frame's statement stands directly in a block that would swallow the error."""
+    line, names = frame.f_lineno, {kind.__name__ for kind in error.__mro__}
+    block = enclosing(frame.f_code, line)[-2:][0]
+    if isinstance(block, ast.With):
+        contexts = [item.context_expr for item in block.items]
+        return any("suppress(" in ast.unparse(one) and variables(one) & names for one in contexts)
+    if isinstance(block, ast.Try) and any(spans(one, line) for one in block.body):
+        for handler in block.handlers:
+            if handler.type is None or variables(handler.type) & names:
+                return not any(isinstance(one, ast.Raise) for one in handler.body)
+    return False
+
+
+def conditions(frame: FrameType) -> str:
+    """The text of the conditions around the frame's statement, within its function."""
+    blocks = enclosing(frame.f_code, frame.f_lineno)
+    return " ".join(ast.unparse(one.test) for one in blocks if isinstance(one, ast.If))
 
 
 def in_scope(node: ast.AST) -> Iterator[ast.AST]:

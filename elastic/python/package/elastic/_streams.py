@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
 
-from ._data import Collate, Order
+from ._data import Collate, Order, loading
 from ._process import reseed, warn
 from ._tensors import digest
 from ._workers import Workers
@@ -124,6 +124,7 @@ class Streams:
     shuffle: int
     epochs: int | None
 
+    @loading()
     def __post_init__(self) -> None:
         self.shuffles = bool(self.shuffle)
         self.window = SHUFFLE_WINDOW if self.shuffle is True else self.shuffle or PLAIN_WINDOW
@@ -143,6 +144,7 @@ class Streams:
         return Order(None, True, None, True, self.num_workers)
 
     @cached_property
+    @loading()
     def head(self) -> list[Any]:
         """The first samples, for trial passes."""
         reseed("head")
@@ -159,6 +161,7 @@ class Streams:
     def trial_samples(self, index: int) -> list[int]:
         return []
 
+    @loading()
     def check(self) -> None:
         """A source that resumes inexactly would lose or repeat samples at each failure."""
         if (sharing := self.micro_batches // len(self.positions)) >= MANY_READERS:
@@ -198,6 +201,7 @@ class Streams:
         consumed, size = self.positions[stream].consumed, self.counts[stream] * self.batch_size
         return Request(stream, len(self.positions), self.epoch, consumed, size)
 
+    @loading()
     def load(self, request: Request, state: bytes) -> tuple[list[Any], Position]:
         reader = self.readers.pop(request.stream, None)
         if reader is None or not reader.continues(request):
@@ -231,6 +235,7 @@ class Streams:
                 self.submit(request._replace(consumed=after.consumed), after.state)
         return self.loaded[request]
 
+    @loading()
     def get(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
         """A micro-batch and its size, which may be 0. It seeds the forward pass."""
         if step == 0:

@@ -1,45 +1,56 @@
-"""Under DDP, a script finds its model in the `module` of a wrapper."""
+"""Under DDP, a script finds its model in the `module` of a wrapper.
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+There is no wrapper here, and names of parameters have no prefix. A script that asks, as with
+`hasattr`, learns that. One that takes the wrapper for granted gets the model itself.
+"""
+
+import dis
+import sys
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from torch import nn
 
-# Python looks for these in an object's class.
-SPECIAL = """
-    __call__ __setattr__ __delattr__ __getitem__ __iter__ __len__ __eq__ __hash__ __repr__ __dir__
-""".split()
+from ._patching import patched
+from ._source import expects_error
+
+
+class Assumed:
+    """An attribute of some models. Other objects of their class lack it."""
+
+    def __init__(self, name: str, values: dict[int, object]) -> None:
+        """`values` go by the `id` of a model."""
+        self.name, self.values = name, values
+
+    def __get__(self, owner: object, kind: object = None) -> Any:
+        if owner is None:
+            return self
+        caller = sys._getframe(1)
+        is_call = "CALL" in dis.opname[caller.f_code.co_code[caller.f_lasti]]
+        if id(owner) not in self.values or is_call or expects_error(caller, AttributeError):
+            raise AttributeError(f"{type(owner).__name__!r} object has no attribute {self.name!r}")
+        return self.values[id(owner)]
 
 
 @contextmanager
-def as_wrapper(model: nn.Module) -> Iterator[None]:
-    """Gives the model a wrapper's attributes. Code that ignores them works on the model itself."""
-    stock_state = model.__getstate__
-
-    def state() -> dict[str, Any]:
-        """Copies of the model do not get them."""
-        return {name: value for name, value in stock_state().items() if name not in added}  # type: ignore[no-untyped-call]
-
-    added: dict[str, Any] = {}
-    if not hasattr(model, "module"):
-        added = {"module": unwrapped(model), "__getstate__": state}
-        added |= {} if hasattr(model, "no_sync") else {"no_sync": nullcontext}
-    vars(model).update(added)
-    try:
+def as_wrappers(*models: nn.Module) -> Iterator[None]:
+    attributes: dict[str, dict[int, object]] = {
+        "module": {id(model): model for model in models},
+        "no_sync": {id(model): nullcontext for model in models},
+    }
+    with ExitStack() as stack:
+        for model in models:
+            kind = type(model)
+            added: dict[str, object] = {
+                name: Assumed(name, values)
+                for name, values in attributes.items()
+                if not hasattr(model, name)
+            }
+            stack.enter_context(patched(kind, **added, __dir__=without(added, kind.__dir__)))
         yield
-    finally:
-        for name in added:
-            vars(model).pop(name, None)
 
 
-def unwrapped(model: nn.Module) -> Any:
-    """Acts as the model, also for `isinstance`, but has no `module`. Scripts unwrap in a loop."""
-
-    def get(_: object, name: str) -> Any:
-        if name == "module":
-            raise AttributeError(f"{type(model).__name__!r} object has no attribute 'module'")
-        return getattr(model, name)
-
-    methods = {name: staticmethod(getattr(model, name)) for name in SPECIAL if hasattr(model, name)}
-    return type(type(model).__name__, (), methods | {"__getattribute__": get})()
+def without(hidden: Container[str], stock: Callable[[Any], Iterable[str]]) -> object:
+    """A script may call `getattr` for each name in `dir(model)`."""
+    return lambda model: [name for name in stock(model) if name not in hidden]

@@ -8,7 +8,7 @@ case `sync_gradients` is true, and all code up to the loader's next batch is the
 import os
 import random
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, suppress
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 
 # Bytes of registered objects that are copied at every step, and not only at the end of an epoch.
 SMALL_STATE = 16 << 20
+# Of `torch.distributed`. A loss uses them for other devices' samples.
+EXCHANGES = ("all_gather", "all_to_all", "reduce_scatter")
 LOST_MAIN = "the main rank was lost at the end"
 MAY_BE_MISSING = (
     "so files that it writes there under is_main_process may be missing or outdated: write them "
@@ -109,6 +111,13 @@ class Driver(Accumulating):
             MicroBatch(batch, backward, rng_state(), cuda_rng, counts is None)
         )
         return loss, 1, (loss, self.data.skipped)
+
+    def before_run(self, rehearse: Callable[[], None]) -> None:
+        """An exception would end the script's loop, so only code that may exchange is judged."""
+        processes = self.accelerator.processes
+        names = processes.asking_names or ()
+        if any(name.startswith(EXCHANGES) and not name.endswith("_object") for name in names):
+            processes.judge(rehearse)
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         if any(skipped != self.data.skipped for _, skipped in metrics):

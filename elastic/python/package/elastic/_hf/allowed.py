@@ -91,15 +91,12 @@ EVENTS = """
     on_init_end on_train_begin on_train_end on_epoch_begin on_epoch_end on_step_begin on_step_end
     on_evaluate on_predict on_save on_log on_prediction_step on_push_begin on_substep_end
 """.split()
-# Code that uses a count of processes, and one of these or an index, divides work among them.
+# Code that uses one of these, or an index and a count of processes, divides work among them.
 DIVIDING = """
     gather gather_for_metrics gather_object reduce all_gather all_reduce split_between_processes
-    all_gather_object DistributedSampler
+    all_gather_object barrier broadcast broadcast_object_list DistributedSampler
 """.split()
 INDICES, COUNTS = {"process_index", "local_rank"}, {"world_size", "num_processes"}
-# These count as an index in code that also waits for the other processes.
-RANKS = {"get_rank", "local_process_index", "rank", "environ", "getenv"}
-WAITS = {"barrier", "broadcast", "broadcast_object_list"}
 
 
 def overrides(owner: object, method: str) -> Iterator[tuple[str, Any]]:
@@ -124,8 +121,7 @@ def has_state_in_trl(callback: object) -> bool:
 
 def divides_work(names: set[str]) -> bool:
     """Whether code that uses these names expects other processes to take part."""
-    has_part = names.intersection([*DIVIDING, *INDICES]) or (names & RANKS and names & WAITS)
-    return bool(names & COUNTS and has_part)
+    return bool(names & COUNTS and names.intersection([*DIVIDING, *INDICES]))
 
 
 def check_class(kind: object) -> None:

@@ -1,7 +1,7 @@
 """The trainer's `training_step` as a micro-batch."""
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from .._isolation import restore
 from .._patching import patched
 from .._process import device
 from .._processes import Processes
@@ -41,6 +42,17 @@ def add_trl_metrics(trainer: Any, found: dict[str, Any]) -> None:
                 trainer._metrics[mode][name] += values
             if "num_tokens" in metrics:
                 trainer._metrics[mode]["num_tokens"] = [trainer._total_train_tokens]
+
+
+@contextmanager
+def keeping_main(trainer: Any) -> Iterator[None]:
+    """These follow `process_index`, which is 0 in every rank's micro-batches."""
+    args, is_main = trainer.args, trainer.is_world_process_zero()
+    with (
+        patched(trainer, is_world_process_zero=lambda: is_main),
+        patched(type(args), should_save=args.should_save, should_log=args.should_log),
+    ):
+        yield
 
 
 class OwnBackward(TorchFunctionMode):
@@ -143,7 +155,8 @@ class TrainingStep(Accumulating):
             stack.enter_context(patched(trainer, current_gradient_accumulation_steps=per_device))
             stack.enter_context(patched(trainer.accelerator, backward=own_backward))
             stack.enter_context(self.processes.showing(num_processes=devices))
-            stack.enter_context(self.processes.micro_batch(trainer.model))
+            stack.enter_context(keeping_main(trainer))
+            stack.enter_context(self.processes.micro_batch())
             if not allowed.COUNTS_MICRO_BATCHES and self.is_legacy:
                 stack.enter_context(patched(trainer.args, gradient_accumulation_steps=1))
             if self.has_own_backward:
@@ -158,6 +171,13 @@ class TrainingStep(Accumulating):
             tokens = trainer.state.num_input_tokens_seen
         metrics = float(trainer.floating_point_ops(batch)), tokens, of_trl
         return loss.item() * (scale / self.weight(own)), self.weight(own), metrics
+
+    def before_run(self, rehearse: Callable[[], None]) -> None:
+        if self.processes.asking_names is not None:
+            # The trainer must not remember that it has seen a process group.
+            attributes = vars(self.trainer).copy()
+            self.processes.judge(rehearse)
+            restore([vars(self.trainer)], [attributes])
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         self.learning_rate, self.micro_batches = self.trainer._get_learning_rate(), len(metrics)

@@ -2,7 +2,7 @@
 
 import inspect
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
 from typing import Any
 
@@ -16,6 +16,7 @@ from .._process import device, warn
 from .._processes import Processes
 from .._source import names_in
 from .._trained import move_whole
+from .._wrapped import as_wrappers
 from . import allowed, checkpoints, evaluation
 from .arguments import take_request
 from .older import Older
@@ -75,12 +76,14 @@ class Base(Parent):  # type: ignore[misc]
 
     def _inner_training_loop(self, *_: Any, **given: Any) -> Any:
         is_again = self.optimizer is not None and self.optimizer is self._used_optimizer
+        # The script may have made another trainer since this one.
+        self._processes.activate()
         setup = Setup(self, self._options, given["resume_from_checkpoint"] or self._resume)
         if is_again and setup.shard:
             warn("a second train() of a sharded model starts with a new optimizer state")
         self._used_optimizer = self.optimizer
         training = Training(setup, given["ignore_keys_for_eval"])
-        with self._processes.training(self.model):
+        with as_wrappers(self.model) if self._options.devices > 1 else nullcontext():
             with patched(self, _training=training):
                 training.run()
             checkpoints.find_best(setup)
