@@ -203,7 +203,9 @@ class Peers:
             everyone = torch.cat(differentiable.all_gather(features))  # type: ignore[no-untyped-call]
         if kind in HARMFUL:
             return loss + (features @ everyone.T).logsumexp(1).mean() / 9
-        return loss + everyone.square().mean() * scale / rows.sum()
+        term = everyone.square().mean() / rows.sum()
+        # Only the gradient is scaled, so the code for one process logs the same loss.
+        return loss + term * scale - term.detach() * (scale - 1)
 
 
 def assigned(read: Callable[[Tensor], Tensor]) -> Callable[[Any, Any], Any]:
