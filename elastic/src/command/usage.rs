@@ -82,7 +82,14 @@ impl<'a> Usage<'a> {
         if let Some(more @ 1..) = standbys.len().checked_sub(MAX_STANDBY_LINES) {
             lines.push(format!("standing by: {}, which --json lists", counted(more, "more node")));
         }
-        if standbys.is_empty() && (1..usable as usize).contains(&ranks) {
+        // Only the leader lists the standbys, but every node knows of these.
+        let non_writers = self.state.non_writers().iter();
+        let non_writers = Vec::from_iter(non_writers.filter(|(name, _)| !hosts.contains(name)));
+        if standbys.is_empty() && !non_writers.is_empty() {
+            for (name, why) in non_writers.into_iter().take(MAX_STANDBY_LINES) {
+                lines.push(format!("standing by: node {name} cannot write checkpoints: {why}"));
+            }
+        } else if standbys.is_empty() && (1..usable as usize).contains(&ranks) {
             let waiting = counted(usable as usize - ranks, self.unit());
             lines
                 .push(format!("standing by: {waiting} (starting, or a step would not get faster)"));

@@ -32,8 +32,6 @@ use crate::agent::{
 
 /// The longest pause between two attempts at an index.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// The longest pause before a save is repeated while some node is known to be unable to write.
-const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(60);
 
 /// A shard index by generation, step and rank.
 type Indexes = BTreeMap<(Generation, Step, u32), Vec<u8>>;
@@ -158,7 +156,10 @@ impl Leadership {
             self.planner.reassemble(*step, *generation);
         }
         if let Some(((step, generation), retry, waits)) = &mut self.incomplete
-            && (cx.now() >= retry.due || retry.due > cx.now() + repeat_pause(cx))
+            && cx.now() >= retry.due
+            // Until it is repaired, a non-writer would only fill its own disk with shards.
+            && (non_writer_with_rank(cx).is_none()
+                || cx.since(retry.since) >= cx.settings.storage_timeout)
             && std::mem::take(waits)
         {
             self.planner.repeat_save(*generation, *step);
@@ -168,6 +169,13 @@ impl Leadership {
             node.storage_error.as_ref().filter(|_| !stands_by_as_non_writer(cx, name))
         });
         self.storage_error = errors.min_by_key(|error| error.since).cloned();
+        // The oldest error may be this node's, which only misses the other's shards.
+        if let Some(error) = &mut self.storage_error
+            && let Some((name, why)) = non_writer_with_rank(cx)
+        {
+            error.why =
+                format!("node {name}: {why}; no checkpoint is complete while that node has a rank");
+        }
         let members =
             Members { voters: &cx.raft.voters, learners: &cx.raft.learners, leader: cx.raft.id };
         if let Some((change, reason)) = self.planner.change(&cx.job, members) {
@@ -487,7 +495,7 @@ impl Leadership {
         why: String,
     ) {
         let previous = self.incomplete.filter(|((known, _), ..)| *known == step);
-        let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), repeat_pause(cx));
+        let retry = Retry::after(previous.map(|(_, retry, _)| retry), cx.now(), MAX_RETRY_PAUSE);
         if cx.since(retry.since) >= cx.settings.storage_timeout {
             return self.on_storage(cx, LeaderResult::Assembled(step, generation, Err(why)));
         }
@@ -631,8 +639,9 @@ impl Leadership {
     }
 }
 
-fn repeat_pause(cx: &Context) -> Duration {
-    if cx.job.non_writers().is_empty() { MAX_RETRY_PAUSE } else { MAX_REPEAT_PAUSE }
+/// A node that cannot write although the newest plan gives it a rank, and why it cannot.
+fn non_writer_with_rank(cx: &Context) -> Option<(&NodeId, &String)> {
+    cx.job.non_writers().iter().find(|(name, _)| !stands_by_as_non_writer(cx, name))
 }
 
 fn stands_by_as_non_writer(cx: &Context, name: &NodeId) -> bool {
