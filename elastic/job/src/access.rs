@@ -84,8 +84,8 @@ impl Probes {
         self.nodes.remove(name);
     }
 
-    pub(crate) fn any_works(&self) -> bool {
-        self.nodes.values().any(|(access, _)| access.error.is_none())
+    pub(crate) fn any_works_besides(&self, node: &NodeId) -> bool {
+        self.nodes.iter().any(|(name, (access, _))| name != node && access.error.is_none())
     }
 
     pub(crate) fn has_worked_for(&self, name: &NodeId, time: Duration) -> bool {

@@ -344,11 +344,11 @@ impl Leader {
         }
     }
 
-    /// Whether the latest probe of any node has succeeded.
+    /// Whether the latest probe of any other node has succeeded.
     #[doc(hidden)]
     #[must_use]
-    pub fn knows_a_writer(&self) -> bool {
-        self.probes.any_works()
+    pub fn knows_a_writer_besides(&self, node: &NodeId) -> bool {
+        self.probes.any_works_besides(node)
     }
 
     /// The folder lacks shards of this save. If the job waits for it, a new generation repeats it.

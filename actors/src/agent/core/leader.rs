@@ -601,14 +601,15 @@ impl Leadership {
         }
         for effect in decision.effects {
             match effect {
-                // CKPT-1: in another folder, every checkpoint would seem to be gone.
-                planner::Effect::Verify(step)
-                    if !cx.prober.works() && self.planner.knows_a_writer() =>
-                {
-                    self.planner.unread(step)
-                }
                 planner::Effect::Verify(step) => {
-                    self.verifications.start(cx, step, self.planner.taint(&cx.job, step))
+                    // CKPT-1: in another folder, every checkpoint would seem to be gone.
+                    let others_write = self.planner.knows_a_writer_besides(&cx.me.node);
+                    if others_write && !cx.prober.works() {
+                        self.planner.unread(step);
+                    } else {
+                        let taint = self.planner.taint(&cx.job, step);
+                        self.verifications.start(cx, step, taint, others_write);
+                    }
                 }
                 planner::Effect::Discard { era, generation, step } => {
                     cx.write(Write::Discard { era, generation, step })

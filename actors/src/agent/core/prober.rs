@@ -24,6 +24,8 @@ pub(super) struct Prober {
     /// When the probe in flight began.
     running: Option<Duration>,
     latest: Option<Access>,
+    /// The next probe is due at once.
+    is_requested: bool,
     is_other_folder: bool,
     has_worked: bool,
     /// The times that the last two successful probes took.
@@ -41,6 +43,14 @@ impl Prober {
     /// Whether the latest probe has succeeded.
     pub(super) fn works(&self) -> bool {
         self.latest.as_ref().is_some_and(|access| access.error.is_none())
+    }
+
+    pub(super) fn request(&mut self) {
+        self.is_requested = true;
+    }
+
+    pub(super) fn has_probed_since(&self, time: Duration) -> bool {
+        self.latest.as_ref().is_some_and(|latest| latest.began >= time)
     }
 
     pub(super) fn error(&self) -> Option<&str> {
@@ -109,8 +119,11 @@ impl Agent {
             }
             return;
         }
-        let Some(interval) = self.probe_interval() else { return };
-        if prober.latest.as_ref().is_none_or(|latest| now >= latest.began + interval) {
+        let is_due = self.probe_interval().is_some_and(|interval| {
+            prober.latest.as_ref().is_none_or(|latest| now >= latest.began + interval)
+        });
+        if is_due || prober.is_requested {
+            self.cx.prober.is_requested = false;
             self.cx.prober.running = Some(now);
             // A bucket's URL keeps its meaning, whereas a file system may be unmounted.
             let checks_owner = !self.cx.is_bucket() || !self.cx.prober.has_worked;

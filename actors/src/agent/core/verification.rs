@@ -32,6 +32,8 @@ pub(super) struct Verifications {
 struct Round {
     generation: Generation,
     record: CheckpointRecord,
+    /// Other nodes find the job's folder, so it cannot have been deleted as a whole.
+    folder_exists: bool,
     state: State,
 }
 
@@ -45,6 +47,8 @@ enum State {
         due: Duration,
     },
     Examining,
+    /// It seemed damaged at this time. A later probe shows whether that was in the job's folder.
+    Confirming(Duration, String),
     /// The folder could not be read. The planner may ask again at this time.
     Unreadable(Duration),
 }
@@ -56,7 +60,13 @@ impl Verifications {
     }
 
     /// A checkpoint with a `taint` is quarantined without being read (SDC-1).
-    pub(super) fn start(&mut self, cx: &mut Context, step: Step, taint: Option<String>) {
+    pub(super) fn start(
+        &mut self,
+        cx: &mut Context,
+        step: Step,
+        taint: Option<String>,
+        folder_exists: bool,
+    ) {
         let Some(record) = cx.job.checkpoints.get(&step).cloned() else { return };
         let job = Arc::clone(&cx.job);
         let (task, state) = match taint {
@@ -64,7 +74,8 @@ impl Verifications {
             None => (Task::EnsurePublished(job, step, record.clone()), State::Publishing),
         };
         cx.emit(Effect::Storage(task));
-        self.rounds.insert(step, Round { generation: cx.job.generation(), record, state });
+        self.rounds
+            .insert(step, Round { generation: cx.job.generation(), record, folder_exists, state });
     }
 
     /// After a new plan the readers may be gone, and what they read may be damaged by now.
@@ -72,7 +83,7 @@ impl Verifications {
         let oldest = self.rounds.keys().nth_back(MAX_PENDING).copied();
         self.rounds.retain(|step, round| {
             let keep = match round.state {
-                State::Publishing | State::Examining => true,
+                State::Publishing | State::Examining | State::Confirming(..) => true,
                 State::Reading { .. } => {
                     round.generation == cx.job.generation()
                         && Some(*step) > oldest
@@ -90,6 +101,18 @@ impl Verifications {
     pub(super) fn tick(&mut self, cx: &mut Context, planner: &mut Leader) {
         self.discard_stale(cx, planner);
         self.rounds.iter_mut().for_each(|(step, round)| round.request(cx, *step));
+        self.rounds.retain(|step, round| {
+            let State::Confirming(since, why) = &round.state else { return true };
+            if !cx.prober.has_probed_since(*since) {
+                return true;
+            }
+            if cx.prober.works() {
+                report_damage(cx, planner, *step, why.clone());
+            } else {
+                planner.unread(*step);
+            }
+            false
+        });
     }
 
     pub(super) fn on_published(&mut self, cx: &mut Context, step: Step, published: bool) {
@@ -154,10 +177,12 @@ impl Verifications {
         let Some(round) = self.rounds.remove(&step) else { return };
         match result {
             Ok(()) => planner.verified(step, Ok(())),
-            Err(Doubt::Damaged(why)) => {
-                cx.warn(format!("checkpoint of step {step} is damaged: {why}"));
-                planner.verified(step, Err(why));
+            Err(Doubt::Damaged(why)) if round.folder_exists && !cx.is_bucket() => {
+                cx.prober.request();
+                self.rounds
+                    .insert(step, Round { state: State::Confirming(cx.now(), why), ..round });
             }
+            Err(Doubt::Damaged(why)) => report_damage(cx, planner, step, why),
             Err(Doubt::Unread(why)) => {
                 cx.warn_rarely(format!("checkpoint of step {step} will be read again: {why}"));
                 let state = State::Unreadable(cx.now() + cx.timeouts.suspect);
@@ -165,6 +190,11 @@ impl Verifications {
             }
         }
     }
+}
+
+fn report_damage(cx: &mut Context, planner: &mut Leader, step: Step, why: String) {
+    cx.warn(format!("checkpoint of step {step} is damaged: {why}"));
+    planner.verified(step, Err(why));
 }
 
 impl Round {

@@ -4,7 +4,10 @@
 use std::{cell::RefCell, rc::Rc};
 
 use job::unstable::Event;
-use world::{Micros, Worker, World, unstable::Seen};
+use world::{
+    Micros, Worker, World,
+    unstable::{Access, Seen},
+};
 
 use super::{
     Invariant, Orders,
@@ -173,7 +176,12 @@ impl Invariant for WritersSave {
         let saved = world.truth().and_then(|job| job.checkpoints.keys().next_back());
         let next = (saved.map_or(0, |step| step.0) / self.save_every + 1) * self.save_every;
         self.due = (self.newest.committed > next).then(|| self.due.unwrap_or(now));
-        self.orders.borrow_mut().stop.take_if(|node| world.agent(*node).is_none());
+        let is_stranded =
+            |node| world.access(node) == Access::OtherFolder && !is_member(world, node);
+        self.orders
+            .borrow_mut()
+            .stop
+            .take_if(|node| world.agent(*node).is_none() || is_stranded(*node));
         let calm = self.able_for(world).min(now - self.orders.borrow().disturbed);
         if self.orders.borrow().stop.is_some() && calm > self.bound {
             return Err("a stop was accepted, but the job has not stopped".into());
