@@ -85,6 +85,9 @@ def choose(seed: int) -> SimpleNamespace:
         chosen |= {"term": None, "unwraps": False, "collectives": {}}
     chosen["unusual"] = rng.choice([None] * 4 + habits.UNUSUAL)
     chosen["shares_rows"] = rng.random() < 0.3
+    # A loop gets only a warning about a loss that asks in two ways.
+    if rng.random() < 0.3:
+        chosen["unusual"] = rng.choice(habits.MIXED if kind == "trainer" else habits.MIXED[-2:])
     # In the pass that judges a loop's gather, the launcher's missing variable would end the script.
     if kind == "loop" and chosen["unusual"] == "launcher":
         chosen |= {"term": None, "collectives": {}}

@@ -29,6 +29,10 @@ HARMLESS = ["reduced count", "gathered count", "reported mean", "global mean", "
 UNUSUAL = """
     remembered_size tried_size launcher reduced_loss dropout own_part prefixed_names
 """.split()
+# Losses that learn of other processes in two ways, or take the wrapper for granted.
+MIXED = """
+    guarded_sum gathered_sum sized_sum tried_sum tried_module named_module
+""".split()
 HARMFUL = ["negatives", "negatives in a buffer", "negatives with gradients"]
 
 
@@ -38,6 +42,20 @@ def tried_place() -> tuple[int, int]:
         return dist.get_rank(), dist.get_world_size()
     except Exception:
         return 0, 1
+
+
+def group_size() -> int:
+    return dist.get_world_size() if dist.is_initialized() else 1
+
+
+def tried_sum(value: Tensor, accelerator: Any) -> Tensor:
+    if accelerator.num_processes == 1:
+        return value
+    try:
+        dist.all_reduce(value)
+    except Exception as error:
+        print(error)
+    return value
 
 
 def head_bias(model: Any) -> Tensor:
@@ -66,7 +84,7 @@ class Peers:
     def __init__(self, guard: str, accelerator: Any, args: Any = None) -> None:
         self.guard, self.accelerator, self.args = guard, accelerator, args
         self.were_several = accelerator.num_processes > 1
-        self.first_size = dist.get_world_size() if dist.is_initialized() else 1
+        self.first_size = group_size()
         self.tried_size = tried_place()[1]
 
     def count(self) -> int:
@@ -151,7 +169,7 @@ class Peers:
     def unusual_loss(self, kind: str, model: Any, logits: Tensor) -> Tensor:
         """A term whose gradient under DDP is that of one process."""
         term, rows = logits.square().sum() / 9, torch.tensor(float(len(logits)))
-        count = 1 if self.guard == "off" else self.accelerator.num_processes
+        count = 1 if self.guard == "off" and kind not in MIXED else self.accelerator.num_processes
         match kind:
             case "remembered_size":
                 if dist.is_initialized():
@@ -177,6 +195,25 @@ class Peers:
                 term = (logits * values).sum() / 9
             case "prefixed_names":
                 assert head_bias(model).requires_grad
+            case "guarded_sum":
+                if dist.is_initialized():
+                    dist.all_reduce(rows)
+                term = term * count
+            case "gathered_sum":
+                rows = self.accelerator.gather(rows).sum() / group_size()
+            case "sized_sum":
+                if count > 1:
+                    dist.all_reduce(rows)
+                term = term * group_size()
+            case "tried_sum":
+                rows = tried_sum(rows, self.accelerator) / count
+            case "tried_module":
+                with suppress(Exception):
+                    inner = model.module if count > 1 else model
+                    term = term * inner.head.in_features
+            case "named_module":
+                inner = getattr(model, "module") if count > 1 else model  # noqa: B009
+                term = term * inner.head.in_features
         return term / rows
 
     def loss(self, kind: str, loss: Tensor, logits: Tensor) -> Tensor:

@@ -339,6 +339,72 @@ def test_an_unusual_loss_trains_as_in_one_process(kind: str, capsys: Any) -> Non
     assert ("process group raised KeyError" in capsys.readouterr().err) == (kind == "launcher")
 
 
+@pytest.mark.parametrize("kind", habits.MIXED)
+def test_a_loss_that_asks_in_two_ways_trains_as_in_one_process(kind: str, capsys: Any) -> None:
+    def loss(trainer: Any, model: Any, values: Any) -> Any:
+        return trainer.peers.unusual_loss(kind, model, model(values))
+
+    def alone(_: Any, model: Any, values: Any) -> Any:
+        return model(values).square().sum() / (9 if "module" in kind else 18)
+
+    shard = kind in ("guarded_sum", "tried_module")
+    assert_same(step_of(loss, rank=1, shard=shard), step_of(alone, shard=shard))
+    assert ("finds a process group from now on" in capsys.readouterr().err) == ("sum" in kind)
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_trial_passes_leave_no_trace(first: int) -> None:
+    """The loss asks for a process group from its micro-batch number `first` on."""
+
+    class Centered(torch.nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.center = torch.zeros(4)
+            self.seen: list[Any] = []
+
+    calls = 0
+
+    def loss(trainer: Any, model: Any, values: Any) -> Any:
+        nonlocal calls
+        state = vars(trainer.peers).setdefault("state", Centered())
+        outputs = model(values.mul_(2)) * torch.rand(())
+        state.center += outputs.detach().mean(0)
+        state.seen.append(outputs.detach().mean())
+        calls += 1
+        rows, count = torch.tensor(2.0), 1
+        if asks and calls > first:
+            count = trainer.args.world_size
+            if torch.distributed.is_initialized():
+                torch.distributed.all_reduce(rows)
+        return (outputs - state.center - sum(state.seen)).square().sum() * calls * count / rows
+
+    found = []
+    for asks in (True, False):  # noqa: B007
+        calls = 0
+        found.append(step_of(loss, shard=bool(first)))
+    assert_same(*found)
+
+
+def test_a_loss_that_only_a_process_group_changes_gets_a_warning(capsys: Any) -> None:
+    def loss(_: Any, model: Any, values: Any) -> Any:
+        return model(values).mean() * habits.group_size()
+
+    assert_same(step_of(loss), step_of(lambda _, model, values: model(values).mean()))
+    assert "the loss would be 2 times as large with a process group" in capsys.readouterr().err
+
+
+def test_another_rank_is_not_the_main_one_but_finds_its_part(capsys: Any) -> None:
+    def loss(is_main: bool, trainer: Any, model: Any, values: Any) -> Any:
+        index, outputs = trainer.args.process_index, model(values)
+        parts = trainer.accelerator.gather(outputs.detach()).chunk(2)
+        torch.distributed.broadcast(torch.zeros(()), src=0)
+        assert {index == 0, not index, index in (-1, 0), index < 1, not index != 0} == {is_main}
+        return torch.cat([outputs if at == index else one for at, one in enumerate(parts)]).mean()
+
+    assert_same(step_of(partial(loss, False), rank=1), step_of(partial(loss, True)), tolerance=0)
+    assert "sends nothing. Compute its value on every rank" in capsys.readouterr().err
+
+
 def test_on_another_rank_a_gathered_number_is_a_number() -> None:
     def loss(trainer: Any, model: Any, values: Any) -> Any:
         assert not trainer.is_world_process_zero() and not trainer.args.should_save

@@ -4,8 +4,8 @@ Micro-batches run at different times on different ranks, so they cannot exchange
 collective answers as if every device had passed the caller's values. That is exact for what all
 devices agree on, and a mean over devices is the caller's own value.
 
-A script that asks whether there is a process group learns that there is none, wherever it asks. Its
-code for one process is then consistent, and does not look for a launcher's variables.
+A script that asks whether there is a process group learns that there is none, unless its loss needs
+one. Its code for one process is then consistent, and does not look for a launcher's variables.
 """
 
 import copy

@@ -1,12 +1,14 @@
 """Undoes what a forward pass does to a model, so that micro-batches do not affect each other."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import is_
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from ._patching import patched
 
 HOOKS = (
     "_forward_hooks",
@@ -41,6 +43,8 @@ class Isolation:
             if name not in module._non_persistent_buffers_set
         }
         self.owners = list(persistent.values())
+        # Returns to the start of the innermost `restoring`.
+        self.rewind: Callable[[], None] = lambda: None
 
     def buffers(self) -> list[Tensor]:
         return [getattr(module, name).data for module, name in self.owners]
@@ -51,14 +55,19 @@ class Isolation:
         saved = [namespace.copy() for namespace in self.namespaces]
         hooks = [dict(table) for table in self.hooks]
         values = [buffer.clone() for buffer in self.buffers()]
-        try:
-            yield values
-        finally:
+
+        def rewind() -> None:
             # transformers installs hooks in a forward pass, unless an attribute says that it has.
             if restore(self.namespaces, saved) and not keeps_hooks:
                 restore(self.hooks, hooks)
             for buffer, value in zip(self.buffers(), values, strict=True):
                 buffer.copy_(value)
+
+        try:
+            with patched(self, rewind=rewind):
+                yield values
+        finally:
+            rewind()
 
     def changes(self, before: list[Tensor], micro_batch: int) -> Iterator[Tensor | None]:
         """Integer buffers follow the first micro-batch alone."""

@@ -4,6 +4,8 @@ It was written for `devices` processes, and is told that number. But elastic div
 itself, so code that would divide it sees one process.
 """
 
+import math
+import operator
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -24,10 +26,11 @@ from ._dependence import Dependent, Source, Tape
 from ._patching import patched
 from ._process import device, warn
 from ._sampled import sampler_of
-from ._source import is_library, names_in, place_of
+from ._source import compares_with_literal, is_library, names_in, place_of
 from ._wrapped import as_wrappers
 
 State = TypeVar("State")
+Result = TypeVar("Result")
 
 COLLECTIVES = ["gather", "gather_for_metrics", "reduce"]
 
@@ -62,10 +65,41 @@ class NotMain(int):
 NOT_MAIN = NotMain()
 
 
+def comparing(compare: Callable[[Any, Any], Any]) -> Any:
+    def method(_: int, other: object) -> Any:
+        return compare(int(compares_with_literal(sys._getframe(1))), other)
+
+    return method
+
+
+class OtherRank(NotMain):
+    """The index in a micro-batch, on a rank that is not the main one.
+
+    `index == 0` asks for the main rank, and is false. `at == index` looks for the own part of a
+    gather, which is the first on every rank.
+    """
+
+    __eq__ = comparing(operator.eq)
+    __ne__ = comparing(operator.ne)
+    __lt__ = comparing(operator.lt)
+    __le__ = comparing(operator.le)
+    __gt__ = comparing(operator.gt)
+    __ge__ = comparing(operator.ge)
+    __hash__ = int.__hash__
+
+
 def mark_if_late() -> None:
     """A process that joins a running job must not repeat what the main one does at the start."""
     if _presence.is_late():
         set_shared(process_index=NOT_MAIN)
+
+
+def is_same(one: float, other: float) -> bool:
+    return math.isclose(one, other, rel_tol=1e-5) or not math.isfinite(one + other)
+
+
+def times(loss: float, base: float) -> str:
+    return f"{loss / base:.6g} times as large" if base else f"{loss:.6g} instead of 0"
 
 
 class Processes:
@@ -81,7 +115,9 @@ class Processes:
         self.warnings: set[str] = set()
         # The names used by code that has asked for a process group in a micro-batch, if any has.
         self.asking_names: set[str] | None = None
-        self.is_judging = self.has_judged = False
+        self.has_judged = False
+        # The answer to that question.
+        self.finds_group = False
         self.activate()
 
     def activate(self) -> None:
@@ -224,6 +260,11 @@ class Processes:
                 f"{site} sees only its own {own}, and not those of {self.devices} devices: use "
                 "its result only for logging, or for what is the same on all devices"
             )
+        if self.tape and ".broadcast" in name:
+            self.warn_once(
+                f"{site} sends nothing. Compute its value on every rank, and not only if "
+                "process_index == 0, or the result depends on the rank that runs a micro-batch"
+            )
         return site
 
     def note_rank(self, caller: FrameType) -> None:
@@ -234,24 +275,34 @@ class Processes:
             )
 
     def has_group(self, caller: FrameType) -> bool:
-        """Answers the script's question. Only the pass that judges its loss finds a group."""
-        if self.tape and not self.is_judging:
+        """Answers the script's question. Outside a micro-batch, there is never a group."""
+        if self.tape and not self.finds_group:
             # The question may be in a helper of the function that would use the answer.
             users = [one for one in (caller, caller.f_back) if one and not is_library(one)]
             if users and not self.has_judged:
                 names = (names_in(user.f_code) for user in users)
                 self.asking_names = (self.asking_names or set()).union(*names)
             self.warn_once(
-                f"the code at {place_of(caller)} finds no process group, so it sees only its own "
-                f"micro-batch, and not those of {self.devices} devices"
+                f"the code at {place_of(caller)} asks for a process group, but sees only its own "
+                f"micro-batch, and not those of {self.devices} devices. While it finds no group, a "
+                "loss that also uses world_size, num_processes or a gather may be off by that "
+                "factor: test num_processes > 1 instead"
             )
-        return self.is_judging and self.tape is not None
+        return self.finds_group and self.tape is not None
 
-    def judge(self, trial: Callable[[], None]) -> None:
+    @contextmanager
+    def judging(self) -> Iterator[None]:
+        """Surrounds the trial passes that a process makes once, if its loss asks for a group."""
+        self.asking_names = None
+        with patched(self, has_judged=True):
+            yield
+        self.has_judged = True
+
+    def try_group(self, trial: Callable[[], Result]) -> Result | None:
         """Makes a trial pass with a process group, to see what the loss would do with one."""
         try:
-            with patched(self, is_judging=True):
-                trial()
+            with patched(self, finds_group=True):
+                return trial()
         except Dependent:
             raise
         except Exception as error:
@@ -259,8 +310,39 @@ class Processes:
                 "cannot tell whether the loss needs other devices' samples, because its code for "
                 f"a process group raised {error!r}. Training runs its code for one process"
             )
-        self.has_judged = True
-        self.asking_names = None
+            return None
+
+    def choose_group(self, loss_on: Callable[[int], float | None]) -> None:
+        """Shows a group only to a loss that needs one to be the same as in one process.
+
+        `loss_on` makes a trial pass for a number of devices, which all have the same samples.
+        """
+        grouped = self.try_group(lambda: loss_on(self.devices))
+        plain = loss_on(self.devices)
+        if plain is None or (grouped is not None and is_same(grouped, plain)):
+            return
+        try:
+            alone = loss_on(1)
+        except Exception:
+            alone = None
+        if grouped is None:
+            if alone is not None and not is_same(alone, plain):
+                warn(
+                    f"the loss would be {times(alone, plain)} in one process. If it should not "
+                    "depend on devices, test num_processes > 1 instead of asking for a group"
+                )
+            return
+        # Rounding may differ between numbers of devices.
+        self.finds_group = alone is not None and abs(grouped - alone) < abs(plain - alone) / 10
+        choice = (
+            "That is its value in one process, so it finds a process group from now on"
+            if self.finds_group
+            else "Training runs without one, so its result may not be that of DDP"
+        )
+        warn(
+            f"the loss would be {times(grouped, plain)} with a process group. {choice}. To leave "
+            "no doubt, test num_processes > 1 instead of asking for a group"
+        )
 
     def check_loss(self, loss: Tensor) -> None:
         if self.tape:
@@ -270,11 +352,12 @@ class Processes:
     def micro_batch(self, *models: nn.Module) -> Iterator[None]:
         """Its code is that of the first device, on any rank."""
         with ExitStack() as stack:
+            if self.devices > 1:
+                is_other = bool(self.states and self.states[0]["process_index"])
+                stack.enter_context(self.showing(process_index=OtherRank() if is_other else 0))
             if self.size() > 1:
                 tape = stack.enter_context(Tape(self.kept, self.size(), self.warn_once))
                 stack.enter_context(patched(self, tape=tape))
-                # The script may look up its part of a gathered tensor.
-                stack.enter_context(self.showing(process_index=self.index()))
                 stack.enter_context(asking(self))
                 stack.enter_context(as_wrappers(*models))
             yield

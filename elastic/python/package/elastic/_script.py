@@ -55,6 +55,10 @@ class Backward(Protocol):
     def __call__(self, loss: Tensor, /, **options: Any) -> None: ...
 
 
+class Restart(BaseException):
+    """A micro-batch has ended before its backward pass. It needs `before_run`, and another run."""
+
+
 class Accumulating(ABC):
     """A loss that scales itself for gradient accumulation, and starts its own backward pass."""
 
@@ -323,7 +327,17 @@ class Script:
             return 0.0, 0
         if isinstance(self.loss, Accumulating):
             counts = self.counts if step else None
-            loss, weight, self.metrics[index] = self.loss.run(batch, counts, backward)
+            try:
+                result = self.loss.run(batch, counts, backward)
+            except Restart:
+                result = None
+            # The exception has kept the first run's activations until here.
+            if result is None:
+                self.isolation.rewind()
+                self.drop_pass()
+                self.loss.before_run(self.rehearse)
+                result = self.loss.run(batch, counts, backward)
+            loss, weight, self.metrics[index] = result
             self.trainable.check()
             return loss, weight
         mean, weight = self.weigh(batch, size)
@@ -338,7 +352,11 @@ class Script:
             with self.isolation.restoring():
                 self.loss.run(to_device(batch, self.device), None, backward)
         finally:
-            self.drop_gradients()
+            self.drop_pass()
+
+    def drop_pass(self) -> None:
+        """Lets the current micro-batch start another pass."""
+        self.drop_gradients()
 
     def weigh(self, batch: Any, size: int) -> tuple[Tensor, int]:
         assert callable(self.loss)

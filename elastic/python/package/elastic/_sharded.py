@@ -243,10 +243,11 @@ class Sharded(Script):
 
     def rehearse(self, backward: Callable[..., None] = lambda loss, **_: None) -> None:
         """Other ranks expect one backward pass for the micro-batch, so this has none."""
-        try:
-            super().rehearse(backward)
-        finally:
-            self.passes.reset()
+        super().rehearse(backward)
+
+    def drop_pass(self) -> None:
+        super().drop_pass()
+        self.passes.reset()
 
     def pack(self, unit: Unit) -> Tensor | None:
         with unguarded():

@@ -1,10 +1,12 @@
 """What the script's source says. Code without a source file gives empty answers."""
 
 import ast
+import dis
 import inspect
 import linecache
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import pairwise
 from types import CodeType, FrameType, FunctionType
 
 # Packages whose use of processes and of training state is known.
@@ -75,6 +77,21 @@ def conditions(frame: FrameType) -> str:
     """The text of the conditions around the frame's statement, within its function."""
     blocks = enclosing(frame.f_code, frame.f_lineno)
     return " ".join(ast.unparse(one.test) for one in blocks if isinstance(one, ast.If))
+
+
+def compares_with_literal(frame: FrameType) -> bool:
+    return frame.f_lasti in literal_comparisons(frame.f_code)
+
+
+@lru_cache(256)
+def literal_comparisons(code: CodeType) -> set[int]:
+    """The offsets of the comparisons whose right operand is a literal."""
+    return {
+        second.offset
+        for first, second in pairwise(dis.get_instructions(code))
+        if first.opname in ("LOAD_CONST", "LOAD_SMALL_INT")
+        and second.opname in ("COMPARE_OP", "CONTAINS_OP")
+    }
 
 
 def in_scope(node: ast.AST) -> Iterator[ast.AST]:

@@ -117,7 +117,8 @@ class Driver(Accumulating):
         processes = self.accelerator.processes
         names = processes.asking_names or ()
         if any(name.startswith(EXCHANGES) and not name.endswith("_object") for name in names):
-            processes.judge(rehearse)
+            with processes.judging():
+                processes.try_group(rehearse)
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         if any(skipped != self.data.skipped for _, skipped in metrics):

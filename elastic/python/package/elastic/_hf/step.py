@@ -15,10 +15,15 @@ from .._patching import patched
 from .._process import device
 from .._processes import Processes
 from .._scaler import Scaler
-from .._script import Accumulating, Backward, Scaling
-from .._source import names_of
+from .._script import Accumulating, Backward, Restart, Scaling
+from .._snapshot import Snapshot
+from .._source import LIBRARIES, names_of, own_methods, package
 from . import allowed
 from .owners import InSteps
+
+# Attributes of a trainer that are large, and that no loss changes.
+CONSTANT = ("train_dataset", "eval_dataset", "ref_model")
+OF_MODULE = set(vars(torch.nn.Module()))
 
 
 @contextmanager
@@ -42,17 +47,6 @@ def add_trl_metrics(trainer: Any, found: dict[str, Any]) -> None:
                 trainer._metrics[mode][name] += values
             if "num_tokens" in metrics:
                 trainer._metrics[mode]["num_tokens"] = [trainer._total_train_tokens]
-
-
-@contextmanager
-def keeping_main(trainer: Any) -> Iterator[None]:
-    """These follow `process_index`, which is 0 in every rank's micro-batches."""
-    args, is_main = trainer.args, trainer.is_world_process_zero()
-    with (
-        patched(trainer, is_world_process_zero=lambda: is_main),
-        patched(type(args), should_save=args.should_save, should_log=args.should_log),
-    ):
-        yield
 
 
 class OwnBackward(TorchFunctionMode):
@@ -99,6 +93,10 @@ class TrainingStep(Accumulating):
         has_own_step = any(allowed.overrides(trainer, "training_step"))
         uses = names_of(trainer) if has_own_step else ()
         self.has_own_backward = self.is_sharded and "backward" in uses
+        # The number of devices that the script sees in a micro-batch.
+        self.devices = 1 if self.is_legacy else self.processes.devices
+        # Of the latest micro-batch: what it has passed to its first backward pass.
+        self.first_loss: Tensor | None = None
 
     def count(self, batch: Any) -> int | None:
         _, items = self.samples(batch, torch.device("cpu"))
@@ -121,12 +119,43 @@ class TrainingStep(Accumulating):
     def run(
         self, batch: Any, counts: list[int | None] | None, backward: Backward
     ) -> tuple[float, int, object]:
-        trainer, devices = self.trainer, self.processes.devices
+        if self.devices == 1 or self.processes.has_judged:
+            return self.run_once(batch, counts, backward)
+        undo = self.snapshot(batch)
+        try:
+            return self.run_once(batch, counts, backward)
+        except Restart:
+            undo()
+            raise
+
+    def snapshot(self, batch: Any = None) -> Callable[[], None]:
+        """Returns what undoes a pass. `Isolation` restores the model's attributes and buffers."""
+        trainer, model = self.trainer, self.trainer.model
+        attributes = vars(trainer).copy()
+        modules = list(model.modules())
+        roots = [batch, *(value for name, value in attributes.items() if name not in CONSTANT)]
+        roots += own_methods(trainer)
+        for module in modules:
+            if package(type(module)) not in LIBRARIES:
+                roots += [value for name, value in vars(module).items() if name not in OF_MODULE]
+        held = Snapshot(roots, [trainer, *modules, *model.parameters(), *model.buffers()])
+
+        def undo() -> None:
+            restore([vars(trainer)], [attributes])
+            held.restore()
+
+        return undo
+
+    def run_once(
+        self, batch: Any, counts: list[int | None] | None, backward: Backward
+    ) -> tuple[float, int, object]:
+        trainer, devices = self.trainer, self.devices
+        self.first_loss = None
         (batch,), items = self.samples(batch, device())
         own = None if items is None else int(items)
         is_trial = counts is None
         if counts is None or self.is_legacy:
-            counts = [own] * (devices := 1 if self.is_legacy else devices)
+            counts = [own] * devices
         total = sum(count or 0 for count in counts)
         if items is not None and total == 0:
             return 0.0, 0, (0.0, 0, {})
@@ -135,10 +164,15 @@ class TrainingStep(Accumulating):
         # The step's loss is the mean of these means, by their weights.
         scale = sum(map(self.weight, counts)) / devices
 
-        calls: list[None] = []
+        def note_loss(loss: Tensor) -> None:
+            if self.first_loss is None:
+                # The answer to its question is not settled, so this pass must not count.
+                if self.processes.asking_names is not None:
+                    raise Restart
+                self.first_loss = loss.detach().clone()
 
         def counted(loss: Tensor, /, **options: Any) -> None:
-            calls.append(None)
+            note_loss(loss)
             backward(loss, **options)
 
         def own_backward(loss: Tensor, **options: Any) -> None:
@@ -155,7 +189,6 @@ class TrainingStep(Accumulating):
             stack.enter_context(patched(trainer, current_gradient_accumulation_steps=per_device))
             stack.enter_context(patched(trainer.accelerator, backward=own_backward))
             stack.enter_context(self.processes.showing(num_processes=devices))
-            stack.enter_context(keeping_main(trainer))
             stack.enter_context(self.processes.micro_batch())
             if not allowed.COUNTS_MICRO_BATCHES and self.is_legacy:
                 stack.enter_context(patched(trainer.args, gradient_accumulation_steps=1))
@@ -163,8 +196,10 @@ class TrainingStep(Accumulating):
                 stack.enter_context(OwnBackward(trainer.model, counted))
             of_trl = stack.enter_context(trl_metrics(trainer))
             loss = trainer.training_step(trainer.model, batch, items)
-        if not calls and all(p.grad is None for p in trainer.model.parameters()):
-            raise RuntimeError("training_step must call self.accelerator.backward(loss)")
+        if self.first_loss is None:
+            note_loss(loss)
+            if all(p.grad is None for p in trainer.model.parameters()):
+                raise RuntimeError("training_step must call self.accelerator.backward(loss)")
         self.in_steps.compare(before)
         with patched(trainer.state, num_input_tokens_seen=0):
             trainer._track_num_input_tokens(batch)
@@ -173,11 +208,20 @@ class TrainingStep(Accumulating):
         return loss.item() * (scale / self.weight(own)), self.weight(own), metrics
 
     def before_run(self, rehearse: Callable[[], None]) -> None:
-        if self.processes.asking_names is not None:
-            # The trainer must not remember that it has seen a process group.
-            attributes = vars(self.trainer).copy()
-            self.processes.judge(rehearse)
-            restore([vars(self.trainer)], [attributes])
+        if self.processes.asking_names is None:
+            return
+        undo = self.snapshot()
+
+        def loss_on(devices: int) -> float | None:
+            try:
+                with patched(self, devices=devices):
+                    rehearse()
+            finally:
+                undo()
+            return None if self.first_loss is None else self.first_loss.sum().item()
+
+        with self.processes.judging():
+            self.processes.choose_group(loss_on)
 
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         self.learning_rate, self.micro_batches = self.trainer._get_learning_rate(), len(metrics)
