@@ -1,6 +1,7 @@
 """`elastic.hf` gives what the stock trainer gives, or refuses by name."""
 
 import copy
+import itertools
 import os
 import random
 from collections import OrderedDict
@@ -391,6 +392,17 @@ def test_a_loss_that_only_a_process_group_changes_gets_a_warning(capsys: Any) ->
 
     assert_same(step_of(loss), step_of(lambda _, model, values: model(values).mean()))
     assert "the loss would be 2 times as large with a process group" in capsys.readouterr().err
+
+
+def test_a_loss_that_varies_between_trial_passes_gets_no_process_group(capsys: Any) -> None:
+    draws = itertools.count(1)
+
+    def loss(_: Any, model: Any, values: Any) -> Any:
+        torch.distributed.is_initialized()
+        return model(values).mean() * next(draws)
+
+    step_of(loss)
+    assert "it differs between equal passes" in capsys.readouterr().err
 
 
 def test_another_rank_is_not_the_main_one_but_finds_its_part(capsys: Any) -> None:

@@ -321,6 +321,13 @@ class Processes:
         plain = loss_on(self.devices)
         if plain is None or (grouped is not None and is_same(grouped, plain)):
             return
+        again = loss_on(self.devices)
+        if again is None or not is_same(again, plain):
+            warn(
+                "cannot tell whether the loss needs a process group, because it differs between "
+                "equal passes. Training runs without one"
+            )
+            return
         try:
             alone = loss_on(1)
         except Exception:

@@ -77,6 +77,9 @@ class Snapshot:
     def add(self, value: Any) -> list[object]:
         """Returns the objects that `value` holds."""
         kind = type(value)
+        # A teacher or reference model is too large to copy before every micro-batch.
+        if issubclass(kind, nn.Module) and hasattr(kind, "from_pretrained"):
+            return []
         if issubclass(kind, dict | list | set | deque | tuple):
             # A library's mapping may load its values lazily.
             is_plain = kind.__module__ in ("builtins", "collections") or is_own(kind.__module__)
@@ -105,7 +108,9 @@ class Snapshot:
                 self.cells.append((value, value.cell_contents))
                 return [value.cell_contents]
         elif issubclass(kind, nn.Module | UserDict | SimpleNamespace) or is_own(kind.__module__):
-            return [] if issubclass(kind, type) else [getattr(value, "__dict__", None)]
+            # A script's `__getattr__` may raise anything.
+            if kind.__dictoffset__ and not issubclass(kind, type):
+                return [object.__getattribute__(value, "__dict__")]
         return []
 
     def restore(self) -> None:

@@ -97,6 +97,8 @@ class TrainingStep(Accumulating):
         self.devices = 1 if self.is_legacy else self.processes.devices
         # Of the latest micro-batch: what it has passed to its first backward pass.
         self.first_loss: Tensor | None = None
+        # Undoes the running micro-batch, for as long as it may be restarted.
+        self.undo: Callable[[], None] | None = None
 
     def count(self, batch: Any) -> int | None:
         _, items = self.samples(batch, torch.device("cpu"))
@@ -121,12 +123,14 @@ class TrainingStep(Accumulating):
     ) -> tuple[float, int, object]:
         if self.devices == 1 or self.processes.has_judged:
             return self.run_once(batch, counts, backward)
-        undo = self.snapshot(batch)
+        self.undo = self.snapshot(batch)
         try:
             return self.run_once(batch, counts, backward)
         except Restart:
-            undo()
+            self.undo()
             raise
+        finally:
+            self.undo = None
 
     def snapshot(self, batch: Any = None) -> Callable[[], None]:
         """Returns what undoes a pass. `Isolation` restores the model's attributes and buffers."""
@@ -170,6 +174,8 @@ class TrainingStep(Accumulating):
                 if self.processes.asking_names is not None:
                     raise Restart
                 self.first_loss = loss.detach().clone()
+                # Frees the previous micro-batch's tensors before the backward pass.
+                self.undo = None
 
         def counted(loss: Tensor, /, **options: Any) -> None:
             note_loss(loss)
