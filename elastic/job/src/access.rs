@@ -88,6 +88,11 @@ impl Probes {
         self.nodes.iter().any(|(name, (access, _))| name != node && access.error.is_none())
     }
 
+    /// Whether the folder works for another node, and this one has yet to show that it can write.
+    pub(crate) fn is_unproven(&self, name: &NodeId) -> bool {
+        !self.has_worked_for(name, Duration::ZERO) && self.any_works_besides(name)
+    }
+
     pub(crate) fn has_worked_for(&self, name: &NodeId, time: Duration) -> bool {
         self.nodes
             .get(name)

@@ -670,7 +670,13 @@ impl Leader {
     /// the checkpoints, so a node that leaves is still better than one that cannot write (STORE-2).
     fn candidates(&self, state: &JobState, voters: &[u64]) -> (Vec<u64>, Vec<u64>) {
         let keeps_leavers = !state.non_writers().is_empty() && state.all_writers_leave();
+        // Recovery from quorum loss is safe only while every voter has the job's folder.
+        let needs_folder = state.spec.checkpoints && state.reforming.automatic;
         let may_vote = |name: &NodeId, node: &Node| {
+            let is_voter = voters.contains(&node.store.raft_id());
+            if needs_folder && !is_voter && self.probes.is_unproven(name) {
+                return false;
+            }
             state.is_writer(name) && (node.standing == Standing::Active || keeps_leavers)
         };
         let others = self.answering(state, voters, |name, node| !may_vote(name, node));

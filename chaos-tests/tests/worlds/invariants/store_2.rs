@@ -1,13 +1,10 @@
 //! STORE-2: while nodes that can write hold the newest state, or can be sent it, the job saves. A
 //! node that cannot write stands by, and the others say why.
 
-use std::{cell::RefCell, rc::Rc};
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
-use job::unstable::Event;
-use world::{
-    Micros, Worker, World,
-    unstable::{Access, Seen},
-};
+use job::{NodeId, unstable::Event};
+use world::{Micros, Worker, World, unstable::Seen};
 
 use super::{
     Invariant, Orders,
@@ -34,6 +31,9 @@ pub(super) struct WritersSave {
     could_write: Vec<Micros>,
     /// The number of workers that had been started when the job was last restarted from outside.
     replaced_workers: usize,
+    /// The nodes that were evicted during a partition, since the newest seal. They cannot know
+    /// whether the others have trained on.
+    cut_off: BTreeSet<NodeId>,
     /// The messages of all `node_excluded` alerts.
     alerts: String,
 }
@@ -55,6 +55,7 @@ impl WritersSave {
             due: None,
             could_write: Vec::new(),
             replaced_workers: 0,
+            cut_off: BTreeSet::new(),
             alerts: String::new(),
         }
     }
@@ -129,6 +130,12 @@ impl Invariant for WritersSave {
             Seen::Fact { event: Event::JobStopped { .. }, .. } => {
                 self.orders.borrow_mut().stop = None;
             }
+            Seen::Fact { event: Event::NodeEvicted { node, .. }, .. }
+                if world.now() < self.orders.borrow().cut_until =>
+            {
+                self.cut_off.insert(node.clone());
+            }
+            Seen::Fact { event: Event::Sealed { .. }, .. } => self.cut_off.clear(),
             Seen::AgentExited { node, .. } => {
                 self.orders.borrow_mut().notices.remove(node);
             }
@@ -149,6 +156,7 @@ impl Invariant for WritersSave {
                 let needed = match notice {
                     // The job has been restarted with other keys.
                     _ if world.is_outdated(worker.node) => Micros::MAX,
+                    Some(_) if self.cut_off.contains(world.name(worker.node)) => Micros::MAX,
                     _ if !worker.is_faulty() => UNNOTICED,
                     Some((given, deadline)) if world.now() >= deadline => deadline - given - SECOND,
                     _ => Micros::MAX,
@@ -176,8 +184,8 @@ impl Invariant for WritersSave {
         let saved = world.truth().and_then(|job| job.checkpoints.keys().next_back());
         let next = (saved.map_or(0, |step| step.0) / self.save_every + 1) * self.save_every;
         self.due = (self.newest.committed > next).then(|| self.due.unwrap_or(now));
-        let is_stranded =
-            |node| world.access(node) == Access::OtherFolder && !is_member(world, node);
+        // It cannot learn of the era that has replaced its own.
+        let is_stranded = |node| !world.can_write(node) && !is_member(world, node);
         self.orders
             .borrow_mut()
             .stop

@@ -37,9 +37,12 @@ pub(super) fn savers(state: &JobState, view: &Observed) -> Vec<Member> {
     writers::savers(state, view, holders(state, view))
 }
 
-/// The same, whether or not they can write.
+/// The same, although some of them may be unable to write.
 fn holders(state: &JobState, view: &Observed) -> Vec<Member> {
-    if let Some(members) = outgoing(state, view) {
+    // Going back to a mesh without a writer would undo the handover that makes a save possible.
+    if let Some(members) = outgoing(state, view)
+        && writers::has_writer(state, &members)
+    {
         return members;
     }
     let able: BTreeSet<Member> = exclusion::able(state, view).workers.into_iter().collect();

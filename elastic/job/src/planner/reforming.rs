@@ -3,22 +3,28 @@
 //! is where two halves that both try find out about each other.
 
 use crate::{
-    planner::View, reforming::Reforming, spec::SELF_MANAGED, state::JobState, unstable::Command,
+    planner::Observed, reforming::Reforming, spec::SELF_MANAGED, state::JobState, unstable::Command,
 };
 
-pub(super) fn decide(state: &JobState, view: &View) -> Vec<Command> {
+pub(super) fn decide(state: &JobState, view: &Observed) -> Vec<Command> {
     wanted(state, view).map(Command::SetReforming).into_iter().collect()
 }
 
-fn wanted(state: &JobState, view: &View) -> Option<Reforming> {
+fn wanted(state: &JobState, view: &Observed) -> Option<Reforming> {
     if !state.spec.checkpoints && state.spec.total_steps != SELF_MANAGED {
         return Some(Reforming::off("no checkpoints are saved (checkpoint.enable = false)"));
     }
     let mut known = state.live_nodes().next().is_some();
     // A non-writer has no vote and starts no era, so it cannot go on beside a new group.
-    for (name, _, heard) in view.live(state).filter(|(name, ..)| state.is_writer(name)) {
+    for (name, node, heard) in view.live(state).filter(|(name, ..)| state.is_writer(name)) {
+        let may_vote =
+            view.voters.as_ref().is_none_or(|voters| voters.contains(&node.store.raft_id()));
         match heard.and_then(|heard| heard.report.shared) {
             Some(true) => {}
+            // It gets no vote, and is about to become a non-writer.
+            Some(false) if state.spec.checkpoints && !may_vote && view.probes.is_unproven(name) => {
+                known = false;
+            }
             Some(false) => {
                 return Some(Reforming::off(format!(
                     "node {name} does not see the leader's files in its checkpoint folder: mount \
