@@ -44,7 +44,11 @@ def used_gpus() -> set[str]:
 
 def through_a_kill(script: Path, *arguments: object, **env: str) -> str:
     output = job(SCRIPTS / "kills_gpu_0.py", "--", script, *arguments, **env).finish()
-    assert Path("killed").exists() and output.count("! lost worker") == 1, output
+    losses = re.findall(r"(?m)^! lost worker.*", output)
+    # A sharded job on one node rolls back, so its other worker restarts too.
+    if "from the beginning" in output:
+        losses[1:] = [line for line in losses[1:] if "create the initial weights" not in line]
+    assert Path("killed").exists() and len(losses) == 1 and "SIGKILL" in losses[0], output
     assert used_gpus() == {"0", "1"}
     assert "a loader worker failed" not in output and "another worker's GPU" not in output
     return output
