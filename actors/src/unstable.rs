@@ -5,8 +5,12 @@ pub use crate::agent::duration::format_duration;
 pub use crate::agent::health::has_dead_gpu;
 pub use crate::agent::notice::Notice;
 pub use crate::agent::preparing::{Preparations, announced};
+pub use crate::agent::record::JobRecord;
 pub use crate::agent::serve::serve;
 pub use crate::agent::vitals::{Leader, Vitals};
+
+/// In [`Wish::LeaveBy`](crate::agent::Wish::LeaveBy): a preemption notice that names no time.
+pub const UNKNOWN_DEADLINE: std::time::Duration = std::time::Duration::MAX;
 
 /// What runs `checkpoint.command` for the agent core.
 pub mod command {

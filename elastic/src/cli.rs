@@ -339,6 +339,7 @@ pub struct StopArgs {
 pub struct Target {
     /// The job.dump_folder of one of the job's nodes on this machine.
     #[arg(long, value_name = "DIR", default_value = "./outputs", env = "ELASTIC_DUMP_FOLDER")]
+    #[arg(aliases = ["out_dir", "out-dir", "job.dump_folder"])]
     pub dump_folder: PathBuf,
 }
 

@@ -35,8 +35,7 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     let newest = ledger::begun(&records).map_or(Era(0), |begun| begun.era);
     let Some(end) = End::read(shared, newest) else { return Fate::Unknown };
     let Some(pulse) = shared.read_pulse() else { return Fate::Unknown };
-    // A leader that wakes up in an older era may write one more heartbeat.
-    if pulse.era >= end.era && !end.boots.contains(&pulse.boot) {
+    if end.is_undone_by(pulse) {
         return Fate::Unknown;
     }
     let is_last_seal = |last| job::era::named_seal(pulse) <= (end.era, last);

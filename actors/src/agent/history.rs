@@ -1,14 +1,15 @@
-//! Keeps the job's history in files, so that it outlasts all nodes (OBS-1).
+//! Keeps the job's record in files, so that it outlasts all nodes (OBS-1, OBS-2).
 //!
-//! The leader writes it beside the ledger, where a restart finds it. Each node also keeps a copy
-//! in its own folder, for `elastic events` and the page. Nothing depends on these writes: without
-//! the files, a restarted job's history begins anew.
+//! The leader writes it beside the ledger, where a restart and `record` find it: the incidents in
+//! one file, and what changes with each step in another. Each node also keeps a copy of the
+//! incidents in its own folder. Every write runs on a thread of its own, and nothing but the exit
+//! waits for one: without the files, a restarted job's history begins anew.
 
 use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -16,11 +17,13 @@ use std::{
 
 use dcp::Folder;
 use job::{
-    Era, Generation, JobId,
+    Era, Generation, JobId, Step,
     incident::{History, LastStep},
     plan::Timestamp,
     state::JobState,
+    unstable::record::{Capacity, Condition, Curve, Overview},
 };
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
 use super::{core::Agent, pulse, sidecar};
@@ -33,6 +36,10 @@ const HISTORY: &str = ".history";
 /// A file of its own, because it changes with each step and the history has up to megabytes.
 const LAST_STEP: &str = ".last-step";
 const LAST_STEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Between two looks at whether the job's condition has changed.
+const CONDITION_INTERVAL: Duration = Duration::from_millis(200);
+/// A job without steps rewrites the file too, which tells readers since when it is silent.
+const ALIVE_INTERVAL: Duration = Duration::from_secs(60);
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// An unchanged file is written again, so that a purge of old files spares it.
@@ -43,20 +50,48 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// What the last leader has written beside the ledger.
 #[derive(Default)]
 pub(super) struct Shared {
-    history: Option<History>,
-    last_step: Option<(JobId, LastStep)>,
+    pub(super) history: Option<History>,
+    pub(super) latest: Option<(JobId, Latest)>,
+}
+
+/// The contents of [`LAST_STEP`], after the job's ID. Older releases wrote and read only the step.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Latest {
+    #[serde(flatten)]
+    pub(super) last_step: Option<LastStep>,
+    pub(super) overview: Option<Overview>,
+    pub(super) curve: Curve,
 }
 
 impl Shared {
     /// Blocking.
     pub(super) fn read(folder: &Folder) -> Self {
         let history = sidecar::dir(folder).read(HISTORY, observer::MAX_HISTORY_BYTES).ok();
-        let last_step = sidecar::read(folder, LAST_STEP);
+        let latest = sidecar::read(folder, LAST_STEP);
         Self {
             history: history.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
-            last_step: last_step.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+            latest: latest.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
         }
     }
+}
+
+/// The losses that earlier leaders have recorded. A read that may work later is an error, because
+/// the next write replaces them. Blocking.
+fn stored_curve(folder: &Folder, job: JobId) -> io::Result<Curve> {
+    let bytes = match sidecar::try_read(folder, LAST_STEP) {
+        Ok(bytes) => bytes,
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::FileTooLarge) =>
+        {
+            Vec::new()
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(match serde_json::from_slice::<(JobId, Latest)>(&bytes) {
+        Ok((owner, latest)) if owner == job => latest.curve,
+        _ => Curve::default(),
+    })
 }
 
 /// Makes the first state of an era continue the newest history that can be found. `known` is the
@@ -73,7 +108,8 @@ pub(super) fn inherit(
     let Some(mut past) = copies.filter(|past| past.job == job).max_by_key(History::version) else {
         return;
     };
-    let shared = shared.last_step.and_then(|(owner, last)| (owner == job).then_some(last));
+    let shared = shared.latest.filter(|(owner, _)| *owner == job);
+    let shared = shared.and_then(|(_, latest)| latest.last_step);
     let own =
         known.and_then(|known| known.incidents.last_step().max(observer::last_step(node_folder)));
     past.incidents.observe(shared.max(own));
@@ -86,29 +122,52 @@ pub(super) struct HistoryWriter {
     node_folder: PathBuf,
     shared: File<Version>,
     local: File<Version>,
-    last_step: File<LastStep>,
+    latest: File<(Headline, Option<LastStep>)>,
+    /// Set while this node keeps the record.
+    tenure: Option<Tenure>,
+    next_look: Duration,
 }
 
 type Version = (Era, Generation, Timestamp);
+
+/// The part of an overview that readers should see without delay.
+type Headline = (Condition, Capacity, Option<Step>);
+
+/// A time in which one node keeps the record. Its first write reads its predecessors' losses.
+#[derive(Default)]
+struct Tenure {
+    stored: Arc<OnceLock<Curve>>,
+    is_recalled: bool,
+}
 
 impl HistoryWriter {
     pub(super) fn new(folder: Arc<Folder>, node_folder: PathBuf) -> Self {
         Self {
             folder,
             node_folder,
-            shared: File::new(),
-            local: File::new(),
-            last_step: File::new(),
+            shared: File::new(REFRESH_INTERVAL),
+            local: File::new(REFRESH_INTERVAL),
+            latest: File::new(ALIVE_INTERVAL),
+            tenure: None,
+            next_look: Duration::ZERO,
         }
     }
 
     /// Starts the writes that are due. Never blocks.
-    pub(super) fn poll(&mut self, agent: &Agent) {
+    pub(super) fn poll(&mut self, agent: &mut Agent) {
         // A node that has just started may still be replaying its log.
         if agent.member().is_none() {
             return;
         }
-        let (job, leads) = (agent.job(), agent.leads() && agent.has_quorum());
+        let job = agent.job();
+        let leads = agent.leads() && agent.has_quorum();
+        if agent.is_exiting() {
+            // The leader of an ended job loses its quorum as the others exit, and stays the writer.
+            if leads {
+                self.tenure.get_or_insert_default();
+            }
+            return;
+        }
         let version = (job.era, job.generation(), job.incidents.until());
         if self.local.is_due(version, if leads { Duration::ZERO } else { FOLLOWER_INTERVAL }) {
             self.local.start(version, self.write_local(agent));
@@ -116,27 +175,82 @@ impl HistoryWriter {
         if leads && self.shared.is_due(version, pulse::paced(&self.folder, Duration::ZERO)) {
             self.shared.start(version, self.write_shared(agent));
         }
-        if let Some(last) = agent.last_step()
-            && leads
-            && self.last_step.is_due(last, LAST_STEP_INTERVAL)
-        {
-            let (folder, content) = (Arc::clone(&self.folder), (job.spec.job, last));
-            let write = move || sidecar::write(&folder, LAST_STEP, &serde_json::to_vec(&content)?);
-            self.last_step.start(last, write);
+        if agent.keeps_record() {
+            self.poll_latest(agent);
+        } else {
+            self.tenure = None;
         }
     }
 
-    /// Writes the final history when the agent exits. `speaks` is that of its `Ended`.
+    fn poll_latest(&mut self, agent: &mut Agent) {
+        let tenure = self.tenure.get_or_insert_default();
+        if !tenure.is_recalled
+            && let Some(stored) = tenure.stored.get()
+        {
+            agent.recall_curve(stored);
+            tenure.is_recalled = true;
+        }
+        if clock::now() < self.next_look {
+            return;
+        }
+        self.next_look = clock::now() + CONDITION_INTERVAL;
+        let overview = agent.overview();
+        let headline = (overview.condition, overview.capacity, overview.checkpoint);
+        let interval = match self.latest.written {
+            Some(((written, _), _)) if written == headline => LAST_STEP_INTERVAL,
+            _ => pulse::paced(&self.folder, Duration::ZERO),
+        };
+        let version = (headline, agent.last_step());
+        if self.latest.is_due(version, interval)
+            && let Some(write) = self.write_latest(agent)
+        {
+            self.latest.start(version, write);
+        }
+    }
+
+    /// Writes the final record when the agent exits. `speaks` is that of its `Ended`.
     pub(super) async fn close(mut self, agent: &Agent, speaks: bool) {
         if !self.local.has_begun() {
             return;
         }
-        let shares =
-            if agent.job().is_going() { agent.leads() && agent.has_quorum() } else { speaks };
-        let (local, shared) = (self.write_local(agent), shares.then(|| self.write_shared(agent)));
-        let both =
-            async { tokio::join!(self.local.finish(Some(local)), self.shared.finish(shared)) };
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, both).await;
+        let has_ended = !agent.job().is_going();
+        let leads = agent.leads() && agent.has_quorum();
+        // The leader may have died as the job ended. If it lives, its own earlier write must not
+        // be the last.
+        let shares = if has_ended { speaks || self.tenure.is_some() } else { leads };
+        let local = self.write_local(agent);
+        let shared = shares.then(|| self.write_shared(agent));
+        let latest = if has_ended || leads { self.write_latest(agent) } else { None };
+        let all = async {
+            tokio::join!(
+                self.local.finish(Some(local)),
+                self.shared.finish(shared),
+                self.latest.finish(latest)
+            )
+        };
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, all).await;
+    }
+
+    /// `None` unless this node keeps the record.
+    fn write_latest(&self, agent: &Agent) -> Option<impl FnOnce() -> io::Result<()> + use<>> {
+        let stored = Arc::clone(&self.tenure.as_ref()?.stored);
+        let folder = Arc::clone(&self.folder);
+        let job = agent.job().spec.job;
+        let last_step = agent.last_step();
+        let overview = Some(agent.overview());
+        let mut curve = agent.curve().clone();
+        Some(move || {
+            let stored = match stored.get() {
+                Some(stored) => stored,
+                None => {
+                    let read = stored_curve(&folder, job)?;
+                    stored.get_or_init(|| read)
+                }
+            };
+            curve.merge(stored);
+            let content = (job, Latest { last_step, overview, curve });
+            sidecar::write(&folder, LAST_STEP, &serde_json::to_vec(&content)?)
+        })
     }
 
     fn write_local(&self, agent: &Agent) -> impl FnOnce() -> io::Result<()> + use<> {
@@ -153,32 +267,34 @@ impl HistoryWriter {
 /// A file that is overwritten, by one write at a time.
 struct File<V> {
     /// The version and the start of the latest write.
-    latest: Option<(V, Duration)>,
+    written: Option<(V, Duration)>,
+    /// After this time, an unchanged version is written again.
+    refresh: Duration,
     task: Option<JoinHandle<()>>,
     failed: Arc<AtomicBool>,
 }
 
 impl<V: Copy + PartialEq> File<V> {
-    fn new() -> Self {
-        Self { latest: None, task: None, failed: Arc::default() }
+    fn new(refresh: Duration) -> Self {
+        Self { written: None, refresh, task: None, failed: Arc::default() }
     }
 
     fn has_begun(&self) -> bool {
-        self.latest.is_some()
+        self.written.is_some()
     }
 
     fn is_due(&self, version: V, interval: Duration) -> bool {
-        let Some((written, at)) = self.latest else { return true };
+        let Some((written, at)) = self.written else { return true };
         let wait = match self.failed.load(Relaxed) {
             true => RETRY_INTERVAL,
-            false if written == version => REFRESH_INTERVAL,
+            false if written == version => self.refresh,
             false => interval,
         };
         self.task.as_ref().is_none_or(JoinHandle::is_finished) && clock::now() >= at + wait
     }
 
     fn start(&mut self, version: V, write: impl FnOnce() -> io::Result<()> + Send + 'static) {
-        self.latest = Some((version, clock::now()));
+        self.written = Some((version, clock::now()));
         self.task = Some(self.spawn(write));
     }
 

@@ -33,6 +33,7 @@ pub(crate) mod preparing;
 pub(crate) mod probe;
 mod processes;
 mod pulse;
+pub(crate) mod record;
 mod reforming;
 pub mod remote;
 pub mod restart;

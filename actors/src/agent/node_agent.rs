@@ -389,6 +389,9 @@ impl EraState {
             self.feed(myself, processes, Input::Command(result));
         }
         self.sampler.record_outage(&self.core, &mut self.recorder);
+        if maintains {
+            self.history.poll(&mut self.core);
+        }
         if maintains && !self.core.is_exiting() {
             self.maintain(myself);
         }
@@ -560,7 +563,6 @@ impl EraState {
     fn maintain(&mut self, myself: &ActorRef<Message>) {
         self.gate.keep(&self.control, self.core.job(), clock::timestamp());
         self.is_led.send_replace(!self.core.has_lost_quorum());
-        self.history.poll(&self.core);
         if let Some(vitals) = self.sampler.sample(&self.core) {
             let _ = self.notices.try_send(Notice::Vitals(vitals.into()));
         }

@@ -14,8 +14,10 @@ use job::{
     Era, Step,
     divergence::Divergence,
     failure::{FailureKind, legacy},
+    reforming::Pulse,
     state::{JobState, Phase, hex},
     timeouts::Timeouts,
+    unstable::record::Overview,
 };
 use serde::{Deserialize, Serialize};
 
@@ -302,11 +304,13 @@ pub(super) struct End {
     pub(super) era: Era,
     /// The agents at that time. A heartbeat of any other one means that the job runs again.
     pub(super) boots: Vec<u64>,
-    failure: Option<String>,
+    pub(super) failure: Option<String>,
     /// Of the failure. Older releases wrote none.
     kind: Option<FailureKind>,
     /// Its last generation, if `elastic stop` ended it.
     pub(super) stopped_in: Option<job::Generation>,
+    /// No former leader's late write can replace this copy. Older releases wrote none.
+    pub(super) overview: Option<Overview>,
 }
 
 impl End {
@@ -315,6 +319,12 @@ impl End {
     pub(super) fn read(shared: &impl SharedFolder, era: Era) -> Option<Self> {
         let end: Self = serde_json::from_slice(&shared.read_sidecar(Self::NAME)?).ok()?;
         (end.era == era).then_some(end)
+    }
+
+    /// Whether a leader has written this heartbeat since, so that the job runs again. One that
+    /// wakes up in an older era may write one more.
+    pub(super) fn is_undone_by(&self, pulse: Pulse) -> bool {
+        pulse.era >= self.era && !self.boots.contains(&pulse.boot)
     }
 
     fn kind(&self) -> Option<FailureKind> {
@@ -332,8 +342,9 @@ pub(crate) fn record_end(shared: &impl SharedFolder, job: &JobState, boot: u64) 
     let boots = job.nodes.values().map(|node| node.boot).chain([boot]).collect();
     let requested = job.phase == Phase::Stopped && !job.stopped_by_departures();
     let stopped_in = requested.then(|| job.generation());
-    let end =
-        serde_json::json!(End { stopped_in, era: job.era, boots, failure, kind: job.failure() });
+    let overview = Some(Overview::of(job));
+    let end = End { stopped_in, era: job.era, boots, failure, kind: job.failure(), overview };
+    let end = serde_json::json!(end);
     if let Err(error) = shared.write_sidecar(End::NAME, end.to_string().as_bytes()) {
         tracing::warn!(%error, "cannot record the end of the job");
     }

@@ -30,9 +30,17 @@ pub(super) fn write(folder: &Folder, name: &str, bytes: &[u8]) -> io::Result<()>
 
 /// `None` if the file is missing or unreadable.
 pub(super) fn read(folder: &Folder, name: &str) -> Option<Vec<u8>> {
-    match folder.is_bucket() {
-        true => dir(folder).read(name, MAX_BYTES).ok(),
+    try_read(folder, name).ok()
+}
+
+pub(super) fn try_read(folder: &Folder, name: &str) -> io::Result<Vec<u8>> {
+    if !folder.is_bucket() {
         // Without `Dir`'s retries: on NFS, the handle of a replaced file stays stale.
-        false => fs::read(dir(folder).path_of(name)).ok(),
+        return fs::read(dir(folder).path_of(name));
     }
+    dir(folder).read(name, MAX_BYTES).map_err(|error| match error {
+        dcp::Error::Io { source, .. } => source,
+        dcp::Error::TooLarge { .. } => io::ErrorKind::FileTooLarge.into(),
+        error => io::Error::other(error),
+    })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use job::{NodeId, state::JobState};
+use job::{NodeId, state::JobState, unstable::record::Overview};
 use tokio::sync::oneshot;
 
 use super::{
@@ -146,6 +146,9 @@ fn status(agent: &Agent) -> Status {
     let mut job = agent.job_now();
     job.report_storage_error(agent.storage_error().cloned());
     job.report_standbys(agent.standbys());
+    let mut overview = Overview::of(&job);
+    overview.domains = agent.domains();
+    job.attach_overview(overview);
     // The chosen layout is in a part of the state that is not sent.
     job.spec.parallel = job.parallel();
     "hidden".clone_into(&mut job.spec.authority);

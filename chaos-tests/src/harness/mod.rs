@@ -268,7 +268,7 @@ impl Run {
         self.group.cluster().workers(node).into_iter().next()
     }
 
-    /// What `elastic status --json` prints.
+    /// What `elastic status --json` prints, if a node answers.
     #[must_use]
     pub fn status(&self) -> Option<Value> {
         let output = Command::new(elastic())
@@ -276,7 +276,7 @@ impl Run {
             .arg(self.folder())
             .output()
             .expect("elastic status starts");
-        serde_json::from_slice(&output.stdout).ok()
+        output.status.success().then(|| serde_json::from_slice(&output.stdout).ok())?
     }
 
     /// The node that leads the control group, when the others and it agree on that.

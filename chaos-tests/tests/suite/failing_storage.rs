@@ -30,7 +30,8 @@ fn limit_files(processes: &[String], bytes: &str) {
 }
 
 fn status(job: &Job) -> Option<Value> {
-    serde_json::from_slice(&job.elastic("status --json").output().ok()?.stdout).ok()
+    let output = job.elastic("status --json").output().ok()?;
+    output.status.success().then(|| serde_json::from_slice(&output.stdout).ok())?
 }
 
 #[test]

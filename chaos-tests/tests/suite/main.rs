@@ -48,6 +48,7 @@ mod python;
 mod pytorch;
 mod real_kills;
 mod recipe;
+mod record;
 mod recovery;
 mod released;
 mod reruns;

@@ -133,7 +133,7 @@ fn a_million_steps_on_a_thousand_nodes_make_a_small_page_and_markup_stays_text()
     for text in ["1,000,002 / 2,000,000", "1,000 shown", "stage 1", "Show more of 124"] {
         assert!(page.contains(text), "{text}");
     }
-    for text in ["3.2500", "Time left</dt><dd>11.6 d", "<td>3 s</td><td>&lt;b&gt;full"] {
+    for text in ["3.2500", "Time left</dt><dd>11d13h", "<td>3 s</td><td>&lt;b&gt;full"] {
         assert!(page.contains(text), "{text}");
     }
     assert!(page.matches("</").count() < 10_000);

@@ -417,7 +417,8 @@ mod tests {
             Event::Sealed { era, generation, restore, tier, reason, at }
         };
         let (step, timing) = (job::Step(1), Default::default());
-        let resumed = || Event::Resumed { era, generation, step, timing, incident: None, at };
+        let resumed =
+            || Event::Resumed { era, generation, step, timing, incident: None, pause: None, at };
         let line = |generation, step, seen| Step { generation, step, seen, ..Step::default() };
         let find = |events: &[Event], gaps| rollback(events.iter(), &[line(1, 7, 50)], gaps);
         assert_eq!(find(&[resumed(), sealed(7, "live")], true), None);

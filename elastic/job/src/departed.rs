@@ -26,6 +26,9 @@ impl JobState {
         let mut removals = std::mem::take(&mut self.ext_mut().removals);
         removals.retain(|name, _| self.nodes.contains_key(name));
         self.ext_mut().removals = removals;
+        let mut preempted = std::mem::take(&mut self.ext_mut().preempted);
+        preempted.retain(|name, _| self.nodes.contains_key(name));
+        self.ext_mut().preempted = preempted;
     }
 
     /// Whether an incarnation without a record has lost it, rather than not got it yet.

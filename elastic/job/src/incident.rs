@@ -14,6 +14,7 @@ use crate::{
 };
 
 mod history;
+pub(crate) mod pause;
 #[cfg(test)]
 mod tests;
 
@@ -152,7 +153,7 @@ const LIMIT: usize = 1000;
 const MOST_NAMES: usize = 1 << 17;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-enum Doing {
+pub(crate) enum Doing {
     #[default]
     Startup,
     Training,
@@ -222,6 +223,19 @@ impl Incidents {
         self.doing == Doing::Startup
     }
 
+    pub(crate) fn doing(&self) -> Doing {
+        self.doing
+    }
+
+    /// Adds a further cause to the open incident, if there is one.
+    pub(crate) fn add_cause(&mut self, cause: &str) {
+        if let Some(open) = self.open_incident()
+            && !open.cause.ends_with(cause)
+        {
+            open.cause = format!("{}, then {cause}", open.cause);
+        }
+    }
+
     /// Stops the clock.
     pub fn end(&mut self, at: Timestamp) {
         let spent = self.advance(at);
@@ -239,6 +253,9 @@ impl Incidents {
         let mesh: Vec<NodeId> = plan.members.iter().map(|m| m.worker.node.clone()).collect();
         // A leader backdates `noticed` to the last step if all nodes were down since.
         let was_down = plan.failure && plan.noticed <= plan.last_step && plan.noticed < plan.at;
+        if self.doing == Doing::Training {
+            self.ext.totals.before_incident = Some(self.accounting);
+        }
         match self.doing {
             Doing::Training if was_down => {
                 self.accounting.productive += self.advance(plan.last_step);
@@ -326,6 +343,7 @@ impl Incidents {
         let mut spent = self.advance(at);
         if self.doing == Doing::Startup {
             self.accounting.startup += spent;
+            self.close_pause(timing.step_micros.min(spent));
         } else {
             let mut take = |micros: u64| {
                 let taken = micros.min(spent);
@@ -337,7 +355,9 @@ impl Incidents {
             self.accounting.restore += take(timing.restore_micros);
             self.accounting.agree += spent;
             self.accounting.productive += step;
+            self.close_pause(0);
         }
+        self.ext.totals.stop = None;
         self.doing = Doing::Training;
         if let Some(open) = self.open_incident() {
             open.to = generation;

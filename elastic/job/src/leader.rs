@@ -93,6 +93,7 @@ pub struct Leader {
     incomplete_save: Option<(Generation, Step)>,
     machines: BTreeMap<NodeId, MachineId>,
     training_on: BTreeSet<NodeId>,
+    preempted: BTreeSet<NodeId>,
     rises: BTreeMap<NodeId, NodeRises>,
     stops_after_save: Option<(Generation, Step)>,
     retained: BTreeSet<Step>,
@@ -157,6 +158,7 @@ impl Leader {
             incomplete_save: None,
             machines: BTreeMap::new(),
             training_on: BTreeSet::new(),
+            preempted: BTreeSet::new(),
             rises: BTreeMap::new(),
             stops_after_save: None,
             retained: BTreeSet::new(),
@@ -240,6 +242,7 @@ impl Leader {
         self.machines.remove(&name);
         self.machines.extend(machine.map(|machine| (name.clone(), machine)));
         self.training_on.remove(&name);
+        self.preempted.remove(&name);
         self.rises.remove(&name);
         self.absences.unresponsive.remove(&name);
         // An evicted node gets no lease until it is admitted again.
@@ -270,6 +273,19 @@ impl Leader {
     /// Takes `trains_on` of the heartbeat that was just accepted.
     pub fn hear_trains_on(&mut self, node: &NodeId, trains_on: bool) {
         self.training_on.extend(trains_on.then(|| node.clone()));
+    }
+
+    /// Takes `preempted` of the heartbeat that was just accepted.
+    #[doc(hidden)]
+    pub fn hear_preempted(&mut self, node: &NodeId, preempted: bool) {
+        self.preempted.extend(preempted.then(|| node.clone()));
+    }
+
+    /// The failure domains that nodes have reported.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn domains(&self) -> &BTreeMap<NodeId, String> {
+        &self.domains
     }
 
     /// Takes the `rises` of the heartbeat that was just accepted.
@@ -390,6 +406,7 @@ impl Leader {
             failures: &self.failures,
             machines: &self.machines,
             training_on: &self.training_on,
+            preempted: &self.preempted,
             verifying: &self.verifying,
             settings,
             stops_after_save: self.stops_after_save,
@@ -462,6 +479,7 @@ impl Leader {
                 self.failures.remove(node);
                 self.machines.remove(node);
                 self.training_on.remove(node);
+                self.preempted.remove(node);
                 self.rises.remove(node);
                 self.absences.unresponsive.remove(node);
                 self.absences.starting.remove(node);
@@ -507,6 +525,7 @@ impl Leader {
             | Event::JobFinished { .. }
             | Event::JobFailed { .. }
             | Event::LossExploded { .. }
+            | Event::NodePreempted { .. }
             | Event::LossRecovered { .. } => {}
         }
     }

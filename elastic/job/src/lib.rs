@@ -137,6 +137,7 @@ pub mod admission;
 pub mod clock;
 mod compat;
 mod crash_loop;
+mod curve;
 mod departed;
 pub mod entry;
 #[doc(hidden)]
@@ -151,10 +152,12 @@ pub mod links;
 #[doc(hidden)]
 mod measurements;
 mod news;
+mod overview;
 mod permanent;
 pub mod plan;
 mod plan_cause;
 pub mod planner;
+mod preemption;
 #[doc(hidden)]
 pub mod probe;
 pub mod recovery;

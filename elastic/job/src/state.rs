@@ -388,6 +388,9 @@ impl JobState {
                 self.evict(node, incarnation, kind, cause, at)
             }
             Command::Leave { node, incarnation, at } => self.leave(node, incarnation, at),
+            Command::RecordPreemption { node, incarnation, at } => {
+                self.record_preemption(node, incarnation, at)
+            }
             Command::RecordDigests { digests, at } => {
                 let replaces = |old: Digests| {
                     old != digests && old.dataset == digests.dataset && self.is_restarted()
@@ -453,7 +456,16 @@ impl JobState {
                 self.committed = self.committed.max(step);
                 let last = self.incidents().last();
                 let incident = last.filter(|last| last.resumed == Some(at)).cloned();
-                vec![Event::Resumed { era: self.era, generation, step, timing, incident, at }]
+                let pause = incident.as_ref().and(self.incidents.last_pause());
+                vec![Event::Resumed {
+                    era: self.era,
+                    generation,
+                    step,
+                    timing,
+                    incident,
+                    pause,
+                    at,
+                }]
             }
             Command::CommitCheckpoint {
                 era,
@@ -499,7 +511,7 @@ impl JobState {
             },
             Command::StopJob { at } if self.phase == Phase::Running => {
                 self.phase = Phase::Stopping;
-                self.ext_mut().all_left = self.all_writers_leave();
+                self.record_stop();
                 vec![Event::JobStopping { at }]
             }
             Command::Stopped { at } if self.phase == Phase::Stopping => {
@@ -590,6 +602,7 @@ impl JobState {
         self.incarnations = incarnation.0;
         self.nodes.insert(node.clone(), new);
         self.ext_mut().non_writers.remove(&node);
+        self.record_arrival(incarnation);
         self.forget_departed();
         events.push(Event::NodeAdmitted { node, incarnation, address, at });
         events

@@ -80,6 +80,12 @@ pub struct StateExt {
     pub(crate) sealed_to_save: bool,
     #[serde(skip_serializing_if = "NonWriters::is_empty")]
     pub(crate) non_writers: NonWriters,
+    /// See [`JobState::is_preempted`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) preempted: BTreeMap<NodeId, Incarnation>,
+    /// See [`JobState::attach_overview`].
+    #[serde(skip)]
+    pub(crate) overview: Option<Box<crate::overview::Overview>>,
     /// See [`JobState::report_storage_error`].
     #[serde(skip)]
     pub(crate) storage_error: Option<StorageError>,

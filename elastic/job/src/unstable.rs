@@ -15,6 +15,16 @@ pub use crate::{
     },
 };
 
+/// What every report on a job is made of.
+pub mod record {
+    pub use crate::{
+        curve::{Curve, Point},
+        incident::pause::{Pause, without_layout},
+        overview::{Capacity, Condition, Observation, Overview, ResultDigests},
+        preemption::StopCause,
+    };
+}
+
 /// The evaluation of layouts, and the measurements that calibrate it.
 pub mod cost {
     pub use layouts::cost::*;

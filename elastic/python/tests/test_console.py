@@ -62,10 +62,10 @@ def test_a_run_opens_with_a_summary_and_reports_a_kill_in_plain_words() -> None:
         assert re.search(f"(?m)^  {row}", said), f"{row}\n{said}"
     cause = rf"lost worker {killed['pid']} of node {killed['node']} \(SIGKILL\)"
     assert re.search(f"(?m)^! {cause}", said), said
-    pause = re.search(r"Training paused for ([\d.]+ s), and continues on \d nodes? from", said)
+    pause = re.search(r"Training paused for ([\d.]+ s), and continues on \d nodes? ", said)
     assert pause and re.search(rf"1 failure:\n.*{cause}.* Paused for {pause[1]}\.", said), said
     assert not JARGON.search(said), said
-    assert "(auto: " in elastic("events")
+    assert "(auto: " not in elastic("events") and "(auto: " in elastic("events --verbose")
 
 
 def test_a_finished_job_says_how_to_use_its_result() -> None:

@@ -43,9 +43,16 @@ const axisOf = (id) => (id === "timeline" ? "time" : $("axis").value);
 const shownSeries = () => ($("axis").value === "step" && data.series_by_step) || data.series;
 
 function duration(micros) {
-  const units = [[86400e6, "d"], [3600e6, "h"], [60e6, "min"], [1e6, "s"]];
-  const [size, unit] = units.find(([size]) => micros >= size) ?? [1e3, "ms"];
-  return `${Number((micros / size).toPrecision(3))} ${unit}`;
+  if (micros < 60e6) {
+    const [size, unit] = micros < 1e6 ? [1e3, "ms"] : [1e6, "s"];
+    return `${Number((micros / size).toPrecision(3))} ${unit}`;
+  }
+  // The two largest units, as on the console.
+  const units = [[86400e6, "d"], [3600e6, "h"], [60e6, "m"], [1e6, "s"]];
+  const first = units.findIndex(([size]) => micros >= size);
+  const [[size, unit], [partSize, partUnit]] = units.slice(first);
+  const part = String(Math.floor((micros % size) / partSize)).padStart(2, "0");
+  return `${Math.floor(micros / size)}${unit}${part}${partUnit}`;
 }
 
 /** Seconds since the start, as [Nd ][h:]mm:ss[.f]. */
@@ -252,13 +259,16 @@ function renderHeader() {
   const date = (timestamp) => new Date(timestamp / 1e3).toLocaleString();
   const logged = data.start && `logged from ${date(data.start)} to ${date(data.end)}`;
   $("subtitle").textContent = [described && about.model, logged].filter(Boolean).join(" · ");
-  const silence = data.silent_for && `No sign of life for at least ${duration(data.silent_for)}.`;
+  const silence = (data.silent_since && `No sign of life since ${date(data.silent_since)}.`) ||
+    (data.silent_for && `No sign of life for at least ${duration(data.silent_for)}.`);
   $("error").textContent = data.error ?? silence ?? data.storage ?? "";
-  $("doing").textContent = data.doing ?? "";
+  const { weights_sha256, weights_checksum } = data.digests ?? {};
+  const digest = weights_sha256 ? `weights sha256 ${weights_sha256}` : weights_checksum && `weights checksum ${weights_checksum}`;
+  $("doing").textContent = data.doing ?? digest ?? (data.error || silence ? "" : data.reason ?? "");
   const figures = {
     "Verdict": chaos && status(chaos.verdict, chaos.verdict === "pass"),
     "State": silence && status("dead or unreachable", false),
-    "Last logged state": !silence && data.state,
+    "Last logged state": !silence && label(data.condition ?? data.state).replace("running", "training"),
     "Step": count(data.step) + (about ? ` / ${count(about.total_steps)}` : ""),
     "Loss": data.loss?.toFixed(4),
     "Validation loss": data.validation_loss?.toFixed(4),

@@ -2,8 +2,11 @@
 
 use std::{fs, io, path::Path};
 
+use actors::unstable::JobRecord;
 use job::{
+    JobId, Step,
     mesh::Parallel,
+    model::PRETRAINED,
     spec::{JobSpec, Sharding},
 };
 use serde::{Deserialize, Serialize};
@@ -18,7 +21,8 @@ pub struct About {
     pub(crate) description: String,
     pub(crate) model: String,
     pub(crate) total_steps: u64,
-    pub(crate) sharding: Sharding,
+    /// Only events need these two.
+    pub(crate) sharding: Option<Sharding>,
     pub(crate) parallel: Parallel,
 }
 
@@ -29,16 +33,37 @@ impl About {
     /// If the folder cannot be written.
     pub fn write(folder: &Path, spec: &JobSpec) -> io::Result<()> {
         let config: Value = serde_json::from_str(&spec.config)?;
-        let text = |section: &str, key: &str| config[section][key].as_str().unwrap_or_default();
         let about = Self {
-            job: spec.job.to_string(),
-            description: text("job", "description").into(),
-            model: format!("{} {}", text("model", "name"), text("model", "flavor")),
-            total_steps: spec.total_steps.0,
-            sharding: spec.sharding,
+            sharding: Some(spec.sharding),
             parallel: spec.parallel,
+            ..Self::new(spec.job, &config, spec.total_steps)
         };
         fs::write(folder.join(FILE), serde_json::to_vec(&about)?)
+    }
+
+    pub(crate) fn of_record(record: &JobRecord) -> Self {
+        Self::new(record.job, &record.config, record.overview.total_steps)
+    }
+
+    fn new(job: JobId, config: &Value, total_steps: Step) -> Self {
+        let text = |section: &str, key: &str| config[section][key].as_str();
+        let name = text("model", "name").unwrap_or_default();
+        let model = match (
+            text("job", "script").or(text("model", "pretrained")),
+            text("model", "flavor"),
+        ) {
+            (Some(given), _) => given.to_owned(),
+            (None, Some(PRETRAINED) | None) => name.to_owned(),
+            (None, Some(flavor)) => format!("{name} {flavor}"),
+        };
+        Self {
+            job: job.to_string(),
+            description: text("job", "description").unwrap_or_default().into(),
+            model,
+            total_steps: total_steps.0,
+            sharding: None,
+            parallel: Parallel::default(),
+        }
     }
 
     pub(crate) fn read(folder: &Path) -> Option<Self> {

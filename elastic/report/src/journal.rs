@@ -8,8 +8,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use actors::observer::{HISTORY_FILE, LogReader, read_history};
-use job::{incident::History, unstable::Event};
+use actors::{
+    observer::{HISTORY_FILE, LogReader, read_history},
+    unstable::JobRecord,
+};
+use job::{
+    incident::History,
+    unstable::{
+        Event,
+        record::{Overview, Point},
+    },
+};
 use serde::Deserialize;
 
 use crate::{About, observations::Observations};
@@ -117,6 +126,31 @@ pub(crate) struct Step {
     pub(crate) learning_rate: Option<f32>,
     pub(crate) tokens: u64,
     pub(crate) micros: u64,
+    /// Set for a point of the job's record, which stands for the steps since the previous one.
+    #[serde(skip)]
+    pub(crate) sample: Option<Sample>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sample {
+    pub(crate) peak_loss: Option<f32>,
+}
+
+impl From<&Point> for Step {
+    fn from(point: &Point) -> Self {
+        Self {
+            seen: point.at.0,
+            at: Some(point.at.0),
+            generation: point.generation.0,
+            step: point.step.0,
+            loss: point.loss,
+            grad_norm: point.grad_norm,
+            learning_rate: point.learning_rate,
+            tokens: point.tokens,
+            micros: point.micros,
+            sample: Some(Sample { peak_loss: point.peak_loss }),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -128,13 +162,19 @@ struct Metrics {
 /// What the nodes of a dump folder have logged so far.
 #[derive(Debug)]
 pub struct Journal {
-    dump: PathBuf,
-    /// The last part of `dump`.
+    /// `None` if no logs of the job are at hand.
+    dump: Option<PathBuf>,
+    /// The last part of `dump`, or of the checkpoint folder.
     pub(crate) folder: Option<String>,
     pub(crate) about: Option<About>,
     pub(crate) events: Events,
     pub(crate) history: Option<History>,
     metrics: BTreeMap<String, Metrics>,
+    pub(crate) record: Option<JobRecord>,
+    /// What a node of the running job has answered.
+    pub(crate) live: Option<Overview>,
+    /// The points of the record's curve.
+    pub(crate) recorded_steps: Vec<Step>,
 }
 
 impl Journal {
@@ -143,13 +183,65 @@ impl Journal {
     /// # Errors
     /// Names the file that cannot be read.
     pub fn read(dump: &Path) -> io::Result<Self> {
-        let (events, metrics) = Default::default();
         let full = dump.canonicalize().unwrap_or_default();
-        let folder = full.file_name().map(|name| name.to_string_lossy().into_owned());
-        let mut journal =
-            Self { dump: dump.to_owned(), folder, about: None, history: None, events, metrics };
+        let mut journal = Self { dump: Some(dump.to_owned()), ..Self::without_logs(&full) };
         journal.refresh()?;
         Ok(journal)
+    }
+
+    /// For a job of which only the record in this checkpoint folder is at hand.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_logs(folder: &Path) -> Self {
+        Self {
+            dump: None,
+            folder: folder.file_name().map(|name| name.to_string_lossy().into_owned()),
+            about: None,
+            events: Events::default(),
+            history: None,
+            metrics: BTreeMap::new(),
+            record: None,
+            live: None,
+            recorded_steps: Vec::new(),
+        }
+    }
+
+    /// Whether it follows a dump folder.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_logs(&self) -> bool {
+        self.dump.is_some()
+    }
+
+    /// Whether the logs are those of the job with this record.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn belongs_to(&self, record: &JobRecord) -> bool {
+        self.about.as_ref().is_some_and(|about| about.job == record.job.to_string())
+    }
+
+    /// Takes a running node's view of the job, which is newer than any file.
+    #[doc(hidden)]
+    pub fn set_live(&mut self, overview: Option<Overview>) {
+        self.live = overview;
+    }
+
+    /// Takes the job's latest record. One of another job than the logs' is dropped.
+    #[doc(hidden)]
+    pub fn set_record(&mut self, record: JobRecord) {
+        if self.dump.is_none() {
+            self.about = Some(About::of_record(&record));
+            self.history = None;
+        }
+        if !self.belongs_to(&record) {
+            self.record = None;
+            self.recorded_steps.clear();
+            return;
+        }
+        let copies = self.history.take().into_iter().chain(record.history.clone());
+        self.history = copies.max_by_key(History::version);
+        self.recorded_steps = record.curve.points().iter().map(Step::from).collect();
+        self.record = Some(record);
     }
 
     /// Reads what was logged since.
@@ -157,7 +249,8 @@ impl Journal {
     /// # Errors
     /// Names the file that cannot be read.
     pub fn refresh(&mut self) -> io::Result<()> {
-        let mut nodes = node_folders(&self.dump);
+        let Some(dump) = self.dump.clone() else { return Ok(()) };
+        let mut nodes = node_folders(&dump);
         let log = |node: &PathBuf| node.join("events.jsonl").metadata();
         nodes.sort_by_cached_key(|node| Reverse(log(node).and_then(|log| log.modified()).ok()));
         let about = nodes.iter().take(READERS).find_map(|node| About::read(node));
@@ -169,8 +262,10 @@ impl Journal {
         }
         self.about = about.or(self.about.take());
         let job = self.about.as_ref().map(|about| &about.job);
-        self.history =
-            latest_history(&self.dump).filter(|found| job == Some(&found.job.to_string()));
+        self.history = latest_history(&dump).filter(|found| job == Some(&found.job.to_string()));
+        if let Some(record) = self.record.take() {
+            self.set_record(record);
+        }
         if let Some(others) = nodes.get_mut(READERS..) {
             others.sort_by_cached_key(|node| Reverse(log(node).map_or(0, |log| log.len())));
         }
@@ -184,16 +279,14 @@ impl Journal {
         }
         // Only the nodes that have had rank 0 record observations.
         let firsts = self.events.iter().filter_map(|event| match event {
-            Event::Planned { mesh, .. } => {
-                Some(self.dump.join("nodes").join(mesh.first()?.as_str()))
-            }
+            Event::Planned { mesh, .. } => Some(dump.join("nodes").join(mesh.first()?.as_str())),
             _ => None,
         });
         let firsts: BTreeSet<_> = firsts.collect();
         for node in nodes.iter().filter(|node| firsts.contains(*node)) {
             self.events.read(node)?;
         }
-        self.follow_one_node_per_mesh(&nodes);
+        self.follow_one_node_per_mesh(&dump, &nodes);
         self.metrics.values_mut().try_for_each(|Metrics { reader, by_generation }| {
             reader.read(|line| {
                 let Ok(mut step) = serde_json::from_str::<Step>(line) else { return };
@@ -206,7 +299,7 @@ impl Journal {
         })
     }
 
-    fn follow_one_node_per_mesh(&mut self, folders: &[PathBuf]) {
+    fn follow_one_node_per_mesh(&mut self, dump: &Path, folders: &[PathBuf]) {
         let local: BTreeSet<&str> =
             folders.iter().filter_map(|folder| folder.file_name()?.to_str()).collect();
         for event in self.events.iter() {
@@ -215,8 +308,7 @@ impl Journal {
             if !names.clone().any(|name| self.metrics.contains_key(name))
                 && let Some(name) = names.find(|name| local.contains(name))
             {
-                let reader =
-                    LogReader::new(self.dump.join("nodes").join(name).join("metrics.jsonl"));
+                let reader = LogReader::new(dump.join("nodes").join(name).join("metrics.jsonl"));
                 self.metrics
                     .insert(name.into(), Metrics { reader, by_generation: BTreeMap::new() });
             }

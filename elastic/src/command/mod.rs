@@ -13,12 +13,14 @@ mod heartbeat;
 mod help;
 mod init;
 mod job;
+mod overview;
 mod page;
 mod plan;
 mod preflight;
 mod readmit;
 mod remote;
 mod run;
+mod status;
 mod status_health;
 mod status_json;
 mod status_storage;
@@ -80,6 +82,7 @@ pub fn dispatch(cli: Cli) -> Exit {
 #[derive(Default)]
 struct Added {
     remote: RemoteArgs,
+    details: job::events::DetailArgs,
     examples: ExamplesArgs,
     plan: plan::FormatArgs,
     silent: bench::SilentArgs,
@@ -95,15 +98,18 @@ fn dispatch_with(cli: Cli, added: &Added) -> Status {
     }
 }
 
-fn run_command(cli: Cli, Added { remote, examples, plan, silent, starter }: &Added) -> Status {
+fn run_command(
+    cli: Cli,
+    Added { remote, details, examples, plan, silent, starter }: &Added,
+) -> Status {
     let exit = match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => match examples.print_examples {
             Some(count) => run::examples::print(&args, count),
             None => return run::run(*args),
         },
-        Command::Status(args) => job::status(&args, remote),
-        Command::Events(args) => job::events(&args, remote),
+        Command::Status(args) => status::run(&args, remote),
+        Command::Events(args) => job::events::run(&args, remote, details),
         Command::Torchrun(args) => torchrun::run(*args),
         Command::Init { folder } => init::run(&folder, starter),
         Command::Doctor(args) => doctor::run(&args),
@@ -111,8 +117,8 @@ fn run_command(cli: Cli, Added { remote, examples, plan, silent, starter }: &Add
         Command::FinetuneFull(args) => return finetune::run(args, true),
         Command::Plan(args) => plan::plan(&args, plan),
         Command::Chaos(args) => chaos::run(&args),
-        Command::Dashboard(args) => page::dashboard(&args),
-        Command::Report(args) => page::report(&args),
+        Command::Dashboard(args) => page::dashboard(&args, remote),
+        Command::Report(args) => page::report(&args, remote),
         Command::Drain(args) => job::drain(&args, remote),
         Command::Stop(args) => job::stop(&args, remote),
         Command::Token(command) => token::run(&command),
@@ -156,6 +162,7 @@ fn command_line() -> clap::Command {
         .about("Measure what each phase of a large job costs one rank (runs elastic-worker)");
     let added = [
         RemoteArgs::add_to,
+        job::events::DetailArgs::add_to,
         ExamplesArgs::add_to,
         plan::FormatArgs::add_to,
         init::StarterArgs::add_to,
@@ -227,6 +234,7 @@ fn parse_as(
     let parsed = matches.and_then(|found| {
         let added = Added {
             remote: RemoteArgs::of(&found)?,
+            details: job::events::DetailArgs::of(&found),
             examples: ExamplesArgs::of(&found),
             plan: plan::FormatArgs::of(&found),
             silent: bench::SilentArgs::of(&found),

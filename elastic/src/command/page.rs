@@ -8,15 +8,19 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actors::unstable::JobRecord;
+use dcp::Folder;
 use hyper::{Request, StatusCode, body::Incoming, header::HOST, http::uri::Authority};
+use job::unstable::record::Overview;
 use report::Journal;
 use tokio::sync::watch;
 
 use super::{
     fail, heartbeat,
-    job::{no_job, storage_warning},
+    job::{Agents, no_job},
     print_line,
-    remote::RemoteArgs,
+    remote::{self, RemoteArgs},
+    status_storage::StorageSummary,
 };
 use crate::{
     cli::{DashboardArgs, ReportArgs},
@@ -28,14 +32,37 @@ const CONNECTIONS: usize = 64;
 /// Several heartbeats, and an election.
 const MAX_SILENCE: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_secs(2);
+/// A bucket bills each request, and the record of a job that trains changes no more often.
+const BUCKET_POLL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn report(args: &ReportArgs) -> Exit {
+pub(super) fn report(args: &ReportArgs, flags: &RemoteArgs) -> Exit {
     let dump = &args.target.dump_folder;
-    if report::node_folders(dump).is_empty() {
-        return fail(Exit::NoJob, &no_job(dump));
+    let mut journal = match open(dump, flags) {
+        Ok(journal) => journal,
+        Err(exit) => return exit,
+    };
+    let mut storage = None;
+    if journal.view().is_going() {
+        let mut job = Agents::new(dump, flags);
+        match job.status() {
+            Ok(status) => {
+                storage = storage_warning(&status);
+                journal.set_live(Some(Overview::of(&status.job)));
+            }
+            Err(unanswered) => {
+                // Only now is it known whether the job has fallen silent.
+                job.look_up(unanswered)
+                    .record
+                    .into_iter()
+                    .for_each(|record| journal.set_record(record));
+            }
+        }
     }
-    match write(dump, &args.out.clone().unwrap_or_else(|| dump.join("report.html")), None) {
+    let default = if journal.has_logs() { dump.join("report.html") } else { "report.html".into() };
+    let mut view = journal.view();
+    view.storage = storage;
+    match save(&view, args.out.as_ref().unwrap_or(&default)) {
         Ok(()) => Exit::Finished,
         Err(why) => fail(Exit::Failed, &why),
     }
@@ -49,22 +76,56 @@ pub(super) fn write(
 ) -> Result<(), String> {
     let journal = Journal::read(dump).map_err(|error| error.to_string())?;
     let mut view = journal.view();
-    if view.is_going() && chaos.is_none() {
-        view.storage = storage_warning(dump, &RemoteArgs::default())().flatten();
-    }
     view.chaos = chaos;
-    std::fs::write(out, report::html(&view, false))
+    save(&view, out)
+}
+
+fn save(view: &report::View<'_>, out: &Path) -> Result<(), String> {
+    std::fs::write(out, report::html(view, false))
         .map_err(|error| format!("cannot write {}: {error}", out.display()))?;
     print_line(&format!("report: {}", out.display()));
     Ok(())
 }
 
-pub(super) fn dashboard(args: &DashboardArgs) -> Exit {
-    let (dump, listen) = (&args.target.dump_folder, &args.listen);
-    if report::node_folders(dump).is_empty() {
-        return fail(Exit::NoJob, &no_job(dump));
+/// Reads the job's record, and the logs in `dump` unless they belong to another job.
+fn open(dump: &Path, flags: &RemoteArgs) -> Result<Journal, Exit> {
+    let folder = flags.folder(dump).map_err(|why| fail(Exit::NoJob, &why))?;
+    let record = match JobRecord::read(&folder) {
+        Ok(None) if flags.names_job() => {
+            return Err(fail(Exit::NoJob, &format!("no job in {}", folder.root().display())));
+        }
+        Err(why) if flags.names_job() => return Err(fail(Exit::NoJob, &why)),
+        record => record.ok().flatten(),
+    };
+    let has_nodes = !report::node_folders(dump).is_empty();
+    let mut journal = Journal::read(dump).map_err(|error| fail(Exit::Failed, &error))?;
+    match record {
+        Some(record) => {
+            if !journal.belongs_to(&record) && (flags.names_job() || !has_nodes) {
+                journal =
+                    Journal::without_logs(if flags.names_job() { folder.root() } else { dump });
+            }
+            journal.set_record(record);
+        }
+        None if has_nodes => {}
+        None => return Err(fail(Exit::NoJob, &no_job(dump))),
     }
-    match std::net::TcpListener::bind(listen).map(|listener| serve(listener, dump)) {
+    Ok(journal)
+}
+
+fn storage_warning(status: &actors::agent::Status) -> Option<String> {
+    StorageSummary::new(status, std::slice::from_ref(status)).warning()
+}
+
+pub(super) fn dashboard(args: &DashboardArgs, flags: &RemoteArgs) -> Exit {
+    let dump = &args.target.dump_folder;
+    let listen = &args.listen;
+    let journal = match open(dump, flags) {
+        Ok(journal) => journal,
+        Err(exit) => return exit,
+    };
+    match std::net::TcpListener::bind(listen).map(|listener| serve(listener, journal, dump, flags))
+    {
         Ok(Ok(())) => Exit::Finished,
         Ok(Err(error)) => fail(Exit::Failed, &error),
         Err(error) => {
@@ -73,11 +134,21 @@ pub(super) fn dashboard(args: &DashboardArgs) -> Exit {
     }
 }
 
-fn serve(listener: std::net::TcpListener, dump: &Path) -> io::Result<()> {
-    let (address, journal) = (listener.local_addr()?, Arc::new(Mutex::new(Journal::read(dump)?)));
+fn serve(
+    listener: std::net::TcpListener,
+    journal: Journal,
+    dump: &Path,
+    flags: &RemoteArgs,
+) -> io::Result<()> {
+    let address = listener.local_addr()?;
     listener.set_nonblocking(true)?;
     print_line(&format!("dashboard: http://{address}/"));
-    let news = follow(dump)?;
+    let (to, news) = watch::channel(News::new());
+    if journal.has_logs() {
+        follow_nodes(dump, to.clone())?;
+    }
+    follow_record(flags.folder(dump).map_err(io::Error::other)?, to)?;
+    let journal = Arc::new(Mutex::new(journal));
     let get = move |request| {
         std::future::ready(if address.ip().is_loopback() && !names_local_host(&request) {
             http::error(StatusCode::FORBIDDEN, "open this page as localhost or by IP address")
@@ -95,26 +166,60 @@ fn serve(listener: std::net::TcpListener, dump: &Path) -> io::Result<()> {
 /// What a job's logs do not say.
 #[derive(Clone)]
 struct News {
-    /// When a node last answered or wrote its heartbeat.
-    heard: Instant,
+    began: Instant,
+    /// When a node last answered or wrote a heartbeat.
+    heard: Option<Instant>,
     storage: Option<String>,
     doing: Option<String>,
+    live: Option<Overview>,
+    /// The latest record, and whether the checkpoint folder showed a sign of life with it.
+    record: Option<(JobRecord, bool)>,
+}
+
+impl News {
+    fn new() -> Self {
+        Self {
+            began: Instant::now(),
+            heard: None,
+            storage: None,
+            doing: None,
+            live: None,
+            record: None,
+        }
+    }
+}
+
+fn follow_record(folder: Folder, to: watch::Sender<News>) -> io::Result<()> {
+    std::thread::Builder::new().spawn(move || {
+        while !to.is_closed() {
+            if let Ok(Some(record)) = JobRecord::read(&folder) {
+                let is_running =
+                    !record.overview.condition.has_ended() && remote::is_running(&folder);
+                to.send_modify(|news| {
+                    news.heard = news.heard.max(is_running.then(Instant::now));
+                    news.record = Some((record, is_running));
+                });
+            }
+            std::thread::sleep(if folder.is_bucket() { BUCKET_POLL } else { POLL });
+        }
+    })?;
+    Ok(())
 }
 
 /// Each source has a thread, because either may hang while the job is well.
-fn follow(dump: &Path) -> io::Result<watch::Receiver<News>> {
-    let (to, news) = watch::channel(News { heard: Instant::now(), storage: None, doing: None });
-    let (asker, folder) = (to.clone(), dump.to_owned());
+fn follow_nodes(dump: &Path, to: watch::Sender<News>) -> io::Result<()> {
+    let asker = to.clone();
+    let folder = dump.to_owned();
     std::thread::Builder::new().spawn(move || {
         let flags = RemoteArgs::default();
-        let mut ask = storage_warning(&folder, &flags);
+        let mut job = Agents::new(&folder, &flags);
         while !asker.is_closed() {
-            match ask() {
-                Some(storage) => {
-                    asker.send_modify(|it| (it.heard, it.storage) = (Instant::now(), storage))
-                }
-                None => asker.send_modify(|it| it.storage = None),
-            }
+            let status = job.status().ok();
+            asker.send_modify(|news| {
+                news.heard = news.heard.max(status.is_some().then(Instant::now));
+                news.live = status.as_ref().map(|status| Overview::of(&status.job));
+                news.storage = status.as_deref().and_then(storage_warning);
+            });
             std::thread::sleep(POLL);
         }
     })?;
@@ -126,13 +231,13 @@ fn follow(dump: &Path) -> io::Result<watch::Receiver<News>> {
             if let Some(new) = heartbeat::read(&folder).filter(|new| last.as_ref() != Some(new)) {
                 let doing = Some(last.insert(new).1.clone()).filter(|line| !line.is_empty());
                 changed = Instant::now();
-                to.send_modify(|it| (it.heard, it.doing) = (changed, doing));
+                to.send_modify(|it| (it.heard, it.doing) = (Some(changed), doing));
             } else if changed.elapsed() > MAX_SILENCE {
                 to.send_modify(|it| it.doing = None);
             }
         }
     })?;
-    Ok(news)
+    Ok(())
 }
 
 /// Otherwise a website could read the page by pointing its own name at 127.0.0.1.
@@ -150,9 +255,20 @@ fn respond(journal: &mut Journal, news: News, request: &Request<Incoming>) -> ht
     if let Err(error) = journal.refresh() {
         return http::error(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
     }
+    journal.set_live(news.live);
+    let mut silence = news.heard.unwrap_or(news.began).elapsed();
+    if let Some((mut record, is_running)) = news.record {
+        if is_running && !journal.has_logs() {
+            // A slow bucket may take longer than the limit to show the next heartbeat.
+            silence = Duration::ZERO;
+        } else if !is_running && (news.heard.is_none() || silence > MAX_SILENCE) {
+            record.overview.mark_silent();
+        }
+        journal.set_record(record);
+    }
     let mut view = journal.view();
     view.storage = news.storage;
-    view.set_liveness(Some(news.heard.elapsed()).filter(|time| *time > MAX_SILENCE), news.doing);
+    view.set_liveness((silence > MAX_SILENCE).then_some(silence), news.doing);
     match path {
         "/" => http::ok("text/html; charset=utf-8", report::html(&view, true)),
         _ => http::ok("application/json", report::json(&view)),

@@ -1,4 +1,4 @@
-//! Finds a job that runs on other machines, for `status`, `events`, `drain`, `readmit` and `stop`.
+//! Finds a job that runs on other machines, for the commands that ask it or read its record.
 
 use std::{
     fs,
@@ -23,14 +23,15 @@ use tokio::runtime::{Builder, Runtime};
 use transport::control::JoinToken;
 
 const COMMANDS: [&str; 4] = ["status", "events", "drain", "stop"];
+const PAGE_COMMANDS: [&str; 2] = ["dashboard", "report"];
 
 // Not a part of `cli::Target`, which programs build by literal. clap would take a doc comment here
 // for the description of the commands.
-#[derive(Default, Args)]
+#[derive(Clone, Default, Args)]
 #[command(next_help_heading = "From another machine")]
 pub(super) struct RemoteArgs {
-    /// The job's checkpoint folder or URL, where its nodes leave their addresses. By default,
-    /// `checkpoint` in the dump folder.
+    /// The job's checkpoint folder or URL, which holds its record and its nodes' addresses. By
+    /// default, `checkpoint` in the dump folder.
     #[arg(long, alias = "checkpoint.folder", value_name = "DIR|URL")]
     checkpoint_folder: Option<PathBuf>,
     /// Addresses of some of the job's nodes, instead of its checkpoint folder.
@@ -42,17 +43,44 @@ pub(super) struct RemoteArgs {
     token: Option<String>,
 }
 
+// The page needs the record, and no node.
+#[derive(Args)]
+#[command(next_help_heading = "From another machine")]
+struct FolderArgs {
+    /// The job's checkpoint folder or URL, which holds its record. By default, `checkpoint` in the
+    /// dump folder.
+    #[arg(long, alias = "checkpoint.folder", value_name = "DIR|URL")]
+    checkpoint_folder: Option<PathBuf>,
+}
+
+/// Why no node of another machine answers.
+pub(super) enum Absence {
+    /// The job has ended, or its storage heartbeat stands still.
+    NotRunning,
+    /// All of its addresses refuse connections.
+    PortsClosed,
+    /// It is running, but this keeps the request from it.
+    Unreachable(String),
+    /// Nothing is known of it.
+    Error(String),
+}
+
 impl RemoteArgs {
     pub(super) fn add_to(cli: Command) -> Command {
-        cli.mut_subcommands(|command| match COMMANDS.contains(&command.get_name()) {
-            true => Self::augment_args(command),
-            false => command,
+        cli.mut_subcommands(|command| match command.get_name() {
+            name if COMMANDS.contains(&name) => Self::augment_args(command),
+            name if PAGE_COMMANDS.contains(&name) => FolderArgs::augment_args(command),
+            _ => command,
         })
     }
 
     pub(super) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
         match matches.subcommand() {
             Some((name, matches)) if COMMANDS.contains(&name) => Self::from_arg_matches(matches),
+            Some((name, matches)) if PAGE_COMMANDS.contains(&name) => {
+                let FolderArgs { checkpoint_folder } = FolderArgs::from_arg_matches(matches)?;
+                Ok(Self { checkpoint_folder, ..Self::default() })
+            }
             _ => Ok(Self::default()),
         }
     }
@@ -62,35 +90,45 @@ impl RemoteArgs {
         self.checkpoint_folder.is_some() || !self.join.is_empty()
     }
 
-    /// Returns `None` if the flags name no job, and the dump folder's is not running.
-    pub(super) fn connect(&self, dump: &Path) -> Result<Option<Remote>, String> {
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-        let client = runtime.block_on(self.client(dump))?;
-        Ok(client.map(|client| Remote { runtime, client }))
+    /// The checkpoint folder that the flags name, or else the dump folder's.
+    pub(super) fn folder(&self, dump: &Path) -> Result<Folder, String> {
+        let path = self.checkpoint_folder.clone().unwrap_or_else(|| dump.join("checkpoint"));
+        Dir::at(&path).map(Folder::look).map_err(|error| error.to_string())
     }
 
-    async fn client(&self, dump: &Path) -> Result<Option<Client>, String> {
+    pub(super) fn connect(&self, dump: &Path) -> Result<Remote, Absence> {
+        let runtime = runtime().map_err(Absence::Error)?;
+        let client = runtime.block_on(self.client(dump))?;
+        Ok(Remote { runtime, client })
+    }
+
+    async fn client(&self, dump: &Path) -> Result<Client, Absence> {
         if !self.join.is_empty() {
-            return Client::connect(&self.listed()?, &self.token(dump)?).await.map(Some);
+            let addresses = self.listed().map_err(Absence::Error)?;
+            let token = self.token(dump).map_err(Absence::Error)?;
+            return Client::connect(&addresses, &token).await.map_err(Absence::Error);
         }
-        let path = self.checkpoint_folder.clone().unwrap_or_else(|| dump.join("checkpoint"));
-        let folder = Folder::look(Dir::at(&path).map_err(|error| error.to_string())?);
-        let outcome = self.names_job().then(|| restart::outcome(&folder)).transpose()?;
-        let not_running = || outcome.clone().map_or(Ok(None), Err);
+        let folder = self.folder(dump).map_err(Absence::Error)?;
+        if self.names_job() {
+            // The reads below hide their errors, and each would wait out a bucket's retries.
+            folder.history().map_err(|error| Absence::Error(error.to_string()))?;
+        }
         let addresses = remote::addresses(&folder);
+        if addresses.iter().all(is_closed) {
+            return Err(Absence::PortsClosed);
+        }
         // On a file system, a copy of a folder names the original's nodes.
-        if addresses.iter().all(is_closed) || !folder.is_bucket() && !is_running(&folder).await {
-            return not_running();
+        if !folder.is_bucket() && !has_heartbeat(&folder).await {
+            return Err(Absence::NotRunning);
         }
         let client = match self.token(dump) {
             Ok(token) => Client::connect(&addresses, &remote::pinned(token, &folder)).await,
             Err(why) => Err(why),
         };
-        if client.is_err() && !is_running(&folder).await {
-            return not_running();
+        if client.is_err() && !has_heartbeat(&folder).await {
+            return Err(Absence::NotRunning);
         }
-        client.map(Some).map_err(|why| format!("the job is running, but {why}"))
+        client.map_err(Absence::Unreachable)
     }
 
     fn listed(&self) -> Result<Vec<SocketAddr>, String> {
@@ -118,7 +156,17 @@ fn is_closed(address: &SocketAddr) -> bool {
     connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
-async fn is_running(folder: &Folder) -> bool {
+fn runtime() -> Result<Runtime, String> {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| format!("cannot start the runtime: {error}"))
+}
+
+/// Waits for a sign of life in the job's checkpoint folder, for a few seconds at most.
+pub(super) fn is_running(folder: &Folder) -> bool {
+    runtime().is_ok_and(|runtime| runtime.block_on(has_heartbeat(folder)))
+}
+
+async fn has_heartbeat(folder: &Folder) -> bool {
     let config =
         restart::recorded_config(folder).and_then(|json| serde_json::from_value(json).ok());
     let config: Config = config.unwrap_or_default();

@@ -2,23 +2,40 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use actors::agent::Status;
+use actors::{agent::Status, unstable::JobRecord};
 use job::{
-    NodeId,
+    JobId, NodeId,
+    incident::Incidents,
     state::{Node, Phase, Standing},
+    unstable::record::{Capacity, Condition, Overview, ResultDigests},
 };
 use serde::Serialize;
 
-use super::{status_health::HealthSummary, status_storage::StorageSummary};
+use super::{overview, status_health::HealthSummary, status_storage::StorageSummary};
 
 #[derive(Serialize)]
 pub(super) struct StatusJson<'a> {
+    /// `nodes` or `record`.
+    source: &'static str,
     job: JobSummary<'a>,
     step: u64,
+    loss: Option<f32>,
+    validation_loss: Option<f64>,
+    time_left_seconds: Option<f64>,
+    capacity: Capacity,
+    incidents: IncidentCounts,
+    digests: Option<&'a ResultDigests>,
     /// `None` while no ranks are planned.
     mesh: Option<MeshSummary>,
     nodes: Vec<NodeSummary<'a>>,
     workers: Vec<WorkerSummary<'a>>,
+    #[serde(flatten)]
+    live: Option<Live<'a>>,
+}
+
+/// What only the nodes know.
+#[derive(Serialize)]
+struct Live<'a> {
     #[serde(flatten)]
     health: HealthSummary<'a>,
     storage: StorageSummary<'a>,
@@ -30,12 +47,21 @@ pub(super) struct StatusJson<'a> {
 struct JobSummary<'a> {
     id: String,
     state: &'static str,
+    condition: Condition,
+    reason: Option<&'a str>,
+    since: Option<String>,
     total_steps: u64,
     era: u32,
     generation: u64,
     leader: Option<&'a NodeId>,
     latest_checkpoint: Option<u64>,
     loss_explosion: Option<job::explosion::Rise>,
+}
+
+#[derive(Serialize)]
+struct IncidentCounts {
+    failures: u64,
+    changes: u64,
 }
 
 #[derive(Serialize)]
@@ -53,6 +79,8 @@ struct NodeSummary<'a> {
     id: &'a NodeId,
     state: &'static str,
     address: SocketAddr,
+    /// `elastic.failure_domain`, if the leader was asked.
+    zone: Option<&'a str>,
     /// The agent's process, while the node is live.
     pid: Option<u32>,
 }
@@ -72,43 +100,100 @@ struct WorkerSummary<'a> {
 
 impl<'a> StatusJson<'a> {
     /// `status` is the most recent view among the `agents` of this machine.
-    pub(super) fn new(status: &'a Status, agents: &'a [Status]) -> Self {
-        let (job, mesh) = (&status.job, status.job.mesh());
-        let workers = workers(status, agents);
-        let has_ranks = job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
+    pub(super) fn live(overview: &'a Overview, status: &'a Status, agents: &'a [Status]) -> Self {
+        let job = &status.job;
         let node = |(id, node): (&'a NodeId, &Node)| NodeSummary {
             id,
             state: node_state(node),
             address: node.address,
+            zone: overview.domains.get(id).map(String::as_str),
             pid: node.is_live().then_some(node.pid),
         };
-        Self {
-            job: JobSummary {
-                id: job.spec.job.to_string(),
-                state: job_state(&job.phase),
-                total_steps: job.spec.total_steps.0,
-                era: job.era.0,
-                generation: job.generation().0,
-                leader: status.leader.as_ref(),
-                loss_explosion: job.loss_explosion(),
-                latest_checkpoint: job.checkpoints.keys().next_back().map(|step| step.0),
-            },
-            step: workers.iter().filter_map(|worker| worker.step).max().unwrap_or(job.committed.0),
-            mesh: has_ranks.then(|| MeshSummary {
-                world_size: mesh.ranks(),
-                pp: mesh.stages,
-                dp_replicate: mesh.replicas,
-                dp_shard: mesh.shards,
-                cp: mesh.context,
-                tp: mesh.tensor,
-            }),
-            nodes: job.nodes.iter().map(node).collect(),
-            workers,
+        let mut json = Self::new(job.spec.job, overview, Some(&job.incidents));
+        json.source = "nodes";
+        // These agree with `status`, which may be newer than the leader's answer.
+        json.job.state = job_state(&job.phase);
+        json.job.era = job.era.0;
+        json.job.generation = job.generation().0;
+        json.job.latest_checkpoint = job.checkpoints.keys().next_back().map(|step| step.0);
+        json.job.leader = status.leader.as_ref();
+        json.job.loss_explosion = job.loss_explosion();
+        let has_ranks = job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
+        json.mesh = has_ranks.then(|| MeshSummary::new(job.mesh()));
+        json.nodes = job.nodes.iter().map(node).collect();
+        json.workers = workers(status, agents);
+        json.live = Some(Live {
             health: HealthSummary::new(status, agents),
             storage: StorageSummary::new(status, agents),
             status: serde_json::json!(status),
             agents: serde_json::json!(agents),
+        });
+        json
+    }
+
+    pub(super) fn recorded(record: &'a JobRecord) -> Self {
+        let incidents = record.history.as_ref().map(|history| &history.incidents);
+        Self::new(record.job, &record.overview, incidents)
+    }
+
+    fn new(id: JobId, job: &'a Overview, incidents: Option<&Incidents>) -> Self {
+        let (failures, changes) = incidents.map(Incidents::counts).unwrap_or_default();
+        let has_nodes = job.capacity.present > 0;
+        Self {
+            source: "record",
+            job: JobSummary {
+                id: id.to_string(),
+                state: recorded_state(job.condition),
+                condition: job.condition,
+                reason: job.reason.as_deref(),
+                since: job.since.map(overview::time),
+                total_steps: job.total_steps.0,
+                era: job.era.0,
+                generation: job.generation.0,
+                leader: None,
+                latest_checkpoint: job.checkpoint.map(|step| step.0),
+                loss_explosion: job.loss_explosion,
+            },
+            step: job.step.0,
+            loss: job.loss,
+            validation_loss: job.validation_loss,
+            time_left_seconds: job.time_left.map(|micros| micros as f64 / 1e6),
+            capacity: job.capacity,
+            incidents: IncidentCounts { failures, changes },
+            digests: job.digests.as_ref(),
+            mesh: if has_nodes { job.mesh.map(MeshSummary::new) } else { None },
+            nodes: Vec::new(),
+            workers: Vec::new(),
+            live: None,
         }
+    }
+}
+
+impl MeshSummary {
+    fn new(mesh: job::mesh::Mesh) -> Self {
+        Self {
+            world_size: mesh.ranks(),
+            pp: mesh.stages,
+            dp_replicate: mesh.replicas,
+            dp_shard: mesh.shards,
+            cp: mesh.context,
+            tp: mesh.tensor,
+        }
+    }
+}
+
+/// The value of `job.state` that a node would give. A job is `running` until it records an end.
+fn recorded_state(condition: Condition) -> &'static str {
+    match condition {
+        Condition::Starting
+        | Condition::Training
+        | Condition::Recovering
+        | Condition::WaitingForNodes
+        | Condition::Silent => "running",
+        Condition::Stopping => "stopping",
+        Condition::Stopped | Condition::Preempted => "stopped",
+        Condition::Finished => "finished",
+        Condition::Failed => "failed",
     }
 }
 
@@ -140,7 +225,7 @@ fn workers<'a>(status: &'a Status, agents: &'a [Status]) -> Vec<WorkerSummary<'a
     workers.into_values().collect()
 }
 
-pub(super) fn job_state(phase: &Phase) -> &'static str {
+fn job_state(phase: &Phase) -> &'static str {
     match phase {
         Phase::Running => "running",
         Phase::Stopping => "stopping",

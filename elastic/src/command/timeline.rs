@@ -1,10 +1,16 @@
 //! Incidents for people: a sentence while they happen, a table afterwards.
 
-use std::{cmp::Reverse, fmt::Write as _, time::Duration};
+use std::{cmp::Reverse, fmt::Write as _, sync::Arc, time::Duration};
 
-use job::incident::{Accounting, Incident};
+use actors::{observer::stacks::printable, unstable::format_duration};
+use job::{
+    incident::{Accounting, Incident},
+    unstable::record::{Pause, without_layout},
+};
 
-/// Milliseconds of an incident by phase. They add up to the time from the loss
+use super::overview;
+
+/// Milliseconds of an incident by phase, for the run summary. They add up to the time from the loss
 /// being noticed to the first step after it, less what nobody measured.
 pub(super) struct Phases {
     /// Agreeing on a plan.
@@ -37,87 +43,82 @@ impl Phases {
             total: between(incident.noticed.0, resumed),
         }
     }
+}
 
-    /// Leaves out the step that a join or a leave waited for, which was useful work.
-    fn of_pause(incident: &Incident) -> Self {
-        let phases = Self::of(incident);
-        match !incident.failure && incident.restore > Some(incident.committed) {
-            true => Self { stop: 0.0, total: phases.total - phases.stop, ..phases },
-            false => phases,
-        }
-    }
-
-    fn pause(&self) -> f64 {
-        (self.total - self.first_step).max(0.0)
+/// A pause as the console and the alerts give it.
+pub(super) fn duration(pause: Pause) -> String {
+    let time = Duration::from_micros(pause.micros());
+    match time.as_secs_f64() {
+        seconds @ ..1.0 => format!("{seconds:.2} s"),
+        seconds @ ..60.0 => format!("{seconds:.1} s"),
+        _ => format_duration(time),
     }
 }
 
-/// From when an incident was noticed to the start of the next step.
-pub(super) fn pause(incident: &Incident) -> Duration {
-    Duration::from_secs_f64(Phases::of_pause(incident).pause() / 1e3)
+const PHASES: [&str; 7] = ["detect", "wait", "restart", "agree", "stop", "rebuild", "restore"];
+
+/// The milliseconds of each of [`PHASES`].
+fn phases(pause: Pause) -> [f64; 7] {
+    let time = pause.phases;
+    let restart = time.stopped.saturating_add(time.startup);
+    [time.detect, time.wait_for_nodes, restart, time.agree, time.abort, time.rebuild, time.restore]
+        .map(millis)
 }
 
-/// How training went on after an incident.
-pub(super) fn sentence(incident: &Incident) -> String {
-    let phases = Phases::of_pause(incident);
+fn millis(micros: u64) -> f64 {
+    micros as f64 / 1e3
+}
+
+/// How training went on after an incident, for the log.
+pub(super) fn sentence(incident: &Incident, pause: Pause) -> String {
     let redone = match incident.steps_redone {
         0 => String::new(),
         1 => ", 1 step is redone".into(),
         steps => format!(", {steps} steps are redone"),
     };
+    let parts = PHASES.iter().zip(phases(pause)).filter(|(_, time)| *time > 0.0);
+    let parts = Vec::from_iter(parts.map(|(name, time)| format!("{name} {time:.0}")));
     format!(
-        "resumed after {:.0} ms and a step of {:.0} ms, from step {} of {} state{redone} (agree \
-         {:.0}, stop {:.0}, rebuild {:.0}, restore {:.0})",
-        phases.pause(),
-        phases.first_step,
+        "resumed after {:.0} ms and a step of {:.0} ms, from step {} of {} state{redone} ({})",
+        millis(pause.micros()),
+        millis(incident.timing.step_micros),
         incident.restore.map_or(0, |step| step.0),
         incident.tier,
-        phases.agree,
-        phases.stop,
-        phases.rebuild,
-        phases.restore,
+        parts.join(", ")
     )
 }
 
 /// What the numbers of [`table`] mean.
-pub(super) const LEGEND: &str =
-    "Times are in ms from when the cause was noticed. The four phases are the pause's main parts.";
+pub(super) const LEGEND: &str = "Times are in ms. The pause is the sum of the seven phases after it: \
+    `wait` is for nodes, and `restart` follows a stop.";
 
 /// A line for each incident, with its phases in milliseconds.
-pub(super) fn table<'a>(incidents: impl Iterator<Item = &'a Incident>) -> String {
+pub(super) fn table(incidents: &[(Arc<Incident>, Pause)], with_layouts: bool) -> String {
     let mut text = format!(
-        "{:<20} {:>9} {:>7} {:<10} {:>6} {:>7} {:>7} {:>6} {:>8} {:>8} {:>7}  why\n",
-        "noticed",
-        "ranks",
-        "step",
-        "state",
-        "redone",
-        "pause",
-        "agree",
-        "stop",
-        "rebuild",
-        "restore",
-        "a step"
+        "{:<20} {:>9} {:>7} {:<10} {:>6} {:>7}",
+        "noticed", "ranks", "step", "state", "redone", "pause"
     );
-    for incident in incidents {
-        let phases = Phases::of_pause(incident);
-        let noticed = std::time::UNIX_EPOCH + Duration::from_micros(incident.noticed.0);
+    text.extend(PHASES.map(|name| format!(" {name:>7}")));
+    text += "  a step  why\n";
+    for (incident, pause) in incidents {
+        let _ = write!(
+            text,
+            "{:<20} {:>9} {:>7} {:<10} {:>6} {:>7.0}",
+            overview::time(incident.noticed),
+            format!("{} > {}", incident.mesh_before.len(), incident.mesh_after.len()),
+            incident.restore.unwrap_or(incident.committed).0,
+            if incident.tier.is_empty() { "-" } else { &incident.tier },
+            incident.steps_redone,
+            millis(pause.micros()),
+        );
+        text.extend(phases(*pause).map(|time| format!(" {time:>7.0}")));
+        let cause = printable(&incident.cause);
         let _ = writeln!(
             text,
-            "{:<20} {:>9} {:>7} {:<10} {:>6} {:>7.0} {:>7.0} {:>6.0} {:>8.0} {:>8.0} {:>7.0}  {} {}",
-            humantime::format_rfc3339_seconds(noticed).to_string(),
-            format!("{} > {}", incident.mesh_before.len(), incident.mesh_after.len()),
-            incident.restore.map_or(0, |step| step.0),
-            incident.tier,
-            incident.steps_redone,
-            phases.pause(),
-            phases.agree,
-            phases.stop,
-            phases.rebuild,
-            phases.restore,
-            phases.first_step,
+            " {:>7.0}  {} {}",
+            millis(incident.timing.step_micros),
             if incident.failure { '!' } else { '-' },
-            actors::observer::stacks::printable(&incident.cause),
+            if with_layouts { cause } else { without_layout(&cause) },
         );
     }
     text
@@ -178,19 +179,19 @@ mod tests {
             timing,
         };
         assert_eq!(
-            sentence(&incident),
+            sentence(&incident, Pause::estimate(&incident)),
             "resumed after 49 ms and a step of 612 ms, from step 21 of live state, 1 step is \
              redone (agree 1, stop 20, rebuild 12, restore 16)"
         );
-        let table = table(std::iter::once(&incident));
+        let table = table(&[(incident.clone().into(), Pause::estimate(&incident))], false);
         let row: Vec<&str> = table.lines().nth(1).expect("a row").split_whitespace().collect();
-        let expected = "2026-12-17T06:15:30Z 2 > 1 21 live 1 49 1 20 12 16 612 ! lost worker 7 of \
-                        node n2 (SIGKILL)";
+        let expected = "2026-12-17T06:15:30Z 2 > 1 21 live 1 49 0 0 0 1 20 12 16 612 ! lost worker \
+                        7 of node n2 (SIGKILL)";
         assert_eq!(row.join(" "), expected);
 
         let (sealed, resumed) = (Some(at(30_001)), Some(at(30_641)));
         let join =
             Incident { failure: false, restore: Some(Step(23)), sealed, resumed, ..incident };
-        assert!(sentence(&join).starts_with("resumed after 29 ms"), "{}", sentence(&join));
+        assert_eq!(Pause::estimate(&join).micros(), 29_000);
     }
 }

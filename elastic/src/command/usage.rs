@@ -21,6 +21,11 @@ pub(super) fn record_gpus(folder: &Path, gpus: usize) {
     let _ = if gpus > 0 { fs::write(path, gpus.to_string()) } else { fs::remove_file(path) };
 }
 
+/// What a job's rate of tokens counts. A fine-tuning job leaves out its prompts by default.
+pub(super) fn rate_unit(config: &Config) -> &'static str {
+    if config.sft.enable && config.sft.mask_prompt { "response tok/s" } else { "tok/s" }
+}
+
 /// For a machine with more GPUs than workers.
 pub(super) fn unused_gpus(machine: &str, gpus: usize, workers: usize) -> Option<String> {
     (gpus > workers).then(|| {
@@ -95,6 +100,10 @@ impl<'a> Usage<'a> {
                 .push(format!("standing by: {waiting} (starting, or a step would not get faster)"));
         }
         lines
+    }
+
+    pub(super) fn rate_unit(&self) -> &'static str {
+        rate_unit(&self.config)
     }
 
     /// Why some workers cannot train, however long they wait.

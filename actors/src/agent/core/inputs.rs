@@ -88,7 +88,7 @@ impl Agent {
                     Wish::EndNow => self.end(Some(Outcome::Interrupted)),
                     Wish::StopJob => self.shutdown.stop_job(),
                     Wish::Leave => self.shutdown.leave(),
-                    Wish::LeaveBy(deadline) => self.shutdown.leave_by(&self.cx, deadline),
+                    Wish::LeaveBy(deadline) => self.shutdown.on_preemption(&self.cx, deadline),
                 }
                 self.reconcile();
                 self.heartbeat();
@@ -417,6 +417,8 @@ impl Agent {
             storage_error: self.cx.errors.own().cloned(),
             recovery_saves: self.workers.recovery_saves(),
             trains_on: self.shutdown.trains_on(&self.cx, &self.workers),
+            preempted: self.shutdown.is_preempted(),
+            validation: self.cx.time.validation,
             rises: self.workers.rises(),
             stops_after_save: self.workers.stops_after_save,
             diagnosis: self.workers.diagnosis.clone().filter(|of| of.generation == generation),

@@ -114,6 +114,10 @@ impl Leadership {
         self.planner.standbys(&cx.job)
     }
 
+    pub(super) fn domains(&self) -> BTreeMap<NodeId, String> {
+        self.planner.domains().clone()
+    }
+
     /// The time since a rank was at work.
     pub(super) fn idle(&self, cx: &Context) -> Duration {
         cx.since(self.last_work)
@@ -244,6 +248,7 @@ impl Leadership {
             storage_error,
             recovery_saves,
             trains_on,
+            preempted,
             rises,
             stops_after_save,
             diagnosis,
@@ -256,8 +261,9 @@ impl Leadership {
             domain,
             access,
             reached_before,
-            // `Context::hear_time` has taken it.
+            // `Context::hear_time` has taken them.
             clock: _,
+            validation: _,
         } = heartbeat;
         let (store, boot, name) = (report.store, report.boot, report.node.clone());
         let known = self.nodes.get(&name).filter(|known| known.boot == boot);
@@ -322,6 +328,7 @@ impl Leadership {
         self.planner.hear_health(&name, health);
         self.planner.hear_failures(&name, failures);
         self.planner.hear_trains_on(&name, trains_on);
+        self.planner.hear_preempted(&name, preempted);
         self.planner.hear_rises(&name, rises);
         self.planner.hear_stop(stops_after_save);
         self.planner.hear_diagnosis(diagnosis);
@@ -418,6 +425,7 @@ impl Leadership {
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
             | Event::LayoutChosen { .. }
+            | Event::NodePreempted { .. }
             | Event::NodeLeaving { .. }
             | Event::Sealed { .. }
             | Event::Resumed { .. }

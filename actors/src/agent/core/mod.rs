@@ -277,6 +277,21 @@ impl Agent {
         self.leadership.as_ref().map_or_else(Vec::new, |leadership| leadership.standbys(&self.cx))
     }
 
+    /// The failure domain of each node. Only the leader knows them.
+    pub(super) fn domains(&self) -> std::collections::BTreeMap<job::NodeId, String> {
+        self.leadership.as_ref().map(Leadership::domains).unwrap_or_default()
+    }
+
+    /// Whether this is the one node that reports on the job: the leader, or one of the survivors
+    /// once there is no sign of a quorum.
+    pub(super) fn keeps_record(&self) -> bool {
+        match self.leader() {
+            Leader::Here { .. } => self.has_quorum(),
+            Leader::Missing { is_first } => is_first && !self.quorum.is_overtaken(),
+            Leader::Elsewhere => false,
+        }
+    }
+
     /// The job's clock.
     pub(super) fn time(&self) -> Timestamp {
         self.cx.at.clock

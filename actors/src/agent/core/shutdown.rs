@@ -9,7 +9,10 @@ use job::{
 };
 
 use super::{Context, Workers, deadline::Notice, io::Effect};
-use crate::agent::{Ended, Outcome};
+use crate::{
+    agent::{Ended, Outcome},
+    unstable::UNKNOWN_DEADLINE,
+};
 
 #[derive(Default)]
 pub(super) struct Shutdown {
@@ -17,6 +20,8 @@ pub(super) struct Shutdown {
     notice: Option<Notice>,
     /// A signal asked it to leave now, whatever time a notice leaves.
     signalled: bool,
+    /// It has had a preemption notice.
+    preempted: bool,
     /// Why the node leaves, if nobody asked it to.
     fault: Option<String>,
     stop_job: bool,
@@ -48,7 +53,20 @@ impl Shutdown {
         self.leaving = true;
     }
 
-    pub(super) fn leave_by(&mut self, cx: &Context, deadline: Duration) {
+    /// Without a deadline, the node leaves as it does for a signal.
+    pub(super) fn on_preemption(&mut self, cx: &Context, deadline: Duration) {
+        self.preempted = true;
+        match deadline {
+            UNKNOWN_DEADLINE => self.leave(),
+            deadline => self.leave_by(cx, deadline),
+        }
+    }
+
+    pub(super) fn is_preempted(&self) -> bool {
+        self.preempted
+    }
+
+    fn leave_by(&mut self, cx: &Context, deadline: Duration) {
         self.leaving = true;
         self.notice = Some(Notice::new(cx, self.notice.take(), deadline));
     }

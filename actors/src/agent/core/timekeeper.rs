@@ -1,4 +1,4 @@
-//! Keeps the job's clock and last step, and completes the replicated state with them for
+//! Keeps the job's clock, last step and losses, and completes the replicated state with them for
 //! everything that reports on the job (OBS-1).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -9,7 +9,10 @@ use job::{
     incident::{History, LastStep},
     leader::Moment,
     state::JobState,
-    unstable::{AgentMessage, Command},
+    unstable::{
+        AgentMessage, Command, Heartbeat,
+        record::{Curve, Observation, Overview, Point},
+    },
 };
 
 use super::{
@@ -27,11 +30,20 @@ const RECENT_STEPS: usize = 64;
 pub(super) struct Timekeeper {
     pub(super) clock: JobClock,
     tokens_seen: VecDeque<(Step, u64)>,
+    /// The steps of this node's ranks, and those that heartbeats have shown it.
+    curve: Curve,
+    /// The latest of a rank on this node.
+    pub(super) validation: Option<(Step, f64)>,
 }
 
 impl Timekeeper {
     pub(super) fn new(at: Moment) -> Self {
-        Self { clock: JobClock::new(at), tokens_seen: VecDeque::new() }
+        Self {
+            clock: JobClock::new(at),
+            tokens_seen: VecDeque::new(),
+            curve: Curve::default(),
+            validation: None,
+        }
     }
 
     pub(super) fn on_tokens_seen(&mut self, step: Step, tokens: u64) {
@@ -61,6 +73,7 @@ impl Context {
                 self.time.clock.on_leader(*reading, Duration::from_micros(*sent_micros), now);
             }
             AgentMessage::Heartbeat(beat) if from != self.me.store => {
+                self.hear_losses(beat);
                 let Some(theirs) = beat.clock else { return };
                 if self.time.clock.on_heartbeat(from, theirs, now) && self.raft.role == Role::Leader
                 {
@@ -71,6 +84,26 @@ impl Context {
             _ => return,
         }
         self.set_time(now);
+    }
+
+    /// The leader may have no rank, and not the one that validates.
+    fn hear_losses(&mut self, beat: &Heartbeat) {
+        let job = &self.job;
+        let curve = &mut self.time.curve;
+        if let Some(progress) = beat.report.workers.iter().find_map(|worker| worker.progress) {
+            let point = Point::new(job.era, &progress, self.at.clock);
+            if curve.is_new(&point) && job.is_official(job.era, point.generation, point.step) {
+                curve.push(point);
+            }
+        }
+        let has_rank_0 =
+            job.sealed_members.first().is_some_and(|first| first.node == beat.report.node);
+        if let Some((step, loss)) = beat.validation
+            && has_rank_0
+            && curve.points().last().is_some_and(|last| last.step >= step)
+        {
+            curve.validate(step, loss);
+        }
     }
 
     /// Tells a plan when training stopped. The planner knows only what this leader has seen since
@@ -115,7 +148,34 @@ impl Agent {
     /// The job's history up to its last step.
     #[must_use]
     pub fn history(&self) -> History {
-        self.job_at(self.last_step()).history()
+        let mut job = self.job_at(self.last_step());
+        job.attach_overview(self.overview());
+        job.history()
+    }
+
+    /// What the job is doing, as far as this node can tell.
+    pub(in crate::agent) fn overview(&self) -> Overview {
+        let cx = &self.cx;
+        // A node that finds the job stopped is there to start it again.
+        let awaits_start = cx.job.can_start() && self.member().is_none() && !self.is_exiting();
+        let has_no_leader = cx.job.is_going() && self.has_lost_quorum() && !self.is_cut_off();
+        let seen = Observation {
+            now: cx.at.clock,
+            last_step: self.last_step(),
+            curve: &cx.time.curve,
+            reachable: (awaits_start || has_no_leader).then(|| cx.links.len() as u32 + 1),
+            waiting: self.waiting(),
+        };
+        Overview::new(&cx.job, seen)
+    }
+
+    pub(in crate::agent) fn curve(&self) -> &Curve {
+        &self.cx.time.curve
+    }
+
+    /// Takes the losses that earlier leaders have recorded.
+    pub(in crate::agent) fn recall_curve(&mut self, stored: &Curve) {
+        self.cx.time.curve.merge(stored);
     }
 
     /// The replicated state, with its wall time counted up to now.
@@ -123,6 +183,7 @@ impl Agent {
     pub fn job_now(&self) -> JobState {
         let mut job = self.job_at(self.last_step());
         job.incidents.pass_time(self.cx.at.clock, self.has_quorum());
+        job.attach_overview(self.overview());
         job
     }
 
@@ -140,6 +201,11 @@ impl Agent {
                 Effect::Record(Record::Step(_, progress)) => {
                     let step = self.step_just_applied(progress.step);
                     self.cx.time.clock.on_step(Some(step), self.cx.now());
+                    self.cx.time.curve.push(Point::new(self.cx.job.era, progress, step.at));
+                }
+                Effect::Notice(Notice::Validated { step, loss }) => {
+                    self.cx.time.validation = Some((*step, *loss));
+                    self.cx.time.curve.validate(*step, *loss);
                 }
                 Effect::Notice(Notice::Stepped { progress, state }) => {
                     *state = Arc::new(self.job_at(Some(self.step_just_applied(progress.step))));

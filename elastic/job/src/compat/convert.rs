@@ -144,11 +144,18 @@ mirror! {
         NodeHeldBack { node, incarnation, stays, pause_micros, at },
         Planned { era, generation, mesh, shares, reason, failure, noticed, at },
         Sealed { era, generation, restore, tier, reason, at },
-        Resumed { era, generation, step, timing, incident, at },
         CheckpointCommitted { step, stage, at }, CheckpointRetired { step },
         CheckpointDistrusted { step, why }, JobStopping { at }, JobStopped { at }, JobStarted { at },
         JobFinished { report, at }, JobFailed { why, final_, at },
     ]
+    to_live {
+        Event::Resumed { era, generation, step, timing, incident, at } =>
+            Self::Resumed { era, generation, step, timing, incident, pause: None, at },
+    }
+    back {
+        LiveEvent::Resumed { era, generation, step, timing, incident, at, .. } =>
+            Self::Resumed { era, generation, step, timing, incident, at },
+    }
 }
 
 mirror! {

@@ -61,6 +61,7 @@ pub fn decide(state: &JobState, view: &View, limits: &Limits, entropy: [u8; 32])
         health,
         failures,
         training_on,
+        preempted: &Default::default(),
         verifying,
         settings,
         stops_after_save: None,

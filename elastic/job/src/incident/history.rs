@@ -1,13 +1,17 @@
 //! What makes the incidents and wall time of all eras one history (OBS-1).
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Doing, Incident, Incidents};
+use super::{Accounting, Doing, Incident, Incidents, pause::Pause};
 use crate::{
-    Era, Generation, JobId, Step,
+    Era, Generation, Incarnation, JobId, Step,
     ext::StateExt,
     failure::worker_errors::WorkerErrors,
+    overview::Overview,
     plan::Timestamp,
+    preemption::StopCause,
     state::{JobState, Phase},
     storage::StorageError,
     unstable::{Standby, hosts::Hosts},
@@ -75,6 +79,18 @@ pub(crate) struct Totals {
     /// The past eras in which kept incidents began or ended.
     eras: Vec<PastEra>,
     pub(crate) last_step: Option<LastStep>,
+    /// Those of the latest incidents that have ended. Shared by the clones of a state.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) pauses: Arc<Vec<Pause>>,
+    /// The wall time when the open incident began.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) before_incident: Option<Accounting>,
+    /// See [`JobState::stop_cause`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stop: Option<StopCause>,
+    /// The first node that was admitted after that stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restarted_by: Option<(Era, Incarnation)>,
 }
 
 /// How many incidents of the job had begun and ended by the end of an era.
@@ -166,6 +182,13 @@ impl Incidents {
         self.mark.unwrap_or(Timestamp(0))
     }
 
+    /// The node of each rank of the newest plan.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ranks(&self) -> &[crate::NodeId] {
+        &self.mesh
+    }
+
     /// The step at which the accounting begins.
     #[must_use]
     pub fn first_step(&self) -> Step {
@@ -204,6 +227,7 @@ impl Incidents {
                 open.committed = open.committed.max(reached);
             }
             None => {
+                self.ext.totals.before_incident = Some(self.accounting);
                 let before = self.mesh.clone();
                 self.push(Incident::new(cause, from, before, reached, self.until()));
             }
@@ -242,6 +266,8 @@ impl Serialize for Incidents {
             hosts: &'a Hosts,
             #[serde(skip_serializing_if = "<[_]>::is_empty")]
             standbys: &'a [Standby],
+            #[serde(skip_serializing_if = "Option::is_none")]
+            overview: Option<&'a Overview>,
         }
         match serializer.is_human_readable() {
             true => {
@@ -249,8 +275,19 @@ impl Serialize for Incidents {
                 let (saved, storage_error) = (*saved, storage_error.as_ref());
                 let rise = self.ext.rise;
                 let standbys = &self.ext.standbys;
-                Json { frozen: self, totals, saved, recovery, storage_error, rise, hosts, standbys }
-                    .serialize(serializer)
+                let overview = self.ext.overview.as_deref();
+                Json {
+                    frozen: self,
+                    totals,
+                    saved,
+                    recovery,
+                    storage_error,
+                    rise,
+                    hosts,
+                    standbys,
+                    overview,
+                }
+                .serialize(serializer)
             }
             false => Self::serialize(self, serializer),
         }
@@ -274,12 +311,22 @@ impl<'de> Deserialize<'de> for Incidents {
             hosts: Hosts,
             #[serde(default)]
             standbys: Vec<Standby>,
+            overview: Option<Box<Overview>>,
         }
         if !deserializer.is_human_readable() {
             return Self::deserialize(deserializer);
         }
-        let Json { mut frozen, totals, saved, recovery, storage_error, rise, hosts, standbys } =
-            Json::deserialize(deserializer)?;
+        let Json {
+            mut frozen,
+            totals,
+            saved,
+            recovery,
+            storage_error,
+            rise,
+            hosts,
+            standbys,
+            overview,
+        } = Json::deserialize(deserializer)?;
         frozen.ext = StateExt {
             totals,
             saved,
@@ -288,6 +335,7 @@ impl<'de> Deserialize<'de> for Incidents {
             rise,
             hosts,
             standbys,
+            overview,
             ..StateExt::default()
         };
         Ok(frozen)

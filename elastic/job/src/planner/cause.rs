@@ -16,6 +16,7 @@ use crate::{
         planning::{NextMesh, reached},
         writers,
     },
+    preemption::StopCause,
     report::{WorkerReport, WorkerState},
     state::{JobState, Phase, Standing},
     suspicion::among,
@@ -158,7 +159,7 @@ fn no_mesh(&Situation { state, view, limits, plan, next, .. }: &Situation) -> Op
         return None;
     }
     if next.enough && state.phase == Phase::Stopping {
-        return Some(now("a stop was requested"));
+        return Some(now(stop_reason(state)));
     }
     if next.enough && next.purpose == Purpose::SaveAndStop {
         return Some(match state.nodes.keys().any(|name| is_leaving(state, name)) {
@@ -292,8 +293,10 @@ fn new_leavers(situation: &Situation) -> Option<Cause> {
         return None;
     }
     let hands_over = next.ranks.iter().any(|member| is_leaving(state, &member.worker.node));
-    let prefix = if hands_over { "handing over before " } else { "" };
-    Some(after_step(format!("{prefix}{}", situation.who_leaves())))
+    Some(after_step(match hands_over {
+        true => situation.before_leaving("handing over"),
+        false => situation.who_leaves(),
+    }))
 }
 
 /// LIVE-4: a save that nothing depends on must not keep enough nodes from training.
@@ -327,12 +330,10 @@ fn plan_in_progress(situation: &Situation) -> Option<Cause> {
 fn graceful_change(situation: &Situation) -> Option<Cause> {
     let &Situation { state, view, plan, next, ref leaving, ref save, .. } = situation;
     let reason = match save {
-        _ if state.phase == Phase::Stopping => Some("a stop was requested".into()),
+        _ if state.phase == Phase::Stopping => Some(stop_reason(state).into()),
         Some(Save::Failed(step, why)) => Some(format!("step {step} was not saved: {why}")),
         Some(_) if leaving.is_empty() => Some("the state is saved".into()),
-        None if next.purpose == Purpose::SaveAndStop => {
-            Some(format!("saving before {}", situation.who_leaves()))
-        }
+        None if next.purpose == Purpose::SaveAndStop => Some(situation.before_leaving("saving")),
         // A node that hands over its state stays until another one has it.
         None if leaving.is_empty() || next.ranks == plan.members => None,
         None if handover::train_on(state, view, leaving, &next.ranks) => None,
@@ -397,12 +398,33 @@ impl Situation<'_> {
     }
 
     fn who_leaves(&self) -> String {
-        match self.leaving.len() {
-            0 => "nodes leave".to_owned(),
-            1 => first_of(&self.leaving, ", ", node_name) + " leaves",
-            _ => first_of(&self.leaving, ", ", node_name) + " leave",
+        let mut nodes = Vec::from_iter(self.leaving.iter().map(|member| &member.worker.node));
+        nodes.dedup();
+        let (preempted, others): (Vec<_>, Vec<_>) =
+            nodes.into_iter().partition(|node| self.state.is_preempted(node));
+        let clause = |nodes: &[&NodeId], one: &str, many: &str| {
+            let verb = if nodes.len() == 1 { one } else { many };
+            let names = first_of(nodes, ", ", ToString::to_string);
+            (!nodes.is_empty()).then(|| format!("{names} {verb}"))
+        };
+        let preempted = clause(&preempted, "was preempted", "were preempted");
+        match (preempted, clause(&others, "leaves", "leave")) {
+            (Some(preempted), Some(others)) => format!("{preempted}, and {others}"),
+            (preempted, others) => preempted.or(others).unwrap_or_else(|| "nodes leave".into()),
         }
     }
+
+    /// What the job is `doing` for the members that leave.
+    fn before_leaving(&self, doing: &str) -> String {
+        match self.leaving.iter().any(|member| self.state.is_preempted(&member.worker.node)) {
+            true => format!("{doing}, because {}", self.who_leaves()),
+            false => format!("{doing} before {}", self.who_leaves()),
+        }
+    }
+}
+
+fn stop_reason(state: &JobState) -> &'static str {
+    state.stop_cause().unwrap_or(StopCause::Request).reason()
 }
 
 fn node_name(member: &&Member) -> String {
@@ -459,6 +481,9 @@ fn why_lost(state: &JobState, view: &View, worker: &WorkerRef) -> String {
             format!("node {name} (its agent restarted)")
         }
         Some(node) => match (&node.standing, view.worker(state, worker)) {
+            (Standing::Gone(cause), _) if state.is_preempted(name) => {
+                format!("node {name} (preempted: {cause})")
+            }
             (Standing::Gone(cause) | Standing::Refused(cause), _) => {
                 format!("node {name} ({cause})")
             }

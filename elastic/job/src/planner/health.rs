@@ -41,6 +41,8 @@ pub(crate) struct Observed<'a> {
     pub(crate) machines: &'a BTreeMap<NodeId, crate::unstable::hosts::MachineId>,
     /// Leaving nodes whose heartbeats say that they have time for another step.
     pub(crate) training_on: &'a BTreeSet<NodeId>,
+    /// Nodes whose heartbeats say that they have a preemption notice.
+    pub(crate) preempted: &'a BTreeSet<NodeId>,
     /// Checkpoints that are being verified.
     pub(crate) verifying: &'a BTreeSet<Step>,
     /// Checkpoints that wait for `checkpoint.command` (CMD-1).

@@ -182,10 +182,14 @@ pub(super) fn arrivals(state: &JobState, view: &View) -> Vec<Command> {
 }
 
 /// Members that ask to leave, or to stop the job.
-pub(super) fn wishes(state: &JobState, view: &View) -> Vec<Command> {
+pub(super) fn wishes(state: &JobState, view: &Observed) -> Vec<Command> {
     let (at, mut commands) = (view.clock, Vec::new());
     for (name, node, heard) in view.live(state) {
         let Some(Heard { report, .. }) = heard else { continue };
+        if view.preempted.contains(name) && !state.is_preempted(name) {
+            let incarnation = node.incarnation;
+            commands.push(Command::RecordPreemption { node: name.clone(), incarnation, at });
+        }
         if node.standing == Standing::Active && report.leaving {
             commands.push(Command::Leave { node: name.clone(), incarnation: node.incarnation, at });
         }

@@ -130,6 +130,8 @@ pub enum Command {
     RecordWorkerError(crate::failure::worker_errors::WorkerFailure),
     /// Names the nodes that cannot write to the checkpoint folder, each with its reason (STORE-2).
     SetNonWriters(BTreeMap<NodeId, String>),
+    /// Records that a node has a preemption notice. Comes before its [`Self::Leave`].
+    RecordPreemption { node: NodeId, incarnation: Incarnation, at: Timestamp },
 }
 
 impl Command {

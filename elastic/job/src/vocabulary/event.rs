@@ -8,7 +8,7 @@ use crate::hosts::Cause;
 use crate::{
     Era, Generation, Incarnation, NodeId, Step,
     explosion::Rise,
-    incident::Incident,
+    incident::{Incident, pause::Pause},
     mesh::Mesh,
     plan::Timestamp,
     reforming::Reforming,
@@ -75,6 +75,12 @@ pub enum Event {
         node: NodeId,
         at: Timestamp,
     },
+    /// The node has a preemption notice.
+    NodePreempted {
+        node: NodeId,
+        incarnation: Incarnation,
+        at: Timestamp,
+    },
     NodeLeaving {
         node: NodeId,
         incarnation: Incarnation,
@@ -113,6 +119,9 @@ pub enum Event {
         timing: ResumeTiming,
         /// What had interrupted training. The first start has none.
         incident: Option<Arc<Incident>>,
+        /// That incident's. Earlier releases recorded none.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pause: Option<Pause>,
         at: Timestamp,
     },
     CheckpointCommitted {

@@ -127,6 +127,10 @@ pub struct Heartbeat {
     pub recovery_saves: Vec<(Generation, Step)>,
     /// The node is leaving, but its notice leaves time for a step after the one in progress.
     pub trains_on: bool,
+    /// The node has a preemption notice.
+    pub preempted: bool,
+    /// The latest validation of a rank on the node.
+    pub validation: Option<(Step, f64)>,
     pub rises: NodeRises,
     pub checksums: Option<FinalChecksums>,
     /// The latest [`FromWorker::TokensSeen`].
@@ -170,6 +174,8 @@ impl Heartbeat {
             clock,
             report,
             machine: None,
+            preempted: false,
+            validation: None,
             health,
             failures,
             storage_error,

@@ -1,6 +1,7 @@
 //! Reduces a journal to the data of the page. Times are microseconds since the Unix epoch.
 
 mod nodes;
+mod recorded;
 mod series;
 mod wall_time;
 
@@ -9,7 +10,14 @@ use std::{
     time::Duration,
 };
 
-use job::{NodeId, mesh::Mesh, unstable::Event};
+use job::{
+    NodeId,
+    mesh::Mesh,
+    unstable::{
+        Event,
+        record::{Condition, ResultDigests},
+    },
+};
 use serde::Serialize;
 
 use crate::{About, Journal, journal::Step, observations::Outage};
@@ -29,7 +37,11 @@ pub struct View<'a> {
     /// The name of the dump folder.
     folder: Option<&'a str>,
     state: &'static str,
+    /// More exact than `state`. `None` while the logs are ahead of the job's record.
+    condition: Option<Condition>,
+    reason: Option<&'a str>,
     error: Option<&'a str>,
+    digests: Option<&'a ResultDigests>,
     step: u64,
     loss: Option<f32>,
     validation_loss: Option<f64>,
@@ -38,6 +50,8 @@ pub struct View<'a> {
     outages: Vec<&'a Outage>,
     /// For how long a job that has not ended has shown no sign of life, once that is too long.
     silent_for: Option<u64>,
+    /// Its last record, if it has neither ended nor shown a sign of life since.
+    silent_since: Option<u64>,
     /// What a live job is doing instead of steps.
     doing: Option<String>,
     series: Series,
@@ -99,15 +113,29 @@ impl Journal {
         }
         let observed = &self.events.observations;
         let last = view.validation_loss.map(|loss| (u64::MAX, Some(loss)));
-        let validations: Vec<_> =
-            observed.validations.iter().map(|(at, loss)| (*at, *loss)).chain(last).collect();
-        let steps: Vec<&Step> = generations.iter().copied().flatten().collect();
+        let mut steps: Vec<&Step> = generations.iter().copied().flatten().collect();
+        self.add_recorded_steps(&mut steps);
+        let mut validations = self.recorded_validations(&steps);
+        validations.extend(observed.validations.iter().map(|(at, loss)| (*at, *loss)).chain(last));
+        validations.sort_by_key(|(at, _)| *at);
         view.series = Series::of(&steps, &validations);
         view.series_by_step = Series::without_rolled_back(&steps, &validations);
         view.validation_loss = validations.last().and_then(|(_, loss)| *loss);
         view.outages = observed.outages.values().rev().take(MAX_ROWS).collect();
         view.time_left = generations.last().and_then(|steps| view.time_left(steps));
-        view.time.finish();
+        let overview = self.overview();
+        if let Some(overview) = overview {
+            view.apply(overview);
+        }
+        if let Some(history) = &self.history {
+            let end = (!view.is_going()).then_some(history.incidents.until().0);
+            view.nodes.fill_from(history, end);
+            if self.events.iter().next().is_none() {
+                view.ranks = history.incidents.ranks();
+            }
+        }
+        let going = overview.filter(|overview| !overview.condition.has_ended());
+        view.time.finish(going.map_or(0, |overview| overview.at.0));
         view.checkpoints.drain(..view.checkpoints.len().saturating_sub(MAX_ROWS));
         view
     }
@@ -147,8 +175,9 @@ impl<'a> View<'a> {
                 (self.ranks, self.error, self.validation_loss) = (mesh, None, None);
                 let degree = shares.len() as u32;
                 let width = (mesh.len() as u32).checked_div(degree);
-                self.mesh = (self.about.zip(width))
-                    .map(|(about, width)| about.parallel.over(about.sharding, width, degree));
+                self.mesh = (self.about.zip(width)).and_then(|(about, width)| {
+                    Some(about.parallel.over(about.sharding?, width, degree))
+                });
             }
             Event::LayoutChosen { layout, .. } => self.mesh = Some(*layout),
             Event::Sealed { restore, .. } => self.step = restore.0,
@@ -177,6 +206,7 @@ impl<'a> View<'a> {
             | Event::NodeHeldBack { .. }
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
+            | Event::NodePreempted { .. }
             | Event::NodeLeaving { .. }
             | Event::Resumed { .. }
             | Event::JobStopping { .. }

@@ -2,7 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{Incarnation, NodeId, unstable::Event};
+use job::{
+    Incarnation, NodeId,
+    incident::History,
+    unstable::{Event, record::without_layout},
+};
 use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -23,7 +27,7 @@ pub(super) struct Nodes<'a> {
     #[serde(skip)]
     incarnations: BTreeMap<&'a NodeId, Incarnation>,
     /// Time, new state and cause.
-    changes: BTreeMap<&'a NodeId, Vec<(u64, State, &'a str)>>,
+    changes: BTreeMap<&'a NodeId, Vec<(u64, State, String)>>,
 }
 
 impl<'a> Nodes<'a> {
@@ -50,7 +54,7 @@ impl<'a> Nodes<'a> {
                 for (node, changes) in &mut self.changes {
                     let trained = changes.last().is_some_and(|last| last.1 == State::Training);
                     if trained && !mesh.contains(node) {
-                        changes.push((at.0, State::Standby, reason));
+                        changes.push((at.0, State::Standby, without_layout(reason)));
                     }
                 }
                 mesh.into_iter().for_each(|node| self.set(node, at.0, State::Training, ""));
@@ -69,6 +73,7 @@ impl<'a> Nodes<'a> {
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
             | Event::LayoutChosen { .. }
+            | Event::NodePreempted { .. }
             | Event::NodeLeaving { .. }
             | Event::Sealed { .. }
             | Event::Resumed { .. }
@@ -82,6 +87,29 @@ impl<'a> Nodes<'a> {
         }
     }
 
+    /// Without logs, the meshes of the kept incidents tell when each node trained.
+    pub(super) fn fill_from(&mut self, history: &'a History, end: Option<u64>) {
+        if !self.changes.is_empty() {
+            return;
+        }
+        let incidents = history.incidents.list();
+        let first = incidents.first().map_or(history.incidents.ranks(), |first| &first.mesh_before);
+        first.iter().for_each(|node| self.set(node, history.founded.0, State::Training, ""));
+        for incident in incidents {
+            let after = BTreeSet::from_iter(&incident.mesh_after);
+            let cause = if incident.failure { incident.cause.as_str() } else { "" };
+            for node in incident.mesh_before.iter().filter(|node| !after.contains(node)) {
+                self.set(node, incident.noticed.0, State::Absent, cause);
+            }
+            after
+                .into_iter()
+                .for_each(|node| self.set(node, incident.planned.0, State::Training, ""));
+        }
+        if let Some(end) = end {
+            self.remove_all(end, "");
+        }
+    }
+
     fn remove_all(&mut self, at: u64, cause: &'a str) {
         for node in self.changes.keys().copied().collect::<Vec<_>>() {
             self.set(node, at, State::Absent, cause);
@@ -91,7 +119,7 @@ impl<'a> Nodes<'a> {
     fn set(&mut self, node: &'a NodeId, at: u64, state: State, cause: &'a str) {
         let changes = self.changes.entry(node).or_default();
         if changes.last().is_none_or(|last| last.1 != state) {
-            changes.push((at, state, cause));
+            changes.push((at, state, without_layout(cause)));
         }
     }
 }

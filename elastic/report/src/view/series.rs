@@ -7,7 +7,7 @@ use crate::journal::Step;
 const POINTS: usize = 4000;
 
 /// Its time, and its loss if that is finite.
-type Validation = (u64, Option<f64>);
+pub(super) type Validation = (u64, Option<f64>);
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Series {
@@ -31,7 +31,8 @@ impl Series {
         let mut series = Self { steps_per_point, ..Self::default() };
         let mut logged = steps.first().map_or(0, |first| first.step);
         let mut previous = steps.first().map_or(0, |first| first.seen.saturating_sub(first.micros));
-        for chunk in steps.chunks(steps_per_point) {
+        let runs = steps.chunk_by(|a, b| a.sample.is_none() && b.sample.is_none());
+        for chunk in runs.flat_map(|run| run.chunks(steps_per_point)) {
             let Some(last) = chunk.last() else { continue };
             let losses = chunk.iter().filter_map(|step| step.loss);
             let count = losses.clone().count() as f32;
@@ -47,7 +48,8 @@ impl Series {
             series.time.push(previous);
             series.step.push(last.step);
             series.loss.push(losses.clone().reduce(|a, b| a + b).map(|total| total / count));
-            series.max_loss.push(losses.reduce(f32::max));
+            let peak = last.sample.and_then(|sample| sample.peak_loss);
+            series.max_loss.push(losses.chain(peak).reduce(f32::max));
             series.tokens_per_s.push(sum(|step| step.tokens) * 1e6 / micros.max(1.0));
             series.learning_rate.push(last.learning_rate);
             series.grad_norm.push(chunk.iter().filter_map(|step| step.grad_norm).reduce(f32::max));

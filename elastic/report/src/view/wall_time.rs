@@ -1,9 +1,17 @@
 //! Assigns every moment to one kind of time (OBS-1), and lost time to incidents. The totals are
-//! the job's own as far as its history goes, and come from the logs after that.
+//! the job's own as far as its history goes, and come from the logs after that. So does an incident
+//! that the job has not measured, because it is still open or an older release has logged it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use job::{incident::History, reforming::LOST_QUORUM, unstable::Event};
+use job::{
+    incident::{self, History},
+    reforming::LOST_QUORUM,
+    unstable::{
+        Event,
+        record::{Pause, without_layout},
+    },
+};
 use serde::Serialize;
 
 use super::MAX_ROWS;
@@ -26,6 +34,9 @@ pub(super) struct WallTime<'a> {
     /// The part of `accounting` that `history` does not cover.
     #[serde(skip)]
     since_history: Kinds,
+    /// The incidents that the job has measured, by when they were noticed.
+    #[serde(skip)]
+    measured: BTreeMap<u64, Incident<'a>>,
     #[serde(skip)]
     doing: Doing,
     #[serde(skip)]
@@ -50,7 +61,7 @@ enum Doing {
 struct Incident<'a> {
     start: u64,
     end: u64,
-    causes: Vec<&'a str>,
+    causes: Vec<String>,
     failure: bool,
     ranks: (usize, usize),
     tier: &'a str,
@@ -59,7 +70,32 @@ struct Incident<'a> {
     phases: Kinds,
 }
 
+impl<'a> Incident<'a> {
+    /// `end - start` is the pause. An open one has lasted `until` then.
+    fn measured(incident: &'a incident::Incident, pause: Pause, until: u64) -> Self {
+        let resumed = incident.resumed.map(|at| at.0.saturating_sub(incident.timing.step_micros));
+        let start = resumed.unwrap_or(until).saturating_sub(pause.micros());
+        let restore = incident.restore.unwrap_or(incident.committed);
+        Self {
+            start,
+            end: start.saturating_add(pause.micros()),
+            causes: vec![without_layout(&incident.cause)],
+            failure: incident.failure,
+            ranks: (incident.mesh_before.len(), incident.mesh_after.len()),
+            tier: &incident.tier,
+            step: restore.0.saturating_add(incident.steps_redone),
+            steps_redone: incident.steps_redone,
+            phases: pause.phases.kinds().into_iter().filter(|(_, micros)| *micros > 0).collect(),
+        }
+    }
+}
+
 impl<'a> WallTime<'a> {
+    /// The time of the latest line in the logs.
+    pub(super) fn end(&self) -> u64 {
+        self.end
+    }
+
     #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn event(&mut self, event: &'a Event) {
         match event {
@@ -91,8 +127,8 @@ impl<'a> WallTime<'a> {
                 self.continue_to(at.0);
                 self.ranks = mesh.len();
                 if let Some(incident) = self.open() {
-                    incident.causes.extend((generation.0 == 1).then_some(LOST_QUORUM));
-                    incident.causes.push(reason);
+                    incident.causes.extend((generation.0 == 1).then(|| LOST_QUORUM.to_owned()));
+                    incident.causes.push(without_layout(reason));
                     incident.failure |= failure;
                     incident.ranks.1 = mesh.len();
                     let kind = if mesh.is_empty() { "wait_for_nodes" } else { "abort" };
@@ -107,7 +143,11 @@ impl<'a> WallTime<'a> {
                     self.doing = Doing::Recovering("restore");
                 }
             }
-            Event::Resumed { timing, incident, step, at, .. } => {
+            Event::Resumed { timing, incident, pause, step, at, .. } => {
+                if let (Some(incident), Some(pause)) = (incident, pause) {
+                    self.measured
+                        .insert(incident.noticed.0, Incident::measured(incident, *pause, at.0));
+                }
                 if !matches!(self.doing, Doing::Training { .. }) {
                     self.continue_to(at.0.saturating_sub(timing.step_micros));
                     (self.doing, self.step) = (Doing::Training { logged: false }, step.0);
@@ -115,10 +155,10 @@ impl<'a> WallTime<'a> {
                 // Only now is it known how much of the restore went into connecting.
                 if let Some(last) = self.incidents.last_mut().filter(|_| incident.is_some()) {
                     // The logs cannot tell a lost quorum from a crash of all nodes.
-                    if let (Some(cause @ &mut LOST_QUORUM), Some(incident)) =
-                        (last.causes.first_mut(), incident)
+                    if let (Some(cause), Some(incident)) = (last.causes.first_mut(), incident)
+                        && cause == LOST_QUORUM
                     {
-                        *cause = &incident.cause;
+                        *cause = without_layout(&incident.cause);
                     }
                     let restore = last.phases.get("restore").copied().unwrap_or(0);
                     let rebuild = timing.rebuild_micros.min(restore);
@@ -146,6 +186,7 @@ impl<'a> WallTime<'a> {
             | Event::NodeExcluded { .. }
             | Event::NodeReadmitted { .. }
             | Event::LayoutChosen { .. }
+            | Event::NodePreempted { .. }
             | Event::NodeLeaving { .. }
             | Event::CheckpointCommitted { .. }
             | Event::CheckpointRetired { .. }
@@ -173,19 +214,44 @@ impl<'a> WallTime<'a> {
         }
     }
 
-    pub(super) fn finish(&mut self) {
+    /// `now` is the time of the job's latest record.
+    pub(super) fn finish(&mut self, now: u64) {
+        self.prefer_measured();
         self.incident_count = self.incidents.len();
         self.incidents.drain(..self.incident_count.saturating_sub(MAX_ROWS));
-        if let Some(History { incidents: known, .. }) = self.history {
+        if let Some(History { incidents: known, founded, .. }) = self.history {
+            self.start = if self.start == 0 { founded.0 } else { self.start.min(founded.0) };
+            self.end = self.end.max(known.until().0).max(now);
             self.accounting = std::mem::take(&mut self.since_history);
             for (kind, micros) in known.accounting().kinds().into_iter().filter(|kind| kind.1 > 0) {
                 *self.accounting.entry(kind).or_default() += micros;
             }
-            let later = self.incidents.iter().filter(|incident| incident.start >= known.until().0);
+            let later = self.incidents.iter().filter(|incident| {
+                incident.start >= known.until().0 && incident.end > known.until().0
+            });
             let (failures, changes) = known.counts();
             self.incident_count = (failures + changes) as usize + later.count();
         }
         self.wall_time = self.accounting.values().sum();
+    }
+
+    /// Replaces what the logs suggest by the job's own figures.
+    fn prefer_measured(&mut self) {
+        // The history of an older release has no figures that the logs lack.
+        let history = self.history.filter(|history| history.overview().is_some() || self.end == 0);
+        let mut measured = std::mem::take(&mut self.measured);
+        if let Some(History { incidents: known, .. }) = history {
+            for (incident, pause) in known.with_pauses() {
+                let row = Incident::measured(incident, pause, known.until().0);
+                measured.entry(incident.noticed.0).or_insert(row);
+            }
+        }
+        self.incidents.retain(|logged| {
+            let latest = measured.range(..=logged.end).next_back();
+            latest.is_none_or(|(_, known)| known.end < logged.start)
+        });
+        self.incidents.extend(measured.into_values());
+        self.incidents.sort_by_key(|incident| incident.start);
     }
 
     fn continue_to(&mut self, to: u64) {

@@ -2,24 +2,28 @@
 
 use std::path::{Path, PathBuf};
 
-use actors::agent::{Ended, Outcome};
+use actors::{
+    agent::{Ended, Outcome},
+    unstable::JobRecord,
+};
 use common::print::quoted;
 use config::Config;
 use job::{
     NodeId, Step,
     failure::FailureKind,
     state::{JobState, Phase},
+    unstable::record::{Condition, Overview},
 };
 
-use super::recovery::Recoveries;
+use super::recovery;
 use crate::{
-    command::{checkpoint::export_patiently, fail, timeline},
+    command::{checkpoint::export_patiently, fail, overview, timeline},
     console::out as say,
     exit::Exit,
 };
 
 /// Prints the job's result and failures, on the node that speaks for the job.
-pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config, seen: &Recoveries) {
+pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config) {
     let Some(state) = &ended.state else { return };
     let mut text = String::new();
     let healthy = |step: &&Step| {
@@ -36,7 +40,7 @@ pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config, seen: 
         }
     }
     if state.committed > Step(0) || state.incidents.last_step().is_some() {
-        text += &seen.list(state);
+        text += &recovery::list(state);
         text += &format!("{}\n", timeline::wall_time(&state.incidents.accounting()));
     }
     if let Some(folder) = &newest {
@@ -52,7 +56,16 @@ pub(super) fn farewell(ended: &Ended, kind: FailureKind, config: &Config, seen: 
 
 /// The last line of a node, unless [`farewell`] or an error says why it ends.
 pub(super) fn last_line(ended: &Ended, node: &NodeId) -> Option<String> {
+    let state = ended.state.as_deref();
+    if !ended.speaks
+        && let Some(line) = state.and_then(preemption)
+    {
+        return Some(format!("node {node} is done: {line}"));
+    }
     let why = match ended.outcome {
+        Outcome::Left if state.is_some_and(|state| state.is_preempted(node)) => {
+            "was preempted, and has left the job; start it again to rejoin"
+        }
         Outcome::Finished if !ended.speaks => "is done: the job has finished",
         Outcome::Stopped if !ended.speaks => {
             "is done: the job has stopped; the same command resumes it"
@@ -63,6 +76,21 @@ pub(super) fn last_line(ended: &Ended, node: &NodeId) -> Option<String> {
         _ => return None,
     };
     Some(format!("node {node} {why}"))
+}
+
+/// Prints the result of a job that had finished before this node started.
+pub(super) fn finished_earlier(config: &Config) {
+    let folder = dcp::Dir::at(&config.checkpoint_folder()).map(dcp::Folder::look);
+    let record = folder.ok().and_then(|folder| JobRecord::read(&folder).ok()?);
+    let mut lines = vec![format!("finished: step {}", config.last_step())];
+    lines.extend(record.iter().flat_map(|record| overview::digest_lines(&record.overview)));
+    say(&lines.join("\n"));
+}
+
+/// The outcome of a job whose nodes were all preempted.
+fn preemption(state: &JobState) -> Option<String> {
+    let job = Overview::of(state);
+    (job.condition == Condition::Preempted).then(|| overview::outcome(&job))
 }
 
 /// Exports the weights, if the job asks for that.
@@ -105,6 +133,9 @@ fn uses(config: &Config, export: Option<&Path>) -> Vec<String> {
 
 /// Whether a stop kept everything, and if not, why.
 fn stopped(state: &JobState) -> String {
+    if let Some(line) = preemption(state) {
+        return line + "\n";
+    }
     let saved = state.checkpoints.keys().next_back().copied();
     // A restore from a checkpoint sets `committed` back, but its incident remembers.
     let unresolved = state

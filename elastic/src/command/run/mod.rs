@@ -344,8 +344,7 @@ async fn serve(
     if let Some(scraped) = scraped {
         scraped.abort();
     }
-    let printed = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
-    let recoveries = printed.ok().and_then(Result::ok).unwrap_or_default();
+    let _ = tokio::time::timeout(PRINT_TIMEOUT, printer).await;
     ended.iter().for_each(|ended| watch.on_end(ended));
     if let Ok(Ended { outcome: Outcome::Finished, state, .. }) = &mut ended {
         // A node that learned of the end from the ledger holds an outdated state.
@@ -364,11 +363,11 @@ async fn serve(
     // The launcher of a group speaks for its nodes.
     let alone = std::env::var_os(STANDALONE).is_none();
     if ended.speaks {
-        closing::farewell(&ended, kind, config, &recoveries);
+        closing::farewell(&ended, kind, config);
     }
     // A node that found the job finished in the ledger has no report of it.
     if ended.speaks && ended.outcome == Outcome::Finished && ended.state.is_none() {
-        console::out(&format!("finished: step {}", config.last_step()));
+        closing::finished_earlier(config);
     }
     if let Some(why) = explosion::verdict(&ended, config) {
         if alone && ended.speaks {

@@ -14,6 +14,7 @@ use super::progress::clock;
 pub(super) struct Pace {
     log_freq: u64,
     steps: u64,
+    rate_unit: &'static str,
     /// Of forward and backward, by torchtitan's formula.
     flops_per_token: f64,
     since: Option<Since>,
@@ -41,6 +42,8 @@ pub(super) struct Measured {
     pub(super) mesh: Mesh,
     /// Of all ranks together.
     pub(super) tokens_per_s: f64,
+    /// What those tokens are.
+    pub(super) rate_unit: &'static str,
     /// Wall time of a step.
     pub(super) step_s: f64,
     /// Of it, reading data on this rank.
@@ -55,7 +58,8 @@ impl Pace {
     pub(super) fn new(config: &Config) -> Self {
         let flops_per_token = config.flops_per_token();
         let (log_freq, steps) = (config.metrics.log_freq, config.training.steps);
-        Self { log_freq, steps, flops_per_token, since: None, previous: 0 }
+        let rate_unit = crate::command::usage::rate_unit(config);
+        Self { log_freq, steps, rate_unit, flops_per_token, since: None, previous: 0 }
     }
 
     /// The figures, when a line is due.
@@ -97,6 +101,7 @@ impl Pace {
             steps: self.steps,
             mesh,
             tokens_per_s,
+            rate_unit: self.rate_unit,
             step_s: spent / count,
             data_s: data_micros as f64 / 1e6 / count,
             communication_s: communication_micros as f64 / 1e6 / count,
@@ -126,8 +131,8 @@ impl Measured {
         let Generation(generation) = progress.generation;
         let step = progress.step.0;
         let mut text = format!(
-            "step {step:>5}/{steps}  loss {:8.5}  grad_norm {:7.4}  {tokens_per_s:>8.0} tok/s",
-            progress.loss, progress.grad_norm,
+            "step {step:>5}/{steps}  loss {:8.5}  grad_norm {:7.4}  {tokens_per_s:>8.0} {}",
+            progress.loss, progress.grad_norm, self.rate_unit,
         );
         if let Some(mfu) = self.mfu() {
             text += &format!("  {:.3} tflops  mfu {mfu:.1}%", self.flops / 1e12);

@@ -17,7 +17,7 @@ use super::{
     gpus::DeadGpu,
     join_line, opening,
     pace::Pace,
-    recovery::Recoveries,
+    recovery::{Line, Recoveries},
     restart::Restart,
     signals::Received,
     silence::{Silence, TICK},
@@ -38,7 +38,7 @@ pub(super) struct Door {
     pub(super) command: String,
 }
 
-/// Prints until the agent has ended. Returns what it has seen of the job's failures.
+/// Prints until the agent has ended.
 pub(super) async fn print(
     mut notices: mpsc::Receiver<Notice>,
     restart: &Restart,
@@ -47,11 +47,12 @@ pub(super) async fn print(
     mut silence: Silence,
     watch: &Watch,
     received: &Received,
-) -> Recoveries {
+) {
     let config = &restart.resolved.config;
     let mut pace = Pace::new(config);
     let mut board = Board::new(config, node.as_str());
-    let (mut wait, mut newest) = (None, None);
+    let mut wait = None;
+    let mut newest: Option<std::sync::Arc<JobState>> = None;
     let standalone = std::env::var_os(STANDALONE).is_some();
     let mut warns_of_loss = !standalone;
     let (mut dead_gpu, mut noted) = (DeadGpu::default(), Vec::new());
@@ -60,11 +61,10 @@ pub(super) async fn print(
     loop {
         let tick = || {
             silence.tick(watch);
-            recoveries.overdue(Instant::now()).inspect(|line| say(line));
+            report(recoveries.overdue(Instant::now()), newest.as_deref(), watch);
         };
         let Some(notice) = next(&mut notices, &mut wait, tick).await else {
-            recoveries.release().inspect(|line| say(line));
-            return recoveries;
+            return report(recoveries.release(), newest.as_deref(), watch);
         };
         if let Notice::Founded { state, .. } | Notice::Joined { state } = &notice
             && std::mem::take(&mut opens)
@@ -87,6 +87,7 @@ pub(super) async fn print(
             tracing::warn!(%error, "cannot write job.json");
         }
         if let Notice::Event { event, state, leads } = &notice {
+            report(recoveries.on_event(event, state, *leads), Some(state), watch);
             watch.on_event(event, state, *leads);
             newest = Some(std::sync::Arc::clone(state));
         }
@@ -139,7 +140,6 @@ pub(super) async fn print(
                         warns_of_loss = false;
                     }
                 }
-                recoveries.on_event(&event, &state, leads).iter().for_each(|line| say(line));
                 if let Some(line) = describe(&event, &state) {
                     tracing::info!("{}", line.trim_start_matches(['!', '-', ' ']));
                     // The log has the details of a recovery, and the console its plain line.
@@ -181,6 +181,18 @@ pub(super) async fn print(
             Notice::TaskProgress { task, done, total } => {
                 say(&format!("{task}: {} of {}", bytes(done), bytes(total)))
             }
+        }
+    }
+}
+
+/// Prints the lines of incidents, and sends their alerts.
+fn report(lines: impl IntoIterator<Item = Line>, state: Option<&JobState>, watch: &Watch) {
+    for Line { text, alerts } in lines {
+        say(&text);
+        if let Some(state) = state {
+            alerts
+                .into_iter()
+                .for_each(|(event, message)| watch.on_incident(event, message, state));
         }
     }
 }
@@ -257,9 +269,10 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
         }
         // The reason of the plan has named it.
         Event::LayoutChosen { .. } => None,
-        Event::Resumed { generation, incident, .. } => {
-            Some(format!("- generation {generation} {}", timeline::sentence(incident.as_ref()?)))
-        }
+        Event::Resumed { generation, incident, pause, .. } => Some(format!(
+            "- generation {generation} {}",
+            timeline::sentence(incident.as_ref()?, (*pause)?)
+        )),
         Event::CheckpointCommitted { step, .. } => {
             Some(format!("- checkpoint of step {step} committed"))
         }
@@ -282,6 +295,7 @@ fn describe(event: &Event, state: &JobState) -> Option<String> {
             true => format!("! node {node} is excluded until it passes its check: {reason}"),
             false => format!("! node {node} is excluded until `elastic readmit {node}`: {reason}"),
         }),
+        Event::NodePreempted { node, .. } => Some(format!("- node {node} has a preemption notice")),
         Event::NodeReadmitted { node, .. } => Some(format!("- node {node} is readmitted")),
         Event::NodeTolerated { node, cause, .. } => {
             Some(format!("! node {node} is not bit-identical to the others: {cause}"))

@@ -1,20 +1,24 @@
 //! One plain line for each failure and membership change: what happened, how long training paused,
-//! and what was lost. The phases and the reasons for a layout stay in `elastic events`.
+//! and what was lost. The console prints it, and the alerts quote it (OBS-2). The phases and the
+//! reasons for a layout stay in `elastic events`.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
-    time::{Duration, Instant, UNIX_EPOCH},
+    collections::BTreeSet,
+    time::{Duration, Instant},
 };
 
-use actors::{observer::stacks::printable, unstable::format_duration};
+use actors::observer::stacks::printable;
 use job::{
     incident::Incident,
-    plan::{Purpose, Timestamp},
+    plan::Purpose,
     state::JobState,
-    unstable::Event,
+    unstable::{
+        Event,
+        record::{Pause, StopCause, without_layout},
+    },
 };
 
-use crate::command::{counted, timeline};
+use crate::command::{counted, overview, timeline};
 
 /// A recovery that takes longer is reported twice: first its cause, and later its outcome.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -25,42 +29,65 @@ const LISTED: usize = 20;
 #[derive(Default)]
 pub(super) struct Recoveries {
     /// A cause that waits for its outcome, and when to print it without.
-    held: Option<(String, Instant)>,
+    held: Option<(Line, Instant)>,
     /// Whether a cause of the current incident has been printed.
     has_printed: bool,
-    /// When each recent failure was noticed, and when the last step before it had ended.
-    last_steps: VecDeque<(Timestamp, Timestamp)>,
+}
+
+/// A line for the console.
+pub(super) struct Line {
+    pub(super) text: String,
+    /// The `event` and the `message` of each alert that goes with it.
+    pub(super) alerts: Vec<(&'static str, String)>,
+}
+
+impl Line {
+    fn new(text: String, event: Option<&'static str>) -> Self {
+        let alerts = Vec::from_iter(event.map(|event| (event, unmarked(&text).to_owned())));
+        Self { text, alerts }
+    }
 }
 
 impl Recoveries {
-    /// The lines to print for an event. Only the node that `leads` reports it.
-    pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) -> Vec<String> {
+    /// The lines for an event. Only the node that `leads` reports it.
+    pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) -> Vec<Line> {
         match event {
             Event::Planned { generation, mesh, reason, failure, .. } => {
                 let plan = state.plan.as_ref().filter(|plan| plan.generation == *generation);
                 let open = state.incidents().last().filter(|it| it.resumed.is_none());
                 let open = open.filter(|it| it.to == *generation);
-                if let Some((plan, incident)) = plan.zip(open).filter(|_| *failure) {
-                    self.remember(incident.noticed, plan.last_step);
-                }
                 let mut lines = Vec::from_iter(self.release());
-                let line = headline(*failure, reason);
+                let mut text = headline(*failure, reason);
+                let is_restart = open.is_some_and(|open| was_requested(open, state.stop_cause()));
+                if mesh.is_empty() && !is_restart {
+                    text += ". Training is paused.";
+                }
+                let line = Line::new(text, failure.then_some("failure"));
                 let trains = plan.is_some_and(|plan| plan.purpose == Purpose::Train);
-                if leads && open.is_some() && trains && !mesh.is_empty() {
+                if leads && open.is_some() && trains && !mesh.is_empty() && !is_restart {
                     self.held = Some((line, Instant::now() + PATIENCE));
                 } else if leads {
                     self.has_printed = true;
-                    lines.push(if mesh.is_empty() { line + ". Training is paused." } else { line });
+                    lines.push(line);
                 }
                 lines
             }
-            Event::Resumed { incident, .. } => {
-                let (held, has_printed) = (self.held.take(), std::mem::take(&mut self.has_printed));
-                let Some(incident) = incident.as_ref().filter(|_| leads) else {
-                    return Vec::from_iter(held.map(|(line, _)| line));
-                };
-                let cause = unprinted_cause(incident, held.map(|(line, _)| line), has_printed);
-                vec![format!("{cause} {}", self.outcome(incident))]
+            Event::Sealed { restore, .. } if leads && state.stop_cause().is_some() => {
+                let is_restart = state.phase == job::state::Phase::Running && restore.0 > 0;
+                let line =
+                    is_restart.then(|| Line::new(format!("- Resumed from step {restore}."), None));
+                Vec::from_iter(line)
+            }
+            Event::Resumed { incident, pause, .. } => {
+                let held = self.held.take().map(|(line, _)| line);
+                let has_printed = std::mem::take(&mut self.has_printed);
+                match incident {
+                    Some(incident) if leads => {
+                        let pause = pause.unwrap_or_else(|| Pause::estimate(incident));
+                        Vec::from_iter(last_line(incident, pause, held, has_printed))
+                    }
+                    _ => Vec::from_iter(held),
+                }
             }
             Event::JobFailed { .. } | Event::JobStopping { .. } | Event::JobFinished { .. } => {
                 Vec::from_iter(self.release())
@@ -70,79 +97,101 @@ impl Recoveries {
     }
 
     /// The cause of a recovery that is taking long.
-    pub(super) fn overdue(&mut self, now: Instant) -> Option<String> {
+    pub(super) fn overdue(&mut self, now: Instant) -> Option<Line> {
         self.held.as_ref().is_some_and(|(_, due)| *due <= now).then(|| self.release())?
     }
 
     /// The cause that has not been printed yet.
-    pub(super) fn release(&mut self) -> Option<String> {
+    pub(super) fn release(&mut self) -> Option<Line> {
         let (line, _) = self.held.take()?;
         self.has_printed = true;
         Some(line)
     }
+}
 
-    fn remember(&mut self, noticed: Timestamp, last_step: Timestamp) {
-        if self.last_steps.iter().all(|(known, _)| *known != noticed) {
-            self.last_steps.push_front((noticed, last_step));
-            self.last_steps.truncate(LISTED);
-        }
+/// The job's failures, for the end of a run.
+pub(super) fn list(state: &JobState) -> String {
+    let (count, _) = state.incidents.counts();
+    if count == 0 {
+        return "no failures\n".into();
     }
-
-    /// Like the dashboard, this counts a failure's pause from the last step before it.
-    fn pause(&self, incident: &Incident) -> String {
-        let known = self.last_steps.iter().find(|(noticed, _)| *noticed == incident.noticed);
-        let unnoticed = known.map_or(0, |(noticed, step)| noticed.0.saturating_sub(step.0));
-        let pause = timeline::pause(incident) + Duration::from_micros(unnoticed);
-        let time = match pause.as_secs_f64() {
-            seconds @ ..1.0 => format!("{seconds:.2} s"),
-            seconds @ ..60.0 => format!("{seconds:.1} s"),
-            _ => format_duration(pause),
+    let failures = state.incidents.with_pauses().filter(|(incident, _)| incident.failure);
+    let failures = Vec::from_iter(failures);
+    let newest = &failures[failures.len().saturating_sub(LISTED)..];
+    let part = match newest.len() as u64 == count {
+        true => "",
+        false => ", of which these are the latest (elastic events shows all)",
+    };
+    let rows = newest.iter().map(|(incident, pause)| {
+        let outcome = match incident.resumed {
+            Some(_) => format!("Paused for {}. {}", timeline::duration(*pause), lost(incident)),
+            None => "No further step followed.".into(),
         };
-        if incident.failure && known.is_none() { format!("at least {time}") } else { time }
-    }
+        format!(
+            "  {}, step {}: {}. {outcome}\n",
+            overview::time(incident.noticed),
+            incident.committed.max(incident.restore.unwrap_or_default()),
+            without_layout(&printable(&incident.cause))
+        )
+    });
+    format!("{}{part}:\n{}", counted(count as usize, "failure"), String::from_iter(rows))
+}
 
-    fn outcome(&self, incident: &Incident) -> String {
-        let nodes = counted(BTreeSet::from_iter(&incident.mesh_after).len(), "node");
-        let (pause, step) = (self.pause(incident), incident.restore.unwrap_or_default());
-        let from = match incident.tier.as_str() {
-            "initial" => "the beginning".into(),
-            "checkpoint" => format!("the checkpoint of step {step}"),
-            _ => format!("step {step}"),
-        };
-        let text = format!("Training paused for {pause}, and continues on {nodes} from {from}.");
-        match incident.failure || incident.steps_redone > 0 {
-            true => format!("{text} {}", lost(incident)),
-            false => text,
-        }
-    }
+/// Whether the incident is only a stop that somebody wanted, whose length is no news.
+fn was_requested(incident: &Incident, stop: Option<StopCause>) -> bool {
+    !incident.failure && matches!(stop, Some(StopCause::Request | StopCause::Departure))
+}
 
-    /// The job's failures, for the end of a run.
-    pub(super) fn list(&self, state: &JobState) -> String {
-        let (count, _) = state.incidents.counts();
-        if count == 0 {
-            return "no failures\n".into();
-        }
-        let failures = Vec::from_iter(state.incidents().iter().filter(|it| it.failure));
-        let newest = &failures[failures.len().saturating_sub(LISTED)..];
-        let part = match newest.len() as u64 == count {
-            true => "",
-            false => ", of which these are the latest (elastic events shows all)",
-        };
-        let rows = newest.iter().map(|incident| {
-            let at = UNIX_EPOCH + Duration::from_micros(incident.noticed.0);
-            let outcome = match incident.resumed {
-                Some(_) => format!("Paused for {}. {}", self.pause(incident), lost(incident)),
-                None => "No further step followed.".into(),
-            };
-            format!(
-                "  {}, step {}: {}. {outcome}\n",
-                humantime::format_rfc3339_seconds(at),
-                incident.committed.max(incident.restore.unwrap_or_default()),
-                without_layout(&incident.cause)
-            )
-        });
-        format!("{}{part}:\n{}", counted(count as usize, "failure"), String::from_iter(rows))
+/// The line with an incident's outcome. `held` is the cause of its last plan.
+fn last_line(
+    incident: &Incident,
+    pause: Pause,
+    held: Option<Line>,
+    has_printed: bool,
+) -> Option<Line> {
+    if was_requested(incident, pause.stop) && incident.steps_redone == 0 {
+        return held;
     }
+    let holds_failure = held.as_ref().is_some_and(|held| !held.alerts.is_empty());
+    let cause = unprinted_cause(incident, held.map(|held| held.text), has_printed);
+    let text = format!("{cause} {}", outcome(incident, pause));
+    let redone = incident.steps_redone;
+    let event = match (incident.failure && redone == 0, has_printed) {
+        _ if holds_failure => Some("failure"),
+        // Without a quorum, there was no leader to report it.
+        (true, false) => Some("failure"),
+        (true, true) => Some("recovered"),
+        (false, _) => None,
+    };
+    let mut line = Line::new(text, event);
+    if let Some(step) = incident.restore
+        && redone > 0
+    {
+        let steps = counted(redone as usize, "step");
+        let message = format!("rolled back {steps}, to step {step}: {}", unmarked(&line.text));
+        line.alerts.push(("rollback", message));
+    }
+    Some(line)
+}
+
+fn outcome(incident: &Incident, pause: Pause) -> String {
+    let nodes = counted(BTreeSet::from_iter(&incident.mesh_after).len(), "node");
+    let step = incident.restore.unwrap_or_default();
+    let start = match incident.tier.as_str() {
+        "initial" => "from the beginning".into(),
+        "checkpoint" => format!("from the checkpoint of step {step}"),
+        _ => format!("after step {step}"),
+    };
+    let pause = timeline::duration(pause);
+    let text = format!("Training paused for {pause}, and continues on {nodes} {start}.");
+    match incident.failure || incident.steps_redone > 0 {
+        true => format!("{text} {}", lost(incident)),
+        false => text,
+    }
+}
+
+fn unmarked(line: &str) -> &str {
+    line.trim_start_matches(['!', '-', ' '])
 }
 
 /// The start of an incident's last line. `held` is the cause of its last plan.
@@ -162,7 +211,7 @@ fn unprinted_cause(incident: &Incident, held: Option<String>, has_printed: bool)
 }
 
 fn headline(failure: bool, reason: &str) -> String {
-    format!("{} {}", if failure { '!' } else { '-' }, without_layout(reason))
+    format!("{} {}", if failure { '!' } else { '-' }, without_layout(&printable(reason)))
 }
 
 fn lost(incident: &Incident) -> String {
@@ -173,35 +222,11 @@ fn lost(incident: &Incident) -> String {
     }
 }
 
-/// Removes the planner's `; pp 1 × …` and ` (auto: …)` from the reasons of plans.
-fn without_layout(reasons: &str) -> String {
-    let mut text = printable(reasons);
-    while let Some(start) = text.find(" (auto: ") {
-        let end = text[start..].find(')').map_or(text.len(), |length| start + length + 1);
-        text.replace_range(start..end, "");
-    }
-    while let Some(start) = text.find("; pp ") {
-        let end =
-            text[start + 1..].find([';', ',']).map_or(text.len(), |length| start + 1 + length);
-        text.replace_range(start..end, "");
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
-    use job::{Generation, NodeId, Step, report::ResumeTiming};
+    use job::{Generation, NodeId, Step, plan::Timestamp, report::ResumeTiming};
 
     use super::*;
-
-    #[test]
-    fn reasons_lose_their_layout() {
-        let layout = "; pp 1 × dp_replicate 1 × dp_shard 2 (auto: in a step, a node sends an \
-                      estimated 0.0 MB; each shard is on only 1 node)";
-        let reasons =
-            format!("b joins{layout}, then lost node a (x){layout}; 1 rank stands by (c)");
-        assert_eq!(without_layout(&reasons), "b joins, then lost node a (x); 1 rank stands by (c)");
-    }
 
     fn at(millis: u64) -> Timestamp {
         Timestamp(millis * 1000)
@@ -244,14 +269,29 @@ mod tests {
 
     #[test]
     fn the_pause_of_a_hang_includes_the_time_to_notice_it() {
-        let incident = rollback();
-        let mut recoveries = Recoveries::default();
-        assert_eq!(recoveries.pause(&incident), "at least 0.20 s");
-        recoveries.remember(at(40_000), at(10_000));
+        let mut pause = Pause::estimate(&rollback());
+        pause.phases.detect = 30_000_000;
         assert_eq!(
-            recoveries.outcome(&incident),
+            outcome(&rollback(), pause),
             "Training paused for 30.2 s, and continues on 1 node from the checkpoint of step 20. \
              2 steps are redone."
         );
+    }
+
+    #[test]
+    fn a_failure_has_one_alert_for_its_cause_and_its_outcome_reaches_the_webhook() {
+        for (steps_redone, is_held, has_printed, expected) in [
+            (0, true, false, &["failure"][..]),
+            (0, false, false, &["failure"]),
+            (0, false, true, &["recovered"]),
+            (2, true, false, &["failure", "rollback"]),
+            (2, false, true, &["rollback"]),
+        ] {
+            let incident = Incident { steps_redone, ..rollback() };
+            let held = is_held.then(|| Line::new("! lost node x".into(), Some("failure")));
+            let line = last_line(&incident, Pause::estimate(&incident), held, has_printed).unwrap();
+            assert_eq!(Vec::from_iter(line.alerts.iter().map(|(event, _)| *event)), expected);
+            assert!(line.alerts.iter().all(|(_, message)| message.ends_with(unmarked(&line.text))));
+        }
     }
 }

@@ -16,6 +16,7 @@ use job::{
     NodeId, Step,
     incident::LastStep,
     state::{JobState, Phase},
+    unstable::record::Pause,
 };
 use serde::Serialize;
 
@@ -59,6 +60,8 @@ struct IncidentSummary<'a> {
     token_after: String,
     mesh_before: &'a [NodeId],
     mesh_after: &'a [NodeId],
+    /// The figure of the console, `elastic events` and the page.
+    pause_ms: f64,
     phases_ms: std::collections::BTreeMap<&'static str, f64>,
     steps_redone: u64,
     restore_tier: &'a str,
@@ -160,7 +163,10 @@ fn summarize<'a>(
             .unwrap_or_default(),
         failures: state.map_or(0, |state| state.incidents.counts().0),
         incidents: state
-            .map(|state| (0..state.incidents().len()).map(|index| incident(state, index)).collect())
+            .map(|state| {
+                let pauses = state.incidents.with_pauses().enumerate();
+                pauses.map(|(index, (_, pause))| incident(state, index, pause)).collect()
+            })
             .unwrap_or_default(),
     }
 }
@@ -187,7 +193,7 @@ fn tokens(state: &JobState, config: &Config) -> Option<f64> {
     })
 }
 
-fn incident(state: &JobState, index: usize) -> IncidentSummary<'_> {
+fn incident(state: &JobState, index: usize, pause: Pause) -> IncidentSummary<'_> {
     let (incident, (before, after)) = (&state.incidents()[index], state.eras_of_incident(index));
     let phases = Phases::of(incident);
     IncidentSummary {
@@ -197,6 +203,7 @@ fn incident(state: &JobState, index: usize) -> IncidentSummary<'_> {
         token_after: format!("{after}.{}", incident.to),
         mesh_before: &incident.mesh_before,
         mesh_after: &incident.mesh_after,
+        pause_ms: pause.micros() as f64 / 1e3,
         phases_ms: [
             ("agree", phases.agree),
             ("stop_and_seal", phases.stop),

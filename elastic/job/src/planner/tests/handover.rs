@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::peers::Tolerance;
+use crate::preemption::StopCause;
 
 /// Three ranks, each of which holds its shard and a copy of the previous rank's.
 fn ring() -> World {
@@ -60,6 +61,26 @@ fn stop_1_leavers_that_hold_the_only_copies_hand_them_over_first() {
     assert_eq!(world.members(), [1]);
     assert!(world.state.checkpoints.is_empty());
     assert_eq!(world.state.plan.map(|plan| plan.purpose), Some(Purpose::Train));
+}
+
+#[test]
+fn obs_2_a_preemption_is_named_apart_from_a_drain_and_a_stop() {
+    let mut world = ring();
+    world.report(3).leaving = true;
+    world.preempted.insert(id(3));
+    let plan = "plan 2 [n1 n2] at the boundary: n3 was preempted";
+    check(&mut world, &["preempt n3", "leave n3", plan]);
+
+    for (has_notice, cause) in [(true, StopCause::Preemption), (false, StopCause::Departure)] {
+        let mut world = ring();
+        (1..=3).for_each(|node| world.report(node).leaving = true);
+        world.preempted.extend(has_notice.then(|| id(2)));
+        for command in world.decide().commands {
+            world.state.execute(command);
+        }
+        assert_eq!(world.state.stop_cause(), Some(cause));
+        assert!(world.state.plan.unwrap().reason.starts_with(cause.reason()));
+    }
 }
 
 #[test]

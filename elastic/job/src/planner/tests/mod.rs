@@ -56,6 +56,7 @@ pub(super) struct World {
     pub(super) view: View,
     pub(super) health: BTreeMap<NodeId, NodeHealth>,
     pub(super) training_on: BTreeSet<NodeId>,
+    pub(super) preempted: BTreeSet<NodeId>,
     pub(super) failures: BTreeMap<NodeId, Vec<(WorkerId, FailureKind)>>,
     pub(super) machines: BTreeMap<NodeId, crate::unstable::hosts::MachineId>,
     pub(super) absences: super::absence::Absences,
@@ -98,6 +99,7 @@ impl World {
         Self {
             state,
             view,
+            preempted: BTreeSet::new(),
             health,
             training_on,
             failures,
@@ -291,6 +293,7 @@ impl World {
             health,
             failures,
             training_on,
+            preempted: &self.preempted,
             verifying,
             settings,
             stops_after_save: None,
@@ -418,6 +421,7 @@ fn line(command: &Command) -> String {
             format!("error on {} after {}", failure.node, failure.step)
         }
         Command::SetNonWriters(nodes) => format!("cannot write: {:?}", nodes.keys()),
+        Command::RecordPreemption { node, .. } => format!("preempt {node}"),
         Command::Excuse { .. } => "excuse".into(),
         Command::RecordChecksums(_) => "checksums".into(),
         Command::ChooseLayout { shards, .. } => format!("shard over {shards}"),

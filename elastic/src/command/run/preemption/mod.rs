@@ -6,7 +6,7 @@ mod file;
 
 use std::{path::PathBuf, time::Duration};
 
-use actors::{agent::Wish, clock};
+use actors::{agent::Wish, clock, unstable::UNKNOWN_DEADLINE};
 use config::Config;
 use time::OffsetDateTime;
 use tokio::sync::mpsc;
@@ -88,8 +88,8 @@ impl Source {
         };
         let within = time_left.map(|left| format!(" within {} s", left.as_secs()));
         warn(&format!("preemption notice ({what}): leaving{}", within.unwrap_or_default()));
-        let wish = time_left.map_or(Wish::Leave, |left| Wish::LeaveBy(clock::now() + left));
-        let _ = wishes.send(wish).await;
+        let deadline = time_left.map_or(UNKNOWN_DEADLINE, |left| clock::now() + left);
+        let _ = wishes.send(Wish::LeaveBy(deadline)).await;
     }
 }
 

@@ -148,6 +148,13 @@ impl Watch {
         }
     }
 
+    /// Takes the console's line about a failure.
+    pub(super) fn on_incident(&self, event: &'static str, message: String, state: &JobState) {
+        if let Some(alerts) = &self.lock().alerts {
+            alerts.on_incident(event, message, state);
+        }
+    }
+
     /// Takes figures of rank 0, by TensorBoard's tags.
     pub(super) fn log(&self, step: u64, values: Vec<(&'static str, f64)>, state: &JobState) {
         self.lock().log(step, values, state);
@@ -156,7 +163,7 @@ impl Watch {
     /// Takes a committed event.
     pub(super) fn on_event(&self, event: &Event, state: &JobState, leads: bool) {
         let to = &mut *self.lock();
-        to.alerts.iter_mut().for_each(|alerts| alerts.on_event(event, state, leads));
+        to.alerts.iter().for_each(|alerts| alerts.on_event(event, state, leads));
         match event {
             Event::Sealed { .. } => {
                 let first = state.plan.as_ref().and_then(|plan| plan.members.first());

@@ -8,8 +8,11 @@ use actors::unstable::{
     stall::{self, Change},
 };
 use job::{
-    state::{JobState, Phase},
-    unstable::Event,
+    state::JobState,
+    unstable::{
+        Event,
+        record::{Condition, Overview, StopCause},
+    },
 };
 use reqwest::Url;
 use serde_json::json;
@@ -18,6 +21,7 @@ use super::{
     client::{Http, url_in},
     outbox::{Closer, Failure, Outbox, Sink, Status},
 };
+use crate::command::overview;
 
 pub(super) const URL: &str = "ELASTIC_WEBHOOK_URL";
 
@@ -32,31 +36,29 @@ const STORAGE_PAUSE: Duration = Duration::from_secs(600);
 pub(super) struct Alerts {
     outbox: Outbox<Webhook>,
     storage: Storage,
-    /// Whether a plan has named a failure since training last resumed.
-    has_failed: bool,
 }
 
 struct Alert {
     event: &'static str,
     job: String,
     step: u64,
+    condition: Condition,
     message: String,
 }
 
 impl Alert {
     fn new(event: &'static str, message: String, state: &JobState) -> Self {
-        let step = match &state.phase {
-            Phase::Finished(report) => report.step,
-            _ => state.incidents.last_step().map_or(state.committed, |last| last.step),
-        };
-        Self { event, job: state.spec.job.to_string(), step: step.0, message }
+        let Overview { step, condition, .. } = Overview::of(state);
+        Self { event, job: state.spec.job.to_string(), step: step.0, condition, message }
     }
 
     /// An agent may have something to say before its first vitals.
     fn of_agent(event: &'static str, message: String, vitals: Option<&Vitals>) -> Self {
         match vitals {
             Some(vitals) => Self::new(event, message, &vitals.state),
-            None => Self { event, job: String::new(), step: 0, message },
+            None => {
+                Self { event, job: String::new(), step: 0, condition: Condition::Starting, message }
+            }
         }
     }
 
@@ -72,7 +74,7 @@ impl Alerts {
         let Some(url) = url_in(URL)? else { return Ok(None) };
         let (name, node) = (name.to_owned(), node.to_owned());
         let outbox = Outbox::start(Webhook { url, name, node, http: Http::default(), sent: None })?;
-        Ok(Some(Self { outbox, storage: Storage::default(), has_failed: false }))
+        Ok(Some(Self { outbox, storage: Storage::default() }))
     }
 
     pub(super) fn on_vitals(&mut self, vitals: &Vitals) {
@@ -94,8 +96,12 @@ impl Alerts {
         self.outbox.push(Alert::of_agent(event, message, vitals));
     }
 
-    pub(super) fn on_event(&mut self, event: &Event, state: &JobState, leads: bool) {
-        if let Some((kind, message)) = self.describe(event, state).filter(|_| leads) {
+    pub(super) fn on_incident(&self, event: &'static str, message: String, state: &JobState) {
+        self.outbox.push(Alert::new(event, message, state));
+    }
+
+    pub(super) fn on_event(&self, event: &Event, state: &JobState, leads: bool) {
+        if leads && let Some((kind, message)) = Self::describe(event, state) {
             self.outbox.push(Alert::new(kind, message, state));
         }
     }
@@ -110,26 +116,13 @@ impl Alerts {
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn describe(&mut self, event: &Event, state: &JobState) -> Option<(&'static str, String)> {
+    fn describe(event: &Event, state: &JobState) -> Option<(&'static str, String)> {
         Some(match event {
-            Event::Planned { reason, mesh, failure: true, .. } => {
-                self.has_failed = true;
-                ("failure", format!("{reason}; ranks in the new mesh: {}", mesh.len()))
-            }
-            Event::Resumed { incident, .. } => {
-                let is_known = std::mem::take(&mut self.has_failed);
-                let incident = incident.as_ref()?;
-                let (cause, redone) = (&incident.cause, incident.steps_redone);
-                match incident.restore.filter(|_| redone > 0) {
-                    Some(step) => {
-                        ("rollback", format!("rolled back {redone} steps, to step {step}: {cause}"))
-                    }
-                    // Without a quorum, there was no leader to report it.
-                    None if incident.failure && !is_known => {
-                        ("failure", format!("{cause}; training has resumed"))
-                    }
-                    None => return None,
-                }
+            Event::NodeAdmitted { node, incarnation, .. } if state.is_restarted_by(*incarnation) => {
+                let was_preempted = state.stop_cause() == Some(StopCause::Preemption);
+                let job = if was_preempted { "preempted" } else { "stopped" };
+                let step = Overview::of(state).step;
+                ("restarted", format!("{node} resumed the {job} job at step {step}"))
             }
             Event::CheckpointDistrusted { step, why } => {
                 ("checkpoint_damaged", format!("the checkpoint of step {step} is damaged: {why}"))
@@ -138,18 +131,18 @@ impl Alerts {
                 ("divergence", why.clone())
             }
             Event::JobFailed { why, .. } => ("failed", format!("the job failed: {why}")),
-            Event::JobStopped { .. } => ("stopped", "the job has stopped".into()),
+            Event::JobStopped { .. } => ("stopped", overview::outcome(&Overview::of(state))),
             Event::JobFinished { report, .. } if state.loss_explosion().is_some() => (
                 "divergence",
                 format!("ended at step {}: {}", report.step, state.loss_explosion()?),
             ),
-            Event::JobFinished { report, .. } if report.step.0 == 0 => {
-                ("finished", "finished at step 0".into())
+            Event::JobFinished { .. } => {
+                let job = Overview::of(state);
+                let mut message = format!("finished at step {}", job.step);
+                message.extend(job.loss.map(|loss| format!(" with loss {loss:.5}")));
+                message.extend(overview::digest_lines(&job).iter().map(|line| format!("; {line}")));
+                ("finished", message)
             }
-            Event::JobFinished { report, .. } => (
-                "finished",
-                format!("finished at step {} with loss {:.5}", report.step, report.loss),
-            ),
             // The end of a job has an alert of its own.
             Event::LossExploded { rise, .. } if state.is_going() => {
                 ("divergence", rise.to_string())
@@ -174,8 +167,11 @@ impl Alerts {
             | Event::TokenAdded { .. }
             | Event::TokenRevoked { .. }
             | Event::NodeHeldBack { .. }
+            | Event::NodePreempted { .. }
             | Event::NodeLeaving { .. }
+            // These two go with the console's lines.
             | Event::Planned { .. }
+            | Event::Resumed { .. }
             | Event::Sealed { .. }
             | Event::CheckpointCommitted { .. }
             | Event::CheckpointRetired { .. }
@@ -230,10 +226,11 @@ impl Sink for Webhook {
     const ATTEMPTS: u32 = 10;
 
     fn deliver(&mut self, alerts: &[Alert], status: &Status) -> Result<(), Failure> {
-        for Alert { event, job, step, message } in alerts {
+        for Alert { event, job, step, condition, message } in alerts {
             let mut body = json!({
                 "event": event, "job": job, "name": self.name, "node": self.node, "step": step,
-                "message": format!("{message:.2000}"), "dropped": status.dropped(),
+                "condition": condition, "message": format!("{message:.2000}"),
+                "dropped": status.dropped(),
             });
             report::redact(&mut body);
             let field = |key: &str| body[key].as_str().unwrap_or_default();

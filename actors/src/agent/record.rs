@@ -1,0 +1,130 @@
+//! Reads a job's record from its checkpoint folder, on any machine (OBS-2). Blocking.
+//!
+//! Its files are overwritten without a condition, so a former leader's write may arrive late. The
+//! reader therefore ranks them: the ledger decides on the job, the era, the checkpoint and whether
+//! it has finished; the note of the job's end holds until a heartbeat undoes it; and of the other
+//! overviews the newest one counts.
+
+use dcp::Folder;
+use job::{
+    JobId, Step,
+    incident::History,
+    unstable::record::{Condition, Curve, Overview},
+};
+
+use super::{
+    history::{Latest, Shared},
+    ledger, pulse,
+    restart::{self, End},
+};
+
+/// What is known of a job without asking a node.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct JobRecord {
+    /// The job.
+    pub job: JobId,
+    /// As its last writer saw it. [`restart::is_running`] tells whether it has fallen silent since.
+    pub overview: Overview,
+    /// Its incidents and wall time.
+    pub history: Option<History>,
+    /// Its losses.
+    pub curve: Curve,
+    /// Its latest configuration, or null.
+    pub config: serde_json::Value,
+}
+
+impl JobRecord {
+    /// Returns `None` if the folder has no job.
+    ///
+    /// # Errors
+    /// When the ledger cannot be read.
+    pub fn read(folder: &Folder) -> Result<Option<Self>, String> {
+        let Some(found) = restart::find(folder, None)? else { return Ok(None) };
+        let Some(job) = ledger::owner(folder)? else { return Ok(None) };
+        let config = serde_json::from_str(&found.job.config).unwrap_or_default();
+        let end = End::read(folder, found.era);
+        let end = end.filter(|end| !pulse::read(folder).is_some_and(|last| end.is_undone_by(last)));
+        // After `--fresh`, a bucket still has the files of the previous job.
+        let shared = Shared::read(folder);
+        let mut history = shared.history.filter(|history| history.job == job);
+        let latest = shared.latest.filter(|(owner, _)| *owner == job);
+        let latest = latest.map(|(_, latest)| latest).unwrap_or_default();
+
+        let written = history.as_ref().and_then(History::overview).into_iter();
+        let newest = written.chain(&latest.overview).max_by_key(|overview| overview.version());
+        let mut overview = match newest {
+            Some(newest) => newest.clone(),
+            None => unrecorded(&config, history.as_ref(), &latest),
+        };
+        match end {
+            Some(End { overview: Some(last), .. }) => overview = last,
+            Some(End { failure, .. }) => {
+                let condition =
+                    if failure.is_some() { Condition::Failed } else { Condition::Stopped };
+                overview.set_condition(condition, failure);
+                overview.since = history.as_ref().map(|history| history.incidents.until());
+            }
+            // A node has begun the next era, and has not led it yet.
+            None if overview.era < found.era && overview.condition.has_ended() => {
+                overview.set_condition(Condition::Starting, None);
+                overview.capacity.wanted = overview.capacity.wanted.max(overview.capacity.needed);
+                overview.digests = None;
+            }
+            None => {}
+        }
+        overview.era = found.era;
+        if overview.checkpoint != found.job.checkpoint {
+            overview.checkpoint = found.job.checkpoint;
+            overview.saved_at = None;
+        }
+        if overview.condition != Condition::Failed {
+            overview.step = overview.step.max(found.job.checkpoint.unwrap_or_default());
+        }
+        if let Some(step) = found.job.finished {
+            overview.set_condition(Condition::Finished, None);
+            overview.step = step;
+        }
+        overview.add_losses(&latest.curve);
+        if let Some(history) = &mut history {
+            // It is written only when something happens, so a long wait is not in it yet.
+            history.incidents.observe(latest.last_step);
+            if history.overview().is_some_and(|then| then.condition != Condition::Training) {
+                history.incidents.pass_time(overview.at, true);
+            }
+        }
+        Ok(Some(Self { job, overview, history, curve: latest.curve, config }))
+    }
+
+    /// From a node's own copy of the history, if that shows the job's end.
+    #[must_use]
+    pub fn of_ended(history: History) -> Option<Self> {
+        let overview = history.overview().filter(|last| last.condition.has_ended())?.clone();
+        Some(Self {
+            job: history.job,
+            overview,
+            history: Some(history),
+            curve: Curve::default(),
+            config: serde_json::Value::Null,
+        })
+    }
+}
+
+/// For a job of an older release, or one that has not had a leader yet.
+fn unrecorded(config: &serde_json::Value, history: Option<&History>, latest: &Latest) -> Overview {
+    let last = history.and_then(|history| history.incidents.last_step()).max(latest.last_step);
+    let min_nodes = config["elastic"]["min_nodes"].as_u64();
+    let mut overview = Overview::default();
+    overview.total_steps = Step(config["training"]["steps"].as_u64().unwrap_or(0));
+    overview.capacity.needed = min_nodes.and_then(|nodes| nodes.try_into().ok()).unwrap_or(1);
+    overview.capacity.wanted = overview.capacity.needed;
+    if let Some(history) = history {
+        (overview.era, overview.generation, overview.at) = history.version();
+    }
+    if let Some(last) = last {
+        overview.condition = Condition::Training;
+        overview.step = last.step;
+        overview.at = overview.at.max(last.at);
+    }
+    overview
+}

@@ -1,0 +1,128 @@
+//! How long an incident held up training. Every report on an incident takes its figure from here
+//! (OBS-2).
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Accounting, Incident, Incidents};
+use crate::{plan::Timestamp, preemption::StopCause};
+
+/// The time between the last step before an incident and the start of the first step after it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Pause {
+    /// Its share of each kind of the job's wall time.
+    pub phases: Accounting,
+    /// Set if the job was stopped during it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop: Option<StopCause>,
+}
+
+impl Pause {
+    /// Its length in microseconds.
+    #[must_use]
+    pub fn micros(&self) -> u64 {
+        self.phases.total()
+    }
+
+    /// For an incident that an earlier release has recorded. It lacks the time to notice a failure.
+    #[must_use]
+    pub fn estimate(incident: &Incident) -> Self {
+        let between = |from: Timestamp, to: Timestamp| to.0.saturating_sub(from.0);
+        let sealed = incident.sealed.unwrap_or_default().max(incident.planned);
+        let restoring = between(sealed, incident.resumed.unwrap_or(sealed));
+        let restoring = restoring.saturating_sub(incident.timing.step_micros);
+        let rebuild = incident.timing.rebuild_micros.min(restoring);
+        let finished_step = !incident.failure && incident.restore > Some(incident.committed);
+        let phases = Accounting {
+            agree: between(incident.noticed, incident.planned),
+            abort: if finished_step { 0 } else { between(incident.planned, sealed) },
+            rebuild,
+            restore: restoring - rebuild,
+            ..Accounting::default()
+        };
+        Self { phases, stop: None }
+    }
+}
+
+impl Incidents {
+    /// The kept incidents with their pauses, oldest first. An open one counts up to
+    /// [`Self::until`].
+    #[doc(hidden)]
+    pub fn with_pauses(&self) -> impl Iterator<Item = (&Arc<Incident>, Pause)> {
+        let is_open = self.list.last().is_some_and(|last| last.resumed.is_none());
+        let closed = self.list.len() - usize::from(is_open);
+        let pauses = &self.ext.totals.pauses;
+        self.list.iter().enumerate().map(move |(index, incident)| {
+            let known = match closed - index {
+                0 => self.open_pause(),
+                from_end => pauses.len().checked_sub(from_end).map(|index| pauses[index]),
+            };
+            (incident, known.unwrap_or_else(|| Pause::estimate(incident)))
+        })
+    }
+
+    /// The pause of the incident that has ended last.
+    pub(crate) fn last_pause(&self) -> Option<Pause> {
+        self.ext.totals.pauses.last().copied()
+    }
+
+    /// Ends the open incident's pause. `first_step` is the part of `startup` that was a step.
+    pub(super) fn close_pause(&mut self, first_step: u64) {
+        let Some(mut pause) = self.open_pause() else { return };
+        pause.phases.startup = pause.phases.startup.saturating_sub(first_step);
+        self.ext.totals.before_incident = None;
+        let pauses = Arc::make_mut(&mut self.ext.totals.pauses);
+        pauses.push(pause);
+        pauses.drain(..pauses.len().saturating_sub(self.list.len()));
+    }
+
+    fn open_pause(&self) -> Option<Pause> {
+        let before = self.ext.totals.before_incident?;
+        let since =
+            |kind: fn(&Accounting) -> u64| kind(&self.accounting).saturating_sub(kind(&before));
+        let phases = Accounting {
+            startup: since(|time| time.startup),
+            detect: since(|time| time.detect),
+            agree: since(|time| time.agree),
+            abort: since(|time| time.abort),
+            rebuild: since(|time| time.rebuild),
+            restore: since(|time| time.restore),
+            wait_for_nodes: since(|time| time.wait_for_nodes),
+            stopped: since(|time| time.stopped),
+            ..Accounting::default()
+        };
+        Some(Pause { phases, stop: self.ext.totals.stop })
+    }
+}
+
+/// The reasons of plans without the planner's `; pp 1 × …` and ` (auto: …)`, for people.
+#[must_use]
+pub fn without_layout(reasons: &str) -> String {
+    let mut text = reasons.to_owned();
+    while let Some(start) = text.find(" (auto: ") {
+        let end = text[start..].find(')').map_or(text.len(), |length| start + length + 1);
+        text.replace_range(start..end, "");
+    }
+    while let Some(start) = text.find("; pp ") {
+        let end =
+            text[start + 1..].find([';', ',']).map_or(text.len(), |length| start + 1 + length);
+        text.replace_range(start..end, "");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_lose_their_layout() {
+        let layout = "; pp 1 × dp_replicate 1 × dp_shard 2 (auto: in a step, a node sends an \
+                      estimated 0.0 MB; each shard is on only 1 node)";
+        let reasons =
+            format!("b joins{layout}, then lost node a (x){layout}; 1 rank stands by (c)");
+        assert_eq!(without_layout(&reasons), "b joins, then lost node a (x); 1 rank stands by (c)");
+    }
+}

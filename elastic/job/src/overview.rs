@@ -1,0 +1,359 @@
+//! What a job is doing and why, how far it has come, and how many nodes it needs (OBS-2).
+//!
+//! `elastic status`, the page, the console, the alerts and the record in the checkpoint folder all
+//! take these values from an [`Overview`].
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Era, Generation, NodeId, Step,
+    curve::Curve,
+    incident::{Doing, History, LastStep, pause::without_layout},
+    mesh::Mesh,
+    plan::Timestamp,
+    preemption::StopCause,
+    state::{JobState, Phase, Standing},
+};
+
+/// Characters of a reason that are kept.
+const MAX_REASON: usize = 2000;
+
+/// A job at one moment. It is stored as JSON, where a missing field has its default.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Overview {
+    /// The era of the node that made it.
+    pub era: Era,
+    /// The newest generation that it knew.
+    pub generation: Generation,
+    /// When it was made, on the job's clock.
+    pub at: Timestamp,
+    /// What the job is doing.
+    pub condition: Condition,
+    /// Why, unless it trains or has finished.
+    pub reason: Option<String>,
+    /// When training paused or ended, or the job fell silent.
+    pub since: Option<Timestamp>,
+    /// The step after which it continues.
+    pub step: Step,
+    /// Its last step.
+    pub total_steps: Step,
+    /// The step of its newest checkpoint.
+    pub checkpoint: Option<Step>,
+    /// When that was saved, if it is known.
+    pub saved_at: Option<Timestamp>,
+    /// The latest known loss up to `step`.
+    pub loss: Option<f32>,
+    /// The latest validation loss.
+    pub validation_loss: Option<f64>,
+    /// While it trains: the time to its last step at the current pace, in microseconds.
+    pub time_left: Option<u64>,
+    /// See [`JobState::loss_explosion`].
+    pub loss_explosion: Option<crate::explosion::Rise>,
+    /// Its nodes.
+    pub capacity: Capacity,
+    /// The layout of the newest plan, if that has ranks.
+    pub mesh: Option<Mesh>,
+    /// Set once it has finished.
+    pub digests: Option<ResultDigests>,
+    /// `elastic.failure_domain` by node. Only the leader's status has them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub domains: BTreeMap<NodeId, String>,
+}
+
+/// Its losses are finite.
+impl Eq for Overview {}
+
+/// What a job is doing. The names are values of `elastic status --json` and of alerts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Condition {
+    /// It has enough nodes, and their workers are starting.
+    #[default]
+    Starting,
+    /// It takes steps.
+    Training,
+    /// It has enough nodes, and has taken no step since a failure.
+    Recovering,
+    /// It has fewer nodes than it needs.
+    WaitingForNodes,
+    /// It saves, and will then be stopped or preempted.
+    Stopping,
+    /// It was told to stop.
+    Stopped,
+    /// It stopped because all its nodes were preempted.
+    Preempted,
+    /// It has taken its last step.
+    Finished,
+    /// It ended with an error.
+    Failed,
+    /// It has not ended, but no node shows a sign of life. Only a reader can find that.
+    Silent,
+}
+
+/// The numbers by which a script scales a group of machines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Capacity {
+    /// The members that stay and may train.
+    pub present: u32,
+    /// The fewest with which the job trains.
+    pub needed: u32,
+    /// The most that it can use, or 0 if it was stopped, has finished or has failed.
+    pub wanted: u32,
+}
+
+/// The digests of a finished job, with the names of the run summary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "see `FinalDigests`")]
+pub struct ResultDigests {
+    pub weights_sha256: Option<String>,
+    pub state_sha256: Option<String>,
+    pub loss_sha256: Option<String>,
+    pub weights_checksum: Option<String>,
+    pub state_checksum: Option<String>,
+}
+
+/// What an agent knows besides the replicated state.
+#[derive(Debug)]
+pub struct Observation<'a> {
+    /// The job's time.
+    pub now: Timestamp,
+    /// The latest step of any node.
+    pub last_step: Option<LastStep>,
+    /// The losses.
+    pub curve: &'a Curve,
+    /// Set while the agent has no leader: the nodes that it reaches, and itself.
+    pub reachable: Option<u32>,
+    /// What the job is waiting for.
+    pub waiting: Option<String>,
+}
+
+impl Condition {
+    /// Whether the job has recorded an end, so that no node is expected to run.
+    #[must_use]
+    pub fn has_ended(self) -> bool {
+        matches!(self, Self::Stopped | Self::Preempted | Self::Finished | Self::Failed)
+    }
+
+    /// For people.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Training => "training",
+            Self::Recovering => "recovering",
+            Self::WaitingForNodes => "waiting for nodes",
+            Self::Stopping => "stopping",
+            Self::Stopped => "stopped",
+            Self::Preempted => "preempted",
+            Self::Finished => "finished",
+            Self::Failed => "failed",
+            Self::Silent => "silent",
+        }
+    }
+}
+
+impl Overview {
+    /// As an agent sees the job.
+    #[must_use]
+    pub fn new(job: &JobState, seen: Observation<'_>) -> Self {
+        let stays = |name: &NodeId| !job.stays_out(name);
+        let active = job.nodes.iter().filter(|(_, node)| node.standing == Standing::Active);
+        let active = active.filter(|(name, _)| stays(name)).count() as u32;
+        let capacity = Capacity {
+            present: seen.reachable.unwrap_or(active),
+            needed: job.spec.min_nodes,
+            wanted: usable_nodes(job),
+        };
+        let step = current_step(job, seen.last_step.max(job.incidents.last_step()));
+        let has_ranks = job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
+        let mut overview = Self {
+            era: job.era,
+            generation: job.generation(),
+            at: seen.now,
+            step,
+            total_steps: job.spec.total_steps,
+            checkpoint: job.checkpoints.keys().next_back().copied(),
+            saved_at: job.saved_at(),
+            loss_explosion: job.loss_explosion(),
+            capacity,
+            mesh: has_ranks.then(|| job.mesh()),
+            ..Self::default()
+        };
+        overview.add_losses(seen.curve);
+        let open = job.incidents().last().filter(|last| last.resumed.is_none());
+        let condition = condition(job, capacity, seen.reachable.is_none());
+        let reason = match (&job.phase, condition) {
+            (_, Condition::Training | Condition::Finished) => None,
+            (Phase::Failed { why, .. }, Condition::Failed) => Some(why.clone()),
+            (_, Condition::Stopping | Condition::Stopped | Condition::Preempted) => {
+                Some(stop_reason(job.stop_cause()).to_owned())
+            }
+            (_, Condition::Recovering) if seen.reachable.is_none() => {
+                open.map(|open| without_layout(&open.cause))
+            }
+            _ => seen.waiting.or_else(|| open.map(|open| without_layout(&open.cause))),
+        };
+        overview.set_condition(condition, reason);
+        let mark = job.incidents.until();
+        overview.since = match (condition, open) {
+            (Condition::Training, _) => None,
+            _ if condition.has_ended() => Some(mark),
+            (_, Some(open)) => Some(open.noticed),
+            (_, None) => Some(seen.last_step.map_or(mark, |last| last.at.max(mark))),
+        };
+        if condition == Condition::Training {
+            let steps_left = job.spec.total_steps.0.saturating_sub(step.0);
+            overview.time_left = seen.curve.pace().map(|pace| pace.saturating_mul(steps_left));
+        }
+        if let Phase::Finished(report) = &job.phase {
+            overview.step = report.step;
+            overview.loss = (report.step.0 > 0 && report.loss.is_finite()).then_some(report.loss);
+            let validation = report.validation_loss.filter(|loss| loss.is_finite());
+            overview.validation_loss = validation.or(overview.validation_loss);
+            overview.digests = Some(ResultDigests::new(job, &report.loss_sha256));
+        }
+        overview
+    }
+
+    /// The one that an agent has attached to this state, or else what the state alone shows.
+    #[must_use]
+    pub fn of(job: &JobState) -> Self {
+        if let Some(attached) = &job.ext().overview {
+            return Self::clone(attached);
+        }
+        let seen = Observation {
+            now: job.incidents.until(),
+            last_step: None,
+            curve: &Curve::default(),
+            reachable: None,
+            waiting: None,
+        };
+        Self::new(job, seen)
+    }
+
+    /// Orders the overviews of one job.
+    #[must_use]
+    pub fn version(&self) -> (Era, Generation, Timestamp) {
+        (self.era, self.generation, self.at)
+    }
+
+    /// Sets the condition, and what follows from it.
+    pub fn set_condition(&mut self, condition: Condition, reason: Option<String>) {
+        self.condition = condition;
+        self.reason = reason.map(|reason| reason.chars().take(MAX_REASON).collect());
+        if condition != Condition::Training {
+            self.time_left = None;
+        }
+        if condition.has_ended() || condition == Condition::Silent {
+            self.capacity.present = 0;
+        }
+        if condition.has_ended() && condition != Condition::Preempted {
+            self.capacity.wanted = 0;
+        }
+    }
+
+    /// For a reader who has found no sign of life.
+    pub fn mark_silent(&mut self) {
+        if !self.condition.has_ended() {
+            let reason = format!("its last record says: {}", self.condition.label());
+            self.set_condition(Condition::Silent, Some(reason));
+            self.since = (self.at.0 > 0).then_some(self.at);
+        }
+    }
+
+    /// Fills in the losses that are missing.
+    pub fn add_losses(&mut self, curve: &Curve) {
+        let point = curve.points().iter().rfind(|point| point.step <= self.step);
+        self.loss = self.loss.or(point.and_then(|point| point.loss));
+        let validation = curve.validations().iter().rfind(|(step, _)| *step <= self.step);
+        self.validation_loss = self.validation_loss.or(validation.and_then(|(_, loss)| *loss));
+    }
+}
+
+impl ResultDigests {
+    fn new(job: &JobState, loss_sha256: &str) -> Self {
+        let digests = job.final_digests();
+        let (weights_sha256, state_sha256) = digests.sha256.map(<(_, _)>::from).unzip();
+        let (weights_checksum, state_checksum) = digests.checksums.map(<(_, _)>::from).unzip();
+        let loss_sha256 = Some(loss_sha256.to_owned());
+        Self { weights_sha256, state_sha256, loss_sha256, weights_checksum, state_checksum }
+    }
+}
+
+impl JobState {
+    /// For a copy that an agent reports. It is not replicated.
+    #[doc(hidden)]
+    pub fn attach_overview(&mut self, overview: Overview) {
+        self.ext_mut().overview = Some(Box::new(overview));
+    }
+}
+
+impl History {
+    /// The job when this was written. Earlier releases wrote none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn overview(&self) -> Option<&Overview> {
+        self.incidents.ext.overview.as_deref()
+    }
+}
+
+fn condition(job: &JobState, capacity: Capacity, has_leader: bool) -> Condition {
+    let is_short = capacity.present < capacity.needed;
+    let has_failure =
+        job.incidents().last().is_some_and(|last| last.resumed.is_none() && last.failure);
+    match (&job.phase, job.incidents.doing()) {
+        (Phase::Finished(_), _) => Condition::Finished,
+        (Phase::Failed { final_: true, .. }, _) => Condition::Failed,
+        _ if !has_leader && is_short => Condition::WaitingForNodes,
+        _ if !has_leader && job.can_start() => Condition::Starting,
+        _ if !has_leader => Condition::Recovering,
+        (Phase::Failed { .. }, _) => Condition::Failed,
+        (Phase::Stopped, _) if job.stop_cause() == Some(StopCause::Preemption) => {
+            Condition::Preempted
+        }
+        (Phase::Stopped, _) => Condition::Stopped,
+        (Phase::Stopping, _) => Condition::Stopping,
+        (Phase::Running, Doing::Training) => Condition::Training,
+        _ if is_short => Condition::WaitingForNodes,
+        (Phase::Running, Doing::Startup) => Condition::Starting,
+        _ if has_failure => Condition::Recovering,
+        (Phase::Running, Doing::Waiting) => Condition::Starting,
+        // A join or a departure finishes the step in progress, and the next one follows.
+        (Phase::Running, _) => Condition::Training,
+    }
+}
+
+fn stop_reason(cause: Option<StopCause>) -> &'static str {
+    match cause {
+        Some(StopCause::Departure) => "all nodes were drained or got a signal",
+        cause => cause.unwrap_or(StopCause::Request).reason(),
+    }
+}
+
+/// `committed` moves only with plans and checkpoints, and starts at zero in each era.
+fn current_step(job: &JobState, last: Option<LastStep>) -> Step {
+    let open = job.incidents().last().filter(|last| last.resumed.is_none());
+    let restored = job.seal.as_ref().map(|seal| seal.at).or(open.and_then(|open| open.sealed));
+    let is_held = |last: &LastStep| !job.sealed_members.is_empty() && Some(last.at) > restored;
+    let trained = last.filter(is_held).map_or(Step(0), |last| last.step);
+    trained.max(job.committed).max(job.saved_step())
+}
+
+/// The nodes that `max_nodes` and the global batch leave work for.
+fn usable_nodes(job: &JobState) -> u32 {
+    let spec = &job.spec;
+    let slots = job.nodes.values().map(|node| node.slots).max().unwrap_or(1).max(1);
+    let workers = spec.max_nodes.saturating_mul(slots);
+    // Without a batch, the first mesh fixes it.
+    let mesh =
+        job.micro_batches.and_then(|batch| spec.parallel.fit(spec.sharding, workers, Some(batch)));
+    mesh.map_or(0, |mesh| mesh.ranks().div_ceil(slots)).max(spec.min_nodes)
+}

@@ -1,0 +1,108 @@
+//! Which nodes had a preemption notice, and why a job stopped (OBS-2).
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Incarnation, NodeId,
+    plan::Timestamp,
+    state::{JobState, Phase},
+    unstable::Event,
+};
+
+/// Why a job saved and stopped before its last step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StopCause {
+    /// `elastic stop`.
+    Request,
+    /// All nodes were drained, or got a signal.
+    Departure,
+    /// All nodes were leaving, and at least one had a preemption notice.
+    Preemption,
+}
+
+impl StopCause {
+    /// The reason of the plan that saves the state.
+    #[must_use]
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Request | Self::Departure => "a stop was requested",
+            Self::Preemption => "all nodes were preempted",
+        }
+    }
+}
+
+impl JobState {
+    /// Whether the newest process start of this node has had a preemption notice.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_preempted(&self, name: &NodeId) -> bool {
+        let incarnation = self.nodes.get(name).map(|node| &node.incarnation);
+        incarnation.is_some() && self.ext().preempted.get(name) == incarnation
+    }
+
+    /// The cause of the latest stop, until the job has taken another step.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stop_cause(&self) -> Option<StopCause> {
+        self.ext().totals.stop
+    }
+
+    /// Whether the admission of this incarnation has started a stopped job again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_restarted_by(&self, incarnation: Incarnation) -> bool {
+        self.ext().totals.restarted_by == Some((self.era, incarnation))
+    }
+
+    pub(crate) fn record_preemption(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        at: Timestamp,
+    ) -> Vec<Event> {
+        let known = self.nodes.get(&node);
+        let is_live =
+            known.is_some_and(|known| known.incarnation == incarnation && known.is_live());
+        if !is_live || self.is_preempted(&node) {
+            return Vec::new();
+        }
+        self.ext_mut().preempted.insert(node.clone(), incarnation);
+        vec![Event::NodePreempted { node, incarnation, at }]
+    }
+
+    /// Call it when a stop begins.
+    pub(crate) fn record_stop(&mut self) {
+        let all_left = self.all_writers_leave();
+        let cause = if !all_left {
+            StopCause::Request
+        } else if self.live_nodes().any(|(name, _)| self.is_preempted(name)) {
+            StopCause::Preemption
+        } else {
+            StopCause::Departure
+        };
+        if cause == StopCause::Preemption {
+            // Notices arrive a moment apart, so the first one may have begun an incident.
+            self.incidents.add_cause(cause.reason());
+        }
+        let ext = self.ext_mut();
+        ext.all_left = all_left;
+        ext.totals.stop = Some(cause);
+        ext.totals.restarted_by = None;
+    }
+
+    /// Call it for each new incarnation.
+    pub(crate) fn record_arrival(&mut self, incarnation: Incarnation) {
+        let restarts = match self.phase {
+            Phase::Stopped => true,
+            // A new era has started the job before it admits the first node.
+            Phase::Running => self.incidents.is_starting(),
+            Phase::Stopping | Phase::Finished(_) | Phase::Failed { .. } => false,
+        };
+        let era = self.era;
+        let totals = &mut self.ext_mut().totals;
+        if restarts && totals.stop.is_some() {
+            totals.restarted_by.get_or_insert((era, incarnation));
+        }
+    }
+}

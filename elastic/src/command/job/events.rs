@@ -1,0 +1,138 @@
+//! `elastic events`.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use actors::observer::{self, COLLECTIVE_BROKE};
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use job::{
+    incident::{Incident, Incidents},
+    message::Broken,
+    unstable::{Event, record::Pause},
+};
+
+use super::{Agents, no_job, records, stacks};
+use crate::{
+    cli::EventsArgs,
+    command::{fail, print, print_line, remote::RemoteArgs, timeline},
+    exit::Exit,
+};
+
+// Not a part of `EventsArgs`, which programs build by literal.
+#[derive(Default, Args)]
+pub(in crate::command) struct DetailArgs {
+    /// Also print why each layout was chosen, and each rank's last operations before a failed
+    /// collective.
+    #[arg(long, short, help_heading = "Options")]
+    verbose: bool,
+}
+
+impl DetailArgs {
+    pub(in crate::command) fn add_to(cli: Command) -> Command {
+        cli.mut_subcommands(|command| match command.get_name() {
+            "events" => Self::augment_args(command),
+            _ => command,
+        })
+    }
+
+    pub(in crate::command) fn of(matches: &ArgMatches) -> Self {
+        let matches = matches.subcommand_matches("events");
+        matches.and_then(|matches| Self::from_arg_matches(matches).ok()).unwrap_or_default()
+    }
+}
+
+pub(in crate::command) fn run(
+    args: &EventsArgs,
+    remote: &RemoteArgs,
+    details: &DetailArgs,
+) -> Exit {
+    let mut job = Agents::new(&args.target.dump_folder, remote);
+    if args.json && !remote.names_job() {
+        return raw_events(&records(job.dump), &no_job(job.dump));
+    }
+    let answer = job.status();
+    let records = match job.records() {
+        Ok(records) => records,
+        Err(why) => return fail(Exit::NoJob, &why),
+    };
+    let known = match answer {
+        Ok(_) if args.json => return raw_events(&records, "the node has recorded no event yet"),
+        Ok(status) => Some(status.job.incidents),
+        Err(unanswered) => {
+            let recorded = job.look_up(unanswered);
+            if records.is_empty() && recorded.record.is_none() {
+                return fail(Exit::NoJob, &recorded.why);
+            }
+            eprintln!("elastic: {}", recorded.why);
+            let shared = recorded.record.and_then(|record| record.history);
+            let local = if remote.names_job() { None } else { report::latest_history(job.dump) };
+            let newest =
+                local.into_iter().chain(shared).max_by_key(job::incident::History::version);
+            newest.map(|history| history.incidents)
+        }
+    };
+    let incidents = merge_incidents(&records, known.as_ref());
+    if args.json {
+        // The folder holds no event log.
+        for (incident, pause) in &incidents {
+            let line =
+                serde_json::json!({"kind": "incident", "incident": incident, "pause": pause});
+            print_line(&line.to_string());
+        }
+        return Exit::Finished;
+    }
+    if records.iter().any(|line| line.starts_with(&format!("{{\"kind\":\"{}\"", appender::GAP))) {
+        eprintln!(
+            "elastic: an event log lost lines to a failing disk: old incidents may be missing"
+        );
+    }
+    if incidents.is_empty() {
+        print_line("no incidents");
+    } else {
+        print(&timeline::table(&incidents, details.verbose));
+        print_line(timeline::LEGEND);
+    }
+    if details.verbose {
+        for Broken { rank, generation, reason, operations } in of_kind(&records, COLLECTIVE_BROKE) {
+            print_line(&format!("generation {generation}, rank {rank} saw: {reason}"));
+            operations.iter().for_each(|line| print_line(&format!("    {line}")));
+        }
+    }
+    let stacks = of_kind(&records, observer::stacks::KIND);
+    let incidents = Vec::from_iter(incidents.into_iter().map(|(incident, _)| incident));
+    stacks::lines(&stacks, &incidents).iter().for_each(|line| print_line(line));
+    Exit::Finished
+}
+
+/// The job has only the latest incidents, and a log only those since its node joined.
+fn merge_incidents(records: &[String], known: Option<&Incidents>) -> Vec<(Arc<Incident>, Pause)> {
+    let known = known.into_iter().flat_map(Incidents::with_pauses);
+    let known = known.map(|(incident, pause)| (Arc::clone(incident), pause));
+    // A logged one has ended, while an old copy of the history may still have it open.
+    let all = known.chain(records.iter().filter_map(|line| logged_incident(line)));
+    let keyed = all.map(|(incident, pause)| ((incident.noticed, incident.from), (incident, pause)));
+    BTreeMap::from_iter(keyed).into_values().collect()
+}
+
+fn logged_incident(line: &str) -> Option<(Arc<Incident>, Pause)> {
+    match serde_json::from_str(line).ok()? {
+        Event::Resumed { incident: Some(incident), pause, .. } => {
+            let pause = pause.unwrap_or_else(|| Pause::estimate(&incident));
+            Some((incident, pause))
+        }
+        _ => None,
+    }
+}
+
+fn of_kind<T: serde::de::DeserializeOwned>(records: &[String], kind: &str) -> Vec<T> {
+    let ours = |value: &serde_json::Value| value["kind"] == kind;
+    let values = records.iter().filter_map(|line| serde_json::from_str(line).ok()).filter(ours);
+    values.filter_map(|value| serde_json::from_value(value).ok()).collect()
+}
+
+fn raw_events(lines: &[String], if_empty: &str) -> Exit {
+    if lines.is_empty() {
+        return fail(Exit::NoJob, &if_empty);
+    }
+    lines.iter().for_each(|line| print_line(line));
+    Exit::Finished
+}

@@ -1,0 +1,109 @@
+//! What the commands know of a job when none of its nodes answers (OBS-2).
+
+use std::path::Path;
+
+use actors::unstable::JobRecord;
+use job::unstable::Event;
+
+use super::{no_job, records};
+use crate::command::{
+    overview,
+    remote::{self, Absence, RemoteArgs},
+};
+
+/// Why no node has answered.
+pub(in crate::command) struct Unanswered {
+    /// The error of this machine's nodes, if one exists and fails to answer.
+    pub(super) local: Option<String>,
+    pub(super) remote: Absence,
+}
+
+/// A job that no node speaks for.
+pub(in crate::command) struct Recorded {
+    /// For an error message.
+    pub(in crate::command) why: String,
+    pub(in crate::command) record: Option<JobRecord>,
+}
+
+impl Unanswered {
+    /// Reads the job's record, and finds out whether it has fallen silent.
+    pub(in crate::command) fn look_up(self, dump: &Path, flags: &RemoteArgs) -> Recorded {
+        let without_record = |why| Recorded { why, record: None };
+        if let Absence::Error(why) = self.remote {
+            return without_record(why);
+        }
+        let folder = match flags.folder(dump) {
+            Ok(folder) => folder,
+            Err(why) => return without_record(why),
+        };
+        let mut record = match JobRecord::read(&folder) {
+            Ok(Some(record)) => record,
+            Ok(None) if flags.names_job() => {
+                return without_record(format!("no job in {}", folder.root().display()));
+            }
+            Err(why) if flags.names_job() => return without_record(why),
+            Ok(None) | Err(_) => return self.look_locally(dump),
+        };
+        let unreachable = match self.remote {
+            Absence::Unreachable(why) => Some(why),
+            // From another network, the addresses of a running job may refuse connections too.
+            Absence::PortsClosed
+                if flags.names_job()
+                    && !record.overview.condition.has_ended()
+                    && remote::is_running(&folder) =>
+            {
+                Some("its nodes refuse connections from this machine".into())
+            }
+            _ => None,
+        };
+        let why = match unreachable {
+            Some(why) => format!("the job is running, but {why}"),
+            None => {
+                record.overview.mark_silent();
+                self.local.unwrap_or_else(|| overview::outcome(&record.overview))
+            }
+        };
+        Recorded { why, record: Some(record) }
+    }
+
+    /// The checkpoint folder is elsewhere, so the job may have gone on without this machine.
+    fn look_locally(self, dump: &Path) -> Recorded {
+        if let Some(why) = self.local {
+            return Recorded { why, record: None };
+        }
+        if report::node_folders(dump).is_empty() {
+            return Recorded { why: no_job(dump), record: None };
+        }
+        let record = report::latest_history(dump).and_then(JobRecord::of_ended);
+        let last = match &record {
+            Some(record) => Some(overview::outcome(&record.overview)),
+            None => logged_end(dump),
+        };
+        let last = last.map(|last| format!(" As its nodes here last saw it, {last}."));
+        let why = format!(
+            "no node of {} runs on this machine now.{} Pass --checkpoint-folder to look for the \
+             job on other machines",
+            dump.display(),
+            last.unwrap_or_default()
+        );
+        Recorded { why, record }
+    }
+}
+
+/// The logs of an older release are all that tells how its job ended.
+fn logged_end(dump: &Path) -> Option<String> {
+    let records = records(dump);
+    let events = records.iter().rev().filter_map(|line| serde_json::from_str(line).ok());
+    for event in events {
+        match event {
+            Event::JobFinished { report, .. } => {
+                return Some(format!("the job finished at step {}", report.step));
+            }
+            Event::JobFailed { why, .. } => return Some(format!("the job failed: {why}")),
+            Event::JobStopped { .. } => return Some("the job was stopped".into()),
+            Event::Planned { .. } | Event::JobStarted { .. } => return None,
+            _ => {}
+        }
+    }
+    Some("the job never trained".into())
+}

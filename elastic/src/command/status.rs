@@ -1,0 +1,217 @@
+//! `elastic status`: from the job's nodes, or else from its record (OBS-2).
+
+use std::{path::Path, time::Duration};
+
+use actors::{agent::Status, observer::stacks::printable, unstable::JobRecord};
+use job::{
+    plan::Member,
+    unstable::record::{Condition, Overview},
+};
+
+use super::{
+    counted, fail,
+    job::{Agents, Recorded},
+    overview, print, print_line,
+    remote::RemoteArgs,
+    status_json::{StatusJson, node_state},
+    status_storage::StorageSummary,
+    timeline,
+};
+use crate::{cli::StatusArgs, exit::Exit};
+
+const WATCH: Duration = Duration::from_millis(500);
+
+pub(super) fn run(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
+    let dump = &args.target.dump_folder;
+    let mut job = Agents::new(dump, remote);
+    loop {
+        let first = match job.status() {
+            Ok(first) => first,
+            Err(unanswered) => return print_recorded(&job.look_up(unanswered), args.json),
+        };
+        let agents = job.statuses(&first);
+        let status = newest(&agents).unwrap_or(&*first);
+        let overview = overview_of(status, &agents);
+        let text = if args.json {
+            serde_json::to_string(&StatusJson::live(&overview, status, &agents)).unwrap_or_default()
+        } else {
+            table(&overview, status, &agents, dump)
+        };
+        if args.watch && !args.json {
+            print("\x1b[2J\x1b[H");
+        }
+        print_line(&text);
+        if !args.watch {
+            return Exit::Finished;
+        }
+        std::thread::sleep(WATCH);
+    }
+}
+
+/// The exit code says that no node has answered, whatever the record holds.
+fn print_recorded(recorded: &Recorded, as_json: bool) -> Exit {
+    match &recorded.record {
+        Some(record) if as_json => {
+            print_line(&serde_json::to_string(&StatusJson::recorded(record)).unwrap_or_default());
+        }
+        Some(record) => print_line(&recorded_lines(record).join("\n")),
+        None => {}
+    }
+    fail(Exit::NoJob, &recorded.why)
+}
+
+fn recorded_lines(record: &JobRecord) -> Vec<String> {
+    let job = &record.overview;
+    let eta = overview::eta(job).unwrap_or_default();
+    let mut lines = vec![format!("job {}  {}{eta}", record.job, overview::headline(job))];
+    lines.extend(condition_lines(job));
+    lines.push(match job.checkpoint {
+        Some(step) => format!("latest checkpoint: step {step}"),
+        None => "latest checkpoint: none".into(),
+    });
+    if let Some(history) = &record.history {
+        let (failures, changes) = history.incidents.counts();
+        let failures = counted(failures as usize, "failure");
+        lines.push(format!("{failures}, {}", counted(changes as usize, "other incident")));
+        lines.push(timeline::wall_time(&history.incidents.accounting()));
+    }
+    lines
+}
+
+/// Why the job does not train and since when, its nodes, and its result.
+fn condition_lines(job: &Overview) -> Vec<String> {
+    let mut lines = Vec::new();
+    let since = job.since.map(|since| format!("since {}", overview::time(since)));
+    let reason = job.reason.as_deref().map(|reason| match job.condition {
+        Condition::Failed => reason.to_owned(),
+        _ => printable(reason),
+    });
+    let why = Vec::from_iter(since.into_iter().chain(reason));
+    if !why.is_empty() {
+        lines.push(why.join(": "));
+    }
+    let nodes = job.capacity;
+    if nodes.wanted > 0 {
+        lines.push(format!(
+            "nodes: {} present, {} needed, up to {} wanted",
+            nodes.present, nodes.needed, nodes.wanted
+        ));
+    }
+    lines.extend(overview::digest_lines(job));
+    lines
+}
+
+/// The leader's, which has heard from all nodes, with the step that the workers report.
+fn overview_of(status: &Status, agents: &[Status]) -> Overview {
+    let leader = agents.iter().find(|agent| status.leader.as_ref() == Some(&agent.node));
+    let mut overview = Overview::of(&leader.unwrap_or(status).job);
+    let workers = agents.iter().flat_map(|agent| &agent.workers);
+    if let Some(worker) = workers.max_by_key(|worker| worker.step)
+        && let Some(step) = worker.step
+    {
+        overview.step = job::Step(step);
+        overview.loss = worker.loss.filter(|loss| loss.is_finite());
+    }
+    overview
+}
+
+/// Who knows most: a node that was just started may know only what its disk does.
+fn newest(agents: &[Status]) -> Option<&Status> {
+    agents.iter().max_by_key(|status| {
+        let job = &status.job;
+        (job.era, job.generation(), job.is_sealed(), status.lease_micros)
+    })
+}
+
+fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -> String {
+    let job = &status.job;
+    let usage = super::usage::Usage::new(job).filter(|_| job.is_going());
+    let mut pace = String::new();
+    if overview.condition == Condition::Training {
+        let workers = agents.iter().flat_map(|agent| &agent.workers);
+        let rate = workers.max_by_key(|worker| worker.step).and_then(|worker| worker.tokens_per_s);
+        let unit = usage.as_ref().map_or("tok/s", super::usage::Usage::rate_unit);
+        pace.extend(rate.map(|rate| format!("  {rate:.0} {unit}")));
+        pace.extend(overview::eta(overview));
+    }
+    let members = job.plan.iter().flat_map(|plan| &plan.members);
+    let mesh: Vec<String> = members.map(|member| member.worker.node.to_string()).collect();
+    let mut text = format!(
+        "job {}  {}{pace}  generation {}.{}  leader {}\n",
+        job.spec.job,
+        overview::headline(overview),
+        job.era,
+        job.generation(),
+        status.leader.as_ref().map_or("none", |leader| leader.as_str()),
+    );
+    text.extend(condition_lines(overview).into_iter().map(|line| line + "\n"));
+    if !mesh.is_empty() {
+        text += &format!("mesh {}: {}\n", job.mesh().brief(), mesh.join(" "));
+    }
+    let checkpoints = Vec::from_iter(job.checkpoints.keys().map(ToString::to_string));
+    text += &match checkpoints.len() {
+        0 => "checkpoints: none yet\n".to_owned(),
+        1 => format!("checkpoints: step {}\n", checkpoints[0]),
+        _ => format!("checkpoints: steps {}\n", checkpoints.join(", ")),
+    };
+    let standbys = super::status_health::standbys(status, agents);
+    text.extend(usage.iter().flat_map(|usage| usage.lines(dump, standbys)).map(|line| line + "\n"));
+    if status.leader.is_none() && job.is_going() {
+        text += "no leader: training stands still until a quorum elects one, and this is the last \
+                 known state\n";
+    } else if status.leader.is_none() {
+        text += "no leader: the nodes and processes below are those of the job's last run\n";
+    }
+    text += &StorageSummary::new(status, agents).warning().unwrap_or_default();
+    text.extend(job.loss_explosion().map(|rise| format!("{rise}\n")));
+    text += &super::status_health::HealthSummary::new(status, agents).lines();
+    let automatic = if job.reforming.automatic { "on" } else { "off" };
+    text += &format!("automatic recovery from quorum loss is {automatic}: {}\n", job.reforming.why);
+    let accounting = job.incidents.accounting();
+    text += &format!("{}\n", timeline::wall_time(&accounting));
+    let leader = agents.iter().filter(|agent| status.leader.as_ref() == Some(&agent.node));
+    if let Some(waiting) =
+        leader.chain([status]).chain(agents).find_map(|agent| agent.waiting.as_ref())
+        && overview.reason.as_ref() != Some(waiting)
+    {
+        text += &format!("{waiting}\n");
+    }
+    text += &format!(
+        "{:<12} {:<12} {:<10} {:<22} {:>8}  workers (pid: rank, step)\n",
+        "node", "zone", "state", "address", "agent"
+    );
+    let mesh = job.mesh();
+    let with_stage = |rank: u32| match mesh.stages {
+        1 => rank.to_string(),
+        _ => format!("{rank} (stage {})", mesh.place(rank).stage),
+    };
+    for (name, node) in &job.nodes {
+        let agent = agents.iter().find(|agent| agent.node == *name);
+        let ranks = || {
+            let members = job.plan.iter().flat_map(|plan| plan.members.iter().enumerate());
+            let here = members.filter(|(_, member)| member.worker.node == *name);
+            let rank = |(rank, member): (usize, &Member)| {
+                format!("{}: rank {}", member.pid, with_stage(rank as u32))
+            };
+            here.map(rank).collect::<Vec<_>>().join("; ")
+        };
+        // What another machine's agent would say of its own, the group knows as well.
+        let workers = agent.map_or_else(ranks, |agent| {
+            let worker = |w: &actors::agent::WorkerStatus| {
+                let rank = w.rank.map_or("-".to_owned(), with_stage);
+                let step = w.step.map_or("-".to_owned(), |step| step.to_string());
+                format!("{}: rank {rank}, step {step}", w.pid)
+            };
+            agent.workers.iter().map(worker).collect::<Vec<_>>().join("; ")
+        });
+        text += &format!(
+            "{:<12} {:<12} {:<10} {:<22} {:>8}  {workers}\n",
+            name.as_str(),
+            overview.domains.get(name).map_or("-".into(), |zone| printable(zone)),
+            node_state(node),
+            node.address.to_string(),
+            if node.is_live() { node.pid.to_string() } else { "-".to_owned() },
+        );
+    }
+    text.trim_end().to_owned()
+}
