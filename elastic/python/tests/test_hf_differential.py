@@ -394,6 +394,32 @@ def test_a_loss_that_only_a_process_group_changes_gets_a_warning(capsys: Any) ->
     assert "the loss would be 2 times as large with a process group" in capsys.readouterr().err
 
 
+def test_trial_passes_undo_changes_to_an_embedding() -> None:
+    found = []
+    for asks in (True, False):
+        bank = torch.nn.Embedding.from_pretrained(torch.ones(1, 4))
+
+        def loss(_: Any, model: Any, values: Any, asks: bool = asks) -> Any:
+            target = bank.weight.mul_(0.5).clone()  # noqa: B023
+            if asks:
+                torch.distributed.is_initialized()
+            return (model(values) - target).square().mean()
+
+        found.append(step_of(loss))
+    assert_same(*found)
+
+
+def test_slight_noise_does_not_hide_that_a_loss_needs_a_process_group(capsys: Any) -> None:
+    draws = itertools.count(1)
+
+    def loss(trainer: Any, model: Any, values: Any) -> Any:
+        factor = habits.group_size() / trainer.args.world_size
+        return model(values).square().mean() * factor * (1 + 1e-4 * next(draws))
+
+    step_of(loss)
+    assert "so it finds a process group from now on" in capsys.readouterr().err
+
+
 def test_a_loss_that_varies_between_trial_passes_gets_no_process_group(capsys: Any) -> None:
     draws = itertools.count(1)
 

@@ -83,7 +83,8 @@ impl<'a> Usage<'a> {
             lines.push(format!("standing by: {}, which --json lists", counted(more, "more node")));
         }
         // Only the leader lists the standbys, but every node knows of these.
-        let non_writers = self.state.non_writers().iter();
+        let is_live = |name| self.state.nodes.get(name).is_some_and(|node| node.is_live());
+        let non_writers = self.state.non_writers().iter().filter(|(name, _)| is_live(*name));
         let non_writers = Vec::from_iter(non_writers.filter(|(name, _)| !hosts.contains(name)));
         if standbys.is_empty() && !non_writers.is_empty() {
             for (name, why) in non_writers.into_iter().take(MAX_STANDBY_LINES) {

@@ -133,8 +133,17 @@ impl World {
     }
 
     pub(crate) fn create_job(&mut self) {
-        let state = JobState::found(self.spec(), Era(0), Timestamp(BEGIN as u64));
+        let state = self.new_job(Era(0), Timestamp(BEGIN as u64));
         self.nodes[0].home = Some(home(self.store(), &state));
+    }
+
+    /// As an agent creates it: all nodes are known to share a bucket.
+    fn new_job(&self, era: Era, at: Timestamp) -> JobState {
+        let mut state = JobState::found(self.spec(), era, at);
+        if self.memory.is_bucket() && state.spec.checkpoints {
+            state.reforming = job::reforming::Reforming::on();
+        }
+        state
     }
 
     fn spec(&self) -> JobSpec {
@@ -334,7 +343,7 @@ impl World {
         let ledger::Contest::Won { checkpoints } = contest else { return None };
         let at = Timestamp(self.nodes[node].clock.wall(self.now));
         let recorded = checkpoints::recorded(checkpoints);
-        let state = JobState::found(self.spec(), era, at).going_on(recorded);
+        let state = self.new_job(era, at).going_on(recorded);
         self.seen.push(Seen::EraBegun { era, node });
         let store = self.store();
         Some(home(store, &state))

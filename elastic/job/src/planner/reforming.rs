@@ -15,10 +15,14 @@ fn wanted(state: &JobState, view: &Observed) -> Option<Reforming> {
         return Some(Reforming::off("no checkpoints are saved (checkpoint.enable = false)"));
     }
     let mut known = state.live_nodes().next().is_some();
-    // A non-writer has no vote and starts no era, so it cannot go on beside a new group.
-    for (name, node, heard) in view.live(state).filter(|(name, ..)| state.is_writer(name)) {
+    for (name, node, heard) in view.live(state) {
         let may_vote =
             view.voters.as_ref().is_none_or(|voters| voters.contains(&node.store.raft_id()));
+        // A non-writer starts no era. Once it has no vote, it cannot go on beside a new group.
+        if !state.is_writer(name) {
+            known &= !may_vote;
+            continue;
+        }
         match heard.and_then(|heard| heard.report.shared) {
             Some(true) => {}
             // It gets no vote, and is about to become a non-writer.

@@ -15,6 +15,7 @@ use crate::{
         handover::{self, Save},
         layout,
         mesh::{self, is_training},
+        planning::reached,
         sealing,
     },
     state::{JobState, Phase},
@@ -128,18 +129,26 @@ fn all_writers(state: &JobState, view: &Observed) -> Vec<Member> {
     mesh::best(state, view, ready, true)
 }
 
-/// A trainer that describes no model is assumed to fit.
-fn has_memory(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
-    layout::of(state, view, ranks.len()).is_some_and(|mesh| {
-        is_no_larger(state, mesh)
-            || view.pricing.known().is_none_or(|(costs, given)| costs.fits(mesh, given))
-    })
+/// Whether these ranks have the memory for what the job has to do next. A trainer that describes no
+/// model is assumed to fit.
+pub(super) fn has_memory(state: &JobState, view: &Observed, ranks: &[Member]) -> bool {
+    let Some(mesh) = layout::of(state, view, ranks.len()) else { return false };
+    let Some((costs, given)) = view.pricing.known() else { return true };
+    // A script is measured in its first step, and a non-writer cannot load the checkpoint before it.
+    let cannot_be_measured =
+        costs.model.is_script && given.activations.is_none() && !state.checkpoints.is_empty();
+    let only_saves = reached(state, view) >= state.spec.total_steps;
+    is_no_larger(state, mesh)
+        || costs.fits(mesh, given)
+        || ((cannot_be_measured || only_saves) && view.pricing.holds_state(mesh))
 }
 
 /// Whether the ranks of `mesh` hold no more state than those of the newest plan.
 fn is_no_larger(state: &JobState, mesh: Mesh) -> bool {
     let has_mesh = state.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
-    has_mesh && mesh.shard(0).layout() == state.mesh().shard(0).layout()
+    let new = mesh.shard(0);
+    let old = state.mesh().shard(0);
+    has_mesh && new.stages == old.stages && new.of >= old.of
 }
 
 /// Whether a mesh of these `writers` has all the state that one with the non-writers would have.

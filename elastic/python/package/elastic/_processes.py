@@ -322,7 +322,9 @@ class Processes:
         if plain is None or (grouped is not None and is_same(grouped, plain)):
             return
         again = loss_on(self.devices)
-        if again is None or not is_same(again, plain):
+        # Noise that is small against the effect of a group changes no decision.
+        effect = 0.0 if grouped is None else abs(grouped - plain)
+        if again is None or not (is_same(again, plain) or abs(again - plain) < effect / 100):
             warn(
                 "cannot tell whether the loss needs a process group, because it differs between "
                 "equal passes. Training runs without one"

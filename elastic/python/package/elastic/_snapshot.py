@@ -7,6 +7,7 @@ from collections import UserDict, deque
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
+from itertools import accumulate
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
@@ -40,6 +41,11 @@ def has_values(tensor: Tensor) -> bool:
     """A view of a sharded weight outlives its memory."""
     is_dense = tensor.layout == torch.strided and not tensor.is_meta and not tensor.is_nested
     return is_dense and tensor.untyped_storage().nbytes() > 0
+
+
+def is_large(module: nn.Module) -> bool:
+    sizes = accumulate(weight.numel() * weight.element_size() for weight in module.parameters())
+    return any(size > MAX_BYTES for size in sizes)
 
 
 class Snapshot:
@@ -78,7 +84,7 @@ class Snapshot:
         """Returns the objects that `value` holds."""
         kind = type(value)
         # A teacher or reference model is too large to copy before every micro-batch.
-        if issubclass(kind, nn.Module) and hasattr(kind, "from_pretrained"):
+        if issubclass(kind, nn.Module) and hasattr(kind, "from_pretrained") and is_large(value):
             return []
         if issubclass(kind, dict | list | set | deque | tuple):
             # A library's mapping may load its values lazily.
