@@ -176,11 +176,10 @@ fn writers_need_only_the_memory_for_what_a_script_does_next() {
     let mut world = World::training(4, |spec| {
         (spec.sharding, spec.micro_batches) = (Sharding::Zero3, Some(60));
     });
-    world.join(5);
     let has_memory = |world: &mut World, peak: Option<u64>| {
-        for number in 1..=5 {
+        for number in 1..=4 {
             let mut meter = Meter::default();
-            meter.on_profile(0, profile(model.clone(), number, Some(200 << 30)));
+            meter.on_profile(0, profile(model.clone(), number, Some(150 << 30)));
             if let Some(memory) = peak {
                 let mut progress = world.worker(1).progress.unwrap();
                 progress.usage.memory = memory;
@@ -189,16 +188,20 @@ fn writers_need_only_the_memory_for_what_a_script_does_next() {
             world.measurements.insert(id(number), meter.latest.unwrap());
         }
         world.observe(|view| {
-            let ready = crate::planner::mesh::ready(&world.state, view);
+            let member = &world.state.plan.as_ref().unwrap().members[0];
             [1, 3, 5].map(|ranks| {
-                crate::planner::writers::has_memory(&world.state, view, &ready[..ranks])
+                crate::planner::writers::has_memory(
+                    &world.state,
+                    view,
+                    &vec![member.clone(); ranks],
+                )
             })
         })
     };
-    assert_eq!(has_memory(&mut world, Some(195 << 30)), [false, false, true], "large activations");
+    assert_eq!(has_memory(&mut world, Some(145 << 30)), [false, false, true], "large activations");
     assert_eq!(has_memory(&mut world, None), [false, false, true], "before the first step");
     world.checkpoint(1);
     assert_eq!(has_memory(&mut world, None), [false, true, true], "before a checkpoint is loaded");
     world.step(world.state.spec.total_steps.0);
-    assert_eq!(has_memory(&mut world, Some(195 << 30)), [false, true, true], "after the last step");
+    assert_eq!(has_memory(&mut world, Some(145 << 30)), [false, true, true], "after the last step");
 }
