@@ -65,6 +65,7 @@ mod stragglers;
 mod strangers;
 mod tidy;
 mod trajectory;
+mod unattended;
 mod watching;
 mod weights;
 

@@ -65,8 +65,12 @@ impl Config {
         let effect = match total.saturating_sub(warmup) {
             _ if self.is_script() || steps == 0 => return None,
             _ if warmup >= steps => {
+                let usual = steps / 10;
                 let steps = common::print::counted(steps as usize, "step");
-                format!("covers all {steps}: the rate never decays; a tenth of the steps is usual")
+                format!(
+                    "covers all {steps}: the rate never decays; a tenth of the steps is usual, so try \
+                     {usual}"
+                )
             }
             left if ratio >= 1.0 || (total as f64 * ratio).floor() <= left as f64 => return None,
             left => format!("shortens the decay of decay_ratio = {ratio} to {left} steps"),

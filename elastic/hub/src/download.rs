@@ -79,7 +79,15 @@ pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathB
     }
     let cache = Cache::new(cache_folder()?);
     if let Some(offline) = offline() {
-        return cached(&cache, name, revision).ok_or_else(|| {
+        let folder = cached(&cache, name, revision);
+        if files == Files::All && folder.as_ref().is_some_and(|folder| !has_weights(folder)) {
+            return Err(format!(
+                "its weights are not in the cache {}, and {offline} is set: unset it, or download \
+                 them with `hf download {name}`",
+                cache.path().display()
+            ));
+        }
+        return folder.ok_or_else(|| {
             format!(
                 "there is no such folder, {offline} is set, and revision {revision} is not in the \
                  cache {}: download it with `hf download {name}`",

@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -29,10 +30,11 @@ BLOCKS = {
     "job.toml": "[training]",
     "prepare": "elastic data prepare",
     "plan": "elastic plan",
-    "node.sh": "elastic run",
-    "start": "bash node.sh",
+    "start": "elastic run",
+    "scale.sh": "aws autoscaling",
     "watch": "elastic dashboard",
     "stop": "elastic stop",
+    "resume": "elastic resume",
     "export": "elastic ckpt to-hf",
     "load.py": "from transformers",
 }
@@ -47,17 +49,41 @@ SUBSTITUTIONS = {
     "steps = 2500": "steps = 100000",
     "[optimizer]": "[lr_scheduler]\ntotal_steps = 100000\n[optimizer]",
     'device = "cuda"': 'device = "cpu"',
+    # No node may poll a cloud's metadata service. Each machine's own mock replaces this one.
+    "[elastic]": '[elastic]\npreemption_endpoint = "UNUSED_MOCK"',
     "nproc_per_node = 8": "nproc_per_node = 1",
     # So that two of the three nodes train on.
     "min_nodes = 3": "min_nodes = 2",
-    'preemption_notice = "aws"': 'preemption_notice = "file:notice"',
     "https://hooks.example.com/my-hook": "$SERVER/alerts",
     "elastic doctor": f"elastic doctor {LOCAL} --training.steps 100",
-    "elastic run": f"elastic run {LOCAL}",
+    "elastic run": f'elastic run {LOCAL} --elastic.preemption_endpoint "$METADATA"',
     "elastic dashboard": 'elastic dashboard --listen "127.0.0.1:$PORT"',
     "us-east-1a": '"zone-$NAME"',
-    "sleep 30": 'echo "exit code $code"; sleep 0.2',
+    "aws autoscaling": "echo aws autoscaling",
 }
+
+
+class MockMetadata:
+    """One machine's IMDSv2, as the EC2 guide describes it under "Spot Instance interruptions"."""
+
+    def __init__(self) -> None:
+        self.is_preempted = False
+        self.server = make_server("127.0.0.1", 0, self.serve, threaded=True)
+        self.url = f"http://127.0.0.1:{self.server.port}"
+        threading.Thread(target=self.server.serve_forever, args=[0.02], daemon=True).start()
+
+    def serve(self, request: Any, respond: Any) -> list[bytes]:
+        route = (request["REQUEST_METHOD"], request["PATH_INFO"])
+        code, body = "404 Not Found", ""
+        if route == ("PUT", "/latest/api/token"):
+            code, body = "200 OK", "token"
+        elif request.get("HTTP_X_AWS_EC2_METADATA_TOKEN") != "token":
+            code = "401 Unauthorized"
+        elif route == ("GET", "/latest/meta-data/spot/instance-action") and self.is_preempted:
+            deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 120))
+            code, body = "200 OK", json.dumps({"action": "terminate", "time": deadline})
+        respond(code, [])
+        return [body.encode()]
 
 
 class Page:
@@ -68,8 +94,9 @@ class Page:
         for old, new in SUBSTITUTIONS.items():
             assert any(old in block for block in found), f"no block has {old!r}"
             found = [block.replace(old, new) for block in found]
-        # No node may poll a cloud's metadata service.
-        assert re.findall(r"preemption[_-]\w+\W+(\w+)", "".join(found)) == ["file"]
+        self.mocks: dict[str, MockMetadata] = {"unused": MockMetadata()}
+        found = [block.replace("UNUSED_MOCK", self.mocks["unused"].url) for block in found]
+        assert "".join(found).count("preemption_notice") == 1
         self.blocks: dict[str, str] = dict(zip(BLOCKS, found, strict=True))
         for name, words in BLOCKS.items():
             assert words in self.blocks[name], name
@@ -85,12 +112,13 @@ class Page:
         command = ["setsid", "env", f"--chdir={machine}", "bash", "-ec", script]
         cache = str(Path(machine, "cache").absolute())
         env = {"XDG_CACHE_HOME": cache, "HF_HOME": cache, "PORT": str(port or free_port())}
+        env["METADATA"] = self.mocks.get(machine, self.mocks["unused"]).url
         self.shells.append(Process(*command, NAME=machine, **env))
         return self.shells[-1]
 
     def start(self, name: str, machine: str = "laptop", port: int | None = None) -> Process:
         # The reader loads the variables in each shell, but a machine that boots has none.
-        prelude = "" if name in ("secrets", "start") else ". ./job.env\n"
+        prelude = "" if name in ("secrets", "start", "scale.sh") else ". ./job.env\n"
         return self.shell(prelude + self.take(name), machine, port)
 
     def kill_all(self) -> None:
@@ -102,12 +130,22 @@ class Page:
     def run(self, name: str) -> str:
         return self.start(name).finish()
 
+    def wanted(self) -> int:
+        """The size that `scale.sh` gives the group."""
+        (size,) = re.findall(r"--desired-capacity (\d+)", self.run("scale.sh"))
+        return int(size)
+
+    def record(self) -> Any:
+        command = "elastic status --json --checkpoint-folder s3://my-bucket/my-run 2>/dev/null"
+        return json.loads(self.shell(f". ./job.env; {command}", "laptop").finish(4))
+
     def launch(self, name: str, *machines: str) -> dict[str, Process]:
         for machine in machines:
             Path(machine).mkdir(exist_ok=True)
             shutil.copy("laptop/job.env", machine)
-            for file in ("job.toml", "node.sh"):
-                Path(machine, file).write_text(self.take(file))
+            Path(machine, "job.toml").write_text(self.take("job.toml"))
+            if machine not in self.mocks:
+                self.mocks[machine] = MockMetadata()
         return {machine: self.start(name, machine) for machine in machines}
 
 
@@ -116,6 +154,8 @@ def page() -> Iterator[Page]:
     page = Page()
     yield page
     page.kill_all()
+    for mock in page.mocks.values():
+        mock.server.shutdown()
 
 
 @pytest.fixture
@@ -166,19 +206,12 @@ def await_training(nodes: dict[str, Process]) -> dict[str, int]:
 
     def has_stepped() -> bool:
         now = status(machine)
-        if not now or not now["mesh"] or now["mesh"]["world_size"] < 3:
+        if not now or not now["nodes"] or not now["mesh"] or now["mesh"]["world_size"] < 3:
             return False
         return bool(now["step"] > steps.setdefault(now["job"]["generation"], now["step"]) + 1)
 
     shell.until(has_stepped, 0.1)
     return {it["id"]: it["pid"] for name in nodes for it in status(name)["nodes"] if it["pid"]}
-
-
-def await_restart(shell: Process) -> int:
-    """The exit code after which `node.sh` restarts its node."""
-    shell.until(lambda: "\nexit code" in shell.output())
-    (code,) = re.findall(r"^exit code (\d+)$", shell.output(), re.MULTILINE)
-    return int(code)
 
 
 def fetch(port: int) -> bytes | None:
@@ -197,31 +230,58 @@ def test_campaign_the_spot_page_leads_to_an_export(page: Page, alerts: list[str]
     page.run("prepare")
     page.run("plan")
 
+    # A node that crashes returns, and one that is drained does not.
     nodes = page.launch("start", "a", "b", "c")
-    for machine, number, code in [("b", signal.SIGTERM, 75), ("c", signal.SIGKILL, 137)]:
-        os.kill(await_training(nodes)[machine], number)
-        assert await_restart(nodes[machine]) == code
+    os.kill(await_training(nodes)["c"], signal.SIGKILL)
+    nodes["c"].until(lambda: "restarting it" in nodes["c"].output())
     await_training(nodes)
-    port = free_port()
-    page.start("watch", "a", port).until(lambda: fetch(port))
-    page.run("stop")
+    assert page.wanted() >= 3
+    page.shell("elastic drain b", "a").finish()
+    assert "restarting it" not in nodes.pop("b").finish(75)
+
+    # The whole fleet is preempted, and replaced.
+    for machine in nodes:
+        page.mocks[machine].is_preempted = True
+    for shell in nodes.values():
+        shell.finish(75)
+    record = page.record()
+    assert record["job"]["condition"] == "preempted"
+    assert record["step"] == record["job"]["latest_checkpoint"] > 0
+    assert page.wanted() >= 3
+    nodes = page.launch("start", "d", "e", "f")
+    await_training(nodes)
+
+    stopped = page.run("stop")
+    record = page.record()
+    assert f"step {record['job']['latest_checkpoint']} is saved" in stopped
     for shell in nodes.values():
         shell.finish(130)
+    assert "the job is on hold" in page.launch("start", "late")["late"].finish(130)
+    assert page.wanted() == 0 and page.record() == record
+    page.run("resume")
+    assert page.wanted() == 2
 
     # The same machines resume and are all lost. New ones finish the job.
-    await_training(page.launch("start", "a", "b", "c"))
-    steps = status("a")["step"] + 10
+    await_training(page.launch("start", "d", "e", "f"))
+    steps = status("d")["step"] + 10
     page.kill_all()
     page.blocks["job.toml"] = page.take("job.toml").replace(
         "\nsteps = 100000", f"\nsteps = {steps}"
     )
-    nodes = page.launch("start", "d", "e", "f")
+    nodes = page.launch("start", "g", "h", "i")
     said = "".join(shell.finish() for shell in nodes.values())
+    assert page.wanted() == 0
+    assert page.record()["digests"]["weights_sha256"] == result(said)[1]
+    port = free_port()
+    # `status` exits with 4 when no node answers.
+    watch = page.shell(f". ./job.env; set +e\n{page.take('watch')}", "laptop", port)
+    watch.until(lambda: result(said)[1].encode() in (fetch(port) or b""))
+    assert result(said)[1] in watch.output()
     assert {"failure", "stopped", "finished"} <= set(alerts)
     quiet = (
         "elastic run job.toml --standalone 1 --nodes 1 --checkpoint.folder saved --dump-folder q"
     )
-    assert result(said) == result(page.shell(quiet, "d").finish())
+    assert result(said) == result(page.shell(quiet, "g").finish())
     assert result(said)[0] == steps
 
     page.run("export")

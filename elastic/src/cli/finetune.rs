@@ -36,7 +36,8 @@ Every flag and configuration key of `elastic run` works too, and takes precedenc
 --print-config shows the result, and --print-examples [N] what is trained on.
 
 Example:
-  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json --sft.examples_per_step 16";
+  elastic finetune HuggingFaceTB/SmolLM2-135M-Instruct --data alpaca.json \\
+    --sft.examples_per_step 16 --train.lr_warmup_steps 5";
 
 /// Arguments of `elastic finetune`.
 #[derive(Clone, Debug, Args)]

@@ -1,9 +1,10 @@
 //! `elastic finetune` and `elastic pretrain`: `elastic run` with LitGPT's flags and defaults.
 
 use clap::{Arg, ArgMatches};
-use config::import::{finetune_keys, flags_by_key, litgpt_names, pretrain_keys};
+use common::print::quoted;
+use config::import::{finetune_keys, flag_advice, flags_by_key, litgpt_names, pretrain_keys};
 
-use super::{Status, dispatch_with, fail, join_line, parse_as, print};
+use super::{Status, command_line, dispatch_with, fail, join_line, parse_as, print};
 use crate::{
     cli::{Command, FinetuneArgs, RunArgs},
     console,
@@ -34,18 +35,6 @@ const PREFIXES: [&str; 5] = ["data.", "eval.", "lora_", "optimizer.init_args.", 
 const PRETRAIN_NAMES: [&str; 5] =
     ["compiler", "strategy", "initial_checkpoint_dir", "model_name", "tokenizer_dir"];
 const PRETRAIN_PREFIXES: [&str; 2] = ["log.", "model_config."];
-
-/// Flags of other tools, and ours for the same.
-const SYNONYMS: [(&str, &str); 8] = [
-    ("lr learning_rate", "--train.learning_rate"),
-    ("max_steps steps", "--train.max_steps"),
-    ("batch_size global_batch_size", "--train.global_batch_size"),
-    ("micro_batch_size per_device_train_batch_size", "--train.micro_batch_size"),
-    ("max_length max_seq_length seq_len", "--train.max_seq_length"),
-    ("output_dir output", "--out_dir"),
-    ("dataset dataset_name data_path", "--data"),
-    ("gpus num_processes", "--devices"),
-];
 
 const PRETRAIN_FLAGS: &str = "\
 Flags, as LitGPT spells them:
@@ -229,14 +218,20 @@ fn answer_in_flags(finetunes: bool, flags: &[(String, String)], keys: &[String])
 }
 
 fn unknown_flag(command: &str, flag: &str) -> String {
-    let name = flag.trim_start_matches('-').replace('-', "_");
-    let length = if command == "finetune" { "--train.epochs" } else { "--train.max_tokens" };
-    let mut synonyms = SYNONYMS.into_iter().chain([("epochs num_epochs num_train_epochs", length)]);
-    let advice = match synonyms.find(|(names, _)| names.split(' ').any(|it| it == name)) {
-        Some((_, ours)) => format!("use {ours}"),
-        None => format!("see `elastic {command} --help`"),
-    };
-    format!("`elastic {command}` has no flag {flag}: {advice}")
+    if !flag.starts_with('-') {
+        let flag = quoted(flag);
+        return format!(
+            "`elastic {command}` takes one model: if {flag} is the data, use --data {flag}"
+        );
+    }
+    let cli = command_line();
+    let of_run = cli.find_subcommand("run").into_iter().flat_map(clap::Command::get_arguments);
+    let mut others = Vec::from_iter(of_run.filter_map(Arg::get_long).chain(NAMES));
+    let finetunes = command == "finetune";
+    if !finetunes {
+        others.extend(PRETRAIN_NAMES);
+    }
+    format!("`elastic {command}` has no flag {flag}: {}", flag_advice(flag, finetunes, &others))
 }
 
 fn complete(

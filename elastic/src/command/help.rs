@@ -9,7 +9,7 @@ const GROUPS: [(&str, &str); 6] = [
     ("get started", "init finetune doctor plan"),
     ("train", "run pretrain finetune-full torchrun accelerate data"),
     ("watch a job", "status dashboard events report"),
-    ("manage a job", "stop drain evict readmit token"),
+    ("manage a job", "stop resume drain evict readmit token"),
     ("use the result", "generate ckpt"),
     ("test and set up", "chaos bench config completions"),
 ];

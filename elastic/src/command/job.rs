@@ -20,10 +20,7 @@ use super::{
     fail, print_line,
     remote::{Absence, Remote, RemoteArgs},
 };
-use crate::{
-    cli::{DrainArgs, StopArgs},
-    exit::Exit,
-};
+use crate::{cli::DrainArgs, exit::Exit};
 
 /// Asks any agent of the job in a dump folder.
 pub(super) fn ask_any(dump: &Path, what: &Request) -> Result<Response, String> {
@@ -67,7 +64,7 @@ impl<'a> Agents<'a> {
         self.try_ask(what).map_err(|unanswered| self.look_up(unanswered).why)
     }
 
-    fn try_ask(&mut self, what: &Request) -> Result<Response, Unanswered> {
+    pub(super) fn try_ask(&mut self, what: &Request) -> Result<Response, Unanswered> {
         if let Some(Ok(response)) = self.remote.as_ref().map(|remote| remote.ask(what)) {
             return Ok(response);
         }
@@ -214,10 +211,6 @@ pub(super) fn readmit(node: job::NodeId, dump: &Path, remote: &RemoteArgs) -> Ex
 
 pub(super) fn evict(nodes: Vec<job::NodeId>, dump: &Path, remote: &RemoteArgs) -> Exit {
     tell(Agents::new(dump, remote), &Request::Evict { nodes })
-}
-
-pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs) -> Exit {
-    tell(Agents::new(&args.target.dump_folder, remote), &Request::Stop)
 }
 
 fn tell(mut job: Agents<'_>, what: &Request) -> Exit {

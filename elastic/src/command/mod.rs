@@ -11,6 +11,7 @@ mod exit_status;
 mod finetune;
 mod heartbeat;
 mod help;
+mod hold;
 mod init;
 mod job;
 mod overview;
@@ -24,6 +25,7 @@ mod status;
 mod status_health;
 mod status_json;
 mod status_storage;
+mod stop;
 mod timeline;
 mod token;
 mod usage;
@@ -35,10 +37,10 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches};
 
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs, WorkerArgs};
-use crate::{console, exit::Exit};
+use crate::{console, exit::Exit, launch::supervisor};
 use ::config::split_arguments;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
-use exit_status::Status;
+pub(crate) use exit_status::Status;
 use remote::RemoteArgs;
 use run::examples::ExamplesArgs;
 pub use run::script::run_as_worker;
@@ -87,6 +89,7 @@ struct Added {
     plan: plan::FormatArgs,
     silent: bench::SilentArgs,
     starter: init::StarterArgs,
+    stop: stop::StopFlags,
 }
 
 fn dispatch_with(cli: Cli, added: &Added) -> Status {
@@ -98,10 +101,8 @@ fn dispatch_with(cli: Cli, added: &Added) -> Status {
     }
 }
 
-fn run_command(
-    cli: Cli,
-    Added { remote, details, examples, plan, silent, starter }: &Added,
-) -> Status {
+fn run_command(cli: Cli, added: &Added) -> Status {
+    let Added { remote, details, examples, plan, silent, starter, stop } = added;
     let exit = match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => match examples.print_examples {
@@ -120,7 +121,7 @@ fn run_command(
         Command::Dashboard(args) => page::dashboard(&args, remote),
         Command::Report(args) => page::report(&args, remote),
         Command::Drain(args) => job::drain(&args, remote),
-        Command::Stop(args) => job::stop(&args, remote),
+        Command::Stop(args) => stop::stop(&args, remote, stop),
         Command::Token(command) => token::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Ckpt(command) => checkpoint::run(command),
@@ -166,10 +167,12 @@ fn command_line() -> clap::Command {
         ExamplesArgs::add_to,
         plan::FormatArgs::add_to,
         init::StarterArgs::add_to,
+        stop::StopFlags::add_to,
+        supervisor::add_flag,
     ];
     let cli = added
         .into_iter()
-        .fold(Cli::command(), |cli, add| add(cli))
+        .fold(Cli::command().subcommand(stop::resume_command()), |cli, add| add(cli))
         .subcommand(evict::command())
         .subcommand(readmit::command())
         .subcommand(finetune::pretrain_command())
@@ -188,6 +191,7 @@ fn run_added(matches: &ArgMatches) -> Option<Status> {
         ("pretrain", args) => Some(finetune::pretrain(args)),
         ("evict", args) => Some(evict::run(args)?.into()),
         ("readmit", args) => Some(readmit::run(args)?.into()),
+        ("resume", _) => Some(stop::resume(matches)?.into()),
         ("ckpt", args) => Some(checkpoint::AddedCommand::from_arg_matches(args).ok()?.run().into()),
         _ => None,
     }
@@ -231,6 +235,7 @@ fn parse_as(
     if let Some(exit) = matches.as_ref().ok().and_then(run_added) {
         return Err(exit);
     }
+    let supervises = matches.as_ref().is_ok_and(supervisor::is_requested);
     let parsed = matches.and_then(|found| {
         let added = Added {
             remote: RemoteArgs::of(&found)?,
@@ -239,6 +244,7 @@ fn parse_as(
             plan: plan::FormatArgs::of(&found),
             silent: bench::SilentArgs::of(&found),
             starter: init::StarterArgs::of(&found),
+            stop: stop::StopFlags::of(&found),
         };
         Ok((Cli::from_arg_matches(&found)?, added))
     });
@@ -253,7 +259,16 @@ fn parse_as(
         if error.use_stderr() { Exit::Usage } else { Exit::Finished }
     })?;
     match &mut cli.command {
-        Command::Run(args) => args.overrides = overrides,
+        // Before `finetune` translates its flags, which may need the hub.
+        Command::Run(args)
+            if supervises && !args.print_config && added.examples.print_examples.is_none() =>
+        {
+            return Err(supervisor::supervise(args));
+        }
+        Command::Run(args) => {
+            args.overrides = overrides;
+            args.fresh &= !supervisor::resumes();
+        }
         Command::Bench(BenchCommand::Recovery(args)) => args.overrides = overrides,
         Command::Chaos(args) => args.overrides = overrides,
         Command::Doctor(args) => args.overrides = overrides,

@@ -23,7 +23,7 @@ use tokio::runtime::{Builder, Runtime};
 use transport::control::JoinToken;
 
 const COMMANDS: [&str; 4] = ["status", "events", "drain", "stop"];
-const PAGE_COMMANDS: [&str; 2] = ["dashboard", "report"];
+const FOLDER_COMMANDS: [&str; 3] = ["dashboard", "report", "resume"];
 
 // Not a part of `cli::Target`, which programs build by literal. clap would take a doc comment here
 // for the description of the commands.
@@ -43,7 +43,7 @@ pub(super) struct RemoteArgs {
     token: Option<String>,
 }
 
-// The page needs the record, and no node.
+// For the commands that need no node.
 #[derive(Args)]
 #[command(next_help_heading = "From another machine")]
 struct FolderArgs {
@@ -69,7 +69,7 @@ impl RemoteArgs {
     pub(super) fn add_to(cli: Command) -> Command {
         cli.mut_subcommands(|command| match command.get_name() {
             name if COMMANDS.contains(&name) => Self::augment_args(command),
-            name if PAGE_COMMANDS.contains(&name) => FolderArgs::augment_args(command),
+            name if FOLDER_COMMANDS.contains(&name) => FolderArgs::augment_args(command),
             _ => command,
         })
     }
@@ -77,7 +77,7 @@ impl RemoteArgs {
     pub(super) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
         match matches.subcommand() {
             Some((name, matches)) if COMMANDS.contains(&name) => Self::from_arg_matches(matches),
-            Some((name, matches)) if PAGE_COMMANDS.contains(&name) => {
+            Some((name, matches)) if FOLDER_COMMANDS.contains(&name) => {
                 let FolderArgs { checkpoint_folder } = FolderArgs::from_arg_matches(matches)?;
                 Ok(Self { checkpoint_folder, ..Self::default() })
             }

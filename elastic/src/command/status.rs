@@ -52,7 +52,8 @@ pub(super) fn run(args: &StatusArgs, remote: &RemoteArgs) -> Exit {
 fn print_recorded(recorded: &Recorded, as_json: bool) -> Exit {
     match &recorded.record {
         Some(record) if as_json => {
-            print_line(&serde_json::to_string(&StatusJson::recorded(record)).unwrap_or_default());
+            let json = StatusJson::recorded(record, recorded.is_held);
+            print_line(&serde_json::to_string(&json).unwrap_or_default());
         }
         Some(record) => print_line(&recorded_lines(record).join("\n")),
         None => {}

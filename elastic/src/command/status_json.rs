@@ -50,6 +50,8 @@ struct JobSummary<'a> {
     condition: Condition,
     reason: Option<&'a str>,
     since: Option<String>,
+    /// Whether `elastic stop --hold` is in force. `None` while nodes answer.
+    held: Option<bool>,
     total_steps: u64,
     era: u32,
     generation: u64,
@@ -131,9 +133,11 @@ impl<'a> StatusJson<'a> {
         json
     }
 
-    pub(super) fn recorded(record: &'a JobRecord) -> Self {
+    pub(super) fn recorded(record: &'a JobRecord, is_held: bool) -> Self {
         let incidents = record.history.as_ref().map(|history| &history.incidents);
-        Self::new(record.job, &record.overview, incidents)
+        let mut json = Self::new(record.job, &record.overview, incidents);
+        json.job.held = Some(is_held);
+        json
     }
 
     fn new(id: JobId, job: &'a Overview, incidents: Option<&Incidents>) -> Self {
@@ -147,6 +151,7 @@ impl<'a> StatusJson<'a> {
                 condition: job.condition,
                 reason: job.reason.as_deref(),
                 since: job.since.map(overview::time),
+                held: None,
                 total_steps: job.total_steps.0,
                 era: job.era.0,
                 generation: job.generation.0,

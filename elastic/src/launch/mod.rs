@@ -3,8 +3,10 @@
 
 pub(crate) mod allocation;
 pub(crate) mod gpus;
+mod interrupts;
 mod slurm;
 mod standalone;
+pub(crate) mod supervisor;
 mod voices;
 
 use common::console;

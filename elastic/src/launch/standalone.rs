@@ -7,20 +7,23 @@ use std::{
     os::unix::process::{CommandExt, ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU32, Ordering},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
 
 use common::process::die_with_launcher;
 use config::Config;
-use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{Pid, PidfdFlags, pidfd_open},
 };
 
-use super::{STANDALONE, STANDALONE_CUDA, gpus::VISIBLE_DEVICES, voices::Voices};
+use super::{
+    STANDALONE, STANDALONE_CUDA,
+    gpus::VISIBLE_DEVICES,
+    supervisor::{self, Report},
+    voices::Voices,
+};
 use crate::{
     cli::RunArgs,
     command::{
@@ -30,9 +33,6 @@ use crate::{
     console,
     exit::Exit,
 };
-
-/// Interrupts seen: the handler only counts.
-static INTERRUPTS: AtomicU32 = AtomicU32::new(0);
 
 /// Between two looks, while all nodes run, for a signal that came before the wait that it
 /// should have ended; and for a node that is to start.
@@ -81,12 +81,13 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     {
         return fail(Exit::Usage, &why);
     }
+    supervisor::report(Report::StartedFresh);
     let token = match token(args, &folder) {
         Ok(token) => token,
         Err(why) => return fail(Exit::Failed, &why),
     };
-    if let Err(error) = count_interrupts() {
-        return fail(Exit::Failed, &format!("cannot listen for signals: {error}"));
+    if let Err(why) = super::interrupts::listen() {
+        return fail(Exit::Failed, &why);
     }
     let now = Instant::now();
     let node = |number: u32| Node {
@@ -105,6 +106,9 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     let exit = group.run();
     for node in &mut group.nodes {
         node.kill();
+    }
+    if exit == Exit::Left {
+        supervisor::report(Report::StaysOut);
     }
     if exit == Exit::DoNotRequeue && explosion::has_finished_exploded(config) {
         let _ = leave_weights(config);
@@ -138,7 +142,7 @@ impl Group<'_> {
                     return worst(&ends);
                 }
             }
-            let seen = INTERRUPTS.load(Ordering::Relaxed);
+            let seen = super::interrupts::count();
             if seen > interrupts {
                 interrupts = seen;
                 match seen {
@@ -378,22 +382,4 @@ fn token(args: &RunArgs, folder: &Path) -> Result<String, String> {
         .and_then(|mut file| file.write_all(token.as_bytes()))
         .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     Ok(token)
-}
-
-extern "C" fn interrupted(signal: i32) {
-    // Schedulers repeat SIGTERM, which must not cut the save short.
-    match signal == Signal::SIGINT as i32 {
-        true => INTERRUPTS.fetch_add(1, Ordering::Relaxed),
-        false => INTERRUPTS.fetch_max(1, Ordering::Relaxed),
-    };
-}
-
-fn count_interrupts() -> nix::Result<()> {
-    let action =
-        SigAction::new(SigHandler::Handler(interrupted), SaFlags::SA_RESTART, SigSet::empty());
-    for signal in super::stop_signals() {
-        // SAFETY: the handler only adds to an atomic.
-        unsafe { sigaction(signal, &action)? };
-    }
-    Ok(())
 }

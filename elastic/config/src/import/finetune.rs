@@ -12,7 +12,7 @@ use super::{
 use crate::value::Value;
 
 /// LitGPT's switches, their defaults, and the layers that they give adapters.
-const TARGETS: [(&str, bool, &str); 6] = [
+pub(super) const TARGETS: [(&str, bool, &str); 6] = [
     ("lora_query", true, "q_proj"),
     ("lora_key", false, "k_proj"),
     ("lora_value", true, "v_proj"),
@@ -175,8 +175,11 @@ pub fn finetune_keys(
         import.set("checkpoint.last_save_in_hf", false)?;
     }
     if let Some(flag) = flags.unsupported(&import) {
-        let mode = if is_full && flag.starts_with("lora_") { " without LoRA" } else { "" };
-        return Err(format!("--{flag} is not supported{mode}: see `elastic finetune --help`"));
+        if is_full && flag.starts_with("lora_") {
+            let advice = "see `elastic finetune --help`";
+            return Err(format!("--{flag} is not supported without LoRA: {advice}"));
+        }
+        return Err(format!("--{flag} is not supported: {}", super::flag_advice(flag, true, &[])));
     }
     Ok(flags.finish(import))
 }

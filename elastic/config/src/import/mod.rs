@@ -9,6 +9,7 @@ mod litgpt;
 mod litgpt_models;
 mod pretrain;
 mod recipe;
+mod spelling;
 mod yaml;
 
 use std::{
@@ -20,6 +21,7 @@ use std::{
 pub use self::{
     datasets::path as data_path, finetune::finetune_keys, litgpt::flags_by_key,
     litgpt_models::litgpt_names, pretrain::pretrain_keys, recipe::RECIPE_ADVICE,
+    spelling::flag_advice,
 };
 use super::{Config, Field, Key, Origin, resolve, schema::KEYS, source, value::Value};
 

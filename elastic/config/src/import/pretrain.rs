@@ -84,7 +84,7 @@ pub fn pretrain_keys(
         }
     }
     if let Some(flag) = flags.unsupported(&import) {
-        return Err(format!("--{flag} is not supported: see `elastic pretrain --help`"));
+        return Err(format!("--{flag} is not supported: {}", super::flag_advice(flag, false, &[])));
     }
     if let Some(folder) = initial {
         import.set("model.pretrained", folder)?;

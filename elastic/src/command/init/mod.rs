@@ -58,6 +58,18 @@ impl StarterArgs {
 }
 
 pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
+    // The hub also has models without an owner, such as gpt2.
+    if let Some(model) = &args.finetune
+        && folder == Path::new(".")
+        && !model.contains('/')
+        && !Path::new(model).join("config.json").exists()
+    {
+        let command = format!("elastic init {} --finetune", common::print::quoted(model));
+        eprintln!(
+            "elastic: warning: --finetune {model} names a model on the hub. If it is the folder to \
+             write to, run `{command}` instead"
+        );
+    }
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
             vec![(
@@ -87,8 +99,11 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
     }
     let mut paths = files.iter().map(|(name, _)| folder.join(name));
     if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
-        let why =
-            format!("{} exists: name a new folder, as in `elastic init demo`", path.display());
+        let why = format!(
+            "{} exists: name a new folder, as in `elastic init {}`",
+            path.display(),
+            unused_folder()
+        );
         return fail(Exit::Usage, &why);
     }
     for (name, content) in &files {
@@ -103,6 +118,12 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
     }
     print(&format!("wrote {names} to {}; in that folder, {commands}\n", folder.display()));
     Exit::Finished
+}
+
+fn unused_folder() -> String {
+    let names = (2..100).map(|number| format!("demo{number}"));
+    let mut names = std::iter::once("demo".to_owned()).chain(names);
+    names.find(|name| !Path::new(name).exists()).unwrap_or_else(|| "FOLDER".into())
 }
 
 /// A string in TOML or Python. A local path stays valid in the starter's folder.

@@ -7,6 +7,7 @@ use job::unstable::Event;
 
 use super::{no_job, records};
 use crate::command::{
+    hold::Hold,
     overview,
     remote::{self, Absence, RemoteArgs},
 };
@@ -23,12 +24,20 @@ pub(in crate::command) struct Recorded {
     /// For an error message.
     pub(in crate::command) why: String,
     pub(in crate::command) record: Option<JobRecord>,
+    /// `elastic stop --hold` keeps its nodes from starting.
+    pub(in crate::command) is_held: bool,
+}
+
+impl Recorded {
+    fn new(why: String, record: Option<JobRecord>) -> Self {
+        Self { why, record, is_held: false }
+    }
 }
 
 impl Unanswered {
     /// Reads the job's record, and finds out whether it has fallen silent.
     pub(in crate::command) fn look_up(self, dump: &Path, flags: &RemoteArgs) -> Recorded {
-        let without_record = |why| Recorded { why, record: None };
+        let without_record = |why| Recorded::new(why, None);
         if let Absence::Error(why) = self.remote {
             return without_record(why);
         }
@@ -56,23 +65,27 @@ impl Unanswered {
             }
             _ => None,
         };
-        let why = match unreachable {
-            Some(why) => format!("the job is running, but {why}"),
-            None => {
-                record.overview.mark_silent();
-                self.local.unwrap_or_else(|| overview::outcome(&record.overview))
-            }
+        if let Some(why) = unreachable {
+            return Recorded::new(format!("the job is running, but {why}"), Some(record));
+        }
+        record.overview.mark_silent();
+        let hold = Hold::new(folder.root());
+        let is_held = hold.apply_to(&mut record.overview);
+        let why = match self.local {
+            Some(why) => why,
+            None if is_held => format!("the job is on hold until `{}`", hold.resume_command()),
+            None => overview::outcome(&record.overview),
         };
-        Recorded { why, record: Some(record) }
+        Recorded { why, record: Some(record), is_held }
     }
 
     /// The checkpoint folder is elsewhere, so the job may have gone on without this machine.
     fn look_locally(self, dump: &Path) -> Recorded {
         if let Some(why) = self.local {
-            return Recorded { why, record: None };
+            return Recorded::new(why, None);
         }
         if report::node_folders(dump).is_empty() {
-            return Recorded { why: no_job(dump), record: None };
+            return Recorded::new(no_job(dump), None);
         }
         let record = report::latest_history(dump).and_then(JobRecord::of_ended);
         let last = match &record {
@@ -86,7 +99,7 @@ impl Unanswered {
             dump.display(),
             last.unwrap_or_default()
         );
-        Recorded { why, record }
+        Recorded::new(why, record)
     }
 }
 

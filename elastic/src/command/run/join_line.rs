@@ -57,6 +57,19 @@ pub(super) fn command(args: &RunArgs, job: &Config) -> String {
     join(&mut words.chain(config.as_deref()).chain(keys.iter().map(String::as_str)))
 }
 
+/// Says how to add nodes, given the printable command.
+pub(super) fn invite(config: &Config, line: &str) -> String {
+    let folder = config.checkpoint_folder();
+    if dcp::storage::is_url(&folder) && line.contains("$ELASTIC_TOKEN") {
+        return "other nodes with the same command and token find this one in the bucket".into();
+    }
+    if dcp::storage::is_url(&folder) || !config.checkpoint.enable {
+        return format!("run this on every other node:\n  {line}");
+    }
+    let folder = std::path::absolute(&folder).unwrap_or(folder);
+    format!("run this on every other node that shares {}:\n  {line}", folder.display())
+}
+
 /// Remembers that the token is the user's, also for later starts without `--token`.
 pub(super) fn mark_given(folder: &Path) -> Result<(), String> {
     let path = folder.join(GIVEN);

@@ -58,7 +58,7 @@ use config::{
     schema::{Device, Reduction, Scope, TensorTransport},
 };
 
-use super::{Status, fail, preflight, usage};
+use super::{Status, fail, hold::Hold, preflight, usage};
 use crate::{
     cli::RunArgs,
     console,
@@ -66,11 +66,19 @@ use crate::{
     launch::{
         self, STANDALONE, STANDALONE_CUDA,
         allocation::{self, Allocation, Size},
+        supervisor::{self, Report},
     },
 };
 
 /// Runs this node, or a group of nodes.
 pub(super) fn run(args: RunArgs) -> Status {
+    // Before the driver, the model and the data, which may take minutes.
+    if let Some(config) = without_script(&args).filter(|_| std::env::var_os(STANDALONE).is_none())
+        && let hold = Hold::new(&config.checkpoint_folder())
+        && hold.is_set_promptly()
+    {
+        return hold.refuse().into();
+    }
     let wants_cpu = || without_script(&args).is_some_and(|it| it.elastic.device == Device::Cpu);
     if std::env::var_os(STANDALONE).is_none()
         && let Err(why) = gpus::check_driver(wants_cpu)
@@ -238,6 +246,7 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
     {
         return fail(Exit::Usage, &why).into();
     }
+    supervisor::report(Report::StartedFresh);
     let download = || initial::prefetch(config).and_then(|()| initial::replace_purged(config));
     let checkpoints = || Some(config.checkpoint_folder());
     if options.founds
@@ -312,7 +321,8 @@ async fn serve(
         Ok(source) => source,
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let wishes = match signals::wishes(preemption, received) {
+    let hold = Hold::new(&options.checkpoint_folder);
+    let wishes = match signals::wishes(preemption, &hold, received) {
         Ok(wishes) => wishes,
         Err(error) => {
             return fail(Exit::Failed, &format!("cannot listen for signals: {error}")).into();
@@ -350,6 +360,10 @@ async fn serve(
         // A node that learned of the end from the ledger holds an outdated state.
         state.take_if(|state| !matches!(state.phase, job::state::Phase::Finished(_)));
     }
+    let has_left = |ended: &Ended| ended.outcome == Outcome::Left && ended.state.is_some();
+    if received.any() || kind == FailureKind::Quarantined || ended.as_ref().is_ok_and(has_left) {
+        supervisor::report(Report::StaysOut);
+    }
     let summarize = |path: &PathBuf| summary::write(path, &node, &ended, config, started.elapsed());
     // A missing summary spoils a success, but must not change whether the node is requeued.
     let success = match args.summary.as_ref().map(summarize) {
@@ -383,6 +397,14 @@ async fn serve(
     {
         let advice = format!("Without a reboot, it may then need `elastic readmit {node}`");
         return fail(Status::NodeUnfit, &format!("node {node} has left the job: {why}. {advice}"));
+    }
+    let is_held = match ended.outcome {
+        Outcome::Stopped => hold.was_seen() || hold.is_set_promptly(),
+        Outcome::Left => hold.was_seen(),
+        _ => false,
+    };
+    if is_held {
+        return if alone || ended.speaks { hold.refuse() } else { Exit::Interrupted }.into();
     }
     closing::last_line(&ended, &node).filter(|_| alone).inspect(|line| console::out(line));
     let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);

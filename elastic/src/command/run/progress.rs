@@ -104,9 +104,7 @@ pub(super) async fn print(
                     console::err(&format!("elastic: note: {note}"));
                 }
                 if !standalone {
-                    say(&format!(
-                        "listening on {address}; run this on every other node:\n  {line}"
-                    ));
+                    say(&format!("listening on {address}; {}", join_line::invite(config, &line)));
                 }
             }
             Notice::Joined { .. } => {}

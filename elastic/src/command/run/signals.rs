@@ -15,7 +15,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::launch::stop_signals;
+use crate::{command::hold::Hold, launch::stop_signals};
 
 const POLL: Duration = Duration::from_millis(100);
 
@@ -53,6 +53,7 @@ impl Received {
 /// What signals and preemption notices ask for, in order.
 pub(super) fn wishes(
     preemption: Option<super::preemption::Source>,
+    hold: &Hold,
     Received { leaving, preempted, dead_gpu }: &Received,
 ) -> io::Result<mpsc::Receiver<Wish>> {
     let (sender, wishes) = mpsc::channel(4);
@@ -75,6 +76,7 @@ pub(super) fn wishes(
         }
         let _ = leave.send(Wish::Leave).await;
     });
+    tokio::spawn(hold.clone().watch(sender.clone()));
     if let Some(source) = preemption {
         let ((notify, mut notices), preempted) = (mpsc::channel(1), Arc::clone(preempted));
         tokio::spawn(source.watch(notify));

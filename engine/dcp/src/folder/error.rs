@@ -8,10 +8,7 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The folder is of no use as it is.
-    #[error(
-        "checkpoint folder {path} cannot be written: {source}; choose another one or give this \
-         user write permission"
-    )]
+    #[error("checkpoint folder {path} cannot be written: {source}; {}", remedy(source))]
     NotWritable {
         /// The folder.
         path: PathBuf,
@@ -72,4 +69,13 @@ pub enum Error {
     /// A file operation or a checkpoint failed.
     #[error(transparent)]
     Checkpoint(#[from] crate::Error),
+}
+
+fn remedy(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            "free some space, or choose another one"
+        }
+        _ => "choose another one or give this user write permission",
+    }
 }

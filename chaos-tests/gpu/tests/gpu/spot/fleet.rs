@@ -1,4 +1,4 @@
-//! Spot machines that run the tutorial's job: each one under `node.sh`, in an autoscaling group.
+//! Spot machines that run the tutorial's job: each one under a restart loop, in an autoscaling group.
 
 use std::{
     fs,
@@ -26,10 +26,10 @@ const MAX_MACHINES: usize = 10;
 /// The null runtime has eight GPUs, which the running machines share.
 const GPUS: usize = 8;
 
-/// `node.sh` starts no node again after these exit codes.
+/// The loop starts no node again after these exit codes.
 const FINAL_CODES: [i32; 5] = [0, 2, 3, 77, 130];
 const REPLACE_MACHINE: i32 = 77;
-/// `node.sh` starts a node 20 times, 30 s apart.
+/// The loop starts a node 20 times, 30 s apart.
 const MAX_STARTS: u32 = 3;
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 

@@ -1,0 +1,121 @@
+//! `elastic run --restart`, `stop --wait`, `stop --hold` and `resume`.
+
+use std::fs;
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde_json::Value;
+
+use crate::{
+    commands::{Job, assert_says},
+    quiet,
+};
+
+const NO_SAVES: &str = "--checkpoint.interval 1000000";
+
+/// The process that `--restart` supervises.
+fn agent(job: &Job, node: &str) -> Pid {
+    let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
+    let nodes = status["nodes"].as_array().unwrap();
+    let pid = &nodes.iter().find(|known| known["id"] == node).unwrap()["pid"];
+    Pid::from_raw(pid.as_i64().unwrap() as i32)
+}
+
+/// Of a job that no node runs.
+fn record(job: &Job) -> Value {
+    let output = job.elastic("status --json").output().unwrap();
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+fn slow_job() -> Job {
+    let job = Job::fake();
+    job.write("pace", "50000");
+    job
+}
+
+#[test]
+fn restart_follows_a_crash_but_no_drain_or_signal_and_starts_fresh_once() {
+    let mut job = slow_job();
+    let flags = "--restart --fresh --checkpoint.interval 2";
+    job.start(&["a"], "a", flags);
+    job.wait("checkpoint", |job| job.path("outputs/checkpoint/step-2").exists().then_some(()));
+    kill(agent(&job, "a"), Signal::SIGKILL).unwrap();
+    job.wait("restart", |job| job.read("a.out").contains("restarting it").then_some(()));
+    job.trains(&["a"]);
+    assert!(!job.path("outputs/checkpoint.old-1").exists(), "{}", job.read("a.out"));
+
+    job.start(&["b"], "a", "--restart --checkpoint.interval 2");
+    job.trains(&["b"]);
+    job.output("drain b", 0);
+    assert!(!job.exit(&["b"], 75).contains("restarting it"));
+
+    // As from a scheduler that signals every process.
+    let node = agent(&job, "a");
+    job.signal("a", Signal::SIGINT);
+    kill(node, Signal::SIGINT).unwrap();
+    let said = job.exit(&["a"], 130);
+    assert_says(&said, "stopped with a checkpoint");
+    assert_eq!(said.matches("restarting it").count(), 1, "{said}");
+
+    job.run(&["a"], "--restart --checkpoint.interval 2", 0);
+    assert_eq!(job.digest("a"), quiet().state);
+    job.run(&["c"], "--restart --training.steps none", 2);
+}
+
+#[test]
+fn a_held_job_is_saved_and_stays_stopped_until_it_is_resumed() {
+    let mut job = slow_job();
+    job.output("stop --hold", 4);
+    job.start(&["a"], "a", NO_SAVES);
+    job.trains(&["a"]);
+    let said = job.output("stop --hold --wait", 0);
+    let saved = job.checkpoints().pop().expect("a checkpoint");
+    assert_says(&said, &format!("step {saved} is saved"));
+    assert_says(&job.exit(&["a"], 130), "elastic resume");
+    assert_says(&job.output("stop --wait", 0), &format!("step {saved} is saved"));
+
+    let records = job.ledger().records().unwrap().len();
+    for flags in ["--restart", "--fresh"] {
+        assert_says(&job.run(&["b"], flags, 130), "the job is on hold: run `elastic resume");
+    }
+    assert_eq!(job.ledger().records().unwrap().len(), records);
+    let wanted = |job: &Job| {
+        let record = record(job);
+        (record["job"]["held"].as_bool().unwrap(), record["capacity"]["wanted"].as_u64().unwrap())
+    };
+    assert_eq!(wanted(&job), (true, 0));
+    assert_says(&job.output("resume", 0), "the hold is lifted");
+    assert_eq!(wanted(&job), (false, 1));
+
+    job.write("pace", "50000");
+    job.start(&["a"], "a", NO_SAVES);
+    job.trains(&["a"]);
+    job.output("stop --wait", 0);
+    assert_eq!(wanted(&job), (false, 0));
+    job.exit(&["a"], 130);
+    job.run(&["a"], NO_SAVES, 0);
+    assert_eq!(job.digest("a"), quiet().state);
+    assert_eq!(job.history().redone(), 0);
+}
+
+#[test]
+fn a_node_that_the_stop_has_missed_finds_the_hold() {
+    let mut job = Job::fake();
+    job.write("pace", "200000");
+    job.start(&["a"], "a", NO_SAVES);
+    job.trains(&["a"]);
+    fs::write(job.path("outputs/checkpoint/ledger/.hold"), "").unwrap();
+    assert_says(&job.exit(&["a"], 130), "the job is on hold");
+    assert_eq!(job.checkpoints().pop(), job.steps("a").pop().unwrap()["step"].as_u64());
+}
+
+#[test]
+fn waiting_for_a_stop_that_loses_steps_fails() {
+    let mut job = slow_job();
+    job.start(&["a"], "a", "--checkpoint.no_enable");
+    job.trains(&["a"]);
+    assert_says(&job.output("stop --wait", 1), "stopped without saving step");
+    job.exit(&["a"], 130);
+}

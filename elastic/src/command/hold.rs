@@ -1,0 +1,128 @@
+//! The hold of `elastic stop --hold`: a file in the checkpoint folder. A node that sees it does not
+//! start, or stops its job. `elastic resume` removes it.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+    thread,
+    time::Duration,
+};
+
+use actors::agent::Wish;
+use common::print::quoted;
+use dcp::Dir;
+use job::unstable::record::{Condition, Overview};
+use tokio::sync::mpsc;
+
+use super::fail;
+use crate::exit::Exit;
+
+const NAME: &str = ".hold";
+const TEXT: &str = "Nodes of this job exit until `elastic resume` removes this file.\n";
+/// Names the end of the job after which `elastic resume` has asked for nodes again.
+const RESUMED: &str = ".resumed";
+const MAX_BYTES: u64 = 1 << 16;
+
+/// A node that starts or exits waits no longer than this for the folder.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The first and the longest pause between a running node's looks.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+
+/// The hold of the job in one checkpoint folder.
+#[derive(Clone)]
+pub(super) struct Hold {
+    folder: PathBuf,
+    /// Set once this node has seen it.
+    seen: Arc<OnceLock<()>>,
+}
+
+impl Hold {
+    pub(super) fn new(folder: &Path) -> Self {
+        Self { folder: folder.into(), seen: Arc::default() }
+    }
+
+    pub(super) fn set(&self) -> Result<(), dcp::Error> {
+        self.dir()?.replace(NAME, TEXT.as_bytes())
+    }
+
+    /// Makes `job` want nodes again, if it has ended. Returns whether there was a hold.
+    pub(super) fn lift(&self, job: Option<&Overview>) -> Result<bool, dcp::Error> {
+        let dir = self.dir()?;
+        if let Some(job) = job.filter(|job| job.condition.has_ended()) {
+            dir.replace(RESUMED, end_of(job).as_bytes())?;
+        }
+        let exists = dir.exists(NAME)?;
+        if exists {
+            dir.remove_file(NAME)?;
+        }
+        Ok(exists)
+    }
+
+    /// False if the folder cannot be read.
+    pub(super) fn is_set(&self) -> bool {
+        self.dir().is_ok_and(|dir| dir.read(NAME, MAX_BYTES).is_ok())
+    }
+
+    /// Corrects the nodes that a job without nodes wants. Returns whether it is on hold.
+    pub(super) fn apply_to(&self, job: &mut Overview) -> bool {
+        if self.is_set() {
+            job.capacity.wanted = 0;
+            return true;
+        }
+        let is_resumed = || {
+            let named = self.dir().and_then(|dir| dir.read(RESUMED, MAX_BYTES));
+            named.is_ok_and(|named| named == end_of(job).as_bytes())
+        };
+        if matches!(job.condition, Condition::Stopped | Condition::Failed) && is_resumed() {
+            job.capacity.wanted = job.capacity.needed;
+        }
+        false
+    }
+
+    pub(super) fn was_seen(&self) -> bool {
+        self.seen.get().is_some()
+    }
+
+    /// The command that lifts it.
+    pub(super) fn resume_command(&self) -> String {
+        let folder = self.folder.to_string_lossy();
+        let folder = dcp::storage::hide_passwords(&folder);
+        format!("elastic resume --checkpoint-folder {}", quoted(&folder))
+    }
+
+    /// The exit of a node of the held job.
+    pub(super) fn refuse(&self) -> Exit {
+        let why = format!("the job is on hold: run `{}` first", self.resume_command());
+        fail(Exit::Interrupted, &why)
+    }
+
+    /// False if the folder is slow. For a node that starts, [`Self::watch`] then finds the hold.
+    pub(super) fn is_set_promptly(&self) -> bool {
+        let (sender, answer) = std::sync::mpsc::channel();
+        let hold = self.clone();
+        let _ = thread::Builder::new().spawn(move || sender.send(hold.is_set()));
+        answer.recv_timeout(TIMEOUT) == Ok(true)
+    }
+
+    /// Stops the job if a hold appears. `elastic stop` may not have reached this node, because it
+    /// was still starting, or had no quorum.
+    pub(super) async fn watch(self, wishes: mpsc::Sender<Wish>) {
+        for looks in 0.. {
+            let hold = self.clone();
+            if tokio::task::spawn_blocking(move || hold.is_set()).await.unwrap_or(false) {
+                break;
+            }
+            tokio::time::sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, looks)).await;
+        }
+        self.seen.get_or_init(|| ());
+        let _ = wishes.send(Wish::StopJob).await;
+    }
+
+    fn dir(&self) -> Result<Dir, dcp::Error> {
+        Ok(Dir::at(&self.folder)?.join("ledger"))
+    }
+}
+
+fn end_of(job: &Overview) -> String {
+    format!("era {} generation {}\n", job.era.0, job.generation.0)
+}

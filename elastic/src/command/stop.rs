@@ -1,0 +1,213 @@
+//! `elastic stop` and `elastic resume`.
+
+use std::{
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use actors::{
+    agent::Response,
+    unstable::{JobRecord, admin::Request},
+};
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use job::{
+    Step,
+    unstable::record::{Condition, Overview},
+};
+
+use super::{
+    counted, fail,
+    hold::Hold,
+    job::{Agents, Recorded},
+    print_line,
+    remote::RemoteArgs,
+};
+use crate::{
+    cli::{StopArgs, Target},
+    exit::Exit,
+};
+
+const POLL: Duration = Duration::from_millis(500);
+/// A job that still trains after this time has missed the stop, or a node has resumed it. Nodes find
+/// a hold within a minute.
+const STILL_TRAINING: Duration = Duration::from_secs(90);
+/// The polls in a row that may find neither a node nor a record.
+const MAX_MISSES: u32 = 5;
+
+// Not a part of `StopArgs`, which programs build by literal. clap would take a doc comment here for
+// the description of the command.
+#[derive(Default, Args)]
+#[command(next_help_heading = None)]
+pub(super) struct StopFlags {
+    /// Return when the job has stopped: with 0 if its state is saved, and with 1 if steps are lost.
+    #[arg(long, conflicts_with = "join")]
+    wait: bool,
+    /// Make nodes that start exit with 130, until `elastic resume`. No node needs to be running.
+    #[arg(long, conflicts_with = "join")]
+    hold: bool,
+}
+
+impl StopFlags {
+    pub(super) fn add_to(cli: Command) -> Command {
+        cli.mut_subcommands(|command| match command.get_name() {
+            "stop" => Self::augment_args(command),
+            _ => command,
+        })
+    }
+
+    pub(super) fn of(matches: &ArgMatches) -> Self {
+        let stop = matches.subcommand_matches("stop");
+        stop.and_then(|stop| Self::from_arg_matches(stop).ok()).unwrap_or_default()
+    }
+}
+
+pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs, flags: &StopFlags) -> Exit {
+    let dump = &args.target.dump_folder;
+    // First, so that a node that starts after the stop finds it.
+    if flags.hold
+        && let Err(exit) = set_hold(dump, remote)
+    {
+        return exit;
+    }
+    let mut job = Agents::new(dump, remote);
+    match job.try_ask(&Request::Stop) {
+        Ok(Response::Accepted(text)) => print_line(&text),
+        Ok(Response::Refused(why)) => return fail(Exit::Failed, &why),
+        Ok(_) => return fail(Exit::Failed, &"the agent sent an unexpected response"),
+        Err(unanswered) => {
+            let Recorded { why, record, .. } = job.look_up(unanswered);
+            match record.map(|record| record.overview) {
+                Some(overview) if flags.wait && is_over(&overview) => {
+                    return verdict(&overview, Step(0));
+                }
+                Some(overview) if flags.hold && is_over(&overview) => {}
+                Some(_) if flags.hold => {
+                    print_line(&format!(
+                        "{why}. Its nodes find the hold within a minute, and stop"
+                    ));
+                }
+                _ => return fail(Exit::NoJob, &why),
+            }
+        }
+    }
+    if flags.wait { wait(&mut job) } else { Exit::Finished }
+}
+
+fn set_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
+    let (hold, _) = hold_of(dump, remote)?;
+    hold.set().map_err(|error| fail(Exit::Failed, &format!("cannot hold the job: {error}")))?;
+    print_line(&format!("the job is on hold until `{}`", hold.resume_command()));
+    Ok(())
+}
+
+/// Also returns the job, unless it was removed from under its hold.
+fn hold_of(dump: &Path, remote: &RemoteArgs) -> Result<(Hold, Option<Overview>), Exit> {
+    let folder = remote.folder(dump).map_err(|why| fail(Exit::NoJob, &why))?;
+    let hold = Hold::new(folder.root());
+    let record = JobRecord::read(&folder).map_err(|why| fail(Exit::NoJob, &why))?;
+    if record.is_some() || hold.is_set() {
+        return Ok((hold, record.map(|record| record.overview)));
+    }
+    let root = folder.root().display();
+    let why =
+        format!("no job in {root}: pass the job's checkpoint.folder with --checkpoint-folder");
+    Err(fail(Exit::NoJob, &why))
+}
+
+/// Waits until no node answers any more, and the record says how the job has ended.
+fn wait(job: &mut Agents<'_>) -> Exit {
+    let asked = Instant::now();
+    let mut reached = Step(0);
+    let mut misses = 0;
+    loop {
+        let overview = match job.status() {
+            Ok(status) => Ok(Overview::of(&status.job)),
+            Err(unanswered) => match job.look_up(unanswered) {
+                Recorded { record: Some(record), .. } if is_over(&record.overview) => {
+                    return verdict(&record.overview, reached);
+                }
+                Recorded { record, why, .. } => record.map(|record| record.overview).ok_or(why),
+            },
+        };
+        match overview {
+            Ok(now) if now.condition == Condition::Training && asked.elapsed() > STILL_TRAINING => {
+                let why = "the job is still training. If a node that started has resumed it, use \
+                           `elastic stop --hold`";
+                return fail(Exit::Failed, &why);
+            }
+            Ok(now) => {
+                reached = reached.max(now.step);
+                misses = 0;
+            }
+            Err(why) if misses == MAX_MISSES => return fail(Exit::NoJob, &why),
+            Err(_) => misses += 1,
+        }
+        thread::sleep(POLL);
+    }
+}
+
+fn is_over(job: &Overview) -> bool {
+    job.condition.has_ended() || job.condition == Condition::Silent
+}
+
+/// `reached` is the latest step that was seen while waiting.
+fn verdict(job: &Overview, reached: Step) -> Exit {
+    let reached = reached.max(job.step);
+    let saved = job.checkpoint.unwrap_or_default();
+    let kept = match job.checkpoint {
+        Some(step) => format!("its latest checkpoint is step {step}"),
+        None => "it has no checkpoint".into(),
+    };
+    let result = match job.condition {
+        Condition::Finished => Ok(format!("the job finished at step {}", job.step)),
+        Condition::Failed => {
+            Err(format!("the job failed: {}; {kept}", job.reason.as_deref().unwrap_or_default()))
+        }
+        Condition::Silent => Err(format!("the job's nodes ended without a stop; {kept}")),
+        _ if reached == Step(0) => Ok("the job has stopped before its first step".into()),
+        _ if saved >= reached => Ok(format!("the job has stopped, and step {saved} is saved")),
+        _ => Err(format!("the job has stopped without saving step {reached}; {kept}")),
+    };
+    match result {
+        Ok(line) => {
+            print_line(&line);
+            Exit::Finished
+        }
+        Err(why) => fail(Exit::Failed, &why),
+    }
+}
+
+#[derive(Args)]
+struct ResumeArgs {
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) fn resume_command() -> Command {
+    ResumeArgs::augment_args(Command::new("resume"))
+        .about("Let nodes start again after `elastic stop --hold`")
+}
+
+pub(super) fn resume(matches: &ArgMatches) -> Option<Exit> {
+    let args = ResumeArgs::from_arg_matches(matches.subcommand_matches("resume")?).ok()?;
+    let remote = RemoteArgs::of(matches).ok()?;
+    Some(lift_hold(&args.target.dump_folder, &remote).err().unwrap_or(Exit::Finished))
+}
+
+fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
+    let (hold, job) = hold_of(dump, remote)?;
+    let was_held = hold
+        .lift(job.as_ref())
+        .map_err(|error| fail(Exit::Failed, &format!("cannot lift the hold: {error}")))?;
+    let change = if was_held { "the hold is lifted" } else { "the job is not on hold" };
+    let next = match job {
+        Some(job) if job.condition == Condition::Finished => "; it has finished".into(),
+        Some(job) if job.condition.has_ended() => {
+            format!(": start {} to continue it", counted(job.capacity.needed as usize, "node"))
+        }
+        _ => String::new(),
+    };
+    print_line(&format!("{change}{next}"));
+    Ok(())
+}
