@@ -118,6 +118,7 @@ fn only_the_leader_polls_and_a_login_node_needs_the_token() {
 
     says(fleet.login(&["stop", "--checkpoint-folder", &url]), 4, "needs the join token");
     says(ask(&fleet, &["stop"], "the secret of another fleet"), 4, "to this join token");
+    says(fleet.login(&["status", "--checkpoint-folder", &url]), 4, "training at step");
     let text = ask(&fleet, &["status", "--json"], TOKEN).1;
     let status: Value = serde_json::from_str(&text).expect(&text);
     assert_eq!(status["job"]["state"], "running");
@@ -148,6 +149,8 @@ fn only_the_leader_polls_and_a_login_node_needs_the_token() {
     assert_eq!([1, 2, 3].map(|node| fleet.exit_code(node)), [130; 3]);
     assert!(fleet.wait_saved(0) >= step);
     says(ask(&fleet, &["status"], TOKEN), 4, "the job was stopped");
+    says(fleet.login(&["events", "--checkpoint-folder", &url]), 0, "n4 leaves");
+    says(fleet.login(&["report", "--checkpoint-folder", &url]), 0, "report.html");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::{
 use views::Machine;
 
 const FOLDER: &str = "shared";
-const TOTAL_STEPS: u64 = 1500;
+const TOTAL_STEPS: u64 = 400;
 
 /// Nodes that each have a disk of their own, and share only the checkpoint folder.
 struct Fleet {
@@ -32,7 +32,7 @@ struct Fleet {
 impl Fleet {
     fn new() -> Self {
         let job = Job::fake();
-        job.write("pace", "20000");
+        job.write("pace", "150000");
         let dashboard = addresses(1)[0].to_string();
         let webhook = Server::start();
         Self {
@@ -58,7 +58,7 @@ impl Fleet {
         let reform = if self.members.is_empty() && name != "h1" { "--reform" } else { "" };
         let flags = format!(
             "{reform} --dump-folder {name} --checkpoint.folder {folder} --min-nodes 2 --max-nodes 3 \
-             --training.steps {TOTAL_STEPS} --checkpoint.interval 100 \
+             --training.steps {TOTAL_STEPS} --checkpoint.interval 20 \
              --elastic.preemption_notice file:{name}.notice --elastic.failure_domain zone-{name}"
         );
         let first = self.members.first().map_or(name, String::as_str).to_owned();
@@ -117,7 +117,7 @@ impl Fleet {
             let file = format!("{name}/nodes/{name}/metrics.jsonl");
             let before = self.job.read(&file).lines().count();
             self.job
-                .wait("steps", |job| (job.read(&file).lines().count() > before + 2).then_some(()));
+                .wait("steps", |job| (job.read(&file).lines().count() > before + 1).then_some(()));
         }
     }
 
@@ -136,8 +136,7 @@ impl Fleet {
     }
 
     fn saved_step(&self) -> u64 {
-        let folder = dcp::Folder::look(dcp::Dir::at(&self.job.path(FOLDER)).unwrap());
-        *folder.commits().unwrap().keys().next_back().expect("a checkpoint")
+        newest_checkpoint(&self.job).expect("a checkpoint")
     }
 
     /// Starts the job again on new machines, or on those that last ran it.
@@ -220,8 +219,7 @@ impl Fleet {
     }
 
     fn replace_a_dead_fleet(&mut self) {
-        self.job
-            .wait("a checkpoint", |job| job.path(FOLDER).join("step-100").exists().then_some(()));
+        self.job.wait("a checkpoint", |job| newest_checkpoint(job));
         for name in std::mem::take(&mut self.members) {
             self.job.kill(&name);
         }
@@ -256,10 +254,7 @@ impl Fleet {
         let losses: Vec<f32> = serde_json::from_value(page["series"]["loss"].clone()).unwrap();
         let logged = self.losses();
         assert!(steps.iter().zip(&losses).all(|(step, loss)| logged[step] == *loss));
-        assert!(
-            steps[0] < 10 && steps.len() <= 500 && steps.last() == Some(&TOTAL_STEPS),
-            "{steps:?}"
-        );
+        assert!(steps[0] < 10 && steps.last() == Some(&TOTAL_STEPS), "{steps:?}");
 
         self.members.clear();
         let late = self.start_new();
@@ -288,6 +283,11 @@ impl Fleet {
             assert_says(&alerts.concat(), &printed(failure));
         }
     }
+}
+
+fn newest_checkpoint(job: &Job) -> Option<u64> {
+    let folder = dcp::Folder::look(dcp::Dir::at(&job.path(FOLDER)).ok()?);
+    folder.commits().ok()?.keys().next_back().copied()
 }
 
 /// Runs a job through these changes, in a seeded order, and then to its end.

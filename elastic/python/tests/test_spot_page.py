@@ -156,7 +156,8 @@ def alerts(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]
 def status(machine: str) -> Any:
     """None while that machine's node is not running."""
     command = ["elastic", "status", "--json", f"--dump-folder={machine}/outputs"]
-    return json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "null")
+    answer = subprocess.run(command, capture_output=True, check=False)
+    return json.loads(answer.stdout) if answer.returncode == 0 else None
 
 
 def await_training(nodes: dict[str, Process]) -> dict[str, int]:

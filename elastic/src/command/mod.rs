@@ -161,8 +161,8 @@ fn command_line() -> clap::Command {
     let scale = WorkerArgs::augment_args(clap::Command::new("scale"))
         .about("Measure what each phase of a large job costs one rank (runs elastic-worker)");
     let added = [
-        RemoteArgs::add_to,
         job::events::DetailArgs::add_to,
+        RemoteArgs::add_to,
         ExamplesArgs::add_to,
         plan::FormatArgs::add_to,
         init::StarterArgs::add_to,

@@ -105,7 +105,9 @@ fn condition_lines(job: &Overview) -> Vec<String> {
 fn overview_of(status: &Status, agents: &[Status]) -> Overview {
     let leader = agents.iter().find(|agent| status.leader.as_ref() == Some(&agent.node));
     let mut overview = Overview::of(&leader.unwrap_or(status).job);
-    let workers = agents.iter().flat_map(|agent| &agent.workers);
+    // A worker that stands by keeps its last step.
+    let workers =
+        agents.iter().flat_map(|agent| &agent.workers).filter(|worker| worker.rank.is_some());
     if let Some(worker) = workers.max_by_key(|worker| worker.step)
         && let Some(step) = worker.step
     {

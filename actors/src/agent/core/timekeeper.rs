@@ -201,6 +201,8 @@ impl Agent {
                 Effect::Record(Record::Step(_, progress)) => {
                     let step = self.step_just_applied(progress.step);
                     self.cx.time.clock.on_step(Some(step), self.cx.now());
+                    // That validation has been rolled back.
+                    self.cx.time.validation.take_if(|(after, _)| *after > progress.step);
                     self.cx.time.curve.push(Point::new(self.cx.job.era, progress, step.at));
                 }
                 Effect::Notice(Notice::Validated { step, loss }) => {

@@ -80,6 +80,10 @@ fn check(state: &JobState, expected: &[(&str, u64)]) {
     assert_eq!(spent, expected);
 }
 
+fn pauses(state: &JobState) -> Vec<u64> {
+    state.incidents.with_pauses().map(|(_, pause)| pause.micros()).collect()
+}
+
 #[test]
 fn obs_1_each_part_of_an_incident_has_its_kind() {
     let mut state = job();
@@ -126,6 +130,8 @@ fn obs_1_each_part_of_an_incident_has_its_kind() {
         ],
     );
     assert_eq!(state.incidents().len(), 2, "waiting and going on are one incident");
+    // OBS-2: from the last step to the start of the next, or to now.
+    assert_eq!(pauses(&state), [550, 1_000]);
 }
 
 #[test]
@@ -192,6 +198,7 @@ fn obs_1_a_new_era_continues_the_history_and_its_pause_is_an_incident() {
     let [incident] = state.incidents() else { panic!("{:?}", state.incidents()) };
     assert_eq!((incident.cause.as_str(), incident.failure), ("lost all", true));
     assert_eq!((incident.noticed, incident.steps_redone), (Timestamp(5_000), 10));
+    assert_eq!(pauses(&state), [4_000]);
     assert_eq!((state.founded, state.eras_of_incident(0)), (Timestamp(0), (Era(0), Era(1))));
 }
 

@@ -22,7 +22,7 @@ use crate::{
 pub(in crate::command) struct DetailArgs {
     /// Also print why each layout was chosen, and each rank's last operations before a failed
     /// collective.
-    #[arg(long, short, help_heading = "Options")]
+    #[arg(long, short)]
     verbose: bool,
 }
 
