@@ -39,19 +39,13 @@ setup: |
 run: |
   rdma=
   if [ -d /dev/infiniband ]; then rdma="--device /dev/infiniband --ulimit memlock=-1"; fi
-  # Gives up after ten short runs in a row. That outlasts a preemption notice, so that SkyPilot sees
-  # a lost machine and not a failed task.
-  short_runs=0
-  while true; do
-    SECONDS=0 code=0
-    docker run --rm --gpus all --network host --ipc host --cap-add SYS_NICE $rdma \
-      --env ELASTIC_TOKEN --env AWS_REGION --volume ~/job.toml:/job.toml:ro "$IMAGE" \
-      run /job.toml --nodes 3:4 --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
-      --checkpoint.folder "$CHECKPOINTS" --training.dataset_path "$DATASET" \
-      --elastic.device cuda --training.mixed_precision_param bfloat16 \
-      --training.mixed_precision_reduce bfloat16 --elastic.preemption_notice aws || code=$?
-    case $code in 0 | 2 | 3 | 77 | 130) exit "$code" ;; esac
-    short_runs=$((SECONDS < 1800 ? short_runs + 1 : 0))
-    if [ "$short_runs" -ge 10 ]; then exit 1; fi
-    sleep 30
-  done
+  code=0
+  docker run --rm --gpus all --network host --ipc host --cap-add SYS_NICE $rdma \
+    --env ELASTIC_TOKEN --env AWS_REGION --volume ~/job.toml:/job.toml:ro "$IMAGE" \
+    run /job.toml --restart --nodes 3:4 --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
+    --checkpoint.folder "$CHECKPOINTS" --training.dataset_path "$DATASET" \
+    --elastic.device cuda --training.mixed_precision_param bfloat16 \
+    --training.mixed_precision_reduce bfloat16 --elastic.preemption_notice aws || code=$?
+  # This outlasts a preemption notice, so that SkyPilot sees a lost machine and not a failed task.
+  if [ "$code" = 75 ]; then sleep 300; fi
+  exit "$code"

@@ -32,6 +32,8 @@ const POLL: Duration = Duration::from_millis(500);
 /// A job that still trains after this time has missed the stop, or a node has resumed it. Nodes find
 /// a hold within a minute.
 const STILL_TRAINING: Duration = Duration::from_secs(90);
+/// The same for a job that waits, as for a quorum.
+const STILL_WAITING: Duration = Duration::from_secs(900);
 /// The polls in a row that may find neither a node nor a record.
 const MAX_MISSES: u32 = 5;
 
@@ -64,13 +66,18 @@ impl StopFlags {
 
 pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs, flags: &StopFlags) -> Exit {
     let dump = &args.target.dump_folder;
+    let mut job = Agents::new(dump, remote);
+    if (flags.hold || flags.wait)
+        && let Err(why) = check_folder(&mut job, dump, remote)
+    {
+        return fail(Exit::Usage, &why);
+    }
     // First, so that a node that starts after the stop finds it.
     if flags.hold
         && let Err(exit) = set_hold(dump, remote)
     {
         return exit;
     }
-    let mut job = Agents::new(dump, remote);
     match job.try_ask(&Request::Stop) {
         Ok(Response::Accepted(text)) => print_line(&text),
         Ok(Response::Refused(why)) => return fail(Exit::Failed, &why),
@@ -92,6 +99,22 @@ pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs, flags: &StopFlags) -> E
         }
     }
     if flags.wait { wait(&mut job) } else { Exit::Finished }
+}
+
+/// The dump folder's `checkpoint` may be left over from another job than the one that runs here.
+fn check_folder(job: &mut Agents<'_>, dump: &Path, remote: &RemoteArgs) -> Result<(), String> {
+    if remote.names_job() {
+        return Ok(());
+    }
+    let folder = remote.folder(dump)?;
+    match (job.status(), JobRecord::read(&folder)) {
+        (Ok(status), Ok(Some(record))) if record.job != status.job.spec.job => Err(format!(
+            "{} belongs to another job than the one that is running: pass its checkpoint.folder \
+             with --checkpoint-folder",
+            folder.root().display()
+        )),
+        _ => Ok(()),
+    }
 }
 
 fn set_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
@@ -131,9 +154,13 @@ fn wait(job: &mut Agents<'_>) -> Exit {
             },
         };
         match overview {
-            Ok(now) if now.condition == Condition::Training && asked.elapsed() > STILL_TRAINING => {
-                let why = "the job is still training. If a node that started has resumed it, use \
-                           `elastic stop --hold`";
+            Ok(now) if asked.elapsed() > patience(now.condition) => {
+                let state = now.condition.label();
+                let reason = now.reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+                let why = format!(
+                    "the job has not stopped, and is {state}{reason}. If a node that started has \
+                     resumed it, use `elastic stop --hold`"
+                );
                 return fail(Exit::Failed, &why);
             }
             Ok(now) => {
@@ -144,6 +171,15 @@ fn wait(job: &mut Agents<'_>) -> Exit {
             Err(_) => misses += 1,
         }
         thread::sleep(POLL);
+    }
+}
+
+/// The job itself limits the time for its save.
+fn patience(condition: Condition) -> Duration {
+    match condition {
+        Condition::Training => STILL_TRAINING,
+        Condition::Starting | Condition::Recovering | Condition::WaitingForNodes => STILL_WAITING,
+        _ => Duration::MAX,
     }
 }
 
@@ -165,6 +201,10 @@ fn verdict(job: &Overview, reached: Step) -> Exit {
             Err(format!("the job failed: {}; {kept}", job.reason.as_deref().unwrap_or_default()))
         }
         Condition::Silent => Err(format!("the job's nodes ended without a stop; {kept}")),
+        // It was preempted, or `elastic resume` has followed its stop.
+        _ if job.capacity.wanted > 0 => Err(format!(
+            "no node runs the job, and {kept}. It still wants nodes: use `elastic stop --hold`"
+        )),
         _ if reached == Step(0) => Ok("the job has stopped before its first step".into()),
         _ if saved >= reached => Ok(format!("the job has stopped, and step {saved} is saved")),
         _ => Err(format!("the job has stopped without saving step {reached}; {kept}")),
@@ -197,6 +237,12 @@ pub(super) fn resume(matches: &ArgMatches) -> Option<Exit> {
 
 fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
     let (hold, job) = hold_of(dump, remote)?;
+    if job.as_ref().is_some_and(|job| job.condition == Condition::Stopping)
+        && remote.folder(dump).is_ok_and(|folder| super::remote::is_running(&folder))
+    {
+        let why = "the job is still saving for its stop: run `elastic stop --wait` first";
+        return Err(fail(Exit::Failed, &why));
+    }
     let was_held = hold
         .lift(job.as_ref())
         .map_err(|error| fail(Exit::Failed, &format!("cannot lift the hold: {error}")))?;

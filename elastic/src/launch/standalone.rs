@@ -107,9 +107,6 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
     for node in &mut group.nodes {
         node.kill();
     }
-    if exit == Exit::Left {
-        supervisor::report(Report::StaysOut);
-    }
     if exit == Exit::DoNotRequeue && explosion::has_finished_exploded(config) {
         let _ = leave_weights(config);
     }

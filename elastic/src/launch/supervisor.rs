@@ -44,7 +44,7 @@ const POLL: Duration = Duration::from_millis(100);
 pub(crate) enum Report {
     /// `--fresh` has taken effect, and must not do so again.
     StartedFresh,
-    /// It was drained, quarantined or told to leave.
+    /// It was drained, quarantined or told to leave, or its job was told to stop.
     StaysOut,
 }
 
@@ -80,12 +80,12 @@ pub(crate) fn report(report: Report) {
     }
 }
 
-/// The path of the pipe, if this process is the child of a supervisor.
+/// The path of the pipe, if this process is the child of a supervisor, or one of its local nodes.
 fn pipe() -> Option<String> {
     let value = env::var(PIPE).ok()?;
     let (pid, fd) = value.split_once(':')?;
     let is_parent = pid == std::os::unix::process::parent_id().to_string();
-    is_parent.then(|| format!("/proc/{pid}/fd/{fd}"))
+    (is_parent || env::var_os(super::STANDALONE).is_some()).then(|| format!("/proc/{pid}/fd/{fd}"))
 }
 
 pub(crate) fn supervise(args: &RunArgs) -> Status {

@@ -11,7 +11,7 @@ use crate::{
     mesh::Mesh,
     plan::{Member, Purpose, Shard},
     planner::{
-        Limits, Observed,
+        Limits, Observed, ending,
         handover::{self, Save},
         layout,
         mesh::{self, is_training},
@@ -137,10 +137,16 @@ pub(super) fn has_memory(state: &JobState, view: &Observed, ranks: &[Member]) ->
     // A script is measured in its first step, and a non-writer cannot load the checkpoint before it.
     let cannot_be_measured =
         costs.model.is_script && given.activations.is_none() && !state.checkpoints.is_empty();
-    let only_saves = reached(state, view) >= state.spec.total_steps;
     is_no_larger(state, mesh)
         || costs.fits(mesh, given)
-        || ((cannot_be_measured || only_saves) && view.pricing.holds_state(mesh))
+        || ((cannot_be_measured || only_saves(state, view)) && view.pricing.holds_state(mesh))
+}
+
+/// Whether the job holds the state of its last step, so that it only has to save it.
+fn only_saves(state: &JobState, view: &Observed) -> bool {
+    let restored = state.seal.as_ref().map_or(state.committed, |seal| seal.restore.step());
+    let trained = if is_training(state, view) { reached(state, view) } else { restored };
+    trained >= ending::last_step(state, view) && mesh::can_save(state, view)
 }
 
 /// Whether the ranks of `mesh` hold no more state than those of the newest plan.

@@ -65,11 +65,13 @@ impl Unanswered {
             }
             _ => None,
         };
+        let hold = Hold::new(folder.root());
+        // It keeps its nodes until it has saved.
         if let Some(why) = unreachable {
-            return Recorded::new(format!("the job is running, but {why}"), Some(record));
+            let why = format!("the job is running, but {why}");
+            return Recorded { why, record: Some(record), is_held: hold.is_set() };
         }
         record.overview.mark_silent();
-        let hold = Hold::new(folder.root());
         let is_held = hold.apply_to(&mut record.overview);
         let why = match self.local {
             Some(why) => why,

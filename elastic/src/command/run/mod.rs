@@ -46,6 +46,7 @@ use job::{
     NodeId,
     failure::FailureKind,
     state::{JobState, Standing},
+    unstable::record::StopCause,
 };
 use transport::control::JoinToken;
 
@@ -73,7 +74,9 @@ use crate::{
 /// Runs this node, or a group of nodes.
 pub(super) fn run(args: RunArgs) -> Status {
     // Before the driver, the model and the data, which may take minutes.
-    if let Some(config) = without_script(&args).filter(|_| std::env::var_os(STANDALONE).is_none())
+    if std::env::var_os(STANDALONE).is_none()
+        && args.config.as_deref().is_none_or(Path::is_file)
+        && let Some(config) = without_script(&args)
         && let hold = Hold::new(&config.checkpoint_folder())
         && hold.is_set_promptly()
     {
@@ -140,6 +143,11 @@ pub(super) fn run(args: RunArgs) -> Status {
         } else {
             unfit::exit(&resolved.config, exit)
         };
+    }
+    // `--fresh` would move a hold aside with its job.
+    let hold = Hold::new(&resolved.config.checkpoint_folder());
+    if args.fresh && hold.is_set() {
+        return hold.refuse().into();
     }
     match args.standalone {
         Some(nodes) => {
@@ -246,7 +254,9 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
     {
         return fail(Exit::Usage, &why).into();
     }
-    supervisor::report(Report::StartedFresh);
+    if std::env::var_os(STANDALONE).is_none() {
+        supervisor::report(Report::StartedFresh);
+    }
     let download = || initial::prefetch(config).and_then(|()| initial::replace_purged(config));
     let checkpoints = || Some(config.checkpoint_folder());
     if options.founds
@@ -360,8 +370,7 @@ async fn serve(
         // A node that learned of the end from the ledger holds an outdated state.
         state.take_if(|state| !matches!(state.phase, job::state::Phase::Finished(_)));
     }
-    let has_left = |ended: &Ended| ended.outcome == Outcome::Left && ended.state.is_some();
-    if received.any() || kind == FailureKind::Quarantined || ended.as_ref().is_ok_and(has_left) {
+    if stays_out(ended.as_ref().ok(), kind, received) {
         supervisor::report(Report::StaysOut);
     }
     let summarize = |path: &PathBuf| summary::write(path, &node, &ended, config, started.elapsed());
@@ -440,6 +449,20 @@ async fn serve(
         }
     };
     exit.into()
+}
+
+/// Whether `--restart` must not undo this end, whatever its exit code.
+fn stays_out(ended: Option<&Ended>, kind: FailureKind, received: &signals::Received) -> bool {
+    let job = ended.and_then(|ended| ended.state.as_ref());
+    let has_left = job.is_some() && ended.is_some_and(|ended| ended.outcome == Outcome::Left);
+    let has_failed = ended.is_some_and(|ended| matches!(ended.outcome, Outcome::Failed(..)));
+    let has_failed_to_stop =
+        has_failed && job.is_some_and(|job| job.stop_cause() == Some(StopCause::Request));
+    // One node of a local group does not decide for the others.
+    let is_alone = std::env::var_os(STANDALONE).is_none();
+    received.preempted.get().is_some()
+        || has_failed_to_stop
+        || (is_alone && (received.any() || has_left || kind == FailureKind::Quarantined))
 }
 
 /// Whether nobody asked this node for the stop, so that a scheduler should start it again: it had
