@@ -34,6 +34,12 @@ pub(super) struct WritersSave {
     /// The nodes that were evicted during a partition, since the newest seal. They cannot know
     /// whether the others have trained on.
     cut_off: BTreeSet<NodeId>,
+    /// When a machine was last taken at the end of its notice.
+    reclaimed: Micros,
+    /// The nodes that have ever had the job's folder.
+    had_folder: BTreeSet<usize>,
+    /// One of them has lost it, which has turned recovery from quorum loss off.
+    is_recovery_off: bool,
     /// The messages of all `node_excluded` alerts.
     alerts: String,
 }
@@ -56,6 +62,9 @@ impl WritersSave {
             could_write: Vec::new(),
             replaced_workers: 0,
             cut_off: BTreeSet::new(),
+            reclaimed: 0,
+            had_folder: BTreeSet::new(),
+            is_recovery_off: false,
             alerts: String::new(),
         }
     }
@@ -136,12 +145,19 @@ impl Invariant for WritersSave {
                 self.cut_off.insert(node.clone());
             }
             Seen::Fact { event: Event::Sealed { .. }, .. } => self.cut_off.clear(),
+            Seen::Fact { event: Event::ReformingSet(reforming), .. } => {
+                let mut members = (0..world.nodes()).filter(|node| is_member(world, *node));
+                self.is_recovery_off =
+                    !reforming.automatic && members.all(|node| self.had_folder.contains(&node));
+            }
             Seen::AgentExited { node, .. } => {
                 self.orders.borrow_mut().notices.remove(node);
             }
             Seen::Announced { event: "node_excluded", message } => self.alerts += message,
             // A node that starts while the job can show no sign of life restarts it (LG-3).
-            Seen::EraBegun { node, .. } if self.able_for(world) < self.bound => {
+            Seen::EraBegun { node, .. }
+                if self.able_for(world) < self.bound || self.is_recovery_off =>
+            {
                 let has_worker = |worker: &Worker| worker.node == *node && lives(worker);
                 if !world.workers().iter().any(has_worker) {
                     self.replaced_workers = world.workers().len();
@@ -161,7 +177,15 @@ impl Invariant for WritersSave {
                     Some((given, deadline)) if world.now() >= deadline => deadline - given - SECOND,
                     _ => Micros::MAX,
                 };
+                // That was a failure too, unless this machine is taken with the same notice.
+                let was_disturbed = notice.is_some_and(|(given, deadline)| {
+                    (given..deadline - SECOND).contains(&self.reclaimed)
+                });
+                if notice.is_some_and(|(_, deadline)| world.now() >= deadline) && !was_disturbed {
+                    self.reclaimed = world.now();
+                }
                 if self.able_for(world) >= needed
+                    && !was_disturbed
                     && !newest.is_saved(world)
                     && newest.is_known_to(world, lived)
                     && !newest.is_held_by(world, lives)
@@ -178,6 +202,7 @@ impl Invariant for WritersSave {
 
     fn watch(&mut self, world: &World) -> Result<(), String> {
         let now = world.now();
+        self.had_folder.extend((0..world.nodes()).filter(|node| world.can_write(*node)));
         if !self.is_able(world) {
             self.unable = now;
         }
