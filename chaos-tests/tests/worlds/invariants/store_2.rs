@@ -14,6 +14,8 @@ use crate::{chronicle::Chronicle, scripted::SECOND};
 
 /// A node may leave because it counts on one whose loss is too recent to be known.
 const UNNOTICED: Micros = 3 * SECOND;
+/// The requests that claim an era, on the slowest bucket.
+const SLOW_CLAIM: Micros = 10 * SECOND;
 
 pub(super) struct WritersSave {
     orders: Rc<RefCell<Orders>>,
@@ -40,6 +42,8 @@ pub(super) struct WritersSave {
     had_folder: BTreeSet<usize>,
     /// One of them has lost it, which has turned recovery from quorum loss off.
     is_recovery_off: bool,
+    /// The newest state was saved when the latest partition ended.
+    was_saved_in_partition: bool,
     /// The messages of all `node_excluded` alerts.
     alerts: String,
 }
@@ -65,6 +69,7 @@ impl WritersSave {
             reclaimed: 0,
             had_folder: BTreeSet::new(),
             is_recovery_off: false,
+            was_saved_in_partition: false,
             alerts: String::new(),
         }
     }
@@ -154,6 +159,14 @@ impl Invariant for WritersSave {
                 self.orders.borrow_mut().notices.remove(node);
             }
             Seen::Announced { event: "node_excluded", message } => self.alerts += message,
+            // The claim of this era was under way when a partition healed. Only later steps are lost.
+            Seen::EraBegun { .. }
+                if self.was_saved_in_partition
+                    && (1..SLOW_CLAIM)
+                        .contains(&world.now().saturating_sub(self.orders.borrow().cut_until)) =>
+            {
+                self.replaced_workers = world.workers().len();
+            }
             // A node that starts while the job can show no sign of life restarts it (LG-3).
             Seen::EraBegun { node, .. }
                 if self.able_for(world) < self.bound || self.is_recovery_off =>
@@ -203,6 +216,9 @@ impl Invariant for WritersSave {
     fn watch(&mut self, world: &World) -> Result<(), String> {
         let now = world.now();
         self.had_folder.extend((0..world.nodes()).filter(|node| world.can_write(*node)));
+        if now < self.orders.borrow().cut_until {
+            self.was_saved_in_partition = self.newest.is_saved(world);
+        }
         if !self.is_able(world) {
             self.unable = now;
         }
