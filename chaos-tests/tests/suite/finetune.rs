@@ -43,6 +43,14 @@ impl User {
         fs::write(self.run.folder().join(name), text).unwrap();
     }
 
+    /// Unpacks a fixture.
+    fn unpack(&self, name: &str) {
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name);
+        let mut tar = Command::new("tar");
+        tar.arg("-xzf").arg(archive).current_dir(self.run.folder());
+        check(0, tar);
+    }
+
     fn remove(&self, name: &str) {
         fs::remove_dir_all(self.run.folder().join(name)).unwrap();
     }
@@ -175,6 +183,38 @@ fn campaign_records_give_the_tokens_of_transformers() {
     User::new(0).python("records.py", &[elastic().to_str().unwrap(), "49", "490"]);
 }
 
+/// Compares the chats of `seeds` under TRL's templates, or under those of `models` on the hub.
+fn compare_chats(seeds: &str, models: &[&str]) {
+    User::new(0).python("chats.py", &[&[elastic().to_str().unwrap(), seeds], models].concat());
+}
+
+/// `ELASTIC_CHAT_SEEDS=1000..1200` chooses a campaign's seeds.
+fn chat_seeds(default: &str) -> String {
+    std::env::var("ELASTIC_CHAT_SEEDS").unwrap_or_else(|_| default.into())
+}
+
+#[test]
+fn chats_are_those_of_apply_chat_template() {
+    compare_chats("0..8", &[]);
+}
+
+#[test]
+#[ignore = "campaign: every template of TRL"]
+fn campaign_chats_are_those_of_apply_chat_template() {
+    compare_chats(&chat_seeds("8..240"), &[]);
+}
+
+#[test]
+#[ignore = "downloads the templates that TRL lacks from the Hugging Face hub"]
+fn campaign_chats_are_those_of_hub_templates() {
+    let models = [
+        "HuggingFaceTB/SmolLM3-3B",
+        "ibm-granite/granite-3.3-2b-instruct",
+        "ibm-granite/granite-4.0-350m",
+    ];
+    compare_chats(&chat_seeds("0..30"), &models);
+}
+
 #[test]
 fn printed_examples_show_the_loss_mask_and_no_terminal_escapes() {
     let user = User::new(0);
@@ -204,10 +244,7 @@ ignored fields: "\u{9b}id"
 #[test]
 fn a_stored_job_resumes_on_the_examples_that_it_began_with() {
     let user = User::new(0);
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("released/27db1be/chats.tar.gz");
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(archive).current_dir(user.run.folder());
-    check(0, tar);
+    user.unpack("27db1be/chats.tar.gz");
     let is_as_before = |flags: &str| {
         let said = user.train(0, &format!("run job.toml --print-examples {flags}"));
         assert_eq!(said.contains("loss | bad"), said.contains("dataset_reader = 1"), "{said}");
@@ -219,6 +256,27 @@ fn a_stored_job_resumes_on_the_examples_that_it_began_with() {
     assert!(!is_as_before("--fresh") && !is_as_before("--training.dataset_reader 2"));
     user.remove("outputs/checkpoint/ledger");
     assert!(is_as_before(""), "a checkpoint without its ledger");
+}
+
+/// Each job has trained for two steps, with a template that closes a conversation, and on a table
+/// with spaces after its commas. `examples.txt` is what its build printed. The cache is not stored.
+#[test]
+fn jobs_of_readers_3_and_4_keep_their_examples_on_a_new_node() {
+    for reader in [3, 4] {
+        let user = User::new(0);
+        user.unpack(&format!("reader-{reader}.tar.gz"));
+        let stored = fs::read_to_string(user.run.folder().join("examples.txt")).unwrap();
+        let is_as_before = |flags: &str| {
+            let said = user.train(0, &format!("run job.toml --print-examples 99 {flags}"));
+            said.starts_with(&stored)
+        };
+        let said = user.train(0, "run job.toml --standalone 1 --training.steps 3");
+        assert!(said.contains("from step 2") && user.result().0 == 3, "{said}");
+        assert!(is_as_before(""), "reader {reader}");
+        assert_eq!(is_as_before("--fresh"), reader == 4);
+        user.remove("outputs/checkpoint/ledger");
+        assert!(is_as_before(""), "a checkpoint of reader {reader} without its ledger");
+    }
 }
 
 #[test]

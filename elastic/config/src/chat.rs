@@ -1,6 +1,7 @@
 //! Turns instructions and conversations into tokens, and marks the responses among them.
 
 mod conversation;
+mod endings;
 mod limits;
 mod python;
 mod rewrite;
@@ -19,8 +20,11 @@ use hub::{
 };
 use minijinja::Value;
 
-pub use self::stop::{Stop, add_litgpt_style, add_prompt_format};
 use self::template::Template;
+pub use self::{
+    endings::Endings,
+    stop::{ALPACA, Stop, add_litgpt_style, add_prompt_format},
+};
 use crate::{Config, Field, schema::PromptStyle};
 
 /// The model's chat template, if it is not in `tokenizer_config.json`.
@@ -111,7 +115,7 @@ impl<'a> Prompter<'a> {
         tokenizer: &'a Tokenizer,
     ) -> Result<Self, String> {
         // The template of an export cannot tell an instruction from its input.
-        let is_exported = files.get(TEMPLATE_FILE).is_some_and(|it| it == stop::ALPACA.as_bytes());
+        let is_exported = files.get(TEMPLATE_FILE).is_some_and(|it| it == ALPACA.as_bytes());
         let is_used = style == PromptStyle::Chat || style == PromptStyle::Auto && !is_exported;
         let template = if is_used { Template::find(files)? } else { None };
         if template.is_none() && style == PromptStyle::Chat {

@@ -19,13 +19,17 @@ pub enum Reader {
     Legacy = 1,
     /// It ignores token ids in examples, and of the marks on a message it knows only `weight`.
     Second = 2,
-    /// That of new jobs. It reads text as [`Self::Second`] does.
-    Current = 3,
+    /// It splits a conversation at each answer if the template ends the last one differently, and
+    /// keeps the spaces after the delimiters of a table. From here on, text is read as by
+    /// [`Self::Second`].
+    Third = 3,
+    /// That of new jobs.
+    Current = 4,
 }
 
 impl Reader {
     /// The newest first.
-    pub const ALL: [Self; 3] = [Self::Current, Self::Second, Self::Legacy];
+    pub const ALL: [Self; 4] = [Self::Current, Self::Third, Self::Second, Self::Legacy];
 
     /// The one that `training.dataset_reader` asks for.
     #[must_use]
@@ -42,8 +46,9 @@ impl Reader {
                 .file_name()?
                 .to_str()
                 .filter(|_| path.parent().is_some_and(|it| it.ends_with(PREPARED)))?;
-            let (reader, stamp) =
-                name.strip_prefix("2-").map_or((Self::Legacy, name), |it| (Self::Second, it));
+            let (number, stamp) = name.split_once('-').unwrap_or(("1", name));
+            let reader =
+                Self::ALL.into_iter().find(|reader| number.parse() == Ok(*reader as u32))?;
             (stamp.len() == 32 && stamp.bytes().all(|it| it.is_ascii_hexdigit())).then_some(reader)
         };
         let entries = mixture::parse(Path::new(&job.training.dataset_path)).unwrap_or_default();

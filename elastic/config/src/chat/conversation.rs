@@ -23,4 +23,11 @@ impl Prompter<'_> {
             None => Err(self.cannot_format()),
         }
     }
+
+    /// Whether the template has this role or key as a string literal.
+    pub fn knows(&self, name: &str) -> bool {
+        let Some(template) = &self.template else { return false };
+        name.starts_with(char::is_alphabetic)
+            && ['\'', '"'].iter().any(|quote| template.mentions(&format!("{quote}{name}{quote}")))
+    }
 }

@@ -18,7 +18,7 @@ use crate::{Config, schema::PromptStyle};
 const GENERATION_FILE: &str = "generation_config.json";
 
 /// Alpaca's prompt as a chat template.
-pub(super) const ALPACA: &str = "{{ bos_token or '' }}{% for m in messages %}\
+pub const ALPACA: &str = "{{ bos_token or '' }}{% for m in messages %}\
     {% if m.role == 'system' %}{{ m.content + '\\n\\n' }}{% elif m.role == 'user' %}\
     {{ 'Below is an instruction that describes a task. Write a response that appropriately \
     completes the request.\\n\\n### Instruction:\\n' + m.content + '\\n\\n### Response:\\n' }}\
@@ -55,17 +55,20 @@ impl Stop {
 }
 
 impl Prompter<'_> {
-    /// What follows each response in training.
+    /// What follows each response in training. The token of a conversation's last one is first.
     pub fn end_of_turn(&self) -> Stop {
-        const ANSWER: &str = "Qz7";
-        let Some(template) = &self.template else { return Stop::eos(self.tokenizer) };
-        let exchange = [message("user", "?"), message("assistant", ANSWER)];
-        let text = template.render(&exchange, None, false).unwrap_or_default().text;
-        let end = text.rsplit_once(ANSWER).unwrap_or_default().1.trim();
-        match self.tokenizer.control_token(end) {
-            Some(token) => Stop { tokens: vec![token], text: None },
-            None => Stop { tokens: Vec::new(), text: (!end.is_empty()).then(|| end.into()) },
+        if self.template.is_none() {
+            return Stop::eos(self.tokenizer);
         }
+        let ending = self.last_ending().unwrap_or_default();
+        let end = ending.trim();
+        let Some(last) = self.tokenizer.control_token(end) else {
+            return Stop { tokens: Vec::new(), text: (!end.is_empty()).then(|| end.into()) };
+        };
+        let earlier = self.endings().and_then(|ends| self.tokenizer.control_token(&ends.earlier));
+        let mut tokens = vec![last];
+        tokens.extend(earlier.filter(|token| *token != last));
+        Stop { tokens, text: None }
     }
 }
 
@@ -108,8 +111,11 @@ pub fn add_prompt_format(job: &Config, files: &mut Assets) -> Result<(), String>
         (CONFIG_FILE, object(files, CONFIG_FILE)),
     ];
     for (name, config) in configs {
-        if let Some(mut config) = config.filter(|config| !eos_ids(config).contains(&id)) {
-            config["eos_token_id"] = json!([eos_ids(&config), vec![id]].concat());
+        let Some(mut config) = config else { continue };
+        let known = eos_ids(&config);
+        let missing = Vec::from_iter(tokens.iter().copied().filter(|id| !known.contains(id)));
+        if !missing.is_empty() {
+            config["eos_token_id"] = json!([known, missing].concat());
             files.insert(name.into(), pretty(&config));
         }
     }
@@ -208,6 +214,7 @@ mod tests {
             ("</a><end>", json!([1, 3]), "<end>"),
             (" </a>", json!([1, 2]), "</a>"),
             ("<end>{{ eos_token }}", json!([1, 3]), "</s>"),
+            ("{{ eos_token if loop.last else '<end>' }}", json!([1, 3]), "</s>"),
         ] {
             let mut files = model(end);
             add_prompt_format(&job(PromptStyle::Auto), &mut files).unwrap();

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use config::chat::Prompter;
+use config::chat::{Endings, Prompter};
 use hub::tokenizer::Tokenizer;
 
 use super::{
-    notes::Remarks,
+    notes::{Remark, Remarks},
     record::{Conversation, Example},
     render::{Chat, prefix},
 };
@@ -31,6 +31,7 @@ pub(super) struct Encoded {
 pub(super) struct Encoder<'a> {
     pub(super) tokenizer: &'a Tokenizer,
     pub(super) prompter: &'a Prompter<'a>,
+    pub(super) endings: Option<Endings>,
     /// The token before a plain text.
     pub(super) prefix: Option<u32>,
     pub(super) max_len: usize,
@@ -90,7 +91,7 @@ impl Encoder<'_> {
         conversation: &Conversation,
         remarks: &mut Remarks,
     ) -> Result<Encoded, String> {
-        let chat = Chat::new(self.prompter, conversation)?;
+        let chat = Chat::new(self.prompter, self.endings.as_ref(), conversation)?;
         chat.check_inputs(remarks);
         let whole = self.head(&chat.whole.text)?;
         let end = whole.get(self.max_len).map_or(usize::MAX, |(_, bytes)| bytes.end);
@@ -100,6 +101,9 @@ impl Encoder<'_> {
             sequences.push(marked(other.as_ref().unwrap_or(&whole), responses));
             Ok(())
         })?;
+        if sequences.len() > 1 {
+            remarks.insert(Remark::Split);
+        }
         let has_excluded = conversation.turns.iter().any(|turn| turn.is_excluded);
         Ok(Encoded { sequences, is_cut, has_excluded, is_plain: false })
     }

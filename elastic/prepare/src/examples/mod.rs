@@ -105,11 +105,11 @@ pub fn prepared(
 ) -> Result<PathBuf, Error> {
     let (columns, style) = (&config.sft.columns.0, config.sft.prompt_style);
     let has_template = prompter.stamp().is_some();
-    let forms = Forms { columns: Columns::parse(columns)?, style, has_template, reader };
+    let forms = Forms { columns: Columns::parse(columns)?, style, prompter, reader };
     if reader == Reader::Legacy && (!columns.is_empty() || style == PromptStyle::Plain) {
         let setting = if columns.is_empty() { "sft.prompt_style = plain" } else { "sft.columns" };
         return Err(Error::Setting(format!(
-            "{setting} needs training.dataset_reader = 3, but this job has 1: set that key, and \
+            "{setting} needs training.dataset_reader = 4, but this job has 1: set that key, and \
              add --job.reconfigure or --fresh"
         )));
     }
@@ -162,7 +162,13 @@ pub fn prepared(
         let mut builder = Builder {
             recipe: &recipe,
             forms: &forms,
-            encoder: Encoder { tokenizer, prompter, prefix: tokenizer.prefix(), max_len },
+            encoder: Encoder {
+                tokenizer,
+                prompter,
+                endings: if reader > Reader::Third { prompter.endings() } else { None },
+                prefix: tokenizer.prefix(),
+                max_len,
+            },
             legacy: legacy.transpose().map_err(Error::Setting)?.map(Prompter::legacy),
             spools: [spool()?, spool()?],
             staging,
@@ -193,7 +199,7 @@ pub fn prepared(
 
 struct Builder<'a> {
     recipe: &'a Recipe,
-    forms: &'a Forms,
+    forms: &'a Forms<'a>,
     encoder: Encoder<'a>,
     /// Set for [`Reader::Legacy`].
     legacy: Option<Prompter<'a>>,
@@ -237,6 +243,7 @@ impl Builder<'_> {
                         train on plain text with `elastic run`, without sft.enable";
             return Err(Error::input(&input.path, what));
         };
+        let reader = self.forms.reader;
         let (is_legacy, mut batch, mut batch_bytes) = (self.legacy.is_some(), Vec::new(), 0);
         let mut push = |place, record, bytes| {
             batch.push((place, record));
@@ -261,7 +268,7 @@ impl Builder<'_> {
                 },
             )?;
         } else {
-            records::read_objects(table, content, &fields, &mut |place, object, bytes| {
+            records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
                 push(place, Record::Current(object), bytes)
             })?;
         }

@@ -23,6 +23,8 @@ pub(super) enum Remark {
     Truncated,
     /// The chat template leaves this out.
     Dropped(&'static str),
+    /// The conversation became several examples.
+    Split,
     /// A prompt and a completion are joined as they are.
     Unformatted,
     /// This field has no effect.
@@ -83,6 +85,11 @@ impl Notes {
                 Remark::Dropped(part) => {
                     format!("the chat template leaves out {part} in {records}")
                 }
+                Remark::Split => format!(
+                    "the chat template rewrites earlier turns in {records}, so each becomes \
+                     several examples, where TRL makes one: to avoid that, set sft.chat_template to \
+                     a template with {{% generation %}} blocks"
+                ),
                 Remark::Unformatted => format!(
                     "\"prompt\" and \"completion\" are joined as they are in {records}, as in TRL: \
                      prompt the model without a template, or set sft.prompt_style = \"chat\""

@@ -1,7 +1,10 @@
 //! Recognizes the example in a record, in the forms of Alpaca, LLaMA-Factory, OpenAI, ShareGPT and
 //! TRL. Each field is either used or reported.
 
-use config::{chat::Instruction, schema::PromptStyle};
+use config::{
+    chat::{Instruction, Prompter},
+    schema::PromptStyle,
+};
 use minijinja::{Value, value::ValueKind};
 
 use super::{
@@ -37,14 +40,14 @@ pub(super) struct Conversation {
 }
 
 /// The settings that decide what a record means.
-pub(super) struct Forms {
+pub(super) struct Forms<'a> {
     pub(super) columns: Columns,
     pub(super) style: PromptStyle,
-    pub(super) has_template: bool,
+    pub(super) prompter: &'a Prompter<'a>,
     pub(super) reader: Reader,
 }
 
-impl Forms {
+impl Forms<'_> {
     pub(super) fn example(
         &self,
         fields: &[(String, Value)],
@@ -63,7 +66,7 @@ impl Forms {
 }
 
 struct Record<'a> {
-    forms: &'a Forms,
+    forms: &'a Forms<'a>,
     names: Vec<String>,
     values: Vec<Value>,
     /// Indexes of the fields that were read.
@@ -89,7 +92,7 @@ impl Record<'_> {
             }
             self.used.extend((label == "true").then_some(at));
         }
-        if self.forms.reader >= Reader::Current
+        if self.forms.reader >= Reader::Third
             && let Some(ids) = self.integers("input_ids", None)?
         {
             return self.tokens(&ids);
@@ -133,7 +136,7 @@ impl Record<'_> {
             return Ok(Example::Plain { prompt: instruction, completion: output });
         }
         let input = text(self.take(&INPUT))?;
-        if !self.forms.has_template {
+        if self.forms.prompter.stamp().is_none() {
             if self.list(&["history"])?.is_some() {
                 let why = "its \"history\" needs a chat template: set sft.chat_template, or leave \
                            the field out with sft.columns = \"history=\"";
@@ -271,11 +274,11 @@ impl Record<'_> {
 
     fn turns(&self, noun: &str, messages: Vec<Value>) -> Result<Vec<Turn>, String> {
         let parse = |(number, message)| {
-            let marked = |mut turn: Turn| match self.forms.reader >= Reader::Current {
+            let marked = |mut turn: Turn| match self.forms.reader >= Reader::Third {
                 true => turn.read_marks().map(|()| turn),
                 false => Ok(turn),
             };
-            Turn::parse(message, &self.forms.columns)
+            Turn::parse(message, &self.forms.columns, self.forms.prompter)
                 .and_then(marked)
                 .map_err(|why| format!("{noun} {number} {why}"))
         };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use config::chat::{Prompter, Rendered, message};
+use config::chat::{Endings, Prompter, Rendered, message};
 use minijinja::Value;
 
 use super::{
@@ -23,6 +23,7 @@ pub(super) type Emit<'a> = &'a mut dyn FnMut(&str, &[Range<usize>]) -> Result<()
 
 pub(super) struct Chat<'a> {
     prompter: &'a Prompter<'a>,
+    endings: Option<&'a Endings>,
     conversation: &'a Conversation,
     spelling: Spelling,
     messages: Vec<Value>,
@@ -34,13 +35,14 @@ impl<'a> Chat<'a> {
     /// Renders the conversation in the spelling that the template understands.
     pub(super) fn new(
         prompter: &'a Prompter,
+        endings: Option<&'a Endings>,
         conversation: &'a Conversation,
     ) -> Result<Self, String> {
         let turns = &conversation.turns;
         let spelled = |spelling| {
             let messages = turns.iter().map(|turn| turn.message(spelling, &[])).collect();
-            let chat =
-                Self { prompter, conversation, spelling, messages, whole: Rendered::default() };
+            let whole = Rendered::default();
+            let chat = Self { prompter, endings, conversation, spelling, messages, whole };
             Ok::<_, String>(Self { whole: chat.render(&chat.messages, false)?, ..chat })
         };
         let functions: Vec<_> = turns.iter().flat_map(Turn::functions).collect();
@@ -144,7 +146,8 @@ impl<'a> Chat<'a> {
                     "user" => "a user message",
                     "system" => "a system message",
                     "developer" => "a developer message",
-                    _ => "a tool result",
+                    "tool" | "ipython" => "a tool result",
+                    _ => "a message of another role",
                 }));
             }
         }
@@ -194,6 +197,32 @@ impl<'a> Chat<'a> {
         Ok((text, start))
     }
 
+    /// A text that ends with the response at `index`, with the ending that it has in the whole text.
+    fn in_place(&self, text: String, index: usize) -> String {
+        match self.endings {
+            Some(endings) if index + 1 < self.messages.len() => {
+                endings.continued(&text).unwrap_or(text)
+            }
+            _ => text,
+        }
+    }
+
+    /// Whether `longer` only adds to `text`. If it gives the last response another ending, that of
+    /// the `spans` is updated.
+    fn continues(&self, text: &str, longer: &str, spans: &mut [Span]) -> bool {
+        if longer.starts_with(text) {
+            return true;
+        }
+        let continued = self.endings.and_then(|endings| endings.continued(text));
+        match (continued, spans.last_mut()) {
+            (Some(text), Some((_, range))) if longer.starts_with(&text) => {
+                *range = range.start.min(text.len())..text.len();
+                true
+            }
+            _ => false,
+        }
+    }
+
     /// Finds the responses in linear time, by rendering each after only the opening messages and
     /// the previous response. That fails if the pieces do not add up to the whole text.
     fn by_windows(&self, responses: &[usize], end: usize) -> Option<Vec<Span>> {
@@ -201,15 +230,19 @@ impl<'a> Chat<'a> {
         let (first, whole) =
             (*responses.first().filter(|_| responses.len() > 4)?, &self.whole.text);
         let (text, start) = self.last_response(&self.messages[..=first]).ok()?;
+        let text = self.in_place(text, first);
         let mut at = whole.starts_with(&text).then_some(text.len())?;
-        let mut spans = vec![(first, start..at)];
+        let mut spans = vec![(first, start.min(at)..at)];
         for pair in responses.windows(2) {
             if at >= end {
                 break;
             }
             let window = [&self.messages[..first], &self.messages[pair[0]..=pair[1]]].concat();
             let before = self.render(&window[..=first], false).ok()?.text;
+            let before = self.in_place(before, pair[0]);
             let (text, start) = self.last_response(&window).ok()?;
+            let text = self.in_place(text, pair[1]);
+            let start = start.min(text.len());
             let added = text.strip_prefix(&before).filter(|it| whole[at..].starts_with(it))?;
             spans.push((pair[1], at + start.checked_sub(before.len())?..at + added.len()));
             at += added.len();
@@ -234,17 +267,15 @@ impl<'a> Chat<'a> {
             if is_cut {
                 break;
             }
-            if !text.starts_with(&last) {
+            if !self.continues(&last, &text, &mut spans) {
                 finish(&last, &std::mem::take(&mut spans))?;
             }
             spans.push((index, start..text.len()));
             last = text;
         }
         if !spans.is_empty() {
-            finish(
-                if self.whole.text.starts_with(&last) { &self.whole.text } else { &last },
-                &spans,
-            )?;
+            let is_whole = self.continues(&last, &self.whole.text, &mut spans);
+            finish(if is_whole { &self.whole.text } else { &last }, &spans)?;
         }
         Ok(is_cut)
     }

@@ -12,6 +12,9 @@ const CHAT: &str = "{% if tools %}{{ tools | tojson }}{% endif %}{% for m in mes
     {% for c in m.tool_calls %}{{ c.function.name }}{{ c.function.arguments | tojson }}{% endfor %}\
     {% endif %}.{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}{{ suffix }}";
 
+/// Ends a conversation, as the EOS token does in Phi's template.
+const CLOSING: &str = "{{ '#' if not add_generation_prompt }}";
+
 struct Case {
     folder: tempfile::TempDir,
     config: Config,
@@ -204,10 +207,22 @@ fn columns_and_roles_can_have_other_names() {
 
 #[test]
 fn a_typed_table_may_have_spaces_and_short_rows() {
-    let table = "instruction,output, label\nq,a, true\n  \nq,bad, FALSE\n";
-    let case = Case::new(CHAT);
-    let folder = case.prepare(&[("a.csv", table.into())]).unwrap();
-    assert_eq!(text(&folder, Split::Train), "<user>q.<assistant>«a.»");
+    let mut case = Case::new(CHAT);
+    let read = |case: &Case, table: &str| {
+        text(&case.prepare(&[("a.csv", table.into())]).unwrap(), Split::Train)
+    };
+    let plain = "<user>q.<assistant>«a.»";
+    assert_eq!(read(&case, "instruction,output, label\nq,a, true\n  \nq,bad, FALSE\n"), plain);
+    assert_eq!(read(&case, "instruction,output\nq, a\n"), "<user>q.<assistant>« a.»");
+    let spaced = "instruction, input, output\nq, , a\n";
+    assert_eq!(read(&case, spaced), plain);
+    assert_eq!(
+        read(&case, "instruction, output\n\"p, q\", \"a, \"\"b\"\", c\"\n5\" q,  a\n"),
+        "<user>5\" q.<assistant>« a.»\n<user>p, q.<assistant>«a, \"b\", c.»"
+    );
+    assert_eq!(read(&case, "text\nabc\n   \n"), "a«bc»");
+    case.reader = Reader::Third;
+    assert_eq!(read(&case, spaced), "<user>q\n\n .<assistant>« a.»");
 }
 
 #[test]
@@ -256,6 +271,11 @@ fn a_long_conversation_is_not_rendered_once_for_each_response() {
     case.config.training.seq_len = 4096;
     case.check(record.clone(), &"<user>q.<assistant>«a.»".repeat(100), "");
 
+    let mut case = Case::new(&format!("{guard}{CHAT}{CLOSING}"));
+    case.config.training.seq_len = 4096;
+    let exchanges = "<user>q.<assistant>«a.»".repeat(99);
+    case.check(record.clone(), &format!("{exchanges}<user>q.<assistant>«a.#»"), "");
+
     let rewriting = CHAT.replace(
         "{% endif %}.",
         "{% endif %}{{ '!' if loop.last and m.role == 'assistant' else '.' }}",
@@ -264,6 +284,26 @@ fn a_long_conversation_is_not_rendered_once_for_each_response() {
     case.config.training.seq_len = 42;
     let examples = "<user>q.<assistant>a.<user>q.<assistant>«a!»\n<user>q.<assistant>«a!»";
     case.check(record, examples, "truncated 1 record");
+}
+
+#[test]
+fn a_closing_token_splits_a_conversation_only_for_earlier_readers() {
+    let mut case = Case::new(&format!("{CHAT}{CLOSING}"));
+    let exchange = [say("user", "q"), say("assistant", "a")];
+    let record = json!({"messages": [&exchange[..], &exchange[..]].concat()});
+    case.check(record.clone(), "<user>q.<assistant>«a.»<user>q.<assistant>«a.#»", "");
+    case.check(weighted(), "<user>q.<assistant>bad.<user>no.<assistant>«a.#»", "");
+    case.reader = Reader::Third;
+    let examples = "<user>q.<assistant>a.<user>q.<assistant>«a.#»\n<user>q.<assistant>«a.#»";
+    case.check(record, examples, "rewrites earlier turns in 1 record");
+}
+
+#[test]
+fn a_role_is_read_if_the_template_names_it() {
+    let case = Case::new(&format!("{{{{ 'environment' if false }}}}{CHAT}"));
+    let record = |role| json!({"messages": [say(role, "q"), say("assistant", "a")]});
+    case.check(record("environment"), "<environment>q.<assistant>«a.»", "");
+    case.check(record("narrator"), "", "nor one that the chat template names");
 }
 
 #[test]
@@ -283,7 +323,7 @@ fn held_out_files_are_trained_on_only_by_the_legacy_reader() {
 #[test]
 fn a_job_s_dataset_path_tells_its_reader() {
     let mut case = Case::new(CHAT);
-    for reader in [Reader::Legacy, Reader::Current] {
+    for reader in Reader::ALL {
         case.reader = reader;
         let out = case.prepare(&[("a.json", weighted().to_string())]).unwrap();
         assert_eq!(text(&out, Split::Train).contains("«bad.»"), reader == Reader::Legacy);

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use config::chat::Prompter;
 use minijinja::{Value, value::ValueKind};
 use serde::Serialize;
 
@@ -13,7 +14,7 @@ const ROLES: [(&str, &[&str]); 7] = [
     ("system", &[]),
     ("developer", &[]),
     ("user", &["human"]),
-    ("assistant", &["gpt", "chatgpt", "bing", "bard", "model"]),
+    ("assistant", &["gpt", "chatgpt", "bing", "bard", "model", "chatbot"]),
     ("tool", &["observation", "function", "function_response"]),
     ("ipython", &[]),
     ("function_call", &[]),
@@ -21,6 +22,9 @@ const ROLES: [(&str, &[&str]); 7] = [
 
 /// The names of a message's reasoning, in transformers' order of precedence.
 const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
+
+/// OLMo 3's key for tool calls that are text already.
+const WRITTEN_CALLS: &str = "function_calls";
 
 /// The keys by which Axolotl, ms-swift, XTuner and torchtune mark a message, and the value that keeps
 /// it out of the loss.
@@ -64,7 +68,11 @@ impl Turn {
     }
 
     /// Templates would print or drop a malformed message without an error, so it is refused here.
-    pub(super) fn parse(message: Value, columns: &Columns) -> Result<Self, String> {
+    pub(super) fn parse(
+        message: Value,
+        columns: &Columns,
+        prompter: &Prompter,
+    ) -> Result<Self, String> {
         let mut turn = Self::of(entries(&decoded(message)).ok_or("is not an object")?);
         for (key, sharegpt) in [("role", "from"), ("content", "value")] {
             let other = columns.mapped(key).or(turn.get(key).is_none().then_some(sharegpt));
@@ -79,10 +87,11 @@ impl Turn {
         let name = given.trim().to_lowercase();
         let known =
             || ROLES.iter().find(|(role, others)| name == *role || others.contains(&&*name));
-        let Some(&(role, _)) = mapped.or_else(known) else {
+        let role = mapped.or_else(known).map(|(role, _)| *role);
+        let Some(role) = role.or_else(|| prompter.knows(&given).then_some(&given)) else {
             return Err(format!(
-                "has the role {:?}, which is none of {}: name it with sft.columns, such as \
-                 \"assistant=NAME\"",
+                "has the role {:?}, which is none of {}, nor one that the chat template names: name it \
+                 with sft.columns, such as \"assistant=NAME\"",
                 format!("{given:.40}"),
                 ROLES.map(|(role, _)| role).join(", ")
             ));
@@ -93,7 +102,10 @@ impl Turn {
             turn.read_sharegpt_calls()?;
         }
         turn.read_calls()?;
-        if ["content", "tool_calls"].iter().chain(&REASONING).all(|key| turn.get(key).is_none()) {
+        let has = |key: &&str| turn.get(key).is_some();
+        let has_text = ["content", "tool_calls"].iter().chain(&REASONING).any(has)
+            || has(&WRITTEN_CALLS) && prompter.knows(WRITTEN_CALLS);
+        if !has_text {
             return Err("has no text under \"content\" or \"value\"".into());
         }
         turn.read_weight()?;

@@ -6,7 +6,8 @@ use csv::{ByteRecord, Reader, ReaderBuilder};
 use serde_json::Value;
 
 use super::{
-    Content, Error, MAX_RECORD_BYTES, NOT_UTF8, ObjectSink, Place, Sink, select, too_large,
+    Content, Error, MAX_RECORD_BYTES, NOT_UTF8, ObjectSink, Place, Sink, select, spaced::Unspaced,
+    too_large,
 };
 
 const DELIMITERS: [u8; 4] = *b",\t;|";
@@ -17,7 +18,7 @@ const SENTINEL: &[u8] = b"\n\0\xff";
 
 pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), Error> {
     let path = content.path;
-    for_each_row(content, fields, |place, layout, row| {
+    for_each_row(content, fields, false, |place, layout, row| {
         let value = |column: &Option<usize>| match column.and_then(|column| row.get(column)) {
             Some(cell) => std::str::from_utf8(cell).map(Value::from),
             None => Ok(Value::Null),
@@ -27,13 +28,19 @@ pub(super) fn read(content: Content, fields: &[&str], sink: Sink) -> Result<(), 
     })
 }
 
+/// With `skips_spaces`, rows of whitespace are left out, and so is a space after each delimiter if
+/// the header has those.
 pub(super) fn read_objects(
     content: Content,
     fields: &[&str],
+    skips_spaces: bool,
     sink: ObjectSink,
 ) -> Result<(), Error> {
     let path = content.path;
-    for_each_row(content, fields, |place, layout, row| {
+    for_each_row(content, fields, skips_spaces, |place, layout, row| {
+        if skips_spaces && row.as_slice().trim_ascii().is_empty() {
+            return Ok(());
+        }
         let mut object = Vec::new();
         for (index, name) in layout.names.iter().enumerate() {
             let cell = row.get(index).unwrap_or_default();
@@ -50,11 +57,16 @@ pub(super) fn read_objects(
 fn for_each_row(
     content: Content,
     fields: &[&str],
+    skips_spaces: bool,
     mut visit: impl FnMut(Place, &Layout, &ByteRecord) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let path = content.path;
     let layout = Layout::detect(&content.head, fields).map_err(|what| Error::input(path, what))?;
-    let mut reader = parser(content.reader.chain(SENTINEL).take(0), layout.delimiter);
+    let bytes: Box<dyn Read> = match skips_spaces && layout.is_spaced() {
+        true => Box::new(Unspaced::new(content.reader, layout.delimiter)),
+        false => Box::new(content.reader),
+    };
+    let mut reader = parser(bytes.chain(SENTINEL).take(0), layout.delimiter);
     let mut row = ByteRecord::new();
     for number in 1u64.. {
         let place = Place::Row(number);
@@ -118,6 +130,11 @@ struct Layout {
 }
 
 impl Layout {
+    /// Whether a space follows each delimiter of the header.
+    fn is_spaced(&self) -> bool {
+        self.names.iter().skip(1).all(|name| name.starts_with(' ')) && self.names.len() > 1
+    }
+
     fn detect(head: &[u8], fields: &[&str]) -> Result<Self, String> {
         let mut headers = Vec::new();
         for delimiter in DELIMITERS {

@@ -5,13 +5,14 @@ mod csv;
 mod json;
 mod json_scanner;
 mod nested;
+mod spaced;
 
 use std::{fmt, path::Path};
 
 use serde_json::Value;
 
 pub(super) use self::{csv::is_csv, json::parse_value, nested::UNSUPPORTED};
-use super::{Error, content::Content};
+use super::{Error, Reader, content::Content};
 
 /// The largest record. A few copies of it are in memory at once.
 pub const MAX_RECORD_BYTES: usize = 64 << 20;
@@ -93,11 +94,12 @@ pub(super) fn read_objects(
     table: Table,
     content: Content,
     fields: &[&str],
+    reader: Reader,
     sink: ObjectSink,
 ) -> Result<(), Error> {
     match table {
         Table::Json => json::read_objects(content, sink),
-        Table::Csv => csv::read_objects(content, fields, sink),
+        Table::Csv => csv::read_objects(content, fields, reader > Reader::Third, sink),
         _ => columnar::read_objects(table, content, fields, sink),
     }
 }

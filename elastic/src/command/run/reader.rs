@@ -48,7 +48,8 @@ impl<'a> Choice<'a> {
         if current.as_ref().is_ok_and(is_used) {
             return current;
         }
-        if let Some(folder) = prepare(Reader::Second).ok().filter(is_used) {
+        let used = |reader| prepare(reader).ok().filter(is_used);
+        if let Some(folder) = used(Reader::Third).or_else(|| used(Reader::Second)) {
             return Ok(folder);
         }
         prepare(Reader::Legacy).ok().filter(is_used).inspect(|_| note_legacy()).map_or(current, Ok)
@@ -106,7 +107,7 @@ fn note_legacy() {
     if std::env::var_os(STANDALONE).is_none() {
         console::err(
             "elastic: note: this job keeps training.dataset_reader = 1, which it began with. New \
-             jobs have 3, which honors more fields of records and more names of held-out files; to \
+             jobs have 4, which honors more fields of records and more names of held-out files; to \
              switch, set it and add --job.reconfigure",
         );
     }

@@ -1,0 +1,83 @@
+//! Some templates end the last answer of a conversation differently from the earlier ones. Phi's
+//! adds the EOS token, and OLMo 3's has it in place of the end-of-turn token.
+
+use minijinja::Value;
+
+use super::{Prompter, message};
+
+/// Texts that no template prints by itself.
+const ANSWER: &str = "Qz7";
+const QUESTION: &str = "Qz8";
+const THOUGHT: &str = "Qz9";
+
+/// What follows the text of an answer.
+#[derive(Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Endings {
+    /// At the end of the conversation.
+    pub last: String,
+    /// Before another message.
+    pub earlier: String,
+}
+
+impl Endings {
+    /// A conversation that ends with an answer, as it stands before another message.
+    #[must_use]
+    pub fn continued(&self, text: &str) -> Option<String> {
+        Some([text.strip_suffix(&self.last)?, &self.earlier].concat())
+    }
+}
+
+impl Prompter<'_> {
+    /// The two endings, if they differ and generation can stop at either.
+    pub fn endings(&self) -> Option<Endings> {
+        let last = self.last_ending()?;
+        let text = self.probe(&[message("assistant", ANSWER), message("user", QUESTION)])?;
+        let gap = between(&text, ANSWER, QUESTION)?;
+        if gap.starts_with(&last) {
+            return None;
+        }
+        let earlier = self.through_control_token(gap).or_else(|| self.shared_tokens(&last, gap))?;
+        if earlier.trim().is_empty() || self.ends_reasoning(earlier.trim()) {
+            return None;
+        }
+        Some(Endings { earlier: earlier.into(), last })
+    }
+
+    /// What follows an answer at the end of the conversation.
+    pub(super) fn last_ending(&self) -> Option<String> {
+        let text = self.probe(&[message("assistant", ANSWER)])?;
+        Some(text.rsplit_once(ANSWER)?.1.into())
+    }
+
+    /// Whether the answer is still to come after this `ending`, as after gpt-oss's `<|end|>`.
+    fn ends_reasoning(&self, ending: &str) -> bool {
+        let fields = [("role", "assistant"), ("reasoning_content", THOUGHT), ("content", ANSWER)];
+        let text = self.probe(&[Value::from_pairs(fields)]).unwrap_or_default();
+        between(&text, THOUGHT, ANSWER).is_some_and(|gap| gap.contains(ending))
+    }
+
+    /// The text of a question and these further messages.
+    fn probe(&self, further: &[Value]) -> Option<String> {
+        let messages = [&[message("user", "?")], further].concat();
+        Some(self.template.as_ref()?.render(&messages, None, false).ok()?.text)
+    }
+
+    /// The start of `text`, with its first control token and the whitespace after that.
+    fn through_control_token<'t>(&self, text: &'t str) -> Option<&'t str> {
+        let token = self.tokenizer.token(self.tokenizer.control_token(text)?)?;
+        let rest = text.split_once(&token)?.1.trim_start();
+        text.strip_suffix(rest)
+    }
+
+    /// The tokens at the start of `text` with which `other` starts too.
+    fn shared_tokens<'t>(&self, text: &'t str, other: &str) -> Option<&'t str> {
+        let tokens = self.tokenizer.encode_with_offsets(text).ok()?;
+        let starts = tokens.iter().filter_map(|(_, bytes)| text.get(..bytes.start));
+        starts.take_while(|start| other.starts_with(start)).last()
+    }
+}
+
+fn between<'t>(text: &'t str, first: &str, second: &str) -> Option<&'t str> {
+    Some(text.rsplit_once(first)?.1.split_once(second)?.0)
+}
