@@ -97,6 +97,8 @@ class Elastic:
         shutil.rmtree(site, ignore_errors=True)
         shutil.copytree(self.source / "elastic/python/package", site)
         (site / "_elastic/native.abi3.so").symlink_to(self.programs / "libelastic_native.so")
+        (site / "_elastic/bin").mkdir()
+        (site / "_elastic/bin/elastic").symlink_to(self.programs / "elastic")
         python = self.environment["ELASTIC_TEST_PYTHON"]
         # The wheel brings its own libtorch, and scripts do not use the engine's kernels.
         unset = ("LD_LIBRARY_PATH", "LD_PRELOAD", "PYTHONDONTWRITEBYTECODE")

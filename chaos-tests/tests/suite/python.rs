@@ -73,7 +73,7 @@ fn console() {
 
 #[test]
 fn guides() {
-    pytest(&["test_guides.py"]);
+    pytest(&["test_guides.py", "test_starter.py"]);
 }
 
 #[test]

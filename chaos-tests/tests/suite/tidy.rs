@@ -86,7 +86,20 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("own-model", &["worker", "engine"]),
-    ("python", &["job", "transport", "dcp", "trajectory", "shards", "actors", "common", "config"]),
+    (
+        "python",
+        &[
+            "job",
+            "transport",
+            "dcp",
+            "datasets",
+            "trajectory",
+            "shards",
+            "actors",
+            "common",
+            "config",
+        ],
+    ),
     ("examples", &["worker", "engine", "transport", "dcp", "job"]),
 ];
 

@@ -76,7 +76,7 @@ pub fn raw_bytes(path: &Path, config: &Config) -> Result<u64, Error> {
     Ok(listing.inputs.iter().filter_map(|input| input.bytes).sum())
 }
 
-fn list(path: &Path, cache: &Path, reader: Reader) -> Result<Listing, Error> {
+pub(super) fn list(path: &Path, cache: &Path, reader: Reader) -> Result<Listing, Error> {
     let listing = input::list(&[path.to_owned()], cache, reader)?;
     if let Some(pipe) = listing.inputs.iter().find(|input| input.bytes.is_none()) {
         let what =

@@ -25,6 +25,7 @@ mod pipeline;
 mod progress;
 mod reader;
 mod records;
+pub mod script;
 mod shards;
 mod splits;
 mod staging;

@@ -8,6 +8,7 @@ mod body;
 mod checkpoint;
 mod control;
 mod data;
+mod examples;
 mod exceptions;
 mod protection;
 mod replica;
@@ -172,6 +173,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("OUT_OF_MEMORY", exceptions::OUT_OF_MEMORY)?;
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;
     module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
+    module.add_class::<examples::Examples>()?;
     module.add_class::<Solo>()?;
     module.add_class::<sharded::Collectives>()?;
     module.add_class::<Worker>()

@@ -12,10 +12,12 @@ from harness import PROGRAMS, PYTHON, ROOT, Process
 
 @pytest.fixture(scope="session", autouse=True)
 def package(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Puts the package together with the extension module that cargo built."""
+    """Puts the package together with the extension module and the program that cargo built."""
     site = tmp_path_factory.mktemp("site")
     shutil.copytree(ROOT / "elastic/python/package", site, dirs_exist_ok=True)
     (site / "_elastic/native.abi3.so").symlink_to(PROGRAMS / "libelastic_native.so")
+    (site / "_elastic/bin").mkdir()
+    (site / "_elastic/bin/elastic").symlink_to(PROGRAMS / "elastic")
     sys.path.insert(0, str(site))
     os.environ.update(PYTHONPATH=str(site), ELASTIC_PYTHON=PYTHON)
     os.environ.update(CUDA_VISIBLE_DEVICES="", HF_HUB_OFFLINE="1")

@@ -94,8 +94,6 @@ def command_of(python: Path | str) -> Path:
     """The package's `elastic` command, as pip would install it for this interpreter."""
     site = Path("site").absolute()
     shutil.copytree(os.environ["PYTHONPATH"], site, symlinks=True)
-    (site / "_elastic/bin").mkdir()
-    (site / "_elastic/bin/elastic").symlink_to(ELASTIC)
     command = site / "elastic-command"
     command.write_text(f"#!{python}\nfrom _elastic.cli import main\nmain()\n")
     command.chmod(0o755)

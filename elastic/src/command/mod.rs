@@ -168,6 +168,7 @@ fn command_line() -> clap::Command {
         .subcommand(finetune::pretrain_command())
         .mut_subcommands(|command| match command.get_name() {
             "ckpt" => checkpoint::AddedCommand::add_to(command),
+            "data" => command.subcommand(prepare::script::command()),
             "bench" => bench::SilentArgs::add_to(command).subcommand(scale.clone()),
             _ => command,
         })
@@ -179,6 +180,7 @@ fn command_line() -> clap::Command {
 fn run_added(matches: &ArgMatches) -> Option<Status> {
     match matches.subcommand()? {
         ("pretrain", args) => Some(finetune::pretrain(args)),
+        ("data", args) => Some(prepare::script::run(args)?.into()),
         ("evict", args) => Some(evict::run(args)?.into()),
         ("readmit", args) => Some(readmit::run(args)?.into()),
         ("ckpt", args) => Some(checkpoint::AddedCommand::from_arg_matches(args).ok()?.run().into()),

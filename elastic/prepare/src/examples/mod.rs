@@ -4,6 +4,7 @@
 mod batch;
 mod columns;
 mod encode;
+mod kind;
 mod legacy;
 mod notes;
 mod pack;
@@ -32,7 +33,6 @@ use rayon::prelude::*;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-pub(super) use self::show::escaped;
 use self::{
     batch::Batch,
     columns::Columns,
@@ -42,6 +42,7 @@ use self::{
     record::Forms,
 };
 pub use self::{batch::Counts, show::show};
+pub(super) use self::{kind::Kind, show::escaped};
 use super::{
     Error, Reader, cache,
     content::Stored,

@@ -9,6 +9,7 @@ worker's GPU, also for the models that transformers and PEFT load.
 from typing import Any
 
 from ._callbacks import StepInfo, ValidationInfo, stop
+from ._examples import read_examples
 from ._fit import fit
 from ._gpus import confine_libraries
 from ._hf import hf
@@ -16,7 +17,17 @@ from ._hf.arguments import intercept_arguments
 from ._process import device, prepare_process
 from ._steps import Step, steps
 
-__all__ = ["Step", "StepInfo", "ValidationInfo", "device", "fit", "hf", "steps", "stop"]
+__all__ = [
+    "Step",
+    "StepInfo",
+    "ValidationInfo",
+    "device",
+    "fit",
+    "hf",
+    "read_examples",
+    "steps",
+    "stop",
+]
 
 
 def __getattr__(name: str) -> Any:

@@ -2,16 +2,14 @@
 
     elastic run --standalone 1 train.py [-- --epochs 1 --lora_r 0]
 
-It needs transformers, accelerate and datasets, and peft for LoRA. A record has `messages`,
-`instruction` and `output`, `input_ids` and `labels`, or `text`.
-A text file is cut into sequences.
+It needs transformers and accelerate, and peft for LoRA. It reads records as `elastic finetune`
+does, with the same tokens and loss mask. A text file is cut into sequences.
 """
 
 import argparse
-from pathlib import Path
+import re
 from typing import Any
 
-import datasets
 import transformers
 
 import elastic
@@ -19,10 +17,13 @@ import elastic
 MODEL = "distilbert/distilgpt2"
 DATA = "data.jsonl"
 FROM_SCRATCH = False
+# The version of the rules that turn the data into tokens. A job must keep it.
+READER = 4
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--model", default=MODEL, help="a hub name or a folder")
 parser.add_argument("--data", default=DATA, help="a file, a folder, or a dataset on the hub")
+parser.add_argument("--columns", default="", help="as in instruction=question,output=answer")
 parser.add_argument("--out_dir", default="out/trainer", help="a folder that all nodes share")
 parser.add_argument("--devices", type=int, default=1, help="the most GPUs that will train")
 parser.add_argument("--batch_size", type=int, default=16, help="examples per update")
@@ -36,97 +37,49 @@ args = parser.parse_args()
 if args.batch_size % (args.micro_batch_size * args.devices):
     parser.error("--batch_size must be a multiple of --micro_batch_size times --devices")
 
-tokenizer: Any = transformers.AutoTokenizer.from_pretrained(args.model)
+config = transformers.AutoConfig.from_pretrained(args.model)
+# The tokenizers of mistral-common have no chat template.
+tokenizer: Any = transformers.AutoTokenizer.from_pretrained(args.model, mistral_format=False)
 tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+if config.get_text_config() is not config and not tokenizer.chat_template:
+    # Some multimodal checkpoints have the template among their processor's files.
+    processor, _ = transformers.ProcessorMixin.get_processor_dict(args.model)
+    tokenizer.chat_template = processor.get("chat_template")
 
+data = elastic.read_examples(
+    args.data,
+    tokenizer,
+    max_length=args.max_seq_length,
+    columns=args.columns,
+    pretraining=FROM_SCRATCH,
+    reader=READER,
+)
+tokenizer.chat_template = data.chat_template
 
-def load(name: str) -> Any:
-    path = Path(name)
-    if name.startswith("hf://datasets/"):
-        address, _, part = name.removeprefix("hf://datasets/").partition("#")
-        owner, repository, *files = address.split("/", 2)
-        repository, _, revision = repository.partition("@")
-        config, _, split = part.partition("/")
-        choice = {
-            "revision": revision or None,
-            "data_files": files or None,
-            "split": split or "train",
-        }
-        return datasets.load_dataset(f"{owner}/{repository}", config or None, **choice)
-    if not path.is_file():
-        return datasets.load_dataset(name, split="train")
-    kinds = {".json": "json", ".jsonl": "json", ".csv": "csv", ".parquet": "parquet"}
-    if kind := next((kinds[suffix] for suffix in path.suffixes if suffix in kinds), None):
-        return datasets.load_dataset(kind, data_files=name, split="train")
-    return datasets.Dataset.from_dict({"text": [path.read_text()]})
-
-
-def render(messages: list[dict[str, str]], is_prompt: bool) -> list[int]:
-    if tokenizer.chat_template:
-        text = tokenizer.apply_chat_template(
-            messages, tokenize=False, add_generation_prompt=is_prompt
-        )
-        return list(tokenizer(text, add_special_tokens=False).input_ids)
-    text = "\n".join(f"{message['role']}: {message['content']}" for message in messages)
-    end = "\nassistant:" if is_prompt else tokenizer.eos_token
-    return list(tokenizer(text + end).input_ids)
-
-
-def is_trained(message: dict[str, Any]) -> bool:
-    """Whether this is an answer that the record does not keep out of the loss."""
-    marks = ["weight", "train", "training", "trainable", "loss", "loss_mask"]
-    is_marked = message.get("masked") or any(message.get(mark) == 0 for mark in marks)
-    if message["role"] not in ("system", "developer", "user", "assistant", "tool", "ipython"):
-        raise SystemExit(f"a message has the role {message['role']!r}: adapt examples()")
-    return message["role"] == "assistant" and not is_marked
-
-
-def examples(record: dict[str, Any]) -> list[tuple[list[int], list[int]]]:
-    """The tokens of each example, and their labels."""
-    messages, length = record.get("messages"), args.max_seq_length
-    if ids := record.get("input_ids"):
-        ones = [1] * len(ids)
-        masks = ["attention_mask", "completion_mask", "assistant_masks", "loss_mask"]
-        columns = [record.get("labels") or ids, *(record.get(mask) or ones for mask in masks)]
-        rows = zip(ids, *columns, strict=True)
-        kept = [(id, label if all(on) else -100) for id, label, seen, *on in rows if seen][:length]
-        return [([id for id, _ in kept], [label for _, label in kept])]
-    if not messages and record.get("output"):
-        question = "\n\n".join(filter(None, [record.get("instruction"), record.get("input")]))
-        turns = {"user": question, "assistant": record["output"]}
-        messages = [{"role": role, "content": text} for role, text in turns.items()]
-    if messages:
-        # Only the last trained answer is in the loss.
-        while messages and not is_trained(messages[-1]):
-            messages = messages[:-1]
-        if not messages:
-            return []
-        ids, prompt = render(messages, False), len(render(messages[:-1], True))
-        return [(ids[:length], ([-100] * prompt + ids[prompt:])[: len(ids[:length])])]
-    if "text" not in record:
-        raise SystemExit(f"a record has only the fields {list(record)}: adapt examples()")
-    ids = tokenizer((record["text"] or "") + tokenizer.eos_token).input_ids
-    return [(ids[start : start + length],) * 2 for start in range(0, len(ids), length)]
-
-
-def encode(batch: dict[str, list[Any]]) -> dict[str, list[list[int]]]:
-    records = [dict(zip(batch, row, strict=True)) for row in zip(*batch.values(), strict=True)]
-    found = [it for record in records for it in examples(record) if set(it[1][1:]) - {-100}]
-    return {"input_ids": [ids for ids, _ in found], "labels": [labels for _, labels in found]}
-
-
-data = load(args.data)
-data = data.map(encode, batched=True, remove_columns=data.column_names)
 transformers.set_seed(42)
 auto: Any = transformers.AutoModelForCausalLM
+if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+    auto = transformers.AutoModelForImageTextToText
 if FROM_SCRATCH:
-    model = auto.from_config(transformers.AutoConfig.from_pretrained(args.model), dtype="float32")
+    model = auto.from_config(config, dtype="float32")
 else:
     model = auto.from_pretrained(args.model, dtype="float32")
+
+# Of a multimodal model, only the text model is trained. The rest is saved unchanged.
+frozen = None
+if model.config.get_text_config() is not model.config:
+    decoder = model.get_decoder()
+    model.requires_grad_(False)
+    decoder.requires_grad_(True)
+    model.get_output_embeddings().requires_grad_(True)
+    prefix = next(name for name, module in model.named_modules() if module is decoder)
+    frozen = rf"(?!{re.escape(prefix)}\.).*"
 if args.lora_r:
     import peft
 
-    lora = peft.LoraConfig(r=args.lora_r, target_modules="all-linear", task_type="CAUSAL_LM")
+    lora = peft.LoraConfig(
+        r=args.lora_r, target_modules="all-linear", exclude_modules=frozen, task_type="CAUSAL_LM"
+    )
     model = peft.get_peft_model(model, lora)
 
 has_gpu = elastic.device().type == "cuda"

@@ -69,7 +69,7 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
         (_, Some(model)) => (
             vec![("train.py", args.filled(include_str!("hf_starter.py"), [TRAINER_MODEL, model]))],
             "run:\n  elastic run --standalone 1 train.py    # needs the Python package, \
-             transformers, accelerate and datasets\nit trains all weights; for LoRA, add `-- --lora_r 8`",
+             transformers and accelerate\nit trains all weights; for LoRA, add `-- --lora_r 8`",
         ),
         (None, None) => (
             vec![
@@ -128,4 +128,13 @@ fn examples() -> String {
         )
     };
     sums().lines().take(100).map(record).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_new_script_names_the_reader_of_new_jobs() {
+        let line = format!("\nREADER = {}\n", prepare::Reader::Current as u32);
+        assert!(include_str!("hf_starter.py").contains(&line));
+    }
 }

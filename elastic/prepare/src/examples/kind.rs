@@ -1,0 +1,65 @@
+//! Tells from its first record what data holds, for callers that take any kind.
+
+use std::{path::Path, sync::atomic::AtomicU64};
+
+use config::{Config, chat::Prompter, dataset::cache_folder};
+
+use super::{
+    columns::Columns,
+    notes::Remarks,
+    record::{Example, Forms},
+};
+use crate::{
+    Error, Reader, cache,
+    content::Stored,
+    format::{self, Format},
+    records::{self, is_named},
+};
+
+pub(crate) enum Kind {
+    /// Documents or tokens, as for pretraining. Records have their text under this key.
+    Text(String),
+    Conversations,
+    OtherExamples,
+}
+
+impl Kind {
+    /// Records with a text are documents for `pretraining`, and otherwise examples.
+    pub(crate) fn of(
+        path: &Path,
+        config: &Config,
+        prompter: &Prompter,
+        pretraining: bool,
+        reader: Reader,
+    ) -> Result<Self, Error> {
+        let columns = Columns::parse(&config.sft.columns.0)?;
+        let forms = Forms { columns, style: config.sft.prompt_style, prompter, reader };
+        let key = forms.columns.of("text").unwrap_or_default();
+        let listing = cache::list(path, &cache_folder(config), reader)?;
+        let Some(input) = listing.inputs.first() else { return Ok(Self::OtherExamples) };
+        let progress = AtomicU64::new(0);
+        let scratch = std::env::temp_dir();
+        let mut stored = Stored::open(input, &progress)?;
+        let fields = forms.columns.all();
+        let first = fields.first().copied().unwrap_or_default();
+        let (format, content) = format::detect(stored.content(&scratch)?, input.format, first)?;
+        let Format::Records(table) = format else { return Ok(Self::Text(key.into())) };
+        let mut kind = None;
+        let read = records::read_objects(table, content, &fields, reader, &mut |_, record, _| {
+            let has_text = record.iter().any(|(name, _)| is_named(name, key));
+            kind = Some(match forms.example(&record, &mut Remarks::new()) {
+                _ if pretraining && has_text => Self::Text(key.into()),
+                Ok(Example::Empty) => return Ok(()),
+                Ok(Example::Conversation(_)) => Self::Conversations,
+                // The preparation reports a malformed record.
+                _ => Self::OtherExamples,
+            });
+            // Only an error ends the reading.
+            Err(Error::Disconnected)
+        });
+        match kind {
+            Some(kind) => Ok(kind),
+            None => read.map(|()| Self::OtherExamples),
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! `elastic data examples`, a hidden command: prepares data for Python's `elastic.read_examples`,
+//! whose extension module links no reader of raw files.
+
+use std::path::{Path, PathBuf};
+
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use common::{exit::Exit, print::print_line};
+use config::{
+    Config,
+    chat::{ALPACA, Prompter},
+    dataset::cache_folder,
+    schema::PromptStyle,
+};
+use datasets::{Split, TokenFile};
+use hub::tokenizer::Tokenizer;
+use serde::Serialize;
+use serde_json::json;
+
+use super::{
+    Error, Reader, cache,
+    examples::{self, Kind, Leeway},
+};
+
+/// The arguments of `read_examples`.
+#[derive(Args)]
+struct ScriptArgs {
+    #[arg(long)]
+    data: String,
+    /// A temporary folder with the tokenizer's files.
+    #[arg(long)]
+    tokenizer: PathBuf,
+    #[arg(long, value_parser = clap::value_parser!(u32).range(2..))]
+    max_length: u32,
+    #[arg(long, value_delimiter = ',')]
+    columns: Vec<String>,
+    #[arg(long)]
+    pretraining: bool,
+    #[arg(long)]
+    reader: Option<u32>,
+}
+
+#[derive(Serialize)]
+struct Prepared {
+    folder: PathBuf,
+    /// Alpaca's prompt as a template, if the examples have that format.
+    chat_template: Option<&'static str>,
+}
+
+/// The subcommand of `elastic data`.
+#[must_use]
+pub fn command() -> Command {
+    ScriptArgs::augment_args(Command::new("examples")).hide(true)
+}
+
+/// Runs the command, if it is this one. It prints the dataset or the error as JSON.
+#[must_use]
+pub fn run(data: &ArgMatches) -> Option<Exit> {
+    let args = ScriptArgs::from_arg_matches(data.subcommand_matches("examples")?).ok()?;
+    let (answer, exit) = match prepare(&args) {
+        Ok(prepared) => (serde_json::to_value(prepared).unwrap_or_default(), Exit::Finished),
+        Err(error) => (json!({"error": error.to_string()}), error.exit()),
+    };
+    print_line(&answer.to_string());
+    Some(exit)
+}
+
+fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
+    let mut config = Config::default();
+    config.model.hf_assets_path = Some(args.tokenizer.display().to_string());
+    config.training.seq_len = args.max_length;
+    config.training.dataset_reader = Some(args.reader.unwrap_or(Reader::Current as u32));
+    config.sft.enable = true;
+    config.sft.columns.0.clone_from(&args.columns);
+    let reader = Reader::chosen(&config).ok_or_else(|| {
+        Error::Setting(format!(
+            "reader={} is unknown to this version of elastic, which has 1 to {}: upgrade it",
+            args.reader.unwrap_or_default(),
+            Reader::Current as u32
+        ))
+    })?;
+    let path = local_path(&args.data, &config)?;
+    if TokenFile::open_split(&path, Split::Train).is_ok() {
+        return Ok(Prepared { folder: path, chat_template: None });
+    }
+    let tokenizer = Tokenizer::open(&args.tokenizer)?;
+    let mut prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setting)?;
+    let has_template = prompter.stamp().is_some();
+    match Kind::of(&path, &config, &prompter, args.pretraining, reader)? {
+        Kind::Text(key) => {
+            config.training.dataset_text_key = key;
+            let folder = cache::prepared(&path, &config, Some(tokenizer.clone()), reader)?;
+            return Ok(Prepared { folder, chat_template: None });
+        }
+        Kind::Conversations if !has_template => {
+            let file = args.tokenizer.join("alpaca.jinja");
+            std::fs::write(&file, ALPACA).map_err(Error::write(&file))?;
+            config.sft.chat_template = Some(file.display().to_string());
+            config.sft.prompt_style = PromptStyle::Chat;
+            prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setting)?;
+        }
+        Kind::Conversations | Kind::OtherExamples => {}
+    }
+    let leeway = Leeway { shrinks: true, batch_unit: 1 };
+    let folder = examples::prepared(&path, &config, &tokenizer, &prompter, leeway, reader)?;
+    let is_alpaca = !has_template && !folder.join(examples::PLAIN_FILE).exists();
+    Ok(Prepared { folder, chat_template: is_alpaca.then_some(ALPACA) })
+}
+
+/// Downloads a dataset of the hub.
+fn local_path(data: &str, config: &Config) -> Result<PathBuf, Error> {
+    let path = config::import::data_path(data);
+    let path = Path::new(&path);
+    if !hub::datasets::is_path(path) {
+        return Ok(path.to_owned());
+    }
+    hub::datasets::fetch(path, &cache_folder(config), &mut Vec::new()).map_err(Error::Setting)
+}

@@ -1,0 +1,87 @@
+//! The examples of a prepared dataset, one at a time, for `elastic.read_examples`.
+
+use std::{ops::Range, path::PathBuf};
+
+use datasets::{
+    Split, TokenFile,
+    examples::{MASKED, STARTS, split},
+};
+use pyo3::{
+    exceptions::{PyIndexError, PyOSError},
+    prelude::*,
+};
+
+/// transformers' label of a token that is not in the loss.
+const IGNORED: i64 = -100;
+
+/// A training split. Text is cut into pieces, and packed examples are taken apart.
+#[pyclass(frozen)]
+pub(crate) struct Examples {
+    file: TokenFile,
+    max_length: u64,
+    /// The tokens of each packed example. `None` for text.
+    ranges: Option<Vec<Range<u64>>>,
+}
+
+#[pymethods]
+impl Examples {
+    #[new]
+    fn new(py: Python, folder: PathBuf, max_length: u64) -> PyResult<Self> {
+        let opened = py.detach(|| {
+            let file = TokenFile::open_split(&folder, Split::Train)?;
+            let ranges = file.seq_len().map(|seq_len| packed(&file, seq_len.into())).transpose()?;
+            Ok(Self { file, max_length: max_length.max(1), ranges })
+        });
+        opened.map_err(unreadable)
+    }
+
+    fn __len__(&self) -> usize {
+        match &self.ranges {
+            Some(ranges) => ranges.len(),
+            // A last piece of one token has nothing to predict.
+            None => self.file.header().count.saturating_sub(1).div_ceil(self.max_length) as usize,
+        }
+    }
+
+    /// The token ids of an example, and their labels.
+    fn read(&self, py: Python, index: usize) -> PyResult<(Vec<i64>, Vec<i64>)> {
+        if index >= self.__len__() {
+            return Err(PyIndexError::new_err(index));
+        }
+        let range = match &self.ranges {
+            Some(ranges) => ranges[index].clone(),
+            None => index as u64 * self.max_length..self.file.header().count,
+        };
+        let count = (range.end - range.start).min(self.max_length);
+        let tokens = py.detach(|| tokens(&self.file, range.start, count)).map_err(unreadable)?;
+        let labelled = |(id, flags)| (id, if flags & MASKED == 0 { id } else { IGNORED });
+        Ok(tokens.into_iter().map(labelled).unzip())
+    }
+}
+
+/// The positions of the examples, without the padding.
+fn packed(file: &TokenFile, seq_len: u64) -> Result<Vec<Range<u64>>, datasets::Error> {
+    let mut ranges = Vec::new();
+    for sequence in 0..file.header().count / seq_len {
+        let mut start = sequence * seq_len;
+        for example in tokens(file, start, seq_len)?.chunk_by(|_, (_, flags)| flags & STARTS == 0) {
+            let end = start + example.len() as u64;
+            if example.iter().any(|(_, flags)| flags & MASKED == 0) {
+                ranges.push(start..end);
+            }
+            start = end;
+        }
+    }
+    Ok(ranges)
+}
+
+/// Ids and their flags.
+fn tokens(file: &TokenFile, first: u64, count: u64) -> Result<Vec<(i64, u32)>, datasets::Error> {
+    let mut stored = Vec::new();
+    file.decode(first, &file.read_bytes(first, count as usize)?, &mut stored)?;
+    Ok(stored.into_iter().map(split).collect())
+}
+
+fn unreadable(error: datasets::Error) -> PyErr {
+    PyOSError::new_err(error.to_string())
+}

@@ -1,0 +1,213 @@
+"""The script of `elastic init --trainer`: its data against the engine's, and its models."""
+
+import json
+import os
+import pickle
+import random
+import re
+import runpy
+import shutil
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import peft
+import pytest
+import torch
+import transformers
+from commands import AUTO, TEMPLATE, elastic, hub_double, result, write_records, write_tokenizer
+from harness import ELASTIC, ROOT
+from other_models import MULTIMODAL, TEXT_ONLY, write_other_model
+
+sys.path.append(str(ROOT / "chaos-tests/oracles"))
+import chats  # noqa: E402
+import records  # noqa: E402
+
+STEPS = "--max_steps 2 --batch_size 2 --learning_rate 1e-2"
+
+
+class Built(Exception):
+    """Carries the arguments of the script's Trainer."""
+
+
+@pytest.fixture(autouse=True)
+def cache(sandbox: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path("script-cache").absolute()))
+
+
+def trainer_arguments(line: str = "") -> dict[str, Any]:
+    """Runs the script until it builds its Trainer, which is a test double."""
+
+    def trainer_double(**arguments: Any) -> None:
+        raise Built(arguments)
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Built) as built:
+        patch.setattr("elastic.hf", lambda *_, **__: trainer_double)
+        patch.setattr(sys, "argv", ["train.py", *line.split()])
+        runpy.run_path("trainer/train.py")
+    return dict(built.value.args[0])
+
+
+def examples_of(arguments: dict[str, Any]) -> Counter[records.Example]:
+    found: Counter[records.Example] = Counter()
+    for row in arguments["train_dataset"]:
+        pairs = list(zip(row["input_ids"], row["labels"], strict=True))
+        assert all(label in (token, -100) for token, label in pairs)
+        mask = [int(label != -100) for _, label in pairs]
+        found[tuple(row["input_ids"]), (0, *mask[1:])] += 1
+    return found
+
+
+def decoded(arguments: dict[str, Any]) -> list[str]:
+    """The sorted examples, with what is in the loss between «»."""
+    tokenizer = arguments["processing_class"]
+    return sorted(chats.shown(tokenizer, *example) for example in examples_of(arguments).elements())
+
+
+def compare_with_the_engine(seeds: range) -> None:
+    write_other_model("gpt_neox")
+    elastic("init trainer --trainer model")
+    templates = list(chats.installed_templates().items())
+    equal = 0
+    for seed in seeds:
+        draw = random.Random(seed)
+        name, source = templates[seed % len(templates)]
+        form = records.FORMS[seed % len(records.FORMS)]
+        chats.tokenizer_for(source).save_pretrained("model")
+        if form == "plain":
+            rows = [{"prompt": records.text(draw), "completion": "Yes."} for _ in range(4)]
+        else:
+            drawn = [records.draw_chat(draw, form) for _ in range(4)]
+            rows = [records.spell(draw, form, chat, has_parts=False) for chat in drawn]
+        data = records.write(rows, draw.choice(records.CONTAINERS))
+        length = draw.choice([200, 8192, 8192])
+        wanted, error = records.prepare(str(ELASTIC), data, length)
+        line = f"--data {data} --max_seq_length {length}"
+        if error:
+            with pytest.raises(ValueError) as refusal:
+                trainer_arguments(line)
+            assert str(refusal.value) in error, f"seed={seed}"
+        else:
+            assert examples_of(trainer_arguments(line)) == wanted, f"seed={seed}: {form}, {name}"
+            equal += 1
+    assert equal > len(seeds) / 2
+
+
+def test_the_script_has_the_examples_of_the_engine() -> None:
+    compare_with_the_engine(range(8))
+
+
+def test_campaign_the_script_has_the_examples_of_the_engine() -> None:
+    """ELASTIC_CHAT_SEEDS is a range of seeds, as `1000..1200`."""
+    seeds = os.environ.get("ELASTIC_CHAT_SEEDS", "8..208")
+    compare_with_the_engine(range(*map(int, seeds.split(".."))))
+
+
+def test_a_model_without_a_template_gets_alpacas_prompt() -> None:
+    write_other_model("gpt_neox")
+    Path("model/chat_template.jinja").unlink()
+    elastic("init trainer --trainer model")
+    Path("alpaca.json").write_text('{"instruction": "Add", "input": "1, 2", "output": "3"}')
+    wanted, _ = records.prepare(str(ELASTIC), "alpaca.json", 1024)
+    assert wanted and examples_of(trainer_arguments("--data alpaca.json")) == wanted
+    # The saved tokenizer prompts the model as it was trained.
+    arguments = trainer_arguments("--data trainer/data.jsonl")
+    question = [{"role": "user", "content": "What is 0 plus 0?"}]
+    prompt = arguments["processing_class"].apply_chat_template(question, tokenize=False)
+    assert prompt.endswith("### Response:\n")
+    assert f"{prompt}«0 plus 0 is 0.</s>»" in decoded(arguments)
+
+
+def test_a_template_that_only_the_processor_has_is_used() -> None:
+    write_other_model("mistral3")
+    Path("model/chat_template.jinja").unlink()
+    Path("model/chat_template.json").write_text(json.dumps({"chat_template": TEMPLATE}))
+    Path("model/processor_config.json").write_text("{}")
+    write_records(count=1)
+    elastic("init trainer --trainer model --data data.jsonl")
+    assert decoded(trainer_arguments()) == ["user:0</s>assistant:«yes</s>»"]
+
+
+def test_text_is_cut_into_sequences_and_records_only_for_pretraining() -> None:
+    write_other_model("gpt_neox")
+    Path("book.txt").write_text("abcdefghijklmnopqrs\n")
+    Path("book.jsonl").write_text('{"body": "abcdefghij"}\n' * 2)
+    elastic("init trainer --trainer model")
+    pieces = decoded(trainer_arguments("--data book.txt --max_seq_length 8"))
+    assert pieces[:2] == ["<s>«abcdefg»", "h«ijklmno»"]
+    line = "--data book.jsonl --max_seq_length 8 --columns text=body"
+    assert decoded(trainer_arguments(line)) == ["a«bcdefgh»"] * 2
+    shutil.rmtree("trainer")
+    elastic("init trainer --trainer model --from-scratch")
+    assert decoded(trainer_arguments(line))[:2] == ["<s>«abcdefg»", "d«efghij</s>»"]
+
+
+def test_read_examples_takes_a_hub_dataset_and_names_bad_input(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from elastic import read_examples
+
+    write_tokenizer("model")
+    tokenizer = transformers.AutoTokenizer.from_pretrained("model")
+    write_records("hub/datasets/some/sums/train.jsonl", 5)
+    write_records("hub/datasets/some/sums/test.jsonl", 2)
+    with hub_double(Path("hub").absolute()) as address:
+        monkeypatch.setenv("HF_ENDPOINT", address)
+        monkeypatch.setenv("HF_HOME", str(Path("home").absolute()))
+        for name in ("HF_HUB_OFFLINE", "HF_HUB_CACHE", "HF_TOKEN"):
+            monkeypatch.delenv(name, raising=False)
+        data = read_examples("some/sums", tokenizer)
+    assert len(data) == 5 and pickle.loads(pickle.dumps(data))[-1] == data[4]
+    mistakes: dict[str, dict[str, Any]] = {
+        "cannot read the text missing.jsonl": {},
+        "reader=99 is unknown": {"reader": 99},
+        "write FIELD=COLUMN": {"columns": "question"},
+        "max_length must be": {"max_length": 0},
+    }
+    for cause, arguments in mistakes.items():
+        with pytest.raises(ValueError, match=cause):
+            read_examples("missing.jsonl", tokenizer, **arguments)
+
+
+def follow_the_refusal(kind: str, lora_r: int) -> None:
+    """The script that the refusal offers changes the text model, and nothing else."""
+    before = write_other_model(kind)
+    if type(before.config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        before = AUTO.from_pretrained("model")
+    write_records()
+    command = re.search(r"`elastic (init .*?)`", elastic("finetune model --data data.jsonl", 2))
+    assert command
+    elastic(command[1])
+    said = elastic(f"run --standalone 1 trainer/train.py -- {STEPS} --lora_r {lora_r}")
+    assert result(said)[0] == 2
+    if lora_r:
+        base = type(before).from_pretrained("model")
+        after = peft.PeftModel.from_pretrained(base, "out/trainer").merge_and_unload()
+    else:
+        after, report = type(before).from_pretrained("out/trainer", output_loading_info=True)
+        assert not any(report.values()), report
+    old = before.state_dict()
+    changed = [name for name, new in after.state_dict().items() if not torch.equal(new, old[name])]
+    assert len(changed) >= 4, changed
+    assert not any(re.search("vision|visual|audio|projector", name) for name in changed), changed
+
+
+def test_the_script_adapts_the_text_model_of_a_multimodal_checkpoint() -> None:
+    follow_the_refusal("mistral3", lora_r=2)
+
+
+@pytest.mark.parametrize("kinds", [TEXT_ONLY, MULTIMODAL], ids=["text", "multimodal"])
+@pytest.mark.parametrize("lora_r", [0, 2], ids=["full", "lora"])
+def test_campaign_the_script_trains_popular_models(
+    kinds: dict[str, Any], lora_r: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failures = {}
+    for kind in kinds:
+        (tmp_path / kind).mkdir()
+        monkeypatch.chdir(tmp_path / kind)
+        try:
+            follow_the_refusal(kind, lora_r)
+        except AssertionError as error:
+            failures[kind] = str(error)[-2000:]
+    assert not failures, "\n".join(f"{kind}: {error}" for kind, error in failures.items())
