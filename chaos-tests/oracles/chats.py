@@ -142,9 +142,10 @@ def texts(oracle: Oracle, messages: list[Record], name: str) -> list[Text]:
     return found
 
 
-def expected_examples(oracle: Oracle, name: str) -> list[tuple[list[int], list[int | None]]]:
+def expected_examples(
+    oracle: Oracle, messages: list[Record], name: str
+) -> list[tuple[list[int], list[int | None]]]:
     """Token ids, and a mask that has `None` where transformers does not define it."""
-    messages = spelled(oracle)
     if "endgeneration" in oracle.tokenizer.chat_template:
         whole = oracle.render(messages, tokenize=True, return_assistant_tokens_mask=True)
         return [(whole["input_ids"], whole["assistant_masks"])]
@@ -197,16 +198,19 @@ def check(elastic: str, seed: int, name: str, source: str) -> Counter[str]:
     counts: Counter[str] = Counter()
     for _ in range(CHATS):
         chat = draw_chat(draw, source)
+        oracle = Oracle(tokenizer, chat)
         try:
-            examples = expected_examples(Oracle(tokenizer, chat), name)
+            messages = spelled(oracle)
         except Exception:
             counts["refused"] += 1
             continue
+        examples = expected_examples(oracle, messages, name)
         record = {"messages": chat.messages, "tools": chat.tools}
         records.append(record | {"chat_template_kwargs": chat.variables})
         expected += examples
         counts["whole" if len(examples) == 1 else "split"] += 1
     if not records:
+        print(f"seed={seed}: the template {name} refuses all chats")
         return counts
     found, error = prepare(elastic, write(records, "jsonl"), SEQ_LEN)
     assert not error, error

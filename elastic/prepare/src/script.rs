@@ -37,6 +37,8 @@ struct ScriptArgs {
     pretraining: bool,
     #[arg(long)]
     reader: Option<u32>,
+    #[arg(long)]
+    cache_folder: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -69,6 +71,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
     config.model.hf_assets_path = Some(args.tokenizer.display().to_string());
     config.training.seq_len = args.max_length;
     config.training.dataset_reader = Some(args.reader.unwrap_or(Reader::Current as u32));
+    config.training.dataset_cache_folder.clone_from(&args.cache_folder);
     config.sft.enable = true;
     config.sft.columns.0.clone_from(&args.columns);
     let reader = Reader::chosen(&config).ok_or_else(|| {
@@ -79,10 +82,16 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
         ))
     })?;
     let path = local_path(&args.data, &config)?;
+    let tokenizer = Tokenizer::open(&args.tokenizer)?;
     if TokenFile::open_split(&path, Split::Train).is_ok() {
+        // As in the engine, a dataset that does not record its tokenizer passes.
+        let own = Tokenizer::of_dataset(&path).ok().flatten();
+        if let Some(how) = own.and_then(|own| own.difference(&tokenizer)) {
+            let what = format!("was prepared with another tokenizer ({how}): give the raw files");
+            return Err(Error::input(&path, what));
+        }
         return Ok(Prepared { folder: path, chat_template: None });
     }
-    let tokenizer = Tokenizer::open(&args.tokenizer)?;
     let mut prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setting)?;
     let has_template = prompter.stamp().is_some();
     match Kind::of(&path, &config, &prompter, args.pretraining, reader)? {

@@ -29,7 +29,8 @@ impl Examples {
     fn new(py: Python, folder: PathBuf, max_length: u64) -> PyResult<Self> {
         let opened = py.detach(|| {
             let file = TokenFile::open_split(&folder, Split::Train)?;
-            let ranges = file.seq_len().map(|seq_len| packed(&file, seq_len.into())).transpose()?;
+            let ranges = file.seq_len().map(|seq_len| packed(&file, seq_len.into(), max_length));
+            let ranges = ranges.transpose()?;
             Ok(Self { file, max_length: max_length.max(1), ranges })
         });
         opened.map_err(unreadable)
@@ -59,14 +60,18 @@ impl Examples {
     }
 }
 
-/// The positions of the examples, without the padding.
-fn packed(file: &TokenFile, seq_len: u64) -> Result<Vec<Range<u64>>, datasets::Error> {
+/// The positions of the examples, without the padding and those whose loss begins too late.
+fn packed(
+    file: &TokenFile,
+    seq_len: u64,
+    max_length: u64,
+) -> Result<Vec<Range<u64>>, datasets::Error> {
     let mut ranges = Vec::new();
     for sequence in 0..file.header().count / seq_len {
         let mut start = sequence * seq_len;
         for example in tokens(file, start, seq_len)?.chunk_by(|_, (_, flags)| flags & STARTS == 0) {
             let end = start + example.len() as u64;
-            if example.iter().any(|(_, flags)| flags & MASKED == 0) {
+            if example.iter().take(max_length as usize).any(|(_, flags)| flags & MASKED == 0) {
                 ranges.push(start..end);
             }
             start = end;

@@ -66,6 +66,8 @@ def decoded(arguments: dict[str, Any]) -> list[str]:
 
 
 def compare_with_the_engine(seeds: range) -> None:
+    from elastic._examples import translated
+
     write_other_model("gpt_neox")
     elastic("init trainer --trainer model")
     templates = list(chats.installed_templates().items())
@@ -87,7 +89,7 @@ def compare_with_the_engine(seeds: range) -> None:
         if error:
             with pytest.raises(ValueError) as refusal:
                 trainer_arguments(line)
-            assert str(refusal.value) in error, f"seed={seed}"
+            assert str(refusal.value) in translated(error), f"seed={seed}"
         else:
             assert examples_of(trainer_arguments(line)) == wanted, f"seed={seed}: {form}, {name}"
             equal += 1
@@ -119,7 +121,7 @@ def test_a_model_without_a_template_gets_alpacas_prompt() -> None:
     assert f"{prompt}«0 plus 0 is 0.</s>»" in decoded(arguments)
 
 
-def test_a_template_that_only_the_processor_has_is_used() -> None:
+def test_a_multimodal_checkpoint_gives_its_processors_template_and_its_text_weights() -> None:
     write_other_model("mistral3")
     Path("model/chat_template.jinja").unlink()
     Path("model/chat_template.json").write_text(json.dumps({"chat_template": TEMPLATE}))
@@ -127,6 +129,14 @@ def test_a_template_that_only_the_processor_has_is_used() -> None:
     write_records(count=1)
     elastic("init trainer --trainer model --data data.jsonl")
     assert decoded(trainer_arguments()) == ["user:0</s>assistant:«yes</s>»"]
+    Path("own.jinja").write_text(TEMPLATE.replace(":", "="))
+    assert decoded(trainer_arguments("--chat_template own.jinja")) == [
+        "user=0</s>assistant=«yes</s>»"
+    ]
+    for lora_r in (0, 2):
+        model = trainer_arguments(f"--lora_r {lora_r}")["model"]
+        trained = [name for name, weight in model.named_parameters() if weight.requires_grad]
+        assert trained and all(re.search("language_model|lm_head", name) for name in trained)
 
 
 def test_text_is_cut_into_sequences_and_records_only_for_pretraining() -> None:
@@ -138,9 +148,11 @@ def test_text_is_cut_into_sequences_and_records_only_for_pretraining() -> None:
     assert pieces[:2] == ["<s>«abcdefg»", "h«ijklmno»"]
     line = "--data book.jsonl --max_seq_length 8 --columns text=body"
     assert decoded(trainer_arguments(line)) == ["a«bcdefgh»"] * 2
+    joined = decoded(trainer_arguments(f"{line} --pretraining"))
+    assert joined[:2] == ["<s>«abcdefg»", "d«efghij</s>»"]
     shutil.rmtree("trainer")
     elastic("init trainer --trainer model --from-scratch")
-    assert decoded(trainer_arguments(line))[:2] == ["<s>«abcdefg»", "d«efghij</s>»"]
+    assert decoded(trainer_arguments(line)) == joined
 
 
 def test_read_examples_takes_a_hub_dataset_and_names_bad_input(
@@ -159,10 +171,17 @@ def test_read_examples_takes_a_hub_dataset_and_names_bad_input(
             monkeypatch.delenv(name, raising=False)
         data = read_examples("some/sums", tokenizer)
     assert len(data) == 5 and pickle.loads(pickle.dumps(data))[-1] == data[4]
+    # A job of a script depends on this order.
+    ordered = read_examples("hub/datasets/some/sums", tokenizer, reader=4, cache_folder="own")
+    assert [len(ordered[n]["labels"]) for n in range(5)] == [25, 24, 23, 22, 21]
+    assert Path("own/prepared").is_dir()
+    elastic("data prepare hub/datasets/some/sums --tokenizer byte --out bytes")
+    with pytest.raises(ValueError, match="prepared with another tokenizer"):
+        read_examples("bytes", tokenizer)
     mistakes: dict[str, dict[str, Any]] = {
         "cannot read the text missing.jsonl": {},
         "reader=99 is unknown": {"reader": 99},
-        "write FIELD=COLUMN": {"columns": "question"},
+        "^columns has .* write FIELD=COLUMN": {"columns": "question"},
         "max_length must be": {"max_length": 0},
     }
     for cause, arguments in mistakes.items():

@@ -24,10 +24,28 @@ impl Prompter<'_> {
         }
     }
 
-    /// Whether the template has this role or key as a string literal.
-    pub fn knows(&self, name: &str) -> bool {
+    /// Whether the template compares a message's role with this name.
+    pub fn has_role(&self, name: &str) -> bool {
         let Some(template) = &self.template else { return false };
+        let is_compared = |literal: String| {
+            template.sources().iter().any(|source| {
+                source
+                    .match_indices(&literal)
+                    .any(|(at, _)| last_clause(&source[..at]).contains("role"))
+            })
+        };
         name.starts_with(char::is_alphabetic)
-            && ['\'', '"'].iter().any(|quote| template.mentions(&format!("{quote}{name}{quote}")))
+            && (is_compared(format!("'{name}'")) || is_compared(format!("\"{name}\"")))
     }
+
+    /// Whether the template may read this key.
+    pub fn mentions(&self, key: &str) -> bool {
+        self.template.as_ref().is_some_and(|template| template.mentions(key))
+    }
+}
+
+/// The end of a template's source, from the start of a tag or of a condition's operand on.
+fn last_clause(source: &str) -> &str {
+    let starts = ["{%", "{{", " and ", " or ", " if ", " else "].map(|start| source.rfind(start));
+    &source[starts.into_iter().flatten().max().unwrap_or(0)..]
 }

@@ -113,6 +113,11 @@ impl Template {
         Self { is_legacy: true, stamp: self.stamp + " legacy", ..self }
     }
 
+    /// The sources, with the filters that were inserted.
+    pub(super) fn sources(&self) -> Vec<String> {
+        self.environment.templates().map(|(_, template)| template.source().to_owned()).collect()
+    }
+
     /// Whether the text depends on this variable.
     pub(super) fn mentions(&self, variable: &str) -> bool {
         self.environment.templates().any(|(_, template)| template.source().contains(variable))

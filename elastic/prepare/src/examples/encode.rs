@@ -10,7 +10,7 @@ use super::{
     record::{Conversation, Example},
     render::{Chat, prefix},
 };
-use crate::records::UNSUPPORTED;
+use crate::{Reader, records::UNSUPPORTED};
 
 /// Tokens beyond those that are needed. Cutting a text changes only its last few tokens.
 const MARGIN: usize = 256;
@@ -32,6 +32,7 @@ pub(super) struct Encoder<'a> {
     pub(super) tokenizer: &'a Tokenizer,
     pub(super) prompter: &'a Prompter<'a>,
     pub(super) endings: Option<Endings>,
+    pub(super) reader: Reader,
     /// The token before a plain text.
     pub(super) prefix: Option<u32>,
     pub(super) max_len: usize,
@@ -91,7 +92,8 @@ impl Encoder<'_> {
         conversation: &Conversation,
         remarks: &mut Remarks,
     ) -> Result<Encoded, String> {
-        let chat = Chat::new(self.prompter, self.endings.as_ref(), conversation)?;
+        let endings = if self.reader > Reader::Third { self.endings.as_ref() } else { None };
+        let chat = Chat::new(self.prompter, endings, conversation)?;
         chat.check_inputs(remarks);
         let whole = self.head(&chat.whole.text)?;
         let end = whole.get(self.max_len).map_or(usize::MAX, |(_, bytes)| bytes.end);
@@ -102,7 +104,8 @@ impl Encoder<'_> {
             Ok(())
         })?;
         if sequences.len() > 1 {
-            remarks.insert(Remark::Split);
+            let is_by_reader = endings.is_none() && self.endings.is_some();
+            remarks.insert(if is_by_reader { Remark::SplitByReader } else { Remark::Split });
         }
         let has_excluded = conversation.turns.iter().any(|turn| turn.is_excluded);
         Ok(Encoded { sequences, is_cut, has_excluded, is_plain: false })

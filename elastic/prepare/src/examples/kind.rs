@@ -13,8 +13,12 @@ use crate::{
     Error, Reader, cache,
     content::Stored,
     format::{self, Format},
+    input::Input,
     records::{self, is_named},
 };
+
+/// Files that are searched for records. A corpus may have very many.
+const MAX_FILES: usize = 32;
 
 pub(crate) enum Kind {
     /// Documents or tokens, as for pretraining. Records have their text under this key.
@@ -34,32 +38,48 @@ impl Kind {
     ) -> Result<Self, Error> {
         let columns = Columns::parse(&config.sft.columns.0)?;
         let forms = Forms { columns, style: config.sft.prompt_style, prompter, reader };
-        let key = forms.columns.of("text").unwrap_or_default();
         let listing = cache::list(path, &cache_folder(config), reader)?;
-        let Some(input) = listing.inputs.first() else { return Ok(Self::OtherExamples) };
+        for input in listing.inputs.iter().take(MAX_FILES) {
+            if let Some(kind) = Self::of_records(input, &forms, pretraining)? {
+                return Ok(kind);
+            }
+        }
+        Ok(Self::text(&forms))
+    }
+
+    /// `None` for a file without records.
+    fn of_records(input: &Input, forms: &Forms, pretraining: bool) -> Result<Option<Self>, Error> {
+        let key = forms.columns.of("text").unwrap_or_default();
         let progress = AtomicU64::new(0);
         let scratch = std::env::temp_dir();
         let mut stored = Stored::open(input, &progress)?;
         let fields = forms.columns.all();
         let first = fields.first().copied().unwrap_or_default();
         let (format, content) = format::detect(stored.content(&scratch)?, input.format, first)?;
-        let Format::Records(table) = format else { return Ok(Self::Text(key.into())) };
+        let Format::Records(table) = format else { return Ok(None) };
         let mut kind = None;
-        let read = records::read_objects(table, content, &fields, reader, &mut |_, record, _| {
-            let has_text = record.iter().any(|(name, _)| is_named(name, key));
-            kind = Some(match forms.example(&record, &mut Remarks::new()) {
-                _ if pretraining && has_text => Self::Text(key.into()),
-                Ok(Example::Empty) => return Ok(()),
-                Ok(Example::Conversation(_)) => Self::Conversations,
-                // The preparation reports a malformed record.
-                _ => Self::OtherExamples,
+        let read =
+            records::read_objects(table, content, &fields, forms.reader, &mut |_, record, _| {
+                let has_text = record.iter().any(|(name, _)| is_named(name, key));
+                kind = Some(match forms.example(&record, &mut Remarks::new()) {
+                    _ if pretraining && has_text => Self::text(forms),
+                    Ok(Example::Empty) => return Ok(()),
+                    Ok(Example::Conversation(_)) => Self::Conversations,
+                    // The preparation reports a malformed record.
+                    _ => Self::OtherExamples,
+                });
+                // Only an error ends the reading.
+                Err(Error::Disconnected)
             });
-            // Only an error ends the reading.
-            Err(Error::Disconnected)
-        });
-        match kind {
-            Some(kind) => Ok(kind),
-            None => read.map(|()| Self::OtherExamples),
+        match (kind, read) {
+            (Some(kind), _) => Ok(Some(kind)),
+            // The reader of text also takes an array of strings.
+            (None, Err(Error::Record { .. })) if pretraining => Ok(Some(Self::text(forms))),
+            (None, read) => read.map(|()| Some(Self::OtherExamples)),
         }
+    }
+
+    fn text(forms: &Forms) -> Self {
+        Self::Text(forms.columns.of("text").unwrap_or_default().into())
     }
 }

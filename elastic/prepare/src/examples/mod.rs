@@ -166,7 +166,8 @@ pub fn prepared(
             encoder: Encoder {
                 tokenizer,
                 prompter,
-                endings: if reader > Reader::Third { prompter.endings() } else { None },
+                endings: prompter.endings(),
+                reader,
                 prefix: tokenizer.prefix(),
                 max_len,
             },

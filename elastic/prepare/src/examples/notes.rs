@@ -25,6 +25,10 @@ pub(super) enum Remark {
     Dropped(&'static str),
     /// The conversation became several examples.
     Split,
+    /// The same, but only because of the job's reader.
+    SplitByReader,
+    /// Messages of this role, which only the template knows, are not in the loss.
+    OtherRole(String),
     /// A prompt and a completion are joined as they are.
     Unformatted,
     /// This field has no effect.
@@ -89,6 +93,14 @@ impl Notes {
                     "the chat template rewrites earlier turns in {records}, so each becomes \
                      several examples, where TRL makes one: to avoid that, set sft.chat_template to \
                      a template with {{% generation %}} blocks"
+                ),
+                Remark::SplitByReader => format!(
+                    "each answer becomes an example in {records}, because the chat template ends \
+                     the last one differently: training.dataset_reader = 4 keeps them together"
+                ),
+                Remark::OtherRole(role) => format!(
+                    "messages of the role {role:?} are not in the loss in {records}: if they are \
+                     answers, set sft.columns to \"assistant={role}\""
                 ),
                 Remark::Unformatted => format!(
                     "\"prompt\" and \"completion\" are joined as they are in {records}, as in TRL: \

@@ -278,7 +278,7 @@ impl Record<'_> {
                 true => turn.read_marks().map(|()| turn),
                 false => Ok(turn),
             };
-            Turn::parse(message, &self.forms.columns, self.forms.prompter)
+            Turn::parse(message, self.forms)
                 .and_then(marked)
                 .map_err(|why| format!("{noun} {number} {why}"))
         };

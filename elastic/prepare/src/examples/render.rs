@@ -151,6 +151,8 @@ impl<'a> Chat<'a> {
                 }));
             }
         }
+        let others = turns.iter().filter(|turn| turn.has_other_role());
+        remarks.extend(others.map(|turn| Remark::OtherRole(turn.role().into())));
         let is_same = |messages: &[Value], tools| {
             let other = self.prompter.render(messages, tools, variables.as_ref(), false);
             other.is_ok_and(|other| other.text == self.whole.text)

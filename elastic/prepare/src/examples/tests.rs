@@ -217,7 +217,7 @@ fn a_typed_table_may_have_spaces_and_short_rows() {
     let spaced = "instruction, input, output\nq, , a\n";
     assert_eq!(read(&case, spaced), plain);
     assert_eq!(
-        read(&case, "instruction, output\n\"p, q\", \"a, \"\"b\"\", c\"\n5\" q,  a\n"),
+        read(&case, "instruction, \"output\"\n\"p, q\", \"a, \"\"b\"\", c\"\n5\" q,  a\n"),
         "<user>5\" q.<assistant>« a.»\n<user>p, q.<assistant>«a, \"b\", c.»"
     );
     assert_eq!(read(&case, "text\nabc\n   \n"), "a«bc»");
@@ -290,19 +290,24 @@ fn a_long_conversation_is_not_rendered_once_for_each_response() {
 fn a_closing_token_splits_a_conversation_only_for_earlier_readers() {
     let mut case = Case::new(&format!("{CHAT}{CLOSING}"));
     let exchange = [say("user", "q"), say("assistant", "a")];
-    let record = json!({"messages": [&exchange[..], &exchange[..]].concat()});
+    let messages = [&exchange[..], &exchange[..]].concat();
+    let record = json!({"messages": messages});
     case.check(record.clone(), "<user>q.<assistant>«a.»<user>q.<assistant>«a.#»", "");
     case.check(weighted(), "<user>q.<assistant>bad.<user>no.<assistant>«a.#»", "");
     case.reader = Reader::Third;
     let examples = "<user>q.<assistant>a.<user>q.<assistant>«a.#»\n<user>q.<assistant>«a.#»";
-    case.check(record, examples, "rewrites earlier turns in 1 record");
+    case.check(record, examples, "training.dataset_reader = 4 keeps them together");
 }
 
 #[test]
 fn a_role_is_read_if_the_template_names_it() {
-    let case = Case::new(&format!("{{{{ 'environment' if false }}}}{CHAT}"));
+    let roles = "{% for m in messages if m.role in ['environment', 'observation'] %}{% endfor %}\
+        {% if messages[0].role == 'x' and state == 'narrator' %}{% endif %}";
+    let case = Case::new(&format!("{roles}{CHAT}"));
     let record = |role| json!({"messages": [say(role, "q"), say("assistant", "a")]});
-    case.check(record("environment"), "<environment>q.<assistant>«a.»", "");
+    for role in ["environment", "observation"] {
+        case.check(record(role), &format!("<{role}>q.<assistant>«a.»"), "are not in the loss");
+    }
     case.check(record("narrator"), "", "nor one that the chat template names");
 }
 

@@ -2,12 +2,11 @@
 
 use std::io;
 
-use config::chat::Prompter;
 use minijinja::{Value, value::ValueKind};
 use serde::Serialize;
 
-use super::columns::Columns;
-use crate::records::parse_value;
+use super::record::Forms;
+use crate::{Reader, records::parse_value};
 
 /// Each role, and its other names.
 const ROLES: [(&str, &[&str]); 7] = [
@@ -68,11 +67,8 @@ impl Turn {
     }
 
     /// Templates would print or drop a malformed message without an error, so it is refused here.
-    pub(super) fn parse(
-        message: Value,
-        columns: &Columns,
-        prompter: &Prompter,
-    ) -> Result<Self, String> {
+    pub(super) fn parse(message: Value, forms: &Forms) -> Result<Self, String> {
+        let Forms { columns, prompter, reader, .. } = forms;
         let mut turn = Self::of(entries(&decoded(message)).ok_or("is not an object")?);
         for (key, sharegpt) in [("role", "from"), ("content", "value")] {
             let other = columns.mapped(key).or(turn.get(key).is_none().then_some(sharegpt));
@@ -87,8 +83,20 @@ impl Turn {
         let name = given.trim().to_lowercase();
         let known =
             || ROLES.iter().find(|(role, others)| name == *role || others.contains(&&*name));
-        let role = mapped.or_else(known).map(|(role, _)| *role);
-        let Some(role) = role.or_else(|| prompter.knows(&given).then_some(&given)) else {
+        let role = match mapped.or_else(known).map(|(role, _)| *role) {
+            // GLM-4's template has only `observation`.
+            Some("tool")
+                if given != "tool"
+                    && *reader > Reader::Third
+                    && prompter.has_role(&given)
+                    && !prompter.has_role("tool") =>
+            {
+                Some(given.as_str())
+            }
+            None if prompter.has_role(&given) => Some(given.as_str()),
+            role => role,
+        };
+        let Some(role) = role else {
             return Err(format!(
                 "has the role {:?}, which is none of {}, nor one that the chat template names: name it \
                  with sft.columns, such as \"assistant=NAME\"",
@@ -104,7 +112,7 @@ impl Turn {
         turn.read_calls()?;
         let has = |key: &&str| turn.get(key).is_some();
         let has_text = ["content", "tool_calls"].iter().chain(&REASONING).any(has)
-            || has(&WRITTEN_CALLS) && prompter.knows(WRITTEN_CALLS);
+            || has(&WRITTEN_CALLS) && prompter.mentions(WRITTEN_CALLS);
         if !has_text {
             return Err("has no text under \"content\" or \"value\"".into());
         }
@@ -114,6 +122,11 @@ impl Turn {
 
     pub(super) fn role(&self) -> &str {
         self.text("role")
+    }
+
+    /// Whether only the template knows the role.
+    pub(super) fn has_other_role(&self) -> bool {
+        ROLES.iter().all(|(role, _)| *role != self.role())
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Value> {

@@ -61,9 +61,24 @@ fn for_each_row(
     mut visit: impl FnMut(Place, &Layout, &ByteRecord) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let path = content.path;
-    let layout = Layout::detect(&content.head, fields).map_err(|what| Error::input(path, what))?;
+    let detect =
+        |head: &[u8]| Layout::detect(head, fields).map_err(|what| Error::input(path, what));
+    let mut layout = detect(&content.head)?;
+    if layout.is_spaced() && !skips_spaces {
+        crate::note(&format!(
+            "{} has a space after each delimiter: those, and any quotes that follow them, are read \
+             as part of the text, so remove them",
+            path.display()
+        ));
+    }
     let bytes: Box<dyn Read> = match skips_spaces && layout.is_spaced() {
-        true => Box::new(Unspaced::new(content.reader, layout.delimiter)),
+        true => {
+            let mut head = Vec::new();
+            let mut unspaced = Unspaced::new(&content.head[..], layout.delimiter);
+            unspaced.read_to_end(&mut head).map_err(Error::read(path))?;
+            layout = detect(&head)?;
+            Box::new(Unspaced::new(content.reader, layout.delimiter))
+        }
         false => Box::new(content.reader),
     };
     let mut reader = parser(bytes.chain(SENTINEL).take(0), layout.delimiter);

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,15 @@ from _elastic import native
 
 # The readers of raw files are in the program, and not in the extension module.
 PROGRAM = Path(native.__file__).with_name("bin") / "elastic"
+# The program's messages name the engine's keys, which a script cannot set.
+ARGUMENTS = {
+    "--text-key or training.dataset_text_key": "columns",
+    "sft.chat_template": "tokenizer.chat_template",
+    "sft.columns": "columns",
+    "training.dataset_cache_folder": "cache_folder",
+    "training.dataset_reader": "reader",
+    "training.seq_len": "max_length",
+}
 
 
 class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
@@ -42,6 +52,7 @@ def read_examples(
     columns: str = "",
     pretraining: bool = False,
     reader: int | None = None,
+    cache_folder: str | os.PathLike[str] | None = None,
 ) -> Examples:
     """The tokens and labels that `elastic finetune` would train on, as a PyTorch dataset.
 
@@ -54,10 +65,11 @@ def read_examples(
         data: A file, a folder, a bucket URL or a dataset on the hub. Text files are cut into
             sequences, as for `elastic pretrain`.
         tokenizer: A fast tokenizer of transformers.
-        max_length: Longer examples are truncated. Messages call it `training.seq_len`.
+        max_length: Longer examples are truncated.
         columns: Other names of the records' fields, as in `sft.columns`.
         pretraining: Read the `text` of records like text files, and not as one example each.
         reader: As `training.dataset_reader`. Set it, so that an upgrade keeps a job's tokens.
+        cache_folder: Where the examples are kept, as `training.dataset_cache_folder`.
     """
     if not isinstance(max_length, int) or max_length < 2:
         raise ValueError(f"max_length must be an integer of at least 2, not {max_length!r}")
@@ -70,14 +82,34 @@ def read_examples(
     flags += [f"--columns={columns}"] if columns else []
     flags += ["--pretraining"] if pretraining else []
     flags += [] if reader is None else [f"--reader={reader}"]
+    flags += [] if cache_folder is None else [f"--cache-folder={os.fspath(cache_folder)}"]
     with tempfile.TemporaryDirectory() as folder:
         tokenizer.save_pretrained(folder)
         command = [str(PROGRAM), "data", "examples", f"--tokenizer={folder}", *flags]
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
-    if not done.stdout:
-        raise RuntimeError(f"the preparation of {data} ended with status {done.returncode}")
-    answer = json.loads(done.stdout)
-    if "error" in answer:
-        raise (ValueError if done.returncode == 2 else OSError)(answer["error"])
+        answer = prepare(command)
     template = answer["chat_template"] or tokenizer.chat_template
     return Examples(answer["folder"], max_length, template)
+
+
+def prepare(command: list[str]) -> dict[str, Any]:
+    """Runs the program, prints its notes as they come, and returns its answer."""
+    with tempfile.TemporaryFile() as output:
+        with subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.PIPE
+        ) as program:
+            for line in program.stderr or ():
+                print(translated(line.decode(errors="replace")), end="", file=sys.stderr)
+        output.seek(0)
+        printed = output.read()
+    if not printed:
+        raise RuntimeError(f"the preparation of the data ended with status {program.returncode}")
+    answer: dict[str, Any] = json.loads(printed)
+    if "error" in answer:
+        raise (ValueError if program.returncode == 2 else OSError)(translated(answer["error"]))
+    return answer
+
+
+def translated(message: str) -> str:
+    for key, argument in ARGUMENTS.items():
+        message = message.replace(key, argument)
+    return message

@@ -8,6 +8,7 @@ does, with the same tokens and loss mask. A text file is cut into sequences.
 
 import argparse
 import re
+from pathlib import Path
 from typing import Any
 
 import transformers
@@ -24,11 +25,14 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--model", default=MODEL, help="a hub name or a folder")
 parser.add_argument("--data", default=DATA, help="a file, a folder, or a dataset on the hub")
 parser.add_argument("--columns", default="", help="as in instruction=question,output=answer")
+parser.add_argument("--chat_template", type=Path, help="a Jinja file instead of the model's")
+parser.add_argument("--pretraining", action="store_true", help="cut `text` records into sequences")
+parser.add_argument("--cache_folder", help="for the tokenized data")
 parser.add_argument("--out_dir", default="out/trainer", help="a folder that all nodes share")
 parser.add_argument("--devices", type=int, default=1, help="the most GPUs that will train")
 parser.add_argument("--batch_size", type=int, default=16, help="examples per update")
 parser.add_argument("--micro_batch_size", type=int, default=1)
-parser.add_argument("--max_seq_length", type=int, default=1024)
+parser.add_argument("--max_seq_length", "--max_length", type=int, default=1024)
 parser.add_argument("--epochs", type=float, default=3)
 parser.add_argument("--max_steps", type=int, default=-1)
 parser.add_argument("--lora_r", type=int, default=0, help="0 trains all weights")
@@ -41,7 +45,9 @@ config = transformers.AutoConfig.from_pretrained(args.model)
 # The tokenizers of mistral-common have no chat template.
 tokenizer: Any = transformers.AutoTokenizer.from_pretrained(args.model, mistral_format=False)
 tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-if config.get_text_config() is not config and not tokenizer.chat_template:
+if args.chat_template:
+    tokenizer.chat_template = args.chat_template.read_text(encoding="utf-8-sig")
+elif config.get_text_config() is not config and not tokenizer.chat_template:
     # Some multimodal checkpoints have the template among their processor's files.
     processor, _ = transformers.ProcessorMixin.get_processor_dict(args.model)
     tokenizer.chat_template = processor.get("chat_template")
@@ -51,8 +57,9 @@ data = elastic.read_examples(
     tokenizer,
     max_length=args.max_seq_length,
     columns=args.columns,
-    pretraining=FROM_SCRATCH,
+    pretraining=args.pretraining or FROM_SCRATCH,
     reader=READER,
+    cache_folder=args.cache_folder,
 )
 tokenizer.chat_template = data.chat_template
 

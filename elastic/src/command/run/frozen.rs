@@ -146,10 +146,16 @@ pub(super) fn check_source(
 fn untrained_end_of_turn(config: &Config, model: &dyn Source) -> Option<String> {
     let assets = config.tokenizer_folder().filter(|_| config.sft.enable)?;
     let (tokenizer, lora) = (Tokenizer::open(&assets).ok()?, config.extensions().ok()?.lora?);
-    let id = *Prompter::new(config, &tokenizer).ok()?.end_of_turn().tokens.first()?;
-    if lora.tokens.contains(&(id as usize)) || lora.target_modules.contains(&"output".into()) {
+    let ends = Prompter::new(config, &tokenizer).ok()?.end_of_turn().tokens;
+    if lora.target_modules.contains(&"output".into()) {
         return None;
     }
+    let mut frozen = ends.into_iter().filter(|id| !lora.tokens.contains(&(*id as usize)));
+    frozen.find_map(|id| untrained_token(id, &tokenizer, model))
+}
+
+/// The warning, if other tokens share this one's row.
+fn untrained_token(id: u32, tokenizer: &Tokenizer, model: &dyn Source) -> Option<String> {
     let mut matrices = model.tensors().into_iter().filter(|it| VOCABULARY.contains(&&*it.fqn));
     let head = matrices.next().filter(|head| u64::from(id) < head.shape[0])?;
     let mut own: Vec<f32> = Vec::new();
