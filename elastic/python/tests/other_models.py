@@ -69,7 +69,7 @@ def write_other_model(kind: str, folder: str = "model") -> Any:
     auto: Any = transformers.AutoModelForCausalLM
     if kind in MULTIMODAL:
         text, vision = MULTIMODAL[kind]
-        settings = {"text_config": TEXT | text, "vision_config": dict(vision)}
+        settings: dict[str, Any] = {"text_config": TEXT | text, "vision_config": dict(vision)}
         auto = transformers.AutoModelForImageTextToText
     else:
         settings = TEXT | TEXT_ONLY[kind]
