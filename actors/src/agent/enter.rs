@@ -171,6 +171,7 @@ pub(super) async fn enter(
         Route::Joined(admission) | Route::Founded(admission) => {
             let Admission { identity, founding, voters } = admission;
             let state = JobState::restore(&founding.state).map_err(Error::Control)?;
+            policy.check_entry().map_err(Error::Refused)?;
             check_configuration(options, policy, &state)?;
             identity.save(&store.dir().join(home::IDENTITY)).map_err(control)?;
             (Some(identity), Some(founding), voters)

@@ -59,6 +59,12 @@ pub trait Policy: Send + Sync {
         )
     }
 
+    /// Refuses a node whose settings are outdated by the time that it enters the job.
+    #[doc(hidden)]
+    fn check_entry(&self) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Names the settings of this node that a finished job has not followed.
     fn ignored(&self, _job: &Previous) -> Option<String> {
         None

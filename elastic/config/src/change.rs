@@ -62,6 +62,16 @@ impl Config {
         changes
     }
 
+    /// Where the job ends, with the key that this may follow from.
+    #[must_use]
+    pub fn describe_end(&self) -> String {
+        let steps = self.training.steps;
+        match self.training.epochs {
+            Some(epochs) => format!("training.steps is {steps} with training.epochs = {epochs}"),
+            None => format!("training.steps is {steps}"),
+        }
+    }
+
     /// Checks that `job` can continue with this configuration from the checkpoint of `step`.
     pub fn check_changes(&self, job: &Self, step: u64) -> Result<(), String> {
         let extends = self.training.steps != job.training.steps
@@ -92,7 +102,7 @@ impl Config {
         let past = if self.checkpoint.create_seed_checkpoint && step > 0 {
             "checkpoint.create_seed_checkpoint saves step 0".into()
         } else if mine.steps < step {
-            format!("training.steps is {}", mine.steps)
+            self.describe_end()
         } else if let Some((at, _)) = new_skips.find(|(at, _)| *at < step) {
             format!("training.skip_batches names step {at}")
         } else if mine.global_batch_size < 0 && theirs.global_batch_size > 0 && !is_seed {

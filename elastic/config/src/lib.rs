@@ -45,6 +45,7 @@ mod script_sizes;
 mod skips;
 mod source;
 mod start;
+pub mod startup;
 #[cfg(test)]
 mod tests;
 mod torchtitan;
@@ -65,7 +66,7 @@ pub use change::RECONFIGURE;
 pub use error::{ConfigError, Origin, Problem};
 pub use extensions::BASE_FOLDER;
 pub use identity::Difference;
-pub use load::{Context, Recorded};
+pub use load::Context;
 pub use machines::{RankPlan, gpu_machine, planned_gpu};
 pub use memory::memory_parts;
 pub use model::query;
@@ -77,6 +78,7 @@ pub use script::{fold_arguments, python, python_module};
 #[doc(hidden)]
 pub use script_sizes::{ScriptCost, ScriptSizes};
 pub use source::split_arguments;
+pub use startup::Start;
 pub use value::Field;
 
 impl Config {

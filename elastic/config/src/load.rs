@@ -1,15 +1,12 @@
 //! Loads a user's configuration, and derives the keys that follow from others. The result is
 //! explicit: its JSON and printed forms mean the same without the files that it came from.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::OnceLock,
-};
+use std::path::{Path, PathBuf};
 
 use dcp::{Dir, Folder};
 
 use super::{
-    Config, ConfigError, Key, Origin, Problem, Resolved, pretrained, resolve,
+    Config, ConfigError, Key, Origin, Problem, Resolved, Start, pretrained, resolve,
     source::{self, Assignment},
     torchtitan_file,
     value::Value,
@@ -26,24 +23,6 @@ pub struct Context {
     pub ranks: Option<u32>,
 }
 
-impl Context {
-    /// The configuration of the job that would be resumed.
-    pub(super) fn job(self, resolved: &Resolved) -> Option<Config> {
-        if self.fresh { None } else { resolved.recorded.get(&resolved.config).cloned() }
-    }
-}
-
-/// [`Config::recorded`] as a command first found it. Each read of a ledger may go to a bucket.
-#[derive(Clone, Debug, Default)]
-pub struct Recorded(OnceLock<Option<Config>>);
-
-impl Recorded {
-    /// The job in the checkpoint folder of `config`.
-    pub fn get(&self, config: &Config) -> Option<&Config> {
-        self.0.get_or_init(|| Config::recorded(&config.checkpoint_folder())).as_ref()
-    }
-}
-
 impl Config {
     /// The configuration in the ledger of a checkpoint folder.
     pub fn recorded(folder: &Path) -> Option<Self> {
@@ -53,6 +32,12 @@ impl Config {
 }
 
 impl Resolved {
+    /// What the job starts from, by the folders as this command first found them.
+    #[must_use]
+    pub fn start(&self) -> Start {
+        Start::decide(&self.config, self.is_fresh, &self.folders)
+    }
+
     /// [`Self::load`] for a command.
     pub fn load_for(
         file: Option<&Path>,
@@ -77,14 +62,15 @@ impl Resolved {
             Some(path) => torchtitan_file::resolve(path, layers, context)?,
             None => resolve::assign_all(&layers)?,
         };
-        resolved.apply_script(context).map_err(Problem::Conflict)?;
-        resolved.complete(context).map_err(Problem::Conflict)?;
+        resolved.is_fresh = context.fresh;
+        resolved.apply_script().map_err(Problem::Conflict)?;
+        resolved.complete().map_err(Problem::Conflict)?;
         let mut resolved = resolve::checked(resolved)?;
         resolved.config.ask_worker(context).map_err(Problem::Conflict)?;
         resolve::checked(resolved)
     }
 
-    fn complete(&mut self, context: Context) -> Result<(), String> {
+    fn complete(&mut self) -> Result<(), String> {
         let degrees = [
             "parallelism.data_parallel_shard_degree",
             "parallelism.data_parallel_replicate_degree",
@@ -110,7 +96,7 @@ impl Resolved {
                 self.get(key)
             ));
         }
-        pretrained::apply(self, context)?;
+        pretrained::apply(self)?;
         self.note_unused_keys();
         self.complete_extensions()
     }

@@ -140,8 +140,7 @@ impl Config {
         let is_built_in = !self.is_foreign() && serde_json::from_str(&footprint).ok() == ours;
         // A job may have used the name for a custom model before it was built in.
         if is_built_in
-            && (context.fresh
-                || Self::recorded(&self.checkpoint_folder()).is_none_or(|job| !job.is_foreign()))
+            && crate::Start::read(self, context.fresh).own_job().is_none_or(|job| !job.is_foreign())
         {
             return Ok(());
         }

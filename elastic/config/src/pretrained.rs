@@ -10,31 +10,36 @@ use job::model::{PRETRAINED, hugging_face::Pretrained};
 
 use super::{
     Config, Key, Resolved, Scope,
-    load::Context,
     schema::KEYS,
     value::{Field, Value},
 };
 
-pub(super) fn apply(resolved: &mut Resolved, context: Context) -> Result<(), String> {
-    follow_paths(resolved, context)?;
+pub(super) fn apply(resolved: &mut Resolved) -> Result<(), String> {
+    follow_paths(resolved)?;
     match resolved.config.model.pretrained.clone() {
-        Some(name) => named(resolved, &name, context)
-            .map_err(|why| format!("model.pretrained = {name:?}: {why}")),
+        Some(name) => {
+            named(resolved, &name).map_err(|why| format!("model.pretrained = {name:?}: {why}"))
+        }
         None if resolved.config.model.revision.is_some() => {
             Err("model.revision needs model.pretrained".into())
         }
-        None => from_initial_checkpoint(resolved, context),
+        None => from_initial_checkpoint(resolved),
     }?;
-    start_from_export(resolved, context)?;
-    keep_derived(resolved, context)?;
+    start_from_export(resolved)?;
+    keep_derived(resolved)?;
     resolved.complete_architecture()
 }
 
 /// Replaces a job, a checkpoint or a model's file by the folder of that model.
-fn follow_paths(resolved: &mut Resolved, context: Context) -> Result<(), String> {
-    let job = resolved.config.model.pretrained.as_ref().and_then(|_| context.job(resolved));
-    let (config, text) = (&mut resolved.config, |it: PathBuf| it.to_string_lossy().into_owned());
-    if let Some(name) = &mut config.model.pretrained {
+fn follow_paths(resolved: &mut Resolved) -> Result<(), String> {
+    let text = |it: PathBuf| it.to_string_lossy().into_owned();
+    // A checkpoint or a single file of safetensors can be loaded as it is.
+    let is_part = |it: &&mut String| Path::new(it).is_file() && !it.ends_with(".safetensors");
+    if let Some(name) = resolved.config.checkpoint.initial_load_path.as_mut().filter(is_part) {
+        *name = hub::model_behind(name).ok().flatten().map_or_else(|| name.clone(), text);
+    }
+    let job = resolved.config.model.pretrained.as_ref().and_then(|_| own_job(resolved));
+    if let Some(name) = &mut resolved.config.model.pretrained {
         // An existing job keeps its model, whatever has become of the job that exported it.
         let kept = job.and_then(|job| job.model.pretrained).filter(|it| led_to(name, it));
         let behind = match kept {
@@ -44,12 +49,11 @@ fn follow_paths(resolved: &mut Resolved, context: Context) -> Result<(), String>
         let behind = behind.map_err(|why| format!("model.pretrained = {name:?}: {why}"))?;
         *name = behind.map_or_else(|| name.clone(), text);
     }
-    // A checkpoint or a single file of safetensors can be loaded as it is.
-    let is_part = |it: &&mut String| Path::new(it).is_file() && !it.ends_with(".safetensors");
-    if let Some(name) = config.checkpoint.initial_load_path.as_mut().filter(is_part) {
-        *name = hub::model_behind(name).ok().flatten().map_or_else(|| name.clone(), text);
-    }
     Ok(())
+}
+
+fn own_job(resolved: &Resolved) -> Option<Config> {
+    resolved.start().own_job().cloned()
 }
 
 /// Whether `model` is what [`hub::model_behind`] may have made of the path `given`.
@@ -75,14 +79,14 @@ pub(super) fn trainer_advice(model: &str, data: Option<&str>, from_scratch: bool
 }
 
 /// Recognizes a Hugging Face model, a LitGPT model or an adapter as what a new job starts from.
-fn start_from_export(resolved: &mut Resolved, context: Context) -> Result<(), String> {
+fn start_from_export(resolved: &mut Resolved) -> Result<(), String> {
     let (config, yes) = (resolved.config.clone(), Value::Bool(true));
     let Some(start) = start(&config).filter(|it| weights::is_model(it)) else {
         return Ok(());
     };
     let keys = &config.checkpoint;
     if keys.initial_load_path.is_some() && !config.is_foreign() {
-        let job = context.job(resolved);
+        let job = resolved.start().resumed_job().cloned();
         let job = job.filter(|job| job.checkpoint.initial_load_path == keys.initial_load_path);
         if job.is_none() {
             resolved.derive(
@@ -111,8 +115,8 @@ fn start(config: &Config) -> Option<&Path> {
 
 /// A LoRA job keeps the keys that followed from the local folder that it started from, even if that
 /// is gone or the restart leaves it out.
-fn keep_derived(resolved: &mut Resolved, context: Context) -> Result<(), String> {
-    let job = resolved.config.uses_lora().then(|| context.job(resolved)).flatten();
+fn keep_derived(resolved: &mut Resolved) -> Result<(), String> {
+    let job = resolved.config.uses_lora().then(|| own_job(resolved)).flatten();
     let Some((job, start)) = job.as_ref().zip(job.as_ref().and_then(start)) else { return Ok(()) };
     let is_hub = job.checkpoint.initial_load_path.is_none()
         && job.model.revision.as_deref().is_some_and(is_commit);
@@ -167,10 +171,13 @@ impl Config {
     }
 }
 
-fn named(resolved: &mut Resolved, name: &str, context: Context) -> Result<(), String> {
+fn named(resolved: &mut Resolved, name: &str) -> Result<(), String> {
     let asked = resolved.config.model.revision.clone();
-    let job = context.job(resolved).filter(|job| {
+    let is_resumed = resolved.start().resumed_job().is_some();
+    let job = own_job(resolved).filter(|job| {
         job.model.pretrained.as_deref() == Some(name)
+            // A rollback moves the job's copy aside, and only the hub keeps earlier revisions.
+            && (is_resumed || job.model.revision.as_deref().is_some_and(is_commit))
             && (!asked.as_deref().is_some_and(is_commit) || asked == job.model.revision)
     });
     let pinned = job.as_ref().and_then(|job| job.model.revision.clone());
@@ -179,7 +186,7 @@ fn named(resolved: &mut Resolved, name: &str, context: Context) -> Result<(), St
     {
         resolved.notes.push(format!("model.revision = {asked:?}: the job stays at {pinned}"));
     }
-    let copy = if pinned.is_some() { job_copy(&resolved.config)? } else { None };
+    let copy = if pinned.is_some() && is_resumed { job_copy(&resolved.config)? } else { None };
     let folder = match copy {
         Some(folder) => folder,
         None => hub::locate(name, pinned.as_deref().or(asked.as_deref()), Files::Assets)?,
@@ -266,14 +273,14 @@ fn check_overrides(resolved: &mut Resolved, theirs: &Pretrained) -> Result<(), S
 }
 
 /// Without a flavor, unset sizes come from the `config.json` of the initial checkpoint.
-fn from_initial_checkpoint(resolved: &mut Resolved, context: Context) -> Result<(), String> {
+fn from_initial_checkpoint(resolved: &mut Resolved) -> Result<(), String> {
     let config = &resolved.config;
     let Some((from, folder)) = initial_folder(config) else { return Ok(()) };
     if resolved.origins.contains_key("model.flavor") || config.is_foreign() {
         return Ok(());
     }
     // An existing job keeps its sizes, whatever has become of the folder.
-    if let Some(job) = context.job(resolved).filter(|job| initial_folder(job).is_some()) {
+    if let Some(job) = own_job(resolved).filter(|job| initial_folder(job).is_some()) {
         let is_size = |key: &&Key| {
             key.section == "model" && key.scope == Scope::Identity && key.name != "attn_mask_type"
         };

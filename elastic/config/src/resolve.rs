@@ -8,7 +8,7 @@ use super::schema::{Config, Key, SECTIONS};
 use super::source::{Assignment, nearest};
 use super::torchtitan::{self, Verdict};
 use super::value::{Allowed, Kind, Value};
-use super::{Recorded, check, schema};
+use super::{check, schema, startup::Folders};
 
 /// Other names of keys.
 const ALIASES: &[(&str, &str)] = &[("debug.seed", "training.seed")];
@@ -22,14 +22,22 @@ pub struct Resolved {
     pub origins: BTreeMap<String, Origin>,
     /// What the user should know, such as the keys that have no effect.
     pub notes: Vec<String>,
-    /// The job that was in the checkpoint folder when the command began.
-    pub recorded: Recorded,
+    /// `--fresh`. Use [`Self::start`] to find out what that means.
+    pub is_fresh: bool,
+    /// What [`Self::start`] has read.
+    pub folders: Folders,
 }
 
 /// As if it had come from other processes.
 impl From<Config> for Resolved {
     fn from(config: Config) -> Self {
-        Self { config, origins: BTreeMap::new(), notes: Vec::new(), recorded: Recorded::default() }
+        Self {
+            config,
+            origins: BTreeMap::new(),
+            notes: Vec::new(),
+            is_fresh: false,
+            folders: Folders::default(),
+        }
     }
 }
 

@@ -12,8 +12,7 @@ use std::{
 use job::spec::Sharding;
 
 use super::{
-    Config, Key, Origin, Resolved, load::Context, resolve, schema::KEYS, source::Assignment,
-    value::Value,
+    Config, Key, Origin, Resolved, Start, resolve, schema::KEYS, source::Assignment, value::Value,
 };
 
 /// Names the interpreter. The `elastic` command of the Python package sets it to its own.
@@ -110,7 +109,7 @@ impl Config {
 
 impl Resolved {
     /// Sets the keys that the script gives and the user left unset.
-    pub(super) fn apply_script(&mut self, context: Context) -> Result<(), String> {
+    pub(super) fn apply_script(&mut self) -> Result<(), String> {
         let Some(script) = self.config.job.script.clone() else {
             return match self.config.job.script_args.is_empty() {
                 true => Ok(()),
@@ -132,7 +131,7 @@ impl Resolved {
                 foreign.join(", ")
             ));
         }
-        let (line, mut keys) = self.describe(&script, context)?;
+        let (line, mut keys) = self.describe(&script)?;
         let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
         if let Some(key) = unused.filter(|_| !keys.contains_key(SHARDING)) {
             return Err(format!(
@@ -163,14 +162,12 @@ impl Resolved {
     }
 
     /// The line of the call to `fit`, and the keys that follow from it.
-    fn describe(
-        &self,
-        script: &str,
-        context: Context,
-    ) -> Result<(usize, BTreeMap<String, String>), String> {
+    fn describe(&self, script: &str) -> Result<(usize, BTreeMap<String, String>), String> {
         std::fs::read(script).map_err(|error| format!("cannot read {script}: {error}"))?;
         let python = python();
-        let stored = if context.fresh { None } else { self.config.stored_job() };
+        // Not `self.start()`, which would remember a folder that the script may still change.
+        let start = Start::read(&self.config, self.is_fresh);
+        let stored = start.resumed_job().and_then(|_| self.config.stored_job());
         let request = serde_json::json!([self.config, Vec::from_iter(self.origins.keys()), stored]);
         let mut command = python_module("_elastic.describe");
         command.arg(request.to_string());

@@ -42,6 +42,7 @@ pub(super) fn resolve(
     let [file, arguments] = layers;
     let mut resolved = assign_all(&[defaults, file, arguments])?;
     resolved.notes.extend(notes);
+    resolved.is_fresh = context.fresh;
     set_batch(&mut resolved, microbatch, context).map_err(Problem::Conflict)?;
 
     let Resolved { config, notes, .. } = &mut resolved;
@@ -117,8 +118,9 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
             let ranks = context.ranks.unwrap_or(least);
             let degree = (ranks / keys.pipeline_parallel_degree / config.parallel().team()).max(1)
                 * config.expert_batches();
-            // DATA-2: a restart on other nodes keeps the batch.
-            let job = context.job(resolved).filter(|job| !job.checkpoint.create_seed_checkpoint);
+            // DATA-2: a restart or rollback on other nodes keeps the batch.
+            let start = resolved.start();
+            let job = start.own_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
             let kept = job.map(|job| job.training.global_batch_size);
             let (global, why) = match kept.filter(|global| *global > 0) {
                 Some(global) => (global, "that of the existing job".to_owned()),

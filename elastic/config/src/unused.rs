@@ -75,6 +75,20 @@ const IDLE: [Idle; 10] = [
 const AT_DEGREE_1: &str = "at a parallel degree of 1";
 
 impl Config {
+    /// torchtitan stores the learning rate and the data position on their own.
+    fn excluded_in_vain(&self) -> Option<String> {
+        let excluded = self.checkpoint.exclude_from_loading.0.iter().map(String::as_str);
+        let parts: Vec<&str> =
+            excluded.filter(|part| ["dataloader", "lr_scheduler"].contains(part)).collect();
+        (!parts.is_empty() && self.loads_weights() && self.loads_part("train_state")).then(|| {
+            format!(
+                "checkpoint.exclude_from_loading: {} has no effect, because the data position and \
+                 the learning rate follow the step: to restart both at step 0, exclude train_state",
+                parts.join(", ")
+            )
+        })
+    }
+
     fn masks_by_flavor(&self) -> bool {
         let masks = |shape: Shape| {
             Family::named(&shape.name).is_ok_and(|it| it.block_causal.contains(&&*shape.flavor))
@@ -94,6 +108,7 @@ impl Resolved {
                 self.notes.push(format!("{name} has no effect without {switch} = {on}"));
             }
         }
+        self.notes.extend(self.config.excluded_in_vain());
         // For the same reason, default values are exempt.
         let (config, default) = (&self.config, Config::default());
         let mut idle = Vec::new();
@@ -116,6 +131,19 @@ impl Resolved {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parts_that_follow_the_step_cannot_be_excluded_alone() {
+        let note = |parts: &[&str]| {
+            let mut config = Config::default();
+            config.checkpoint.load_step = 4;
+            config.checkpoint.exclude_from_loading.0.extend(parts.iter().map(ToString::to_string));
+            config.excluded_in_vain()
+        };
+        assert!(note(&["dataloader"]).is_some_and(|note| note.contains("exclude train_state")));
+        assert_eq!(note(&["dataloader", "train_state"]), None);
+        assert_eq!(note(&["optimizer"]), None);
+    }
 
     #[test]
     fn a_mixture_is_plain_text_only_if_every_dataset_is() {

@@ -3,16 +3,16 @@
 //! They are not rules of [`Config`], because those also apply to recorded configurations: a job
 //! that breaks one of these must stay readable, so that a restart can correct it.
 
-use config::{Config, Resolved};
+use config::{Config, Resolved, Start};
 use job::mesh::Mesh;
 
 use super::{
     checkpoint::rehearse_export,
-    run::{batch, dataset, initial, preemption},
+    run::{dataset, initial, preemption},
 };
 
 /// Refuses settings that would fail in the agent, in a worker or in the final export.
-pub(super) fn check(resolved: &Resolved, is_fresh: bool) -> Result<(), String> {
+pub(super) fn check(resolved: &Resolved) -> Result<(), String> {
     let config = &resolved.config;
     config.check_encryption()?;
     preemption::Source::new(config)?;
@@ -26,7 +26,8 @@ pub(super) fn check(resolved: &Resolved, is_fresh: bool) -> Result<(), String> {
             .check_shards(&config.outline()?, config.parallelism.tensor_parallel_degree as usize)?;
     }
     // A restart may leave out the frozen weights.
-    let job = (config.uses_lora() && !is_fresh).then(|| resolved.recorded.get(config)).flatten();
+    let start = config.uses_lora().then(|| resolved.start());
+    let job = start.as_ref().and_then(Start::resumed_job);
     rehearse_export(&job.map_or_else(|| config.clone(), |job| config.over(job, |_| true)))
 }
 
@@ -46,15 +47,11 @@ fn check_min_nodes(config: &Config) -> Result<(), String> {
 /// For commands that start nothing: [`check`], and what `run` checks later about the data and the
 /// initial weights. This machine's memory, GPUs and programs are not checked.
 /// Returns the configuration with the keys that follow from the data.
-pub(super) fn dry_run(
-    resolved: &Resolved,
-    is_fresh: bool,
-    standalone: Option<u32>,
-) -> Result<Config, String> {
-    check(resolved, is_fresh)?;
+pub(super) fn dry_run(resolved: &Resolved, standalone: Option<u32>) -> Result<Config, String> {
+    check(resolved)?;
     let mut resolved = resolved.clone();
-    let data = batch::for_group(&mut resolved, standalone, |it| dataset::preview(it, is_fresh)).0?;
-    for what in data.into_iter().chain(initial::preview(&resolved, is_fresh)?) {
+    let data = dataset::preview(&mut resolved, standalone)?;
+    for what in data.into_iter().chain(initial::preview(&resolved)?) {
         crate::console::err(&format!("elastic: note: not checked: {what}"));
     }
     Ok(resolved.config)

@@ -101,6 +101,8 @@ fn a_job_keeps_its_revision_and_resumes_without_the_hub_or_its_cache() {
     let said = user.train(2, 5, &format!("{named} --model.revision={}", commit(1)));
     assert!(said.contains("model.revision is"), "{said}");
     assert!(user.run(0, &format!("run {named} --fresh --print-config")).contains(&commit(1)));
+    let rollback = format!("run {named} --fresh --checkpoint.load_step=2 --print-config");
+    assert!(!user.run(0, &rollback).contains(&commit(1)));
 
     // TRAJ-1, against a job that takes its sizes from the converted checkpoint.
     user.run(0, "ckpt from-hf model converted");

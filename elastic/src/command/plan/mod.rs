@@ -84,7 +84,7 @@ fn text(args: &PlanArgs, format: &FormatArgs) -> Result<String, String> {
         }
         checked => checked?,
     }
-    let config = preflight::dry_run(&resolved, false, None)?;
+    let config = preflight::dry_run(&resolved, None)?;
     let precision = config.precision_note(ranks, format.cluster.gpu);
     let gpu = config.gpu_note(format.cluster.gpu);
     for note in [config.schedule_note(), precision, gpu].into_iter().flatten() {

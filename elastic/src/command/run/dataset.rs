@@ -8,7 +8,7 @@ use std::{
 };
 
 use config::{
-    Config, Recorded, Resolved,
+    Config, Resolved, Start,
     chat::Prompter,
     dataset::{Separator, cache_folder, describe, explain},
     schema::PromptStyle,
@@ -27,20 +27,41 @@ use crate::{console, exit::Exit, launch::STANDALONE, tokenizer::Tokenizer};
 /// [`preview`] tokenizes raw files up to this size, which takes a few seconds.
 const PREVIEW_BYTES: u64 = 8 << 20;
 
-/// Prepares the data, and sets the keys that follow from it.
-pub(super) fn prepare(resolved: &mut Resolved, is_fresh: bool) -> Result<(), (Exit, String)> {
-    let leeway = batch::leeway(resolved, is_fresh);
-    let Resolved { config, origins, recorded, .. } = resolved;
-    download(config, Some(&*recorded).filter(|_| !is_fresh || config.checkpoint.load_step >= 0))?;
-    tokenize(config, leeway, &Choice::new(is_fresh, recorded))?;
+/// Prepares the data, and sets the keys that follow from it. `standalone` is the size of the group
+/// that this command launches.
+pub(super) fn prepare(
+    resolved: &mut Resolved,
+    standalone: Option<u32>,
+) -> Result<(), (Exit, String)> {
+    // With nothing to choose, a slow bucket need not be read.
+    let is_settled = has_own_reader(&resolved.config) && resolved.config.training.epochs.is_none();
+    let start = if is_settled { Start::New } else { resolved.start() };
+    prepare_for(resolved, &start, standalone)
+}
+
+/// [`prepare`], for a given `start`.
+pub(super) fn prepare_for(
+    resolved: &mut Resolved,
+    start: &Start,
+    standalone: Option<u32>,
+) -> Result<(), (Exit, String)> {
+    let leeway = batch::leeway(resolved, standalone);
+    let Resolved { config, origins, .. } = resolved;
+    if config.training.epochs.is_some() {
+        // A running job may delete the checkpoint while this node prepares.
+        let _ = start.position();
+    }
+    download(config, start)?;
+    tokenize(config, leeway, start)?;
+    // The launcher of a local group has said all this, and so has the job's first start.
+    let is_first_start = std::env::var_os(STANDALONE).is_none() && start.resumed_job().is_none();
+    if is_first_start && let Some(note) = other_data_note(config, start) {
+        console::err(&format!("elastic: note: {note}"));
+    }
     let Some(epochs) = config.training.epochs else { return Ok(()) };
     let corpus = open(config).map_err(unreadable)?;
-    let steps = last_step(config, epochs, corpus.train.files(), is_fresh);
-    // The launcher of a local group has said it, and a job that exists keeps its batch.
-    if let Some(warning) = batch::packing_warning(config, epochs, steps)
-        && std::env::var_os(STANDALONE).is_none()
-        && (is_fresh || recorded.get(config).is_none())
-    {
+    let steps = last_step(config, epochs, corpus.train.files(), start);
+    if is_first_start && let Some(warning) = batch::packing_warning(config, epochs, steps) {
         console::err(&format!("elastic: warning: {warning}"));
     }
     let training = &mut config.training;
@@ -54,11 +75,30 @@ pub(super) fn prepare(resolved: &mut Resolved, is_fresh: bool) -> Result<(), (Ex
     Ok(())
 }
 
+/// Says if the checkpoint that is continued has read none of the job's datasets.
+fn other_data_note(config: &Config, start: &Start) -> Option<String> {
+    if has_own_reader(config) {
+        return None;
+    }
+    let position = start.position()?;
+    let corpus = open(config).ok()?;
+    let seq_len = u64::from(config.training.seq_len);
+    let files = corpus.train.files().iter();
+    let datasets: Vec<u64> = files.map(|file| file.fingerprint(seq_len)).collect();
+    (position.step > 0 && position.consumed(&datasets)? == 0).then(|| {
+        format!(
+            "the steps up to {} read other data, or data that was prepared differently, so \
+             training.dataset_path is read from its first sample",
+            position.step
+        )
+    })
+}
+
 /// [`prepare`] and [`check`], without a download, much tokenizing or a write to the cache. Returns
 /// what is not checked. Whatever is at the default path passes.
 pub(in crate::command) fn preview(
     resolved: &mut Resolved,
-    is_fresh: bool,
+    standalone: Option<u32>,
 ) -> Result<Vec<String>, String> {
     let config = &resolved.config;
     if !resolved.origins.contains_key("training.dataset_path") || has_own_reader(config) {
@@ -99,23 +139,23 @@ pub(in crate::command) fn preview(
     if let Some(cache) = &cache {
         resolved.config.training.dataset_cache_folder = Some(cache.path().display().to_string());
     }
-    match prepare(resolved, is_fresh).and_then(|()| check(&resolved.config)) {
+    match prepare(resolved, standalone).and_then(|()| check(&resolved.config)) {
         Err((Exit::Usage, why)) => Err(why),
         outcome => Ok(Vec::from_iter(outcome.err().map(|(_, why)| format!("the data: {why}")))),
     }
 }
 
-/// Replaces the datasets of the hub in `training.dataset_path` with their local files. A `job` that
-/// exists stays on its commits.
-fn download(config: &mut Config, job: Option<&Recorded>) -> Result<(), (Exit, String)> {
+/// Replaces the datasets of the hub in `training.dataset_path` with their local files. A job that
+/// continues another stays on its commits.
+fn download(config: &mut Config, start: &Start) -> Result<(), (Exit, String)> {
     if has_own_reader(config) || !config.training.dataset_path.contains(hub::datasets::PREFIX) {
         return Ok(());
     }
     let usage = |why| (Exit::Usage, why);
     let mut entries = entries(config).map_err(usage)?;
     let mut pins = config.training.dataset_commits.0.clone();
-    if let Some(job) = job.and_then(|job| job.get(config)).filter(|_| pins.is_empty()) {
-        pins.clone_from(&job.training.dataset_commits.0);
+    if pins.is_empty() {
+        pins = start.dataset_commits().to_vec();
     }
     for (_, path) in entries.iter_mut().filter(|(_, path)| hub::datasets::is_path(path)) {
         *path = hub::datasets::fetch(path, &cache_folder(config), &mut pins).map_err(usage)?;
@@ -123,6 +163,26 @@ fn download(config: &mut Config, job: Option<&Recorded>) -> Result<(), (Exit, St
     config.training.dataset_commits.0 = pins;
     config.training.dataset_path = joined(&entries);
     Ok(())
+}
+
+/// If the job was created while this node downloaded another commit of a dataset, says so.
+pub(super) fn other_commit(resolved: &Resolved) -> Option<String> {
+    let mine = &resolved.config.training.dataset_commits.0;
+    if mine.is_empty() || resolved.origins.contains_key("training.dataset_commits") {
+        return None;
+    }
+    let start = Start::read(&resolved.config, false);
+    let (dataset, commit, theirs) = mine.iter().find_map(|pin| {
+        let (dataset, commit) = pin.rsplit_once('=')?;
+        let mut recorded = start.dataset_commits().iter().filter_map(|pin| pin.rsplit_once('='));
+        let (_, theirs) = recorded.find(|(name, theirs)| *name == dataset && *theirs != commit)?;
+        Some((dataset, commit, theirs))
+    })?;
+    Some(format!(
+        "{dataset} changed on the hub while the nodes started: this node has commit {commit:.12}, \
+         but the job reads {theirs:.12}. Start this node again{}, and it gets that commit",
+        if resolved.is_fresh { " without --fresh" } else { "" }
+    ))
 }
 
 /// The opposite of [`entries`].
@@ -170,11 +230,10 @@ fn unreadable(error: datasets::Error) -> (Exit, String) {
     (if error.is_transient() { Exit::Failed } else { Exit::Usage }, explain(&error))
 }
 
-/// The prepared examples of raw files. The length and the batch follow them within the `leeway`.
+/// The prepared examples of raw files. The length and the batch follow them within the leeway.
 fn prepare_examples(
     path: &Path,
     config: &mut Config,
-    leeway: Leeway,
     choice: &Choice,
 ) -> Result<PathBuf, (Exit, String)> {
     let usage = |why: String| (Exit::Usage, why);
@@ -183,8 +242,8 @@ fn prepare_examples(
         let tokenizer = example_tokenizer(config).map_err(usage)?;
         let prompter = Prompter::new(config, &tokenizer).map_err(usage)?;
         folder = choice
-            .prepare(config, |it| {
-                examples::prepared(path, config, &tokenizer, &prompter, leeway, it)
+            .prepare(config, |reader, leeway| {
+                examples::prepared(path, config, &tokenizer, &prompter, leeway, reader)
             })
             .map_err(|error| (error.exit(), error.to_string()))?;
     }
@@ -200,7 +259,7 @@ fn prepare_examples(
             "validation.enable needs held-out examples: set sft.val_split_fraction".into(),
         ));
     }
-    if leeway.shrinks {
+    if choice.leeway.shrinks {
         config.training.seq_len = seq_len;
     }
     if config.sft.examples_per_step.is_some() {
@@ -217,30 +276,32 @@ fn prepare_examples(
 
 /// Replaces raw files in `training.dataset_path` with their prepared datasets, and compares the
 /// tokenizers.
-fn tokenize(config: &mut Config, leeway: Leeway, choice: &Choice) -> Result<(), (Exit, String)> {
+fn tokenize(config: &mut Config, leeway: Leeway, start: &Start) -> Result<(), (Exit, String)> {
     if has_own_reader(config) {
         return Ok(());
     }
     let usage = |why| (Exit::Usage, why);
     let mut entries = entries(config).map_err(usage)?;
     let leeway = Leeway { shrinks: leeway.shrinks && entries.len() == 1, ..leeway };
+    let choice = &Choice::new(start, leeway);
     // The datasets of a mixture share the batch of the one with the longest examples.
     if config.sft.examples_per_step.is_some() && entries.len() > 1 {
         let batch = |(_, path): &(f64, PathBuf)| {
             let mut alone = config.clone();
-            prepare_examples(path, &mut alone, leeway, choice)
-                .map(|_| alone.training.global_batch_size)
+            prepare_examples(path, &mut alone, choice).map(|_| alone.training.global_batch_size)
         };
         let batches = entries.iter().map(batch).collect::<Result<Vec<_>, _>>()?;
         config.training.global_batch_size = batches.into_iter().max().unwrap_or(-1);
     }
     for (_, path) in &mut entries {
         if config.sft.enable {
-            *path = prepare_examples(path, config, leeway, choice)?;
+            *path = prepare_examples(path, config, choice)?;
         } else if cache::is_raw(path).map_err(|error| (error.exit(), error.to_string()))? {
             let tokenizer = text_tokenizer(config, path).map_err(usage)?;
             *path = choice
-                .prepare(config, |reader| cache::prepared(path, config, tokenizer.clone(), reader))
+                .prepare(config, |reader, _| {
+                    cache::prepared(path, config, tokenizer.clone(), reader)
+                })
                 .map_err(|error| (error.exit(), error.to_string()))?;
         }
     }

@@ -17,7 +17,10 @@ use actors::agent::{
     restart::{self, FRESH_MARKER, has_job},
 };
 use actors::unstable::Preparations;
-use config::Config;
+use config::{
+    Config, Resolved, Scope, Start,
+    startup::{Note, aside, latest_aside},
+};
 use dcp::{
     Digest, Dir, Folder,
     folder::{Error, Record, next_seq},
@@ -26,9 +29,8 @@ use hub::assets;
 use job::timeouts::Timeouts;
 
 use super::{
-    dataset, frozen,
+    batch, dataset, frozen,
     initial::{self, text},
-    rollback::{self, Note},
 };
 use crate::{command::checkpoint::copy_aside, console};
 
@@ -74,9 +76,9 @@ pub(super) fn prepare_node(config: &Config, options: &Options) -> Result<(), Str
     // The first node cannot move a folder on this node's own disk.
     if restart::is_of_another_job(&own, &folder) {
         let nodes = nodes(config);
-        let aside = old(&nodes, unused_number(&[&nodes]));
-        fs::create_dir_all(&aside).map_err(|error| super::uncreatable(&aside, &error))?;
-        rename(&own, &aside.join(options.node.as_str()))?;
+        let kept = aside(&nodes, unused_number(&[&nodes]));
+        fs::create_dir_all(&kept).map_err(|error| super::uncreatable(&kept, &error))?;
+        rename(&own, &kept.join(options.node.as_str()))?;
     }
     Ok(())
 }
@@ -119,12 +121,12 @@ fn start_over_in_bucket(config: &Config, is_launcher: bool) -> Result<bool, Stri
             !repeats
                 && Note::read(&folder).is_some_and(|note| {
                     note.command == command
-                        && (note.has_applied(config) || !rollback::is_needed(config, &folder))
+                        && (note.has_applied(config) || !needs_rollback(config, &folder))
                 })
         };
         if is_done() {
             // The restart would be refused with the advice to run this very command.
-            if rollback::is_needed(config, &folder) && !is_alive(config, &[])? {
+            if needs_rollback(config, &folder) && !is_alive(config, &[])? {
                 return Err(OUTDATED.into());
             }
             console::err(&format!(
@@ -206,10 +208,39 @@ fn command(config: &Config) -> String {
     Digest::of(parts.to_string().as_bytes()).to_string()
 }
 
-/// The checkpoint that `--fresh` would roll back to now.
-pub(super) fn rollback_target(config: &Config) -> Result<Option<PathBuf>, String> {
-    let Some(earlier) = earlier(config)? else { return Ok(None) };
-    Ok(Note::new(config, Some(&earlier))?.target(&earlier))
+/// In a bucket, `--fresh` takes effect once. If this command has created the job there, returns it
+/// with the job's data and batch, which a new job on this node might not get.
+pub(super) fn as_applied(resolved: &Resolved) -> Option<Resolved> {
+    let config = &resolved.config;
+    let may_differ = config.sft.examples_per_step.is_some()
+        || config.training.dataset_path.contains(hub::datasets::PREFIX);
+    if !resolved.is_fresh || !may_differ || !dcp::storage::is_url(&config.checkpoint_folder()) {
+        return None;
+    }
+    let note = Note::read(&folder(config).ok()?)?;
+    let start = Start::read(config, false);
+    // Other settings mean another job, whose data is not worth preparing.
+    let changes = config.changes(&batch::with_derived_keys(start.resumed_job()?, resolved));
+    // The schedule's length may follow from the epochs.
+    let mut changes = changes.iter().filter(|change| change.key != "lr_scheduler.total_steps");
+    if changes.any(|change| change.scope == Scope::Identity) {
+        return None;
+    }
+    let mut resumed = resolved.clone();
+    dataset::prepare_for(&mut resumed, &start, None).ok()?;
+    (command(&resumed.config) == note.command).then_some(resumed)
+}
+
+/// Whether `config` names a step to roll back to, and changes what the folder's job has already
+/// trained. A restart is refused then, with the advice to roll back.
+fn needs_rollback(config: &Config, folder: &Folder) -> bool {
+    let Some(previous) = actors::unstable::previous_job(folder) else { return false };
+    let Ok(job) = serde_json::from_str(&previous.config) else { return false };
+    let wanted = config.over(&job, |_| true);
+    let continues_from = |step| wanted.check_changes(&job, step).is_ok();
+    config.checkpoint.load_step >= 0
+        && continues_from(0)
+        && previous.checkpoint.is_some_and(|step| !continues_from(step.0))
 }
 
 /// The folder of the previous job. An interrupted `--fresh` may have moved it already.
@@ -218,8 +249,8 @@ fn earlier(config: &Config) -> Result<Option<Folder>, String> {
     if folder.is_bucket() || is_used(&folder) {
         return Ok(Some(folder));
     }
-    let moved = latest_aside(folder.root()).map(|(_, path)| Dir::at(&path).map(Folder::look));
-    moved.transpose().map_err(text)
+    let moved = latest_aside(folder.root()).map(|number| aside(folder.root(), number));
+    moved.map(|path| Dir::at(&path).map(Folder::look)).transpose().map_err(text)
 }
 
 fn is_used(folder: &Folder) -> bool {
@@ -285,28 +316,14 @@ fn move_aside(config: &Config) -> Result<(), String> {
 }
 
 fn keep(what: &str, path: &Path, number: u32) -> Result<(), String> {
-    let aside = old(path, number);
-    rename(path, &aside)?;
-    console::err(&format!("elastic: the earlier job's {what} are kept in {}", aside.display()));
+    let kept = aside(path, number);
+    rename(path, &kept)?;
+    console::err(&format!("elastic: the earlier job's {what} are kept in {}", kept.display()));
     Ok(())
 }
 
-/// Where `path` was moved last, and the number in that name.
-pub(super) fn latest_aside(path: &Path) -> Option<(u32, PathBuf)> {
-    let siblings = fs::read_dir(path.parent()?).ok()?.flatten();
-    let numbered = siblings.filter_map(|entry| {
-        let number = entry.file_name().to_str()?.rsplit_once(".old-")?.1.parse().ok()?;
-        Some((number, old(path, number))).filter(|(_, aside)| aside.exists())
-    });
-    numbered.max()
-}
-
 fn unused_number(paths: &[&Path]) -> u32 {
-    paths.iter().filter_map(|path| latest_aside(path)).max().map_or(1, |(number, _)| number + 1)
-}
-
-fn old(path: &Path, number: u32) -> PathBuf {
-    path.with_extension(format!("old-{number}"))
+    paths.iter().filter_map(|path| latest_aside(path)).max().map_or(1, |number| number + 1)
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), String> {

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use config::{Config, RemoteWeights, Resolved, import::RECIPE_ADVICE};
+use config::{Config, RemoteWeights, Resolved, Start, import::RECIPE_ADVICE, startup::Note};
 use dcp::{
     Checkpoint, Dir, Dtype, FileDigest, Folder,
     convert::{Source, Tensor, cast, to_dcp_with},
@@ -20,57 +20,65 @@ use dcp::{
 use hub::{
     CONFIG_FILE, Files,
     assets::{self, Assets},
+    saved::step_of,
     torchtitan, weights,
 };
 use job::model::{Declaration, Outline};
 
-pub(super) use hub::saved::step_of;
-
-use super::{fresh, frozen, rollback};
+use super::{fresh, frozen};
 use crate::{
-    command::checkpoint::{FILE_BYTES, Lines, Selected, is_model, locked, newest},
+    command::checkpoint::{FILE_BYTES, Lines, Selected, is_model, locked},
     console,
 };
 
 /// Copies what the job of this configuration starts from into a stage of `folder`.
 pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, String> {
     let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
-    if inherits(&config, folder)? {
-        return Ok(None);
-    }
-    if let Some(step) = latest_step(folder.root()).filter(|_| config.checkpoint.enable) {
-        let path = folder.step(step).display().to_string();
-        let commit = adopt(&config, step, folder).map_err(|why| {
-            format!("the job cannot resume from {path}: {why}; move it away, or add --fresh")
-        })?;
-        keep_assets(&config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
-        console::err(&format!("elastic: resuming from {path}"));
-        return Ok(Some(commit));
-    }
-    let batch = rollback::batch(&config, folder);
-    let (config, path) = match rollback::target(folder)? {
-        Some(path) => (rollback::own_state(&config), Some(path)),
-        None if frozen::is_stored(&config, folder)? => return Ok(None),
-        None if restarts_from_bucket(&config, folder)? => return Ok(None),
-        None => {
-            let path = source(&config, fresh::latest_aside(folder.root()).map(|(_, path)| path))?;
-            (config, path)
+    let start = Start::read_initial(&config);
+    let batch = || config.micro_batches().or_else(|| start.micro_batches(&config));
+    if let Start::Adopt(_) = start {
+        if inherits(&config, folder)? {
+            return Ok(None);
         }
+        if let Some(step) = latest_step(folder.root()).filter(|_| config.checkpoint.enable) {
+            let path = folder.step(step).display().to_string();
+            let commit = adopt(&config, step, folder).map_err(|why| {
+                format!("the job cannot resume from {path}: {why}; move it away, or add --fresh")
+            })?;
+            keep_assets(&config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
+            console::err(&format!("elastic: resuming from {path}"));
+            return Ok(Some(with_batch(commit, batch())));
+        }
+    }
+    let (keys, path) = match &start {
+        Start::Rollback(_) => (config.for_own_state(), start.checkpoint().map(Path::to_owned)),
+        _ if frozen::is_stored(&config, folder)? => return Ok(None),
+        _ if restarts_from_bucket(&config, folder)? => return Ok(None),
+        _ => (config.clone(), source(&config)?),
     };
     let Some(path) = path else {
-        return keep_assets(&config, Assets::new(), folder).map(|()| None);
+        return keep_assets(&keys, Assets::new(), folder).map(|()| None);
     };
-    let commit = copy(&config, &path, folder)
+    let commit = copy(&keys, &path, folder)
         .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
     let step = commit.as_ref().map_or(0, |commit| commit.step);
     console::err(&format!("elastic: starting from {} at step {step}", path.display()));
-    if step > 0 && config.micro_batches().or(batch).is_none() {
+    Ok(commit.map(|commit| with_batch(commit, batch())))
+}
+
+/// DATA-2: records the batch with which the job goes on from `commit`.
+fn with_batch(commit: Commit, micro_batches: Option<u32>) -> Commit {
+    let step = commit.step;
+    if step == 0 {
+        return commit;
+    }
+    if micro_batches.is_none() {
         console::err(&format!(
             "elastic: warning: training.global_batch_size is unset, so the steps after {step} get \
              a batch for this job's ranks: set it to that of the run that is continued"
         ));
     }
-    Ok(commit.map(|commit| Commit { micro_batches: batch, ..commit }))
+    Commit { micro_batches, ..commit }
 }
 
 /// Whether the job exists, and has not saved since it started from weights in a bucket.
@@ -86,10 +94,9 @@ fn restarts_from_bucket(config: &Config, folder: &Folder) -> Result<bool, String
 
 /// Downloads the weights that a new job starts from, while a signal can still interrupt that.
 pub(super) fn prefetch(config: &Config) -> Result<(), String> {
-    let folder = config.checkpoint_folder();
     let loads = config.model.pretrained.is_some() && config.checkpoint.initial_load_in_hf;
-    if loads && Config::recorded(&folder).is_none() && latest_step(&folder).is_none() {
-        source(config, None)?;
+    if loads && matches!(Start::read(config, false), Start::New) {
+        source(config)?;
     }
     Ok(())
 }
@@ -136,11 +143,13 @@ fn store_frozen_again(job: &Config, folder: &Folder) -> Result<(), String> {
     let mut job = job.clone();
     let keys = &mut job.checkpoint;
     // A job that was rolled back has the frozen weights of its first start.
-    if let Some(load_step) = rollback::first_load_step(folder, keys.initial_load_path.as_deref()) {
+    if let Some(note) = Note::read(folder)
+        && let Some(load_step) = note.first_load_step(keys.initial_load_path.as_deref())
+    {
         keys.load_step = load_step;
         keys.initial_load_in_hf |= keys.initial_load_path.is_none();
     }
-    let path = source(&job, None)?.ok_or("the job does not name their source")?;
+    let path = source(&job)?.ok_or("the job does not name their source")?;
     let named = job.checkpoint.initial_load_path.as_deref().map(Path::new);
     if job.checkpoint.load_step < 0 && named.is_some_and(|named| named != path) {
         return Err(format!("{} may be newer than what the job started from", path.display()));
@@ -238,16 +247,28 @@ fn check_adopted(
 fn check_load_step(config: &Config, latest: u64, folder: &Folder) -> Result<(), String> {
     let keys = &config.checkpoint;
     if let (None, Ok(step)) = (&keys.initial_load_path, u64::try_from(keys.load_step))
-        && (step > latest || step < latest && rollback::checkpoints(folder)?.contains_key(&step))
+        && (step > latest || step < latest && has_step(folder, step)?)
     {
         return Err(format!("checkpoint.load_step asks for step {step}"));
     }
     Ok(())
 }
 
+fn has_step(folder: &Folder, step: u64) -> Result<bool, String> {
+    match folder.is_bucket() {
+        true => Ok(folder.commits().map_err(text)?.contains_key(&step)),
+        false => Ok(folder.step(step).exists()),
+    }
+}
+
 fn check_steps(config: &Config, step: u64) -> Result<(), String> {
     if step > config.training.steps {
-        return Err(format!("step {step} is past training.steps = {}", config.training.steps));
+        let epochs = config.training.epochs.map(|epochs| format!(" (training.epochs = {epochs})"));
+        let epochs = epochs.unwrap_or_default();
+        return Err(format!(
+            "step {step} is past training.steps = {}{epochs}",
+            config.training.steps
+        ));
     }
     Ok(())
 }
@@ -260,7 +281,7 @@ fn commit(config: &Config, era: u32, step: u64, files: Vec<FileDigest>) -> Resul
 
 /// Checks that what a new job starts from exists, before `--fresh` moves anything.
 pub(super) fn check_source(config: &Config, rollback: Option<&Path>) -> Result<(), String> {
-    let path = rollback.map_or_else(|| source(config, None), |path| Ok(Some(path.to_owned())));
+    let path = rollback.map_or_else(|| source(config), |path| Ok(Some(path.to_owned())));
     let Some(path) = path? else { return Ok(()) };
     let opened = match config.checkpoint.initial_load_in_hf && rollback.is_none() {
         true => weights::open(&path).map(drop),
@@ -270,26 +291,19 @@ pub(super) fn check_source(config: &Config, rollback: Option<&Path>) -> Result<(
 }
 
 /// The checks of [`copy`] that need only names and shapes. Returns what is not checked.
-pub(in crate::command) fn preview(
-    resolved: &Resolved,
-    is_fresh: bool,
-) -> Result<Option<String>, String> {
+pub(in crate::command) fn preview(resolved: &Resolved) -> Result<Option<String>, String> {
     let (config, keys) = (&resolved.config, &resolved.config.checkpoint);
     let assets = config.model.hf_assets_path.as_ref().filter(|_| keys.initial_load_in_hf);
     let Some(named) = keys.initial_load_path.as_ref().or(assets).map(Path::new) else {
         return Ok(None);
     };
     // A job that resumes or rolls back does not read them.
-    let has_job = || {
-        resolved.recorded.get(config).is_some()
-            || latest_step(&config.checkpoint_folder()).is_some()
-    };
-    if config.is_script() || (!is_fresh || keys.load_step >= 0) && has_job() {
+    if config.is_script() || !matches!(resolved.start(), Start::New | Start::Branch(_)) {
         return Ok(None);
     }
     // `source` would download the weights of `model.pretrained`.
     let selects = keys.initial_load_path.is_some() && named.exists();
-    let path = if selects { source(config, None)? } else { None }.unwrap_or(named.into());
+    let path = if selects { source(config)? } else { None }.unwrap_or(named.into());
     if !named.exists() || keys.initial_load_in_hf && !weights::are_local(&path) {
         let name = keys.initial_load_path.as_ref().or(config.model.pretrained.as_ref()).or(assets);
         return Ok(
@@ -307,35 +321,24 @@ pub(in crate::command) fn preview(
     Ok(None)
 }
 
-/// The checkpoint of another job whose step and data position a new job continues.
-pub(super) fn continued(config: &Config) -> Option<PathBuf> {
+/// The model or the other job's checkpoint that the keys name; none for random weights.
+fn source(config: &Config) -> Result<Option<PathBuf>, String> {
     let keys = &config.checkpoint;
-    let is_whole = !keys.initial_load_model_only && !keys.initial_load_in_hf;
-    is_whole.then(|| source(config, None).ok()?)?
-}
-
-/// The checkpoint that is meant; none when a job starts from initial weights. `earlier` is the
-/// checkpoint folder of the job before.
-fn source(config: &Config, earlier: Option<PathBuf>) -> Result<Option<PathBuf>, String> {
-    let keys = &config.checkpoint;
-    let step = u64::try_from(keys.load_step).ok();
     if let (Some(name), None, true) =
         (&config.model.pretrained, &keys.initial_load_path, keys.initial_load_in_hf)
     {
         let folder = hub::locate(name, config.model.revision.as_deref(), Files::All);
         return folder.map(Some).map_err(|why| format!("model.pretrained = {name:?}: {why}"));
     }
-    let folder = match (&keys.initial_load_path, &config.model.hf_assets_path) {
-        (Some(path), _) => PathBuf::from(path),
-        (None, Some(assets)) if keys.initial_load_in_hf => return Ok(Some(assets.into())),
-        _ if step.is_some() => {
-            earlier.ok_or_else(|| rollback::no_earlier_job(&config.checkpoint_folder()))?
-        }
-        _ => return Ok(None),
-    };
-    match step {
-        Some(step) => Ok(Some(hub::saved::checkpoint_folder(&folder).join(format!("step-{step}")))),
-        None => newest(&folder).map(Some).map_err(|error| error.to_string()),
+    match (&keys.initial_load_path, &config.model.hf_assets_path) {
+        (Some(path), _) => config.checkpoint_in(Path::new(path)).map(Some),
+        (None, Some(assets)) if keys.initial_load_in_hf => Ok(Some(assets.into())),
+        _ if keys.load_step >= 0 => Err(format!(
+            "checkpoint.load_step: there are no checkpoints of an earlier job with step-{} next to {}",
+            keys.load_step,
+            config.checkpoint_folder().display()
+        )),
+        _ => Ok(None),
     }
 }
 
@@ -451,12 +454,7 @@ fn stage(config: &Config, source: &dyn Source, folder: &Folder) -> Result<Commit
 
 /// Whether a new job takes this key of its initial checkpoint.
 fn is_loaded(config: &Config, key: &str) -> bool {
-    let keys = &config.checkpoint;
-    // The job's own state is taken whole.
-    let model_only = keys.initial_load_model_only
-        && (keys.initial_load_path.is_some() || keys.initial_load_in_hf);
-    let part = key.split('.').next().unwrap_or_default();
-    is_model(key) || !model_only && !keys.exclude_from_loading.0.iter().any(|it| it == part)
+    is_model(key) || config.loads_part(key.split('.').next().unwrap_or_default())
 }
 
 /// Checks the parts that are wanted, and returns their step.

@@ -1,7 +1,7 @@
 //! `elastic run`: this node's agent, or with `--standalone` a whole group of
 //! them on this machine.
 
-pub(super) mod batch;
+mod batch;
 mod closing;
 pub(super) mod dataset;
 mod epochs;
@@ -21,10 +21,11 @@ mod progress;
 mod reader;
 mod recovery;
 mod restart;
-mod rollback;
 pub(super) mod script;
 mod signals;
 mod silence;
+#[cfg(test)]
+mod start_tests;
 mod summary;
 mod tensorboard;
 pub(crate) mod torchrun;
@@ -54,7 +55,7 @@ pub(crate) use fresh::start_anew;
 pub(crate) use watch::time_to_finish;
 
 use config::{
-    Config, Resolved,
+    Config, Resolved, Start,
     schema::{Device, Reduction, Scope, TensorTransport},
 };
 
@@ -101,7 +102,7 @@ pub(super) fn run(args: RunArgs) -> Status {
         let cuda = std::env::var_os(STANDALONE_CUDA).is_some();
         resolved.config.elastic.device = if cuda { Device::Cuda } else { Device::Cpu };
     }
-    let checked = preflight::check(&resolved, args.fresh);
+    let checked = preflight::check(&resolved);
     if let Err(why) =
         checked.and_then(|()| preflight::check_group(&resolved.config, args.standalone))
     {
@@ -118,13 +119,19 @@ pub(super) fn run(args: RunArgs) -> Status {
     if let Some(Err(error)) = args.token.as_deref().map(str::parse::<JoinToken>) {
         return fail(Exit::Usage, &error).into();
     }
-    let (folder, mut derived) = (resolved.config.checkpoint_folder(), resolved.script_keys());
+    let folder = resolved.config.checkpoint_folder();
+    let derived = resolved.script_keys();
     let data = resolved.config.training.dataset_path.clone();
-    let (prepared, batch) = batch::for_group(&mut resolved, args.standalone, |resolved| {
-        let prepare = || dataset::prepare(resolved, args.fresh);
-        announced("preparing the data", || Some(folder).filter(|_| is_awaited), prepare)
-    });
-    derived.extend(batch);
+    let prepare = || {
+        if args.standalone.is_none()
+            && let Some(applied) = fresh::as_applied(&resolved)
+        {
+            resolved = applied;
+            return Ok(());
+        }
+        dataset::prepare(&mut resolved, args.standalone)
+    };
+    let prepared = announced("preparing the data", || is_awaited.then_some(folder), prepare);
     if let Err((exit, why)) = prepared {
         let exit = fail(exit, &why);
         return if args.standalone.is_some() {
@@ -135,10 +142,9 @@ pub(super) fn run(args: RunArgs) -> Status {
     }
     match args.standalone {
         Some(nodes) => {
-            // Before the previous job is moved aside. A rollback reads no initial weights.
+            // Before the previous job is moved aside.
             if args.fresh
-                && resolved.config.checkpoint.load_step < 0
-                && let Err(why) = initial::preview(&resolved, true)
+                && let Err(why) = initial::preview(&resolved)
             {
                 return fail(Exit::Usage, &why).into();
             }
@@ -245,11 +251,13 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
     {
         return fail(Exit::Usage, &why).into();
     }
-    let batch = size.and_then(|size| Some((size.micro_batches(config)?, size)));
-    let batch = batch.filter(|_| !rollback::has_recorded_batch(config));
-    if let Some((micro_batches, _)) = batch {
-        options.proposal.micro_batches = Some(micro_batches);
-    }
+    let kept = kept_micro_batches(config);
+    let batch = match kept {
+        Some(_) => None,
+        None => size.and_then(|size| Some((size.micro_batches(config)?, size))),
+    };
+    let allocated = batch.as_ref().map(|(micro_batches, _)| *micro_batches);
+    options.proposal.micro_batches = config.micro_batches().or(kept).or(allocated);
     let folder = node_folder(config, &options.node);
     if let Err(why) = logs::start(&folder) {
         return unfit::exit(config, fail(Exit::Usage, &why));
@@ -291,6 +299,14 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
     runtime.shutdown_background();
     appender::flush_all();
     exit
+}
+
+/// DATA-2: the batch of the checkpoint that a job without `training.global_batch_size` continues.
+fn kept_micro_batches(config: &Config) -> Option<u32> {
+    if config.micro_batches().is_some() {
+        return None;
+    }
+    Start::read(config, false).micro_batches(config)
 }
 
 /// Lines for a person that may wait; further ones are dropped.
@@ -339,7 +355,12 @@ async fn serve(
     let ending =
         actors::unstable::serve(options, policy, wishes, notices, watch.take_commands()).await;
     let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
-    let refused = ending.as_ref().err().map(|error| unfit::exit_of(config, error));
+    let refused = ending.as_ref().err().map(|error| match error {
+        AgentError::Refused(_) if dataset::other_commit(&policy.resolved).is_some() => {
+            Exit::Left.into()
+        }
+        error => unfit::exit_of(config, error),
+    });
     let mut ended = ending.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
     if let Some(scraped) = scraped {
         scraped.abort();

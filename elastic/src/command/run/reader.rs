@@ -1,104 +1,73 @@
-//! Chooses the [`Reader`] of raw files, so that a job resumes on the tokens that it began with.
+//! Chooses the [`Reader`] of raw files and the batch that examples are packed for, so that a job
+//! continues on the tokens that it began with.
 
-use std::{
-    cell::OnceCell,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
-use config::{Config, Recorded};
+use config::{Config, Start};
 use datasets::{Split, TokenFile};
-use dcp::{Checkpoint, Value};
-use prepare::Reader;
+use prepare::{Reader, examples::Leeway};
 
-use super::{fresh, initial};
-use crate::{command::checkpoint::newest, console, launch::STANDALONE};
+use crate::{console, launch::STANDALONE};
 
-/// Looks at the checkpoint folder once, and only if there are raw files.
+/// How a job prepares its raw files.
 pub(super) struct Choice<'a> {
-    is_fresh: bool,
-    recorded: &'a Recorded,
-    origin: OnceCell<Origin>,
-}
-
-enum Origin {
-    Known(Reader),
-    /// The job continues from a checkpoint without its ledger. These are the numbers in its data
-    /// cursor, among them the fingerprints of its datasets.
-    Cursor(Vec<i64>),
+    start: &'a Start,
+    /// That of a new job.
+    pub(super) leeway: Leeway,
 }
 
 impl<'a> Choice<'a> {
-    pub(super) fn new(is_fresh: bool, recorded: &'a Recorded) -> Self {
-        Self { is_fresh, recorded, origin: OnceCell::new() }
+    pub(super) fn new(start: &'a Start, leeway: Leeway) -> Self {
+        Self { start, leeway }
     }
 
-    /// Calls `prepare` with the job's reader, and returns the folder of the dataset.
+    /// Calls `prepare` with the job's reader and batch, and returns the folder of the dataset.
     pub(super) fn prepare<E>(
         &self,
         config: &Config,
-        prepare: impl Fn(Reader) -> Result<PathBuf, E>,
+        prepare: impl Fn(Reader, Leeway) -> Result<PathBuf, E>,
     ) -> Result<PathBuf, E> {
-        let cursor = match self.origin.get_or_init(|| self.origin(config)) {
-            Origin::Known(reader) => return prepare(*reader),
-            Origin::Cursor(cursor) => cursor,
-        };
-        let is_used =
-            |folder: &PathBuf| fingerprint(folder, config).is_some_and(|it| cursor.contains(&it));
-        let current = prepare(Reader::Current);
-        if current.as_ref().is_ok_and(is_used) {
-            return current;
-        }
-        if let Some(folder) = prepare(Reader::Second).ok().filter(is_used) {
-            return Ok(folder);
-        }
-        prepare(Reader::Legacy).ok().filter(is_used).inspect(|_| note_legacy()).map_or(current, Ok)
-    }
-
-    fn origin(&self, config: &Config) -> Origin {
-        if let Some(reader) = Reader::chosen(config) {
-            return Origin::Known(reader);
-        }
-        let (keys, folder) = (&config.checkpoint, config.checkpoint_folder());
-        let rolls_back = keys.load_step >= 0 && keys.initial_load_path.is_none();
-        if let Some(job) =
-            (!self.is_fresh || rolls_back).then(|| self.recorded.get(config)).flatten()
+        let chosen = Reader::chosen(config);
+        let mut kept = self.leeway;
+        // DATA-2: the batch does not follow the nodes of a later start.
+        if config.sft.examples_per_step.is_some()
+            && let Some(batch) = self.start.batch(config)
         {
-            let reader = Reader::of_job(job);
-            if reader == Reader::Legacy {
+            kept.batch_unit = batch as usize;
+        }
+        if let Some(job) = self.start.own_job() {
+            let reader = chosen.unwrap_or_else(|| Reader::of_job(job));
+            if chosen.is_none() && reader == Reader::Legacy {
                 note_legacy();
             }
-            return Origin::Known(reader);
+            return prepare(reader, kept);
         }
-        let source = keys.initial_load_path.as_ref().filter(|_| !keys.initial_load_model_only);
-        let source = source.map(PathBuf::from);
-        let step = |folder: &Path, step: u64| folder.join(format!("step-{step}"));
-        let adopted = initial::latest_step(&folder).filter(|_| !self.is_fresh);
-        let checkpoints = match (adopted, u64::try_from(keys.load_step)) {
-            (Some(latest), _) => vec![step(&folder, latest)],
-            (None, Ok(wanted)) => {
-                let aside = fresh::latest_aside(&folder).map(|(_, path)| path);
-                [source, aside, Some(folder)].iter().flatten().map(|it| step(it, wanted)).collect()
+        // Another job's checkpoint binds this one only if it has read the same files, which the
+        // fingerprints in its cursor show.
+        if let Some(position) = self.start.position()
+            && !position.datasets.is_empty()
+        {
+            let readers = chosen.map_or(Reader::ALL.to_vec(), |reader| vec![reader]);
+            for reader in readers {
+                if let Ok(folder) = prepare(reader, kept)
+                    && let Some(dataset) = fingerprint(&folder, config)
+                    && position.datasets.contains_key(&dataset)
+                {
+                    if chosen.is_none() && reader == Reader::Legacy {
+                        note_legacy();
+                    }
+                    return Ok(folder);
+                }
             }
-            (None, Err(_)) => source.iter().filter_map(|source| newest(source).ok()).collect(),
-        };
-        let cursor = Vec::from_iter(checkpoints.iter().filter_map(|path| cursor(path)).flatten());
-        if cursor.is_empty() { Origin::Known(Reader::Current) } else { Origin::Cursor(cursor) }
-    }
-}
-
-fn cursor(checkpoint: &Path) -> Option<Vec<i64>> {
-    match Checkpoint::open(checkpoint).ok()?.object("train_state.cursor").ok()? {
-        Value::List(numbers) => numbers.iter().map(Value::as_int).collect(),
-        _ => None,
+        }
+        prepare(chosen.unwrap_or(Reader::Current), self.leeway)
     }
 }
 
 /// What the engine's cursor calls a dataset.
-fn fingerprint(folder: &Path, config: &Config) -> Option<i64> {
+fn fingerprint(folder: &Path, config: &Config) -> Option<u64> {
     let file = TokenFile::open_split(folder, Split::Train).ok()?;
-    let digest = file.header().payload_sha256[..7].iter();
-    let seq_len = file.seq_len().unwrap_or(config.training.seq_len);
-    Some(digest.fold(0, |bits, byte| bits << 8 | i64::from(*byte)) ^ i64::from(seq_len))
+    Some(file.fingerprint(file.seq_len().unwrap_or(config.training.seq_len).into()))
 }
 
 fn note_legacy() {

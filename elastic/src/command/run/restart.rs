@@ -10,7 +10,7 @@ use job::{
     state::{JobState, Phase},
 };
 
-use super::{dataset, proposal, rollback};
+use super::{batch, dataset, kept_micro_batches, proposal};
 use crate::{command::counted, launch::allocation::Size};
 
 /// A script may compute these anew at each start, and it reports the differences that matter.
@@ -83,6 +83,19 @@ impl Restart {
         })
     }
 
+    /// The settings that may have made other data of the same files, in parentheses.
+    fn preparation_changes(&self, job: &Config) -> String {
+        let Resolved { config, origins, .. } = &self.resolved;
+        let matters = |key: &str| match key {
+            "sft.examples_per_step" => true,
+            "training.seq_len" => origins.contains_key(key) && !config.sft.fit_seq_len,
+            key => key.starts_with("sft.") && origins.contains_key(key),
+        };
+        let changes = config.difference(job).into_iter().filter(|change| matters(&change.key));
+        let lines: Vec<String> = changes.map(|change| change.to_string()).collect();
+        if lines.is_empty() { String::new() } else { format!(" ({})", lines.join(", ")) }
+    }
+
     /// Two experiments may name one checkpoint folder by mistake.
     fn check_same_job(&self, previous: &Previous, job: &Config) -> Result<(), String> {
         let mine = &self.resolved.config;
@@ -132,7 +145,12 @@ impl Policy for Restart {
         let dataset = self.dataset_change(previous);
         // Without a checkpoint there is nothing that a change could contradict.
         if let Some(step) = previous.checkpoint {
-            let checked = wanted.check_changes(&job, step.0);
+            let checked = match dataset {
+                Some(_) => {
+                    wanted.check_changes(&batch::with_derived_keys(&job, &self.resolved), step.0)
+                }
+                None => wanted.check_changes(&job, step.0),
+            };
             let may_change = mine.job.reconfigure || job.checkpoint.create_seed_checkpoint;
             let another = start_another(mine);
             // Other keys follow from the model and the data, so name these first.
@@ -145,6 +163,9 @@ impl Policy for Restart {
             }
             if previous.finished.is_some() && dataset.is_some() && !may_change {
                 let further = match checked {
+                    Ok(()) if wanted.last_step() > step => {
+                        ". To train it further, add --job.reconfigure"
+                    }
                     Ok(()) => {
                         ". To train it further, raise training.steps and add --job.reconfigure"
                     }
@@ -152,19 +173,21 @@ impl Policy for Restart {
                 };
                 return Err(format!(
                     "it finished at step {step}, and training.dataset_path = {:?} is other data or \
-                     is prepared differently: {another}{further}",
-                    self.data
+                     is prepared differently{}: {another}{further}",
+                    self.data,
+                    self.preparation_changes(&job)
                 ));
             }
             checked?;
             if let Some(change) = dataset.as_ref().filter(|_| !may_change) {
-                return Err(format!("{change}: {RECONFIGURE}"));
+                return Err(format!("{change}{}: {RECONFIGURE}", self.preparation_changes(&job)));
             }
             if previous.finished.map(|step| planned_end(&job, step)) == Some(wanted.last_step())
                 && !lifts_stop(&wanted, &job)
             {
+                let key = if wanted.training.epochs.is_some() { "epochs" } else { "steps" };
                 return Err(format!(
-                    "it finished at step {step}: raise training.steps to train with the changes"
+                    "it finished at step {step}: raise training.{key} to train with the changes"
                 ));
             }
         }
@@ -178,11 +201,16 @@ impl Policy for Restart {
             format!("{} changes from {} to {}", change.key, change.theirs, change.mine)
         });
         let mut proposal = proposal(&wanted)?;
-        let allocated = self.batch.as_ref().filter(|_| !rollback::has_recorded_batch(mine));
-        proposal.micro_batches = proposal.micro_batches.or(allocated.map(|(count, _)| *count));
+        let allocated = self.batch.as_ref().map(|(count, _)| *count);
+        proposal.micro_batches =
+            proposal.micro_batches.or_else(|| kept_micro_batches(mine)).or(allocated);
         // Keys of this node and of the job may conflict.
         serde_json::from_str::<Config>(&proposal.config).map_err(|error| error.to_string())?;
         Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
+    }
+
+    fn check_entry(&self) -> Result<(), String> {
+        dataset::other_commit(&self.resolved).map_or(Ok(()), Err)
     }
 
     fn retries(&self, job: &JobState) -> bool {

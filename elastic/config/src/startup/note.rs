@@ -3,34 +3,52 @@
 //! `checkpoint.load_step` selects the step of both, and a job's file keeps naming the path that it
 //! started from. `--fresh` decides before it moves anything, and leaves a note for the founder.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, path::PathBuf};
 
 use actors::agent::restart;
-use config::Config;
-use dcp::{Digest, Dir, Folder, folder::Record};
+use dcp::{Digest, Folder};
 use serde::{Deserialize, Serialize};
 
-use super::{fresh, initial, initial::text};
+use super::Contents;
+use crate::Config;
 
 const MAX_APPLIED: usize = 64;
 
 /// What `--fresh` leaves for the new job. The ledger keeps it.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Note {
+pub struct Note {
     /// Digest of what the command asked for.
-    pub(super) command: String,
+    pub command: String,
     /// The checkpoint of the earlier job that the new one continues, by name.
     rollback: Option<String>,
+    /// The batches that were skipped before that checkpoint.
+    skipped: Skipped,
     /// Where the job first started from, before any rollback.
     origin: Option<Origin>,
     /// In a bucket, the earlier job's checkpoints, in case that the new job is never created.
     steps: BTreeMap<u64, String>,
+    /// In a bucket, the earlier job's configuration, which the ledger no longer gives.
+    job: Option<serde_json::Value>,
     /// In a bucket, the latest commands with their skipped batches. Old machines may repeat them.
     applied: Vec<String>,
+}
+
+/// The number of `batches` that were skipped before `step`.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Skipped {
+    step: u64,
+    pub(super) batches: u64,
+}
+
+impl Skipped {
+    /// The count for `step`, in a job that went on with `skips`.
+    pub(super) fn until(self, step: u64, skips: &[(u64, u64)]) -> Self {
+        let known = if self.step <= step { self } else { Self::default() };
+        let later = skips.iter().filter(|(at, _)| (known.step..step).contains(at));
+        let batches = later.map(|(_, count)| *count).fold(known.batches, u64::saturating_add);
+        Self { step, batches }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,43 +65,64 @@ impl Origin {
 }
 
 impl Note {
-    pub(super) fn read(folder: &Folder) -> Option<Self> {
+    /// The note for the folder's job, or for the one that is about to be created.
+    #[must_use]
+    pub fn read(folder: &Folder) -> Option<Self> {
         serde_json::from_value(restart::fresh_note(folder)?).ok()
     }
 
     /// Decides what the job of `config` starts from. `earlier` holds the job before it.
-    pub(super) fn new(config: &Config, earlier: Option<&Folder>) -> Result<Self, String> {
+    pub fn new(config: &Config, earlier: Option<&Folder>) -> Result<Self, String> {
         let Some(earlier) = earlier else { return Ok(Self::default()) };
-        let (mut last, mut steps) = (Self::read(earlier), checkpoints(earlier)?);
-        let job = Config::recorded(earlier.root());
+        Self::after(config, &Contents::read(earlier)?)
+    }
+
+    pub(super) fn after(config: &Config, earlier: &Contents) -> Result<Self, String> {
+        let mut last = earlier.note.clone();
+        let mut job = earlier.job.clone();
+        let mut steps = earlier.checkpoints.clone();
         let mut applied = Vec::new();
-        if let Some(last) = last.as_mut().filter(|_| earlier.is_bucket()) {
+        if earlier.is_bucket
+            && let Some(last) = &mut last
+        {
             // A restart may have added batches to skip.
             job.iter().for_each(|job| last.apply(job));
             applied = std::mem::take(&mut last.applied);
         }
-        let origin = match (last, job) {
-            (Some(last), None) if steps.is_empty() => {
+        let skipped = last.as_ref().map(Self::skipped).unwrap_or_default();
+        let origin = match last {
+            Some(last) if job.is_none() && steps.is_empty() => {
+                job = last.replaced_job();
                 steps = last.steps;
                 last.origin
             }
-            (Some(last), _) if last.rollback.is_some() => last.origin,
-            (_, job) => job.as_ref().map(Origin::of),
+            Some(last) if last.rollback.is_some() => last.origin,
+            _ => job.as_ref().map(Origin::of),
         };
         let rollback = choose(&Origin::of(config), origin.as_ref(), &steps)?;
-        steps.retain(|_, _| earlier.is_bucket());
-        Ok(Self { command: String::new(), rollback, origin, steps, applied })
+        let mut note = Self { rollback, origin, applied, ..Self::default() };
+        if note.rollback.is_some() {
+            let skips = &job.as_ref().unwrap_or(config).training.skip_batches.0;
+            note.skipped = skipped.until(config.checkpoint.load_step.unsigned_abs(), skips);
+        }
+        if earlier.is_bucket {
+            note.steps = steps;
+            note.job = job.and_then(|job| serde_json::to_value(job).ok());
+        }
+        Ok(note)
     }
 
     /// Records that the command takes effect with the batches that `config` skips.
-    pub(super) fn apply(&mut self, config: &Config) {
+    pub fn apply(&mut self, config: &Config) {
         let request = self.request(config);
         self.applied.retain(|old| *old != request);
         self.applied.insert(0, request);
         self.applied.truncate(MAX_APPLIED);
     }
 
-    pub(super) fn has_applied(&self, config: &Config) -> bool {
+    /// Whether the command has taken effect with the batches that `config` skips.
+    #[must_use]
+    pub fn has_applied(&self, config: &Config) -> bool {
         self.applied.contains(&self.request(config))
     }
 
@@ -93,88 +132,29 @@ impl Note {
     }
 
     /// The checkpoint to roll back to, given the folder of the earlier job.
-    pub(super) fn target(&self, earlier: &Folder) -> Option<PathBuf> {
-        self.rollback.as_ref().map(|name| earlier.dir().path_of(name))
+    #[must_use]
+    pub fn target(&self, earlier: &Folder) -> Option<PathBuf> {
+        self.rollback().map(|name| earlier.dir().path_of(name))
     }
-}
 
-/// Whether the job continues from a checkpoint that fixes its batch. Initial weights do not.
-pub(super) fn has_recorded_batch(config: &Config) -> bool {
-    let Ok(folder) = fresh::folder(config) else { return true };
-    let newest = folder.commits().ok().and_then(|mut commits| commits.pop_last());
-    newest.is_some_and(|(step, commit)| step > 0 && commit.micro_batches.is_some())
-        || batch(config, &folder).is_some()
-}
-
-/// The micro-batches of the checkpoint that the job is rolled back to.
-pub(super) fn batch(config: &Config, folder: &Folder) -> Option<u32> {
-    let (path, step) = (target(folder).ok()??, u64::try_from(config.checkpoint.load_step).ok()?);
-    let records = match folder.is_bucket() {
-        true => folder.history(),
-        false => Folder::look(Dir::at(path.parent()?).ok()?).history(),
-    };
-    records.ok()?.iter().rev().find_map(|(_, record)| match record {
-        Record::Commit(commit) if commit.step == step && step > 0 => commit.micro_batches,
-        _ => None,
-    })
-}
-
-/// The checkpoint that the job of this folder is rolled back to, once `--fresh` has made room.
-pub(super) fn target(folder: &Folder) -> Result<Option<PathBuf>, String> {
-    let Some(name) = Note::read(folder).and_then(|note| note.rollback) else { return Ok(None) };
-    if folder.is_bucket() {
-        return Ok(Some(folder.dir().path_of(&name)));
+    /// If the job was rolled back, the `checkpoint.load_step` of its first start from `path`.
+    #[must_use]
+    pub fn first_load_step(&self, path: Option<&str>) -> Option<i64> {
+        let origin = self.rollback.as_ref().and(self.origin.as_ref())?;
+        (origin.path.as_deref() == path).then_some(origin.load_step)
     }
-    let (_, earlier) =
-        fresh::latest_aside(folder.root()).ok_or_else(|| no_earlier_job(folder.root()))?;
-    Ok(Some(earlier.join(name)))
-}
 
-/// If the folder's job was rolled back, the `checkpoint.load_step` of its first start from `path`.
-pub(super) fn first_load_step(folder: &Folder, path: Option<&str>) -> Option<i64> {
-    let origin = Note::read(folder).filter(|note| note.rollback.is_some())?.origin?;
-    (origin.path.as_deref() == path).then_some(origin.load_step)
-}
-
-/// Whether `config` names a step to roll back to, and changes what the folder's job has already
-/// trained. A restart is refused then, with the advice to roll back.
-pub(super) fn is_needed(config: &Config, folder: &Folder) -> bool {
-    let Some(previous) = actors::unstable::previous_job(folder) else { return false };
-    let Ok(job) = serde_json::from_str(&previous.config) else { return false };
-    let wanted = config.over(&job, |_| true);
-    let continues_from = |step| wanted.check_changes(&job, step).is_ok();
-    config.checkpoint.load_step >= 0
-        && continues_from(0)
-        && previous.checkpoint.is_some_and(|step| !continues_from(step.0))
-}
-
-pub(super) fn no_earlier_job(folder: &Path) -> String {
-    format!(
-        "checkpoint.load_step: there are no checkpoints of an earlier job next to {}",
-        folder.display()
-    )
-}
-
-/// The configuration under which the job's own state is loaded: the keys for its first start do
-/// not apply.
-pub(super) fn own_state(config: &Config) -> Config {
-    let mut config = config.clone();
-    let keys = &mut config.checkpoint;
-    if keys.initial_load_path.take().is_some() | std::mem::take(&mut keys.initial_load_in_hf) {
-        keys.exclude_from_loading.0.clear();
+    pub(super) fn rollback(&self) -> Option<&str> {
+        self.rollback.as_deref()
     }
-    config
-}
 
-/// The names of a folder's checkpoints by step.
-pub(super) fn checkpoints(folder: &Folder) -> Result<BTreeMap<u64, String>, String> {
-    if !folder.is_bucket() {
-        let names = folder.dir().list().map_err(text)?.into_iter();
-        return Ok(names.filter_map(|name| Some((initial::step_of(&name)?, name))).collect());
+    pub(super) fn skipped(&self) -> Skipped {
+        self.skipped
     }
-    let name = |dir: Dir| Some(dir.path().file_name()?.to_str()?.to_owned());
-    let commits = folder.commits().map_err(text)?.into_iter();
-    Ok(commits.filter_map(|(step, commit)| Some((step, name(folder.dir_of(&commit))?))).collect())
+
+    pub(super) fn replaced_job(&self) -> Option<Config> {
+        serde_json::from_value(self.job.clone()?).ok()
+    }
 }
 
 fn choose(

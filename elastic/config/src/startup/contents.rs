@@ -1,0 +1,122 @@
+//! Reads what a checkpoint folder holds. It decides nothing.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use dcp::{Dir, Folder, folder::Record};
+use hub::saved::step_of;
+
+use super::{Earlier, Note};
+use crate::Config;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Contents {
+    pub(super) path: PathBuf,
+    pub(super) is_bucket: bool,
+    /// Whether it has a ledger record or a checkpoint.
+    pub(super) is_used: bool,
+    /// Whether its ledger has checkpoints.
+    pub(super) has_commits: bool,
+    pub(super) job: Option<Config>,
+    /// The checkpoint that a restart of the job resumes from.
+    pub(super) resumes_at: Option<u64>,
+    /// The names of its checkpoints by step.
+    pub(super) checkpoints: BTreeMap<u64, String>,
+    /// By step. In a bucket, also of the checkpoints that `--fresh` has set aside.
+    pub(super) micro_batches: BTreeMap<u64, u32>,
+    pub(super) note: Option<Note>,
+}
+
+impl Contents {
+    /// A folder that cannot be read counts as empty. The agent reports it, if the job needs it.
+    pub(super) fn at(path: &Path) -> Self {
+        let read = Dir::at(path).ok().and_then(|dir| Self::read(&Folder::look(dir)).ok());
+        read.unwrap_or_else(|| Self { path: path.to_owned(), ..Self::default() })
+    }
+
+    pub(super) fn read(folder: &Folder) -> Result<Self, String> {
+        let is_bucket = folder.is_bucket();
+        let commits = match folder.commits() {
+            Err(error) if is_bucket => return Err(error.to_string()),
+            // `--fresh` must be able to move a damaged ledger aside.
+            commits => commits.unwrap_or_default(),
+        };
+        let mut checkpoints = BTreeMap::new();
+        let names = match is_bucket {
+            true => Vec::new(),
+            false => folder.dir().list().map_err(|error| error.to_string())?,
+        };
+        for commit in commits.values() {
+            // On a file system, a save that was interrupted after its commit is still in its stage.
+            if let Some(name) = file_name(&folder.stage(&commit.stage))
+                && (is_bucket || names.contains(&name))
+            {
+                checkpoints.insert(commit.step, name);
+            }
+        }
+        checkpoints.extend(names.into_iter().filter_map(|name| Some((step_of(&name)?, name))));
+
+        let history = folder.history();
+        let mut micro_batches = BTreeMap::new();
+        for (_, record) in history.iter().flat_map(|records| records.iter()) {
+            if let Record::Commit(commit) = record
+                && let Some(count) = commit.micro_batches
+                && commit.step > 0
+            {
+                micro_batches.insert(commit.step, count);
+            }
+        }
+        let previous = actors::unstable::previous_job(folder);
+        Ok(Self {
+            path: folder.root().to_owned(),
+            is_bucket,
+            is_used: !checkpoints.is_empty() || !history.is_ok_and(|records| records.is_empty()),
+            has_commits: !commits.is_empty(),
+            job: previous.as_ref().and_then(|job| serde_json::from_str(&job.config).ok()),
+            resumes_at: previous.and_then(|job| job.checkpoint).map(|step| step.0),
+            checkpoints,
+            micro_batches,
+            note: Note::read(folder),
+        })
+    }
+
+    /// The checkpoints up to `step`, the newest first.
+    pub(super) fn up_to(&self, step: u64) -> Earlier {
+        let checkpoints = self.checkpoints.range(..=step).rev();
+        let newest = checkpoints.clone().next();
+        Earlier {
+            micro_batches: newest.and_then(|(step, _)| self.micro_batches.get(step).copied()),
+            checkpoints: checkpoints.map(|(_, name)| self.path.join(name)).collect(),
+            ..Earlier::default()
+        }
+    }
+
+    /// The step of one of its checkpoints.
+    pub(super) fn step_of(&self, checkpoint: &Path) -> Option<u64> {
+        let name = file_name(checkpoint)?;
+        let known = self.checkpoints.iter().find(|(_, known)| **known == name);
+        known.map(|(step, _)| *step).or_else(|| step_of(&name))
+    }
+}
+
+/// Where `--fresh` moves `path`.
+#[must_use]
+pub fn aside(path: &Path, number: u32) -> PathBuf {
+    path.with_extension(format!("old-{number}"))
+}
+
+/// The number under which `path` was moved aside last.
+#[must_use]
+pub fn latest_aside(path: &Path) -> Option<u32> {
+    let siblings = fs::read_dir(path.parent()?).ok()?.flatten();
+    let numbers = siblings
+        .filter_map(|entry| entry.file_name().to_str()?.rsplit_once(".old-")?.1.parse().ok());
+    numbers.filter(|number| aside(path, *number).exists()).max()
+}
+
+fn file_name(path: &Path) -> Option<String> {
+    Some(path.file_name()?.to_str()?.to_owned())
+}

@@ -1,0 +1,68 @@
+//! How far a checkpoint has come in its data, as the engine's `train_state` records it.
+
+use std::{collections::BTreeMap, path::Path};
+
+use dcp::{Checkpoint, Value};
+
+use crate::Config;
+
+/// A checkpoint's step and data cursor.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The steps that were applied.
+    pub step: u64,
+    /// The samples that were read or skipped. Other trainers keep no such count.
+    pub samples: Option<u64>,
+    /// How they divide among the datasets, by fingerprint. Empty if that is unknown.
+    pub datasets: BTreeMap<u64, u64>,
+    /// The tokens that were in the loss.
+    tokens: Option<u64>,
+}
+
+impl Position {
+    pub(super) fn read(path: &Path) -> Option<Self> {
+        let checkpoint = Checkpoint::open(path).ok()?;
+        let object = |name: &str| checkpoint.object(&format!("train_state.{name}")).ok();
+        let step = count(&object("step")?)?;
+        let Some(Value::List(cursor)) = object("cursor") else {
+            return Some(Self { step, ..Self::default() });
+        };
+        let cursor: Vec<u64> = cursor.iter().map(count).collect::<Option<_>>()?;
+        let (&[only, samples, _], rest) = cursor.split_first_chunk::<3>()?;
+        let pairs = rest.as_chunks::<2>().0.iter().map(|&[dataset, count]| (dataset, count));
+        Some(Self {
+            step,
+            samples: Some(samples),
+            datasets: pairs.chain((only != 0).then_some((only, samples))).collect(),
+            tokens: object("ntokens_seen").as_ref().and_then(count),
+        })
+    }
+
+    /// The samples that were read of the datasets with these fingerprints.
+    #[must_use]
+    pub fn consumed(&self, fingerprints: &[u64]) -> Option<u64> {
+        let samples = self.samples?;
+        if self.datasets.is_empty() {
+            return Some(samples);
+        }
+        let used = self.datasets.iter().filter(|(dataset, _)| fingerprints.contains(dataset));
+        Some(used.map(|(_, count)| *count).fold(0, u64::saturating_add).min(samples))
+    }
+
+    /// The sequences of a step, if the counts show that all steps had the same number.
+    pub(super) fn batch(&self, config: &Config, skipped: u64) -> Option<u64> {
+        let samples = self.samples?;
+        let batches = self.step.checked_add(skipped)?;
+        if self.step == 0 || samples == 0 || !samples.is_multiple_of(batches) {
+            return None;
+        }
+        let batch = samples / batches;
+        // Every token of a text is in the loss, so they reveal skipped batches that nobody named.
+        let tokens = (batch * self.step).checked_mul(config.training.seq_len.into());
+        (config.sft.enable || self.tokens == tokens).then_some(batch)
+    }
+}
+
+fn count(value: &Value) -> Option<u64> {
+    u64::try_from(value.as_int()?).ok()
+}
