@@ -84,6 +84,8 @@ impl Arrival<'_> {
         let resumes = match stored.phase {
             Phase::Finished(_) => found.era == stored.era,
             _ if found.era > stored.era && found.has_ended => false,
+            // RES-1: if no node outlived the stop, the old group would only complete it and exit.
+            Phase::Stopping => false,
             _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
         };
         // The nodes of a finished job exit before they elect a leader, who would do this.

@@ -58,6 +58,7 @@ mod sleepers;
 mod slow;
 mod speed;
 mod spot;
+mod starts;
 mod status;
 mod stops;
 mod stragglers;
