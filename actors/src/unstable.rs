@@ -4,6 +4,7 @@
 pub use crate::agent::duration::format_duration;
 pub use crate::agent::health::has_dead_gpu;
 pub use crate::agent::notice::Notice;
+pub use crate::agent::oom::cgroup_memory_limit;
 pub use crate::agent::preparing::{Preparations, announced};
 pub use crate::agent::serve::serve;
 pub use crate::agent::vitals::{Leader, Vitals};

@@ -28,7 +28,7 @@ mod links;
 mod meeting;
 mod node_agent;
 pub(crate) mod notice;
-mod oom;
+pub(crate) mod oom;
 pub(crate) mod preparing;
 pub(crate) mod probe;
 mod processes;

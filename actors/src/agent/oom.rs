@@ -95,20 +95,19 @@ impl OomMonitor {
 
     /// OOM kills in this cgroup (v2, then v1), or else on the whole machine.
     fn kill_count(&self) -> u64 {
-        let files =
-            |group: &PathBuf| ["memory.events", "memory.oom_control"].map(|n| group.join(n));
-        let mut files = self.cgroup.iter().flat_map(files).chain([self.root.join("proc/vmstat")]);
+        let files = |group: &Path| ["memory.events", "memory.oom_control"].map(|n| group.join(n));
+        let groups = self.cgroup.iter().flat_map(|group| group.ancestors());
+        let mut files = groups.flat_map(files).chain([self.root.join("proc/vmstat")]);
         files.find_map(|file| field(&file, "oom_kill ")).unwrap_or(0)
     }
 
     /// The tightest of physical memory, cgroup limits and the rlimits that workers inherit.
     fn limit(&self) -> Option<u64> {
-        let groups = self.cgroup.iter().flat_map(|group| group.ancestors());
-        let files = groups.flat_map(|g| ["memory.max", "memory.limit_in_bytes"].map(|n| g.join(n)));
         let rlimits = ["Max data size", "Max address space"]
             .map(|name| field(&self.root.join("proc/self/limits"), name));
         let physical = field(&self.root.join("proc/meminfo"), "MemTotal:").map(|size| size << 10);
-        files.map(|file| field(&file, "")).chain(rlimits).chain([physical]).flatten().min()
+        let cgroup = self.cgroup.as_deref().and_then(limit_of);
+        rlimits.into_iter().chain([physical, cgroup]).flatten().min()
     }
 
     fn allocation_failed(&self) -> Option<bool> {
@@ -122,14 +121,28 @@ impl OomMonitor {
     }
 }
 
+/// The lowest memory limit of this process's cgroups, such as those of containers and Slurm steps.
+#[must_use]
+pub fn cgroup_memory_limit() -> Option<u64> {
+    limit_of(&memory_cgroup(Path::new("/"))?)
+}
+
+/// In cgroup v2 or v1. A container may have its own group mounted in place of an ancestor.
+fn limit_of(cgroup: &Path) -> Option<u64> {
+    let files = |group: &Path| ["memory.max", "memory.limit_in_bytes"].map(|name| group.join(name));
+    cgroup.ancestors().flat_map(files).filter_map(|file| field(&file, "")).min()
+}
+
 /// The folder of this process's memory cgroup, which its workers share.
 fn memory_cgroup(root: &Path) -> Option<PathBuf> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let find = |(marker, mount): (&str, &str)| {
-        let (_, group) = groups.lines().find_map(|line| line.split_once(marker))?;
-        Some(root.join(mount).join(group))
-    };
-    [(":memory:/", "sys/fs/cgroup/memory"), ("0::/", "sys/fs/cgroup")].into_iter().find_map(find)
+    let v1 = groups.lines().find_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let has_memory = controllers.split(',').any(|name| name == "memory");
+        has_memory.then(|| Path::new("memory").join(group))
+    });
+    let v2 = || groups.lines().find_map(|line| line.strip_prefix("0::/")).map(PathBuf::from);
+    Some(root.join("sys/fs/cgroup").join(v1.or_else(v2)?))
 }
 
 /// The number after `key` on the first line that starts with it.
@@ -153,6 +166,12 @@ mod tests {
         for (cgroup, counter, limit) in [
             ("0::/job/step", "job/step/memory.events", "job/memory.max"),
             ("4:memory:/a\n0::/", "memory/a/memory.oom_control", "memory/a/memory.limit_in_bytes"),
+            // Docker shows the host's path, but mounts the container's group as the root.
+            (
+                "4:cpu,memory:/docker/id",
+                "memory/memory.oom_control",
+                "memory/memory.limit_in_bytes",
+            ),
         ] {
             let mock = tempfile::tempdir().unwrap();
             let (root, groups) = (mock.path(), mock.path().join("sys/fs/cgroup"));

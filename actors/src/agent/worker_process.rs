@@ -1,14 +1,14 @@
 //! The actor that owns one worker process: its socket pair, its lifeline, its
-//! pidfd, its end. Death is noticed by whichever of the three is first (LS-4); a
-//! process counts as gone when the pidfd says so. It never outlives the actor.
+//! exit status, its end. Death is noticed by whichever of the three is first (LS-4); a
+//! process counts as gone when it has been reaped. It never outlives the actor.
 
 mod collector;
 
 use std::{
-    os::{fd::OwnedFd, unix::process::ExitStatusExt},
+    os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
     process::{Child, ExitStatus},
-    sync::mpsc::SyncSender,
+    sync::{Arc, Mutex, PoisonError, mpsc::SyncSender},
 };
 
 use job::{
@@ -16,7 +16,7 @@ use job::{
     unstable::{FromWorker, ToWorker},
 };
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
@@ -60,7 +60,9 @@ pub(super) struct State {
     worker: WorkerId,
     agent: ActorRef<node_agent::Message>,
     pid: u32,
-    pidfd: OwnedFd,
+    /// Locked to kill and to reap, so that no signal can reach a later process with this pid. A
+    /// pidfd would do that too, but old kernels and sandboxes have none.
+    child: Arc<Mutex<Child>>,
     outbox: mpsc::Sender<ToWorker>,
     oom: OomMonitor,
     log: PathBuf,
@@ -140,7 +142,6 @@ impl WorkerProcess {
 pub(super) struct Prepared {
     state: State,
     receiver: pipe::Receiver<FromWorker>,
-    child: Child,
 }
 
 fn prepare(
@@ -151,12 +152,11 @@ fn prepare(
     agent: ActorRef<node_agent::Message>,
 ) -> std::io::Result<Prepared> {
     let parts = (|| {
-        let pidfd = pidfd_open(Pid::from_child(&child), PidfdFlags::NONBLOCK)?;
         stream.set_nonblocking(true)?;
         let collector = collector::spawn(child.id(), lifeline.clone(), agent.clone())?;
-        Ok((pidfd, tokio::net::UnixStream::from_std(stream)?, collector))
+        Ok((tokio::net::UnixStream::from_std(stream)?, collector))
     })();
-    let (pidfd, stream, collector) = match parts {
+    let (stream, collector) = match parts {
         Ok(parts) => parts,
         Err(error) => {
             let _ = child.kill();
@@ -178,7 +178,7 @@ fn prepare(
         worker,
         agent,
         pid,
-        pidfd,
+        child: Arc::new(Mutex::new(child)),
         outbox,
         oom,
         log,
@@ -188,7 +188,7 @@ fn prepare(
         dumps,
         planned: place,
     };
-    Ok(Prepared { state, receiver, child })
+    Ok(Prepared { state, receiver })
 }
 
 impl Actor for WorkerProcess {
@@ -199,7 +199,7 @@ impl Actor for WorkerProcess {
     async fn pre_start(
         &self,
         myself: ActorRef<Message>,
-        Prepared { state, mut receiver, mut child }: Prepared,
+        Prepared { state, mut receiver }: Prepared,
     ) -> Result<State, ActorProcessingErr> {
         // The agent must learn of the process before it hears from it.
         let (reaped, alive) = watch::channel(());
@@ -224,9 +224,10 @@ impl Actor for WorkerProcess {
             watched.wait();
             let _ = mailbox.send_message(Message::Dying);
         })?;
+        let child = Arc::clone(&state.child);
         let reaper = std::thread::Builder::new().name("reaper".into());
         reaper.spawn(move || {
-            let _ = myself.send_message(Message::Died(child.wait()));
+            let _ = myself.send_message(Message::Died(reap(&child)));
             lifeline.cut();
             drop(reaped);
         })?;
@@ -329,8 +330,17 @@ impl State {
 
     fn kill(&mut self) {
         // Fails only when it is dead already.
-        let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
+        let _ = self.child.lock().unwrap_or_else(PoisonError::into_inner).kill();
     }
+}
+
+/// Waits without the lock, so that the process can still be killed.
+fn reap(child: &Mutex<Child>) -> std::io::Result<ExitStatus> {
+    let lock = || child.lock().unwrap_or_else(PoisonError::into_inner);
+    let pid = Pid::from_child(&lock());
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), options))?;
+    lock().wait()
 }
 
 /// The exit code of the dynamic loader when a library is missing.

@@ -6,7 +6,7 @@
 //! owns and that outlives the worker.
 //!
 //! It says that a process is dying, not that it is gone: other threads of it may
-//! still finish a system call. Proof of the end (GN-4) stays with the pidfd.
+//! still finish a system call. Proof of the end (GN-4) stays with the exit status.
 //!
 //! The worker writes its stacks behind the page, at the file offset that both processes share. In the
 //! page's second half, it can leave the reason for its exit.
@@ -121,7 +121,7 @@ pub(crate) fn write_exit_reason(memory: &File, reason: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// When the descriptor is no such page or the kernel knows no robust futexes. Death
-/// is then noticed by the pidfd and the pipe.
+/// is then noticed by its exit status and the pipe.
 pub(crate) fn hold(memory: OwnedFd) -> io::Result<()> {
     let page = Page::map(memory.as_fd())?;
     let (held, answer) = mpsc::channel();

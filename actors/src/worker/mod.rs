@@ -114,7 +114,7 @@ pub fn run(factory: impl Factory) -> ExitCode {
         tracing::warn!(%error, "a hang or crash of this worker will leave no stack");
     }
     if let Some(Err(error)) = memory.map(lifeline::hold) {
-        tracing::warn!(%error, "no robust futex: the agent notices a death by the pidfd alone");
+        tracing::warn!(%error, "no robust futex: the agent notices a death by the exit status alone");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)

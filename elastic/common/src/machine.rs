@@ -1,7 +1,8 @@
 //! What this machine has, and what this process took of it.
 
-use std::{fs, path::Path};
+use std::fs;
 
+use actors::unstable::cgroup_memory_limit;
 use transport::collective::{Gpu, Libraries};
 
 /// Bytes of memory and swap, or of memory alone where a control group has a limit; none where
@@ -10,18 +11,7 @@ use transport::collective::{Gpu, Libraries};
 pub fn memory() -> Option<u64> {
     let table = fs::read_to_string("/proc/meminfo").ok()?;
     let all = value(&table, "MemTotal:")? + value(&table, "SwapTotal:").unwrap_or(0);
-    Some(limit().map_or(all, |limit| limit.min(all)))
-}
-
-/// The least of what this process's control groups allow (cgroups 2): those of containers and
-/// of Slurm's steps.
-fn limit() -> Option<u64> {
-    const ROOT: &str = "/sys/fs/cgroup";
-    let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let own = Path::new(ROOT).join(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    let groups = own.ancestors().take_while(|group| group.starts_with(ROOT));
-    let limit = |group: &Path| fs::read_to_string(group.join("memory.max")).ok();
-    groups.filter_map(limit).filter_map(|text| text.trim().parse().ok()).min()
+    Some(cgroup_memory_limit().map_or(all, |limit| limit.min(all)))
 }
 
 /// Most bytes of memory that this process had so far; 0 where the system does not say.
