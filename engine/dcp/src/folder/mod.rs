@@ -116,7 +116,9 @@ impl Folder {
         let probe = format!(".draft-{}", Uuid::new_v4());
         let probed = folder.ledger.make().and_then(|()| {
             folder.ledger.claim(&probe, b"probe")?;
-            let overwrites = folder.is_bucket() && folder.ledger.claim(&probe, b"probe")?;
+            // GCS has always had conditional writes, and throttles changes of one object.
+            let may_overwrite = folder.is_bucket() && !folder.path.starts_with("gs://");
+            let overwrites = may_overwrite && folder.ledger.claim(&probe, b"probe")?;
             folder.ledger.remove_file(&probe).map(|()| overwrites)
         });
         let overwrites = probed.map_err(|error| match error {

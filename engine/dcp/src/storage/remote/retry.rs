@@ -13,7 +13,7 @@ use object_store::client::{
     ReqwestConnector,
 };
 use object_store::{ClientOptions, Error};
-use reqwest::StatusCode;
+use reqwest::{Method, StatusCode, header};
 use tokio::runtime::{Builder, Runtime};
 
 use super::client::{Client, Store};
@@ -207,6 +207,8 @@ impl HttpConnector for Connector {
 #[async_trait::async_trait]
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let feature = optional_feature(&request);
+        let has_range = request.headers().contains_key(header::RANGE);
         let response = match crate::fault::before_request(&request).await {
             Some(injected) => injected,
             None => self.0.execute(request).await?,
@@ -214,19 +216,53 @@ impl HttpService for Service {
         if is_transient_status(response.status().as_u16()) {
             return Err(http_error(response.status().to_string()));
         }
-        Ok(name_region(response))
+        Ok(explain(response, feature, has_range))
     }
 }
 
-/// S3 redirects a request for a bucket in another region. `object_store` drops the region's name.
-fn name_region(mut response: HttpResponse) -> HttpResponse {
-    let region = response.headers().get("x-amz-bucket-region").and_then(|name| name.to_str().ok());
-    if let Some(region) = region.filter(|_| response.status() == StatusCode::MOVED_PERMANENTLY) {
-        let message = format!("the bucket is in another region: set AWS_REGION={region}");
-        let body = format!("<Code>PermanentRedirect</Code><Message>{message}</Message>");
-        *response.body_mut() = body.into();
-        *response.status_mut() = StatusCode::BAD_REQUEST;
+/// What to say if a store does not implement this request.
+fn optional_feature(request: &HttpRequest) -> Option<&'static str> {
+    let has_query = |name: &str| {
+        let mut pairs = request.uri().query().unwrap_or_default().split('&');
+        pairs.any(|pair| pair.split('=').next() == Some(name))
+    };
+    if request.method() == Method::PUT && request.headers().contains_key(header::IF_NONE_MATCH) {
+        Some(
+            "this store has no conditional writes (If-None-Match), which the ledger needs to \
+             commit atomically: upgrade it or use another one",
+        )
+    } else if request.method() == Method::POST && has_query("delete") {
+        Some("this store has no bulk deletes (DeleteObjects): set AWS_DISABLE_BULK_DELETE=true")
+    } else {
+        None
     }
+}
+
+/// Replaces a response whose error would not name its cause.
+fn explain(mut response: HttpResponse, feature: Option<&str>, has_range: bool) -> HttpResponse {
+    let value = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+    let status = response.status();
+    let (code, message) = if status == StatusCode::MOVED_PERMANENTLY
+        && let Some(region) = value("x-amz-bucket-region")
+    {
+        ("PermanentRedirect", format!("the bucket is in another region: set AWS_REGION={region}"))
+    } else if status == StatusCode::NOT_IMPLEMENTED
+        && let Some(feature) = feature
+    {
+        ("NotImplemented", feature.to_owned())
+    } else if status == StatusCode::OK
+        && value("x-goog-stored-content-encoding") == Some("gzip")
+        // GCS decompresses such an object, so it has no length and no ranges.
+        && (has_range || value("content-length").is_none() || value("etag").is_none())
+    {
+        let message = "the object is stored with Content-Encoding: gzip, so it cannot be read in \
+                       ranges: upload it again without that encoding";
+        ("ContentEncoding", message.to_owned())
+    } else {
+        return response;
+    };
+    *response.body_mut() = format!("<Code>{code}</Code><Message>{message}</Message>").into();
+    *response.status_mut() = StatusCode::BAD_REQUEST;
     response
 }
 

@@ -158,6 +158,35 @@ fn every_refusal_gives_the_stores_reason_and_no_secret() {
 }
 
 #[test]
+fn what_a_store_cannot_do_is_named() {
+    let endpoint = serve(|request| {
+        let head = match request.split(' ').next() {
+            Some("PUT" | "POST") => "501 Not Implemented",
+            Some("DELETE") => "204 No Content",
+            _ if request.contains("/zipped") => "200 OK\r\nx-goog-stored-content-encoding: gzip",
+            _ => "404 Not Found",
+        };
+        (head.into(), String::new())
+    });
+    let variables = [
+        ("AWS_ENDPOINT_URL", &*endpoint),
+        ("AWS_ACCESS_KEY_ID", "key"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ("AWS_DISABLE_BULK_DELETE", "true"),
+    ];
+    let remote = open("s3://bucket/run", &variables[..3]).unwrap();
+    for (result, cause) in [
+        (remote.claim("a", b"x"), "no conditional writes"),
+        (remote.remove_file("a"), "set AWS_DISABLE_BULK_DELETE=true"),
+        (Storage::open(&remote, "zipped").map(drop), "Content-Encoding: gzip"),
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+    open("s3://bucket/run", &variables).unwrap().remove_file("a").unwrap();
+}
+
+#[test]
 fn credential_process_runs_again_after_a_refusal_but_not_after_each() {
     let aws = Aws::new();
     aws.set_counting_process("");
