@@ -377,6 +377,29 @@ fn nodes_of_a_slurm_step_find_each_other() {
     assert_eq!(&nodes.finish(&["127.0.0.1", "127.0.0.2"]), quiet(), "TRAJ-1");
 }
 
+#[test]
+fn nodes_find_each_other_by_world_size_and_under_slurm_without_the_dns() {
+    // A name with an empty label fails without a query.
+    let slurm = "SLURM_STEP_NODELIST=n0..invalid,n1..invalid SLURMD_NODENAME=n#..invalid";
+    for variables in ["WORLD_SIZE=2 RANK=# MASTER_ADDR=127.0.0.1", slurm] {
+        let mut job = crate::commands::Job::fake();
+        job.write("pace", "0");
+        let port = addresses(1)[0].port();
+        for (rank, node) in [(1, "b"), (0, "a")] {
+            let mut command = job.elastic(&format!(
+                "run job.toml --min-nodes 2 --node-id {node} --listen 127.0.0.{}:{port} \
+                 --summary {node}.json",
+                rank + 1
+            ));
+            let variables = variables.replace('#', &rank.to_string());
+            command.envs(variables.split(' ').filter_map(|pair| pair.split_once('=')));
+            job.spawn(node, command.env("ELASTIC_TOKEN", crate::commands::TOKEN));
+        }
+        job.exit(&["a", "b"], 0);
+        assert_eq!(job.digest("b"), quiet().state, "{variables}");
+    }
+}
+
 /// What there is of a newcomer when it dies.
 fn stage(nodes: &Nodes, node: &str) -> &'static str {
     let folder = nodes.folder.join("nodes").join(node);

@@ -259,10 +259,16 @@ fn complete(
         || run.tensor_port.is_some();
     // `--nodes 1` also trains alone where the scheduler's variables are invalid.
     let is_alone = run.keys().iter().any(|key| key == "--elastic.max_nodes=1");
-    let is_scheduled =
-        || launch::allocation::is_one_of_many().or_else(|why| is_alone.then_some(false).ok_or(why));
+    let has_min_nodes = run.keys().iter().any(|key| key.starts_with("--elastic.min_nodes"));
+    let is_scheduled = || {
+        launch::allocation::is_one_of_many(has_min_nodes && !is_alone)
+            .or_else(|why| is_alone.then_some(false).ok_or(why))
+    };
     if run.standalone.is_none() && !has_peers && !is_scheduled()? {
         run.standalone = Some(1);
+        if !is_alone && let Some(note) = launch::allocation::alone_note() {
+            console::err(&format!("elastic: note: {note}"));
+        }
     }
     Ok(())
 }

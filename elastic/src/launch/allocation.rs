@@ -1,12 +1,12 @@
-//! The machines that a job has been given. Flags, a discovery script, Slurm, Kubeflow, SkyPilot, MPI
-//! and `--standalone` are all parsed into one [`Allocation`], which is checked once.
+//! The machines that a job has been given. Flags, a discovery script, Slurm, Kubeflow, SkyPilot, MPI,
+//! a [`Hint`] and `--standalone` are all parsed into one [`Allocation`], which is checked once.
 
-use std::{fs, path::Path};
+use std::{fs, net::IpAddr, path::Path};
 
 use actors::agent::Script;
 use config::{Config, Resolved};
 
-use super::{STANDALONE_NODES, slurm};
+use super::{STANDALONE_NODES, hints::Hint, slurm};
 use crate::cli::RunArgs;
 
 /// The variables for the number of nodes and for this node's index: of Kubeflow and torchrun,
@@ -31,6 +31,8 @@ pub(crate) struct Allocation {
     pub(crate) is_first: Option<bool>,
     /// The scheduler's name for this node.
     pub(crate) name: Option<String>,
+    /// Where the others reach this node, if the launcher tells it.
+    pub(crate) address: Option<IpAddr>,
     /// The workers that a discovery script gives each of the `peers`.
     pub(crate) slots: Vec<Option<u32>>,
     pub(crate) notes: Vec<String>,
@@ -45,14 +47,22 @@ pub(crate) struct Size {
     pub(crate) source: String,
 }
 
-/// Whether a scheduler started this process on several nodes.
-pub(crate) fn is_one_of_many() -> Result<bool, String> {
-    Ok(Allocation::of_scheduler(0, &variable)?.size.is_some())
+/// Whether a scheduler started this process on several nodes. `has_min_nodes` says whether
+/// `elastic.min_nodes` is set.
+pub(crate) fn is_one_of_many(has_min_nodes: bool) -> Result<bool, String> {
+    let is_hinted = has_min_nodes && hint(&variable).is_some();
+    Ok(Allocation::of_scheduler(0, &variable)?.size.is_some() || is_hinted)
 }
 
 /// The nodes that a scheduler has started this process on.
-pub(crate) fn scheduled_nodes() -> Option<u32> {
-    Some(Allocation::of_scheduler(0, &variable).ok()?.size?.nodes)
+pub(crate) fn scheduled_nodes(has_min_nodes: bool) -> Option<u32> {
+    let hinted = if has_min_nodes { hint(&variable).map(|hint| hint.size) } else { None };
+    Some(Allocation::of_scheduler(0, &variable).ok()?.size.or(hinted)?.nodes)
+}
+
+/// What to tell a node that trains alone only for lack of `--min-nodes`.
+pub(crate) fn alone_note() -> Option<String> {
+    hint(&variable).map(|hint| hint.note())
 }
 
 /// Whether a job has admitted the node of this folder. Later eras have subfolders.
@@ -69,7 +79,13 @@ impl Allocation {
         resolved: &Resolved,
         port: u16,
     ) -> Result<Self, String> {
-        let Some(script) = discovery else { return Self::parse(args, resolved, port, &variable) };
+        let Some(script) = discovery else {
+            let mut found = Self::parse(args, resolved, port, &variable)?;
+            if resolved.config.elastic.max_nodes > 1 {
+                found.notes.extend(mpi_note(&variable));
+            }
+            return Ok(found);
+        };
         let hosts = script.ask()?;
         if hosts.is_empty() {
             return Err("--host-discovery-script printed no node: it must list at least the node \
@@ -111,11 +127,22 @@ impl Allocation {
                 format!("PET_NPROC_PER_NODE = {workers} has no effect: use --nproc-per-node");
             found.notes.push(note);
         }
+        let on_bucket = dcp::storage::is_url(&resolved.config.checkpoint_folder());
+        if found.size.is_none()
+            && let Some(hint) = hint(env)
+        {
+            let meets_in_bucket = on_bucket && args.token.is_some();
+            if is_set("elastic.min_nodes") {
+                return Ok(found.with_hint(hint, port, meets_in_bucket, args.token.is_some()));
+            }
+            if !meets_in_bucket {
+                found.notes.push(hint.note());
+            }
+        }
         // Slurm's nodes may read the token from a shared dump folder.
         if found.size.is_none() || slurm::step(env)?.is_some() {
             return Ok(found);
         }
-        let on_bucket = dcp::storage::is_url(&resolved.config.checkpoint_folder());
         if !on_bucket && found.peers.is_empty() && found.is_first != Some(true) {
             found.missing.push("--join FIRST_HOST:PORT");
         }
@@ -128,12 +155,39 @@ impl Allocation {
         Ok(found)
     }
 
+    /// It refuses nothing: the other nodes may be started with `--join` and a token that this one
+    /// generates.
+    fn with_hint(mut self, hint: Hint, port: u16, meets_in_bucket: bool, has_token: bool) -> Self {
+        let source = &hint.size.source;
+        if !meets_in_bucket && !hint.is_first && hint.hosts.is_empty() {
+            self.notes.push(format!(
+                "{source} says that this node is one of several, but no variable names the first \
+                 one: give it --join FIRST_HOST:PORT"
+            ));
+        } else if !has_token {
+            self.notes.push(format!(
+                "{source} says that this node is one of several: unless they share job.dump_folder, \
+                 give all of them the same ELASTIC_TOKEN"
+            ));
+        }
+        if !meets_in_bucket {
+            self.peers = hint.hosts.iter().map(|host| at(host, port)).collect();
+            self.is_first = Some(hint.is_first);
+        }
+        Self { size: Some(hint.size), address: hint.address, ..self }
+    }
+
     fn of_scheduler(port: u16, env: Environment) -> Result<Self, String> {
         if let Some(slurm::Step { nodes, node }) = slurm::step(env)? {
             let source = format!("a Slurm step of {}", nodes.len());
             return Ok(Self {
                 size: Some(Size { nodes: nodes.len() as u32, source }),
                 peers: nodes.iter().map(|host| at(host, port)).collect(),
+                // Cloud nodes need be neither in the DNS nor have these host names.
+                is_first: nodes
+                    .iter()
+                    .position(|host| Some(host) == node.as_ref())
+                    .map(|at| at == 0),
                 name: node,
                 ..Self::default()
             });
@@ -195,6 +249,36 @@ impl Size {
         }
         let mesh = parallel.fit(config.sharding(), nodes.saturating_mul(keys.nproc_per_node), None);
         mesh.map(|mesh| parallel.micro_batches(mesh))
+    }
+}
+
+/// A scheduler that states its size, even as one node, may also set `WORLD_SIZE`.
+fn hint(env: Environment) -> Option<Hint> {
+    let is_scheduled = VARIABLES.iter().any(|(size, _)| env(size).is_some());
+    if is_scheduled { None } else { Hint::read(env) }
+}
+
+/// Tells the first node that `mpirun` does not let the others outlive one that leaves.
+fn mpi_note(env: Environment) -> Option<String> {
+    let is_first_of_several = |size: &str, rank: &str| {
+        env(rank).as_deref() == Some("0") && env(size).is_some_and(|size| size != "1")
+    };
+    if env(STANDALONE_NODES).is_some() {
+        None
+    } else if is_first_of_several("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK") {
+        Some(
+            "by default, mpirun ends all nodes when one leaves or fails. To train on, give Open MPI \
+             5 --runtime-options error-nonzero-status=false,recoverable=true"
+                .into(),
+        )
+    } else if is_first_of_several("PMI_SIZE", "PMI_RANK") && env("SLURM_STEP_NODELIST").is_none() {
+        Some(
+            "MPICH's mpiexec ends all nodes when one is killed. To train on then, start them with \
+             another launcher"
+                .into(),
+        )
+    } else {
+        None
     }
 }
 
@@ -297,6 +381,58 @@ mod tests {
             check(&format!("token {variables}"), expected);
         }
         check("PET_NNODES=8 PET_NODE_RANK=0", Err("the same ELASTIC_TOKEN"));
+    }
+
+    #[test]
+    fn other_launchers_count_only_with_min_nodes() {
+        for (variables, peers) in [
+            ("NUM_NODES=2 NODE_RANK=# WORLD_SIZE=16 PRIMARY_ADDR=a", "a:7"),
+            ("DSTACK_NODES_NUM=2 DSTACK_NODE_RANK=# DSTACK_MASTER_NODE_IP=a", "a:7"),
+            (r#"SM_HOSTS=["n0","n1"] SM_CURRENT_HOST=n#"#, "n0:7 n1:7"),
+            ("WORLD_SIZE=2 RANK=# MASTER_ADDR=a MASTER_PORT=9", "a:7"),
+        ] {
+            for index in ["0", "1"] {
+                let alone = variables.replace('#', index);
+                let notes = parse(&alone).unwrap().0.notes;
+                assert!(notes[0].contains("--min-nodes 2"), "{notes:?}");
+                check(&alone, Ok("[] None 1"));
+                check(&format!("{alone} --elastic.max_nodes=1"), Ok("[] None 0"));
+                check(&format!("{alone} bucket token"), Ok("[] None 0"));
+                check(&format!("{alone} join"), Ok("[given:1] None 0"));
+
+                let together = format!("{alone} --elastic.min_nodes=1");
+                let found = format!("[{peers}] Some({})", index == "0");
+                check(&format!("{together} token"), Ok(&format!("{found} 0")));
+                check(&together, Ok(&format!("{found} 1")));
+                check(&format!("{together} bucket token"), Ok("[] None 0"));
+                assert_eq!(parse(&together).unwrap().0.size.unwrap().nodes, 2);
+            }
+        }
+        for one_node in ["NUM_NODES=1 NODE_RANK=0", "PET_NNODES=1", "LOCAL_WORLD_SIZE=8"] {
+            check(&format!("{one_node} WORLD_SIZE=8 RANK=0"), Ok("[] None 0"));
+        }
+        let runpod = "NUM_NODES=2 NODE_RANK=1 NODE_ADDR=127.0.0.9/24 --elastic.min_nodes=2";
+        assert_eq!(parse(runpod).unwrap().0.address, Some([127, 0, 0, 9].into()));
+    }
+
+    #[test]
+    fn slurm_names_the_first_node_without_the_dns() {
+        check("SLURM_STEP_NODELIST=a,b SLURMD_NODENAME=a", Ok("[a:7 b:7] Some(true) 0"));
+        check("SLURM_STEP_NODELIST=a,b SLURMD_NODENAME=b", Ok("[a:7 b:7] Some(false) 0"));
+        check("SLURM_STEP_NODELIST=a,b SLURMD_NODENAME=c", Ok("[a:7 b:7] None 0"));
+    }
+
+    #[test]
+    fn the_first_node_under_mpirun_names_its_options() {
+        let note = |rank: &str| {
+            mpi_note(&|name| match name {
+                "OMPI_COMM_WORLD_SIZE" => Some("3".into()),
+                "OMPI_COMM_WORLD_RANK" => Some(rank.into()),
+                _ => None,
+            })
+        };
+        assert!(note("0").unwrap().contains("--runtime-options"));
+        assert_eq!(note("1"), None);
     }
 
     #[test]

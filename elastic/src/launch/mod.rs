@@ -3,6 +3,7 @@
 
 pub(crate) mod allocation;
 pub(crate) mod gpus;
+mod hints;
 mod slurm;
 mod standalone;
 mod voices;

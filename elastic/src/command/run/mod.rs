@@ -512,9 +512,15 @@ fn options(args: &RunArgs, resolved: &Resolved) -> Result<(Options, Option<Size>
         (None, None) => host_name()?,
     };
     let is_member = !args.fresh && allocation::is_member(&node_folder(&config, &node));
-    let Allocation { size, peers: join, is_first, slots, notes, .. } =
+    let Allocation { size, peers: join, is_first, address: own_ip, slots, notes, .. } =
         allocation.checked(is_member)?;
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    let advertise = match own_ip {
+        Some(ip) if listen.ip().is_unspecified() && listen.port() != 0 => {
+            advertise.or(Some(SocketAddr::new(ip, listen.port())))
+        }
+        _ => advertise,
+    };
     let own = slots.into_iter().zip(&join).find(|(_, at)| names_this_node(at, listen, advertise));
     if let Some((Some(slots), _)) = own
         && !resolved.origins.contains_key("elastic.nproc_per_node")
