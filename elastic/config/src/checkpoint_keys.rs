@@ -106,6 +106,7 @@ mod tests {
             permanent_interval: 1000,
             recovery: !config.checkpoint.recovery,
             background_connect: !config.elastic.background_connect,
+            min_growth: 25,
             probe_links: job::unstable::links::Mode::Always,
             storage_timeout: Duration::from_secs(7),
             max_node_failures: 0,
@@ -119,6 +120,7 @@ mod tests {
         (checkpoint.permanent_interval, checkpoint.recovery) = (Some(1000), expected.recovery);
         (elastic.background_connect, elastic.storage_timeout_s) =
             (expected.background_connect, 7.0);
+        elastic.min_growth = 25;
         (elastic.max_node_failures, elastic.device) = (0, crate::schema::Device::Cuda);
         (elastic.health_command, elastic.health_timeout_s) = (Some("true".into()), 9.0);
         (metrics.rotate_mib, elastic.probe_links) = (Some(3), crate::schema::ProbeLinks::Always);

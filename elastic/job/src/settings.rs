@@ -21,6 +21,8 @@ pub struct JobSettings {
     pub recovery: bool,
     /// `elastic.background_connect`
     pub background_connect: bool,
+    /// `elastic.min_growth`, in percent.
+    pub min_growth: u32,
     /// `elastic.probe_links`
     pub probe_links: Mode,
     /// `elastic.storage_timeout_s`
@@ -44,6 +46,7 @@ impl JobSettings {
         permanent_interval: 0,
         recovery: true,
         background_connect: true,
+        min_growth: 0,
         probe_links: Mode::Auto,
         storage_timeout: Duration::from_secs(DEFAULT_TIMEOUT_S as u64),
         max_node_failures: 5,
@@ -70,6 +73,9 @@ impl JobSettings {
             background_connect: elastic["background_connect"]
                 .as_bool()
                 .unwrap_or(default.background_connect),
+            min_growth: elastic["min_growth"]
+                .as_u64()
+                .map_or(default.min_growth, |percent| percent as u32),
             probe_links: match elastic["probe_links"].as_str() {
                 Some("always") => Mode::Always,
                 Some("off") => Mode::Off,

@@ -175,6 +175,30 @@ def test_campaign_numa_binding_takes_the_cpus_that_torch_names() -> None:
     assert output.split()[-1] == str(max(os.sched_getaffinity(0)))
 
 
+def test_a_small_join_waits_until_the_script_restarts_anyway() -> None:
+    fails = "; [ ! -e fail ] || { rm fail; exit 1; }; done"
+    script = WAIT.replace("; done", fails).replace("sleep 1; ", "")
+    group = Group("--nnodes=1:3", "--min-growth=150", "--max-restarts=1", *SHELL, script)
+    first = group.first()
+    wait_for_world([first])
+    second = group.add()
+    status = [ELASTIC, "status", "--dump-folder=outputs/torchrun/none"]
+    second.until(lambda: "--min-growth" in second.output())
+    second.until(lambda: "add 150%" in Process(*status).finish())
+    Path("fail").touch()
+    second.until(lambda: "world 2" in second.output() and "world 2" in first.output())
+    Path("done").touch()
+    assert re.findall(r"world (\d)", first.finish()) == ["1", "2"]
+    second.finish()
+
+
+def test_a_preemption_notice_lets_the_script_save() -> None:
+    node = Process(*TORCHRUN, "--preemption-notice=file:notice", *SHELL, WAIT)
+    wait_for_world([node])
+    Path("notice").write_text("120")
+    assert "saved" in node.finish(75).rpartition("world")[2]
+
+
 def test_membership_changes_restart_the_script_and_count_no_failure() -> None:
     group = Group("--nnodes=2:3", *SHELL, WAIT)
     first, second = group.first(), group.add()
@@ -231,7 +255,8 @@ def test_output_is_redirected_and_arguments_reach_the_script() -> None:
 @pytest.mark.parametrize(
     "flag",
     """--logs-specs=mine --nnodes=3:2 --nproc-per-node=0 --tee=4 --signals-to-handle=SIGKILL
-    --shutdown-timeout=-1 --rdzv-conf=last_call_timeout=x --event-log-handler=x""".split(),
+    --shutdown-timeout=-1 --rdzv-conf=last_call_timeout=x --event-log-handler=x
+    --preemption-notice=x""".split(),
 )
 def test_bad_flags_are_named(flag: str) -> None:
     assert flag.partition("=")[0] in Process(*TORCHRUN, flag, "a.py").finish(2)

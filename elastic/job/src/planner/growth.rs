@@ -50,6 +50,9 @@ pub(super) fn grows(
     wanted: &[Member],
     joiners: usize,
 ) -> bool {
+    if is_too_small(state, view, wanted.len()) {
+        return false;
+    }
     let worth = |ranks, more| worth(state.incidents(), view.clock, ranks, more);
     let (now, next) = (state.mesh(), layout::of(state, view, wanted.len()));
     let Some(next) = next.filter(|next| next.stages == now.stages) else {
@@ -67,6 +70,20 @@ pub(super) fn grows(
     !waits && worth(plan.members.len(), joiners)
 }
 
+/// Whether a mesh of `wanted` ranks adds less than `elastic.min_growth`. That does not hold back a
+/// mesh whose last step trained on nothing, such as a launcher's before it starts its script.
+pub(super) fn is_too_small(state: &JobState, view: &Observed, wanted: usize) -> bool {
+    let Some(plan) = &state.plan else { return false };
+    let percent = view.settings.min_growth as usize;
+    let has_work = |member: &Member| {
+        let progress = view.worker(state, &member.worker).and_then(|report| report.progress);
+        progress.is_some_and(|progress| progress.tokens > 0)
+    };
+    percent > 0
+        && wanted * 100 < plan.members.len() * (100 + percent)
+        && plan.members.iter().any(has_work)
+}
+
 /// Whether to abandon the step that is under way, because the `wanted` ranks would finish it much
 /// sooner. They include all ranks that compute it, so no state is lost.
 pub(super) fn abandons_step(
@@ -76,7 +93,8 @@ pub(super) fn abandons_step(
     wanted: &[Member],
 ) -> bool {
     let is_under_way = state.is_sealed() || plan.stop == Stop::AtStepBoundary;
-    let grows = wanted.len() > state.sealed_members.len();
+    let grows =
+        wanted.len() > state.sealed_members.len() && !is_too_small(state, view, wanted.len());
     let sooner = || {
         let [remaining, restarted] = times_to_finish(state, view, plan, wanted.len())?;
         Some(remaining - restarted > restarted.max(MIN_ABANDONED))

@@ -7,7 +7,7 @@ use crate::{
     planner::{
         Observed,
         exclusion::{self, Pool},
-        mesh,
+        growth, mesh,
     },
     state::{JobState, Standing},
     unstable::Standby,
@@ -52,9 +52,12 @@ fn surplus(state: &JobState, view: &Observed, pool: &Pool, nodes: usize) -> (&'s
         let reason =
             "has no place in the mesh that the global batch and the parallel degrees allow";
         ("no_place", reason.into())
-    } else if pool.ranks(state, view).len() > ranks {
-        ("waiting", "joins once that saves more time than the pause costs".into())
-    } else {
+    } else if pool.ranks(state, view).len() <= ranks {
         ("not_faster", "would not make a step faster".into())
+    } else if growth::is_too_small(state, view, pool.ranks(state, view).len()) {
+        let percent = view.settings.min_growth;
+        ("waiting", format!("joins once the waiting nodes add {percent}% (--min-growth)"))
+    } else {
+        ("waiting", "joins once that saves more time than the pause costs".into())
     }
 }

@@ -87,6 +87,36 @@ fn data_2_whoever_goes_on_from_a_checkpoint_keeps_its_batch() {
 }
 
 #[test]
+fn joiners_below_min_growth_wait_for_more_for_a_failure_or_for_an_idle_mesh() {
+    let waiting = || {
+        let mut world = World::training(3, |spec| {
+            spec.config = r#"{"elastic": {"min_growth": 50}}"#.into();
+            spec.micro_batches = Some(600);
+        });
+        (1..=3).for_each(|node| world.worker(node).progress.as_mut().unwrap().tokens = 1);
+        world.join(4);
+        world.follow();
+        world.pass(5_000);
+        check(&mut world, &[]);
+        world
+    };
+    let members_after = |change: fn(&mut World)| {
+        let mut world = waiting();
+        change(&mut world);
+        world.act();
+        world.pass(5_000);
+        world.act();
+        world.members()
+    };
+    assert_eq!(members_after(|world| world.join(5)), [1, 2, 3, 4, 5]);
+    assert_eq!(members_after(|world| world.kill_worker(1)), [2, 3, 4]);
+    let idle = |world: &mut World| {
+        (1..=3).for_each(|node| world.worker(node).progress.as_mut().unwrap().tokens = 0);
+    };
+    assert_eq!(members_after(idle), [1, 2, 3, 4]);
+}
+
+#[test]
 fn a_joiner_is_taken_at_a_step_boundary_once_the_others_are_there() {
     let mut world = World::training(2, |_| ());
     world.join(3);

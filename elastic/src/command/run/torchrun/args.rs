@@ -150,6 +150,15 @@ pub struct TorchrunArgs {
     /// Time allowed for replacing an unresponsive node. A killed one is noticed at once.
     #[arg(long, default_value_t = 2400, help_heading = "Additions")]
     pub(super) failure_budget_ms: u64,
+    /// Joining nodes stand by until they add this many percent, or until the script restarts anyway.
+    #[arg(long, value_name = "PERCENT", default_value_t = 0, help_heading = "Additions", value_parser = clap::value_parser!(u32).range(..=10_000))]
+    pub(super) min_growth: u32,
+    /// Send the script SIGTERM when this machine gets a preemption notice: aws, gcp, azure or file:PATH.
+    #[arg(long, value_name = "SOURCE", help_heading = "Additions")]
+    pub(super) preemption_notice: Option<String>,
+    /// URL of the instance metadata service, instead of the provider's standard address.
+    #[arg(long, value_name = "URL", help_heading = "Additions")]
+    pub(super) preemption_endpoint: Option<String>,
 
     #[arg(long, alias = "monitor_interval", env = "PET_MONITOR_INTERVAL", hide = true)]
     monitor_interval: Option<String>,

@@ -12,7 +12,7 @@ mod torch;
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -21,7 +21,7 @@ use std::{
 };
 
 use actors::agent::{
-    Options, Outcome, Proposal, Wish,
+    Outcome, Proposal, Wish,
     restart::{Policy, Previous, Revision},
 };
 use actors::unstable::Notice;
@@ -75,24 +75,26 @@ fn start(args: TorchrunArgs) -> Result<Outcome, String> {
     if !ignored.is_empty() {
         console::err(&format!("elastic: note: these have no effect: {}", ignored.join(", ")));
     }
-    let node = node::Node::new(args, &rendezvous)?;
+    let min_growth = args.min_growth;
+    let mut node = node::Node::new(args, &rendezvous)?;
     super::logs::start(&node.folder)?;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-    let outcome =
-        runtime.block_on(serve(node.options.clone(), &node.folder, &rendezvous, &signals, grace));
+    let outcome = runtime.block_on(serve(&mut node, &rendezvous, &signals, grace, min_growth));
     runtime.shutdown_background();
     outcome
 }
 
 async fn serve(
-    options: Options,
-    folder: &Path,
+    node: &mut node::Node,
     rendezvous: &Rendezvous,
     signals: &[Signal],
     grace: Duration,
+    min_growth: u32,
 ) -> Result<Outcome, String> {
+    let options = node.options.clone();
+    let folder = &node.folder;
     let (wish, wishes) = mpsc::channel(4);
     for stale in [supervisor::SIGNAL, supervisor::RUNNING] {
         let _ = fs::remove_file(folder.join(stale));
@@ -113,6 +115,20 @@ async fn serve(
             }
         });
     }
+    let is_preempted = Arc::new(AtomicBool::new(false));
+    if let Some(source) = node.preemption.take() {
+        let (notify, mut noticed) = mpsc::channel(1);
+        tokio::spawn(source.watch(notify));
+        let is_preempted = Arc::clone(&is_preempted);
+        // The script may use all the time that the machine has left, so the deadline ends nothing.
+        let leave = leave(Signal::SIGTERM, folder.clone(), grace, wish.clone());
+        tokio::spawn(async move {
+            if noticed.recv().await.is_some() {
+                is_preempted.store(true, Ordering::Relaxed);
+                leave.await;
+            }
+        });
+    }
     let (notices, mut lines) = mpsc::channel(super::NOTICES);
     let (formed, last_call) = (Arc::new(AtomicBool::new(false)), rendezvous.last_call);
     let sealed = Arc::clone(&formed);
@@ -121,7 +137,7 @@ async fn serve(
             if let Notice::Event { state, .. } | Notice::Joined { state } = &notice {
                 sealed.fetch_or(state.is_sealed(), Ordering::Relaxed);
             }
-            if let Some(line) = describe(notice, last_call) {
+            if let Some(line) = describe(notice, last_call, min_growth) {
                 console::err(&format!("elastic: {line}"));
             }
         }
@@ -138,7 +154,11 @@ async fn serve(
     };
     tokio::select! {
         ending = actors::unstable::serve(options, &policy, wishes, notices, None) => {
-            Ok(ending.map_err(|error| error.to_string())?.ended.outcome)
+            Ok(match ending.map_err(|error| error.to_string())?.ended.outcome {
+                // Nobody asked for this stop, so the node should be replaced.
+                Outcome::Stopped if is_preempted.load(Ordering::Relaxed) => Outcome::Left,
+                outcome => outcome,
+            })
         }
         why = timed_out => Ok(Outcome::Failed(why, false)),
     }
@@ -157,8 +177,12 @@ async fn leave(signal: Signal, folder: PathBuf, grace: Duration, wish: mpsc::Sen
     let _ = wish.send(Wish::Leave).await;
 }
 
-fn describe(notice: Notice, last_call: Duration) -> Option<String> {
+fn describe(notice: Notice, last_call: Duration, min_growth: u32) -> Option<String> {
     match notice {
+        Notice::Joined { state } if min_growth > 0 && state.is_sealed() => Some(format!(
+            "a running script takes further nodes once they add {min_growth}% (--min-growth), or \
+             when it restarts"
+        )),
         Notice::Event { event: Event::Planned { generation, reason, .. }, .. }
             if generation.0 > 1 =>
         {

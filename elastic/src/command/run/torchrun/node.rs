@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     cli::RunArgs,
-    command::run::{absolute, host_name, options, script},
+    command::run::{absolute, host_name, options, preemption, script},
     console,
 };
 
@@ -32,6 +32,7 @@ const OTHER_JOB: &str = "a job with another --rdzv-id or port runs at this endpo
 pub(super) struct Node {
     pub(super) options: Options,
     pub(super) folder: PathBuf,
+    pub(super) preemption: Option<preemption::Source>,
     _name_lock: File,
     _temporary: Option<TempDir>,
 }
@@ -72,7 +73,7 @@ impl Node {
         // Part of the job's identity, so that a job refuses the nodes of another.
         let identity = crc32c::crc32c(format!("{}:{port}", args.rdzv_id).as_bytes());
 
-        let overrides = [
+        let mut overrides = vec![
             format!("--elastic.worker_bin={}", common::process::THIS_PROGRAM),
             format!("--elastic.failure_budget_ms={}", args.failure_budget_ms),
             format!("--training.steps={}", supervisor::LAST_STEP),
@@ -83,7 +84,16 @@ impl Node {
             "--training.seq_len=1".into(),
             "--checkpoint.enable=false".into(),
             "--elastic.device=cpu".into(),
+            format!("--elastic.min_growth={}", args.min_growth),
         ];
+        let notice_keys = [
+            ("elastic.preemption_notice", "--preemption-notice", &args.preemption_notice),
+            ("elastic.preemption_endpoint", "--preemption-endpoint", &args.preemption_endpoint),
+        ];
+        console::set_flags(notice_keys.map(|(key, flag, _)| (key.into(), flag.into())).into());
+        for (key, _, value) in notice_keys {
+            overrides.extend(value.as_ref().map(|value| format!("--{key}={value}")));
+        }
         let run = RunArgs {
             dump_folder: Some(dump.display().to_string()),
             nodes: Some(args.nnodes),
@@ -91,10 +101,12 @@ impl Node {
             listen: Some(SocketAddr::new(ip, if index == 0 { port } else { 0 }).to_string()),
             node_id: Some(NodeId::new(&name).map_err(|error| error.to_string())?),
             token: Some(token),
-            overrides: overrides.into(),
+            overrides,
             ..RunArgs::default()
         };
-        let (mut options, _) = options(&run, &run.load().map_err(|error| error.to_string())?)?;
+        let resolved = run.load().map_err(|error| error.to_string())?;
+        let preemption = preemption::Source::new(&resolved.config)?;
+        let (mut options, _) = options(&run, &resolved)?;
         if endpoint.is_none() {
             (options.founds, options.join) = (true, Vec::new());
         }
@@ -129,7 +141,7 @@ impl Node {
         let json = serde_json::to_string(&launch).map_err(|error| error.to_string())?;
         options.worker_environment =
             vec![script::share_console()?, (supervisor::ARGUMENTS.into(), json)];
-        Ok(Self { options, folder, _name_lock: lock, _temporary: temporary })
+        Ok(Self { options, folder, preemption, _name_lock: lock, _temporary: temporary })
     }
 }
 

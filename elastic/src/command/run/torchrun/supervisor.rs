@@ -42,6 +42,8 @@ pub(super) const RUNNING: &str = "running";
 pub(super) const LAST_STEP: Step = job::spec::SELF_MANAGED;
 
 const STEP: Duration = Duration::from_secs(1);
+/// After a failure of the script, the time for the nodes that `--min-growth` has held back to join.
+const STANDBY_CALL: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(20);
 
 type Result<T, E = TrainerError> = std::result::Result<T, E>;
@@ -83,7 +85,7 @@ struct Supervisor {
     failure: FailureKind,
     /// The next step starts the script, on every node.
     starts: bool,
-    /// When the last call for further nodes ends. Later starts do not wait.
+    /// When the last call for further nodes ends. Only the first start has a long one.
     last_call: Option<Instant>,
     processes: Option<Processes>,
     /// Keeps other jobs on this machine from taking the store's port.
@@ -314,6 +316,9 @@ impl Trainer for Supervisor {
             Status::Failed(_, why, traceback) => {
                 self.on_failure(why, traceback);
                 self.starts = true;
+                if self.launch.args.min_growth > 0 {
+                    self.last_call = Some(Instant::now() + STANDBY_CALL);
+                }
             }
             Status::GaveUp(why) => {
                 self.failure = FailureKind::Script;
@@ -328,7 +333,8 @@ impl Trainer for Supervisor {
             max_loss: 0.0,
             grad_norm: 0.0,
             learning_rate: 0.0,
-            tokens: 0,
+            // The planner holds joiners back only while steps have tokens.
+            tokens: u64::from(self.launch.args.min_growth > 0 && self.processes.is_some()),
             usage: Default::default(),
         })
     }
