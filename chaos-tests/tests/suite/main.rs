@@ -48,6 +48,7 @@ mod python;
 mod pytorch;
 mod real_kills;
 mod recipe;
+mod record;
 mod recovery;
 mod released;
 mod reruns;
@@ -65,6 +66,7 @@ mod stragglers;
 mod strangers;
 mod tidy;
 mod trajectory;
+mod unattended;
 mod watching;
 mod weights;
 

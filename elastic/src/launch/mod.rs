@@ -4,8 +4,10 @@
 pub(crate) mod allocation;
 pub(crate) mod gpus;
 mod hints;
+mod interrupts;
 mod slurm;
 mod standalone;
+pub(crate) mod supervisor;
 mod voices;
 
 use common::console;
