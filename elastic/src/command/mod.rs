@@ -11,17 +11,21 @@ mod exit_status;
 mod finetune;
 mod heartbeat;
 mod help;
+mod hold;
 mod init;
 mod job;
+mod overview;
 mod page;
 mod plan;
 mod preflight;
 mod readmit;
 mod remote;
 mod run;
+mod status;
 mod status_health;
 mod status_json;
 mod status_storage;
+mod stop;
 mod timeline;
 mod token;
 mod usage;
@@ -33,10 +37,10 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches};
 
 use crate::cli::{BenchCommand, Cli, Command, DataCommand, RunArgs, WorkerArgs};
-use crate::{console, exit::Exit};
+use crate::{console, exit::Exit, launch::supervisor};
 use ::config::split_arguments;
 pub(crate) use common::print::{bytes, counted, fail, grouped, print, print_line};
-use exit_status::Status;
+pub(crate) use exit_status::Status;
 use remote::RemoteArgs;
 use run::examples::ExamplesArgs;
 pub use run::script::run_as_worker;
@@ -80,10 +84,12 @@ pub fn dispatch(cli: Cli) -> Exit {
 #[derive(Default)]
 struct Added {
     remote: RemoteArgs,
+    details: job::events::DetailArgs,
     examples: ExamplesArgs,
     plan: plan::FormatArgs,
     silent: bench::SilentArgs,
     starter: init::StarterArgs,
+    stop: stop::StopFlags,
 }
 
 fn dispatch_with(cli: Cli, added: &Added) -> Status {
@@ -95,15 +101,16 @@ fn dispatch_with(cli: Cli, added: &Added) -> Status {
     }
 }
 
-fn run_command(cli: Cli, Added { remote, examples, plan, silent, starter }: &Added) -> Status {
+fn run_command(cli: Cli, added: &Added) -> Status {
+    let Added { remote, details, examples, plan, silent, starter, stop } = added;
     let exit = match cli.command {
         Command::Run(args) if args.print_config => print_config(&args),
         Command::Run(args) => match examples.print_examples {
             Some(count) => run::examples::print(&args, count),
             None => return run::run(*args),
         },
-        Command::Status(args) => job::status(&args, remote),
-        Command::Events(args) => job::events(&args, remote),
+        Command::Status(args) => status::run(&args, remote),
+        Command::Events(args) => job::events::run(&args, remote, details),
         Command::Torchrun(args) => torchrun::run(*args),
         Command::Init { folder } => init::run(&folder, starter),
         Command::Doctor(args) => doctor::run(&args),
@@ -111,10 +118,10 @@ fn run_command(cli: Cli, Added { remote, examples, plan, silent, starter }: &Add
         Command::FinetuneFull(args) => return finetune::run(args, true),
         Command::Plan(args) => plan::plan(&args, plan),
         Command::Chaos(args) => chaos::run(&args),
-        Command::Dashboard(args) => page::dashboard(&args),
-        Command::Report(args) => page::report(&args),
+        Command::Dashboard(args) => page::dashboard(&args, remote),
+        Command::Report(args) => page::report(&args, remote),
         Command::Drain(args) => job::drain(&args, remote),
-        Command::Stop(args) => job::stop(&args, remote),
+        Command::Stop(args) => stop::stop(&args, remote, stop),
         Command::Token(command) => token::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Ckpt(command) => checkpoint::run(command),
@@ -156,13 +163,16 @@ fn command_line() -> clap::Command {
         .about("Measure what each phase of a large job costs one rank (runs elastic-worker)");
     let added = [
         RemoteArgs::add_to,
+        job::events::DetailArgs::add_to,
         ExamplesArgs::add_to,
         plan::FormatArgs::add_to,
         init::StarterArgs::add_to,
+        stop::StopFlags::add_to,
+        supervisor::add_flag,
     ];
     let cli = added
         .into_iter()
-        .fold(Cli::command(), |cli, add| add(cli))
+        .fold(Cli::command().subcommand(stop::resume_command()), |cli, add| add(cli))
         .subcommand(evict::command())
         .subcommand(readmit::command())
         .subcommand(finetune::pretrain_command())
@@ -183,6 +193,7 @@ fn run_added(matches: &ArgMatches) -> Option<Status> {
         ("data", args) => Some(prepare::script::run(args)?.into()),
         ("evict", args) => Some(evict::run(args)?.into()),
         ("readmit", args) => Some(readmit::run(args)?.into()),
+        ("resume", _) => Some(stop::resume(matches)?.into()),
         ("ckpt", args) => Some(checkpoint::AddedCommand::from_arg_matches(args).ok()?.run().into()),
         _ => None,
     }
@@ -226,13 +237,16 @@ fn parse_as(
     if let Some(exit) = matches.as_ref().ok().and_then(run_added) {
         return Err(exit);
     }
+    let supervises = matches.as_ref().is_ok_and(supervisor::is_requested);
     let parsed = matches.and_then(|found| {
         let added = Added {
             remote: RemoteArgs::of(&found)?,
+            details: job::events::DetailArgs::of(&found),
             examples: ExamplesArgs::of(&found),
             plan: plan::FormatArgs::of(&found),
             silent: bench::SilentArgs::of(&found),
             starter: init::StarterArgs::of(&found),
+            stop: stop::StopFlags::of(&found),
         };
         Ok((Cli::from_arg_matches(&found)?, added))
     });
@@ -247,7 +261,16 @@ fn parse_as(
         if error.use_stderr() { Exit::Usage } else { Exit::Finished }
     })?;
     match &mut cli.command {
-        Command::Run(args) => args.overrides = overrides,
+        // Before `finetune` translates its flags, which may need the hub.
+        Command::Run(args)
+            if supervises && !args.print_config && added.examples.print_examples.is_none() =>
+        {
+            return Err(supervisor::supervise(args));
+        }
+        Command::Run(args) => {
+            args.overrides = overrides;
+            args.fresh &= !supervisor::resumes();
+        }
         Command::Bench(BenchCommand::Recovery(args)) => args.overrides = overrides,
         Command::Chaos(args) => args.overrides = overrides,
         Command::Doctor(args) => args.overrides = overrides,
@@ -284,7 +307,7 @@ fn print_config(args: &RunArgs) -> Exit {
         resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
         let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
         resolved.config.check_pipelines(nodes)?;
-        let fitted = preflight::dry_run(&resolved, args.fresh, args.standalone)?;
+        let fitted = preflight::dry_run(&resolved, args.standalone)?;
         preflight::check_group(&resolved.config, args.standalone).map(|()| (resolved, fitted))
     });
     match checked {
