@@ -419,8 +419,8 @@ schema! {
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;
         /// Version of the rules that turn raw files into tokens. If unset, the one that the job
-        /// began with, or 3 for a new job.
-        dataset_reader: Option<u32> = None, Integers(1, 3), Node added;
+        /// began with, or 4 for a new job.
+        dataset_reader: Option<u32> = None, Integers(1, 4), Node added;
         /// Folder for tokenized raw files and for shards from buckets. If unset,
         /// ~/.cache/elastic/datasets.
         dataset_cache_folder: Option<String> = None, NonEmpty, Node;
@@ -690,6 +690,9 @@ schema! {
         max_peer_copies: u32 = job::peers::DEFAULT_COPIES, Integers(1, 8), Job added;
         /// Create the NCCL communicators for a join or a departure while the old mesh still trains.
         background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job added;
+        /// Joining nodes stand by until they add this many percent to the ranks, or until the mesh
+        /// changes anyway. It is the --min-growth of `elastic torchrun`.
+        min_growth: u32 = JobSettings::DEFAULT.min_growth, Integers(0, 10_000), Job added;
         /// auto tests links between nodes after an NCCL failure or a slowdown. always also tests
         /// all of them before each mesh trains.
         probe_links: ProbeLinks = ProbeLinks::Auto, Anything, Job added;

@@ -178,6 +178,7 @@ fn command_line() -> clap::Command {
         .subcommand(finetune::pretrain_command())
         .mut_subcommands(|command| match command.get_name() {
             "ckpt" => checkpoint::AddedCommand::add_to(command),
+            "data" => command.subcommand(prepare::script::command()),
             "bench" => bench::SilentArgs::add_to(command).subcommand(scale.clone()),
             _ => command,
         })
@@ -189,6 +190,7 @@ fn command_line() -> clap::Command {
 fn run_added(matches: &ArgMatches) -> Option<Status> {
     match matches.subcommand()? {
         ("pretrain", args) => Some(finetune::pretrain(args)),
+        ("data", args) => Some(prepare::script::run(args)?.into()),
         ("evict", args) => Some(evict::run(args)?.into()),
         ("readmit", args) => Some(readmit::run(args)?.into()),
         ("resume", _) => Some(stop::resume(matches)?.into()),
@@ -305,7 +307,7 @@ fn print_config(args: &RunArgs) -> Exit {
         resolved.notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
         let nodes = args.standalone.unwrap_or(resolved.config.elastic.min_nodes);
         resolved.config.check_pipelines(nodes)?;
-        let fitted = preflight::dry_run(&resolved, args.fresh, args.standalone)?;
+        let fitted = preflight::dry_run(&resolved, args.standalone)?;
         preflight::check_group(&resolved.config, args.standalone).map(|()| (resolved, fitted))
     });
     match checked {

@@ -2,15 +2,15 @@
 
 use std::ops::Range;
 
-use config::chat::Prompter;
+use config::chat::{Endings, Prompter};
 use hub::tokenizer::Tokenizer;
 
 use super::{
-    notes::Remarks,
+    notes::{Remark, Remarks},
     record::{Conversation, Example},
     render::{Chat, prefix},
 };
-use crate::records::UNSUPPORTED;
+use crate::{Reader, records::UNSUPPORTED};
 
 /// Tokens beyond those that are needed. Cutting a text changes only its last few tokens.
 const MARGIN: usize = 256;
@@ -31,6 +31,8 @@ pub(super) struct Encoded {
 pub(super) struct Encoder<'a> {
     pub(super) tokenizer: &'a Tokenizer,
     pub(super) prompter: &'a Prompter<'a>,
+    pub(super) endings: Option<Endings>,
+    pub(super) reader: Reader,
     /// The token before a plain text.
     pub(super) prefix: Option<u32>,
     pub(super) max_len: usize,
@@ -90,7 +92,8 @@ impl Encoder<'_> {
         conversation: &Conversation,
         remarks: &mut Remarks,
     ) -> Result<Encoded, String> {
-        let chat = Chat::new(self.prompter, conversation)?;
+        let endings = if self.reader > Reader::Third { self.endings.as_ref() } else { None };
+        let chat = Chat::new(self.prompter, endings, conversation)?;
         chat.check_inputs(remarks);
         let whole = self.head(&chat.whole.text)?;
         let end = whole.get(self.max_len).map_or(usize::MAX, |(_, bytes)| bytes.end);
@@ -100,6 +103,10 @@ impl Encoder<'_> {
             sequences.push(marked(other.as_ref().unwrap_or(&whole), responses));
             Ok(())
         })?;
+        if sequences.len() > 1 {
+            let is_by_reader = endings.is_none() && self.endings.is_some();
+            remarks.insert(if is_by_reader { Remark::SplitByReader } else { Remark::Split });
+        }
         let has_excluded = conversation.turns.iter().any(|turn| turn.is_excluded);
         Ok(Encoded { sequences, is_cut, has_excluded, is_plain: false })
     }

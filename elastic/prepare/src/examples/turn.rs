@@ -5,15 +5,15 @@ use std::io;
 use minijinja::{Value, value::ValueKind};
 use serde::Serialize;
 
-use super::columns::Columns;
-use crate::records::parse_value;
+use super::record::Forms;
+use crate::{Reader, records::parse_value};
 
 /// Each role, and its other names.
 const ROLES: [(&str, &[&str]); 7] = [
     ("system", &[]),
     ("developer", &[]),
     ("user", &["human"]),
-    ("assistant", &["gpt", "chatgpt", "bing", "bard", "model"]),
+    ("assistant", &["gpt", "chatgpt", "bing", "bard", "model", "chatbot"]),
     ("tool", &["observation", "function", "function_response"]),
     ("ipython", &[]),
     ("function_call", &[]),
@@ -21,6 +21,9 @@ const ROLES: [(&str, &[&str]); 7] = [
 
 /// The names of a message's reasoning, in transformers' order of precedence.
 const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
+
+/// OLMo 3's key for tool calls that are text already.
+const WRITTEN_CALLS: &str = "function_calls";
 
 /// The keys by which Axolotl, ms-swift, XTuner and torchtune mark a message, and the value that keeps
 /// it out of the loss.
@@ -64,7 +67,8 @@ impl Turn {
     }
 
     /// Templates would print or drop a malformed message without an error, so it is refused here.
-    pub(super) fn parse(message: Value, columns: &Columns) -> Result<Self, String> {
+    pub(super) fn parse(message: Value, forms: &Forms) -> Result<Self, String> {
+        let Forms { columns, prompter, reader, .. } = forms;
         let mut turn = Self::of(entries(&decoded(message)).ok_or("is not an object")?);
         for (key, sharegpt) in [("role", "from"), ("content", "value")] {
             let other = columns.mapped(key).or(turn.get(key).is_none().then_some(sharegpt));
@@ -79,10 +83,23 @@ impl Turn {
         let name = given.trim().to_lowercase();
         let known =
             || ROLES.iter().find(|(role, others)| name == *role || others.contains(&&*name));
-        let Some(&(role, _)) = mapped.or_else(known) else {
+        let role = match mapped.or_else(known).map(|(role, _)| *role) {
+            // GLM-4's template has only `observation`.
+            Some("tool")
+                if given != "tool"
+                    && *reader > Reader::Third
+                    && prompter.has_role(&given)
+                    && !prompter.has_role("tool") =>
+            {
+                Some(given.as_str())
+            }
+            None if prompter.has_role(&given) => Some(given.as_str()),
+            role => role,
+        };
+        let Some(role) = role else {
             return Err(format!(
-                "has the role {:?}, which is none of {}: name it with sft.columns, such as \
-                 \"assistant=NAME\"",
+                "has the role {:?}, which is none of {}, nor one that the chat template names: name it \
+                 with sft.columns, such as \"assistant=NAME\"",
                 format!("{given:.40}"),
                 ROLES.map(|(role, _)| role).join(", ")
             ));
@@ -93,7 +110,10 @@ impl Turn {
             turn.read_sharegpt_calls()?;
         }
         turn.read_calls()?;
-        if ["content", "tool_calls"].iter().chain(&REASONING).all(|key| turn.get(key).is_none()) {
+        let has = |key: &&str| turn.get(key).is_some();
+        let has_text = ["content", "tool_calls"].iter().chain(&REASONING).any(has)
+            || has(&WRITTEN_CALLS) && prompter.mentions(WRITTEN_CALLS);
+        if !has_text {
             return Err("has no text under \"content\" or \"value\"".into());
         }
         turn.read_weight()?;
@@ -102,6 +122,11 @@ impl Turn {
 
     pub(super) fn role(&self) -> &str {
         self.text("role")
+    }
+
+    /// Whether only the template knows the role.
+    pub(super) fn has_other_role(&self) -> bool {
+        ROLES.iter().all(|(role, _)| *role != self.role())
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
