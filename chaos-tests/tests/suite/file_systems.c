@@ -1,6 +1,7 @@
 /* Preloaded to imitate a file system. ELASTIC_FS_FAULT selects the fault. */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -32,6 +33,10 @@ ssize_t pread64(int fd, void *into, size_t length, off64_t at) {
         if (access(path, F_OK) == 0) return errno = EACCES, -1;
     }
     return syscall(SYS_pread64, fd, into, length, at);
+}
+
+int symlink(const char *target, const char *link) {
+    return fails("no-symlinks", EIO) ? -1 : syscall(SYS_symlinkat, target, AT_FDCWD, link);
 }
 
 int flock(int fd, int operation) {

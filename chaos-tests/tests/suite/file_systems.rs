@@ -1,20 +1,21 @@
 //! Network file systems and mounted buckets, imitated by a preloaded library.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use crate::commands::{Job, assert_says};
 
-fn compile_faults(job: &Job) {
-    job.write("faults.c", include_str!("file_systems.c"));
+/// Writes the library `faults.so` into a folder.
+pub(crate) fn compile_faults(folder: &Path) {
+    std::fs::write(folder.join("faults.c"), include_str!("file_systems.c")).expect("a file");
     let mut compiler = Command::new("cc");
-    compiler.args(["-shared", "-fPIC", "faults.c", "-o", "faults.so"]).current_dir(job.path(""));
+    compiler.args(["-shared", "-fPIC", "faults.c", "-o", "faults.so"]).current_dir(folder);
     assert!(compiler.status().expect("a C compiler").success());
 }
 
 #[test]
 fn lg_1_a_file_system_works_or_is_refused_for_what_it_lacks() {
     let mut job = Job::fake();
-    compile_faults(&job);
+    compile_faults(&job.path(""));
     for (fault, code, words) in [
         ("no-links", 2, "has no hard links"),
         ("no-locks", 2, "needs a file system with flock"),
@@ -32,7 +33,7 @@ fn lg_1_a_file_system_works_or_is_refused_for_what_it_lacks() {
 fn stop_1_a_dataset_that_hangs_or_fails_on_all_nodes_costs_no_step_in_the_engine() {
     const NODES: [&str; 2] = ["a", "b"];
     let (mut job, mut quiet) = (Job::real(), Job::real());
-    compile_faults(&job);
+    compile_faults(&job.path(""));
     let flags = "--min-nodes 2 --parallelism.sharding FULL_SHARD --checkpoint.interval 100000 \
                  --lr_scheduler.total_steps 100000 --elastic.step_timeout_s 4";
     for (fault, words) in

@@ -1,6 +1,7 @@
 //! Models that go to Hugging Face's programs and come back.
 
 mod by_name;
+mod datasets;
 mod experts;
 mod families;
 mod from_bucket;
@@ -9,6 +10,7 @@ mod mock_hub;
 use std::{
     fs,
     io::{BufRead, BufReader},
+    ops::Range,
     path::Path,
     process::{Command, Stdio},
     sync::Arc,
@@ -35,10 +37,17 @@ fn trained(name: &'static str, arguments: &[String]) -> (Run, String) {
 /// Runs a script of the folder `oracles` and returns what it printed.
 #[track_caller]
 pub(crate) fn python(script: &str, arguments: &[&Path]) -> String {
+    python_with(script, arguments, &[])
+}
+
+/// [`python`] with more environment variables.
+#[track_caller]
+fn python_with(script: &str, arguments: &[&Path], variables: &[(&str, &str)]) -> String {
     let python = std::env::var_os("ELASTIC_TEST_PYTHON").expect("see `make venv`");
     let output = Command::new(python)
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("oracles").join(script))
         .args(arguments)
+        .envs(variables.iter().copied())
         // The wheel brings its own libtorch.
         .env_remove("LD_LIBRARY_PATH")
         .output()
@@ -47,6 +56,22 @@ pub(crate) fn python(script: &str, arguments: &[&Path]) -> String {
         [output.stdout, output.stderr].map(|said| String::from_utf8_lossy(&said).into_owned());
     assert!(output.status.success(), "{arguments:?}: {said:?}");
     said[0].clone()
+}
+
+/// The seeds of a campaign: `FIRST..END` in `ELASTIC_ORACLE_SEEDS`, or else `count` new ones.
+fn campaign_seeds(count: u64) -> Range<u64> {
+    let seeds = match std::env::var("ELASTIC_ORACLE_SEEDS") {
+        Ok(text) => {
+            let (first, end) = text.split_once("..").expect("FIRST..END");
+            first.parse().expect("a seed")..end.parse().expect("a seed")
+        }
+        Err(_) => {
+            let first = u64::from(uuid::Uuid::new_v4().as_fields().0);
+            first..first + count
+        }
+    };
+    eprintln!("ELASTIC_ORACLE_SEEDS={seeds:?}");
+    seeds
 }
 
 /// Has `transformers` compute the logits of a checkpoint with a model of its own, which it

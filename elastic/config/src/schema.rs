@@ -413,8 +413,8 @@ schema! {
         /// A prepared dataset or raw files, by path, bucket URL or hf://datasets/OWNER/NAME.
         /// "0.7:web,0.3:code" is a weighted mixture.
         dataset_path: String = "./data".into(), NonEmpty, Node;
-        /// The commits of datasets on the hub, as OWNER/NAME@REVISION=COMMIT. A job records them
-        /// when it starts, so leave this unset.
+        /// The commits of datasets on the hub, as OWNER/NAME@REVISION=COMMIT, and the version of the
+        /// rules that select their files. A job records them when it starts, so leave this unset.
         dataset_commits: NameList = NameList::default(), Anything, Node added;
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;

@@ -15,29 +15,31 @@ use std::{
 use common::{console, print::bytes};
 use hf_hub::{
     Cache, Repo, RepoType,
-    api::{
-        RepoInfo,
-        tokio::{Api, ApiBuilder},
-    },
+    api::tokio::{Api, ApiBuilder},
 };
 use hub_reqwest::{Client, RequestBuilder, Response, StatusCode, header, redirect::Policy};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Runtime;
 
 use super::{
     CONFIG_FILE,
     assets::{is_asset, read_file},
+    cache_file::{self, Partial},
     peft,
     retry::{Failure, Retry, requested_wait, retry},
     weights,
 };
 
-const CARD: &str = "README.md";
 const PARALLEL_DOWNLOADS: usize = 4;
 /// Downloads of this many bytes are announced, and resumed by the next process.
 const LARGE: u64 = 50_000_000;
 /// `MAX_HTTP_DOWNLOAD_SIZE` of the Python client.
 const MAX_HTTP_SIZE: u64 = 50_000_000_000;
+/// From this many files on, the hub may cut the list in a repository's description short.
+const RELIABLE_SIBLINGS: usize = 1000;
+/// Pages of a repository's tree, which have 1,000 entries each.
+const MAX_PAGES: usize = 10_000;
 
 static UNAVAILABLE: AtomicBool = AtomicBool::new(false);
 
@@ -95,16 +97,19 @@ pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathB
     })
 }
 
-/// Selects among the files of a dataset, given its card.
-type Choose<'a> = &'a (dyn Fn(&[String], &str) -> Result<Vec<String>, String> + Sync);
+/// A commit of a dataset.
+pub(super) struct Dataset<'a> {
+    hub: Hub<'a>,
+    info: Info,
+}
 
-/// Downloads some files of a dataset. Returns its commit, and their paths in the cache.
-pub(super) fn dataset(
+/// Calls `read` with a dataset on the hub.
+pub(super) fn dataset<T: Send>(
     name: &str,
     revision: &str,
-    choose: Choose,
-) -> Result<(String, Vec<PathBuf>), Failure> {
-    if let Some(offline) = offline() {
+    read: impl FnOnce(&Dataset) -> Result<T, Failure> + Send,
+) -> Result<T, Failure> {
+    if let Some(offline) = datasets_offline() {
         return Err(format!(
             "{offline} is set: unset it, or run `hf download --repo-type dataset {name} --local-dir \
              DIR` where the hub can be reached, and give the data files in DIR"
@@ -114,31 +119,58 @@ pub(super) fn dataset(
     let cache = Cache::new(cache_folder()?);
     let fetch = || {
         let hub = Hub::new(&cache, name, RepoType::Dataset)?;
-        let (commit, mut listed) = hub.listing(retry(|| 0, || hub.info(revision))?)?;
-        listed.retain(|name| is_relative(name));
-        let folder = cache.repo(hub.repo(&commit)).pointer_path(&commit);
-        let cards = Vec::from_iter(listed.iter().filter(|name| *name == CARD).cloned());
-        hub.download_all(&commit, &cards)?;
-        let card = cards.first().map(|name| read_file(&folder.join(name))).transpose()?;
-        let chosen = choose(&listed, &String::from_utf8_lossy(&card.unwrap_or_default()))?;
-        hub.download_all(&commit, &chosen)?;
-        Ok((commit, chosen.iter().map(|name| folder.join(name)).collect()))
+        let info = retry(|| 0, || hub.info(revision))?;
+        read(&Dataset { hub, info })
     };
     std::thread::scope(|scope| joined(scope.spawn(fetch)))
 }
 
+impl Dataset<'_> {
+    pub(super) fn commit(&self) -> &str {
+        &self.info.commit
+    }
+
+    /// All its files.
+    pub(super) fn files(&self) -> Result<Vec<String>, Failure> {
+        self.hub.files(&self.info)
+    }
+
+    /// The files in its description. A large dataset may have more.
+    pub(super) fn siblings(&self) -> Vec<String> {
+        self.info.siblings.clone()
+    }
+
+    /// The content of a small file.
+    pub(super) fn read(&self, name: &str) -> Result<Vec<u8>, Failure> {
+        Ok(read_file(&self.download(&[name.to_owned()])?.join(name))?)
+    }
+
+    /// Its folder in the cache, after downloading these files.
+    pub(super) fn download(&self, names: &[String]) -> Result<PathBuf, Failure> {
+        let commit = self.commit();
+        self.hub.download_all(commit, names)?;
+        Ok(self.hub.cache.repo(self.hub.repo(commit)).pointer_path(commit))
+    }
+}
+
 /// The variable that forbids requests, if one is set.
-pub(super) fn offline() -> Option<&'static str> {
-    let is_true = |value: String| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase());
-    ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"]
-        .into_iter()
-        .find(|key| variable(key).is_some_and(is_true))
+fn offline() -> Option<&'static str> {
+    ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].into_iter().find(|name| is_true(name))
+}
+
+/// The variable that forbids requests for datasets, if one is set.
+pub(super) fn datasets_offline() -> Option<&'static str> {
+    offline().or(Some("HF_DATASETS_OFFLINE").filter(|name| is_true(name)))
+}
+
+fn is_true(name: &str) -> bool {
+    variable(name).is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase()))
 }
 
 impl Failure {
     /// The message for a command that gives up.
     pub(super) fn reported(self) -> String {
-        if self.retry == Retry::Never {
+        if !self.is_transient() {
             return self.why;
         }
         UNAVAILABLE.store(true, Ordering::Relaxed);
@@ -158,6 +190,12 @@ fn cached(cache: &Cache, name: &str, revision: &str) -> Option<PathBuf> {
         return Some(model.pointer_path(revision)).filter(|path| path.join(CONFIG_FILE).exists());
     }
     Some(model.get(CONFIG_FILE)?.parent()?.to_owned())
+}
+
+/// The description of a revision.
+struct Info {
+    commit: String,
+    siblings: Vec<String>,
 }
 
 struct Hub<'a> {
@@ -206,7 +244,8 @@ impl<'a> Hub<'a> {
                 }
             },
         };
-        let (commit, listed) = &self.listing(info)?;
+        let commit = &info.commit;
+        let listed = self.files(&info)?;
         let model = self.cache.repo(self.repo(revision));
         let folder = model.pointer_path(commit);
         let has = |name: &str| listed.iter().any(|listed| listed == name);
@@ -219,7 +258,7 @@ impl<'a> Hub<'a> {
             )
             .into());
         }
-        let assets = listed.iter().filter(|name| is_asset(name) && is_relative(name));
+        let assets = listed.iter().filter(|name| is_asset(name));
         // A snapshot counts as cached once it has its configuration, so that comes last.
         let (config, others): (Vec<_>, Vec<_>) =
             assets.cloned().partition(|name| name == CONFIG_FILE);
@@ -241,20 +280,48 @@ impl<'a> Hub<'a> {
         Repo::with_revision(self.name.into(), self.kind, revision.into())
     }
 
-    /// The commit and its files.
-    fn listing(
-        &self,
-        RepoInfo { sha, siblings }: RepoInfo,
-    ) -> Result<(String, Vec<String>), Failure> {
-        if !is_commit(&sha) {
-            return Err(format!("{} names the invalid commit {sha:?}", self.endpoint).into());
+    fn info(&self, revision: &str) -> Result<Info, Failure> {
+        let request = self.api.repo(self.repo(revision)).info_request();
+        let info: Value = self.wait(self.send(request)?.json())?;
+        let commit = info["sha"].as_str().unwrap_or_default();
+        if !is_commit(commit) {
+            return Err(format!("{} names the invalid commit {commit:?}", self.endpoint).into());
         }
-        Ok((sha, siblings.into_iter().map(|file| file.rfilename).collect()))
+        let siblings = info["siblings"].as_array().into_iter().flatten();
+        Ok(Info { commit: commit.to_owned(), siblings: paths(siblings, "rfilename") })
     }
 
-    fn info(&self, revision: &str) -> Result<RepoInfo, Failure> {
-        let request = self.api.repo(self.repo(revision)).info_request();
-        self.wait(self.send(request)?.json())
+    /// All files of a commit. Like the Python client, it reads the tree of a large repository.
+    fn files(&self, info: &Info) -> Result<Vec<String>, Failure> {
+        if (1..RELIABLE_SIBLINGS).contains(&info.siblings.len()) {
+            return Ok(info.siblings.clone());
+        }
+        let kind = if matches!(self.kind, RepoType::Dataset) { "datasets" } else { "models" };
+        let tree = format!("{}/api/{kind}/{}/tree/{}", self.endpoint, self.name, info.commit);
+        let mut query = "recursive=true".to_owned();
+        let mut files = Vec::new();
+        for _ in 0..MAX_PAGES {
+            let (entries, next) = retry(|| 0, || self.page(&format!("{tree}?{query}")))?;
+            files.extend(paths(entries.iter().filter(|entry| entry["type"] == "file"), "path"));
+            match next {
+                Some(next) => query = next,
+                None => return Ok(files),
+            }
+        }
+        Err(format!("its list of files has more than {MAX_PAGES} pages").into())
+    }
+
+    /// The entries of a page, and the query for the next one. A mirror may link to another host,
+    /// which must not get the token.
+    fn page(&self, url: &str) -> Result<(Vec<Value>, Option<String>), Failure> {
+        let response = self.send(self.api.client().get(url))?;
+        let headers = response.headers().get_all(header::LINK).iter();
+        let links =
+            headers.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split('<'));
+        let mut links = links.filter_map(|link| link.split_once('>'));
+        let next = links.find(|(_, parameters)| parameters.replace('"', "").contains("rel=next"));
+        let query = next.map(|(url, _)| url.split_once('?').unwrap_or_default().1.to_owned());
+        Ok((self.wait(response.json())?, query))
     }
 
     fn download_all(&self, commit: &str, names: &[String]) -> Result<(), Failure> {
@@ -278,7 +345,7 @@ impl<'a> Hub<'a> {
         if link.exists() {
             return Ok(());
         }
-        let url = self.api.repo(repo.clone()).url(name);
+        let url = self.api.repo(repo.clone()).url(&percent_encoded(name));
         let (etag, size) = retry(|| 0, || self.head(&url))?;
         let blob = model.blob_path(&etag);
         let lock = self.cache.path().join(format!(".locks/{}/{etag}.lock", repo.folder_name()));
@@ -286,36 +353,38 @@ impl<'a> Hub<'a> {
             .iter()
             .filter_map(|path| path.parent())
             .try_for_each(fs::create_dir_all)?;
-        let lock = File::create(lock)?;
-        lock.lock()?;
-        // On some Lustre, GPFS and NFS mounts the lock excludes nobody, and every node fetches the
-        // small files. Their temporary names are therefore unique.
-        let unique = blob.with_extension(format!("{}.incomplete", uuid::Uuid::new_v4().simple()));
-        if !blob.exists() {
-            let partial = if size >= LARGE {
-                let size = bytes(size);
-                console::err(&format!("elastic: downloading {}/{name} ({size})", self.name));
-                &blob.with_extension("incomplete")
+        let _lock = cache_file::lock(&lock)?;
+        if link.exists() {
+            return Ok(());
+        }
+        let up = "../".repeat(1 + name.split('/').count());
+        let symlink = cache_file::symlink(&format!("{up}blobs/{etag}"), &blob)?;
+        // Without symlinks the snapshot holds the file itself, as it does for the Python client.
+        let target = if symlink.is_some() { &blob } else { &link };
+        if !target.exists() {
+            let partial = Partial::create(&blob, size >= LARGE)?;
+            let filled = if blob.exists() {
+                fs::copy(&blob, partial.path()).map(drop).map_err(Failure::from)
             } else {
-                &unique
+                if size >= LARGE {
+                    let size = bytes(size);
+                    console::err(&format!("elastic: downloading {}/{name} ({size})", self.name));
+                }
+                self.complete(&url, &partial, &etag, size)
             };
-            let result = self.complete(&url, partial, &etag, size);
-            let result = result.and_then(|()| Ok(fs::rename(partial, &blob)?));
-            let _ = fs::remove_file(&unique);
-            result?;
+            let result = filled.and_then(|()| Ok(partial.publish(target)?));
+            // Another node may have finished first, and removed this one's file.
+            if !target.exists() {
+                result?;
+            }
         }
-        if !link.exists() {
-            // The rename replaces a dangling link, or one that another node has just made.
-            let up = "../".repeat(1 + name.split('/').count());
-            std::os::unix::fs::symlink(format!("{up}blobs/{etag}"), &unique)?;
-            fs::rename(&unique, &link)?;
-        }
-        Ok(())
+        // The rename replaces a dangling link, or one that another node has just made.
+        Ok(symlink.map_or(Ok(()), |symlink| symlink.publish(&link))?)
     }
 
     /// Downloads what a file lacks, and verifies it.
-    fn complete(&self, url: &str, partial: &Path, etag: &str, size: u64) -> Result<(), Failure> {
-        let file = File::options().create(true).append(true).open(partial)?;
+    fn complete(&self, url: &str, partial: &Partial, etag: &str, size: u64) -> Result<(), Failure> {
+        let file = File::options().create(true).append(true).open(partial.path())?;
         let length = || file.metadata().map_or(0, |metadata| metadata.len());
         match retry(length, || self.append(url, &file, size)) {
             // A mirror may serve it, so it is tried first.
@@ -329,8 +398,8 @@ impl<'a> Hub<'a> {
             }
             result => result?,
         }
-        if length() != size || !matches_etag(partial, etag)? {
-            fs::remove_file(partial)?;
+        if length() != size || !matches_etag(partial.path(), etag)? {
+            partial.discard();
             return Err("its size or SHA-256 differs from the hub's: try again".to_owned().into());
         }
         Ok(file.sync_all()?)
@@ -416,6 +485,17 @@ impl<'a> Hub<'a> {
             ))),
         }
     }
+}
+
+/// The paths under a `key` of these entries, without those that would leave the cache.
+fn paths<'a>(entries: impl Iterator<Item = &'a Value>, key: &str) -> Vec<String> {
+    let paths = entries.filter_map(|entry| entry[key].as_str());
+    paths.filter(|path| is_relative(path)).map(str::to_owned).collect()
+}
+
+/// Escapes what would end the path of a URL, or be decoded in it.
+fn percent_encoded(path: &str) -> String {
+    path.replace('%', "%25").replace('#', "%23").replace('?', "%3F").replace('\\', "%5C")
 }
 
 /// The ETag of a large file is its SHA-256.

@@ -3,6 +3,7 @@
 //! This crate is internal. The `elastic` crate re-exports its stable items.
 
 pub mod assets;
+mod cache_file;
 pub mod datasets;
 mod download;
 pub mod left_out;
@@ -11,6 +12,7 @@ pub mod merged;
 pub mod peft;
 mod retry;
 pub mod saved;
+pub mod splits;
 pub mod tokenizer;
 pub mod torchtitan;
 pub mod weights;

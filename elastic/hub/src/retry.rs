@@ -26,6 +26,10 @@ pub(super) enum Retry {
 }
 
 impl Failure {
+    pub(super) fn is_transient(&self) -> bool {
+        self.retry != Retry::Never
+    }
+
     pub(super) fn context(self, context: &str) -> Self {
         Self { why: format!("{context}: {}", self.why), ..self }
     }

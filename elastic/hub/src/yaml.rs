@@ -19,7 +19,7 @@ pub fn load(text: &str) -> Result<Yaml, String> {
     only.ok_or_else(|| format!("expected one YAML document, found {count}"))
 }
 
-fn invalid(text: &str, why: &yaml_rust2::ScanError) -> String {
+pub(crate) fn invalid(text: &str, why: &yaml_rust2::ScanError) -> String {
     // Copying from a web page brings them in.
     let line = text.lines().take(why.marker().line()).position(|line| line.contains('\u{a0}'));
     let hint = line.map(|index| format!("; line {} has a no-break space (U+00A0)", index + 1));

@@ -10,9 +10,10 @@ use std::{
 use common::print::counted;
 use datasets::{Folder, Split};
 use dcp::storage::{Object, is_url};
+use hub::splits;
 use job::tokens::DATASET_FILE;
 
-use super::{Error, Reader, format::Format, note, splits};
+use super::{Error, Reader, format::Format, note};
 
 const STDIN: &str = "/dev/stdin";
 /// Stops symlink loops.

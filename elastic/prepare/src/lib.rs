@@ -26,7 +26,6 @@ mod progress;
 mod reader;
 mod records;
 mod shards;
-mod splits;
 mod staging;
 #[cfg(test)]
 mod tests;

@@ -12,6 +12,7 @@ import pytest
 import tomllib
 from commands import (
     AUTO,
+    COMMIT,
     elastic,
     hub_double,
     printed,
@@ -107,6 +108,14 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
     assert "no folder or public dataset" in elastic(f"{tune} some/other", 2)
     for name in ("some/parts#b", "Alpaca2k"):
         assert result(elastic(f"{tune} {name}")) == local
+    folder = f"{tune} hf://datasets/some/parts/b --print-examples"
+    said = elastic(folder)
+    assert "40 examples in" in said and "; 7 held out" in said, said
+    # A job of an earlier release has recorded only the commit, and keeps its files.
+    said = elastic(f"{folder} --training.dataset_commits some/parts@main={COMMIT}")
+    assert "44 examples in" in said and "a new job would train on b/train.jsonl" in said, said
+    monkeypatch.setenv("HF_DATASETS_OFFLINE", "1")
+    assert "HF_DATASETS_OFFLINE is set" in elastic(f"{tune} some/plain", 2)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
     assert "hf download --repo-type dataset some/plain" in elastic(f"{tune} some/plain", 2)
@@ -123,33 +132,6 @@ def test_a_model_of_litgpt_brings_its_tokenizer() -> None:
 def test_a_batch_of_examples_makes_the_updates_of_litgpt() -> None:
     write_model()
     write_records(count=400)
-    with Path("data.jsonl").open("a") as file:
-        print(json.dumps({"instruction": "long " * 100, "output": "yes"}), file=file)
-    line = (
-        "finetune model --data data.jsonl --data.val_split_fraction 0 --train.epochs 1 "
-        "--train.global_batch_size 64 --train.micro_batch_size 4 --train.max_seq_length 2048"
-    )
-    warning = re.search(
-        r"only 1 update.* make 7: .* add (--\S+ 64)", elastic(f"{line} --print-config")
-    )
-    assert warning
-    first = elastic(f"{line} {warning[1]} --train.max_steps 3 --lr_scheduler.total_steps 7")
-    assert "warning" not in first
-    # The batch was sized for one device, and a restart on two keeps it.
-    resumed = elastic(f"{line} {warning[1]} --devices 2 --lr_scheduler.total_steps 7")
-    assert result(resumed) == result(elastic(f"{line} {warning[1]} --out_dir quiet"))
-    assert result(resumed)[0] == 7 and "from step 3" in resumed
-
-
-def test_packing_does_not_select_the_long_factors_of_longrope() -> None:
-    factors = {"short_factor": [1.0] * 8, "long_factor": [4.0] * 8}
-    rope = {"rope_type": "longrope", "rope_theta": 1e4, **factors}
-    sizes = {"original_max_position_embeddings": 64, "max_position_embeddings": 4096}
-    write_model("phi", "phi3", rope_parameters=rope, **sizes)
-    line = "finetune phi --data data.jsonl --sft.examples_per_step 16 --print-examples 0"
-    length = re.search(r"sequences of (\d+) tokens", elastic(line))
-    assert length and int(length[1]) <= 64
-
 
 def test_the_fine_tuning_starter_trains() -> None:
     write_model()

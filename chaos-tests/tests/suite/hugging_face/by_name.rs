@@ -7,6 +7,7 @@ use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
 use super::mock_hub::{MODEL, MockHub, TOKEN, commit};
+use crate::file_systems::compile_faults;
 
 const TEMPLATE: &str = "additional_chat_templates/tools.jinja";
 
@@ -150,6 +151,19 @@ fn hub_errors_name_their_cause_and_leave_nothing_behind() {
     user.hub.state().refusals = vec![("/api/", "429 \r\nretry-after: 0"); 2];
     let said = user.run(0, "ckpt from-hf some/model online");
     assert!(said.contains("429 Too Many Requests: retrying in 1 s"), "{said}");
+
+    compile_faults(user.folder.path());
+    for fault in ["no-locks", "no-symlinks"] {
+        let mount = [("LD_PRELOAD", "./faults.so"), ("ELASTIC_FS_FAULT", fault)];
+        user.environment.extend(mount.into_iter().chain([("HF_HUB_CACHE", fault)]));
+        user.run(0, &format!("plan --model.pretrained={MODEL}"));
+        let file = format!("{fault}/models--some--model/snapshots/{}/config.json", commit(0));
+        let file = user.folder.path().join(file);
+        assert_eq!(fs::read(&file).unwrap(), user.hub.state().commits[0]["config.json"]);
+        assert_eq!(file.is_symlink(), fault == "no-locks");
+    }
+    user.environment.remove("LD_PRELOAD");
+    user.environment.insert("HF_HUB_CACHE", "cache");
 
     user.requests();
     user.environment.insert("HF_HUB_OFFLINE", "1");

@@ -1,24 +1,44 @@
 //! Datasets on the hub, as `hf://datasets/OWNER/NAME[@REVISION][/FILES][#CONFIG][#CONFIG/SPLIT]`.
 //!
-//! The files of one split are downloaded into the hub's cache. A folder of links to them, which
-//! appears only when all are there, is what the readers of raw files get.
+//! The files of one split are downloaded into the hub's cache. A folder of links to them is what the
+//! readers of raw files get. `select.rs` chooses the files.
 
-mod files;
+mod card;
+mod first_rules;
+mod formats;
+mod links;
+mod patterns;
+mod select;
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
+use std::path::{Path, PathBuf};
+
+use common::{console, print::grouped};
+
+use self::{
+    card::Card,
+    links::Links,
+    select::{Selection, select},
 };
-
-use common::{console, print::counted};
-use sha2::{Digest, Sha256};
-
-use super::download::{self, is_commit, is_name, is_relative};
+use super::{
+    download::{self, Dataset, is_commit, is_name, is_relative},
+    retry::Failure,
+};
 
 /// What such a path begins with.
 pub const PREFIX: &str = "hf://datasets/";
-/// Among the folders of links of one path: the name of the newest.
-const LATEST: &str = "latest";
+/// Follows `NAME@REVISION` in the pin that marks a dataset as read by [`Rules::Current`].
+const CURRENT_RULES: &str = ":rules=2";
+/// The choices that an error lists, and the files that a note lists.
+const LISTED_CHOICES: usize = 20;
+const LISTED_FILES: usize = 4;
+
+/// Which files a path stands for. A job keeps the rules that it began with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rules {
+    /// See [`first_rules`].
+    First,
+    Current,
+}
 
 /// The parts of a path.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,7 +57,11 @@ impl<'a> Wanted<'a> {
             |text: &'a str, at| text.split_once(at).map_or((text, None), |it| (it.0, Some(it.1)));
         let (path, part) = cut(text, '#');
         let (config, split) = cut(part.unwrap_or_default(), '/');
-        let end = path.match_indices('/').nth(1).map_or(path.len(), |(at, _)| at);
+        // The hub's own refs have slashes.
+        let is_ref =
+            |at| ["@refs/convert/", "@refs/pr/"].iter().any(|start| path[at..].starts_with(start));
+        let slashes = if path.find('@').is_some_and(is_ref) { 3 } else { 1 };
+        let end = path.match_indices('/').nth(slashes).map_or(path.len(), |(at, _)| at);
         let ((name, revision), files) = (cut(&path[..end], '@'), path.get(end + 1..));
         let [files, config, split] =
             [files, Some(config), split].map(|it| it.filter(|it| !it.is_empty()));
@@ -63,86 +87,148 @@ pub fn is_path(path: &Path) -> bool {
 pub fn is_bare_name(text: &str) -> bool {
     let is_local = |name: &str| name.split('/').next().is_some_and(|it| Path::new(it).exists());
     Wanted::parse(text).is_some_and(|it| {
-        it.files.is_none() && !is_local(it.name) && files::format(it.name).is_none()
+        it.files.is_none() && !is_local(it.name) && formats::ending(it.name).is_none()
     })
 }
 
 /// A folder in `cache` with the files that `path` names. `pins` has the commits of datasets as
-/// `NAME@REVISION=COMMIT`, and gets this one's if it lacks it.
+/// `NAME@REVISION=COMMIT`, and the rules for their files. It gets this one's if it lacks them.
 pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBuf, String> {
     let text = path.to_string_lossy();
-    let failed = |why: &dyn std::fmt::Display| format!("the dataset {text}: {why}");
+    let failed = |why: &str| format!("the dataset {text}: {why}");
     let wanted = text.strip_prefix(PREFIX).and_then(Wanted::parse).ok_or_else(|| {
         failed(&format!("write {PREFIX}OWNER/NAME, and then /FILES, #CONFIG or #CONFIG/SPLIT"))
     })?;
-    let root = cache.join("hub").join(hex::encode(&Sha256::digest(&*text)[..16]));
-    let key = format!("{}@{}=", wanted.name, wanted.revision);
-    let pinned = pins.iter().find_map(|pin| pin.strip_prefix(&key)).filter(|it| is_commit(it));
-    let pinned = pinned.map(str::to_owned);
-    let cached = pinned.clone().or_else(|| fs::read_to_string(root.join(LATEST)).ok());
-    let cached = cached.filter(|commit| is_commit(commit) && is_complete(&root.join(commit)));
-    let mut pin = |commit: &str| pins.extend(pinned.is_none().then(|| format!("{key}{commit}")));
-    if let Some(commit) =
-        cached.as_ref().filter(|_| pinned.is_some() || download::offline().is_some())
-    {
-        pin(commit);
-        return Ok(root.join(commit));
-    }
-    let choose = |listed: &[String], card: &str| files::choose(&wanted, listed, card);
-    let revision = pinned.as_deref().unwrap_or(wanted.revision);
-    let (commit, files) = match (download::dataset(wanted.name, revision, &choose), cached) {
-        (Ok(found), _) => found,
-        (Err(failure), None) => return Err(failed(&failure.reported())),
-        (Err(failure), Some(commit)) => {
-            console::err(&format!("elastic: note: using the cached {text}: {}", failure.why));
-            pin(&commit);
-            return Ok(root.join(commit));
+    let key = format!("{}@{}", wanted.name, wanted.revision);
+    let pinned = pinned(pins, &key);
+    let links = match &pinned {
+        Some((commit, rules)) => {
+            let links = Links::new(cache, &text, *rules, commit);
+            match links.is_complete() {
+                true => Ok(links),
+                false => download(&wanted, commit, *rules, cache, &text),
+            }
         }
+        None => newest(&wanted, cache, &text),
     };
-    pin(&commit);
-    let folder = root.join(&commit);
-    if !is_complete(&folder) {
-        let count = counted(files.len(), "file");
-        console::err(&format!("elastic: using {count} of {}@{commit}", wanted.name));
+    let links = links.map_err(|failure| failed(&failure.reported()))?;
+    if pinned.is_none() {
+        pins.push(format!("{key}={}", links.commit));
+        if links.rules == Rules::Current {
+            pins.push(format!("{key}{CURRENT_RULES}"));
+        }
     }
-    let linked = link(&files, &folder).and_then(|()| {
-        let pending = root.join(uuid::Uuid::new_v4().to_string());
-        fs::write(&pending, &commit).and_then(|()| fs::rename(pending, root.join(LATEST)))
-    });
-    linked.map(|()| folder).map_err(|error| {
-        failed(&format!(
-            "cannot write {}: {error}: set training.dataset_cache_folder",
-            root.display()
-        ))
+    links.report();
+    Ok(links.folder())
+}
+
+/// Whether a job with these `pins` began before the current rules.
+pub fn has_first_rules(pins: &[String]) -> bool {
+    let keys = pins.iter().filter_map(|pin| Some(pin.rsplit_once('=')?.0));
+    keys.filter_map(|key| pinned(pins, key)).any(|(_, rules)| rules == Rules::First)
+}
+
+/// The commit and the rules that a job has recorded for `NAME@REVISION`.
+fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
+    let values = || pins.iter().filter_map(|pin| pin.strip_prefix(key));
+    let commit = values().find_map(|rest| rest.strip_prefix('=').filter(|text| is_commit(text)))?;
+    let is_current = values().any(|rest| rest == CURRENT_RULES);
+    Some((commit.to_owned(), if is_current { Rules::Current } else { Rules::First }))
+}
+
+/// The files for a new job: from the hub, or else those that were fetched last.
+fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links, Failure> {
+    let failure = match download(wanted, wanted.revision, Rules::Current, cache, path) {
+        Ok(links) => return Ok(links),
+        Err(failure) => failure,
+    };
+    let is_offline = download::datasets_offline().is_some();
+    if let Some(links) = Links::latest(cache, path, Rules::Current) {
+        if !is_offline {
+            console::err(&format!("elastic: note: using the cached {path}: {}", failure.why));
+        }
+        return Ok(links);
+    }
+    // Those files do not stand in for a dataset that the current rules refuse.
+    let is_unreachable = is_offline || failure.is_transient();
+    match Links::latest(cache, path, Rules::First) {
+        Some(links) if is_unreachable => {
+            console::err(&format!(
+                "elastic: warning: using the files of {path} that an earlier version cached, which \
+                 may differ from those of load_dataset: {}",
+                failure.why
+            ));
+            Ok(links)
+        }
+        _ => Err(failure),
+    }
+}
+
+fn download(
+    wanted: &Wanted,
+    revision: &str,
+    rules: Rules,
+    cache: &Path,
+    path: &str,
+) -> Result<Links, Failure> {
+    download::dataset(wanted.name, revision, |dataset| {
+        let files = dataset.files()?;
+        let read = |name: &str| match files.iter().any(|file| file == name) {
+            true => dataset.read(name),
+            false => Ok(Vec::new()),
+        };
+        let readme = read(card::README)?;
+        let current = select(wanted, &files, Card::parse(&readme, &read(card::STANDALONE)?));
+        let selection = match rules {
+            Rules::Current => current?,
+            Rules::First => first_selection(wanted, dataset, &readme, current.ok())?,
+        };
+        let links = Links::new(cache, path, rules, dataset.commit());
+        let snapshot = dataset.download(&[&selection.trained[..], &selection.held_out].concat())?;
+        links.create(wanted.name, &snapshot, &selection, &files)?;
+        Ok(links)
     })
 }
 
-/// The hub's cache may have been cleaned since.
-fn is_complete(folder: &Path) -> bool {
-    fs::read_dir(folder)
-        .is_ok_and(|mut links| links.all(|link| link.is_ok_and(|it| it.path().exists())))
+/// What [`Rules::First`] select, with a warning if a new job would get other files.
+fn first_selection(
+    wanted: &Wanted,
+    dataset: &Dataset,
+    readme: &[u8],
+    current: Option<Selection>,
+) -> Result<Selection, String> {
+    let trained =
+        first_rules::choose(wanted, &dataset.siblings(), &String::from_utf8_lossy(readme))?;
+    let mut selection = Selection { trained, ..Selection::default() };
+    if let Some(current) = current.filter(|current| current.trained != selection.trained) {
+        selection.warnings.push(format!(
+            "this job keeps the files that it began with, but a new job would train on {}",
+            listed(&current.trained)
+        ));
+    }
+    Ok(selection)
 }
 
-/// The links have names that no rule takes for held-out files.
-fn link(files: &[PathBuf], folder: &Path) -> std::io::Result<()> {
-    if is_complete(folder) {
-        return Ok(());
+/// The first few of some files, and how many more there are.
+fn listed<T: AsRef<str>>(files: &[T]) -> String {
+    let first =
+        files.iter().take(LISTED_FILES).map(|file| file.as_ref().replace(char::is_control, "?"));
+    let first = Vec::from_iter(first).join(", ");
+    match files.len().saturating_sub(LISTED_FILES) {
+        0 => first,
+        more => format!("{first} and {} more", grouped(more as u64)),
     }
-    let pending = folder.with_file_name(uuid::Uuid::new_v4().to_string());
-    fs::create_dir_all(&pending)?;
-    for (index, file) in files.iter().enumerate() {
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let ending = files::format(&name).map_or("", |(_, at)| &name[at..]);
-        let link = pending.join(format!("train-{index:06}{ending}"));
-        std::os::unix::fs::symlink(std::path::absolute(file)?, link)?;
-    }
-    if folder.exists() && !is_complete(folder) {
-        let _ = fs::remove_dir_all(folder);
-    }
-    // Another node may have been faster.
-    let renamed = fs::rename(&pending, folder);
-    let _ = fs::remove_dir_all(&pending);
-    if is_complete(folder) { Ok(()) } else { renamed }
+}
+
+/// The error for a configuration or split that is missing.
+fn choices(what: &str, prefix: &str, names: impl Iterator<Item = String>) -> String {
+    let names = names.take(LISTED_CHOICES).map(|name| format!("{:.60}", name.escape_debug()));
+    let names = Vec::from_iter(names);
+    let first = names.first().cloned().unwrap_or_default();
+    format!(
+        "its {what} include {}: choose one by appending it, as in {prefix}{first}",
+        names.join(", ")
+    )
 }
 
 #[cfg(test)]
@@ -158,6 +244,7 @@ mod tests {
         assert_eq!(parts("a/b@v1#en"), Some(("a/b", "v1", [None, Some("en"), None])));
         assert_eq!(parts("a/b#/test"), Some(("a/b", "main", [None, None, Some("test")])));
         assert_eq!(parts("a/b@v1/en/*.gz"), Some(("a/b", "v1", [Some("en/*.gz"), None, None])));
+        assert_eq!(parts("a/b@refs/pr/3/en"), Some(("a/b", "refs/pr/3", [Some("en"), None, None])));
         for invalid in ["a", "../b", "a/b@..", "a/b@", "a/b/c#d", "a b/c"] {
             assert_eq!(parts(invalid), None, "{invalid}");
         }

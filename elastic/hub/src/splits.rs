@@ -18,7 +18,7 @@ const HELD_OUT: [&str; 10] = [
 const TRAIN: [&str; 2] = ["train", "training"];
 
 /// Which of the files of one folder or pattern are held out. What their paths share does not count.
-pub(super) fn held_out(paths: &[&Path]) -> Vec<bool> {
+pub fn held_out(paths: &[&Path]) -> Vec<bool> {
     let Some(first) = paths.first() else { return Vec::new() };
     let shared = |path: &&Path| path.iter().zip(*first).take_while(|(a, b)| a == b).count();
     let root = paths.iter().map(shared).min().unwrap_or_default();
@@ -39,8 +39,13 @@ pub(super) fn held_out(paths: &[&Path]) -> Vec<bool> {
 }
 
 /// Whether a file's own name has a keyword.
-pub(super) fn has_keyword(path: &Path) -> bool {
+pub fn has_keyword(path: &Path) -> bool {
     is_held_out(&[words(&path.file_name().unwrap_or_default().to_string_lossy())])
+}
+
+/// Whether a name has a keyword of the training split.
+pub(crate) fn has_train_keyword(name: &str) -> bool {
+    words(name).iter().any(|word| TRAIN.contains(&word.as_str()))
 }
 
 /// A folder such as `test` holds out all that is in it. Otherwise the last name with a keyword

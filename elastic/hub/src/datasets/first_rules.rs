@@ -1,9 +1,10 @@
-//! Chooses the files of a split, by the dataset card or else by their names, as `load_dataset` does.
+//! The first rules for the files of a dataset, which differ from those of `load_dataset`. A job that
+//! began with them keeps them, so they must not change.
 
 use glob::{MatchOptions, Pattern};
 use yaml_rust2::Yaml;
 
-use super::Wanted;
+use super::{Wanted, choices, patterns::KEYWORDS};
 use crate::yaml;
 
 /// The extensions of data files. Of equally common ones, the first is taken.
@@ -11,20 +12,15 @@ const FORMATS: [&str; 7] = ["parquet", "jsonl", "json", "csv", "tsv", "arrow", "
 const COMPRESSIONS: [&str; 4] = [".gz", ".zst", ".zstd", ".xz"];
 const METADATA: [&str; 5] =
     ["config.json", "dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"];
-/// Each split, and the words in a path that stand for it.
-const KEYWORDS: [(&str, &[&str]); 3] = [
-    ("train", &["train", "training"]),
-    ("validation", &["validation", "valid", "dev", "val"]),
-    ("test", &["test", "testing", "eval", "evaluation"]),
-];
-/// The names that an error lists.
-const LISTED: usize = 20;
 
-/// The index of a file's format, and where its extensions begin.
-pub(super) fn format(name: &str) -> Option<(usize, usize)> {
+pub(super) const NO_DATA: &str = "it has no Parquet, JSON, CSV, Arrow or text files, and loading \
+    scripts are not run: save it with the datasets package, and give those files";
+
+/// The index of a file's format.
+fn format(name: &str) -> Option<usize> {
     let plain = COMPRESSIONS.iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
-    let (stem, extension) = plain.rsplit_once('.')?;
-    Some((FORMATS.iter().position(|known| *known == extension)?, stem.len()))
+    let (_, extension) = plain.rsplit_once('.')?;
+    FORMATS.iter().position(|known| *known == extension)
 }
 
 /// The `wanted` ones among the `listed` files of a repository with this `card`, sorted.
@@ -41,11 +37,7 @@ pub(super) fn choose(
     let (data, split) =
         (Vec::from_iter(listed.iter().filter(is_data)), wanted.split.unwrap_or("train"));
     if data.is_empty() {
-        return Err(
-            "it has no Parquet, JSON, CSV, Arrow or text files, and loading scripts are not \
-                    run: save it with the datasets package, and give those files"
-                .into(),
-        );
+        return Err(NO_DATA.into());
     }
     let mut chosen = match wanted.files {
         Some(files) => matching(&data, &[files, &format!("{}/**/*", files.trim_end_matches('/'))])?,
@@ -66,9 +58,9 @@ pub(super) fn choose(
         }
     };
     // A repository may hold the same records in several formats.
-    let count = |kind| chosen.iter().filter(|it| format(it).is_some_and(|it| it.0 == kind)).count();
+    let count = |kind| chosen.iter().filter(|it| format(it) == Some(kind)).count();
     let usual = (0..FORMATS.len()).rev().max_by_key(|kind| count(*kind));
-    chosen.retain(|it| wanted.files.is_some() || format(it).map(|it| it.0) == usual);
+    chosen.retain(|it| wanted.files.is_some() || format(it) == usual);
     chosen.sort();
     match chosen.is_empty() {
         true => Err("none of its data files matches".into()),
@@ -125,12 +117,12 @@ fn patterns(files: &Yaml, split: &str) -> Result<Option<Vec<String>>, String> {
 }
 
 /// Without a keyword in any path, all files are for training.
-fn by_name<'a>(data: Vec<&'a String>, wanted: &str) -> Result<Vec<&'a String>, String> {
-    let split_of = |path: &str| {
-        let mut words = path.split(|c: char| !c.is_ascii_alphabetic());
+pub(super) fn by_name<T: AsRef<str>>(data: Vec<T>, wanted: &str) -> Result<Vec<T>, String> {
+    let split_of = |path: &T| {
+        let mut words = path.as_ref().split(|c: char| !c.is_ascii_alphabetic());
         words.find_map(|word| KEYWORDS.iter().find(|(_, all)| all.contains(&word))).map(|it| it.0)
     };
-    let mut splits = Vec::from_iter(data.iter().filter_map(|path| split_of(path)));
+    let mut splits = Vec::from_iter(data.iter().filter_map(split_of));
     if splits.is_empty() && wanted == "train" {
         return Ok(data);
     }
@@ -159,15 +151,6 @@ fn text(value: &Yaml) -> Option<String> {
         Yaml::Integer(number) => Some(number.to_string()),
         _ => None,
     }
-}
-
-fn choices(what: &str, prefix: &str, names: impl Iterator<Item = String>) -> String {
-    let names = Vec::from_iter(names.take(LISTED).map(|it| format!("{:.60}", it.escape_debug())));
-    let first = names.first().cloned().unwrap_or_default();
-    format!(
-        "its {what} include {}: choose one by appending it, as in {prefix}{first}",
-        names.join(", ")
-    )
 }
 
 #[cfg(test)]

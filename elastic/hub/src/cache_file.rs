@@ -1,0 +1,137 @@
+//! Adds a file to the hub's cache, which several nodes may share.
+//!
+//! Locks only save work: on some Lustre, GPFS and NFS mounts they fail, or exclude nobody. So each
+//! process writes a file of its own, and renames it when it is complete.
+
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+/// Not the Python client's `incomplete`, whose files need not be written in order.
+const EXTENSION: &str = "partial";
+/// A file that has not grown for this long has no writer.
+const ABANDONED_AFTER: Duration = Duration::from_secs(20 * 60);
+
+/// Waits for other downloads of the same file, if the file system can.
+pub(super) fn lock(path: &Path) -> io::Result<File> {
+    let file = File::create(path)?;
+    let _ = file.lock();
+    Ok(file)
+}
+
+/// A symlink to `target` beside `blob`, unless the file system has none.
+pub(super) fn symlink(target: &str, blob: &Path) -> io::Result<Option<Partial>> {
+    let path = blob.with_extension(format!("{}.link", uuid::Uuid::new_v4().simple()));
+    match std::os::unix::fs::symlink(target, &path) {
+        Ok(()) => Ok(Some(Partial { path, resumes: None })),
+        Err(error) if error.kind() == ErrorKind::StorageFull => Err(error),
+        // Mounts without symlinks answer with EPERM, EIO, ENOSYS or EOPNOTSUPP.
+        Err(_) => Ok(None),
+    }
+}
+
+/// A temporary file of this process. Unless it can be resumed, it is removed when it is dropped.
+pub(super) struct Partial {
+    path: PathBuf,
+    /// The blob, if its downloads continue one another.
+    resumes: Option<PathBuf>,
+}
+
+impl Partial {
+    /// A file for `blob`. If it `resumes`, it starts with the most that any process has downloaded.
+    pub(super) fn create(blob: &Path, resumes: bool) -> io::Result<Self> {
+        let path = blob.with_extension(format!("{}.{EXTENSION}", uuid::Uuid::new_v4().simple()));
+        let others = if resumes { partial_files(blob) } else { Vec::new() };
+        let length = |path: &&PathBuf| path.metadata().map_or(0, |metadata| metadata.len());
+        if let Some(longest) = others.iter().max_by_key(length) {
+            // Its writer may be alive. What was copied is a prefix of the blob even after an error.
+            let is_taken = is_abandoned(longest) && fs::rename(longest, &path).is_ok();
+            if !is_taken {
+                let _ = fs::copy(longest, &path);
+            }
+        }
+        for abandoned in others.iter().filter(|path| is_abandoned(path)) {
+            let _ = fs::remove_file(abandoned);
+        }
+        File::options().create(true).append(true).open(&path)?;
+        Ok(Self { path, resumes: resumes.then(|| blob.to_owned()) })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Moves the complete file into its place.
+    pub(super) fn publish(self, target: &Path) -> io::Result<()> {
+        fs::rename(&self.path, target)?;
+        self.discard();
+        Ok(())
+    }
+
+    /// Removes the files that a later download would continue.
+    pub(super) fn discard(&self) {
+        for path in self.resumes.iter().flat_map(|blob| partial_files(blob)) {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+impl Drop for Partial {
+    fn drop(&mut self) {
+        if self.resumes.is_none() {
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// The unfinished downloads of a blob, by any process.
+fn partial_files(blob: &Path) -> Vec<PathBuf> {
+    let entries = blob.parent().and_then(|folder| fs::read_dir(folder).ok());
+    let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
+    let is_partial = |path: &PathBuf| {
+        path.extension().is_some_and(|extension| extension == EXTENSION)
+            && path.with_extension("").file_stem() == blob.file_stem()
+    };
+    paths.filter(is_partial).collect()
+}
+
+fn is_abandoned(path: &Path) -> bool {
+    let modified = path.metadata().and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > ABANDONED_AFTER))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    fn append(partial: &Partial, text: &str) {
+        let mut file = File::options().append(true).open(partial.path()).unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+    }
+
+    #[test]
+    fn a_download_continues_another_one_without_sharing_its_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let blob = folder.path().join("etag");
+        let unrelated = Partial::create(&folder.path().join("other"), true).unwrap();
+        append(&unrelated, "another blob");
+        let first = Partial::create(&blob, true).unwrap();
+        append(&first, "ab");
+        let second = Partial::create(&blob, true).unwrap();
+        append(&first, "c");
+        append(&second, "cd");
+        assert_eq!(fs::read_to_string(first.path()).unwrap(), "abc");
+        drop(second);
+
+        let third = Partial::create(&blob, true).unwrap();
+        append(&third, "e");
+        third.publish(&blob).unwrap();
+        assert_eq!(fs::read_to_string(&blob).unwrap(), "abcde");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+    }
+}

@@ -1,0 +1,220 @@
+//! Reads the configurations in a dataset card.
+
+mod tree;
+
+use common::text::decode;
+
+use self::tree::Node;
+use super::choices;
+
+/// The card. Its header is YAML.
+pub(super) const README: &str = "README.md";
+/// Its keys replace those of the card's header.
+pub(super) const STANDALONE: &str = ".huggingface.yaml";
+
+/// The keys of a configuration that do not change which records its files give.
+const HARMLESS: [&str; 7] =
+    ["config_name", "data_dir", "data_files", "default", "description", "features", "version"];
+
+/// The names of splits, each with its glob patterns.
+pub(super) type Splits = Vec<(String, Vec<String>)>;
+
+/// The entries of `configs`.
+#[derive(Default)]
+pub(super) struct Card {
+    configs: Vec<Node>,
+    /// Where `load_dataset` reads the card otherwise.
+    pub(super) warning: Option<String>,
+}
+
+/// What a configuration says about its files.
+#[derive(Default)]
+pub(super) struct Configuration {
+    /// `data_dir`: empty, or with a final slash.
+    pub(super) folder: String,
+    pub(super) files: DataFiles,
+    /// The keys that are not applied, such as the separator of CSV files.
+    pub(super) ignored: Vec<String>,
+}
+
+/// `data_files`. The patterns are relative to `data_dir`.
+#[derive(Default)]
+pub(super) enum DataFiles {
+    #[default]
+    Unset,
+    Patterns(Vec<String>),
+    Splits(Splits),
+}
+
+impl Card {
+    pub(super) fn parse(readme: &[u8], standalone: &[u8]) -> Result<Self, String> {
+        let failed = |file: &str, why: String| {
+            format!("{file}: {why}: name the files instead, as in /data/*.parquet")
+        };
+        let text = decode(standalone).map_err(|error| failed(STANDALONE, error.to_string()))?;
+        if let Some(configs) = configs(&text).map_err(|why| failed(STANDALONE, why))? {
+            return Ok(Self { configs, warning: None });
+        }
+        let plain = String::from_utf8_lossy(readme);
+        let text = decode(readme).unwrap_or_else(|_| plain.to_string());
+        let Some((header, is_exact)) = header(&text) else {
+            let has_configs = text.lines().any(|line| line.starts_with("configs:"));
+            let warning = has_configs.then(|| {
+                format!(
+                    "the configs in {README} are ignored, because no header between two --- lines \
+                     begins the file"
+                )
+            });
+            return Ok(Self { configs: Vec::new(), warning });
+        };
+        let configs = configs(header).map_err(|why| failed(README, why))?.unwrap_or_default();
+        let is_ignored_by_library = !configs.is_empty() && (!is_exact || text != plain);
+        let warning = is_ignored_by_library.then(|| {
+            format!(
+                "the configs in {README} are used, but load_dataset ignores them: the file has a \
+                 byte order mark, or spaces after its first ---"
+            )
+        });
+        Ok(Self { configs, warning })
+    }
+
+    /// The `wanted` configuration, or else the default one.
+    pub(super) fn configuration(&self, wanted: Option<&str>) -> Result<Configuration, String> {
+        if self.configs.is_empty() {
+            return match wanted {
+                None | Some("default") => Ok(Configuration::default()),
+                Some(_) => Err("it has no configurations: leave out #CONFIG".into()),
+            };
+        }
+        let is_default = |config: &&Node| {
+            let is_marked = config.get("default").is_some_and(Node::is_true);
+            self.configs.len() == 1 || name(config) == "default" || is_marked
+        };
+        let wanted = wanted.or_else(|| self.configs.iter().find(is_default).map(name));
+        // Of two with one name, the last counts.
+        let found = self.configs.iter().rfind(|config| Some(name(config)) == wanted);
+        let names = || self.configs.iter().map(|config| name(config).to_owned());
+        Configuration::parse(found.ok_or_else(|| choices("configurations", "#", names()))?)
+    }
+
+    /// The configurations that are valid.
+    pub(super) fn configurations(&self) -> impl Iterator<Item = Configuration> {
+        self.configs.iter().filter_map(|config| Configuration::parse(config).ok())
+    }
+}
+
+impl Configuration {
+    fn parse(config: &Node) -> Result<Self, String> {
+        let folder = config.get("data_dir").and_then(Node::text).unwrap_or_default();
+        let parts = folder.split('/').filter(|part| !["", "."].contains(part));
+        let files = match config.get("data_files") {
+            None => Some(DataFiles::Unset),
+            Some(files) => DataFiles::parse(files),
+        };
+        let files = files.ok_or_else(|| {
+            format!(
+                "data_files of the configuration {:?} must be patterns, or a list of `split` and \
+                 `path`: name the files instead, as in /data/*.parquet",
+                name(config)
+            )
+        })?;
+        let ignored = config.entries().map(|(key, _)| key).filter(|key| !HARMLESS.contains(key));
+        Ok(Self {
+            folder: parts.map(|part| format!("{part}/")).collect(),
+            files,
+            ignored: ignored.map(str::to_owned).collect(),
+        })
+    }
+}
+
+impl DataFiles {
+    fn parse(files: &Node) -> Option<Self> {
+        if let Some(patterns) = files.texts() {
+            return Some(Self::Patterns(patterns));
+        }
+        let split = |entry: &Node| {
+            Some((entry.get("split")?.text()?.to_owned(), entry.get("path")?.texts()?))
+        };
+        files.items()?.iter().map(split).collect::<Option<_>>().map(Self::Splits)
+    }
+}
+
+fn name(config: &Node) -> &str {
+    config.get("config_name").and_then(Node::text).unwrap_or_default()
+}
+
+/// The text between the first two `---` lines, and whether `huggingface_hub` accepts the first.
+fn header(readme: &str) -> Option<(&str, bool)> {
+    let rest = readme.trim_start().strip_prefix("---")?;
+    let body = rest.trim_start_matches([' ', '\t']);
+    if !body.starts_with(['\r', '\n']) {
+        return None;
+    }
+    let mut end = 0;
+    for line in body.split_inclusive(['\r', '\n']) {
+        if line.trim_end() == "---" {
+            return Some((&body[..end], body.len() == rest.len()));
+        }
+        end += line.len();
+    }
+    None
+}
+
+/// The list `configs` of a YAML text, if it has one.
+fn configs(yaml: &str) -> Result<Option<Vec<Node>>, String> {
+    if !yaml.contains("configs") {
+        return Ok(None);
+    }
+    // PyYAML accepts some invalid texts, and a fault in another section does not matter.
+    let root = tree::parse(yaml).or_else(|why| {
+        let mut lines = yaml.lines().skip_while(|line| !line.starts_with("configs:"));
+        let Some(first) = lines.next() else { return Err(why) };
+        let rest = lines.take_while(|line| !line.starts_with(char::is_alphabetic));
+        tree::parse(&Vec::from_iter([first].into_iter().chain(rest)).join("\n")).map_err(|_| why)
+    })?;
+    let Some(configs) = root.get("configs") else { return Ok(None) };
+    let items = configs.items().ok_or("configs is not a list")?;
+    // Cards of datasets with loading scripts only list names.
+    let entries = items.iter().filter(|item| item.text().is_none());
+    Ok(Some(entries.cloned().collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CONFIGS: &str = "configs:\n- config_name: default\n  data_dir: en\n";
+
+    #[track_caller]
+    fn check(readme: &str, folder: &str, warns: bool) {
+        let card = Card::parse(readme.as_bytes(), b"").unwrap();
+        assert_eq!(card.configuration(None).unwrap().folder, folder);
+        assert_eq!(card.warning.is_some(), warns);
+    }
+
+    #[test]
+    fn a_resaved_card_is_read_or_gets_a_warning() {
+        check(&format!("\n---\n{CONFIGS}---").replace('\n', "\r"), "en/", false);
+        check(&format!("---\ntags: [a\n{CONFIGS}tags: b\n---\n"), "en/", false);
+        check(&format!("---\nlicense:\u{a0}mit\n{CONFIGS}---\n"), "en/", false);
+        check(&format!("\u{feff}---\n{CONFIGS}---\n"), "en/", true);
+        check(&format!("--- \n{CONFIGS}---\n"), "en/", true);
+        check(&format!("# Title\n---\n{CONFIGS}---\n"), "", true);
+        check("---\na: &a {data_dir: en}\nconfigs:\n- {<<: *a, config_name: b}\n---", "en/", false);
+        check("---\nconfigs:\n- en\n- de\n---", "", false);
+    }
+
+    #[test]
+    fn invalid_configs_are_refused() {
+        for (configs, reason) in [
+            ("configs: [", "invalid YAML"),
+            ("configs:\u{a0}\n- config_name", "no-break space"),
+            ("configs: en", "configs is not a list"),
+            ("configs:\n- config_name: a\n  data_files: {train: a.csv}", "must be patterns"),
+        ] {
+            let card = Card::parse(format!("---\n{configs}\n---\n").as_bytes(), b"");
+            let error = card.and_then(|card| card.configuration(None)).err().unwrap();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

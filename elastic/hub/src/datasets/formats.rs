@@ -1,0 +1,67 @@
+//! Tells data files by their names, and which of them `load_dataset` reads together.
+
+use super::patterns::file_name;
+
+/// The extensions of data files, and their loaders in `datasets`. Of equally common extensions, the
+/// first decides.
+const FORMATS: [(&str, &str); 8] = [
+    ("parquet", "parquet"),
+    ("arrow", "arrow"),
+    ("jsonl", "json"),
+    ("json", "json"),
+    ("csv", "csv"),
+    ("txt", "text"),
+    ("tsv", "csv"),
+    ("ndjson", "json"),
+];
+const COMPRESSIONS: [&str; 4] = [".gz", ".zst", ".zstd", ".xz"];
+/// `datasets` unpacks these, but the readers of raw files do not.
+const UNREADABLE_COMPRESSIONS: [&str; 5] = [".bz2", ".lz4", ".zip", ".7z", ".rar"];
+/// `save_to_disk` writes it beside the records.
+const STATE: &str = "state.json";
+/// The labels of images or sounds. They decide the loader only if there are no other files.
+const METADATA: [&str; 3] = ["metadata.csv", "metadata.jsonl", "metadata.parquet"];
+
+/// The extension of a data file with that of its compression, such as `.jsonl.gz`.
+pub(super) fn ending(path: &str) -> Option<&str> {
+    let (stem, _) = format(path, &COMPRESSIONS)?;
+    Some(&path[stem.len()..])
+}
+
+/// The loader of a data file that can be read.
+pub(super) fn loader(path: &str) -> Option<&'static str> {
+    format(path, &COMPRESSIONS).map(|(_, index)| FORMATS[index].1)
+}
+
+/// The loader of a data file whose compression cannot be read.
+pub(super) fn unreadable_loader(path: &str) -> Option<&'static str> {
+    let (_, index) = format(path, &UNREADABLE_COMPRESSIONS)?;
+    loader(path).is_none().then_some(FORMATS[index].1)
+}
+
+/// The loader of the most common extension. A repository may hold its records in several formats.
+pub(super) fn usual_loader(paths: &[&str]) -> Option<&'static str> {
+    let mut counts = [[0_usize; 2]; FORMATS.len()];
+    for path in paths {
+        let found = format(path, &COMPRESSIONS).or_else(|| format(path, &UNREADABLE_COMPRESSIONS));
+        if let Some((_, index)) = found {
+            counts[index][usize::from(METADATA.contains(&file_name(path)))] += 1;
+        }
+    }
+    let rank = |index: &usize| match counts[*index] {
+        [0, metadata] => (0, metadata),
+        [data, _] => (data, 0),
+    };
+    let usual = (0..FORMATS.len()).rev().max_by_key(rank)?;
+    (counts[usual] != [0, 0]).then_some(FORMATS[usual].1)
+}
+
+/// The path without its extensions, and the index of its format.
+fn format<'a>(path: &'a str, compressions: &[&str]) -> Option<(&'a str, usize)> {
+    if file_name(path) == STATE {
+        return None;
+    }
+    let plain = compressions.iter().find_map(|end| path.strip_suffix(end)).unwrap_or(path);
+    let (stem, extension) = plain.rsplit_once('.')?;
+    Some((stem, FORMATS.iter().position(|(known, _)| *known == extension)?))
+}

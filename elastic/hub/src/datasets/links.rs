@@ -1,0 +1,144 @@
+//! The folder of links that stands for a path at one commit. It appears only when it is complete.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use common::{console, print::counted};
+use sha2::{Digest, Sha256};
+
+use super::{
+    Rules, formats, listed,
+    select::{Selection, data_files},
+};
+use crate::is_commit;
+
+/// Among the folders of one path: the name of the newest.
+const LATEST: &str = "latest";
+/// What each run says about the files. The readers of raw files skip hidden files.
+const REPORT: &str = ".report";
+/// Every data file of the repository, and what became of it.
+const LIST: &str = ".files";
+
+pub(super) struct Links {
+    /// Has a folder for each commit.
+    root: PathBuf,
+    pub(super) rules: Rules,
+    pub(super) commit: String,
+}
+
+impl Links {
+    pub(super) fn new(cache: &Path, path: &str, rules: Rules, commit: &str) -> Self {
+        let version = if rules == Rules::Current { "2-" } else { "" };
+        let name = format!("{version}{}", hex::encode(&Sha256::digest(path)[..16]));
+        Self { root: cache.join("hub").join(name), rules, commit: commit.to_owned() }
+    }
+
+    /// The complete folder that was fetched last.
+    pub(super) fn latest(cache: &Path, path: &str, rules: Rules) -> Option<Self> {
+        let mut links = Self::new(cache, path, rules, "");
+        links.commit = fs::read_to_string(links.root.join(LATEST)).ok()?;
+        (is_commit(&links.commit) && links.is_complete()).then_some(links)
+    }
+
+    pub(super) fn folder(&self) -> PathBuf {
+        self.root.join(&self.commit)
+    }
+
+    /// The hub's cache may have been cleaned since.
+    pub(super) fn is_complete(&self) -> bool {
+        let exists = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|link| link.path().exists());
+        fs::read_dir(self.folder()).is_ok_and(|mut entries| entries.all(exists))
+    }
+
+    /// Says which files are used, and which are left out.
+    pub(super) fn report(&self) {
+        let report = fs::read_to_string(self.folder().join(REPORT)).unwrap_or_default();
+        report.lines().for_each(|line| console::err(&format!("elastic: {line}")));
+    }
+
+    /// Links the selected ones among the `files` of the dataset `name`, which are in `snapshot`.
+    pub(super) fn create(
+        &self,
+        name: &str,
+        snapshot: &Path,
+        selection: &Selection,
+        files: &[String],
+    ) -> Result<(), String> {
+        let pending = || self.root.join(uuid::Uuid::new_v4().to_string());
+        let create = || {
+            if !self.is_complete() {
+                let folder = pending();
+                let filled = self.fill(&folder, name, snapshot, selection, files);
+                let published = filled.and_then(|()| self.publish(&folder));
+                let _ = fs::remove_dir_all(&folder);
+                published?;
+            }
+            let latest = pending();
+            fs::write(&latest, &self.commit)?;
+            fs::rename(latest, self.root.join(LATEST))
+        };
+        create().map_err(|error| {
+            let root = self.root.display();
+            format!("cannot write {root}: {error}: set training.dataset_cache_folder")
+        })
+    }
+
+    fn fill(
+        &self,
+        folder: &Path,
+        name: &str,
+        snapshot: &Path,
+        selection: &Selection,
+        files: &[String],
+    ) -> io::Result<()> {
+        fs::create_dir_all(folder)?;
+        let Selection { trained, held_out, warnings } = selection;
+        let mut list = Vec::new();
+        // The readers of raw files tell the split by these names.
+        for (split, paths) in [("train", trained), ("validation", held_out)] {
+            for (index, path) in paths.iter().enumerate() {
+                let ending = formats::ending(path).unwrap_or_default();
+                link(&snapshot.join(path), &folder.join(format!("{split}-{index:06}{ending}")))?;
+                list.push(format!("{split}\t{path}\n"));
+            }
+        }
+        let used = BTreeSet::from_iter(trained.iter().chain(held_out).map(String::as_str));
+        let mut left_out = data_files(&Vec::from_iter(files.iter().map(String::as_str)));
+        left_out.retain(|path| !used.contains(path));
+        list.extend(left_out.iter().map(|path| format!("left out\t{path}\n")));
+        fs::write(folder.join(LIST), list.concat())?;
+
+        let count = counted(trained.len(), "file");
+        let mut report =
+            vec![format!("using {count} of {name}@{}: {}", self.commit, listed(trained))];
+        if !left_out.is_empty() {
+            report.push(format!(
+                "note: left out {} of {name}: {}; see {}",
+                counted(left_out.len(), "data file"),
+                listed(&left_out),
+                self.folder().join(LIST).display()
+            ));
+        }
+        report.extend(warnings.iter().map(|warning| format!("warning: {name}: {warning}")));
+        fs::write(folder.join(REPORT), report.join("\n"))
+    }
+
+    fn publish(&self, pending: &Path) -> io::Result<()> {
+        let folder = self.folder();
+        if folder.exists() && !self.is_complete() {
+            let _ = fs::remove_dir_all(&folder);
+        }
+        // Another node may have been faster.
+        let renamed = fs::rename(pending, &folder);
+        if self.is_complete() { Ok(()) } else { renamed }
+    }
+}
+
+/// A symlink, or a copy on a file system that has none.
+fn link(file: &Path, link: &Path) -> io::Result<()> {
+    std::os::unix::fs::symlink(std::path::absolute(file)?, link)
+        .or_else(|_| fs::copy(file, link).map(drop))
+}

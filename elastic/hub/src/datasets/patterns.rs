@@ -1,0 +1,112 @@
+//! How `load_dataset` resolves glob patterns, and how it finds splits where no card names them.
+//! The rules are those of `data_files.py` in `datasets` 5.2.
+
+use std::collections::BTreeSet;
+
+use glob::{MatchOptions, Pattern};
+
+use super::card::Splits;
+
+/// Each split, and the words in a path that stand for it.
+pub(super) const KEYWORDS: [(&str, &[&str]); 3] = [
+    ("train", &["train", "training"]),
+    ("validation", &["validation", "valid", "dev", "val"]),
+    ("test", &["test", "testing", "eval", "evaluation"]),
+];
+/// Patterns for a keyword `K`, where `_` is a character that separates words.
+const IN_FOLDER: [&str; 4] = ["**/K/**", "**/K_*/**", "**/*_K/**", "**/*_K_*/**"];
+const IN_NAME: [&str; 2] = ["**/K_*", "**/*_K_*"];
+const SEPARATOR: &str = "[-._ 0-9]";
+/// What follows the split in the names that `push_to_hub` gives.
+const SHARD: &str = "-[0-9][0-9][0-9][0-9][0-9]-of-[0-9][0-9][0-9][0-9][0-9]*.*";
+/// Only a pattern that ends with such a name matches it.
+const IGNORED: [&str; 6] = [
+    "README.md",
+    "config.json",
+    "dataset_info.json",
+    "dataset_infos.json",
+    "dummy_data.zip",
+    "dataset_dict.json",
+];
+
+/// The sorted paths that match a pattern below `folder`. A path occurs once for each pattern.
+pub(super) fn resolve<'a>(
+    listed: &[&'a str],
+    folder: &str,
+    patterns: &[String],
+) -> Result<Vec<&'a str>, String> {
+    let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
+    let mut found = Vec::new();
+    for pattern in patterns {
+        if pattern.contains("://") {
+            return Err(format!("its card points to {pattern:?}: give those files instead"));
+        }
+        let text = format!("{folder}{}", pattern.trim_start_matches("./"));
+        let glob = Pattern::new(&text).map_err(|why| format!("{pattern:?}: {why}"))?;
+        let prefix = &text[..text.find(WILDCARDS).unwrap_or(text.len())];
+        let matches = listed.iter().filter(|path| {
+            path.starts_with(prefix) && glob.matches_with(path, options) && is_visible(path, &text)
+        });
+        found.extend(matches);
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// The characters that make a path a pattern.
+pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
+
+/// The last part of a path.
+pub(super) fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
+}
+
+/// Hidden files, folders such as `__pycache__` and metadata count only if the pattern names them.
+fn is_visible(path: &str, pattern: &str) -> bool {
+    let hidden = |text: &str| text.split('/').filter(|part| part.starts_with('.')).count();
+    let special =
+        |text: &str| text.rsplit('/').skip(1).filter(|part| part.starts_with("__")).count();
+    let name = file_name(path);
+    hidden(path) == hidden(pattern)
+        && special(path) == special(pattern)
+        && (!IGNORED.contains(&name) || name == file_name(pattern))
+}
+
+/// The splits that the paths below `folder` name: by shards in `data`, or else by folders, or else
+/// by file names. There are none if no path has a keyword.
+pub(super) fn named_splits(listed: &[&str], folder: &str) -> Result<Splits, String> {
+    let shards = resolve(listed, folder, &[format!("data/*{SHARD}")])?;
+    if !shards.is_empty() {
+        let shard = Pattern::new(SHARD).map_err(|why| why.to_string())?;
+        let split = |path: &&str| {
+            let name = file_name(path);
+            let (end, _) = name.rmatch_indices('-').find(|(at, _)| shard.matches(&name[*at..]))?;
+            Some(name[..end].to_owned())
+        };
+        let with_pattern = |split: String| {
+            let pattern = format!("data/{}{SHARD}", Pattern::escape(&split));
+            (split, vec![pattern])
+        };
+        let splits = BTreeSet::from_iter(shards.iter().filter_map(split));
+        return Ok(splits.into_iter().map(with_pattern).collect());
+    }
+    for templates in [&IN_FOLDER[..], &IN_NAME] {
+        let mut splits = Splits::new();
+        for (split, keywords) in KEYWORDS {
+            let fill = |keyword: &&'static str| {
+                let keyword = *keyword;
+                templates.iter().map(move |text| text.replace('_', SEPARATOR).replace('K', keyword))
+            };
+            let patterns = Vec::from_iter(keywords.iter().flat_map(fill));
+            let has_keyword = |path: &&str| keywords.iter().any(|keyword| path.contains(keyword));
+            let candidates = Vec::from_iter(listed.iter().copied().filter(has_keyword));
+            if !resolve(&candidates, folder, &patterns)?.is_empty() {
+                splits.push((split.to_owned(), patterns));
+            }
+        }
+        if !splits.is_empty() {
+            return Ok(splits);
+        }
+    }
+    Ok(Splits::new())
+}

@@ -1,0 +1,344 @@
+//! Selects the files of a dataset as `load_dataset` does, and warns where it differs: it leaves out
+//! files that cannot be read together, and holds out test files that the user did not name.
+
+use std::{collections::BTreeSet, path::Path};
+
+use super::{
+    Wanted,
+    card::{Card, Configuration, DataFiles, Splits},
+    choices, first_rules, formats, listed,
+    patterns::{WILDCARDS, file_name, named_splits, resolve},
+};
+use crate::splits;
+
+/// The sorted files that a path stands for.
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    pub(super) trained: Vec<String>,
+    /// For validation.
+    pub(super) held_out: Vec<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// The `wanted` ones among the `files` of a repository. `card` is needed only without `/FILES`.
+pub(super) fn select(
+    wanted: &Wanted,
+    files: &[String],
+    card: Result<Card, String>,
+) -> Result<Selection, String> {
+    let files = Vec::from_iter(files.iter().map(String::as_str));
+    if data_files(&files).is_empty() {
+        return Err(first_rules::NO_DATA.into());
+    }
+    let mut selection = Selection::default();
+    match wanted.files {
+        Some(pattern) => selection.add_pattern(pattern, &files, &card.unwrap_or_default())?,
+        None => selection.add_split(wanted, &files, &card?)?,
+    }
+    Ok(selection)
+}
+
+/// The files that can be read, without hidden ones and metadata.
+pub(super) fn data_files<'a>(files: &[&'a str]) -> Vec<&'a str> {
+    let mut visible = resolve(files, "", &["**".to_owned()]).unwrap_or_default();
+    visible.retain(|path| formats::loader(path).is_some());
+    visible
+}
+
+impl Selection {
+    /// A file, a folder or a pattern. Held-out files are found as on a disk, and by the card.
+    fn add_pattern(&mut self, pattern: &str, files: &[&str], card: &Card) -> Result<(), String> {
+        let patterns = [pattern.to_owned(), format!("{}/**", pattern.trim_end_matches('/'))];
+        let mut matched = resolve(files, "", &patterns)?;
+        matched.dedup();
+        let readable = self.readable(&matched, |_| true)?;
+        let names_held_out = splits::has_keyword(Path::new(&pattern.replace('/', " ")));
+        if !names_held_out && readable.iter().all(|path| is_named_held_out(path)) {
+            return Err(format!(
+                "it matches only files that are named like held-out data, {}: to train on them, \
+                 name them, as in /{}",
+                listed(&readable),
+                readable[0]
+            ));
+        }
+        let mut held_out = held_out_by_name(&readable);
+        if !names_held_out && readable != [pattern] {
+            held_out.extend(held_out_by_card(&readable, card));
+        }
+        if names_held_out && held_out.len() == readable.len() {
+            held_out.clear();
+        }
+        self.divide(&readable, &held_out, "name them in /FILES");
+        if !names_held_out {
+            self.warn_of_held_out_names();
+        }
+        Ok(())
+    }
+
+    /// A split of a configuration.
+    fn add_split(&mut self, wanted: &Wanted, files: &[&str], card: &Card) -> Result<(), String> {
+        let Configuration { folder, files: declared, ignored } =
+            card.configuration(wanted.config)?;
+        self.warnings.extend(card.warning.clone());
+        if !ignored.is_empty() {
+            let keys = ignored.join(", ");
+            self.warnings.push(format!("its card sets {keys}, which only load_dataset applies"));
+        }
+        let name = wanted.split.unwrap_or("train");
+        let is_by_name = matches!(declared, DataFiles::Unset);
+        // Without splits, these are the files for training.
+        let (splits, unsplit) = match declared {
+            DataFiles::Unset => (named_splits(files, &folder)?, vec!["**".to_owned()]),
+            DataFiles::Patterns(patterns) => (Splits::new(), patterns),
+            DataFiles::Splits(splits) => (splits, Vec::new()),
+        };
+        let patterns = match splits.iter().find(|(split, _)| split == name) {
+            Some((_, patterns)) => Some(patterns),
+            None if splits.is_empty() && name == "train" => Some(&unsplit),
+            None => None,
+        };
+        let matched = resolve(files, &folder, patterns.map_or(&[], Vec::as_slice))?;
+        let is_missing = formats::usual_loader(&matched).is_none();
+        let fallback = (is_by_name && is_missing).then(|| by_keyword(files, &folder, name));
+        let (readable, has_splits) = match (patterns, fallback.flatten()) {
+            (_, Some(guessed)) => {
+                let readable = self.of_usual_format(&guessed, &[])?;
+                self.warnings.push(format!(
+                    "load_dataset finds no data files for the split {name}, so these are taken by \
+                     their names: {}",
+                    listed(&readable)
+                ));
+                (readable, false)
+            }
+            (Some(patterns), None) => {
+                let named = self.named_files(patterns, &folder, files);
+                (self.of_usual_format(&matched, &named)?, !splits.is_empty())
+            }
+            (None, None) if splits.is_empty() => return Err("it has only the split train".into()),
+            (None, None) => {
+                let prefix = format!("#{}/", wanted.config.unwrap_or_default());
+                return Err(choices("splits", &prefix, splits.into_iter().map(|split| split.0)));
+            }
+        };
+        let mut held_out = match wanted.split {
+            Some(_) => BTreeSet::new(),
+            None if has_splits => in_splits(&readable, &folder, &splits, true),
+            None => held_out_by_name(&readable),
+        };
+        // As in `code_test_gen_train.jsonl`.
+        held_out.retain(|path| !splits::has_train_keyword(file_name(path)));
+        let advice = format!("append #{}/train", wanted.config.unwrap_or_default());
+        self.divide(&readable, &held_out, &advice);
+        if wanted.split.is_none() {
+            self.warn_of_held_out_names();
+        }
+        Ok(())
+    }
+
+    /// The paths among `patterns` that have no wildcard. Warns of those that do not exist.
+    fn named_files(&mut self, patterns: &[String], folder: &str, files: &[&str]) -> Vec<String> {
+        let literal = patterns.iter().filter(|pattern| !pattern.contains(WILDCARDS));
+        let paths = literal.map(|path| format!("{folder}{}", path.trim_start_matches("./")));
+        let files = BTreeSet::from_iter(files.iter().copied());
+        let (named, missing): (Vec<_>, Vec<_>) = paths.partition(|path| files.contains(&**path));
+        if !missing.is_empty() {
+            self.warnings.push(format!("its card names missing files: {}", listed(&missing)));
+        }
+        named
+    }
+
+    /// The `matched` files that the most common loader reads, or that the card has `named`.
+    fn of_usual_format<'a>(
+        &mut self,
+        matched: &[&'a str],
+        named: &[String],
+    ) -> Result<Vec<&'a str>, String> {
+        let usual = formats::usual_loader(matched);
+        let named = BTreeSet::from_iter(named.iter().map(String::as_str));
+        let mut unique = matched.to_vec();
+        unique.dedup();
+        let readable = self.readable(&unique, |path| {
+            let loader = formats::loader(path).or_else(|| formats::unreadable_loader(path));
+            loader == usual || named.contains(path)
+        })?;
+        let runs = matched.chunk_by(|first, second| first == second);
+        let repeated = runs.filter(|run| run.len() > 1).map(|run| run[0]);
+        let repeated = Vec::from_iter(repeated.filter(|path| readable.binary_search(path).is_ok()));
+        if !repeated.is_empty() {
+            let files = listed(&repeated);
+            self.warnings.push(format!("load_dataset repeats files that are read once: {files}"));
+        }
+        Ok(readable)
+    }
+
+    /// The data files among `matched` that are wanted. There is at least one.
+    fn readable<'a>(
+        &mut self,
+        matched: &[&'a str],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<&'a str>, String> {
+        let is_packed =
+            |path: &&&str| formats::unreadable_loader(path).is_some() && is_wanted(path);
+        if let Some(path) = matched.iter().find(is_packed) {
+            return Err(format!(
+                "{path} has a compression that cannot be read: download and unpack the files, or \
+                 name others, as in /data/*.parquet"
+            ));
+        }
+        let (readable, others): (Vec<&str>, Vec<&str>) =
+            matched.iter().partition(|path| formats::loader(path).is_some() && is_wanted(path));
+        if readable.is_empty() {
+            return Err("none of its data files matches".into());
+        }
+        let others = Vec::from_iter(others.into_iter().filter(|path| !is_documentation(path)));
+        if !others.is_empty() {
+            let files = listed(&others);
+            self.warnings.push(format!("files of another format match, but are left out: {files}"));
+        }
+        Ok(readable)
+    }
+
+    /// Holds out the `held_out` ones among `files`, unless none would be left for training.
+    fn divide(&mut self, files: &[&str], held_out: &BTreeSet<&str>, advice: &str) {
+        let owned = files.iter().map(|path| (*path).to_owned());
+        (self.held_out, self.trained) = owned.partition(|path| held_out.contains(&**path));
+        if self.trained.is_empty() {
+            self.trained = std::mem::take(&mut self.held_out);
+            let files = listed(&self.trained);
+            self.warnings.push(format!("its training files are also held-out ones: {files}"));
+        } else if !self.held_out.is_empty() {
+            self.warnings.push(format!(
+                "these files are held out for validation, although load_dataset would train on \
+                 them: {}; to train on them, {advice}",
+                listed(&self.held_out)
+            ));
+        }
+    }
+
+    fn warn_of_held_out_names(&mut self) {
+        let files = Vec::from_iter(self.trained.iter().filter(|path| is_named_held_out(path)));
+        if !files.is_empty() {
+            let files = listed(&files);
+            self.warnings.push(format!("training files are named like held-out data: {files}"));
+        }
+    }
+}
+
+fn is_named_held_out(path: &str) -> bool {
+    splits::has_keyword(Path::new(path)) && !splits::has_train_keyword(file_name(path))
+}
+
+/// Files such as `LICENSE` and `clean.py`, which nobody takes for data.
+fn is_documentation(path: &str) -> bool {
+    let extension = file_name(path).rsplit_once('.').map(|(_, extension)| extension);
+    extension.is_none_or(|extension| ["py", "sh", "ipynb"].contains(&extension))
+}
+
+/// The data files below `folder` whose first keyword is that of the split.
+fn by_keyword<'a>(files: &[&'a str], folder: &str, split: &str) -> Option<Vec<&'a str>> {
+    let data = data_files(files);
+    let relative = data.iter().filter_map(|path| path.strip_prefix(folder));
+    let chosen = BTreeSet::from_iter(first_rules::by_name(relative.collect(), split).ok()?);
+    let is_chosen =
+        |path: &&str| path.strip_prefix(folder).is_some_and(|rest| chosen.contains(rest));
+    let found = Vec::from_iter(data.iter().copied().filter(is_chosen));
+    (!found.is_empty()).then_some(found)
+}
+
+/// What the readers of raw files would hold out of these files on a disk.
+fn held_out_by_name<'a>(files: &[&'a str]) -> BTreeSet<&'a str> {
+    let marks = splits::held_out(&Vec::from_iter(files.iter().map(Path::new)));
+    files.iter().zip(marks).filter(|(_, is_held_out)| *is_held_out).map(|(path, _)| *path).collect()
+}
+
+/// The files that the card has in held-out splits only.
+fn held_out_by_card<'a>(files: &[&'a str], card: &Card) -> BTreeSet<&'a str> {
+    let of_all_configurations = |files: &[&'a str], is_held_out| {
+        let mut found = BTreeSet::new();
+        for config in card.configurations() {
+            if let DataFiles::Splits(splits) = &config.files {
+                found.extend(in_splits(files, &config.folder, splits, is_held_out));
+            }
+        }
+        found
+    };
+    let held_out = of_all_configurations(files, true);
+    &held_out - &of_all_configurations(&Vec::from_iter(held_out.iter().copied()), false)
+}
+
+/// The files of the splits that are held out, or else of the other splits.
+fn in_splits<'a>(
+    files: &[&'a str],
+    folder: &str,
+    splits: &Splits,
+    is_held_out: bool,
+) -> BTreeSet<&'a str> {
+    let chosen = splits.iter().filter(|(name, _)| is_named_held_out(name) == is_held_out);
+    chosen.flat_map(|(_, patterns)| resolve(files, folder, patterns).unwrap_or_default()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CARD: &str = "---\nconfigs:\n- config_name: a\n  data_files:\n  - {split: train, path: a/*}\n  \
+        - {split: test, path: [a/2.csv, b/2.csv]}\n- {config_name: b, data_dir: b, sep: ;}\n---\n";
+
+    /// The files for training, and after a bar those for validation.
+    fn selected(part: &str, files: &str, card: &str) -> Result<(String, Vec<String>), String> {
+        let path = format!("owner/name{part}");
+        let files = Vec::from_iter(files.split(' ').map(String::from));
+        let card = Card::parse(card.as_bytes(), b"");
+        let selection = select(&Wanted::parse(&path).unwrap(), &files, card)?;
+        let text = format!("{}|{}", selection.trained.join(" "), selection.held_out.join(" "));
+        Ok((text, selection.warnings))
+    }
+
+    #[test]
+    fn a_held_out_file_is_trained_on_only_if_the_user_names_it() {
+        let numbered = "a/1.csv a/2.csv b/1.csv b/2.csv";
+        for (part, files, card, expected) in [
+            ("/de", "de/dev.txt de/train.txt", "", "de/train.txt|de/dev.txt"),
+            ("/de/*.txt", "de/dev.txt de/train.txt", "", "de/train.txt|de/dev.txt"),
+            ("/de/dev.txt", "de/dev.txt de/train.txt", "", "de/dev.txt|"),
+            ("/dev", "dev/1.txt train/1.txt", "", "dev/1.txt|"),
+            (
+                "/dev-tools",
+                "dev-tools/test.txt dev-tools/a.txt",
+                "",
+                "dev-tools/a.txt|dev-tools/test.txt",
+            ),
+            ("", "Test.csv Train.csv", "", "Train.csv|Test.csv"),
+            ("#/train", "Test.csv Train.csv", "", "Test.csv Train.csv|"),
+            (
+                "",
+                "train_test/test.csv train_test/train.csv",
+                "",
+                "train_test/train.csv|train_test/test.csv",
+            ),
+            ("#a", numbered, CARD, "a/1.csv|a/2.csv"),
+            ("#a/test", numbered, CARD, "a/2.csv b/2.csv|"),
+            ("/b", numbered, CARD, "b/1.csv|b/2.csv"),
+            ("/b/2.csv", numbered, CARD, "b/2.csv|"),
+        ] {
+            assert_eq!(selected(part, files, card).unwrap().0, expected, "{part} of {files}");
+        }
+        let error = selected("/a", "a/test.csv a/val.csv", "").unwrap_err();
+        assert!(error.ends_with("as in /a/test.csv"), "{error}");
+    }
+
+    #[test]
+    fn other_differences_from_load_dataset_get_a_warning() {
+        for (part, files, card, expected, warning) in [
+            ("", "data.jsonl eval.py", "", "data.jsonl|", "taken by their names: data.jsonl"),
+            ("", "train_train.csv", "", "train_train.csv|", "repeats files"),
+            ("", "a.csv a.parquet", "", "a.parquet|", "left out: a.csv"),
+            ("#b", "b/1.csv", CARD, "b/1.csv|", "its card sets sep"),
+            ("#a/test", "a/2.csv", CARD, "a/2.csv|", "missing files: b/2.csv"),
+        ] {
+            let (files, warnings) = selected(part, files, card).unwrap();
+            assert_eq!(files, expected);
+            assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");
+        }
+    }
+}
