@@ -132,6 +132,39 @@ def test_a_model_of_litgpt_brings_its_tokenizer() -> None:
 def test_a_batch_of_examples_makes_the_updates_of_litgpt() -> None:
     write_model()
     write_records(count=400)
+    with Path("data.jsonl").open("a") as file:
+        print(json.dumps({"instruction": "long " * 100, "output": "yes"}), file=file)
+    line = (
+        "finetune model --data data.jsonl --data.val_split_fraction 0 --train.epochs 1 "
+        "--train.global_batch_size 64 --train.micro_batch_size 4 --train.max_seq_length 2048"
+    )
+    warning = re.search(
+        r"only 1 update.* make 7: .* add (--\S+ 64)", elastic(f"{line} --print-config")
+    )
+    assert warning
+    first = elastic(f"{line} {warning[1]} --train.max_steps 3 --lr_scheduler.total_steps 7")
+    assert "warning" not in first
+    # The batch was sized for one device, and a restart on two keeps it.
+    resumed = elastic(f"{line} {warning[1]} --devices 2 --lr_scheduler.total_steps 7")
+    assert result(resumed) == result(elastic(f"{line} {warning[1]} --out_dir quiet"))
+    assert result(resumed)[0] == 7 and "from step 3" in resumed
+
+
+def test_packing_does_not_select_the_long_factors_of_longrope() -> None:
+    factors = {"short_factor": [1.0] * 8, "long_factor": [4.0] * 8}
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, **factors}
+    sizes = {"original_max_position_embeddings": 64, "max_position_embeddings": 4096}
+    write_model("phi", "phi3", rope_parameters=rope, **sizes)
+    line = "finetune phi --data data.jsonl --sft.examples_per_step 16 --print-examples 0"
+    length = re.search(r"sequences of (\d+) tokens", elastic(line))
+    assert length and int(length[1]) <= 64
+
+    with Path("data.jsonl").open("a") as records:
+        print(json.dumps({"text": "long " * 100}), file=records)
+    # The second run finds the examples in the cache.
+    for _ in range(2):
+        assert "long factors because of 1 example of more than 64 tokens" in elastic(line)
+
 
 def test_the_fine_tuning_starter_trains() -> None:
     write_model()

@@ -63,6 +63,7 @@ const NOTES_FILE: &str = "records.txt";
 /// Beside the tokens, if all records are plain.
 pub const PLAIN_FILE: &str = "plain";
 const UNSEEN: &str = "sft.columns names";
+const LONG_FACTORS: &str = "the whole job uses LongRoPE's long factors";
 
 /// The settings that the dataset depends on.
 #[derive(Serialize)]
@@ -173,6 +174,7 @@ pub fn prepared(
         let (sources, mut lines) = builder.read_all(listing)?;
         let unseen = |column| format!("{UNSEEN} {column:?}, which no record has");
         lines.extend(builder.unseen.iter().map(unseen).chain(builder.notes.lines(max_len)));
+        lines.extend(builder.long_factors_note());
         lines.iter().for_each(|line| note(line));
         builder.check(path)?;
         let lines = [builder.notes.totals()].into_iter().chain(lines);
@@ -184,9 +186,10 @@ pub fn prepared(
         }
         builder.publish(tokenizer, sources, out)
     })?;
-    // Unlike the notes on single records, this one is about a mistake in every run.
+    // Unlike the notes on single records, these are about a mistake in every run.
     if is_cached && let Ok(notes) = std::fs::read_to_string(folder.join(NOTES_FILE)) {
-        notes.lines().filter(|line| line.starts_with(UNSEEN)).for_each(note);
+        let is_repeated = |line: &&str| line.starts_with(UNSEEN) || line.starts_with(LONG_FACTORS);
+        notes.lines().filter(is_repeated).for_each(note);
     }
     Ok(folder)
 }
@@ -331,6 +334,22 @@ impl Builder<'_> {
             }
         }
         Ok(())
+    }
+
+    /// If some examples put all others on the factors that transformers uses only for long ones.
+    fn long_factors_note(&self) -> Option<String> {
+        let short = self.recipe.short_context?;
+        let lengths = || self.spools.iter().flat_map(Spool::lengths);
+        let long = lengths().filter(|length| *length > short).count();
+        let others = lengths().count() - long;
+        (long > 0 && others > 0).then(|| {
+            format!(
+                "{LONG_FACTORS} because of {} of more than {short} tokens, but transformers uses \
+                 the short ones for the other {others}: to truncate the long ones instead, set \
+                 training.seq_len = {short}",
+                counted(long, "example")
+            )
+        })
     }
 
     /// Fails if nothing is left to train on.
