@@ -126,11 +126,16 @@ def adapters() -> None:
     assert "ckpt to-hf" in elastic(f"finetune first/checkpoint/base {TUNE}", fails=True)
     settings = read("adapter/adapter_config.json")
     for keys, cause in [
-        ({"use_dora": True}, "use_dora = true: not supported"),
+        ({"use_dora": True}, "must have a lora_magnitude_vector"),
+        ({"r": 3}, "but adapter_config.json says 3"),
+        ({"init_lora_weights": "pissa"}, '"pissa": not supported'),
         ({"base_model_name_or_path": "./gone"}, '"./gone": there is no such folder'),
         ({"base_model_name_or_path": "adapter"}, "an adapter too"),
     ]:
-        edit("adapter/adapter_config.json", **settings | {"use_dora": False} | keys)
+        edit(
+            "adapter/adapter_config.json",
+            **settings | {"use_dora": False, "init_lora_weights": True} | keys,
+        )
         assert cause in elastic("generate --ckpt adapter", fails=True)
 
 

@@ -1,5 +1,6 @@
 //! Models that go to Hugging Face's programs and come back.
 
+mod adapters;
 mod by_name;
 mod datasets;
 mod experts;

@@ -1,10 +1,11 @@
 //! From the keys for LoRA, quantization and experts to the model's [`Extensions`].
 
 mod frozen;
+mod targets;
 
 use std::path::{Path, PathBuf};
 
-use job::model::{BaseFormat, Declaration, Extensions, Float8, Float8Recipe, Lora, Outline};
+use job::model::{BaseFormat, Extensions, Float8, Float8Recipe, Lora, Outline};
 
 use super::{
     Config, Key, Resolved,
@@ -17,24 +18,6 @@ pub const BASE_FOLDER: &str = "base";
 
 /// torchtitan's name of the converter, and its earlier one.
 const FLOAT8: [&str; 2] = ["quantize.linear.float8", "float8"];
-
-/// transformers' names of linear layers, and ours.
-const MODULES: [(&str, &str); 14] = [
-    ("qkv_proj", "wq wk wv"),
-    ("gate_up_proj", "w1 w3"),
-    ("q_proj", "wq"),
-    ("k_proj", "wk"),
-    ("v_proj", "wv"),
-    ("o_proj", "wo"),
-    ("gate_proj", "w1"),
-    ("down_proj", "w2"),
-    ("up_proj", "w3"),
-    ("q_a_proj", "wq_a"),
-    ("q_b_proj", "wq_b"),
-    ("kv_a_proj_with_mqa", "wkv_a"),
-    ("kv_b_proj", "wkv_b"),
-    ("lm_head", "output"),
-];
 
 /// A list of names: a TOML array, or text with commas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -171,30 +154,9 @@ impl Config {
             }
             lora.set_tokens(text, self.shape()?.vocab_size)?;
         }
-        for name in &keys.target_modules.0 {
-            if name == "all-linear" {
-                let blocks = self.outline()?.blocks;
-                let modules = blocks.iter().flatten().filter_map(Declaration::linear_module);
-                lora.target_modules.extend(modules.map(String::from));
-            } else {
-                let bare = name.trim_start_matches("self_attn.").trim_start_matches("mlp.");
-                let known = MODULES.iter().find(|(theirs, _)| *theirs == bare);
-                let ours = known.map_or(name.as_str(), |(_, ours)| ours);
-                lora.target_modules.extend(ours.split(' ').map(String::from));
-            }
+        if !self.is_foreign() {
+            lora.target_modules.extend(self.lora_targets()?.modules);
         }
-        if let Some(latent) = self.architecture().ok().and_then(|it| it.attention.latent) {
-            // Latent attention computes queries, keys and values in these layers.
-            for name in &mut lora.target_modules {
-                match name.as_str() {
-                    "wq" if latent.q_lora_rank > 0 => *name = "wq_b".into(),
-                    "wk" | "wv" => *name = "wkv_b".into(),
-                    _ => {}
-                }
-            }
-        }
-        lora.target_modules.sort();
-        lora.target_modules.dedup();
         Ok(lora)
     }
 
@@ -312,6 +274,12 @@ impl Resolved {
                 ));
             }
         }
+        // Invalid targets are reported with the other conflicts.
+        if self.config.uses_lora()
+            && let Ok(targets) = self.config.lora_targets()
+        {
+            self.notes.extend(targets.notes());
+        }
         // torchtitan's files have these keys whether or not they use float8. They must not
         // become part of the job's identity.
         let unused = changed("quantize.linear.float8.");
@@ -379,7 +347,7 @@ mod tests {
             ("quantize.base=nf4", "needs LoRA"),
             ("lora.alpha=4", "no effect without lora.r"),
             ("sft.no_packing", "no effect without sft.enable"),
-            ("lora.r=4 lora.target_modules=qkv", "linear layers are attention.wk"),
+            ("lora.r=4 lora.target_modules=qkv", "can have adapters are lm_head, mlp.down_proj"),
             ("lora.r=4 checkpoint.last_save_in_hf", "frozen weights are random"),
             ("lora.r=4 model.converters=float8", "float8 needs trained weights"),
             ("model.converters=quantize.linear.mx", "only \"quantize.linear.float8\""),

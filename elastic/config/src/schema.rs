@@ -337,7 +337,7 @@ schema! {
         /// Dropout probability of an adapter's input.
         dropout: f64 = 0.0, Below(0.0, 1.0), Identity later;
         /// Linear layers that get adapters, as transformers or torchtitan names them. all-linear is
-        /// all but the output head.
+        /// all but the output head, routers and routed experts.
         target_modules: NameList = NameList(vec!["q_proj".into(), "v_proj".into()]),
             Anything, Identity later;
         /// Tokens whose rows of the embedding and the output head are trained too, as ids or Python

@@ -52,10 +52,10 @@ pub fn read(folder: &Path) -> Result<Assets, String> {
         super::litgpt::replace_config(folder, &mut files);
     } else if super::peft::is_adapter(folder)
         // Its own tokenizer is of use without its base model, too.
-        && let Ok((_, _, base)) = super::peft::read(folder, super::Files::Assets)
+        && let Ok(adapter) = super::peft::Adapter::read(folder, super::Files::Assets)
     {
         files.remove(super::CONFIG_FILE);
-        files = overlay(base, files);
+        files = overlay(adapter.assets, files);
     }
     Ok(files)
 }

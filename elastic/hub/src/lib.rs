@@ -97,7 +97,8 @@ pub fn read(folder: &Path) -> Result<Pretrained, String> {
         return format::read(&litgpt::read(folder)?);
     }
     if peft::is_adapter(folder) {
-        return format::read(&parse(&peft::read(folder, Files::Assets)?.2[CONFIG_FILE])?);
+        let adapter = peft::Adapter::read(folder, Files::Assets)?;
+        return format::read(&parse(&adapter.assets[CONFIG_FILE])?);
     }
     let file = folder.join(CONFIG_FILE);
     format::read(&read_json(&file)?).map_err(|why| format!("{}: {why}", file.display()))

@@ -1,4 +1,4 @@
-//! A model's weights with LoRA adapters merged in, or with a larger vocabulary.
+//! A model's weights with a job's LoRA adapters merged in, or with a larger vocabulary.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -18,18 +18,18 @@ pub const HF_VOCABULARY: [&str; 2] = ["model.embed_tokens.weight", "lm_head.weig
 const TOKENS: char = 'T';
 
 /// [`Source::read`] as a function.
-type Read<'a> = &'a dyn Fn(&Tensor, &Region, &mut [u8]) -> Result<(), Error>;
+pub(crate) type Read<'a> = &'a dyn Fn(&Tensor, &Region, &mut [u8]) -> Result<(), Error>;
 
 /// How a model is changed.
 #[derive(Default)]
 pub struct Changes {
     /// The tensors of the adapters.
     pub adapters: Option<Checkpoint>,
-    /// The model has transformers' names, and the adapters are in PEFT's format.
-    pub is_peft: bool,
+    /// The model has transformers' names.
+    pub has_hf_names: bool,
     /// A weight `W` becomes `W + scale · B A`.
     pub scale: f32,
-    /// The tokens whose rows the adapters hold: as differences, or whole in PEFT's format.
+    /// The tokens whose rows the adapters hold, as differences.
     pub tokens: Vec<usize>,
     /// A smaller vocabulary gets new rows, each the mean of the old ones.
     pub vocab_size: u64,
@@ -75,7 +75,8 @@ impl Changes {
         }
         let (mut weights, mut used) = (Weights::new(), Vec::new());
         for (fqn, stored) in all {
-            let (mut tensor, mut mean, before) = (stored.clone(), Vec::new(), used.len());
+            let mut tensor = stored.clone();
+            let mut mean = Vec::new();
             if let [rows, columns @ (1..)] = &mut tensor.shape[..] {
                 if (fqn == embedding || fqn == head) && *rows < self.vocab_size {
                     (*rows, mean) = (self.vocab_size, mean_row(&*base, &stored)?);
@@ -90,7 +91,7 @@ impl Changes {
                 }
             }
             // The export of a job is float32 throughout.
-            if used.len() > before || !mean.is_empty() || self.adapters.is_some() && !self.is_peft {
+            if !mean.is_empty() || self.adapters.is_some() {
                 check(is_possible(stored.dtype, Dtype::F32), &fqn, "is not real-valued")?;
                 (tensor.fqn, tensor.path, tensor.dtype) =
                     (fqn.clone(), vec![(*fqn).into()], Dtype::F32);
@@ -98,32 +99,22 @@ impl Changes {
             weights.insert(fqn, (tensor, stored, mean));
         }
         for it in self.adapters.iter().flat_map(Checkpoint::tensors) {
-            let is_known = used.contains(&it)
-                || it.fqn.starts_with("optimizer.")
-                || self.is_peft && crate::peft::whole::replaced(it.fqn).is_some();
+            let is_known = used.contains(&it) || it.fqn.starts_with("optimizer.");
             check(is_known, it.fqn, "of the adapter cannot be merged into its base model")?;
         }
         Ok(Merged { base, changes: self, weights })
     }
 
     fn vocabulary(&self) -> [&'static str; 2] {
-        if self.is_peft { HF_VOCABULARY } else { VOCABULARY }
+        if self.has_hf_names { HF_VOCABULARY } else { VOCABULARY }
     }
 
     fn factor(&self, weight: &str, which: char) -> Option<TensorInfo<'_>> {
-        let name = match (which, self.is_peft) {
-            (TOKENS, true) => peft_tokens(weight),
-            (TOKENS, false) => weight.replace(".weight", ".lora_tokens.weight"),
-            (_, true) => format!("base_model.model.{}", factor(weight, which)),
-            (_, false) => factor(weight, which),
+        let name = match which {
+            TOKENS => weight.replace(".weight", ".lora_tokens.weight"),
+            _ => factor(weight, which),
         };
-        // A multimodal model holds the layers of its language model one level down.
-        let nested = name.replacen(".model.model.", ".model.model.language_model.", 1);
-        let adapters = self.adapters.as_ref()?;
-        adapters
-            .tensor(&name)
-            .or_else(|| adapters.tensor(&nested))
-            .filter(|it| is_possible(it.dtype, Dtype::F32))
+        self.adapters.as_ref()?.tensor(&name).filter(|it| is_possible(it.dtype, Dtype::F32))
     }
 
     /// What a region of a weight needs of a factor. It is empty without an adapter.
@@ -173,23 +164,33 @@ impl Changes {
             let row = id.checked_sub(region.offsets[0] as usize);
             let row = row.and_then(|row| values.chunks_mut(width).nth(row));
             for (bytes, new) in row.into_iter().flatten().zip(new) {
-                let old = if self.is_peft { 0.0 } else { f32::from_le_bytes(*bytes) };
-                *bytes = (old + new).to_le_bytes();
+                *bytes = (f32::from_le_bytes(*bytes) + new).to_le_bytes();
             }
         }
         let (a, b) = (self.read_factor(name, 'A', region)?, self.read_factor(name, 'B', region)?);
-        let rank = (a.len() / width).max(1);
-        values.par_chunks_mut(width).zip(b.par_chunks(rank)).for_each(|(row, b)| {
-            let mut product = vec![0.0_f32; width];
-            for (b, a) in b.iter().zip(a.chunks(width)) {
-                product.iter_mut().zip(a).for_each(|(sum, a)| *sum += b * a);
-            }
-            for (bytes, product) in row.iter_mut().zip(product) {
-                *bytes = (f32::from_le_bytes(*bytes) + self.scale * product).to_le_bytes();
-            }
-        });
+        add_product(values, width, self.scale, &b, &a);
         Ok(())
     }
+}
+
+/// Adds `scale · left right` to a matrix with `width` columns.
+pub(crate) fn add_product(
+    values: &mut [[u8; 4]],
+    width: usize,
+    scale: f32,
+    left: &[f32],
+    right: &[f32],
+) {
+    let rank = (right.len() / width).max(1);
+    values.par_chunks_mut(width).zip(left.par_chunks(rank)).for_each(|(row, weights)| {
+        let mut product = vec![0.0_f32; width];
+        for (weight, summand) in weights.iter().zip(right.chunks(width)) {
+            product.iter_mut().zip(summand).for_each(|(sum, value)| *sum += weight * value);
+        }
+        for (bytes, product) in row.iter_mut().zip(product) {
+            *bytes = (f32::from_le_bytes(*bytes) + scale * product).to_le_bytes();
+        }
+    });
 }
 
 impl Source for Merged<'_> {

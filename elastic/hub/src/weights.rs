@@ -61,6 +61,20 @@ impl Names {
         parts.unwrap_or_else(|| vec![weight.to_owned()])
     }
 
+    /// The names that transformers and its files have for one of our parameters, the newest last.
+    pub fn in_transformers(&self, name: &str) -> Vec<String> {
+        let rows = self.family.hugging_face.layer_tensors;
+        // The first row that has the parameter counts, so later ones are other names for it.
+        let names = (0..rows.len().max(1)).map_while(|first| {
+            let rows = &rows[first..];
+            let is_listed = rows.iter().any(|row| row.1.iter().any(|own| name.ends_with(own)));
+            (first == 0 || is_listed).then(|| self.layout().hf_name_of(name, rows))?
+        });
+        let mut names = Vec::from_iter(names);
+        names.dedup();
+        names
+    }
+
     /// Our model under the names of transformers.
     pub fn export<'a>(&self, source: &'a dyn Source) -> Result<Views<'a>, Error> {
         experts::unstack(to_hf_with(source, self.layout(), self.family.hugging_face.layer_tensors)?)
@@ -107,7 +121,7 @@ pub(super) fn is_part(folder: &Path, name: &str) -> bool {
     let own: Vec<String> = if litgpt::is_model(folder) {
         [litgpt::WEIGHTS_FILE, litgpt::CONFIG_FILE].map(String::from).into()
     } else if peft::is_adapter(folder) {
-        [peft::WEIGHTS_FILE, peft::CONFIG_FILE].map(String::from).into()
+        [peft::weights_file(folder), peft::CONFIG_FILE].map(String::from).into()
     } else {
         let Ok(entry) = local_entry(folder) else { return false };
         [shards(folder, entry).unwrap_or_default(), vec![entry.into()]].concat()
@@ -118,7 +132,7 @@ pub(super) fn is_part(folder: &Path, name: &str) -> bool {
 /// Whether all weights of a model are on this machine, including those of an adapter's base model.
 pub fn are_local(folder: &Path) -> bool {
     match peft::is_adapter(folder) {
-        true => peft::read(folder, Files::Assets).is_ok_and(|(base, ..)| are_local(&base)),
+        true => peft::base(folder).is_some_and(|base| are_local(&base)),
         false => folder.is_file() || are_complete(folder) || litgpt::is_model(folder),
     }
 }
@@ -132,7 +146,7 @@ pub fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
         return stacked(model.map_err(|error| error.to_string())?);
     }
     if peft::is_adapter(folder) {
-        return peft::open(folder);
+        return peft::Adapter::read(folder, Files::All)?.merge();
     }
     if let Ok(entry) = local_entry(folder) {
         let paths: Vec<_> = shards(folder, entry)?.iter().map(|name| folder.join(name)).collect();
@@ -211,7 +225,7 @@ pub fn revision(folder: &Path) -> String {
     // Only the node that creates the job needs the weights, and `open` reports their faults.
     let names = match litgpt::is_model(&folder) {
         true => vec![litgpt::WEIGHTS_FILE.into()],
-        false if peft::is_adapter(&folder) => vec![peft::WEIGHTS_FILE.into()],
+        false if peft::is_adapter(&folder) => vec![peft::weights_file(&folder).into()],
         false => local_entry(&folder).and_then(|entry| shards(&folder, entry)).unwrap_or_default(),
     };
     let hash = names.iter().filter_map(sample).fold(Sha256::new(), Sha256::chain_update);

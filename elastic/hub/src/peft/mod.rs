@@ -1,30 +1,39 @@
 //! Reads a local folder with a PEFT adapter as a model: its base model with the adapter merged in.
 
-pub(crate) mod whole;
+mod adapted;
+mod keys;
+mod settings;
+mod update;
+mod whole;
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    rc::Rc,
+};
 
-use dcp::{Checkpoint, convert::Source};
-use serde_json::{Value, json};
+use dcp::convert::{Source, WeightFiles};
+use serde_json::json;
 
+use self::{
+    adapted::{Adapted, Parts},
+    keys::Part,
+    settings::Settings,
+    whole::{Head, Replaced, Saved},
+};
 use super::{
     Files,
     assets::{self, Assets},
     left_out,
-    merged::{Changes, HF_VOCABULARY},
+    merged::Changes,
     weights,
 };
 
 /// The file that describes an adapter.
 pub const CONFIG_FILE: &str = "adapter_config.json";
-/// The file with its tensors.
-pub const WEIGHTS_FILE: &str = "adapter_model.safetensors";
-
+/// The files that may have its tensors, in PEFT's order of preference.
+const WEIGHTS_FILES: [&str; 2] = ["adapter_model.safetensors", "adapter_model.bin"];
 const BASE: &str = "base_model_name_or_path";
-const TOKENS: &str = "trainable_token_indices";
-/// Settings that change the computation in ways that are not implemented.
-const UNSUPPORTED: &str =
-    "use_dora rank_pattern alpha_pattern fan_in_fan_out layer_replication alora_invocation_tokens";
 
 /// Whether a folder has an adapter, and no whole model.
 pub fn is_adapter(folder: &Path) -> bool {
@@ -33,78 +42,116 @@ pub fn is_adapter(folder: &Path) -> bool {
 
 /// The folder with the configuration and the tokenizer of an adapter's base model.
 pub fn base(folder: &Path) -> Option<PathBuf> {
-    is_adapter(folder).then(|| read(folder, Files::Assets).ok()).flatten().map(|(base, ..)| base)
+    if !is_adapter(folder) {
+        return None;
+    }
+    Adapter::read(folder, Files::Assets).ok().map(|adapter| adapter.base)
 }
 
-/// The base model with the adapter merged in.
-pub(super) fn open(folder: &Path) -> Result<Box<dyn Source>, String> {
-    let (base, changes, _) = read(folder, Files::All)?;
-    let (model, config) = (weights::open(&base)?, assets::read(&base)?.remove(super::CONFIG_FILE));
-    let was_tied = super::is_tied(&super::parse(&config.unwrap_or_default())?);
-    let merge = || {
-        if was_tied {
-            left_out::check_tied_head(&*model)?;
+/// The name of the file with an adapter's tensors.
+pub(super) fn weights_file(folder: &Path) -> &'static str {
+    WEIGHTS_FILES.into_iter().find(|name| folder.join(name).exists()).unwrap_or(WEIGHTS_FILES[0])
+}
+
+/// An adapter whose tensors have not been compared with those of its base model.
+pub(super) struct Adapter {
+    /// The folder of the base model.
+    pub(super) base: PathBuf,
+    /// Those of the merged model.
+    pub(super) assets: Assets,
+    settings: Settings,
+    file: Rc<WeightFiles>,
+    modules: BTreeMap<String, Parts>,
+    vocab_size: u64,
+    was_tied: bool,
+    head: Head,
+}
+
+impl Adapter {
+    /// Also fetches the `wanted` files of the base model.
+    pub(super) fn read(folder: &Path, wanted: Files) -> Result<Self, String> {
+        let settings = Settings::parse(super::read_json(&folder.join(CONFIG_FILE))?)?;
+        let name = settings.text(BASE).unwrap_or_default();
+        let base = super::locate(name, settings.text("revision"), wanted);
+        let base = base.map_err(|why| settings.refusal(BASE, &why))?;
+        if is_adapter(&base) {
+            return Err(settings.refusal(BASE, "it is an adapter too: use the merged model"));
         }
-        let file = Checkpoint::open(&folder.join(WEIGHTS_FILE))?;
-        let model = whole::Replaced::over(model, file, was_tied && !changes.is_tied)?;
-        Ok::<_, dcp::convert::Error>(Box::new(changes.apply(model)?) as Box<dyn Source>)
-    };
-    merge().map_err(|error| error.to_string())
+        let mut assets = assets::read(&base)?;
+        let config = assets.get(super::CONFIG_FILE);
+        let config = config.ok_or_else(|| settings.refusal(BASE, "it has no config.json"))?;
+        let mut model = job::model::hugging_face::imported(&super::parse(config)?);
+
+        let file = WeightFiles::open(&[folder.join(weights_file(folder))]);
+        let file = Rc::new(file.map_err(|error| error.to_string())?);
+        let mut modules = BTreeMap::<String, Parts>::new();
+        let mut saved_rows = None;
+        for tensor in file.tensors() {
+            match keys::parse(&tensor.fqn) {
+                Some((name, Part::Whole)) if is_vocabulary(&keys::unwrapped(name)) => {
+                    saved_rows = saved_rows.max(tensor.shape.first().copied());
+                }
+                None | Some((_, Part::Whole)) => {}
+                Some((module, part)) => {
+                    modules.entry(module.to_owned()).or_default().insert(part, tensor.clone());
+                }
+            }
+        }
+        let rows = saved_rows.or(model["vocab_size"].as_u64()).unwrap_or(0);
+        let vocab_size = rows.max(settings.least_vocabulary());
+        if vocab_size > 0 {
+            model["vocab_size"] = json!(vocab_size);
+        }
+        let was_tied = super::is_tied(&model);
+        let head = if was_tied { tied_head(&settings, &mut modules) } else { Head::Unchanged };
+        model["tie_word_embeddings"] = json!(was_tied && head == Head::Unchanged);
+        assets.insert(super::CONFIG_FILE.into(), super::pretty(&model));
+        Ok(Self { base, assets, settings, file, modules, vocab_size, was_tied, head })
+    }
+
+    /// The base model with the adapter merged in.
+    pub(super) fn merge(self) -> Result<Box<dyn Source>, String> {
+        let model = weights::open(&self.base)?;
+        let resized = || {
+            if self.was_tied {
+                left_out::check_tied_head(&*model)?;
+            }
+            let changes = Changes {
+                has_hf_names: true,
+                vocab_size: self.vocab_size,
+                is_tied: self.was_tied && self.head == Head::Unchanged,
+                ..Changes::default()
+            };
+            changes.apply(Replaced::over(model, Saved::new(self.file.clone()), self.head)?)
+        };
+        let model = Box::new(resized().map_err(|error| error.to_string())?);
+        Ok(Box::new(Adapted::new(model, self.file, &self.modules, &self.settings)?))
+    }
 }
 
-/// The base model's folder with its `wanted` files, what changes it, and the result's assets.
-pub(super) fn read(folder: &Path, wanted: Files) -> Result<(PathBuf, Changes, Assets), String> {
-    let config = super::read_json(&folder.join(CONFIG_FILE))?;
-    let refuse = |key: &str, why: &str| format!("{CONFIG_FILE}: {key} = {}: {why}", config[key]);
-    let unsupported = |key| refuse(key, "not supported; merge the adapter with PEFT");
-    let is_set = |key: &&str| ![json!(null), json!(false), json!({})].contains(&config[key]);
-    // Other initializations, such as PiSSA, change the base model.
-    let is_plain = config["init_lora_weights"].as_str().is_none_or(|it| it == "gaussian");
-    let other = UNSUPPORTED.split(' ').find(is_set).or((!is_plain).then_some("init_lora_weights"));
-    if let Some(key) = other.or((config["peft_type"] != "LORA").then_some("peft_type")) {
-        return Err(unsupported(key));
-    }
-    let number = |key| config[key].as_f64().filter(|it| *it > 0.0).ok_or_else(|| unsupported(key));
-    let rank = if config["use_rslora"] == true { number("r")?.sqrt() } else { number("r")? };
-    let lists = match &config[TOKENS] {
-        Value::Null => Vec::new(),
-        Value::Object(lists) => lists.values().collect(),
-        list => vec![list],
-    };
-    let tokens = lists.first().map_or(Ok(Vec::new()), |it| serde_json::from_value((*it).clone()));
-    let tokens: Option<Vec<u32>> = tokens.ok().filter(|_| lists.iter().all(|it| *it == lists[0]));
-    let tokens = tokens.ok_or_else(|| unsupported(TOKENS))?;
-    let name = config[BASE].as_str().unwrap_or_default();
-    let base = super::locate(name, config["revision"].as_str(), wanted);
-    let base = base.map_err(|why| refuse(BASE, &why))?;
-    if is_adapter(&base) {
-        return Err(refuse(BASE, "it is an adapter too: use the merged model"));
-    }
-    let mut files = assets::read(&base)?;
-    let model = files.get(super::CONFIG_FILE).ok_or_else(|| refuse(BASE, "it has no config.json"));
-    let mut model = job::model::hugging_face::imported(&super::parse(model?)?);
-    let file = Checkpoint::open(&folder.join(WEIGHTS_FILE)).map_err(|it| it.to_string())?;
-    let is_vocabulary = |fqn| whole::replaced(fqn).is_some_and(|it| HF_VOCABULARY.contains(&&*it));
-    let saved = Vec::from_iter(file.tensors().filter(|it| is_vocabulary(it.fqn)));
+fn is_vocabulary(name: &str) -> bool {
+    keys::is_embedding(name) || keys::is_head(name)
+}
+
+/// What becomes of a tied head. It stays tied if it only shares the embedding's trained tokens, and
+/// then leaves `modules`.
+fn tied_head(settings: &Settings, modules: &mut BTreeMap<String, Parts>) -> Head {
     // A module of `modules_to_save` is a copy, which is no longer tied.
-    let copies =
-        config["modules_to_save"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let unties = copies.clone().any(|it| it.ends_with("lm_head") || it.ends_with("embed_tokens"));
-    let stored = saved.iter().filter_map(|it| it.shape.first().copied()).max();
-    let rows =
-        tokens.iter().map(|id| u64::from(*id) + 1).chain(stored.or(model["vocab_size"].as_u64()));
-    let changes = Changes {
-        adapters: Some(file),
-        is_peft: true,
-        scale: (number("lora_alpha")? / rank) as f32,
-        is_tied: super::is_tied(&model) && !unties,
-        tokens: tokens.iter().map(|id| *id as usize).collect(),
-        vocab_size: rows.max().unwrap_or(0),
+    let names = ["model.embed_tokens", "transformer.wte", keys::HEAD];
+    let has_copy = names.iter().any(|name| settings.lists("modules_to_save", name));
+    let has_factors = |(name, parts): (&String, &Parts)| {
+        is_vocabulary(name) && !parts.contains_key(&Part::Tokens)
     };
-    if changes.vocab_size > 0 {
-        model["vocab_size"] = json!(changes.vocab_size);
+    let embedding = modules.keys().find(|name| keys::is_embedding(name));
+    let embedding_tokens = embedding.and_then(|name| settings.tokens(name, true));
+    let head_tokens = settings.tokens(keys::HEAD, false);
+    let has_own_tokens = head_tokens.is_some_and(|tokens| Some(tokens) != embedding_tokens);
+    if has_copy && !settings.is_on("ensure_weight_tying") {
+        Head::BaseEmbedding
+    } else if has_copy || has_own_tokens || modules.iter().any(has_factors) {
+        Head::Embedding
+    } else {
+        modules.retain(|name, _| !keys::is_head(name));
+        Head::Unchanged
     }
-    model["tie_word_embeddings"] = json!(changes.is_tied && changes.head_rows().is_none());
-    files.insert(super::CONFIG_FILE.into(), super::pretty(&model));
-    Ok((base, changes, files))
 }

@@ -70,6 +70,13 @@ impl Family {
         }
     }
 
+    /// Hugging Face's name for one of ours, in an architecture whose layers have `extra` tensors.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hf_name_of(self, own: &str, extra: &'static [Row]) -> Option<String> {
+        self.hf_name(own, extra).map(|(name, ..)| name)
+    }
+
     /// Outside of layers, and in a layer, whose names there begin as said.
     fn rows(self) -> (&'static [Row], &'static [Row], &'static str) {
         match self {

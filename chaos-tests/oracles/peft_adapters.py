@@ -1,0 +1,230 @@
+"""Compares LoRA with PEFT, on small random models of every family.
+
+Usage: peft_adapters.py ELASTIC SCRATCH_FOLDER FIRST_SEED END_SEED
+
+For each seed, PEFT writes an adapter with random settings, elastic merges it, and the result must
+give the logits of the adapter as PEFT loads it. Then a line `targets JSON` says which weights PEFT
+adapts for random `target_modules`, for the caller to compare.
+"""
+
+import json
+import random
+import re
+import subprocess
+import sys
+import warnings
+from pathlib import Path
+from typing import Any
+
+import families
+import peft
+import torch
+import transformers
+from families import AUTO, DENSE, Config
+from safetensors.torch import load_file, save_file
+
+TOLERANCE = 2e-4
+IDS = torch.arange(24)[None]
+VISION = {
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "image_size": 28,
+    "patch_size": 14,
+}
+GEMMA3_TEXT = {key: value for key, value in families.GEMMA3.items() if key != "model_type"}
+# Neighbors differ much, so that a few seeds cover the kinds of layers.
+MODELS: list[Config] = [
+    {"model_type": "gemma3", "text_config": GEMMA3_TEXT, "vision_config": VISION},
+    families.MIXTRAL,
+    {"model_type": "gpt2", "vocab_size": 256, "n_embd": 32, "n_layer": 2, "n_head": 4},
+    families.DEEPSEEK,
+    families.PHI,
+    # Like the published model, it has square matrices in its experts.
+    families.GPT_OSS | {"intermediate_size": 32},
+    DENSE | {"model_type": "qwen2"},
+    families.LLAMA4,
+    families.QWEN,
+    DENSE | {"model_type": "llama"},
+    families.GEMMA2,
+    families.DEEPSEEK | families.MOONLIGHT,
+    DENSE | {"model_type": "qwen3", "head_dim": 8},
+    DENSE | {"model_type": "mistral"},
+    families.GEMMA3,
+    families.SMOLLM,
+    families.OLMO,
+    families.GRANITE,
+]
+USUAL = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
+
+
+def write_model(folder: Path, config: Config, draw: random.Random) -> None:
+    tied = {"tie_word_embeddings": draw.random() < 0.4}
+    config = config | tied
+    if "text_config" in config:
+        config |= {"text_config": config["text_config"] | tied, "mm_tokens_per_image": 4}
+    folder.mkdir(parents=True)
+    (folder / "config.json").write_text(json.dumps(config))
+    model = AUTO.from_config(transformers.AutoConfig.from_pretrained(folder))
+    for name, tensor in model.state_dict().items():
+        tensor.normal_(mean=float("norm" in name or "ln_" in name), std=0.2)
+    model.save_pretrained(folder)
+
+
+def load(folder: Path) -> Any:
+    return AUTO.from_pretrained(folder, attn_implementation="eager")
+
+
+def draw_targets(model: Any, draw: random.Random) -> str | list[str]:
+    """Names as users write them: the ends of the names of layers, or a usual list."""
+    layers = [
+        name
+        for name, module in model.named_modules()
+        if getattr(module, "weight", torch.zeros(1)).dim() == 2 and "vision" not in name
+    ]
+    names = sorted({re.sub(r".*\.\d+\.", "", name) for name in layers})
+    chosen = draw.sample(names, draw.randint(1, 4))
+    ends = {".".join(name.split(".")[-draw.choice([1, 1, 2]) :]) for name in chosen}
+    kinds: list[str | list[str]] = ["all-linear", USUAL, ["q_proj", "v_proj"]]
+    if model.config.model_type == "mixtral":
+        kinds.append(["q_proj", "w1", "w2", "w3"])
+    return draw.choice(kinds) if draw.random() < 0.5 else sorted(ends)
+
+
+def draw_settings(model: Any, draw: random.Random) -> dict[str, Any]:
+    names = {module: name.rpartition(".")[2] for name, module in model.named_modules()}
+    embedding = names[model.get_input_embeddings()]
+    targets = draw_targets(model, draw)
+    one = draw.choice(targets) if isinstance(targets, list) else "o_proj"
+    parameters = ["experts.gate_up_proj", "experts.down_proj"]
+    has_experts = "experts" in names.values()
+    options: list[tuple[float, dict[str, Any]]] = [
+        (0.2, {"use_rslora": True}),
+        (0.25, {"use_dora": True}),
+        (0.25, {"rank_pattern": {draw.choice([one, rf".*\.1\..*{one}"]): 5}}),
+        (0.25, {"alpha_pattern": {draw.choice([one, rf".*\.0\..*{one}", "down_proj"]): 11}}),
+        (0.1, {"layers_to_transform": [1]}),
+        (0.1, {"bias": draw.choice(["all", "lora_only"])}),
+        (0.3 * (model.config.model_type == "gpt2"), {"lora_bias": True}),
+        (0.15, {"modules_to_save": draw.sample([embedding, "lm_head", "norm", "mlp"], 2)}),
+        (0.1, {"trainable_token_indices": [7, 2]}),
+        (0.05, {"trainable_token_indices": {embedding: [1, 5], "lm_head": [3]}}),
+        (0.15, {"ensure_weight_tying": True}),
+        (0.1, {"init_lora_weights": draw.choice(["gaussian", "orthogonal", False])}),
+        (0.4 * has_experts, {"target_parameters": draw.sample(parameters, draw.randint(1, 2))}),
+    ]
+    settings = {"r": draw.choice([2, 4]), "lora_alpha": draw.choice([2, 3, 8])}
+    for probability, option in options:
+        if draw.random() < probability:
+            settings |= option
+    return settings | {"target_modules": targets}
+
+
+def write_adapter(folder: Path, draw: random.Random) -> dict[str, Any]:
+    """Writes a trained adapter. Raises where PEFT refuses the settings."""
+    model = load(folder / "model")
+    settings = draw_settings(model, draw)
+    config = peft.LoraConfig(task_type="CAUSAL_LM", **settings)
+    tuned = peft.get_peft_model(model, config)
+    for parameter in tuned.parameters():
+        if parameter.requires_grad:
+            parameter.data += 0.1 * torch.randn_like(parameter)
+    is_pickled = draw.random() < 0.15
+    for stale in folder.glob("adapter/*"):
+        stale.unlink()
+    tuned.save_pretrained(str(folder / "adapter"), safe_serialization=not is_pickled)
+    return settings | {"pickled": is_pickled}
+
+
+def write_earlier_adapter(folder: Path, draw: random.Random) -> dict[str, Any]:
+    """As PEFT wrote it for transformers 4, whose layers had the names of the model's files."""
+    weights = load_file(folder / "model/model.safetensors")
+    targets = ["q_proj", "o_proj", "gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"]
+    rank = draw.choice([2, 4])
+    factors = {}
+    for name, weight in weights.items():
+        module = name.removesuffix(".weight")
+        if module.rpartition(".")[2] in targets and weight.dim() == 2:
+            outputs, inputs = weight.shape
+            factors[f"base_model.model.{module}.lora_A.weight"] = 0.1 * torch.randn(rank, inputs)
+            factors[f"base_model.model.{module}.lora_B.weight"] = 0.1 * torch.randn(outputs, rank)
+    used = sorted({name.split(".")[-3] for name in factors})
+    settings: dict[str, Any] = {"r": rank, "lora_alpha": 6, "target_modules": used}
+    config = peft.LoraConfig(base_model_name_or_path=str(folder / "model"), **settings)
+    config.save_pretrained(str(folder / "adapter"))
+    save_file(factors, folder / "adapter/adapter_model.safetensors")
+    return settings | {"earlier": True}
+
+
+def logits(model: Any) -> torch.Tensor:
+    with torch.no_grad():
+        found: torch.Tensor = model.eval()(input_ids=IDS, use_cache=False).logits
+    return found
+
+
+def compare_merge(folder: Path, draw: random.Random, kind: str) -> str:
+    has_other_names = kind in ("mixtral", "qwen3_moe", "deepseek_v3", "gemma3")
+    is_earlier = has_other_names and draw.random() < 0.2
+    for _ in range(50):
+        try:
+            settings = (write_earlier_adapter if is_earlier else write_adapter)(folder, draw)
+            tuned = peft.PeftModel.from_pretrained(load(folder / "model"), folder / "adapter")
+            theirs = logits(tuned)
+            break
+        except (ValueError, TypeError, RuntimeError, AttributeError, KeyError) as error:
+            print(f"  PEFT refuses: {str(error)[:70]!r}")
+    else:
+        raise AssertionError("PEFT refuses all settings")
+    command = [sys.argv[1], "ckpt", "to-hf", "adapter", "merged"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, (settings, done.stderr)
+    gap = float((logits(families.load(folder / "merged")) - theirs).abs().max())
+    assert gap < TOLERANCE * max(1, float(theirs.abs().max())), (settings, gap)
+    return f"{gap:.1e} {settings}"
+
+
+def adapted_weights(folder: Path, draw: random.Random) -> dict[str, Any]:
+    """Random `target_modules`, and the weights that PEFT adapts for them, below their layers."""
+    for _ in range(50):
+        model = load(folder / "model")
+        targets = draw_targets(model, draw)
+        try:
+            tuned = peft.get_peft_model(model, peft.LoraConfig(target_modules=targets))
+        except (ValueError, TypeError):
+            continue
+        names = tuned.targeted_module_names + tuned.targeted_parameter_names
+        names = [name.removesuffix(".weight") for name in names if "vision" not in name]
+        outer = r".*\.\d+\.|^(model|transformer)\.(language_model\.)?"
+        return {
+            "model": str(folder / "model"),
+            "targets": targets if isinstance(targets, str) else ",".join(targets),
+            "adapted": sorted({re.sub(outer, "", name) for name in names}),
+        }
+    raise AssertionError("PEFT refuses all targets")
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    warnings.simplefilter("ignore")
+    logging: Any = transformers.logging
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    failures = []
+    for seed in range(int(sys.argv[3]), int(sys.argv[4])):
+        torch.manual_seed(seed)
+        draw = random.Random(seed)
+        folder = Path(sys.argv[2], f"seed{seed}")
+        config = MODELS[seed % len(MODELS)]
+        write_model(folder / "model", config, draw)
+        title = f"seed {seed}, {config['model_type']}"
+        try:
+            print(f"{title} matches: {compare_merge(folder, draw, config['model_type'])}")
+        except AssertionError as error:
+            failures.append(f"{title}: {error}")
+        print("targets", json.dumps(adapted_weights(folder, draw)), flush=True)
+    sys.exit("\n".join(failures) or 0)
+
+
+if __name__ == "__main__":
+    main()

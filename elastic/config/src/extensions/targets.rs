@@ -1,0 +1,194 @@
+//! The layers that `lora.target_modules` names, and where PEFT would adapt others.
+
+use std::collections::BTreeSet;
+
+use job::model::{Declaration, Moe};
+
+use super::Config;
+
+/// All linear layers but the output head.
+const ALL_LINEAR: &str = "all-linear";
+
+/// transformers' usual names of linear layers, and ours. They hold for every family.
+const MODULES: [(&str, &str); 14] = [
+    ("qkv_proj", "wq wk wv"),
+    ("gate_up_proj", "w1 w3"),
+    ("q_proj", "wq"),
+    ("k_proj", "wk"),
+    ("v_proj", "wv"),
+    ("o_proj", "wo"),
+    ("gate_proj", "w1"),
+    ("down_proj", "w2"),
+    ("up_proj", "w3"),
+    ("q_a_proj", "wq_a"),
+    ("q_b_proj", "wq_b"),
+    ("kv_a_proj_with_mqa", "wkv_a"),
+    ("kv_b_proj", "wkv_b"),
+    ("lm_head", "output"),
+];
+
+/// What `lora.target_modules` means for a model.
+#[derive(Default)]
+pub(super) struct Targets {
+    /// The ends of our names of the layers that get adapters.
+    pub(super) modules: BTreeSet<String>,
+    /// In transformers' names: the layers that are named but get no adapters, and those that get
+    /// adapters although PEFT would not take the names for them.
+    left_out: BTreeSet<String>,
+    added: BTreeSet<String>,
+}
+
+/// A matrix of the model, or stacked ones.
+struct Layer {
+    /// Our name, if it can have an adapter.
+    ours: Option<String>,
+    /// Its names in transformers, below the block. Those of experts have `*` for the index.
+    theirs: Vec<String>,
+    is_in_block: bool,
+}
+
+impl Config {
+    pub(super) fn lora_targets(&self) -> Result<Targets, String> {
+        let layers = self.layers()?;
+        let mut targets = Targets::default();
+        let mut expected = BTreeSet::new();
+        for name in &self.lora.target_modules.0 {
+            let named = Vec::from_iter(layers.iter().filter(|layer| layer.is_named(name)));
+            let usual = self.usual_modules(name);
+            let exists = |end: &String| layers.iter().any(|layer| layer.is_adapted_by(end));
+            if usual.iter().all(exists) {
+                // torchtitan's names mean nothing to PEFT.
+                if usual_name(name).is_none() {
+                    let own = layers.iter().filter(|layer| layer.is_adapted_by(name));
+                    expected.extend(own.map(Layer::title));
+                }
+                targets.modules.extend(usual);
+            } else if named.is_empty() {
+                return Err(format!("lora.target_modules has {name:?}: {}", choices(&layers)));
+            } else {
+                targets.modules.extend(named.iter().filter_map(|layer| layer.ours.clone()));
+            }
+            expected.extend(named.into_iter().map(Layer::title));
+        }
+        let is_adapted =
+            |layer: &&Layer| targets.modules.iter().any(|end| layer.is_adapted_by(end));
+        let adapted = BTreeSet::from_iter(layers.iter().filter(is_adapted).map(Layer::title));
+        if adapted.is_empty() {
+            let names = &self.lora.target_modules.0;
+            return Err(format!("lora.target_modules = {names:?}: {}", choices(&layers)));
+        }
+        targets.left_out = &expected - &adapted;
+        targets.added = &adapted - &expected;
+        Ok(targets)
+    }
+
+    /// Our names for one that every family takes, or else the name itself.
+    fn usual_modules(&self, name: &str) -> Vec<String> {
+        let latent = self.architecture().ok().and_then(|model| model.attention.latent);
+        // Latent attention computes queries, keys and values in these layers.
+        let module = |ours| match (ours, &latent) {
+            ("wq", Some(latent)) if latent.q_lora_rank > 0 => "wq_b",
+            ("wk" | "wv", Some(_)) => "wkv_b",
+            _ => ours,
+        };
+        usual_name(name).unwrap_or(name).split(' ').map(module).map(String::from).collect()
+    }
+
+    /// The layers of the embedding, the head, and each kind of block.
+    fn layers(&self) -> Result<Vec<Layer>, String> {
+        let model = self.outline()?;
+        let names = crate::weights::names(self)?;
+        let is_matrix = |param: &&Declaration| {
+            param.shape.len() == if Moe::is_expert(&param.name) { 3 } else { 2 }
+        };
+        let mut seen = BTreeSet::new();
+        let mut layers = Vec::new();
+        for (index, unit) in model.units().enumerate() {
+            let is_in_block = (1..=model.blocks.len()).contains(&index);
+            for param in unit.iter().filter(is_matrix) {
+                let ours = if is_in_block { below_block(&param.name) } else { &param.name };
+                if !seen.insert(ours.to_owned()) {
+                    continue;
+                }
+                let module = |weight: &String| {
+                    let weight = if is_in_block { below_block(weight) } else { weight };
+                    weight.trim_end_matches(".weight").to_owned()
+                };
+                let is_linear = index > 0 && param.linear_module().is_some();
+                layers.push(Layer {
+                    ours: is_linear.then(|| module(&param.name)),
+                    theirs: names.in_transformers(&param.name).iter().map(module).collect(),
+                    is_in_block,
+                });
+            }
+        }
+        Ok(layers)
+    }
+}
+
+impl Targets {
+    /// Where PEFT adapts other layers.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let list = |names: &BTreeSet<String>| Vec::from_iter(names.iter().cloned()).join(", ");
+        let mut notes = Vec::new();
+        if !self.left_out.is_empty() {
+            notes.push(format!(
+                "lora.target_modules leaves out {}: routed experts, routers and embeddings get no \
+                 adapters, although PEFT can adapt them",
+                list(&self.left_out)
+            ));
+        }
+        if !self.added.is_empty() {
+            notes.push(format!(
+                "lora.target_modules also adapts {}, which these names do not select in PEFT",
+                list(&self.added)
+            ));
+        }
+        notes
+    }
+}
+
+impl Layer {
+    /// Whether PEFT takes a target for this layer.
+    fn is_named(&self, target: &str) -> bool {
+        if target == ALL_LINEAR {
+            return self.is_in_block;
+        }
+        let mut names = self.theirs.iter();
+        names.any(|name| ends_with(name, target) || ends_with(&name.replace(".*.", "."), target))
+    }
+
+    fn is_adapted_by(&self, end: &str) -> bool {
+        self.ours.as_ref().is_some_and(|ours| ends_with(ours, end))
+    }
+
+    /// Its name in messages. All matrices of routed experts share one.
+    fn title(&self) -> String {
+        let name = self.theirs.last().or(self.ours.as_ref()).map_or("", String::as_str);
+        name.split(".*.").next().unwrap_or_default().to_owned()
+    }
+}
+
+fn usual_name(name: &str) -> Option<&'static str> {
+    let bare = name.trim_start_matches("self_attn.").trim_start_matches("mlp.");
+    MODULES.iter().find(|(theirs, _)| *theirs == bare).map(|(_, ours)| *ours)
+}
+
+fn ends_with(name: &str, end: &str) -> bool {
+    name.strip_suffix(end).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+/// A name without the prefix of its block, such as `layers.3.`.
+fn below_block(name: &str) -> &str {
+    let index = name.split('.').find(|part| part.parse::<u32>().is_ok());
+    index.and_then(|index| name.split_once(&format!(".{index}."))).map_or(name, |(_, rest)| rest)
+}
+
+fn choices(layers: &[Layer]) -> String {
+    let linear = layers.iter().filter(|layer| layer.ours.is_some());
+    let names = Vec::from_iter(BTreeSet::from_iter(linear.map(Layer::title))).join(", ");
+    format!(
+        "the layers that can have adapters are {names}; give the ends of such names, or \
+         {ALL_LINEAR}"
+    )
+}

@@ -1,0 +1,384 @@
+//! A model with the factors and the trained tokens of an adapter merged in.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use dcp::{
+    Dtype, Region,
+    convert::{Error, Reader, Source, Tensor},
+    load::convert::is_possible,
+};
+
+use super::{
+    keys::{self, Part},
+    settings::Settings,
+    update::{Dora, Experts, Inputs, LowRank, Update, floats},
+};
+use crate::merged::Read;
+
+/// Tensors that change are float32.
+pub(super) struct Adapted {
+    base: Box<dyn Source>,
+    file: Rc<dyn Source + Sync>,
+    changes: Changes,
+}
+
+struct Changes {
+    /// Each tensor of the base model, and its updates.
+    tensors: BTreeMap<String, (Tensor, Vec<Update>)>,
+}
+
+/// The tensors that an adapter has for one module.
+pub(super) type Parts = BTreeMap<Part, Tensor>;
+
+impl Adapted {
+    /// Fails if a tensor of the adapter does not fit the model.
+    pub(super) fn new(
+        base: Box<dyn Source>,
+        file: Rc<dyn Source + Sync>,
+        modules: &BTreeMap<String, Parts>,
+        settings: &Settings,
+    ) -> Result<Self, String> {
+        let entry = |tensor: Tensor| (tensor.fqn.clone(), (tensor, Vec::new()));
+        let mut changes = Changes { tensors: base.tensors().into_iter().map(entry).collect() };
+        for (module, parts) in modules {
+            let module = keys::unwrapped(module);
+            let added = changes.add(&module, parts, settings);
+            added.map_err(|why| format!("the adapter of {} {why}", module.escape_debug()))?;
+        }
+        Ok(Self { base, file, changes })
+    }
+}
+
+impl Changes {
+    fn add(&mut self, module: &str, parts: &Parts, settings: &Settings) -> Result<(), String> {
+        if parts.values().any(|tensor| !is_possible(tensor.dtype, Dtype::F32)) {
+            return Err("is not real-valued".into());
+        }
+        if let Some(rows) = parts.get(&Part::Tokens) {
+            return self.add_tokens(module, rows, settings);
+        }
+        let (Some(a), Some(b)) = (parts.get(&Part::A), parts.get(&Part::B)) else {
+            return Err("lacks lora_A or lora_B".into());
+        };
+        if !matches!((&a.shape[..], &b.shape[..]), ([rank @ (1..), (1..)], [(1..), inner]) if rank == inner)
+        {
+            return Err(format!("has factors of the shapes {:?} and {:?}", a.shape, b.shape));
+        }
+        if module.ends_with(".experts") {
+            return self.add_stacked(module, a, b, settings);
+        }
+        let (weight, expert) = weight_of(module);
+        let parameter = format!("{module}.weight");
+        let is_parameter = settings.lists("target_parameters", &parameter);
+        let scale = settings.scale(if is_parameter { &parameter } else { module }, a.shape[0])?;
+        let is_transposed = keys::is_transposed(module);
+        let mut product = vec![b.shape[0], a.shape[1]];
+        if is_transposed {
+            product.reverse();
+        }
+        let magnitude = parts.get(&Part::Magnitude);
+        if settings.is_on("use_dora") != magnitude.is_some() {
+            return Err("must have a lora_magnitude_vector if, and only if, use_dora is set".into());
+        }
+        let mut vectors = magnitude.into_iter().chain(parts.get(&Part::Bias));
+        if let Some(vector) = vectors.find(|vector| vector.shape != b.shape[..1]) {
+            return Err(format!("has {} outputs, but a vector of {:?}", b.shape[0], vector.shape));
+        }
+        let (stored, updates) = self.find(&weight)?;
+        let matrix = match (expert, &stored.shape[..]) {
+            (Some(expert), [count, matrix @ ..]) if expert < *count => matrix,
+            (_, shape) => shape,
+        };
+        if matrix != product {
+            return Err(misfit(&product, &stored.shape));
+        }
+        updates.push(Update::LowRank(Box::new(LowRank {
+            a: a.clone(),
+            b: b.clone(),
+            scale,
+            experts: Experts::One(expert.unwrap_or(0)),
+            is_transposed,
+            first_row: 0,
+            dora: magnitude.cloned().map(|magnitude| Dora { magnitude, factors: None.into() }),
+        })));
+        if let Some(bias) = parts.get(&Part::Bias) {
+            let found = self.find(&format!("{module}.bias")).ok();
+            let found = found.filter(|(stored, _)| stored.shape == bias.shape);
+            let (_, updates) =
+                found.ok_or("has a lora_bias, but the model has no bias to add it to")?;
+            updates.push(Update::Bias { bias: bias.clone(), scale });
+        }
+        Ok(())
+    }
+
+    /// PEFT's adapter of `gate_up_proj` or `down_proj` of all experts. Only its shape tells which.
+    fn add_stacked(
+        &mut self,
+        module: &str,
+        a: &Tensor,
+        b: &Tensor,
+        settings: &Settings,
+    ) -> Result<(), String> {
+        let weight = |projection: &str| format!("{module}.*.{projection}.weight");
+        let &[count @ (1..), dim, hidden] = &self.find(&weight("down_proj"))?.0.shape[..] else {
+            return Err("is for experts, but the base model has none there".into());
+        };
+        let product = [b.shape[0], a.shape[1]];
+        let kinds = [("down_proj", [dim, hidden]), ("gate_up_proj", [2 * hidden, dim])];
+        let fitting = |is_transposed: bool| {
+            let shape = if is_transposed { [product[1], product[0]] } else { product };
+            kinds.iter().find(|kind| kind.1 == shape).map(|kind| (kind.0, is_transposed))
+        };
+        // PEFT takes the inputs of Llama 4's experts for their outputs.
+        let is_llama4 = module.ends_with(".feed_forward.experts");
+        let found = fitting(is_llama4).or_else(|| fitting(!is_llama4));
+        let Some((parameter, is_transposed)) = found.filter(|_| a.shape[0].is_multiple_of(count))
+        else {
+            return Err(format!(
+                "has factors of the shapes {:?} and {:?}, which do not fit {count} experts with a \
+                 down_proj of [{dim}, {hidden}]: is this its base model?",
+                a.shape, b.shape
+            ));
+        };
+        let scale = settings.scale(&format!("{module}.{parameter}"), a.shape[0] / count)?;
+        let targets = match self.find(&weight(parameter)) {
+            Ok(_) => vec![(parameter, 0)],
+            Err(_) => vec![("gate_proj", 0), ("up_proj", hidden)],
+        };
+        let rows = if parameter == "down_proj" { dim } else { 2 * hidden / targets.len() as u64 };
+        let expected = [count, rows, product[usize::from(!is_transposed)]];
+        for (projection, first_row) in targets {
+            let (stored, updates) = self.find(&weight(projection))?;
+            if stored.shape != expected {
+                return Err(misfit(&expected, &stored.shape));
+            }
+            updates.push(Update::LowRank(Box::new(LowRank {
+                a: a.clone(),
+                b: b.clone(),
+                scale,
+                experts: Experts::All(count),
+                is_transposed,
+                first_row,
+                dora: None,
+            })));
+        }
+        Ok(())
+    }
+
+    fn add_tokens(
+        &mut self,
+        module: &str,
+        rows: &Tensor,
+        settings: &Settings,
+    ) -> Result<(), String> {
+        let ids = settings.tokens(module, keys::is_embedding(module));
+        let ids = ids.ok_or("has trained tokens, which trainable_token_indices does not list")?;
+        let (stored, updates) = self.find(&format!("{module}.weight"))?;
+        if !matches!(stored.shape[..], [_, dim] if rows.shape == [ids.len() as u64, dim]) {
+            return Err(format!(
+                "has rows of the shape {:?} for {} tokens, and the base model's weight has {:?}",
+                rows.shape,
+                ids.len(),
+                stored.shape
+            ));
+        }
+        updates.push(Update::Tokens { rows: rows.clone(), ids: ids.to_vec() });
+        Ok(())
+    }
+
+    /// The base model's tensor for a name in transformers, and its updates.
+    fn find(&mut self, name: &str) -> Result<&mut (Tensor, Vec<Update>), String> {
+        let stored =
+            keys::stored_names(name).into_iter().find(|name| self.tensors.contains_key(name));
+        let found = stored.and_then(|stored| self.tensors.get_mut(&stored));
+        found.filter(|(tensor, _)| is_possible(tensor.dtype, Dtype::F32)).ok_or_else(|| {
+            format!("has no place in the base model, which lacks {}", name.escape_debug())
+        })
+    }
+
+    fn read(
+        &self,
+        base: Read,
+        adapter: &dyn Source,
+        name: &str,
+        region: &Region,
+        into: &mut [u8],
+    ) -> Result<(), Error> {
+        let (stored, updates) =
+            self.tensors.get(name).ok_or_else(|| Error::Missing(name.into()))?;
+        if updates.is_empty() {
+            return base(stored, region, into);
+        }
+        if region.is_empty() {
+            return Ok(());
+        }
+        let mut values = floats(base, stored, region)?;
+        let inputs = Inputs { adapter, read_base: base, stored };
+        updates.iter().try_for_each(|update| update.apply(&inputs, region, &mut values))?;
+        into.copy_from_slice(values.as_flattened());
+        Ok(())
+    }
+}
+
+/// The weight of a module, and the index in it if the module is in one of stacked experts.
+fn weight_of(module: &str) -> (String, Option<u64>) {
+    let of_expert = module.split_once(".experts.").and_then(|(block, rest)| {
+        let (index, projection) = rest.split_once('.')?;
+        Some((format!("{block}.experts.*.{projection}.weight"), Some(index.parse().ok()?)))
+    });
+    of_expert.unwrap_or_else(|| (format!("{module}.weight"), None))
+}
+
+fn misfit(adapter: &[u64], model: &[u64]) -> String {
+    format!("is for a weight of the shape {adapter:?}, not {model:?}: is this its base model?")
+}
+
+impl Source for Adapted {
+    fn tensors(&self) -> Vec<Tensor> {
+        let tensor = |(stored, updates): &(Tensor, Vec<Update>)| Tensor {
+            dtype: if updates.is_empty() { stored.dtype } else { Dtype::F32 },
+            ..stored.clone()
+        };
+        self.changes.tensors.values().map(tensor).collect()
+    }
+
+    fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
+        let base = |stored: &_, region: &_, into: &mut _| self.base.read(stored, region, into);
+        self.changes.read(&base, &*self.file, &tensor.fqn, region, into)
+    }
+
+    fn reader(&self) -> Option<Reader<'_>> {
+        let changes = &self.changes;
+        let file = &*self.file;
+        let reader = self.base.reader()?;
+        Some(
+            reader.map(|base, tensor, region, into| {
+                changes.read(base, file, &tensor.fqn, region, into)
+            }),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// A test double: each value is a function of its tensor's name and its position.
+    struct Pattern(Vec<Tensor>);
+
+    impl Pattern {
+        fn new(tensors: &[(&str, &[u64])]) -> Self {
+            let tensor = |(name, shape): &(&str, &[u64])| Tensor {
+                fqn: (*name).into(),
+                path: Vec::new(),
+                dtype: Dtype::F32,
+                shape: shape.to_vec(),
+            };
+            Self(tensors.iter().map(tensor).collect())
+        }
+    }
+
+    impl Source for Pattern {
+        fn tensors(&self) -> Vec<Tensor> {
+            self.0.clone()
+        }
+
+        fn read(&self, tensor: &Tensor, region: &Region, into: &mut [u8]) -> Result<(), Error> {
+            assert!(region.fits(&tensor.shape));
+            let seed = tensor.fqn.bytes().map(u64::from).sum::<u64>();
+            for (position, into) in positions(region).iter().zip(into.as_chunks_mut().0) {
+                let hash = position.iter().fold(seed, |hash, index| hash * 31 + index);
+                *into = ((hash % 61) as f32 - 30.5).to_le_bytes();
+            }
+            Ok(())
+        }
+    }
+
+    fn positions(region: &Region) -> Vec<Vec<u64>> {
+        let mut all = vec![Vec::new()];
+        for (offset, size) in region.offsets.iter().zip(&region.sizes) {
+            let extended = |start: Vec<u64>| {
+                (*offset..offset + size).map(move |index| [&start[..], &[index]].concat())
+            };
+            all = all.into_iter().flat_map(extended).collect();
+        }
+        all
+    }
+
+    fn adapted(adapter: &[(&str, &[u64])], uses_dora: bool) -> Result<Adapted, String> {
+        let base = Pattern::new(&[
+            ("embed_tokens.weight", &[5, 3]),
+            ("mlp.experts.*.down_proj.weight", &[2, 3, 4]),
+            ("mlp.experts.*.gate_proj.weight", &[2, 4, 3]),
+            ("mlp.experts.*.up_proj.weight", &[2, 4, 3]),
+        ]);
+        let file = Pattern::new(adapter);
+        let mut modules = BTreeMap::<String, Parts>::new();
+        for tensor in &file.0 {
+            let (module, part) = keys::parse(&tensor.fqn).unwrap();
+            modules.entry(module.into()).or_default().insert(part, tensor.clone());
+        }
+        let settings = Settings::parse(json!({
+            "peft_type": "LORA",
+            "r": 2,
+            "lora_alpha": 3,
+            "use_dora": uses_dora,
+            "trainable_token_indices": [3, 1],
+        }))?;
+        Adapted::new(Box::new(base), Rc::new(file), &modules, &settings)
+    }
+
+    /// Ranks read their own shards of a large model.
+    #[test]
+    fn single_elements_give_the_values_of_whole_tensors() {
+        let stacked: &[(&str, &[u64])] = &[
+            ("embed_tokens.token_adapter.trainable_tokens_delta", &[2, 3]),
+            ("mlp.experts.base_layer.lora_A.weight", &[4, 3]),
+            ("mlp.experts.base_layer.lora_B.weight", &[8, 4]),
+            ("mlp.experts.lora_A.weight", &[4, 3]),
+            ("mlp.experts.lora_B.weight", &[4, 4]),
+        ];
+        let dora: &[(&str, &[u64])] = &[
+            ("embed_tokens.lora_embedding_A", &[2, 5]),
+            ("embed_tokens.lora_embedding_B", &[3, 2]),
+            ("embed_tokens.lora_magnitude_vector", &[3]),
+            ("mlp.experts.1.up_proj.lora_A.weight", &[2, 3]),
+            ("mlp.experts.1.up_proj.lora_B.weight", &[4, 2]),
+            ("mlp.experts.1.up_proj.lora_magnitude_vector", &[4]),
+        ];
+        for (adapter, uses_dora, changed) in [(stacked, false, 4), (dora, true, 2)] {
+            let model = adapted(adapter, uses_dora).unwrap();
+            let read = |source: &dyn Source, tensor: &Tensor, region: &Region| {
+                floats(&|tensor, region, into| source.read(tensor, region, into), tensor, region)
+                    .unwrap()
+            };
+            let is_changed = |tensor: &Tensor| {
+                let whole = Region::whole(&tensor.shape);
+                let element = |offsets: Vec<u64>| {
+                    read(&model, tensor, &Region { sizes: vec![1; offsets.len()], offsets })
+                };
+                let elements = Vec::from_iter(positions(&whole).into_iter().flat_map(element));
+                assert_eq!(elements, read(&model, tensor, &whole), "{}", tensor.fqn);
+                elements != read(&*model.base, tensor, &whole)
+            };
+            assert_eq!(model.tensors().into_iter().filter(is_changed).count(), changed);
+        }
+    }
+
+    #[test]
+    fn a_misfit_is_named_as_in_transformers() {
+        for (module, inputs, reason) in [
+            ("mlp.experts.0.up_proj", 5, "is for a weight of the shape [4, 5], not [2, 4, 3]"),
+            ("mlp.experts.2.up_proj", 3, "is for a weight of the shape"),
+            ("mlp.experts", 5, "do not fit 2 experts"),
+            ("self_attn.q_proj", 3, "which lacks self_attn.q_proj.weight"),
+        ] {
+            let [a, b] = ["A", "B"].map(|factor| format!("{module}.lora_{factor}.weight"));
+            let error = adapted(&[(&a, &[2, inputs]), (&b, &[4, 2])], false).err().unwrap();
+            assert!(error.starts_with(&format!("the adapter of {module} ")), "{error}");
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! What the tensors in an adapter's file are, and which of the model's tensors they belong to.
+
+/// The embedding in transformers, by the last part of its name.
+const EMBEDDINGS: [&str; 2] = ["embed_tokens", "wte"];
+pub(super) const HEAD: &str = "lm_head";
+/// The parts of a multimodal model that are not loaded.
+const VISION: [&str; 3] = ["vision_tower.", "vision_model.", "multi_modal_projector."];
+/// Mixtral's names in transformers, and in its published files.
+const MIXTRAL: [(&str, &str); 4] = [
+    (".mlp.experts.*.gate_proj.", ".block_sparse_moe.experts.*.w1."),
+    (".mlp.experts.*.down_proj.", ".block_sparse_moe.experts.*.w2."),
+    (".mlp.experts.*.up_proj.", ".block_sparse_moe.experts.*.w3."),
+    (".mlp.gate.", ".block_sparse_moe.gate."),
+];
+const PARTS: [(&str, Part); 8] = [
+    (".lora_A.weight", Part::A),
+    (".lora_B.weight", Part::B),
+    (".lora_embedding_A", Part::A),
+    (".lora_embedding_B", Part::B),
+    (".lora_B.bias", Part::Bias),
+    (".lora_magnitude_vector", Part::Magnitude),
+    (".lora_magnitude_vector.weight", Part::Magnitude),
+    (".token_adapter.trainable_tokens_delta", Part::Tokens),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Part {
+    A,
+    B,
+    /// That of `lora_bias`.
+    Bias,
+    /// DoRA's length of each output's weights.
+    Magnitude,
+    /// The rows of trained tokens.
+    Tokens,
+    /// It replaces one of the model's tensors.
+    Whole,
+}
+
+/// The module of a tensor in an adapter's file, or the whole tensor's name, as in transformers.
+/// There is none for the vision encoder.
+pub(super) fn parse(key: &str) -> Option<(&str, Part)> {
+    let name = key.strip_prefix("base_model.model.").unwrap_or(key);
+    let inner = name.strip_prefix("model.").unwrap_or(name);
+    if VISION.iter().any(|part| inner.starts_with(part)) {
+        return None;
+    }
+    let part = PARTS.iter().find_map(|(end, part)| Some((name.strip_suffix(end)?, *part)));
+    Some(part.unwrap_or((name, Part::Whole)))
+}
+
+/// A name without PEFT's wrappers.
+pub(super) fn unwrapped(name: &str) -> String {
+    let parts = name.split('.').filter(|part| !["base_layer", "token_adapter"].contains(part));
+    Vec::from_iter(parts).join(".")
+}
+
+/// Whether a module, or its weight, is the embedding.
+pub(super) fn is_embedding(name: &str) -> bool {
+    EMBEDDINGS.contains(&last_part(name))
+}
+
+/// Whether a module, or its weight, is the output head.
+pub(super) fn is_head(name: &str) -> bool {
+    last_part(name) == HEAD
+}
+
+/// Whether the weight of a module has a row for each input: that of an embedding or of GPT-2.
+pub(super) fn is_transposed(module: &str) -> bool {
+    is_embedding(module) || ["wpe", "c_attn", "c_proj", "c_fc"].contains(&last_part(module))
+}
+
+fn last_part(name: &str) -> &str {
+    name.trim_end_matches(".weight").rsplit('.').next().unwrap_or_default()
+}
+
+/// The names that a tensor of transformers may have in the language model of a model's files.
+pub(super) fn stored_names(name: &str) -> Vec<String> {
+    let name = name.strip_prefix("language_model.").unwrap_or(name);
+    let name = name.replacen("model.language_model.", "model.", 1);
+    // GPT-2's published files have no prefix.
+    let mut names = vec![name.trim_start_matches("transformer.").to_owned()];
+    for (in_memory, published) in MIXTRAL {
+        names.extend([name.replace(in_memory, published), name.replace(published, in_memory)]);
+    }
+    names.push(name);
+    names
+}

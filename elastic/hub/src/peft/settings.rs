@@ -1,0 +1,160 @@
+//! Reads `adapter_config.json`.
+
+use fancy_regex::Regex;
+use serde_json::Value;
+
+use super::{CONFIG_FILE, keys};
+
+const TOKENS: &str = "trainable_token_indices";
+/// Settings whose effect is not a change of the base model's weights, or is not implemented.
+const UNSUPPORTED: [&str; 7] = [
+    "alora_invocation_tokens",
+    "arrow_config",
+    "kasa_config",
+    "layer_replication",
+    "monteclora_config",
+    "use_bdlora",
+    "use_qalora",
+];
+/// Other initializations, such as PiSSA, change the base model.
+const PLAIN_INITIALIZATIONS: [&str; 5] = ["gaussian", "eva", "orthogonal", "mica", "nora"];
+
+/// The settings of a LoRA adapter.
+pub(super) struct Settings {
+    config: Value,
+    alpha: f64,
+    rank: f64,
+    /// `alpha_pattern` and `rank_pattern`. The first pattern that matches a module counts.
+    alphas: Vec<(Regex, f64)>,
+    ranks: Vec<(Regex, f64)>,
+    /// The trained tokens of modules, by the ends of their names. The embedding's may have none.
+    tokens: Vec<(Option<String>, Vec<u32>)>,
+}
+
+impl Settings {
+    pub(super) fn parse(config: Value) -> Result<Self, String> {
+        let unsupported = |key| refusal(&config, key, "not supported; merge the adapter with PEFT");
+        if config["peft_type"] != "LORA" {
+            return Err(unsupported("peft_type"));
+        }
+        if let Some(key) = UNSUPPORTED.into_iter().find(|key| is_true(&config[key])) {
+            return Err(unsupported(key));
+        }
+        let initialization = config["init_lora_weights"].as_str().map(str::to_lowercase);
+        if initialization.is_some_and(|name| !PLAIN_INITIALIZATIONS.contains(&name.as_str())) {
+            return Err(unsupported("init_lora_weights"));
+        }
+        let is_switch = |key: &&str| config[key].is_null() || config[key].is_boolean();
+        let switches = ["use_rslora", "use_dora", "ensure_weight_tying"];
+        if let Some(key) = switches.into_iter().find(|key| !is_switch(key)) {
+            return Err(refusal(&config, key, "must be true or false"));
+        }
+        let number = |key| {
+            positive(&config[key]).ok_or_else(|| refusal(&config, key, "must be a positive number"))
+        };
+        let patterns = |key| {
+            patterns(&config[key])
+                .ok_or_else(|| refusal(&config, key, "must map patterns to positive numbers"))
+        };
+        let tokens = tokens(&config[TOKENS]);
+        Ok(Self {
+            alpha: number("lora_alpha")?,
+            rank: number("r")?,
+            alphas: patterns("alpha_pattern")?,
+            ranks: patterns("rank_pattern")?,
+            tokens: tokens.ok_or_else(|| refusal(&config, TOKENS, "must list token ids"))?,
+            config,
+        })
+    }
+
+    pub(super) fn text(&self, key: &str) -> Option<&str> {
+        self.config[key].as_str()
+    }
+
+    pub(super) fn is_on(&self, key: &str) -> bool {
+        self.config[key] == true
+    }
+
+    /// The error for a key.
+    pub(super) fn refusal(&self, key: &str, why: &str) -> String {
+        refusal(&self.config, key, why)
+    }
+
+    /// Whether the list under `key` has a module or parameter, by the end of its name.
+    pub(super) fn lists(&self, key: &str, name: &str) -> bool {
+        let mut ends = self.config[key].as_array().into_iter().flatten().filter_map(Value::as_str);
+        ends.any(|end| ends_with(name, end))
+    }
+
+    /// The factor on `B A` for a module or parameter whose factors have this `rank`.
+    pub(super) fn scale(&self, name: &str, rank: u64) -> Result<f32, String> {
+        let find = |patterns: &[(Regex, f64)]| {
+            let matches = |pattern: &Regex| pattern.is_match(name).unwrap_or(false);
+            patterns.iter().find(|(pattern, _)| matches(pattern)).map(|(_, value)| *value)
+        };
+        let expected = find(&self.ranks).unwrap_or(self.rank);
+        // Such a head has the factors of the embedding, but keeps its own scale.
+        let is_shared = keys::is_head(name) && self.is_on("ensure_weight_tying");
+        if rank as f64 != expected && !is_shared {
+            return Err(format!("has rank {rank}, but {CONFIG_FILE} says {expected}"));
+        }
+        let divisor = if self.is_on("use_rslora") { expected.sqrt() } else { expected };
+        Ok((find(&self.alphas).unwrap_or(self.alpha) / divisor) as f32)
+    }
+
+    /// The trained tokens of a module.
+    pub(super) fn tokens(&self, module: &str, is_embedding: bool) -> Option<&[u32]> {
+        let is_own =
+            |end: &Option<String>| end.as_ref().map_or(is_embedding, |end| ends_with(module, end));
+        self.tokens.iter().find(|(end, _)| is_own(end)).map(|(_, ids)| ids.as_slice())
+    }
+
+    /// The least vocabulary that has all trained tokens.
+    pub(super) fn least_vocabulary(&self) -> u64 {
+        let ids = self.tokens.iter().flat_map(|(_, ids)| ids);
+        ids.max().map_or(0, |id| u64::from(*id) + 1)
+    }
+}
+
+fn refusal(config: &Value, key: &str, why: &str) -> String {
+    format!("{CONFIG_FILE}: {key} = {:.200}: {why}", config[key].to_string())
+}
+
+fn ends_with(name: &str, end: &str) -> bool {
+    name.strip_suffix(end).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+/// Whether a setting is in use.
+fn is_true(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => false,
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(entries) => !entries.is_empty(),
+        _ => true,
+    }
+}
+
+fn positive(value: &Value) -> Option<f64> {
+    value.as_f64().filter(|number| *number > 0.0)
+}
+
+fn patterns(value: &Value) -> Option<Vec<(Regex, f64)>> {
+    if !is_true(value) {
+        return Some(Vec::new());
+    }
+    let entry = |(pattern, number): (&String, &Value)| {
+        Some((Regex::new(&format!(r"^(.*\.)?({pattern})$")).ok()?, positive(number)?))
+    };
+    value.as_object()?.iter().map(entry).collect()
+}
+
+fn tokens(value: &Value) -> Option<Vec<(Option<String>, Vec<u32>)>> {
+    let entry = |end: Option<&String>, ids: &Value| {
+        Some((end.cloned(), serde_json::from_value(ids.clone()).ok()?))
+    };
+    match value {
+        Value::Null => Some(Vec::new()),
+        Value::Object(lists) => lists.iter().map(|(end, ids)| entry(Some(end), ids)).collect(),
+        ids => Some(vec![entry(None, ids)?]),
+    }
+}
