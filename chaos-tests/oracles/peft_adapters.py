@@ -34,11 +34,12 @@ VISION = {
     "patch_size": 14,
 }
 GEMMA3_TEXT = {key: value for key, value in families.GEMMA3.items() if key != "model_type"}
+GPT2: Config = {"model_type": "gpt2", "vocab_size": 256, "n_embd": 32, "n_layer": 2, "n_head": 4}
 # Neighbors differ much, so that a few seeds cover the kinds of layers.
 MODELS: list[Config] = [
     {"model_type": "gemma3", "text_config": GEMMA3_TEXT, "vision_config": VISION},
     families.MIXTRAL,
-    {"model_type": "gpt2", "vocab_size": 256, "n_embd": 32, "n_layer": 2, "n_head": 4},
+    GPT2 | {"attn_pdrop": 0.0, "embd_pdrop": 0.0, "resid_pdrop": 0.0},
     families.DEEPSEEK,
     families.PHI,
     # Like the published model, it has square matrices in its experts.

@@ -67,6 +67,24 @@ choices!(PromptStyle {
     PromptStyle::Plain = "plain",
 });
 
+/// How LitGPT makes Alpaca records of a dataset that has another form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub enum LitgptRecords {
+    /// The first question and answer of each conversation.
+    Deita,
+    /// Each question with its answer.
+    DeitaMultiturn,
+    /// The input is the instruction.
+    LongForm,
+}
+
+choices!(LitgptRecords {
+    LitgptRecords::Deita = "deita",
+    LitgptRecords::DeitaMultiturn = "deita-multiturn",
+    LitgptRecords::LongForm = "longform",
+});
+
 choices!(BaseFormat {
     BaseFormat::Plain = "none",
     BaseFormat::Nf4 = "nf4" | "bnb.nf4",

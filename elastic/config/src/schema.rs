@@ -121,7 +121,7 @@ macro_rules! schema {
 }
 
 pub use super::{
-    extensions::{NameList, PromptStyle},
+    extensions::{LitgptRecords, NameList, PromptStyle},
     skips::Skips,
     types::*,
 };
@@ -327,6 +327,9 @@ schema! {
         /// Other names for the fields of records and messages, as FIELD=COLUMN pairs such as
         /// instruction=question,output=answer.
         columns: NameList = NameList::default(), Anything, Node added;
+        /// Turn the records into those that LitGPT makes of this dataset. --data Deita and --data
+        /// LongForm set it. It has no effect with a training.dataset_reader below 4.
+        litgpt_records: Option<LitgptRecords> = None, Anything, Node added;
     }
     /// Low-rank adapters (LoRA) over frozen weights.
     lora: Lora {

@@ -47,6 +47,29 @@ pub(super) fn resolve(import: &mut Import, key: &str, example: &str) -> Result<(
     Ok(())
 }
 
+/// Asks for the records that LitGPT makes of its dataset `class`, unless the user maps the columns.
+pub(super) fn convert_records(
+    import: &mut Import,
+    class: &str,
+    has_columns: bool,
+) -> Result<(), String> {
+    let records = match &*class.trim_start_matches("litgpt.data.").to_lowercase() {
+        "deita" => {
+            import.take_if("data.init_args.repo_id", "HuggingFaceH4/deita-10k-v0-sft");
+            import.skipped.push(
+                "LitGPT validates Deita on the split test_sft: a part of train_sft is held out \
+                 instead"
+                    .into(),
+            );
+            let is_multiturn = import.take("data.init_args.include_multiturn_conversations")?;
+            if is_multiturn == Some(true) { "deita-multiturn" } else { "deita" }
+        }
+        "longform" => "longform",
+        _ => return Ok(()),
+    };
+    if has_columns { Ok(()) } else { import.set("sft.litgpt_records", records) }
+}
+
 /// The path for a value of `--data`.
 pub fn path(text: &str) -> String {
     if is_bare_name(text) { format!("{PREFIX}{text}") } else { text.to_owned() }

@@ -307,6 +307,27 @@ mod tests {
     }
 
     #[test]
+    fn the_names_of_litgpts_datasets_ask_for_its_records() {
+        let multiturn = "data.include_multiturn_conversations";
+        for (flags, given, expected) in [
+            (&[("data", "Deita")][..], "", Some("deita")),
+            (&[("data", "Deita"), (multiturn, "true")], "", Some("deita-multiturn")),
+            (&[("data", "LongForm")], "", Some("longform")),
+            (&[("data", "LongForm")], "--sft.columns=instruction=input", None),
+            (&[("data", "akoksal/LongForm")], "", None),
+            (&[("data", "Alpaca2k")], "", None),
+        ] {
+            let flags = flags.iter().chain(&[("checkpoint_dir", "m")]);
+            let flags =
+                Vec::from_iter(flags.map(|(flag, value)| ((*flag).into(), (*value).into())));
+            let given = Vec::from_iter(given.split_whitespace().map(String::from));
+            let (keys, _) = finetune_keys(&flags, &given).unwrap();
+            let found = keys.iter().find_map(|key| key.strip_prefix("--sft.litgpt_records="));
+            assert_eq!(found, expected, "{flags:?}");
+        }
+    }
+
+    #[test]
     fn bad_input_is_refused_with_its_cause() {
         for (yaml, cause) in [
             ("a: [", "invalid YAML"),

@@ -6,6 +6,7 @@ mod columns;
 mod encode;
 mod kind;
 mod legacy;
+mod litgpt;
 mod notes;
 mod pack;
 mod record;
@@ -21,7 +22,12 @@ use std::{
 };
 
 use common::print::counted;
-use config::{Config, chat::Prompter, schema::PromptStyle, value::Field};
+use config::{
+    Config,
+    chat::Prompter,
+    schema::{LitgptRecords, PromptStyle},
+    value::Field,
+};
 use datasets::{
     Split,
     examples::{MASKED, STARTS},
@@ -85,6 +91,8 @@ struct Recipe {
     /// LongRoPE changes its factors beyond this length, which packing alone must not cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     short_context: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    litgpt: Option<LitgptRecords>,
 }
 
 /// How far the sequences may follow the data.
@@ -131,6 +139,7 @@ pub fn prepared(
         batch: Batch::of(config, batch_unit),
         short_context: (config.model.longrope_original_seq_len.map(|it| it as usize))
             .filter(|it| *it < max_len),
+        litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
     };
     let stamp = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
@@ -248,6 +257,7 @@ impl Builder<'_> {
             return Err(Error::input(&input.path, what));
         };
         let reader = self.forms.reader;
+        let litgpt = self.recipe.litgpt;
         let (is_legacy, mut batch, mut batch_bytes) = (self.legacy.is_some(), Vec::new(), 0);
         let mut push = |place, record, bytes| {
             batch.push((place, record));
@@ -273,7 +283,12 @@ impl Builder<'_> {
             )?;
         } else {
             records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
-                push(place, Record::Current(object), bytes)
+                let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };
+                let unusable = |why| place.error(&input.path, format!("cannot be used: {why}"));
+                let records = litgpt::records(kind, &object).map_err(unusable)?;
+                records
+                    .into_iter()
+                    .try_for_each(|object| push(place, Record::Current(object), bytes))
             })?;
         }
         self.add(&batch, &input.path, fraction)?;

@@ -394,3 +394,28 @@ fn a_step_holds_the_wanted_examples_whatever_their_lengths() {
         assert_eq!(tokens, (0..100).map(length).sum::<usize>(), "{seed}");
     }
 }
+
+#[test]
+fn litgpts_datasets_give_its_records_in_a_new_job() {
+    let messages = [("user", "a"), ("assistant", "b"), ("user", "c"), ("assistant", "d")];
+    let chat =
+        json!({"messages": messages.map(|(role, text)| json!({"role": role, "content": text}))});
+    let mut case = Case::new(CHAT);
+    case.config.sft.litgpt_records = Some(LitgptRecords::Deita);
+    case.check(chat.clone(), "<user>a.<assistant>«b.»", "");
+    case.check(json!({"text": "a"}), "", "needs the field \"messages\"");
+    case.config.sft.litgpt_records = Some(LitgptRecords::DeitaMultiturn);
+    let (examples, _) = case.read(std::slice::from_ref(&chat));
+    assert_eq!(examples.matches("<user>").count(), 2);
+    assert!(examples.contains("<user>c.<assistant>«d.»") && !examples.contains("»<user>c"));
+    case.reader = Reader::Third;
+    case.check(chat, "<user>a.<assistant>«b.»<user>c.<assistant>«d.»", "");
+
+    case.reader = Reader::Current;
+    case.config.sft.chat_template = None;
+    case.config.sft.litgpt_records = Some(LitgptRecords::LongForm);
+    let (found, _) = case.read(&[json!({"input": "a", "output": "b", "source": "c"})]);
+    case.config.sft.litgpt_records = None;
+    assert_eq!(found, case.read(&[json!({"instruction": "a", "output": "b"})]).0);
+    assert!(found.contains("### Instruction:\na\n"), "{found}");
+}
