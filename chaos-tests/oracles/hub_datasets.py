@@ -141,10 +141,14 @@ def judge(case: Case, splits: Splits, ours: Outcome) -> str:
             assert ours.warns_of(path), f"{path} is trained on in silence"
     if not splits:
         return "read, unlike load_dataset"
+    held_out = {path for split in splits if HELD_OUT.search(split) for path in splits[split]}
+    is_declared = "split" in "".join(case.cards.values())
+    for path in ours.trained & held_out if case.split is None else []:
+        is_guess = not is_declared and "train" in path.rpartition("/")[2].lower()
+        assert is_guess or ours.warns_of(path), f"{path} is also in a held-out split"
     if ours.trained == theirs:
         return "equal"
     assert ours.trained <= theirs or not readable, "it takes other files"
-    held_out = {path for split in splits if HELD_OUT.search(split) for path in splits[split]}
     loaders = {loader(path) for path in ours.trained}
     for path in theirs - ours.trained:
         is_held_out = path in held_out or HELD_OUT.search(path) or case.part and case.cards

@@ -95,7 +95,8 @@ def draw_targets(model: Any, draw: random.Random) -> str | list[str]:
 
 def draw_settings(model: Any, draw: random.Random) -> dict[str, Any]:
     names = {module: name.rpartition(".")[2] for name, module in model.named_modules()}
-    embedding = names[model.get_input_embeddings()]
+    paths = {module: name for name, module in model.named_modules()}
+    embedding = draw.choice([names, paths])[model.get_input_embeddings()]
     targets = draw_targets(model, draw)
     one = draw.choice(targets) if isinstance(targets, list) else "o_proj"
     parameters = ["experts.gate_up_proj", "experts.down_proj"]
@@ -105,6 +106,8 @@ def draw_settings(model: Any, draw: random.Random) -> dict[str, Any]:
         (0.25, {"use_dora": True}),
         (0.25, {"rank_pattern": {draw.choice([one, rf".*\.1\..*{one}"]): 5}}),
         (0.25, {"alpha_pattern": {draw.choice([one, rf".*\.0\..*{one}", "down_proj"]): 11}}),
+        # The first pattern that matches counts.
+        (0.2, {"alpha_pattern": {rf"layers\.0\..*{one}": 13, rf".*{one}": 5}}),
         (0.1, {"layers_to_transform": [1]}),
         (0.1, {"bias": draw.choice(["all", "lora_only"])}),
         (0.3 * (model.config.model_type == "gpt2"), {"lora_bias": True}),

@@ -365,7 +365,7 @@ mod tests {
             ("quantize.base=nf4", "needs LoRA"),
             ("lora.alpha=4", "no effect without lora.r"),
             ("sft.no_packing", "no effect without sft.enable"),
-            ("lora.r=4 lora.target_modules=qkv", "can have adapters are lm_head, mlp.down_proj"),
+            ("lora.r=4 lora.target_modules=qkv", "linear layers are lm_head, mlp.down_proj"),
             ("lora.r=4 checkpoint.last_save_in_hf", "frozen weights are random"),
             ("lora.r=4 model.converters=float8", "float8 needs trained weights"),
             ("model.converters=quantize.linear.mx", "only \"quantize.linear.float8\""),

@@ -43,14 +43,16 @@ pub(super) struct Partial {
 impl Partial {
     /// A file for `blob`. If it `resumes`, it starts with the most that any process has downloaded.
     pub(super) fn create(blob: &Path, resumes: bool) -> io::Result<Self> {
-        let path = blob.with_extension(format!("{}.{EXTENSION}", uuid::Uuid::new_v4().simple()));
+        let writer = writer(&std::process::id().to_string()).unwrap_or_default();
+        let unique = uuid::Uuid::new_v4().simple();
+        let path = blob.with_extension(format!("{writer}_{unique}.{EXTENSION}"));
         let others = if resumes { partial_files(blob) } else { Vec::new() };
         let length = |path: &&PathBuf| path.metadata().map_or(0, |metadata| metadata.len());
         if let Some(longest) = others.iter().max_by_key(length) {
-            // Its writer may be alive. What was copied is a prefix of the blob even after an error.
             let is_taken = is_abandoned(longest) && fs::rename(longest, &path).is_ok();
-            if !is_taken {
-                let _ = fs::copy(longest, &path);
+            // Its writer may be alive. Without room for a copy, the download starts again.
+            if !is_taken && fs::copy(longest, &path).is_err() {
+                let _ = fs::remove_file(&path);
             }
         }
         for abandoned in others.iter().filter(|path| is_abandoned(path)) {
@@ -67,15 +69,15 @@ impl Partial {
     /// Moves the complete file into its place.
     pub(super) fn publish(self, target: &Path) -> io::Result<()> {
         fs::rename(&self.path, target)?;
-        self.discard();
-        Ok(())
-    }
-
-    /// Removes the files that a later download would continue.
-    pub(super) fn discard(&self) {
         for path in self.resumes.iter().flat_map(|blob| partial_files(blob)) {
             let _ = fs::remove_file(path);
         }
+        Ok(())
+    }
+
+    /// Removes a file whose content is wrong, so that no download continues it.
+    pub(super) fn discard(&self) {
+        let _ = fs::remove_file(&self.path);
     }
 }
 
@@ -98,20 +100,48 @@ fn partial_files(blob: &Path) -> Vec<PathBuf> {
     paths.filter(is_partial).collect()
 }
 
+/// Identifies a process as `HOST-PID-START`, if it is running.
+fn writer(pid: &str) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let start_time = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
+    Some(format!("{}-{pid}-{start_time}", host()?))
+}
+
+fn host() -> Option<String> {
+    Some(format!("{:08x}", crc32c::crc32c(&fs::read("/proc/sys/kernel/hostname").ok()?)))
+}
+
+/// Whether its writer has ended on this host, or has long been silent.
 fn is_abandoned(path: &Path) -> bool {
+    let has_ended = || {
+        let recorded = path.to_str()?.rsplit('.').nth(1)?.split_once('_')?.0;
+        let pid = recorded.strip_prefix(&host()?)?.split('-').nth(1)?;
+        Some(writer(pid).as_deref() != Some(recorded))
+    };
     let modified = path.metadata().and_then(|metadata| metadata.modified());
-    modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > ABANDONED_AFTER))
+    has_ended() == Some(true)
+        || modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > ABANDONED_AFTER))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
+    use std::{io::Write, os::unix::fs::MetadataExt};
 
     use super::*;
 
     fn append(partial: &Partial, text: &str) {
         let mut file = File::options().append(true).open(partial.path()).unwrap();
         file.write_all(text.as_bytes()).unwrap();
+    }
+
+    #[test]
+    fn the_file_of_an_ended_process_is_continued_in_place() {
+        let folder = tempfile::tempdir().unwrap();
+        let ended = folder.path().join(format!("etag.{}-1-never_0.partial", host().unwrap()));
+        fs::write(&ended, "ab").unwrap();
+        let inode = ended.metadata().unwrap().ino();
+        let partial = Partial::create(&folder.path().join("etag"), true).unwrap();
+        assert_eq!(partial.path().metadata().unwrap().ino(), inode);
     }
 
     #[test]

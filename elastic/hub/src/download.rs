@@ -291,7 +291,7 @@ impl<'a> Hub<'a> {
         Ok(Info { commit: commit.to_owned(), siblings: paths(siblings, "rfilename") })
     }
 
-    /// All files of a commit. Like the Python client, it reads the tree of a large repository.
+    /// All files of a commit. Only the tree has all those of a large repository.
     fn files(&self, info: &Info) -> Result<Vec<String>, Failure> {
         if (1..RELIABLE_SIBLINGS).contains(&info.siblings.len()) {
             return Ok(info.siblings.clone());
@@ -358,9 +358,9 @@ impl<'a> Hub<'a> {
             return Ok(());
         }
         let up = "../".repeat(1 + name.split('/').count());
-        let symlink = cache_file::symlink(&format!("{up}blobs/{etag}"), &blob)?;
+        let symlink = || cache_file::symlink(&format!("{up}blobs/{etag}"), &blob);
         // Without symlinks the snapshot holds the file itself, as it does for the Python client.
-        let target = if symlink.is_some() { &blob } else { &link };
+        let target = if symlink()?.is_some() { &blob } else { &link };
         if !target.exists() {
             let partial = Partial::create(&blob, size >= LARGE)?;
             let filled = if blob.exists() {
@@ -379,7 +379,7 @@ impl<'a> Hub<'a> {
             }
         }
         // The rename replaces a dangling link, or one that another node has just made.
-        Ok(symlink.map_or(Ok(()), |symlink| symlink.publish(&link))?)
+        Ok(symlink()?.map_or(Ok(()), |symlink| symlink.publish(&link))?)
     }
 
     /// Downloads what a file lacks, and verifies it.

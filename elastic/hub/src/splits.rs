@@ -48,6 +48,11 @@ pub(crate) fn has_train_keyword(name: &str) -> bool {
     words(name).iter().any(|word| TRAIN.contains(&word.as_str()))
 }
 
+/// Whether a folder's name is nothing but a keyword, such as `test`.
+pub(crate) fn is_held_out_folder(name: &str) -> bool {
+    matches!(&words(name)[..], [only] if HELD_OUT.contains(&only.as_str()))
+}
+
 /// A folder such as `test` holds out all that is in it. Otherwise the last name with a keyword
 /// decides.
 fn is_held_out(names: &[Vec<String>]) -> bool {

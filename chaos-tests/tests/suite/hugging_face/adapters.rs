@@ -42,7 +42,7 @@ fn check_targets(case: &Targets) {
             let is_matched = |target: &str| case.adapted.iter().any(|name| name.ends_with(target));
             let has_unknown = !case.targets.split(',').all(is_matched);
             assert!(has_unknown || theirs.iter().all(is_unsupported), "{case:?}: {error}");
-            assert!(error.to_string().contains("the layers that can have adapters are"), "{error}");
+            assert!(error.to_string().contains("the model's linear layers are"), "{error}");
             return;
         }
     };

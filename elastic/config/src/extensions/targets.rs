@@ -188,7 +188,7 @@ fn choices(layers: &[Layer]) -> String {
     let linear = layers.iter().filter(|layer| layer.ours.is_some());
     let names = Vec::from_iter(BTreeSet::from_iter(linear.map(Layer::title))).join(", ");
     format!(
-        "the layers that can have adapters are {names}; give the ends of such names, or \
+        "the model's linear layers are {names}; give the ends of such names, or \
          {ALL_LINEAR}"
     )
 }

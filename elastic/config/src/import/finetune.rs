@@ -128,7 +128,7 @@ pub fn finetune_keys(
     let class = import.peek("data.class_path").or(import.peek("data")).unwrap_or_default();
     let has_path = import.peek("data.init_args.json_path").is_some();
     datasets::resolve(&mut import, "data.init_args.json_path", "Alpaca2k")?;
-    if !has_path {
+    if !has_path && flags.given("training.dataset_path").is_none() {
         datasets::convert_records(&mut import, &class, flags.given("sft.columns").is_some())?;
     }
     if let Some((_, fraction)) =

@@ -313,6 +313,7 @@ mod tests {
             (&[("data", "Deita")][..], "", Some("deita")),
             (&[("data", "Deita"), (multiturn, "true")], "", Some("deita-multiturn")),
             (&[("data", "LongForm")], "", Some("longform")),
+            (&[("data", "Deita")], "--training.dataset_path=chats.jsonl", None),
             (&[("data", "LongForm")], "--sft.columns=instruction=input", None),
             (&[("data", "akoksal/LongForm")], "", None),
             (&[("data", "Alpaca2k")], "", None),

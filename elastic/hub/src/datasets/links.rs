@@ -47,15 +47,38 @@ impl Links {
         self.root.join(&self.commit)
     }
 
-    /// The hub's cache may have been cleaned since.
+    /// Either cache may have been cleaned since.
     pub(super) fn is_complete(&self) -> bool {
-        let exists = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|link| link.path().exists());
-        fs::read_dir(self.folder()).is_ok_and(|mut entries| entries.all(exists))
+        let Ok(entries) = fs::read_dir(self.folder()) else { return false };
+        let mut links = 0;
+        for entry in entries {
+            match entry {
+                Ok(entry) if entry.path().exists() => {
+                    links += usize::from(!entry.file_name().to_string_lossy().starts_with('.'));
+                }
+                _ => return false,
+            }
+        }
+        let list = fs::read_to_string(self.folder().join(LIST)).unwrap_or_default();
+        links >= list.lines().filter(|line| !line.starts_with("left out")).count()
     }
 
     /// Says which files are used, and which are left out.
     pub(super) fn report(&self) {
-        let report = fs::read_to_string(self.folder().join(REPORT)).unwrap_or_default();
+        let report = fs::read_to_string(self.folder().join(REPORT)).unwrap_or_else(|_| {
+            // An earlier release has made the folder.
+            let entries = fs::read_dir(self.folder()).into_iter().flatten().flatten();
+            let targets = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
+            let in_snapshot = |target: PathBuf| {
+                Some(target.to_str()?.split_once(&format!("/{}/", self.commit))?.1.to_owned())
+            };
+            let files = Vec::from_iter(BTreeSet::from_iter(targets.filter_map(in_snapshot)));
+            format!(
+                "warning: training on files that an earlier version selected, which may include \
+                 test files: {}",
+                listed(&files)
+            )
+        });
         report.lines().for_each(|line| console::err(&format!("elastic: {line}")));
     }
 
@@ -140,5 +163,5 @@ impl Links {
 /// A symlink, or a copy on a file system that has none.
 fn link(file: &Path, link: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(std::path::absolute(file)?, link)
-        .or_else(|_| fs::copy(file, link).map(drop))
+        .or_else(|_| fs::copy(file, link).and_then(|_| fs::File::open(link)?.sync_all()))
 }

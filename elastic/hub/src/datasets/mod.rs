@@ -122,12 +122,6 @@ pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBu
     Ok(links.folder())
 }
 
-/// Whether a job with these `pins` began before the current rules.
-pub fn has_first_rules(pins: &[String]) -> bool {
-    let keys = pins.iter().filter_map(|pin| Some(pin.rsplit_once('=')?.0));
-    keys.filter_map(|key| pinned(pins, key)).any(|(_, rules)| rules == Rules::First)
-}
-
 /// The commit and the rules that a job has recorded for `NAME@REVISION`.
 fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
     let values = || pins.iter().filter_map(|pin| pin.strip_prefix(key));
@@ -172,16 +166,9 @@ fn download(
     path: &str,
 ) -> Result<Links, Failure> {
     download::dataset(wanted.name, revision, |dataset| {
-        let files = dataset.files()?;
-        let read = |name: &str| match files.iter().any(|file| file == name) {
-            true => dataset.read(name),
-            false => Ok(Vec::new()),
-        };
-        let readme = read(card::README)?;
-        let current = select(wanted, &files, Card::parse(&readme, &read(card::STANDALONE)?));
-        let selection = match rules {
-            Rules::Current => current?,
-            Rules::First => first_selection(wanted, dataset, &readme, current.ok())?,
+        let (files, selection) = match rules {
+            Rules::Current => current_selection(wanted, dataset)?,
+            Rules::First => (dataset.siblings(), first_selection(wanted, dataset)?),
         };
         let links = Links::new(cache, path, rules, dataset.commit());
         let snapshot = dataset.download(&[&selection.trained[..], &selection.held_out].concat())?;
@@ -190,15 +177,29 @@ fn download(
     })
 }
 
-/// What [`Rules::First`] select, with a warning if a new job would get other files.
-fn first_selection(
+/// All files of a dataset, and what [`Rules::Current`] select.
+fn current_selection(
     wanted: &Wanted,
     dataset: &Dataset,
-    readme: &[u8],
-    current: Option<Selection>,
-) -> Result<Selection, String> {
-    let trained =
-        first_rules::choose(wanted, &dataset.siblings(), &String::from_utf8_lossy(readme))?;
+) -> Result<(Vec<String>, Selection), Failure> {
+    let files = dataset.files()?;
+    let readme = read_listed(dataset, &files, card::README)?;
+    let standalone = read_listed(dataset, &files, card::STANDALONE)?;
+    let selection = select(wanted, &files, Card::parse(&readme, &standalone))?;
+    Ok((files, selection))
+}
+
+/// The content of a file, which is empty unless it is among `files`.
+fn read_listed(dataset: &Dataset, files: &[String], name: &str) -> Result<Vec<u8>, Failure> {
+    if files.iter().any(|file| file == name) { dataset.read(name) } else { Ok(Vec::new()) }
+}
+
+/// What [`Rules::First`] select, with a warning if a new job would get other files.
+fn first_selection(wanted: &Wanted, dataset: &Dataset) -> Result<Selection, Failure> {
+    let siblings = dataset.siblings();
+    let readme = read_listed(dataset, &siblings, card::README)?;
+    let trained = first_rules::choose(wanted, &siblings, &String::from_utf8_lossy(&readme))?;
+    let current = current_selection(wanted, dataset).ok().map(|(_, current)| current);
     let mut selection = Selection { trained, ..Selection::default() };
     if let Some(current) = current.filter(|current| current.trained != selection.trained) {
         selection.warnings.push(format!(

@@ -52,8 +52,9 @@ impl Selection {
         let mut matched = resolve(files, "", &patterns)?;
         matched.dedup();
         let readable = self.readable(&matched, |_| true)?;
-        let names_held_out = splits::has_keyword(Path::new(&pattern.replace('/', " ")));
-        if !names_held_out && readable.iter().all(|path| is_named_held_out(path)) {
+        let is_named = |path: &&str| *path == pattern || names_held_out(pattern, path);
+        let is_suspect = |path: &&str| looks_held_out(path) && !is_named(path);
+        if readable.iter().all(is_suspect) {
             return Err(format!(
                 "it matches only files that are named like held-out data, {}: to train on them, \
                  name them, as in /{}",
@@ -62,16 +63,12 @@ impl Selection {
             ));
         }
         let mut held_out = held_out_by_name(&readable);
-        if !names_held_out && readable != [pattern] {
-            held_out.extend(held_out_by_card(&readable, card));
-        }
-        if names_held_out && held_out.len() == readable.len() {
-            held_out.clear();
+        held_out.extend(held_out_by_card(&readable, card));
+        if held_out.len() == readable.len() {
+            held_out.retain(|path| !is_named(path));
         }
         self.divide(&readable, &held_out, "name them in /FILES");
-        if !names_held_out {
-            self.warn_of_held_out_names();
-        }
+        self.warn_of_held_out_names(|path| is_suspect(&path));
         Ok(())
     }
 
@@ -125,12 +122,19 @@ impl Selection {
             None if has_splits => in_splits(&readable, &folder, &splits, true),
             None => held_out_by_name(&readable),
         };
-        // As in `code_test_gen_train.jsonl`.
-        held_out.retain(|path| !splits::has_train_keyword(file_name(path)));
+        // A guess from a name such as `code_test_gen_train.jsonl` does not count.
+        if is_by_name || !has_splits {
+            held_out.retain(|path| {
+                in_held_out_folder(path.strip_prefix(&folder).unwrap_or(path))
+                    || !splits::has_train_keyword(file_name(path))
+            });
+        }
         let advice = format!("append #{}/train", wanted.config.unwrap_or_default());
         self.divide(&readable, &held_out, &advice);
         if wanted.split.is_none() {
-            self.warn_of_held_out_names();
+            self.warn_of_held_out_names(|path| {
+                looks_held_out(path.strip_prefix(&folder).unwrap_or(path))
+            });
         }
         Ok(())
     }
@@ -215,8 +219,8 @@ impl Selection {
         }
     }
 
-    fn warn_of_held_out_names(&mut self) {
-        let files = Vec::from_iter(self.trained.iter().filter(|path| is_named_held_out(path)));
+    fn warn_of_held_out_names(&mut self, is_suspect: impl Fn(&str) -> bool) {
+        let files = Vec::from_iter(self.trained.iter().filter(|path| is_suspect(path)));
         if !files.is_empty() {
             let files = listed(&files);
             self.warnings.push(format!("training files are named like held-out data: {files}"));
@@ -224,6 +228,25 @@ impl Selection {
     }
 }
 
+fn looks_held_out(path: &str) -> bool {
+    is_named_held_out(path) || in_held_out_folder(path)
+}
+
+fn in_held_out_folder(path: &str) -> bool {
+    path.rsplit('/').skip(1).any(splits::is_held_out_folder)
+}
+
+/// Whether a pattern spells out the name or the folder that makes a file look held out.
+fn names_held_out(pattern: &str, path: &str) -> bool {
+    let folders = path.rsplit('/').skip(1).filter(|name| splits::is_held_out_folder(name));
+    let mut names = folders.chain([file_name(path)]);
+    names.any(|name| {
+        let mut parts = pattern.split('/').filter(|part| splits::has_keyword(Path::new(part)));
+        parts.any(|part| glob::Pattern::new(part).is_ok_and(|glob| glob.matches(name)))
+    })
+}
+
+/// By its own name alone.
 fn is_named_held_out(path: &str) -> bool {
     splits::has_keyword(Path::new(path)) && !splits::has_train_keyword(file_name(path))
 }
@@ -284,6 +307,9 @@ mod tests {
     const CARD: &str = "---\nconfigs:\n- config_name: a\n  data_files:\n  - {split: train, path: a/*}\n  \
         - {split: test, path: [a/2.csv, b/2.csv]}\n- {config_name: b, data_dir: b, sep: ;}\n---\n";
 
+    const FOLDERS: &str = "---\nconfigs:\n- config_name: a\n  data_files:\n  \
+        - {split: train, path: '**'}\n  - {split: test, path: a/test/*}\n---\n";
+
     /// The files for training, and after a bar those for validation.
     fn selected(part: &str, files: &str, card: &str) -> Result<(String, Vec<String>), String> {
         let path = format!("owner/name{part}");
@@ -316,6 +342,7 @@ mod tests {
                 "",
                 "train_test/train.csv|train_test/test.csv",
             ),
+            ("#a", "a/1.csv a/test/train.csv", FOLDERS, "a/1.csv|a/test/train.csv"),
             ("#a", numbered, CARD, "a/1.csv|a/2.csv"),
             ("#a/test", numbered, CARD, "a/2.csv b/2.csv|"),
             ("/b", numbered, CARD, "b/1.csv|b/2.csv"),
@@ -323,8 +350,14 @@ mod tests {
         ] {
             assert_eq!(selected(part, files, card).unwrap().0, expected, "{part} of {files}");
         }
-        let error = selected("/a", "a/test.csv a/val.csv", "").unwrap_err();
-        assert!(error.ends_with("as in /a/test.csv"), "{error}");
+        for (part, files) in [
+            ("/a", "a/test.csv a/val.csv"),
+            ("/a", "a/test/0.csv"),
+            ("/dev-tools", "dev-tools/test.csv dev-tools/val.csv"),
+        ] {
+            let error = selected(part, files, "").unwrap_err();
+            assert!(error.contains("only files that are named like held-out data"), "{error}");
+        }
     }
 
     #[test]

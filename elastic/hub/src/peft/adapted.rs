@@ -320,13 +320,14 @@ mod tests {
             let (module, part) = keys::parse(&tensor.fqn).unwrap();
             modules.entry(module.into()).or_default().insert(part, tensor.clone());
         }
-        let settings = Settings::parse(json!({
-            "peft_type": "LORA",
-            "r": 2,
-            "lora_alpha": 3,
-            "use_dora": uses_dora,
-            "trainable_token_indices": [3, 1],
-        }))?;
+        let config = json!({
+                    "peft_type": "LORA",
+                    "r": 2,
+                    "lora_alpha": 3,
+                    "use_dora": uses_dora,
+                    "trainable_token_indices": [3, 1],
+        });
+        let settings = Settings::parse(config.to_string().as_bytes())?;
         Adapted::new(Box::new(base), Rc::new(file), &modules, &settings)
     }
 

@@ -38,11 +38,11 @@ pub(super) enum Part {
 }
 
 /// The module of a tensor in an adapter's file, or the whole tensor's name, as in transformers.
-/// There is none for the vision encoder.
+/// There is none for the vision encoder, or for VeLoRA's state, which only the backward pass uses.
 pub(super) fn parse(key: &str) -> Option<(&str, Part)> {
     let name = key.strip_prefix("base_model.model.").unwrap_or(key);
     let inner = name.strip_prefix("model.").unwrap_or(name);
-    if VISION.iter().any(|part| inner.starts_with(part)) {
+    if VISION.iter().any(|part| inner.starts_with(part)) || name.contains(".lora_velora_") {
         return None;
     }
     let part = PARTS.iter().find_map(|(end, part)| Some((name.strip_suffix(end)?, *part)));

@@ -70,7 +70,7 @@ pub(super) struct Adapter {
 impl Adapter {
     /// Also fetches the `wanted` files of the base model.
     pub(super) fn read(folder: &Path, wanted: Files) -> Result<Self, String> {
-        let settings = Settings::parse(super::read_json(&folder.join(CONFIG_FILE))?)?;
+        let settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
         let name = settings.text(BASE).unwrap_or_default();
         let base = super::locate(name, settings.text("revision"), wanted);
         let base = base.map_err(|why| settings.refusal(BASE, &why))?;
@@ -86,9 +86,12 @@ impl Adapter {
         let file = Rc::new(file.map_err(|error| error.to_string())?);
         let mut modules = BTreeMap::<String, Parts>::new();
         let mut saved_rows = None;
+        // A module of `modules_to_save` is a copy, which is no longer tied.
+        let mut has_copy = false;
         for tensor in file.tensors() {
             match keys::parse(&tensor.fqn) {
                 Some((name, Part::Whole)) if is_vocabulary(&keys::unwrapped(name)) => {
+                    has_copy |= settings.lists("modules_to_save", name.trim_end_matches(".weight"));
                     saved_rows = saved_rows.max(tensor.shape.first().copied());
                 }
                 None | Some((_, Part::Whole)) => {}
@@ -103,7 +106,8 @@ impl Adapter {
             model["vocab_size"] = json!(vocab_size);
         }
         let was_tied = super::is_tied(&model);
-        let head = if was_tied { tied_head(&settings, &mut modules) } else { Head::Unchanged };
+        let head =
+            if was_tied { tied_head(&settings, has_copy, &mut modules) } else { Head::Unchanged };
         model["tie_word_embeddings"] = json!(was_tied && head == Head::Unchanged);
         assets.insert(super::CONFIG_FILE.into(), super::pretty(&model));
         Ok(Self { base, assets, settings, file, modules, vocab_size, was_tied, head })
@@ -135,10 +139,7 @@ fn is_vocabulary(name: &str) -> bool {
 
 /// What becomes of a tied head. It stays tied if it only shares the embedding's trained tokens, and
 /// then leaves `modules`.
-fn tied_head(settings: &Settings, modules: &mut BTreeMap<String, Parts>) -> Head {
-    // A module of `modules_to_save` is a copy, which is no longer tied.
-    let names = ["model.embed_tokens", "transformer.wte", keys::HEAD];
-    let has_copy = names.iter().any(|name| settings.lists("modules_to_save", name));
+fn tied_head(settings: &Settings, has_copy: bool, modules: &mut BTreeMap<String, Parts>) -> Head {
     let has_factors = |(name, parts): (&String, &Parts)| {
         is_vocabulary(name) && !parts.contains_key(&Part::Tokens)
     };

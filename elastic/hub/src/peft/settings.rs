@@ -1,6 +1,10 @@
 //! Reads `adapter_config.json`.
 
 use fancy_regex::Regex;
+use serde::{
+    Deserialize, Deserializer,
+    de::{MapAccess, Visitor},
+};
 use serde_json::Value;
 
 use super::{CONFIG_FILE, keys};
@@ -32,7 +36,9 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn parse(config: Value) -> Result<Self, String> {
+    pub(super) fn parse(file: &[u8]) -> Result<Self, String> {
+        let config = crate::parse(file).map_err(|why| format!("{CONFIG_FILE}: {why}"))?;
+        let text = common::text::decode(file).unwrap_or_default();
         let unsupported = |key| refusal(&config, key, "not supported; merge the adapter with PEFT");
         if config["peft_type"] != "LORA" {
             return Err(unsupported("peft_type"));
@@ -52,16 +58,21 @@ impl Settings {
         let number = |key| {
             positive(&config[key]).ok_or_else(|| refusal(&config, key, "must be a positive number"))
         };
-        let patterns = |key| {
-            patterns(&config[key])
+        let ordered: Patterns = serde_json::from_str(&text).map_err(|why| {
+            format!(
+                "{CONFIG_FILE}: alpha_pattern and rank_pattern must map patterns to numbers: {why}"
+            )
+        })?;
+        let patterns = |key, entries: Option<Entries>| {
+            patterns(&entries.unwrap_or_default())
                 .ok_or_else(|| refusal(&config, key, "must map patterns to positive numbers"))
         };
         let tokens = tokens(&config[TOKENS]);
         Ok(Self {
             alpha: number("lora_alpha")?,
             rank: number("r")?,
-            alphas: patterns("alpha_pattern")?,
-            ranks: patterns("rank_pattern")?,
+            alphas: patterns("alpha_pattern", ordered.alpha_pattern)?,
+            ranks: patterns("rank_pattern", ordered.rank_pattern)?,
             tokens: tokens.ok_or_else(|| refusal(&config, TOKENS, "must list token ids"))?,
             config,
         })
@@ -138,14 +149,42 @@ fn positive(value: &Value) -> Option<f64> {
     value.as_f64().filter(|number| *number > 0.0)
 }
 
-fn patterns(value: &Value) -> Option<Vec<(Regex, f64)>> {
-    if !is_true(value) {
-        return Some(Vec::new());
+/// The settings whose order counts. A [`Value`] would sort them.
+#[derive(Deserialize)]
+struct Patterns {
+    alpha_pattern: Option<Entries>,
+    rank_pattern: Option<Entries>,
+}
+
+#[derive(Default)]
+struct Entries(Vec<(String, Value)>);
+
+impl<'de> Deserialize<'de> for Entries {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
     }
-    let entry = |(pattern, number): (&String, &Value)| {
+}
+
+impl<'de> Visitor<'de> for Entries {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter) -> std::fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(entry) = map.next_entry()? {
+            self.0.push(entry);
+        }
+        Ok(self)
+    }
+}
+
+fn patterns(entries: &Entries) -> Option<Vec<(Regex, f64)>> {
+    let entry = |(pattern, number): &(String, Value)| {
         Some((Regex::new(&format!(r"^(.*\.)?({pattern})$")).ok()?, positive(number)?))
     };
-    value.as_object()?.iter().map(entry).collect()
+    entries.0.iter().map(entry).collect()
 }
 
 fn tokens(value: &Value) -> Option<Vec<(Option<String>, Vec<u32>)>> {

@@ -398,8 +398,8 @@ fn a_step_holds_the_wanted_examples_whatever_their_lengths() {
 #[test]
 fn litgpts_datasets_give_its_records_in_a_new_job() {
     let messages = [("user", "a"), ("assistant", "b"), ("user", "c"), ("assistant", "d")];
-    let chat =
-        json!({"messages": messages.map(|(role, text)| json!({"role": role, "content": text}))});
+    let messages = messages.map(|(role, text)| json!({"role": role, "content": text}));
+    let chat = json!({"messages": messages});
     let mut case = Case::new(CHAT);
     case.config.sft.litgpt_records = Some(LitgptRecords::Deita);
     case.check(chat.clone(), "<user>a.<assistant>«b.»", "");
