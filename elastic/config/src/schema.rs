@@ -327,8 +327,8 @@ schema! {
         /// Other names for the fields of records and messages, as FIELD=COLUMN pairs such as
         /// instruction=question,output=answer.
         columns: NameList = NameList::default(), Anything, Node added;
-        /// Turn the records into those that LitGPT makes of this dataset. --data Deita and --data
-        /// LongForm set it. It has no effect with a training.dataset_reader below 4.
+        /// Convert records as LitGPT does for this dataset, if training.dataset_reader is at least
+        /// 4. --data Deita and LongForm set it.
         litgpt_records: Option<LitgptRecords> = None, Anything, Node added;
     }
     /// Low-rank adapters (LoRA) over frozen weights.
@@ -339,8 +339,8 @@ schema! {
         alpha: f64 = 16.0, Above(0.0, f64::MAX), Identity later;
         /// Dropout probability of an adapter's input.
         dropout: f64 = 0.0, Below(0.0, 1.0), Identity later;
-        /// Linear layers that get adapters, as transformers or torchtitan names them. all-linear is
-        /// all but the output head, routers and routed experts.
+        /// Linear layers that get adapters, as transformers or torchtitan names them. all-linear
+        /// omits the head, routers and routed experts.
         target_modules: NameList = NameList(vec!["q_proj".into(), "v_proj".into()]),
             Anything, Identity later;
         /// Tokens whose rows of the embedding and the output head are trained too, as ids or Python
@@ -416,8 +416,8 @@ schema! {
         /// A prepared dataset or raw files, by path, bucket URL or hf://datasets/OWNER/NAME.
         /// "0.7:web,0.3:code" is a weighted mixture.
         dataset_path: String = "./data".into(), NonEmpty, Node;
-        /// The commits of datasets on the hub, as OWNER/NAME@REVISION=COMMIT, and the version of the
-        /// rules that select their files. A job records them when it starts, so leave this unset.
+        /// The commits of hub datasets, as OWNER/NAME@REVISION=COMMIT, and the rules for their
+        /// files. A job records them, so leave this unset.
         dataset_commits: NameList = NameList::default(), Anything, Node added;
         /// Field or column that holds the text in raw files.
         dataset_text_key: String = "text".into(), NonEmpty, Node;

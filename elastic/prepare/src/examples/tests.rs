@@ -290,7 +290,8 @@ fn a_long_conversation_is_not_rendered_once_for_each_response() {
 fn a_closing_token_splits_a_conversation_only_for_earlier_readers() {
     let mut case = Case::new(&format!("{CHAT}{CLOSING}"));
     let exchange = [say("user", "q"), say("assistant", "a")];
-    let record = json!({"messages": [&exchange[..], &exchange[..]].concat()});
+    let messages = [&exchange[..], &exchange[..]].concat();
+    let record = json!({"messages": messages});
     case.check(record.clone(), "<user>q.<assistant>«a.»<user>q.<assistant>«a.#»", "");
     case.check(weighted(), "<user>q.<assistant>bad.<user>no.<assistant>«a.#»", "");
     case.reader = Reader::Third;
