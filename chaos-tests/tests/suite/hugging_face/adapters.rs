@@ -91,6 +91,8 @@ fn compare(seeds: Range<u64>) {
 #[test]
 fn adapters_and_their_targets_mean_what_they_mean_in_peft() {
     compare(0..10);
+    // An adapter on a tied head, over trained tokens of the embedding.
+    compare(3054..3055);
 }
 
 #[test]

@@ -55,7 +55,13 @@ impl Changes {
             return Err("is not real-valued".into());
         }
         if let Some(rows) = parts.get(&Part::Tokens) {
-            return self.add_tokens(module, rows, settings);
+            self.add_tokens(module, rows, settings)?;
+            if parts.len() == 1 {
+                return Ok(());
+            }
+            if parts.contains_key(&Part::Magnitude) {
+                return Err("has both DoRA and trained tokens: merge it with PEFT".into());
+            }
         }
         let (Some(a), Some(b)) = (parts.get(&Part::A), parts.get(&Part::B)) else {
             return Err("lacks lora_A or lora_B".into());

@@ -70,7 +70,7 @@ pub(super) struct Adapter {
 impl Adapter {
     /// Also fetches the `wanted` files of the base model.
     pub(super) fn read(folder: &Path, wanted: Files) -> Result<Self, String> {
-        let settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
+        let mut settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
         let name = settings.text(BASE).unwrap_or_default();
         let base = super::locate(name, settings.text("revision"), wanted);
         let base = base.map_err(|why| settings.refusal(BASE, &why))?;
@@ -106,8 +106,11 @@ impl Adapter {
             model["vocab_size"] = json!(vocab_size);
         }
         let was_tied = super::is_tied(&model);
-        let head =
-            if was_tied { tied_head(&settings, has_copy, &mut modules) } else { Head::Unchanged };
+        let head = if was_tied {
+            tied_head(&mut settings, has_copy, &mut modules)
+        } else {
+            Head::Unchanged
+        };
         model["tie_word_embeddings"] = json!(was_tied && head == Head::Unchanged);
         assets.insert(super::CONFIG_FILE.into(), super::pretty(&model));
         Ok(Self { base, assets, settings, file, modules, vocab_size, was_tied, head })
@@ -139,7 +142,11 @@ fn is_vocabulary(name: &str) -> bool {
 
 /// What becomes of a tied head. It stays tied if it only shares the embedding's trained tokens, and
 /// then leaves `modules`.
-fn tied_head(settings: &Settings, has_copy: bool, modules: &mut BTreeMap<String, Parts>) -> Head {
+fn tied_head(
+    settings: &mut Settings,
+    has_copy: bool,
+    modules: &mut BTreeMap<String, Parts>,
+) -> Head {
     let has_factors = |(name, parts): (&String, &Parts)| {
         is_vocabulary(name) && !parts.contains_key(&Part::Tokens)
     };
@@ -150,6 +157,15 @@ fn tied_head(settings: &Settings, has_copy: bool, modules: &mut BTreeMap<String,
     if has_copy && !settings.is_on("ensure_weight_tying") {
         Head::BaseEmbedding
     } else if has_copy || has_own_tokens || modules.iter().any(has_factors) {
+        // An adapter on the head lies on top of the embedding's trained tokens.
+        let rows = embedding.and_then(|name| modules[name].get(&Part::Tokens)).cloned();
+        if let (Some(rows), Some(ids)) = (rows, embedding_tokens.map(<[u32]>::to_vec))
+            && !has_copy
+            && !has_own_tokens
+        {
+            settings.add_tokens(keys::HEAD, ids);
+            modules.entry(keys::HEAD.into()).or_default().insert(Part::Tokens, rows);
+        }
         Head::Embedding
     } else {
         modules.retain(|name, _| !keys::is_head(name));

@@ -120,6 +120,11 @@ impl Settings {
         self.tokens.iter().find(|(end, _)| is_own(end)).map(|(_, ids)| ids.as_slice())
     }
 
+    /// Gives a module trained tokens that the file does not list for it.
+    pub(super) fn add_tokens(&mut self, module: &str, ids: Vec<u32>) {
+        self.tokens.push((Some(module.to_owned()), ids));
+    }
+
     /// The least vocabulary that has all trained tokens.
     pub(super) fn least_vocabulary(&self) -> u64 {
         let ids = self.tokens.iter().flat_map(|(_, ids)| ids);
