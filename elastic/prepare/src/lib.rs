@@ -27,7 +27,6 @@ mod reader;
 mod records;
 pub mod script;
 mod shards;
-mod splits;
 mod staging;
 #[cfg(test)]
 mod tests;

@@ -12,6 +12,7 @@ import pytest
 import tomllib
 from commands import (
     AUTO,
+    COMMIT,
     elastic,
     hub_double,
     printed,
@@ -107,6 +108,14 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
     assert "no folder or public dataset" in elastic(f"{tune} some/other", 2)
     for name in ("some/parts#b", "Alpaca2k"):
         assert result(elastic(f"{tune} {name}")) == local
+    folder = f"{tune} hf://datasets/some/parts/b --print-examples"
+    said = elastic(folder)
+    assert "40 examples in" in said and "; 7 held out" in said, said
+    # A job of an earlier release has recorded only the commit, and keeps its files.
+    said = elastic(f"{folder} --training.dataset_commits some/parts@main={COMMIT}")
+    assert "44 examples in" in said and "a new job would train on b/train.jsonl" in said, said
+    monkeypatch.setenv("HF_DATASETS_OFFLINE", "1")
+    assert "HF_DATASETS_OFFLINE is set" in elastic(f"{tune} some/plain", 2)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
     assert "hf download --repo-type dataset some/plain" in elastic(f"{tune} some/plain", 2)
@@ -149,6 +158,12 @@ def test_packing_does_not_select_the_long_factors_of_longrope() -> None:
     line = "finetune phi --data data.jsonl --sft.examples_per_step 16 --print-examples 0"
     length = re.search(r"sequences of (\d+) tokens", elastic(line))
     assert length and int(length[1]) <= 64
+
+    with Path("data.jsonl").open("a") as records:
+        print(json.dumps({"text": "long " * 100}), file=records)
+    # The second run finds the examples in the cache.
+    for _ in range(2):
+        assert "long factors because of 1 example of more than 64 tokens" in elastic(line)
 
 
 def test_the_fine_tuning_starter_trains() -> None:

@@ -6,6 +6,7 @@ mod columns;
 mod encode;
 mod kind;
 mod legacy;
+mod litgpt;
 mod notes;
 mod pack;
 mod record;
@@ -21,7 +22,12 @@ use std::{
 };
 
 use common::print::counted;
-use config::{Config, chat::Prompter, schema::PromptStyle, value::Field};
+use config::{
+    Config,
+    chat::Prompter,
+    schema::{LitgptRecords, PromptStyle},
+    value::Field,
+};
 use datasets::{
     Split,
     examples::{MASKED, STARTS},
@@ -64,6 +70,7 @@ const NOTES_FILE: &str = "records.txt";
 /// Beside the tokens, if all records are plain.
 pub const PLAIN_FILE: &str = "plain";
 const UNSEEN: &str = "sft.columns names";
+const LONG_FACTORS: &str = "the whole job uses LongRoPE's long factors";
 
 /// The settings that the dataset depends on.
 #[derive(Serialize)]
@@ -84,6 +91,8 @@ struct Recipe {
     /// LongRoPE changes its factors beyond this length, which packing alone must not cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     short_context: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    litgpt: Option<LitgptRecords>,
 }
 
 /// How far the sequences may follow the data.
@@ -130,6 +139,7 @@ pub fn prepared(
         batch: Batch::of(config, batch_unit),
         short_context: (config.model.longrope_original_seq_len.map(|it| it as usize))
             .filter(|it| *it < max_len),
+        litgpt: if reader > Reader::Third { config.sft.litgpt_records } else { None },
     };
     let stamp = |inputs: &[Input]| {
         let inputs: Vec<_> = inputs.iter().map(|input| &input.stamp).collect();
@@ -181,6 +191,7 @@ pub fn prepared(
         let (sources, mut lines) = builder.read_all(listing)?;
         let unseen = |column| format!("{UNSEEN} {column:?}, which no record has");
         lines.extend(builder.unseen.iter().map(unseen).chain(builder.notes.lines(max_len)));
+        lines.extend(builder.long_factors_note());
         lines.iter().for_each(|line| note(line));
         builder.check(path)?;
         let lines = [builder.notes.totals()].into_iter().chain(lines);
@@ -192,9 +203,10 @@ pub fn prepared(
         }
         builder.publish(tokenizer, sources, out)
     })?;
-    // Unlike the notes on single records, this one is about a mistake in every run.
+    // Unlike the notes on single records, these are about a mistake in every run.
     if is_cached && let Ok(notes) = std::fs::read_to_string(folder.join(NOTES_FILE)) {
-        notes.lines().filter(|line| line.starts_with(UNSEEN)).for_each(note);
+        let is_repeated = |line: &&str| line.starts_with(UNSEEN) || line.starts_with(LONG_FACTORS);
+        notes.lines().filter(is_repeated).for_each(note);
     }
     Ok(folder)
 }
@@ -246,6 +258,7 @@ impl Builder<'_> {
             return Err(Error::input(&input.path, what));
         };
         let reader = self.forms.reader;
+        let litgpt = self.recipe.litgpt;
         let (is_legacy, mut batch, mut batch_bytes) = (self.legacy.is_some(), Vec::new(), 0);
         let mut push = |place, record, bytes| {
             batch.push((place, record));
@@ -271,7 +284,12 @@ impl Builder<'_> {
             )?;
         } else {
             records::read_objects(table, content, &fields, reader, &mut |place, object, bytes| {
-                push(place, Record::Current(object), bytes)
+                let Some(kind) = litgpt else { return push(place, Record::Current(object), bytes) };
+                let unusable = |why| place.error(&input.path, format!("cannot be used: {why}"));
+                let records = litgpt::records(kind, &object).map_err(unusable)?;
+                records
+                    .into_iter()
+                    .try_for_each(|object| push(place, Record::Current(object), bytes))
             })?;
         }
         self.add(&batch, &input.path, fraction)?;
@@ -340,6 +358,22 @@ impl Builder<'_> {
             }
         }
         Ok(())
+    }
+
+    /// If some examples put all others on the factors that transformers uses only for long ones.
+    fn long_factors_note(&self) -> Option<String> {
+        let short = self.recipe.short_context?;
+        let lengths = || self.spools.iter().flat_map(Spool::lengths);
+        let long = lengths().filter(|length| *length > short).count();
+        let others = lengths().count() - long;
+        (long > 0 && others > 0).then(|| {
+            format!(
+                "{LONG_FACTORS} because of {} of more than {short} tokens, but transformers uses \
+                 the short ones for the other {others}: to truncate the long ones instead, set \
+                 training.seq_len = {short}",
+                counted(long, "example")
+            )
+        })
     }
 
     /// Fails if nothing is left to train on.
