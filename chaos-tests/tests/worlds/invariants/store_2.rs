@@ -42,8 +42,8 @@ pub(super) struct WritersSave {
     had_folder: BTreeSet<usize>,
     /// One of them has lost it, which has turned recovery from quorum loss off.
     is_recovery_off: bool,
-    /// The newest state was saved when the latest partition ended.
-    was_saved_in_partition: bool,
+    /// The latest time at which no step was unsaved.
+    all_saved: Micros,
     /// The messages of all `node_excluded` alerts.
     alerts: String,
 }
@@ -69,7 +69,7 @@ impl WritersSave {
             reclaimed: 0,
             had_folder: BTreeSet::new(),
             is_recovery_off: false,
-            was_saved_in_partition: false,
+            all_saved: 0,
             alerts: String::new(),
         }
     }
@@ -161,7 +161,7 @@ impl Invariant for WritersSave {
             Seen::Announced { event: "node_excluded", message } => self.alerts += message,
             // The claim of this era was under way when a partition healed. Only later steps are lost.
             Seen::EraBegun { .. }
-                if self.was_saved_in_partition
+                if self.all_saved >= self.orders.borrow().cut_until
                     && (1..SLOW_CLAIM)
                         .contains(&world.now().saturating_sub(self.orders.borrow().cut_until)) =>
             {
@@ -216,8 +216,8 @@ impl Invariant for WritersSave {
     fn watch(&mut self, world: &World) -> Result<(), String> {
         let now = world.now();
         self.had_folder.extend((0..world.nodes()).filter(|node| world.can_write(*node)));
-        if now < self.orders.borrow().cut_until {
-            self.was_saved_in_partition = self.newest.is_saved(world);
+        if self.newest.is_saved(world) {
+            self.all_saved = now;
         }
         if !self.is_able(world) {
             self.unable = now;
