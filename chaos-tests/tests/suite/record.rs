@@ -32,7 +32,7 @@ struct Fleet {
 impl Fleet {
     fn new() -> Self {
         let job = Job::fake();
-        job.write("pace", "150000");
+        job.write("pace", "200000");
         let dashboard = addresses(1)[0].to_string();
         let webhook = Server::start();
         Self {
@@ -218,6 +218,19 @@ impl Fleet {
         assert_says(&self.consoles(), &format!("- Resumed from step {saved}."));
     }
 
+    /// The survivor has no leader, and keeps the record itself.
+    fn replace_a_dead_majority(&mut self) {
+        for victim in [self.remove_one(), self.remove_one()] {
+            self.job.kill(&victim);
+        }
+        let capacity = json!({"present": 1, "needed": 2, "wanted": 3});
+        self.agree(json!({"condition": "waiting_for_nodes", "capacity": capacity}));
+        self.start_new();
+        self.train();
+        self.start_new();
+        self.trains_on(3);
+    }
+
     fn replace_a_dead_fleet(&mut self) {
         self.job.wait("a checkpoint", |job| newest_checkpoint(job));
         for name in std::mem::take(&mut self.members) {
@@ -327,6 +340,7 @@ fn campaign_all_views_agree_through_every_kind_of_change() {
         Fleet::replace_a_preempted_node,
         Fleet::replace_a_preempted_fleet,
         Fleet::stop_and_resume,
+        Fleet::replace_a_dead_majority,
         Fleet::replace_a_dead_fleet,
     ]);
 }

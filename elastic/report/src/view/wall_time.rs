@@ -216,7 +216,7 @@ impl<'a> WallTime<'a> {
 
     /// `now` is the time of the job's latest record.
     pub(super) fn finish(&mut self, now: u64) {
-        self.prefer_measured();
+        let later = self.prefer_measured();
         self.incident_count = self.incidents.len();
         self.incidents.drain(..self.incident_count.saturating_sub(MAX_ROWS));
         if let Some(History { incidents: known, founded, .. }) = self.history {
@@ -226,17 +226,15 @@ impl<'a> WallTime<'a> {
             for (kind, micros) in known.accounting().kinds().into_iter().filter(|kind| kind.1 > 0) {
                 *self.accounting.entry(kind).or_default() += micros;
             }
-            let later = self.incidents.iter().filter(|incident| {
-                incident.start >= known.until().0 && incident.end > known.until().0
-            });
             let (failures, changes) = known.counts();
-            self.incident_count = (failures + changes) as usize + later.count();
+            self.incident_count = (failures + changes) as usize + later;
         }
         self.wall_time = self.accounting.values().sum();
     }
 
-    /// Replaces what the logs suggest by the job's own figures.
-    fn prefer_measured(&mut self) {
+    /// Replaces what the logs suggest by the job's own figures. Returns the number of incidents
+    /// that began after the history was written.
+    fn prefer_measured(&mut self) -> usize {
         // The history of an older release has no figures that the logs lack.
         let history = self.history.filter(|history| history.overview().is_some() || self.end == 0);
         let mut measured = std::mem::take(&mut self.measured);
@@ -250,8 +248,15 @@ impl<'a> WallTime<'a> {
             let latest = measured.range(..=logged.end).next_back();
             latest.is_none_or(|(_, known)| known.end < logged.start)
         });
+        let known = self.history.map(|history| &history.incidents);
+        let until = known.map_or(0, |known| known.until().0);
+        // The history's last incident may have been open, and so start where the history ends.
+        let last = known.and_then(|known| known.list().last()).map(|last| last.noticed.0);
+        let later = self.incidents.iter().filter(|logged| logged.start >= until).count()
+            + measured.keys().filter(|noticed| Some(**noticed) > last).count();
         self.incidents.extend(measured.into_values());
         self.incidents.sort_by_key(|incident| incident.start);
+        later
     }
 
     fn continue_to(&mut self, to: u64) {
