@@ -18,8 +18,10 @@ PRETRAIN = (
     "--model.hidden_dim=32 --training.dataset_path=text.txt --training.seq_len=16 "
     "--training.local_batch_size=1 --lr_scheduler.warmup_steps=1 --parallelism.sharding=auto"
 )
-# The protocol's terms, which only the step lines and `elastic events` may use.
-JARGON = re.compile(r"(?m)^(?!step ).*(generation|dp_shard|auto:|agree \d|rebuild \d).*")
+# The protocol's terms, which only the step lines, the wall time and `elastic events` may use.
+JARGON = re.compile(
+    r"(?m)^(?!step |wall time: ).*(generation|dp_shard|auto:|agree \d|rebuild \d).*"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -85,6 +87,10 @@ def test_finetune_answers_in_its_own_flags() -> None:
     assert (
         "the value of --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
     )
+    assert re.search(r"\d response tok/s", said), said
+    [job] = Path().glob("**/nodes")
+    elastic(f"report --out_dir {job.parent} --out page.html")
+    assert '"model":"model"' in Path("page.html").read_text()
     assert follow_advice(said) == 2
     for old, new, expected in [
         (
