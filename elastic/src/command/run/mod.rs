@@ -46,6 +46,7 @@ use job::{
     NodeId,
     failure::FailureKind,
     state::{JobState, Standing},
+    unstable::record::StopCause,
 };
 use transport::control::JoinToken;
 
@@ -58,7 +59,7 @@ use config::{
     schema::{Device, Reduction, Scope, TensorTransport},
 };
 
-use super::{Status, fail, preflight, usage};
+use super::{Status, fail, hold::Hold, preflight, usage};
 use crate::{
     cli::RunArgs,
     console,
@@ -66,11 +67,21 @@ use crate::{
     launch::{
         self, STANDALONE, STANDALONE_CUDA,
         allocation::{self, Allocation, Size},
+        supervisor::{self, Report},
     },
 };
 
 /// Runs this node, or a group of nodes.
 pub(super) fn run(args: RunArgs) -> Status {
+    // Before the driver, the model and the data, which may take minutes.
+    if std::env::var_os(STANDALONE).is_none()
+        && args.config.as_deref().is_none_or(Path::is_file)
+        && let Some(config) = without_script(&args)
+        && let hold = Hold::new(&config.checkpoint_folder())
+        && hold.is_set_promptly()
+    {
+        return hold.refuse().into();
+    }
     let wants_cpu = || without_script(&args).is_some_and(|it| it.elastic.device == Device::Cpu);
     if std::env::var_os(STANDALONE).is_none()
         && let Err(why) = gpus::check_driver(wants_cpu)
@@ -132,6 +143,11 @@ pub(super) fn run(args: RunArgs) -> Status {
         } else {
             unfit::exit(&resolved.config, exit)
         };
+    }
+    // `--fresh` would move a hold aside with its job.
+    let hold = Hold::new(&resolved.config.checkpoint_folder());
+    if args.fresh && hold.is_set() {
+        return hold.refuse().into();
     }
     match args.standalone {
         Some(nodes) => {
@@ -238,6 +254,9 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
     {
         return fail(Exit::Usage, &why).into();
     }
+    if std::env::var_os(STANDALONE).is_none() {
+        supervisor::report(Report::StartedFresh);
+    }
     let download = || initial::prefetch(config).and_then(|()| initial::replace_purged(config));
     let checkpoints = || Some(config.checkpoint_folder());
     if options.founds
@@ -312,7 +331,8 @@ async fn serve(
         Ok(source) => source,
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let wishes = match signals::wishes(preemption, received) {
+    let hold = Hold::new(&options.checkpoint_folder);
+    let wishes = match signals::wishes(preemption, &hold, received) {
         Ok(wishes) => wishes,
         Err(error) => {
             return fail(Exit::Failed, &format!("cannot listen for signals: {error}")).into();
@@ -350,6 +370,9 @@ async fn serve(
         // A node that learned of the end from the ledger holds an outdated state.
         state.take_if(|state| !matches!(state.phase, job::state::Phase::Finished(_)));
     }
+    if stays_out(ended.as_ref().ok(), kind, received) {
+        supervisor::report(Report::StaysOut);
+    }
     let summarize = |path: &PathBuf| summary::write(path, &node, &ended, config, started.elapsed());
     // A missing summary spoils a success, but must not change whether the node is requeued.
     let success = match args.summary.as_ref().map(summarize) {
@@ -383,6 +406,14 @@ async fn serve(
     {
         let advice = format!("Without a reboot, it may then need `elastic readmit {node}`");
         return fail(Status::NodeUnfit, &format!("node {node} has left the job: {why}. {advice}"));
+    }
+    let is_held = match ended.outcome {
+        Outcome::Stopped => hold.was_seen() || hold.is_set_promptly(),
+        Outcome::Left => hold.was_seen(),
+        _ => false,
+    };
+    if is_held {
+        return if alone || ended.speaks { hold.refuse() } else { Exit::Interrupted }.into();
     }
     closing::last_line(&ended, &node).filter(|_| alone).inspect(|line| console::out(line));
     let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);
@@ -418,6 +449,20 @@ async fn serve(
         }
     };
     exit.into()
+}
+
+/// Whether `--restart` must not undo this end, whatever its exit code.
+fn stays_out(ended: Option<&Ended>, kind: FailureKind, received: &signals::Received) -> bool {
+    let job = ended.and_then(|ended| ended.state.as_ref());
+    let has_left = job.is_some() && ended.is_some_and(|ended| ended.outcome == Outcome::Left);
+    let has_failed = ended.is_some_and(|ended| matches!(ended.outcome, Outcome::Failed(..)));
+    let has_failed_to_stop =
+        has_failed && job.is_some_and(|job| job.stop_cause() == Some(StopCause::Request));
+    // One node of a local group does not decide for the others.
+    let is_alone = std::env::var_os(STANDALONE).is_none();
+    received.preempted.get().is_some()
+        || has_failed_to_stop
+        || (is_alone && (received.any() || has_left || kind == FailureKind::Quarantined))
 }
 
 /// Whether nobody asked this node for the stop, so that a scheduler should start it again: it had
