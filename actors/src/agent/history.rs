@@ -68,7 +68,16 @@ impl Shared {
     /// Blocking.
     pub(super) fn read(folder: &Folder) -> Self {
         let history = sidecar::dir(folder).read(HISTORY, observer::MAX_HISTORY_BYTES).ok();
-        let latest = sidecar::read(folder, LAST_STEP);
+        Self::parse(history, sidecar::read(folder, LAST_STEP))
+    }
+
+    /// Tells files that cannot be read from those that are missing or damaged. Blocking.
+    pub(super) fn try_read(folder: &Folder) -> io::Result<Self> {
+        let history = sidecar::read_large(folder, HISTORY, observer::MAX_HISTORY_BYTES)?;
+        Ok(Self::parse(history, sidecar::read_if_present(folder, LAST_STEP)?))
+    }
+
+    fn parse(history: Option<Vec<u8>>, latest: Option<Vec<u8>>) -> Self {
         Self {
             history: history.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
             latest: latest.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
@@ -79,15 +88,7 @@ impl Shared {
 /// The losses that earlier leaders have recorded. A read that may work later is an error, because
 /// the next write replaces them. Blocking.
 fn stored_curve(folder: &Folder, job: JobId) -> io::Result<Curve> {
-    let bytes = match sidecar::try_read(folder, LAST_STEP) {
-        Ok(bytes) => bytes,
-        Err(error)
-            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::FileTooLarge) =>
-        {
-            Vec::new()
-        }
-        Err(error) => return Err(error),
-    };
+    let bytes = sidecar::read_if_present(folder, LAST_STEP)?.unwrap_or_default();
     Ok(match serde_json::from_slice::<(JobId, Latest)>(&bytes) {
         Ok((owner, latest)) if owner == job => latest.curve,
         _ => Curve::default(),
@@ -233,7 +234,9 @@ impl HistoryWriter {
 
     /// `None` unless this node keeps the record.
     fn write_latest(&self, agent: &Agent) -> Option<impl FnOnce() -> io::Result<()> + use<>> {
-        let stored = Arc::clone(&self.tenure.as_ref()?.stored);
+        let tenure = self.tenure.as_ref()?;
+        let stored = Arc::clone(&tenure.stored);
+        let is_recalled = tenure.is_recalled;
         let folder = Arc::clone(&self.folder);
         let job = agent.job().spec.job;
         let last_step = agent.last_step();
@@ -247,7 +250,10 @@ impl HistoryWriter {
                     stored.get_or_init(|| read)
                 }
             };
-            curve.merge(stored);
+            // Once the agent has them, it drops those that a rollback undoes.
+            if !is_recalled {
+                curve.merge(stored);
+            }
             let content = (job, Latest { last_step, overview, curve });
             sidecar::write(&folder, LAST_STEP, &serde_json::to_vec(&content)?)
         })

@@ -35,6 +35,11 @@ pub(super) fn read(folder: &Folder) -> Option<Pulse> {
     codec::decode(&sidecar::read(folder, NAME)?).ok()
 }
 
+/// Tells a pulse that cannot be read from one that is missing or damaged.
+pub(super) fn try_read(folder: &Folder) -> io::Result<Option<Pulse>> {
+    Ok(sidecar::read_if_present(folder, NAME)?.and_then(|bytes| codec::decode(&bytes).ok()))
+}
+
 /// The interval of a repeated request to this folder.
 pub(super) fn paced(folder: &Folder, wanted: Duration) -> Duration {
     if folder.is_bucket() { wanted.max(BUCKET_INTERVAL) } else { wanted }

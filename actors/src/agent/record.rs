@@ -9,6 +9,7 @@ use dcp::Folder;
 use job::{
     JobId, Step,
     incident::History,
+    plan::Timestamp,
     unstable::record::{Condition, Curve, Overview},
 };
 
@@ -38,15 +39,23 @@ impl JobRecord {
     /// Returns `None` if the folder has no job.
     ///
     /// # Errors
-    /// When the ledger cannot be read.
+    /// When the ledger or a file of the record cannot be read.
     pub fn read(folder: &Folder) -> Result<Option<Self>, String> {
         let Some(found) = restart::find(folder, None)? else { return Ok(None) };
         let Some(job) = ledger::owner(folder)? else { return Ok(None) };
         let config = serde_json::from_str(&found.job.config).unwrap_or_default();
-        let end = End::read(folder, found.era);
-        let end = end.filter(|end| !pulse::read(folder).is_some_and(|last| end.is_undone_by(last)));
+        // A file that cannot be read may be the one that says that the job runs, or has ended.
+        let unreadable = |error: std::io::Error| {
+            format!("cannot read the job's record in {}: {error}", folder.root().display())
+        };
+        let mut end = End::try_read(folder, found.era).map_err(unreadable)?;
+        if end.is_some()
+            && let Some(last) = pulse::try_read(folder).map_err(unreadable)?
+        {
+            end.take_if(|end| end.is_undone_by(last));
+        }
         // After `--fresh`, a bucket still has the files of the previous job.
-        let shared = Shared::read(folder);
+        let shared = Shared::try_read(folder).map_err(unreadable)?;
         let mut history = shared.history.filter(|history| history.job == job);
         let latest = shared.latest.filter(|(owner, _)| *owner == job);
         let latest = latest.map(|(_, latest)| latest).unwrap_or_default();
@@ -57,6 +66,11 @@ impl JobRecord {
             Some(newest) => newest.clone(),
             None => unrecorded(&config, history.as_ref(), &latest),
         };
+        // Only a restart makes a later plan.
+        let plan = (overview.era, overview.generation);
+        end.take_if(|end| {
+            end.overview.as_ref().is_some_and(|last| (last.era, last.generation) < plan)
+        });
         match end {
             Some(End { overview: Some(last), .. }) => overview = last,
             Some(End { failure, .. }) => {
@@ -66,13 +80,14 @@ impl JobRecord {
                 overview.since = history.as_ref().map(|history| history.incidents.until());
             }
             // A node has begun the next era, and has not led it yet.
-            None if overview.era < found.era && overview.condition.has_ended() => {
-                overview.set_condition(Condition::Starting, None);
-                overview.capacity.wanted = overview.capacity.wanted.max(overview.capacity.needed);
-                overview.digests = None;
+            None if overview.era < found.era => {
+                overview.mark_restarted();
+                let steps = config["training"]["steps"].as_u64();
+                overview.total_steps = steps.map_or(overview.total_steps, Step);
             }
             None => {}
         }
+        overview.expire_restart(wall_clock());
         overview.era = found.era;
         if overview.checkpoint != found.job.checkpoint {
             overview.checkpoint = found.job.checkpoint;
@@ -82,6 +97,9 @@ impl JobRecord {
             overview.step = overview.step.max(found.job.checkpoint.unwrap_or_default());
         }
         if let Some(step) = found.job.finished {
+            if overview.condition != Condition::Finished {
+                overview.since = None;
+            }
             overview.set_condition(Condition::Finished, None);
             overview.step = step;
         }
@@ -99,7 +117,8 @@ impl JobRecord {
     /// From a node's own copy of the history, if that shows the job's end.
     #[must_use]
     pub fn of_ended(history: History) -> Option<Self> {
-        let overview = history.overview().filter(|last| last.condition.has_ended())?.clone();
+        let mut overview = history.overview().filter(|last| last.condition.has_ended())?.clone();
+        overview.expire_restart(wall_clock());
         Some(Self {
             job: history.job,
             overview,
@@ -108,6 +127,10 @@ impl JobRecord {
             config: serde_json::Value::Null,
         })
     }
+}
+
+fn wall_clock() -> Timestamp {
+    Timestamp(crate::clock::micros(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()))
 }
 
 /// For a job of an older release, or one that has not had a leader yet.

@@ -317,7 +317,17 @@ impl End {
     const NAME: &str = ".ended";
 
     pub(super) fn read(shared: &impl SharedFolder, era: Era) -> Option<Self> {
-        let end: Self = serde_json::from_slice(&shared.read_sidecar(Self::NAME)?).ok()?;
+        Self::parse(&shared.read_sidecar(Self::NAME)?, era)
+    }
+
+    /// Tells a note that cannot be read from one that is missing or damaged.
+    pub(super) fn try_read(folder: &Folder, era: Era) -> std::io::Result<Option<Self>> {
+        let bytes = super::sidecar::read_if_present(folder, Self::NAME)?;
+        Ok(bytes.and_then(|bytes| Self::parse(&bytes, era)))
+    }
+
+    fn parse(bytes: &[u8], era: Era) -> Option<Self> {
+        let end: Self = serde_json::from_slice(bytes).ok()?;
         (end.era == era).then_some(end)
     }
 

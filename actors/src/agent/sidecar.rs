@@ -33,14 +33,45 @@ pub(super) fn read(folder: &Folder, name: &str) -> Option<Vec<u8>> {
     try_read(folder, name).ok()
 }
 
+/// `None` if the file is missing or too large. A read that may work later is an error.
+pub(super) fn read_if_present(folder: &Folder, name: &str) -> io::Result<Option<Vec<u8>>> {
+    if_present(|| try_read(folder, name))
+}
+
+/// The same for a file of up to `limit` bytes.
+pub(super) fn read_large(folder: &Folder, name: &str, limit: u64) -> io::Result<Option<Vec<u8>>> {
+    if_present(|| dir(folder).read(name, limit).map_err(into_io))
+}
+
+fn if_present(read: impl Fn() -> io::Result<Vec<u8>>) -> io::Result<Option<Vec<u8>>> {
+    let result = match read() {
+        // The file was replaced during the read.
+        Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => read(),
+        result => result,
+    };
+    match result {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::FileTooLarge) =>
+        {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 pub(super) fn try_read(folder: &Folder, name: &str) -> io::Result<Vec<u8>> {
     if !folder.is_bucket() {
         // Without `Dir`'s retries: on NFS, the handle of a replaced file stays stale.
         return fs::read(dir(folder).path_of(name));
     }
-    dir(folder).read(name, MAX_BYTES).map_err(|error| match error {
+    dir(folder).read(name, MAX_BYTES).map_err(into_io)
+}
+
+fn into_io(error: dcp::Error) -> io::Error {
+    match error {
         dcp::Error::Io { source, .. } => source,
         dcp::Error::TooLarge { .. } => io::ErrorKind::FileTooLarge.into(),
         error => io::Error::other(error),
-    })
+    }
 }

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use job::{incident::LastStep, plan::Timestamp, state::JobState, storage::StorageError};
+use job::{
+    incident::LastStep, plan::Timestamp, state::JobState, storage::StorageError,
+    unstable::record::Condition,
+};
 use serde_json::json;
 
 use super::core::Agent;
@@ -15,6 +18,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub struct Vitals {
     /// The replicated state. It may be outdated until the job has admitted this process.
     pub state: Arc<JobState>,
+    /// What the job is doing. `state` alone does not show a lost quorum.
+    pub condition: Condition,
     /// Who leads.
     pub leader: Leader,
     /// The latest step of any node since this process started.

@@ -86,6 +86,13 @@ fn stop(agent: &Agent) -> String {
     const IF_COMPLETE: &str =
         "It saves a checkpoint first, if the remaining nodes hold the whole state";
     let job = agent.job();
+    if job.phase == job::state::Phase::Stopping
+        && job.stop_cause() == Some(job::unstable::record::StopCause::Preemption)
+    {
+        return "the job is already saving, because all nodes were preempted. It will want new \
+                nodes, unless you run `elastic stop --hold`"
+            .into();
+    }
     let is_intact =
         job.is_sealed() && job.sealed_members.iter().all(|worker| job.is_current(worker));
     match (agent.has_quorum(), job.spec.checkpoints) {

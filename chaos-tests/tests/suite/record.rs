@@ -378,6 +378,19 @@ fn the_folder_of_an_earlier_release_has_a_status_and_a_page() {
     assert_says(&job.read("report.html"), &format!("\"step\":{},", status["step"]));
 }
 
+#[test]
+fn a_record_with_an_unreadable_file_gives_no_capacity() {
+    for name in [".pulse", ".ended", ".last-step"] {
+        let job = unpack("record-1.tar.gz");
+        let file = job.path(&format!("{FOLDER}/ledger/{name}"));
+        let _ = fs::remove_file(&file);
+        fs::create_dir(&file).unwrap();
+        let said = job.output(&format!("status --json --checkpoint-folder {FOLDER}"), 4);
+        assert_says(&said, "cannot read the job's record");
+        assert!(!said.contains("wanted"), "{said}");
+    }
+}
+
 /// The fixture is a job of three nodes that lost one, and was then preempted.
 #[test]
 fn a_stored_record_outlasts_a_former_leaders_late_write_and_damage() {
@@ -388,7 +401,7 @@ fn a_stored_record_outlasts_a_former_leaders_late_write_and_damage() {
     assert_eq!(status["capacity"], json!({"present": 0, "needed": 2, "wanted": 3}));
     assert_eq!(status["incidents"]["failures"], 1);
     assert!(status["loss"].is_f64() && status["step"] == status["job"]["latest_checkpoint"]);
-    let events = job.output(&format!("events --json --checkpoint-folder {FOLDER}"), 0);
+    let events = job.output(&format!("events --json --checkpoint-folder {FOLDER}"), 4);
     let first: Value = serde_json::from_str(events.lines().next().unwrap()).unwrap();
     assert!(first["pause"]["phases"]["detect"].as_u64() > Some(0), "{first}");
 

@@ -3,13 +3,14 @@
 //! `elastic status`, the page, the console, the alerts and the record in the checkpoint folder all
 //! take these values from an [`Overview`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Era, Generation, NodeId, Step,
     curve::Curve,
+    failure::FailureKind,
     incident::{Doing, History, LastStep, pause::without_layout},
     mesh::Mesh,
     plan::Timestamp,
@@ -19,6 +20,10 @@ use crate::{
 
 /// Characters of a reason that are kept.
 const MAX_REASON: usize = 2000;
+/// How long a job wants nodes after a failure that a restart may mend, in microseconds.
+const RESTART_PATIENCE: u64 = 30 * 60 * 1_000_000;
+/// Of `elastic.max_nodes`. It stands for "no limit", and nobody means to rent that many.
+const DEFAULT_MAX_NODES: u32 = 1024;
 
 /// A job at one moment. It is stored as JSON, where a missing field has its default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,6 +60,12 @@ pub struct Overview {
     pub loss_explosion: Option<crate::explosion::Rise>,
     /// Its nodes.
     pub capacity: Capacity,
+    /// The nodes that it wants whenever it wants any.
+    usable: u32,
+    /// It has failed, and a rollback or `--restart` is expected to start it again.
+    awaits_restart: bool,
+    /// It saves for `elastic stop`.
+    is_stop_requested: bool,
     /// The layout of the newest plan, if that has ranks.
     pub mesh: Option<Mesh>,
     /// Set once it has finished.
@@ -103,7 +114,7 @@ pub struct Capacity {
     pub present: u32,
     /// The fewest with which the job trains.
     pub needed: u32,
-    /// The most that it can use, or 0 if it was stopped, has finished or has failed.
+    /// The most that it can use, or 0 if it was stopped, has finished or has failed for good.
     pub wanted: u32,
 }
 
@@ -170,7 +181,7 @@ impl Overview {
         let capacity = Capacity {
             present: seen.reachable.unwrap_or(active),
             needed: job.spec.min_nodes,
-            wanted: usable_nodes(job),
+            wanted: usable_nodes(job, active),
         };
         let step = current_step(job, seen.last_step.max(job.incidents.last_step()));
         let has_ranks = job.plan.as_ref().is_some_and(|plan| !plan.members.is_empty());
@@ -184,15 +195,25 @@ impl Overview {
             saved_at: job.saved_at(),
             loss_explosion: job.loss_explosion(),
             capacity,
+            usable: capacity.wanted,
             mesh: has_ranks.then(|| job.mesh()),
             ..Self::default()
         };
         overview.add_losses(seen.curve);
         let open = job.incidents().last().filter(|last| last.resumed.is_none());
         let condition = condition(job, capacity, seen.reachable.is_none());
+        let was_told_to_stop = job.stop_cause() == Some(StopCause::Request);
+        overview.is_stop_requested = condition == Condition::Stopping && was_told_to_stop;
+        overview.awaits_restart = match (&job.phase, condition) {
+            (Phase::Failed { final_, .. }, Condition::Failed) => !final_ && !was_told_to_stop,
+            (Phase::Failed { .. }, Condition::Recovering) => true,
+            _ => false,
+        };
         let reason = match (&job.phase, condition) {
             (_, Condition::Training | Condition::Finished) => None,
-            (Phase::Failed { why, .. }, Condition::Failed) => Some(why.clone()),
+            (Phase::Failed { why, .. }, Condition::Failed | Condition::Recovering) => {
+                Some(why.clone())
+            }
             (_, Condition::Stopping | Condition::Stopped | Condition::Preempted) => {
                 Some(stop_reason(job.stop_cause()).to_owned())
             }
@@ -255,14 +276,49 @@ impl Overview {
         if condition.has_ended() || condition == Condition::Silent {
             self.capacity.present = 0;
         }
-        if condition.has_ended() && condition != Condition::Preempted {
+        let wants_none = match condition {
+            Condition::Stopped | Condition::Finished => true,
+            Condition::Failed => !self.awaits_restart,
+            Condition::Silent => self.is_stop_requested,
+            _ => false,
+        };
+        if wants_none {
             self.capacity.wanted = 0;
+        }
+    }
+
+    /// Makes a job that has ended want its nodes again.
+    pub fn want_nodes(&mut self) {
+        self.capacity.wanted = self.capacity.wanted.max(self.usable).max(self.capacity.needed);
+    }
+
+    /// For a reader who finds that a node has begun a later era than this overview's.
+    pub fn mark_restarted(&mut self) {
+        if self.condition.has_ended() || self.condition == Condition::Stopping {
+            self.set_condition(Condition::Starting, None);
+            self.since = None;
+            self.digests = None;
+        }
+        self.awaits_restart = false;
+        self.is_stop_requested = false;
+        self.want_nodes();
+    }
+
+    /// For a reader: a failure that no restart has followed for long is the job's end.
+    pub fn expire_restart(&mut self, now: Timestamp) {
+        if self.awaits_restart && now.0.saturating_sub(self.at.0) > RESTART_PATIENCE {
+            self.awaits_restart = false;
+            if self.condition != Condition::Finished {
+                let reason = self.reason.take();
+                self.set_condition(Condition::Failed, reason);
+            }
         }
     }
 
     /// For a reader who has found no sign of life.
     pub fn mark_silent(&mut self) {
-        if !self.condition.has_ended() {
+        // Between a divergence and its rollback, no node writes a heartbeat.
+        if !self.condition.has_ended() && !self.awaits_restart {
             let reason = format!("its last record says: {}", self.condition.label());
             self.set_condition(Condition::Silent, Some(reason));
             self.since = (self.at.0 > 0).then_some(self.at);
@@ -311,6 +367,7 @@ fn condition(job: &JobState, capacity: Capacity, has_leader: bool) -> Condition 
         job.incidents().last().is_some_and(|last| last.resumed.is_none() && last.failure);
     match (&job.phase, job.incidents.doing()) {
         (Phase::Finished(_), _) => Condition::Finished,
+        (Phase::Failed { .. }, _) if rolls_back(job) => Condition::Recovering,
         (Phase::Failed { final_: true, .. }, _) => Condition::Failed,
         _ if !has_leader && is_short => Condition::WaitingForNodes,
         _ if !has_leader && job.can_start() => Condition::Starting,
@@ -333,7 +390,7 @@ fn condition(job: &JobState, capacity: Capacity, has_leader: bool) -> Condition 
 
 fn stop_reason(cause: Option<StopCause>) -> &'static str {
     match cause {
-        Some(StopCause::Departure) => "all nodes were drained or got a signal",
+        Some(StopCause::Departure) => "all nodes were drained, got a signal or had a fault",
         cause => cause.unwrap_or(StopCause::Request).reason(),
     }
 }
@@ -347,13 +404,35 @@ fn current_step(job: &JobState, last: Option<LastStep>) -> Step {
     trained.max(job.committed).max(job.saved_step())
 }
 
-/// The nodes that `max_nodes` and the global batch leave work for.
-fn usable_nodes(job: &JobState) -> u32 {
+/// Whether the job has diverged, and its nodes return to a checkpoint by themselves.
+fn rolls_back(job: &JobState) -> bool {
+    if job.failure().and_then(FailureKind::divergence).is_none() {
+        return false;
+    }
+    let config: serde_json::Value = serde_json::from_str(&job.spec.config).unwrap_or_default();
+    let training = &config["training"];
+    let skips = training["skip_batches"].as_str().unwrap_or_default().split_terminator(',');
+    (skips.count() as u64) < training["max_rollbacks"].as_u64().unwrap_or(0)
+}
+
+/// The nodes that `max_nodes` and the global batch leave work for, and at least those that train.
+fn usable_nodes(job: &JobState, active: u32) -> u32 {
     let spec = &job.spec;
-    let slots = job.nodes.values().map(|node| node.slots).max().unwrap_or(1).max(1);
-    let workers = spec.max_nodes.saturating_mul(slots);
+    let smallest = job.live_nodes().map(|(_, node)| node.slots).min();
+    let newest = || job.nodes.values().max_by_key(|node| node.incarnation).map(|node| node.slots);
+    let slots = smallest.or_else(newest).unwrap_or(1).max(1);
+    let limit = if spec.max_nodes == DEFAULT_MAX_NODES {
+        let sizes = job.incidents().iter().map(|past| past.mesh_before.len());
+        (sizes.max().unwrap_or(0) as u32).div_ceil(slots).max(active)
+    } else {
+        spec.max_nodes
+    };
+    let workers = limit.max(1).saturating_mul(slots);
     // Without a batch, the first mesh fixes it.
     let mesh =
         job.micro_batches.and_then(|batch| spec.parallel.fit(spec.sharding, workers, Some(batch)));
-    mesh.map_or(0, |mesh| mesh.ranks().div_ceil(slots)).max(spec.min_nodes)
+    let usable = mesh.map_or(active.min(limit), |mesh| mesh.ranks().div_ceil(slots));
+    let members = job.plan.iter().flat_map(|plan| &plan.members);
+    let training = BTreeSet::from_iter(members.map(|member| &member.worker.node));
+    usable.max(training.len() as u32).max(spec.min_nodes)
 }

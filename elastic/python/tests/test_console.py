@@ -87,7 +87,7 @@ def test_finetune_answers_in_its_own_flags() -> None:
     assert (
         "the value of --train.global_batch_size" in said and "--train.lr_warmup_steps = 100" in said
     )
-    assert re.search(r"\d response tok/s", said), said
+    assert re.search(r"\d tok/s \(responses\)", said), said
     [job] = Path().glob("**/nodes")
     elastic(f"report --out_dir {job.parent} --out page.html")
     assert '"model":"model"' in Path("page.html").read_text()

@@ -19,7 +19,7 @@ use crate::exit::Exit;
 
 const NAME: &str = ".hold";
 const TEXT: &str = "Nodes of this job exit until `elastic resume` removes this file.\n";
-/// Names the end of the job after which `elastic resume` has asked for nodes again.
+/// Names the end of the job after which `elastic resume` or a faulty node has asked for nodes.
 const RESUMED: &str = ".resumed";
 const MAX_BYTES: u64 = 1 << 16;
 
@@ -48,14 +48,29 @@ impl Hold {
     /// Makes `job` want nodes again, if it has ended. Returns whether there was a hold.
     pub(super) fn lift(&self, job: Option<&Overview>) -> Result<bool, dcp::Error> {
         let dir = self.dir()?;
-        if let Some(job) = job.filter(|job| job.condition.has_ended()) {
-            dir.replace(RESUMED, end_of(job).as_bytes())?;
+        if let Some(job) = job
+            && (job.condition.has_ended() || job.condition == Condition::Stopping)
+        {
+            self.ask_for_nodes(job)?;
         }
         let exists = dir.exists(NAME)?;
         if exists {
             dir.remove_file(NAME)?;
         }
         Ok(exists)
+    }
+
+    /// Makes `job` want nodes after this end, unless it is on hold.
+    fn ask_for_nodes(&self, job: &Overview) -> Result<(), dcp::Error> {
+        self.dir()?.replace(RESUMED, end_of(job).as_bytes())
+    }
+
+    /// The same for a node that exits, whose fault may be that it cannot write to the folder.
+    pub(super) fn ask_for_nodes_promptly(&self, job: Overview) {
+        let (sender, answer) = std::sync::mpsc::channel();
+        let hold = self.clone();
+        let _ = thread::Builder::new().spawn(move || sender.send(hold.ask_for_nodes(&job).is_ok()));
+        let _ = answer.recv_timeout(TIMEOUT);
     }
 
     /// False if the folder cannot be read.
@@ -73,8 +88,10 @@ impl Hold {
             let named = self.dir().and_then(|dir| dir.read(RESUMED, MAX_BYTES));
             named.is_ok_and(|named| named == end_of(job).as_bytes())
         };
-        if matches!(job.condition, Condition::Stopped | Condition::Failed) && is_resumed() {
-            job.capacity.wanted = job.capacity.needed;
+        if matches!(job.condition, Condition::Stopped | Condition::Failed | Condition::Silent)
+            && is_resumed()
+        {
+            job.want_nodes();
         }
         false
     }

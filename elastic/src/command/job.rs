@@ -79,7 +79,7 @@ impl<'a> Agents<'a> {
         let response = self
             .flags
             .connect(self.dump)
-            .and_then(|remote| self.remote.insert(remote).ask(what).map_err(Absence::Error));
+            .and_then(|remote| self.remote.insert(remote).ask(what).map_err(Absence::NoAnswer));
         response.map_err(|remote| Unanswered { local, remote })
     }
 

@@ -34,6 +34,10 @@ const MAX_SILENCE: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_secs(2);
 /// A bucket bills each request, and the record of a job that trains changes no more often.
 const BUCKET_POLL: Duration = Duration::from_secs(10);
+/// The same for a job that has ended, and may be started again.
+const ENDED_BUCKET_POLL: Duration = Duration::from_secs(60);
+/// How long the page shows a record that can no longer be read.
+const MAX_RECORD_AGE: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn report(args: &ReportArgs, flags: &RemoteArgs) -> Exit {
@@ -174,6 +178,8 @@ struct News {
     live: Option<Overview>,
     /// The latest record, and whether the checkpoint folder showed a sign of life with it.
     record: Option<(JobRecord, bool)>,
+    /// Since when the record cannot be read, and why.
+    unreadable: Option<(Instant, String)>,
 }
 
 impl News {
@@ -185,6 +191,7 @@ impl News {
             doing: None,
             live: None,
             record: None,
+            unreadable: None,
         }
     }
 }
@@ -192,15 +199,28 @@ impl News {
 fn follow_record(folder: Folder, to: watch::Sender<News>) -> io::Result<()> {
     std::thread::Builder::new().spawn(move || {
         while !to.is_closed() {
-            if let Ok(Some(record)) = JobRecord::read(&folder) {
-                let is_running =
-                    !record.overview.condition.has_ended() && remote::is_running(&folder);
-                to.send_modify(|news| {
-                    news.heard = news.heard.max(is_running.then(Instant::now));
-                    news.record = Some((record, is_running));
-                });
+            let no_job = || format!("no job in {}", folder.root().display());
+            let mut bucket_poll = BUCKET_POLL;
+            match JobRecord::read(&folder).and_then(|record| record.ok_or_else(no_job)) {
+                Ok(record) => {
+                    let has_ended = record.overview.condition.has_ended();
+                    if has_ended {
+                        bucket_poll = ENDED_BUCKET_POLL;
+                    }
+                    let is_running = !has_ended && remote::is_running(&folder);
+                    to.send_modify(|news| {
+                        news.heard = news.heard.max(is_running.then(Instant::now));
+                        news.record = Some((record, is_running));
+                        news.unreadable = None;
+                    });
+                }
+                Err(why) => to.send_modify(|news| {
+                    let since =
+                        news.unreadable.take().map_or_else(Instant::now, |(since, _)| since);
+                    news.unreadable = Some((since, why));
+                }),
             }
-            std::thread::sleep(if folder.is_bucket() { BUCKET_POLL } else { POLL });
+            std::thread::sleep(if folder.is_bucket() { bucket_poll } else { POLL });
         }
     })?;
     Ok(())
@@ -254,6 +274,12 @@ fn respond(journal: &mut Journal, news: News, request: &Request<Incoming>) -> ht
     }
     if let Err(error) = journal.refresh() {
         return http::error(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
+    }
+    if let Some((since, why)) = &news.unreadable
+        && since.elapsed() > MAX_RECORD_AGE
+        && !journal.has_logs()
+    {
+        return http::error(StatusCode::SERVICE_UNAVAILABLE, why);
     }
     journal.set_live(news.live);
     let mut silence = news.heard.unwrap_or(news.began).elapsed();

@@ -61,6 +61,8 @@ pub(super) enum Absence {
     PortsClosed,
     /// It is running, but this keeps the request from it.
     Unreachable(String),
+    /// The nodes that were asked have failed to answer, and may have died.
+    NoAnswer(String),
     /// Nothing is known of it.
     Error(String),
 }
@@ -90,6 +92,10 @@ impl RemoteArgs {
         self.checkpoint_folder.is_some() || !self.join.is_empty()
     }
 
+    pub(super) fn names_folder(&self) -> bool {
+        self.checkpoint_folder.is_some()
+    }
+
     /// The checkpoint folder that the flags name, or else the dump folder's.
     pub(super) fn folder(&self, dump: &Path) -> Result<Folder, String> {
         let path = self.checkpoint_folder.clone().unwrap_or_else(|| dump.join("checkpoint"));
@@ -106,7 +112,7 @@ impl RemoteArgs {
         if !self.join.is_empty() {
             let addresses = self.listed().map_err(Absence::Error)?;
             let token = self.token(dump).map_err(Absence::Error)?;
-            return Client::connect(&addresses, &token).await.map_err(Absence::Error);
+            return Client::connect(&addresses, &token).await.map_err(Absence::NoAnswer);
         }
         let folder = self.folder(dump).map_err(Absence::Error)?;
         if self.names_job() {
@@ -154,6 +160,13 @@ impl RemoteArgs {
 fn is_closed(address: &SocketAddr) -> bool {
     let connected = TcpStream::connect_timeout(address, Duration::from_secs(1));
     connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// Whether all of the job's nodes were on this machine, where no firewall closes their ports.
+pub(super) fn is_local(folder: &Folder) -> bool {
+    let addresses = remote::addresses(folder);
+    let is_own = |address: &SocketAddr| std::net::UdpSocket::bind((address.ip(), 0)).is_ok();
+    !addresses.is_empty() && addresses.iter().all(is_own)
 }
 
 fn runtime() -> Result<Runtime, String> {

@@ -109,7 +109,9 @@ fn overview_of(status: &Status, agents: &[Status]) -> Overview {
     // A worker that stands by keeps its last step.
     let workers =
         agents.iter().flat_map(|agent| &agent.workers).filter(|worker| worker.rank.is_some());
-    if let Some(worker) = workers.max_by_key(|worker| worker.step)
+    // After a rollback, a worker reports its old step until it has taken a new one.
+    if overview.condition == Condition::Training
+        && let Some(worker) = workers.max_by_key(|worker| worker.step)
         && let Some(step) = worker.step
     {
         overview.step = job::Step(step);

@@ -201,7 +201,7 @@ fn verdict(job: &Overview, reached: Step) -> Exit {
             Err(format!("the job failed: {}; {kept}", job.reason.as_deref().unwrap_or_default()))
         }
         Condition::Silent => Err(format!("the job's nodes ended without a stop; {kept}")),
-        // It was preempted, or `elastic resume` has followed its stop.
+        // It was preempted, its last node had a fault, or `elastic resume` has followed its stop.
         _ if job.capacity.wanted > 0 => Err(format!(
             "no node runs the job, and {kept}. It still wants nodes: use `elastic stop --hold`"
         )),

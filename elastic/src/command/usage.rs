@@ -23,7 +23,7 @@ pub(super) fn record_gpus(folder: &Path, gpus: usize) {
 
 /// What a job's rate of tokens counts. A fine-tuning job leaves out its prompts by default.
 pub(super) fn rate_unit(config: &Config) -> &'static str {
-    if config.sft.enable && config.sft.mask_prompt { "response tok/s" } else { "tok/s" }
+    if config.sft.enable && config.sft.mask_prompt { "tok/s (responses)" } else { "tok/s" }
 }
 
 /// For a machine with more GPUs than workers.

@@ -319,6 +319,7 @@ impl Agent {
         let cx = &self.cx;
         Vitals {
             state: Arc::clone(&cx.job),
+            condition: self.overview().condition,
             leader: self.leader(),
             last_step: self.stall.last_step(),
             line: self.stall_line(),

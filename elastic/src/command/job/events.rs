@@ -78,7 +78,8 @@ pub(in crate::command) fn run(
                 serde_json::json!({"kind": "incident", "incident": incident, "pause": pause});
             print_line(&line.to_string());
         }
-        return Exit::Finished;
+        // As with `status`, the exit code says that no node has answered.
+        return Exit::NoJob;
     }
     if records.iter().any(|line| line.starts_with(&format!("{{\"kind\":\"{}\"", appender::GAP))) {
         eprintln!(

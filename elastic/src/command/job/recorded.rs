@@ -38,8 +38,10 @@ impl Unanswered {
     /// Reads the job's record, and finds out whether it has fallen silent.
     pub(in crate::command) fn look_up(self, dump: &Path, flags: &RemoteArgs) -> Recorded {
         let without_record = |why| Recorded::new(why, None);
-        if let Absence::Error(why) = self.remote {
-            return without_record(why);
+        match self.remote {
+            Absence::Error(why) => return without_record(why),
+            Absence::NoAnswer(why) if !flags.names_folder() => return without_record(why),
+            _ => {}
         }
         let folder = match flags.folder(dump) {
             Ok(folder) => folder,
@@ -55,9 +57,10 @@ impl Unanswered {
         };
         let unreachable = match self.remote {
             Absence::Unreachable(why) => Some(why),
+            Absence::NoAnswer(why) => remote::is_running(&folder).then_some(why),
             // From another network, the addresses of a running job may refuse connections too.
             Absence::PortsClosed
-                if flags.names_job()
+                if (flags.names_job() || !remote::is_local(&folder))
                     && !record.overview.condition.has_ended()
                     && remote::is_running(&folder) =>
             {

@@ -383,6 +383,16 @@ async fn serve(
         Ok(ended) => ended,
         Err(why) => return fail(refused.unwrap_or(Exit::Usage.into()), &why),
     };
+    // Nobody asked for a stop that this node's fault has caused, so the job needs a replacement.
+    let is_faulty = received.dead_gpu.get().is_some()
+        || matches!(ended.outcome, Outcome::Fenced(_) | Outcome::Refused(_));
+    if is_faulty
+        && let Some(state) = &ended.state
+        && state.phase == job::state::Phase::Stopped
+        && state.stop_cause() == Some(StopCause::Departure)
+    {
+        hold.ask_for_nodes_promptly(job::unstable::record::Overview::of(state));
+    }
     // The launcher of a group speaks for its nodes.
     let alone = std::env::var_os(STANDALONE).is_none();
     if ended.speaks {

@@ -30,8 +30,24 @@ const LISTED: usize = 20;
 pub(super) struct Recoveries {
     /// A cause that waits for its outcome, and when to print it without.
     held: Option<(Line, Instant)>,
-    /// Whether a cause of the current incident has been printed.
-    has_printed: bool,
+    reported: Reported,
+}
+
+/// What has been said of the current incident.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Reported {
+    #[default]
+    Nothing,
+    /// A cause without an alert, such as the first plan after a lost quorum.
+    Line,
+    /// A cause, with a `failure` alert.
+    Alert,
+}
+
+impl Reported {
+    fn add(&mut self, line: &Line) {
+        *self = (*self).max(if line.alerts.is_empty() { Self::Line } else { Self::Alert });
+    }
 }
 
 /// A line for the console.
@@ -67,7 +83,7 @@ impl Recoveries {
                 if leads && open.is_some() && trains && !mesh.is_empty() && !is_restart {
                     self.held = Some((line, Instant::now() + PATIENCE));
                 } else if leads {
-                    self.has_printed = true;
+                    self.reported.add(&line);
                     lines.push(line);
                 }
                 lines
@@ -80,11 +96,11 @@ impl Recoveries {
             }
             Event::Resumed { incident, pause, .. } => {
                 let held = self.held.take().map(|(line, _)| line);
-                let has_printed = std::mem::take(&mut self.has_printed);
+                let reported = std::mem::take(&mut self.reported);
                 match incident {
                     Some(incident) if leads => {
                         let pause = pause.unwrap_or_else(|| Pause::estimate(incident));
-                        Vec::from_iter(last_line(incident, pause, held, has_printed))
+                        Vec::from_iter(last_line(incident, pause, held, reported))
                     }
                     _ => Vec::from_iter(held),
                 }
@@ -104,7 +120,7 @@ impl Recoveries {
     /// The cause that has not been printed yet.
     pub(super) fn release(&mut self) -> Option<Line> {
         let (line, _) = self.held.take()?;
-        self.has_printed = true;
+        self.reported.add(&line);
         Some(line)
     }
 }
@@ -147,16 +163,17 @@ fn last_line(
     incident: &Incident,
     pause: Pause,
     held: Option<Line>,
-    has_printed: bool,
+    reported: Reported,
 ) -> Option<Line> {
     if was_requested(incident, pause.stop) && incident.steps_redone == 0 {
         return held;
     }
     let holds_failure = held.as_ref().is_some_and(|held| !held.alerts.is_empty());
-    let cause = unprinted_cause(incident, held.map(|held| held.text), has_printed);
+    let cause =
+        unprinted_cause(incident, held.map(|held| held.text), reported != Reported::Nothing);
     let text = format!("{cause} {}", outcome(incident, pause));
     let redone = incident.steps_redone;
-    let event = match (incident.failure && redone == 0, has_printed) {
+    let event = match (incident.failure && redone == 0, reported == Reported::Alert) {
         _ if holds_failure => Some("failure"),
         // Without a quorum, there was no leader to report it.
         (true, false) => Some("failure"),
@@ -280,16 +297,17 @@ mod tests {
 
     #[test]
     fn a_failure_has_one_alert_for_its_cause_and_its_outcome_reaches_the_webhook() {
-        for (steps_redone, is_held, has_printed, expected) in [
-            (0, true, false, &["failure"][..]),
-            (0, false, false, &["failure"]),
-            (0, false, true, &["recovered"]),
-            (2, true, false, &["failure", "rollback"]),
-            (2, false, true, &["rollback"]),
+        for (steps_redone, is_held, reported, expected) in [
+            (0, true, Reported::Nothing, &["failure"][..]),
+            (0, false, Reported::Nothing, &["failure"]),
+            (0, false, Reported::Line, &["failure"]),
+            (0, false, Reported::Alert, &["recovered"]),
+            (2, true, Reported::Nothing, &["failure", "rollback"]),
+            (2, false, Reported::Alert, &["rollback"]),
         ] {
             let incident = Incident { steps_redone, ..rollback() };
             let held = is_held.then(|| Line::new("! lost node x".into(), Some("failure")));
-            let line = last_line(&incident, Pause::estimate(&incident), held, has_printed).unwrap();
+            let line = last_line(&incident, Pause::estimate(&incident), held, reported).unwrap();
             assert_eq!(Vec::from_iter(line.alerts.iter().map(|(event, _)| *event)), expected);
             assert!(line.alerts.iter().all(|(_, message)| message.ends_with(unmarked(&line.text))));
         }

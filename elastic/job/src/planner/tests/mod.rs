@@ -22,6 +22,7 @@ use crate::{
 
 mod absence;
 mod agreement;
+mod capacity;
 mod ending;
 mod exclusion;
 mod failures;

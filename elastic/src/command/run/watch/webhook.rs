@@ -55,7 +55,9 @@ impl Alert {
     /// An agent may have something to say before its first vitals.
     fn of_agent(event: &'static str, message: String, vitals: Option<&Vitals>) -> Self {
         match vitals {
-            Some(vitals) => Self::new(event, message, &vitals.state),
+            Some(vitals) => {
+                Self { condition: vitals.condition, ..Self::new(event, message, &vitals.state) }
+            }
             None => {
                 Self { event, job: String::new(), step: 0, condition: Condition::Starting, message }
             }
@@ -63,7 +65,7 @@ impl Alert {
     }
 
     fn now(event: &'static str, message: String, vitals: &Vitals) -> Self {
-        let alert = Self::new(event, message, &vitals.state);
+        let alert = Self::of_agent(event, message, Some(vitals));
         Self { step: vitals.last_step.map_or(alert.step, |last| last.step.0), ..alert }
     }
 }
@@ -108,7 +110,8 @@ impl Alerts {
 
     /// The job ends on this node without a commit that says so.
     pub(super) fn on_local_failure(&self, why: &str, state: &JobState) {
-        self.outbox.push(Alert::new("failed", format!("the job failed: {why}"), state));
+        let alert = Alert::new("failed", format!("the job failed: {why}"), state);
+        self.outbox.push(Alert { condition: Condition::Failed, ..alert });
     }
 
     pub(super) fn closer(&self) -> Closer {

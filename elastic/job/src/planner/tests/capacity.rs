@@ -1,0 +1,63 @@
+//! The nodes that a job wants, by which a script scales its group (OBS-2).
+
+use super::*;
+use crate::overview::{Condition, Overview};
+
+const MINUTE: u64 = 60_000_000;
+
+fn three_nodes(max_nodes: u32) -> World {
+    let mut world = World::training(3, |spec| spec.max_nodes = max_nodes);
+    world.state.micro_batches = Some(48);
+    world
+}
+
+fn summary(job: &Overview) -> (Condition, u32) {
+    (job.condition, job.capacity.wanted)
+}
+
+#[test]
+fn a_failure_keeps_the_nodes_for_a_while_if_a_restart_or_a_rollback_follows() {
+    let divergence = crate::divergence::Divergence { first: Step(9), last: Step(10) };
+    let diverged = Some(crate::failure::FailureKind::Diverged(divergence));
+    for (final_, kind, skips, expected) in [
+        (false, None, "", (Condition::Failed, 4)),
+        (true, None, "", (Condition::Failed, 0)),
+        (true, diverged, "5:1", (Condition::Recovering, 4)),
+        (true, diverged, "5:1,7:1", (Condition::Failed, 0)),
+    ] {
+        let mut state = three_nodes(4).state;
+        let config = serde_json::json!({"training": {"max_rollbacks": 2, "skip_batches": skips}});
+        state.spec.config = config.to_string();
+        state.execute(Command::Fail { why: "error".into(), final_, at: Timestamp(MINUTE), kind });
+        let mut job = Overview::of(&state);
+        job.mark_silent();
+        job.expire_restart(Timestamp(job.at.0 + 29 * MINUTE));
+        assert_eq!(summary(&job), expected);
+        job.expire_restart(Timestamp(job.at.0 + 31 * MINUTE));
+        assert_eq!(summary(&job), (Condition::Failed, 0));
+        job.mark_restarted();
+        assert_eq!(summary(&job), (Condition::Starting, 4));
+    }
+}
+
+#[test]
+fn a_job_that_dies_while_it_saves_for_a_stop_wants_no_nodes() {
+    let mut state = three_nodes(4).state;
+    state.execute(Command::StopJob { at: Timestamp(MINUTE) });
+    let mut job = Overview::of(&state);
+    assert_eq!(summary(&job), (Condition::Stopping, 4));
+    job.mark_silent();
+    assert_eq!(summary(&job), (Condition::Silent, 0));
+}
+
+#[test]
+fn a_job_wants_the_nodes_that_train_and_no_more_unless_it_has_a_limit() {
+    let wanted = |world: &World| Overview::of(&world.state).capacity.wanted;
+    assert_eq!(wanted(&three_nodes(1024)), 3);
+    let mut world = three_nodes(4);
+    let mut large = world.state.nodes[&id(1)].clone();
+    large.slots = 48;
+    large.standing = crate::state::Standing::Gone("lost".into());
+    world.state.nodes.insert(id(9), large);
+    assert_eq!(wanted(&world), 4);
+}
