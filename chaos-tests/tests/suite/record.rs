@@ -32,7 +32,7 @@ struct Fleet {
 impl Fleet {
     fn new() -> Self {
         let job = Job::fake();
-        job.write("pace", "150000");
+        job.write("pace", "200000");
         let dashboard = addresses(1)[0].to_string();
         let webhook = Server::start();
         Self {
@@ -218,6 +218,19 @@ impl Fleet {
         assert_says(&self.consoles(), &format!("- Resumed from step {saved}."));
     }
 
+    /// The survivor has no leader, and keeps the record itself.
+    fn replace_a_dead_majority(&mut self) {
+        for victim in [self.remove_one(), self.remove_one()] {
+            self.job.kill(&victim);
+        }
+        let capacity = json!({"present": 1, "needed": 2, "wanted": 3});
+        self.agree(json!({"condition": "waiting_for_nodes", "capacity": capacity}));
+        self.start_new();
+        self.train();
+        self.start_new();
+        self.trains_on(3);
+    }
+
     fn replace_a_dead_fleet(&mut self) {
         self.job.wait("a checkpoint", |job| newest_checkpoint(job));
         for name in std::mem::take(&mut self.members) {
@@ -327,6 +340,7 @@ fn campaign_all_views_agree_through_every_kind_of_change() {
         Fleet::replace_a_preempted_node,
         Fleet::replace_a_preempted_fleet,
         Fleet::stop_and_resume,
+        Fleet::replace_a_dead_majority,
         Fleet::replace_a_dead_fleet,
     ]);
 }
@@ -364,6 +378,19 @@ fn the_folder_of_an_earlier_release_has_a_status_and_a_page() {
     assert_says(&job.read("report.html"), &format!("\"step\":{},", status["step"]));
 }
 
+#[test]
+fn a_record_with_an_unreadable_file_gives_no_capacity() {
+    for name in [".pulse", ".ended", ".last-step"] {
+        let job = unpack("record-1.tar.gz");
+        let file = job.path(&format!("{FOLDER}/ledger/{name}"));
+        let _ = fs::remove_file(&file);
+        fs::create_dir(&file).unwrap();
+        let said = job.output(&format!("status --json --checkpoint-folder {FOLDER}"), 4);
+        assert_says(&said, "cannot read the job's record");
+        assert!(!said.contains("wanted"), "{said}");
+    }
+}
+
 /// The fixture is a job of three nodes that lost one, and was then preempted.
 #[test]
 fn a_stored_record_outlasts_a_former_leaders_late_write_and_damage() {
@@ -374,7 +401,7 @@ fn a_stored_record_outlasts_a_former_leaders_late_write_and_damage() {
     assert_eq!(status["capacity"], json!({"present": 0, "needed": 2, "wanted": 3}));
     assert_eq!(status["incidents"]["failures"], 1);
     assert!(status["loss"].is_f64() && status["step"] == status["job"]["latest_checkpoint"]);
-    let events = job.output(&format!("events --json --checkpoint-folder {FOLDER}"), 0);
+    let events = job.output(&format!("events --json --checkpoint-folder {FOLDER}"), 4);
     let first: Value = serde_json::from_str(events.lines().next().unwrap()).unwrap();
     assert!(first["pause"]["phases"]["detect"].as_u64() > Some(0), "{first}");
 
