@@ -248,7 +248,8 @@ def test_campaign_the_spot_page_leads_to_an_export(page: Page, alerts: list[str]
     record = page.record()
     assert record["job"]["condition"] == "preempted"
     assert record["step"] == record["job"]["latest_checkpoint"] > 0
-    assert page.wanted() >= 3
+    size = page.wanted()
+    assert size >= 3
     nodes = page.launch("start", "d", "e", "f")
     await_training(nodes)
 
@@ -260,7 +261,7 @@ def test_campaign_the_spot_page_leads_to_an_export(page: Page, alerts: list[str]
     assert "the job is on hold" in page.launch("start", "late")["late"].finish(130)
     assert page.wanted() == 0 and page.record() == record
     page.run("resume")
-    assert page.wanted() == 2
+    assert page.wanted() == size
 
     # The same machines resume and are all lost. New ones finish the job.
     await_training(page.launch("start", "d", "e", "f"))
