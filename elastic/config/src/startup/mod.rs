@@ -15,6 +15,7 @@ use std::{
 
 use contents::Contents;
 pub use contents::{aside, latest_aside};
+use dcp::Folder;
 pub use note::Note;
 use note::Skipped;
 pub use position::Position;
@@ -68,9 +69,10 @@ impl Start {
     }
 
     /// Where a job without a checkpoint of its own gets its first one. It is never a `Resume`.
-    #[must_use]
-    pub fn read_initial(config: &Config) -> Self {
-        Self::initial(config, &Folders::default())
+    /// `folder` is its checkpoint folder, which must be readable.
+    pub fn read_initial(config: &Config, folder: &Folder) -> Result<Self, String> {
+        let own = OnceLock::from(Contents::read(folder)?);
+        Ok(Self::initial(config, &Folders { own, ..Folders::default() }))
     }
 
     pub(super) fn decide(config: &Config, is_fresh: bool, folders: &Folders) -> Self {

@@ -34,7 +34,7 @@ use crate::{
 /// Copies what the job of this configuration starts from into a stage of `folder`.
 pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, String> {
     let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
-    let start = Start::read_initial(&config);
+    let start = Start::read_initial(&config, folder)?;
     let batch = || config.micro_batches().or_else(|| start.micro_batches(&config));
     if let Start::Adopt(_) = start {
         if inherits(&config, folder)? {
