@@ -691,7 +691,7 @@ schema! {
         /// Create the NCCL communicators for a join or a departure while the old mesh still trains.
         background_connect: bool = JobSettings::DEFAULT.background_connect, Anything, Job added;
         /// Joining nodes stand by until they add this many percent to the ranks, or until the mesh
-        /// changes anyway. It is the --min-growth of `elastic torchrun`.
+        /// changes anyway. See `torchrun --min-growth`.
         min_growth: u32 = JobSettings::DEFAULT.min_growth, Integers(0, 10_000), Job added;
         /// auto tests links between nodes after an NCCL failure or a slowdown. always also tests
         /// all of them before each mesh trains.

@@ -330,7 +330,8 @@ impl Leader {
     #[doc(hidden)]
     #[must_use]
     pub fn standbys(&self, state: &JobState) -> Vec<crate::unstable::Standby> {
-        planner::standbys::standbys(state, &self.observed(&JobSettings::DEFAULT))
+        let settings = JobSettings::parse(&state.spec.config);
+        planner::standbys::standbys(state, &self.observed(&settings))
     }
 
     /// Takes `unresponsive` of the heartbeat that was just accepted.

@@ -179,7 +179,7 @@ async fn leave(signal: Signal, folder: PathBuf, grace: Duration, wish: mpsc::Sen
 
 fn describe(notice: Notice, last_call: Duration, min_growth: u32) -> Option<String> {
     match notice {
-        Notice::Joined { state } if min_growth > 0 && state.is_sealed() => Some(format!(
+        Notice::Joined { .. } if min_growth > 0 => Some(format!(
             "a running script takes further nodes once they add {min_growth}% (--min-growth), or \
              when it restarts"
         )),
