@@ -85,7 +85,11 @@ impl Arrival<'_> {
             Phase::Finished(_) => found.era == stored.era,
             _ if found.era > stored.era && found.has_ended => false,
             // RES-1: if no node outlived the stop, the old group would only complete it and exit.
-            Phase::Stopping => false,
+            // But a crash must not undo a stop, and survivors that cannot start an era write no
+            // heartbeat, so they would be taken for dead.
+            Phase::Stopping if stored.reforming.automatic && !self.policy.is_automatic_start() => {
+                false
+            }
             _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
         };
         // The nodes of a finished job exit before they elect a leader, who would do this.

@@ -61,6 +61,12 @@ pub trait Policy: Send + Sync {
         )
     }
 
+    /// Whether a launcher has restarted this node, rather than a user.
+    #[doc(hidden)]
+    fn is_automatic_start(&self) -> bool {
+        false
+    }
+
     /// Refuses a node whose settings are outdated by the time that it enters the job.
     #[doc(hidden)]
     fn check_entry(&self) -> Result<(), String> {

@@ -1,7 +1,9 @@
 //! `elastic run --restart`, `stop --wait`, `stop --hold` and `resume`.
 
-use std::fs;
+use std::{fs, process::Stdio};
 
+use actors::breakpoint::{self, Point};
+use chaos_tests::fake;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -62,6 +64,27 @@ fn restart_follows_a_crash_but_no_drain_or_signal_and_starts_fresh_once() {
     job.run(&["a"], "--restart --checkpoint.interval 2", 0);
     assert_eq!(job.digest("a"), quiet().state);
     job.run(&["c"], "--restart --training.steps none", 2);
+}
+
+#[test]
+fn res_1_an_automatic_restart_does_not_undo_a_stop() {
+    for launcher in ["--standalone 1", "--restart --node-id n1 --listen 127.0.0.1:0"] {
+        let mut job = slow_job();
+        let saving = Point::StopSaving.name();
+        job.write(saving, "");
+        let mut command = job.elastic(&format!("run job.toml {NO_SAVES} {launcher}"));
+        command.env(breakpoint::VARIABLE, job.path(""));
+        command.env(fake::PACE, job.path("pace"));
+        command.stdout(Stdio::null()).stderr(fs::File::create(job.path("n1.out")).unwrap());
+        job.spawn("n1", &mut command);
+        job.trains(&["n1"]);
+        let node = agent(&job, "n1");
+        job.output("stop", 0);
+        job.wait("the save", |job| (!job.read(saving).is_empty()).then_some(()));
+        kill(node, Signal::SIGKILL).unwrap();
+        fs::remove_file(job.path(saving)).unwrap();
+        assert_says(&job.exit(&["n1"], 130), "restarting it");
+    }
 }
 
 #[test]

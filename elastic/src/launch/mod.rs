@@ -17,6 +17,9 @@ pub(crate) use standalone::standalone;
 /// Set for the nodes of a standalone group: their launcher speaks for them.
 pub(crate) const STANDALONE: &str = "ELASTIC_STANDALONE";
 
+/// Set for a node that `--standalone` or `--restart` has started again.
+pub(crate) const RESTARTED: &str = "ELASTIC_RESTARTED";
+
 /// The number of nodes in a standalone group.
 const STANDALONE_NODES: &str = "ELASTIC_STANDALONE_NODES";
 

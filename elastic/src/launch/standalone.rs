@@ -214,6 +214,9 @@ impl Group<'_> {
         if index == 0 && self.nodes[0].starts == 0 {
             command.env(super::STANDALONE_OPENS, "1");
         }
+        if self.nodes[index].starts > 0 {
+            command.env(super::RESTARTED, "1");
+        }
         // Other users can read the arguments of a process.
         command.env("ELASTIC_TOKEN", &self.token);
         if args.token.is_none() {

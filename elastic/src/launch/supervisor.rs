@@ -17,7 +17,7 @@ use std::{
 use clap::{Arg, ArgAction, ArgMatches};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{die_with_launcher, interrupts};
+use super::{RESTARTED, die_with_launcher, interrupts};
 use crate::{
     cli::RunArgs,
     command::{Status, fail},
@@ -109,9 +109,11 @@ fn run() -> io::Result<Status> {
     rustix::io::ioctl_fionbio(&reader, true)?;
     let mut restarts = Restarts::default();
     let mut resumes = false;
+    let mut is_restart = false;
     loop {
         let started = Instant::now();
-        let exit = wait(spawn(&writer, resumes)?)?;
+        let exit = wait(spawn(&writer, resumes, is_restart)?)?;
+        is_restart = true;
         let reports = read_reports(&mut reader);
         resumes |= reports.contains(&(Report::StartedFresh as u8));
         let status = status_of(exit);
@@ -141,7 +143,7 @@ fn run() -> io::Result<Status> {
     }
 }
 
-fn spawn(pipe: &PipeWriter, resumes: bool) -> io::Result<Child> {
+fn spawn(pipe: &PipeWriter, resumes: bool, is_restart: bool) -> io::Result<Child> {
     // This very program, even if its file was replaced meanwhile.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("elastic").args(env::args_os().skip(1));
@@ -150,6 +152,9 @@ fn spawn(pipe: &PipeWriter, resumes: bool) -> io::Result<Child> {
         true => command.env(RESUMES, "1"),
         false => command.env_remove(RESUMES),
     };
+    if is_restart {
+        command.env(RESTARTED, "1");
+    }
     die_with_launcher(&mut command);
     command.spawn()
 }

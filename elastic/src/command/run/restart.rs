@@ -209,6 +209,10 @@ impl Policy for Restart {
         Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
     }
 
+    fn is_automatic_start(&self) -> bool {
+        std::env::var_os(crate::launch::RESTARTED).is_some()
+    }
+
     fn check_entry(&self) -> Result<(), String> {
         dataset::other_commit(&self.resolved).map_or(Ok(()), Err)
     }
