@@ -241,6 +241,8 @@ fn complete(
 ) -> Result<(), String> {
     let (keys, notes) = translate(flags, &run.keys())?;
     notes.iter().for_each(|note| console::err(&format!("elastic: note: {note}")));
+    // LitGPT's `num_nodes: 1` does not count.
+    let has_min_nodes = run.keys().iter().any(|key| key.starts_with("--elastic.min_nodes"));
     run.overrides.extend(keys);
     let counts_nodes = |key: &String| {
         key.starts_with("--elastic.m") && key.contains("_nodes") && !key.ends_with("=1")
@@ -254,9 +256,8 @@ fn complete(
         || run.tensor_port.is_some();
     // `--nodes 1` also trains alone where the scheduler's variables are invalid.
     let is_alone = run.keys().iter().any(|key| key == "--elastic.max_nodes=1");
-    let has_min_nodes = run.keys().iter().any(|key| key.starts_with("--elastic.min_nodes"));
     let is_scheduled = || {
-        launch::allocation::is_one_of_many(has_min_nodes && !is_alone)
+        launch::allocation::is_one_of_many(has_min_nodes && run.token.is_some() && !is_alone)
             .or_else(|why| is_alone.then_some(false).ok_or(why))
     };
     if run.standalone.is_none() && !has_peers && !is_scheduled()? {

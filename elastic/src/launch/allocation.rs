@@ -4,7 +4,7 @@
 use std::{fs, net::IpAddr, path::Path};
 
 use actors::agent::Script;
-use config::{Config, Resolved};
+use config::{Config, Origin, Resolved};
 
 use super::{STANDALONE_NODES, hints::Hint, slurm};
 use crate::cli::RunArgs;
@@ -47,17 +47,17 @@ pub(crate) struct Size {
     pub(crate) source: String,
 }
 
-/// Whether a scheduler started this process on several nodes. `has_min_nodes` says whether
-/// `elastic.min_nodes` is set.
-pub(crate) fn is_one_of_many(has_min_nodes: bool) -> Result<bool, String> {
-    let is_hinted = has_min_nodes && hint(&variable).is_some();
+/// Whether a scheduler started this process on several nodes. `follows_hint` says whether the
+/// command has both `--min-nodes` and a token.
+pub(crate) fn is_one_of_many(follows_hint: bool) -> Result<bool, String> {
+    let is_hinted = follows_hint && hint(&variable).is_some();
     Ok(Allocation::of_scheduler(0, &variable)?.size.is_some() || is_hinted)
 }
 
-/// The nodes that a scheduler has started this process on.
-pub(crate) fn scheduled_nodes(has_min_nodes: bool) -> Option<u32> {
-    let hinted = if has_min_nodes { hint(&variable).map(|hint| hint.size) } else { None };
-    Some(Allocation::of_scheduler(0, &variable).ok()?.size.or(hinted)?.nodes)
+/// The nodes that a scheduler has started this process on. A [`Hint`] does not count: nodes that
+/// join by hand ignore it, and must pack their examples as the others do.
+pub(crate) fn scheduled_nodes() -> Option<u32> {
+    Some(Allocation::of_scheduler(0, &variable).ok()?.size?.nodes)
 }
 
 /// What to tell a node that trains alone only for lack of `--min-nodes`.
@@ -132,11 +132,16 @@ impl Allocation {
             && let Some(hint) = hint(env)
         {
             let meets_in_bucket = on_bucket && args.token.is_some();
-            if is_set("elastic.min_nodes") {
-                return Ok(found.with_hint(hint, port, meets_in_bucket, args.token.is_some()));
-            }
-            if !meets_in_bucket {
-                found.notes.push(hint.note());
+            match (asks_for_nodes(resolved), args.token.is_some()) {
+                (true, true) => return Ok(found.with_hint(hint, port, meets_in_bucket)),
+                // It could join nobody, but the others may be given its join line.
+                (true, false) => found.notes.push(format!(
+                    "{} says that this node is one of several, but it has no token and joins none \
+                     of them. For them to find each other, give all the same ELASTIC_TOKEN",
+                    hint.size.source
+                )),
+                (false, _) if meets_in_bucket => {}
+                (false, _) => found.notes.push(hint.note()),
             }
         }
         // Slurm's nodes may read the token from a shared dump folder.
@@ -155,19 +160,13 @@ impl Allocation {
         Ok(found)
     }
 
-    /// It refuses nothing: the other nodes may be started with `--join` and a token that this one
-    /// generates.
-    fn with_hint(mut self, hint: Hint, port: u16, meets_in_bucket: bool, has_token: bool) -> Self {
+    /// It refuses nothing: the other nodes may be started with `--join`.
+    fn with_hint(mut self, hint: Hint, port: u16, meets_in_bucket: bool) -> Self {
         let source = &hint.size.source;
         if !meets_in_bucket && !hint.is_first && hint.hosts.is_empty() {
             self.notes.push(format!(
                 "{source} says that this node is one of several, but no variable names the first \
                  one: give it --join FIRST_HOST:PORT"
-            ));
-        } else if !has_token {
-            self.notes.push(format!(
-                "{source} says that this node is one of several: unless they share job.dump_folder, \
-                 give all of them the same ELASTIC_TOKEN"
             ));
         }
         if !meets_in_bucket {
@@ -252,6 +251,13 @@ impl Size {
     }
 }
 
+/// Whether the user has asked for a job of several nodes. Many files spell out the default of
+/// `elastic.min_nodes`, which asks for nothing.
+fn asks_for_nodes(resolved: &Resolved) -> bool {
+    resolved.config.elastic.min_nodes > 1
+        || matches!(resolved.origins.get("elastic.min_nodes"), Some(Origin::CommandLine(_)))
+}
+
 /// A scheduler that states its size, even as one node, may also set `WORLD_SIZE`.
 fn hint(env: Environment) -> Option<Hint> {
     let is_scheduled = VARIABLES.iter().any(|(size, _)| env(size).is_some());
@@ -328,12 +334,16 @@ fn master(env: Environment) -> Option<(String, Option<String>)> {
 mod tests {
     use super::*;
 
-    /// `words` are variables, keys, `join`, `alone`, `token`, `bucket` and `member`.
+    /// `words` are variables, keys, `join`, `alone`, `token`, `bucket`, `member`, and `file` for a
+    /// file that spells out the default of `elastic.min_nodes`.
     fn parse(words: &str) -> Result<(Allocation, Config), String> {
         let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
         let has = |word| words.iter().any(|given| given == word);
         let keys: Vec<_> = words.iter().filter(|word| word.starts_with("--")).cloned().collect();
-        let mut resolved = Resolved::load(None, &keys).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("job.toml");
+        fs::write(&file, "elastic.min_nodes = 1").unwrap();
+        let mut resolved = Resolved::load(has("file").then_some(file.as_path()), &keys).unwrap();
         if has("bucket") {
             // Loading would look into it.
             resolved.config.checkpoint.folder = "s3://a/b".into();
@@ -396,6 +406,8 @@ mod tests {
                 let notes = parse(&alone).unwrap().0.notes;
                 assert!(notes[0].contains("--min-nodes 2"), "{notes:?}");
                 check(&alone, Ok("[] None 1"));
+                check(&format!("{alone} file token"), Ok("[] None 1"));
+                assert_eq!(parse(&format!("{alone} file token")).unwrap().0.size, None);
                 check(&format!("{alone} --elastic.max_nodes=1"), Ok("[] None 0"));
                 check(&format!("{alone} bucket token"), Ok("[] None 0"));
                 check(&format!("{alone} join"), Ok("[given:1] None 0"));
@@ -403,15 +415,17 @@ mod tests {
                 let together = format!("{alone} --elastic.min_nodes=1");
                 let found = format!("[{peers}] Some({})", index == "0");
                 check(&format!("{together} token"), Ok(&format!("{found} 0")));
-                check(&together, Ok(&format!("{found} 1")));
+                // Without a token, any rank creates a job that the others can join by hand.
+                check(&together, Ok("[] None 1"));
+                assert_eq!(parse(&together).unwrap().0.size, None);
                 check(&format!("{together} bucket token"), Ok("[] None 0"));
-                assert_eq!(parse(&together).unwrap().0.size.unwrap().nodes, 2);
+                assert_eq!(parse(&format!("{together} token")).unwrap().0.size.unwrap().nodes, 2);
             }
         }
         for one_node in ["NUM_NODES=1 NODE_RANK=0", "PET_NNODES=1", "LOCAL_WORLD_SIZE=8"] {
             check(&format!("{one_node} WORLD_SIZE=8 RANK=0"), Ok("[] None 0"));
         }
-        let runpod = "NUM_NODES=2 NODE_RANK=1 NODE_ADDR=127.0.0.9/24 --elastic.min_nodes=2";
+        let runpod = "NUM_NODES=2 NODE_RANK=1 NODE_ADDR=127.0.0.9/24 --elastic.min_nodes=2 token";
         assert_eq!(parse(runpod).unwrap().0.address, Some([127, 0, 0, 9].into()));
     }
 

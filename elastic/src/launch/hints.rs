@@ -1,5 +1,6 @@
 //! The launchers whose variables count only with `--min-nodes`: RunPod, dstack, SageMaker, and any
-//! that sets `WORLD_SIZE` and `RANK`. Without that flag, their nodes may be meant to train alone.
+//! that sets `WORLD_SIZE` and `RANK`. Without that flag and a token, their nodes may be meant to
+//! train alone.
 
 use std::net::IpAddr;
 

@@ -24,8 +24,7 @@ pub(super) fn leeway(resolved: &Resolved, standalone: Option<u32>) -> Leeway {
         keys.max_nodes
     } else {
         let group = standalone.or_else(launch::standalone_nodes);
-        keys.min_nodes
-            .max(group.max(allocation::scheduled_nodes(is_set("elastic.min_nodes"))).unwrap_or(1))
+        keys.min_nodes.max(group.max(allocation::scheduled_nodes()).unwrap_or(1))
     };
     let parallel = config.parallel();
     let mesh = parallel.fit(config.sharding(), nodes.saturating_mul(keys.nproc_per_node), None);
