@@ -118,10 +118,25 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
             let ranks = context.ranks.unwrap_or(least);
             let degree = (ranks / keys.pipeline_parallel_degree / config.parallel().team()).max(1)
                 * config.expert_batches();
-            // DATA-2: a restart or rollback on other nodes keeps the batch.
+            // DATA-2: a job that continues on other nodes keeps the batch.
             let start = resolved.start();
             let job = start.own_job().filter(|job| !job.checkpoint.create_seed_checkpoint);
-            let kept = job.map(|job| job.training.global_batch_size);
+            let continues =
+                start.resumed_job().is_none() && start.position().is_some_and(|at| at.step > 0);
+            let unit = u64::from(microbatch) * u64::from(config.expert_batches());
+            let continued = if continues { start.batch(config) } else { None };
+            let continued = continued.filter(|batch| batch.is_multiple_of(unit));
+            let warning = match continued {
+                Some(_) => start.batch_warning(config),
+                None if continues => Some(
+                    "the checkpoint's batch is not known to be kept: set \
+                     training.global_batch_size to that of the run that is continued"
+                        .to_owned(),
+                ),
+                None => None,
+            };
+            let kept =
+                continued.map(u64::cast_signed).or(job.map(|job| job.training.global_batch_size));
             let (global, why) = match kept.filter(|global| *global > 0) {
                 Some(global) => (global, "that of the existing job".to_owned()),
                 None => (
@@ -133,6 +148,7 @@ fn set_batch(resolved: &mut Resolved, microbatch: u32, context: Context) -> Resu
             };
             if context.trains {
                 resolved.notes.push(format!("training.global_batch_size is {global}: {why}"));
+                resolved.notes.extend(warning);
             }
             global
         }

@@ -27,6 +27,8 @@ pub(super) struct Contents {
     pub(super) checkpoints: BTreeMap<u64, String>,
     /// By step. In a bucket, also of the checkpoints that `--fresh` has set aside.
     pub(super) micro_batches: BTreeMap<u64, u32>,
+    /// The micro-batch size with which the job was created.
+    pub(super) first_size: Option<u32>,
     pub(super) note: Option<Note>,
 }
 
@@ -61,7 +63,12 @@ impl Contents {
 
         let history = folder.history();
         let mut micro_batches = BTreeMap::new();
+        let mut first_size = None;
         for (_, record) in history.iter().flat_map(|records| records.iter()) {
+            if let Record::Genesis(genesis) = record {
+                let job = serde_json::from_value::<Config>(genesis.config.clone());
+                first_size = job.ok().map(|job| job.micro_batch_size());
+            }
             if let Record::Commit(commit) = record
                 && let Some(count) = commit.micro_batches
                 && commit.step > 0
@@ -79,6 +86,7 @@ impl Contents {
             resumes_at: previous.and_then(|job| job.checkpoint).map(|step| step.0),
             checkpoints,
             micro_batches,
+            first_size,
             note: Note::read(folder),
         })
     }
@@ -94,11 +102,12 @@ impl Contents {
         }
     }
 
-    /// The step of one of its checkpoints.
+    /// The step of a checkpoint, if it is the job's. A bucket also holds those of earlier jobs.
     pub(super) fn step_of(&self, checkpoint: &Path) -> Option<u64> {
         let name = file_name(checkpoint)?;
-        let known = self.checkpoints.iter().find(|(_, known)| **known == name);
-        known.map(|(step, _)| *step).or_else(|| step_of(&name))
+        let mut steps = self.checkpoints.iter();
+        let found = steps.find(|(step, known)| **known == name || format!("step-{step}") == name);
+        found.map(|(step, _)| *step)
     }
 }
 

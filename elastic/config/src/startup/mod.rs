@@ -45,11 +45,25 @@ pub struct Earlier {
     checkpoints: Vec<PathBuf>,
     /// As the ledger records them for that checkpoint.
     micro_batches: Option<u32>,
+    /// The micro-batch size with which the job was created.
+    first_size: Option<u32>,
     /// The job's `training.skip_batches`.
     skips: Vec<(u64, u64)>,
     /// What was skipped before the job's latest rollback.
     skipped: Skipped,
     position: OnceLock<Option<Position>>,
+}
+
+impl Earlier {
+    /// The sequences of the checkpoint's step, if the ledger tells them. It counts micro-batches,
+    /// so their size must not have changed.
+    fn recorded_batch(&self, config: &Config) -> Option<u64> {
+        let size = self.job.as_ref().unwrap_or(config).micro_batch_size();
+        if self.first_size.is_some_and(|first| first != size) {
+            return None;
+        }
+        Some(u64::from(self.micro_batches?) * u64::from(size))
+    }
 }
 
 /// The folders that a start depends on. Each is read at most once, and only if it matters, because
@@ -146,6 +160,7 @@ impl Start {
             job: note.replaced_job().or_else(|| replaced.job.clone()),
             checkpoints: vec![replaced.path.join(name)],
             micro_batches: step.and_then(|step| replaced.micro_batches.get(&step).copied()),
+            first_size: replaced.first_size,
             skips: config.training.skip_batches.0.clone(),
             skipped: note.skipped(),
             position: OnceLock::new(),
@@ -229,27 +244,46 @@ impl Start {
         let job = earlier.job.as_ref();
         let configured = job.and_then(|job| u64::try_from(job.training.global_batch_size).ok());
         let size = u64::from(job.unwrap_or(config).micro_batch_size());
-        let recorded = earlier.micro_batches.map(|count| u64::from(count) * size);
-        let counted = || {
-            let position = self.position()?;
-            position.batch(config, self.skipped_before(position.step))
-        };
+        let latest = earlier.micro_batches.map(|count| u64::from(count) * size);
+        let mean = || self.mean_batch(config);
         match self {
             // A restart may have changed the batch since the checkpoint.
-            Self::Resume(_) => configured.or(recorded).or_else(counted),
-            _ => recorded.or_else(counted).or(configured),
+            Self::Resume(_) => configured.or(latest).or_else(mean),
+            _ => earlier.recorded_batch(config).or_else(mean).or(configured).or(latest),
         }
+    }
+
+    fn mean_batch(&self, config: &Config) -> Option<u64> {
+        let position = self.position()?;
+        position.batch(config, self.skipped_before(position.step))
+    }
+
+    /// Says if a new job's [`Self::batch`] may not be that of its checkpoint's step.
+    #[must_use]
+    pub fn batch_warning(&self, config: &Config) -> Option<String> {
+        if matches!(self, Self::Resume(_)) || self.earlier()?.recorded_batch(config).is_some() {
+            return None;
+        }
+        let batch = self.batch(config)?;
+        let source = match self.mean_batch(config) {
+            Some(_) => "the mean of the steps so far",
+            None => "by the earlier job's latest settings",
+        };
+        Some(format!(
+            "continuing with {batch} sequences a step, {source}. If the checkpoint's step had \
+             another batch, set training.global_batch_size"
+        ))
     }
 
     /// The micro-batches that the job keeps while `training.global_batch_size` is unset.
     #[must_use]
     pub fn micro_batches(&self, config: &Config) -> Option<u32> {
         let earlier = self.earlier()?;
-        if earlier.micro_batches.is_some() && !matches!(self, Self::Branch(_)) {
+        if earlier.micro_batches.is_some() && matches!(self, Self::Resume(_) | Self::Adopt(_)) {
             return earlier.micro_batches;
         }
         // Initial weights fix no batch.
-        if self.position()?.step == 0 {
+        if earlier.micro_batches.is_none() && self.position()?.step == 0 {
             return None;
         }
         let batch = u32::try_from(self.batch(config)?).ok()?;
@@ -279,7 +313,8 @@ fn branch(config: &Config, source: &Path) -> Earlier {
     let step = folder.step_of(&checkpoint);
     Earlier {
         micro_batches: step.and_then(|step| folder.micro_batches.get(&step).copied()),
-        job: folder.job,
+        first_size: folder.first_size,
+        job: step.and(folder.job),
         checkpoints: vec![checkpoint],
         skips: config.training.skip_batches.0.clone(),
         ..Earlier::default()
@@ -317,5 +352,59 @@ impl Config {
             keys.exclude_from_loading.0.clear();
         }
         config
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(local_batch_size: u32) -> Config {
+        let mut config = Config::default();
+        config.training.local_batch_size = local_batch_size;
+        // Its tokens are not checked against its samples.
+        config.sft.enable = true;
+        config
+    }
+
+    #[test]
+    fn data_2_a_new_job_keeps_the_sequences_of_its_checkpoint_or_warns() {
+        // The earlier job's first and latest micro-batch size, the samples of its 100 steps, and
+        // the new job's size. Then its micro-batches, and whether it warns.
+        for (sizes, samples, size, expected, warns) in [
+            (Some((4, 4)), 1600, 4, Some(4), false),
+            (Some((4, 4)), 1600, 2, Some(8), false),
+            (Some((4, 4)), 1200, 4, Some(4), false),
+            (Some((4, 4)), 1600, 3, None, false),
+            (Some((4, 2)), 1600, 2, Some(8), true),
+            (Some((4, 2)), 1601, 2, Some(4), true),
+            (None, 1200, 4, Some(3), true),
+            (None, 1201, 4, None, false),
+        ] {
+            let mut position = Position::default();
+            position.step = 100;
+            position.samples = Some(samples);
+            let earlier = Earlier {
+                job: sizes.map(|(_, latest)| config(latest)),
+                first_size: sizes.map(|(first, _)| first),
+                micro_batches: sizes.map(|_| 4),
+                position: OnceLock::from(Some(position)),
+                ..Earlier::default()
+            };
+            let mine = config(size);
+            for start in [Start::Rollback(earlier.clone()), Start::Branch(earlier)] {
+                let found = (start.micro_batches(&mine), start.batch_warning(&mine).is_some());
+                assert_eq!(found, (expected, warns), "{sizes:?}, {samples} samples, size {size}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_checkpoint_of_an_earlier_job_in_a_bucket_is_not_the_current_jobs() {
+        let checkpoints = [(4, "step-4.new".to_owned())].into();
+        let contents = Contents { checkpoints, ..Contents::default() };
+        let names = ["step-4.new", "step-4", "step-4.old", "step-2"];
+        let steps = names.map(|name| contents.step_of(Path::new(name)));
+        assert_eq!(steps, [Some(4), Some(4), None, None]);
     }
 }

@@ -49,7 +49,7 @@ impl Position {
         Some(used.map(|(_, count)| *count).fold(0, u64::saturating_add).min(samples))
     }
 
-    /// The sequences of a step, if the counts show that all steps had the same number.
+    /// The mean number of sequences in a step, if it is whole. No single step need have had it.
     pub(super) fn batch(&self, config: &Config, skipped: u64) -> Option<u64> {
         let samples = self.samples?;
         let batches = self.step.checked_add(skipped)?;

@@ -156,6 +156,13 @@ fn download(config: &mut Config, start: &Start) -> Result<(), (Exit, String)> {
     let mut pins = config.training.dataset_commits.0.clone();
     if pins.is_empty() {
         pins = start.dataset_commits().to_vec();
+        let is_branch = matches!(start, Start::Branch(_));
+        if is_branch && !pins.is_empty() && std::env::var_os(STANDALONE).is_none() {
+            console::err(
+                "elastic: note: a branch reads the hub's datasets at the commits of its source: for \
+                 newer data, name a commit with @ in training.dataset_path",
+            );
+        }
     }
     for (_, path) in entries.iter_mut().filter(|(_, path)| hub::datasets::is_path(path)) {
         *path = hub::datasets::fetch(path, &cache_folder(config), &mut pins).map_err(usage)?;

@@ -35,7 +35,6 @@ use crate::{
 pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, String> {
     let config: Config = serde_json::from_str(config).map_err(|error| error.to_string())?;
     let start = Start::read_initial(&config, folder)?;
-    let batch = || config.micro_batches().or_else(|| start.micro_batches(&config));
     if let Start::Adopt(_) = start {
         if inherits(&config, folder)? {
             return Ok(None);
@@ -47,7 +46,7 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
             })?;
             keep_assets(&config, assets::read(&folder.root().join(assets::FOLDER))?, folder)?;
             console::err(&format!("elastic: resuming from {path}"));
-            return Ok(Some(with_batch(commit, batch())));
+            return Ok(Some(with_batch(commit, &config, &start)));
         }
     }
     let (keys, path) = match &start {
@@ -63,20 +62,25 @@ pub(super) fn initial(config: &str, folder: &Folder) -> Result<Option<Commit>, S
         .map_err(|why| format!("the job cannot start from {}: {why}", path.display()))?;
     let step = commit.as_ref().map_or(0, |commit| commit.step);
     console::err(&format!("elastic: starting from {} at step {step}", path.display()));
-    Ok(commit.map(|commit| with_batch(commit, batch())))
+    Ok(commit.map(|commit| with_batch(commit, &config, &start)))
 }
 
 /// DATA-2: records the batch with which the job goes on from `commit`.
-fn with_batch(commit: Commit, micro_batches: Option<u32>) -> Commit {
+fn with_batch(commit: Commit, config: &Config, start: &Start) -> Commit {
     let step = commit.step;
     if step == 0 {
         return commit;
     }
+    let micro_batches = config.micro_batches().or_else(|| start.micro_batches(config));
     if micro_batches.is_none() {
         console::err(&format!(
             "elastic: warning: training.global_batch_size is unset, so the steps after {step} get \
              a batch for this job's ranks: set it to that of the run that is continued"
         ));
+    } else if config.micro_batches().is_none()
+        && let Some(warning) = start.batch_warning(config)
+    {
+        console::err(&format!("elastic: warning: {warning}"));
     }
     Commit { micro_batches, ..commit }
 }
