@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -71,9 +72,11 @@ def test_a_late_node_of_a_slurm_step_trains_and_one_too_many_is_named() -> None:
 
 def test_a_run_that_is_continued_without_its_batch_is_warned_of() -> None:
     run(1, "job.toml", "--training.steps=1", "--training.global_batch_size=4").finish()
-    start = ["--checkpoint.initial_load_path=outputs/checkpoint/step-1", "--dump-folder=moved"]
+    shutil.copytree("outputs/checkpoint/step-1", "bare/step-1")
+    start = ["--checkpoint.initial_load_path=bare/step-1", "--dump-folder=moved"]
     start += ["--checkpoint.initial_load_model_only=false", "--training.steps=2"]
-    assert "global_batch_size is unset" in node(1, free_port(), *start).finish()
+    said = node(1, free_port(), *start).finish()
+    assert "warning: continuing with 4 sequences a step, the mean" in said
 
 
 def test_a_rollback_keeps_the_batch_on_more_nodes() -> None:
