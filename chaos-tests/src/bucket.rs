@@ -33,7 +33,8 @@ pub enum Fault {
     WriteOutage,
     /// Forwards all, but replaces every n-th response with a 503.
     LoseResponse(usize),
-    /// Answers the next request with this status, without forwarding it.
+    /// Answers the next request with this status, without forwarding it. A node's look for a hold does
+    /// not count, because it ignores errors.
     Once(u16),
     /// Gives the next request that contains this text no answer, but a 403 after 100 s.
     Unanswered(&'static str),
@@ -230,7 +231,7 @@ impl Proxy {
             Fault::LoseResponse(n) if state.requests.len().is_multiple_of(n) => (true, 503),
             Fault::Outage => (false, 503),
             Fault::WriteOutage if is_write(head) => (false, 503),
-            Fault::Once(status) => {
+            Fault::Once(status) if !head.contains("/.hold ") => {
                 state.fault = Fault::None;
                 (false, status)
             }

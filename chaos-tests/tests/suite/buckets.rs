@@ -135,7 +135,9 @@ fn only_the_leader_polls_and_a_login_node_needs_the_token() {
     // Once a minute, each node writes and removes a probe.
     let (probes, others): (Vec<_>, Vec<_>) =
         requests.iter().partition(|line| line.contains("/.draft-"));
-    assert!(others.len() <= 30 && probes.len() <= 8, "{requests:#?}");
+    // It looks for a hold as often, after six looks in its first minute.
+    let holds = others.iter().filter(|line| line.ends_with("/.hold")).count();
+    assert!(others.len() - holds <= 30 && probes.len() <= 8 && holds <= 24, "{requests:#?}");
 
     let address = status["nodes"][0]["address"].as_str().unwrap();
     says(fleet.login(&["drain", "n9", "--join", address, "--token", TOKEN]), 1, "not a live");
