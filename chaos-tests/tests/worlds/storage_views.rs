@@ -278,7 +278,7 @@ fn store_2_store_3_res_3_each_node_has_its_own_view_of_the_storage() {
 /// Worlds that have found rare faults.
 #[test]
 fn store_2_store_3_pinned() {
-    check(scenario, [331, 445, 860, 1382, 4831, 4897, 6346, 6500, 25_637, 31_232, 38_929]);
+    check(scenario, [331, 445, 860, 1382, 4831, 4897, 6346, 6500, 25_637, 31_232, 38_929, 59_098]);
 }
 
 /// A job with default timeouts in which all nodes train, on a bucket if it has a `latency`.

@@ -152,7 +152,7 @@ def test_a_stored_job_resumes_in_its_epoch() -> None:
     """The fixture was stopped in its second epoch. Never record it again."""
     shutil.unpack_archive(ROOT / "chaos-tests/released/accelerator.tar.gz")
     output = run(1, "loop.py").finish()
-    assert "from the checkpoint of step 5" in output
+    assert "Resumed from step 5." in output
     resumed = torch.load("outcome.pt")
     Process(PYTHON, "loop.py").finish()
     assert_same(resumed, torch.load("outcome.pt"))

@@ -61,7 +61,7 @@ def test_campaign_a_job_of_the_first_release_loads_its_best_step() -> None:
 def test_a_stored_job_resumes_with_its_logs_and_its_data_order() -> None:
     """The fixture was stopped between two log entries. Never record it again."""
     shutil.unpack_archive(ROOT / "chaos-tests/released/hf-loop.tar.gz")
-    assert "from the checkpoint of step 7" in run(1, "hf_trainer.py").finish()
+    assert "Resumed from step 7." in run(1, "hf_trainer.py").finish()
     assert_same(*(json.loads(Path(f"{name}.json").read_text()) for name in ("history", "stock")))
 
 
@@ -69,7 +69,7 @@ def test_a_stored_job_resumes_with_its_callback_s_attributes() -> None:
     """The fixture was stopped after step 5. Never record it again."""
     shutil.unpack_archive(ROOT / "chaos-tests/released/hf-attributes.tar.gz")
     output = run(1, "train.py").finish()
-    assert "from the checkpoint of step 5" in output and f"seen {[*range(1, 9)]}" in output
+    assert "Resumed from step 5." in output and f"seen {[*range(1, 9)]}" in output
 
 
 def test_campaign_streams() -> None:

@@ -397,7 +397,7 @@ def test_a_loss_that_only_a_process_group_changes_gets_a_warning(capsys: Any) ->
 def test_trial_passes_undo_changes_to_an_embedding() -> None:
     found = []
     for asks in (True, False):
-        bank = torch.nn.Embedding.from_pretrained(torch.ones(1, 4))
+        bank = torch.nn.Embedding(1, 4, _weight=torch.ones(1, 4), _freeze=True)
 
         def loss(_: Any, model: Any, values: Any, asks: bool = asks) -> Any:
             target = bank.weight.mul_(0.5).clone()  # noqa: B023

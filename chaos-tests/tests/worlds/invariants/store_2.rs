@@ -44,6 +44,8 @@ pub(super) struct WritersSave {
     is_recovery_off: bool,
     /// The latest time at which no step was unsaved.
     all_saved: Micros,
+    /// The newest era is that of a late claim, and has made no step.
+    has_late_claim: bool,
     /// The messages of all `node_excluded` alerts.
     alerts: String,
 }
@@ -70,6 +72,7 @@ impl WritersSave {
             had_folder: BTreeSet::new(),
             is_recovery_off: false,
             all_saved: 0,
+            has_late_claim: false,
             alerts: String::new(),
         }
     }
@@ -88,6 +91,15 @@ impl WritersSave {
     fn able_for(&self, world: &World) -> Micros {
         let orders = self.orders.borrow();
         world.now().saturating_sub(self.unable.max(orders.death).max(orders.cut_until))
+    }
+
+    /// Whether an era that begins now was being claimed when a partition healed. Only the steps since
+    /// then are lost.
+    fn is_late_claim(&self, world: &World) -> bool {
+        let healed = self.orders.borrow().cut_until;
+        healed > 0
+            && self.all_saved >= healed
+            && (healed..healed + SLOW_CLAIM).contains(&world.now())
     }
 
     /// Checks the nodes that have been unable to write for long.
@@ -159,14 +171,11 @@ impl Invariant for WritersSave {
                 self.orders.borrow_mut().notices.remove(node);
             }
             Seen::Announced { event: "node_excluded", message } => self.alerts += message,
-            // The claim of this era was under way when a partition healed. Only later steps are lost.
-            Seen::EraBegun { .. }
-                if self.all_saved >= self.orders.borrow().cut_until
-                    && (1..SLOW_CLAIM)
-                        .contains(&world.now().saturating_sub(self.orders.borrow().cut_until)) =>
-            {
-                self.replaced_workers = world.workers().len();
+            Seen::EraBegun { .. } if self.is_late_claim(world) => self.has_late_claim = true,
+            Seen::Applied { at, .. } if Some(at.era) == world.truth().map(|job| job.era) => {
+                self.has_late_claim = false;
             }
+            Seen::WorkerExited { .. } if self.has_late_claim => {}
             // A node that starts while the job can show no sign of life restarts it (LG-3).
             Seen::EraBegun { node, .. }
                 if self.able_for(world) < self.bound || self.is_recovery_off =>
