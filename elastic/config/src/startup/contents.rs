@@ -8,6 +8,7 @@ use std::{
 
 use dcp::{Dir, Folder, folder::Record};
 use hub::saved::step_of;
+use serde::Deserialize;
 
 use super::{Earlier, Note};
 use crate::Config;
@@ -26,10 +27,16 @@ pub(super) struct Contents {
     /// The names of its checkpoints by step.
     pub(super) checkpoints: BTreeMap<u64, String>,
     /// By step. In a bucket, also of the checkpoints that `--fresh` has set aside.
-    pub(super) micro_batches: BTreeMap<u64, u32>,
-    /// The micro-batch size with which the job was created.
-    pub(super) first_size: Option<u32>,
+    pub(super) batches: BTreeMap<u64, Batch>,
     pub(super) note: Option<Note>,
+}
+
+/// The batch of a checkpoint's step, as the ledger records it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Batch {
+    pub(super) micro_batches: u32,
+    /// The sequences in each, if the settings of that time are recorded.
+    pub(super) size: Option<u32>,
 }
 
 impl Contents {
@@ -62,20 +69,7 @@ impl Contents {
         checkpoints.extend(names.into_iter().filter_map(|name| Some((step_of(&name)?, name))));
 
         let history = folder.history();
-        let mut micro_batches = BTreeMap::new();
-        let mut first_size = None;
-        for (_, record) in history.iter().flat_map(|records| records.iter()) {
-            if let Record::Genesis(genesis) = record {
-                let job = serde_json::from_value::<Config>(genesis.config.clone());
-                first_size = job.ok().map(|job| job.micro_batch_size());
-            }
-            if let Record::Commit(commit) = record
-                && let Some(count) = commit.micro_batches
-                && commit.step > 0
-            {
-                micro_batches.insert(commit.step, count);
-            }
-        }
+        let batches = history.as_ref().map(|records| batches(folder, records)).unwrap_or_default();
         let previous = actors::unstable::previous_job(folder);
         Ok(Self {
             path: folder.root().to_owned(),
@@ -85,8 +79,7 @@ impl Contents {
             job: previous.as_ref().and_then(|job| serde_json::from_str(&job.config).ok()),
             resumes_at: previous.and_then(|job| job.checkpoint).map(|step| step.0),
             checkpoints,
-            micro_batches,
-            first_size,
+            batches,
             note: Note::read(folder),
         })
     }
@@ -96,7 +89,7 @@ impl Contents {
         let checkpoints = self.checkpoints.range(..=step).rev();
         let newest = checkpoints.clone().next();
         Earlier {
-            micro_batches: newest.and_then(|(step, _)| self.micro_batches.get(step).copied()),
+            recorded: newest.and_then(|(step, _)| self.batches.get(step).copied()),
             checkpoints: checkpoints.map(|(_, name)| self.path.join(name)).collect(),
             ..Earlier::default()
         }
@@ -109,6 +102,39 @@ impl Contents {
         let found = steps.find(|(step, known)| **known == name || format!("step-{step}") == name);
         found.map(|(step, _)| *step)
     }
+}
+
+/// A commit counts micro-batches, whose size is among the settings of its era.
+fn batches(folder: &Folder, records: &[(u64, Record)]) -> BTreeMap<u64, Batch> {
+    let size_in = |config: &serde_json::Value| {
+        Config::deserialize(config).ok().map(|job| job.micro_batch_size())
+    };
+    let mut current_era = 0;
+    let mut sizes = BTreeMap::new();
+    let mut batches = BTreeMap::new();
+    for (seq, record) in records {
+        match record {
+            Record::Genesis(genesis) => {
+                sizes.insert(current_era, size_in(&genesis.config));
+            }
+            Record::Reform { era, .. } => {
+                current_era = *era;
+                if let Ok(Some(note)) = folder.note::<serde_json::Value>(*seq)
+                    && let Some(config) = note.get("config")
+                {
+                    sizes.insert(current_era, size_in(config));
+                }
+            }
+            Record::Commit(commit) if commit.step > 0 => {
+                let size = sizes.range(..=commit.era).next_back().and_then(|(_, size)| *size);
+                if let Some(micro_batches) = commit.micro_batches {
+                    batches.insert(commit.step, Batch { micro_batches, size });
+                }
+            }
+            _ => {}
+        }
+    }
+    batches
 }
 
 /// Where `--fresh` moves `path`.

@@ -13,7 +13,7 @@ use std::{
     sync::OnceLock,
 };
 
-use contents::Contents;
+use contents::{Batch, Contents};
 pub use contents::{aside, latest_aside};
 use dcp::Folder;
 pub use note::Note;
@@ -43,10 +43,8 @@ pub struct Earlier {
     job: Option<Config>,
     /// The checkpoint to load, and then those that replace it if it is damaged.
     checkpoints: Vec<PathBuf>,
-    /// As the ledger records them for that checkpoint.
-    micro_batches: Option<u32>,
-    /// The micro-batch size with which the job was created.
-    first_size: Option<u32>,
+    /// The batch of that checkpoint's step.
+    recorded: Option<Batch>,
     /// The job's `training.skip_batches`.
     skips: Vec<(u64, u64)>,
     /// What was skipped before the job's latest rollback.
@@ -55,14 +53,15 @@ pub struct Earlier {
 }
 
 impl Earlier {
-    /// The sequences of the checkpoint's step, if the ledger tells them. It counts micro-batches,
-    /// so their size must not have changed.
+    /// The sequences of the checkpoint's step, if the ledger tells them.
     fn recorded_batch(&self, config: &Config) -> Option<u64> {
-        let size = self.job.as_ref().unwrap_or(config).micro_batch_size();
-        if self.first_size.is_some_and(|first| first != size) {
-            return None;
-        }
-        Some(u64::from(self.micro_batches?) * u64::from(size))
+        let Batch { micro_batches, size } = self.recorded?;
+        let size = size.unwrap_or_else(|| self.job.as_ref().unwrap_or(config).micro_batch_size());
+        Some(u64::from(micro_batches) * u64::from(size))
+    }
+
+    fn micro_batches(&self) -> Option<u32> {
+        self.recorded.map(|batch| batch.micro_batches)
     }
 }
 
@@ -159,14 +158,13 @@ impl Start {
         let mut earlier = Earlier {
             job: note.replaced_job().or_else(|| replaced.job.clone()),
             checkpoints: vec![replaced.path.join(name)],
-            micro_batches: step.and_then(|step| replaced.micro_batches.get(&step).copied()),
-            first_size: replaced.first_size,
+            recorded: step.and_then(|step| replaced.batches.get(&step).copied()),
             skips: config.training.skip_batches.0.clone(),
             skipped: note.skipped(),
             position: OnceLock::new(),
         };
         if !config.for_own_state().loads_part("train_state") {
-            earlier.micro_batches = None;
+            earlier.recorded = None;
             earlier.position = OnceLock::from(None);
         }
         Some(Self::Rollback(earlier))
@@ -244,12 +242,12 @@ impl Start {
         let job = earlier.job.as_ref();
         let configured = job.and_then(|job| u64::try_from(job.training.global_batch_size).ok());
         let size = u64::from(job.unwrap_or(config).micro_batch_size());
-        let latest = earlier.micro_batches.map(|count| u64::from(count) * size);
+        let latest = earlier.micro_batches().map(|count| u64::from(count) * size);
         let mean = || self.mean_batch(config);
         match self {
             // A restart may have changed the batch since the checkpoint.
             Self::Resume(_) => configured.or(latest).or_else(mean),
-            _ => earlier.recorded_batch(config).or_else(mean).or(configured).or(latest),
+            _ => earlier.recorded_batch(config).or_else(mean).or(configured),
         }
     }
 
@@ -279,11 +277,11 @@ impl Start {
     #[must_use]
     pub fn micro_batches(&self, config: &Config) -> Option<u32> {
         let earlier = self.earlier()?;
-        if earlier.micro_batches.is_some() && matches!(self, Self::Resume(_) | Self::Adopt(_)) {
-            return earlier.micro_batches;
+        if earlier.recorded.is_some() && matches!(self, Self::Resume(_) | Self::Adopt(_)) {
+            return earlier.micro_batches();
         }
         // Initial weights fix no batch.
-        if earlier.micro_batches.is_none() && self.position()?.step == 0 {
+        if earlier.recorded.is_none() && self.position()?.step == 0 {
             return None;
         }
         let batch = u32::try_from(self.batch(config)?).ok()?;
@@ -312,8 +310,7 @@ fn branch(config: &Config, source: &Path) -> Earlier {
     let folder = checkpoint.parent().map(Contents::at).unwrap_or_default();
     let step = folder.step_of(&checkpoint);
     Earlier {
-        micro_batches: step.and_then(|step| folder.micro_batches.get(&step).copied()),
-        first_size: folder.first_size,
+        recorded: step.and_then(|step| folder.batches.get(&step).copied()),
         job: step.and(folder.job),
         checkpoints: vec![checkpoint],
         skips: config.training.skip_batches.0.clone(),
@@ -369,15 +366,14 @@ mod tests {
 
     #[test]
     fn data_2_a_new_job_keeps_the_sequences_of_its_checkpoint_or_warns() {
-        // The earlier job's first and latest micro-batch size, the samples of its 100 steps, and
-        // the new job's size. Then its micro-batches, and whether it warns.
+        // The earlier job's micro-batch size at the checkpoint and at its end, the samples of its
+        // 100 steps, and the new job's size. Then its micro-batches, and whether it warns.
         for (sizes, samples, size, expected, warns) in [
             (Some((4, 4)), 1600, 4, Some(4), false),
             (Some((4, 4)), 1600, 2, Some(8), false),
             (Some((4, 4)), 1200, 4, Some(4), false),
             (Some((4, 4)), 1600, 3, None, false),
-            (Some((4, 2)), 1600, 2, Some(8), true),
-            (Some((4, 2)), 1601, 2, Some(4), true),
+            (Some((4, 2)), 1200, 2, Some(8), false),
             (None, 1200, 4, Some(3), true),
             (None, 1201, 4, None, false),
         ] {
@@ -386,8 +382,7 @@ mod tests {
             position.samples = Some(samples);
             let earlier = Earlier {
                 job: sizes.map(|(_, latest)| config(latest)),
-                first_size: sizes.map(|(first, _)| first),
-                micro_batches: sizes.map(|_| 4),
+                recorded: sizes.map(|(size, _)| Batch { micro_batches: 4, size: Some(size) }),
                 position: OnceLock::from(Some(position)),
                 ..Earlier::default()
             };

@@ -247,3 +247,37 @@ fn data_2_every_kind_of_start_keeps_every_recorded_choice() {
         }
     }
 }
+
+#[test]
+fn data_2_a_rollback_has_the_batch_of_its_step_after_any_change_of_the_micro_batches() {
+    let user = User::new("");
+    let (job, _, first) = user.prepare("old", 4, "");
+    user.record(&job, &first, Folders::Intact);
+    let folder = Folder::open(&job.checkpoint_folder()).unwrap();
+    // Steps 2 and 4 had four micro-batches of one sequence.
+    for (era, size, micro_batches) in [(1, 2, 3), (2, 1, 5)] {
+        let mut config = job.clone();
+        config.training.local_batch_size = size;
+        let seq = folder.history().unwrap().len() as u64;
+        let reform = Record::Reform {
+            era,
+            parent: folder.parent_of(seq),
+            founders: vec!["a".into()],
+            address: String::new(),
+            ca_pin: String::new(),
+        };
+        folder.append_with_note(seq, &reform, &serde_json::json!({ "config": config })).unwrap();
+        let saved = save(&folder, &job, &first, u64::from(4 + 2 * era));
+        let commit = Commit { era, micro_batches: Some(micro_batches), ..saved };
+        folder.append(seq + 1, &Record::Commit(commit.clone())).unwrap();
+        folder.publish(&commit).unwrap();
+        for (step, batch) in [(4, 4), (6, 6), (8, 5)].into_iter().take(era as usize + 1) {
+            for kind in ["--fresh", "BRANCH"] {
+                let flags = format!("{kind} --checkpoint.load_step={step}");
+                let (config, start, found) = user.prepare("old", 2, &flags);
+                assert_eq!(found.batch, batch, "{flags}");
+                assert_eq!(start.batch_warning(&config), None, "{flags}");
+            }
+        }
+    }
+}
