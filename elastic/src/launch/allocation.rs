@@ -160,20 +160,27 @@ impl Allocation {
         Ok(found)
     }
 
-    /// It refuses nothing: the other nodes may be started with `--join`.
+    /// It refuses nothing and sizes no batch: the other nodes may be started with `--join`.
     fn with_hint(mut self, hint: Hint, port: u16, meets_in_bucket: bool) -> Self {
         let source = &hint.size.source;
-        if !meets_in_bucket && !hint.is_first && hint.hosts.is_empty() {
-            self.notes.push(format!(
-                "{source} says that this node is one of several, but no variable names the first \
-                 one: give it --join FIRST_HOST:PORT"
-            ));
+        if !meets_in_bucket && !hint.is_first {
+            self.notes.push(match hint.hosts.first() {
+                Some(first) => format!(
+                    "{source} says that this node is one of several, so it joins the job that \
+                     {first} creates. To have another node create it, give all of them --join with \
+                     that one's HOST:PORT"
+                ),
+                None => format!(
+                    "{source} says that this node is one of several, but no variable names the \
+                     first one: give it --join FIRST_HOST:PORT"
+                ),
+            });
         }
         if !meets_in_bucket {
             self.peers = hint.hosts.iter().map(|host| at(host, port)).collect();
             self.is_first = Some(hint.is_first);
         }
-        Self { size: Some(hint.size), address: hint.address, ..self }
+        Self { address: hint.address, ..self }
     }
 
     fn of_scheduler(port: u16, env: Environment) -> Result<Self, String> {
@@ -414,12 +421,13 @@ mod tests {
 
                 let together = format!("{alone} --elastic.min_nodes=1");
                 let found = format!("[{peers}] Some({})", index == "0");
-                check(&format!("{together} token"), Ok(&format!("{found} 0")));
+                check(&format!("{together} token"), Ok(&format!("{found} {index}")));
                 // Without a token, any rank creates a job that the others can join by hand.
                 check(&together, Ok("[] None 1"));
                 assert_eq!(parse(&together).unwrap().0.size, None);
                 check(&format!("{together} bucket token"), Ok("[] None 0"));
-                assert_eq!(parse(&format!("{together} token")).unwrap().0.size.unwrap().nodes, 2);
+                // The first mesh sizes the batch, as for nodes that join by hand.
+                assert_eq!(parse(&format!("{together} token")).unwrap().0.size, None);
             }
         }
         for one_node in ["NUM_NODES=1 NODE_RANK=0", "PET_NNODES=1", "LOCAL_WORLD_SIZE=8"] {
