@@ -87,9 +87,7 @@ impl Arrival<'_> {
             // RES-1: if no node outlived the stop, the old group would only complete it and exit.
             // But a crash must not undo a stop, and survivors that cannot start an era write no
             // heartbeat, so they would be taken for dead.
-            Phase::Stopping if stored.reforming.automatic && !self.policy.is_automatic_start() => {
-                false
-            }
+            Phase::Stopping if stored.reforming.automatic && self.policy.may_resume() => false,
             _ => is_resumable(stored) && same_settings && found.job.divergence.is_none(),
         };
         // The nodes of a finished job exit before they elect a leader, who would do this.

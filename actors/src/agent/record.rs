@@ -9,7 +9,6 @@ use dcp::Folder;
 use job::{
     JobId, Step,
     incident::History,
-    plan::Timestamp,
     unstable::record::{Condition, Curve, Overview},
 };
 
@@ -18,6 +17,7 @@ use super::{
     ledger, pulse,
     restart::{self, End},
 };
+use crate::clock;
 
 /// What is known of a job without asking a node.
 #[derive(Clone, Debug)]
@@ -87,7 +87,7 @@ impl JobRecord {
             }
             None => {}
         }
-        overview.expire_restart(wall_clock());
+        overview.expire_restart(clock::timestamp());
         overview.era = found.era;
         if overview.checkpoint != found.job.checkpoint {
             overview.checkpoint = found.job.checkpoint;
@@ -118,7 +118,7 @@ impl JobRecord {
     #[must_use]
     pub fn of_ended(history: History) -> Option<Self> {
         let mut overview = history.overview().filter(|last| last.condition.has_ended())?.clone();
-        overview.expire_restart(wall_clock());
+        overview.expire_restart(clock::timestamp());
         Some(Self {
             job: history.job,
             overview,
@@ -127,10 +127,6 @@ impl JobRecord {
             config: serde_json::Value::Null,
         })
     }
-}
-
-fn wall_clock() -> Timestamp {
-    Timestamp(crate::clock::micros(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()))
 }
 
 /// For a job of an older release, or one that has not had a leader yet.

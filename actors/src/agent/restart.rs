@@ -61,10 +61,10 @@ pub trait Policy: Send + Sync {
         )
     }
 
-    /// Whether a launcher has restarted this node, rather than a user.
+    /// Whether this start may resume a job whose stop was interrupted. One by a launcher may not.
     #[doc(hidden)]
-    fn is_automatic_start(&self) -> bool {
-        false
+    fn may_resume(&self) -> bool {
+        true
     }
 
     /// Refuses a node whose settings are outdated by the time that it enters the job.

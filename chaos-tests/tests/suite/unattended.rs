@@ -87,6 +87,40 @@ fn res_1_an_automatic_restart_does_not_undo_a_stop() {
     }
 }
 
+/// Kills the agent of the last node while the job saves for `elastic stop`.
+fn crash_during_a_stop(nodes: &[&str]) {
+    let mut job = slow_job();
+    let saving = Point::StopSaving.name();
+    job.write(saving, "");
+    for node in nodes {
+        let mut command = job.command(node, nodes[0], &format!("--restart {NO_SAVES}"));
+        job.spawn(node, command.env(breakpoint::VARIABLE, job.path("")));
+    }
+    job.trains(nodes);
+    let node = agent(&job, nodes[nodes.len() - 1]);
+    job.output("stop", 0);
+    job.wait("the save", |job| (!job.read(saving).is_empty()).then_some(()));
+    kill(node, Signal::SIGKILL).unwrap();
+    fs::remove_file(job.path(saving)).unwrap();
+    assert_says(&job.exit(nodes, 130), "restarting it");
+    assert_eq!(record(&job)["job"]["condition"], "stopped");
+    assert_eq!(job.checkpoints().len(), 1);
+
+    job.run(nodes, &format!("--restart {NO_SAVES}"), 0);
+    assert_eq!(job.digest(nodes[0]), quiet().state);
+}
+
+#[test]
+fn res_1_a_node_that_restarts_after_the_others_have_stopped_stays_out() {
+    crash_during_a_stop(&["a", "b", "c"]);
+}
+
+#[test]
+#[ignore = "campaign: a variation"]
+fn campaign_a_restarted_node_gives_a_stopping_job_its_quorum_back() {
+    crash_during_a_stop(&["a", "b"]);
+}
+
 #[test]
 fn a_held_job_is_saved_and_stays_stopped_until_it_is_resumed() {
     let mut job = slow_job();
@@ -111,6 +145,15 @@ fn a_held_job_is_saved_and_stays_stopped_until_it_is_resumed() {
     assert_eq!(wanted(&job), (true, 0));
     assert_says(&job.output("resume", 0), "the hold is lifted");
     assert_eq!(wanted(&job), (false, 1));
+    // A script must not scale the group by a guess.
+    for name in [".hold", ".resumed"] {
+        let path = job.path("outputs/checkpoint/ledger").join(name);
+        let _ = fs::remove_file(&path);
+        fs::create_dir(&path).unwrap();
+        let said = job.output("status --json", 4);
+        assert!(said.contains(name) && !said.contains("wanted"), "{said}");
+        fs::remove_dir(&path).unwrap();
+    }
 
     job.write("pace", "50000");
     job.start(&["a"], "a", NO_SAVES);

@@ -652,7 +652,7 @@ schema! {
         /// Minimum number of nodes. With fewer, the job waits.
         min_nodes: u32 = 1, Integers(1, 1 << 16), Job;
         /// Maximum number of training nodes. Additional nodes stand by as spares.
-        max_nodes: u32 = 1024, Integers(1, 1 << 16), Job;
+        max_nodes: u32 = job::unstable::DEFAULT_MAX_NODES, Integers(1, 1 << 16), Job;
         /// Number of worker processes on this node, one per GPU.
         nproc_per_node: u32 = 1, Integers(1, 1024), Node;
         /// The job fails after this many failures without a committed step between them.

@@ -15,6 +15,7 @@ use crate::{
     mesh::Mesh,
     plan::Timestamp,
     preemption::StopCause,
+    settings::DEFAULT_MAX_NODES,
     state::{JobState, Phase, Standing},
 };
 
@@ -22,8 +23,6 @@ use crate::{
 const MAX_REASON: usize = 2000;
 /// How long a job wants nodes after a failure that a restart may mend, in microseconds.
 const RESTART_PATIENCE: u64 = 30 * 60 * 1_000_000;
-/// Of `elastic.max_nodes`. It stands for "no limit", and nobody means to rent that many.
-const DEFAULT_MAX_NODES: u32 = 1024;
 
 /// A job at one moment. It is stored as JSON, where a missing field has its default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -64,7 +63,7 @@ pub struct Overview {
     usable: u32,
     /// It has failed, and a rollback or `--restart` is expected to start it again.
     awaits_restart: bool,
-    /// It saves for `elastic stop`.
+    /// It saves for `elastic stop`, or has ended by it.
     is_stop_requested: bool,
     /// The layout of the newest plan, if that has ranks.
     pub mesh: Option<Mesh>,
@@ -202,10 +201,14 @@ impl Overview {
         overview.add_losses(seen.curve);
         let open = job.incidents().last().filter(|last| last.resumed.is_none());
         let condition = condition(job, capacity, seen.reachable.is_none());
-        let was_told_to_stop = job.stop_cause() == Some(StopCause::Request);
-        overview.is_stop_requested = condition == Condition::Stopping && was_told_to_stop;
+        let stop = job.stop_in_force();
+        let is_ending =
+            matches!(condition, Condition::Stopping | Condition::Stopped | Condition::Failed);
+        overview.is_stop_requested = is_ending && stop == Some(StopCause::Request);
         overview.awaits_restart = match (&job.phase, condition) {
-            (Phase::Failed { final_, .. }, Condition::Failed) => !final_ && !was_told_to_stop,
+            (Phase::Failed { final_, .. }, Condition::Failed) => {
+                !final_ && matches!(stop, None | Some(StopCause::Preemption))
+            }
             (Phase::Failed { .. }, Condition::Recovering) => true,
             _ => false,
         };
@@ -264,6 +267,12 @@ impl Overview {
     #[must_use]
     pub fn version(&self) -> (Era, Generation, Timestamp) {
         (self.era, self.generation, self.at)
+    }
+
+    /// Whether the job saves for `elastic stop`, or has ended by it.
+    #[must_use]
+    pub fn is_stop_requested(&self) -> bool {
+        self.is_stop_requested
     }
 
     /// Sets the condition, and what follows from it.
@@ -418,12 +427,10 @@ fn rolls_back(job: &JobState) -> bool {
 /// The nodes that `max_nodes` and the global batch leave work for, and at least those that train.
 fn usable_nodes(job: &JobState, active: u32) -> u32 {
     let spec = &job.spec;
-    let smallest = job.live_nodes().map(|(_, node)| node.slots).min();
-    let newest = || job.nodes.values().max_by_key(|node| node.incarnation).map(|node| node.slots);
-    let slots = smallest.or_else(newest).unwrap_or(1).max(1);
+    let slots = typical_slots(job);
     let limit = if spec.max_nodes == DEFAULT_MAX_NODES {
-        let sizes = job.incidents().iter().map(|past| past.mesh_before.len());
-        (sizes.max().unwrap_or(0) as u32).div_ceil(slots).max(active)
+        let sizes = job.incidents().iter().map(|past| BTreeSet::from_iter(&past.mesh_before).len());
+        (sizes.max().unwrap_or(0) as u32).max(active)
     } else {
         spec.max_nodes
     };
@@ -435,4 +442,12 @@ fn usable_nodes(job: &JobState, active: u32) -> u32 {
     let members = job.plan.iter().flat_map(|plan| &plan.members);
     let training = BTreeSet::from_iter(members.map(|member| &member.worker.node));
     usable.max(training.len() as u32).max(spec.min_nodes)
+}
+
+/// The workers that one more node is expected to bring: the median of the live nodes.
+fn typical_slots(job: &JobState) -> u32 {
+    let mut slots: Vec<u32> = job.live_nodes().map(|(_, node)| node.slots).collect();
+    slots.sort_unstable();
+    let newest = || job.nodes.values().max_by_key(|node| node.incarnation).map(|node| node.slots);
+    slots.get(slots.len() / 2).copied().or_else(newest).unwrap_or(1).max(1)
 }

@@ -48,6 +48,14 @@ impl JobState {
         self.ext().totals.stop
     }
 
+    /// The same, until a node has started the job again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stop_in_force(&self) -> Option<StopCause> {
+        let totals = &self.ext().totals;
+        if totals.restarted_by.is_some() { None } else { totals.stop }
+    }
+
     /// Whether the admission of this incarnation has started a stopped job again.
     #[doc(hidden)]
     #[must_use]

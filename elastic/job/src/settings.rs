@@ -7,6 +7,9 @@ use serde_json::Value;
 use crate::probe::Mode;
 use crate::storage::DEFAULT_TIMEOUT_S;
 
+/// The default of `elastic.max_nodes`. It stands for "no limit": nobody means to rent that many.
+pub const DEFAULT_MAX_NODES: u32 = 1024;
+
 /// Parsed once from a configuration's JSON. That omits newer keys at their default, so the schema
 /// takes their defaults from [`Self::DEFAULT`].
 #[derive(Clone, Debug, PartialEq)]

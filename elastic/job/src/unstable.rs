@@ -7,7 +7,7 @@ pub use crate::{
     hosts,
     plan_cause::PlanCause,
     probe as links, recovery,
-    settings::JobSettings,
+    settings::{DEFAULT_MAX_NODES, JobSettings},
     standby::Standby,
     vocabulary::{
         AgentMessage, Command, Decision, Event, FinalChecksums, Frame, FromWorker, Heartbeat,

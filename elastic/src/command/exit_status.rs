@@ -17,8 +17,24 @@ impl From<Exit> for Status {
 }
 
 impl Status {
+    /// How a node that exited with `code` has ended, unless it has crashed.
+    pub(crate) fn from_code(code: i32) -> Option<Self> {
+        let exit = match code {
+            0 => Exit::Finished,
+            1 => Exit::Failed,
+            2 => Exit::Usage,
+            3 => Exit::DoNotRequeue,
+            75 => Exit::Left,
+            76 => Exit::Fenced,
+            77 => return Some(Self::NodeUnfit),
+            130 => Exit::Interrupted,
+            _ => return None,
+        };
+        Some(exit.into())
+    }
+
     /// The closest value for callers of the released functions.
-    pub(super) fn to_exit(self) -> Exit {
+    pub(crate) fn to_exit(self) -> Exit {
         match self {
             Self::Exit(exit) => exit,
             Self::NodeUnfit => Exit::DoNotRequeue,

@@ -2,6 +2,7 @@
 //! start, or stops its job. `elastic resume` removes it.
 
 use std::{
+    io::ErrorKind,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     thread,
@@ -67,33 +68,25 @@ impl Hold {
 
     /// The same for a node that exits, whose fault may be that it cannot write to the folder.
     pub(super) fn ask_for_nodes_promptly(&self, job: Overview) {
-        let (sender, answer) = std::sync::mpsc::channel();
-        let hold = self.clone();
-        let _ = thread::Builder::new().spawn(move || sender.send(hold.ask_for_nodes(&job).is_ok()));
-        let _ = answer.recv_timeout(TIMEOUT);
+        self.promptly(move |hold| hold.ask_for_nodes(&job));
     }
 
-    /// False if the folder cannot be read.
-    pub(super) fn is_set(&self) -> bool {
-        self.dir().is_ok_and(|dir| dir.read(NAME, MAX_BYTES).is_ok())
+    pub(super) fn is_set(&self) -> Result<bool, dcp::Error> {
+        Ok(self.read(NAME)?.is_some())
     }
 
     /// Corrects the nodes that a job without nodes wants. Returns whether it is on hold.
-    pub(super) fn apply_to(&self, job: &mut Overview) -> bool {
-        if self.is_set() {
+    pub(super) fn apply_to(&self, job: &mut Overview) -> Result<bool, dcp::Error> {
+        if self.is_set()? {
             job.capacity.wanted = 0;
-            return true;
+            return Ok(true);
         }
-        let is_resumed = || {
-            let named = self.dir().and_then(|dir| dir.read(RESUMED, MAX_BYTES));
-            named.is_ok_and(|named| named == end_of(job).as_bytes())
-        };
         if matches!(job.condition, Condition::Stopped | Condition::Failed | Condition::Silent)
-            && is_resumed()
+            && self.read(RESUMED)?.is_some_and(|named| named == end_of(job).as_bytes())
         {
             job.want_nodes();
         }
-        false
+        Ok(false)
     }
 
     pub(super) fn was_seen(&self) -> bool {
@@ -113,12 +106,10 @@ impl Hold {
         fail(Exit::Interrupted, &why)
     }
 
-    /// False if the folder is slow. For a node that starts, [`Self::watch`] then finds the hold.
+    /// False if the folder is slow or cannot be read. For a node that starts, [`Self::watch`] then
+    /// finds the hold.
     pub(super) fn is_set_promptly(&self) -> bool {
-        let (sender, answer) = std::sync::mpsc::channel();
-        let hold = self.clone();
-        let _ = thread::Builder::new().spawn(move || sender.send(hold.is_set()));
-        answer.recv_timeout(TIMEOUT) == Ok(true)
+        self.promptly(Self::is_set) == Some(true)
     }
 
     /// Stops the job if a hold appears. `elastic stop` may not have reached this node, because it
@@ -126,13 +117,32 @@ impl Hold {
     pub(super) async fn watch(self, wishes: mpsc::Sender<Wish>) {
         for looks in 0.. {
             let hold = self.clone();
-            if tokio::task::spawn_blocking(move || hold.is_set()).await.unwrap_or(false) {
+            if let Ok(Ok(true)) = tokio::task::spawn_blocking(move || hold.is_set()).await {
                 break;
             }
             tokio::time::sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, looks)).await;
         }
         self.seen.get_or_init(|| ());
         let _ = wishes.send(Wish::StopJob).await;
+    }
+
+    /// `None` if `request` fails, or takes longer than [`TIMEOUT`].
+    fn promptly<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(&Self) -> Result<T, dcp::Error> + Send + 'static,
+    ) -> Option<T> {
+        let (sender, answer) = std::sync::mpsc::channel();
+        let hold = self.clone();
+        let _ = thread::Builder::new().spawn(move || sender.send(request(&hold).ok()).is_ok());
+        answer.recv_timeout(TIMEOUT).ok()?
+    }
+
+    /// `None` if the file is missing.
+    fn read(&self, name: &str) -> Result<Option<Vec<u8>>, dcp::Error> {
+        match self.dir()?.read(name, MAX_BYTES) {
+            Err(dcp::Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     fn dir(&self) -> Result<Dir, dcp::Error> {

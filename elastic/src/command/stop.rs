@@ -129,7 +129,7 @@ fn hold_of(dump: &Path, remote: &RemoteArgs) -> Result<(Hold, Option<Overview>),
     let folder = remote.folder(dump).map_err(|why| fail(Exit::NoJob, &why))?;
     let hold = Hold::new(folder.root());
     let record = JobRecord::read(&folder).map_err(|why| fail(Exit::NoJob, &why))?;
-    if record.is_some() || hold.is_set() {
+    if record.is_some() || hold.is_set().map_err(|error| fail(Exit::NoJob, &error))? {
         return Ok((hold, record.map(|record| record.overview)));
     }
     let root = folder.root().display();

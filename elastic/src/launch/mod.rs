@@ -17,8 +17,8 @@ pub(crate) use standalone::standalone;
 /// Set for the nodes of a standalone group: their launcher speaks for them.
 pub(crate) const STANDALONE: &str = "ELASTIC_STANDALONE";
 
-/// Set for a node that `--standalone` or `--restart` has started again.
-pub(crate) const RESTARTED: &str = "ELASTIC_RESTARTED";
+/// Set for the nodes of `--standalone` and `--restart`: a value that all starts of one command share.
+pub(crate) const LAUNCH_ID: &str = "ELASTIC_LAUNCH_ID";
 
 /// The number of nodes in a standalone group.
 const STANDALONE_NODES: &str = "ELASTIC_STANDALONE_NODES";
@@ -28,6 +28,12 @@ pub(crate) const STANDALONE_OPENS: &str = "ELASTIC_STANDALONE_OPENS";
 
 /// The launcher's [`console::flags`] as JSON, for the messages of its nodes.
 const STANDALONE_FLAGS: &str = "ELASTIC_STANDALONE_FLAGS";
+
+/// This launcher's [`LAUNCH_ID`]. One that `--restart` has started inherits it.
+fn launch_id() -> &'static str {
+    static ID: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    ID.get_or_init(|| std::env::var(LAUNCH_ID).unwrap_or_else(|_| uuid::Uuid::new_v4().to_string()))
+}
 
 /// The size of the standalone group that this node belongs to.
 pub(crate) fn standalone_nodes() -> Option<u32> {

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     cli::RunArgs,
     command::{
-        FOUNDER, explosion, fail, join_line, leave_result, leave_weights, start_anew,
+        FOUNDER, Status, explosion, fail, join_line, leave_result, leave_weights, start_anew,
         time_to_finish, uncreatable,
     },
     console,
@@ -211,9 +211,7 @@ impl Group<'_> {
         if index == 0 && self.nodes[0].starts == 0 {
             command.env(super::STANDALONE_OPENS, "1");
         }
-        if self.nodes[index].starts > 0 {
-            command.env(super::RESTARTED, "1");
-        }
+        command.env(super::LAUNCH_ID, super::launch_id());
         // Other users can read the arguments of a process.
         command.env("ELASTIC_TOKEN", &self.token);
         if args.token.is_none() {
@@ -292,15 +290,8 @@ impl Node {
         if let Some(voice) = self.voice.take() {
             let _ = voice.join();
         }
-        let final_ = match status.code() {
-            Some(0) => Some(Exit::Finished),
-            Some(1) => Some(Exit::Failed),
-            Some(2) => Some(Exit::Usage),
-            Some(3 | 77) => Some(Exit::DoNotRequeue),
-            Some(75) => Some(Exit::Left),
-            Some(130) => Some(Exit::Interrupted),
-            _ => None,
-        };
+        let final_ = status.code().and_then(Status::from_code).map(Status::to_exit);
+        let final_ = final_.filter(|exit| *exit != Exit::Fenced);
         if final_.is_some() {
             self.ended = final_;
             return;

@@ -17,7 +17,7 @@ use std::{
 use clap::{Arg, ArgAction, ArgMatches};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{RESTARTED, die_with_launcher, interrupts};
+use super::{LAUNCH_ID, die_with_launcher, interrupts, launch_id};
 use crate::{
     cli::RunArgs,
     command::{Status, fail},
@@ -109,11 +109,9 @@ fn run() -> io::Result<Status> {
     rustix::io::ioctl_fionbio(&reader, true)?;
     let mut restarts = Restarts::default();
     let mut resumes = false;
-    let mut is_restart = false;
     loop {
         let started = Instant::now();
-        let exit = wait(spawn(&writer, resumes, is_restart)?)?;
-        is_restart = true;
+        let exit = wait(spawn(&writer, resumes)?)?;
         let reports = read_reports(&mut reader);
         resumes |= reports.contains(&(Report::StartedFresh as u8));
         let status = status_of(exit);
@@ -143,7 +141,7 @@ fn run() -> io::Result<Status> {
     }
 }
 
-fn spawn(pipe: &PipeWriter, resumes: bool, is_restart: bool) -> io::Result<Child> {
+fn spawn(pipe: &PipeWriter, resumes: bool) -> io::Result<Child> {
     // This very program, even if its file was replaced meanwhile.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("elastic").args(env::args_os().skip(1));
@@ -152,9 +150,7 @@ fn spawn(pipe: &PipeWriter, resumes: bool, is_restart: bool) -> io::Result<Child
         true => command.env(RESUMES, "1"),
         false => command.env_remove(RESUMES),
     };
-    if is_restart {
-        command.env(RESTARTED, "1");
-    }
+    command.env(LAUNCH_ID, launch_id());
     die_with_launcher(&mut command);
     command.spawn()
 }
@@ -186,19 +182,11 @@ fn read_reports(pipe: &mut PipeReader) -> Vec<u8> {
 }
 
 fn status_of(exit: ExitStatus) -> Status {
-    let exit = match exit.code() {
-        Some(0) => Exit::Finished,
-        Some(2) => Exit::Usage,
-        Some(3) => Exit::DoNotRequeue,
-        Some(75) => Exit::Left,
-        Some(76) => Exit::Fenced,
-        Some(77) => return Status::NodeUnfit,
-        Some(130) => Exit::Interrupted,
+    match exit.code() {
         // The signal came before the node had a handler.
-        None if interrupts::count() > 0 => Exit::Left,
-        _ => Exit::Failed,
-    };
-    exit.into()
+        None if interrupts::count() > 0 => Exit::Left.into(),
+        code => code.and_then(Status::from_code).unwrap_or(Exit::Failed.into()),
+    }
 }
 
 fn allows_restart(status: Status) -> bool {

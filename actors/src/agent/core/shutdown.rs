@@ -208,9 +208,13 @@ impl Shutdown {
         }
         if let Some(outcome) = &mut outcome {
             report_loss(cx, workers, outcome);
-            if let (Outcome::Left | Outcome::Stopped, Some(why)) = (&outcome, &self.fault) {
-                *outcome = Outcome::Fenced(why.clone());
-                exit.kind = FailureKind::Data;
+            match (&outcome, &self.fault) {
+                (Outcome::Left | Outcome::Stopped, Some(why)) => {
+                    *outcome = Outcome::Fenced(why.clone());
+                    exit.kind = FailureKind::Data;
+                }
+                (Outcome::Failed(_, false), Some(_)) => exit.kind = FailureKind::Data,
+                _ => {}
             }
         }
         self.exited = true;

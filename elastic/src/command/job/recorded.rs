@@ -69,13 +69,21 @@ impl Unanswered {
             _ => None,
         };
         let hold = Hold::new(folder.root());
-        // It keeps its nodes until it has saved.
+        let is_held = if unreachable.is_some() {
+            // It keeps its nodes until it has saved.
+            hold.is_set()
+        } else {
+            record.overview.mark_silent();
+            hold.apply_to(&mut record.overview)
+        };
+        let is_held = match is_held {
+            Ok(is_held) => is_held,
+            Err(error) => return without_record(format!("cannot read the job's record: {error}")),
+        };
         if let Some(why) = unreachable {
             let why = format!("the job is running, but {why}");
-            return Recorded { why, record: Some(record), is_held: hold.is_set() };
+            return Recorded { why, record: Some(record), is_held };
         }
-        record.overview.mark_silent();
-        let is_held = hold.apply_to(&mut record.overview);
         let why = match self.local {
             Some(why) => why,
             None if is_held => format!("the job is on hold until `{}`", hold.resume_command()),

@@ -4,6 +4,7 @@
 mod batch;
 mod closing;
 pub(super) mod dataset;
+mod ending;
 mod epochs;
 pub(super) mod examples;
 pub(crate) mod explosion;
@@ -20,6 +21,7 @@ pub(super) mod preemption;
 mod progress;
 mod reader;
 mod recovery;
+mod relaunch;
 mod restart;
 pub(super) mod script;
 mod signals;
@@ -43,12 +45,7 @@ use actors::{
     control_group::{self, StoreError},
     unstable::announced,
 };
-use job::{
-    NodeId,
-    failure::FailureKind,
-    state::{JobState, Standing},
-    unstable::record::StopCause,
-};
+use job::{NodeId, failure::FailureKind};
 use transport::control::JoinToken;
 
 pub(crate) use closing::{leave_result, leave_weights};
@@ -60,6 +57,7 @@ use config::{
     schema::{Device, Reduction, Scope, TensorTransport},
 };
 
+use self::relaunch::Entry;
 use super::{Status, fail, hold::Hold, preflight, usage};
 use crate::{
     cli::RunArgs,
@@ -153,7 +151,7 @@ pub(super) fn run(args: RunArgs) -> Status {
     }
     // `--fresh` would move a hold aside with its job.
     let hold = Hold::new(&resolved.config.checkpoint_folder());
-    if args.fresh && hold.is_set() {
+    if args.fresh && hold.is_set().unwrap_or(false) {
         return hold.refuse().into();
     }
     match args.standalone {
@@ -301,6 +299,17 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
             return fail(Exit::Failed, &format!("cannot start the runtime: {error}")).into();
         }
     };
+    let may_resume = match runtime.block_on(relaunch::check(&folder, &options)) {
+        Entry::MayResume => true,
+        Entry::MayNotResume => false,
+        Entry::StaysOut => {
+            let node = &options.node;
+            console::out(&format!(
+                "node {node} is done: the job was stopped meanwhile; the same command resumes it"
+            ));
+            return Exit::Interrupted.into();
+        }
+    };
     let received = signals::Received::default();
     let watch = match watch::Watch::start(config, &options, &folder, &received) {
         Ok(watch) => watch,
@@ -312,6 +321,7 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
         is_first: options.founds,
         reform: args.reform,
         batch,
+        may_resume,
     };
     let exit = runtime.block_on(serve(args, &policy, options, &watch, &received));
     runtime.block_on(watch.finish(received.interrupt(watch::FLUSH)));
@@ -372,16 +382,16 @@ async fn serve(
         }
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let ending =
+    let served =
         actors::unstable::serve(options, policy, wishes, notices, watch.take_commands()).await;
-    let kind = ending.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
-    let refused = ending.as_ref().err().map(|error| match error {
+    let kind = served.as_ref().map_or(FailureKind::Other, |ending| ending.kind);
+    let refused = served.as_ref().err().map(|error| match error {
         AgentError::Refused(_) if dataset::other_commit(&policy.resolved).is_some() => {
             Exit::Left.into()
         }
         error => unfit::exit_of(config, error),
     });
-    let mut ended = ending.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
+    let mut ended = served.map(|ending| ending.ended).map_err(|error| explain(&error, &folder));
     if let Some(scraped) = scraped {
         scraped.abort();
     }
@@ -391,7 +401,7 @@ async fn serve(
         // A node that learned of the end from the ledger holds an outdated state.
         state.take_if(|state| !matches!(state.phase, job::state::Phase::Finished(_)));
     }
-    if stays_out(ended.as_ref().ok(), kind, received) {
+    if ending::stays_out(ended.as_ref().ok(), kind, received) {
         supervisor::report(Report::StaysOut);
     }
     let summarize = |path: &PathBuf| summary::write(path, &node, &ended, config, started.elapsed());
@@ -404,118 +414,7 @@ async fn serve(
         Ok(ended) => ended,
         Err(why) => return fail(refused.unwrap_or(Exit::Usage.into()), &why),
     };
-    // Nobody asked for a stop that this node's fault has caused, so the job needs a replacement.
-    let is_faulty = received.dead_gpu.get().is_some()
-        || matches!(ended.outcome, Outcome::Fenced(_) | Outcome::Refused(_));
-    if is_faulty
-        && let Some(state) = &ended.state
-        && state.phase == job::state::Phase::Stopped
-        && state.stop_cause() == Some(StopCause::Departure)
-    {
-        hold.ask_for_nodes_promptly(job::unstable::record::Overview::of(state));
-    }
-    // The launcher of a group speaks for its nodes.
-    let alone = std::env::var_os(STANDALONE).is_none();
-    if ended.speaks {
-        closing::farewell(&ended, kind, config);
-    }
-    // A node that found the job finished in the ledger has no report of it.
-    if ended.speaks && ended.outcome == Outcome::Finished && ended.state.is_none() {
-        closing::finished_earlier(config);
-    }
-    if let Some(why) = explosion::verdict(&ended, config) {
-        if alone && ended.speaks {
-            let _ = leave_weights(config);
-        }
-        return if ended.speaks || alone {
-            fail(Exit::DoNotRequeue, &why).into()
-        } else {
-            Exit::DoNotRequeue.into()
-        };
-    }
-    if let (Some(why), Outcome::Left | Outcome::Stopped) = (received.dead_gpu.get(), &ended.outcome)
-    {
-        let advice = format!("Without a reboot, it may then need `elastic readmit {node}`");
-        return fail(Status::NodeUnfit, &format!("node {node} has left the job: {why}. {advice}"));
-    }
-    let is_held = match ended.outcome {
-        Outcome::Stopped => hold.was_seen() || hold.is_set_promptly(),
-        Outcome::Left => hold.was_seen(),
-        _ => false,
-    };
-    if is_held {
-        return if alone || ended.speaks { hold.refuse() } else { Exit::Interrupted }.into();
-    }
-    closing::last_line(&ended, &node).filter(|_| alone).inspect(|line| console::out(line));
-    let has_checkpoint = ended.state.as_ref().is_none_or(|state| state.spec.checkpoints);
-    let exit = match &ended.outcome {
-        Outcome::Finished if alone && ended.speaks => match leave_result(config, has_checkpoint) {
-            Exit::Finished => success,
-            exit => exit,
-        },
-        Outcome::Finished => success,
-        Outcome::Stopped
-            if ended.state.as_ref().is_some_and(|job| {
-                is_preempted(job, &node, received.preempted.get().is_some())
-            }) =>
-        {
-            Exit::Left
-        }
-        Outcome::Stopped | Outcome::Interrupted => Exit::Interrupted,
-        Outcome::Left => Exit::Left,
-        Outcome::Fenced(_) if !alone => Exit::Fenced,
-        Outcome::Fenced(why) => {
-            fail(Exit::Fenced, &format!("node {node} was fenced: {why}; start it again to rejoin"))
-        }
-        Outcome::Refused(why) => {
-            let (status, line) = refusal(&node, kind, why, config.is_script());
-            return fail(status, &line);
-        }
-        Outcome::Failed(why, final_) => {
-            let exit = if *final_ { Exit::DoNotRequeue } else { Exit::Failed };
-            match ended.speaks || alone {
-                true => fail(exit, why),
-                false => exit,
-            }
-        }
-    };
-    exit.into()
-}
-
-/// Whether `--restart` must not undo this end, whatever its exit code.
-fn stays_out(ended: Option<&Ended>, kind: FailureKind, received: &signals::Received) -> bool {
-    let job = ended.and_then(|ended| ended.state.as_ref());
-    let has_left = job.is_some() && ended.is_some_and(|ended| ended.outcome == Outcome::Left);
-    let has_failed = ended.is_some_and(|ended| matches!(ended.outcome, Outcome::Failed(..)));
-    let has_failed_to_stop =
-        has_failed && job.is_some_and(|job| job.stop_cause() == Some(StopCause::Request));
-    // One node of a local group does not decide for the others.
-    let is_alone = std::env::var_os(STANDALONE).is_none();
-    received.preempted.get().is_some()
-        || has_failed_to_stop
-        || (is_alone && (received.any() || has_left || kind == FailureKind::Quarantined))
-}
-
-/// Whether nobody asked this node for the stop, so that a scheduler should start it again: it had
-/// a preemption notice, or it joined while all others were leaving.
-fn is_preempted(job: &JobState, node: &NodeId, had_notice: bool) -> bool {
-    let stays = job.nodes.get(node).is_some_and(|node| node.standing == Standing::Active);
-    job.stopped_by_departures() && (had_notice || stays)
-}
-
-/// The exit code and the message of a node that the job refused.
-fn refusal(node: &NodeId, kind: FailureKind, why: &str, is_script: bool) -> (Status, String) {
-    let why = match kind {
-        // The job goes on, and the scheduler should find it another machine.
-        FailureKind::Quarantined => return (Exit::Left.into(), format!("node {node} is {why}")),
-        FailureKind::CanaryMismatch if is_script => {
-            "its script, packages, thread count, initial weights or hardware differ from the other \
-             nodes'. To apply a change, restart all nodes. If it uses autotuned kernels, such as \
-             Triton's, restart them with --elastic.reduction=fast --job.reconfigure"
-        }
-        _ => why,
-    };
-    (Status::NodeUnfit, format!("node {node} was refused by the job: {why}"))
+    ending::conclude(&ended, kind, &node, config, &hold, received, success)
 }
 
 /// Where this node is to be scraped. Nodes of one launcher share their configuration,
@@ -745,58 +644,4 @@ fn absolute(path: &Path) -> Result<PathBuf, String> {
 /// A folder that the configuration names and nobody can have.
 pub(crate) fn uncreatable(folder: &Path, error: &std::io::Error) -> String {
     format!("cannot create {}: {error}: choose another job.dump_folder", folder.display())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn spec() -> job::spec::JobSpec {
-        let spec = serde_json::json!({
-            "job": uuid::Uuid::nil(), "config": "", "config_digest": vec![0; 32], "min_nodes": 1,
-            "max_nodes": 2, "total_steps": 1, "sharding": job::spec::Sharding::Replicated,
-            "parallel": job::mesh::Parallel::default(), "max_failures": 1, "max_preemptions": 1,
-            "exact": true, "checkpoints": true, "keep_latest_k": 1, "encrypt_tensors": false,
-            "authority": "", "join_secret": "",
-        });
-        serde_json::from_value(spec).unwrap()
-    }
-
-    #[test]
-    fn a_node_that_joins_during_the_save_of_preempted_nodes_is_preempted_too() {
-        use job::{Era, Incarnation, StoreId, command::Command, plan::Timestamp};
-        let ([a, b], at) = (["a", "b"].map(|name| NodeId::new(name).unwrap()), Timestamp(0));
-        let admit = |node: &NodeId| Command::Admit {
-            node: node.clone(),
-            store: StoreId(uuid::Uuid::nil()),
-            boot: 1,
-            address: ([127, 0, 0, 1], 1).into(),
-            slots: 1,
-            pid: 1,
-            at,
-        };
-        for a_leaves in [false, true] {
-            let mut job = JobState::found(spec(), Era(0), at);
-            job.apply(admit(&a));
-            if a_leaves {
-                job.apply(Command::Leave { node: a.clone(), incarnation: Incarnation(1), at });
-            }
-            job.apply(Command::StopJob { at });
-            job.apply(admit(&b));
-            let found = [(&a, false), (&a, true), (&b, false)];
-            let found = found.map(|(node, had_notice)| is_preempted(&job, node, had_notice));
-            assert_eq!(found, [false, a_leaves, a_leaves]);
-        }
-    }
-
-    #[test]
-    fn the_kind_of_a_refusal_decides_the_exit_code_and_the_advice() {
-        let node = NodeId::new("a").unwrap();
-        let refuse = |kind, why| refusal(&node, kind, why, true);
-        assert_eq!(refuse(FailureKind::Quarantined, "reworded").0, Exit::Left.into());
-        assert!(refuse(FailureKind::CanaryMismatch, "reworded").1.contains("its script"));
-        let (exit, line) = refuse(FailureKind::Other, "quarantined canary");
-        assert_eq!(exit, Status::NodeUnfit);
-        assert_eq!(line, "node a was refused by the job: quarantined canary");
-    }
 }

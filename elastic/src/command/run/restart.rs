@@ -27,6 +27,8 @@ pub(super) struct Restart {
     pub(super) reform: bool,
     /// The micro-batches that follow from the allocation, unless a checkpoint records others.
     pub(super) batch: Option<(u32, Size)>,
+    /// See [`super::relaunch`].
+    pub(super) may_resume: bool,
 }
 
 impl Restart {
@@ -209,8 +211,8 @@ impl Policy for Restart {
         Ok(Revision { proposal, changes: changes.chain(dataset).collect() })
     }
 
-    fn is_automatic_start(&self) -> bool {
-        std::env::var_os(crate::launch::RESTARTED).is_some()
+    fn may_resume(&self) -> bool {
+        self.may_resume
     }
 
     fn check_entry(&self) -> Result<(), String> {

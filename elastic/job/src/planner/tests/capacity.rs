@@ -61,3 +61,46 @@ fn a_job_wants_the_nodes_that_train_and_no_more_unless_it_has_a_limit() {
     world.state.nodes.insert(id(9), large);
     assert_eq!(wanted(&world), 4);
 }
+
+#[test]
+fn one_small_node_does_not_multiply_the_nodes_that_a_job_wants() {
+    for (max_nodes, expected) in [(1024, 3), (16, 6)] {
+        let mut world = three_nodes(max_nodes);
+        for number in [2, 3] {
+            world.state.nodes.get_mut(&id(number)).unwrap().slots = 8;
+        }
+        assert_eq!(Overview::of(&world.state).capacity.wanted, expected);
+    }
+}
+
+#[test]
+fn a_failure_ends_the_job_only_if_it_was_being_stopped_or_drained() {
+    let at = Timestamp(MINUTE);
+    let wanted_after_failure = |mut state: JobState| {
+        state.execute(Command::Fail { why: "error".into(), final_: false, at, kind: None });
+        Overview::of(&state).capacity.wanted
+    };
+    let mut drained = three_nodes(4).state;
+    for (node, known) in drained.nodes.clone() {
+        drained.execute(Command::Leave { node, incarnation: known.incarnation, at });
+    }
+    drained.execute(Command::StopJob { at });
+    assert_eq!(wanted_after_failure(drained), 0);
+
+    let mut state = three_nodes(4).state;
+    state.execute(Command::StopJob { at });
+    assert_eq!(wanted_after_failure(state.clone()), 0);
+    state.execute(Command::Stopped { at });
+    let known = state.nodes[&id(1)].clone();
+    state.execute(Command::Admit {
+        node: id(1),
+        store: known.store,
+        boot: known.boot + 100,
+        address: known.address,
+        slots: 1,
+        pid: 1,
+        at,
+    });
+    state.execute(Command::Start { at });
+    assert_eq!(wanted_after_failure(state), 4);
+}
