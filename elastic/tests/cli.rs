@@ -61,6 +61,9 @@ fn a_wrong_command_line_starts_nothing() {
 #[test]
 fn errors_name_the_real_cause() {
     check(&["run", "--resume"], 2, "has no flag --resume: a job resumes automatically");
+    check(&["run", "--checkpoint-folder", "a"], 2, "use --checkpoint.folder");
+    check(&["run", "--preemption-notice=aws"], 2, "use --elastic.preemption_notice");
+    check(&["status", "outputs/a"], 2, "name the job with --checkpoint-folder or --dump-folder");
     check(&["run", "--devices=8"], 2, "with --nproc-per-node");
     check(&["run", "--training.dataset=c4"], 2, "set training.dataset_path to its files");
     let other = ["run", "--model.name=bert", "--comm.mode=fake_backend"];

@@ -335,6 +335,15 @@ impl Arrival<'_> {
             None => "starting from the beginning: the job has no checkpoint to resume from".into(),
         });
         revision.changes.into_iter().for_each(|change| self.tell(change));
+        // The other nodes of a fleet find this one in the bucket, with the token that they have.
+        if self.folder.is_bucket() && self.tokens()?.is_empty() && revision.proposal.max_nodes > 1 {
+            self.tell(
+                "warning: this node has no token, so the job now has a new one, and nodes with the \
+                 earlier one cannot join. If there are such nodes, restart this one with their \
+                 ELASTIC_TOKEN and an empty dump folder"
+                    .into(),
+            );
+        }
         Ok(Some(Route::Founded(admission)))
     }
 

@@ -3,7 +3,7 @@
 use std::{fs, process::Stdio};
 
 use actors::breakpoint::{self, Point};
-use chaos_tests::fake;
+use chaos_tests::{bucket::Bucket, fake};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -145,6 +145,7 @@ fn a_held_job_is_saved_and_stays_stopped_until_it_is_resumed() {
     assert_eq!(wanted(&job), (true, 0));
     assert_says(&job.output("resume", 0), "the hold is lifted");
     assert_eq!(wanted(&job), (false, 1));
+    assert_says(&job.output("stop", 4), "It still wants nodes");
     // A script must not scale the group by a guess.
     for name in [".hold", ".resumed"] {
         let path = job.path("outputs/checkpoint/ledger").join(name);
@@ -184,4 +185,22 @@ fn waiting_for_a_stop_that_loses_steps_fails() {
     job.trains(&["a"]);
     assert_says(&job.output("stop --wait", 1), "stopped without saving step");
     job.exit(&["a"], 130);
+}
+
+#[test]
+#[ignore = "campaign: a variation"]
+fn campaign_a_node_that_resumes_a_fleets_job_without_its_token_says_so() {
+    let bucket = Bucket::start();
+    let mut job = slow_job();
+    let flags = format!("--checkpoint.folder {}", bucket.url("run"));
+    for (node, has_token) in [("a", true), ("b", true), ("c", false)] {
+        let mut command = job.command(node, node, &flags);
+        if !has_token {
+            command.env_remove("ELASTIC_TOKEN");
+        }
+        job.spawn(node, command.envs(bucket.environment()));
+        job.trains(&[node]);
+        job.signal(node, Signal::SIGTERM);
+        assert_eq!(job.exit(&[node], 130).contains("this node has no token"), !has_token);
+    }
 }

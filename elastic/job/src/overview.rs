@@ -223,6 +223,8 @@ impl Overview {
             (_, Condition::Recovering) if seen.reachable.is_none() => {
                 open.map(|open| without_layout(&open.cause))
             }
+            // Its incident is the stop, which is over.
+            _ if job.stop_cause().is_some() => seen.waiting,
             _ => seen.waiting.or_else(|| open.map(|open| without_layout(&open.cause))),
         };
         overview.set_condition(condition, reason);
@@ -233,7 +235,7 @@ impl Overview {
             (_, Some(open)) => Some(open.noticed),
             (_, None) => Some(seen.last_step.map_or(mark, |last| last.at.max(mark))),
         };
-        if condition == Condition::Training {
+        if condition == Condition::Training && overview.counts_steps() {
             let steps_left = job.spec.total_steps.0.saturating_sub(step.0);
             overview.time_left = seen.curve.pace().map(|pace| pace.saturating_mul(steps_left));
         }
@@ -267,6 +269,12 @@ impl Overview {
     #[must_use]
     pub fn version(&self) -> (Era, Generation, Timestamp) {
         (self.era, self.generation, self.at)
+    }
+
+    /// False under `elastic torchrun`, whose steps and checkpoints are not the script's.
+    #[must_use]
+    pub fn counts_steps(&self) -> bool {
+        self.total_steps != crate::spec::SELF_MANAGED
     }
 
     /// Whether the job saves for `elastic stop`, or has ended by it.

@@ -193,10 +193,13 @@ def test_a_small_join_waits_until_the_script_restarts_anyway() -> None:
 
 
 def test_a_preemption_notice_lets_the_script_save() -> None:
-    node = Process(*TORCHRUN, "--preemption-notice=file:notice", *SHELL, WAIT)
+    node = Process(*TORCHRUN, "--preemption-notice=file:notice", "--dump-folder=job", *SHELL, WAIT)
     wait_for_world([node])
     Path("notice").write_text("120")
     assert "saved" in node.finish(75).rpartition("world")[2]
+    status = Process(ELASTIC, "status", "--dump-folder=job").finish(4)
+    assert "all nodes were preempted. Saving is up to its script" in status
+    assert "1 wanted" in status and "at step" not in status
 
 
 def test_membership_changes_restart_the_script_and_count_no_failure() -> None:

@@ -12,7 +12,10 @@ use std::{
 use actors::agent::Wish;
 use common::print::quoted;
 use dcp::Dir;
-use job::unstable::record::{Condition, Overview};
+use job::{
+    plan::Timestamp,
+    unstable::record::{Condition, Overview},
+};
 use tokio::sync::mpsc;
 
 use super::fail;
@@ -20,7 +23,8 @@ use crate::exit::Exit;
 
 const NAME: &str = ".hold";
 const TEXT: &str = "Nodes of this job exit until `elastic resume` removes this file.\n";
-/// Names the end of the job after which `elastic resume` or a faulty node has asked for nodes.
+/// Names the end of the job after which `elastic resume` or a faulty node has asked for nodes, and
+/// then the time of that in microseconds.
 const RESUMED: &str = ".resumed";
 const MAX_BYTES: u64 = 1 << 16;
 
@@ -63,7 +67,8 @@ impl Hold {
 
     /// Makes `job` want nodes after this end, unless it is on hold.
     fn ask_for_nodes(&self, job: &Overview) -> Result<(), dcp::Error> {
-        self.dir()?.replace(RESUMED, end_of(job).as_bytes())
+        let text = format!("{}{}\n", end_of(job), actors::clock::timestamp().0);
+        self.dir()?.replace(RESUMED, text.as_bytes())
     }
 
     /// The same for a node that exits, whose fault may be that it cannot write to the folder.
@@ -72,7 +77,11 @@ impl Hold {
     }
 
     pub(super) fn is_set(&self) -> Result<bool, dcp::Error> {
-        Ok(self.read(NAME)?.is_some())
+        let is_set = self.read(NAME)?.is_some();
+        if is_set {
+            self.seen.get_or_init(|| ());
+        }
+        Ok(is_set)
     }
 
     /// Corrects the nodes that a job without nodes wants. Returns whether it is on hold.
@@ -82,9 +91,11 @@ impl Hold {
             return Ok(true);
         }
         if matches!(job.condition, Condition::Stopped | Condition::Failed | Condition::Silent)
-            && self.read(RESUMED)?.is_some_and(|named| named == end_of(job).as_bytes())
+            && let Some(bytes) = self.read(RESUMED)?
+            && let Some(time) = String::from_utf8_lossy(&bytes).strip_prefix(&end_of(job))
         {
             job.want_nodes();
+            job.since = job.since.max(time.trim().parse().ok().map(Timestamp));
         }
         Ok(false)
     }
@@ -122,7 +133,6 @@ impl Hold {
             }
             tokio::time::sleep(job::unstable::backoff(PAUSES.0, PAUSES.1, looks)).await;
         }
-        self.seen.get_or_init(|| ());
         let _ = wishes.send(Wish::StopJob).await;
     }
 

@@ -218,6 +218,7 @@ fn parse_as(
         return Err(fail(Exit::Usage, &advice).into());
     }
     let is_run = command.first() == Some(&"run");
+    let takes_folder = command.first().is_some_and(|name| RemoteArgs::belong_to(name));
     let (rest, overrides) = match command[..] {
         ["run" | "doctor" | "plan" | "chaos", ..] | ["bench", "recovery"] => {
             split_arguments(arguments)
@@ -251,9 +252,14 @@ fn parse_as(
         Ok((Cli::from_arg_matches(&found)?, added))
     });
     let (mut cli, added) = parsed.map_err(|error| {
-        let is_unknown = is_run && error.kind() == ErrorKind::UnknownArgument;
-        let flag = error.get(ContextKind::InvalidArg).filter(|_| is_unknown);
-        if let Some(advice) = flag.and_then(|flag| unknown(&flag.to_string())) {
+        let advice = match (error.kind(), error.get(ContextKind::InvalidArg)) {
+            (ErrorKind::UnknownArgument, Some(flag)) if is_run => unknown(&flag.to_string()),
+            (ErrorKind::UnknownArgument, Some(word)) if takes_folder => {
+                RemoteArgs::advice(&word.to_string())
+            }
+            _ => None,
+        };
+        if let Some(advice) = advice {
             return fail(Exit::Usage, &advice);
         }
         // A closed pipe on the other side is no failure of ours.
@@ -297,9 +303,19 @@ fn foreign_flag(flag: &str) -> Option<String> {
                  finetune`. `elastic torchrun -m MODULE` runs any module unchanged"
         }
         "--machine-rank" => "ranks are assigned automatically",
-        _ => return None,
+        _ => &format!("use --{}", key_for(flag)?),
     };
     Some(format!("`elastic run` has no flag {flag}: {advice}"))
+}
+
+/// The only key that a flag spells with a dash for its dot, or without its section.
+fn key_for(flag: &str) -> Option<String> {
+    let name = flag.trim_start_matches('-').replace('-', "_");
+    let mut keys = ::config::schema::KEYS.iter().map(::config::Key::full_name).filter(|key| {
+        key.replace('.', "_") == name || key.split_once('.').is_some_and(|(_, own)| own == name)
+    });
+    let key = keys.next()?;
+    keys.next().is_none().then_some(key)
 }
 
 fn print_config(args: &RunArgs) -> Exit {

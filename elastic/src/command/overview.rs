@@ -16,6 +16,9 @@ pub(super) fn headline(job: &Overview) -> String {
     if job.condition == Condition::WaitingForNodes {
         text += &format!(" ({} of {})", job.capacity.present, job.capacity.needed);
     }
+    if !job.counts_steps() {
+        return text;
+    }
     text += &format!(" at step {}/{}", job.step, job.total_steps);
     text.extend(job.loss.map(|loss| format!("  loss {loss:.5}")));
     text.extend(job.validation_loss.map(|loss| format!("  validation loss {loss:.5}")));
@@ -33,16 +36,29 @@ pub(super) fn outcome(job: &Overview) -> String {
     let reason = job.reason.as_deref().unwrap_or_default();
     let nodes = counted(job.capacity.needed as usize, "node");
     match job.condition {
+        Condition::Finished if !job.counts_steps() => "the job has finished".into(),
         Condition::Finished => format!("the job finished at step {step}"),
         Condition::Failed => format!("the job failed: {reason}"),
         Condition::Preempted => {
             let verb = if job.capacity.needed == 1 { "starts" } else { "start" };
             format!("{reason}. {}; the job continues when {nodes} {verb}", saved(job))
         }
-        Condition::Stopped => format!(
-            "the job was stopped. {}; to resume it, run its training command again on {nodes}",
-            saved(job)
-        ),
+        Condition::Stopped => {
+            let how = match &job.reason {
+                Some(reason) if !job.is_stop_requested() => {
+                    format!("has stopped, because {reason}")
+                }
+                _ => "was stopped".into(),
+            };
+            let scaled = match job.capacity.wanted {
+                0 => ". If a script scales its machines, run `elastic resume`",
+                _ => "",
+            };
+            format!(
+                "the job {how}. {}; to resume it, run its training command again on {nodes}{scaled}",
+                saved(job)
+            )
+        }
         Condition::Silent => {
             let since = job.since.map(|since| format!(" since {}", time(since)));
             format!(
@@ -78,6 +94,9 @@ pub(super) fn time(at: Timestamp) -> String {
 
 fn saved(job: &Overview) -> String {
     let step = job.step;
+    if !job.counts_steps() {
+        return "Saving is up to its script".into();
+    }
     if job.condition == Condition::Silent {
         // Its last steps may not have been recorded.
         let saved = job

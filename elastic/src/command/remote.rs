@@ -76,6 +76,20 @@ impl RemoteArgs {
         })
     }
 
+    pub(super) fn belong_to(command: &str) -> bool {
+        COMMANDS.contains(&command) || FOLDER_COMMANDS.contains(&command)
+    }
+
+    /// For an argument that none of these commands takes, if it looks like a folder.
+    pub(super) fn advice(argument: &str) -> Option<String> {
+        (!argument.starts_with('-') && argument.contains('/')).then(|| {
+            format!(
+                "unexpected argument {}: name the job with --checkpoint-folder or --dump-folder",
+                dcp::storage::hide_passwords(argument)
+            )
+        })
+    }
+
     pub(super) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
         match matches.subcommand() {
             Some((name, matches)) if COMMANDS.contains(&name) => Self::from_arg_matches(matches),

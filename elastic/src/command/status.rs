@@ -132,7 +132,7 @@ fn table(overview: &Overview, status: &Status, agents: &[Status], dump: &Path) -
     let job = &status.job;
     let usage = super::usage::Usage::new(job).filter(|_| job.is_going());
     let mut pace = String::new();
-    if overview.condition == Condition::Training {
+    if overview.condition == Condition::Training && overview.counts_steps() {
         let workers = agents.iter().flat_map(|agent| &agent.workers);
         let rate = workers.max_by_key(|worker| worker.step).and_then(|worker| worker.tokens_per_s);
         let unit = usage.as_ref().map_or("tok/s", super::usage::Usage::rate_unit);

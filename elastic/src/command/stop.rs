@@ -20,7 +20,7 @@ use super::{
     counted, fail,
     hold::Hold,
     job::{Agents, Recorded},
-    print_line,
+    overview, print_line,
     remote::RemoteArgs,
 };
 use crate::{
@@ -36,6 +36,7 @@ const STILL_TRAINING: Duration = Duration::from_secs(90);
 const STILL_WAITING: Duration = Duration::from_secs(900);
 /// The polls in a row that may find neither a node nor a record.
 const MAX_MISSES: u32 = 5;
+const STILL_WANTS_NODES: &str = "It still wants nodes: use `elastic stop --hold`";
 
 // Not a part of `StopArgs`, which programs build by literal. clap would take a doc comment here for
 // the description of the command.
@@ -94,6 +95,9 @@ pub(super) fn stop(args: &StopArgs, remote: &RemoteArgs, flags: &StopFlags) -> E
                         "{why}. Its nodes find the hold within a minute, and stop"
                     ));
                 }
+                Some(overview) if is_over(&overview) && overview.capacity.wanted > 0 => {
+                    return fail(Exit::NoJob, &format!("{why}. {STILL_WANTS_NODES}"));
+                }
                 _ => return fail(Exit::NoJob, &why),
             }
         }
@@ -133,9 +137,11 @@ fn hold_of(dump: &Path, remote: &RemoteArgs) -> Result<(Hold, Option<Overview>),
         return Ok((hold, record.map(|record| record.overview)));
     }
     let root = folder.root().display();
-    let why =
-        format!("no job in {root}: pass the job's checkpoint.folder with --checkpoint-folder");
-    Err(fail(Exit::NoJob, &why))
+    let advice = match remote.names_folder() {
+        true => "compare that with the job's checkpoint.folder",
+        false => "pass the job's checkpoint.folder with --checkpoint-folder",
+    };
+    Err(fail(Exit::NoJob, &format!("no job in {root}: {advice}")))
 }
 
 /// Waits until no node answers any more, and the record says how the job has ended.
@@ -196,15 +202,16 @@ fn verdict(job: &Overview, reached: Step) -> Exit {
         None => "it has no checkpoint".into(),
     };
     let result = match job.condition {
-        Condition::Finished => Ok(format!("the job finished at step {}", job.step)),
+        Condition::Finished => Ok(overview::outcome(job)),
         Condition::Failed => {
             Err(format!("the job failed: {}; {kept}", job.reason.as_deref().unwrap_or_default()))
         }
         Condition::Silent => Err(format!("the job's nodes ended without a stop; {kept}")),
         // It was preempted, its last node had a fault, or `elastic resume` has followed its stop.
-        _ if job.capacity.wanted > 0 => Err(format!(
-            "no node runs the job, and {kept}. It still wants nodes: use `elastic stop --hold`"
-        )),
+        _ if job.capacity.wanted > 0 => {
+            Err(format!("no node runs the job, and {kept}. {STILL_WANTS_NODES}"))
+        }
+        _ if !job.counts_steps() => Ok("the job has stopped; saving is up to its script".into()),
         _ if reached == Step(0) => Ok("the job has stopped before its first step".into()),
         _ if saved >= reached => Ok(format!("the job has stopped, and step {saved} is saved")),
         _ => Err(format!("the job has stopped without saving step {reached}; {kept}")),
@@ -250,7 +257,8 @@ fn lift_hold(dump: &Path, remote: &RemoteArgs) -> Result<(), Exit> {
     let next = match job {
         Some(job) if job.condition == Condition::Finished => "; it has finished".into(),
         Some(job) if job.condition.has_ended() => {
-            format!(": start {} to continue it", counted(job.capacity.needed as usize, "node"))
+            let nodes = counted(job.capacity.needed as usize, "node");
+            format!(". It now wants nodes: start {nodes} to continue it")
         }
         _ => String::new(),
     };

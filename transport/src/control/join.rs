@@ -129,8 +129,8 @@ pub enum JoinError {
     /// it nothing (SEC-1).
     #[error(
         "{0} does not answer to this join token: it is wrong, has expired or was revoked \
-         (`elastic token list` on that node shows the valid ones), or a firewall drops UDP to \
-         port {port}",
+         (`elastic token list` on that node shows the valid ones), that node has restarted the job \
+         without it, or a firewall drops UDP to port {port}",
         port = .0.port()
     )]
     Unanswered(SocketAddr),

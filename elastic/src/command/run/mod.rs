@@ -322,6 +322,7 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
         reform: args.reform,
         batch,
         may_resume,
+        hold: Hold::new(&options.checkpoint_folder),
     };
     let exit = runtime.block_on(serve(args, &policy, options, &watch, &received));
     runtime.block_on(watch.finish(received.interrupt(watch::FLUSH)));
@@ -357,8 +358,8 @@ async fn serve(
         Ok(source) => source,
         Err(why) => return fail(Exit::Usage, &why).into(),
     };
-    let hold = Hold::new(&options.checkpoint_folder);
-    let wishes = match signals::wishes(preemption, &hold, received) {
+    let hold = &policy.hold;
+    let wishes = match signals::wishes(preemption, hold, received) {
         Ok(wishes) => wishes,
         Err(error) => {
             return fail(Exit::Failed, &format!("cannot listen for signals: {error}")).into();
@@ -412,9 +413,10 @@ async fn serve(
     };
     let ended = match ended {
         Ok(ended) => ended,
+        Err(_) if hold.was_seen() => return hold.refuse().into(),
         Err(why) => return fail(refused.unwrap_or(Exit::Usage.into()), &why),
     };
-    ending::conclude(&ended, kind, &node, config, &hold, received, success)
+    ending::conclude(&ended, kind, &node, config, hold, received, success)
 }
 
 /// Where this node is to be scraped. Nodes of one launcher share their configuration,

@@ -11,7 +11,10 @@ use job::{
 };
 
 use super::{batch, dataset, kept_micro_batches, proposal};
-use crate::{command::counted, launch::allocation::Size};
+use crate::{
+    command::{counted, hold::Hold},
+    launch::allocation::Size,
+};
 
 /// A script may compute these anew at each start, and it reports the differences that matter.
 const FACTS: &str = "job.script_facts";
@@ -29,6 +32,7 @@ pub(super) struct Restart {
     pub(super) batch: Option<(u32, Size)>,
     /// See [`super::relaunch`].
     pub(super) may_resume: bool,
+    pub(super) hold: Hold,
 }
 
 impl Restart {
@@ -137,6 +141,10 @@ impl Policy for Restart {
     }
 
     fn revise(&self, previous: &Previous) -> Result<Revision, String> {
+        // This node may have waited for minutes since it last looked.
+        if self.hold.is_set_promptly() {
+            return Err("it is on hold".into());
+        }
         let mine = &self.resolved.config;
         let job = match serde_json::from_str(&previous.config) {
             Ok(job) => job,

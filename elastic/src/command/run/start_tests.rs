@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
+use actors::agent::restart::Policy;
 use config::{Config, Start};
 use datasets::{Split, TokenFile};
 use dcp::{
@@ -11,8 +12,8 @@ use dcp::{
     write_index,
 };
 
-use super::{dataset, fresh};
-use crate::cli::RunArgs;
+use super::{dataset, fresh, restart::Restart};
+use crate::{cli::RunArgs, command::hold::Hold};
 
 const PIN: &str = "owner/name@main=aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 
@@ -280,4 +281,27 @@ fn data_2_a_rollback_has_the_batch_of_its_step_after_any_change_of_the_micro_bat
             }
         }
     }
+}
+
+#[test]
+fn res_1_a_node_that_has_waited_does_not_resume_a_job_that_was_put_on_hold_meanwhile() {
+    let user = User::new("");
+    let (job, _, first) = user.prepare("old", 1, "");
+    user.record(&job, &first, Folders::Intact);
+    let folder = job.checkpoint_folder();
+    let previous = actors::unstable::previous_job(&Folder::open(&folder).unwrap()).unwrap();
+    let mut resolved = RunArgs::default().load().unwrap();
+    resolved.config = job;
+    let policy = Restart {
+        resolved,
+        data: String::new(),
+        is_first: true,
+        reform: false,
+        batch: None,
+        may_resume: true,
+        hold: Hold::new(&folder),
+    };
+    assert!(policy.revise(&previous).is_ok());
+    Hold::new(&folder).set().unwrap();
+    assert!(policy.revise(&previous).is_err() && policy.hold.was_seen());
 }

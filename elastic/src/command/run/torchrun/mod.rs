@@ -12,7 +12,7 @@ mod torch;
 
 use std::{
     fs,
-    path::PathBuf,
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -24,7 +24,7 @@ use actors::agent::{
     Outcome, Proposal, Wish,
     restart::{Policy, Previous, Revision},
 };
-use actors::unstable::Notice;
+use actors::unstable::{Notice, UNKNOWN_DEADLINE};
 use job::{state::JobState, unstable::Event};
 use nix::sys::signal::Signal;
 use tokio::{
@@ -109,7 +109,11 @@ async fn serve(
         let (wish, folder) = (wish.clone(), folder.to_owned());
         tokio::spawn(async move {
             received.recv().await;
-            tokio::spawn(leave(kind, folder, grace, wish.clone()));
+            let leave = wish.clone();
+            tokio::spawn(async move {
+                end_script(kind, &folder, grace).await;
+                let _ = leave.send(Wish::Leave).await;
+            });
             if kind == Signal::SIGINT && received.recv().await.is_some() {
                 let _ = wish.send(Wish::EndNow).await;
             }
@@ -120,12 +124,14 @@ async fn serve(
         let (notify, mut noticed) = mpsc::channel(1);
         tokio::spawn(source.watch(notify));
         let is_preempted = Arc::clone(&is_preempted);
-        // The script may use all the time that the machine has left, so the deadline ends nothing.
-        let leave = leave(Signal::SIGTERM, folder.clone(), grace, wish.clone());
+        let folder = folder.clone();
+        let wish = wish.clone();
         tokio::spawn(async move {
             if noticed.recv().await.is_some() {
                 is_preempted.store(true, Ordering::Relaxed);
-                leave.await;
+                // The script may use all the time that the machine has left.
+                end_script(Signal::SIGTERM, &folder, grace).await;
+                let _ = wish.send(Wish::LeaveBy(UNKNOWN_DEADLINE)).await;
             }
         });
     }
@@ -165,7 +171,7 @@ async fn serve(
 }
 
 /// The script gets its grace period first, because a node that has left kills its worker.
-async fn leave(signal: Signal, folder: PathBuf, grace: Duration, wish: mpsc::Sender<Wish>) {
+async fn end_script(signal: Signal, folder: &Path, grace: Duration) {
     if fs::write(folder.join(supervisor::SIGNAL), signal.as_str()).is_ok() {
         let exited = async {
             while folder.join(supervisor::RUNNING).exists() {
@@ -174,7 +180,6 @@ async fn leave(signal: Signal, folder: PathBuf, grace: Duration, wish: mpsc::Sen
         };
         let _ = tokio::time::timeout(grace + VOTE, exited).await;
     }
-    let _ = wish.send(Wish::Leave).await;
 }
 
 fn describe(notice: Notice, last_call: Duration, min_growth: u32) -> Option<String> {
