@@ -34,6 +34,9 @@ pub enum Point {
     FinalSaving,
     /// An agent is about to export the final weights.
     Exporting,
+    /// An agent is about to record the job's end in the checkpoint folder.
+    #[doc(hidden)]
+    Ending,
 }
 
 impl Point {
@@ -45,6 +48,7 @@ impl Point {
             Self::StopSaving => "stop-saving",
             Self::FinalSaving => "final-saving",
             Self::Exporting => "exporting",
+            Self::Ending => "ending",
         }
     }
 

@@ -31,11 +31,6 @@ pub fn previous_job(folder: &dcp::Folder) -> Option<crate::agent::restart::Previ
     crate::agent::restart::previous(folder)
 }
 
-/// Whether a leader writes heartbeats into a checkpoint folder. The answer `false` takes some seconds.
-pub async fn has_leader(folder: &dcp::Folder, timeouts: &job::timeouts::Timeouts) -> bool {
-    crate::agent::pulse::changes(folder, timeouts).await
-}
-
 /// What the command line asks an agent.
 pub mod admin {
     pub use crate::agent::admin::{Request, request};

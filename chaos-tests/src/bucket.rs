@@ -27,6 +27,8 @@ pub enum Fault {
     None,
     /// Answers every n-th with 503 Slow Down.
     Throttle(usize),
+    /// Forwards all after this time.
+    Delay(Duration),
     /// Answers all with 503.
     Outage,
     /// Answers all writes with 503.
@@ -206,6 +208,10 @@ impl Proxy {
                 client,
                 "HTTP/1.1 403 \r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
             );
+        }
+        let fault = self.state().fault;
+        if let Fault::Delay(delay) = fault {
+            thread::sleep(delay);
         }
         let response = if forwards { self.forward(&head, &body)? } else { Vec::new() };
         let Some(status) = error else { return client.write_all(&response) };

@@ -9,13 +9,15 @@ use job::{
     era::Claim,
     replicated::StateMachine,
     state::{JobState, Phase},
+    unstable::DEFAULT_MAX_NODES,
 };
 use tokio::{sync::mpsc, time};
 use transport::control::{Control, JoinToken};
 
 use super::{
-    Error, Options, Outcome, checkpoints,
+    Error, Options, Outcome, Proposal, checkpoints,
     enter::control,
+    fate::STOPPED_MEANWHILE,
     found::Founder,
     founder_lock::{FounderLock, WAITING},
     home,
@@ -24,7 +26,7 @@ use super::{
     ledger,
     notice::Notice,
     probe, pulse,
-    restart::{self, Found, Policy},
+    restart::{self, End, Found, Policy},
     storage::{self, WriteError},
     survivors, tokens,
 };
@@ -80,6 +82,9 @@ impl Arrival<'_> {
             // A running group can do without the folder for a while.
             _ => return Ok(Route::Stored),
         };
+        if let Some(route) = self.respect_stop(&found) {
+            return Ok(route);
+        }
         let same_settings = json(&found.job.config) == json(&stored.spec.config);
         let resumes = match stored.phase {
             Phase::Finished(_) => found.era == stored.era,
@@ -312,6 +317,9 @@ impl Arrival<'_> {
     }
 
     fn restart(&self, store: StoreId, found: &Found) -> Result<Option<Route>, Error> {
+        if let Some(route) = self.respect_stop(found) {
+            return Ok(Some(route));
+        }
         let root = self.folder.root().display();
         if let Some(step) = found.job.finished.filter(|_| !self.policy.differs(&found.job))
             && (step >= self.options.proposal.total_steps || self.policy.stopped_early(&found.job))
@@ -336,7 +344,9 @@ impl Arrival<'_> {
         });
         revision.changes.into_iter().for_each(|change| self.tell(change));
         // The other nodes of a fleet find this one in the bucket, with the token that they have.
-        if self.folder.is_bucket() && self.tokens()?.is_empty() && revision.proposal.max_nodes > 1 {
+        let Proposal { min_nodes, max_nodes, .. } = revision.proposal;
+        let is_fleet = min_nodes > 1 || (max_nodes > 1 && max_nodes != DEFAULT_MAX_NODES);
+        if is_fleet && self.folder.is_bucket() && self.tokens()?.is_empty() {
             self.tell(
                 "warning: this node has no token, so the job now has a new one, and nodes with the \
                  earlier one cannot join. If there are such nodes, restart this one with their \
@@ -345,6 +355,21 @@ impl Arrival<'_> {
             );
         }
         Ok(Some(Route::Founded(admission)))
+    }
+
+    /// RES-1: keeps a restarted member out of a job that `elastic stop` has ended. If the folder does
+    /// not show that yet, the agent finds out later.
+    fn respect_stop(&self, found: &Found) -> Option<Route> {
+        if self.policy.may_resume() || !found.has_ended {
+            return None;
+        }
+        let end = End::read(self.folder, found.era)?;
+        let last = pulse::try_read(self.folder).ok()?;
+        if end.stopped_in.is_none() || last.is_some_and(|last| end.is_undone_by(last)) {
+            return None;
+        }
+        self.tell(STOPPED_MEANWHILE.into());
+        Some(Route::Ended(Outcome::Stopped))
     }
 
     fn find(&self) -> Result<Option<Found>, Error> {

@@ -61,6 +61,8 @@ pub(super) struct Entered {
     pub(super) gate: Gatekeeper,
     /// Whether a leader answers. A Raft learner never notices that its leader is gone.
     pub(super) is_led: watch::Sender<bool>,
+    /// See [`Policy::may_resume`].
+    pub(super) may_resume: bool,
 }
 
 const ADDRESS: &str = "address";
@@ -245,6 +247,7 @@ pub(super) async fn enter(
         met,
         gate,
         is_led,
+        may_resume: policy.may_resume(),
     }))
 }
 

@@ -12,6 +12,10 @@ use super::{
     storage::SharedFolder,
 };
 
+/// What a restarted member says when it finds the job stopped.
+pub(super) const STOPPED_MEANWHILE: &str =
+    "the job was stopped while this node restarted; the same command resumes it";
+
 /// What the checkpoint folder says about a member's job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
@@ -21,6 +25,8 @@ pub enum Fate {
     Ended,
     /// The same, and `elastic stop` has ended it since this agent joined.
     Stopped,
+    /// The same, but this agent was no member at that time.
+    StoppedEarlier,
     /// It goes on in a form that this member can never join, for this reason.
     Replaced(String),
 }
@@ -40,7 +46,11 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     }
     let is_last_seal = |last| job::era::named_seal(pulse) <= (end.era, last);
     let was_member = job.era < end.era || end.boots.contains(&boot);
-    if end.stopped_in.is_some_and(is_last_seal) && was_member { Fate::Stopped } else { Fate::Ended }
+    match (end.stopped_in.is_some_and(is_last_seal), was_member) {
+        (true, true) => Fate::Stopped,
+        (true, false) => Fate::StoppedEarlier,
+        (false, _) => Fate::Ended,
+    }
 }
 
 /// Why a member of `job` can never enter the newer era in `records`, if that is so.

@@ -32,7 +32,7 @@ pub(crate) mod oom;
 pub(crate) mod preparing;
 pub(crate) mod probe;
 mod processes;
-pub(crate) mod pulse;
+mod pulse;
 pub(crate) mod record;
 mod reforming;
 pub mod remote;

@@ -147,6 +147,7 @@ impl Host {
             met,
             gate,
             is_led,
+            may_resume,
         } = entered;
         let file = |error| Error::File {
             what: "cannot open the records in",
@@ -192,6 +193,7 @@ impl Host {
         let config: serde_json::Value =
             serde_json::from_str(&era.options.proposal.config).unwrap_or_default();
         era.core.set_failure_domain(config["elastic"]["failure_domain"].as_str().map(Into::into));
+        era.core.set_may_resume(may_resume);
         era.commands = self.1.take().map(|commands| commands.swap_backlog(&mut era.core));
         era.core.recall(era.recorder.recalled());
         let running = match self.0.take() {

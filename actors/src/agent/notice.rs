@@ -17,6 +17,10 @@ pub enum Notice {
     Joined {
         state: Arc<JobState>,
     },
+    /// The job has committed the admission of this process.
+    Admitted,
+    /// The job has committed a drain of this node.
+    Drained,
     /// A step of rank 0 on this node.
     Stepped {
         progress: Progress,

@@ -46,7 +46,7 @@ pub(super) fn paced(folder: &Folder, wanted: Duration) -> Duration {
 }
 
 /// Waits until the heartbeat changes, or until its writer counts as gone.
-pub(crate) async fn changes(folder: &Folder, timeouts: &Timeouts) -> bool {
+pub(super) async fn changes(folder: &Folder, timeouts: &Timeouts) -> bool {
     let first = read(folder);
     watch(folder, timeouts, || (read(folder) != first).then_some(true)).await
 }

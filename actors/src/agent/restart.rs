@@ -61,7 +61,7 @@ pub trait Policy: Send + Sync {
         )
     }
 
-    /// Whether this start may resume a job whose stop was interrupted. One by a launcher may not.
+    /// False for a member that a launcher has restarted: it must not undo `elastic stop`.
     #[doc(hidden)]
     fn may_resume(&self) -> bool {
         true

@@ -8,7 +8,7 @@ use super::{
     Ended, Ending, Error, Options, Outcome, Wish, command_queue::Client, enter, ledger, node_agent,
     notice::Notice, restart,
 };
-use crate::{clock, observer::Place};
+use crate::{breakpoint::Point, clock, observer::Place};
 
 /// Runs an agent to its end. A receiver of `notices` that does not keep up misses some.
 /// `commands` runs `checkpoint.command`, and may go on after this returns.
@@ -81,7 +81,10 @@ async fn serve_eras(
         let Some(state) = ended.state.clone() else { return Ok(ending) };
         let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
         if ended.speaks {
-            let record = move || restart::record_end(&*folder, &state, boot);
+            let record = move || {
+                Point::Ending.pass();
+                restart::record_end(&*folder, &state, boot);
+            };
             let recorded = tokio::task::spawn_blocking(record);
             let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
         }

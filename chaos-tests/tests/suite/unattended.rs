@@ -1,9 +1,12 @@
 //! `elastic run --restart`, `stop --wait`, `stop --hold` and `resume`.
 
-use std::{fs, process::Stdio};
+use std::{fs, time::Duration};
 
 use actors::breakpoint::{self, Point};
-use chaos_tests::{bucket::Bucket, fake};
+use chaos_tests::{
+    bucket::{Bucket, Fault},
+    fake,
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -68,57 +71,108 @@ fn restart_follows_a_crash_but_no_drain_or_signal_and_starts_fresh_once() {
 
 #[test]
 fn res_1_an_automatic_restart_does_not_undo_a_stop() {
-    for launcher in ["--standalone 1", "--restart --node-id n1 --listen 127.0.0.1:0"] {
+    const RESTART: &str = "--restart --node-id n1 --listen 127.0.0.1:0";
+    for (launcher, request, point, code) in [
+        ("--standalone 1", "stop", Point::StopSaving, 130),
+        (RESTART, "stop", Point::StopSaving, 130),
+        (RESTART, "stop", Point::Ending, 130),
+        (RESTART, "drain n1", Point::StopSaving, 1),
+    ] {
         let mut job = slow_job();
-        let saving = Point::StopSaving.name();
-        job.write(saving, "");
+        job.write(point.name(), "");
         let mut command = job.elastic(&format!("run job.toml {NO_SAVES} {launcher}"));
         command.env(breakpoint::VARIABLE, job.path(""));
         command.env(fake::PACE, job.path("pace"));
-        command.stdout(Stdio::null()).stderr(fs::File::create(job.path("n1.out")).unwrap());
+        let log = fs::File::create(job.path("n1.out")).unwrap();
+        command.stdout(log.try_clone().unwrap()).stderr(log);
         job.spawn("n1", &mut command);
         job.trains(&["n1"]);
         let node = agent(&job, "n1");
-        job.output("stop", 0);
-        job.wait("the save", |job| (!job.read(saving).is_empty()).then_some(()));
+        job.output(request, 0);
+        job.wait("the stop", |job| job.read("n1.out").contains("the job is saving").then_some(()));
+        job.wait("the breakpoint", |job| (!job.read(point.name()).is_empty()).then_some(()));
         kill(node, Signal::SIGKILL).unwrap();
-        fs::remove_file(job.path(saving)).unwrap();
-        assert_says(&job.exit(&["n1"], 130), "restarting it");
+        fs::remove_file(job.path(point.name())).unwrap();
+        let steps = job.steps("n1").len();
+        let said = job.exit(&["n1"], code);
+        assert_eq!(said.contains("restarting it"), request == "stop", "{said}");
+        assert_eq!(job.steps("n1").len(), steps, "{launcher}, {point:?}");
     }
 }
 
+#[test]
+fn res_1_a_command_that_crashes_before_it_has_resumed_the_job_tries_again() {
+    let mut job = slow_job();
+    job.start(&["a", "b"], "a", NO_SAVES);
+    job.stop(&["a", "b"]);
+    // It waits for its quorum.
+    job.start(&["a"], "a", &format!("--restart {NO_SAVES}"));
+    job.wait("the agent", |job| {
+        job.elastic("status").output().ok()?.status.success().then_some(())
+    });
+    let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
+    let pid = status["agents"][0]["pid"].as_i64().unwrap();
+    kill(Pid::from_raw(pid as i32), Signal::SIGKILL).unwrap();
+    job.wait("restart", |job| job.read("a.out").contains("restarting it").then_some(()));
+    job.write("pace", "0");
+    job.start(&["b"], "a", NO_SAVES);
+    job.exit(&["a", "b"], 0);
+    assert_eq!(job.digest("a"), quiet().state);
+}
+
 /// Kills the agent of the last node while the job saves for `elastic stop`.
-fn crash_during_a_stop(nodes: &[&str]) {
+fn crash_during_a_stop(nodes: &[&str], bucket: Option<&Bucket>) {
     let mut job = slow_job();
     let saving = Point::StopSaving.name();
     job.write(saving, "");
-    for node in nodes {
-        let mut command = job.command(node, nodes[0], &format!("--restart {NO_SAVES}"));
-        job.spawn(node, command.env(breakpoint::VARIABLE, job.path("")));
-    }
+    let folder = bucket.map_or("outputs/checkpoint".into(), |bucket| bucket.url("run"));
+    let environment = bucket.map(Bucket::environment).unwrap_or_default();
+    let key = bucket.map(|_| format!("--checkpoint.folder {folder}")).unwrap_or_default();
+    let start = |job: &mut Job| {
+        for node in nodes {
+            let mut command = job.command(node, nodes[0], &format!("--restart {NO_SAVES} {key}"));
+            command.env(breakpoint::VARIABLE, job.path("")).envs(environment.clone());
+            job.spawn(node, &mut command);
+        }
+    };
+    start(&mut job);
     job.trains(nodes);
     let node = agent(&job, nodes[nodes.len() - 1]);
+    bucket.iter().for_each(|bucket| bucket.inject(Fault::Delay(Duration::from_secs(1))));
     job.output("stop", 0);
     job.wait("the save", |job| (!job.read(saving).is_empty()).then_some(()));
     kill(node, Signal::SIGKILL).unwrap();
     fs::remove_file(job.path(saving)).unwrap();
     assert_says(&job.exit(nodes, 130), "restarting it");
-    assert_eq!(record(&job)["job"]["condition"], "stopped");
-    assert_eq!(job.checkpoints().len(), 1);
+    bucket.iter().for_each(|bucket| bucket.inject(Fault::None));
+    let mut status = job.elastic(&format!("status --json --checkpoint-folder {folder}"));
+    let output = status.envs(environment.clone()).output().unwrap();
+    let record: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(record["job"]["condition"], "stopped", "{record}");
+    assert_eq!(record["capacity"]["wanted"], 0);
+    assert_eq!(record["job"]["latest_checkpoint"], record["step"]);
 
-    job.run(nodes, &format!("--restart {NO_SAVES}"), 0);
+    job.write("pace", "0");
+    start(&mut job);
+    job.exit(nodes, 0);
     assert_eq!(job.digest(nodes[0]), quiet().state);
 }
 
 #[test]
 fn res_1_a_node_that_restarts_after_the_others_have_stopped_stays_out() {
-    crash_during_a_stop(&["a", "b", "c"]);
+    crash_during_a_stop(&["a", "b", "c"], None);
 }
 
 #[test]
 #[ignore = "campaign: a variation"]
 fn campaign_a_restarted_node_gives_a_stopping_job_its_quorum_back() {
-    crash_during_a_stop(&["a", "b"]);
+    crash_during_a_stop(&["a", "b"], None);
+}
+
+#[test]
+#[ignore = "campaign: a request takes a second"]
+fn campaign_a_restarted_node_does_not_undo_a_stop_on_a_slow_bucket() {
+    crash_during_a_stop(&["a", "b", "c"], Some(&Bucket::start()));
 }
 
 #[test]
@@ -192,7 +246,7 @@ fn waiting_for_a_stop_that_loses_steps_fails() {
 fn campaign_a_node_that_resumes_a_fleets_job_without_its_token_says_so() {
     let bucket = Bucket::start();
     let mut job = slow_job();
-    let flags = format!("--checkpoint.folder {}", bucket.url("run"));
+    let flags = format!("--max-nodes 2 --checkpoint.folder {}", bucket.url("run"));
     for (node, has_token) in [("a", true), ("b", true), ("c", false)] {
         let mut command = job.command(node, node, &flags);
         if !has_token {

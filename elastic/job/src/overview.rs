@@ -202,8 +202,8 @@ impl Overview {
         let open = job.incidents().last().filter(|last| last.resumed.is_none());
         let condition = condition(job, capacity, seen.reachable.is_none());
         let stop = job.stop_in_force();
-        let is_ending =
-            matches!(condition, Condition::Stopping | Condition::Stopped | Condition::Failed);
+        let is_ending = job.phase == Phase::Stopping
+            || matches!(condition, Condition::Stopped | Condition::Failed);
         overview.is_stop_requested = is_ending && stop == Some(StopCause::Request);
         overview.awaits_restart = match (&job.phase, condition) {
             (Phase::Failed { final_, .. }, Condition::Failed) => {

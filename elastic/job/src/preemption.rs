@@ -102,10 +102,10 @@ impl JobState {
     /// Call it for each new incarnation.
     pub(crate) fn record_arrival(&mut self, incarnation: Incarnation) {
         let restarts = match self.phase {
-            Phase::Stopped => true,
-            // A new era has started the job before it admits the first node.
-            Phase::Running => self.incidents.is_starting(),
-            Phase::Stopping | Phase::Finished(_) | Phase::Failed { .. } => false,
+            // A new era has started the job before it admits the first node. Only one that survivors
+            // have begun has a plan by then.
+            Phase::Running => self.incidents.is_starting() || self.plan.is_none(),
+            _ => self.can_start(),
         };
         let era = self.era;
         let totals = &mut self.ext_mut().totals;

@@ -29,12 +29,6 @@ pub(crate) const STANDALONE_OPENS: &str = "ELASTIC_STANDALONE_OPENS";
 /// The launcher's [`console::flags`] as JSON, for the messages of its nodes.
 const STANDALONE_FLAGS: &str = "ELASTIC_STANDALONE_FLAGS";
 
-/// This launcher's [`LAUNCH_ID`]. One that `--restart` has started inherits it.
-fn launch_id() -> &'static str {
-    static ID: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    ID.get_or_init(|| std::env::var(LAUNCH_ID).unwrap_or_else(|_| uuid::Uuid::new_v4().to_string()))
-}
-
 /// The size of the standalone group that this node belongs to.
 pub(crate) fn standalone_nodes() -> Option<u32> {
     std::env::var(STANDALONE_NODES).ok()?.parse().ok()

@@ -13,6 +13,7 @@ use std::{
 
 use common::process::die_with_launcher;
 use config::Config;
+use nix::libc;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{Pid, PidfdFlags, pidfd_open},
@@ -58,6 +59,7 @@ struct Group<'a> {
     args: &'a RunArgs,
     folder: PathBuf,
     token: String,
+    launch_id: String,
     voices: Voices,
     nodes: Vec<Node>,
     /// The GPUs of each node; empty on the CPU.
@@ -101,8 +103,16 @@ pub(crate) fn standalone(args: &RunArgs, config: &Config, nodes: u32, gpus: Vec<
         ended: None,
     };
     let (voices, nodes) = (Voices::default(), (1..=nodes).map(node).collect());
-    let mut group =
-        Group { args, folder, token, voices, nodes, gpus, time_to_finish: time_to_finish(config) };
+    let mut group = Group {
+        args,
+        folder,
+        token,
+        launch_id: supervisor::launch_id(),
+        voices,
+        nodes,
+        gpus,
+        time_to_finish: time_to_finish(config),
+    };
     let exit = group.run();
     for node in &mut group.nodes {
         node.kill();
@@ -211,7 +221,7 @@ impl Group<'_> {
         if index == 0 && self.nodes[0].starts == 0 {
             command.env(super::STANDALONE_OPENS, "1");
         }
-        command.env(super::LAUNCH_ID, super::launch_id());
+        command.env(super::LAUNCH_ID, &self.launch_id);
         // Other users can read the arguments of a process.
         command.env("ELASTIC_TOKEN", &self.token);
         if args.token.is_none() {
@@ -290,8 +300,14 @@ impl Node {
         if let Some(voice) = self.voice.take() {
             let _ = voice.join();
         }
-        let final_ = status.code().and_then(Status::from_code).map(Status::to_exit);
-        let final_ = final_.filter(|exit| *exit != Exit::Fenced);
+        let final_ = match status.code().and_then(Status::from_code).map(Status::to_exit) {
+            Some(Exit::Fenced) => None,
+            // The launcher's signal came before the node had a handler.
+            None if status.signal() == Some(libc::SIGTERM) && super::interrupts::count() > 0 => {
+                Some(Exit::Interrupted)
+            }
+            exit => exit,
+        };
         if final_.is_some() {
             self.ended = final_;
             return;

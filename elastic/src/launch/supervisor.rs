@@ -17,7 +17,7 @@ use std::{
 use clap::{Arg, ArgAction, ArgMatches};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{LAUNCH_ID, die_with_launcher, interrupts, launch_id};
+use super::{LAUNCH_ID, die_with_launcher, interrupts};
 use crate::{
     cli::RunArgs,
     command::{Status, fail},
@@ -71,6 +71,12 @@ pub(crate) fn resumes() -> bool {
     pipe().is_some() && env::var_os(RESUMES).is_some()
 }
 
+/// A new [`LAUNCH_ID`], or that of this process's supervisor.
+pub(super) fn launch_id() -> String {
+    let inherited = pipe().and_then(|_| env::var(LAUNCH_ID).ok());
+    inherited.unwrap_or_else(|| uuid::Uuid::new_v4().to_string())
+}
+
 /// Does nothing without a supervisor.
 pub(crate) fn report(report: Report) {
     let Some(path) = pipe() else { return };
@@ -109,9 +115,10 @@ fn run() -> io::Result<Status> {
     rustix::io::ioctl_fionbio(&reader, true)?;
     let mut restarts = Restarts::default();
     let mut resumes = false;
+    let id = launch_id();
     loop {
         let started = Instant::now();
-        let exit = wait(spawn(&writer, resumes)?)?;
+        let exit = wait(spawn(&writer, &id, resumes)?)?;
         let reports = read_reports(&mut reader);
         resumes |= reports.contains(&(Report::StartedFresh as u8));
         let status = status_of(exit);
@@ -141,7 +148,7 @@ fn run() -> io::Result<Status> {
     }
 }
 
-fn spawn(pipe: &PipeWriter, resumes: bool) -> io::Result<Child> {
+fn spawn(pipe: &PipeWriter, id: &str, resumes: bool) -> io::Result<Child> {
     // This very program, even if its file was replaced meanwhile.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("elastic").args(env::args_os().skip(1));
@@ -150,7 +157,7 @@ fn spawn(pipe: &PipeWriter, resumes: bool) -> io::Result<Child> {
         true => command.env(RESUMES, "1"),
         false => command.env_remove(RESUMES),
     };
-    command.env(LAUNCH_ID, launch_id());
+    command.env(LAUNCH_ID, id);
     die_with_launcher(&mut command);
     command.spawn()
 }

@@ -10,7 +10,7 @@ use job::{
     report::NodeReport,
     state::{Node, Phase, Standing},
     supervised::Urgency,
-    unstable::{AgentMessage, Event, FromWorker, Heartbeat, ToWorker},
+    unstable::{AgentMessage, Event, FromWorker, Heartbeat, ToWorker, record::StopCause},
 };
 
 use super::{
@@ -345,6 +345,26 @@ impl Agent {
         }
     }
 
+    /// Acts once on this process's admission, and once on its drain.
+    fn follow_membership(&mut self) {
+        let Some(me) = self.cx.myself() else { return };
+        let job = &self.cx.job;
+        let is_drained = me.standing == Standing::Leaving && !self.shutdown.is_leaving();
+        let has_undone_stop =
+            job.is_restarted_by(me.incarnation) && job.stop_cause() == Some(StopCause::Request);
+        if !std::mem::replace(&mut self.was_admitted, true) {
+            // RES-1: the stop ended, or lost its last node, while this one was entering.
+            if has_undone_stop && !self.may_resume {
+                self.shutdown.stop_job();
+                self.heartbeat();
+            }
+            self.cx.emit(Effect::Notice(Notice::Admitted));
+        }
+        if is_drained && !std::mem::replace(&mut self.was_drained, true) {
+            self.cx.emit(Effect::Notice(Notice::Drained));
+        }
+    }
+
     fn reconcile(&mut self) {
         if self.shutdown.has_begun() {
             return;
@@ -352,8 +372,8 @@ impl Agent {
         if !self.quorum.is_overtaken() {
             self.workers.reconcile(&mut self.cx);
         }
+        self.follow_membership();
         let (job, me) = (&self.cx.job, self.cx.myself());
-        self.was_admitted |= me.is_some();
         let ending = match (&job.phase, me) {
             (Phase::Finished(_), _) => Some((None, Outcome::Finished)),
             (Phase::Stopped, Some(_)) => Some((None, Outcome::Stopped)),

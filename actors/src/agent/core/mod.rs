@@ -92,6 +92,9 @@ pub struct Agent {
     flush: Option<bool>,
     next_tick: Duration,
     was_admitted: bool,
+    was_drained: bool,
+    /// See `Policy::may_resume`.
+    may_resume: bool,
     /// See `Heartbeat::reached_before`.
     reached_before: Option<(job::Era, Step)>,
     /// Heartbeats that have carried it under a lease, since this era's first seal.
@@ -142,6 +145,8 @@ impl Agent {
             flush: None,
             next_tick: at.now,
             was_admitted: false,
+            was_drained: false,
+            may_resume: true,
             reached_before: None,
             reached_reports: 0,
             machine: None,
@@ -178,6 +183,12 @@ impl Agent {
     #[doc(hidden)]
     pub fn set_failure_domain(&mut self, domain: Option<String>) {
         self.domain = domain;
+    }
+
+    /// If false, this agent does not undo `elastic stop` (RES-1).
+    #[doc(hidden)]
+    pub fn set_may_resume(&mut self, may_resume: bool) {
+        self.may_resume = may_resume;
     }
 
     fn end(&mut self, outcome: Option<Outcome>) {

@@ -16,7 +16,11 @@ use job::{
 };
 
 use super::{Agent, Context, NewEra, io::Effect, quorum};
-use crate::agent::{Outcome, fate::Fate, pulse::BUCKET_DELAY};
+use crate::agent::{
+    Outcome,
+    fate::{Fate, STOPPED_MEANWHILE},
+    pulse::BUCKET_DELAY,
+};
 
 /// A peer that was not heard for so many `reform` timeouts is a new contact. A link that flaps
 /// faster delays an era only once.
@@ -187,7 +191,8 @@ impl Agent {
 
     pub(super) fn on_fate(&mut self, fate: Fate) {
         self.survival.look_at = self.cx.now() + self.cx.timeouts.seal;
-        self.survival.has_ended = matches!(fate, Fate::Ended | Fate::Stopped);
+        self.survival.has_ended =
+            matches!(fate, Fate::Ended | Fate::Stopped | Fate::StoppedEarlier);
         let outcome = match fate {
             _ if self.is_exiting() => return,
             // A node that was paused or cut off during a stop must not start the job again.
@@ -195,8 +200,12 @@ impl Agent {
                 self.cx.warn("the job was stopped while this node was unreachable; the same command resumes it");
                 Outcome::Stopped
             }
+            Fate::Stopped | Fate::StoppedEarlier if !self.may_resume => {
+                self.cx.warn(STOPPED_MEANWHILE);
+                Outcome::Stopped
+            }
             Fate::Replaced(why) => Outcome::Refused(why),
-            Fate::Unknown | Fate::Ended | Fate::Stopped => return,
+            Fate::Unknown | Fate::Ended | Fate::Stopped | Fate::StoppedEarlier => return,
         };
         self.shutdown.mark_outdated();
         self.end(Some(outcome));

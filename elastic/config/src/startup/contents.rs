@@ -106,35 +106,38 @@ impl Contents {
 
 /// A commit counts micro-batches, whose size is among the settings of its era.
 fn batches(folder: &Folder, records: &[(u64, Record)]) -> BTreeMap<u64, Batch> {
-    let size_in = |config: &serde_json::Value| {
-        Config::deserialize(config).ok().map(|job| job.micro_batch_size())
-    };
-    let mut current_era = 0;
     let mut sizes = BTreeMap::new();
     let mut batches = BTreeMap::new();
-    for (seq, record) in records {
+    for (index, (_, record)) in records.iter().enumerate() {
+        if let Record::Commit(commit) = record
+            && let Some(micro_batches) = commit.micro_batches
+            && commit.step > 0
+        {
+            let find = || micro_batch_size(folder, &records[..index], commit.era);
+            let size = *sizes.entry(commit.era).or_insert_with(find);
+            batches.insert(commit.step, Batch { micro_batches, size });
+        }
+    }
+    batches
+}
+
+/// By the latest settings among `records` that are not newer than `era`.
+fn micro_batch_size(folder: &Folder, records: &[(u64, Record)], era: u32) -> Option<u32> {
+    let size_in = |config| Config::deserialize(config).ok().map(|job| job.micro_batch_size());
+    for (seq, record) in records.iter().rev() {
         match record {
-            Record::Genesis(genesis) => {
-                sizes.insert(current_era, size_in(&genesis.config));
-            }
-            Record::Reform { era, .. } => {
-                current_era = *era;
-                if let Ok(Some(note)) = folder.note::<serde_json::Value>(*seq)
-                    && let Some(config) = note.get("config")
-                {
-                    sizes.insert(current_era, size_in(config));
-                }
-            }
-            Record::Commit(commit) if commit.step > 0 => {
-                let size = sizes.range(..=commit.era).next_back().and_then(|(_, size)| *size);
-                if let Some(micro_batches) = commit.micro_batches {
-                    batches.insert(commit.step, Batch { micro_batches, size });
+            Record::Genesis(genesis) => return size_in(genesis.config.clone()),
+            Record::Reform { era: begun, .. } if *begun <= era => {
+                // An era that has only recovered the quorum has no settings.
+                let mut note = folder.note::<serde_json::Value>(*seq).ok()?.unwrap_or_default();
+                if let Some(config) = note.get_mut("config") {
+                    return size_in(config.take());
                 }
             }
             _ => {}
         }
     }
-    batches
+    None
 }
 
 /// Where `--fresh` moves `path`.

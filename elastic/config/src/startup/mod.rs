@@ -56,7 +56,9 @@ impl Earlier {
     /// The sequences of the checkpoint's step, if the ledger tells them.
     fn recorded_batch(&self, config: &Config) -> Option<u64> {
         let Batch { micro_batches, size } = self.recorded?;
-        let size = size.unwrap_or_else(|| self.job.as_ref().unwrap_or(config).micro_batch_size());
+        // Commits that were salvaged without their job are taken to have this one's size.
+        let size =
+            if self.job.is_some() { size? } else { size.unwrap_or(config.micro_batch_size()) };
         Some(u64::from(micro_batches) * u64::from(size))
     }
 
@@ -247,7 +249,7 @@ impl Start {
         match self {
             // A restart may have changed the batch since the checkpoint.
             Self::Resume(_) => configured.or(latest).or_else(mean),
-            _ => earlier.recorded_batch(config).or_else(mean).or(configured),
+            _ => earlier.recorded_batch(config).or_else(mean).or(configured).or(latest),
         }
     }
 

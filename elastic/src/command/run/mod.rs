@@ -57,7 +57,6 @@ use config::{
     schema::{Device, Reduction, Scope, TensorTransport},
 };
 
-use self::relaunch::Entry;
 use super::{Status, fail, hold::Hold, preflight, usage};
 use crate::{
     cli::RunArgs,
@@ -299,17 +298,6 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
             return fail(Exit::Failed, &format!("cannot start the runtime: {error}")).into();
         }
     };
-    let may_resume = match runtime.block_on(relaunch::check(&folder, &options)) {
-        Entry::MayResume => true,
-        Entry::MayNotResume => false,
-        Entry::StaysOut => {
-            let node = &options.node;
-            console::out(&format!(
-                "node {node} is done: the job was stopped meanwhile; the same command resumes it"
-            ));
-            return Exit::Interrupted.into();
-        }
-    };
     let received = signals::Received::default();
     let watch = match watch::Watch::start(config, &options, &folder, &received) {
         Ok(watch) => watch,
@@ -321,7 +309,7 @@ fn node(args: &RunArgs, resolved: &Resolved, data: String) -> Status {
         is_first: options.founds,
         reform: args.reform,
         batch,
-        may_resume,
+        may_resume: !relaunch::was_admitted(&folder),
         hold: Hold::new(&options.checkpoint_folder),
     };
     let exit = runtime.block_on(serve(args, &policy, options, &watch, &received));

@@ -17,7 +17,8 @@ use super::{
     gpus::DeadGpu,
     join_line, opening,
     pace::Pace,
-    recovery::{Line, Recoveries},
+    recovery::{Line, Recoveries, unmarked},
+    relaunch,
     restart::Restart,
     signals::Received,
     silence::{Silence, TICK},
@@ -27,7 +28,10 @@ use super::{
 use crate::{
     command::{timeline, usage::Usage},
     console::{self, out as say},
-    launch::{STANDALONE, STANDALONE_OPENS},
+    launch::{
+        STANDALONE, STANDALONE_OPENS,
+        supervisor::{self, Report},
+    },
 };
 
 /// How other nodes get in.
@@ -108,6 +112,10 @@ pub(super) async fn print(
                 }
             }
             Notice::Joined { .. } => {}
+            Notice::Admitted => relaunch::note_admission(&door.folder),
+            // It may crash before it has left.
+            Notice::Drained if !standalone => supervisor::report(Report::StaysOut),
+            Notice::Drained => {}
             Notice::Stepped { progress, state } => {
                 wait = None;
                 board.iter_mut().for_each(|board| board.stepped(&progress, &state));
@@ -139,7 +147,7 @@ pub(super) async fn print(
                     }
                 }
                 if let Some(line) = describe(&event, &state) {
-                    tracing::info!("{}", line.trim_start_matches(['!', '-', ' ']));
+                    tracing::info!("{}", unmarked(&line));
                     // The log has the details of a recovery, and the console its plain line.
                     if leads && !matches!(event, Event::Planned { .. } | Event::Resumed { .. }) {
                         say(&line);

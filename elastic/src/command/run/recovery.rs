@@ -207,7 +207,7 @@ fn outcome(incident: &Incident, pause: Pause) -> String {
     }
 }
 
-fn unmarked(line: &str) -> &str {
+pub(super) fn unmarked(line: &str) -> &str {
     line.trim_start_matches(['!', '-', ' '])
 }
 

@@ -1,7 +1,7 @@
 //! The nodes that a job wants, by which a script scales its group (OBS-2).
 
 use super::*;
-use crate::overview::{Condition, Overview};
+use crate::overview::{Condition, Observation, Overview};
 
 const MINUTE: u64 = 60_000_000;
 
@@ -46,6 +46,14 @@ fn a_job_that_dies_while_it_saves_for_a_stop_wants_no_nodes() {
     state.execute(Command::StopJob { at: Timestamp(MINUTE) });
     let mut job = Overview::of(&state);
     assert_eq!(summary(&job), (Condition::Stopping, 4));
+    job.mark_silent();
+    assert_eq!(summary(&job), (Condition::Silent, 0));
+
+    let curve = Default::default();
+    let now = Timestamp(MINUTE);
+    let alone =
+        Observation { now, last_step: None, curve: &curve, reachable: Some(1), waiting: None };
+    let mut job = Overview::new(&state, alone);
     job.mark_silent();
     assert_eq!(summary(&job), (Condition::Silent, 0));
 }
