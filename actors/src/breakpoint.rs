@@ -35,7 +35,6 @@ pub enum Point {
     /// An agent is about to export the final weights.
     Exporting,
     /// An agent is about to record the job's end in the checkpoint folder.
-    #[doc(hidden)]
     Ending,
 }
 

@@ -17,7 +17,7 @@ use transport::control::{Control, JoinToken};
 use super::{
     Error, Options, Outcome, Proposal, checkpoints,
     enter::control,
-    fate::STOPPED_MEANWHILE,
+    fate::{self, Fate, STOPPED_MEANWHILE},
     found::Founder,
     founder_lock::{FounderLock, WAITING},
     home,
@@ -26,7 +26,7 @@ use super::{
     ledger,
     notice::Notice,
     probe, pulse,
-    restart::{self, End, Found, Policy},
+    restart::{self, Found, Policy},
     storage::{self, WriteError},
     survivors, tokens,
 };
@@ -363,9 +363,8 @@ impl Arrival<'_> {
         if self.policy.may_resume() || !found.has_ended {
             return None;
         }
-        let end = End::read(self.folder, found.era)?;
-        let last = pulse::try_read(self.folder).ok()?;
-        if end.stopped_in.is_none() || last.is_some_and(|last| end.is_undone_by(last)) {
+        let fate = fate::look_up(self.folder, self.stored?, self.endpoint.boot());
+        if !matches!(fate, Fate::Stopped | Fate::StoppedEarlier) {
             return None;
         }
         self.tell(STOPPED_MEANWHILE.into());

@@ -46,7 +46,13 @@ pub fn look_up(shared: &impl SharedFolder, job: &JobState, boot: u64) -> Fate {
     }
     let is_last_seal = |last| job::era::named_seal(pulse) <= (end.era, last);
     let was_member = job.era < end.era || end.boots.contains(&boot);
-    match (end.stopped_in.is_some_and(is_last_seal), was_member) {
+    // A job that is resumed in the same era may not have written a heartbeat yet.
+    let is_restarted = job.stop_cause().is_some() && job.stop_in_force().is_none();
+    let has_gone_on = |last| {
+        job.era == end.era && (job.generation() > last || job.generation() == last && is_restarted)
+    };
+    let is_stopped = end.stopped_in.is_some_and(|last| is_last_seal(last) && !has_gone_on(last));
+    match (is_stopped, was_member) {
         (true, true) => Fate::Stopped,
         (true, false) => Fate::StoppedEarlier,
         (false, _) => Fate::Ended,

@@ -537,7 +537,14 @@ impl EraState {
                     let record = json!({"step": step, "loss": loss, "at": self.core.time()});
                     self.recorder.observed("validated", &record);
                 }
-                let _ = self.notices.try_send(notice);
+                // Only console lines may be dropped. These two come once in an era.
+                if let Err(mpsc::error::TrySendError::Full(
+                    notice @ (Notice::Admitted | Notice::Drained),
+                )) = self.notices.try_send(notice)
+                {
+                    let notices = self.notices.clone();
+                    tokio::spawn(async move { notices.send(notice).await.is_ok() });
+                }
             }
             Effect::Record(Record::Event(era, index, event)) => {
                 self.recorder.committed(era, index, &event, recorded_kind(&event, self.core.job()))

@@ -81,10 +81,8 @@ async fn serve_eras(
         let Some(state) = ended.state.clone() else { return Ok(ending) };
         let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
         if ended.speaks {
-            let record = move || {
-                Point::Ending.pass();
-                restart::record_end(&*folder, &state, boot);
-            };
+            Point::Ending.pass();
+            let record = move || restart::record_end(&*folder, &state, boot);
             let recorded = tokio::task::spawn_blocking(record);
             let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
         }

@@ -103,8 +103,9 @@ fn res_1_an_automatic_restart_does_not_undo_a_stop() {
 #[test]
 fn res_1_a_command_that_crashes_before_it_has_resumed_the_job_tries_again() {
     let mut job = slow_job();
-    job.start(&["a", "b"], "a", NO_SAVES);
-    job.stop(&["a", "b"]);
+    let nodes = ["a", "b", "c"];
+    job.start(&nodes, "a", NO_SAVES);
+    job.stop(&nodes);
     // It waits for its quorum.
     job.start(&["a"], "a", &format!("--restart {NO_SAVES}"));
     job.wait("the agent", |job| {
@@ -112,16 +113,41 @@ fn res_1_a_command_that_crashes_before_it_has_resumed_the_job_tries_again() {
     });
     let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
     let pid = status["agents"][0]["pid"].as_i64().unwrap();
+    assert!(!job.path("outputs/nodes/a/launch-id").exists());
     kill(Pid::from_raw(pid as i32), Signal::SIGKILL).unwrap();
     job.wait("restart", |job| job.read("a.out").contains("restarting it").then_some(()));
     job.write("pace", "0");
     job.start(&["b"], "a", NO_SAVES);
+    // It has no quorum without the restarted node.
     job.exit(&["a", "b"], 0);
     assert_eq!(job.digest("a"), quiet().state);
+    assert!(job.path("outputs/nodes/a/launch-id").exists());
 }
 
-/// Kills the agent of the last node while the job saves for `elastic stop`.
-fn crash_during_a_stop(nodes: &[&str], bucket: Option<&Bucket>) {
+#[test]
+fn res_1_a_restarted_member_without_a_quorum_exits_although_no_end_is_recorded() {
+    let mut job = slow_job();
+    let nodes = ["a", "b", "c"];
+    let ending = Point::Ending.name();
+    job.write(ending, "");
+    for node in nodes {
+        let mut command = job.command(node, "a", &format!("--restart {NO_SAVES}"));
+        job.spawn(node, command.env(breakpoint::VARIABLE, job.path("")));
+    }
+    job.trains(&nodes);
+    let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
+    let leader = agent(&job, status["job"]["leader"].as_str().unwrap());
+    job.output("stop", 0);
+    job.wait("the end", |job| (!job.read(ending).is_empty()).then_some(()));
+    kill(leader, Signal::SIGKILL).unwrap();
+    fs::remove_file(job.path(ending)).unwrap();
+    let steps = nodes.map(|node| job.steps(node).len());
+    assert_says(&job.exit(&nodes, 130), "restarting it");
+    assert_eq!(nodes.map(|node| job.steps(node).len()), steps);
+}
+
+/// Kills the agent of `victim` while the job saves for `elastic stop`.
+fn crash_during_a_stop(nodes: &[&str], victim: &str, bucket: Option<&Bucket>) {
     let mut job = slow_job();
     let saving = Point::StopSaving.name();
     job.write(saving, "");
@@ -137,7 +163,7 @@ fn crash_during_a_stop(nodes: &[&str], bucket: Option<&Bucket>) {
     };
     start(&mut job);
     job.trains(nodes);
-    let node = agent(&job, nodes[nodes.len() - 1]);
+    let node = agent(&job, victim);
     bucket.iter().for_each(|bucket| bucket.inject(Fault::Delay(Duration::from_secs(1))));
     job.output("stop", 0);
     job.wait("the save", |job| (!job.read(saving).is_empty()).then_some(()));
@@ -160,19 +186,19 @@ fn crash_during_a_stop(nodes: &[&str], bucket: Option<&Bucket>) {
 
 #[test]
 fn res_1_a_node_that_restarts_after_the_others_have_stopped_stays_out() {
-    crash_during_a_stop(&["a", "b", "c"], None);
+    crash_during_a_stop(&["a", "b", "c"], "c", None);
 }
 
 #[test]
 #[ignore = "campaign: a variation"]
 fn campaign_a_restarted_node_gives_a_stopping_job_its_quorum_back() {
-    crash_during_a_stop(&["a", "b"], None);
+    crash_during_a_stop(&["a", "b"], "a", None);
 }
 
 #[test]
 #[ignore = "campaign: a request takes a second"]
 fn campaign_a_restarted_node_does_not_undo_a_stop_on_a_slow_bucket() {
-    crash_during_a_stop(&["a", "b", "c"], Some(&Bucket::start()));
+    crash_during_a_stop(&["a", "b", "c"], "c", Some(&Bucket::start()));
 }
 
 #[test]

@@ -107,12 +107,16 @@ impl Curve {
 
     /// Adds what another node has seen, and leaves at most [`MAX_POINTS`].
     pub fn merge(&mut self, other: &Self) {
+        let own_last = self.points.last().map_or(Step(0), |last| last.step);
         let mut points = std::mem::take(&mut self.points);
         points.extend(&other.points);
         points.sort_by_key(Point::order);
         points.into_iter().for_each(|point| self.append(point));
         self.thin();
         let last = self.points.last().map_or(Step(0), |last| last.step);
+        if last < own_last {
+            self.validations.retain(|(step, _)| *step < last);
+        }
         self.validations.extend(other.validations.iter().filter(|(step, _)| *step <= last));
         self.validations.sort_by_key(|(step, _)| *step);
         self.validations.dedup_by_key(|(step, _)| *step);
@@ -217,7 +221,10 @@ mod tests {
         before.validate(Step(5), 9.0);
         let mut after = Curve::default();
         after.push(point(2, 3));
+        let mut told = before.clone();
+        told.merge(&after);
         after.merge(&before);
+        assert_eq!(told, after);
         before.push(point(2, 3));
         // A late heartbeat from before the rollback.
         before.push(point(1, 5));

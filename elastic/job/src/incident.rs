@@ -357,7 +357,6 @@ impl Incidents {
             self.accounting.productive += step;
             self.close_pause(0);
         }
-        self.ext.totals.stop = None;
         self.doing = Doing::Training;
         if let Some(open) = self.open_incident() {
             open.to = generation;

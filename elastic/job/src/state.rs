@@ -448,6 +448,10 @@ impl JobState {
                 if !self.incidents.resume(generation, at, timing) {
                     return Vec::new();
                 }
+                // A first step may be reported after a stop has begun.
+                if self.phase == Phase::Running {
+                    self.ext_mut().totals.stop = None;
+                }
                 self.count_recovery(step);
                 self.forget_broken_links();
                 self.ext_mut().left_out.clear();

@@ -302,9 +302,9 @@ impl Node {
         }
         let final_ = match status.code().and_then(Status::from_code).map(Status::to_exit) {
             Some(Exit::Fenced) => None,
-            // The launcher's signal came before the node had a handler.
+            // The signal came before the node had a handler. The others may still be saving.
             None if status.signal() == Some(libc::SIGTERM) && super::interrupts::count() > 0 => {
-                Some(Exit::Interrupted)
+                Some(Exit::Left)
             }
             exit => exit,
         };

@@ -12,7 +12,7 @@ use job::{
     era::{self, Claim, SealId, Situation, Survivor, Verdict},
     reforming::{Begun, Pulse},
     state::{Phase, Standing},
-    unstable::AgentMessage,
+    unstable::{AgentMessage, record::StopCause},
 };
 
 use super::{Agent, Context, NewEra, io::Effect, quorum};
@@ -153,6 +153,14 @@ impl Agent {
             return self.end(Some(Outcome::Fenced(why)));
         }
         let survivors = self.exchange_reports();
+        if self.has_no_part_in_stop(&survivors) {
+            if self.quorum.silence(&self.cx) > self.cx.stretched().reform {
+                self.cx.warn(STOPPED_MEANWHILE);
+                self.shutdown.mark_outdated();
+                self.end(Some(Outcome::Stopped));
+            }
+            return;
+        }
         let dead = self.dead_nodes(&survivors);
         let has_ended = self.survival.has_ended;
         let (me, job) = (&self.cx.me.node, &self.cx.job);
@@ -244,6 +252,16 @@ impl Agent {
         } else if self.cx.since(since) > self.cx.timeouts.reform {
             self.cx.warn_rarely(line);
         }
+    }
+
+    /// RES-1: a member that was restarted during or after `elastic stop` stays only for survivors who
+    /// have something to save. Otherwise it would begin an era that trains, or stop a later resume.
+    fn has_no_part_in_stop(&self, survivors: &BTreeMap<NodeId, Survivor>) -> bool {
+        !self.may_resume
+            && !self.was_admitted
+            && self.cx.job.stop_in_force() == Some(StopCause::Request)
+            && survivors.values().all(|survivor| survivor.shards.is_empty())
+            && !self.quorum.is_overtaken()
     }
 
     /// RES-3: a node without the job's folder cannot find a new group. If it had a rank, it stays for

@@ -112,3 +112,15 @@ fn a_failure_ends_the_job_only_if_it_was_being_stopped_or_drained() {
     state.execute(Command::Start { at });
     assert_eq!(wanted_after_failure(state), 4);
 }
+
+#[test]
+fn a_first_step_that_is_reported_during_a_stop_leaves_its_cause() {
+    let at = Timestamp(MINUTE);
+    let mut state = three_nodes(4).state;
+    state.incidents.begin(at);
+    state.execute(Command::StopJob { at });
+    let generation = state.generation();
+    let resume = Command::Resume { generation, step: Step(1), timing: Default::default(), at };
+    assert!(state.execute(resume).is_some_and(|events| !events.is_empty()));
+    assert!(Overview::of(&state).is_stop_requested());
+}
