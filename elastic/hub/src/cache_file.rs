@@ -6,6 +6,7 @@
 use std::{
     fs::{self, File},
     io::{self, ErrorKind},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -100,22 +101,33 @@ fn partial_files(blob: &Path) -> Vec<PathBuf> {
     paths.filter(is_partial).collect()
 }
 
-/// Identifies a process as `HOST-PID-START`, if it is running.
+/// Identifies a process as `SCOPE-PID-START`, if it is running.
 fn writer(pid: &str) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let start_time = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
-    Some(format!("{}-{pid}-{start_time}", host()?))
+    Some(format!("{}-{pid}-{start_time}", scope()?))
 }
 
-fn host() -> Option<String> {
-    Some(format!("{:08x}", crc32c::crc32c(&fs::read("/proc/sys/kernel/hostname").ok()?)))
+/// Identifies the processes that this one can look up in `/proc`. Containers may share a host name,
+/// but not a PID namespace, and `hidepid` hides the processes of other users.
+fn scope() -> Option<String> {
+    // The mounted `/proc` may be that of another namespace.
+    if fs::read_link("/proc/self").ok()? != Path::new(&std::process::id().to_string()) {
+        return None;
+    }
+    let host = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = fs::metadata("/proc/self/ns/pid").ok()?.ino();
+    let user = fs::metadata("/proc/self").ok()?.uid();
+    let text = format!("{host}{boot}{namespace} {user}");
+    Some(format!("{:08x}", crc32c::crc32c(text.as_bytes())))
 }
 
-/// Whether its writer has ended on this host, or has long been silent.
+/// Whether its writer is seen to have ended, or has long been silent.
 fn is_abandoned(path: &Path) -> bool {
     let has_ended = || {
         let recorded = path.to_str()?.rsplit('.').nth(1)?.split_once('_')?.0;
-        let pid = recorded.strip_prefix(&host()?)?.split('-').nth(1)?;
+        let pid = recorded.strip_prefix(&scope()?)?.split('-').nth(1)?;
         Some(writer(pid).as_deref() != Some(recorded))
     };
     let modified = path.metadata().and_then(|metadata| metadata.modified());
@@ -125,7 +137,7 @@ fn is_abandoned(path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{io::Write, os::unix::fs::MetadataExt};
+    use std::{io::Write, process::Command};
 
     use super::*;
 
@@ -137,11 +149,38 @@ mod tests {
     #[test]
     fn the_file_of_an_ended_process_is_continued_in_place() {
         let folder = tempfile::tempdir().unwrap();
-        let ended = folder.path().join(format!("etag.{}-1-never_0.partial", host().unwrap()));
+        let ended = folder.path().join(format!("etag.{}-1-never_0.partial", scope().unwrap()));
         fs::write(&ended, "ab").unwrap();
         let inode = ended.metadata().unwrap().ino();
         let partial = Partial::create(&folder.path().join("etag"), true).unwrap();
         assert_eq!(partial.path().metadata().unwrap().ino(), inode);
+    }
+
+    /// Containers may share a host name, but cannot see each other's processes.
+    #[test]
+    fn a_download_in_another_pid_namespace_keeps_its_file() {
+        const NAME: &str = "cache_file::tests::a_download_in_another_pid_namespace_keeps_its_file";
+        const BLOB: &str = "ELASTIC_TEST_BLOB";
+        if let Some(blob) = std::env::var_os(BLOB) {
+            append(&Partial::create(Path::new(&blob), true).unwrap(), "c");
+            return;
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let blob = folder.path().join("etag");
+        let partial = Partial::create(&blob, true).unwrap();
+        append(&partial, "ab");
+        let output = Command::new("unshare")
+            .args(["--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--"])
+            .arg(std::env::current_exe().unwrap())
+            .args(["--exact", NAME])
+            .env(BLOB, &blob)
+            .output()
+            .expect("unshare, of util-linux");
+        assert!(output.status.success(), "it needs user namespaces: {output:?}");
+        let read = |path| fs::read_to_string(path).unwrap();
+        let mut contents = Vec::from_iter(partial_files(&blob).into_iter().map(read));
+        contents.sort();
+        assert_eq!(contents, ["ab", "abc"]);
     }
 
     #[test]
