@@ -127,7 +127,6 @@ def adapters() -> None:
     settings = read("adapter/adapter_config.json")
     for keys, cause in [
         ({"use_dora": True}, "must have a lora_magnitude_vector"),
-        ({"r": 3}, "but adapter_config.json says 3"),
         ({"init_lora_weights": "pissa"}, '"pissa": not supported'),
         ({"base_model_name_or_path": "./gone"}, '"./gone": there is no such folder'),
         ({"base_model_name_or_path": "adapter"}, "an adapter too"),
@@ -137,6 +136,11 @@ def adapters() -> None:
             **settings | {"use_dora": False, "init_lora_weights": True} | keys,
         )
         assert cause in elastic("generate --ckpt adapter", fails=True)
+    # The same scale, from another rank than that of the tensors.
+    doubled = {key: 2 * settings[key] for key in ("r", "lora_alpha")}
+    edit("adapter/adapter_config.json", **settings | doubled | {"use_rslora": 0})
+    assert "but adapter_config.json says" in elastic("ckpt to-hf adapter doubled")
+    assert load_file("doubled/model.safetensors")["lm_head.weight"].equal(weights["lm_head.weight"])
 
 
 def vocabulary() -> None:

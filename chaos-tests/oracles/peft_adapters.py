@@ -1,10 +1,13 @@
 """Compares LoRA with PEFT, on small random models of every family.
 
-Usage: peft_adapters.py ELASTIC SCRATCH_FOLDER FIRST_SEED END_SEED
+Usage: peft_adapters.py ELASTIC SCRATCH_FOLDER FIRST_SEED END_SEED [tied]
 
 For each seed, PEFT writes an adapter with random settings, elastic merges it, and the result must
-give the logits of the adapter as PEFT loads it. Then a line `targets JSON` says which weights PEFT
-adapts for random `target_modules`, for the caller to compare.
+give the logits of the adapter as it was trained. If PEFT gives others after loading it again, a
+warning must say so. Then a line `targets JSON` says which weights PEFT adapts for random
+`target_modules`, for the caller to compare.
+
+With `tied`, the head is the embedding, and the adapters change at least one of the two.
 """
 
 import json
@@ -57,11 +60,14 @@ MODELS: list[Config] = [
     families.OLMO,
     families.GRANITE,
 ]
+# Their embeddings differ in name, place and scale.
+TIED_MODELS = [MODELS[2], MODELS[0], MODELS[2], DENSE | {"model_type": "llama"}]
+IS_TIED = sys.argv[5:] == ["tied"]
 USUAL = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
 
 
 def write_model(folder: Path, config: Config, draw: random.Random) -> None:
-    tied = {"tie_word_embeddings": draw.random() < 0.4}
+    tied = {"tie_word_embeddings": draw.random() < 0.4 or IS_TIED}
     config = config | tied
     if "text_config" in config:
         config |= {"text_config": config["text_config"] | tied, "mm_tokens_per_image": 4}
@@ -118,17 +124,48 @@ def draw_settings(model: Any, draw: random.Random) -> dict[str, Any]:
         (0.1, {"init_lora_weights": draw.choice(["gaussian", "orthogonal", False])}),
         (0.4 * has_experts, {"target_parameters": draw.sample(parameters, draw.randint(1, 2))}),
     ]
+    return draw_options(options, draw) | {"target_modules": targets}
+
+
+def draw_tied_settings(model: Any, draw: random.Random) -> dict[str, Any]:
+    paths = {module: name for name, module in model.named_modules()}
+    path = paths[model.get_input_embeddings()]
+    both = [draw.choice([path, path.rpartition(".")[2]]), "lm_head"]
+    is_gpt2 = model.config.model_type == "gpt2"
+    targets = ["c_proj" if is_gpt2 else "down_proj", *draw.sample(both, draw.choice([0, 1, 1, 2]))]
+    tokens = [[7, 2], {both[0]: [1, 5]}, {both[0]: [1, 5], "lm_head": draw.choice([[1, 5], [3]])}]
+    options: list[tuple[float, dict[str, Any]]] = [
+        (0.4, {"use_dora": True}),
+        (0.5, {"ensure_weight_tying": True}),
+        (0.2, {"rank_pattern": {draw.choice(both): 5}}),
+        (0.2, {"alpha_pattern": {draw.choice(both): 11}}),
+        (0.1, {"use_rslora": True}),
+        (0.15, {"bias": draw.choice(["all", "lora_only"])}),
+        (0.15 * is_gpt2, {"lora_bias": True}),
+        (0.3, {"modules_to_save": draw.sample(both, draw.randint(1, 2))}),
+        (0.3, {"trainable_token_indices": draw.choice([*tokens, {"lm_head": [3]}])}),
+        # Neither changes what these layers compute after training.
+        (0.05, {"use_qalora": True}),
+        (0.05, {"monteclora_config": peft.MontecloraConfig()}),
+    ]
+    pattern = f".*({'|'.join(targets)})"
+    return draw_options(options, draw) | {"target_modules": draw.choice([targets] * 5 + [pattern])}
+
+
+def draw_options(
+    options: list[tuple[float, dict[str, Any]]], draw: random.Random
+) -> dict[str, Any]:
     settings = {"r": draw.choice([2, 4]), "lora_alpha": draw.choice([2, 3, 8])}
     for probability, option in options:
         if draw.random() < probability:
             settings |= option
-    return settings | {"target_modules": targets}
+    return settings
 
 
-def write_adapter(folder: Path, draw: random.Random) -> dict[str, Any]:
+def write_adapter(folder: Path, draw: random.Random) -> tuple[dict[str, Any], Any]:
     """Writes a trained adapter. Raises where PEFT refuses the settings."""
     model = load(folder / "model")
-    settings = draw_settings(model, draw)
+    settings = (draw_tied_settings if IS_TIED else draw_settings)(model, draw)
     config = peft.LoraConfig(task_type="CAUSAL_LM", **settings)
     tuned = peft.get_peft_model(model, config)
     for parameter in tuned.parameters():
@@ -138,10 +175,10 @@ def write_adapter(folder: Path, draw: random.Random) -> dict[str, Any]:
     for stale in folder.glob("adapter/*"):
         stale.unlink()
     tuned.save_pretrained(str(folder / "adapter"), safe_serialization=not is_pickled)
-    return settings | {"pickled": is_pickled}
+    return settings | {"pickled": is_pickled}, tuned
 
 
-def write_earlier_adapter(folder: Path, draw: random.Random) -> dict[str, Any]:
+def write_earlier_adapter(folder: Path, draw: random.Random) -> tuple[dict[str, Any], Any]:
     """As PEFT wrote it for transformers 4, whose layers had the names of the model's files."""
     weights = load_file(folder / "model/model.safetensors")
     targets = ["q_proj", "o_proj", "gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"]
@@ -158,7 +195,11 @@ def write_earlier_adapter(folder: Path, draw: random.Random) -> dict[str, Any]:
     config = peft.LoraConfig(base_model_name_or_path=str(folder / "model"), **settings)
     config.save_pretrained(str(folder / "adapter"))
     save_file(factors, folder / "adapter/adapter_model.safetensors")
-    return settings | {"earlier": True}
+    return settings | {"earlier": True}, load_adapter(folder)
+
+
+def load_adapter(folder: Path) -> Any:
+    return peft.PeftModel.from_pretrained(load(folder / "model"), folder / "adapter")
 
 
 def logits(model: Any) -> torch.Tensor:
@@ -172,8 +213,8 @@ def compare_merge(folder: Path, draw: random.Random, kind: str) -> str:
     is_earlier = has_other_names and draw.random() < 0.2
     for _ in range(50):
         try:
-            settings = (write_earlier_adapter if is_earlier else write_adapter)(folder, draw)
-            tuned = peft.PeftModel.from_pretrained(load(folder / "model"), folder / "adapter")
+            settings, tuned = (write_earlier_adapter if is_earlier else write_adapter)(folder, draw)
+            reloaded = logits(load_adapter(folder))
             theirs = logits(tuned)
             break
         except (ValueError, TypeError, RuntimeError, AttributeError, KeyError) as error:
@@ -182,9 +223,16 @@ def compare_merge(folder: Path, draw: random.Random, kind: str) -> str:
         raise AssertionError("PEFT refuses all settings")
     command = [sys.argv[1], "ckpt", "to-hf", "adapter", "merged"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
+    if "base_model.model.lm_head.lora_B.default.bias" in tuned.state_dict():
+        # No head has a bias, so PEFT cannot merge it either.
+        assert done.returncode == 2 and "has a lora_bias" in done.stderr, (settings, done.stderr)
+        return f"refused {settings}"
     assert done.returncode == 0, (settings, done.stderr)
+    limit = TOLERANCE * max(1, float(theirs.abs().max()))
     gap = float((logits(families.load(folder / "merged")) - theirs).abs().max())
-    assert gap < TOLERANCE * max(1, float(theirs.abs().max())), (settings, gap)
+    assert gap < limit, (settings, gap)
+    is_lost = float((reloaded - theirs).abs().max()) >= limit
+    assert is_lost == ("PEFT leaves it out" in done.stderr), (settings, is_lost, done.stderr)
     return f"{gap:.1e} {settings}"
 
 
@@ -219,7 +267,8 @@ def main() -> None:
         torch.manual_seed(seed)
         draw = random.Random(seed)
         folder = Path(sys.argv[2], f"seed{seed}")
-        config = MODELS[seed % len(MODELS)]
+        models = TIED_MODELS if IS_TIED else MODELS
+        config = models[seed % len(models)]
         write_model(folder / "model", config, draw)
         title = f"seed {seed}, {config['model_type']}"
         try:

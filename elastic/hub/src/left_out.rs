@@ -66,7 +66,7 @@ fn differ(model: &dyn Source, first: &Tensor, second: &Tensor) -> Result<bool, E
 }
 
 /// A command may open the same model several times.
-fn say_once(line: String) {
+pub(crate) fn say_once(line: String) {
     static SAID: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if SAID.lock().unwrap_or_else(PoisonError::into_inner).insert(line.clone()) {
         console::err(&format!("elastic: {line}"));

@@ -1,6 +1,6 @@
 //! LoRA against PEFT, by `oracles/peft_adapters.py`.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, path::Path};
 
 use chaos_tests::harness::elastic;
 use config::Resolved;
@@ -74,11 +74,12 @@ fn check_targets(case: &Targets) {
     }
 }
 
-fn compare(seeds: Range<u64>) {
+/// With `kind = "tied"`, all adapters change a tied head or its embedding.
+fn compare(seeds: Range<u64>, kind: &str) {
     let scratch = tempfile::tempdir().expect("a folder");
     let first = seeds.start.to_string();
     let end = seeds.end.to_string();
-    let arguments = [&elastic(), scratch.path(), first.as_ref(), end.as_ref()];
+    let arguments = [&elastic(), scratch.path(), first.as_ref(), end.as_ref(), Path::new(kind)];
     let said = python("peft_adapters.py", &arguments);
     eprint!("{said}");
     let cases = Vec::from_iter(said.lines().filter_map(|line| line.strip_prefix("targets ")));
@@ -90,13 +91,23 @@ fn compare(seeds: Range<u64>) {
 
 #[test]
 fn adapters_and_their_targets_mean_what_they_mean_in_peft() {
-    compare(0..10);
+    compare(0..10, "");
     // An adapter on a tied head, over trained tokens of the embedding.
-    compare(3054..3055);
+    compare(3054..3055, "");
+    // PEFT does not take GPT-2's `wte` for an embedding: it loses the head's adapter when it loads
+    // the first of these, and does not tie the copy of the second.
+    compare(14..15, "tied");
+    compare(176..177, "tied");
 }
 
 #[test]
 #[ignore = "campaign: 200 new adapters"]
 fn campaign_generated_adapters_mean_what_they_mean_in_peft() {
-    compare(campaign_seeds(200));
+    compare(campaign_seeds(200), "");
+}
+
+#[test]
+#[ignore = "campaign: 200 new adapters on tied heads"]
+fn campaign_generated_adapters_on_tied_heads_mean_what_they_mean_in_peft() {
+    compare(campaign_seeds(200), "tied");
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use hub::peft::is_selected;
 use job::model::{Declaration, Moe};
 
 use super::Config;
@@ -155,11 +156,12 @@ impl Layer {
             return self.is_in_block;
         }
         let mut names = self.theirs.iter();
-        names.any(|name| ends_with(name, target) || ends_with(&name.replace(".*.", "."), target))
+        names
+            .any(|name| is_selected(name, target) || is_selected(&name.replace(".*.", "."), target))
     }
 
     fn is_adapted_by(&self, end: &str) -> bool {
-        self.ours.as_ref().is_some_and(|ours| ends_with(ours, end))
+        self.ours.as_ref().is_some_and(|ours| is_selected(ours, end))
     }
 
     /// Its name in messages. All matrices of routed experts share one.
@@ -172,10 +174,6 @@ impl Layer {
 fn usual_name(name: &str) -> Option<&'static str> {
     let bare = name.trim_start_matches("self_attn.").trim_start_matches("mlp.");
     MODULES.iter().find(|(theirs, _)| *theirs == bare).map(|(_, ours)| *ours)
-}
-
-fn ends_with(name: &str, end: &str) -> bool {
-    name.strip_suffix(end).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 /// A name without the prefix of its block, such as `layers.3.`.

@@ -76,7 +76,7 @@ impl Changes {
         let (weight, expert) = weight_of(module);
         let parameter = format!("{module}.weight");
         let is_parameter = settings.lists("target_parameters", &parameter);
-        let scale = settings.scale(if is_parameter { &parameter } else { module }, a.shape[0])?;
+        let scale = settings.scale(if is_parameter { &parameter } else { module }, a.shape[0]);
         let is_transposed = keys::is_transposed(module);
         let mut product = vec![b.shape[0], a.shape[1]];
         if is_transposed {
@@ -146,7 +146,7 @@ impl Changes {
                 a.shape, b.shape
             ));
         };
-        let scale = settings.scale(&format!("{module}.{parameter}"), a.shape[0] / count)?;
+        let scale = settings.scale(&format!("{module}.{parameter}"), a.shape[0] / count);
         let targets = match self.find(&weight(parameter)) {
             Ok(_) => vec![(parameter, 0)],
             Err(_) => vec![("gate_proj", 0), ("up_proj", hidden)],

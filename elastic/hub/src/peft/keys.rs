@@ -5,6 +5,8 @@ const EMBEDDINGS: [&str; 2] = ["embed_tokens", "wte"];
 pub(super) const HEAD: &str = "lm_head";
 /// The parts of a multimodal model that are not loaded.
 const VISION: [&str; 3] = ["vision_tower.", "vision_model.", "multi_modal_projector."];
+/// In the names of tensors that VeLoRA and MonteCLoRA need only for training.
+const TRAINING_STATE: [&str; 2] = [".lora_velora_", ".lora_monteclora_"];
 /// Mixtral's names in transformers, and in its published files.
 const MIXTRAL: [(&str, &str); 4] = [
     (".mlp.experts.*.gate_proj.", ".block_sparse_moe.experts.*.w1."),
@@ -38,11 +40,13 @@ pub(super) enum Part {
 }
 
 /// The module of a tensor in an adapter's file, or the whole tensor's name, as in transformers.
-/// There is none for the vision encoder, or for VeLoRA's state, which only the backward pass uses.
+/// There is none for the vision encoder, or for state that only training uses.
 pub(super) fn parse(key: &str) -> Option<(&str, Part)> {
     let name = key.strip_prefix("base_model.model.").unwrap_or(key);
     let inner = name.strip_prefix("model.").unwrap_or(name);
-    if VISION.iter().any(|part| inner.starts_with(part)) || name.contains(".lora_velora_") {
+    if VISION.iter().any(|part| inner.starts_with(part))
+        || TRAINING_STATE.iter().any(|part| name.contains(part))
+    {
         return None;
     }
     let part = PARTS.iter().find_map(|(end, part)| Some((name.strip_suffix(end)?, *part)));
@@ -53,6 +57,16 @@ pub(super) fn parse(key: &str) -> Option<(&str, Part)> {
 pub(super) fn unwrapped(name: &str) -> String {
     let parts = name.split('.').filter(|part| !["base_layer", "token_adapter"].contains(part));
     Vec::from_iter(parts).join(".")
+}
+
+/// Whether a name in a list such as `target_modules` selects a module in PEFT: by its last parts.
+pub fn is_selected(module: &str, target: &str) -> bool {
+    module.strip_suffix(target).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+/// Whether PEFT's `ensure_weight_tying` acts on this name. It does not know GPT-2's `wte`.
+pub(super) fn is_tied_by_peft(name: &str) -> bool {
+    ["embed_tokens", HEAD].contains(&last_part(name))
 }
 
 /// Whether a module, or its weight, is the embedding.

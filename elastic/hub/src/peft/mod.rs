@@ -15,6 +15,7 @@ use std::{
 use dcp::convert::{Source, WeightFiles};
 use serde_json::json;
 
+pub use self::keys::is_selected;
 use self::{
     adapted::{Adapted, Parts},
     keys::Part,
@@ -119,6 +120,15 @@ impl Adapter {
     /// The base model with the adapter merged in.
     pub(super) fn merge(self) -> Result<Box<dyn Source>, String> {
         let model = weights::open(&self.base)?;
+        let head = self.modules.get(keys::HEAD);
+        if head.is_some_and(|parts| parts.contains_key(&Part::A)) && self.settings.loses_head() {
+            left_out::say_once(format!(
+                "warning: the adapter of {0} is merged as it was trained, but PEFT leaves it out \
+                 when it loads this folder: for the same model there, add \"{0}\" to \
+                 target_modules in {CONFIG_FILE}",
+                keys::HEAD
+            ));
+        }
         let resized = || {
             if self.was_tied {
                 left_out::check_tied_head(&*model)?;
@@ -154,7 +164,7 @@ fn tied_head(
     let embedding_tokens = embedding.and_then(|name| settings.tokens(name, true));
     let head_tokens = settings.tokens(keys::HEAD, false);
     let has_own_tokens = head_tokens.is_some_and(|tokens| Some(tokens) != embedding_tokens);
-    if has_copy && !settings.is_on("ensure_weight_tying") {
+    if has_copy && !settings.ties("modules_to_save") {
         Head::BaseEmbedding
     } else if has_copy || has_own_tokens || modules.iter().any(has_factors) {
         // An adapter on the head lies on top of the embedding's trained tokens.

@@ -7,19 +7,17 @@ use serde::{
 };
 use serde_json::Value;
 
-use super::{CONFIG_FILE, keys};
+use super::{
+    CONFIG_FILE,
+    keys::{self, is_selected},
+};
+use crate::left_out::say_once;
 
+const TARGETS: &str = "target_modules";
 const TOKENS: &str = "trainable_token_indices";
 /// Settings whose effect is not a change of the base model's weights, or is not implemented.
-const UNSUPPORTED: [&str; 7] = [
-    "alora_invocation_tokens",
-    "arrow_config",
-    "kasa_config",
-    "layer_replication",
-    "monteclora_config",
-    "use_bdlora",
-    "use_qalora",
-];
+const UNSUPPORTED: [&str; 5] =
+    ["alora_invocation_tokens", "arrow_config", "kasa_config", "layer_replication", "use_bdlora"];
 /// Other initializations, such as PiSSA, change the base model.
 const PLAIN_INITIALIZATIONS: [&str; 5] = ["gaussian", "eva", "orthogonal", "mica", "nora"];
 
@@ -50,11 +48,6 @@ impl Settings {
         if initialization.is_some_and(|name| !PLAIN_INITIALIZATIONS.contains(&name.as_str())) {
             return Err(unsupported("init_lora_weights"));
         }
-        let is_switch = |key: &&str| config[key].is_null() || config[key].is_boolean();
-        let switches = ["use_rslora", "use_dora", "ensure_weight_tying"];
-        if let Some(key) = switches.into_iter().find(|key| !is_switch(key)) {
-            return Err(refusal(&config, key, "must be true or false"));
-        }
         let number = |key| {
             positive(&config[key]).ok_or_else(|| refusal(&config, key, "must be a positive number"))
         };
@@ -83,7 +76,7 @@ impl Settings {
     }
 
     pub(super) fn is_on(&self, key: &str) -> bool {
-        self.config[key] == true
+        is_true(&self.config[key])
     }
 
     /// The error for a key.
@@ -93,12 +86,27 @@ impl Settings {
 
     /// Whether the list under `key` has a module or parameter, by the end of its name.
     pub(super) fn lists(&self, key: &str, name: &str) -> bool {
-        let mut ends = self.config[key].as_array().into_iter().flatten().filter_map(Value::as_str);
-        ends.any(|end| ends_with(name, end))
+        self.names(key).any(|end| is_selected(name, end))
+    }
+
+    /// Whether PEFT ties the head to the embedding because of the names under `key`.
+    pub(super) fn ties(&self, key: &str) -> bool {
+        self.is_on("ensure_weight_tying") && self.names(key).any(keys::is_tied_by_peft)
+    }
+
+    /// Whether PEFT has moved the head out of `target_modules`, and does not find it on loading.
+    pub(super) fn loses_head(&self) -> bool {
+        self.is_on("ensure_weight_tying")
+            && self.names(TARGETS).any(keys::is_embedding)
+            && !self.ties(TARGETS)
+    }
+
+    fn names(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.config[key].as_array().into_iter().flatten().filter_map(Value::as_str)
     }
 
     /// The factor on `B A` for a module or parameter whose factors have this `rank`.
-    pub(super) fn scale(&self, name: &str, rank: u64) -> Result<f32, String> {
+    pub(super) fn scale(&self, name: &str, rank: u64) -> f32 {
         let find = |patterns: &[(Regex, f64)]| {
             let matches = |pattern: &Regex| pattern.is_match(name).unwrap_or(false);
             patterns.iter().find(|(pattern, _)| matches(pattern)).map(|(_, value)| *value)
@@ -107,16 +115,21 @@ impl Settings {
         // Such a head has the factors of the embedding, but keeps its own scale.
         let is_shared = keys::is_head(name) && self.is_on("ensure_weight_tying");
         if rank as f64 != expected && !is_shared {
-            return Err(format!("has rank {rank}, but {CONFIG_FILE} says {expected}"));
+            say_once(format!(
+                "warning: the adapter has factors of rank {rank}, but {CONFIG_FILE} says \
+                 {expected}, which PEFT would refuse. They are scaled for rank {expected}: correct \
+                 r or rank_pattern if that is wrong"
+            ));
         }
         let divisor = if self.is_on("use_rslora") { expected.sqrt() } else { expected };
-        Ok((find(&self.alphas).unwrap_or(self.alpha) / divisor) as f32)
+        (find(&self.alphas).unwrap_or(self.alpha) / divisor) as f32
     }
 
     /// The trained tokens of a module.
     pub(super) fn tokens(&self, module: &str, is_embedding: bool) -> Option<&[u32]> {
-        let is_own =
-            |end: &Option<String>| end.as_ref().map_or(is_embedding, |end| ends_with(module, end));
+        let is_own = |end: &Option<String>| {
+            end.as_ref().map_or(is_embedding, |end| is_selected(module, end))
+        };
         self.tokens.iter().find(|(end, _)| is_own(end)).map(|(_, ids)| ids.as_slice())
     }
 
@@ -136,17 +149,15 @@ fn refusal(config: &Value, key: &str, why: &str) -> String {
     format!("{CONFIG_FILE}: {key} = {:.200}: {why}", config[key].to_string())
 }
 
-fn ends_with(name: &str, end: &str) -> bool {
-    name.strip_suffix(end).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-}
-
-/// Whether a setting is in use.
+/// Whether a setting is in use: its truth value in Python.
 fn is_true(value: &Value) -> bool {
     match value {
-        Value::Null | Value::Bool(false) => false,
+        Value::Null => false,
+        Value::Bool(is_on) => *is_on,
+        Value::Number(number) => number.as_f64() != Some(0.0),
+        Value::String(text) => !text.is_empty(),
         Value::Array(items) => !items.is_empty(),
         Value::Object(entries) => !entries.is_empty(),
-        _ => true,
     }
 }
 
