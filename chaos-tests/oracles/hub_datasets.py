@@ -130,9 +130,7 @@ def judge(case: Case, splits: Splits, ours: Outcome) -> str:
     theirs = splits.get(case.split or "train", set())
     readable = {path for path in theirs if loader(path)}
     if ours.trained is None:
-        is_packed = any(path.endswith(".bz2") for path in theirs)
-        is_all_held_out = case.part is not None and all(map(HELD_OUT.search, readable))
-        assert not readable or is_packed or is_all_held_out, "it is refused"
+        assert not readable, "it is refused"
         return "refused"
     is_named = case.split is not None or HELD_OUT.search(case.part or "") is not None
     for path in ours.trained:

@@ -31,6 +31,7 @@ use super::{
     weights,
 };
 
+const DATASETS_OFFLINE: &str = "HF_DATASETS_OFFLINE";
 const PARALLEL_DOWNLOADS: usize = 4;
 /// Downloads of this many bytes are announced, and resumed by the next process.
 const LARGE: u64 = 50_000_000;
@@ -82,7 +83,10 @@ pub(super) fn snapshot(name: &str, revision: &str, files: Files) -> Result<PathB
     let cache = Cache::new(cache_folder()?);
     if let Some(offline) = offline() {
         let folder = cached(&cache, name, revision);
-        if files == Files::All && folder.as_ref().is_some_and(|folder| !has_weights(folder)) {
+        // Other clients may have cached weights in any format that a local folder can have.
+        let is_empty =
+            |folder: &PathBuf| !weights::are_local(folder) && weights::open_files(folder).is_err();
+        if files == Files::All && folder.as_ref().is_some_and(is_empty) {
             return Err(format!(
                 "its weights are not in the cache {}, and {offline} is set: unset it, or download \
                  them with `hf download {name}`",
@@ -117,12 +121,18 @@ pub(super) fn dataset<T: Send>(
     revision: &str,
     read: impl FnOnce(&Dataset) -> Result<T, Failure> + Send,
 ) -> Result<T, Failure> {
-    if let Some(offline) = datasets_offline() {
+    if let Some(offline) = offline() {
         return Err(format!(
             "{offline} is set: unset it, or run `hf download --repo-type dataset {name} --local-dir \
              DIR` where the hub can be reached, and give the data files in DIR"
         )
         .into());
+    }
+    if is_true(DATASETS_OFFLINE) {
+        console::err(&format!(
+            "elastic: warning: downloading {name}, which is not cached, although \
+             {DATASETS_OFFLINE} is set: to forbid that, set HF_HUB_OFFLINE"
+        ));
     }
     let cache = Cache::new(cache_folder()?);
     let fetch = || {
@@ -166,9 +176,9 @@ fn offline() -> Option<&'static str> {
     ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].into_iter().find(|name| is_true(name))
 }
 
-/// The variable that forbids requests for datasets, if one is set.
-pub(super) fn datasets_offline() -> Option<&'static str> {
-    offline().or(Some("HF_DATASETS_OFFLINE").filter(|name| is_true(name)))
+/// Whether a cached dataset is used without asking the hub for a newer one.
+pub(super) fn prefers_cached_datasets() -> bool {
+    offline().is_some() || is_true(DATASETS_OFFLINE)
 }
 
 fn is_true(name: &str) -> bool {
@@ -304,8 +314,25 @@ impl<'a> Hub<'a> {
         if (1..RELIABLE_SIBLINGS).contains(&info.siblings.len()) {
             return Ok(info.siblings.clone());
         }
+        match self.tree(&info.commit) {
+            // A mirror may lack that route.
+            Err(failure) if !failure.is_transient() && !info.siblings.is_empty() => {
+                console::err(&format!(
+                    "elastic: warning: {} may have more than the {} files that {} names, because \
+                     its tree cannot be listed",
+                    self.name,
+                    info.siblings.len(),
+                    self.endpoint
+                ));
+                Ok(info.siblings.clone())
+            }
+            files => files,
+        }
+    }
+
+    fn tree(&self, commit: &str) -> Result<Vec<String>, Failure> {
         let kind = if matches!(self.kind, RepoType::Dataset) { "datasets" } else { "models" };
-        let tree = format!("{}/api/{kind}/{}/tree/{}", self.endpoint, self.name, info.commit);
+        let tree = format!("{}/api/{kind}/{}/tree/{commit}", self.endpoint, self.name);
         let mut query = "recursive=true".to_owned();
         let mut files = Vec::new();
         for _ in 0..MAX_PAGES {

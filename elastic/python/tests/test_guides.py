@@ -115,7 +115,10 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
     said = elastic(f"{folder} --training.dataset_commits some/parts@main={COMMIT}")
     assert "44 examples in" in said and "a new job would train on b/train.jsonl" in said, said
     monkeypatch.setenv("HF_DATASETS_OFFLINE", "1")
-    assert "HF_DATASETS_OFFLINE is set" in elastic(f"{tune} some/plain", 2)
+    write_records("hub/datasets/some/new/all.jsonl")
+    for is_cached in (False, True):
+        said = elastic(f"{tune} some/new --print-examples")
+        assert ("although HF_DATASETS_OFFLINE is set" not in said) == is_cached, said
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
     assert "hf download --repo-type dataset some/plain" in elastic(f"{tune} some/plain", 2)

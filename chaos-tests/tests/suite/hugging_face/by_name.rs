@@ -154,6 +154,12 @@ fn hub_errors_name_their_cause_and_leave_nothing_behind() {
     let said = user.run(0, "ckpt from-hf some/model online");
     assert!(said.contains("429 Too Many Requests: retrying in 1 s"), "{said}");
 
+    // A mirror may lack the route that lists a large repository.
+    let images = (0..1000).map(|index| (format!("images/{index}.png"), Vec::new()));
+    user.hub.state().commits[0].extend(images);
+    let said = user.run(0, &format!("plan --model.pretrained={MODEL}"));
+    assert!(said.contains("may have more than the"), "{said}");
+
     compile_faults(user.folder.path());
     for fault in ["no-locks", "no-symlinks"] {
         let mount = [("LD_PRELOAD", "./faults.so"), ("ELASTIC_FS_FAULT", fault)];
@@ -170,6 +176,12 @@ fn hub_errors_name_their_cause_and_leave_nothing_behind() {
     user.requests();
     user.environment.insert("HF_HUB_OFFLINE", "1");
     user.run(0, "ckpt from-hf some/model offline");
+    let snapshot = format!("cache/models--some--model/snapshots/{}", commit(0));
+    user.remove(&snapshot);
+    user.run(0, &format!("ckpt to-litgpt online {snapshot}"));
+    user.run(0, "ckpt from-hf some/model litgpt");
+    fs::remove_file(user.folder.path().join(snapshot).join("lit_model.pth")).unwrap();
+    refused(&user, MODEL, "its weights are not in the cache");
     user.remove("cache");
     refused(&user, MODEL, "HF_HUB_OFFLINE is set");
     assert_eq!(user.requests(), [""; 0]);

@@ -132,6 +132,11 @@ impl DataFiles {
         if let Some(patterns) = files.texts() {
             return Some(Self::Patterns(patterns));
         }
+        if files.items().is_none() {
+            // `load_dataset` takes such a map only as an argument, but its meaning is clear.
+            let split = |(name, paths): (&str, &Node)| Some((name.to_owned(), paths.texts()?));
+            return files.entries().map(split).collect::<Option<_>>().map(Self::Splits);
+        }
         let split = |entry: &Node| {
             Some((entry.get("split")?.text()?.to_owned(), entry.get("path")?.texts()?))
         };
@@ -210,7 +215,7 @@ mod tests {
             ("configs: [", "invalid YAML"),
             ("configs:\u{a0}\n- config_name", "no-break space"),
             ("configs: en", "configs is not a list"),
-            ("configs:\n- config_name: a\n  data_files: {train: a.csv}", "must be patterns"),
+            ("configs:\n- config_name: a\n  data_files: [{train: a.csv}]", "must be patterns"),
         ] {
             let card = Card::parse(format!("---\n{configs}\n---\n").as_bytes(), b"");
             let error = card.and_then(|card| card.configuration(None)).err().unwrap();

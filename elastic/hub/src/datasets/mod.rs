@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 use common::{console, print::grouped};
 
 use self::{
-    card::Card,
     links::Links,
     select::{Selection, select},
 };
@@ -132,30 +131,25 @@ fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
 
 /// The files for a new job: from the hub, or else those that were fetched last.
 fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links, Failure> {
+    let cached = match Links::latest(cache, path, Rules::Current) {
+        Some(links) if download::prefers_cached_datasets() => return Ok(links),
+        cached => cached,
+    };
     let failure = match download(wanted, wanted.revision, Rules::Current, cache, path) {
         Ok(links) => return Ok(links),
         Err(failure) => failure,
     };
-    let is_offline = download::datasets_offline().is_some();
-    if let Some(links) = Links::latest(cache, path, Rules::Current) {
-        if !is_offline {
-            console::err(&format!("elastic: note: using the cached {path}: {}", failure.why));
-        }
+    if let Some(links) = cached {
+        console::err(&format!("elastic: note: using the cached {path}: {}", failure.why));
         return Ok(links);
     }
-    // Those files do not stand in for a dataset that the current rules refuse.
-    let is_unreachable = is_offline || failure.is_transient();
-    match Links::latest(cache, path, Rules::First) {
-        Some(links) if is_unreachable => {
-            console::err(&format!(
-                "elastic: warning: using the files of {path} that an earlier version cached, which \
-                 may differ from those of load_dataset: {}",
-                failure.why
-            ));
-            Ok(links)
-        }
-        _ => Err(failure),
-    }
+    let Some(links) = Links::latest(cache, path, Rules::First) else { return Err(failure) };
+    console::err(&format!(
+        "elastic: warning: using the files of {path} that an earlier version cached, which may \
+         differ from those of load_dataset: {}",
+        failure.why
+    ));
+    Ok(links)
 }
 
 fn download(
@@ -185,7 +179,7 @@ fn current_selection(
     let files = dataset.files()?;
     let readme = read_listed(dataset, &files, card::README)?;
     let standalone = read_listed(dataset, &files, card::STANDALONE)?;
-    let selection = select(wanted, &files, Card::parse(&readme, &standalone))?;
+    let selection = select(wanted, &files, &readme, &standalone)?;
     Ok((files, selection))
 }
 

@@ -1,5 +1,6 @@
 //! Selects the files of a dataset as `load_dataset` does, and warns where it differs: it leaves out
-//! files that cannot be read together, and holds out test files that the user did not name.
+//! files that cannot be read together, and holds out test files that the user did not name. It
+//! also reads what the first rules read, although `load_dataset` may refuse that.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -20,21 +21,40 @@ pub(super) struct Selection {
     pub(super) warnings: Vec<String>,
 }
 
-/// The `wanted` ones among the `files` of a repository. `card` is needed only without `/FILES`.
+/// The `wanted` ones among the `files` of a repository, given the content of its card's two files.
 pub(super) fn select(
     wanted: &Wanted,
     files: &[String],
-    card: Result<Card, String>,
+    readme: &[u8],
+    standalone: &[u8],
 ) -> Result<Selection, String> {
-    let files = Vec::from_iter(files.iter().map(String::as_str));
-    if data_files(&files).is_empty() {
+    let paths = Vec::from_iter(files.iter().map(String::as_str));
+    if data_files(&paths).is_empty() {
         return Err(first_rules::NO_DATA.into());
     }
+    let parsed = Card::parse(readme, standalone);
+    let no_card = Card::default();
+    let card = parsed.as_ref().unwrap_or(&no_card);
     let mut selection = Selection::default();
-    match wanted.files {
-        Some(pattern) => selection.add_pattern(pattern, &files, &card.unwrap_or_default())?,
-        None => selection.add_split(wanted, &files, &card?)?,
+    let added = match (wanted.files, &parsed) {
+        (Some(pattern), _) => selection.add_pattern(pattern, &paths, card),
+        (None, Ok(_)) => selection.add_split(wanted, &paths, card),
+        (None, Err(why)) => Err(why.clone()),
+    };
+    let Err(why) = added else { return Ok(selection) };
+
+    // A command that an earlier release accepted keeps working, unless it took declared test files.
+    let Ok(earlier) = first_rules::choose(wanted, files, &String::from_utf8_lossy(readme)) else {
+        return Err(why);
+    };
+    let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
+    if wanted.split.is_none() && !held_out_by_card(&chosen, card).is_empty() {
+        return Err(why);
     }
+    selection
+        .warnings
+        .push(format!("{why}; as in earlier releases, it is read as {}", listed(&earlier)));
+    selection.trained = earlier;
     Ok(selection)
 }
 
@@ -55,19 +75,15 @@ impl Selection {
         let is_named = |path: &&str| *path == pattern || names_held_out(pattern, path);
         let is_suspect = |path: &&str| looks_held_out(path) && !is_named(path);
         if readable.iter().all(is_suspect) {
-            return Err(format!(
-                "it matches only files that are named like held-out data, {}: to train on them, \
-                 name them, as in /{}",
-                listed(&readable),
-                readable[0]
-            ));
+            self.trained = readable.iter().map(|path| (*path).to_owned()).collect();
+        } else {
+            let mut held_out = held_out_by_name(&readable);
+            held_out.extend(held_out_by_card(&readable, card));
+            if held_out.len() == readable.len() {
+                held_out.retain(|path| !is_named(path));
+            }
+            self.divide(&readable, &held_out, "name them in /FILES");
         }
-        let mut held_out = held_out_by_name(&readable);
-        held_out.extend(held_out_by_card(&readable, card));
-        if held_out.len() == readable.len() {
-            held_out.retain(|path| !is_named(path));
-        }
-        self.divide(&readable, &held_out, "name them in /FILES");
         self.warn_of_held_out_names(|path| is_suspect(&path));
         Ok(())
     }
@@ -100,9 +116,14 @@ impl Selection {
         let (readable, has_splits) = match (patterns, fallback.flatten()) {
             (_, Some(guessed)) => {
                 let readable = self.of_usual_format(&guessed, &[])?;
+                let others = Vec::from_iter(matched.iter().filter(|path| !is_documentation(path)));
+                let only = match others.is_empty() {
+                    true => String::new(),
+                    false => format!(", only {}", listed(&others)),
+                };
                 self.warnings.push(format!(
-                    "load_dataset finds no data files for the split {name}, so these are taken by \
-                     their names: {}",
+                    "load_dataset finds no readable files for the split {name}{only}, so these are \
+                     taken by their names: {}",
                     listed(&readable)
                 ));
                 (readable, false)
@@ -181,23 +202,28 @@ impl Selection {
         matched: &[&'a str],
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<Vec<&'a str>, String> {
-        let is_packed =
-            |path: &&&str| formats::unreadable_loader(path).is_some() && is_wanted(path);
-        if let Some(path) = matched.iter().find(is_packed) {
-            return Err(format!(
-                "{path} has a compression that cannot be read: download and unpack the files, or \
-                 name others, as in /data/*.parquet"
-            ));
-        }
         let (readable, others): (Vec<&str>, Vec<&str>) =
             matched.iter().partition(|path| formats::loader(path).is_some() && is_wanted(path));
-        if readable.is_empty() {
-            return Err("none of its data files matches".into());
-        }
-        let others = Vec::from_iter(others.into_iter().filter(|path| !is_documentation(path)));
+        let (packed, others): (Vec<&str>, Vec<&str>) = others
+            .iter()
+            .filter(|path| !is_documentation(path))
+            .partition(|path| formats::unreadable_loader(path).is_some() && is_wanted(path));
         if !others.is_empty() {
             let files = listed(&others);
             self.warnings.push(format!("files of another format match, but are left out: {files}"));
+        }
+        if !packed.is_empty() {
+            let why = format!(
+                "the compression of {} cannot be read: to train on that data, download and unpack it",
+                listed(&packed)
+            );
+            if readable.is_empty() {
+                return Err(why);
+            }
+            self.warnings.push(format!("a part is left out, because {why}"));
+        }
+        if readable.is_empty() {
+            return Err("none of its data files matches".into());
         }
         Ok(readable)
     }
@@ -310,12 +336,15 @@ mod tests {
     const FOLDERS: &str = "---\nconfigs:\n- config_name: a\n  data_files:\n  \
         - {split: train, path: '**'}\n  - {split: test, path: a/test/*}\n---\n";
 
+    fn card(settings: &str) -> String {
+        format!("---\nconfigs:\n- config_name: default\n  {settings}\n---\n")
+    }
+
     /// The files for training, and after a bar those for validation.
     fn selected(part: &str, files: &str, card: &str) -> Result<(String, Vec<String>), String> {
         let path = format!("owner/name{part}");
         let files = Vec::from_iter(files.split(' ').map(String::from));
-        let card = Card::parse(card.as_bytes(), b"");
-        let selection = select(&Wanted::parse(&path).unwrap(), &files, card)?;
+        let selection = select(&Wanted::parse(&path).unwrap(), &files, card.as_bytes(), b"")?;
         let text = format!("{}|{}", selection.trained.join(" "), selection.held_out.join(" "));
         Ok((text, selection.warnings))
     }
@@ -343,20 +372,13 @@ mod tests {
                 "train_test/train.csv|train_test/test.csv",
             ),
             ("#a", "a/1.csv a/test/train.csv", FOLDERS, "a/1.csv|a/test/train.csv"),
+            ("", "a.csv b.csv", &card("data_files: {train: a.csv, test: b.csv}"), "a.csv|"),
             ("#a", numbered, CARD, "a/1.csv|a/2.csv"),
             ("#a/test", numbered, CARD, "a/2.csv b/2.csv|"),
             ("/b", numbered, CARD, "b/1.csv|b/2.csv"),
             ("/b/2.csv", numbered, CARD, "b/2.csv|"),
         ] {
             assert_eq!(selected(part, files, card).unwrap().0, expected, "{part} of {files}");
-        }
-        for (part, files) in [
-            ("/a", "a/test.csv a/val.csv"),
-            ("/a", "a/test/0.csv"),
-            ("/dev-tools", "dev-tools/test.csv dev-tools/val.csv"),
-        ] {
-            let error = selected(part, files, "").unwrap_err();
-            assert!(error.contains("only files that are named like held-out data"), "{error}");
         }
     }
 
@@ -368,10 +390,40 @@ mod tests {
             ("", "a.csv a.parquet", "", "a.parquet|", "left out: a.csv"),
             ("#b", "b/1.csv", CARD, "b/1.csv|", "its card sets sep"),
             ("#a/test", "a/2.csv", CARD, "a/2.csv|", "missing files: b/2.csv"),
+            ("", "a_train.csv train/b.md", "", "a_train.csv|", "only train/b.md"),
+            ("", "a.csv b.csv.bz2", "", "a.csv|", "compression of b.csv.bz2"),
+            ("/a", "a/1.csv a/1.csv.zip", "", "a/1.csv|", "compression of a/1.csv.zip"),
+            ("/a", "a/test.csv a/val.csv", "", "a/test.csv a/val.csv|", "like held-out data"),
+            ("/a", "a/test/0.csv", "", "a/test/0.csv|", "like held-out data"),
         ] {
             let (files, warnings) = selected(part, files, card).unwrap();
             assert_eq!(files, expected);
             assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn what_the_first_rules_read_gets_a_warning_instead_of_a_refusal() {
+        let remote = card("data_files: [a.csv, 'https://host/*.csv']");
+        // The first rules miss a card after a blank line.
+        let only_test = format!("\n{}", card("data_files: [{split: test, path: a.csv}]"));
+        for (files, card, warning) in [
+            ("a.csv", "---\nconfigs: en\n---\n", "configs is not a list"),
+            ("a.csv", &remote, "its card points to"),
+            ("a.csv b.json.lz4 c.json.zip", "", "compression of b.json.lz4, c.json.zip"),
+            ("a.csv valid/b.ndjson", "", "its splits include validation"),
+        ] {
+            let (files, warnings) = selected("", files, card).unwrap();
+            assert_eq!(files, "a.csv|");
+            assert!(warnings.last().unwrap().contains(warning), "{warnings:?}");
+        }
+        for (files, card, reason) in [
+            ("a.csv", "---\nconfigs: [\n---\n", "invalid YAML"),
+            ("a.csv", &only_test, "its splits include test"),
+            ("train.csv.bz2 test.csv", "", "compression of train.csv.bz2"),
+        ] {
+            let error = selected("", files, card).unwrap_err();
+            assert!(error.contains(reason), "{error}");
         }
     }
 }
