@@ -29,6 +29,8 @@ class Case:
     # A file, a folder or a pattern, in place of a configuration and a split.
     part: str | None = None
     revision: str | None = None
+    # Whether the configuration that is read lists its splits. Otherwise the files' names decide.
+    declares_splits: bool = False
 
 
 def card(settings: str, before: str = "") -> dict[str, str]:
@@ -52,6 +54,7 @@ def known() -> list[Case]:
         Case(["code_test_gen_train.jsonl", "other_train.jsonl"]),
         Case(["a.jsonl.gz", "b.jsonl.bz2"]),
         Case(["a.jsonl.bz2", "b.jsonl.bz2", "c.csv"]),
+        Case(["a.parquet", "b.jsonl", "b.jsonl.md5"]),
         Case(["train/notes.md", "a_train.csv"]),
         Case(["data/test.jsonl", "data/val.jsonl"], part="data"),
         Case(["Train.csv", "Test.csv"]),
@@ -157,6 +160,12 @@ def add_card(draw: random.Random, case: Case, roots: list[str]) -> None:
     if len(configs) > 1 and "default" not in titles and draw.random() < 0.6:
         configs[1]["default"] = True
     case.config = draw.choice([None, *titles])
+    for config in configs:
+        is_default = len(configs) == 1 or "default" in (config["config_name"], *config)
+        if config["config_name"] == case.config or is_default and case.config is None:
+            case.declares_splits = any(
+                isinstance(entry, dict) for entry in config.get("data_files", [])
+            )
     if draw.random() < 0.03:
         configs += many_configs(1000)
     header = {"license": "mit", "configs": configs, "tags": ["configs: none", "---"]}

@@ -39,7 +39,7 @@ class Outcome:
     def warns_of(self, path: str) -> bool:
         """A warning lists the first files, and counts the others."""
         warnings = [line for line in self.said.splitlines() if line.startswith("elastic: warning")]
-        return any(path in line or re.search(r"and \d+ more", line) for line in warnings)
+        return any(path in line or re.search(r"and [\d,]+ more", line) for line in warnings)
 
 
 def library(hub: Hub, scratch: Path) -> Any:
@@ -140,9 +140,8 @@ def judge(case: Case, splits: Splits, ours: Outcome) -> str:
     if not splits:
         return "read, unlike load_dataset"
     held_out = {path for split in splits if HELD_OUT.search(split) for path in splits[split]}
-    is_declared = "split" in "".join(case.cards.values())
     for path in ours.trained & held_out if case.split is None else []:
-        is_guess = not is_declared and "train" in path.rpartition("/")[2].lower()
+        is_guess = not case.declares_splits and "train" in path.rpartition("/")[2].lower()
         assert is_guess or ours.warns_of(path), f"{path} is also in a held-out split"
     if ours.trained == theirs:
         return "equal"

@@ -1,5 +1,7 @@
 //! Tells data files by their names, and which of them `load_dataset` reads together.
 
+use std::collections::BTreeSet;
+
 use super::patterns::file_name;
 
 /// The extensions of data files, and their loaders in `datasets`. Of equally common extensions, the
@@ -39,21 +41,26 @@ pub(super) fn unreadable_loader(path: &str) -> Option<&'static str> {
     loader(path).is_none().then_some(FORMATS[index].1)
 }
 
-/// The loader of the most common extension. A repository may hold its records in several formats.
+/// The loader of the most common extension, among those of data files. A repository may hold its
+/// records in several formats. Like `datasets`, it also counts the inner one of `a.json.md5`.
 pub(super) fn usual_loader(paths: &[&str]) -> Option<&'static str> {
     let mut counts = [[0_usize; 2]; FORMATS.len()];
-    for path in paths {
-        let found = format(path, &COMPRESSIONS).or_else(|| format(path, &UNREADABLE_COMPRESSIONS));
-        if let Some((_, index)) = found {
-            counts[index][usize::from(METADATA.contains(&file_name(path)))] += 1;
+    for name in paths.iter().map(|path| file_name(path)) {
+        for extension in name.split('.').skip(1) {
+            let index = FORMATS.iter().position(|(known, _)| known.eq_ignore_ascii_case(extension));
+            if let Some(index) = index {
+                counts[index][usize::from(METADATA.contains(&name))] += 1;
+            }
         }
     }
     let rank = |index: &usize| match counts[*index] {
         [0, metadata] => (0, metadata),
         [data, _] => (data, 0),
     };
-    let usual = (0..FORMATS.len()).rev().max_by_key(rank)?;
-    (counts[usual] != [0, 0]).then_some(FORMATS[usual].1)
+    let loaders = paths.iter().filter_map(|path| loader(path).or_else(|| unreadable_loader(path)));
+    let loaders = BTreeSet::from_iter(loaders);
+    let candidates = (0..FORMATS.len()).rev().filter(|index| loaders.contains(FORMATS[*index].1));
+    candidates.max_by_key(rank).map(|index| FORMATS[index].1)
 }
 
 /// The path without its extensions, and the index of its format.
