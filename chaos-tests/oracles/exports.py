@@ -16,7 +16,7 @@ import peft
 import torch
 import transformers
 from finetune import chat, load, write_model
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 NODE = (
     "--training.dataset_cache_folder cache --elastic.device cpu --precision 32-true "
@@ -136,11 +136,21 @@ def adapters() -> None:
             **settings | {"use_dora": False, "init_lora_weights": True} | keys,
         )
         assert cause in elastic("generate --ckpt adapter", fails=True)
+    edit("adapter/adapter_config.json", **settings | {"task_type": "SEQ_CLS"})
+    tensors = load_file("adapter/adapter_model.safetensors")
+    score = {"base_model.model.score.weight": torch.zeros(2, 2)}
+    save_file(tensors | score, "adapter/adapter_model.safetensors")
+    assert 'task_type is "SEQ_CLS"' in elastic("ckpt to-hf adapter classifier", fails=True)
+    # An adapter of the model without its head, as AutoModel loads it, has shorter names.
+    bare = {name.replace(".model.model.", ".model."): value for name, value in tensors.items()}
+    save_file(bare, "adapter/adapter_model.safetensors")
     # The same scale, from another rank than that of the tensors.
     doubled = {key: 2 * settings[key] for key in ("r", "lora_alpha")}
     edit("adapter/adapter_config.json", **settings | doubled | {"use_rslora": 0})
     assert "but adapter_config.json says" in elastic("ckpt to-hf adapter doubled")
-    assert load_file("doubled/model.safetensors")["lm_head.weight"].equal(weights["lm_head.weight"])
+    found = load_file("doubled/model.safetensors")
+    for name in ["lm_head.weight", "model.layers.1.self_attn.k_proj.weight"]:
+        assert found[name].equal(weights[name])
 
 
 def vocabulary() -> None:

@@ -225,7 +225,7 @@ def compare_merge(folder: Path, draw: random.Random, kind: str) -> str:
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
     if "base_model.model.lm_head.lora_B.default.bias" in tuned.state_dict():
         # No head has a bias, so PEFT cannot merge it either.
-        assert done.returncode == 2 and "has a lora_bias" in done.stderr, (settings, done.stderr)
+        assert done.returncode == 1 and "has a lora_bias" in done.stderr, (settings, done.stderr)
         return f"refused {settings}"
     assert done.returncode == 0, (settings, done.stderr)
     limit = TOLERANCE * max(1, float(theirs.abs().max()))

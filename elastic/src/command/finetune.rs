@@ -221,7 +221,8 @@ fn unknown_flag(command: &str, flag: &str) -> String {
     if !flag.starts_with('-') {
         let flag = quoted(flag);
         return format!(
-            "`elastic {command}` takes one model: if {flag} is the data, use --data {flag}"
+            "`elastic {command}` takes one model: if {flag} is the data, use --data {flag}; if it \
+             continues a list, join the values with commas"
         );
     }
     let cli = command_line();

@@ -187,6 +187,6 @@ fn choices(layers: &[Layer]) -> String {
     let names = Vec::from_iter(BTreeSet::from_iter(linear.map(Layer::title))).join(", ");
     format!(
         "the model's linear layers are {names}; give the ends of such names, or \
-         {ALL_LINEAR}"
+         {ALL_LINEAR}. Regular expressions, single blocks and embeddings are not supported"
     )
 }

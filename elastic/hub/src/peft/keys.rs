@@ -97,6 +97,7 @@ pub(super) fn stored_names(name: &str) -> Vec<String> {
     for (in_memory, published) in MIXTRAL {
         names.extend([name.replace(in_memory, published), name.replace(published, in_memory)]);
     }
-    names.push(name);
+    // An adapter of `AutoModel`, which has no head, lacks the prefix.
+    names.extend(["", "model.", "transformer."].map(|prefix| format!("{prefix}{name}")));
     names
 }

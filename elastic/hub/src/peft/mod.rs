@@ -74,7 +74,8 @@ impl Adapter {
         let mut settings = Settings::parse(&assets::read_file(&folder.join(CONFIG_FILE))?)?;
         let name = settings.text(BASE).unwrap_or_default();
         let base = super::locate(name, settings.text("revision"), wanted);
-        let base = base.map_err(|why| settings.refusal(BASE, &why))?;
+        let advised = |why| format!("{why}; if the base model is elsewhere, edit that file");
+        let base = base.map_err(|why| settings.refusal(BASE, &advised(why)))?;
         if is_adapter(&base) {
             return Err(settings.refusal(BASE, "it is an adapter too: use the merged model"));
         }
@@ -141,7 +142,13 @@ impl Adapter {
             };
             changes.apply(Replaced::over(model, Saved::new(self.file.clone()), self.head)?)
         };
-        let model = Box::new(resized().map_err(|error| error.to_string())?);
+        let model = resized().map_err(|error| match self.settings.text("task_type") {
+            Some(task) if task != "CAUSAL_LM" => format!(
+                "{error}; its task_type is {task:?}, but only a causal language model is loaded"
+            ),
+            _ => error.to_string(),
+        });
+        let model = Box::new(model?);
         Ok(Box::new(Adapted::new(model, self.file, &self.modules, &self.settings)?))
     }
 }

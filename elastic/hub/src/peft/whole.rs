@@ -86,7 +86,7 @@ impl Replaced {
             }
             let names = keys::stored_names(&stored.fqn);
             let Some(name) = names.into_iter().find(|name| tensors.contains_key(name)) else {
-                let detail = "of the adapter is not a tensor of its base model".into();
+                let detail = "the adapter has this tensor, but its base model does not".into();
                 return Err(Error::Name { fqn: stored.fqn, detail });
             };
             tensors.insert(name, (stored, 1));
