@@ -123,8 +123,9 @@ pub(super) fn dataset<T: Send>(
 ) -> Result<T, Failure> {
     if let Some(offline) = offline() {
         return Err(format!(
-            "{offline} is set: unset it, or run `hf download --repo-type dataset {name} --local-dir \
-             DIR` where the hub can be reached, and give the data files in DIR"
+            "{offline} is set, and elastic has not read this path on this machine, so it does not \
+             know its files: run the command once without {offline}, or run `hf download \
+             --repo-type dataset {name} --local-dir DIR` elsewhere, and give the split's files in DIR"
         )
         .into());
     }

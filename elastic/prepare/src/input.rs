@@ -122,6 +122,13 @@ impl Listing {
                 first.display()
             ));
         }
+        if let Some(card) = self.ignored.iter().find(|path| declares_splits(path)) {
+            notes.push(format!(
+                "the configurations and splits in {} are ignored in a local folder: to read only \
+                 one split, give its files",
+                card.display()
+            ));
+        }
         let held_out = || self.inputs.iter().filter(|input| input.split == Some(Split::Validation));
         if let Some(first) = held_out().next() {
             notes.push(format!(
@@ -191,6 +198,13 @@ impl Listing {
 pub(super) fn is_dataset(names: &[String]) -> bool {
     let mut files = Split::ALL.into_iter().flat_map(|it| [it.file().into(), it.shard_file(0)]);
     files.any(|file| names.contains(&file))
+}
+
+/// Whether a local file is the card of a dataset from the hub, and has `configs`.
+fn declares_splits(path: &Path) -> bool {
+    path.ends_with("README.md")
+        && fs::read_to_string(path)
+            .is_ok_and(|text| text.lines().any(|line| line.starts_with("configs:")))
 }
 
 fn is_index(path: &Path) -> bool {

@@ -19,7 +19,14 @@ use serde_json::json;
 use super::{
     Error, Reader, cache,
     examples::{self, Kind, Leeway},
+    note,
 };
+
+/// Goes before [`ALPACA`], which would drop a tool call and print any other role as an answer.
+const WITHOUT_TOOLS: &str = "{% for m in messages \
+    if m.tool_calls or m.role not in ['system', 'user', 'assistant'] %}\
+    {{ raise_exception(\"the model has no chat template, and Alpaca's prompt has no tool calls \
+    and no roles but system, user and assistant: set sft.chat_template\") }}{% endfor %}";
 
 /// The arguments of `read_examples`.
 #[derive(Args)]
@@ -102,7 +109,11 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
         }
         Kind::Conversations if !has_template => {
             let file = args.tokenizer.join("alpaca.jinja");
-            std::fs::write(&file, ALPACA).map_err(Error::write(&file))?;
+            std::fs::write(&file, [WITHOUT_TOOLS, ALPACA].concat()).map_err(Error::write(&file))?;
+            note(
+                "the model has no chat template, so conversations get Alpaca's prompt: for another \
+                 format, set sft.chat_template",
+            );
             config.sft.chat_template = Some(file.display().to_string());
             config.sft.prompt_style = PromptStyle::Chat;
             prompter = Prompter::new(&config, &tokenizer).map_err(Error::Setting)?;
@@ -111,6 +122,7 @@ fn prepare(args: &ScriptArgs) -> Result<Prepared, Error> {
     }
     let leeway = Leeway { shrinks: true, batch_unit: 1 };
     let folder = examples::prepared(&path, &config, &tokenizer, &prompter, leeway, reader)?;
+    examples::report(&folder);
     let is_alpaca = !has_template && !folder.join(examples::PLAIN_FILE).exists();
     Ok(Prepared { folder, chat_template: is_alpaca.then_some(ALPACA) })
 }

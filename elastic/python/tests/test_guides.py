@@ -105,6 +105,8 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
     tune = f"finetune model {SMALL} --fresh --data"
     local = result(elastic(f"{tune} data.jsonl"))
     assert "as in #a" in elastic(f"{tune} some/parts", 2)
+    assert "for a split, write #/train" in elastic(f"{tune} some/parts#train", 2)
+    assert "write hf://datasets/some/parts/b" in elastic(f"{tune} some/parts/b", 2)
     assert "no folder or public dataset" in elastic(f"{tune} some/other", 2)
     for name in ("some/parts#b", "Alpaca2k"):
         assert result(elastic(f"{tune} {name}")) == local
@@ -121,7 +123,10 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
         assert ("although HF_DATASETS_OFFLINE is set" not in said) == is_cached, said
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
-    assert "hf download --repo-type dataset some/plain" in elastic(f"{tune} some/plain", 2)
+    said = elastic(f"{tune} some/plain", 2)
+    assert "has not read this path" in said and "--repo-type dataset some/plain" in said, said
+    said = elastic(f"{tune} hub/datasets/some/parts --print-examples")
+    assert "configurations and splits in hub/datasets/some/parts/README.md are ignored" in said
 
 
 def test_a_model_of_litgpt_brings_its_tokenizer() -> None:
@@ -167,6 +172,17 @@ def test_packing_does_not_select_the_long_factors_of_longrope() -> None:
     # The second run finds the examples in the cache.
     for _ in range(2):
         assert "long factors because of 1 example of more than 64 tokens" in elastic(line)
+
+
+def test_a_job_says_once_what_its_cached_examples_lack() -> None:
+    write_model()
+    write_records()
+    with Path("data.jsonl").open("a") as records:
+        print(json.dumps({"instruction": "long " * 100, "output": "yes"}), file=records)
+    line = f"finetune model {SMALL} --data data.jsonl --train.max_seq_length 64"
+    elastic(f"{line} --print-examples")
+    said = elastic(line)
+    assert "tokenizing" not in said and said.count("skipped 1 record whose prompt") == 1, said
 
 
 def test_the_fine_tuning_starter_trains() -> None:

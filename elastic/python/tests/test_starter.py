@@ -14,6 +14,7 @@ from typing import Any
 
 import peft
 import pytest
+import tokenizers
 import torch
 import transformers
 from commands import AUTO, TEMPLATE, elastic, hub_double, result, write_records, write_tokenizer
@@ -106,7 +107,9 @@ def test_campaign_the_script_has_the_examples_of_the_engine() -> None:
     compare_with_the_engine(range(*map(int, seeds.split(".."))))
 
 
-def test_a_model_without_a_template_gets_alpacas_prompt() -> None:
+def test_a_model_without_a_template_gets_alpacas_prompt(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     write_other_model("gpt_neox")
     Path("model/chat_template.jinja").unlink()
     elastic("init trainer --trainer model")
@@ -119,6 +122,36 @@ def test_a_model_without_a_template_gets_alpacas_prompt() -> None:
     prompt = arguments["processing_class"].apply_chat_template(question, tokenize=False)
     assert prompt.endswith("### Response:\n")
     assert f"{prompt}«0 plus 0 is 0.</s>»" in decoded(arguments)
+    assert "so conversations get Alpaca's prompt" in capsys.readouterr().err
+    answer = {"role": "assistant", "content": "0"}
+    call = {"role": "assistant", "tool_calls": [{"function": {"name": "add", "arguments": {}}}]}
+    for turn in (call, {"role": "tool", "content": "0"}):
+        Path("tools.json").write_text(json.dumps({"messages": [*question, turn, answer]}))
+        with pytest.raises(ValueError, match="no chat template, and Alpaca's prompt has no"):
+            trainer_arguments("--data tools.json")
+
+
+def test_a_note_says_if_the_tokenizer_differs_from_its_file(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    from elastic import read_examples
+
+    write_tokenizer("model")
+    write_records(count=1)
+    tokenizer: Any = transformers.AutoTokenizer.from_pretrained("model")
+    read_examples("data.jsonl", tokenizer)
+    assert "tokenizer.json" not in capsys.readouterr().err
+    # The classes of transformers 5 replace parts of the file's pipeline.
+    tokenizer.backend_tokenizer.normalizer = tokenizers.normalizers.NFKC()
+    read_examples("data.jsonl", tokenizer)
+    assert "otherwise than model/tokenizer.json" in capsys.readouterr().err
+
+
+def test_init_warns_of_what_the_script_cannot_load() -> None:
+    Path("adapter").mkdir()
+    Path("adapter/adapter_config.json").write_text("{}")
+    said = elastic("init trainer --trainer adapter --data missing.jsonl")
+    assert "elastic ckpt to-hf adapter" in said and "missing.jsonl does not exist" in said, said
 
 
 def test_a_multimodal_checkpoint_gives_its_processors_template_and_its_text_weights() -> None:

@@ -52,6 +52,13 @@ impl<'a> Flags<'a> {
                     "--data {text} is no local path, so it names a dataset on the hub"
                 ));
             }
+            if flag == "data"
+                && let Some(path) = hub::datasets::near_miss(text)
+            {
+                import.skipped.push(format!(
+                    "--data {text} is no local path: for a dataset on the hub, write {path}"
+                ));
+            }
             let (key, value) = match flag.as_str() {
                 "config" => continue,
                 "data" if is_path => (yaml_key(data_path), Value::Text(super::data_path(text))),

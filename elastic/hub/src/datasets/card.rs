@@ -83,7 +83,9 @@ impl Card {
         if self.configs.is_empty() {
             return match wanted {
                 None | Some("default") => Ok(Configuration::default()),
-                Some(_) => Err("it has no configurations: leave out #CONFIG".into()),
+                Some(other) => Err(format!(
+                    "it has no configurations: leave out #{other}, or for a split, write #/{other}"
+                )),
             };
         }
         let is_default = |config: &&Node| {
@@ -93,8 +95,12 @@ impl Card {
         let wanted = wanted.or_else(|| self.configs.iter().find(is_default).map(name));
         // Of two with one name, the last counts.
         let found = self.configs.iter().rfind(|config| Some(name(config)) == wanted);
-        let names = || self.configs.iter().map(|config| name(config).to_owned());
-        Configuration::parse(found.ok_or_else(|| choices("configurations", "#", names()))?)
+        let Some(found) = found else {
+            let names = self.configs.iter().map(|config| name(config).to_owned());
+            let advice = wanted.map(|other| format!("; for a split, write #/{other}"));
+            return Err(choices("configurations", "#", names) + &advice.unwrap_or_default());
+        };
+        Configuration::parse(found)
     }
 
     /// The configurations that are valid.

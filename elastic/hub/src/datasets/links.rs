@@ -19,7 +19,7 @@ use crate::is_commit;
 const LATEST: &str = "latest";
 /// What each run says about the files. The readers of raw files skip hidden files.
 const REPORT: &str = ".report";
-/// Every data file of the repository, and what became of it.
+/// Every data file of the repository, with the name of its link unless it is left out.
 const LIST: &str = ".files";
 
 pub(super) struct Links {
@@ -124,8 +124,9 @@ impl Links {
         for (split, paths) in [("train", trained), ("validation", held_out)] {
             for (index, path) in paths.iter().enumerate() {
                 let ending = formats::ending(path).unwrap_or_default();
-                link(&snapshot.join(path), &folder.join(format!("{split}-{index:06}{ending}")))?;
-                list.push(format!("{split}\t{path}\n"));
+                let name = format!("{split}-{index:06}{ending}");
+                link(&snapshot.join(path), &folder.join(&name))?;
+                list.push(format!("{name}\t{path}\n"));
             }
         }
         let used = BTreeSet::from_iter(trained.iter().chain(held_out).map(String::as_str));

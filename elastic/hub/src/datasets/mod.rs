@@ -84,10 +84,25 @@ pub fn is_path(path: &Path) -> bool {
 /// Whether a text can only mean a dataset on the hub: it is `OWNER/NAME`, no folder `OWNER` exists,
 /// and `NAME` is not that of a data file.
 pub fn is_bare_name(text: &str) -> bool {
-    let is_local = |name: &str| name.split('/').next().is_some_and(|it| Path::new(it).exists());
     Wanted::parse(text).is_some_and(|it| {
         it.files.is_none() && !is_local(it.name) && formats::ending(it.name).is_none()
     })
+}
+
+/// The path on the hub that a text may be meant as, if it is neither local nor a valid name.
+pub fn near_miss(text: &str) -> Option<String> {
+    if text.starts_with(PREFIX) || is_local(text) {
+        return None;
+    }
+    let spelled =
+        text.strip_prefix("hf://").map_or_else(|| text.replacen(':', "#", 1), str::to_owned);
+    let wanted = Wanted::parse(&spelled)?;
+    (spelled != text || wanted.files.is_some()).then(|| format!("{PREFIX}{spelled}"))
+}
+
+/// Whether the first part of a path exists.
+fn is_local(path: &str) -> bool {
+    path.split('/').next().is_some_and(|first| Path::new(first).exists())
 }
 
 /// A folder in `cache` with the files that `path` names. `pins` has the commits of datasets as
@@ -242,6 +257,12 @@ mod tests {
         assert_eq!(parts("a/b@refs/pr/3/en"), Some(("a/b", "refs/pr/3", [Some("en"), None, None])));
         for invalid in ["a", "../b", "a/b@..", "a/b@", "a/b/c#d", "a b/c"] {
             assert_eq!(parts(invalid), None, "{invalid}");
+        }
+        for (text, path) in [("a/b/c", "a/b/c"), ("a/b:c", "a/b#c"), ("hf://a/b", "a/b")] {
+            assert_eq!(near_miss(text), Some(format!("{PREFIX}{path}")));
+        }
+        for text in ["data/a.json", "src/b/c", "s3://a/b", "csv:a/b/c", "hf://datasets/a/b/c"] {
+            assert_eq!(near_miss(text), None, "{text}");
         }
         assert!(is_bare_name("tatsu-lab/alpaca") && is_bare_name("a/OpenHermes-2.5#x"));
         assert!(

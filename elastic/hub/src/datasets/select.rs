@@ -82,7 +82,7 @@ impl Selection {
             if held_out.len() == readable.len() {
                 held_out.retain(|path| !is_named(path));
             }
-            self.divide(&readable, &held_out, "name them in /FILES");
+            self.divide(&readable, &held_out, "to train on them, name them in /FILES");
         }
         self.warn_of_held_out_names(|path| is_suspect(&path));
         Ok(())
@@ -132,11 +132,7 @@ impl Selection {
                 let named = self.named_files(patterns, &folder, files);
                 (self.of_usual_format(&matched, &named)?, !splits.is_empty())
             }
-            (None, None) if splits.is_empty() => return Err("it has only the split train".into()),
-            (None, None) => {
-                let prefix = format!("#{}/", wanted.config.unwrap_or_default());
-                return Err(choices("splits", &prefix, splits.into_iter().map(|split| split.0)));
-            }
+            (None, None) => return Err(missing_split(wanted, name, &splits)),
         };
         let mut held_out = match wanted.split {
             Some(_) => BTreeSet::new(),
@@ -150,7 +146,8 @@ impl Selection {
                     || !splits::has_train_keyword(file_name(path))
             });
         }
-        let advice = format!("append #{}/train", wanted.config.unwrap_or_default());
+        let config = wanted.config.unwrap_or_default();
+        let advice = format!("to train on them, as load_dataset would, append #{config}/train");
         self.divide(&readable, &held_out, &advice);
         if wanted.split.is_none() {
             self.warn_of_held_out_names(|path| {
@@ -214,7 +211,7 @@ impl Selection {
         }
         if !packed.is_empty() {
             let why = format!(
-                "the compression of {} cannot be read: to train on that data, download and unpack it",
+                "the compression of {} cannot be read: to train on it, download and unpack it",
                 listed(&packed)
             );
             if readable.is_empty() {
@@ -237,11 +234,9 @@ impl Selection {
             let files = listed(&self.trained);
             self.warnings.push(format!("its training files are also held-out ones: {files}"));
         } else if !self.held_out.is_empty() {
-            self.warnings.push(format!(
-                "these files are held out for validation, although load_dataset would train on \
-                 them: {}; to train on them, {advice}",
-                listed(&self.held_out)
-            ));
+            let files = listed(&self.held_out);
+            self.warnings
+                .push(format!("these files are held out for validation: {files}; {advice}"));
         }
     }
 
@@ -252,6 +247,28 @@ impl Selection {
             self.warnings.push(format!("training files are named like held-out data: {files}"));
         }
     }
+}
+
+/// The error for a split that is not among `splits`. It suggests one that is not held out.
+fn missing_split(wanted: &Wanted, name: &str, splits: &Splits) -> String {
+    if name.contains(['[', '+']) {
+        return "sums of splits and slices are not supported: name one whole split".into();
+    }
+    if splits.is_empty() {
+        return "it has only the split train".into();
+    }
+    let prefix = format!("#{}/", wanted.config.unwrap_or_default());
+    let mut names = Vec::from_iter(splits.iter().map(|split| split.0.clone()));
+    names.sort_by_key(|name| is_named_held_out(name));
+    if wanted.split.is_none() && is_named_held_out(&names[0]) {
+        return format!(
+            "it has no split {name:?}, only {}, which is held-out data: to train on it anyway, \
+             append {prefix}{}",
+            listed(&names),
+            listed(&names[..1])
+        );
+    }
+    format!("it has no split {name:?}; {}", choices("splits", &prefix, names.into_iter()))
 }
 
 fn looks_held_out(path: &str) -> bool {
@@ -403,6 +420,22 @@ mod tests {
     }
 
     #[test]
+    fn the_error_for_a_missing_split_suggests_no_test_split() {
+        let splits = card("data_files: [{split: test, path: a.csv}, {split: extra, path: b.csv}]");
+        let error = selected("", "a.csv b.csv", &splits).unwrap_err();
+        assert!(
+            error.starts_with("it has no split \"train\"") && error.ends_with("#/extra"),
+            "{error}"
+        );
+        let error = selected("", "test.csv", "").unwrap_err();
+        assert!(
+            error.ends_with("test, which is held-out data: to train on it anyway, append #/test")
+        );
+        let error = selected("#/train[:5]", "train.csv", "").unwrap_err();
+        assert!(error.contains("slices are not supported"), "{error}");
+    }
+
+    #[test]
     fn what_the_first_rules_read_gets_a_warning_instead_of_a_refusal() {
         let remote = card("data_files: [a.csv, 'https://host/*.csv']");
         // The first rules miss a card after a blank line.
@@ -411,7 +444,7 @@ mod tests {
             ("a.csv", "---\nconfigs: en\n---\n", "configs is not a list"),
             ("a.csv", &remote, "its card points to"),
             ("a.csv b.json.lz4 c.json.zip", "", "compression of b.json.lz4, c.json.zip"),
-            ("a.csv valid/b.ndjson", "", "its splits include validation"),
+            ("a.csv valid/b.ndjson", "", "it has no split"),
         ] {
             let (files, warnings) = selected("", files, card).unwrap();
             assert_eq!(files, "a.csv|");
@@ -419,7 +452,7 @@ mod tests {
         }
         for (files, card, reason) in [
             ("a.csv", "---\nconfigs: [\n---\n", "invalid YAML"),
-            ("a.csv", &only_test, "its splits include test"),
+            ("a.csv", &only_test, "it has no split"),
             ("train.csv.bz2 test.csv", "", "compression of train.csv.bz2"),
         ] {
             let error = selected("", files, card).unwrap_err();

@@ -17,8 +17,9 @@ mod tests;
 mod turn;
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
-    sync::atomic::AtomicU64,
+    sync::{Mutex, PoisonError, atomic::AtomicU64},
 };
 
 use common::print::counted;
@@ -69,8 +70,9 @@ const BATCH_BYTES: usize = 16 << 20;
 const NOTES_FILE: &str = "records.txt";
 /// Beside the tokens, if all records are plain.
 pub const PLAIN_FILE: &str = "plain";
-const UNSEEN: &str = "sft.columns names";
-const LONG_FACTORS: &str = "the whole job uses LongRoPE's long factors";
+
+/// The prepared datasets whose notes this process has printed.
+static REPORTED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// The settings that the dataset depends on.
 #[derive(Serialize)]
@@ -159,9 +161,8 @@ pub fn prepared(
         }
         hex::encode(&Sha256::digest(all.to_string())[..16])
     };
-    let mut is_cached = true;
-    let folder = cache::get_or_build(path, config, reader, stamp, |listing, staging, out| {
-        is_cached = false;
+    cache::get_or_build(path, config, reader, stamp, |listing, staging, out| {
+        mark_reported(out);
         let style = match style {
             PromptStyle::Plain => "no prompt format",
             _ if has_template => "the chat template",
@@ -189,7 +190,7 @@ pub fn prepared(
             is_plain: true,
         };
         let (sources, mut lines) = builder.read_all(listing)?;
-        let unseen = |column| format!("{UNSEEN} {column:?}, which no record has");
+        let unseen = |column| format!("sft.columns names {column:?}, which no record has");
         lines.extend(builder.unseen.iter().map(unseen).chain(builder.notes.lines(max_len)));
         lines.extend(builder.long_factors_note());
         lines.iter().for_each(|line| note(line));
@@ -202,13 +203,21 @@ pub fn prepared(
             std::fs::write(out.join(PLAIN_FILE), "").map_err(Error::write(out))?;
         }
         builder.publish(tokenizer, sources, out)
-    })?;
-    // Unlike the notes on single records, these are about a mistake in every run.
-    if is_cached && let Ok(notes) = std::fs::read_to_string(folder.join(NOTES_FILE)) {
-        let is_repeated = |line: &&str| line.starts_with(UNSEEN) || line.starts_with(LONG_FACTORS);
-        notes.lines().filter(is_repeated).for_each(note);
+    })
+}
+
+/// Prints the notes of a dataset that [`prepared`] has found in the cache.
+pub fn report(folder: &Path) {
+    if mark_reported(folder) {
+        let notes = std::fs::read_to_string(folder.join(NOTES_FILE)).unwrap_or_default();
+        // The first line has the totals.
+        notes.lines().skip(1).for_each(note);
     }
-    Ok(folder)
+}
+
+/// Returns whether it was not marked before.
+fn mark_reported(folder: &Path) -> bool {
+    REPORTED.lock().unwrap_or_else(PoisonError::into_inner).insert(folder.to_owned())
 }
 
 struct Builder<'a> {
@@ -368,9 +377,9 @@ impl Builder<'_> {
         let others = lengths().count() - long;
         (long > 0 && others > 0).then(|| {
             format!(
-                "{LONG_FACTORS} because of {} of more than {short} tokens, but transformers uses \
-                 the short ones for the other {others}: to truncate the long ones instead, set \
-                 training.seq_len = {short}",
+                "the whole job uses LongRoPE's long factors because of {} of more than {short} \
+                 tokens, but transformers uses the short ones for the other {others}: to truncate \
+                 the long ones instead, set training.seq_len to {short}",
                 counted(long, "example")
             )
         })

@@ -104,7 +104,7 @@ impl Notes {
                 ),
                 Remark::Unformatted => format!(
                     "\"prompt\" and \"completion\" are joined as they are in {records}, as in TRL: \
-                     prompt the model without a template, or set sft.prompt_style = \"chat\""
+                     prompt the model without a template, or set sft.prompt_style to chat"
                 ),
                 Remark::Ignored(_) => return None,
             };

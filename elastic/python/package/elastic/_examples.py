@@ -24,6 +24,9 @@ ARGUMENTS = {
     "training.seq_len": "max_length",
 }
 
+# Tokenizers differ in how they treat whitespace, digits, case and Unicode forms.
+PROBE = "Do:\n\n1. It's  HE'LL\r\n    3 is 1200345.\t(x)/y!\n aB e\u0301 \ufb01 \u4e2d\u6587 "
+
 
 class Examples(torch.utils.data.Dataset[dict[str, list[int]]]):
     """The `input_ids` and `labels` of each example, read from the cache on demand."""
@@ -78,6 +81,7 @@ def read_examples(
             f"tokenizer is a {type(tokenizer).__name__}, but read_examples needs one that has a "
             "tokenizer.json, such as a PreTrainedTokenizerFast"
         )
+    note_other_tokens(tokenizer)
     flags = [f"--data={os.fspath(data)}", f"--max-length={max_length}"]
     flags += [f"--columns={columns}"] if columns else []
     flags += ["--pretraining"] if pretraining else []
@@ -89,6 +93,28 @@ def read_examples(
         answer = prepare(command)
     template = answer["chat_template"] or tokenizer.chat_template
     return Examples(answer["folder"], max_length, template)
+
+
+def note_other_tokens(tokenizer: Any) -> None:
+    """The classes of transformers 5 may replace parts of the file that the engine follows."""
+    import tokenizers
+    from transformers.utils.hub import cached_file
+
+    try:
+        file = cached_file(tokenizer.name_or_path, "tokenizer.json", local_files_only=True)
+        stored = tokenizers.Tokenizer.from_file(str(file))
+        stored.no_padding()
+        stored.no_truncation()
+        engine = stored.encode(PROBE, add_special_tokens=False).ids
+    except Exception:  # There may be no such file, and tokenizers raises no narrower type.
+        return
+    if engine != tokenizer.encode(PROBE, add_special_tokens=False):
+        print(
+            f"elastic: note: this {type(tokenizer).__name__} splits some texts otherwise than "
+            f"{tokenizer.name_or_path}/tokenizer.json, which `elastic finetune` follows: for those "
+            "tokens, load it with PreTrainedTokenizerFast.from_pretrained",
+            file=sys.stderr,
+        )
 
 
 def prepare(command: list[str]) -> dict[str, Any]:

@@ -42,6 +42,28 @@ impl StarterArgs {
         init.and_then(|init| Self::from_arg_matches(init).ok()).unwrap_or_default()
     }
 
+    /// What the starter will not be able to load.
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(model) = &self.trainer
+            && hub::peft::is_adapter(Path::new(model))
+        {
+            warnings.push(format!(
+                "{model} is an adapter, but the script loads a whole model: merge it with `elastic \
+                 ckpt to-hf {} DIR`, and give DIR",
+                common::print::quoted(model)
+            ));
+        }
+        // A URL, a pattern or a mixture cannot be checked here.
+        if let Some(data) = self.data.as_deref().map(config::import::data_path)
+            && !data.contains([':', '*', '?', '['])
+            && !Path::new(&data).exists()
+        {
+            warnings.push(format!("{data} does not exist in the current folder"));
+        }
+        warnings
+    }
+
     /// A starter, with the user's model and data in place of its own.
     fn filled(&self, text: &str, [ours, theirs]: [&str; 2]) -> String {
         let data = self.data.as_deref().map(config::import::data_path);
@@ -70,6 +92,7 @@ pub(super) fn run(folder: &Path, args: &StarterArgs) -> Exit {
              write to, run `{command}` instead"
         );
     }
+    args.warnings().iter().for_each(|warning| eprintln!("elastic: warning: {warning}"));
     let (mut files, commands) = match (&args.finetune, &args.trainer) {
         (Some(model), _) => (
             vec![(

@@ -253,6 +253,10 @@ fn prepare_examples(
                 examples::prepared(path, config, &tokenizer, &prompter, leeway, reader)
             })
             .map_err(|error| (error.exit(), error.to_string()))?;
+        // The launcher of a local group has done so.
+        if std::env::var_os(STANDALONE).is_none() {
+            examples::report(&folder);
+        }
     }
     let held_out = TokenFile::open_split(&folder, Split::Validation).map_err(unreadable)?;
     let Some(seq_len) = held_out.seq_len() else {
