@@ -130,7 +130,8 @@ def judge(case: Case, splits: Splits, ours: Outcome) -> str:
     theirs = splits.get(case.split or "train", set())
     readable = {path for path in theirs if loader(path)}
     if ours.trained is None:
-        assert not readable, "it is refused"
+        is_partial = case.part is None and any(path.endswith(".bz2") for path in theirs)
+        assert not readable or is_partial, "it is refused"
         return "refused"
     is_named = case.split is not None or HELD_OUT.search(case.part or "") is not None
     for path in ours.trained:

@@ -30,6 +30,13 @@ pub(super) fn ending(path: &str) -> Option<&str> {
     Some(&path[stem.len()..])
 }
 
+/// The path of a data file without its extensions, whether or not its compression can be read.
+pub(super) fn stem(path: &str) -> Option<&str> {
+    let (stem, _) =
+        format(path, &COMPRESSIONS).or_else(|| format(path, &UNREADABLE_COMPRESSIONS))?;
+    Some(stem)
+}
+
 /// The loader of a data file that can be read.
 pub(super) fn loader(path: &str) -> Option<&'static str> {
     format(path, &COMPRESSIONS).map(|(_, index)| FORMATS[index].1)

@@ -118,7 +118,7 @@ impl Links {
         files: &[String],
     ) -> io::Result<()> {
         fs::create_dir_all(folder)?;
-        let Selection { trained, held_out, warnings } = selection;
+        let Selection { trained, held_out, warnings, .. } = selection;
         let mut list = Vec::new();
         // The readers of raw files tell the split by these names.
         for (split, paths) in [("train", trained), ("validation", held_out)] {

@@ -19,6 +19,8 @@ pub(super) struct Selection {
     /// For validation.
     pub(super) held_out: Vec<String>,
     pub(super) warnings: Vec<String>,
+    /// Files with an unreadable compression, of which no selected file is a copy.
+    pub(super) lost: Vec<String>,
 }
 
 /// The `wanted` ones among the `files` of a repository, given the content of its card's two files.
@@ -41,7 +43,17 @@ pub(super) fn select(
         (None, Ok(_)) => selection.add_split(wanted, &paths, card),
         (None, Err(why)) => Err(why.clone()),
     };
-    let Err(why) = added else { return Ok(selection) };
+    let Err(why) = added else {
+        // A part of a split must not pass for the whole.
+        if wanted.files.is_none() && !selection.lost.is_empty() {
+            return Err(format!(
+                "a part of the split has a compression that cannot be read, {}: download and \
+                 unpack the files, or train without that part by naming the others in /FILES",
+                listed(&selection.lost)
+            ));
+        }
+        return Ok(selection);
+    };
 
     // A command that an earlier release accepted keeps working, unless it took declared test files.
     let Ok(earlier) = first_rules::choose(wanted, files, &String::from_utf8_lossy(readme)) else {
@@ -218,6 +230,9 @@ impl Selection {
                 return Err(why);
             }
             self.warnings.push(format!("a part is left out, because {why}"));
+            let stems = BTreeSet::from_iter(readable.iter().map(|path| formats::stem(path)));
+            let lost = packed.iter().filter(|path| !stems.contains(&formats::stem(path)));
+            self.lost = lost.map(|path| (*path).to_owned()).collect();
         }
         if readable.is_empty() {
             return Err("none of its data files matches".into());
@@ -408,8 +423,9 @@ mod tests {
             ("#b", "b/1.csv", CARD, "b/1.csv|", "its card sets sep"),
             ("#a/test", "a/2.csv", CARD, "a/2.csv|", "missing files: b/2.csv"),
             ("", "a_train.csv train/b.md", "", "a_train.csv|", "only train/b.md"),
-            ("", "a.csv b.csv.bz2", "", "a.csv|", "compression of b.csv.bz2"),
-            ("/a", "a/1.csv a/1.csv.zip", "", "a/1.csv|", "compression of a/1.csv.zip"),
+            ("", "a.csv.bz2 a.csv.gz", "", "a.csv.gz|", "compression of a.csv.bz2"),
+            ("", "a.parquet b.csv.bz2", "", "a.parquet|", "left out: b.csv.bz2"),
+            ("/a", "a/1.csv a/2.csv.zip", "", "a/1.csv|", "compression of a/2.csv.zip"),
             ("/a", "a/test.csv a/val.csv", "", "a/test.csv a/val.csv|", "like held-out data"),
             ("/a", "a/test/0.csv", "", "a/test/0.csv|", "like held-out data"),
         ] {
@@ -454,6 +470,7 @@ mod tests {
             ("a.csv", "---\nconfigs: [\n---\n", "invalid YAML"),
             ("a.csv", &only_test, "it has no split"),
             ("train.csv.bz2 test.csv", "", "compression of train.csv.bz2"),
+            ("a.csv b.csv.bz2", "", "a part of the split"),
         ] {
             let error = selected("", files, card).unwrap_err();
             assert!(error.contains(reason), "{error}");
