@@ -55,6 +55,7 @@ def known() -> list[Case]:
         Case(["a.jsonl.gz", "b.jsonl.bz2"]),
         Case(["a.jsonl.bz2", "b.jsonl.bz2", "c.csv"]),
         Case(["a.parquet", "b.jsonl", "b.jsonl.md5"]),
+        Case(["a.json", "b.png", "c.png"]),
         Case(["train/notes.md", "a_train.csv"]),
         Case(["data/test.jsonl", "data/val.jsonl"], part="data"),
         Case(["Train.csv", "Test.csv"]),

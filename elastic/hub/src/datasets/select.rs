@@ -2,7 +2,10 @@
 //! files that cannot be read together, and holds out test files that the user did not name. It
 //! also reads what the first rules read, although `load_dataset` may refuse that.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use super::{
     Wanted,
@@ -195,6 +198,10 @@ impl Selection {
             let loader = formats::loader(path).or_else(|| formats::unreadable_loader(path));
             loader == usual || named.contains(path)
         })?;
+        if may_have_other_loader(matched) {
+            let files = listed(&readable);
+            self.warnings.push(format!("load_dataset may read the other files instead of {files}"));
+        }
         let runs = matched.chunk_by(|first, second| first == second);
         let repeated = runs.filter(|run| run.len() > 1).map(|run| run[0]);
         let repeated = Vec::from_iter(repeated.filter(|path| readable.binary_search(path).is_ok()));
@@ -284,6 +291,17 @@ fn missing_split(wanted: &Wanted, name: &str, splits: &Splits) -> String {
         );
     }
     format!("it has no split {name:?}; {}", choices("splits", &prefix, names.into_iter()))
+}
+
+/// Whether files such as images are at least as common as any kind of data file.
+fn may_have_other_loader(matched: &[&str]) -> bool {
+    let mut counts = BTreeMap::<Option<&str>, usize>::new();
+    for path in matched.iter().filter(|path| !is_documentation(path)) {
+        if formats::unreadable_loader(path).is_none() {
+            *counts.entry(formats::ending(path)).or_default() += 1;
+        }
+    }
+    counts.get(&None).is_some_and(|others| counts.values().all(|count| count <= others))
 }
 
 fn looks_held_out(path: &str) -> bool {
