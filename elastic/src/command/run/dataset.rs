@@ -33,6 +33,21 @@ pub(super) fn prepare(
     resolved: &mut Resolved,
     standalone: Option<u32>,
 ) -> Result<(), (Exit, String)> {
+    prepare_quietly(resolved, standalone)?;
+    // The launcher of a local group has printed them.
+    if resolved.config.sft.enable && std::env::var_os(STANDALONE).is_none() {
+        for (_, folder) in entries(&resolved.config).unwrap_or_default() {
+            examples::report(&folder);
+        }
+    }
+    Ok(())
+}
+
+/// [`prepare`], without the notes of examples that are in the cache.
+pub(super) fn prepare_quietly(
+    resolved: &mut Resolved,
+    standalone: Option<u32>,
+) -> Result<(), (Exit, String)> {
     // With nothing to choose, a slow bucket need not be read.
     let is_settled = has_own_reader(&resolved.config) && resolved.config.training.epochs.is_none();
     let start = if is_settled { Start::New } else { resolved.start() };
@@ -253,10 +268,6 @@ fn prepare_examples(
                 examples::prepared(path, config, &tokenizer, &prompter, leeway, reader)
             })
             .map_err(|error| (error.exit(), error.to_string()))?;
-        // The launcher of a local group has done so.
-        if std::env::var_os(STANDALONE).is_none() {
-            examples::report(&folder);
-        }
     }
     let held_out = TokenFile::open_split(&folder, Split::Validation).map_err(unreadable)?;
     let Some(seq_len) = held_out.seq_len() else {

@@ -50,7 +50,7 @@ fn try_print(args: &RunArgs, count: usize) -> Result<(), (Exit, String)> {
     }
     let entries = |path: &str| mixture::parse(Path::new(path)).map_err(|error| usage(&error));
     let given = resolved.config.training.dataset_path.clone();
-    dataset::prepare(&mut resolved, args.standalone)?;
+    dataset::prepare_quietly(&mut resolved, args.standalone)?;
     let prepared = entries(&resolved.config.training.dataset_path)?;
     for ((_, path), (_, folder)) in entries(&given)?.iter().zip(&prepared) {
         if prepared.len() > 1 {
