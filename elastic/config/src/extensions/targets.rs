@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use hub::peft::is_selected;
 use job::model::{Declaration, Moe};
 
 use super::Config;
@@ -155,11 +156,12 @@ impl Layer {
             return self.is_in_block;
         }
         let mut names = self.theirs.iter();
-        names.any(|name| ends_with(name, target) || ends_with(&name.replace(".*.", "."), target))
+        names
+            .any(|name| is_selected(name, target) || is_selected(&name.replace(".*.", "."), target))
     }
 
     fn is_adapted_by(&self, end: &str) -> bool {
-        self.ours.as_ref().is_some_and(|ours| ends_with(ours, end))
+        self.ours.as_ref().is_some_and(|ours| is_selected(ours, end))
     }
 
     /// Its name in messages. All matrices of routed experts share one.
@@ -174,10 +176,6 @@ fn usual_name(name: &str) -> Option<&'static str> {
     MODULES.iter().find(|(theirs, _)| *theirs == bare).map(|(_, ours)| *ours)
 }
 
-fn ends_with(name: &str, end: &str) -> bool {
-    name.strip_suffix(end).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-}
-
 /// A name without the prefix of its block, such as `layers.3.`.
 fn below_block(name: &str) -> &str {
     let index = name.split('.').find(|part| part.parse::<u32>().is_ok());
@@ -189,6 +187,6 @@ fn choices(layers: &[Layer]) -> String {
     let names = Vec::from_iter(BTreeSet::from_iter(linear.map(Layer::title))).join(", ");
     format!(
         "the model's linear layers are {names}; give the ends of such names, or \
-         {ALL_LINEAR}"
+         {ALL_LINEAR}. Regular expressions, single blocks and embeddings are not supported"
     )
 }

@@ -83,7 +83,9 @@ impl Card {
         if self.configs.is_empty() {
             return match wanted {
                 None | Some("default") => Ok(Configuration::default()),
-                Some(_) => Err("it has no configurations: leave out #CONFIG".into()),
+                Some(other) => Err(format!(
+                    "it has no configurations: leave out #{other}, or for a split, write #/{other}"
+                )),
             };
         }
         let is_default = |config: &&Node| {
@@ -93,8 +95,12 @@ impl Card {
         let wanted = wanted.or_else(|| self.configs.iter().find(is_default).map(name));
         // Of two with one name, the last counts.
         let found = self.configs.iter().rfind(|config| Some(name(config)) == wanted);
-        let names = || self.configs.iter().map(|config| name(config).to_owned());
-        Configuration::parse(found.ok_or_else(|| choices("configurations", "#", names()))?)
+        let Some(found) = found else {
+            let names = self.configs.iter().map(|config| name(config).to_owned());
+            let advice = wanted.map(|other| format!("; for a split, write #/{other}"));
+            return Err(choices("configurations", "#", names) + &advice.unwrap_or_default());
+        };
+        Configuration::parse(found)
     }
 
     /// The configurations that are valid.
@@ -131,6 +137,11 @@ impl DataFiles {
     fn parse(files: &Node) -> Option<Self> {
         if let Some(patterns) = files.texts() {
             return Some(Self::Patterns(patterns));
+        }
+        if files.items().is_none() {
+            // `load_dataset` takes such a map only as an argument, but its meaning is clear.
+            let split = |(name, paths): (&str, &Node)| Some((name.to_owned(), paths.texts()?));
+            return files.entries().map(split).collect::<Option<_>>().map(Self::Splits);
         }
         let split = |entry: &Node| {
             Some((entry.get("split")?.text()?.to_owned(), entry.get("path")?.texts()?))
@@ -210,7 +221,7 @@ mod tests {
             ("configs: [", "invalid YAML"),
             ("configs:\u{a0}\n- config_name", "no-break space"),
             ("configs: en", "configs is not a list"),
-            ("configs:\n- config_name: a\n  data_files: {train: a.csv}", "must be patterns"),
+            ("configs:\n- config_name: a\n  data_files: [{train: a.csv}]", "must be patterns"),
         ] {
             let card = Card::parse(format!("---\n{configs}\n---\n").as_bytes(), b"");
             let error = card.and_then(|card| card.configuration(None)).err().unwrap();

@@ -1,7 +1,11 @@
 //! Selects the files of a dataset as `load_dataset` does, and warns where it differs: it leaves out
-//! files that cannot be read together, and holds out test files that the user did not name.
+//! files that cannot be read together, and holds out test files that the user did not name. It
+//! also reads what the first rules read, although `load_dataset` may refuse that.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use super::{
     Wanted,
@@ -18,23 +22,54 @@ pub(super) struct Selection {
     /// For validation.
     pub(super) held_out: Vec<String>,
     pub(super) warnings: Vec<String>,
+    /// Files with an unreadable compression, of which no selected file is a copy.
+    pub(super) lost: Vec<String>,
 }
 
-/// The `wanted` ones among the `files` of a repository. `card` is needed only without `/FILES`.
+/// The `wanted` ones among the `files` of a repository, given the content of its card's two files.
 pub(super) fn select(
     wanted: &Wanted,
     files: &[String],
-    card: Result<Card, String>,
+    readme: &[u8],
+    standalone: &[u8],
 ) -> Result<Selection, String> {
-    let files = Vec::from_iter(files.iter().map(String::as_str));
-    if data_files(&files).is_empty() {
+    let paths = Vec::from_iter(files.iter().map(String::as_str));
+    if data_files(&paths).is_empty() {
         return Err(first_rules::NO_DATA.into());
     }
+    let parsed = Card::parse(readme, standalone);
+    let no_card = Card::default();
+    let card = parsed.as_ref().unwrap_or(&no_card);
     let mut selection = Selection::default();
-    match wanted.files {
-        Some(pattern) => selection.add_pattern(pattern, &files, &card.unwrap_or_default())?,
-        None => selection.add_split(wanted, &files, &card?)?,
+    let added = match (wanted.files, &parsed) {
+        (Some(pattern), _) => selection.add_pattern(pattern, &paths, card),
+        (None, Ok(_)) => selection.add_split(wanted, &paths, card),
+        (None, Err(why)) => Err(why.clone()),
+    };
+    let Err(why) = added else {
+        // A part of a split must not pass for the whole.
+        if wanted.files.is_none() && !selection.lost.is_empty() {
+            return Err(format!(
+                "a part of the split has a compression that cannot be read, {}: download and \
+                 unpack the files, or train without that part by naming the others in /FILES",
+                listed(&selection.lost)
+            ));
+        }
+        return Ok(selection);
+    };
+
+    // A command that an earlier release accepted keeps working, unless it took declared test files.
+    let Ok(earlier) = first_rules::choose(wanted, files, &String::from_utf8_lossy(readme)) else {
+        return Err(why);
+    };
+    let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
+    if wanted.split.is_none() && !held_out_by_card(&chosen, card).is_empty() {
+        return Err(why);
     }
+    selection
+        .warnings
+        .push(format!("{why}; as in earlier releases, it is read as {}", listed(&earlier)));
+    selection.trained = earlier;
     Ok(selection)
 }
 
@@ -55,19 +90,15 @@ impl Selection {
         let is_named = |path: &&str| *path == pattern || names_held_out(pattern, path);
         let is_suspect = |path: &&str| looks_held_out(path) && !is_named(path);
         if readable.iter().all(is_suspect) {
-            return Err(format!(
-                "it matches only files that are named like held-out data, {}: to train on them, \
-                 name them, as in /{}",
-                listed(&readable),
-                readable[0]
-            ));
+            self.trained = readable.iter().map(|path| (*path).to_owned()).collect();
+        } else {
+            let mut held_out = held_out_by_name(&readable);
+            held_out.extend(held_out_by_card(&readable, card));
+            if held_out.len() == readable.len() {
+                held_out.retain(|path| !is_named(path));
+            }
+            self.divide(&readable, &held_out, "to train on them, name them in /FILES");
         }
-        let mut held_out = held_out_by_name(&readable);
-        held_out.extend(held_out_by_card(&readable, card));
-        if held_out.len() == readable.len() {
-            held_out.retain(|path| !is_named(path));
-        }
-        self.divide(&readable, &held_out, "name them in /FILES");
         self.warn_of_held_out_names(|path| is_suspect(&path));
         Ok(())
     }
@@ -100,9 +131,14 @@ impl Selection {
         let (readable, has_splits) = match (patterns, fallback.flatten()) {
             (_, Some(guessed)) => {
                 let readable = self.of_usual_format(&guessed, &[])?;
+                let others = Vec::from_iter(matched.iter().filter(|path| !is_documentation(path)));
+                let only = match others.is_empty() {
+                    true => String::new(),
+                    false => format!(", only {}", listed(&others)),
+                };
                 self.warnings.push(format!(
-                    "load_dataset finds no data files for the split {name}, so these are taken by \
-                     their names: {}",
+                    "load_dataset finds no readable files for the split {name}{only}, so these are \
+                     taken by their names: {}",
                     listed(&readable)
                 ));
                 (readable, false)
@@ -111,11 +147,7 @@ impl Selection {
                 let named = self.named_files(patterns, &folder, files);
                 (self.of_usual_format(&matched, &named)?, !splits.is_empty())
             }
-            (None, None) if splits.is_empty() => return Err("it has only the split train".into()),
-            (None, None) => {
-                let prefix = format!("#{}/", wanted.config.unwrap_or_default());
-                return Err(choices("splits", &prefix, splits.into_iter().map(|split| split.0)));
-            }
+            (None, None) => return Err(missing_split(wanted, name, &splits)),
         };
         let mut held_out = match wanted.split {
             Some(_) => BTreeSet::new(),
@@ -129,7 +161,8 @@ impl Selection {
                     || !splits::has_train_keyword(file_name(path))
             });
         }
-        let advice = format!("append #{}/train", wanted.config.unwrap_or_default());
+        let config = wanted.config.unwrap_or_default();
+        let advice = format!("to train on them, as load_dataset would, append #{config}/train");
         self.divide(&readable, &held_out, &advice);
         if wanted.split.is_none() {
             self.warn_of_held_out_names(|path| {
@@ -165,6 +198,10 @@ impl Selection {
             let loader = formats::loader(path).or_else(|| formats::unreadable_loader(path));
             loader == usual || named.contains(path)
         })?;
+        if may_have_other_loader(matched) {
+            let files = listed(&readable);
+            self.warnings.push(format!("load_dataset may read the other files instead of {files}"));
+        }
         let runs = matched.chunk_by(|first, second| first == second);
         let repeated = runs.filter(|run| run.len() > 1).map(|run| run[0]);
         let repeated = Vec::from_iter(repeated.filter(|path| readable.binary_search(path).is_ok()));
@@ -181,23 +218,31 @@ impl Selection {
         matched: &[&'a str],
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<Vec<&'a str>, String> {
-        let is_packed =
-            |path: &&&str| formats::unreadable_loader(path).is_some() && is_wanted(path);
-        if let Some(path) = matched.iter().find(is_packed) {
-            return Err(format!(
-                "{path} has a compression that cannot be read: download and unpack the files, or \
-                 name others, as in /data/*.parquet"
-            ));
-        }
         let (readable, others): (Vec<&str>, Vec<&str>) =
             matched.iter().partition(|path| formats::loader(path).is_some() && is_wanted(path));
-        if readable.is_empty() {
-            return Err("none of its data files matches".into());
-        }
-        let others = Vec::from_iter(others.into_iter().filter(|path| !is_documentation(path)));
+        let (packed, others): (Vec<&str>, Vec<&str>) = others
+            .iter()
+            .filter(|path| !is_documentation(path))
+            .partition(|path| formats::unreadable_loader(path).is_some() && is_wanted(path));
         if !others.is_empty() {
             let files = listed(&others);
             self.warnings.push(format!("files of another format match, but are left out: {files}"));
+        }
+        if !packed.is_empty() {
+            let why = format!(
+                "the compression of {} cannot be read: to train on it, download and unpack it",
+                listed(&packed)
+            );
+            if readable.is_empty() {
+                return Err(why);
+            }
+            self.warnings.push(format!("a part is left out, because {why}"));
+            let stems = BTreeSet::from_iter(readable.iter().map(|path| formats::stem(path)));
+            let lost = packed.iter().filter(|path| !stems.contains(&formats::stem(path)));
+            self.lost = lost.map(|path| (*path).to_owned()).collect();
+        }
+        if readable.is_empty() {
+            return Err("none of its data files matches".into());
         }
         Ok(readable)
     }
@@ -211,11 +256,9 @@ impl Selection {
             let files = listed(&self.trained);
             self.warnings.push(format!("its training files are also held-out ones: {files}"));
         } else if !self.held_out.is_empty() {
-            self.warnings.push(format!(
-                "these files are held out for validation, although load_dataset would train on \
-                 them: {}; to train on them, {advice}",
-                listed(&self.held_out)
-            ));
+            let files = listed(&self.held_out);
+            self.warnings
+                .push(format!("these files are held out for validation: {files}; {advice}"));
         }
     }
 
@@ -226,6 +269,39 @@ impl Selection {
             self.warnings.push(format!("training files are named like held-out data: {files}"));
         }
     }
+}
+
+/// The error for a split that is not among `splits`. It suggests one that is not held out.
+fn missing_split(wanted: &Wanted, name: &str, splits: &Splits) -> String {
+    if name.contains(['[', '+']) {
+        return "sums of splits and slices are not supported: name one whole split".into();
+    }
+    if splits.is_empty() {
+        return "it has only the split train".into();
+    }
+    let prefix = format!("#{}/", wanted.config.unwrap_or_default());
+    let mut names = Vec::from_iter(splits.iter().map(|split| split.0.clone()));
+    names.sort_by_key(|name| is_named_held_out(name));
+    if wanted.split.is_none() && is_named_held_out(&names[0]) {
+        return format!(
+            "it has no split {name:?}, only {}, which is held-out data: to train on it anyway, \
+             append {prefix}{}",
+            listed(&names),
+            listed(&names[..1])
+        );
+    }
+    format!("it has no split {name:?}; {}", choices("splits", &prefix, names.into_iter()))
+}
+
+/// Whether files such as images are at least as common as any kind of data file.
+fn may_have_other_loader(matched: &[&str]) -> bool {
+    let mut counts = BTreeMap::<Option<&str>, usize>::new();
+    for path in matched.iter().filter(|path| !is_documentation(path)) {
+        if formats::unreadable_loader(path).is_none() {
+            *counts.entry(formats::ending(path)).or_default() += 1;
+        }
+    }
+    counts.get(&None).is_some_and(|others| counts.values().all(|count| count <= others))
 }
 
 fn looks_held_out(path: &str) -> bool {
@@ -310,12 +386,15 @@ mod tests {
     const FOLDERS: &str = "---\nconfigs:\n- config_name: a\n  data_files:\n  \
         - {split: train, path: '**'}\n  - {split: test, path: a/test/*}\n---\n";
 
+    fn card(settings: &str) -> String {
+        format!("---\nconfigs:\n- config_name: default\n  {settings}\n---\n")
+    }
+
     /// The files for training, and after a bar those for validation.
     fn selected(part: &str, files: &str, card: &str) -> Result<(String, Vec<String>), String> {
         let path = format!("owner/name{part}");
         let files = Vec::from_iter(files.split(' ').map(String::from));
-        let card = Card::parse(card.as_bytes(), b"");
-        let selection = select(&Wanted::parse(&path).unwrap(), &files, card)?;
+        let selection = select(&Wanted::parse(&path).unwrap(), &files, card.as_bytes(), b"")?;
         let text = format!("{}|{}", selection.trained.join(" "), selection.held_out.join(" "));
         Ok((text, selection.warnings))
     }
@@ -343,20 +422,13 @@ mod tests {
                 "train_test/train.csv|train_test/test.csv",
             ),
             ("#a", "a/1.csv a/test/train.csv", FOLDERS, "a/1.csv|a/test/train.csv"),
+            ("", "a.csv b.csv", &card("data_files: {train: a.csv, test: b.csv}"), "a.csv|"),
             ("#a", numbered, CARD, "a/1.csv|a/2.csv"),
             ("#a/test", numbered, CARD, "a/2.csv b/2.csv|"),
             ("/b", numbered, CARD, "b/1.csv|b/2.csv"),
             ("/b/2.csv", numbered, CARD, "b/2.csv|"),
         ] {
             assert_eq!(selected(part, files, card).unwrap().0, expected, "{part} of {files}");
-        }
-        for (part, files) in [
-            ("/a", "a/test.csv a/val.csv"),
-            ("/a", "a/test/0.csv"),
-            ("/dev-tools", "dev-tools/test.csv dev-tools/val.csv"),
-        ] {
-            let error = selected(part, files, "").unwrap_err();
-            assert!(error.contains("only files that are named like held-out data"), "{error}");
         }
     }
 
@@ -368,10 +440,58 @@ mod tests {
             ("", "a.csv a.parquet", "", "a.parquet|", "left out: a.csv"),
             ("#b", "b/1.csv", CARD, "b/1.csv|", "its card sets sep"),
             ("#a/test", "a/2.csv", CARD, "a/2.csv|", "missing files: b/2.csv"),
+            ("", "a_train.csv train/b.md", "", "a_train.csv|", "only train/b.md"),
+            ("", "a.csv.bz2 a.csv.gz", "", "a.csv.gz|", "compression of a.csv.bz2"),
+            ("", "a.parquet b.csv.bz2", "", "a.parquet|", "left out: b.csv.bz2"),
+            ("/a", "a/1.csv a/2.csv.zip", "", "a/1.csv|", "compression of a/2.csv.zip"),
+            ("/a", "a/test.csv a/val.csv", "", "a/test.csv a/val.csv|", "like held-out data"),
+            ("/a", "a/test/0.csv", "", "a/test/0.csv|", "like held-out data"),
         ] {
             let (files, warnings) = selected(part, files, card).unwrap();
             assert_eq!(files, expected);
             assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn the_error_for_a_missing_split_suggests_no_test_split() {
+        let splits = card("data_files: [{split: test, path: a.csv}, {split: extra, path: b.csv}]");
+        let error = selected("", "a.csv b.csv", &splits).unwrap_err();
+        assert!(
+            error.starts_with("it has no split \"train\"") && error.ends_with("#/extra"),
+            "{error}"
+        );
+        let error = selected("", "test.csv", "").unwrap_err();
+        assert!(
+            error.ends_with("test, which is held-out data: to train on it anyway, append #/test")
+        );
+        let error = selected("#/train[:5]", "train.csv", "").unwrap_err();
+        assert!(error.contains("slices are not supported"), "{error}");
+    }
+
+    #[test]
+    fn what_the_first_rules_read_gets_a_warning_instead_of_a_refusal() {
+        let remote = card("data_files: [a.csv, 'https://host/*.csv']");
+        // The first rules miss a card after a blank line.
+        let only_test = format!("\n{}", card("data_files: [{split: test, path: a.csv}]"));
+        for (files, card, warning) in [
+            ("a.csv", "---\nconfigs: en\n---\n", "configs is not a list"),
+            ("a.csv", &remote, "its card points to"),
+            ("a.csv b.json.lz4 c.json.zip", "", "compression of b.json.lz4, c.json.zip"),
+            ("a.csv valid/b.ndjson", "", "it has no split"),
+        ] {
+            let (files, warnings) = selected("", files, card).unwrap();
+            assert_eq!(files, "a.csv|");
+            assert!(warnings.last().unwrap().contains(warning), "{warnings:?}");
+        }
+        for (files, card, reason) in [
+            ("a.csv", "---\nconfigs: [\n---\n", "invalid YAML"),
+            ("a.csv", &only_test, "it has no split"),
+            ("train.csv.bz2 test.csv", "", "compression of train.csv.bz2"),
+            ("a.csv b.csv.bz2", "", "a part of the split"),
+        ] {
+            let error = selected("", files, card).unwrap_err();
+            assert!(error.contains(reason), "{error}");
         }
     }
 }
