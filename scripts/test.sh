@@ -143,6 +143,10 @@ if selected transport; then
     needs collective::tests::limits::whoever_finds_no_free_port_is_told_so \
         "user namespaces" unshare --user --map-root-user --net true
 fi
+if selected hub; then
+    needs cache_file::tests::a_download_in_another_pid_namespace_keeps_its_file "user namespaces" \
+        unshare --user --map-root-user --pid --fork --mount-proc true
+fi
 if selected chaos-tests; then
     needs bad_machine::ckpt_1_a_full_disk_loses_no_checkpoint_on_a_real_disk \
         "mount namespaces" mounts_tmpfs

@@ -131,7 +131,7 @@ fn res_1_a_restarted_member_without_a_quorum_exits_although_no_end_is_recorded()
     let ending = Point::Ending.name();
     job.write(ending, "");
     for node in nodes {
-        let mut command = job.command(node, "a", &format!("--restart {NO_SAVES}"));
+        let mut command = job.command(node, "a", &format!("--restart --min-nodes 2 {NO_SAVES}"));
         job.spawn(node, command.env(breakpoint::VARIABLE, job.path("")));
     }
     job.trains(&nodes);
