@@ -37,9 +37,15 @@ class Outcome:
     trained: set[str] | None
 
     def warns_of(self, path: str) -> bool:
-        """A warning lists the first files, and counts the others."""
-        warnings = [line for line in self.said.splitlines() if line.startswith("elastic: warning")]
-        return any(path in line or re.search(r"and [\d,]+ more", line) for line in warnings)
+        """A warning lists the first files in order, and counts the others."""
+        for line in self.said.splitlines():
+            if not line.startswith("elastic: warning"):
+                continue
+            if re.search(rf"(?<![^ ]){re.escape(path)}(?![^ ,;:])", line):
+                return True
+            if any(path > last for last in re.findall(r"(\S+) and [\d,]+ more", line)):
+                return True
+        return False
 
 
 def library(hub: Hub, scratch: Path) -> Any:
@@ -138,9 +144,17 @@ def judge(case: Case, splits: Splits, ours: Outcome) -> str:
         name = path.rpartition("/")[2]
         if HELD_OUT.search(name) and "train" not in name.lower() and not is_named:
             assert ours.warns_of(path), f"{path} is trained on in silence"
+    if "as in earlier releases" in ours.said and not HELD_OUT.search(case.split or ""):
+        for path in ours.trained:
+            name = path.rpartition("/")[2]
+            assert not HELD_OUT.search(name) or "train" in name.lower(), f"it falls back to {path}"
+        assert not theirs, "it falls back although the split exists"
     if not splits:
         return "read, unlike load_dataset"
     held_out = {path for split in splits if HELD_OUT.search(split) for path in splits[split]}
+    if case.split is None:
+        unasked = ours.trained & held_out - theirs
+        assert not unasked or not case.declares_splits, f"it trains on held-out {unasked}"
     for path in ours.trained & held_out if case.split is None else []:
         is_guess = not case.declares_splits and "train" in path.rpartition("/")[2].lower()
         assert is_guess or ours.warns_of(path), f"{path} is also in a held-out split"

@@ -115,19 +115,26 @@ pub(super) struct Dataset<'a> {
     info: Info,
 }
 
+/// The files of a commit.
+pub(super) struct Listing {
+    pub(super) files: Vec<String>,
+    /// Set if there may be more.
+    pub(super) warning: Option<String>,
+}
+
 /// Calls `read` with a dataset on the hub.
-pub(super) fn dataset<T: Send>(
+pub(super) fn dataset<T: Send, E: From<Failure> + Send>(
     name: &str,
     revision: &str,
-    read: impl FnOnce(&Dataset) -> Result<T, Failure> + Send,
-) -> Result<T, Failure> {
+    read: impl FnOnce(&Dataset) -> Result<T, E> + Send,
+) -> Result<T, E> {
     if let Some(offline) = offline() {
-        return Err(format!(
-            "{offline} is set, and elastic has not read this path on this machine, so it does not \
-             know its files: run the command once without {offline}, or run `hf download \
-             --repo-type dataset {name} --local-dir DIR` elsewhere, and give the split's files in DIR"
-        )
-        .into());
+        let why = format!(
+            "{offline} is set, and elastic's cache lacks the files of this path: run the command \
+             once without {offline}, or run `hf download --repo-type dataset {name} --local-dir \
+             DIR` elsewhere, and give the split's files in DIR"
+        );
+        return Err(Failure::from(why).into());
     }
     if is_true(DATASETS_OFFLINE) {
         console::err(&format!(
@@ -135,13 +142,13 @@ pub(super) fn dataset<T: Send>(
              {DATASETS_OFFLINE} is set: to forbid that, set HF_HUB_OFFLINE"
         ));
     }
-    let cache = Cache::new(cache_folder()?);
+    let cache = Cache::new(cache_folder().map_err(Failure::from)?);
     let fetch = || {
         let hub = Hub::new(&cache, name, RepoType::Dataset)?;
         let info = retry(|| 0, || hub.info(revision))?;
-        read(&Dataset { hub, info })
+        Ok(read(&Dataset { hub, info }))
     };
-    std::thread::scope(|scope| joined(scope.spawn(fetch)))
+    std::thread::scope(|scope| joined(scope.spawn(fetch)))?
 }
 
 impl Dataset<'_> {
@@ -150,7 +157,7 @@ impl Dataset<'_> {
     }
 
     /// All its files.
-    pub(super) fn files(&self) -> Result<Vec<String>, Failure> {
+    pub(super) fn files(&self) -> Result<Listing, Failure> {
         self.hub.files(&self.info)
     }
 
@@ -264,7 +271,7 @@ impl<'a> Hub<'a> {
             },
         };
         let commit = &info.commit;
-        let listed = self.files(&info)?;
+        let listed = self.files(&info)?.files;
         let model = self.cache.repo(self.repo(revision));
         let folder = model.pointer_path(commit);
         let has = |name: &str| listed.iter().any(|listed| listed == name);
@@ -311,37 +318,37 @@ impl<'a> Hub<'a> {
     }
 
     /// All files of a commit. Only the tree has all those of a large repository.
-    fn files(&self, info: &Info) -> Result<Vec<String>, Failure> {
-        if (1..RELIABLE_SIBLINGS).contains(&info.siblings.len()) {
-            return Ok(info.siblings.clone());
+    fn files(&self, info: &Info) -> Result<Listing, Failure> {
+        let siblings = &info.siblings;
+        if (1..RELIABLE_SIBLINGS).contains(&siblings.len()) {
+            return Ok(Listing { files: siblings.clone(), warning: None });
         }
-        match self.tree(&info.commit) {
+        let mut files = Vec::new();
+        match self.tree(&info.commit, &mut files) {
+            Ok(()) => Ok(Listing { files, warning: None }),
             // A mirror may lack that route.
-            Err(failure) if !failure.is_transient() && !info.siblings.is_empty() => {
-                console::err(&format!(
-                    "elastic: warning: {} may have more than the {} files that {} names, because \
-                     its tree cannot be listed",
-                    self.name,
-                    info.siblings.len(),
+            Err(failure) if !failure.is_transient() && files.is_empty() && !siblings.is_empty() => {
+                let warning = format!(
+                    "it may have more than the {} files that {} named, which could not list its tree",
+                    siblings.len(),
                     self.endpoint
-                ));
-                Ok(info.siblings.clone())
+                );
+                Ok(Listing { files: siblings.clone(), warning: Some(warning) })
             }
-            files => files,
+            Err(failure) => Err(failure),
         }
     }
 
-    fn tree(&self, commit: &str) -> Result<Vec<String>, Failure> {
+    fn tree(&self, commit: &str, files: &mut Vec<String>) -> Result<(), Failure> {
         let kind = if matches!(self.kind, RepoType::Dataset) { "datasets" } else { "models" };
         let tree = format!("{}/api/{kind}/{}/tree/{commit}", self.endpoint, self.name);
         let mut query = "recursive=true".to_owned();
-        let mut files = Vec::new();
         for _ in 0..MAX_PAGES {
             let (entries, next) = retry(|| 0, || self.page(&format!("{tree}?{query}")))?;
             files.extend(paths(entries.iter().filter(|entry| entry["type"] == "file"), "path"));
             match next {
                 Some(next) => query = next,
-                None => return Ok(files),
+                None => return Ok(()),
             }
         }
         Err(format!("its list of files has more than {MAX_PAGES} pages").into())

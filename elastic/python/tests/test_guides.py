@@ -116,6 +116,12 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
     # A job of an earlier release has recorded only the commit, and keeps its files.
     said = elastic(f"{folder} --training.dataset_commits some/parts@main={COMMIT}")
     assert "44 examples in" in said and "a new job would train on b/train.jsonl" in said, said
+    # What such a job has cached does not stand in for a split that a new job is refused.
+    for name in ("a.jsonl", "b.jsonl.bz2"):
+        write_records(f"hub/datasets/some/packed/{name}")
+    packed = f"{tune} some/packed --print-examples"
+    elastic(f"{packed} --training.dataset_commits some/packed@main={COMMIT}")
+    assert "a part of the split" in elastic(packed, 2)
     monkeypatch.setenv("HF_DATASETS_OFFLINE", "1")
     write_records("hub/datasets/some/new/all.jsonl")
     for is_cached in (False, True):
@@ -124,7 +130,7 @@ def test_a_dataset_on_the_hub_trains_like_its_files(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert "40 records" in elastic(f"{tune} some/parts#b --print-examples")
     said = elastic(f"{tune} some/plain", 2)
-    assert "has not read this path" in said and "--repo-type dataset some/plain" in said, said
+    assert "lacks the files of this path" in said and "--repo-type dataset some/plain" in said, said
     said = elastic(f"{tune} hub/datasets/some/parts --print-examples")
     assert "configurations and splits in hub/datasets/some/parts/README.md are ignored" in said
 

@@ -80,9 +80,19 @@ impl Card {
 
     /// The `wanted` configuration, or else the default one.
     pub(super) fn configuration(&self, wanted: Option<&str>) -> Result<Configuration, String> {
+        self.find(wanted)?.map_or_else(|| Ok(Configuration::default()), Configuration::parse)
+    }
+
+    /// Whether it has that configuration, valid or not.
+    pub(super) fn has(&self, wanted: Option<&str>) -> bool {
+        self.find(wanted).is_ok()
+    }
+
+    /// A card without `configs` has no entry for the default configuration.
+    fn find(&self, wanted: Option<&str>) -> Result<Option<&Node>, String> {
         if self.configs.is_empty() {
             return match wanted {
-                None | Some("default") => Ok(Configuration::default()),
+                None | Some("default") => Ok(None),
                 Some(other) => Err(format!(
                     "it has no configurations: leave out #{other}, or for a split, write #/{other}"
                 )),
@@ -100,7 +110,7 @@ impl Card {
             let advice = wanted.map(|other| format!("; for a split, write #/{other}"));
             return Err(choices("configurations", "#", names) + &advice.unwrap_or_default());
         };
-        Configuration::parse(found)
+        Ok(Some(found))
     }
 
     /// The configurations that are valid.
@@ -138,7 +148,8 @@ impl DataFiles {
         if let Some(patterns) = files.texts() {
             return Some(Self::Patterns(patterns));
         }
-        if files.items().is_none() {
+        // With the key `path`, it is an entry of a list that lacks its dash.
+        if files.items().is_none() && files.get("path").is_none() {
             // `load_dataset` takes such a map only as an argument, but its meaning is clear.
             let split = |(name, paths): (&str, &Node)| Some((name.to_owned(), paths.texts()?));
             return files.entries().map(split).collect::<Option<_>>().map(Self::Splits);

@@ -19,7 +19,7 @@ use self::{
     select::{Selection, select},
 };
 use super::{
-    download::{self, Dataset, is_commit, is_name, is_relative},
+    download::{self, Dataset, Listing, is_commit, is_name, is_relative},
     retry::Failure,
 };
 
@@ -120,7 +120,7 @@ pub fn fetch(path: &Path, cache: &Path, pins: &mut Vec<String>) -> Result<PathBu
             let links = Links::new(cache, &text, *rules, commit);
             match links.is_complete() {
                 true => Ok(links),
-                false => download(&wanted, commit, *rules, cache, &text),
+                false => download(&wanted, commit, *rules, cache, &text).map_err(Error::failure),
             }
         }
         None => newest(&wanted, cache, &text),
@@ -144,21 +144,48 @@ fn pinned(pins: &[String], key: &str) -> Option<(String, Rules)> {
     Some((commit.to_owned(), if is_current { Rules::Current } else { Rules::First }))
 }
 
+/// Why a dataset's files were not fetched.
+enum Error {
+    /// Of the hub or the cache.
+    Access(Failure),
+    /// The current rules refuse the path.
+    Selection(String),
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Access(failure)
+    }
+}
+
+impl Error {
+    fn failure(self) -> Failure {
+        match self {
+            Self::Access(failure) => failure,
+            Self::Selection(why) => why.into(),
+        }
+    }
+}
+
 /// The files for a new job: from the hub, or else those that were fetched last.
 fn newest(wanted: &Wanted, cache: &Path, path: &str) -> Result<Links, Failure> {
     let cached = match Links::latest(cache, path, Rules::Current) {
         Some(links) if download::prefers_cached_datasets() => return Ok(links),
         cached => cached,
     };
-    let failure = match download(wanted, wanted.revision, Rules::Current, cache, path) {
+    let error = match download(wanted, wanted.revision, Rules::Current, cache, path) {
         Ok(links) => return Ok(links),
-        Err(failure) => failure,
+        Err(error) => error,
     };
+    let is_refused = matches!(error, Error::Selection(_));
+    let failure = error.failure();
     if let Some(links) = cached {
         console::err(&format!("elastic: note: using the cached {path}: {}", failure.why));
         return Ok(links);
     }
-    let Some(links) = Links::latest(cache, path, Rules::First) else { return Err(failure) };
+    // Those files do not stand in for a dataset that the current rules refuse.
+    let earlier = if is_refused { None } else { Links::latest(cache, path, Rules::First) };
+    let Some(links) = earlier else { return Err(failure) };
     console::err(&format!(
         "elastic: warning: using the files of {path} that an earlier version cached, which may \
          differ from those of load_dataset: {}",
@@ -173,7 +200,7 @@ fn download(
     rules: Rules,
     cache: &Path,
     path: &str,
-) -> Result<Links, Failure> {
+) -> Result<Links, Error> {
     download::dataset(wanted.name, revision, |dataset| {
         let (files, selection) = match rules {
             Rules::Current => current_selection(wanted, dataset)?,
@@ -181,7 +208,7 @@ fn download(
         };
         let links = Links::new(cache, path, rules, dataset.commit());
         let snapshot = dataset.download(&[&selection.trained[..], &selection.held_out].concat())?;
-        links.create(wanted.name, &snapshot, &selection, &files)?;
+        links.create(wanted.name, &snapshot, &selection, &files).map_err(Failure::from)?;
         Ok(links)
     })
 }
@@ -190,11 +217,12 @@ fn download(
 fn current_selection(
     wanted: &Wanted,
     dataset: &Dataset,
-) -> Result<(Vec<String>, Selection), Failure> {
-    let files = dataset.files()?;
+) -> Result<(Vec<String>, Selection), Error> {
+    let Listing { files, warning } = dataset.files()?;
     let readme = read_listed(dataset, &files, card::README)?;
     let standalone = read_listed(dataset, &files, card::STANDALONE)?;
-    let selection = select(wanted, &files, &readme, &standalone)?;
+    let mut selection = select(wanted, &files, &readme, &standalone).map_err(Error::Selection)?;
+    selection.warnings.extend(warning);
     Ok((files, selection))
 }
 

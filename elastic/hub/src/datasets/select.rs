@@ -1,6 +1,6 @@
 //! Selects the files of a dataset as `load_dataset` does, and warns where it differs: it leaves out
 //! files that cannot be read together, and holds out test files that the user did not name. It
-//! also reads what the first rules read, although `load_dataset` may refuse that.
+//! also reads what the first rules read, if `load_dataset` refuses that and none of it is held out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,19 +58,34 @@ pub(super) fn select(
         return Ok(selection);
     };
 
-    // A command that an earlier release accepted keeps working, unless it took declared test files.
-    let Ok(earlier) = first_rules::choose(wanted, files, &String::from_utf8_lossy(readme)) else {
-        return Err(why);
-    };
-    let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
-    if wanted.split.is_none() && !held_out_by_card(&chosen, card).is_empty() {
+    // A command that an earlier release got right keeps working.
+    let has_configuration = wanted.files.is_some() || parsed.is_err() || card.has(wanted.config);
+    if !selection.lost.is_empty() || !has_configuration {
         return Err(why);
     }
-    selection
-        .warnings
-        .push(format!("{why}; as in earlier releases, it is read as {}", listed(&earlier)));
-    selection.trained = earlier;
-    Ok(selection)
+    let readme = String::from_utf8_lossy(readme);
+    let Ok(earlier) = first_rules::choose(wanted, files, &readme) else { return Err(why) };
+    let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
+    // An invalid card may have held out some of them.
+    let is_undivided = chosen.len() == data_files(&paths).len()
+        && [&readme, &String::from_utf8_lossy(standalone)]
+            .iter()
+            .any(|text| mentions_held_out_split(text));
+    let may_be_held_out = is_undivided
+        || chosen.iter().any(|path| looks_held_out(path))
+        || !held_out_by_card(&chosen, card).is_empty();
+    if may_be_held_out && !wanted.split.is_some_and(is_named_held_out) {
+        return Err(why);
+    }
+    let warning = format!("{why}; as in earlier releases, it is read as {}", listed(&earlier));
+    Ok(Selection { trained: earlier, warnings: vec![warning], ..Selection::default() })
+}
+
+/// Whether the `configs` of a card, valid or not, have a word such as `test`.
+fn mentions_held_out_split(card: &str) -> bool {
+    let Some((_, rest)) = card.split_once("configs:") else { return false };
+    let configs = rest.split("\n---").next().unwrap_or_default();
+    configs.split(|c: char| !c.is_alphabetic()).any(splits::is_held_out_folder)
 }
 
 /// The files that can be read, without hidden ones and metadata.
@@ -90,6 +105,9 @@ impl Selection {
         let is_named = |path: &&str| *path == pattern || names_held_out(pattern, path);
         let is_suspect = |path: &&str| looks_held_out(path) && !is_named(path);
         if readable.iter().all(is_suspect) {
+            if !self.lost.is_empty() {
+                return Err(unreadable(&self.lost));
+            }
             self.trained = readable.iter().map(|path| (*path).to_owned()).collect();
         } else {
             let mut held_out = held_out_by_name(&readable);
@@ -229,17 +247,18 @@ impl Selection {
             self.warnings.push(format!("files of another format match, but are left out: {files}"));
         }
         if !packed.is_empty() {
-            let why = format!(
-                "the compression of {} cannot be read: to train on it, download and unpack it",
-                listed(&packed)
-            );
-            if readable.is_empty() {
-                return Err(why);
-            }
-            self.warnings.push(format!("a part is left out, because {why}"));
-            let stems = BTreeSet::from_iter(readable.iter().map(|path| formats::stem(path)));
-            let lost = packed.iter().filter(|path| !stems.contains(&formats::stem(path)));
+            // One that would be held out, or that is an archive of a readable one, is no loss.
+            let has_training_files = !readable.iter().all(|path| looks_held_out(path));
+            let stems = BTreeSet::from_iter(readable.iter().map(|path| name_stem(path)));
+            let lost = packed.iter().filter(|path| {
+                let is_held_out = has_training_files && looks_held_out(path);
+                !is_held_out && !stems.contains(&name_stem(path))
+            });
             self.lost = lost.map(|path| (*path).to_owned()).collect();
+            if readable.is_empty() {
+                return Err(unreadable(&packed));
+            }
+            self.warnings.push(format!("a part is left out, because {}", unreadable(&packed)));
         }
         if readable.is_empty() {
             return Err("none of its data files matches".into());
@@ -269,6 +288,15 @@ impl Selection {
             self.warnings.push(format!("training files are named like held-out data: {files}"));
         }
     }
+}
+
+fn name_stem(path: &str) -> Option<&str> {
+    formats::stem(file_name(path))
+}
+
+fn unreadable<T: AsRef<str>>(packed: &[T]) -> String {
+    let files = listed(packed);
+    format!("the compression of {files} cannot be read: to train on it, download and unpack it")
 }
 
 /// The error for a split that is not among `splits`. It suggests one that is not held out.
@@ -335,7 +363,8 @@ fn is_documentation(path: &str) -> bool {
 
 /// The data files below `folder` whose first keyword is that of the split.
 fn by_keyword<'a>(files: &[&'a str], folder: &str, split: &str) -> Option<Vec<&'a str>> {
-    let data = data_files(files);
+    let mut data = resolve(files, "", &["**".to_owned()]).ok()?;
+    data.retain(|path| formats::stem(path).is_some());
     let relative = data.iter().filter_map(|path| path.strip_prefix(folder));
     let chosen = BTreeSet::from_iter(first_rules::by_name(relative.collect(), split).ok()?);
     let is_chosen =
@@ -442,6 +471,8 @@ mod tests {
             ("#a/test", "a/2.csv", CARD, "a/2.csv|", "missing files: b/2.csv"),
             ("", "a_train.csv train/b.md", "", "a_train.csv|", "only train/b.md"),
             ("", "a.csv.bz2 a.csv.gz", "", "a.csv.gz|", "compression of a.csv.bz2"),
+            ("", "a.csv holdout.csv.zip", "", "a.csv|", "compression of holdout.csv.zip"),
+            ("", "a.csv raw/a.csv.zip", "", "a.csv|", "compression of raw/a.csv.zip"),
             ("", "a.parquet b.csv.bz2", "", "a.parquet|", "left out: b.csv.bz2"),
             ("/a", "a/1.csv a/2.csv.zip", "", "a/1.csv|", "compression of a/2.csv.zip"),
             ("/a", "a/test.csv a/val.csv", "", "a/test.csv a/val.csv|", "like held-out data"),
@@ -477,12 +508,28 @@ mod tests {
         for (files, card, warning) in [
             ("a.csv", "---\nconfigs: en\n---\n", "configs is not a list"),
             ("a.csv", &remote, "its card points to"),
-            ("a.csv b.json.lz4 c.json.zip", "", "compression of b.json.lz4, c.json.zip"),
             ("a.csv valid/b.ndjson", "", "it has no split"),
         ] {
             let (files, warnings) = selected("", files, card).unwrap();
             assert_eq!(files, "a.csv|");
-            assert!(warnings.last().unwrap().contains(warning), "{warnings:?}");
+            assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");
+        }
+        let invalid = card("data_files: [{train: a.csv}, {test: b.csv}]");
+        let no_dash = card("data_files: {split: test, path: a.csv}");
+        let several = "\n---\nconfigs:\n- config_name: a\n- config_name: b\n---\n";
+        for (part, files, card, reason) in [
+            ("#/train", "a.csv", only_test.as_str(), "it has no split"),
+            ("/a", "a/train.csv.bz2 a/test.csv", "", "compression of a/train.csv.bz2"),
+            ("", "training/test.csv training/val.csv", &card("data_dir: training"), "no split"),
+            ("", "sample.csv test.csv.zip train.csv.zip", "", "compression of train.csv.zip"),
+            ("", "holdout.jsonl train.jsonl.bz2", "", "compression of train.jsonl.bz2"),
+            ("", "eval.py part0.jsonl part1.jsonl.bz2", "", "a part of the split"),
+            ("", "a.csv b.csv", &invalid, "must be patterns"),
+            ("", "a.csv", &no_dash, "must be patterns"),
+            ("", "a.csv b.csv", several, "configurations"),
+        ] {
+            let error = selected(part, files, card).unwrap_err();
+            assert!(error.contains(reason), "{files}: {error}");
         }
         for (files, card, reason) in [
             ("a.csv", "---\nconfigs: [\n---\n", "invalid YAML"),

@@ -143,7 +143,7 @@ impl Adapter {
             changes.apply(Replaced::over(model, Saved::new(self.file.clone()), self.head)?)
         };
         let model = resized().map_err(|error| match self.settings.text("task_type") {
-            Some(task) if task != "CAUSAL_LM" => format!(
+            Some(task) if !["CAUSAL_LM", "FEATURE_EXTRACTION"].contains(&task) => format!(
                 "{error}; its task_type is {task:?}, but only a causal language model is loaded"
             ),
             _ => error.to_string(),

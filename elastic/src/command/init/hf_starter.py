@@ -3,8 +3,8 @@
     elastic run --standalone 1 train.py [-- --epochs 1 --lora_r 0]
 
 It needs transformers and accelerate, and peft for LoRA. It reads records as `elastic finetune`
-does, with the same loss mask, and with the same tokens unless a note says that AutoTokenizer gives
-others. A text file is cut into sequences.
+does, with the same loss mask. The tokens are AutoTokenizer's, which for a few models differ from
+those of tokenizer.json. A text file is cut into sequences.
 """
 
 import argparse
