@@ -271,7 +271,10 @@ impl<'a> Hub<'a> {
             },
         };
         let commit = &info.commit;
-        let listed = self.files(&info)?.files;
+        let Listing { files: listed, warning } = self.files(&info)?;
+        if let Some(warning) = warning {
+            console::err(&format!("elastic: warning: {}: {warning}", self.name));
+        }
         let model = self.cache.repo(self.repo(revision));
         let folder = model.pointer_path(commit);
         let has = |name: &str| listed.iter().any(|listed| listed == name);

@@ -67,7 +67,10 @@ pub(super) fn select(
     let Ok(earlier) = first_rules::choose(wanted, files, &readme) else { return Err(why) };
     let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
     // An invalid card may have held out some of them.
-    let is_undivided = chosen.len() == data_files(&paths).len()
+    let loader = chosen.first().and_then(|path| formats::loader(path));
+    let mut candidates = data_files(&paths);
+    candidates.retain(|path| formats::loader(path) == loader);
+    let is_undivided = chosen.len() >= candidates.len()
         && [&readme, &String::from_utf8_lossy(standalone)]
             .iter()
             .any(|text| mentions_held_out_split(text));
@@ -84,8 +87,14 @@ pub(super) fn select(
 /// Whether the `configs` of a card, valid or not, have a word such as `test`.
 fn mentions_held_out_split(card: &str) -> bool {
     let Some((_, rest)) = card.split_once("configs:") else { return false };
-    let configs = rest.split("\n---").next().unwrap_or_default();
-    configs.split(|c: char| !c.is_alphabetic()).any(splits::is_held_out_folder)
+    let mut lines = rest.lines();
+    let first = lines.next();
+    let is_inside =
+        |line: &&str| !line.starts_with(char::is_alphabetic) && !line.starts_with("---");
+    let section = first.into_iter().chain(lines.take_while(is_inside));
+    section
+        .flat_map(|line| line.split(|c: char| !c.is_alphabetic()))
+        .any(splits::is_held_out_folder)
 }
 
 /// The files that can be read, without hidden ones and metadata.
@@ -249,10 +258,14 @@ impl Selection {
         if !packed.is_empty() {
             // One that would be held out, or that is an archive of a readable one, is no loss.
             let has_training_files = !readable.iter().all(|path| looks_held_out(path));
-            let stems = BTreeSet::from_iter(readable.iter().map(|path| name_stem(path)));
+            let mut by_stem = BTreeMap::<_, Vec<&str>>::new();
+            for path in matched.iter().filter(|path| formats::loader(path).is_some()) {
+                by_stem.entry(name_stem(path)).or_default().push(path);
+            }
             let lost = packed.iter().filter(|path| {
                 let is_held_out = has_training_files && looks_held_out(path);
-                !is_held_out && !stems.contains(&name_stem(path))
+                let mut namesakes = by_stem.get(&name_stem(path)).into_iter().flatten();
+                !is_held_out && !namesakes.any(|other| may_be_copy(path, other))
             });
             self.lost = lost.map(|path| (*path).to_owned()).collect();
             if readable.is_empty() {
@@ -292,6 +305,15 @@ impl Selection {
 
 fn name_stem(path: &str) -> Option<&str> {
     formats::stem(file_name(path))
+}
+
+/// For files of one name: one's folder contains the other, and both are of the same split.
+fn may_be_copy(first: &str, second: &str) -> bool {
+    let contains = |outer: &str, inner: &str| {
+        inner.starts_with(outer.strip_suffix(file_name(outer)).unwrap_or_default())
+    };
+    (contains(first, second) || contains(second, first))
+        && looks_held_out(first) == looks_held_out(second)
 }
 
 fn unreadable<T: AsRef<str>>(packed: &[T]) -> String {
@@ -507,7 +529,9 @@ mod tests {
         let only_test = format!("\n{}", card("data_files: [{split: test, path: a.csv}]"));
         for (files, card, warning) in [
             ("a.csv", "---\nconfigs: en\n---\n", "configs is not a list"),
+            ("a.csv", "---\nconfigs: en\ntags: [test]\n---\n", "configs is not a list"),
             ("a.csv", &remote, "its card points to"),
+            ("a.csv a.jsonl.zip", "", "compression of a.jsonl.zip"),
             ("a.csv valid/b.ndjson", "", "it has no split"),
         ] {
             let (files, warnings) = selected("", files, card).unwrap();
@@ -524,7 +548,10 @@ mod tests {
             ("", "sample.csv test.csv.zip train.csv.zip", "", "compression of train.csv.zip"),
             ("", "holdout.jsonl train.jsonl.bz2", "", "compression of train.jsonl.bz2"),
             ("", "eval.py part0.jsonl part1.jsonl.bz2", "", "a part of the split"),
-            ("", "a.csv b.csv", &invalid, "must be patterns"),
+            ("", "a.csv b.csv meta.json", &invalid, "must be patterns"),
+            ("/a", "a/test/0.csv a/train/0.csv.bz2", "", "compression of a/train/0.csv.bz2"),
+            ("", "a.csv.bz2 holdout/a.csv", "", "a part of the split"),
+            ("", "2023/0.csv 2024/0.csv.bz2", "", "a part of the split"),
             ("", "a.csv", &no_dash, "must be patterns"),
             ("", "a.csv b.csv", several, "configurations"),
         ] {
