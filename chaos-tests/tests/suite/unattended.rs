@@ -104,10 +104,11 @@ fn res_1_an_automatic_restart_does_not_undo_a_stop() {
 fn res_1_a_command_that_crashes_before_it_has_resumed_the_job_tries_again() {
     let mut job = slow_job();
     let nodes = ["a", "b", "c"];
-    job.start(&nodes, "a", NO_SAVES);
+    let flags = format!("--min-nodes 2 {NO_SAVES}");
+    job.start(&nodes, "a", &flags);
     job.stop(&nodes);
     // It waits for its quorum.
-    job.start(&["a"], "a", &format!("--restart {NO_SAVES}"));
+    job.start(&["a"], "a", &format!("--restart {flags}"));
     job.wait("the agent", |job| {
         job.elastic("status").output().ok()?.status.success().then_some(())
     });
@@ -117,7 +118,7 @@ fn res_1_a_command_that_crashes_before_it_has_resumed_the_job_tries_again() {
     kill(Pid::from_raw(pid as i32), Signal::SIGKILL).unwrap();
     job.wait("restart", |job| job.read("a.out").contains("restarting it").then_some(()));
     job.write("pace", "0");
-    job.start(&["b"], "a", NO_SAVES);
+    job.start(&["b"], "a", &flags);
     // It has no quorum without the restarted node.
     job.exit(&["a", "b"], 0);
     assert_eq!(job.digest("a"), quiet().state);
@@ -136,10 +137,12 @@ fn res_1_a_restarted_member_without_a_quorum_exits_although_no_end_is_recorded()
     }
     job.trains(&nodes);
     let status: Value = serde_json::from_str(&job.output("status --json", 0)).unwrap();
-    let leader = agent(&job, status["job"]["leader"].as_str().unwrap());
+    // The node with rank 0 records the end.
+    let first = status["workers"].as_array().unwrap().iter().find(|worker| worker["rank"] == 0);
+    let speaker = agent(&job, first.unwrap()["node"].as_str().unwrap());
     job.output("stop", 0);
     job.wait("the end", |job| (!job.read(ending).is_empty()).then_some(()));
-    kill(leader, Signal::SIGKILL).unwrap();
+    kill(speaker, Signal::SIGKILL).unwrap();
     fs::remove_file(job.path(ending)).unwrap();
     let steps = nodes.map(|node| job.steps(node).len());
     assert_says(&job.exit(&nodes, 130), "restarting it");

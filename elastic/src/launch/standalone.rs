@@ -13,7 +13,6 @@ use std::{
 
 use common::process::die_with_launcher;
 use config::Config;
-use nix::libc;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{Pid, PidfdFlags, pidfd_open},
@@ -300,14 +299,8 @@ impl Node {
         if let Some(voice) = self.voice.take() {
             let _ = voice.join();
         }
-        let final_ = match status.code().and_then(Status::from_code).map(Status::to_exit) {
-            Some(Exit::Fenced) => None,
-            // The signal came before the node had a handler. The others may still be saving.
-            None if status.signal() == Some(libc::SIGTERM) && super::interrupts::count() > 0 => {
-                Some(Exit::Left)
-            }
-            exit => exit,
-        };
+        let final_ = status.code().and_then(Status::from_code).map(Status::to_exit);
+        let final_ = final_.filter(|exit| *exit != Exit::Fenced);
         if final_.is_some() {
             self.ended = final_;
             return;

@@ -262,6 +262,8 @@ impl Agent {
             && self.cx.job.stop_in_force() == Some(StopCause::Request)
             && survivors.values().all(|survivor| survivor.shards.is_empty())
             && !self.quorum.is_overtaken()
+            && !self.is_cut_off()
+            && !self.shutdown.is_leaving()
     }
 
     /// RES-3: a node without the job's folder cannot find a new group. If it had a rank, it stays for
