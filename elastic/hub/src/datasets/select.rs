@@ -67,9 +67,9 @@ pub(super) fn select(
     let Ok(earlier) = first_rules::choose(wanted, files, &readme) else { return Err(why) };
     let chosen = Vec::from_iter(earlier.iter().map(String::as_str));
     // An invalid card may have held out some of them.
-    let loader = chosen.first().and_then(|path| formats::loader(path));
+    let ending = chosen.first().and_then(|path| formats::ending(path));
     let mut candidates = data_files(&paths);
-    candidates.retain(|path| formats::loader(path) == loader);
+    candidates.retain(|path| formats::ending(path) == ending);
     let is_undivided = chosen.len() >= candidates.len()
         && [&readme, &String::from_utf8_lossy(standalone)]
             .iter()
@@ -258,14 +258,13 @@ impl Selection {
         if !packed.is_empty() {
             // One that would be held out, or that is an archive of a readable one, is no loss.
             let has_training_files = !readable.iter().all(|path| looks_held_out(path));
-            let mut by_stem = BTreeMap::<_, Vec<&str>>::new();
-            for path in matched.iter().filter(|path| formats::loader(path).is_some()) {
-                by_stem.entry(name_stem(path)).or_default().push(path);
-            }
+            // Without a readable file, the first rules may find a copy in another format.
+            let copies = if readable.is_empty() { matched } else { &readable };
+            let copies = copies.iter().filter(|path| formats::loader(path).is_some());
+            let copies = BTreeSet::from_iter(copies.map(|path| identity(path)));
             let lost = packed.iter().filter(|path| {
                 let is_held_out = has_training_files && looks_held_out(path);
-                let mut namesakes = by_stem.get(&name_stem(path)).into_iter().flatten();
-                !is_held_out && !namesakes.any(|other| may_be_copy(path, other))
+                !is_held_out && !copies.contains(&identity(path))
             });
             self.lost = lost.map(|path| (*path).to_owned()).collect();
             if readable.is_empty() {
@@ -303,17 +302,9 @@ impl Selection {
     }
 }
 
-fn name_stem(path: &str) -> Option<&str> {
-    formats::stem(file_name(path))
-}
-
-/// For files of one name: one's folder contains the other, and both are of the same split.
-fn may_be_copy(first: &str, second: &str) -> bool {
-    let contains = |outer: &str, inner: &str| {
-        inner.starts_with(outer.strip_suffix(file_name(outer)).unwrap_or_default())
-    };
-    (contains(first, second) || contains(second, first))
-        && looks_held_out(first) == looks_held_out(second)
+/// What a file shares with its copies: the name without extensions, and whether it looks held out.
+fn identity(path: &str) -> (Option<&str>, bool) {
+    (formats::stem(file_name(path)), looks_held_out(path))
 }
 
 fn unreadable<T: AsRef<str>>(packed: &[T]) -> String {
@@ -494,7 +485,7 @@ mod tests {
             ("", "a_train.csv train/b.md", "", "a_train.csv|", "only train/b.md"),
             ("", "a.csv.bz2 a.csv.gz", "", "a.csv.gz|", "compression of a.csv.bz2"),
             ("", "a.csv holdout.csv.zip", "", "a.csv|", "compression of holdout.csv.zip"),
-            ("", "a.csv raw/a.csv.zip", "", "a.csv|", "compression of raw/a.csv.zip"),
+            ("", "data/a.csv raw/a.csv.zip", "", "data/a.csv|", "compression of raw/a.csv.zip"),
             ("", "a.parquet b.csv.bz2", "", "a.parquet|", "left out: b.csv.bz2"),
             ("/a", "a/1.csv a/2.csv.zip", "", "a/1.csv|", "compression of a/2.csv.zip"),
             ("/a", "a/test.csv a/val.csv", "", "a/test.csv a/val.csv|", "like held-out data"),
@@ -551,7 +542,8 @@ mod tests {
             ("", "a.csv b.csv meta.json", &invalid, "must be patterns"),
             ("/a", "a/test/0.csv a/train/0.csv.bz2", "", "compression of a/train/0.csv.bz2"),
             ("", "a.csv.bz2 holdout/a.csv", "", "a part of the split"),
-            ("", "2023/0.csv 2024/0.csv.bz2", "", "a part of the split"),
+            ("", "a.csv a.jsonl.zip sample.jsonl", "", "a part of the split"),
+            ("", "a.jsonl b.jsonl meta.json", &invalid, "must be patterns"),
             ("", "a.csv", &no_dash, "must be patterns"),
             ("", "a.csv b.csv", several, "configurations"),
         ] {
