@@ -69,7 +69,7 @@ pub(super) fn select(
     // An invalid card may have held out some of them.
     let ending = chosen.first().and_then(|path| formats::ending(path));
     let mut candidates = data_files(&paths);
-    candidates.retain(|path| formats::ending(path) == ending);
+    candidates.retain(|path| formats::ending(path) == ending || looks_held_out(path));
     let is_undivided = chosen.len() >= candidates.len()
         && [&readme, &String::from_utf8_lossy(standalone)]
             .iter()
@@ -530,6 +530,7 @@ mod tests {
             assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");
         }
         let invalid = card("data_files: [{train: a.csv}, {test: b.csv}]");
+        assert_eq!(selected("", "test.csv train.csv.gz", &invalid).unwrap().0, "train.csv.gz|");
         let no_dash = card("data_files: {split: test, path: a.csv}");
         let several = "\n---\nconfigs:\n- config_name: a\n- config_name: b\n---\n";
         for (part, files, card, reason) in [
