@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::ErrorKind,
-    net::{SocketAddr, TcpStream, ToSocketAddrs},
+    net::{SocketAddr, ToSocketAddrs},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -20,7 +20,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use config::Config;
 use dcp::{Dir, Folder};
 use tokio::runtime::{Builder, Runtime};
-use transport::control::JoinToken;
+use transport::control::{JoinToken, unstable::probe};
 
 const COMMANDS: [&str; 4] = ["status", "events", "drain", "stop"];
 const FOLDER_COMMANDS: [&str; 3] = ["dashboard", "report", "resume"];
@@ -172,7 +172,7 @@ impl RemoteArgs {
 
 /// Whether it is certain that no agent listens there, which saves waiting for a heartbeat.
 fn is_closed(address: &SocketAddr) -> bool {
-    let connected = TcpStream::connect_timeout(address, Duration::from_secs(1));
+    let connected = probe(address, Duration::from_secs(1));
     connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 

@@ -20,7 +20,10 @@ use std::{
     time::Duration,
 };
 
-use super::turned::{Counters, Reason};
+use super::{
+    tcp,
+    turned::{Counters, Reason},
+};
 use job_types::StoreId;
 use rustix::net::sockopt;
 use tokio::{
@@ -171,7 +174,7 @@ pub(super) enum Presence {
 /// # Errors
 /// Why nobody is, for people.
 pub(super) async fn knock(addr: SocketAddr) -> Result<Presence, String> {
-    let mut stream = match timeout(PATIENCE, TcpStream::connect(addr)).await {
+    let mut stream = match timeout(PATIENCE, tcp::connect(addr)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
             return Err("connection refused".into());
@@ -226,7 +229,7 @@ async fn watch(
 }
 
 async fn greet(addr: SocketAddr, own: [u8; NAME]) -> io::Result<(TcpStream, [u8; NAME])> {
-    let mut stream = TcpStream::connect(addr).await?;
+    let mut stream = tcp::connect(addr).await?;
     stream.set_nodelay(true)?;
     // A refusal is `connect`'s alone: nothing later may look like one.
     let exchange = async {

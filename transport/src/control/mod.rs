@@ -30,6 +30,7 @@ mod liveness;
 mod lobby;
 mod runtime;
 mod sessions;
+mod tcp;
 mod tls;
 mod token;
 mod turned;
@@ -48,3 +49,9 @@ pub use lane::Lane;
 pub use link::LinkError;
 pub use token::{JoinToken, MIN_SECRET, TokenError};
 pub use turned::TurnedAway;
+
+/// For the other crates of this workspace. It may change in any release.
+#[doc(hidden)]
+pub mod unstable {
+    pub use super::tcp::probe;
+}

@@ -7,7 +7,7 @@
 use std::{
     fs,
     io::ErrorKind,
-    net::{TcpStream, ToSocketAddrs},
+    net::ToSocketAddrs,
     path::{Path, PathBuf},
     time::Instant,
 };
@@ -27,6 +27,7 @@ use dcp::{
 };
 use hub::assets;
 use job::timeouts::Timeouts;
+use transport::control::unstable::probe;
 
 use super::{
     batch, dataset, frozen,
@@ -294,7 +295,7 @@ fn has_heartbeat(folder: &Folder, timeouts: &Timeouts) -> Result<bool, String> {
 
 fn anybody_listens(join: &[String], timeouts: &Timeouts) -> bool {
     let addresses = join.iter().take(PROBED).flat_map(ToSocketAddrs::to_socket_addrs);
-    addresses.flatten().any(|to| TcpStream::connect_timeout(&to, timeouts.lease).is_ok())
+    addresses.flatten().any(|to| probe(&to, timeouts.lease).is_ok())
 }
 
 fn move_aside(config: &Config) -> Result<(), String> {
