@@ -35,10 +35,9 @@ fn store_1_a_full_disk_at_a_periodic_and_at_the_final_save_costs_no_step() {
     survives(&Chaos::new(None), &format!("--nodes=1 {outages}"), 2);
 }
 
-/// One sharded job of the engine, with an outage of all nodes or of `node` in each phase.
+/// An outage of all nodes or of `node` in each phase.
 #[track_caller]
 fn in_every_phase(kind: &str, node: Option<&str>, seconds: u32, bucket: Option<&Bucket>) {
-    let mut chaos = Chaos::new(None);
     // With one node affected, the others may do these without it.
     let shared = ["committing", "exporting", "finishing", "computing"];
     let is_idle = |phase: &str| match node {
@@ -47,11 +46,24 @@ fn in_every_phase(kind: &str, node: Option<&str>, seconds: u32, bucket: Option<&
         None => false,
     };
     let faults = PHASES.iter().filter(|(phase, _)| !is_idle(phase)).map(|(phase, step)| {
+        // The job would end without this node, whose sample ledger then lacks the last step.
+        let outlasts_job = node.is_some() && kind == "disk-full" && *phase == "loading";
+        let seconds = if outlasts_job { 1 } else { seconds };
         let node = node.map(|node| format!("node = '{node}'\n")).unwrap_or_default();
         let step = step.map(|step| format!("step = {step}\n")).unwrap_or_default();
         format!("[[fault]]\nkind = '{kind}'\nphase = '{phase}'\nfor = {seconds}\n{node}{step}")
     });
     let faults: Vec<_> = faults.collect();
+    // A single node that cannot write stands by, and would miss the later phases of its job.
+    let per_job = if node.is_some() { 1 } else { faults.len() };
+    for faults in faults.chunks(per_job) {
+        sharded_job_survives(faults, bucket);
+    }
+}
+
+#[track_caller]
+fn sharded_job_survives(faults: &[String], bucket: Option<&Bucket>) {
+    let mut chaos = Chaos::new(None);
     chaos.write("scenario.toml", &format!("nodes = 3\npaced = true\n{}", faults.concat()));
     let mut arguments = "--scenario=scenario.toml --parallelism.sharding=zero3 \
         --checkpoint.last_save_model_only --elastic.min_nodes=3"
