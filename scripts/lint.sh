@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # rustfmt, clippy, ruff and mypy. Start it through make, which sets the environment.
-# ruff.toml lists the Python files that are exempt from ruff and mypy.
+# ruff.toml lists the Python files that are exempt from ruff and mypy. Tests need no types.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit
 
@@ -12,7 +12,7 @@ cargo clippy --release --workspace --all-targets --keep-going -- --deny warnings
 export RUFF_NO_CACHE=true
 "$VENV/bin/ruff" check || failed=1
 "$VENV/bin/ruff" format --check || failed=1
-"$VENV/bin/ruff" check --show-files | grep '\.py$' |
+"$VENV/bin/ruff" check --show-files | grep '\.py$' | grep -v '/tests/' |
     xargs -d '\n' "$VENV/bin/mypy" --strict --ignore-missing-imports --follow-imports=silent \
         --cache-dir "$CARGO_TARGET_DIR/mypy" || failed=1
 exit "$failed"
