@@ -88,8 +88,25 @@ pub(crate) fn digests(job: &LocalJob, reference: &LocalJob, faults: &[Injected])
         .filter(|(_, (found, expected))| found != expected)
         .map(|(name, (found, expected))| format!("{name} {found:.8} instead of {expected:.8}"))
         .collect();
-    differences.extend(first.map(|step| format!("the loss first differs at step {step}")));
+    differences.extend(first.map(|step| {
+        format!("the loss first differs at step {step}, {}", event_before(step, job, faults))
+    }));
     (Verdict::Fail, differences.join(", "))
+}
+
+/// The last thing that the harness did to the job before it computed `step`.
+fn event_before(step: u64, job: &LocalJob, faults: &[Injected]) -> String {
+    if let Some(stopped) = job.stopped_early.filter(|stopped| *stopped < step) {
+        return format!("after the last stop and restart at step {stopped}");
+    }
+    let earlier = faults.iter().filter(|fault| fault.took_effect && fault.step < Some(step));
+    match earlier.max_by_key(|fault| fault.timestamp) {
+        Some(fault) => {
+            let node = fault.node.map(|node| format!(" {node}")).unwrap_or_default();
+            format!("after {}{node} at step {}", fault.name(), fault.step.unwrap_or_default())
+        }
+        None => "before any fault".into(),
+    }
 }
 
 /// DATA-1, and whether it applies but lacks evidence.

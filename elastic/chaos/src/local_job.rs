@@ -75,6 +75,8 @@ pub(crate) struct LocalJob<'a> {
     pub(crate) latest: Step,
     pub(crate) furthest: u64,
     pub(crate) result: Option<FinalReport>,
+    /// The step at which [`Self::finish_early`] has stopped it.
+    pub(crate) stopped_early: Option<u64>,
     /// Since when a step is expected.
     pub(crate) waiting_since: Instant,
     /// When a disk or a bucket last had an outage.
@@ -130,6 +132,7 @@ impl<'a> LocalJob<'a> {
             latest: Step::default(),
             furthest: 0,
             result: None,
+            stopped_early: None,
             waiting_since: Instant::now(),
             outage_at: None,
             disk: None,
@@ -292,13 +295,9 @@ impl<'a> LocalJob<'a> {
             job.events.iter().filter(|e| matches!(e, Event::JobStopped { .. })).count()
         };
         let (before, began, grace) = (stops(self), Instant::now(), self.experiment.timeouts.join);
-        // An agent that is still joining would start the stopped job again.
-        let joined = |job: &Self, node| !job.cluster.workers(&job.name(node)).is_empty();
-        self.wait(tick, |job| {
-            job.wanted().all(|node| joined(job, node)) || began.elapsed() > grace
-        })?;
+        self.wait(tick, |job| job.have_all_joined() || began.elapsed() > grace)?;
         while self.result.is_none() && stops(self) == before {
-            self.wanted().find_map(|node| self.cluster.ask(&self.name(node), &Request::Stop));
+            self.ask_to_stop();
             let asked = Instant::now();
             self.wait(tick, |job| stops(job) > before || asked.elapsed() > grace)?;
             if self.undisturbed_since(began) > self.experiment.timeout + grace {
@@ -321,12 +320,29 @@ impl<'a> LocalJob<'a> {
             _ => None,
         });
         let last = (saved.fold(self.furthest, u64::max) + 1).min(self.experiment.steps);
+        self.stopped_early = Some(last.saturating_sub(1));
         self.launch(vec![format!("--training.steps={last}")])?;
         self.wait(tick, |job| job.furthest > last)?;
         match self.result {
             Some(_) => Ok(()),
             None => Err(self.stuck(&format!("the restarted job ignored training.steps = {last}"))),
         }
+    }
+
+    /// An agent that is still joining would start a stopped job again.
+    pub(crate) fn have_all_joined(&self) -> bool {
+        self.wanted().all(|node| !self.cluster.workers(&self.name(node)).is_empty())
+    }
+
+    /// Lets the nodes of a stopped job start again, although they have exited with code 0.
+    pub(crate) fn requeue_all(&self) {
+        if let Some(nodes) = &self.nodes {
+            self.all().for_each(|node| nodes.requeue(node));
+        }
+    }
+
+    pub(crate) fn ask_to_stop(&self) {
+        self.wanted().find_map(|node| self.cluster.ask(&self.name(node), &Request::Stop));
     }
 
     /// The time since `began`, or since the last outage after it.

@@ -12,7 +12,7 @@ const AFTER_HELP: &str = "\
 Faults: kill-worker, kill-node, kill-leader, kill-all, preempt, pause, slow, partition, \
 partition-in, partition-out, delay, storage-full, storage-error, damage-shard, flip-gradient, \
 add-node, remove-node, pause-worker, pause-workers, pause-agent, pause-agents, starve, \
-network-down, packet-loss
+network-down, packet-loss, stop
 
 Phases: starting, connecting, initializing, loading, resharding, computing, voting, applying, \
 saving, validating, finishing, stopping
@@ -41,8 +41,9 @@ pub struct ChaosArgs {
     /// TOML configuration file. Without one, every key has its default.
     #[arg(value_name = "CONFIG")]
     pub config: Option<PathBuf>,
-    /// Number of nodes at the start, or at the peak of a trace.
-    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..), required_unless_present_any = ["scenario", "simulate"])]
+    /// Number of nodes at the start, or at the peak of a trace. Without it, a Python script gets
+    /// a short rehearsal.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     pub nodes: Option<u16>,
     /// Decides the order of faults and their nodes; random by default.
     #[arg(long, value_name = "S")]

@@ -79,6 +79,11 @@ enum State {
         node: usize,
         deadline: Instant,
     },
+    /// The nodes exit when the job has stopped, and then stay down for a while.
+    Stopping {
+        asked: Option<Instant>,
+        down: Duration,
+    },
 }
 
 impl Effect {
@@ -96,6 +101,10 @@ impl Effect {
         let lasts = or(fault.lasts, job.experiment.timeouts.budget * 2);
         let down = or(fault.lasts, Duration::ZERO);
         result.set(false, "its target was not running");
+        if fault.kind == KindExt::Stop {
+            result.set(false, "the job ended first");
+            return Ok(Self { until: None, state: State::Stopping { asked: None, down } });
+        }
         let Some(kind) = fault.kind.base() else {
             let effect = match fault.kind.is_outage() {
                 true => timed(lasts, fail_storage(job, fault.kind, node, result)?),
@@ -288,6 +297,29 @@ impl Effect {
                 }
                 return result.took_effect || !job.is_present(node) || now > deadline;
             }
+            State::Stopping { ref mut asked, down } => {
+                let patience = job.experiment.timeouts.join;
+                let has_stopped = events.iter().any(|e| matches!(e, Event::JobStopped { .. }));
+                if has_stopped && !result.took_effect {
+                    let step = job.furthest;
+                    result.step = Some(step);
+                    result.set(true, format!("the job stopped after step {step}, and restarted"));
+                    job.all().for_each(|node| job.begin_outage(node));
+                    *asked = Some(now);
+                }
+                let is_overdue = asked.is_none_or(|asked| now > asked + patience);
+                if !result.took_effect && is_overdue && job.have_all_joined() {
+                    job.ask_to_stop();
+                    *asked = Some(now);
+                } else if result.took_effect && !job.any_running() {
+                    job.requeue_all();
+                    let state = State::Down(job.all().collect());
+                    *self = Self { until: Some(now + down), state };
+                } else if result.took_effect && is_overdue {
+                    job.all().for_each(|node| _ = job.cluster.kill_node(&job.name(node)));
+                }
+                return false;
+            }
         }
         expired
     }
@@ -318,7 +350,10 @@ impl Effect {
             }
             State::Storage(paths) => paths.iter().for_each(|path| _ = fs::remove_file(path)),
             State::Flipping { node, .. } => _ = fs::remove_file(job.switch(node, FLIP)),
-            State::Disk(_) | State::Joining { .. } => {}
+            State::Stopping { .. } if result.took_effect => {
+                job.all().for_each(|node| job.end_outage(node));
+            }
+            State::Disk(_) | State::Joining { .. } | State::Stopping { .. } => {}
         }
     }
 }

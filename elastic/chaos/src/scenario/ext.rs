@@ -97,9 +97,11 @@ pub enum KindExt {
     PacketLoss,
     /// Buckets answer each request after a second, and one in fifty after 20 s.
     BucketSlow,
+    /// `elastic stop`, after which all nodes start again.
+    Stop,
 }
 
-const KINDS: [(KindExt, &str); 15] = [
+const KINDS: [(KindExt, &str); 16] = [
     (KindExt::DiskFull, "disk-full"),
     (KindExt::DiskError, "disk-error"),
     (KindExt::BucketDenied, dcp::fault::BUCKET_DENIED),
@@ -115,6 +117,7 @@ const KINDS: [(KindExt, &str); 15] = [
     (KindExt::Starve, "starve"),
     (KindExt::NetworkDown, "network-down"),
     (KindExt::PacketLoss, "packet-loss"),
+    (KindExt::Stop, "stop"),
 ];
 
 /// Every phase in which a fault can fire.
@@ -281,6 +284,7 @@ impl FaultExt {
             KindExt::Starve => Kind::Slow,
             KindExt::NetworkDown => Kind::Partition,
             KindExt::PacketLoss => Kind::Delay,
+            KindExt::Stop => Kind::KillAll,
             KindExt::DiskFull => Kind::StorageFull,
             _ => Kind::StorageError,
         };
@@ -405,13 +409,13 @@ impl KindExt {
     }
 
     pub(crate) fn has_node(self) -> bool {
-        self.base().map_or(self != Self::NetworkDown, Kind::has_node)
+        self.base().map_or(!matches!(self, Self::NetworkDown | Self::Stop), Kind::has_node)
     }
 
     /// Whether it hits all nodes unless the fault names one.
     pub(crate) fn hits_all(self) -> bool {
-        use KindExt::{NetworkDown, PauseAgents, PauseWorkers, Starve};
-        self.is_outage() || matches!(self, PauseWorkers | PauseAgents | Starve | NetworkDown)
+        use KindExt::{NetworkDown, PauseAgents, PauseWorkers, Starve, Stop};
+        self.is_outage() || matches!(self, PauseWorkers | PauseAgents | Starve | NetworkDown | Stop)
     }
 
     pub(crate) fn needs_proxy(self) -> bool {

@@ -7,7 +7,12 @@ mod setup;
 #[cfg(feature = "bench")]
 mod simulate;
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{BufRead, BufReader},
+    path::Path,
+};
 
 use chaos::{Check, Error, Experiment, Outcome, ScenarioExt, Verdict};
 
@@ -21,6 +26,7 @@ type Failure = (Exit, String);
 
 /// The verdict of a run that broke no guarantee, but did not test what was asked.
 const INCONCLUSIVE: &str = "inconclusive";
+const MAX_WARNINGS: usize = 20;
 
 pub(super) fn run(args: &ChaosArgs) -> Exit {
     test(args).unwrap_or_else(|(exit, why)| fail(exit, &why))
@@ -54,6 +60,7 @@ fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
     ));
     bucket.iter().for_each(|url| print_line(&format!("checkpoints: {url}")));
     let outcome = experiment.run_ext(&scenario, &folder, bucket.as_deref()).map_err(no_verdict)?;
+    repeat_warnings(&dump);
     summarize(&outcome);
     let mut json = serde_json::json!(outcome);
     let file = folder.join("scenario.toml").display().to_string();
@@ -87,6 +94,22 @@ fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
     }
     print_line(&format!("verdict: fail ({})", broken.join(", ")));
     Ok(Exit::Failed)
+}
+
+/// A script's warnings may name what no check compares, such as a logged number.
+fn repeat_warnings(dump: &Path) {
+    let Ok(log) = fs::File::open(dump.join("run.log")) else { return };
+    let mut warnings = Vec::new();
+    for line in BufReader::new(log).split(b'\n').map_while(Result::ok) {
+        let line = String::from_utf8_lossy(&line);
+        let Some((_, warning)) = line.split_once("elastic: warning: ") else { continue };
+        if warnings.len() < MAX_WARNINGS && !warnings.iter().any(|known| known == warning) {
+            warnings.push(warning.to_owned());
+        }
+    }
+    if !warnings.is_empty() {
+        print_line(&format!("\nthe run warned:\n  {}", warnings.join("\n  ")));
+    }
 }
 
 fn summarize(outcome: &Outcome) {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use chaos::{
     ScenarioExt,
-    scenario::{Fault, FaultExt, Kind, KindExt, MAX_FAULTS, Phase, PhaseExt},
+    scenario::{Fault, FaultExt, Kind, KindExt, MAX_FAULTS, Node, Phase, PhaseExt},
     trace::Trace,
 };
 use config::{Config, schema::Reduction};
@@ -13,6 +13,8 @@ use crate::cli::ChaosArgs;
 
 /// One of each default fault.
 const DEFAULT_COUNT: usize = 16;
+/// The most steps over which a rehearsal spreads its faults.
+const REHEARSED_STEPS: u64 = 50;
 
 pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, String> {
     let nodes = args.nodes.map(usize::from);
@@ -32,7 +34,18 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, S
         scenario.faults.iter_mut().for_each(|fault| fault.silent = fault.kind == Kind::RemoveNode);
         return Ok(scenario);
     }
-    let (nodes, every) = (nodes.ok_or("--nodes is missing")?, args.every.0);
+    let names_faults =
+        args.exact_faults.0.is_some() || !args.faults.is_empty() || !args.outages.is_empty();
+    let rehearses =
+        config.is_script() && !names_faults && args.count.is_none() && args.duration.is_none();
+    if rehearses && nodes.is_none() {
+        let nodes = config.elastic.min_nodes as usize + 1;
+        let mut scenario = ScenarioExt::random(nodes, seed, &[], args.every.0, 0);
+        scenario.faults = rehearsal(config, nodes);
+        return Ok(scenario);
+    }
+    let nodes = nodes.ok_or("--nodes is missing: add it, as in --nodes 3")?;
+    let every = args.every.0;
     let count = match args.duration {
         Some(duration) => ((duration.0.as_nanos() - 1) / every.as_nanos()) as usize,
         None => args.count.map_or(DEFAULT_COUNT, |count| count as usize),
@@ -50,7 +63,27 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, S
     }
     let mut scenario = ScenarioExt::random(nodes, seed, &kinds, every, count);
     scenario.duration = args.duration;
+    if rehearses {
+        scenario.faults.splice(..0, rehearsal(config, nodes));
+    }
     Ok(scenario)
+}
+
+/// What a script's own code can get wrong: a restart within an epoch, another number of ranks,
+/// and another main rank. There are two stops, because one may fall on the end of an epoch.
+fn rehearsal(config: &Config, nodes: usize) -> Vec<FaultExt> {
+    let steps = config.training.steps.min(REHEARSED_STEPS);
+    let fault = |kind, fifths: u64| {
+        let mut fault = FaultExt::new(kind, None);
+        fault.step = Some((steps * fifths / 5).max(1));
+        fault
+    };
+    // After a restart, the first node has the main rank. The others train on until it is back.
+    let mut preemption = fault(KindExt::Base(Kind::Preempt), 2);
+    preemption.node = Some(Node(0));
+    let can_shrink = nodes > config.elastic.min_nodes as usize;
+    let stop = |fifths| config.checkpoint.enable.then(|| fault(KindExt::Stop, fifths));
+    [stop(1), can_shrink.then_some(preemption), stop(3)].into_iter().flatten().collect()
 }
 
 /// The URL below which the run keeps its checkpoints, if it uses a bucket. A configuration file
