@@ -62,6 +62,11 @@ fn generated_programs() {
 }
 
 #[test]
+fn generated_loops() {
+    pytest(&["test_loops.py"]);
+}
+
+#[test]
 fn accelerator() {
     pytest(&["test_accelerator.py"]);
 }

@@ -49,6 +49,12 @@ impl Scaling {
     }
 }
 
+/// The factor that clips a gradient of `norm` to `max_norm`.
+#[pyo3::pyfunction]
+pub(crate) fn clip_coefficient(norm: f64, max_norm: f64) -> f32 {
+    trajectory::clip_coefficient(norm, max_norm)
+}
+
 impl ScriptTrainer {
     /// The task of a micro-batch of the next step, whose samples it records (DATA-1).
     pub(crate) fn micro_batch(
@@ -142,12 +148,21 @@ impl ScriptTrainer {
         let is_ordinary = verdict.is_finite() || self.scaling.may_overflow && loss.is_finite();
         let non_finite = if is_ordinary { 0 } else { non_finite + 1 };
         loss_chain.append(loss);
-        let clip = trajectory::clip_coefficient(grad_norm, self.config.training.max_norm);
+        let max_norm = self.config.training.max_norm;
+        let mut clip = trajectory::clip_coefficient(grad_norm, max_norm);
         self.skipped_spike = self.losses.is_spike(self.spikes(), verdict);
         self.losses.observe(self.spikes(), verdict, self.data_identity);
         let updates = verdict.updates() && !self.skipped_spike;
-        let scale = verdict.scale(self.scaling.divisor).filter(|_| updates);
+        let scale = verdict.scale(self.scaling.divisor);
         let mut planned = Ok(());
+        if self.steps_optimizer {
+            let committed = (step.0, loss, grad_norm, scale, updates, max_norm);
+            match self.replica.call::<Option<f32>>("before_update", committed) {
+                Ok(chosen) => clip = chosen.unwrap_or(clip),
+                Err(raised) => planned = Err(raised),
+            }
+        }
+        let scale = if updates && planned.is_ok() { scale } else { None };
         if let Some(shards) = &mut self.shards {
             let plan =
                 scale.map(|scale| Ok((self.replica.call("plan_update", ())?, [scale, clip])));

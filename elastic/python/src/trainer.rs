@@ -93,6 +93,8 @@ pub(crate) struct ScriptTrainer {
     pub(crate) body: Body,
     /// The loss is Python's `Accumulating`.
     accumulates: bool,
+    /// The script's own loop makes the update. It cannot run a trial pass between that and its body.
+    pub(crate) steps_optimizer: bool,
     /// Of the step that is being prepared.
     pub(crate) scaling: Scaling,
     /// This generation has not begun a step.
@@ -174,6 +176,7 @@ impl ScriptTrainer {
             is_new_mesh: true,
             scaling: Scaling::default(),
             accumulates: replica.call::<Option<bool>>("accumulates", ())? == Some(true),
+            steps_optimizer: replica.call::<Option<bool>>("steps_optimizer", ())? == Some(true),
             shards,
             routes: None,
             protection: protection::configure(&config),
@@ -425,6 +428,9 @@ impl Trainer for ScriptTrainer {
         }
         self.run_body(mesh, abort, deadline)?;
         self.is_new_mesh = false;
+        if self.steps_optimizer && self.progress().step.next().0 == self.config.training.steps {
+            policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })?;
+        }
         let (limit, may_roll_back) =
             (self.config.training.max_non_finite_steps, self.config.may_roll_back());
         policy::before_step(
@@ -451,8 +457,10 @@ impl Trainer for ScriptTrainer {
         deadline: Instant,
     ) -> Result<()> {
         self.settle(mesh, deadline)?;
-        if self.is_new_mesh {
-            // Ranks that are at different points of the body would differ.
+        // The last step is saved before its body, and `before_step` has checked the one before it.
+        let is_last = self.progress().step.0 >= self.config.training.steps;
+        // On a new mesh, ranks that are at different points of the body would differ.
+        if self.is_new_mesh || (self.steps_optimizer && !is_last) {
             self.run_body(mesh, abort, deadline)?;
         }
         policy::check_integrity(self, &mut Context { comm: mesh, abort, deadline })

@@ -1,5 +1,8 @@
-"""`elastic.Accelerator`. test_generated.py compares it with Accelerate under DDP."""
+"""`elastic.Accelerator`. test_loops.py and test_generated.py compare it with DDP."""
 
+import itertools
+import json
+import os
 import re
 import shutil
 from collections.abc import Iterator
@@ -11,7 +14,7 @@ import habits  # noqa: F401
 import pytest
 import torch
 from differential import assert_same, files
-from harness import EXAMPLES, PYTHON, ROOT, SCRIPTS, Process, failures, run, weights
+from harness import ELASTIC, EXAMPLES, PYTHON, ROOT, SCRIPTS, Process, failures, run, weights
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -71,7 +74,7 @@ def test_the_last_epoch_s_save_survives_the_main_rank(once: str) -> None:
     Path("train.py").write_text(SAVES_AT_THE_END)
     output = run(2, "--min-nodes=2", "train.py", ONCE=once).finish()
     assert Path("model.pt.killed").exists() and torch.load("model.pt") == 4
-    assert "total depends on the passes of one rank" in output
+    assert "total depends on" not in output
 
 
 def prepared(**options: Any) -> tuple[Any, Any, Any, Any]:
@@ -86,7 +89,7 @@ def prepared(**options: Any) -> tuple[Any, Any, Any, Any]:
 
 def train(
     after_backward: str = "", loss: str = "model(x).mean()", each_epoch: str = "", **options: Any
-) -> None:
+) -> Any:
     accelerator, model, optimizer, loader = prepared(**options)
     for _ in accelerator.epochs(2):
         exec(each_epoch)
@@ -96,21 +99,26 @@ def train(
                 exec(after_backward)
                 optimizer.step()
                 optimizer.zero_grad()
+    return model.state_dict()
+
+
+EARLY = "accelerator.check_trigger(); "
+LOWER_RATE = "optimizer.param_groups[0]['lr'] /= 2"
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"fsdp_plugin": True}, "fsdp_plugin: .* `elastic torchrun`"),
+        ({"megatron_lm_plugin": True}, "megatron_lm_plugin: .* `elastic torchrun`"),
         ({"devices": 2, "dataloader_config": SPLIT}, "split_batches"),
-        ({"after_backward": "accelerator.clip_grad_norm_(model.parameters(), 3)"}, "max_norm=3 to"),
-        ({"after_backward": "nn.utils.clip_grad_norm_(model.parameters(), 3)"}, "uses a gradient"),
-        ({"after_backward": "model.bias.data.add_(1)"}, "changed the weights after a pass"),
-        ({"after_backward": "accelerator.save_state('out')"}, "in the middle of a step"),
+        ({"after_backward": "accelerator.once(print)"}, "in the middle of a step"),
         ({"after_backward": "accelerator.backward(model(x).mean())"}, "needs a new batch"),
-        ({"after_backward": "optimizer.param_groups[0]['lr'] /= 2"}, "before optimizer.step"),
-        ({"loss": "model(optimizer.param_groups[0].update(lr=1) or x).mean()"}, "before optimizer"),
-        ({"each_epoch": "model.bias.data.add_(1)"}, "at the start of an epoch"),
+        ({"after_backward": EARLY + LOWER_RATE}, "make those calls after optimizer.step"),
+        ({"after_backward": EARLY + "model.bias.grad = None"}, "make those calls after"),
+        ({"after_backward": EARLY + "model.bias.grad.mul_(2)"}, "make those calls after"),
+        ({"after_backward": "model.bias.grad.mul_(2)", "shard": True}, "no rank has a whole one"),
+        ({"shard": True, "units": ["Block"]}, "no module of class Block"),
+        ({"loss": "model(x).mean() / accelerator.num_items_in_batch"}, "needs count_items="),
         ({"each_epoch": "accelerator.gradient_accumulation_steps = 4"}, "cannot change"),
         ({"gradient_accumulation_steps": 1, "gradient_accumulation_plugin": ACROSS}, "sync_with"),
         ({"devices": 2, "loss": "accelerator.gather(model(x)).mean()"}, "depends on accelerator.g"),
@@ -120,6 +128,244 @@ def train(
 def test_what_would_differ_from_accelerate_is_refused(arguments: Any, message: str) -> None:
     with pytest.raises((ValueError, RuntimeError), match=message):
         train(**arguments)
+
+
+GATHERED = "accelerator.gather(torch.ones(())).sum() / accelerator.num_processes"
+SHARE = "DATA[accelerator.process_index :: accelerator.num_processes]"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"after_backward": "nn.utils.clip_grad_norm_(model.parameters(), 3)"}, "where it is zero"),
+        ({"after_backward": "accelerator.clip_grad_norm_(model.parameters(), 3)"}, "whole step"),
+        ({"after_backward": "model.bias.data.add_(1)"}, "<string>:1: the loop changes the weights"),
+        ({"after_backward": LOWER_RATE}, "the loop changes the learning rate"),
+        ({"after_backward": "accelerator.save_state('out')"}, "save_state does nothing"),
+        ({"loss": "optimizer.zero_grad() or model(x).mean()"}, "drops all but the last batch"),
+        ({"loss": "model.bias.data.add_(1) + model(x).mean()"}, "elastic cannot undo that"),
+        ({"devices": 2, "each_epoch": GATHERED}, "gather returns one rank's values"),
+        ({"devices": 2, "each_epoch": SHARE}, "Do not divide data or work"),
+        ({"devices": 2, "each_epoch": "accelerator.reduce(DATA)"}, "reduce returns this rank's"),
+    ],
+)
+def test_what_cannot_be_the_same_gets_a_warning(arguments: Any, message: str, capfd: Any) -> None:
+    train(**arguments)
+    assert message in capfd.readouterr().err
+
+
+def test_an_ordinary_loop_gets_no_warning(capfd: Any) -> None:
+    train(devices=2, gradient_accumulation_steps=1, after_backward=LOWER_RATE)
+    assert "warning" not in capfd.readouterr().err
+
+
+def test_sums_and_indices_of_iterations_are_named(capfd: Any) -> None:
+    accelerator, model, optimizer, loader = prepared(devices=2)
+    other = itertools.cycle(accelerator.prepare(DataLoader(DATA[:4], 2)))
+    first = accelerator.prepare(DataLoader(DATA, 1))
+
+    def one_epoch() -> None:
+        total = early = 0.0
+        for index, (_, x) in enumerate(zip(first, loader, strict=False)):
+            with accelerator.accumulate(model):
+                loss = model(x + next(other)).mean()
+                early += loss.item()
+                accelerator.backward(loss)
+                optimizer.step()
+            total += index * loss.item()
+
+    for _ in accelerator.epochs(1):
+        one_epoch()
+    warnings = capfd.readouterr().err
+    for part in (
+        "total depends on",
+        "early depends on",
+        "index counts",
+        "as itertools.cycle",
+        "read across iterations",
+    ):
+        assert re.search(rf"test_accelerator.py:\d+: .*{part}", warnings), warnings
+
+
+def test_a_short_step_reports_its_mean_over_tokens() -> None:
+    accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=3, count_items=len)
+    losses = []
+    for _ in accelerator.epochs(0, 1):
+        for x in loader:
+            with accelerator.accumulate(model):
+                total = (model(x) * 0 + 1).sum()
+                accelerator.backward(total / accelerator.num_items_in_batch * 3)
+                optimizer.step()
+            losses += [accelerator.step_loss] * accelerator.sync_gradients
+    assert losses == pytest.approx([1, 1, 1])
+
+
+def test_reading_ahead_is_refused_with_its_replacement() -> None:
+    accelerator, *_, loader = prepared()
+    with pytest.raises(RuntimeError, match="cannot read ahead.* count_items="):
+        for _ in accelerator.epochs(1):
+            list(loader)
+
+
+@pytest.mark.parametrize("shard", [False, True])
+def test_clipping_in_the_loop_has_the_bits_of_max_norm(shard: bool) -> None:
+    options = {"gradient_accumulation_steps": 1, "devices": 3, "shard": shard}
+    declared = train(max_norm=0.3, **options)
+    called = train("accelerator.clip_grad_norm_(model.parameters(), 0.3)", **options)
+    assert_same(called, declared, tolerance=0)
+    assert not torch.equal(called["bias"], train(**options)["bias"])
+
+
+def test_a_plugin_asks_for_sharding(monkeypatch: pytest.MonkeyPatch) -> None:
+    import elastic
+
+    monkeypatch.setattr(os, "environ", os.environ.copy())
+    fsdp = accelerate.FullyShardedDataParallelPlugin
+    assert elastic.Accelerator(fsdp_plugin=fsdp()).shard
+    assert not elastic.Accelerator(fsdp_plugin=fsdp(sharding_strategy="NO_SHARD")).shard
+    zero = {"zero_stage": 3, "gradient_clipping": 0.5, "gradient_accumulation_steps": 3}
+    made = elastic.Accelerator(deepspeed_plugin=accelerate.DeepSpeedPlugin(**zero))
+    assert (made.shard, made.max_norm, made.gradient_accumulation_steps) == (True, 0.5, 3)
+
+
+def test_a_prepared_model_is_saved_only_once_it_has_changed() -> None:
+    accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=1)
+    teacher, saved = accelerator.prepare(nn.Linear(4, 1)), []
+    for epoch in accelerator.epochs(2):
+        teacher.bias.data += epoch
+        for x in loader:
+            accelerator.backward(model(x).mean())
+            optimizer.step()
+        entries = accelerator._driver.script.list_state()[1]
+        saved.append(sum("optional" in entry.name for entry in entries))
+    assert saved == [0, 2]
+
+
+class Counts:
+    def __init__(self) -> None:
+        self.values = [0] * 100
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"values": self.values}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.values = state["values"]
+
+
+def test_an_iteration_that_ends_no_step_leaves_no_trace() -> None:
+    accelerator, model, optimizer, loader = prepared(devices=4, gradient_accumulation_steps=1)
+    teacher, held_out = accelerator.prepare(nn.Linear(4, 1), DataLoader(DATA, 4))
+    rate, settings, compiled_calls = 0.5, locals(), []
+
+    def backend(graph: Any, _: Any) -> Any:
+        return lambda *inputs: compiled_calls.append(1) or graph(*inputs)
+
+    def logged(batches: Any) -> Iterator[Any]:
+        yield from batches
+
+    double = torch.compile(lambda x: x * 2, backend=backend)
+    teacher.bias.data.zero_()
+    teacher.register_buffer("center", torch.zeros(1))
+    accelerator.register_for_checkpointing(counts := Counts())
+    for _ in accelerator.epochs(1):
+        next(iter(loader))
+        optimizer.param_groups[0]["lr"] = rate
+        for x in loader:
+            teacher.bias.data.add_(1)
+            assert len([*logged(held_out)]) == 4 and settings["rate"] == 0.5
+            accelerator.backward(model(x).mean())
+            optimizer.step()
+            double(x)
+            teacher.center = teacher.center + 1
+            counts.values[50] += 1
+    assert (teacher.bias.item(), optimizer.param_groups[0]["lr"]) == (2, 0.5)
+    assert teacher.center.item() == counts.values[50] == len(compiled_calls) == 2
+
+
+def test_a_load_gives_counters_their_saved_or_initial_values() -> None:
+    accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=1)
+    scale, bad_steps, saved = 1.0, 0, []
+    for _ in accelerator.epochs(1):
+        scale /= 2
+        counters = accelerator._driver.position.counters
+        for x in loader:
+            accelerator.backward(model(x).mean())
+            optimizer.step()
+            saved.append(counters.state_dict())
+            bad_steps += 1
+        scale = 7.0
+        counters.load_state_dict(saved[0])
+        counters.revert()
+    assert (scale, bad_steps) == (0.5, 0)
+
+
+SHARDED = """
+import os, sys, torch, elastic
+from torch import nn
+class Block(nn.Linear):
+    def forward(self, x):
+        is_due = accelerator.completed_steps == 3 and self is model[1] and os.getenv("KILL")
+        if is_due and not accelerator.is_main_process and not os.path.exists("killed"):
+            os.mkdir("killed")
+            os.kill(os.getpid(), 9)
+        return super().forward(x).tanh()
+accelerator = elastic.Accelerator(shard=True, devices=4, mixed_precision="bf16")
+# That module needs a library which such a script may not have.
+assert "elastic._hf.setup" not in sys.modules
+model = nn.Sequential(*(Block(4, 4) for _ in range(4)))
+parts = torch.optim.AdamW(model.parameters()), torch.utils.data.DataLoader(torch.randn(24, 4))
+model, optimizer, loader = accelerator.prepare(model, *parts)
+for epoch in accelerator.epochs(1):
+    for x in loader:
+        accelerator.backward(model(x).square().mean())
+        optimizer.step()
+        if accelerator.sync_gradients and accelerator.is_main_process:
+            print("step", accelerator.completed_steps, "in process", os.getpid())
+"""
+
+
+def test_a_sharded_loop_survives_a_peer_that_dies_under_its_forward_pass() -> None:
+    Path("train.py").write_text(SHARDED)
+    output = run(2, "--min-nodes=2", "--parallelism.sharding=fsdp", "train.py", KILL="1").finish()
+    steps, processes = zip(*re.findall(r"step (\d) in process (\d+)", output), strict=True)
+    assert Path("killed").exists() and "".join(steps) == "123456" and len(set(processes)) == 1
+    assert weights(output) == weights(Process(PYTHON, "train.py").finish())
+
+
+REHEARSED = """
+import os, time, torch, elastic
+accelerator = elastic.Accelerator(devices=2)
+model = torch.nn.Linear(1, 1)
+parts = model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(torch.ones(200, 1))
+model, optimizer, loader = accelerator.prepare(*parts)
+# No check sees into a list of constant length.
+hidden = [1]
+for epoch in accelerator.epochs(1):
+    for index, x in enumerate(loader):
+        assert index >= 0
+        factor = hidden[0] if os.getenv("HIDDEN") else 1
+        accelerator.backward(model(x).mean() * factor)
+        optimizer.step()
+        if accelerator.sync_gradients:
+            hidden[0] += 1
+            time.sleep(0.05)
+"""
+
+
+def test_campaign_a_rehearsal_names_the_first_step_that_differs() -> None:
+    Path("train.py").write_text(REHEARSED)
+    command = ELASTIC, "chaos", "train.py", "--json=out.json"
+    assert "verdict: pass" in Process(*command).finish()
+    output = Process(*command, HIDDEN="1").finish(1)
+    faults = json.loads(Path("out.json").read_text())["faults"]
+    assert [(one["kind"], one["took_effect"]) for one in faults] == [
+        ("stop", True),
+        ("preempt", True),
+        ("stop", True),
+    ]
+    step = faults[0]["step"]
+    assert re.search(r"the run warned:\n.*train.py:\d+: index counts", output), output
+    assert f"first differs at step {step + 1}, after stop at step {step}" in output
 
 
 def test_a_distributed_sampler_gives_all_samples() -> None:

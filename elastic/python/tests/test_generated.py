@@ -20,17 +20,22 @@ from harness import PYTHON, ROOT, Process, free_port, run
 SCRIPT = Path(generated.__file__)
 
 
-def under_ddp(seed: int) -> None:
+def start_ddp(count: int, *arguments: object) -> None:
+    """Runs the first `count` of two ranks to their end."""
     group = {
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(free_port()),
         "GLOO_SOCKET_IFNAME": "lo",
     }
     group |= {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "OMP_NUM_THREADS": "1"}
-    used = "0" if generated.choose(seed).kind == "steps" else "01"
-    ranks = [Process(PYTHON, SCRIPT, seed, "stock", **group, RANK=at, LOCAL_RANK=at) for at in used]
+    used = map(str, range(count))
+    ranks = [Process(PYTHON, *arguments, **group, RANK=at, LOCAL_RANK=at) for at in used]
     for rank in ranks:
         rank.finish()
+
+
+def under_ddp(seed: int) -> None:
+    start_ddp(1 if generated.choose(seed).kind == "steps" else 2, SCRIPT, seed, "stock")
 
 
 def through_kills(seed: int) -> None:

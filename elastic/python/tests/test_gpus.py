@@ -68,7 +68,7 @@ def test_campaign_a_generated_program_goes_through_a_kill(seed: int) -> None:
         assert Path("loaded").read_text().count("\n") >= 2 * (gpu_programs.STEPS - 1)
 
 
-@pytest.mark.parametrize("script", ["qlora.py", "dpo.py"])
+@pytest.mark.parametrize("script", ["qlora.py", "dpo.py", "sharded_loop.py"])
 def test_campaign_an_unchanged_script_goes_through_a_kill(script: str) -> None:
     import gpu_programs
 

@@ -18,8 +18,8 @@ from ._tensors import tensors_in
 
 ABSENT = (
     "with shard=True the weights exist only while the model runs their unit, and after training. "
-    "A loop over elastic.steps or a TrainerCallback can also read them. For any other use, pass "
-    "shard=False"
+    "A loop over elastic.steps or a TrainerCallback can also read them, and an Accelerator's loop "
+    "can after optimizer.step(). For any other use, pass shard=False"
 )
 READ_ONLY = (
     "the weights of a sharded model are read-only between steps: change a copy, or pass shard=False"

@@ -119,6 +119,8 @@ class Access:
         self.weights = {w.parameter: w for unit in owner.units for w in unit.weights}
         self.thread, self.copying = threading.get_ident(), Copying(self.lend)
         self.is_serving = self.is_differentiating = False
+        # For code whose effects are dropped, and that runs while no weights can be gathered.
+        self.reads_zeros = False
         # Whole tensors on the CPU, by part and weight.
         self.copies: dict[Key, Tensor] = {}
         self.final: dict[Key, Tensor] = {}
@@ -245,6 +247,9 @@ class Access:
         passes, parameter = self.passes, weight.parameter
         if not (passes.handles or isinstance(parameter, StandIn)):
             return parameter.data.to(dtype).contiguous()
+        if self.reads_zeros:
+            where = "cpu" if on_host else self.owner.device
+            return torch.zeros(weight.shape, dtype=dtype, device=where)
         if self.is_differentiating and isinstance(parameter, StandIn):
             raise RuntimeError(
                 f"{weight.name} is used outside its unit. A sharded weight can be trained only "

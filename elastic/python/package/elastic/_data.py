@@ -70,6 +70,12 @@ def rng_state() -> tuple[Any, Any, Any]:
     return torch.get_rng_state().numpy(), random.getstate(), np.random.get_state()
 
 
+def set_rng_state(of_torch: Any, of_python: Any, of_numpy: Any) -> None:
+    torch.set_rng_state(torch.from_numpy(of_torch))
+    random.setstate(of_python)
+    np.random.set_state(of_numpy)
+
+
 @dataclass
 class Batches:
     data: Samples
@@ -148,8 +154,6 @@ class Batches:
                 self.upcoming.remove(key)
             return self.collate(fetch(self.data, samples)) if samples else None, len(samples)
         self.refill()
-        batch, (of_torch, of_python, of_numpy) = held or self.workers.result(future, *key)
-        torch.set_rng_state(torch.from_numpy(of_torch))
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
+        batch, rng = held or self.workers.result(future, *key)
+        set_rng_state(*rng)
         return batch, len(samples)

@@ -31,8 +31,8 @@ def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
 
 
 class Isolation:
-    def __init__(self, model: nn.Module) -> None:
-        modules = list(model.modules())
+    def __init__(self, *models: nn.Module) -> None:
+        modules = [module for model in models for module in model.modules()]
         self.namespaces: list[dict[str, Any]] = [vars(module) for module in modules]
         self.namespaces += [module._buffers for module in modules]
         self.hooks = [getattr(module, name) for module in modules for name in HOOKS]

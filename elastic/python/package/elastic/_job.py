@@ -65,7 +65,7 @@ class Job:
     on_validation: Callback = None
     on_end: Callback = None
 
-    def build(self) -> tuple[Script, dict[str, str]]:
+    def build(self, other_norms: Sequence[nn.Module] = ()) -> tuple[Script, dict[str, str]]:
         run, model, seed = launch.current, self.model, self.seed
         if run and run.replica is not None:
             raise RuntimeError(ONE_CALL)
@@ -102,7 +102,7 @@ class Job:
 
         model.train()
         streams = batches if isinstance(batches, Streams) else None
-        held = State(model, optimizer, scheduler, self.state or {}, streams)
+        held = State(model, optimizer, scheduler, self.state or {}, streams, other_norms)
         parts = model, held, batches, self.validation, self.loss, callbacks
         if self.shard:
             return shard_model(parts, self.dtype, self.units, self.init, self.weights), keys

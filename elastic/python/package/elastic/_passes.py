@@ -23,6 +23,8 @@ from ._tensors import memory_of, tensors_in
 from ._units import Unit
 
 ON_STREAM = "with shard=True, call each unit and compute its outputs"
+# Every weight of a void pass. With zeros, a model that divides by a norm would give NaN.
+VOID_WEIGHT = 1e-3
 
 
 class Interrupted(BaseException):
@@ -112,6 +114,8 @@ class Passes:
         self.is_running = False
         # Between steps, it waits for a new mesh after a failure.
         self.recover: Callable[[], None] | None = None
+        # False while the forward pass is the script's own loop, which an exception would end.
+        self.can_unwind = True
         self.reset()
 
     def reset(self) -> None:
@@ -124,6 +128,8 @@ class Passes:
         self.current = 0
         self.ahead = self.following.get(0)
         self.pack: Callable[[Unit], Tensor | None] | None = None
+        # The rest of this forward pass gets constants for weights, and has no backward pass.
+        self.is_void = False
 
     def attach(self, fill_state_dict: Callable[..., None]) -> None:
         for at, unit in enumerate(self.units):
@@ -165,7 +171,7 @@ class Passes:
                     self.following[self.current] = None
         finally:
             self.stopwatch.toggle()
-            self.is_running = False
+            self.is_running = self.is_void = False
             for at in self.resident:
                 self.units[at].hide()
             for weight in self.cast_weights:
@@ -186,6 +192,8 @@ class Passes:
         kept = {0, at, self.current, self.ahead, *(entry[0] for entry in self.entered)}
         if self.recover:
             self.stopwatch.marks.clear()
+        if self.is_void:
+            return self.fill_with_constants(at, kept)
         self.stopwatch.toggle()
         for other in self.resident - kept:
             # A failed gather has ended too.
@@ -198,11 +206,25 @@ class Passes:
                 self.resident.add(wanted)
                 self.collectives.fetch(wanted, self.pack is not None, *memory)
         if not self.collectives.wait(at):
-            if self.recover is None:
+            if self.recover is not None:
+                self.recover()
+                return self.fetch(at)
+            if self.can_unwind or self.pack is not None:
                 raise Interrupted
-            self.recover()
-            return self.fetch(at)
+            for other in self.resident:
+                self.collectives.wait(other)
+            self.is_void = True
+            self.fill_with_constants(at, kept)
         self.stopwatch.toggle()
+
+    def fill_with_constants(self, at: int, kept: set[int | None]) -> None:
+        for other in self.resident - kept:
+            self.resident.remove(other)
+            self.units[other].free()
+        self.resident.add(at)
+        self.units[at].allocate(self.device)
+        for view in self.units[at].views:
+            view.data.fill_(VOID_WEIGHT if view.is_floating_point() else 0)
 
     def before(self, at: int, _: nn.Module, *inputs: object) -> None:
         if not self.is_running:
@@ -260,6 +282,8 @@ class Passes:
         """`pack` takes the gradients out of a unit, once they are complete."""
         if self.pack is not None:
             raise RuntimeError("a sharded micro-batch has one backward pass: pass shard=False")
+        if self.is_void:
+            raise Interrupted
         self.following[self.current], self.pack = None, pack
         for at in set(range(1, len(self.units))).difference(self.calls):
             self.finish(at)

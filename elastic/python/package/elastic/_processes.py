@@ -118,6 +118,8 @@ class Processes:
         self.has_judged = False
         # The answer to that question.
         self.finds_group = False
+        # Learns of the accelerator's collectives outside a micro-batch, and whether one is a sum.
+        self.on_collective: Callable[[str, FrameType, bool], None] = lambda *_: None
         self.activate()
 
     def activate(self) -> None:
@@ -223,13 +225,16 @@ class Processes:
         def call(*args: Any, **kwargs: Any) -> Any:
             caller, tape = sys._getframe(1), self.tape
             result = collective(*args, **kwargs)
-            if tape is None or is_library(caller):
+            if is_library(caller):
+                return result
+            reduction = kwargs.get("reduction", [*args[1:], "sum"][0]) if name == "reduce" else None
+            if tape is None:
+                self.on_collective(name, caller, reduction == "sum")
                 return result
             site = self.note(caller, f"accelerator.{name}")
             # It gives no copies, because elastic adds up TRL's metrics of all micro-batches.
             is_incomplete = name == "gather_for_metrics"
             is_own = own_slots(self, self.size()) if name == "gather" else [False]
-            reduction = kwargs.get("reduction", [*args[1:], "sum"][0]) if name == "reduce" else None
 
             def receive(tensor: Tensor) -> Tensor:
                 value = tensor.detach() * self.size() if reduction == "sum" else tensor.detach()

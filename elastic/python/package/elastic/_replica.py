@@ -95,6 +95,15 @@ class Replica(Script):
         slots = [slot.float() for slot in self.sums.stack[0].slots[start:end]]
         return torch.stack(torch._foreach_norm(slots)).double().square().tolist() if slots else []
 
+    def used_parameters(self) -> list[Tensor]:
+        counts = self.sums.stack[0].counts.tolist()
+        return [parameter for parameter, used in zip(self.parameters, counts, strict=False) if used]
+
+    def take_gradients(self, scale: float) -> dict[Tensor, Tensor]:
+        """Scales the sum in place, so a step can call it once."""
+        slots = dict(zip(self.parameters, self.sums.stack[0].slots, strict=False))
+        return {p: slots[p].float().mul_(scale).to(p.dtype) for p in self.used_parameters()}
+
     def update(
         self, step: int, scale: float | None, micro_batches: int
     ) -> tuple[float, int, tuple[int, int] | None]:
@@ -103,12 +112,12 @@ class Replica(Script):
         optimizer, total = self.state.optimizer, self.sums.stack[0]
         lr = float(optimizer.param_groups[0].get("lr") or 0.0)
         if scale is not None:
-            counts = total.counts.tolist()
-            for parameter, slot, used in zip(self.parameters, total.slots, counts, strict=False):
-                parameter.grad = slot.float().mul_(scale).to(parameter.dtype) if used else None
             self.isolation.apply(total.slots[len(self.parameters) :], micro_batches)
-            optimizer.step()
-            self.drop_gradients()
+            if not self.steps_optimizer():
+                for parameter, gradient in self.take_gradients(scale).items():
+                    parameter.grad = gradient
+                optimizer.step()
+        self.drop_gradients()
         self.sums.clear()
         return lr, self.end_update(step, scale is not None), self.gpu_memory()
 

@@ -33,6 +33,6 @@ class Scaler:
         # `GradScaler` learns of an overflow only from an optimizer's gradients.
         weight = nn.Parameter(self.inner.scale(torch.zeros((), device=device())))
         weight.grad = torch.full_like(weight, 0.0 if applied else torch.inf)
-        self.inner.unscale_(torch.optim.SGD([weight]))
+        type(self.inner).unscale_(self.inner, torch.optim.SGD([weight]))
         self.inner.update()
         return not applied

@@ -51,6 +51,19 @@ class Scaling(NamedTuple):
     may_overflow: bool = False
 
 
+class Committed(NamedTuple):
+    """A step that all ranks have voted for, before its update."""
+
+    step: int
+    loss: float
+    grad_norm: float
+    # Turns the summed gradient into the mean. A step without items has none.
+    scale: float | None
+    # False for a step that is skipped, as after an overflow.
+    applies: bool
+    max_norm: float
+
+
 class Backward(Protocol):
     def __call__(self, loss: Tensor, /, **options: Any) -> None: ...
 
@@ -61,6 +74,9 @@ class Restart(BaseException):
 
 class Accumulating(ABC):
     """A loss that scales itself for gradient accumulation, and starts its own backward pass."""
+
+    # Whether it gets `before_update`, and there steps the optimizer of a model that is not sharded.
+    steps_optimizer = False
 
     @abstractmethod
     def count(self, batch: Any) -> int | None:
@@ -79,6 +95,10 @@ class Accumulating(ABC):
     @abstractmethod
     def commit(self, metrics: list[Any], applied: bool) -> bool:
         """Takes the metrics of a committed step. Returns whether the scheduler follows it."""
+
+    def before_update(self, committed: Committed, metrics: list[Any]) -> float | None:
+        """May return a clip coefficient, which replaces that of `training.max_norm`."""
+        return None
 
     def can_run(self) -> bool:
         """Whether it can compute a trial pass now."""
@@ -109,7 +129,7 @@ class Script:
         self.parameters = [p for p in self.state.parameters if p.requires_grad]
         self.differentiable = [p for p in self.model.parameters() if p.requires_grad]
         self.trainable = Trainable(self.model, self.state.optimizer)
-        self.isolation = Isolation(self.model)
+        self.isolation = Isolation(self.model, *self.state.other_norms)
         self.data_seconds = 0.0
         # Nodes whose canaries differ are refused.
         self.has_model_canary = self.can_run() and not allows_nondeterminism(self.device)
@@ -124,6 +144,8 @@ class Script:
         # Of the micro-batches of this step, if the loss is `Accumulating`.
         self.counts: list[int | None] = []
         self.metrics: dict[int, object] = {}
+        # Of the micro-batch that runs.
+        self.index = 0
 
     def add_loop(self, watched: Mapping[str, object] = {}, can_abandon: bool = False) -> Loop:
         self.loop = self.state.parts[LOOP] = Loop(self, watched, can_abandon)
@@ -292,6 +314,9 @@ class Script:
     def accumulates(self) -> bool:
         return isinstance(self.loss, Accumulating)
 
+    def steps_optimizer(self) -> bool:
+        return isinstance(self.loss, Accumulating) and self.loss.steps_optimizer
+
     def count(self, step: int, index: int, samples: list[int]) -> tuple[float, int]:
         """A micro-batch's items, or -1, and its size."""
         assert isinstance(self.loss, Accumulating)
@@ -326,6 +351,7 @@ class Script:
         if not size:
             return 0.0, 0
         if isinstance(self.loss, Accumulating):
+            self.index = index
             counts = self.counts if step else None
             try:
                 result = self.loss.run(batch, counts, backward)
@@ -378,9 +404,20 @@ class Script:
             mean, weight = self.weigh(batch, len(samples))
         return (mean.item() if weight else 0.0), weight
 
+    def ordered_metrics(self) -> list[Any]:
+        return [self.metrics[index] for index in sorted(self.metrics)]
+
+    def before_update(self, *committed: Any) -> float | None:
+        assert isinstance(self.loss, Accumulating)
+        return self.loss.before_update(Committed(*committed), self.ordered_metrics())
+
+    def used_parameters(self) -> list[Tensor]:
+        """Those that have a gradient in the committed step."""
+        raise NotImplementedError
+
     def end_update(self, step: int, applied: bool) -> int:
         """Follows the optimizer, also in a skipped step. Returns the microseconds of loading."""
-        metrics = [self.metrics[index] for index in sorted(self.metrics)]
+        metrics = self.ordered_metrics()
         follows = not isinstance(self.loss, Accumulating) or self.loss.commit(metrics, applied)
         if self.state.scheduler and follows:
             self.state.scheduler.step()
@@ -436,11 +473,11 @@ class Script:
 
     def on_exit(self, error: BaseException | None, has_called_exit: bool) -> bool:
         """The script has ended. Returns whether that was in a loop body, which Rust waits for."""
+        if isinstance(self.loss, Accumulating) and not (self.loop and self.loop.is_inside):
+            self.loss.on_exit(error)
         if self.loop and self.loop.is_inside:
             self.loop.on_exit(error, has_called_exit)
             return True
-        if isinstance(self.loss, Accumulating):
-            self.loss.on_exit(error)
         return False
 
     def failure(self) -> str | None:

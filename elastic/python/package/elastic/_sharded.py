@@ -26,6 +26,9 @@ from ._trained import move_when_called
 from ._units import Unit, Weight, divide
 from ._updates import Plan, Updates, check_optimizer
 
+# Above this, gathering the optimizer for a script's own checkpoint would stall the job too long.
+MAX_PARAMETERS_WITH_OPTIMIZER = 10**9
+
 # A micro-batch, the number of a buffer, and the float32 values by which it changed.
 Change = tuple[int, int, bytes]
 
@@ -50,7 +53,11 @@ class Buffers:
 
     def __init__(self, model: nn.Module, owners: list[tuple[nn.Module, str]]) -> None:
         paths = {module: f"{path}." if path else "" for path, module in model.named_modules()}
-        self.owners = {uncompiled(paths[module] + name): (module, name) for module, name in owners}
+        self.owners = {
+            uncompiled(paths[module] + name): (module, name)
+            for module, name in owners
+            if module in paths
+        }
 
     def state_dict(self) -> dict[str, Tensor]:
         return {key: getattr(module, name) for key, (module, name) in self.owners.items()}
@@ -266,7 +273,9 @@ class Sharded(Script):
         self.used |= sum(1 << weight.index for weight in gradients)
         return flat
 
-    def checksum(self) -> tuple[float, int]:
+    def checksum(self) -> tuple[float, int] | None:
+        if not self.can_run():
+            return None
         sums: list[Tensor] = []
 
         def pack(unit: Unit) -> None:
@@ -292,6 +301,26 @@ class Sharded(Script):
 
     def stage_notes(self, used: bytes, changes: list[Change]) -> None:
         self.used, self.changes = int.from_bytes(used, "little"), sorted(changes)
+
+    def used_parameters(self) -> list[Tensor]:
+        return [weight.parameter for weight in self.weights[0] if self.used >> weight.index & 1]
+
+    def skip(self, parameters: Iterable[Tensor]) -> None:
+        """Leaves them out of the committed step's update."""
+        for parameter in parameters:
+            self.used &= ~(1 << self.access.weights[parameter].index)  # type: ignore[index]
+
+    @contextmanager
+    def void_pass(self) -> Iterator[None]:
+        """A forward pass with constants for weights, which needs no other rank."""
+        self.passes.free()
+        try:
+            with self.running():
+                self.passes.is_void = True
+                self.passes.need(0)
+                yield
+        finally:
+            self.passes.free()
 
     def plan_muon(self) -> object:
         return self.updates.plan_muon(self.used)
@@ -319,6 +348,7 @@ class Sharded(Script):
     def end_step(self) -> None:
         self.passes.free()
         self.access.recent.clear()
+        self.updates.stepped.clear()
         self.used, self.changes = 0, []
 
     def release(self) -> None:

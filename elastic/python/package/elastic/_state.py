@@ -3,7 +3,7 @@
 import copy
 import io
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -15,6 +15,8 @@ from ._tensors import Memory, digest, memory_of
 
 # The part of a script with its own loop. A job may gain or lose it.
 LOOP = "train_state.loop"
+# The prefix of other parts that it may gain or lose.
+OPTIONAL = "train_state.optional."
 
 
 class Stateful(Protocol):
@@ -70,8 +72,11 @@ class State:
         scheduler: Scheduler | None,
         extra: Mapping[str, Stateful],
         streams: Stateful | None,
+        other_norms: Sequence[nn.Module] = (),
     ) -> None:
         self.optimizer, self.scheduler = optimizer, scheduler
+        # Layers outside the model whose running statistics a micro-batch may change.
+        self.other_norms = other_norms
         # By key prefix. The model's tensors are at the top level.
         self.parts: dict[str, Stateful] = {"": model, "optimizer": optimizer}
         self.parts |= {"lr_scheduler": scheduler} if scheduler else {}
@@ -176,9 +181,12 @@ class State:
         """Lists the tensors to fill. Existing ones are reused."""
         self.opened = []
         skeleton = torch.load(io.BytesIO(saved), weights_only=True)
-        if differing := (skeleton["trees"].keys() ^ self.parts.keys()) - {LOOP}:
+        unmatched = skeleton["trees"].keys() ^ self.parts.keys()
+        if differing := {key for key in unmatched if not key.startswith((LOOP, OPTIONAL))}:
             raise ValueError(f"only one of the script and the saved state has {sorted(differing)}")
         self.optimizer.state.clear()
+        self.loading = skeleton
+        self.pinned = None
         own = self.collect()["specs"]
         for name, spec in skeleton["specs"].items():
             dtype, shape, strides, on_cpu, _ = spec
@@ -187,7 +195,6 @@ class State:
                 device = "cpu" if on_cpu else self.parameters[0].device
                 tensor = torch.empty(shape, dtype=dtype, device=device)
                 self.tensors[name] = tensor.as_strided(shape, strides) if strides else tensor
-        self.loading = skeleton
         return self.entries(skeleton)
 
     def open(self, name: str) -> Memory:

@@ -3,7 +3,7 @@
 import dataclasses
 import hashlib
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
 
@@ -11,6 +11,8 @@ import numpy as np
 import torch
 
 NUMBERS = {bool, int, float}
+# The values of each tensor that `sample` reads.
+SAMPLED = 64
 
 
 class Memory(NamedTuple):
@@ -79,3 +81,17 @@ def digest(value: object) -> str:
     else:
         sha.update(type(value).__name__.encode())
     return sha.hexdigest()
+
+
+def sample(tensors: Iterable[torch.Tensor]) -> bytes:
+    """The first values of each, exactly, with one copy from each device."""
+    by_device: dict[torch.device, list[torch.Tensor]] = {}
+    for tensor in tensors:
+        if type(tensor.data) is torch.Tensor and tensor.layout == torch.strided:
+            values = tensor.data.reshape(-1)[:SAMPLED]
+            values = torch.empty(len(values), dtype=values.dtype, device=values.device).copy_(
+                values
+            )
+            by_device.setdefault(tensor.device, []).append(values.view(torch.uint8))
+    by_device.pop(torch.device("meta"), None)
+    return b"".join(torch.cat(parts).cpu().numpy().tobytes() for parts in by_device.values())

@@ -96,6 +96,8 @@ class Updates:
     def __init__(self, optimizer: Optimizer, parameters: list[Tensor]) -> None:
         self.members, self.parameters = members(optimizer), parameters
         self.counts = [0] * len(parameters)
+        # The groups of an optimizer as they were when the script stepped it, for the next plan.
+        self.stepped: dict[Optimizer, list[dict[str, Any]]] = {}
         self.slots = max((OPTIMIZER_STATE[type(one).__name__] for one in self.members), key=len)
         for one in self.members:
             # Otherwise a scheduler warns that it was stepped first.
@@ -103,7 +105,7 @@ class Updates:
 
     def plan(self, used: int) -> Plan:
         """`used` has a bit for each parameter that has a gradient."""
-        groups = [(one, group) for one in self.members for group in one.param_groups]
+        groups = [(one, group) for one in self.members for group in self.groups_of(one)]
         numbers = {p: at for at, (_, group) in enumerate(groups) for p in group["params"]}
         plan = Plan([settings(*group) for group in groups], [], self.plan_muon(used))
         for at, parameter in enumerate(self.parameters):
@@ -112,9 +114,12 @@ class Updates:
             plan.parameters.append((numbers[parameter], self.counts[at] * is_used))
         return plan
 
+    def groups_of(self, optimizer: Optimizer) -> list[dict[str, Any]]:
+        return self.stepped.get(optimizer, optimizer.param_groups)
+
     def plan_muon(self, used: int) -> dict[int, Muon]:
         """For each parameter that Muon has. Unlike `plan`, it counts no update."""
-        groups = [group for one in filter(is_muon, self.members) for group in one.param_groups]
+        groups = [group for one in filter(is_muon, self.members) for group in self.groups_of(one)]
         own = {p: group for group in groups for p in group["params"]}
         numbered = enumerate(self.parameters)
         return {at: muon(own[p], p.shape, bool(used >> at & 1)) for at, p in numbered if p in own}

@@ -2,7 +2,7 @@
 
 import ast
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 
 import torch
@@ -23,9 +23,15 @@ SURVEYED, SAMPLED = 1000, 4
 
 
 class Variables:
-    def __init__(self, script: Script, advice: str, known: Iterable[object] = ()) -> None:
-        """`known` are further objects whose state is transferred."""
-        self.script, self.advice = script, advice
+    def __init__(
+        self,
+        script: Script,
+        advice: str,
+        known: Iterable[object] = (),
+        is_kept: Callable[[str, object], bool] = lambda *_: False,
+    ) -> None:
+        """`known` are further objects whose state is transferred, and `is_kept` finds values."""
+        self.script, self.advice, self.is_kept = script, advice, is_kept
         self.known = {id(one) for one in (*known, *script.state.parts.values(), script.data)}
         self.before: dict[str, object] | None = None
         self.calls = 0
@@ -39,16 +45,20 @@ class Variables:
         if self.calls & (self.calls - 1):
             return
         values = frame.f_globals | frame.f_locals
+        owned = getattr(values.get("self"), "__dict__", {})
+        attributes = {f"self.{name}": value for name, value in owned.items() if name[0] != "_"}
+        values |= attributes
         if self.before is None:
             chain = enclosing(frame.f_code, frame.f_lineno)
             body = next((node for node in chain if isinstance(node, LOOPS)), ast.Pass())
             carried, assigned = carried_variables(body)
-            self.warn(frame, carried)
-            self.before = {
-                name: self.summarize(values.get(name)) for name in variables(body) - assigned
-            }
+            self.warn(frame, [name for name in carried if not self.is_kept(name, values.get(name))])
+            names = (variables(body) - assigned) | attributes.keys()
+            self.before = {name: self.summarize(name, values.get(name)) for name in names}
         changed = [
-            name for name, old in self.before.items() if self.summarize(values.get(name)) != old
+            name
+            for name, old in self.before.items()
+            if self.summarize(name, values.get(name)) != old
         ]
         self.warn(frame, sorted(changed))
         for name in changed:
@@ -61,8 +71,9 @@ class Variables:
                 f"rank that joins or restarts has only the initial value. {self.advice}"
             )
 
-    def summarize(self, value: object) -> object:
-        return None if id(value) in self.known else summarize(value, self.script)
+    def summarize(self, name: str, value: object) -> object:
+        is_known = id(value) in self.known or self.is_kept(name, value)
+        return (None, None) if is_known else summarize(value, self.script)
 
 
 def summarize(value: object, script: Script) -> object:

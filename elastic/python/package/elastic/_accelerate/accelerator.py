@@ -16,17 +16,21 @@ from _elastic import launch
 from .._job import integer
 from .._leaving import Iteration, site_of, untraced
 from .._loop import Loop
+from .._patching import patched
 from .._process import device, warn
 from .._processes import Processes
 from .._sampled import is_indexed
+from .._sharded import MAX_PARAMETERS_WITH_OPTIMIZER
+from .._source import place_of
+from . import plugins
 from .checks import next_folder
+from .counts import ProcessCounts
 from .driver import Driver
-from .parts import Loader, Optimizer, Scheduler
+from .iterations import GUARD
+from .loaders import Loader, OtherLoader
+from .parts import Flags, Optimizer, Scheduler
+from .phases import Phase
 
-PLUGINS = """
-    deepspeed_plugin deepspeed_plugins fsdp_plugin megatron_lm_plugin torch_tp_plugin
-    parallelism_config
-""".split()
 SAVING = "accelerator.save_state"
 Result = TypeVar("Result")
 
@@ -34,7 +38,7 @@ Result = TypeVar("Result")
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     """Accelerate's `Accelerator`, for a loop that survives failures and resizes.
 
-        accelerator = elastic.Accelerator(devices=8, max_norm=1.0, gradient_accumulation_steps=4)
+        accelerator = elastic.Accelerator(devices=8, gradient_accumulation_steps=4)
         model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
         for epoch in accelerator.epochs(3):
             for batch in loader:
@@ -43,16 +47,20 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                     optimizer.step()
                     optimizer.zero_grad()
 
-    Every rank holds the whole model. The first loader that is prepared has the training data. A
-    rank makes any number of passes in a step, so put what belongs to a step under
-    `if accelerator.sync_gradients:`.
+    The first loader that is prepared has the training data. A rank makes any number of iterations
+    in a step, so put printing and `break` under `if accelerator.sync_gradients:`.
 
     Args:
         devices: The process count that the script was written for. It is `num_processes`, and
             fixes the global batch on any number of nodes.
-        max_norm: Clips the gradient. It must equal the argument of `clip_grad_norm_`.
+        max_norm: Clips the gradient in each step in which the script does not.
         steps: Ends training after this many optimizer steps.
-        options: The arguments of `accelerate.Accelerator`, except the plugins that shard.
+        shard: Divides the weights and the optimizer's state among the ranks. `fsdp_plugin` and
+            `deepspeed_plugin` also ask for that.
+        units: With `shard`, the classes of the modules whose weights are gathered together, or
+            their names. By default these are the model's layers.
+        count_items: Gives a batch's tokens, for `num_items_in_batch`.
+        options: The arguments of `accelerate.Accelerator`.
     """
 
     def __init__(
@@ -61,14 +69,18 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         devices: int = 1,
         max_norm: float | None = None,
         steps: int | None = None,
+        shard: bool | None = None,
+        units: Iterable[type | str] | None = None,
+        count_items: Callable[[Any], Any] | None = None,
         **options: Any,
     ) -> None:
-        for name in filter(options.get, PLUGINS):
-            raise ValueError(
-                f"{name}: elastic.Accelerator keeps the whole model on every rank. Remove it, "
-                "shard with elastic.steps(shard=True), or run the unchanged script with "
-                "`elastic torchrun`"
-            )
+        request = plugins.take_request(options)
+        self.shard = request.shard if shard is None else bool(shard)
+        self.units = request.units if units is None else plugins.class_names(units)
+        self.count_items = count_items
+        max_norm = request.max_norm if max_norm is None else max_norm
+        self._counts = ProcessCounts(self)
+        self._driver: Driver | None = None
         if max_norm is not None and not (isinstance(max_norm, int | float) and max_norm > 0):
             raise ValueError(f"max_norm must be a positive number, not {max_norm!r}")
         self.processes = Processes(integer("devices", devices))
@@ -89,16 +101,29 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self.dataloader_config.dispatch_batches = False
         self.processes.adopt(self)
         self._loader: Loader | None = None
-        self._driver: Driver | None = None
-        self._is_accumulating = self._has_trackers = self._has_warned_of_clipping = False
+        self._other_loaders: list[OtherLoader] = []
+        self._is_accumulating = self._has_trackers = False
+        self.gradient_state: Flags = Flags()
+        self.gradient_state.on_read = self._on_flag_read
+        self.processes.on_collective = self._counts.note_collective
+        if self.scaler:
+            # The script's gradient is unscaled already.
+            self.scaler.unscale_ = self.unscale_gradients
         self._tracker_arguments: Any = None
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Replaces `range(count)` around the loop over the training loader.
+    def epochs(self, count: int, stop: int | None = None) -> Iterator[int]:
+        """Replaces `range(count)` or `range(0, stop)` around the loop over the training loader.
 
         A rank that joins or restarts begins at the job's epoch and batch. One rank runs the code
         after this loop.
         """
+        if stop is not None:
+            if count:
+                raise ValueError(
+                    f"accelerator.epochs cannot start at epoch {count}: the same command resumes a "
+                    "job, so leave out the script's own resume option"
+                )
+            count = stop
         if self._driver:
             raise RuntimeError("accelerator.epochs can be called once: a job is one training run")
         if self._loader is None or not self._optimizers:
@@ -117,6 +142,31 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         return self._loop.info.loss if self._loop else math.nan
 
     @property
+    def num_items_in_batch(self) -> int:
+        """The sum of `count_items` over all micro-batches of the current step, on all devices."""
+        if self.count_items is None or not (self._driver and self._driver.iterations.iteration):
+            raise RuntimeError(
+                "num_items_in_batch needs count_items= in elastic.Accelerator, and is known only "
+                "in the loop over the training loader"
+            )
+        return self._driver.iterations.iteration.items
+
+    @property
+    def num_processes(self) -> int:
+        self._counts.note("num_processes", sys._getframe(1))
+        return int(self.state.num_processes)
+
+    @property
+    def process_index(self) -> int:
+        self._counts.note("process_index", sys._getframe(1))
+        return self.state.process_index  # type: ignore[no-any-return]
+
+    @property
+    def is_last_process(self) -> bool:
+        """The rank with the last index may not exist."""
+        return bool(self.is_main_process)
+
+    @property
     def _loop(self) -> Loop | None:
         return getattr(self._driver, "loop", None)
 
@@ -125,6 +175,20 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """The loop, while all ranks run the same code."""
         return self._loop if self._driver and self._driver.turn else None
 
+    def _on_flag_read(self) -> None:
+        if self._driver:
+            self._driver.iterations.on_flag_read()
+
+    def _is_training(self) -> bool:
+        return self._driver is not None and self._driver.message is not None
+
+    def _enter_body(self) -> Loop | None:
+        """Precedes a call that needs the other ranks."""
+        if self._driver:
+            with untraced():
+                self._driver.iterations.complete_update()
+        return self._body
+
     def set_rank(self, rank: int) -> None:
         self.processes.set_rank(rank)
         if rank == 0:
@@ -132,7 +196,15 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def _prepare_one(self, obj: Any, first_pass: bool = False, device_placement: Any = None) -> Any:
         prepared = super()._prepare_one(obj, first_pass, device_placement)
-        if not (first_pass and isinstance(obj, torch.utils.data.DataLoader)) or self._loader:
+        if not (first_pass and isinstance(obj, torch.utils.data.DataLoader)):
+            return prepared
+        if self._loader is not None:
+            known = [self._loader.whole, *(one.whole for one in self._other_loaders)]
+            # One that is prepared in the loop cannot become part of the state.
+            if not (self._driver or any(prepared is one for one in known)):
+                self._other_loaders.append(
+                    OtherLoader(prepared, len(known), self.processes.devices)
+                )
             return prepared
         if not is_indexed(prepared):
             raise TypeError(
@@ -146,6 +218,12 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         assert self._loader is not None
         return self._driver.batches() if self._driver else iter(self._loader.whole)
 
+    def prepare_model(self, model: Any, device_placement: Any = None, *more: Any, **kw: Any) -> Any:
+        """A model that will be sharded may be too large for one device."""
+        if self.shard and not self._driver and any(p.requires_grad for p in model.parameters()):
+            device_placement = False
+        return super().prepare_model(model, device_placement, *more, **kw)
+
     def prepare_optimizer(self, optimizer: Any, device_placement: Any = None) -> Any:
         self._check_not_started("prepare an optimizer")
         prepared = super().prepare_optimizer(optimizer, device_placement)
@@ -156,6 +234,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._check_not_started("prepare a scheduler")
         prepared = super().prepare_scheduler(scheduler)
         prepared.__class__, prepared.devices = Scheduler, self.processes.devices
+        prepared.is_step = lambda: self.sync_gradients
         return prepared
 
     def register_for_checkpointing(self, *objects: Any) -> None:
@@ -171,7 +250,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     @contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
-        """`sync_gradients` is known only after `backward`."""
+        if self._driver:
+            self._driver.iterations.accumulate()
         self._is_accumulating = True
         try:
             yield
@@ -193,32 +273,15 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 "`with accelerator.accumulate(model):` around backward and optimizer.step"
             )
         with untraced():
-            self._driver.backward(loss, **options)
+            self._driver.iterations.backward(loss, **options)
 
     def clip_grad_norm_(
         self, parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2
     ) -> Tensor:
-        """Returns the norm of the last step's gradient, which elastic has clipped already."""
-        if float(max_norm) != self.max_norm or norm_type != 2:
-            raise ValueError(
-                f"clip_grad_norm_ got max_norm={max_norm} and norm_type={norm_type}, but elastic "
-                f"clips the 2-norm before it returns from backward, to {self.max_norm}: pass "
-                f"max_norm={max_norm} to elastic.Accelerator"
-            )
-        is_early = self._driver and not self.sync_gradients
-        if is_early and self.gradient_accumulation_steps > 1 and not self._has_warned_of_clipping:
-            self._has_warned_of_clipping = True
-            warn(
-                "elastic clips only the gradient of a whole step, and not after each pass: call "
-                "clip_grad_norm_ under `if accelerator.sync_gradients:`"
-            )
-        given = {parameters} if isinstance(parameters, Tensor) else set(parameters)
-        if self._loop and not given.issuperset(self._loop.script.parameters):
-            raise ValueError("clip_grad_norm_ got only some parameters, but max_norm= clips all")
-        return torch.tensor(self._loop.info.grad_norm if self._loop else math.nan, device=device())
-
-    def clip_grad_value_(self, *_: Any, **__: Any) -> NoReturn:
-        raise ValueError("clip_grad_value_ is not supported: pass max_norm= to elastic.Accelerator")
+        given = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        if self._driver is None or self._loop is None:
+            return torch.tensor(math.nan, device=device())
+        return self._driver.iterations.clip(given, float(max_norm), float(norm_type))
 
     def unscale_gradients(self, optimizer: Any = None) -> None:
         """elastic does it."""
@@ -229,18 +292,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             "batch, so leave out the script's own resume option"
         )
 
-    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        """Every rank evaluates all of the data, so its own value is the mean."""
-        if reduction == "sum" and self.processes.devices > 1:
-            raise ValueError(
-                'accelerator.reduce(..., "sum") is not supported: every rank evaluates all of the '
-                "data, so use a total as it is, and accelerator.step_loss for the training loss"
-            )
-        return super().reduce(tensor, reduction, scale)
-
     def check_trigger(self) -> bool:
         """True on every rank, at the end of the step in which one has called `set_trigger`."""
-        if self._driver and self._driver.message is not None and not self._body:
+        if self._is_training() and not self._enter_body():
             return False
         is_set, self.flag_tensor = getattr(self, "flag_tensor", None) is not None, None
         return any(self._meet("accelerator.check_trigger", is_set))
@@ -252,7 +306,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             self.set_rank(0)
             return function()
 
-        if self._driver and self._driver.message is not None:
+        if self._driver and self._is_training() and not self._enter_body():
             self._driver.check_in_body("called once")
         if not (loop := self._body):
             return function()
@@ -281,8 +335,18 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
 
     def save_state(self, output_dir: str | None = None, *arguments: Any, **options: Any) -> Any:
         """The main rank writes it, and the next one if that fails. The job saves that step too."""
-        if self._driver and self._driver.message is not None:
-            self._driver.check_in_body("called save_state")
+        if self._driver and self._is_training():
+            if not self._enter_body():
+                # Without accumulation, the iteration that ends the step makes the same call.
+                if (
+                    self.gradient_accumulation_steps > 1
+                    or self._driver.iterations.phase is Phase.FORWARD
+                ):
+                    self._driver.warn(
+                        f"{place_of(sys._getframe(1))}: save_state does nothing in the middle of "
+                        f"a step. Call it after optimizer.step(), under {GUARD}"
+                    )
+                return output_dir
             if self._driver.is_replaying:
                 return output_dir
         run, numbered = launch.current, next_folder(self.project_configuration)
@@ -303,7 +367,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 if run and self._driver and numbered:
                     shutil.rmtree(numbered, ignore_errors=True)
                 with self._body.alone() if self._body else nullcontext():
-                    folder = str(super().save_state(output_dir, *arguments, **options))
+                    folder = self._write_state(output_dir, *arguments, **options)
             saved = self._meet(SAVING, folder)
             if not self._body or self._body.is_alone:
                 break
@@ -311,6 +375,18 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if loop := self._body:
             loop.outcome = loop.outcome._replace(save=True)
         return next(filter(None, saved), output_dir)
+
+    def _write_state(self, *arguments: Any, **options: Any) -> str:
+        optimizers = self._optimizers
+        if self._driver and self._driver.sharded:
+            trained = sum(p.numel() for p in self._driver.script.parameters)
+            if trained > MAX_PARAMETERS_WITH_OPTIMIZER or not self._is_training():
+                optimizers = []
+                self._driver.warn(
+                    "save_state leaves out the sharded optimizer: the job's own checkpoints have it"
+                )
+        with patched(self, _optimizers=optimizers):
+            return str(super().save_state(*arguments, **options))
 
     def load_state(self, *arguments: Any, **options: Any) -> None:
         super().load_state(*arguments, **options)
@@ -329,7 +405,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             super().init_trackers(*given[0], **given[1])
 
     def log(self, *arguments: Any, **options: Any) -> None:
-        if self.is_main_process:
+        """It leaves out the iterations that Accelerate would not have."""
+        if self.is_main_process and not (self._driver and self._driver.iterations.is_dropped()):
             self._start_trackers()
             super().log(*arguments, **options)
 

@@ -8,70 +8,16 @@ from typing import Any
 
 import torch
 
-from .._checks import listing
-from .._identity import sketch
-from .._process import warn
-from .._script import Script
-from .._source import LOOPS, enclosing, in_scope
-from .._state import LOOP, map_leaves
-from .._tensors import tensors_in
+from .._source import LOOPS, enclosing, in_scope, variables
 from .._variables import carried_variables
 
-# A process checks its first few iterations that end no step.
-CHECKED = 4
 
-
-class Tail:
-    """The code after `backward` must not change the state unless `sync_gradients` is true."""
-
-    def __init__(self, script: Script) -> None:
-        self.script, self.left = script, CHECKED
-        self.before: dict[str, object] = {}
-
-    def summary(self) -> dict[str, object]:
-        state = self.script.state
-        found: dict[str, object] = {
-            "the weights": sketch(state.parameters),
-            "the learning rate": [float(group["lr"]) for group in state.optimizer.param_groups],
-        }
-        for key, part in state.parts.items():
-            if key not in ("", "optimizer", LOOP):
-                tree = part.state_dict()
-                scalars = map_leaves(
-                    tree, key, lambda _, leaf: None if torch.is_tensor(leaf) else leaf
-                )
-                name = type(getattr(part, "scheduler", part)).__name__
-                found[f"a {name}"] = repr(scalars), sketch(tensors_in(tree))
-        return found
-
-    def begin(self) -> None:
-        self.before = self.summary() if self.left else {}
-
-    def check(self) -> None:
-        after, self.left = self.summary() if self.before else {}, max(0, self.left - 1)
-        for name in (name for name, value in after.items() if value != self.before[name]):
-            raise RuntimeError(
-                f"the loop changed {name} after a pass that ended no step. Each rank makes another "
-                "number of passes, so do that under `if accelerator.sync_gradients:`"
-            )
-
-
-def settings_of(optimizer: Any) -> list[object]:
+def settings_of(optimizer: Any) -> list[dict[str, Any]]:
     return [
         {name: float(value) if torch.is_tensor(value) else value for name, value in group.items()}
         | {"params": None}
         for group in optimizer.param_groups
     ]
-
-
-def check_settings(optimizer: Any) -> None:
-    """Only the code after `optimizer.step()` runs on every rank before the next update."""
-    if settings_of(optimizer) != optimizer.settings:
-        raise RuntimeError(
-            "the loop changed the learning rate or another setting of the optimizer before "
-            "optimizer.step(), but elastic updates the weights within backward. Set it for the "
-            "next step: after optimizer.step(), and under `if accelerator.sync_gradients:`"
-        )
 
 
 def instances(kind: type) -> list[Any]:
@@ -111,24 +57,22 @@ def check_no_checkpoints(project: Any) -> None:
             )
 
 
-def check_index(frame: FrameType) -> None:
-    """Warns if the loop counts or sums over its iterations, as with `enumerate(loader)`."""
-    chain = enclosing(frame.f_code, frame.f_lineno)
-    epochs = next((node for node in chain if isinstance(node, LOOPS)), ast.Pass())
-    for loop in (node for node in in_scope(epochs) if isinstance(node, ast.For)):
-        nodes = [node for statement in loop.body for node in (statement, *in_scope(statement))]
-        trains = any(isinstance(node, ast.Attribute) and node.attr == "backward" for node in nodes)
-        sums = set(carried_variables(loop)[0]) - set(carried_variables(epochs)[0])
-        if trains and sums:
-            warn(
-                f"{frame.f_code.co_filename}:{loop.lineno}: {listing(sorted(sums))} depends on the "
-                "passes of one rank, whose number varies. For a mean loss, add up "
-                "accelerator.step_loss in an object of register_for_checkpointing"
-            )
-        if trains and "enumerate(" in ast.unparse(loop.iter) and isinstance(loop.target, ast.Tuple):
-            index = ast.unparse(loop.target.elts[0])
-            if any(isinstance(node, ast.Name) and node.id == index for node in nodes):
-                warn(
-                    f"{frame.f_code.co_filename}:{loop.lineno}: {index} counts the passes of one "
-                    "rank, which depend on the number of nodes. Use accelerator.completed_steps"
-                )
+def loader_loop(frame: FrameType) -> ast.AST:
+    """The innermost loop around the frame's line, which takes a batch."""
+    loops = [one for one in enclosing(frame.f_code, frame.f_lineno) if isinstance(one, LOOPS)]
+    return loops[-1] if loops else ast.Pass()
+
+
+def used_index(loop: ast.AST) -> str | None:
+    """The variable that `enumerate` gives the loop, if it uses that."""
+    if isinstance(loop, ast.For) and isinstance(loop.target, ast.Tuple):
+        index = ast.unparse(loop.target.elts[0])
+        is_used = any(index in variables(statement) for statement in loop.body)
+        return index if is_used and "enumerate(" in ast.unparse(loop.iter) else None
+    return None
+
+
+def carried_names(loop: ast.AST) -> set[str]:
+    """Its variables and attributes that depend on their value in the iteration before."""
+    sums = (node.target for node in in_scope(loop) if isinstance(node, ast.AugAssign))
+    return {*carried_variables(loop)[0], *(ast.unparse(one).rpartition(".")[2] for one in sums)}

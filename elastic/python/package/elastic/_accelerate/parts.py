@@ -1,75 +1,89 @@
-"""What `prepare` returns, and how the job sees those objects."""
+"""The models, optimizers and schedulers that `prepare` returns, and how the job sees them."""
 
 import copy
 import warnings
-from array import array
-from collections.abc import Callable, Iterator
-from itertools import accumulate, chain
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 import torch
-from accelerate.data_loader import BatchSamplerShard
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
-from torch import Tensor
+from accelerate.state import GradientState
+from torch import Tensor, nn
 
-from .._sampled import Sampled
-from .._tensors import digest
-from .checks import check_settings
+from .._absent import storage_id
+from .._leaving import untraced
+from .._state import State, uncompiled
+from .._tensors import digest, sample
 
-GRADIENTS = (
-    "the script uses a gradient after backward(), but elastic has applied the step by then. To "
-    "clip, pass max_norm= to elastic.Accelerator. accelerator.clip_grad_norm_ returns the norm"
-)
+if TYPE_CHECKING:
+    from .iterations import Iterations
+
+# The key of the driver's own part of the state.
+POSITION = "train_state.user.position"
+# Bytes of registered objects that are copied at every step, and not only at the end of an epoch.
+SMALL_STATE = 16 << 20
 
 
-class Applied(Tensor):
-    """A parameter's `grad` after the step. `None` would make clipping do nothing, in silence."""
+class Flags(GradientState):  # type: ignore[misc]
+    """Tells the driver when the script asks for `sync_gradients`."""
 
-    @classmethod
-    def __torch_function__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func.__name__ not in ("__get__", "detach_", "requires_grad_", "zero_"):
-            raise RuntimeError(GRADIENTS)
-        with torch._C.DisableTorchFunctionSubclass():
-            if func.__name__ == "__get__" and func.__self__.__name__ != "data":
-                return func(*args)
-            return args[0]
+    # Its `__dict__` is shared with all of Accelerate's instances.
+    __slots__ = ("on_read",)
+    on_read: Callable[[], None]
+
+    @property
+    def sync_gradients(self) -> bool:
+        self.on_read()
+        return bool(self._shared_state["sync_gradients"])
+
+    @sync_gradients.setter
+    def sync_gradients(self, value: bool) -> None:
+        self._shared_state["sync_gradients"] = value
 
 
 class Optimizer(AcceleratedOptimizer):  # type: ignore[misc]
-    """elastic steps the optimizer inside."""
-
-    was_stepped = False
-    # As elastic has last seen them.
-    settings: list[object]
+    # Before the loop there is none.
+    iterations: "Iterations | None" = None
 
     def step(self, closure: object = None) -> None:
         if closure is not None:
             raise ValueError(
                 "optimizer.step(closure) is not supported: compute the loss in the loop"
             )
-        if hasattr(self, "settings"):
-            check_settings(self)
-        self.was_stepped = True
+        if self.iterations:
+            with untraced():
+                self.iterations.step(self)
 
-    def zero_grad(self, set_to_none: object = None) -> None:
+    def zero_grad(self, set_to_none: bool | None = None) -> None:
+        if self.iterations and self.iterations.before_zero_grad() and set_to_none is False:
+            return self.optimizer.zero_grad(set_to_none=False)  # type: ignore[no-any-return]
         for group in self.param_groups:
             for parameter in group["params"]:
                 parameter.grad = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {
+            name: value for name, value in super().__getstate__().items() if name != "iterations"
+        }
 
 
 class Scheduler(AcceleratedScheduler):  # type: ignore[misc]
     """Steps once for each of `devices`, as Accelerate does for each process."""
 
     devices = 1
+    is_step: Callable[[], bool]
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         # Between optimizer steps, Accelerate counts calls, of which each rank makes another number.
         if not self.step_with_optimizer:
             super().step(*args, **kwargs)
-        elif self.gradient_state.sync_gradients:
+        elif self.is_step():
             for _ in range(self.devices):
                 super().step(*args, **kwargs)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"is_step": bool}
 
 
 class Schedule:
@@ -95,55 +109,54 @@ class Schedule:
                 self.scheduler.step()
 
 
-class Loader:
-    """The training data. Its length is that of one device's loader."""
+class Companion:
+    """A prepared model that no optimizer trains, such as a teacher.
 
-    def __init__(self, whole: Any, devices: int, batches: Callable[[], Iterator[Any]]) -> None:
-        self.whole, self.devices, self.batches = whole, devices, batches
-        self.epoch_of_script: int | None = None
+    Every process makes the same one, so it is part of the state only once it has changed.
+    """
 
-    def set_epoch(self, epoch: int) -> None:
-        """The job sets the epoch of the sampler."""
-        self.epoch_of_script = epoch
+    state: State
 
-    def __len__(self) -> int:
-        drops = getattr(self.whole.batch_sampler, "drop_last", False)
-        return (len(self.whole) + (0 if drops else self.devices - 1)) // self.devices
+    def __init__(self, model: nn.Module, saved_elsewhere: list[Tensor]) -> None:
+        self.model = model
+        storages = set(map(storage_id, saved_elsewhere))
+        buffers = {
+            f"{path}.{name}".lstrip("."): buffer
+            for path, module in model.named_modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set
+        }
+        self.names = [
+            name
+            for name, tensor in (dict(model.named_parameters()) | buffers).items()
+            if type(tensor.data) is Tensor and tensor.layout == torch.strided
+            if not tensor.is_meta and storage_id(tensor) not in storages
+        ]
+        self.initial = self.fingerprint()
+        self.has_changed = False
+        # The job has gone back to values that this process no longer has.
+        self.is_stale = False
 
-    def __iter__(self) -> Iterator[Any]:
-        return self.batches()
+    def tensors(self) -> dict[str, Tensor]:
+        found: dict[str, Tensor] = dict(self.model.named_parameters())
+        found |= self.model.named_buffers()
+        return {uncompiled(name): found[name] for name in self.names if name in found}
 
-    @property
-    def total_batch_size(self) -> int:
-        return int(self.whole.total_batch_size) * self.devices
+    def fingerprint(self) -> object:
+        """Writes through `data` change no version, and sparse ones may miss the sample."""
+        tensors = self.tensors().values()
+        versions = [one._version for one in tensors if isinstance(one, nn.Parameter)]
+        return versions, sample(tensors)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self).get("whole"), name)
+    def state_dict(self) -> dict[str, Any]:
+        self.has_changed = self.has_changed or self.fingerprint() != self.initial
+        # Loading fills the tensors that are listed, and would allocate the others anew.
+        is_listed = self.has_changed or self.state.loading is not None
+        return {"tensors": {k: v.data for k, v in self.tensors().items()} if is_listed else {}}
 
-
-class Listed(list[list[int]]):
-    batch_size: int | None
-
-
-class Padded(Sampled):
-    """Fills an epoch's last batches with its first samples, by Accelerate's own rule."""
-
-    devices = 1
-
-    def list_epoch(self, epoch: int) -> tuple["array[int]", "array[int]"]:
-        indices, starts = super().list_epoch(epoch)
-        devices, sampler, count = self.devices, self.loader.batch_sampler, len(starts) - 1
-        if devices == 1 or not count or getattr(sampler, "drop_last", False):
-            return indices, starts
-        # Only the first and the last batch of each device matter.
-        last = (count - 1) // devices * devices
-        ends = [*range(devices if last else 0), *range(last, count)]
-        tail = []
-        for index in range(devices):
-            listed = Listed(indices[starts[at] : starts[at + 1]].tolist() for at in ends)
-            listed.batch_size = getattr(sampler, "batch_size", None)
-            tail.append([*BatchSamplerShard(listed, devices, index)][-1])
-        del indices[starts[last] :], starts[last + 1 :]
-        starts.extend(starts[last] + size for size in accumulate(map(len, tail)))
-        indices.extend(chain(*tail))
-        return indices, starts
+    def load_state_dict(self, saved: dict[str, Any], /) -> None:
+        own = self.tensors()
+        for name, values in saved["tensors"].items():
+            own[name].data.copy_(values)
+        self.is_stale = self.has_changed and not saved["tensors"]
+        self.has_changed |= bool(saved["tensors"])

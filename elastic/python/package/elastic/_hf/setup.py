@@ -20,7 +20,7 @@ from .._optimizers import members
 from .._patching import patched
 from .._process import derive_seed, device, setting, warn
 from .._sampled import STOCK_ORDER, Sampled, is_indexed, sampler_of
-from .._sharded import find_units
+from .._sharded import MAX_PARAMETERS_WITH_OPTIMIZER, find_units
 from .._streams import Stream
 from . import allowed
 from .arguments import Request
@@ -36,8 +36,6 @@ EXPERIMENT = """
     completion_only_loss assistant_only_loss use_weighting f_divergence_type warmup_ratio
     group_by_length
 """.split()
-# Above this, gathering a sharded optimizer for each `checkpoint-N` would stall the job too long.
-MAX_PARAMETERS_WITH_OPTIMIZER = 10**9
 
 
 class Options(NamedTuple):

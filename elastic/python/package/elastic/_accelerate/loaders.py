@@ -1,0 +1,214 @@
+"""The prepared data loaders. The first has the training data, and others may go along with it."""
+
+import ast
+import sys
+from array import array
+from collections.abc import Callable, Iterator
+from itertools import accumulate, chain
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch
+from accelerate.data_loader import BatchSamplerShard
+
+from .._data import fetch, loading, to_device
+from .._leaving import consumer, is_generator
+from .._process import device
+from .._sampled import Sampled, is_indexed, list_batches
+from .._source import enclosing, place_of
+from .phases import Generators, Iteration, Phase, Purpose
+
+if TYPE_CHECKING:
+    from .iterations import Iterations
+
+# All indices of an epoch, and where each batch starts, followed by their count.
+Listing = tuple["array[int]", "array[int]"]
+
+
+def length_per_device(whole: Any, devices: int) -> int:
+    drops = getattr(whole.batch_sampler, "drop_last", False)
+    return (len(whole) + (0 if drops else devices - 1)) // devices
+
+
+class Loader:
+    """The training data. Its length is that of one device's loader."""
+
+    def __init__(self, whole: Any, devices: int, batches: Callable[[], Iterator[Any]]) -> None:
+        self.whole, self.devices, self.batches = whole, devices, batches
+        self.epoch_of_script: int | None = None
+        # Accelerate's `GradientState` reads these. No gather has padding to drop.
+        self.end_of_dataloader = False
+        self.remainder = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        """The job sets the epoch of the sampler."""
+        self.epoch_of_script = epoch
+
+    def __len__(self) -> int:
+        return length_per_device(self.whole, self.devices)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.batches()
+
+    @property
+    def total_batch_size(self) -> int:
+        return int(self.whole.total_batch_size) * self.devices
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("whole"), name)
+
+
+class Listed(list[list[int]]):
+    batch_size: int | None
+
+
+def pad(listing: Listing, sampler: Any, devices: int) -> Listing:
+    """Fills an epoch's last batches with its first samples, by Accelerate's own rule."""
+    indices, starts = listing
+    count = len(starts) - 1
+    if devices == 1 or not count or getattr(sampler, "drop_last", False):
+        return indices, starts
+    # Only the first and the last batch of each device matter.
+    last = (count - 1) // devices * devices
+    ends = [*range(devices if last else 0), *range(last, count)]
+    tail = []
+    for index in range(devices):
+        listed = Listed(indices[starts[at] : starts[at + 1]].tolist() for at in ends)
+        listed.batch_size = getattr(sampler, "batch_size", None)
+        tail.append([*BatchSamplerShard(listed, devices, index)][-1])
+    del indices[starts[last] :], starts[last + 1 :]
+    starts.extend(starts[last] + size for size in accumulate(map(len, tail)))
+    indices.extend(chain(*tail))
+    return indices, starts
+
+
+class Padded(Sampled):
+    devices = 1
+
+    def list_epoch(self, epoch: int) -> Listing:
+        return pad(super().list_epoch(epoch), self.loader.batch_sampler, self.devices)
+
+
+def is_cycle(frame: FrameType) -> bool:
+    """Whether it is a generator that may start a loader more than once."""
+    if not is_generator(frame):
+        return False
+    function, *around = enclosing(frame.f_code, frame.f_lineno)
+    nodes = ast.walk(function) if isinstance(function, ast.FunctionDef) else ()
+    is_in_body = any(isinstance(one, ast.For) for one in around[:-1])
+    return is_in_body or any(isinstance(node, ast.While) for node in nodes)
+
+
+class OtherLoader:
+    """Any further loader. In evaluation it gives all of its batches.
+
+    In a training iteration it gives the batch that Accelerate would give to that micro-batch. Its
+    position is part of the training state, and its iterators have none of their own.
+    """
+
+    def __init__(self, whole: Any, number: int, devices: int) -> None:
+        self.whole = whole
+        self.number = number
+        self.devices = devices
+        self.iterations: Iterations | None = None
+        # How often the script has started it anew, and each device's batches since then.
+        self.restarts = 0
+        self.drawn = 0
+        self.listing: tuple[object, Listing] | None = None
+        stock = type(whole)
+        self.stock_iter = stock.__iter__
+        own = type(stock.__name__, (stock,), {"__iter__": lambda one: self.iterate(one)})
+        # Accelerate's loaders have a `__class__` property, which names the class that they wrap.
+        vars(object)["__class__"].__set__(whole, own)
+
+    def state_dict(self) -> list[int]:
+        return [self.restarts, self.drawn, self.whole.iteration] if self.is_used() else []
+
+    def load_state_dict(self, saved: list[int], /) -> None:
+        self.restarts, self.drawn, self.whole.iteration = saved or (0, 0, self.whole.iteration)
+
+    def is_used(self) -> bool:
+        return bool(self.restarts or self.drawn)
+
+    def current(self) -> Iteration | None:
+        """The iteration, if the script is about to compute a micro-batch's loss."""
+        iterations = self.iterations
+        is_training = iterations and iterations.phase is Phase.FORWARD and torch.is_grad_enabled()
+        return iterations.iteration if iterations and is_training else None
+
+    def iterate(self, loader: Any) -> Iterator[Any]:
+        iterations, created = self.iterations, self.current()
+        if self.drawn and iterations and iterations.phase in (Phase.BODY, Phase.UPDATE):
+            # Accelerate counts an epoch when the script asks for a batch beyond its end.
+            self.whole.iteration += (self.drawn - 1) // self.length()
+            self.restarts += 1
+            self.drawn = 0
+        # A generator that cycles through it, or the code that catches its end, goes on with it.
+        continues = created is None or self.number in created.ended
+        return self.batches(loader, created, continues or is_cycle(sys._getframe(2)))
+
+    def length(self) -> int:
+        return length_per_device(self.whole, self.devices)
+
+    def batches(self, loader: Any, created: Iteration | None, follows: bool) -> Iterator[Any]:
+        if follows and self.current() and is_indexed(loader) and self.length():
+            assert self.iterations
+            yield from self.training_batches(self.iterations, created)
+            return
+        first = None
+        for count, batch in enumerate(self.stock_iter(loader)):
+            latest = self.iterations and self.iterations.iteration
+            first = latest if count == 0 else first
+            if self.iterations and latest is not first:
+                self.iterations.warn(
+                    f"{place_of(consumer())}: another loader than the training loader is read "
+                    "across iterations, and its position depends on nodes and restarts. Give it a "
+                    "map-style dataset, prepare it before the loop, and take its batch after the "
+                    "training loader's"
+                )
+            yield batch
+
+    def training_batches(
+        self, iterations: "Iterations", created: Iteration | None
+    ) -> Iterator[Any]:
+        given = None
+        while iteration := self.current():
+            draws = iteration.draws[self.number]
+            position = self.drawn + draws * iteration.rounds + iteration.round
+            epoch, index = divmod(position, self.length())
+            is_real = iteration.purpose in (Purpose.TRAIN, Purpose.REACH_UPDATE)
+            if epoch and not index and is_real and created is not iteration:
+                iteration.ended.add(self.number)
+                return
+            if draws and not draws % self.length() and given is iteration:
+                # The script has read all of it in one iteration.
+                return
+            given = iteration
+            if draws and iteration.rounds > 1:
+                iterations.warn(
+                    f"{place_of(consumer())}: an iteration takes several batches of another "
+                    "loader, so a step has Accelerate's batches in another order"
+                )
+            iteration.draws[self.number] += 1
+            yield self.load(epoch, index * self.devices + iteration.device)
+        raise RuntimeError(
+            f"{place_of(consumer())}: one iterator gives batches both for training and outside of "
+            "it. Use another iterator for evaluation"
+        )
+
+    @loading()
+    def load(self, epoch: int, index: int) -> Any:
+        whole = self.whole
+        key = (self.restarts, whole.iteration, epoch)
+        if self.listing is None or self.listing[0] != key:
+            # Ranks get here in different micro-batches, whose random numbers must not depend on it.
+            generators, first_epoch = Generators.save(), whole.iteration
+            whole.set_epoch(first_epoch + epoch)
+            listing = list_batches(whole, "loader", self.number, *key)
+            self.listing = key, pad(listing, whole.batch_sampler, self.devices)
+            whole.iteration = first_epoch
+            generators.restore()
+        indices, starts = self.listing[1]
+        samples = indices[starts[index] : starts[index + 1]].tolist()
+        batch = whole.collate_fn(fetch(whole.dataset, samples))
+        return batch if whole.device is None else to_device(batch, device())

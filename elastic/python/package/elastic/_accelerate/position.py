@@ -1,0 +1,80 @@
+"""Where the script's loop is, as part of the training state."""
+
+from contextlib import suppress
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+from .._wire import decode, encode
+from .counters import NUMBERS, Counters, Key
+from .loaders import Padded
+
+if TYPE_CHECKING:
+    from .accelerator import Accelerator
+
+
+class Ending(Enum):
+    """What has ended a step's update. The step's body begins there."""
+
+    STEP = "optimizer.step()"
+    CALL = "a call that needs the other ranks"
+    LEAVING = "the end of the iteration"
+
+
+class Position:
+    def __init__(self, accelerator: "Accelerator", data: Padded) -> None:
+        self.accelerator = accelerator
+        self.data = data
+        self.counters = Counters()
+        self.loaders = list(accelerator._other_loaders)
+        self.trackers = encode_call(accelerator._tracker_arguments)
+        # The last epoch whose start the script has run. Older jobs did not store it.
+        self.epoch: int | None = None
+        # The epoch and the number of the last batch that the script took only to look at it.
+        self.last_look: list[int] = []
+        # Of the last step: the loss of the first device's last micro-batch.
+        self.loss = 0.0
+        self.ending = Ending.STEP
+        # The script's numbers at the start of the iteration that ended that step.
+        self.before_step: dict[Key, Any] = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        counters = self.counters.state_dict()
+        before = {key: value for key, value in self.before_step.items() if key in counters}
+        plain = {key: value for key, value in before.items() if type(value) in NUMBERS}
+        return {
+            "skipped": self.data.skipped,
+            "loss": self.loss,
+            "trackers": self.trackers,
+            "epoch": self.epoch,
+            "last_look": self.last_look,
+            "ending": self.ending.name,
+            "counters": encode(counters),
+            "before_step": encode(plain),
+            "loaders": {one.number: one.state_dict() for one in self.loaders},
+        }
+
+    def load_state_dict(self, state: dict[str, Any], /) -> None:
+        self.data.skipped = state["skipped"]
+        self.loss = state["loss"]
+        self.epoch = state.get("epoch")
+        self.last_look = state.get("last_look", [])
+        self.ending = Ending[state.get("ending", Ending.STEP.name)]
+        self.counters.load_state_dict(decode(state["counters"]) if "counters" in state else {})
+        self.before_step = decode(state["before_step"]) if "before_step" in state else {}
+        for loader in self.loaders:
+            loader.load_state_dict(state.get("loaders", {}).get(loader.number, []))
+        # A script may call `init_trackers` only in a process that starts as the main one.
+        if state.get("trackers") and not self.accelerator._tracker_arguments:
+            self.trackers = state["trackers"]
+            self.accelerator._tracker_arguments = decode(self.trackers)
+
+
+def encode_call(call: Any) -> bytes | None:
+    """The arguments of `init_trackers`, without its `config` if that is not plain data."""
+    if call:
+        arguments, options = call
+        bare = {name: value for name, value in options.items() if name != "config"}
+        for attempt in (call, ((*arguments[:1], None, *arguments[2:])[: len(arguments)], bare)):
+            with suppress(TypeError):
+                return encode(attempt)
+    return None

@@ -1,0 +1,196 @@
+"""Undoes what an iteration has done to the training state, unless it ends a step.
+
+Each rank makes another number of iterations, so only the one that all make may leave a trace.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from traceback import walk_stack
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from .._absent import storage_id, unguarded
+from .._isolation import restore
+from .._script import Script
+from .._sharded import Sharded
+from .._source import is_library, place_of
+from .._state import LOOP, Snapshot, Stateful, map_leaves
+from .._tensors import NUMBERS, sample, tensors_in
+from .checks import settings_of
+from .parts import POSITION, SMALL_STATE, Companion
+
+# The tensors of one object whose values are compared after each iteration.
+COMPARED = 32
+
+
+class DroppingWrites(TorchDispatchMode):
+    """Skips the operations that would change some tensors, which are too large to copy."""
+
+    def __init__(self, names: dict[int, str]) -> None:
+        """`names` says, for each storage, what it belongs to."""
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.names = names
+        # The place of the first write to each.
+        self.places: dict[str, str] = {}
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        """Otherwise a compiled function that is called once in this mode stays eager for good."""
+        return True
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        schema = func._schema
+        if schema.is_mutable:
+            given = dict(zip((one.name for one in schema.arguments), args, strict=False)) | kwargs
+            written = [given.get(one.name) for one in schema.arguments if one.is_write]
+            with unguarded():
+                storages = self.names.keys() & set(map(storage_id, tensors_in(written)))
+            if storages:
+                frames = (frame for frame, _ in walk_stack(sys._getframe()))
+                caller = next((frame for frame in frames if not is_library(frame)), None)
+                self.places.setdefault(self.names[min(storages)], caller and place_of(caller) or "")
+                results = written[: len(schema.returns)]
+                return tuple(results) if len(results) > 1 else next(iter(results), None)
+        return func(*args, **kwargs)
+
+
+class Summary(NamedTuple):
+    """Of a state dict."""
+
+    values: tuple[str, bytes]
+    storages: list[int]
+
+    @classmethod
+    def of(cls, tree: Any) -> "Summary":
+        tensors = list(tensors_in(tree))
+        return cls((repr(outline(tree)), sample_of(tensors)), list(map(storage_id, tensors)))
+
+
+def outline(value: Any) -> Any:
+    """Without its tensors, and with only the length and the ends of a long history."""
+    if isinstance(value, dict):
+        return {key: outline(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        ends = [*value[:COMPARED], *value[COMPARED:][-COMPARED:]]
+        numbers = hash(tuple(value)) if NUMBERS.issuperset(map(type, value)) else None
+        return len(value), numbers, list(map(outline, ends))
+    return None if isinstance(value, Tensor) else value
+
+
+def sample_of(tensors: list[Tensor]) -> bytes:
+    return sample(tensors[:: len(tensors) // COMPARED + 1])
+
+
+class Parameters:
+    """The tensors of a model, which the script may change in place or by assigning to `data`."""
+
+    def __init__(self, name: str, tensors: list[Tensor], may_copy: bool) -> None:
+        self.name = name
+        self.tensors = tensors
+        self.data = [tensor.data for tensor in tensors]
+        self.sample = sample_of(self.data)
+        is_small = may_copy and sum(tensor.nbytes for tensor in tensors) <= SMALL_STATE
+        self.copies = [data.clone() for data in self.data] if is_small else None
+
+    def undo(self) -> tuple[bool, bool]:
+        """Returns whether they had changed, and whether they still have."""
+        has_changed = False
+        for tensor, data in zip(self.tensors, self.data, strict=True):
+            is_moved = (tensor.device, tensor.dtype) != (data.device, data.dtype)
+            if storage_id(tensor) != storage_id(data) and not is_moved:
+                tensor.data = data
+                has_changed = True
+        is_written = sample_of(self.data) != self.sample
+        if is_written and self.copies:
+            torch._foreach_copy_(self.data, self.copies)
+        return has_changed or is_written, is_written and not self.copies
+
+
+class Rewind:
+    def __init__(self, script: Script) -> None:
+        self.state = script.state
+        self.weights: list[Tensor] = (
+            [] if isinstance(script, Sharded) else list(script.model.parameters())
+        )
+        others = {"", "optimizer", LOOP, POSITION}
+        parts = {key: part for key, part in self.state.parts.items() if key not in others}
+        self.companions = [part for part in parts.values() if isinstance(part, Companion)]
+        self.parts = {key: part for key, part in parts.items() if not isinstance(part, Companion)}
+
+    def mark(self) -> Snapshot:
+        """`undo` returns to the current state."""
+        self.snapshot = self.state.snapshot()
+        size = sum(tensor.nbytes for tensor in tensors_in(self.snapshot.trees))
+        self.has_copies = 0 < size <= SMALL_STATE
+        self.summaries = {key: Summary.of(self.snapshot.trees[key]) for key in self.parts}
+        if self.has_copies:
+            self.snapshot = self.state.snapshot(copies=True)
+        self.settings = settings_of(self.state.optimizer)
+        # A stop may save the weights before an iteration is undone, so copies would not help.
+        self.models = [Parameters("the weights", self.weights, may_copy=False)]
+        for companion in self.companions:
+            tensors = list(companion.tensors().values())
+            self.models.append(Parameters(name_of(companion), tensors, may_copy=True))
+        # A script may also replace a buffer.
+        self.tables = [
+            (name_of(companion), module._buffers, dict(module._buffers))
+            for companion in self.companions
+            for module in companion.model.modules()
+            if module._buffers
+        ]
+        self.storages = {storage_id(data): one.name for one in self.models for data in one.data}
+        moments = tensors_in(list(self.state.optimizer.state.values()))
+        self.storages |= dict.fromkeys(map(storage_id, moments), "the optimizer's state")
+        return self.snapshot._replace(versions=[])
+
+    @contextmanager
+    def dropping_writes(self) -> Iterator[DroppingWrites]:
+        names = dict(self.storages)
+        for key, part in self.parts.items():
+            names |= dict.fromkeys(self.summaries[key].storages, name_of(part))
+        names.pop(0, None)
+        # A compiled kernel writes without the dispatcher. Older versions of torch have no stances.
+        set_stance = getattr(torch.compiler, "set_stance", nullcontext)
+        with set_stance("force_eager"), DroppingWrites(names) as mode:
+            yield mode
+
+    def undo(self) -> tuple[list[str], list[str]]:
+        """Returns what had changed, and what of that could not be restored."""
+        changed: list[str] = []
+        lost: list[str] = []
+        for name, buffers, saved_buffers in self.tables:
+            changed += [name] if restore([buffers], [saved_buffers]) else []
+        for model in self.models:
+            has_changed, is_lost = model.undo()
+            changed += [model.name] if has_changed else []
+            lost += [model.name] if is_lost else []
+        optimizer = self.state.optimizer
+        if settings_of(optimizer) != self.settings:
+            changed.append("the learning rate or another setting of the optimizer")
+            for group, saved in zip(optimizer.param_groups, self.snapshot.groups, strict=False):
+                group.update(map_leaves(saved, "", clone))
+        for key, part in self.parts.items():
+            before, now = self.summaries[key], Summary.of(part.state_dict())
+            if now == before:
+                continue
+            changed += [name_of(part)] if now.values != before.values else []
+            # The object may keep what it is given, and change that.
+            convert = clone if self.has_copies else lambda _, leaf: leaf
+            part.load_state_dict(map_leaves(self.snapshot.trees[key], "", convert))
+            self.summaries[key] = Summary.of(part.state_dict())
+            lost += [name_of(part)] if self.summaries[key].values != before.values else []
+        return changed, lost
+
+
+def clone(_: str, leaf: Any) -> Any:
+    return leaf.clone() if isinstance(leaf, Tensor) else leaf
+
+
+def name_of(part: Stateful) -> str:
+    inner = getattr(part, "scheduler", part.model if isinstance(part, Companion) else part)
+    return f"a {type(inner).__name__}"
