@@ -46,32 +46,37 @@ pub(crate) fn set_operations(operations: Py<PyAny>) {
     *OPERATIONS.lock().unwrap_or_else(PoisonError::into_inner) = Some(operations);
 }
 
-fn call<R>(name: &str, arguments: impl for<'py> PyCallArgs<'py>) -> Result<R>
-where
-    R: for<'py> FromPyObjectOwned<'py>,
-{
-    Python::attach(|py| {
-        let operations = OPERATIONS
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()
-            .map(|all| all.bind(py).clone());
-        let operations =
-            operations.ok_or_else(|| Error::device("the script has not called fit"))?;
-        let result = operations.call_method1(name, arguments);
-        let result = result.and_then(|value| value.extract::<R>().map_err(Into::<PyErr>::into));
-        result.map_err(Error::device)
-    })
-}
+/// Python's `_blocks` module.
+pub(crate) struct Blocks;
 
-/// Calls a function of `_blocks` that returns `None`.
-pub(crate) fn run(name: &str, arguments: impl for<'py> PyCallArgs<'py>) -> Result<()> {
-    call::<Option<bool>>(name, arguments).map(drop)
+impl Blocks {
+    /// Only [`crate::calls`] uses it.
+    pub(crate) fn call<R>(
+        &self,
+        ((), name): ((), &str),
+        arguments: impl for<'py> PyCallArgs<'py>,
+    ) -> Result<R>
+    where
+        R: for<'py> FromPyObjectOwned<'py>,
+    {
+        Python::attach(|py| {
+            let operations = OPERATIONS
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .as_ref()
+                .map(|all| all.bind(py).clone());
+            let operations =
+                operations.ok_or_else(|| Error::device("the script has not called fit"))?;
+            let result = operations.call_method1(name, arguments);
+            let result = result.and_then(|value| value.extract::<R>().map_err(Into::<PyErr>::into));
+            result.map_err(Error::device)
+        })
+    }
 }
 
 /// Waits for all kernels that are queued on `device`.
 pub(crate) fn synchronize(device: Device) -> Result<()> {
-    device.map_or(Ok(()), |gpu| run("synchronize", (gpu,)))
+    device.map_or(Ok(()), |gpu| Blocks.synchronize(gpu))
 }
 
 /// Gives collectives their scratch memory from PyTorch's cache, so that a GPU has one pool.
@@ -136,14 +141,14 @@ impl Buffer for Block {
         if length == 0 {
             return Ok(Self { owner: None, base: 0, offset: 0, length, kind, device });
         }
-        Ok(call::<Memory>("empty", (length * kind.size(), device))?.block(kind))
+        Ok(Blocks.empty(length * kind.size(), device)?.block(kind))
     }
 
     fn concat(parts: &[Self], kind: Dtype, device: Device) -> Result<Self> {
         let all = Self::empty(parts.iter().map(Self::len).sum(), kind, device)?;
         if !all.is_empty() {
             let parts: Vec<_> = parts.iter().filter(|part| !part.is_empty()).cloned().collect();
-            run("concat", (all.clone(), parts))?;
+            Blocks.concat(all.clone(), parts)?;
         }
         Ok(all)
     }
@@ -161,7 +166,7 @@ impl Buffer for Block {
 
     fn release_cached_memory(device: Device) -> Result<()> {
         // Taking the GIL frees the blocks that were dropped without it.
-        run("release", (device,))?;
+        Blocks.release(device)?;
         #[cfg(target_env = "gnu")]
         // SAFETY: it has no preconditions.
         unsafe {
@@ -171,7 +176,7 @@ impl Buffer for Block {
     }
 
     fn word_sums(parts: &[Self]) -> Result<Vec<i64>> {
-        if parts.is_empty() { Ok(Vec::new()) } else { call("word_sums", (parts.to_vec(),)) }
+        if parts.is_empty() { Ok(Vec::new()) } else { Blocks.word_sums(parts.to_vec()) }
     }
 
     fn len(&self) -> usize {
@@ -194,7 +199,7 @@ impl Buffer for Block {
 
     fn zeroed(self) -> Result<Self> {
         if !self.is_empty() {
-            run("zero", (self.clone(),))?;
+            Blocks.zero(self.clone())?;
         }
         Ok(self)
     }
@@ -208,11 +213,12 @@ impl Buffer for Block {
         if self.is_empty() {
             return Ok(());
         }
-        run(if adds { "add" } else { "copy" }, (self.clone(), other.clone()))
+        let operation = if adds { Blocks::add } else { Blocks::copy };
+        operation(&Blocks, self.clone(), other.clone())
     }
 
     fn pair_sums(&self) -> Result<Self> {
-        Ok(call::<Memory>("pair_sums", (self.clone(),))?.block(self.kind))
+        Ok(Blocks.pair_sums(self.clone())?.block(self.kind))
     }
 
     fn view(&self) -> Result<View<'_>, collective::Error> {

@@ -20,6 +20,7 @@ use transport::collective::Communicator;
 use crate::{
     exceptions::Task,
     replica::Raised,
+    strategy::Strategy,
     trainer::{Result, ScriptTrainer, failed, restart},
 };
 
@@ -44,7 +45,7 @@ enum Request {
     /// It can go on, given a mesh.
     Continue,
     Gather,
-    /// These tensors of a sharded model: see [`ScriptTrainer::export_tensors`].
+    /// These tensors of a sharded model: see [`Strategy::export_tensors`].
     Export(Vec<(usize, usize)>),
     /// The script has left its loop for good.
     Raised(Raised),
@@ -52,7 +53,7 @@ enum Request {
 
 /// Python's `Pause`.
 #[derive(FromPyObject)]
-struct Pause {
+pub(crate) struct Pause {
     ended: bool,
     value: Option<PyBackedBytes>,
     tensors: Option<Vec<(usize, usize)>>,
@@ -167,7 +168,7 @@ impl Body {
     }
 }
 
-impl ScriptTrainer {
+impl<S: Strategy> ScriptTrainer<S> {
     /// Returns when this step's body has ended everywhere. Every rank calls it.
     pub(crate) fn run_body(
         &mut self,
@@ -237,7 +238,7 @@ impl ScriptTrainer {
                 self.run_together(ranks.contains(&rank).then_some(Task::Body { index }), deadline)?;
             }
             Action::Export(to, tensors) => {
-                self.export_tensors(&tensors, to, mesh, deadline)??;
+                self.strategy.export_tensors(&self.replica, &tensors, to, mesh, deadline)??;
                 if rank == to {
                     self.body.request = Some(Request::Continue);
                 }
@@ -273,7 +274,7 @@ impl ScriptTrainer {
     }
 
     fn deliver(&mut self, values: Vec<u8>) -> Result<()> {
-        self.replica.run("loop_deliver", (values.clone(),))?;
+        self.replica.deliver(values.clone())?;
         let body = &mut self.body;
         (body.gathered, body.gathers) = (values, body.gathers + 1);
         (body.request, body.value) = (Some(Request::Continue), Vec::new());
@@ -285,14 +286,14 @@ impl ScriptTrainer {
         let mut progress = self.progress();
         let (is_due, loaded) =
             (progress.body != Stage::Done, std::mem::take(&mut self.body.loaded));
-        let batches = [progress.samples, self.cursor()].map(|at| at / self.global_batch());
+        let batches = (progress.samples / self.global_batch(), self.cursor() / self.global_batch());
         let is_last = progress.stop.is_some() || progress.step.0 >= self.config.training.steps;
-        let turn = (index, is_due, loaded, batches, is_last, progress.validated.is_some());
-        if !self.replica.call::<bool>("loop_resume", turn)? {
+        let is_validated = progress.validated.is_some();
+        if !self.replica.resume(index, is_due, loaded, batches, is_last, is_validated)? {
             return if is_due { restart("the script has left its loop") } else { Ok(()) };
         }
         (self.body.ran, self.modified) = (self.body.ran || is_due, true);
-        let pause: Pause = self.replica.hand_over("loop_pause", Some(self.patience()))?;
+        let pause = self.replica.hand_over(Some(self.patience())).pause()?;
         progress.body = if pause.ended || !is_due { Stage::Done } else { Stage::Due };
         if pause.ended {
             progress.save |= pause.save;
@@ -303,7 +304,7 @@ impl ScriptTrainer {
             Pause { raised: Some(raised), .. } => {
                 let (node, step, text) = (&self.node, progress.step, &raised.traceback);
                 let text = format!("Exception on node {node} after step {step}:\n{text}");
-                self.replica.run("show", (text,))?;
+                self.replica.show(text)?;
                 Some(Request::Raised(raised))
             }
             Pause { tensors: Some(tensors), .. } => Some(Request::Export(tensors)),
@@ -328,8 +329,8 @@ impl ScriptTrainer {
     /// Prepares for another state. Only a loop of our own can leave its body halfway.
     pub(crate) fn abandon_body(&mut self) -> Result<()> {
         if self.body.request.is_some() {
-            let has_left = self.replica.call("loop_abandon", ())?
-                && self.replica.hand_over::<Pause>("loop_pause", Some(self.patience()))?.ended;
+            let has_left = self.replica.abandon()?
+                && self.replica.hand_over(Some(self.patience())).pause()?.ended;
             if !has_left {
                 restart("its state is replaced while the script is in its loop body");
             }

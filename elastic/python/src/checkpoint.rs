@@ -7,7 +7,7 @@ use dcp::{Checkpoint, Dtype, Region, Value};
 use job::Step;
 use shards::{
     Buffer, Checked,
-    save::{self, PendingSnapshot, Piece},
+    save::{self, Piece},
 };
 use trajectory::{LossChain, spikes::LossMonitor};
 
@@ -16,7 +16,7 @@ use crate::{
     body::Stage,
     control::Stop,
     replica::Entry,
-    sharded::Shards,
+    strategy::Strategy,
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
@@ -35,31 +35,21 @@ const BODY_DUE: &str = "loop_body_due";
 /// When an integrity check last passed, if that was before the saved step (SDC-1).
 const CHECKED_STEP: &str = "checked_step";
 
-/// A snapshot whose download the checkpoint writer waits for.
-struct Downloading(PendingSnapshot);
-
-impl Snapshot for Downloading {
-    fn write(self: Box<Self>, stage: &Path, rank: u32) -> Result<dcp::ShardIndex, String> {
-        let snapshot = self.0.wait().map_err(|error| error.to_string())?;
-        snapshot.write(stage, rank).map_err(|error| error.to_string())
-    }
-}
-
 pub(crate) fn stored_dtype(name: &str, dtype: &str) -> Result<Dtype> {
     Dtype::from_torch_name(dtype)
         .ok_or_else(|| fatal(format!("{name}: checkpoints cannot hold torch.{dtype}")))
 }
 
-impl ScriptTrainer {
+impl<S: Strategy> ScriptTrainer<S> {
     /// Copies this rank's share of the tensors to host memory.
     pub(crate) fn stage_checkpoint(&mut self) -> Result<Box<dyn Snapshot>> {
         let Progress { step, samples, non_finite, tokens, loss, loss_chain, .. } = self.progress();
         let Progress { validated, stop, body, .. } = self.progress();
         self.progress.iter_mut().for_each(|progress| progress.save = false);
         if self.rank == 0 {
-            self.replica.run("before_save", ())?;
+            self.replica.before_save()?;
         }
-        let (skeleton, mut entries): (Vec<u8>, Vec<Entry>) = self.replica.call("list_state", ())?;
+        let (skeleton, mut entries): (Vec<u8>, Vec<Entry>) = self.replica.list_state()?;
         let mut loads = vec![0; self.shares.ranks()];
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.nbytes));
         entries.retain(|entry| {
@@ -68,19 +58,13 @@ impl ScriptTrainer {
             writer == self.rank
         });
         let mut pieces = Vec::new();
-        for (Entry { name, dtype, shape, .. }, mut source) in
+        for (Entry { name, dtype, shape, .. }, source) in
             entries.iter().zip(self.replica.open(&entries)?)
         {
-            if self.shards.is_some() {
-                // The next forward pass may change a buffer, while the shards are still downloading.
-                source = source.to_device(Block::HOST).map_err(failed)?;
-            }
             let dtype = stored_dtype(name, dtype)?;
             pieces.push(Piece::new(name, dtype, shape.clone(), Region::whole(shape), source));
         }
-        if let Some(shards) = &mut self.shards {
-            pieces.extend(shards.pieces()?);
-        }
+        let pieces = self.strategy.checkpoint_pieces(pieces)?;
         self.checked.note_save(Some(step));
         let trusted = self.checked.trusted;
         let mut objects = Vec::new();
@@ -114,15 +98,11 @@ impl ScriptTrainer {
             Ok(())
         });
         let (pending, download) = staged.map_err(failed)?;
-        let Some(shards) = &mut self.shards else {
-            return Ok(Box::new(pending.wait().map_err(failed)?));
-        };
-        shards.store.hold(download);
-        Ok(Box::new(Downloading(pending)))
+        self.strategy.snapshot(pending, download)
     }
 
     pub(crate) fn read_checkpoint(&mut self, path: &Path) -> Result<Step> {
-        let needs = self.shards.as_ref().map(Shards::needs).unwrap_or_default();
+        let needs = self.strategy.needs();
         let checkpoint =
             Checkpoint::open_part(path, &|fqn, saved| needs.meets(fqn, saved)).map_err(classify)?;
         let values = KEYS.iter().map(|key| checkpoint.object(&format!("train_state.{key}")));
@@ -155,11 +135,7 @@ impl ScriptTrainer {
         let trusted = optional(CHECKED_STEP)?.and_then(count).map_or(progress.step, Step);
         self.abandon_body()?;
         let abort = self.replica.abort_poll();
-        if let Some(shards) = &mut self.shards {
-            (self.progress, self.modified) = (None, true);
-            self.replica.run("forget_sources", ())?;
-            shards.load((&checkpoint, path), progress.step, &abort)?;
-        }
+        S::load(self, &checkpoint, path, progress.step)?;
         self.replace_state(progress, skeleton, |entries, blocks| {
             for (entry, mut block) in entries.iter().zip(blocks) {
                 if abort() {

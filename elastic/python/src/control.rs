@@ -21,6 +21,7 @@ use transport::collective::Communicator;
 use crate::{
     exceptions::Task,
     replica::{POLL, Raised, Replica},
+    strategy::Strategy,
     trainer::{Result, ScriptTrainer, fatal},
 };
 
@@ -49,7 +50,7 @@ pub(crate) struct Control {
 
 impl Control {
     pub(crate) fn new(replica: &Replica) -> Result<Self, Raised> {
-        let has_callbacks = replica.call::<Option<bool>>("has_callbacks", ())? == Some(true);
+        let has_callbacks = replica.has_callbacks()?;
         Ok(Self { has_callbacks, stopping: false, ended: None, checkpoint_folder: None })
     }
 }
@@ -63,7 +64,7 @@ fn gather<T: Serialize + DeserializeOwned>(
     all.iter().map(|bytes| codec::decode(bytes).map_err(fatal)).collect()
 }
 
-impl ScriptTrainer {
+impl<S: Strategy> ScriptTrainer<S> {
     /// Whether `fit` computes a validation loss. A script's own loop only reports one.
     pub(crate) fn validates(&self) -> bool {
         self.config.validation.enable && !self.body.exists
@@ -74,7 +75,7 @@ impl ScriptTrainer {
         if !self.control.has_callbacks {
             return;
         }
-        let exits: Option<bool> = self.replica.call("take_stop", ()).unwrap_or_default();
+        let exits: Option<bool> = self.replica.take_stop().unwrap_or_default();
         if let Some(progress) = &mut self.progress {
             let asked = exits.map(|exits| if exits { Stop::Exit } else { Stop::Return });
             progress.stop = progress.stop.max(asked);
@@ -125,7 +126,7 @@ impl ScriptTrainer {
             return Ok(loss);
         };
         let step = own.step.0;
-        let result = self.replica.run("after_validation", (step, loss));
+        let result = self.replica.after_validation(step, loss);
         self.progress = self.note(Task::Update { step }, result).map(|()| own);
         self.progress.iter_mut().for_each(|progress| progress.validated = Some(loss));
         if self.rank == 0 {
@@ -174,7 +175,7 @@ impl ScriptTrainer {
         let mut all = gather(&(self.body.runs(), report), mesh, deadline)?;
         let main = (0..all.len()).rev().max_by_key(|rank| all[*rank].0).unwrap_or(0);
         let (_, report) = all.swap_remove(0);
-        self.export(main, mesh, deadline)?;
+        S::export(self, main, mesh, deadline)?;
         if self.rank == main {
             self.attempt(Task::OnEnd);
             // It may have changed the model, for example by merging adapters.
@@ -183,7 +184,7 @@ impl ScriptTrainer {
         self.settle(mesh, deadline)?;
         if self.rank == main && self.control.checkpoint_folder.is_some() {
             // It may take as long as it would under plain Python.
-            if let Some(why) = self.replica.hand_over::<Option<String>>("failure", None)? {
+            if let Some(why) = self.replica.hand_over(None).failure()? {
                 self.await_commit(report.step);
                 let why = format!("{SCRIPT_FAILED} after fit, on node {}: {why}", self.node);
                 return Err(self.fail_job(FailureKind::Script, why));

@@ -9,6 +9,7 @@ use transport::collective::Communicator;
 
 use crate::{
     exceptions::Task,
+    strategy::Strategy,
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
@@ -18,8 +19,8 @@ const POSITIONS_LIMIT: usize = 16 << 20;
 /// A stream's number, and its count of samples, whether it has ended, and its source's state.
 type Position = (u32, (u64, bool, Vec<u8>));
 
-/// The default is one endless run of shuffled epochs.
-#[derive(Default, pyo3::FromPyObject)]
+/// Python's `Order`.
+#[derive(pyo3::FromPyObject)]
 pub(crate) struct Order {
     /// Replaces `training.seed`.
     seed: Option<u64>,
@@ -34,7 +35,7 @@ pub(crate) struct Order {
     has_sampler: bool,
 }
 
-impl ScriptTrainer {
+impl<S: Strategy> ScriptTrainer<S> {
     pub(crate) fn global_batch(&self) -> u64 {
         u64::from(self.shares.total()) * u64::from(self.config.training.local_batch_size)
     }
@@ -63,7 +64,7 @@ impl ScriptTrainer {
     fn samples_after(&self, steps: u64, micro_batch: u32) -> Result<Vec<u64>> {
         if self.order.has_sampler {
             let batch = self.cursor() / self.global_batch();
-            return Ok(self.replica.call("sample", (batch, steps, micro_batch))?);
+            return Ok(self.replica.sample(batch, steps, micro_batch)?);
         }
         let (size, n) = (u64::from(self.config.training.local_batch_size), self.sizes.samples);
         let offset = steps * self.global_batch() + u64::from(micro_batch) * size;
@@ -81,16 +82,9 @@ impl ScriptTrainer {
         Ok(positions.filter(|at| at % length < n).map(sample).collect())
     }
 
-    fn own_micro_batches(&self) -> Vec<u32> {
-        match &self.shards {
-            Some(shards) => shards.micro_batches(),
-            None => self.shares.of(self.rank).collect(),
-        }
-    }
-
     /// Tells the loader workers this rank's micro-batches, of the next step and some after it.
     pub(crate) fn prefetch(&self) -> Result<()> {
-        let own = self.own_micro_batches();
+        let own = S::micro_batches(self);
         if self.order.ahead == 0 || own.is_empty() || self.failed.is_some() {
             return Ok(());
         }
@@ -101,7 +95,7 @@ impl ScriptTrainer {
         let upcoming: Vec<_> = upcoming
             .map(|(later, index)| Ok((next + later, index, self.samples_after(later, index)?)))
             .collect::<Result<_>>()?;
-        Ok(self.replica.run("prefetch", (upcoming,))?)
+        Ok(self.replica.prefetch(upcoming)?)
     }
 
     /// Tells a loss that scales itself how many items each micro-batch of the next step has.
@@ -110,17 +104,19 @@ impl ScriptTrainer {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
+        if !self.accumulates {
+            return Ok(());
+        }
         self.prefetch()?;
         let (step, mut own) = (self.progress().step.next().0, Vec::new());
-        for index in self.own_micro_batches() {
+        for index in S::micro_batches(self) {
             own.extend(self.attempt(Task::Count { step, index, samples: self.samples(index)? }));
         }
         let all = all_gather(mesh, &self.failed.is_none().then_some(own), deadline);
         let Some(all) = all.map_err(failed)?.into_iter().collect::<Option<Vec<_>>>() else {
             return self.settle(mesh, deadline);
         };
-        let scaling: Option<_> = self.replica.call("stage_counts", (all.concat(),))?;
-        self.scaling = scaling.unwrap_or_default();
+        self.scaling = self.replica.stage_counts(all.concat())?;
         Ok(())
     }
 
@@ -130,9 +126,9 @@ impl ScriptTrainer {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        let own: Vec<u8> = self.replica.call("take_metrics", ())?;
+        let own: Vec<u8> = self.replica.take_metrics()?;
         let all = mesh.all_gather_bytes(&own, POSITIONS_LIMIT, deadline)?;
-        Ok(self.replica.run("stage_metrics", (all,))?)
+        Ok(self.replica.stage_metrics(all)?)
     }
 
     /// Every rank learns where this step leaves each stream. Applying the step commits that.
@@ -144,12 +140,11 @@ impl ScriptTrainer {
         if !self.order.is_stream {
             return Ok(());
         }
-        let own: Vec<Position> =
-            self.replica.call("stream_positions", (self.own_micro_batches(),))?;
+        let own: Vec<Position> = self.replica.stream_positions(S::micro_batches(self))?;
         let mut all = Vec::new();
         for bytes in mesh.all_gather_bytes(&codec::encode(&own), POSITIONS_LIMIT, deadline)? {
             all.extend(codec::decode::<Vec<Position>>(&bytes).map_err(fatal)?);
         }
-        Ok(self.replica.run("stage_positions", (all,))?)
+        Ok(self.replica.stage_positions(all)?)
     }
 }

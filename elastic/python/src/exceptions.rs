@@ -14,6 +14,7 @@ use transport::collective::{Communicator, GpuFault};
 
 use crate::{
     replica::Raised,
+    strategy::Strategy,
     trainer::{Result, ScriptTrainer, fatal, restart},
 };
 
@@ -70,29 +71,41 @@ pub(crate) struct Failed {
     raised: Raised,
 }
 
-impl ScriptTrainer {
+impl<S: Strategy> ScriptTrainer<S> {
     /// Runs a task unless one has failed. Returns its loss and weight, if it has them.
     pub(crate) fn attempt(&mut self, task: Task) -> Option<(f64, u64)> {
         let result = match task.clone() {
             _ if self.failed.is_some() => return None,
             Task::Backward { step, index, samples, merges } => {
-                self.replica.call("backward", (step, index, samples, merges))
+                self.replica.backward(step, index, samples, merges).map(Some)
             }
-            Task::Evaluate { samples } => self.replica.call("evaluate", (samples,)),
+            Task::Evaluate { samples } => self.replica.evaluate(samples).map(Some),
             Task::Count { step, index, samples } => {
-                self.replica.call("count", (step, index, samples))
+                self.replica.count(step, index, samples).map(Some)
             }
             Task::Body { index } => self.resume_body(index).map(|()| None),
-            Task::Trial => self.replica.call("checksum", ()),
+            Task::Trial => self.replica.checksum(),
             // Every rank has run it already.
             Task::Update { .. } => Ok(None),
             Task::OnStep { step, loss, grad_norm, lr, counts } => {
-                self.replica.call("on_step", (step, loss, grad_norm, lr, counts))
+                self.replica.on_step(step, loss, grad_norm, lr, counts).map(|()| None)
             }
-            Task::OnValidation { step, loss } => self.replica.call("on_validation", (step, loss)),
-            Task::OnEnd => self.replica.call("on_end", (self.end(),)),
+            Task::OnValidation { step, loss } => {
+                self.replica.on_validation(step, loss).map(|()| None)
+            }
+            Task::OnEnd => self.replica.on_end(self.end()).map(|()| None),
         };
         self.note(task, result)?
+    }
+
+    /// Runs the model for a task whose gradient is not kept. Every rank calls it, also without a
+    /// task.
+    pub(crate) fn run_together(
+        &mut self,
+        task: Option<Task>,
+        deadline: Instant,
+    ) -> Result<Option<(f64, u64)>> {
+        S::run_together(self, deadline, |trainer| task.and_then(|task| trainer.attempt(task)))
     }
 
     pub(crate) fn note<T>(&mut self, task: Task, result: Result<T, Raised>) -> Option<T> {
@@ -129,7 +142,7 @@ impl ScriptTrainer {
                 *merges = 0;
             }
             if self.failed.is_none() {
-                self.replica.run("release", ())?;
+                self.replica.release()?;
             }
         }
         let own = (self.rank == second).then(|| task.clone());
@@ -140,7 +153,7 @@ impl ScriptTrainer {
             Task::Body { .. } => return Err(raised.into()),
             _ => {
                 if matches!(task, Task::OnEnd) {
-                    self.export(second, mesh, deadline)?;
+                    S::export(self, second, mesh, deadline)?;
                 }
                 own.and_then(|task| self.attempt(task));
             }
@@ -168,7 +181,7 @@ impl ScriptTrainer {
     fn show_exception(&self) -> Result<()> {
         if let Some(Failed { task, raised }) = &self.failed {
             let text = format!("Exception on node {} {task}:\n{}", self.node, raised.traceback);
-            self.replica.run("show", (text,))?;
+            self.replica.show(text)?;
         }
         Ok(())
     }

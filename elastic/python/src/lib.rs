@@ -5,6 +5,7 @@
 
 mod block;
 mod body;
+mod calls;
 mod checkpoint;
 mod control;
 mod data;
@@ -12,10 +13,13 @@ mod examples;
 mod exceptions;
 mod protection;
 mod replica;
+mod replicated;
 mod sharded;
 mod solo;
+mod start;
 mod state;
 mod step;
+mod strategy;
 mod trainer;
 
 use std::{
@@ -33,7 +37,6 @@ use config::Config;
 use pyo3::{exceptions::PyValueError, prelude::*};
 
 use replica::{Calls, Replica};
-use trainer::ScriptTrainer;
 
 /// A worker that runs in the background, and sends heartbeats while the script starts.
 #[pyclass(frozen)]
@@ -86,8 +89,7 @@ struct ScriptFactory {
 impl Factory for ScriptFactory {
     fn build(self, start: &Start) -> Result<(Box<dyn Trainer>, Settings), String> {
         self.started.send(start.clone()).map_err(|error| error.to_string())?;
-        let (trainer, settings) = ScriptTrainer::for_job(self.replica, start)?;
-        Ok((Box::new(trainer), settings))
+        start::for_job(self.replica, start)
     }
 }
 
@@ -103,7 +105,7 @@ impl Solo {
         let config =
             Config::load(None, &keys).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let (proxy, calls) = Replica::new();
-        let thread = std::thread::Builder::new().spawn(|| solo::train(proxy, config))?;
+        let thread = std::thread::Builder::new().spawn(|| start::train_alone(proxy, config))?;
         Ok(Self(Some((Mutex::new(calls), thread))))
     }
 
@@ -174,6 +176,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("GATHER_LIMIT", body::GATHER_LIMIT)?;
     module.add_function(wrap_pyfunction!(replica::report_progress, module)?)?;
     module.add_function(wrap_pyfunction!(step::clip_coefficient, module)?)?;
+    module.add_function(wrap_pyfunction!(calls::signatures, module)?)?;
     module.add_class::<examples::Examples>()?;
     module.add_class::<Solo>()?;
     module.add_class::<sharded::Collectives>()?;

@@ -14,24 +14,18 @@ use job::{
     integrity::{Checksum, STATE},
     plan::Source,
     report::SCRIPT_FAILED,
-    scatter::Teams,
-    spec::Sharding,
     stragglers::Workload,
 };
 use shards::{
-    Buffer, Checked, Cluster,
+    Checked, Cluster,
     transfer::all_gather,
-    unstable::{
-        all_reduce::Routes,
-        policy::{Context, Protection, Rank, Status},
-    },
+    unstable::policy::{Context, Protection, Rank, Status},
 };
 use transport::collective::Communicator;
 
 use crate::{
-    block::Block,
     exceptions::Task,
-    replica::Entry,
+    strategy::Strategy,
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
@@ -52,7 +46,7 @@ pub(crate) fn configure(config: &Config) -> Protection {
     }
 }
 
-impl Rank for ScriptTrainer {
+impl<S: Strategy> Rank for ScriptTrainer<S> {
     type Error = TrainerError;
 
     fn error(error: shards::Error) -> TrainerError {
@@ -75,14 +69,13 @@ impl Rank for ScriptTrainer {
     }
 
     fn copy_to_peers(&mut self, sources: &[Source], cx: &mut Context) -> Result<()> {
-        self.stage_shards(cx.comm, (sources, &[]), cx.deadline)?;
-        self.commit_shards()
+        S::copy_to_peers(self, sources, cx)
     }
 
     fn integrity_checksums(&mut self, cx: &mut Context) -> Result<Vec<Checksum>> {
         let mut own = Vec::new();
         if cx.comm.size() > 1 {
-            own = self.state_checksums()?;
+            own = S::state_checksums(self)?;
             own.extend(self.trial_checksum(cx.comm, cx.deadline)?);
         }
         Ok(own)
@@ -93,10 +86,7 @@ impl Rank for ScriptTrainer {
     }
 
     fn can_rebalance(&mut self, cx: &mut Context) -> Result<bool> {
-        let length: usize = match &self.shards {
-            Some(shards) => shards.store.held().len(),
-            None => self.replica.call("gradient_length", ())?,
-        };
+        let length = S::gradient_length(self)?;
         // Unequal shares need more partial sums, at most two on each level of the tree.
         let needed = 2 * u64::from(self.shares.total().ilog2()) * 4 * length as u64;
         let fits = all_gather(cx.comm, &(needed <= self.spare_memory), cx.deadline);
@@ -104,21 +94,11 @@ impl Rank for ScriptTrainer {
     }
 
     fn assign(&mut self, workload: Workload) {
-        match &mut self.shards {
-            Some(shards) => shards.assign(workload),
-            None => {
-                let groups = self.mesh.all_reduce_groups(Sharding::Replicated);
-                self.routes = self.protection.cluster.as_ref().map(|cluster| {
-                    let node = |rank: u32| &cluster.hosts()[rank as usize].node;
-                    Routes::new(&Teams::new(groups, self.rank as u32, node), &workload.shares)
-                });
-                self.shares = workload.shares;
-            }
-        }
+        S::assign(self, workload);
     }
 }
 
-impl ScriptTrainer {
+impl<S: Strategy> ScriptTrainer<S> {
     pub(crate) fn meet(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
         let own = self.config.worker_node(NodeId::new(self.node.clone()).map_err(fatal)?, None);
         let ranks = all_gather(mesh, &own, deadline).map_err(failed)?;
@@ -126,12 +106,8 @@ impl ScriptTrainer {
         let host = plan.map_err(fatal)?.host;
         let (policy, detects) = (&self.peers, self.config.elastic.stragglers != Stragglers::Off);
         let cluster = Cluster::introduce(mesh, (self.mesh, &host), policy, detects, deadline);
-        let cluster = self.protection.cluster.insert(cluster.map_err(failed)?);
-        let Some(shards) = &mut self.shards else {
-            self.assign(Workload { shares: self.shares.clone(), idle: Default::default() });
-            return Ok(());
-        };
-        shards.connect(mesh, cluster, self.replica.monitor.clone(), deadline).map_err(failed)
+        self.protection.cluster = Some(cluster.map_err(failed)?);
+        S::connect(self, mesh, deadline)
     }
 
     /// Records the compute time of a micro-batch.
@@ -148,26 +124,6 @@ impl ScriptTrainer {
              the same way on every rank"
         );
         self.fail_job(FailureKind::Script, why)
-    }
-
-    fn state_checksums(&mut self) -> Result<Vec<Checksum>> {
-        if let Some(shards) = &mut self.shards {
-            let has_copies = self.protection.cluster.as_ref().is_some_and(Cluster::has_copies);
-            let abort = self.replica.abort_poll();
-            return if has_copies || self.mesh.copies() > 1 {
-                shards.store.shard_checksums(&abort).map_err(failed)
-            } else {
-                Ok(Vec::new())
-            };
-        }
-        let (_, mut entries): (Vec<u8>, Vec<Entry>) = self.replica.call("list_state", ())?;
-        entries.retain(|entry| entry.in_model || entry.name.starts_with("optimizer.state."));
-        let mut value = 0_u64;
-        for block in self.replica.open(&entries)? {
-            let sums = block.pieces().and_then(|pieces| Block::word_sums(&pieces));
-            value = sums.map_err(failed)?.into_iter().fold(value, u64::wrapping_add_signed);
-        }
-        Ok(vec![Checksum { order: STATE, slice: 0, value }])
     }
 
     /// `None` if a rank can no longer run a micro-batch, or if most ranks do not even agree with
@@ -193,7 +149,7 @@ impl ScriptTrainer {
                 if self.rank == 0 && !std::mem::replace(&mut self.warned_of_nondeterminism, true) {
                     let text = "elastic: warning: the same micro-batch gave two different gradients, \
                                 so results depend on failures, and a faulty device may go unnoticed\n";
-                    self.replica.run("show", (text,))?;
+                    self.replica.show(text.into())?;
                 }
                 return Ok(None);
             }

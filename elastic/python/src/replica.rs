@@ -16,7 +16,7 @@ use pyo3::{call::PyCallArgs, conversion::FromPyObjectOwned, prelude::*};
 use serde::{Deserialize, Serialize};
 use transport::collective::Dtype;
 
-use crate::block::{Block, Memory};
+use crate::{block::Block, calls};
 
 type Call = Box<dyn FnOnce(&Bound<'_, PyAny>) -> PyResult<()> + Send>;
 
@@ -36,6 +36,22 @@ pub(crate) type Calls = mpsc::Receiver<Option<Call>>;
 pub(crate) struct Replica {
     calls: mpsc::Sender<Option<Call>>,
     pub(crate) monitor: Option<Monitor>,
+}
+
+/// The object of the script that has a method.
+#[derive(Clone, Copy)]
+pub(crate) enum Target {
+    Script,
+    Loop,
+}
+
+/// One of [`calls`].
+type Method = (Target, &'static str);
+
+/// Lets the script run before its calls. See [`Replica::hand_over`].
+pub(crate) struct HandOver<'a> {
+    replica: &'a Replica,
+    patience: Option<Duration>,
 }
 
 /// A Python exception.
@@ -66,10 +82,10 @@ impl Replica {
         (Self { calls, monitor: None }, receiver)
     }
 
-    /// `loop_NAME` is a method of the replica's `Loop`.
+    /// Only [`calls`] uses it.
     pub(crate) fn call<R>(
         &self,
-        method: &'static str,
+        method: Method,
         arguments: impl for<'py> PyCallArgs<'py> + Send + 'static,
     ) -> Result<R, Raised>
     where
@@ -80,51 +96,26 @@ impl Replica {
         result.unwrap_or_else(|_| Err(exited()))
     }
 
-    /// Lets the script run, and calls `method` when it serves calls again. The watchdog is held off
+    /// Lets the script run, and makes a call when it serves calls again. The watchdog is held off
     /// until the script has shown no progress for `patience`.
-    pub(crate) fn hand_over<R>(
-        &self,
-        method: &'static str,
-        patience: Option<Duration>,
-    ) -> Result<R, Raised>
-    where
-        R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
-    {
-        let _ = self.calls.send(None);
-        let (answer, mut idle) = (self.send(method, ()), Duration::ZERO);
-        loop {
-            match answer.recv_timeout(POLL) {
-                Ok(result) => return result,
-                Err(RecvTimeoutError::Disconnected) => return Err(exited()),
-                Err(_) if HAS_PROGRESSED.swap(false, Ordering::Relaxed) => idle = Duration::ZERO,
-                Err(_) => idle += POLL,
-            }
-            if patience.is_none_or(|patience| idle < patience) {
-                self.monitor.iter().for_each(Monitor::progress);
-            }
-        }
+    pub(crate) fn hand_over(&self, patience: Option<Duration>) -> HandOver<'_> {
+        HandOver { replica: self, patience }
     }
 
     fn send<R>(
         &self,
-        method: &'static str,
+        method: Method,
         arguments: impl for<'py> PyCallArgs<'py> + Send + 'static,
     ) -> mpsc::Receiver<Result<R, Raised>>
     where
         R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
     {
         let (reply, answer) = mpsc::sync_channel(1);
-        let call: Call = Box::new(move |replica| {
-            let called = match method.strip_prefix("loop_") {
-                Some(method) => replica.getattr("loop")?.call_method1(method, arguments),
-                None => replica.call_method1(method, arguments),
-            };
-            let result = match called {
+        let (target, name) = method;
+        let call: Call = Box::new(move |script| {
+            let result = match calls::receiver(script, target)?.call_method1(name, arguments) {
                 Ok(value) => Ok(value.extract::<R>().map_err(Into::<PyErr>::into)?),
-                Err(error) => {
-                    let error = error.into_value(replica.py());
-                    Err(replica.call_method1("explain", (error,))?.extract::<Raised>()?)
-                }
+                Err(error) => Err(calls::explain(script, error)?),
             };
             let _ = reply.send(result);
             Ok(())
@@ -133,19 +124,10 @@ impl Replica {
         answer
     }
 
-    /// Calls a method that returns `None`.
-    pub(crate) fn run(
-        &self,
-        method: &'static str,
-        arguments: impl for<'py> PyCallArgs<'py> + Send + 'static,
-    ) -> Result<(), Raised> {
-        self.call::<Option<bool>>(method, arguments).map(drop)
-    }
-
     /// The bytes of these tensors of the listed state. Loading them ends with `end_load`.
     pub(crate) fn open(&self, entries: &[Entry]) -> Result<Vec<Block>, Raised> {
         let names: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
-        let all: Vec<Memory> = self.call("open_tensors", (names,))?;
+        let all = self.open_tensors(names)?;
         Ok(all.into_iter().map(|memory| memory.block(Dtype::U8)).collect())
     }
 
@@ -153,6 +135,29 @@ impl Replica {
     pub(crate) fn abort_poll(&self) -> impl Fn() -> bool + use<> {
         let monitor = self.monitor.clone();
         move || monitor.as_ref().inspect(|of| of.progress()).is_some_and(Monitor::is_aborted)
+    }
+}
+
+impl HandOver<'_> {
+    /// Only [`calls`] uses it.
+    pub(crate) fn call<R>(&self, method: Method, (): ()) -> Result<R, Raised>
+    where
+        R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
+    {
+        let _ = self.replica.calls.send(None);
+        let answer = self.replica.send(method, ());
+        let mut idle = Duration::ZERO;
+        loop {
+            match answer.recv_timeout(POLL) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Disconnected) => return Err(exited()),
+                Err(_) if HAS_PROGRESSED.swap(false, Ordering::Relaxed) => idle = Duration::ZERO,
+                Err(_) => idle += POLL,
+            }
+            if self.patience.is_none_or(|patience| idle < patience) {
+                self.replica.monitor.iter().for_each(Monitor::progress);
+            }
+        }
     }
 }
 

@@ -8,16 +8,15 @@ use job::{Era, Generation, JobId, Token, unstable::FinalDigests};
 use transport::collective::Solo;
 
 use crate::{
-    replica::Replica,
+    strategy::Strategy,
     trainer::{Result, ScriptTrainer},
 };
 
-pub(crate) fn train(replica: Replica, config: Config) -> Result<()> {
+pub(crate) fn train<S: Strategy>(mut trainer: ScriptTrainer<S>) -> Result<()> {
     let token = Token { job: JobId(Default::default()), era: Era(0), generation: Generation(1) };
     // Nothing waits on this mesh.
     let (mesh, abort, deadline) = (&mut Solo::new(token), &|| false, Instant::now());
-    let mut trainer = ScriptTrainer::new(replica, config.clone())?;
-    let Config { training, validation, metrics, .. } = config;
+    let Config { training, validation, metrics, .. } = trainer.config.clone();
     let (steps, mut exploded) = (training.steps, None);
     trainer.initialize()?;
     for step in 1..=steps {
@@ -31,20 +30,20 @@ pub(crate) fn train(replica: Replica, config: Config) -> Result<()> {
         if step == 1 || step.is_multiple_of(metrics.log_freq) || !grad_norm.is_finite() {
             let line =
                 format!("step {step:>5}/{steps}  loss {loss:8.5}  grad_norm {grad_norm:7.4}");
-            trainer.replica.run("log", (line,))?;
+            trainer.replica.log(line)?;
         }
         let explosion = trainer.loss_rise().filter(|rise| rise.exploded.is_some());
         if let Some(rise) = explosion.filter(|_| exploded != explosion) {
-            trainer.replica.run("log", (format!("! {rise}"),))?;
+            trainer.replica.log(format!("! {rise}"))?;
         }
         exploded = explosion;
         if trainer.validates() && step < steps && step.is_multiple_of(validation.freq) {
             let loss = trainer.run_validation(mesh, abort, deadline)?;
-            trainer.replica.run("log", (format!("validate step {step}  loss {loss:.5}"),))?;
+            trainer.replica.log(format!("validate step {step}  loss {loss:.5}"))?;
         }
     }
     let report = trainer.finish(mesh, abort, deadline)?;
     let text = FinalDigests::new(&report, trainer.final_checksums()).finished_lines(&report);
     let warning = exploded.map(|rise| format!("\n! {rise}")).unwrap_or_default();
-    Ok(trainer.replica.run("log", (text + &warning,))?)
+    Ok(trainer.replica.log(text + &warning)?)
 }

@@ -3,13 +3,13 @@
 
 use std::time::Instant;
 
-use job::{codec, unstable::FinalDigests};
+use job::codec;
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
     transfer::Transfer,
     unstable::{
-        digests::{self, Request, SHOWN_BYTES, TASK},
+        digests::{SHOWN_BYTES, TASK},
         policy::Context,
     },
 };
@@ -19,6 +19,7 @@ use transport::collective::{Communicator, Dtype};
 use crate::{
     block::Block,
     replica::Entry,
+    strategy::Strategy,
     trainer::{Progress, Result, ScriptTrainer, failed, fatal},
 };
 
@@ -29,7 +30,7 @@ const HEADER_LIMIT: usize = 64 << 20;
 /// first such rank adds its progress and Python's skeleton.
 type Offer = (Checked, [u8; 32], Option<(Progress, LossMonitor, Vec<u8>)>);
 
-impl ScriptTrainer {
+impl<S: Strategy> ScriptTrainer<S> {
     /// The script may have initialized its replicas differently.
     pub(crate) fn copy_initial_state(
         &mut self,
@@ -51,7 +52,7 @@ impl ScriptTrainer {
         let lacks = receivers.contains(&self.rank);
         let (skeleton, entries): (Vec<u8>, Vec<Entry>) = match lacks || receivers.is_empty() {
             true => Default::default(),
-            false => self.replica.call("list_state", ())?,
+            false => self.replica.list_state()?,
         };
         let list: Vec<_> = entries.iter().map(|entry| (&entry.name, entry.nbytes)).collect();
         let progress = (!lacks && !receivers.is_empty()).then(|| self.progress());
@@ -95,36 +96,35 @@ impl ScriptTrainer {
     ) -> Result<()> {
         self.abandon_body()?;
         (self.progress, self.modified, self.failed) = (None, true, None);
-        let entries: Vec<Entry> = self.replica.call("begin_load", (skeleton,))?;
+        let entries: Vec<Entry> = self.replica.begin_load(skeleton)?;
         fill(&entries, self.replica.open(&entries)?)?;
-        self.replica.run("end_load", (progress.step.0,))?;
+        self.replica.end_load(progress.step.0)?;
         self.progress = Some(progress);
         Ok(())
     }
 
-    /// The digests for the final report. Every rank calls it.
-    pub(crate) fn final_digests(&mut self, cx: &mut Context) -> Result<FinalDigests> {
-        let monitor = self.replica.monitor.clone().filter(|_| self.rank == 0);
-        let progress =
-            &|done, total| monitor.iter().for_each(|of| of.task_progress(TASK, done, total));
-        // With shards, the replicated state is the small part.
-        let [weights, state] =
-            self.hash_replica(cx.abort, if self.shards.is_some() { &|_, _| () } else { progress })?;
+    /// [`Self::hash_replica`], which must give the same weights on all ranks. Every rank calls it.
+    pub(crate) fn common_digests(
+        &mut self,
+        cx: &mut Context,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<[[u8; 32]; 2]> {
+        let [weights, state] = self.hash_replica(cx.abort, progress)?;
         let all = cx.comm.all_gather_bytes(&weights, weights.len(), cx.deadline)?;
         if let Some(rank) = all.iter().position(|other| *other != all[0]) {
             return Err(
                 self.ranks_differ(&format!("ranks 0 and {rank} ended with different weights"))
             );
         }
-        let (place, kind) = ((self.mesh, self.progress().step), self.config.elastic.final_digest);
-        let Some(shards) = &mut self.shards else {
-            let sha256 = Some([weights, state].map(hex::encode));
-            return Ok(FinalDigests { sha256, checksums: None });
-        };
-        shards.settle()?;
-        let checksums = kind.is_checksum(shards.store.placement().layout().parameter_count());
-        let request = Request::new(kind.has_sha256(), checksums, progress);
-        digests::compute(&shards.store, place, Some(state), &request, cx).map_err(failed)
+        Ok([weights, state])
+    }
+
+    /// Shows the progress of the final digests.
+    pub(crate) fn digest_progress(&self) -> impl Fn(u64, u64) + use<S> {
+        let monitor = if self.rank == 0 { self.replica.monitor.clone() } else { None };
+        move |done, total| {
+            monitor.iter().for_each(|monitor| monitor.task_progress(TASK, done, total));
+        }
     }
 
     /// SHA-256 of the model's tensors and of all tensors: name, shape and bytes, sorted by name.
@@ -133,7 +133,7 @@ impl ScriptTrainer {
         abort: &dyn Fn() -> bool,
         progress: &dyn Fn(u64, u64),
     ) -> Result<[[u8; 32]; 2]> {
-        let (_, entries): (Vec<u8>, Vec<Entry>) = self.replica.call("list_state", ())?;
+        let (_, entries): (Vec<u8>, Vec<Entry>) = self.replica.list_state()?;
         let (mut done, total) = (0, entries.iter().map(|entry| entry.nbytes as u64).sum());
         let mut hashes = [Sha256::new(), Sha256::new()];
         for (entry, block) in entries.iter().zip(self.replica.open(&entries)?) {

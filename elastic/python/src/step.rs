@@ -7,21 +7,16 @@ use job::{
     codec,
     report::Usage,
     shares::{Shares, TreeNode},
-    tree::{self, Counter},
+    tree,
 };
 use sha2::{Digest, Sha256};
-use shards::{
-    Buffer,
-    accumulator::BufferSpec,
-    unstable::{all_reduce::AllReduce, vote::cast},
-};
-use trajectory::vote::{Ballot, Verdict};
-use transport::collective::{Communicator, Dtype};
+use trajectory::vote::Verdict;
+use transport::collective::Communicator;
 
 use crate::{
-    block::Memory,
     exceptions::Task,
-    trainer::{Progress, Result, ScriptTrainer, failed, fatal},
+    strategy::Strategy,
+    trainer::{Progress, Result, ScriptTrainer, fatal},
 };
 
 /// A mean loss and its weight.
@@ -55,88 +50,16 @@ pub(crate) fn clip_coefficient(norm: f64, max_norm: f64) -> f32 {
     trajectory::clip_coefficient(norm, max_norm)
 }
 
-impl ScriptTrainer {
-    /// The task of a micro-batch of the next step, whose samples it records (DATA-1).
-    pub(crate) fn micro_batch(
-        &mut self,
-        index: u32,
-        merges: u32,
-        consumed: &mut Vec<(u32, [u8; 32])>,
-    ) -> Result<Task> {
-        let (step, samples) = (self.progress().step, self.samples(index)?);
+impl<S: Strategy> ScriptTrainer<S> {
+    /// Records that this rank trains on these samples in the next step (DATA-1). Returns their
+    /// entry of the ballot.
+    pub(crate) fn consume(&mut self, index: u32, samples: &[u64]) -> Result<(u32, [u8; 32])> {
+        let step = self.progress().step;
         let digest = Sha256::digest(codec::encode(&samples)).into();
         if let Some(ledger) = &mut self.ledger {
-            ledger.record(step, index, &samples, &digest).map_err(fatal)?;
+            ledger.record(step, index, samples, &digest).map_err(fatal)?;
         }
-        consumed.push((index, digest));
-        Ok(Task::Backward { step: step.next().0, index, samples, merges })
-    }
-
-    pub(crate) fn compute_gradient(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<Vec<u8>> {
-        let (own, total) = (self.shares.of(self.rank), self.shares.total());
-        let (mut losses, mut consumed) = (Vec::<Loss>::new(), Vec::new());
-        // Mirrors the replica's stack of partial sums.
-        let mut sums = Counter::new(total);
-        self.prefetch()?;
-        for index in own.clone() {
-            if abort() {
-                return Err(TrainerError::Aborted);
-            }
-            if self.failed.is_some() {
-                break;
-            }
-            let mut merges = 0;
-            sums.push(index..index + 1, (), |(), ()| merges += 1);
-            let (task, began) = (self.micro_batch(index, merges, &mut consumed)?, Instant::now());
-            losses.extend(self.attempt(task));
-            self.record_compute_time(began.elapsed());
-        }
-        self.settle(mesh, deadline)?;
-        self.share_positions(mesh, deadline)?;
-        if mesh.size() > 1 {
-            self.all_reduce(mesh, deadline)?;
-        }
-        let parameters = self.sizes.parameters;
-        let blocks = Shares::even(parameters, mesh.size() as u32).of(self.rank);
-        let squares: Vec<f64> = self.replica.call("squared_norms", (blocks.start, blocks.end))?;
-        let weighted = losses.iter().map(|loss| self.scaling.weigh(*loss));
-        let ballot = Ballot {
-            step: self.progress().step,
-            norms: tree::partials(blocks.start, parameters, squares, |a, b| a + b),
-            part: 0,
-            losses: tree::partials(own.start, total, weighted, |a, b| a + b),
-            max_loss: losses.iter().fold(0.0, |max: f32, (loss, _)| max.max(*loss as f32)),
-            tokens: losses.iter().map(|(_, weight)| weight).sum(),
-            consumed,
-        };
-        cast(&ballot, (total, 1), parameters, mesh, deadline).map_err(failed)
-    }
-
-    /// Replaces the first partial sum by the sum of all ranks. Going piece by piece saves the memory
-    /// of a whole gradient.
-    fn all_reduce(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let routes = self.routes.as_ref().ok_or_else(|| fatal("the ranks have not met"))?;
-        let count = self.shares.pieces(self.rank).len();
-        let buffers: Vec<(bool, Vec<Memory>)> = self.replica.call("partial_sums", ())?;
-        for (is_bfloat16, sums) in buffers {
-            let kind = if is_bfloat16 { Dtype::Bf16 } else { Dtype::F32 };
-            let sums = sums.into_iter().map(|sum| sum.block(kind).pieces());
-            let sums = sums.collect::<Result<Vec<_>, _>>().map_err(failed)?;
-            for (at, mut total) in sums[0].iter().cloned().enumerate() {
-                let partials = sums[..count].iter().map(|pieces| pieces[at].clone()).collect();
-                let buffer = (BufferSpec::new(total.len(), total.device(), false), kind);
-                let started = AllReduce::start(partials, buffer, (routes, None), mesh, deadline);
-                let sum = started.and_then(|started| started.finish(mesh, deadline));
-                sum.and_then(|sum| total.copy_from(&sum)).map_err(failed)?;
-            }
-        }
-        mesh.synchronize(deadline)?;
-        Ok(self.replica.run("keep_first_sum", ())?)
+        Ok((index, digest))
     }
 
     /// There is no collective here, so an exception is settled by the next operation.
@@ -156,26 +79,17 @@ impl ScriptTrainer {
         let scale = verdict.scale(self.scaling.divisor);
         let mut planned = Ok(());
         if self.steps_optimizer {
-            let committed = (step.0, loss, grad_norm, scale, updates, max_norm);
-            match self.replica.call::<Option<f32>>("before_update", committed) {
+            match self.replica.before_update(step.0, loss, grad_norm, scale, updates, max_norm) {
                 Ok(chosen) => clip = chosen.unwrap_or(clip),
                 Err(raised) => planned = Err(raised),
             }
         }
         let scale = if updates && planned.is_ok() { scale } else { None };
-        if let Some(shards) = &mut self.shards {
-            let plan =
-                scale.map(|scale| Ok((self.replica.call("plan_update", ())?, [scale, clip])));
-            let plan = plan.transpose().map_err(|raised| planned = Err(raised));
-            // HEAL-1: if the device fails halfway, the rank has no state.
-            self.progress = None;
-            shards.apply(step, plan.ok().flatten()).map_err(failed)?;
-        }
-        let arguments = (step.0, scale.map(|scale| scale * clip), self.shares.total());
-        let updated = planned.and_then(|()| self.replica.call("update", arguments));
-        type GpuMemory = Option<(u64, u64)>;
-        let updated: Option<(f64, u64, GpuMemory)> =
-            self.note(Task::Update { step: step.0 }, updated);
+        let planned = planned.and(S::update(self, step, scale.map(|scale| [scale, clip]))?);
+        let scale = scale.map(|scale| scale * clip);
+        let updated =
+            planned.and_then(|()| self.replica.update(step.0, scale, self.shares.total()));
+        let updated = self.note(Task::Update { step: step.0 }, updated);
         let progress = Progress {
             step,
             samples,

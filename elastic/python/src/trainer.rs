@@ -1,7 +1,6 @@
 //! A Python replica behind the actors' trait.
 
 use std::{
-    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::Instant,
@@ -27,10 +26,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shards::{
     Buffer, Checked,
-    unstable::{
-        all_reduce::Routes,
-        policy::{self, Context, Diverged, Protection},
-    },
+    unstable::policy::{self, Context, Diverged, Protection},
 };
 use trajectory::{
     LossChain,
@@ -38,18 +34,18 @@ use trajectory::{
     spikes::{LossMonitor, Policy},
     vote::Verdict,
 };
-use transport::collective::{self, Communicator, Dtype, HostMesh, Reduce, Topology};
+use transport::collective::{self, Communicator, HostMesh, Topology};
 
 use crate::{
-    block::{self, Block},
+    block::Block,
     body::{Body, Stage},
     control::{Control, Stop},
     data::Order,
     exceptions::Failed,
     protection,
     replica::{Raised, Replica},
-    sharded::{Shards, groups},
     step::Scaling,
+    strategy::Strategy,
 };
 
 pub(crate) type Result<T, E = TrainerError> = std::result::Result<T, E>;
@@ -84,7 +80,8 @@ pub(crate) struct Sizes {
     pub(crate) gpu: Option<u32>,
 }
 
-pub(crate) struct ScriptTrainer {
+pub(crate) struct ScriptTrainer<S> {
+    pub(crate) strategy: S,
     pub(crate) replica: Replica,
     pub(crate) config: Config,
     pub(crate) sizes: Sizes,
@@ -92,7 +89,7 @@ pub(crate) struct ScriptTrainer {
     pub(crate) control: Control,
     pub(crate) body: Body,
     /// The loss is Python's `Accumulating`.
-    accumulates: bool,
+    pub(crate) accumulates: bool,
     /// The script's own loop makes the update. It cannot run a trial pass between that and its body.
     pub(crate) steps_optimizer: bool,
     /// Of the step that is being prepared.
@@ -102,8 +99,6 @@ pub(crate) struct ScriptTrainer {
     pub(crate) node: String,
     pub(crate) rank: usize,
     pub(crate) shares: Shares,
-    /// Of the all-reduce without shards, for the current `shares`.
-    pub(crate) routes: Option<Routes>,
     pub(crate) progress: Option<Progress>,
     /// It belongs to `progress`.
     pub(crate) losses: LossMonitor,
@@ -130,9 +125,8 @@ pub(crate) struct ScriptTrainer {
     pub(crate) warned_of_nondeterminism: bool,
     /// What is asked of the mesh, as the job was founded with.
     parallel: Parallel,
-    /// With `shard=True`.
-    pub(crate) shards: Option<Shards>,
-    /// [`Shards::talk`] of the latest mesh that was connected in the background.
+    /// The host communicator of [`Strategy::split`], for the latest mesh that was connected in the
+    /// background.
     next_talk: Arc<Mutex<Option<Box<dyn Communicator>>>>,
     /// This node's, for scratch files. `None` under plain Python.
     pub(crate) folder: Option<PathBuf>,
@@ -157,28 +151,18 @@ pub(crate) fn failed(error: shards::Error) -> TrainerError {
     }
 }
 
-impl ScriptTrainer {
-    pub(crate) fn new(replica: Replica, config: Config) -> Result<Self> {
-        let (sizes, total): (Sizes, _) =
-            (replica.call("sizes", ())?, config.micro_batches().unwrap_or(1));
-        block::set_operations(replica.call("blocks", ())?);
-        // Loading kernels may wait for the whole GPU, so it comes before any collective.
-        Block::kernels(sizes.gpu).map_err(failed)?;
-        let sums = if config.sums_in_bfloat16() { Dtype::Bf16 } else { Dtype::F32 };
-        let shards = Shards::of(&replica, total, (sums, sizes.gpu))?;
-        if shards.is_none() && sums == Dtype::Bf16 {
-            replica.run("sum_in_bfloat16", ())?;
-        }
+impl<S: Strategy> ScriptTrainer<S> {
+    pub(crate) fn new(replica: Replica, config: Config, sizes: Sizes, strategy: S) -> Result<Self> {
+        let total = config.micro_batches().unwrap_or(1);
         let mut body = Body::default();
-        body.exists = replica.call::<Option<bool>>("has_loop", ())? == Some(true);
+        body.exists = replica.has_loop()?;
         Ok(Self {
             body,
             is_new_mesh: true,
             scaling: Scaling::default(),
-            accumulates: replica.call::<Option<bool>>("accumulates", ())? == Some(true),
-            steps_optimizer: replica.call::<Option<bool>>("steps_optimizer", ())? == Some(true),
-            shards,
-            routes: None,
+            accumulates: replica.accumulates()?,
+            steps_optimizer: replica.steps_optimizer()?,
+            strategy,
             protection: protection::configure(&config),
             checked: Checked::default(),
             checksums: None,
@@ -188,7 +172,7 @@ impl ScriptTrainer {
             warned_of_nondeterminism: false,
             data_identity: 0,
             sizes,
-            order: replica.call::<Option<Order>>("order", ())?.unwrap_or_default(),
+            order: replica.order()?,
             control: Control::new(&replica)?,
             shares: Shares::even(total, 1),
             replica,
@@ -210,52 +194,38 @@ impl ScriptTrainer {
         })
     }
 
-    /// Waits until the script has called `fit`.
-    pub(crate) fn for_job(replica: Replica, start: &Start) -> Result<(Self, Settings), String> {
-        let config: Config = serde_json::from_str(&start.config).map_err(|error| {
-            format!("the job's configuration does not fit this worker: {error}")
-        })?;
-        config.check_encryption()?;
-        let folder = start.dump_folder.join("nodes").join(start.node.as_str());
-        let log = folder.join(format!("worker-{}.log", start.slot));
+    /// Makes it a worker of a job, whose node has this `folder`. Its errors refer to the `log`.
+    pub(crate) fn join(
+        &mut self,
+        start: &Start,
+        folder: &Path,
+        log: &Path,
+    ) -> Result<Settings, String> {
         let explain = |raised: Raised| format!("{} (see {})", raised.summary, log.display());
-        let mut trainer =
-            Self::new(replica, config).map_err(|why| format!("{why} (see {})", log.display()))?;
-        let canary: String = trainer.replica.call("canary", ()).map_err(explain)?;
-        let identity: Option<u64> = trainer.replica.call("data_identity", ()).map_err(explain)?;
-        trainer.data_identity = identity.unwrap_or_default();
+        let canary = self.replica.canary().map_err(explain)?;
+        self.data_identity = self.replica.data_identity().map_err(explain)?;
         // The configuration identifies the dataset, by its fingerprint.
         let digests = Digests { dataset: [0; 32], arithmetic: Sha256::digest(canary).into() };
-        let mut settings = trainer.config.worker_settings(digests)?;
-        if trainer.body.exists {
+        let mut settings = self.config.worker_settings(digests)?;
+        if self.body.exists {
             // The loop body takes the place of validation, so it does not count as step time.
             settings.validation_freq = 1;
         }
         let name = format!("{}.{}.jsonl", std::process::id(), actors::clock::timestamp().0);
         let ledger = Ledger::create(&folder.join("ledger").join(name));
-        trainer.ledger = Some(ledger.map_err(|error| error.to_string())?);
-        trainer.folder = Some(std::path::absolute(folder).map_err(|error| error.to_string())?);
-        trainer.replica.run("set_folder", (trainer.folder.clone(),)).map_err(explain)?;
-        trainer.control.checkpoint_folder = Some(start.checkpoint_folder.clone());
-        (trainer.node, trainer.parallel) = (start.node.to_string(), start.spec.parallel);
-        Ok((trainer, settings))
+        self.ledger = Some(ledger.map_err(|error| error.to_string())?);
+        let folder = std::path::absolute(folder).map_err(|error| error.to_string())?;
+        self.replica.set_folder(folder.clone()).map_err(explain)?;
+        self.folder = Some(folder);
+        self.control.checkpoint_folder = Some(start.checkpoint_folder.clone());
+        self.node = start.node.to_string();
+        self.parallel = start.spec.parallel;
+        Ok(settings)
     }
 
     /// A rank that has lost its state exits, and the agent runs the script again.
     pub(crate) fn progress(&self) -> Progress {
         self.progress.unwrap_or_else(|| restart("the training state is incomplete"))
-    }
-
-    /// NCCL allocates a peer's buffers at first contact. In a step, PyTorch's cache has the memory.
-    fn make_contact(&self, mut mesh: Box<dyn Communicator>) -> Result<Box<dyn Communicator>> {
-        if self.shards.is_none() {
-            let deadline = Instant::now() + self.config.init_timeout();
-            let mut block =
-                Block::empty(mesh.size(), Dtype::F32, self.sizes.gpu).map_err(failed)?;
-            mesh.all_reduce(Reduce::Sum, block.view_mut()?, deadline)?;
-            mesh.synchronize(deadline)?;
-        }
-        Ok(mesh)
     }
 
     /// An error that fails the job, and not only this node.
@@ -284,7 +254,7 @@ pub(crate) fn restart(why: &str) -> ! {
     crate::exit(1)
 }
 
-impl Trainer for ScriptTrainer {
+impl<S: Strategy> Trainer for ScriptTrainer<S> {
     fn set_monitor(&mut self, monitor: Monitor) {
         self.replica.monitor = Some(monitor);
     }
@@ -310,20 +280,19 @@ impl Trainer for ScriptTrainer {
     }
 
     fn shard(&self) -> Shard {
-        let shards = self.shards.as_ref().filter(|_| self.progress.is_some());
-        shards.map_or(Shard::WHOLE, |shards| shards.store.shard())
+        if self.progress.is_some() { self.strategy.shard() } else { Shard::WHOLE }
     }
 
     fn initialize(&mut self) -> Result<()> {
         if self.modified {
             restart("only the script can create the initial weights");
         }
-        if let Err(Raised { summary, .. }) = self.replica.run("initialize", ()) {
+        if let Err(Raised { summary, .. }) = self.replica.initialize() {
             let why = format!("{SCRIPT_FAILED} while its initial state was loaded: {summary}");
             return Err(self.fail_job(FailureKind::Script, why));
         }
-        self.initialize_shards()?;
-        let has_run = self.replica.call::<Option<bool>>("canary_runs_model", ())? != Some(false);
+        S::initialize(self)?;
+        let has_run = self.replica.canary_runs_model()?;
         self.checked = Checked::new(Step(0), !has_run);
         let body = self.body.reset();
         self.progress = Some(Progress { tokens: Some(0), body, ..Progress::default() });
@@ -338,11 +307,11 @@ impl Trainer for ScriptTrainer {
         (self.rank, self.shares, self.staging) = (rank as usize, shares.clone(), None);
         self.mesh = self.parallel.of(self.config.sharding(), width, shares);
         (self.protection.cluster, self.body.settled, self.is_new_mesh) = (None, false, true);
-        self.shards.iter_mut().for_each(|shards| shards.enter(self.mesh, self.rank));
+        self.strategy.enter(self.mesh, self.rank);
         if let Some(ledger) = &mut self.ledger {
             ledger.enter(token, self.rank);
         }
-        Ok(self.replica.run("release", ())?)
+        Ok(self.replica.release()?)
     }
 
     fn topology(&self) -> Topology {
@@ -351,13 +320,14 @@ impl Trainer for ScriptTrainer {
 
     fn connect(&mut self, mut host: HostMesh) -> Result<Box<dyn Communicator>> {
         let deadline = Instant::now() + self.config.init_timeout();
-        if let Some(shards) = &mut self.shards {
-            shards.talk = groups::talk(self.mesh, &mut host, deadline)?;
-        }
+        let (talk, _) = S::split(self.mesh, &mut host, deadline)?;
+        self.strategy.adopt(talk);
         let Some(kernels) = Block::kernels(self.sizes.gpu).map_err(failed)? else {
             return Ok(Box::new(host));
         };
-        self.make_contact(Box::new(kernels.gpu.connect_with(host, Default::default(), deadline)?))
+        let mut mesh = kernels.gpu.connect_with(host, Default::default(), deadline)?;
+        S::make_contact(self, &mut mesh)?;
+        Ok(Box::new(mesh))
     }
 
     fn profile(&self) -> Option<Profile> {
@@ -376,14 +346,13 @@ impl Trainer for ScriptTrainer {
     fn connector(&self) -> Option<Connector> {
         let kernels = Block::kernels(self.sizes.gpu).map_err(|error| error.to_string());
         let (kernels, timeout) = (kernels.transpose()?, self.config.init_timeout());
-        let (is_sharded, next_talk) = (self.shards.is_some(), Arc::clone(&self.next_talk));
+        let next_talk = Arc::clone(&self.next_talk);
         let (parallel, sharding) = (self.parallel, self.config.sharding());
         Some(Arc::new(move |mut host, plan| {
             let kernels = kernels.clone().map_err(|what| collective::Error::Refused { what })?;
-            let (deadline, shares) =
-                (Instant::now() + timeout, plan.shares.as_ref().filter(|_| is_sharded));
-            let (talk, groups) = match shares.map(|shares| parallel.of(sharding, 1, shares)) {
-                Some(mesh) => (groups::talk(mesh, &mut host, deadline)?, groups::partitions(mesh)),
+            let deadline = Instant::now() + timeout;
+            let (talk, groups) = match &plan.shares {
+                Some(shares) => S::split(parallel.of(sharding, 1, shares), &mut host, deadline)?,
                 None => (None, Vec::new()),
             };
             let mesh =
@@ -393,14 +362,13 @@ impl Trainer for ScriptTrainer {
         }))
     }
 
-    fn adopt(&mut self, mesh: Box<dyn Communicator>) -> Result<Box<dyn Communicator>> {
+    fn adopt(&mut self, mut mesh: Box<dyn Communicator>) -> Result<Box<dyn Communicator>> {
         if let Some(kernels) = Block::kernels(self.sizes.gpu).map_err(failed)? {
             kernels.gpu.free_previous()?;
         }
-        if let Some(shards) = &mut self.shards {
-            shards.talk = self.next_talk.lock().unwrap_or_else(PoisonError::into_inner).take();
-        }
-        self.make_contact(mesh)
+        self.strategy.adopt(self.next_talk.lock().unwrap_or_else(PoisonError::into_inner).take());
+        S::make_contact(self, &mut *mesh)?;
+        Ok(mesh)
     }
 
     fn set_leavers(&mut self, ranks: Vec<u32>) {
@@ -412,8 +380,8 @@ impl Trainer for ScriptTrainer {
     }
 
     fn health(&self) -> Health {
-        let shards = self.shards.as_ref().filter(|_| self.progress.is_some());
-        self.protection.health(shards.map(|shards| shards.store.shards()).unwrap_or_default())
+        let shards = if self.progress.is_some() { self.strategy.held_shards() } else { Vec::new() };
+        self.protection.health(shards)
     }
 
     fn before_step(
@@ -472,13 +440,7 @@ impl Trainer for ScriptTrainer {
         abort: &dyn Fn() -> bool,
         deadline: Instant,
     ) -> Result<Vec<u8>> {
-        if self.accumulates {
-            self.count_items(mesh, deadline)?;
-        }
-        let ballot = match self.shards {
-            Some(_) => self.compute_sharded_gradient(mesh, abort, deadline),
-            None => self.compute_gradient(mesh, abort, deadline),
-        }?;
+        let ballot = S::compute_gradient(self, &mut Context { comm: mesh, abort, deadline })?;
         if self.accumulates {
             self.share_metrics(mesh, deadline)?;
         }
@@ -487,7 +449,7 @@ impl Trainer for ScriptTrainer {
 
     fn tally(&self, ballots: &[Vec<u8>]) -> Result<Vec<u8>> {
         let (step, leaves) = (self.progress().step, (self.shares.total(), 1));
-        let blocks = self.shards.as_ref().map_or(self.sizes.parameters, Shards::blocks);
+        let blocks = S::norm_blocks(self);
         let verdict = Verdict::of(ballots, step, leaves, self.scaling.divisor, blocks);
         Ok(job::codec::encode(&verdict.map_err(fatal)?))
     }
@@ -500,7 +462,7 @@ impl Trainer for ScriptTrainer {
     fn discard(&mut self) {}
 
     fn leave(&mut self) {
-        self.shards.iter_mut().for_each(Shards::leave);
+        self.strategy.leave();
     }
 
     fn sync(
@@ -510,23 +472,11 @@ impl Trainer for ScriptTrainer {
         receivers: &[u32],
         deadline: Instant,
     ) -> Result<()> {
-        let Some(shards) = &mut self.shards else {
-            return self.replicate(mesh, receivers, deadline);
-        };
-        let donors: BTreeSet<_> = sources.iter().map(|source| source.rank).collect();
-        let lacking: Vec<_> =
-            receivers.iter().copied().filter(|rank| !donors.contains(rank)).collect();
-        if lacking.contains(&(self.rank as u32)) {
-            (self.progress, self.modified) = (None, true);
-            shards.store.clear();
-            self.replica.run("forget_sources", ())?;
-        }
-        self.replicate(mesh, &lacking, deadline)?;
-        self.stage_shards(mesh, (sources, receivers), deadline)
+        S::sync(self, mesh, sources, receivers, deadline)
     }
 
     fn commit_sync(&mut self) -> Result<()> {
-        self.commit_shards()
+        S::commit_sync(self)
     }
 
     fn load(&mut self, checkpoint: &Path) -> Result<Step> {
@@ -568,7 +518,7 @@ impl Trainer for ScriptTrainer {
             of.last_validation(cx.comm, cx.abort, cx.deadline)
         });
         let (loss, cx) = (self.progress().loss, &mut Context { comm: mesh, abort, deadline });
-        let (report, checksums) = policy::finish(self, loss, validate, Self::final_digests, cx)?
+        let (report, checksums) = policy::finish(self, loss, validate, S::final_digests, cx)?
             .map_err(|diverged| self.diverged(diverged))?;
         self.checksums = checksums;
         self.end_script(report, mesh, deadline)

@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from types import ModuleType
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -28,11 +27,15 @@ from ._isolation import Isolation
 from ._loop import Loop
 from ._process import reseed, seed_label, setting
 from ._state import LOOP, Entry, State
-from ._streams import Position, Streams
+from ._streams import Streams
 from ._tensors import Memory, digest
 from ._trainable import Trainable
 from ._units import Weight
 from ._wire import decode, encode
+
+if TYPE_CHECKING:
+    from ._calls import BlockCalls
+    from ._sharded import Outline
 
 Loss = Tensor | tuple[Tensor, int | Tensor]
 
@@ -115,7 +118,7 @@ class Accumulating(ABC):
 
 @dataclass
 class Script:
-    """A subclass adds gradients and state. Rust calls the methods on the main thread."""
+    """A subclass adds gradients and state. `_calls.py` lists the methods that Rust calls."""
 
     model: nn.Module
     state: State
@@ -237,10 +240,10 @@ class Script:
         }
         return {"job.script_sizes": json.dumps(sizes, separators=(",", ":"))}
 
-    def blocks(self) -> ModuleType:
+    def blocks(self) -> "BlockCalls":
         return _blocks
 
-    def outline(self) -> object:
+    def outline(self) -> "Outline | None":
         """The parameters that are sharded, if any."""
         return None
 
@@ -298,9 +301,9 @@ class Script:
     def prefetch(self, upcoming: list[tuple[int, int, list[int]]]) -> None:
         self.data.prefetch(upcoming)
 
-    def stream_positions(self, indices: list[int]) -> list[tuple[int, Position]]:
+    def stream_positions(self, indices: list[int]) -> list[tuple[int, tuple[int, bool, bytes]]]:
         assert isinstance(self.data, Streams)
-        return self.data.reached(indices)
+        return [*self.data.reached(indices)]
 
     def stage_positions(self, positions: list[tuple[int, tuple[int, bool, bytes]]]) -> None:
         assert isinstance(self.data, Streams)

@@ -14,7 +14,7 @@ from _elastic import launch, native
 
 from ._absent import ABSENT, unguarded
 from ._access import FIRST_SLOT, FROZEN, Access
-from ._blocks import Part, tensor_of, uninitialized, word_sum
+from ._blocks import Muon, Part, tensor_of, uninitialized, word_sum
 from ._passes import Passes
 from ._patching import patched
 from ._process import device, reseed
@@ -322,7 +322,7 @@ class Sharded(Script):
         finally:
             self.passes.free()
 
-    def plan_muon(self) -> object:
+    def plan_muon(self) -> dict[int, Muon]:
         return self.updates.plan_muon(self.used)
 
     def plan_update(self) -> Plan:

@@ -26,7 +26,7 @@ pub(super) struct Groups {
 }
 
 /// Makes [`Groups::talk`]. All ranks call it together.
-pub(crate) fn talk(
+pub(super) fn talk(
     mesh: Mesh,
     host: &mut HostMesh,
     deadline: Instant,
@@ -38,7 +38,7 @@ pub(crate) fn talk(
 }
 
 /// What [`connect`] splits the world into.
-pub(crate) fn partitions(mesh: Mesh) -> Vec<Partition> {
+pub(super) fn partitions(mesh: Mesh) -> Vec<Partition> {
     let needed = [SHARD, SHARD, REPLICA].into_iter().filter(|along| mesh.shape()[*along] > 1);
     needed.map(|along| collective::groups(&mesh.shape(), &[along])).collect()
 }

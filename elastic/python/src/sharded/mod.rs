@@ -1,11 +1,12 @@
 //! `fit(shard=True)`: the parameters and their optimizer state are a [`Store`], and Python's hooks
 //! ask for a unit's weights when the model reaches it.
 
-pub(crate) mod groups;
+mod groups;
 mod lockstep;
 mod muon;
 mod state;
 mod step;
+mod strategy;
 mod update;
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Instant};
@@ -31,11 +32,11 @@ use shards::{
 };
 use transport::collective::{Communicator, Dtype};
 
-pub(crate) use self::lockstep::Collectives;
 use self::{
     groups::Groups,
     lockstep::{Both, Cuts, Lockstep, Sink},
 };
+pub(crate) use self::{lockstep::Collectives, update::Plan};
 use crate::{
     block::{Block, Device},
     checkpoint::stored_dtype,
@@ -55,7 +56,7 @@ struct Declared {
 
 /// Python's `Outline`. The parameters are in the order of their units.
 #[derive(FromPyObject)]
-struct Outline {
+pub(crate) struct Outline {
     trained: Vec<Declared>,
     frozen: Vec<Declared>,
     units: usize,
@@ -63,7 +64,7 @@ struct Outline {
 }
 
 pub(crate) struct Shards {
-    pub(crate) store: Store<Block, Step>,
+    store: Store<Block, Step>,
     frozen: Vec<Declared>,
     units: Both<Vec<Range<usize>>>,
     layouts: Both<Arc<Layout>>,
@@ -74,8 +75,8 @@ pub(crate) struct Shards {
     collectives: Collectives,
     mesh: Mesh,
     rank: usize,
-    /// From `Trainer::connect` until [`Self::connect`].
-    pub(crate) talk: Option<Box<dyn Communicator>>,
+    /// From `Trainer::connect` until [`Self::connect_groups`].
+    talk: Option<Box<dyn Communicator>>,
     teams: Option<Teams>,
     /// The ranks that hold this rank's shard, if there are several.
     replicas: Option<Replicas>,
@@ -137,14 +138,13 @@ fn lay_out(
 }
 
 impl Shards {
-    /// `None` unless the script asks for sharding. It starts out as the only rank.
-    pub(crate) fn of(
+    /// It starts out as the only rank.
+    pub(crate) fn new(
         replica: &Replica,
+        Outline { trained, frozen, units, slots }: Outline,
         micro_batches: u32,
         (sums, device): (Dtype, Device),
-    ) -> Result<Option<Self>> {
-        let outline: Option<Outline> = replica.call("outline", ())?;
-        let Some(Outline { trained, frozen, units, slots }) = outline else { return Ok(None) };
+    ) -> Result<Self> {
         frozen.iter().try_for_each(|of| stored_dtype(&of.name, &of.dtype).map(drop))?;
         let both = [
             lay_out(&trained, units, |of| of.shape.clone())?,
@@ -161,7 +161,7 @@ impl Shards {
             (offsets.collect::<Vec<_>>(), units.iter().map(Range::len).collect::<Vec<_>>())
         });
         let collectives = Collectives::default();
-        replica.run("bind", (collectives.clone(), places))?;
+        replica.bind(collectives.clone(), places.into())?;
         let slots: Vec<_> = slots.iter().map(String::as_str).collect();
         let mut shards = Self {
             store: Store::fresh(placement.with_base(Some(base)), &slots, [device; 2]),
@@ -183,31 +183,16 @@ impl Shards {
             workload: Workload::even(Mesh::SOLO, Sharding::Zero3, micro_batches),
             waves: Vec::new(),
             gradient: None,
-            muon: replica.call::<muon::Rules>("plan_muon", ())?.into_keys().collect(),
+            muon: replica.plan_muon()?.into_keys().collect(),
             matrices: None,
             copy_threads: 1,
         };
         shards.start(None, None);
-        Ok(Some(shards))
-    }
-
-    /// The leaves of the gradient norm's tree.
-    pub(crate) fn blocks(&self) -> u32 {
-        self.layouts[0].blocks()
-    }
-
-    pub(crate) fn enter(&mut self, mesh: Mesh, rank: usize) {
-        self.leave();
-        (self.mesh, self.rank, self.gradient) = (mesh, rank, None);
-    }
-
-    /// Gives up the generation's communicators, and ends whatever is under way on them.
-    pub(crate) fn leave(&mut self) {
-        (*self.collectives.lock(), self.talk, self.replicas) = (None, None, None);
+        Ok(shards)
     }
 
     /// Makes the communicators for weights and gradients. All ranks call it together.
-    pub(crate) fn connect(
+    fn connect_groups(
         &mut self,
         world: &mut dyn Communicator,
         cluster: &Cluster,
@@ -249,17 +234,6 @@ impl Shards {
         self.deal();
     }
 
-    /// Deals the micro-batches anew, from the next step on.
-    pub(crate) fn assign(&mut self, workload: Workload) {
-        if workload != self.workload {
-            if let Some(replicas) = &mut self.replicas {
-                replicas.routes = Routes::new(&replicas.teams, &workload.shares);
-            }
-            self.workload = workload;
-            self.deal();
-        }
-    }
-
     /// The micro-batches of this rank's replica.
     fn own(&self) -> Range<u32> {
         self.workload.shares.of(self.mesh.place(self.rank as u32).replica as usize)
@@ -279,10 +253,5 @@ impl Shards {
         self.waves = routes
             .map(|route| (route.own.clone().next(), Sink::Scatter(Arc::new(route))))
             .collect();
-    }
-
-    /// This rank's, in each step.
-    pub(crate) fn micro_batches(&self) -> Vec<u32> {
-        self.waves.iter().filter_map(|(index, _)| *index).collect()
     }
 }

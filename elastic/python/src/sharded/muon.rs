@@ -4,24 +4,29 @@
 use std::collections::BTreeMap;
 
 use actors::worker::Trainer;
-use pyo3::prelude::*;
 use shards::{Cluster, unstable::policy::Context};
 use trajectory::vote::Verdict;
 
+use super::Shards;
 use crate::{
-    block,
+    block::{self, Blocks},
+    calls::Muon,
     trainer::{Result, ScriptTrainer, failed, fatal},
 };
 
 const BALLOT_LIMIT: usize = 1 << 20;
 
 /// Python's `Muon`, by the number of its trained parameter.
-pub(super) type Rules = BTreeMap<usize, Py<PyAny>>;
+pub(super) type Rules = BTreeMap<usize, Muon>;
 
-impl ScriptTrainer {
+pub(super) fn rule(rules: &Rules, parameter: usize) -> shards::Result<&Muon> {
+    rules.get(&parameter).ok_or_else(|| shards::Error::device("a parameter has left Muon"))
+}
+
+impl ScriptTrainer<Shards> {
     /// Adds Muon's directions, if any, to the prepared gradient. All ranks call it together.
     pub(super) fn orthogonalize(&mut self, ballot: &[u8], cx: Context) -> Result<()> {
-        if self.sharded()?.matrices.is_none() {
+        if self.strategy.matrices.is_none() {
             return Ok(());
         }
         let ballots = cx.comm.all_gather_bytes(ballot, BALLOT_LIMIT, cx.deadline)?;
@@ -31,10 +36,10 @@ impl ScriptTrainer {
             return Ok(());
         };
         let clip = trajectory::clip_coefficient(verdict.grad_norm, self.config.training.max_norm);
-        let rules: Rules = self.replica.call("plan_muon", ())?;
+        let rules: Rules = self.replica.plan_muon()?;
         let partners =
             self.protection.cluster.as_ref().map(Cluster::rounds).unwrap_or_default().to_vec();
-        let shards = self.sharded()?;
+        let shards = &mut self.strategy;
         let (Some(plan), Some((gradient, directions))) = (&shards.matrices, &mut shards.gradient)
         else {
             return Err(fatal("internal error: no gradient is prepared"));
@@ -43,14 +48,14 @@ impl ScriptTrainer {
             (&mut shards.store, gradient),
             &partners,
             |piece, state, gradient, to| {
-                let (rule, momentum) =
-                    (rules.get(&piece.matrix.0), state.slots[0].at(&piece.elements)?);
-                block::run("muon_input", (rule, [scale, clip], [to.clone(), momentum, gradient]))
+                let momentum = state.slots[0].at(&piece.elements)?;
+                let parts = vec![to.clone(), momentum, gradient];
+                Blocks.muon_input(rule(&rules, piece.matrix.0)?, vec![scale, clip], parts)
             },
             |parts| {
                 let rows = Vec::from_iter(parts.iter().map(|(_, part)| part.clone()));
                 let first = parts[0].0;
-                block::run("muon_direction", (rules.get(&first.matrix.0), first.shape, rows))
+                Blocks.muon_direction(rule(&rules, first.matrix.0)?, first.shape.into(), rows)
             },
             cx,
         );

@@ -25,7 +25,7 @@ use crate::{
     block::Block,
     checkpoint::stored_dtype,
     exceptions::Task,
-    replica::Raised,
+    replica::{Raised, Replica},
     trainer::{Result, ScriptTrainer, failed},
 };
 
@@ -37,8 +37,8 @@ impl Shards {
         self.mesh.shard(self.rank as u32)
     }
 
-    /// What [`Self::load`] reads.
-    pub(crate) fn needs(&self) -> Needs {
+    /// What [`Self::read`] reads.
+    pub(super) fn saved_regions(&self) -> Needs {
         let [trained, words] = self.store.placement().portions(self.target());
         let mut needs = Needs::new(&self.layouts[0], &trained, self.store.slots());
         self.frozen.iter().for_each(|of| needs.add(&of.name, None));
@@ -49,13 +49,13 @@ impl Shards {
     }
 
     /// Gives up what the rank's place no longer asks for.
-    pub(crate) fn settle(&mut self) -> Result<()> {
+    pub(super) fn settle(&mut self) -> Result<()> {
         self.store.progress().ok_or(shards::Error::Fresh).map_err(failed)?;
         self.store.narrow(self.target()).map_err(failed)
     }
 
     /// This rank's share of a checkpoint. Replicas split the work.
-    pub(crate) fn pieces(&mut self) -> Result<Vec<Piece<Block>>> {
+    pub(super) fn pieces(&mut self) -> Result<Vec<Piece<Block>>> {
         self.settle()?;
         let mut pieces =
             self.store.pieces(&self.store.spoken_for(self.mesh, self.rank)).map_err(failed)?;
@@ -68,7 +68,7 @@ impl Shards {
         Ok(pieces)
     }
 
-    pub(crate) fn load(
+    pub(super) fn read(
         &mut self,
         (checkpoint, path): (&Checkpoint, &Path),
         step: Step,
@@ -149,10 +149,10 @@ impl From<shards::Error> for Failed {
     }
 }
 
-impl ScriptTrainer {
+impl ScriptTrainer<Shards> {
     /// Copies this rank's rows of the script's initial weights, one unit at a time.
-    pub(crate) fn initialize_shards(&mut self) -> Result<()> {
-        let Some(shards) = &mut self.shards else { return Ok(()) };
+    pub(super) fn initialize_shards(&mut self) -> Result<()> {
+        let shards = &mut self.strategy;
         let abort = self.replica.abort_poll();
         let write = |tensors: &mut Tensors<Block>| {
             for unit in 0..shards.units[0].len() {
@@ -166,7 +166,7 @@ impl ScriptTrainer {
                         parts.push((part, slice.param, start, all.at(&slice.elements)?));
                     }
                 }
-                let written = self.replica.run("write_initial", (unit, parts));
+                let written = self.replica.write_initial(unit, parts);
                 written.map_err(|raised| Failed::Script(raised.summary))?;
             }
             Ok(())
@@ -180,25 +180,25 @@ impl ScriptTrainer {
                 return Err(self.fail_job(FailureKind::Script, why));
             }
         }
-        Ok(self.replica.run("forget_sources", ())?)
+        Ok(self.replica.forget_sources()?)
     }
 
     /// See [`shards::Store::stage_sync`].
-    pub(crate) fn stage_shards(
+    pub(super) fn stage_shards(
         &mut self,
         mesh: &mut dyn Communicator,
         sync: (&[Source], &[u32]),
         deadline: Instant,
     ) -> Result<()> {
-        let Some(shards) = &mut self.shards else { return Ok(()) };
+        let shards = &mut self.strategy;
         let place = (self.mesh, self.protection.cluster.as_ref());
         let staged = shards.store.stage_sync(mesh, place, sync, (), deadline);
         self.progress = self.progress.filter(|_| shards.store.progress().is_some());
         staged.map_err(failed)
     }
 
-    pub(crate) fn commit_shards(&mut self) -> Result<()> {
-        let Some(shards) = &mut self.shards else { return Ok(()) };
+    pub(super) fn commit_shards(&mut self) -> Result<()> {
+        let shards = &mut self.strategy;
         let committed =
             shards.store.commit_sync((self.mesh, self.protection.cluster.as_mut()), self.rank);
         self.progress = self.progress.filter(|_| shards.store.progress().is_some());
@@ -207,40 +207,41 @@ impl ScriptTrainer {
 
     /// Gives the model on rank `to` its trained weights back, one parameter at a time. Every rank
     /// calls it.
-    pub(crate) fn export(
+    pub(super) fn export(
         &mut self,
         to: usize,
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        let Some(shards) = &self.shards else { return Ok(()) };
+        let shards = &self.strategy;
         let of_part =
             |part: usize| (0..shards.layouts[part].params().len()).map(move |at| (part, at));
         let all: Vec<_> = of_part(0).chain(of_part(FROZEN)).collect();
-        let begun = if self.rank == to { self.replica.run("begin_export", ()) } else { Ok(()) };
-        let written = self.export_tensors(&all, to, mesh, deadline)?;
+        let begun = if self.rank == to { self.replica.begin_export() } else { Ok(()) };
+        let written = self.strategy.gather_tensors(&self.replica, &all, to, mesh, deadline)?;
         self.note(Task::OnEnd, begun.and(written));
         Ok(())
     }
+}
 
-    /// Gathers tensors for Python on rank `to`. Each is a part and the index of a parameter. Every
-    /// rank calls it.
-    pub(crate) fn export_tensors(
+impl Shards {
+    /// See [`crate::strategy::Strategy::export_tensors`].
+    pub(super) fn gather_tensors(
         &mut self,
+        replica: &Replica,
         wanted: &[(usize, usize)],
         to: usize,
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<Result<(), Raised>> {
         let mut written = Ok(());
-        let Some(shards) = &mut self.shards else { return Ok(written) };
-        shards.settle()?;
-        let (abort, tensors) = (self.replica.abort_poll(), &shards.store.tensors);
-        Block::release_cached_memory(shards.store.device()).map_err(failed)?;
+        self.settle()?;
+        let (abort, tensors) = (replica.abort_poll(), &self.store.tensors);
+        Block::release_cached_memory(self.store.device()).map_err(failed)?;
         for (part, own) in parts_of(tensors).enumerate() {
-            let mut gather = shards.store.start_gather(mesh, self.mesh, part == FROZEN, deadline);
+            let mut gather = self.store.start_gather(mesh, self.mesh, part == FROZEN, deadline);
             for &(_, index) in wanted.iter().filter(|(of, _)| *of == part) {
-                let param = &shards.layouts[usize::from(part == FROZEN)].params()[index];
+                let param = &self.layouts[usize::from(part == FROZEN)].params()[index];
                 shards::Error::poll(&abort).map_err(failed)?;
                 let wanted = Portion::new([param.range()]);
                 let whole = match self.mesh.ranks() {
@@ -251,7 +252,7 @@ impl ScriptTrainer {
                 };
                 let whole = whole.map_err(failed)?;
                 if let Some(whole) = whole.filter(|_| written.is_ok()) {
-                    written = self.replica.run("export", (part, index, whole));
+                    written = replica.export(part, index, whole);
                 }
             }
         }

@@ -22,6 +22,7 @@ use crate::{
     block::{self, Block},
     exceptions::Task,
     step::Loss,
+    strategy::Strategy,
     trainer::{Result, ScriptTrainer, failed, fatal},
 };
 
@@ -80,40 +81,29 @@ impl Shards {
     }
 }
 
-impl ScriptTrainer {
-    /// Runs the model for a task whose gradient is not kept. With shards every rank calls it, also
-    /// without a task.
-    pub(crate) fn run_together(
+impl ScriptTrainer<Shards> {
+    /// Runs `work` while this rank's shards are at the service of all. Every rank calls it.
+    pub(super) fn wave<T>(
         &mut self,
-        task: Option<Task>,
+        sink: Sink,
         deadline: Instant,
-    ) -> Result<Option<Loss>> {
-        self.wave(task, Sink::Nowhere, deadline)
-    }
-
-    fn wave(&mut self, task: Option<Task>, sink: Sink, deadline: Instant) -> Result<Option<Loss>> {
-        if let Some(shards) = &mut self.shards {
-            shards.settle()?;
-            shards.lockstep(|all| all.begin_wave(&shards.store.tensors, sink, deadline))?;
-        }
-        let result = task.and_then(|task| self.attempt(task));
-        self.shards.iter().try_for_each(|shards| shards.lockstep(Lockstep::end_wave))?;
+        work: impl FnOnce(&mut Self) -> T,
+    ) -> Result<T> {
+        let shards = &mut self.strategy;
+        shards.settle()?;
+        shards.lockstep(|all| all.begin_wave(&shards.store.tensors, sink, deadline))?;
+        let result = work(self);
+        self.strategy.lockstep(Lockstep::end_wave)?;
         Ok(result)
     }
 
-    pub(super) fn sharded(&mut self) -> Result<&mut Shards> {
-        self.shards.as_mut().ok_or_else(|| fatal("the model is not sharded"))
-    }
-
-    pub(crate) fn compute_sharded_gradient(
-        &mut self,
-        mesh: &mut dyn Communicator,
-        abort: &dyn Fn() -> bool,
-        deadline: Instant,
-    ) -> Result<Vec<u8>> {
-        let (total, waves) = (self.shares.total(), self.sharded()?.waves.clone());
-        let own = self.sharded()?.own();
-        self.sharded()?.lockstep(|all| {
+    pub(super) fn compute_gradient(&mut self, cx: &mut Context) -> Result<Vec<u8>> {
+        let Context { abort, deadline, .. } = *cx;
+        let mesh = &mut *cx.comm;
+        self.count_items(mesh, deadline)?;
+        let (total, waves) = (self.shares.total(), self.strategy.waves.clone());
+        let own = self.strategy.own();
+        self.strategy.lockstep(|all| {
             all.begin_step(own, total);
             Ok(())
         })?;
@@ -124,21 +114,26 @@ impl ScriptTrainer {
                 return Err(TrainerError::Aborted);
             }
             let index = index.filter(|_| self.failed.is_none());
-            let task = index.map(|index| self.micro_batch(index, 0, &mut consumed)).transpose()?;
-            if let Some((index, loss)) = index.zip(self.wave(task, sink, deadline)?) {
+            let mut task = None;
+            if let Some(index) = index {
+                let samples = self.samples(index)?;
+                consumed.push(self.consume(index, &samples)?);
+                let step = self.progress().step.next().0;
+                task = Some(Task::Backward { step, index, samples, merges: 0 });
+            }
+            let loss = self.wave(sink, deadline, |trainer| trainer.attempt(task?))?;
+            if let Some((index, loss)) = index.zip(loss) {
                 losses.push((TreeNode { level: 0, index }, loss));
-                let seconds: f64 = self.replica.call("compute_seconds", ())?;
+                let seconds: f64 = self.replica.compute_seconds()?;
                 self.record_compute_time(Duration::try_from_secs_f64(seconds).unwrap_or_default());
             }
         }
-        let sums = self.sharded()?.lockstep(|all| all.end_step(deadline))?;
+        let sums = self.strategy.lockstep(|all| all.end_step(deadline))?;
         self.settle(mesh, deadline)?;
         self.share_positions(mesh, deadline)?;
         self.share_notes(mesh, deadline)?;
-        let (Some(shards), cluster) = (&mut self.shards, &self.protection.cluster) else {
-            return Err(fatal("the model is not sharded"));
-        };
-        let norms = shards.conclude(mesh, cluster.as_ref(), sums, deadline).map_err(failed)?;
+        let cluster = self.protection.cluster.as_ref();
+        let norms = self.strategy.conclude(mesh, cluster, sums, deadline).map_err(failed)?;
         let weighted = |&(node, loss): &(_, Loss)| (node, self.scaling.weigh(loss));
         let ballot = Ballot {
             step: self.progress().step,
@@ -149,7 +144,7 @@ impl ScriptTrainer {
             tokens: losses.iter().map(|(_, (_, weight))| weight).sum(),
             consumed,
         };
-        let blocks = self.sharded()?.blocks();
+        let blocks = Shards::norm_blocks(self);
         let ballot = cast(&ballot, (total, 1), blocks, mesh, deadline).map_err(failed)?;
         self.orthogonalize(&ballot, Context { comm: mesh, abort, deadline })?;
         Ok(ballot)
@@ -157,13 +152,13 @@ impl ScriptTrainer {
 
     /// Every rank learns the [`Notes`] of all. Applying the step uses them.
     fn share_notes(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let own: Notes = self.replica.call("take_notes", ())?;
+        let own: Notes = self.replica.take_notes()?;
         let (mut used, mut changes) = (own.0.clone(), Vec::new());
         for bytes in mesh.all_gather_bytes(&codec::encode(&own), NOTES_LIMIT, deadline)? {
             let notes: Notes = codec::decode(&bytes).map_err(fatal)?;
             used.iter_mut().zip(notes.0).for_each(|(all, one)| *all |= one);
             changes.extend(notes.1);
         }
-        Ok(self.replica.run("stage_notes", (used, changes))?)
+        Ok(self.replica.stage_notes(used, changes)?)
     }
 }

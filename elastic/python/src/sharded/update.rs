@@ -16,7 +16,7 @@ use shards::{
 };
 
 use super::{Shards, muon};
-use crate::block::{self, Block};
+use crate::block::{Block, Blocks};
 
 /// Python's `Settings`, of one parameter group in one step.
 #[derive(FromPyObject)]
@@ -46,7 +46,7 @@ pub(crate) struct Plan {
 
 impl Shards {
     /// Moves on to `step`. The prepared gradient is scaled, clipped and applied if there is a plan.
-    pub(crate) fn apply(&mut self, step: Step, plan: Option<(Plan, [f32; 2])>) -> Result<()> {
+    pub(super) fn apply(&mut self, step: Step, plan: Option<(Plan, [f32; 2])>) -> Result<()> {
         let Some(((plan, factors), (gradient, directions))) = plan.zip(self.gradient.take()) else {
             return self.store.advance(step, |_| Ok(()));
         };
@@ -80,8 +80,12 @@ impl Plan {
             let Some(build) = optimizer.build else {
                 let found = directions.iter().find_map(|all| direction(all, &slice.elements));
                 let found = found.ok_or_else(|| Error::device("Muon's direction is missing"))??;
-                let parts = [buffers[0].clone(), buffers[1].clone(), at(gradient)?, found];
-                block::run("muon_apply", (self.muon.get(&slice.param), [scale, clip], parts))?;
+                let parts = vec![buffers[0].clone(), buffers[1].clone(), at(gradient)?, found];
+                Blocks.muon_apply(
+                    muon::rule(&self.muon, slice.param)?,
+                    vec![scale, clip],
+                    parts,
+                )?;
                 continue;
             };
             let optimizer = build(&Hyperparameters { betas, eps, weight_decay, momentum });

@@ -96,7 +96,20 @@ class DeviceReplica:
             "gradient_length": 1,
             "list_state": (b"", entries),
             "begin_load": entries,
+            "canary_runs_model": True,
+            "data_identity": 0,
+            "order": Record(
+                seed=None,
+                sequential=False,
+                epoch_steps=None,
+                is_stream=False,
+                ahead=0,
+                has_sampler=False,
+            ),
         }
+        answers |= dict.fromkeys(
+            ["has_loop", "has_callbacks", "accumulates", "steps_optimizer"], False
+        )
         return lambda *_: answers.get(method)
 
     def release(self) -> None:

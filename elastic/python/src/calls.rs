@@ -1,0 +1,190 @@
+//! Every call from Rust into Python, with its types.
+//!
+//! Each list matches the `Protocol` of its name in Python's `_calls.py`, which documents the calls.
+//! A test compares the two, and mypy checks the classes that implement them.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use pyo3::prelude::*;
+
+use crate::{
+    block::{Block, Blocks, Memory},
+    body::Pause,
+    data::Order,
+    replica::{Entry, HandOver, Raised, Replica, Target},
+    sharded::{Collectives, Outline, Plan},
+    step::Scaling,
+    trainer::Sizes,
+};
+
+/// Python objects that Rust only passes on.
+pub(crate) type BlockCalls = Py<PyAny>;
+pub(crate) type Muon = Py<PyAny>;
+
+/// A call's protocol, its name, the names and types of its arguments, and its result type.
+type Signature = (&'static str, &'static str, Vec<(&'static str, &'static str)>, &'static str);
+
+macro_rules! calls {
+    ($(
+        $protocol:ident: impl $proxy:ty, on $target:expr, fails with $error:ty {
+            $(fn $name:ident($($argument:ident: $type:ty),* $(,)?) $(-> $result:ty)?;)*
+        }
+    )*) => {
+        $(impl $proxy {
+            $(calls!(@method $target, $error, $name($($argument: $type),*) $($result)?);)*
+        })*
+
+        /// For the test that compares them with Python's protocols.
+        #[pyfunction]
+        pub(crate) fn signatures() -> Vec<Signature> {
+            vec![$($((
+                stringify!($protocol),
+                stringify!($name),
+                vec![$((stringify!($argument), stringify!($type))),*],
+                stringify!($($result)?),
+            ),)*)*]
+        }
+    };
+    (@method $target:expr, $error:ty, $name:ident($($argument:ident: $type:ty),*) $result:ty) => {
+        pub(crate) fn $name(&self, $($argument: $type),*) -> Result<$result, $error> {
+            self.call(($target, stringify!($name)), ($($argument,)*))
+        }
+    };
+    (@method $target:expr, $error:ty, $name:ident($($argument:ident: $type:ty),*)) => {
+        pub(crate) fn $name(&self, $($argument: $type),*) -> Result<(), $error> {
+            self.call::<Option<bool>>(($target, stringify!($name)), ($($argument,)*)).map(drop)
+        }
+    };
+}
+
+calls! {
+    ScriptCalls: impl Replica, on Target::Script, fails with Raised {
+        fn sizes() -> Sizes;
+        fn blocks() -> BlockCalls;
+        fn outline() -> Option<Outline>;
+        fn order() -> Order;
+        fn has_loop() -> bool;
+        fn has_callbacks() -> bool;
+        fn accumulates() -> bool;
+        fn steps_optimizer() -> bool;
+        fn canary() -> String;
+        fn canary_runs_model() -> bool;
+        fn data_identity() -> u64;
+        fn set_folder(folder: PathBuf);
+        fn initialize();
+        fn release();
+
+        fn sample(batch: u64, later: u64, index: u32) -> Vec<u64>;
+        fn prefetch(upcoming: Vec<(u64, u32, Vec<u64>)>);
+        fn stream_positions(indices: Vec<u32>) -> Vec<(u32, (u64, bool, Vec<u8>))>;
+        fn stage_positions(positions: Vec<(u32, (u64, bool, Vec<u8>))>);
+
+        fn count(step: u64, index: u32, samples: Vec<u64>) -> (f64, u64);
+        fn stage_counts(counts: Vec<(f64, u64)>) -> Scaling;
+        fn backward(step: u64, index: u32, samples: Vec<u64>, merges: u32) -> (f64, u64);
+        fn take_metrics() -> Vec<u8>;
+        fn stage_metrics(parts: Vec<Vec<u8>>);
+        fn before_update(
+            step: u64,
+            loss: f32,
+            grad_norm: f64,
+            scale: Option<f32>,
+            applies: bool,
+            max_norm: f64,
+        ) -> Option<f32>;
+        fn update(
+            step: u64,
+            scale: Option<f32>,
+            micro_batches: u32,
+        ) -> (f64, u64, Option<(u64, u64)>);
+        fn evaluate(samples: Vec<u64>) -> (f64, u64);
+        fn checksum() -> Option<(f64, u64)>;
+
+        fn list_state() -> (Vec<u8>, Vec<Entry>);
+        fn open_tensors(names: Vec<String>) -> Vec<Memory>;
+        fn before_save();
+        fn begin_load(skeleton: Vec<u8>) -> Vec<Entry>;
+        fn end_load(step: u64);
+
+        fn on_step(step: u64, loss: f32, norm: f64, lr: f64, counts: (u64, Option<u64>, f64));
+        fn after_validation(step: u64, loss: f64);
+        fn on_validation(step: u64, loss: f64);
+        fn on_end(end: (u64, bool));
+        fn take_stop() -> Option<bool>;
+        fn log(line: String);
+        fn show(text: String);
+    }
+
+    ScriptCalls: impl HandOver<'_>, on Target::Script, fails with Raised {
+        fn failure() -> Option<String>;
+    }
+
+    ReplicatedCalls: impl Replica, on Target::Script, fails with Raised {
+        fn sum_in_bfloat16();
+        fn gradient_length() -> usize;
+        fn partial_sums() -> Vec<(bool, Vec<Memory>)>;
+        fn keep_first_sum();
+        fn squared_norms(start: u32, end: u32) -> Vec<f64>;
+    }
+
+    ShardedCalls: impl Replica, on Target::Script, fails with Raised {
+        fn bind(collectives: Collectives, places: Vec<(Vec<usize>, Vec<usize>)>);
+        fn write_initial(unit: usize, parts: Vec<(usize, usize, usize, Block)>);
+        fn forget_sources();
+        fn compute_seconds() -> f64;
+        fn take_notes() -> (Vec<u8>, Vec<(u32, u32, Vec<u8>)>);
+        fn stage_notes(used: Vec<u8>, changes: Vec<(u32, u32, Vec<u8>)>);
+        fn plan_muon() -> BTreeMap<usize, Muon>;
+        fn plan_update() -> Plan;
+        fn begin_export();
+        fn export(part: usize, index: usize, memory: Block);
+    }
+
+    LoopCalls: impl Replica, on Target::Loop, fails with Raised {
+        fn resume(
+            rank: usize,
+            is_due: bool,
+            is_loaded: bool,
+            batches: (u64, u64),
+            is_last: bool,
+            is_validated: bool,
+        ) -> bool;
+        fn deliver(values: Vec<u8>);
+        fn abandon() -> bool;
+    }
+
+    LoopCalls: impl HandOver<'_>, on Target::Loop, fails with Raised {
+        fn pause() -> Pause;
+    }
+
+    BlockCalls: impl Blocks, on (), fails with shards::Error {
+        fn empty(nbytes: usize, gpu: Option<u32>) -> Memory;
+        fn zero(part: Block);
+        fn copy(to: Block, source: Block);
+        fn add(to: Block, source: Block);
+        fn concat(to: Block, parts: Vec<Block>);
+        fn pair_sums(part: Block) -> Memory;
+        fn word_sums(parts: Vec<Block>) -> Vec<i64>;
+        fn muon_input(muon: &Muon, factors: Vec<f32>, parts: Vec<Block>);
+        fn muon_direction(muon: &Muon, shape: Vec<usize>, parts: Vec<Block>);
+        fn muon_apply(muon: &Muon, factors: Vec<f32>, parts: Vec<Block>);
+        fn synchronize(gpu: u32);
+        fn release(gpu: Option<u32>);
+    }
+}
+
+/// The object on which a call is made.
+pub(crate) fn receiver<'py>(
+    script: &Bound<'py, PyAny>,
+    target: Target,
+) -> PyResult<Bound<'py, PyAny>> {
+    match target {
+        Target::Script => Ok(script.clone()),
+        Target::Loop => script.getattr("loop"),
+    }
+}
+
+/// Describes an exception that a call has raised.
+pub(crate) fn explain(script: &Bound<'_, PyAny>, error: PyErr) -> PyResult<Raised> {
+    script.call_method1("explain", (error.into_value(script.py()),))?.extract()
+}

@@ -1,0 +1,192 @@
+//! Every rank holds the whole model and optimizer in Python, and the gradients are all-reduced.
+
+use std::time::Instant;
+
+use actors::worker::{Snapshot, TrainerError};
+use job::{
+    integrity::{Checksum, STATE},
+    plan::Source,
+    scatter::Teams,
+    shares::Shares,
+    spec::Sharding,
+    stragglers::Workload,
+    tree::{self, Counter},
+    unstable::FinalDigests,
+};
+use shards::{
+    Buffer,
+    accumulator::BufferSpec,
+    save::{Download, PendingSnapshot},
+    unstable::{
+        all_reduce::{AllReduce, Routes},
+        policy::Context,
+        vote::cast,
+    },
+};
+use trajectory::vote::Ballot;
+use transport::collective::{Communicator, Dtype, Reduce};
+
+use crate::{
+    block::Block,
+    exceptions::Task,
+    step::Loss,
+    strategy::Strategy,
+    trainer::{Result, ScriptTrainer, failed, fatal},
+};
+
+#[derive(Default)]
+pub(crate) struct Replicated {
+    /// Of the all-reduce, for the current shares.
+    routes: Option<Routes>,
+}
+
+impl Strategy for Replicated {
+    fn make_contact(trainer: &ScriptTrainer<Self>, mesh: &mut dyn Communicator) -> Result<()> {
+        let deadline = Instant::now() + trainer.config.init_timeout();
+        let mut block = Block::empty(mesh.size(), Dtype::F32, trainer.sizes.gpu).map_err(failed)?;
+        mesh.all_reduce(Reduce::Sum, block.view_mut()?, deadline)?;
+        Ok(mesh.synchronize(deadline)?)
+    }
+
+    fn connect(
+        trainer: &mut ScriptTrainer<Self>,
+        _: &mut dyn Communicator,
+        _: Instant,
+    ) -> Result<()> {
+        let workload = Workload { shares: trainer.shares.clone(), idle: Default::default() };
+        Self::assign(trainer, workload);
+        Ok(())
+    }
+
+    fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload) {
+        let groups = trainer.mesh.all_reduce_groups(Sharding::Replicated);
+        trainer.strategy.routes = trainer.protection.cluster.as_ref().map(|cluster| {
+            let node = |rank: u32| &cluster.hosts()[rank as usize].node;
+            Routes::new(&Teams::new(groups, trainer.rank as u32, node), &workload.shares)
+        });
+        trainer.shares = workload.shares;
+    }
+
+    fn micro_batches(trainer: &ScriptTrainer<Self>) -> Vec<u32> {
+        trainer.shares.of(trainer.rank).collect()
+    }
+
+    fn compute_gradient(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<Vec<u8>> {
+        trainer.compute_gradient(cx)
+    }
+
+    fn norm_blocks(trainer: &ScriptTrainer<Self>) -> u32 {
+        trainer.sizes.parameters
+    }
+
+    fn gradient_length(trainer: &ScriptTrainer<Self>) -> Result<usize> {
+        Ok(trainer.replica.gradient_length()?)
+    }
+
+    fn sync(
+        trainer: &mut ScriptTrainer<Self>,
+        mesh: &mut dyn Communicator,
+        _: &[Source],
+        receivers: &[u32],
+        deadline: Instant,
+    ) -> Result<()> {
+        trainer.replicate(mesh, receivers, deadline)
+    }
+
+    fn snapshot(
+        &mut self,
+        pending: PendingSnapshot,
+        _download: Option<Download<Block>>,
+    ) -> Result<Box<dyn Snapshot>> {
+        Ok(Box::new(pending.wait().map_err(failed)?))
+    }
+
+    fn state_checksums(trainer: &mut ScriptTrainer<Self>) -> Result<Vec<Checksum>> {
+        let (_, mut entries) = trainer.replica.list_state()?;
+        entries.retain(|entry| entry.in_model || entry.name.starts_with("optimizer.state."));
+        let mut value = 0_u64;
+        for block in trainer.replica.open(&entries)? {
+            let sums = block.pieces().and_then(|pieces| Block::word_sums(&pieces));
+            value = sums.map_err(failed)?.into_iter().fold(value, u64::wrapping_add_signed);
+        }
+        Ok(vec![Checksum { order: STATE, slice: 0, value }])
+    }
+
+    fn final_digests(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<FinalDigests> {
+        let progress = trainer.digest_progress();
+        let digests = trainer.common_digests(cx, &progress)?;
+        Ok(FinalDigests { sha256: Some(digests.map(hex::encode)), checksums: None })
+    }
+}
+
+impl ScriptTrainer<Replicated> {
+    fn compute_gradient(&mut self, cx: &mut Context) -> Result<Vec<u8>> {
+        let Context { abort, deadline, .. } = *cx;
+        let mesh = &mut *cx.comm;
+        self.count_items(mesh, deadline)?;
+        let (own, total) = (self.shares.of(self.rank), self.shares.total());
+        let (mut losses, mut consumed) = (Vec::<Loss>::new(), Vec::new());
+        // Mirrors the replica's stack of partial sums.
+        let mut sums = Counter::new(total);
+        self.prefetch()?;
+        for index in own.clone() {
+            if abort() {
+                return Err(TrainerError::Aborted);
+            }
+            if self.failed.is_some() {
+                break;
+            }
+            let mut merges = 0;
+            sums.push(index..index + 1, (), |(), ()| merges += 1);
+            let samples = self.samples(index)?;
+            consumed.push(self.consume(index, &samples)?);
+            let step = self.progress().step.next().0;
+            let task = Task::Backward { step, index, samples, merges };
+            let began = Instant::now();
+            losses.extend(self.attempt(task));
+            self.record_compute_time(began.elapsed());
+        }
+        self.settle(mesh, deadline)?;
+        self.share_positions(mesh, deadline)?;
+        if mesh.size() > 1 {
+            self.all_reduce(mesh, deadline)?;
+        }
+        let parameters = self.sizes.parameters;
+        let blocks = Shares::even(parameters, mesh.size() as u32).of(self.rank);
+        let squares: Vec<f64> = self.replica.squared_norms(blocks.start, blocks.end)?;
+        let weighted = losses.iter().map(|loss| self.scaling.weigh(*loss));
+        let ballot = Ballot {
+            step: self.progress().step,
+            norms: tree::partials(blocks.start, parameters, squares, |a, b| a + b),
+            part: 0,
+            losses: tree::partials(own.start, total, weighted, |a, b| a + b),
+            max_loss: losses.iter().fold(0.0, |max: f32, (loss, _)| max.max(*loss as f32)),
+            tokens: losses.iter().map(|(_, weight)| weight).sum(),
+            consumed,
+        };
+        cast(&ballot, (total, 1), parameters, mesh, deadline).map_err(failed)
+    }
+
+    /// Replaces the first partial sum by the sum of all ranks. Going piece by piece saves the memory
+    /// of a whole gradient.
+    fn all_reduce(&self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
+        let routes =
+            self.strategy.routes.as_ref().ok_or_else(|| fatal("the ranks have not met"))?;
+        let count = self.shares.pieces(self.rank).len();
+        let buffers = self.replica.partial_sums()?;
+        for (is_bfloat16, sums) in buffers {
+            let kind = if is_bfloat16 { Dtype::Bf16 } else { Dtype::F32 };
+            let sums = sums.into_iter().map(|sum| sum.block(kind).pieces());
+            let sums = sums.collect::<Result<Vec<_>, _>>().map_err(failed)?;
+            for (at, mut total) in sums[0].iter().cloned().enumerate() {
+                let partials = sums[..count].iter().map(|pieces| pieces[at].clone()).collect();
+                let buffer = (BufferSpec::new(total.len(), total.device(), false), kind);
+                let started = AllReduce::start(partials, buffer, (routes, None), mesh, deadline);
+                let sum = started.and_then(|started| started.finish(mesh, deadline));
+                sum.and_then(|sum| total.copy_from(&sum)).map_err(failed)?;
+            }
+        }
+        mesh.synchronize(deadline)?;
+        Ok(self.replica.keep_first_sum()?)
+    }
+}

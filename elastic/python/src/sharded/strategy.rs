@@ -1,0 +1,251 @@
+//! The trainer's way into the sharded state.
+
+use std::{collections::BTreeSet, path::Path, time::Instant};
+
+use actors::worker::Snapshot;
+use dcp::Checkpoint;
+use job::{
+    Step,
+    integrity::Checksum,
+    mesh::Mesh,
+    plan::{Shard, Source},
+    stragglers::Workload,
+    unstable::FinalDigests,
+};
+use shards::{
+    Buffer, Cluster,
+    save::{Download, PendingSnapshot, Piece},
+    unstable::{
+        all_reduce::Routes,
+        digests::{self, Request},
+        needs::Needs,
+        policy::Context,
+    },
+};
+use transport::collective::{self, Communicator, HostMesh};
+
+use super::{Shards, groups, lockstep::Sink};
+use crate::{
+    block::Block,
+    replica::{Raised, Replica},
+    strategy::{Strategy, Subgroups},
+    trainer::{Result, ScriptTrainer, failed, fatal},
+};
+
+/// A snapshot whose download the checkpoint writer waits for.
+struct Downloading(PendingSnapshot);
+
+impl Snapshot for Downloading {
+    fn write(self: Box<Self>, stage: &Path, rank: u32) -> Result<dcp::ShardIndex, String> {
+        let snapshot = self.0.wait().map_err(|error| error.to_string())?;
+        snapshot.write(stage, rank).map_err(|error| error.to_string())
+    }
+}
+
+impl Strategy for Shards {
+    fn enter(&mut self, mesh: Mesh, rank: usize) {
+        self.leave();
+        self.mesh = mesh;
+        self.rank = rank;
+        self.gradient = None;
+    }
+
+    fn leave(&mut self) {
+        *self.collectives.lock() = None;
+        self.talk = None;
+        self.replicas = None;
+    }
+
+    fn split(
+        mesh: Mesh,
+        host: &mut HostMesh,
+        deadline: Instant,
+    ) -> Result<Subgroups, collective::Error> {
+        Ok((groups::talk(mesh, host, deadline)?, groups::partitions(mesh)))
+    }
+
+    fn adopt(&mut self, talk: Option<Box<dyn Communicator>>) {
+        self.talk = talk;
+    }
+
+    fn connect(
+        trainer: &mut ScriptTrainer<Self>,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        let cluster = trainer.protection.cluster.as_ref();
+        let cluster = cluster.ok_or_else(|| fatal("the ranks have not met"))?;
+        let monitor = trainer.replica.monitor.clone();
+        trainer.strategy.connect_groups(mesh, cluster, monitor, deadline).map_err(failed)
+    }
+
+    fn assign(trainer: &mut ScriptTrainer<Self>, workload: Workload) {
+        let shards = &mut trainer.strategy;
+        if workload != shards.workload {
+            if let Some(replicas) = &mut shards.replicas {
+                replicas.routes = Routes::new(&replicas.teams, &workload.shares);
+            }
+            shards.workload = workload;
+            shards.deal();
+        }
+    }
+
+    fn micro_batches(trainer: &ScriptTrainer<Self>) -> Vec<u32> {
+        trainer.strategy.waves.iter().filter_map(|(index, _)| *index).collect()
+    }
+
+    fn run_together<T>(
+        trainer: &mut ScriptTrainer<Self>,
+        deadline: Instant,
+        work: impl FnOnce(&mut ScriptTrainer<Self>) -> T,
+    ) -> Result<T> {
+        trainer.wave(Sink::Nowhere, deadline, work)
+    }
+
+    fn compute_gradient(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<Vec<u8>> {
+        trainer.compute_gradient(cx)
+    }
+
+    fn norm_blocks(trainer: &ScriptTrainer<Self>) -> u32 {
+        trainer.strategy.layouts[0].blocks()
+    }
+
+    fn gradient_length(trainer: &ScriptTrainer<Self>) -> Result<usize> {
+        Ok(trainer.strategy.store.held().len())
+    }
+
+    fn update(
+        trainer: &mut ScriptTrainer<Self>,
+        step: Step,
+        factors: Option<[f32; 2]>,
+    ) -> Result<Result<(), Raised>> {
+        let (plan, planned) = match factors.map(|_| trainer.replica.plan_update()).transpose() {
+            Ok(plan) => (plan, Ok(())),
+            Err(raised) => (None, Err(raised)),
+        };
+        // HEAL-1: if the device fails halfway, the rank has no state.
+        trainer.progress = None;
+        trainer.strategy.apply(step, plan.zip(factors)).map_err(failed)?;
+        Ok(planned)
+    }
+
+    fn shard(&self) -> Shard {
+        self.store.shard()
+    }
+
+    fn held_shards(&self) -> Vec<Shard> {
+        self.store.shards()
+    }
+
+    fn initialize(trainer: &mut ScriptTrainer<Self>) -> Result<()> {
+        trainer.initialize_shards()
+    }
+
+    fn sync(
+        trainer: &mut ScriptTrainer<Self>,
+        mesh: &mut dyn Communicator,
+        sources: &[Source],
+        receivers: &[u32],
+        deadline: Instant,
+    ) -> Result<()> {
+        let donors: BTreeSet<_> = sources.iter().map(|source| source.rank).collect();
+        let lacking: Vec<_> =
+            receivers.iter().copied().filter(|rank| !donors.contains(rank)).collect();
+        if lacking.contains(&(trainer.rank as u32)) {
+            trainer.progress = None;
+            trainer.modified = true;
+            trainer.strategy.store.clear();
+            trainer.replica.forget_sources()?;
+        }
+        trainer.replicate(mesh, &lacking, deadline)?;
+        trainer.stage_shards(mesh, (sources, receivers), deadline)
+    }
+
+    fn commit_sync(trainer: &mut ScriptTrainer<Self>) -> Result<()> {
+        trainer.commit_shards()
+    }
+
+    fn copy_to_peers(
+        trainer: &mut ScriptTrainer<Self>,
+        sources: &[Source],
+        cx: &mut Context,
+    ) -> Result<()> {
+        trainer.stage_shards(cx.comm, (sources, &[]), cx.deadline)?;
+        trainer.commit_shards()
+    }
+
+    fn checkpoint_pieces(&mut self, mut pieces: Vec<Piece<Block>>) -> Result<Vec<Piece<Block>>> {
+        // The next forward pass may change a buffer, while the shards are still downloading.
+        for piece in &mut pieces {
+            piece.source = piece.source.to_device(Block::HOST).map_err(failed)?;
+        }
+        pieces.extend(self.pieces()?);
+        Ok(pieces)
+    }
+
+    fn snapshot(
+        &mut self,
+        pending: PendingSnapshot,
+        download: Option<Download<Block>>,
+    ) -> Result<Box<dyn Snapshot>> {
+        self.store.hold(download);
+        Ok(Box::new(Downloading(pending)))
+    }
+
+    fn needs(&self) -> Needs {
+        self.saved_regions()
+    }
+
+    fn load(
+        trainer: &mut ScriptTrainer<Self>,
+        checkpoint: &Checkpoint,
+        path: &Path,
+        step: Step,
+    ) -> Result<()> {
+        trainer.progress = None;
+        trainer.modified = true;
+        trainer.replica.forget_sources()?;
+        trainer.strategy.read((checkpoint, path), step, &trainer.replica.abort_poll())
+    }
+
+    fn state_checksums(trainer: &mut ScriptTrainer<Self>) -> Result<Vec<Checksum>> {
+        let has_copies = trainer.protection.cluster.as_ref().is_some_and(Cluster::has_copies);
+        if !has_copies && trainer.mesh.copies() == 1 {
+            return Ok(Vec::new());
+        }
+        trainer.strategy.store.shard_checksums(&trainer.replica.abort_poll()).map_err(failed)
+    }
+
+    fn final_digests(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<FinalDigests> {
+        // The state in Python is the small part, so it shows no progress.
+        let [_, state] = trainer.common_digests(cx, &|_, _| ())?;
+        let progress = trainer.digest_progress();
+        let place = (trainer.mesh, trainer.progress().step);
+        let kind = trainer.config.elastic.final_digest;
+        let shards = &mut trainer.strategy;
+        shards.settle()?;
+        let checksums = kind.is_checksum(shards.store.placement().layout().parameter_count());
+        let request = Request::new(kind.has_sha256(), checksums, &progress);
+        digests::compute(&shards.store, place, Some(state), &request, cx).map_err(failed)
+    }
+
+    fn export(
+        trainer: &mut ScriptTrainer<Self>,
+        to: usize,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        trainer.export(to, mesh, deadline)
+    }
+
+    fn export_tensors(
+        &mut self,
+        replica: &Replica,
+        wanted: &[(usize, usize)],
+        to: usize,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<Result<(), Raised>> {
+        self.gather_tensors(replica, wanted, to, mesh, deadline)
+    }
+}

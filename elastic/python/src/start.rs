@@ -1,0 +1,70 @@
+//! Makes the trainer that suits a script.
+
+use actors::worker::{Settings, Start, Trainer};
+use config::Config;
+use shards::Buffer;
+use transport::collective::Dtype;
+
+use crate::{
+    block::{self, Block},
+    replica::Replica,
+    replicated::Replicated,
+    sharded::Shards,
+    solo,
+    trainer::{Result, ScriptTrainer, failed},
+};
+
+enum AnyTrainer {
+    Replicated(Box<ScriptTrainer<Replicated>>),
+    Sharded(Box<ScriptTrainer<Shards>>),
+}
+
+/// Waits until the script has called `fit`.
+fn new_trainer(replica: Replica, config: Config) -> Result<AnyTrainer> {
+    let sizes = replica.sizes()?;
+    block::set_operations(replica.blocks()?);
+    // Loading kernels may wait for the whole GPU, so it comes before any collective.
+    Block::kernels(sizes.gpu).map_err(failed)?;
+    let sums = if config.sums_in_bfloat16() { Dtype::Bf16 } else { Dtype::F32 };
+    if let Some(outline) = replica.outline()? {
+        let micro_batches = config.micro_batches().unwrap_or(1);
+        let shards = Shards::new(&replica, outline, micro_batches, (sums, sizes.gpu))?;
+        let trainer = ScriptTrainer::new(replica, config, sizes, shards)?;
+        return Ok(AnyTrainer::Sharded(Box::new(trainer)));
+    }
+    if sums == Dtype::Bf16 {
+        replica.sum_in_bfloat16()?;
+    }
+    let trainer = ScriptTrainer::new(replica, config, sizes, Replicated::default())?;
+    Ok(AnyTrainer::Replicated(Box::new(trainer)))
+}
+
+/// The trainer of a job's worker.
+pub(crate) fn for_job(
+    replica: Replica,
+    start: &Start,
+) -> Result<(Box<dyn Trainer>, Settings), String> {
+    let config: Config = serde_json::from_str(&start.config)
+        .map_err(|error| format!("the job's configuration does not fit this worker: {error}"))?;
+    config.check_encryption()?;
+    let folder = start.dump_folder.join("nodes").join(start.node.as_str());
+    let log = folder.join(format!("worker-{}.log", start.slot));
+    match new_trainer(replica, config).map_err(|why| format!("{why} (see {})", log.display()))? {
+        AnyTrainer::Replicated(mut trainer) => {
+            let settings = trainer.join(start, &folder, &log)?;
+            Ok((trainer, settings))
+        }
+        AnyTrainer::Sharded(mut trainer) => {
+            let settings = trainer.join(start, &folder, &log)?;
+            Ok((trainer, settings))
+        }
+    }
+}
+
+/// Trains in this process alone.
+pub(crate) fn train_alone(replica: Replica, config: Config) -> Result<()> {
+    match new_trainer(replica, config)? {
+        AnyTrainer::Replicated(trainer) => solo::train(*trainer),
+        AnyTrainer::Sharded(trainer) => solo::train(*trainer),
+    }
+}
