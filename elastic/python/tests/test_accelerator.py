@@ -154,6 +154,38 @@ def test_what_cannot_be_the_same_gets_a_warning(arguments: Any, message: str, ca
     assert message in capfd.readouterr().err
 
 
+def test_a_look_at_a_batch_is_named_and_keeps_the_code_after_it(capfd: Any) -> None:
+    accelerator, model, optimizer, loader = prepared()
+    modes = set()
+    for _ in accelerator.epochs(2):
+        next(iter(loader))
+        model.train()
+        for x in loader:
+            with accelerator.accumulate(model):
+                modes.add(model.training)
+                accelerator.backward(model(x).mean())
+                optimizer.step()
+                optimizer.zero_grad()
+        model.eval()
+    assert modes == {True}
+    assert re.search(r"test_accelerator.py:\d+: .* To look at a batch", capfd.readouterr().err)
+
+
+@pytest.mark.parametrize("has_grad", [False, True])
+def test_evaluating_a_second_loader_keeps_its_place_in_training(has_grad: bool) -> None:
+    accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=1)
+    second = accelerator.prepare(DataLoader(range(8), shuffle=True))
+    batches, seen = iter(second), []
+    for _ in accelerator.epochs(1):
+        for x in loader:
+            seen.append(int(next(batches)))
+            accelerator.backward(model(x).mean())
+            optimizer.step()
+            with torch.set_grad_enabled(has_grad):
+                assert len(list(second)) == 8
+    assert sorted(seen) == list(range(8))
+
+
 def test_an_ordinary_loop_gets_no_warning(capfd: Any) -> None:
     train(devices=2, gradient_accumulation_steps=1, after_backward=LOWER_RATE)
     assert "warning" not in capfd.readouterr().err

@@ -33,6 +33,7 @@ def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
 class Isolation:
     def __init__(self, *models: nn.Module) -> None:
         modules = [module for model in models for module in model.modules()]
+        self.modules = modules
         self.namespaces: list[dict[str, Any]] = [vars(module) for module in modules]
         self.namespaces += [module._buffers for module in modules]
         self.hooks = [getattr(module, name) for module in modules for name in HOOKS]
@@ -45,6 +46,8 @@ class Isolation:
         self.owners = list(persistent.values())
         # Returns to the start of the innermost `restoring`.
         self.rewind: Callable[[], None] = lambda: None
+        # Exempts the changes of attributes and hooks so far from it.
+        self.keep_attributes: Callable[[], None] = lambda: None
 
     def buffers(self) -> list[Tensor]:
         return [getattr(module, name).data for module, name in self.owners]
@@ -63,8 +66,12 @@ class Isolation:
             for buffer, value in zip(self.buffers(), values, strict=True):
                 buffer.copy_(value)
 
+        def keep_attributes() -> None:
+            saved[:] = [namespace.copy() for namespace in self.namespaces]
+            hooks[:] = [dict(table) for table in self.hooks]
+
         try:
-            with patched(self, rewind=rewind):
+            with patched(self, rewind=rewind, keep_attributes=keep_attributes):
                 yield values
         finally:
             rewind()

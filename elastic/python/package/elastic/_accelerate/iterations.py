@@ -80,7 +80,15 @@ class Iterations:
     def end_look(self) -> None:
         """The script starts the training loader, of which it may have taken a batch to look at."""
         if self.phase is Phase.FORWARD:
+            self.warn_on_main(
+                f"{self.place}: the script takes a training batch, and starts the loader again "
+                "without a backward pass. Each rank has got another batch, and a restart may "
+                "repeat or lose the effects of the code in between. To look at a batch, take it "
+                "before the loop over the epochs, or under torch.no_grad()"
+            )
             self.contexts.close()
+            # The trainer has begun a micro-batch, and would undo a `model.train()` with it.
+            self.script.isolation.keep_attributes()
             self.phase = Phase.BODY
             self.loaders_at_look = [loader.state_dict() for loader in self.position.loaders]
 
@@ -207,7 +215,8 @@ class Iterations:
                 "Batches that it has kept, as itertools.cycle does, depend on the number of nodes: "
                 "call iter(loader) again"
             )
-        self.warn_of_sums(lambda value: not isinstance(value, int))
+        if iteration.purpose is not Purpose.REACH_BODY:
+            self.warn_of_sums(lambda value: not isinstance(value, int))
         self.driver.has_passed = True
         answer = self.differentiate(iteration, loss, options)
         self.phase = Phase.SURPLUS

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 # All indices of an epoch, and where each batch starts, followed by their count.
 Listing = tuple["array[int]", "array[int]"]
+# The positions of a loader before and after the script has asked it for a new iterator.
+Restart = tuple[list[int], list[int]]
 
 
 def length_per_device(whole: Any, devices: int) -> int:
@@ -138,25 +140,34 @@ class OtherLoader:
 
     def iterate(self, loader: Any) -> Iterator[Any]:
         iterations, created = self.iterations, self.current()
-        if self.drawn and iterations and iterations.phase in (Phase.BODY, Phase.UPDATE):
+        position = self.state_dict()
+        is_between = iterations and iterations.phase in (Phase.BODY, Phase.UPDATE)
+        if self.drawn and is_between and torch.is_grad_enabled():
             # Accelerate counts an epoch when the script asks for a batch beyond its end.
             self.whole.iteration += (self.drawn - 1) // self.length()
             self.restarts += 1
             self.drawn = 0
         # A generator that cycles through it, or the code that catches its end, goes on with it.
         continues = created is None or self.number in created.ended
-        return self.batches(loader, created, continues or is_cycle(sys._getframe(2)))
+        follows = continues or is_cycle(sys._getframe(2))
+        return self.batches(loader, created, follows, (position, self.state_dict()))
 
     def length(self) -> int:
         return length_per_device(self.whole, self.devices)
 
-    def batches(self, loader: Any, created: Iteration | None, follows: bool) -> Iterator[Any]:
+    def batches(
+        self, loader: Any, created: Iteration | None, follows: bool, restart: Restart
+    ) -> Iterator[Any]:
         if follows and self.current() and is_indexed(loader) and self.length():
             assert self.iterations
             yield from self.training_batches(self.iterations, created)
             return
+        before, after = restart
+        if self.state_dict() == after:
+            # This iterator is not for training, so it has not replaced the one that is.
+            self.load_state_dict(before)
         first = None
-        for count, batch in enumerate(self.stock_iter(loader)):
+        for count, batch in enumerate(self.stock_batches(loader)):
             latest = self.iterations and self.iterations.iteration
             first = latest if count == 0 else first
             if self.iterations and latest is not first:
@@ -167,6 +178,12 @@ class OtherLoader:
                     "training loader's"
                 )
             yield batch
+
+    def stock_batches(self, loader: Any) -> Iterator[Any]:
+        yield from self.stock_iter(loader)
+        if self.is_used():
+            # Accelerate has counted an epoch, which would change the order of the training batches.
+            self.whole.iteration -= 1
 
     def training_batches(
         self, iterations: "Iterations", created: Iteration | None
