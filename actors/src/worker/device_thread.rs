@@ -69,6 +69,8 @@ struct Device {
     trains: bool,
     stages: Stages,
     links: Links,
+    /// As last reported.
+    script_memory: Option<job::unstable::cost::ScriptMemory>,
     /// What the agent was last told.
     health: Health,
     rise: Option<job::explosion::Rise>,
@@ -132,10 +134,15 @@ impl DeviceThread {
         let profile = trainer.profile();
         let links = Links::new(&self.start, settings.step, profile.as_ref());
         profile.into_iter().for_each(|of| self.driver.report(FromWorker::Profile(Box::new(of))));
+        let script_memory = trainer.script_memory();
+        script_memory
+            .into_iter()
+            .for_each(|memory| self.driver.report(FromWorker::ScriptMemory(memory)));
         self.driver.report(FromWorker::ProbesLinks);
         self.driver.handle(Input::Built(settings, self.address));
         Ok(Device {
             links,
+            script_memory,
             thread: self,
             trainer,
             checkpoints,
@@ -180,6 +187,11 @@ impl Device {
             if self.trainer.position().is_some() && std::mem::replace(&mut self.rise, rise) != rise
             {
                 driver.report(FromWorker::LossRise(rise));
+            }
+            if let Some(memory) = self.trainer.script_memory()
+                && self.script_memory.replace(memory) != Some(memory)
+            {
+                driver.report(FromWorker::ScriptMemory(memory));
             }
             driver.handle(result);
         }

@@ -13,7 +13,7 @@ use job::{
     plan::{Plan, Shard, Source},
     report::{FinalReport, Usage},
     shares::Shares,
-    unstable::cost::Profile,
+    unstable::cost::{Profile, ScriptMemory},
 };
 use transport::collective::{self, Communicator, Gpu, HostMesh, Topology};
 
@@ -134,6 +134,12 @@ pub trait Trainer {
     /// What the leader needs to price this trainer's layouts. It is asked for once, at the start.
     #[doc(hidden)]
     fn profile(&self) -> Option<Profile> {
+        None
+    }
+
+    /// A script's part of its profile. It is asked for after each operation too.
+    #[doc(hidden)]
+    fn script_memory(&self) -> Option<ScriptMemory> {
         None
     }
 

@@ -1,14 +1,15 @@
 //! From the configuration to the cost model that evaluates its layouts.
 
 use job::{
-    estimate::{Estimator, GpuOptions},
+    estimate::{Estimator, GpuOptions, Run},
     mesh::Mesh,
     model::{Declaration, Float8Recipe},
-    unstable::cost::{Costs, Kernels, Machine, Model},
+    spec::Sharding,
+    unstable::cost::{Costs, Kernels, Machine, Model, ScriptMemory},
 };
 
 use super::{
-    Config,
+    Config, ScriptSizes,
     schema::{PeerCopies, ReducePrecision, Reduction, Reshard, Strategy},
 };
 
@@ -36,35 +37,68 @@ impl Config {
     /// # Errors
     /// When the model cannot be described.
     pub fn cost_model(&self, mesh: Mesh) -> Result<Model, String> {
-        let (keys, is_script) = (&self.parallelism, self.is_script());
-        let (run, frozen) = match is_script {
-            true => self.script_sizes()?.runs(self),
-            false => (self.trained_cost(mesh)?, self.frozen(mesh)),
-        };
-        let has_copies = self.elastic.peer_copies != PeerCopies::Off
-            && (!is_script || self.sharding().is_sharded());
-        let model = Model {
-            frozen,
-            gpu: self.uses_gpus().then(|| self.gpu_options()),
-            auto: self.shards_automatically(),
-            is_script,
-            always_reshards: is_script || keys.fsdp_reshard_after_forward == Reshard::Always,
-            max_round: if is_script { 1 } else { keys.fsdp_max_micro_batches.unwrap_or(u32::MAX) },
-            max_copies: if has_copies { self.elastic.max_peer_copies } else { 0 },
-            requires_copies: self.elastic.peer_copies == PeerCopies::On,
-            checkpoints: self.checkpoint.enable,
-            ..Model::new(Estimator { run, bfloat16_sums: self.sums_in_bfloat16() })
-        };
-        if is_script {
-            return Ok(model);
+        if self.is_script() {
+            return Ok(self.script_model(&self.script_sizes()?));
         }
+        let keys = &self.parallelism;
         Ok(Model {
+            frozen: self.frozen(mesh),
+            always_reshards: keys.fsdp_reshard_after_forward == Reshard::Always,
+            max_round: keys.fsdp_max_micro_batches.unwrap_or(u32::MAX),
             kernels: self.kernels(),
             experts: self.expert_costs(),
             muon: self.muon_costs(),
             gathered_in_float8: self.gathered_in_float8().unwrap_or(0.0),
-            ..model
+            ..self.common_model(self.trained_cost(mesh)?)
         })
+    }
+
+    fn common_model(&self, run: Run) -> Model {
+        let has_copies = self.elastic.peer_copies != PeerCopies::Off;
+        Model {
+            gpu: self.uses_gpus().then(|| self.gpu_options()),
+            auto: self.shards_automatically(),
+            max_copies: if has_copies { self.elastic.max_peer_copies } else { 0 },
+            requires_copies: self.elastic.peer_copies == PeerCopies::On,
+            checkpoints: self.checkpoint.enable,
+            ..Model::new(Estimator { run, bfloat16_sums: self.sums_in_bfloat16() })
+        }
+    }
+
+    fn script_model(&self, sizes: &ScriptSizes) -> Model {
+        let (run, frozen) = sizes.runs(self);
+        let model = self.common_model(run);
+        Model {
+            frozen,
+            is_script: true,
+            script: Some(sizes.memory()),
+            always_reshards: true,
+            max_round: self.parallelism.fsdp_max_micro_batches.unwrap_or(1),
+            max_copies: if self.sharding().is_sharded() { model.max_copies } else { 0 },
+            ..model
+        }
+    }
+
+    /// The `built_in` model of this job as a sharded script that computes equally fast.
+    ///
+    /// # Errors
+    /// When a script could not train it that way.
+    #[doc(hidden)]
+    pub fn as_script(&self, built_in: &Model) -> Result<Model, String> {
+        let parallel = self.parallel();
+        let is_plain = parallel.stages() * parallel.team() == 1 && built_in.frozen.is_none();
+        if self.sharding() != Sharding::Zero3 || !is_plain {
+            return Err(
+                "--as-script needs parallelism.sharding = \"fsdp\", \"hsdp\" or \"auto\", \
+                        and no LoRA or other kind of parallelism"
+                    .into(),
+            );
+        }
+        let memory = ScriptMemory::like(&built_in.run);
+        let footprint = &built_in.run.model;
+        let sizes =
+            ScriptSizes::of(&memory, footprint.parameters as u64, footprint.layers as u32 + 1);
+        Ok(Model { script: Some(memory), turn: built_in.turn, ..self.script_model(&sizes) })
     }
 
     /// Evaluates the job on such machines. Without a global batch, it has that of `mesh`.

@@ -76,7 +76,7 @@ pub use resolve::Resolved;
 pub use schema::{Config, Key, Scope};
 pub use script::{fold_arguments, python, python_module};
 #[doc(hidden)]
-pub use script_sizes::{ScriptCost, ScriptSizes};
+pub use script_sizes::ScriptSizes;
 pub use source::split_arguments;
 pub use startup::Start;
 pub use value::Field;

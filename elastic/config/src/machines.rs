@@ -124,15 +124,22 @@ impl Config {
             .turn_at(&parallel, &rates)
             .zip(peak_flops)
             .map(|(turn, own)| turn * rated / own.max(1.0));
-        // Replicas of whole nodes need the most buffers.
-        let nccl =
-            self.nccl_bytes(Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..one });
         Some(Profile {
             model,
-            node: self.worker_node(name, gpu.map(|free| free.saturating_sub(nccl as u64))),
+            node: self.worker_node(name, gpu.map(|free| self.beside_nccl(free))),
             within_node: rates.nvlink,
             replaces_slow_nodes: self.elastic.stragglers == Stragglers::Replace,
         })
+    }
+
+    /// What NCCL leaves of a GPU's `free` bytes, in any mesh.
+    #[doc(hidden)]
+    pub fn beside_nccl(&self, free: u64) -> u64 {
+        let parallel = self.parallel();
+        let one = parallel.over(self.sharding(), parallel.stages() * parallel.team(), 1);
+        // Replicas of whole nodes need the most buffers.
+        let mesh = Mesh { replicas: 2, shards: self.elastic.nproc_per_node, ..one };
+        free.saturating_sub(self.nccl_bytes(mesh) as u64)
     }
 
     /// Evaluates `mesh` with so many `micro_batches` on the [`Self::worker_node`]s of all its ranks,

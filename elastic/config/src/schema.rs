@@ -498,7 +498,7 @@ schema! {
         /// pipeline parallelism is on.
         fsdp_reshard_after_forward: Reshard = Reshard::Default, Anything, Job;
         /// The most micro-batches that share one all-gather and reduce-scatter of FSDP or ZeRO-2.
-        /// Unset, as many as fit in memory.
+        /// Unset, as many as fit in memory, or 1 for a script.
         fsdp_max_micro_batches: Option<u32> = None, Integers(1, 1 << 20), Job added;
         /// Gradient bucket size in MiB for DDP and ZeRO-1. Buckets are reduced while the backward
         /// pass continues.

@@ -19,13 +19,14 @@ use super::{
 const PYTHON: &str = "ELASTIC_PYTHON";
 
 /// Keys that need `shard=True`: otherwise every rank is a copy of all others.
-const OF_SHARDS: [&str; 6] = [
+const OF_SHARDS: [&str; 7] = [
     "elastic.peer_copies",
     "elastic.max_peer_copies",
     "elastic.failure_domain",
     SHARDING,
     "parallelism.data_parallel_shard_degree",
     "parallelism.data_parallel_replicate_degree",
+    "parallelism.fsdp_max_micro_batches",
 ];
 const SHARDING: &str = "parallelism.sharding";
 

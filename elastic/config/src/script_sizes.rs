@@ -1,10 +1,9 @@
-//! What a script's model costs a rank. Activations are not counted: only a run shows them.
+//! The sizes that a script reports, as the cost model takes them.
 
 use job::{
     estimate::Run,
-    mesh::Mesh,
     model::{Elements, Facts, Footprint},
-    unstable::cost::Frozen,
+    unstable::cost::{Activations, Frozen, ScriptMemory, UnitBytes},
 };
 use serde::Deserialize;
 
@@ -29,20 +28,11 @@ pub struct ScriptSizes {
     /// Weights and gradients of the root unit, and of the largest other one.
     root: [u64; 2],
     unit: [u64; 2],
-}
-
-/// Bytes of one rank.
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub struct ScriptCost {
-    /// Its weights and optimizer state.
-    pub state: f64,
-    /// One float32 sum of its gradients.
-    pub gradient: f64,
-    /// Gathered weights, and gradients that are not summed yet.
-    pub working: f64,
-    /// The whole checkpoint.
-    pub checkpoint: f64,
+    /// The root's largest gradient. Older jobs did not report it.
+    head: Option<u64>,
+    /// Whether its micro-batches can share a round. Those of an `Accelerator`'s loop cannot.
+    #[serde(default)]
+    has_rounds: bool,
 }
 
 impl ScriptSizes {
@@ -85,26 +75,36 @@ impl ScriptSizes {
         )
     }
 
-    /// On a rank of `mesh`.
+    /// Before a run has measured the activations.
     #[must_use]
-    pub fn cost(&self, mesh: Mesh) -> ScriptCost {
-        let (state, ranks) = (self.state as f64, f64::from(mesh.cuts()));
-        // One unit computes while the next is gathered. A gradient is packed before it is sent.
-        let gathered = self.root[0] + 2 * self.unit[0] + 2 * self.root[1] + 4 * self.unit[1];
-        ScriptCost {
-            state: state / ranks,
-            gradient: 4.0 * self.trained as f64 / ranks,
-            working: (if self.units == 0 { self.gradients } else { gathered }) as f64,
-            checkpoint: state,
+    pub fn memory(&self) -> ScriptMemory {
+        let unit = |[weights, gradients]: [u64; 2]| UnitBytes { weights, gradients };
+        ScriptMemory {
+            state: self.state,
+            whole: unit([self.weights, self.gradients]),
+            root: unit(self.root),
+            unit: unit(self.unit),
+            head: self.head.unwrap_or(self.root[1]),
+            activations: Activations::default(),
+            max_round: if self.has_rounds { u32::MAX } else { 1 },
         }
     }
-}
 
-impl ScriptCost {
-    /// A peer copy with its inbox.
-    #[must_use]
-    pub fn copy(&self) -> f64 {
-        self.state + self.gradient
+    /// What a script with this memory and so many `units` would report.
+    pub(super) fn of(memory: &ScriptMemory, parameters: u64, units: u32) -> Self {
+        let pair = |unit: UnitBytes| [unit.weights, unit.gradients];
+        Self {
+            parameters,
+            trained: parameters,
+            units,
+            state: memory.state,
+            weights: memory.whole.weights,
+            gradients: memory.whole.gradients,
+            root: pair(memory.root),
+            unit: pair(memory.unit),
+            head: Some(memory.head),
+            has_rounds: true,
+        }
     }
 }
 

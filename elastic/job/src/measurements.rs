@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use layouts::{
-    cost::{Frozen, Model, Node},
+    cost::{Frozen, Model, Node, ScriptMemory},
     estimate::{GpuOptions, Rates, Run},
 };
 use serde::{Deserialize, Serialize};
@@ -79,6 +79,7 @@ pub struct Measurements {
     pub(crate) timing: Option<Timing>,
     /// The most memory that a step has used, and in which layout.
     pub(crate) peak: Option<(Mesh, u64)>,
+    pub(crate) script: Option<ScriptMemory>,
 }
 
 /// A typical step, in microseconds.
@@ -110,11 +111,22 @@ impl Meter {
         match &mut self.latest {
             Some(known) if known.profile.model.run == profile.model.run => known.profile = profile,
             unknown => {
-                let (link, slow_link, probes, timing, peak) = Default::default();
-                *unknown =
-                    Some(Box::new(Measurements { profile, link, slow_link, probes, timing, peak }));
+                let (link, slow_link, probes, timing, peak, script) = Default::default();
+                *unknown = Some(Box::new(Measurements {
+                    profile,
+                    link,
+                    slow_link,
+                    probes,
+                    timing,
+                    peak,
+                    script,
+                }));
             }
         }
+    }
+
+    pub fn on_script_memory(&mut self, memory: ScriptMemory) {
+        self.latest.iter_mut().for_each(|known| known.script = Some(memory));
     }
 
     /// Takes the typical bytes per second of a probe.

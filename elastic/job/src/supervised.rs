@@ -201,6 +201,7 @@ impl Supervised {
             | FromWorker::Profile(_)
             | FromWorker::FirstProfile(_)
             | FromWorker::LinkRate(_)
+            | FromWorker::ScriptMemory(_)
             | FromWorker::SlowLink(_)
             | FromWorker::TaskProgress { .. } => return Urgency::Routine,
         }

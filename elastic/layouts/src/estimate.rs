@@ -13,6 +13,8 @@ pub(crate) mod links;
 mod peak;
 mod released;
 mod rounds;
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+pub(crate) mod script;
 pub(crate) mod time;
 pub(crate) mod traffic;
 pub(crate) mod wire;

@@ -12,7 +12,7 @@ use crate::{
     body::Pause,
     data::Order,
     replica::{Entry, HandOver, Raised, Replica, Target},
-    sharded::{Collectives, Outline, Plan},
+    sharded::{Collectives, Outline, Plan, RoundTrial},
     step::Scaling,
     trainer::Sizes,
 };
@@ -71,6 +71,7 @@ calls! {
         fn canary_runs_model() -> bool;
         fn data_identity() -> u64;
         fn set_folder(folder: PathBuf);
+        fn sum_in_bfloat16();
         fn initialize();
         fn release();
 
@@ -120,7 +121,6 @@ calls! {
     }
 
     ReplicatedCalls: impl Replica, on Target::Script, fails with Raised {
-        fn sum_in_bfloat16();
         fn gradient_length() -> usize;
         fn partial_sums() -> Vec<(bool, Vec<Memory>)>;
         fn keep_first_sum();
@@ -131,6 +131,8 @@ calls! {
         fn bind(collectives: Collectives, places: Vec<(Vec<usize>, Vec<usize>)>);
         fn write_initial(unit: usize, parts: Vec<(usize, usize, usize, Block)>);
         fn forget_sources();
+        fn backward_round(step: u64, waves: Vec<(bool, Vec<(u32, Vec<u64>)>)>) -> Vec<(f64, u64)>;
+        fn try_round(first: u32) -> Option<RoundTrial>;
         fn compute_seconds() -> f64;
         fn take_notes() -> (Vec<u8>, Vec<(u32, u32, Vec<u8>)>);
         fn stage_notes(used: Vec<u8>, changes: Vec<(u32, u32, Vec<u8>)>);

@@ -91,7 +91,9 @@ impl<S: Strategy> ScriptTrainer<S> {
         let next = self.progress().step.next().0;
         let steps = 0..=self.config.training.steps.saturating_sub(next);
         let upcoming = steps.flat_map(|later| own.iter().map(move |&index| (later, index)));
-        let upcoming = upcoming.take(own.len() + self.order.ahead);
+        // A round needs all of its micro-batches at once.
+        let round = self.config.parallelism.fsdp_max_micro_batches.unwrap_or(1) as usize;
+        let upcoming = upcoming.take(own.len() + self.order.ahead.max(round.min(own.len())));
         let upcoming: Vec<_> = upcoming
             .map(|(later, index)| Ok((next + later, index, self.samples_after(later, index)?)))
             .collect::<Result<_>>()?;

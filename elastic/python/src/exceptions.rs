@@ -23,6 +23,9 @@ const REPORT_LIMIT: usize = 16 << 20;
 /// The signature of every exception that says that memory has run out.
 pub(crate) const OUT_OF_MEMORY: &str = "out of memory";
 
+/// Whether a wave is sent in the dtype of sums, and this rank's micro-batches with their samples.
+pub(crate) type Wave = (bool, Vec<(u32, Vec<u64>)>);
+
 /// A call that runs the user's code.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
@@ -31,6 +34,15 @@ pub(crate) enum Task {
         index: u32,
         samples: Vec<u64>,
         merges: u32,
+    },
+    /// Several micro-batches of a sharded model together.
+    Round {
+        step: u64,
+        waves: Vec<Wave>,
+    },
+    /// Compares the trial micro-batches from `first` on, alone and as a round.
+    TryRound {
+        first: u32,
     },
     /// Loads a micro-batch ahead of the step. Its result is the loss's items and the samples.
     Count {
@@ -68,7 +80,7 @@ pub(crate) enum Task {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Failed {
     task: Task,
-    raised: Raised,
+    pub(crate) raised: Raised,
 }
 
 impl<S: Strategy> ScriptTrainer<S> {
@@ -79,6 +91,8 @@ impl<S: Strategy> ScriptTrainer<S> {
             Task::Backward { step, index, samples, merges } => {
                 self.replica.backward(step, index, samples, merges).map(Some)
             }
+            Task::Round { step, waves } => self.replica.backward_round(step, waves).map(|_| None),
+            Task::TryRound { first } => self.replica.try_round(first).map(|_| None),
             Task::Evaluate { samples } => self.replica.evaluate(samples).map(Some),
             Task::Count { step, index, samples } => {
                 self.replica.count(step, index, samples).map(Some)
@@ -147,7 +161,11 @@ impl<S: Strategy> ScriptTrainer<S> {
         }
         let own = (self.rank == second).then(|| task.clone());
         match task {
-            Task::Backward { .. } | Task::Evaluate { .. } | Task::Trial => {
+            Task::Backward { .. }
+            | Task::Round { .. }
+            | Task::TryRound { .. }
+            | Task::Evaluate { .. }
+            | Task::Trial => {
                 self.run_together(own, deadline)?;
             }
             Task::Body { .. } => return Err(raised.into()),
@@ -178,7 +196,7 @@ impl<S: Strategy> ScriptTrainer<S> {
         Err(TrainerError::Aborted)
     }
 
-    fn show_exception(&self) -> Result<()> {
+    pub(crate) fn show_exception(&self) -> Result<()> {
         if let Some(Failed { task, raised }) = &self.failed {
             let text = format!("Exception on node {} {task}:\n{}", self.node, raised.traceback);
             self.replica.show(text)?;
@@ -236,6 +254,13 @@ impl fmt::Display for Task {
             Self::Backward { step, samples, .. } | Self::Count { step, samples, .. } => {
                 write!(f, "in step {step}, with samples {}", list(samples))
             }
+            Self::Round { step, waves } => {
+                let micro_batches = waves.iter().flat_map(|(_, own)| own);
+                let samples: Vec<_> =
+                    micro_batches.flat_map(|(_, samples)| samples).copied().collect();
+                write!(f, "in step {step}, with samples {}", list(&samples))
+            }
+            Self::TryRound { .. } => f.write_str("in the trial pass of a round"),
             Self::Evaluate { samples } => write!(f, "with validation samples {}", list(samples)),
             Self::Trial => f.write_str("in the trial pass of an integrity check"),
             Self::Update { step } => write!(f, "in the update of step {step}"),

@@ -100,14 +100,16 @@ impl<S: Strategy> Rank for ScriptTrainer<S> {
 
 impl<S: Strategy> ScriptTrainer<S> {
     pub(crate) fn meet(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
-        let own = self.config.worker_node(NodeId::new(self.node.clone()).map_err(fatal)?, None);
+        let gpu_bytes = self.free_gpu_memory.map(|free| self.config.beside_nccl(free));
+        let own =
+            self.config.worker_node(NodeId::new(self.node.clone()).map_err(fatal)?, gpu_bytes);
         let ranks = all_gather(mesh, &own, deadline).map_err(failed)?;
         let plan = self.config.rank_plan((self.mesh, self.shares.total()), &ranks, self.rank);
         let host = plan.map_err(fatal)?.host;
         let (policy, detects) = (&self.peers, self.config.elastic.stragglers != Stragglers::Off);
         let cluster = Cluster::introduce(mesh, (self.mesh, &host), policy, detects, deadline);
         self.protection.cluster = Some(cluster.map_err(failed)?);
-        S::connect(self, mesh, deadline)
+        S::connect(self, &ranks, mesh, deadline)
     }
 
     /// Records the compute time of a micro-batch.
@@ -153,6 +155,8 @@ impl<S: Strategy> ScriptTrainer<S> {
                 }
                 return Ok(None);
             }
+        } else {
+            S::after_integrity_check(self, mesh, deadline)?;
         }
         Ok(Some(Checksum { order: STATE + 1, slice: 0, value }))
     }

@@ -11,7 +11,7 @@ use job::{
     spec::Sharding,
     stragglers::Workload,
     tree::{self, Counter},
-    unstable::FinalDigests,
+    unstable::{FinalDigests, cost::Node},
 };
 use shards::{
     Buffer,
@@ -50,6 +50,7 @@ impl Strategy for Replicated {
 
     fn connect(
         trainer: &mut ScriptTrainer<Self>,
+        _: &[Node],
         _: &mut dyn Communicator,
         _: Instant,
     ) -> Result<()> {

@@ -26,14 +26,14 @@ fn new_trainer(replica: Replica, config: Config) -> Result<AnyTrainer> {
     // Loading kernels may wait for the whole GPU, so it comes before any collective.
     Block::kernels(sizes.gpu).map_err(failed)?;
     let sums = if config.sums_in_bfloat16() { Dtype::Bf16 } else { Dtype::F32 };
+    if sums == Dtype::Bf16 {
+        replica.sum_in_bfloat16()?;
+    }
     if let Some(outline) = replica.outline()? {
         let micro_batches = config.micro_batches().unwrap_or(1);
         let shards = Shards::new(&replica, outline, micro_batches, (sums, sizes.gpu))?;
         let trainer = ScriptTrainer::new(replica, config, sizes, shards)?;
         return Ok(AnyTrainer::Sharded(Box::new(trainer)));
-    }
-    if sums == Dtype::Bf16 {
-        replica.sum_in_bfloat16()?;
     }
     let trainer = ScriptTrainer::new(replica, config, sizes, Replicated::default())?;
     Ok(AnyTrainer::Replicated(Box::new(trainer)))

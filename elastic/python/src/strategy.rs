@@ -9,7 +9,10 @@ use job::{
     mesh::Mesh,
     plan::{Shard, Source},
     stragglers::Workload,
-    unstable::FinalDigests,
+    unstable::{
+        FinalDigests,
+        cost::{Node, ScriptMemory},
+    },
 };
 use shards::{
     save::{Download, PendingSnapshot, Piece},
@@ -53,6 +56,7 @@ pub(crate) trait Strategy: Sized + 'static {
     /// Prepares the generation's steps, once the ranks have met.
     fn connect(
         trainer: &mut ScriptTrainer<Self>,
+        ranks: &[Node],
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()>;
@@ -75,6 +79,20 @@ pub(crate) trait Strategy: Sized + 'static {
 
     /// Prepares the next step, and returns this rank's ballot.
     fn compute_gradient(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<Vec<u8>>;
+
+    /// Follows a trial pass on which all ranks have agreed.
+    fn after_integrity_check(
+        _: &mut ScriptTrainer<Self>,
+        _: &mut dyn Communicator,
+        _: Instant,
+    ) -> Result<()> {
+        Ok(())
+    }
+
+    /// The script's `reported` sizes, with what has been measured since.
+    fn memory(&self, reported: ScriptMemory) -> ScriptMemory {
+        reported
+    }
 
     /// The leaves of the gradient norm's tree.
     fn norm_blocks(trainer: &ScriptTrainer<Self>) -> u32;

@@ -20,7 +20,7 @@ use job::{
     plan::{Shard, Source},
     report::{Digests, FinalReport, SCRIPT_FAILED},
     shares::Shares,
-    unstable::cost::Profile,
+    unstable::cost::{Profile, ScriptMemory},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -114,6 +114,10 @@ pub(crate) struct ScriptTrainer<S> {
     pub(crate) ledger: Option<Ledger>,
     pub(crate) staging: Option<dcp::staging::Buffers>,
     pub(crate) host_memory: u64,
+    /// The bytes that were free on its GPU before NCCL started.
+    pub(crate) free_gpu_memory: Option<u64>,
+    /// The model's sizes, as the script has described them.
+    reported_memory: Option<ScriptMemory>,
     pub(crate) mesh: Mesh,
     pub(crate) protection: Protection,
     pub(crate) checked: Checked,
@@ -136,6 +140,11 @@ pub(crate) fn fatal(error: impl ToString) -> TrainerError {
     TrainerError::Fatal(error.to_string())
 }
 
+/// PyTorch's allocator says so only in its text.
+pub(crate) fn is_out_of_memory(error: &shards::Error) -> bool {
+    matches!(error, shards::Error::Device(text) if text.contains("out of memory"))
+}
+
 /// Classifies an error of the sharded state.
 pub(crate) fn failed(error: shards::Error) -> TrainerError {
     match error {
@@ -144,7 +153,7 @@ pub(crate) fn failed(error: shards::Error) -> TrainerError {
         shards::Error::Checkpoint(error) if error.is_damage() => {
             TrainerError::Damaged(error.to_string())
         }
-        shards::Error::Device(text) if text.contains("out of memory") => fatal(format!(
+        shards::Error::Device(ref text) if is_out_of_memory(&error) => fatal(format!(
             "{text}. More ranks hold less each: see `elastic plan`, and raise elastic.min_nodes"
         )),
         error => fatal(error),
@@ -175,6 +184,8 @@ impl<S: Strategy> ScriptTrainer<S> {
             order: replica.order()?,
             control: Control::new(&replica)?,
             shares: Shares::even(total, 1),
+            free_gpu_memory: None,
+            reported_memory: config.script_sizes().ok().map(|sizes| sizes.memory()),
             replica,
             config,
             node: String::new(),
@@ -220,6 +231,8 @@ impl<S: Strategy> ScriptTrainer<S> {
         self.control.checkpoint_folder = Some(start.checkpoint_folder.clone());
         self.node = start.node.to_string();
         self.parallel = start.spec.parallel;
+        let kernels = Block::kernels(self.sizes.gpu).map_err(|error| error.to_string())?;
+        self.free_gpu_memory = kernels.and_then(|kernels| kernels.gpu.free_memory().ok());
         Ok(settings)
     }
 
@@ -331,9 +344,14 @@ impl<S: Strategy> Trainer for ScriptTrainer<S> {
     }
 
     fn profile(&self) -> Option<Profile> {
-        let kernels = Block::kernels(self.sizes.gpu).ok()?;
-        let free = kernels.map(|of| of.gpu.free_memory()).transpose().ok()?;
-        self.config.profile(job::NodeId::new(self.node.clone()).ok()?, free, None)
+        if self.sizes.gpu.is_some() && self.free_gpu_memory.is_none() {
+            return None;
+        }
+        self.config.profile(job::NodeId::new(self.node.clone()).ok()?, self.free_gpu_memory, None)
+    }
+
+    fn script_memory(&self) -> Option<ScriptMemory> {
+        self.reported_memory.map(|reported| self.strategy.memory(reported))
     }
 
     fn gpu_for_probe(&mut self) -> Option<collective::Gpu> {

@@ -39,7 +39,11 @@ def under_ddp(seed: int) -> None:
 
 
 def through_kills(seed: int) -> None:
-    output = run(2, "--min-nodes=2", SCRIPT, "--", seed, "elastic", "kills").finish()
+    program, keys = generated.choose(seed), ["--min-nodes=2"]
+    if getattr(program, "shard", False):
+        keys.append(f"--parallelism.fsdp_max_micro_batches={[4, 4, 2, 1][seed // 6 % 4]}")
+    output = run(2, *keys, SCRIPT, "--", seed, "elastic", "kills").finish()
+    assert "a round raised" not in output and "each micro-batch runs alone" not in output, output
     assert len(list(Path().glob("killed-*"))) >= 2, output
 
 

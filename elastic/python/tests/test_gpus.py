@@ -15,12 +15,12 @@ from harness import ELASTIC, EXAMPLES, PROGRAMS, PYTHON, ROOT, SCRIPTS, Process
 SEEDS = range(*map(int, os.environ.get("ELASTIC_GPU_PROGRAMS", "0..7").split("..")))
 
 
-def on_two_gpus(*command: object, **env: str) -> Process:
+def on_gpus(*command: object, gpus: str = "0,1", **env: str) -> Process:
     Path("logs").mkdir(exist_ok=True)
     return Process(
         ROOT / "chaos-tests/gpu/null/run.sh",
         *command,
-        CUDA_VISIBLE_DEVICES="0,1",
+        CUDA_VISIBLE_DEVICES=gpus,
         NULL_CUDA_LOG=str(Path("logs").absolute()),
         CARGO_TARGET_DIR=str(PROGRAMS.parent),
         ELASTIC_TEST_PYTHON=PYTHON,
@@ -33,7 +33,7 @@ def on_two_gpus(*command: object, **env: str) -> Process:
 def job(*arguments: object, **env: str) -> Process:
     """One node with two workers, each of which sees both GPUs."""
     flags = ["--standalone=1", "--nproc-per-node=2", "--dump-folder=outputs"]
-    return on_two_gpus(ELASTIC, "run", *flags, "--elastic.max_failures=1", *arguments, **env)
+    return on_gpus(ELASTIC, "run", *flags, "--elastic.max_failures=1", *arguments, **env)
 
 
 def used_gpus() -> set[str]:
@@ -110,6 +110,33 @@ def test_campaign_a_program_of_the_cpu_tests_goes_through_a_kill(shard: bool) ->
     assert Path("outcome.pt").exists()
 
 
+def llama_8b(*keys: str, **env: str) -> str:
+    """Three steps of `Trainer` on two nodes of two GPUs."""
+    flags = ["--standalone=2", "--min-nodes=2", "--nproc-per-node=2", "--dump-folder=outputs"]
+    flags += ["--elastic.peer_copies=off", "--checkpoint.enable=false", *keys]
+    process = on_gpus(ELASTIC, "run", *flags, SCRIPTS / "llama_8b.py", gpus="0,1,2,3", **env)
+    process.until(lambda: len(list(Path().glob("peak-*"))) == 4)
+    process.kill()
+    return process.output()
+
+
+@pytest.mark.parametrize("sums", ["bfloat16", "float32"])
+def test_campaign_llama_8b_runs_a_round_of_eight_within_its_planned_memory(sums: str) -> None:
+    output = llama_8b(f"--training.mixed_precision_reduce={sums}")
+    [planned] = re.findall(
+        r"8 micro-batches share each all-gather, in an estimated (\S+) GB", output
+    )
+    peak = max(int(path.read_text()) for path in Path().glob("peak-*")) / 1e9
+    print(f"planned {planned} GB, counted {peak:.1f} GB")
+    assert 0.85 * float(planned) <= peak <= float(planned), output
+
+
+def test_campaign_a_round_whose_batches_have_grown_is_halved() -> None:
+    keys = "--training.mixed_precision_reduce=bfloat16"
+    output = llama_8b(keys, NULL_CUDA_MEMORY="54000000000", LATER_TOKENS="6144")
+    assert "a round of 8 micro-batches ran out of memory" in output and "lost" not in output, output
+
+
 def test_campaign_running_out_of_memory_on_both_gpus_ends_the_job_once() -> None:
     script = [SCRIPTS / "gpu_faults.py", "--", "memory"]
     output = job(*script, NULL_CUDA_MEMORY="2000000000").finish(3)
@@ -128,7 +155,7 @@ def test_campaign_a_nondeterministic_kernel_names_the_key_or_is_allowed_by_the_s
 
 
 def test_models_are_placed_and_determinism_is_explained() -> None:
-    process = on_two_gpus(PYTHON, SCRIPTS / "two_gpus.py", NULL_CUDA_MEMORY="2000000000")
+    process = on_gpus(PYTHON, SCRIPTS / "two_gpus.py", NULL_CUDA_MEMORY="2000000000")
     output = process.finish(1)
     assert "all checks have passed" in output, output
     assert output.count("a GPU that this worker does not own") == 1

@@ -147,6 +147,9 @@ pub(crate) struct SimulationArgs {
     /// The model of GPU, as in `elastic plan --gpu` [default: H100].
     #[arg(long, value_name = "NAME", value_parser = GpuModel::named, requires = "gbit")]
     pub(crate) gpu: Option<GpuModel>,
+    /// Simulate the configured model as a sharded Python script that computes equally fast.
+    #[arg(long, requires = "gbit")]
+    pub(crate) as_script: bool,
     /// Speed of a GPU, where that model has 1.
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = quantity, requires = "gbit")]
     pub(crate) gpu_speed: f64,

@@ -34,14 +34,15 @@ impl Hardware {
     #[must_use]
     pub fn step(&self, nodes: u32) -> Option<[f64; 2]> {
         let ranks = nodes * self.costs.machine.ranks;
-        let mesh = self.costs.choose(ranks..=ranks, &Conditions::new(self.speeds))?;
+        let given = Conditions { activations: Some(0.0), ..Conditions::new(self.speeds) };
+        let mesh = self.costs.choose(ranks..=ranks, &given)?;
         let turns =
             f64::from(self.costs.micro_batches?) * f64::from(mesh.width()) / f64::from(ranks);
         Some([self.costs.price(mesh).seconds(self.speeds), turns * self.speeds.turn])
     }
 
     /// What a worker on this node finds out by itself.
-    pub(crate) fn reports(&self, name: &NodeId, zone: Option<String>) -> [FromWorker; 2] {
+    pub(crate) fn reports(&self, name: &NodeId, zone: Option<String>) -> Vec<FromWorker> {
         let Costs { model, machine, .. } = &self.costs;
         let node = Node {
             name: name.clone(),
@@ -57,7 +58,10 @@ impl Hardware {
             within_node: machine.rates.nvlink,
             replaces_slow_nodes: true,
         };
-        [FromWorker::Profile(Box::new(profile)), FromWorker::LinkRate(self.speeds.link as u64)]
+        let mut reports = vec![FromWorker::Profile(Box::new(profile))];
+        reports.extend(model.script.map(FromWorker::ScriptMemory));
+        reports.push(FromWorker::LinkRate(self.speeds.link as u64));
+        reports
     }
 
     /// Sets the times and the memory of the generation that `job` has just sealed.

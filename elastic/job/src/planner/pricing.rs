@@ -7,7 +7,7 @@ use crate::{
     plan::Timestamp,
     state::JobState,
     stragglers::median,
-    unstable::cost::{Conditions, Costs, Machine, Measurements, Model, Node},
+    unstable::cost::{Conditions, Costs, Machine, Measurements, Model, Node, ScriptMemory},
 };
 
 /// Changes of the mesh from which the time to the next one is estimated.
@@ -36,7 +36,8 @@ impl Pricing {
         let (old, all) = (self.known.take(), || self.nodes.values());
         (self.timed, self.is_calibrated) = (None, false);
         let Some((first, machine)) = all().next().zip(self.machine(state)) else { return };
-        let (model, total) = (&first.profile.model, state.micro_batches);
+        let model = &Model { script: self.script_memory(), ..first.profile.model.clone() };
+        let total = state.micro_batches;
         // Each node estimates the turn for its own GPU, and no price depends on that.
         let is_current = |of: &Costs| {
             (of.machine, of.micro_batches) == (machine, total)
@@ -68,7 +69,7 @@ impl Pricing {
         }
         let peaks = all().filter_map(|node| node.peak).filter(|_| model.is_script);
         let beyond =
-            peaks.map(|(mesh, peak)| (peak as f64 - costs.price(mesh).memory.total()).max(0.0));
+            peaks.map(|(mesh, peak)| (peak as f64 - costs.price(mesh).peak.total()).max(0.0));
         given.activations = beyond.reduce(f64::max);
         given.current = state.sealed_mesh();
         if let Some(oldest) = state.incidents().iter().rev().nth(RECENT - 1) {
@@ -76,6 +77,15 @@ impl Pricing {
             given.lifetime = (seconds / RECENT as f64).max(60.0);
         }
         self.known = Some((costs, given));
+    }
+
+    /// A worker that has just started has measured nothing yet.
+    fn script_memory(&self) -> Option<ScriptMemory> {
+        self.nodes.values().filter_map(|node| node.script).reduce(|all, one| ScriptMemory {
+            activations: all.activations.max(one.activations),
+            max_round: all.max_round.min(one.max_round),
+            ..all
+        })
     }
 
     fn can_drop_slow_links(&self, state: &JobState) -> bool {

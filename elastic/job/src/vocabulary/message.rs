@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::unstable::{
-    cost::{FirstProfile, Measurements, Profile},
+    cost::{FirstProfile, Measurements, Profile, ScriptMemory},
     links::{Diagnosis, Probe},
 };
 use crate::{
@@ -364,4 +364,6 @@ pub enum FromWorker {
     Profile(Box<Profile>),
     /// The bytes per second of this node's links, if all are slow. Follows [`Self::LinkRate`].
     SlowLink(u64),
+    /// A script's part of its [`Self::Profile`]. It comes again whenever a measurement changes it.
+    ScriptMemory(ScriptMemory),
 }

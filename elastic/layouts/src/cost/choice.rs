@@ -18,7 +18,7 @@ const SUMS_HINT: f64 = 0.15;
 /// So many of the largest node counts are all tried.
 const NEARBY_NODES: usize = 8;
 /// A script's later batches may need more memory than those so far.
-const ACTIVATION_MARGIN: f64 = 1.5;
+pub(super) const ACTIVATION_MARGIN: f64 = 1.5;
 
 /// What a choice depends on, besides the job and the number of ranks.
 #[derive(Clone, Copy, Debug)]
@@ -139,7 +139,7 @@ impl Costs {
                 || format!("a GPU would need an estimated {then:.1} GB instead of {now:.1} GB");
             (is_full && then < (1.0 - SUMS_HINT) * now).then(text)
         };
-        let mut hints = Vec::new();
+        let mut hints = self.script_hints(mesh, given);
         if !self.model.auto && (mesh.sharded || !self.model.is_script) {
             hints.extend(faster(&self.with_auto(), AUTO_HINT).map(|(gain, better)| {
                 let is_fixed = self.parallel.shards > 0 || self.parallel.replicas > 1;
@@ -227,7 +227,8 @@ impl Costs {
         let price = self.price(mesh);
         // Fewer nodes have larger shards, which must not crowd out the peer copies.
         let wanted = self.wanted_copies(mesh).min(if mesh.copies() > 1 { 1 } else { u32::MAX });
-        self.has_room(mesh, &price.memory, ACTIVATION_MARGIN * activations)
+        let modeled = if self.model.script.is_some() { price.memory.activations } else { 0.0 };
+        self.has_room(mesh, &price.memory, ACTIVATION_MARGIN * (activations + modeled) - modeled)
             && price.host_memory <= USABLE_HOST * self.machine.host_bytes as f64
             && price.tolerance.nodes >= wanted
     }

@@ -110,7 +110,9 @@ impl Costs {
 
         let mut wire = Wire::new(&transfers, run, mesh, (round, backend(&model)));
         if model.is_script {
-            wire.reduce_after_backward();
+            wire.overlap_as_script(
+                run.model.embedding.part(1) / run.model.parameters.max(1) as f64,
+            );
         }
         let rates = if model.gpu.is_some() {
             self.machine.rates
@@ -187,7 +189,7 @@ impl Costs {
         let round_budget = self.machine.round_budget(memory.total());
         let round = match model.max_round {
             ..=1 => 1,
-            most => run.round_size(mesh, model.gpu, &run.sampled(mesh), (most, round_budget)),
+            _ => model.round_size(mesh, &run.sampled(mesh), round_budget),
         };
         let mut transfers = run.transfers(mesh, sites, round, backend);
         if let Some(frozen) = &model.frozen {

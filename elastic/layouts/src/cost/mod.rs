@@ -12,6 +12,7 @@ mod model;
 mod order;
 #[cfg(test)]
 mod properties;
+mod script;
 #[cfg(test)]
 mod tests;
 
@@ -30,7 +31,10 @@ pub use self::{
     model::{Experts, Frozen, Model, Muon},
     order::{Candidate, order},
 };
-pub use crate::estimate::time::Kernels;
+pub use crate::estimate::{
+    script::{Activations, ScriptMemory, UnitBytes},
+    time::Kernels,
+};
 use crate::{
     Sharding,
     estimate::Rates,

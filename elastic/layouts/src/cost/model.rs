@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Kernels, USABLE_HOST};
+use super::{Kernels, ScriptMemory, USABLE_HOST};
 use crate::{
     Sharding,
     estimate::{Estimator, GpuOptions, Memory, Rates, Run},
     mesh::{Mesh, Parallel},
     peers::DEFAULT_COPIES,
     recompute::Keeps,
+    stragglers::Workload,
 };
 
 /// The turns over which the time of one is averaged, so that the optimizer hardly counts.
@@ -45,6 +46,9 @@ pub struct Model {
     pub gathered_in_float8: f64,
     /// An estimate of [`Speeds::turn`](super::Speeds::turn).
     pub turn: Option<f64>,
+    /// A script's sizes. The encoding of a model is released, so they travel in their own message.
+    #[serde(skip)]
+    pub script: Option<ScriptMemory>,
 }
 
 /// The weights that LoRA or a script does not train.
@@ -92,6 +96,7 @@ impl Model {
             muon: None,
             gathered_in_float8: 0.0,
             turn: None,
+            script: None,
         }
     }
 
@@ -106,7 +111,10 @@ impl Model {
     /// A rank's bytes of weights and optimizer state.
     #[must_use]
     pub fn state(&self, mesh: Mesh) -> f64 {
-        self.run.offloaded_bytes(mesh) + self.frozen_shard(mesh)
+        match &self.script {
+            Some(script) => script.state_on(mesh),
+            None => self.run.offloaded_bytes(mesh) + self.frozen_shard(mesh),
+        }
     }
 
     /// A rank's bytes of frozen weights.
@@ -118,7 +126,22 @@ impl Model {
     /// The peak of the fullest rank on its device, in rounds of so many micro-batches.
     #[must_use]
     pub fn memory(&self, mesh: Mesh, round: u32) -> Memory {
-        self.complete(mesh, self.run.memory_in_rounds(mesh, self.gpu_kernels(), round))
+        match &self.script {
+            Some(script) => script.peak(&self.run, mesh, &self.run.sampled(mesh), round),
+            None => self.complete(mesh, self.run.memory_in_rounds(mesh, self.gpu_kernels(), round)),
+        }
+    }
+
+    /// The most micro-batches that a rank runs together, with a `budget` of bytes beyond the needs
+    /// of one at a time.
+    #[must_use]
+    pub fn round_size(&self, mesh: Mesh, workload: &Workload, budget: u64) -> u32 {
+        let Some(script) = &self.script else {
+            return self.run.round_size(mesh, self.gpu, workload, (self.max_round, budget));
+        };
+        let peak = |size| script.peak(&self.run, mesh, workload, size).total();
+        let limit = self.max_round.min(script.max_round);
+        self.run.largest_round(mesh, workload, limit, |size| peak(size) <= peak(1) + budget as f64)
     }
 
     /// What a rank needs on any GPU and with any documents. Only this may refuse a job.

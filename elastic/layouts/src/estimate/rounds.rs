@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// A bound on the search for the round with the most partial sums.
-const SEARCHED_ROUNDS: usize = 64;
+pub(super) const SEARCHED_ROUNDS: usize = 64;
 
 impl Estimator {
     /// See [`super::Run::round_size`].
@@ -22,17 +22,28 @@ impl Estimator {
         workload: &Workload,
         (limit, spare): (u32, u64),
     ) -> u32 {
+        let fits = |size| {
+            let available = self.peak(mesh, 0, gpu).total() + spare as f64;
+            self.round_peak(mesh, gpu, workload, size).total() <= available
+        };
+        self.largest_round(mesh, workload, limit, fits)
+    }
+
+    /// All micro-batches of a rank, up to `limit`, or else the largest power of two that `fits`.
+    pub(crate) fn largest_round(
+        &self,
+        mesh: Mesh,
+        workload: &Workload,
+        limit: u32,
+        fits: impl Fn(u32) -> bool,
+    ) -> u32 {
         if !self.scatters(mesh) || mesh.stages > 1 {
             return 1;
         }
         let turns = replicas(mesh, workload).map(|(own, ranks)| (own.len() as u32).div_ceil(ranks));
         let most = turns.max().unwrap_or(1).min(limit).max(1);
-        let available = self.peak(mesh, 0, gpu).total() + spare as f64;
-        let fits = |size: &u32| {
-            *size > 1 && self.round_peak(mesh, gpu, workload, *size).total() <= available
-        };
         let smaller = (1..=most.ilog2()).rev().map(|level| 1 << level);
-        [most].into_iter().chain(smaller).find(fits).unwrap_or(1)
+        [most].into_iter().chain(smaller).find(|size| *size > 1 && fits(*size)).unwrap_or(1)
     }
 
     /// The peak of the fullest rank in rounds of a [`Self::round_size`].
@@ -159,7 +170,10 @@ impl Estimator {
 }
 
 /// The micro-batches of each replica, and its data-parallel ranks that compute.
-fn replicas(mesh: Mesh, workload: &Workload) -> impl Iterator<Item = (std::ops::Range<u32>, u32)> {
+pub(super) fn replicas(
+    mesh: Mesh,
+    workload: &Workload,
+) -> impl Iterator<Item = (std::ops::Range<u32>, u32)> {
     (0..workload.shares.ranks()).map(move |replica| {
         let first = replica as u32 * mesh.shards;
         let idle = workload.idle.range(first..first + mesh.shards).count() as u32;

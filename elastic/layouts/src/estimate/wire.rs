@@ -83,10 +83,25 @@ impl Wire {
         }
     }
 
-    /// A script reduces its accumulated gradients only after the backward pass.
-    pub(crate) fn reduce_after_backward(&mut self) {
-        let late = self.flows.iter_mut().filter(|flow| flow.during == During::LastBackward);
-        late.for_each(|flow| flow.during = During::Nothing);
+    /// A script overlaps less than the engine. It gathers its root unit before the forward pass. It
+    /// reduces the `root`'s share of each gradient, and all accumulated gradients, after the
+    /// backward pass.
+    pub(crate) fn overlap_as_script(&mut self, root: f64) {
+        let mut exposed = Vec::new();
+        for flow in &mut self.flows {
+            match flow.during {
+                During::FirstForward | During::LastBackward => flow.during = During::Nothing,
+                During::EveryBackward => {
+                    let near = root * flow.near;
+                    let far = root * flow.far;
+                    exposed.push(Flow { during: During::Nothing, near, far, ..*flow });
+                    flow.near -= near;
+                    flow.far -= far;
+                }
+                During::EveryPass | During::Nothing => {}
+            }
+        }
+        self.flows.extend(exposed);
     }
 
     /// The bytes of one round's all-gathers on a node's link.

@@ -90,6 +90,8 @@ class Batches:
         self.upcoming: deque[Key] = deque()
         self.loading: dict[Key, Future[bytes]] = {}
         self.submitted = 0
+        # The micro-batches that begin together.
+        self.round_size = 1
         self.held: dict[Key, tuple[Any, Any]] = {}
 
     def __len__(self) -> int:
@@ -133,7 +135,8 @@ class Batches:
         self.loading.clear()
 
     def refill(self) -> None:
-        while self.upcoming and len(self.loading) < PREFETCH_FACTOR * self.num_workers:
+        limit = max(PREFETCH_FACTOR * self.num_workers, self.round_size) if self.num_workers else 0
+        while self.upcoming and len(self.loading) < limit:
             key, self.submitted = self.upcoming.popleft(), self.submitted + 1
             self.loading[key] = self.workers.submit(self.submitted, *key)
 

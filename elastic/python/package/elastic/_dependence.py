@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from ._absent import ABSENT, StandIn, unguarded
+from ._patching import patched
 from ._process import device
 from ._tensors import tensors_in
 
@@ -95,7 +96,8 @@ class Tape:
         self.marked: dict[int, tuple[Tensor, str]] = {}
 
     def __enter__(self) -> "Tape":
-        Received.tape = self
+        self.patch = patched(Received, tape=self)
+        self.patch.__enter__()
         for tensor, site in list(self.kept.items()):
             self.add_source(Source(tensor, tensor, [False]), site)
         return self
@@ -105,7 +107,7 @@ class Tape:
             tensor.__class__ = Tensor
         self.marked.clear()
         self.entries.clear()
-        Received.tape = None
+        self.patch.__exit__(None, None, None)
 
     def own_number(self, tensor: Tensor) -> Tensor:
         """A script that has only run in one process takes a gathered number for a single one."""

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +19,7 @@ from _elastic import native
 
 from ._absent import ABSENT
 from ._process import check_stream
-from ._tensors import memory_of, tensors_in
+from ._tensors import tensors_in
 from ._units import Unit
 
 ON_STREAM = "with shard=True, call each unit and compute its outputs"
@@ -29,6 +29,16 @@ VOID_WEIGHT = 1e-3
 
 class Interrupted(BaseException):
     """The mesh has failed. Rust knows why."""
+
+
+class Place(NamedTuple):
+    """A unit in a pass."""
+
+    is_backward: bool
+    unit: int
+
+    def order(self) -> tuple[bool, int]:
+        return self.is_backward, -self.unit if self.is_backward else self.unit
 
 
 def nodes_of(value: object) -> set[Any]:
@@ -116,6 +126,8 @@ class Passes:
         self.recover: Callable[[], None] | None = None
         # False while the forward pass is the script's own loop, which an exception would end.
         self.can_unwind = True
+        # In a lane, it lets the round's other micro-batches run, and returns whether they have.
+        self.pause: Callable[[Place], bool] | None = None
         self.reset()
 
     def reset(self) -> None:
@@ -127,7 +139,10 @@ class Passes:
         # The unit of the latest call or backward pass, and the one that should come next.
         self.current = 0
         self.ahead = self.following.get(0)
-        self.pack: Callable[[Unit], Tensor | None] | None = None
+        # Set in the backward pass. It takes a unit's gradients, once they are complete.
+        self.take: Callable[[int], None] | None = None
+        # Whether the backward pass of a unit is nested in that of the loss.
+        self.is_reentrant = False
         # The rest of this forward pass gets constants for weights, and has no backward pass.
         self.is_void = False
 
@@ -158,7 +173,7 @@ class Passes:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """One micro-batch. It begins with `need(0)`. If the mesh fails, it just ends early."""
+        """A micro-batch or round. It begins with `need(0)`, and ends early if the mesh fails."""
         self.reset()
         self.is_running, self.stopwatch.marks = True, []
         for weight in self.cast_weights:
@@ -167,7 +182,7 @@ class Passes:
         try:
             with suppress(Interrupted):
                 yield
-                if self.pack is None:
+                if self.take is None:
                     self.following[self.current] = None
         finally:
             self.stopwatch.toggle()
@@ -183,13 +198,18 @@ class Passes:
             self.units[self.resident.pop()].free()
 
     def need(self, at: int) -> None:
+        if self.pause and self.pause(Place(self.take is not None, at)):
+            # The other lanes may have freed the units that this one is in.
+            for unit in {self.current, *(entry[0] for entry in self.entered)} - {0, at}:
+                self.fetch(unit, keeps=at)
+                self.units[unit].show()
         self.fetch(at)
         self.units[at].show()
 
-    def fetch(self, at: int) -> None:
+    def fetch(self, at: int, keeps: int = 0) -> None:
         """Makes a unit's weights ready, and starts to gather those of the next one."""
         check_stream(self.device, ON_STREAM)
-        kept = {0, at, self.current, self.ahead, *(entry[0] for entry in self.entered)}
+        kept = {0, at, keeps, self.current, self.ahead, *(entry[0] for entry in self.entered)}
         if self.recover:
             self.stopwatch.marks.clear()
         if self.is_void:
@@ -204,12 +224,12 @@ class Passes:
             if wanted is not None and wanted not in self.resident:
                 memory = self.units[wanted].allocate(self.device)
                 self.resident.add(wanted)
-                self.collectives.fetch(wanted, self.pack is not None, *memory)
+                self.collectives.fetch(wanted, self.take is not None, *memory)
         if not self.collectives.wait(at):
             if self.recover is not None:
                 self.recover()
                 return self.fetch(at)
-            if self.can_unwind or self.pack is not None:
+            if self.can_unwind or self.take is not None:
                 raise Interrupted
             for other in self.resident:
                 self.collectives.wait(other)
@@ -229,7 +249,9 @@ class Passes:
     def before(self, at: int, _: nn.Module, *inputs: object) -> None:
         if not self.is_running:
             raise RuntimeError(ABSENT)
-        if self.pack is None:
+        if self.take is None:
+            if self.pause and at in self.calls:
+                check_autocast(self.units[at], self.device)
             self.following[self.current] = at
             self.current, self.ahead = at, self.following.get(at)
         self.need(at)
@@ -239,7 +261,7 @@ class Passes:
         if not self.entered or self.entered[-1][0] != at:
             return
         _, inputs, first = self.entered.pop()
-        is_recomputed = self.pack is not None
+        is_recomputed = self.take is not None
         if is_recomputed:
             calls = (call for call, called in enumerate(self.calls) if called == at)
             call = max(calls, default=len(self.calls))
@@ -247,7 +269,9 @@ class Passes:
             check_output(self.units[at], output)
             self.units[at].hide()
             call, span = len(self.calls), range(first, next_node())
-            if span or is_recomputed_later():
+            is_reentrant = is_recomputed_later()
+            self.is_reentrant |= is_reentrant
+            if span or is_reentrant:
                 self.calls.append(at)
                 self.spans.append(span)
         for node in nodes_of(output) - inputs if call < len(self.calls) or is_recomputed else ():
@@ -255,7 +279,7 @@ class Passes:
 
     def reached(self, at: int, call: int, is_recomputed: bool, _: object) -> None:
         """Autograd runs the newest nodes first, so all later calls are done."""
-        if self.pack is None:
+        if self.take is None:
             raise RuntimeError(
                 "with shard=True, the script cannot call backward() or autograd.grad() through the "
                 "model: pass shard=False"
@@ -273,18 +297,16 @@ class Passes:
                 self.finish(at)
 
     def finish(self, at: int) -> None:
-        assert self.pack is not None
+        assert self.take is not None
         check_stream(self.device, ON_STREAM)
-        gradient = self.pack(self.units[at])
-        self.collectives.finish(at, None if gradient is None else memory_of(gradient))
+        self.take(at)
 
-    def backward(self, loss: Tensor, pack: Callable[[Unit], Tensor | None], **options: Any) -> None:
-        """`pack` takes the gradients out of a unit, once they are complete."""
-        if self.pack is not None:
+    def backward(self, loss: Tensor, take: Callable[[int], None], **options: Any) -> None:
+        if self.take is not None:
             raise RuntimeError("a sharded micro-batch has one backward pass: pass shard=False")
         if self.is_void:
             raise Interrupted
-        self.following[self.current], self.pack = None, pack
+        self.following[self.current], self.take = None, take
         for at in set(range(1, len(self.units))).difference(self.calls):
             self.finish(at)
         # A unit may also reach the loss by another way than its output, as an auxiliary loss does.
@@ -293,6 +315,17 @@ class Passes:
         torch.autograd.backward(loss, **options)
         self.end_calls(0)
         self.finish(0)
+
+
+def check_autocast(unit: Unit, device: torch.device) -> None:
+    """A unit is called again. Alone, both calls would share the casts in autocast's cache."""
+    has_cache = torch.is_autocast_enabled(device.type) and torch.is_autocast_cache_enabled()
+    is_cast = any(w.is_trained and w.dtype == torch.float32 for w in unit.weights)
+    if has_cache and is_cast and torch.is_grad_enabled():
+        raise RuntimeError(
+            f"a round cannot call {type(unit.module).__name__} twice under autocast's cache: pass "
+            "dtype=torch.bfloat16, or cache_enabled=False to autocast"
+        )
 
 
 def check_output(unit: Unit, output: object) -> None:

@@ -1,21 +1,61 @@
 """Replaces attributes of other libraries' objects."""
 
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
 
+MISSING = object()
+
+
+class Patch:
+    def __init__(self, owner: object, attributes: dict[str, object]) -> None:
+        self.owner = owner
+        # The values that are not in effect now.
+        self.other = attributes
+
+    def swap(self) -> None:
+        current = {name: vars(self.owner).get(name, MISSING) for name in self.other}
+        for name, value in self.other.items():
+            if value is MISSING:
+                delattr(self.owner, name)
+            else:
+                setattr(self.owner, name, value)
+        self.other = current
+
+
+class ActivePatches(threading.local):
+    def __init__(self) -> None:
+        self.stack: list[Patch] = []
+
+
+active = ActivePatches()
+
 
 @contextmanager
 def patched(owner: object, **attributes: object) -> Iterator[None]:
-    before = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
-    for name, value in attributes.items():
-        setattr(owner, name, value)
+    patch = Patch(owner, attributes)
+    patch.swap()
+    stack = active.stack
+    stack.append(patch)
     try:
         yield
     finally:
-        for name in attributes:
-            setattr(owner, name, before[name]) if name in before else delattr(owner, name)
+        stack.remove(patch)
+        patch.swap()
+
+
+@contextmanager
+def suspended_patches() -> Iterator[None]:
+    """Lifts this thread's patches, so that another thread can make and undo its own."""
+    for patch in reversed(active.stack):
+        patch.swap()
+    try:
+        yield
+    finally:
+        for patch in active.stack:
+            patch.swap()
 
 
 def replace_function(owner: ModuleType, name: str, replacement: object) -> None:

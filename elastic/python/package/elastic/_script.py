@@ -111,6 +111,10 @@ class Accumulating(ABC):
         """Precedes each micro-batch. `rehearse` makes a trial pass whose result is dropped."""
         return None
 
+    def namespaces(self) -> list[dict[str, Any]]:
+        """The attributes that a micro-batch may change, which a round switches with its lane."""
+        return []
+
     def on_exit(self, error: BaseException | None) -> None:
         """The script has ended outside a loop body."""
         return None
@@ -226,7 +230,9 @@ class Script:
         gpu = self.device.index if self.device.type == "cuda" else None
         return Sizes(len(self.data), validation, len(self.parameters), gpu)
 
-    def report_sizes(self, state: int, whole: list[int], units: list[list[int]]) -> dict[str, str]:
+    def report_sizes(
+        self, state: int, whole: list[int], units: list[list[int]], **more: object
+    ) -> dict[str, str]:
         """See `ScriptSizes`. `whole` and each unit have bytes of weights and of gradients."""
         sizes = {
             "parameters": sum(p.numel() for p in self.model.parameters()),
@@ -238,7 +244,7 @@ class Script:
             "root": units[0] if units else [0, 0],
             "unit": [max((unit[at] for unit in units[1:]), default=0) for at in (0, 1)],
         }
-        return {"job.script_sizes": json.dumps(sizes, separators=(",", ":"))}
+        return {"job.script_sizes": json.dumps(sizes | more, separators=(",", ":"))}
 
     def blocks(self) -> "BlockCalls":
         return _blocks

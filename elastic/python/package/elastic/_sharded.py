@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,20 +14,25 @@ from _elastic import launch, native
 
 from ._absent import ABSENT, unguarded
 from ._access import FIRST_SLOT, FROZEN, Access
-from ._blocks import Muon, Part, tensor_of, uninitialized, word_sum
+from ._blocks import Muon, Part, tensor_of
+from ._data import Batches
+from ._lanes import Round
 from ._passes import Passes
 from ._patching import patched
-from ._process import device, reseed
-from ._script import Script
+from ._process import device, reseed, setting, warn
+from ._round_trial import RoundTrial, Trial
+from ._script import Accumulating, Script
 from ._sources import Sources
 from ._state import uncompiled
 from ._tensors import digest, tensors_in
 from ._trained import move_when_called
+from ._unit_gradients import Checksums, Gradients, Sums, Wave
 from ._units import Unit, Weight, divide
 from ._updates import Plan, Updates, check_optimizer
 
 # Above this, gathering the optimizer for a script's own checkpoint would stall the job too long.
 MAX_PARAMETERS_WITH_OPTIMIZER = 10**9
+ROUND_KEY = "parallelism.fsdp_max_micro_batches"
 
 # A micro-batch, the number of a buffer, and the float32 values by which it changed.
 Change = tuple[int, int, bytes]
@@ -82,6 +87,8 @@ class Sharded(Script):
         for weights in self.weights:
             for index, weight in enumerate(weights):
                 weight.index = index
+        self.differentiated = [w for w in every if w.is_trained or w.parameter.requires_grad]
+        self.sum_dtype = torch.float32
         self.updates = Updates(self.state.optimizer, [w.parameter for w in self.weights[0]])
         self.state.parts[""] = Buffers(self.model, self.isolation.owners)
         self.state.parts["train_state.updates"] = self.updates
@@ -116,7 +123,13 @@ class Sharded(Script):
         ]
         whole = [sum(unit[at] for unit in units) for at in (0, 1)]
         masters = 4 * (1 + len(self.updates.slots)) * sum(w.shape.numel() for w in self.weights[0])
-        sizes = self.report_sizes(masters + whole[0] - whole[1], whole, units)
+        head = max((w.nbytes for w in self.units[0].weights if w.is_trained), default=0)
+        # The script's one thread runs the micro-batches of a loop that steps its optimizer.
+        has_rounds = not self.steps_optimizer()
+        if not has_rounds and (setting(ROUND_KEY, None) or 1) > 1:
+            warn(f"{ROUND_KEY} has no effect on an Accelerator's loop: use a larger batch size")
+        state = masters + whole[0] - whole[1]
+        sizes = self.report_sizes(state, whole, units, head=head, has_rounds=has_rounds)
         return sizes | {"parallelism.sharding": "zero3"}
 
     def bind(
@@ -222,13 +235,19 @@ class Sharded(Script):
         with unguarded():
             super().drop_gradients()
 
-    def differentiate(
-        self, step: int, index: int, samples: list[int], pack: Callable[[Unit], Tensor | None]
-    ) -> tuple[float, int]:
-        is_differentiating = patched(self.access, is_differentiating=True)
-        with self.isolation.restoring() as before, self.running(), is_differentiating:
+    @contextmanager
+    def differentiating(self) -> Iterator[None]:
+        """Surrounds a micro-batch or a round. If the mesh fails, it just ends early."""
+        with self.running(), patched(self.access, is_differentiating=True):
             self.passes.need(0)
-            backward = partial(self.passes.backward, pack=pack)
+            yield
+
+    def differentiate(
+        self, step: int, index: int, samples: list[int], gradients: Gradients, lane: int = 0
+    ) -> tuple[float, int]:
+        take = partial(gradients.finish, lane)
+        with self.isolation.restoring() as before:
+            backward = partial(self.passes.backward, take=take)
             mean, weight = self.forward_backward(step, index, samples, backward)
             loss = float(mean)
             with unguarded():
@@ -239,14 +258,51 @@ class Sharded(Script):
                     "backward() in a hook. A sharded micro-batch has one backward pass: pass "
                     "shard=False"
                 )
+            if self.passes.take is None:
+                for at in range(len(self.units)):
+                    take(at)
             for at, change in enumerate(self.isolation.changes(before, index) if step else ()):
                 if change is not None and change.any():
                     self.changes.append((index, at, change.float().cpu().numpy().tobytes()))
-            return loss, weight
-        return 0.0, 0
+        return loss, weight
 
     def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
-        return self.differentiate(step, index, samples, self.pack)
+        sums = Sums(self.passes, [Wave(1, self.weights[0][0].dtype)])
+        with self.differentiating():
+            loss = self.differentiate(step, index, samples, sums)
+            self.used |= sums.used
+            return loss
+        return 0.0, 0
+
+    def backward_round(
+        self, step: int, waves: list[tuple[bool, list[tuple[int, list[int]]]]]
+    ) -> list[tuple[float, int]]:
+        """Each wave says whether it is a sum, and has this rank's micro-batches and samples."""
+        micro_batches = [micro_batch for _, own in waves for micro_batch in own]
+        dtypes = [self.weights[0][0].dtype, self.sum_dtype]
+        sums = Sums(self.passes, [Wave(len(own), dtypes[is_summed]) for is_summed, own in waves])
+        if isinstance(self.data, Batches):
+            self.data.round_size = len(micro_batches)
+
+        def work(lane: int) -> tuple[float, int]:
+            return self.differentiate(step, *micro_batches[lane], sums, lane)
+
+        with self.differentiating(), closing(sums):
+            losses = Round(self, sums, work, len(micro_batches)).run()
+            self.used |= sums.used
+            return losses
+        return []
+
+    def try_round(self, first: int) -> RoundTrial | None:
+        return Trial(self, first).run() if self.can_run() else None
+
+    def micro_batch_tables(self) -> list[dict[Any, Any]]:
+        """The dicts in which a micro-batch may keep state."""
+        of_loss = self.loss.namespaces() if isinstance(self.loss, Accumulating) else []
+        return [vars(self.passes), *self.isolation.namespaces, *self.isolation.hooks, *of_loss]
+
+    def sum_in_bfloat16(self) -> None:
+        self.sum_dtype = torch.bfloat16
 
     def rehearse(self, backward: Callable[..., None] = lambda loss, **_: None) -> None:
         """Other ranks expect one backward pass for the micro-batch, so this has none."""
@@ -256,36 +312,14 @@ class Sharded(Script):
         super().drop_pass()
         self.passes.reset()
 
-    def pack(self, unit: Unit) -> Tensor | None:
-        with unguarded():
-            gradients = {
-                w: g for w in unit.weights if w.is_trained and (g := w.parameter.grad) is not None
-            }
-            for weight in unit.weights:
-                weight.parameter.grad = None
-        if not gradients:
-            return None
-        flat = uninitialized(unit.sizes[0], self.device)
-        if len(gradients) < sum(weight.is_trained for weight in unit.weights):
-            flat.zero_()
-        places = [weight.within(flat) for weight in gradients]
-        torch._foreach_copy_(places, [gradient.to_dense() for gradient in gradients.values()])
-        self.used |= sum(1 << weight.index for weight in gradients)
-        return flat
-
     def checksum(self) -> tuple[float, int] | None:
         if not self.can_run():
             return None
-        sums: list[Tensor] = []
-
-        def pack(unit: Unit) -> None:
-            for weight in unit.weights:
-                gradient, weight.parameter.grad = weight.parameter.grad, None
-                if gradient is not None:
-                    sums.append(word_sum(gradient.to_dense()))
-
-        loss, _ = self.differentiate(0, 0, self.data.trial_samples(0), pack)
-        return loss, sum(map(int, sums)) % 2**64
+        checksums = Checksums(self.passes)
+        with self.differentiating():
+            loss, _ = self.differentiate(0, 0, self.data.trial_samples(0), checksums)
+            return loss, checksums.of(0)
+        return 0.0, 0
 
     def evaluate(self, samples: list[int]) -> tuple[float, int]:
         with self.running():

@@ -146,10 +146,10 @@ class Streams:
     @cached_property
     @loading()
     def head(self) -> list[Any]:
-        """The first samples, for trial passes."""
+        """The samples of two micro-batches, for trial passes."""
         reseed("head")
         self.source.load_state_dict(decode(self.initial))
-        rows = list(islice(self.source, self.batch_size))
+        rows = list(islice(self.source, 2 * self.batch_size))
         self.source.load_state_dict(decode(self.initial))
         self.readers.clear()
         return rows
@@ -239,7 +239,8 @@ class Streams:
     def get(self, step: int, index: int, samples: list[int]) -> tuple[Any, int]:
         """A micro-batch and its size, which may be 0. It seeds the forward pass."""
         if step == 0:
-            rows = self.head
+            first = self.head[: self.batch_size]
+            rows = (self.head[self.batch_size :] or first) if index % 2 else first
         else:
             stream, place = self.deal[index]
             rows = self.read(stream)[0][place * self.batch_size :][: self.batch_size]

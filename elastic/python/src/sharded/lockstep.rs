@@ -1,9 +1,9 @@
 //! The all-gathers and reduce-scatters of a module whose control flow nobody knows beforehand.
 //!
 //! Ranks may skip units, repeat them, have no micro-batch or raise an exception, yet all must start
-//! the same collectives in the same order. So they negotiate, in rounds on the host: each names the
+//! the same collectives in the same order. So they negotiate on the host: each names the
 //! unit that it wants, and those whose gradient it has finished. All then gather the earliest
-//! wanted unit, and reduce those that everyone has finished. Ranks that run alike need one round
+//! wanted unit, and reduce those that everyone has finished. Ranks that run alike negotiate once
 //! for each unit, and a GPU works through its queue meanwhile.
 
 use std::{
@@ -37,14 +37,15 @@ pub(super) struct Cuts {
     pub(super) splits: Splits,
 }
 
-/// What becomes of a wave's gradients.
+/// What becomes of a round's gradients.
 #[derive(Clone)]
 pub(super) enum Sink {
     /// There are none, or they are dropped.
     Nowhere,
     /// The rank is alone, and adds them.
     Local,
-    Scatter(Arc<Route>),
+    /// Each wave of the round has a route.
+    Scatter(Vec<Arc<Route>>),
 }
 
 /// One rank's side of a generation's negotiations.
@@ -61,11 +62,11 @@ pub(super) struct Lockstep {
     sums: Vec<Accumulator<Block>>,
     /// With their units, oldest first.
     scattering: VecDeque<(usize, ReduceScatter<Block>)>,
-    wave: Option<Wave>,
+    round: Option<Round>,
 }
 
-/// At most one micro-batch on each rank.
-struct Wave {
+/// The micro-batches that share each all-gather and reduce-scatter.
+struct Round {
     /// This rank's shard of each unit.
     own: Vec<Both<Block>>,
     sink: Sink,
@@ -75,12 +76,14 @@ struct Wave {
     /// The latest gather that only other ranks wanted.
     serving: Option<Pending<Both<Block>>>,
     unreduced: BTreeSet<usize>,
-    /// Those of `unreduced` that this rank has finished; `None` for a gradient of zero.
-    finished: BTreeMap<usize, Option<Block>>,
+    /// Those of `unreduced` that this rank has finished, with its sum for each wave. `None` stands
+    /// for zeros.
+    finished: BTreeMap<usize, Vec<Option<Memory>>>,
+    gathers: usize,
     error: Option<Error>,
 }
 
-/// What a rank says in a round.
+/// What a rank says in a negotiation.
 #[derive(Serialize, Deserialize)]
 struct Message {
     /// Whether it is for a backward pass, and the unit.
@@ -105,12 +108,12 @@ impl Collectives {
         trained: Memory,
         frozen: Memory,
     ) -> bool {
-        self.step(py, |lockstep, wave| {
+        self.step(py, |lockstep, round| {
             let mut into = Some([trained.block(lockstep.kind), frozen.block(Dtype::F32)]);
             while into.is_some() {
-                let finished = Some(wave.finished.keys().copied().collect());
-                lockstep.round(
-                    wave,
+                let finished = Some(round.finished.keys().copied().collect());
+                lockstep.negotiate(
+                    round,
                     &Message { wanted: Some((backward, unit)), finished },
                     &mut into,
                 )?;
@@ -121,16 +124,16 @@ impl Collectives {
 
     /// Waits for the unit's gather, if one is under way.
     fn wait(&self, py: Python, unit: usize) -> bool {
-        self.step(py, |_, wave| {
-            Ok(wave.gathering.remove(&unit).map(Pending::wait).transpose().map(drop)?)
+        self.step(py, |_, round| {
+            Ok(round.gathering.remove(&unit).map(Pending::wait).transpose().map(drop)?)
         })
     }
 
-    /// Takes a unit's whole gradient of this micro-batch.
-    fn finish(&self, py: Python, unit: usize, gradient: Option<Memory>) -> bool {
-        self.step(py, |lockstep, wave| {
-            if wave.unreduced.contains(&unit) {
-                wave.finished.insert(unit, gradient.map(|memory| memory.block(lockstep.kind)));
+    /// Takes a unit's whole gradient: this rank's sum for each wave.
+    fn finish(&self, py: Python, unit: usize, sums: Vec<Option<Memory>>) -> bool {
+        self.step(py, |_, round| {
+            if round.unreduced.contains(&unit) {
+                round.finished.insert(unit, sums);
             }
             Ok(())
         })
@@ -146,25 +149,25 @@ impl Collectives {
     fn step(
         &self,
         py: Python,
-        work: impl FnOnce(&mut Lockstep, &mut Wave) -> Result<()> + Send,
+        work: impl FnOnce(&mut Lockstep, &mut Round) -> Result<()> + Send,
     ) -> bool {
         py.detach(|| {
             let mut guard = self.lock();
             let Some(lockstep) = guard.as_mut() else { return false };
-            let Some(mut wave) = lockstep.wave.take() else { return false };
-            if wave.error.is_none()
-                && let Err(error) = work(lockstep, &mut wave)
+            let Some(mut round) = lockstep.round.take() else { return false };
+            if round.error.is_none()
+                && let Err(error) = work(lockstep, &mut round)
             {
                 // Python frees the memory next.
-                _ = wave.drain();
-                wave.error = Some(error);
+                _ = round.drain();
+                round.error = Some(error);
             }
-            lockstep.wave.insert(wave).error.is_none()
+            lockstep.round.insert(round).error.is_none()
         })
     }
 }
 
-impl Wave {
+impl Round {
     /// Waits for every gather under way, even after one has failed (GN-2).
     fn drain(&mut self) -> Result<()> {
         let all = std::mem::take(&mut self.gathering).into_values().chain(self.serving.take());
@@ -181,7 +184,7 @@ impl Lockstep {
         device: Device,
     ) -> Self {
         let (sums, scattering) = Default::default();
-        Self { groups, units, kind, sum_kind, device, monitor: None, sums, scattering, wave: None }
+        Self { groups, units, kind, sum_kind, device, monitor: None, sums, scattering, round: None }
     }
 
     fn rank(&self) -> usize {
@@ -208,7 +211,7 @@ impl Lockstep {
         Ok(sums.filter(|(_, [trained, _])| !trained.range.is_empty()).map(|(sum, _)| sum).collect())
     }
 
-    pub(super) fn begin_wave(
+    pub(super) fn begin_round(
         &mut self,
         tensors: &Tensors<Block>,
         sink: Sink,
@@ -223,7 +226,7 @@ impl Lockstep {
         };
         let is_reduced =
             |unit: &usize| !matches!(sink, Sink::Nowhere) && !self.units[*unit][0].range.is_empty();
-        self.wave = Some(Wave {
+        self.round = Some(Round {
             own: self.units.iter().map(own).collect::<Result<_>>()?,
             unreduced: (0..self.units.len()).filter(is_reduced).collect(),
             sink,
@@ -231,26 +234,28 @@ impl Lockstep {
             gathering: BTreeMap::new(),
             serving: None,
             finished: BTreeMap::new(),
+            gathers: 0,
             error: None,
         });
         Ok(())
     }
 
     /// Serves the other ranks until all have ended their micro-batch.
-    pub(super) fn end_wave(&mut self) -> Result<()> {
-        let Some(mut wave) = self.wave.take() else { return Ok(()) };
-        let mut served = wave.error.take().map_or(Ok(false), Err);
+    pub(super) fn end_round(&mut self) -> Result<()> {
+        let Some(mut round) = self.round.take() else { return Ok(()) };
+        let mut served = round.error.take().map_or(Ok(false), Err);
         while let Ok(false) = served {
-            served = self.round(&mut wave, &Message { wanted: None, finished: None }, &mut None);
+            served =
+                self.negotiate(&mut round, &Message { wanted: None, finished: None }, &mut None);
         }
-        let drained = wave.drain();
+        let drained = round.drain();
         served.and(drained)
     }
 
-    /// Takes `into` if this rank's unit is gathered. Returns whether the wave is over.
-    fn round(
+    /// Takes `into` if this rank's unit is gathered. Returns whether the round is over.
+    fn negotiate(
         &mut self,
-        wave: &mut Wave,
+        round: &mut Round,
         own: &Message,
         into: &mut Option<Both<Block>>,
     ) -> Result<bool> {
@@ -258,7 +263,7 @@ impl Lockstep {
         let gathered;
         let all = match &mut self.groups {
             Some(groups) => {
-                gathered = all_gather(&mut *groups.talk, own, wave.deadline)?;
+                gathered = all_gather(&mut *groups.talk, own, round.deadline)?;
                 &gathered[..]
             }
             None => std::slice::from_ref(own),
@@ -267,29 +272,36 @@ impl Lockstep {
             |&(backward, unit): &(bool, usize)| (backward, if backward { !unit } else { unit });
         if let Some((_, unit)) = all.iter().filter_map(|message| message.wanted).min_by_key(time) {
             let is_wanted = own.wanted.is_some_and(|(_, wanted)| wanted == unit);
-            self.gather(wave, unit, into.take_if(|_| is_wanted))?;
+            self.gather(round, unit, into.take_if(|_| is_wanted))?;
+            // The last round's final sums are large. Their hops end during this forward pass, so
+            // that they are freed before the loss needs the most memory.
+            round.gathers += 1;
+            let period = (self.units.len() / 4).max(1);
+            if round.gathers < self.units.len() && round.gathers.is_multiple_of(period) {
+                self.advance_scatters(round.deadline)?;
+            }
         }
         let running: Vec<_> = all.iter().filter_map(|message| message.finished.as_ref()).collect();
         let is_ready = |unit: &usize| running.iter().all(|finished| finished.contains(unit));
-        for unit in wave.unreduced.iter().copied().rev().filter(is_ready).collect::<Vec<_>>() {
-            self.reduce(wave, unit)?;
+        for unit in round.unreduced.iter().copied().rev().filter(is_ready).collect::<Vec<_>>() {
+            self.reduce(round, unit)?;
         }
         Ok(running.is_empty())
     }
 
-    fn gather(&mut self, wave: &mut Wave, unit: usize, into: Option<Both<Block>>) -> Result<()> {
+    fn gather(&mut self, round: &mut Round, unit: usize, into: Option<Both<Block>>) -> Result<()> {
         let (is_wanted, rank, [trained, frozen]) = (into.is_some(), self.rank(), &self.units[unit]);
         let mut whole = match into {
             Some(whole) => whole,
             None => {
-                wave.serving.take().map(Pending::wait).transpose()?;
+                round.serving.take().map(Pending::wait).transpose()?;
                 let empty = |cuts: &Cuts, kind| Block::empty(cuts.range.len(), kind, self.device);
                 [empty(trained, self.kind)?, empty(frozen, Dtype::F32)?]
             }
         };
         let (splits, deadline) =
-            ([trained, frozen].map(|cuts| Arc::clone(&cuts.splits)), wave.deadline);
-        for ((whole, splits), own) in whole.iter().zip(&splits).zip(&wave.own[unit]) {
+            ([trained, frozen].map(|cuts| Arc::clone(&cuts.splits)), round.deadline);
+        for ((whole, splits), own) in whole.iter().zip(&splits).zip(&round.own[unit]) {
             whole.slice(splits[rank].clone())?.copy_from(own)?;
         }
         let Some(groups) = &mut self.groups else { return Ok(()) };
@@ -302,33 +314,58 @@ impl Lockstep {
             Ok(whole)
         });
         match is_wanted {
-            true => drop(wave.gathering.insert(unit, pending)),
-            false => wave.serving = Some(pending),
+            true => drop(round.gathering.insert(unit, pending)),
+            false => round.serving = Some(pending),
         }
         Ok(())
     }
 
-    fn reduce(&mut self, wave: &mut Wave, unit: usize) -> Result<()> {
-        self.advance_scatters(wave.deadline)?;
-        wave.unreduced.remove(&unit);
-        let Cuts { range, splits } = &self.units[unit][0];
-        let (given, kind, device) = (wave.finished.remove(&unit).flatten(), self.kind, self.device);
-        let gradient =
-            || given.map_or_else(|| Block::empty(range.len(), kind, device)?.zeroed(), Ok);
-        let (Sink::Scatter(route), Some(groups)) = (&wave.sink, &mut self.groups) else {
-            return self.sums[unit].push_whole(gradient()?);
+    fn reduce(&mut self, round: &mut Round, unit: usize) -> Result<()> {
+        self.advance_scatters(round.deadline)?;
+        round.unreduced.remove(&unit);
+        let mut sums = round.finished.remove(&unit).unwrap_or_default().into_iter();
+        let Sink::Scatter(routes) = &round.sink else {
+            let gradient = self.block_of(unit, sums.next().flatten(), self.kind)?;
+            return self.sums[unit].push_whole(gradient);
         };
-        let (total, buffer) =
-            (self.sums[unit].total(), BufferSpec::new(range.len(), device, false));
-        let sent = if self.sum_kind == Dtype::Bf16 { Dtype::Bf16 } else { kind };
-        let mut own =
-            Accumulator::new(route.own.clone(), total, buffer, Reduction::Ordered).in_kind(sent);
-        if own.due().is_some() {
-            own.push_whole(gradient()?)?;
+        for (wave, route) in routes.iter().enumerate() {
+            // The root is large and comes last, so its waves take turns with the receive buffers.
+            while unit == 0 && wave > 0 && !self.scattering.is_empty() {
+                self.advance_scatters(round.deadline)?;
+            }
+            self.scatter(unit, Arc::clone(route), sums.next().flatten(), round.deadline)?;
         }
-        let (route, splits) = (Arc::clone(route), Arc::clone(splits));
+        Ok(())
+    }
+
+    fn block_of(&self, unit: usize, sum: Option<Memory>, kind: Dtype) -> Result<Block> {
+        match sum {
+            Some(memory) => Ok(memory.block(kind)),
+            None => Block::empty(self.units[unit][0].range.len(), kind, self.device)?.zeroed(),
+        }
+    }
+
+    /// Starts to reduce-scatter a wave, of which this rank has a `sum`.
+    fn scatter(
+        &mut self,
+        unit: usize,
+        route: Arc<Route>,
+        sum: Option<Memory>,
+        deadline: Instant,
+    ) -> Result<()> {
+        let Cuts { range, splits } = &self.units[unit][0];
+        let given = if route.is_summed { self.sum_kind } else { self.kind };
+        let sent = if self.sum_kind == Dtype::Bf16 { Dtype::Bf16 } else { given };
+        // Python has added this rank's subtree, so it counts as one gradient.
+        let count = u32::from(!route.own.is_empty());
+        let buffer = BufferSpec::new(range.len(), self.device, false);
+        let mut own = Accumulator::new(0..count, 1, buffer, Reduction::Ordered).in_kind(sent);
+        if count > 0 {
+            own.push_whole(self.block_of(unit, sum, given)?)?;
+        }
+        let groups = self.groups.as_mut().ok_or_else(|| Error::device("the rank has no group"))?;
         let started =
-            ReduceScatter::ordered(own, route, splits, &mut *groups.reduce, wave.deadline)?;
+            ReduceScatter::ordered(own, route, Arc::clone(splits), &mut *groups.reduce, deadline)?;
         self.scattering.push_back((unit, started));
         Ok(())
     }

@@ -4,6 +4,7 @@
 mod groups;
 mod lockstep;
 mod muon;
+mod rounds;
 mod state;
 mod step;
 mod strategy;
@@ -16,7 +17,7 @@ use job::{
     Step,
     mesh::{Deal, Mesh},
     model::{Declaration, Initial, Split},
-    scatter::{self, Teams},
+    scatter::{self, Teams, Wave},
     spec::Sharding,
     stragglers::Workload,
 };
@@ -35,8 +36,9 @@ use transport::collective::{Communicator, Dtype};
 use self::{
     groups::Groups,
     lockstep::{Both, Cuts, Lockstep, Sink},
+    rounds::Sizing,
 };
-pub(crate) use self::{lockstep::Collectives, update::Plan};
+pub(crate) use self::{lockstep::Collectives, rounds::RoundTrial, update::Plan};
 use crate::{
     block::{Block, Device},
     checkpoint::stored_dtype,
@@ -81,14 +83,30 @@ pub(crate) struct Shards {
     /// The ranks that hold this rank's shard, if there are several.
     replicas: Option<Replicas>,
     workload: Workload,
-    /// For each wave of a step, this rank's micro-batch and where the gradients go.
-    waves: Vec<(Option<u32>, Sink)>,
+    /// Those of each step, the most micro-batches that this rank has in one, and what decides that.
+    rounds: Vec<Round>,
+    round_size: u32,
+    sizing: Sizing,
     /// This rank's shard of the prepared gradient.
     gradient: Option<(Sharded<Block>, Directions<Block>)>,
     /// The trained parameters that Muon updates, and how this generation gathers them.
     muon: BTreeSet<usize>,
     matrices: Option<matrices::Plan<Block>>,
     copy_threads: usize,
+}
+
+/// Micro-batches that share each all-gather and reduce-scatter.
+#[derive(Clone)]
+struct Round {
+    /// For each wave, whether it is sent in the dtype of sums, and this rank's micro-batches.
+    waves: Vec<(bool, Range<u32>)>,
+    sink: Sink,
+}
+
+impl Round {
+    fn micro_batches(&self) -> impl Iterator<Item = u32> {
+        self.waves.iter().flat_map(|(_, own)| own.clone())
+    }
 }
 
 /// The ranks that hold the same shard.
@@ -181,7 +199,9 @@ impl Shards {
             teams: None,
             replicas: None,
             workload: Workload::even(Mesh::SOLO, Sharding::Zero3, micro_batches),
-            waves: Vec::new(),
+            rounds: Vec::new(),
+            round_size: 1,
+            sizing: Sizing::default(),
             gradient: None,
             muon: replica.plan_muon()?.into_keys().collect(),
             matrices: None,
@@ -239,19 +259,29 @@ impl Shards {
         self.workload.shares.of(self.mesh.place(self.rank as u32).replica as usize)
     }
 
+    fn set_round_size(&mut self, size: u32) {
+        if std::mem::replace(&mut self.round_size, size) != size {
+            self.deal();
+        }
+    }
+
     fn deal(&mut self) {
         let (total, size) = (self.workload.shares.total(), self.mesh.shards);
         let Some(teams) = &self.teams else {
-            self.waves = self.own().map(|index| (Some(index), Sink::Local)).collect();
+            let alone = |index| Round { waves: vec![(false, index..index + 1)], sink: Sink::Local };
+            self.rounds = self.own().map(alone).collect();
             return;
         };
         let first = self.rank as u32 / size * size;
         let active: Vec<_> =
             (0..size).filter(|at| !self.workload.idle.contains(&(first + at))).collect();
-        let waves = scatter::rounds(self.own(), total, active.len() as u32, 1).concat();
-        let routes = waves.iter().map(|wave| teams.route(wave, &active, total));
-        self.waves = routes
-            .map(|route| (route.own.clone().next(), Sink::Scatter(Arc::new(route))))
-            .collect();
+        let round = |waves: &Vec<Wave>| {
+            let routes: Vec<_> =
+                waves.iter().map(|wave| Arc::new(teams.route(wave, &active, total))).collect();
+            let waves = routes.iter().map(|route| (route.is_summed, route.own.clone())).collect();
+            Round { waves, sink: Sink::Scatter(routes) }
+        };
+        let rounds = scatter::rounds(self.own(), total, active.len() as u32, self.round_size);
+        self.rounds = rounds.iter().map(round).collect();
     }
 }

@@ -15,7 +15,7 @@ use trajectory::vote::Ballot;
 use transport::collective::Communicator;
 
 use super::{
-    Replicas, Shards,
+    Replicas, Round, Shards,
     lockstep::{Lockstep, Sink},
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
     exceptions::Task,
     step::Loss,
     strategy::Strategy,
-    trainer::{Result, ScriptTrainer, failed, fatal},
+    trainer::{Result, ScriptTrainer, failed, fatal, is_out_of_memory},
 };
 
 /// For the changes that one rank's micro-batches make to the model's buffers.
@@ -33,10 +33,37 @@ const NOTES_LIMIT: usize = 256 << 20;
 /// buffer and float32 values.
 type Notes = (Vec<u8>, Vec<(u32, u32, Vec<u8>)>);
 
+/// A micro-batch that this rank has run.
+struct Trained {
+    index: u32,
+    samples: Vec<u64>,
+    loss: Loss,
+}
+
 impl Shards {
-    fn lockstep<T>(&self, work: impl FnOnce(&mut Lockstep) -> shards::Result<T>) -> Result<T> {
+    pub(super) fn lockstep<T>(
+        &mut self,
+        work: impl FnOnce(&mut Lockstep) -> shards::Result<T>,
+    ) -> Result<T> {
         let mut lockstep = self.collectives.lock();
-        work(lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?).map_err(failed)
+        match work(lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?) {
+            // The other ranks wait in a collective, so it takes a new generation.
+            Err(error) if self.round_size > 1 && is_out_of_memory(&error) => {
+                let limit = self.sizing.halve(self.round_size, self.mesh);
+                tracing::warn!(%error, limit, "making rounds smaller");
+                Err(TrainerError::Aborted)
+            }
+            result => result.map_err(failed),
+        }
+    }
+
+    /// Puts this rank's shards at the service of all, until [`Lockstep::end_round`]. Every rank
+    /// calls it.
+    pub(super) fn begin_round(&mut self, sink: Sink, deadline: Instant) -> Result<()> {
+        self.settle()?;
+        let mut lockstep = self.collectives.lock();
+        let lockstep = lockstep.as_mut().ok_or_else(|| fatal("the rank has left its mesh"))?;
+        lockstep.begin_round(&self.store.tensors, sink, deadline).map_err(failed)
     }
 
     /// Sums a unit's shard over the replicas, and returns it in float32.
@@ -82,53 +109,76 @@ impl Shards {
 }
 
 impl ScriptTrainer<Shards> {
-    /// Runs `work` while this rank's shards are at the service of all. Every rank calls it.
-    pub(super) fn wave<T>(
-        &mut self,
-        sink: Sink,
-        deadline: Instant,
-        work: impl FnOnce(&mut Self) -> T,
-    ) -> Result<T> {
-        let shards = &mut self.strategy;
-        shards.settle()?;
-        shards.lockstep(|all| all.begin_wave(&shards.store.tensors, sink, deadline))?;
-        let result = work(self);
-        self.strategy.lockstep(Lockstep::end_wave)?;
-        Ok(result)
+    /// Runs this rank's part of a round, unless it has failed already.
+    fn run_round(&mut self, round: &Round, deadline: Instant) -> Result<Vec<Trained>> {
+        let mut waves = Vec::new();
+        for (is_summed, own) in round.waves.iter().filter(|_| self.failed.is_none()) {
+            let own = own.clone().map(|index| Ok((index, self.samples(index)?)));
+            waves.push((*is_summed, own.collect::<Result<Vec<_>>>()?));
+        }
+        let micro_batches: Vec<_> = waves.iter().flat_map(|(_, own)| own.clone()).collect();
+        let step = self.progress().step.next().0;
+        self.strategy.begin_round(round.sink.clone(), deadline)?;
+        let losses = match (&waves[..], &micro_batches[..]) {
+            (_, []) => Vec::new(),
+            ([(false, _)], [(index, samples)]) => {
+                let task =
+                    Task::Backward { step, index: *index, samples: samples.clone(), merges: 0 };
+                self.attempt(task).into_iter().collect()
+            }
+            _ => {
+                let result = self.replica.backward_round(step, waves.clone());
+                self.note(Task::Round { step, waves }, result).unwrap_or_default()
+            }
+        };
+        self.strategy.lockstep(Lockstep::end_round)?;
+        if !losses.is_empty() {
+            let each = self.replica.compute_seconds()? / losses.len() as f64;
+            for _ in &losses {
+                self.record_compute_time(Duration::try_from_secs_f64(each).unwrap_or_default());
+            }
+        }
+        let trained = |((index, samples), loss)| Trained { index, samples, loss };
+        Ok(micro_batches.into_iter().zip(losses).map(trained).collect())
     }
 
-    pub(super) fn compute_gradient(&mut self, cx: &mut Context) -> Result<Vec<u8>> {
-        let Context { abort, deadline, .. } = *cx;
-        let mesh = &mut *cx.comm;
-        self.count_items(mesh, deadline)?;
-        let (total, waves) = (self.shares.total(), self.strategy.waves.clone());
+    /// Runs the next step's rounds. Returns this rank's micro-batches and its shard of the sums.
+    fn run_rounds(&mut self, cx: &mut Context) -> Result<(Vec<Trained>, Vec<Accumulator<Block>>)> {
+        self.count_items(cx.comm, cx.deadline)?;
         let own = self.strategy.own();
+        let total = self.shares.total();
         self.strategy.lockstep(|all| {
             all.begin_step(own, total);
             Ok(())
         })?;
         self.prefetch()?;
-        let (mut losses, mut consumed) = (Vec::new(), Vec::new());
-        for (index, sink) in waves {
-            if abort() {
+        let mut trained = Vec::new();
+        for round in self.strategy.rounds.clone() {
+            if (cx.abort)() {
                 return Err(TrainerError::Aborted);
             }
-            let index = index.filter(|_| self.failed.is_none());
-            let mut task = None;
-            if let Some(index) = index {
-                let samples = self.samples(index)?;
-                consumed.push(self.consume(index, &samples)?);
-                let step = self.progress().step.next().0;
-                task = Some(Task::Backward { step, index, samples, merges: 0 });
-            }
-            let loss = self.wave(sink, deadline, |trainer| trainer.attempt(task?))?;
-            if let Some((index, loss)) = index.zip(loss) {
-                losses.push((TreeNode { level: 0, index }, loss));
-                let seconds: f64 = self.replica.compute_seconds()?;
-                self.record_compute_time(Duration::try_from_secs_f64(seconds).unwrap_or_default());
-            }
+            trained.extend(self.run_round(&round, cx.deadline)?);
         }
-        let sums = self.strategy.lockstep(|all| all.end_step(deadline))?;
+        Ok((trained, self.strategy.lockstep(|all| all.end_step(cx.deadline))?))
+    }
+
+    pub(super) fn compute_gradient(&mut self, cx: &mut Context) -> Result<Vec<u8>> {
+        let Context { abort, deadline, .. } = *cx;
+        self.choose_round_size(cx.comm, deadline)?;
+        // Each repetition has smaller rounds.
+        let (trained, sums) = loop {
+            let result = self.run_rounds(cx)?;
+            if !self.shrink_failed_rounds(cx.comm, deadline)? {
+                break result;
+            }
+        };
+        let mesh = &mut *cx.comm;
+        let mut consumed = Vec::new();
+        let mut losses = Vec::new();
+        for Trained { index, samples, loss } in trained {
+            consumed.push(self.consume(index, &samples)?);
+            losses.push((TreeNode { level: 0, index }, loss));
+        }
         self.settle(mesh, deadline)?;
         self.share_positions(mesh, deadline)?;
         self.share_notes(mesh, deadline)?;
@@ -144,6 +194,7 @@ impl ScriptTrainer<Shards> {
             tokens: losses.iter().map(|(_, (_, weight))| weight).sum(),
             consumed,
         };
+        let total = self.shares.total();
         let blocks = Shards::norm_blocks(self);
         let ballot = cast(&ballot, (total, 1), blocks, mesh, deadline).map_err(failed)?;
         self.orthogonalize(&ballot, Context { comm: mesh, abort, deadline })?;

@@ -10,7 +10,10 @@ use job::{
     mesh::Mesh,
     plan::{Shard, Source},
     stragglers::Workload,
-    unstable::FinalDigests,
+    unstable::{
+        FinalDigests,
+        cost::{Machine, Node, ScriptMemory},
+    },
 };
 use shards::{
     Buffer, Cluster,
@@ -24,7 +27,10 @@ use shards::{
 };
 use transport::collective::{self, Communicator, HostMesh};
 
-use super::{Shards, groups, lockstep::Sink};
+use super::{
+    Round, Shards, groups,
+    lockstep::{Lockstep, Sink},
+};
 use crate::{
     block::Block,
     replica::{Raised, Replica},
@@ -48,6 +54,8 @@ impl Strategy for Shards {
         self.mesh = mesh;
         self.rank = rank;
         self.gradient = None;
+        self.round_size = 1;
+        self.sizing.enter(mesh);
     }
 
     fn leave(&mut self) {
@@ -70,9 +78,14 @@ impl Strategy for Shards {
 
     fn connect(
         trainer: &mut ScriptTrainer<Self>,
+        ranks: &[Node],
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
+        let model = trainer.config.cost_model(trainer.mesh).map_err(fatal)?;
+        let machine =
+            Machine::of(&Node::merge(ranks)).ok_or_else(|| fatal("a mesh has no ranks"))?;
+        trainer.strategy.sizing.connect(model, machine);
         let cluster = trainer.protection.cluster.as_ref();
         let cluster = cluster.ok_or_else(|| fatal("the ranks have not met"))?;
         let monitor = trainer.replica.monitor.clone();
@@ -91,7 +104,7 @@ impl Strategy for Shards {
     }
 
     fn micro_batches(trainer: &ScriptTrainer<Self>) -> Vec<u32> {
-        trainer.strategy.waves.iter().filter_map(|(index, _)| *index).collect()
+        trainer.strategy.rounds.iter().flat_map(Round::micro_batches).collect()
     }
 
     fn run_together<T>(
@@ -99,11 +112,26 @@ impl Strategy for Shards {
         deadline: Instant,
         work: impl FnOnce(&mut ScriptTrainer<Self>) -> T,
     ) -> Result<T> {
-        trainer.wave(Sink::Nowhere, deadline, work)
+        trainer.strategy.begin_round(Sink::Nowhere, deadline)?;
+        let result = work(trainer);
+        trainer.strategy.lockstep(Lockstep::end_round)?;
+        Ok(result)
     }
 
     fn compute_gradient(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<Vec<u8>> {
         trainer.compute_gradient(cx)
+    }
+
+    fn after_integrity_check(
+        trainer: &mut ScriptTrainer<Self>,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        trainer.retry_rounds(mesh, deadline)
+    }
+
+    fn memory(&self, reported: ScriptMemory) -> ScriptMemory {
+        self.sizing.memory(reported)
     }
 
     fn norm_blocks(trainer: &ScriptTrainer<Self>) -> u32 {

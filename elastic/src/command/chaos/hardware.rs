@@ -58,10 +58,13 @@ pub(super) fn of(
     let gpu_bytes = costs.machine.gpu_bytes.unwrap_or(0);
     let Some(turn) = costs.model.turn.map(|turn| turn / given.gpu_speed) else {
         return Err("--gbit cannot estimate a script's compute: choose a built-in model of its \
-                    size with --model.flavor, or give --step-time instead"
+                    size with --model.flavor and add --as-script, or give --step-time instead"
             .into());
     };
     costs.model.turn = Some(turn);
+    if given.as_script {
+        costs.model = config.as_script(&costs.model)?;
+    }
     costs.micro_batches = config.micro_batches().or(Some(given.micro_batches * mesh.degree()));
     let fewest = config.elastic.min_nodes.saturating_mul(ranks).max(mesh.width());
     config.check_usable_gpu_memory(preflight::mesh(&config, fewest)?, gpu_bytes).map_err(

@@ -103,7 +103,8 @@ settings = transformers.TrainingArguments(
     use_cpu=not has_gpu,
     bf16=has_gpu,
 )
-trainer = elastic.hf(transformers.Trainer, devices=args.devices)(
+# Up to 16 micro-batches share each all-gather of the weights, as far as they fit in memory.
+trainer = elastic.hf(transformers.Trainer, devices=args.devices, fsdp_max_micro_batches=16)(
     model=model,
     args=settings,
     train_dataset=data,

@@ -86,12 +86,13 @@ impl ClusterArgs {
         let ranks = if is_timed { fewest } else { most }..=most;
         let chosen = costs.model.auto.then(|| costs.choose(ranks.clone(), &given)).flatten();
         let mesh = chosen.unwrap_or(mesh);
-        if is_timed {
-            costs
-                .hints(mesh, ranks, &given)
-                .iter()
-                .for_each(|hint| eprintln!("elastic: note: {hint}"));
-        } else if self.gbit.is_some() {
+        let hints = if is_timed {
+            costs.hints(mesh, ranks, &given)
+        } else {
+            costs.script_hints(mesh, &given)
+        };
+        hints.iter().for_each(|hint| eprintln!("elastic: note: {hint}"));
+        if !is_timed && self.gbit.is_some() {
             eprintln!("elastic: note: --gbit gives a step time only for a built-in model on GPUs");
         }
         Ok(Planned {

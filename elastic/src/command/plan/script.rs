@@ -1,7 +1,6 @@
 //! `elastic plan` for a script that calls `elastic.fit`.
 
 use config::Config;
-use job::shares::Shares;
 use serde_json::json;
 
 use super::{
@@ -21,24 +20,15 @@ pub(super) fn text(
     }
     let (layout, mesh) = (&planned.layout, planned.layout.mesh);
     let (sizes, total) = (config.script_sizes()?, config.micro_batches().unwrap_or(1));
-    let (cost, turns) = (sizes.cost(mesh), total.div_ceil(mesh.ranks()));
-    // The most partial sums of the reduction tree that a rank holds at once.
-    let sums = if mesh.sharded {
-        total.ilog2().max(1) as usize
-    } else {
-        let shares = Shares::even(total, mesh.ranks());
-        let pieces = (0..shares.ranks()).map(|rank| shares.pieces(rank).len());
-        pieces.max().unwrap_or(1).max(turns.ilog2() as usize)
-    };
+    let turns = total.div_ceil(mesh.ranks());
+    let checkpoint = sizes.memory().state;
     let parts = [
-        ("weights and optimizer", cost.state),
-        (
-            "gradient sums",
-            cost.gradient * (sums as f64 * planned.costs.model.run.sum_bytes() / 4.0).max(1.0),
-        ),
-        (if mesh.sharded { "gathered units" } else { "gradients" }, cost.working),
+        ("weights and optimizer", layout.memory.optimizer),
+        ("gradients", layout.memory.gradients),
+        ("gathered units", layout.memory.weights),
     ];
-    let memory: f64 = parts.iter().map(|(_, part)| part).sum();
+    let memory = layout.memory.total();
+    let [copy_memory, _] = layout.copy_memory();
     let copies = f64::from(layout.copies);
     let sent = layout.traffic.total() + copies * layout.gradient;
     let verdict = Verdict::of_bytes(planned, [memory; 2], ", plus the script's activations,");
@@ -53,12 +43,13 @@ pub(super) fn text(
             "units": sizes.units,
             "mesh": mesh,
             "micro_batches": total,
+            "micro_batches_per_round": layout.round,
             "device_bytes_per_rank_without_activations": memory as u64,
-            "peer_copy_bytes_per_rank": (copies * cost.copy()) as u64,
+            "peer_copy_bytes_per_rank": copy_memory as u64,
             "sent_bytes_per_step": sent as u64,
             "bytes_between_nodes_per_step": layout.bytes_between_nodes() as u64,
             "bytes_between_zones_per_step": layout.bytes_between_zones() as u64,
-            "checkpoint_bytes": cost.checkpoint as u64,
+            "checkpoint_bytes": checkpoint,
         });
         return Ok(format!("{figures:#}\n"));
     }
@@ -75,12 +66,22 @@ pub(super) fn text(
     table
         .row("global batch", format!("{total} micro-batches of {local}, at most {turns} per rank"));
     table.row("memory per rank", format!("{}, plus activations", size(memory)));
-    parts.iter().for_each(|(name, part)| table.row(&format!("  {name}"), size(*part)));
+    for (name, bytes) in parts.into_iter().filter(|(_, bytes)| *bytes > 0.0) {
+        table.row(&format!("  {name}"), size(bytes));
+    }
+    if layout.round > 1 {
+        let round = layout.round;
+        let peak = size(layout.peak.total());
+        table.row(
+            "rounds",
+            format!("up to {round} micro-batches, in {peak} plus their activations"),
+        );
+    }
     if copies > 0.0 {
-        let memory = size(copies * cost.copy());
+        let memory = size(copy_memory);
         table.row("peer copies", format!("{copies} per rank, {memory} of host memory"));
     }
     table.row("communication per step", format!("about {} sent by each rank", size(sent)));
-    planned.bills(&mut table, config, cost.checkpoint, args.step_seconds);
+    planned.bills(&mut table, config, checkpoint as f64, args.step_seconds);
     Ok(table.0)
 }

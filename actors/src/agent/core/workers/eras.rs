@@ -82,6 +82,7 @@ impl Worker {
             | FromWorker::Profile(_)
             | FromWorker::FirstProfile(_)
             | FromWorker::LinkRate(_)
+            | FromWorker::ScriptMemory(_)
             | FromWorker::SlowLink(_)
             | FromWorker::SaveInterrupted(..)
             | FromWorker::Failed(..) => true,

@@ -106,6 +106,7 @@ impl Workers {
                 let profile = profile.clone().upgrade(cx.me.node.clone());
                 self.meter.on_profile(worker.known.report.slot, profile)
             }
+            FromWorker::ScriptMemory(memory) => self.meter.on_script_memory(memory),
             FromWorker::LinkRate(rate) => self.meter.on_link(rate),
             FromWorker::SlowLink(rate) => self.meter.on_slow_link(rate),
             FromWorker::LossRise(rise) => worker.findings.rise = rise,

@@ -18,6 +18,7 @@ import torch
 from _elastic import launch
 
 from .. import _presence
+from .._coroutine import Coroutine
 from .._identity import sketch
 from .._leaving import consumer
 from .._loop import Turn
@@ -30,7 +31,6 @@ from .._script import Accumulating, Backward, Committed, Scaling
 from .._sharded import Sharded
 from .._variables import Variables
 from . import setup
-from .coroutine import Coroutine
 from .iterations import GUARD, Iterations
 from .loaders import Loader, OtherLoader
 from .parts import SMALL_STATE

@@ -29,6 +29,7 @@ def hf(
     shard: bool = True,
     dtype: torch.dtype | None = None,
     units: Iterable[nn.Module] | None = None,
+    fsdp_max_micro_batches: int | None = None,
 ) -> type[Trainer]:
     """A subclass of transformers' `Trainer` whose `train()` survives failures and resizes.
 
@@ -44,13 +45,19 @@ def hf(
             whole model.
         dtype: As in `fit`. If sharded, `bf16=True` makes it bfloat16.
         units: As in `fit`.
+        fsdp_max_micro_batches: If the model is sharded, the most micro-batches that share each
+            all-gather. It sets `parallelism.fsdp_max_micro_batches`, unless the command does.
     """
+    from .._job import integer
     from .allowed import check_class
 
     check_class(trainer)
     if not isinstance(devices, int) or devices < 1:
         raise ValueError(f"devices must be a positive integer, not {devices!r}")
+    if fsdp_max_micro_batches is not None:
+        integer("fsdp_max_micro_batches", fsdp_max_micro_batches)
     from .setup import Options
     from .trainer import subclass
 
-    return subclass(trainer, Options(devices, shard, dtype, None if units is None else [*units]))
+    layers = None if units is None else [*units]
+    return subclass(trainer, Options(devices, shard, dtype, layers, fsdp_max_micro_batches))

@@ -20,7 +20,7 @@ from .._optimizers import members
 from .._patching import patched
 from .._process import derive_seed, device, setting, warn
 from .._sampled import STOCK_ORDER, Sampled, is_indexed, sampler_of
-from .._sharded import MAX_PARAMETERS_WITH_OPTIMIZER, find_units
+from .._sharded import MAX_PARAMETERS_WITH_OPTIMIZER, ROUND_KEY, find_units
 from .._streams import Stream
 from . import allowed
 from .arguments import Request
@@ -43,6 +43,7 @@ class Options(NamedTuple):
     shard: bool | None
     dtype: torch.dtype | None
     units: list[nn.Module] | None
+    max_round: int | None
 
 
 class Setup:
@@ -52,7 +53,7 @@ class Setup:
         if refused := [*allowed.refusals(trainer, devices), *request.refusals(devices)]:
             raise ValueError("elastic.hf cannot honor " + "\n  and ".join(refused))
         request.apply(trainer.model)
-        if request.shards() is False and options == Options(devices, None, None, None):
+        if request.shards() is False and not (options.shard or options.dtype or options.units):
             options = options._replace(shard=False)
         self.trainer, self.args, self.options, self.resume = trainer, args, options, resume
         self.stored = run.stored if run else None
@@ -201,7 +202,7 @@ class Setup:
             self.args.eval_strategy, self.trainer.state.eval_steps = "steps", run["validation.freq"]
 
     def choose_sharding(self) -> bool:
-        model, (_, shard, dtype, units) = self.trainer.model, self.options
+        model, (_, shard, dtype, units, _) = self.trainer.model, self.options
         self.dtype = dtype or (torch.bfloat16 if self.args.bf16 else None)
         if shard is not False:
             try:
@@ -248,6 +249,8 @@ class Setup:
         )
 
     def further_keys(self) -> Iterator[tuple[str, object]]:
+        if self.shard and self.options.max_round:
+            yield ROUND_KEY, self.options.max_round
         if self.interval("eval"):
             yield from [("validation.enable", True), ("validation.freq", self.interval("eval"))]
         if self.origin.step:

@@ -132,6 +132,11 @@ class TrainingStep(Accumulating):
         finally:
             self.undo = None
 
+    def namespaces(self) -> list[dict[str, Any]]:
+        trainer = self.trainer
+        owners = [self, self.processes, trainer, trainer.accelerator, trainer.args, trainer.state]
+        return [*map(vars, owners), *self.processes.states]
+
     def snapshot(self, batch: Any = None) -> Callable[[], None]:
         """Returns what undoes a pass. `Isolation` restores the model's attributes and buffers."""
         trainer, model = self.trainer, self.trainer.model

@@ -1,0 +1,294 @@
+//! Chooses how many micro-batches share each all-gather and reduce-scatter.
+//!
+//! The script's code runs interleaved in a round, which changes the result if it keeps state where
+//! Python's `_lanes` cannot switch it. So a trial precedes the first round, and follows each
+//! integrity check. Rounds of one are the reference: a step that fails in larger ones is repeated.
+
+use std::time::Instant;
+
+use job::{
+    Step,
+    mesh::Mesh,
+    stragglers::Workload,
+    unstable::cost::{Activations, Machine, Model, ScriptMemory},
+};
+use pyo3::FromPyObject;
+use serde::{Deserialize, Serialize};
+use shards::transfer::all_gather;
+use transport::collective::{Communicator, GpuFault};
+
+use super::Shards;
+use crate::{
+    exceptions::{OUT_OF_MEMORY, Task},
+    strategy::Strategy,
+    trainer::{Result, ScriptTrainer, failed},
+};
+
+/// Rounds are turned off if they raise an exception twice within so many steps.
+const RECURRENCE: u64 = 16;
+
+/// Python's `RoundTrial`.
+#[derive(Clone, FromPyObject, Serialize, Deserialize)]
+pub(crate) struct RoundTrial {
+    kept: u64,
+    working: u64,
+    is_out_of_memory: bool,
+    /// Why the script cannot run in rounds.
+    obstacle: Option<String>,
+}
+
+/// What the job has learned about rounds. The ranks merge theirs before each step, so it outlasts
+/// any of them.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct Findings {
+    /// The step after which the latest trial ran.
+    tried: Option<Step>,
+    /// The latest step that ran in rounds.
+    used: Option<Step>,
+    /// The latest step whose rounds raised an exception.
+    raised: Option<Step>,
+    is_off: bool,
+    /// After running out of memory: the largest round, and the most shards that it applies to.
+    limit: Option<(u32, u32)>,
+    activations: Activations,
+}
+
+#[derive(Default)]
+pub(super) struct Sizing {
+    findings: Findings,
+    /// Of this generation, if it may have rounds.
+    costs: Option<(Model, Machine)>,
+    /// The size that this rank has last announced.
+    shown: Option<u32>,
+}
+
+struct Choice {
+    /// The largest round that fits, and the largest that the job could use.
+    size: u32,
+    wanted: u32,
+    /// A rank's estimated peak in rounds of `size`.
+    bytes: f64,
+}
+
+impl Findings {
+    fn merge(self, other: Self) -> Self {
+        Self {
+            tried: self.tried.max(other.tried),
+            used: self.used.max(other.used),
+            raised: self.raised.max(other.raised),
+            is_off: self.is_off || other.is_off,
+            limit: self.limit.into_iter().chain(other.limit).min(),
+            activations: self.activations.max(other.activations),
+        }
+    }
+}
+
+impl Sizing {
+    pub(super) fn enter(&mut self, mesh: Mesh) {
+        self.costs = None;
+        // Smaller shards leave more memory.
+        self.findings.limit.take_if(|(_, shards)| mesh.shards > *shards);
+    }
+
+    pub(super) fn connect(&mut self, model: Model, machine: Machine) {
+        let has_rounds = model.script.is_some_and(|script| script.max_round > 1);
+        self.costs = (has_rounds && model.max_round > 1).then_some((model, machine));
+    }
+
+    /// The script's `reported` sizes, with what its rounds have shown.
+    pub(super) fn memory(&self, reported: ScriptMemory) -> ScriptMemory {
+        let Findings { is_off, limit, activations, .. } = self.findings;
+        let limit = if is_off { 1 } else { limit.map_or(u32::MAX, |(limit, _)| limit) };
+        ScriptMemory { activations, max_round: reported.max_round.min(limit), ..reported }
+    }
+
+    /// `None` if this generation has no rounds.
+    fn choose(&self, mesh: Mesh, workload: &Workload) -> Option<Choice> {
+        let (model, machine) = self.costs.as_ref()?;
+        let model =
+            Model { script: model.script.map(|script| self.memory(script)), ..model.clone() };
+        let budget = machine.round_budget(model.memory(mesh, 1).total());
+        let size = model.round_size(mesh, workload, budget);
+        let wanted = model.round_size(mesh, workload, u64::MAX);
+        Some(Choice { size, wanted, bytes: model.memory(mesh, size).total() })
+    }
+
+    /// After a round of `size` has run out of memory. Returns the new limit.
+    pub(super) fn halve(&mut self, size: u32, mesh: Mesh) -> u32 {
+        let limit = (size / 2).max(1);
+        self.findings.limit = Some((limit, mesh.shards));
+        limit
+    }
+}
+
+impl ScriptTrainer<Shards> {
+    /// Deals the next step's micro-batches in the largest rounds that fit. Every rank calls it.
+    pub(super) fn choose_round_size(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        if self.strategy.sizing.costs.is_none() || self.mesh.shards == 1 {
+            return Ok(());
+        }
+        let choose = |shards: &Shards| shards.sizing.choose(shards.mesh, &shards.workload);
+        let findings = self.share_findings(mesh, deadline)?;
+        if findings.tried.is_none() && choose(&self.strategy).is_some_and(|choice| choice.size > 1)
+        {
+            self.try_rounds(mesh, deadline)?;
+        }
+        let Some(Choice { size, wanted, bytes }) = choose(&self.strategy) else { return Ok(()) };
+        self.strategy.set_round_size(size);
+        if size > 1 {
+            self.strategy.sizing.findings.used = Some(self.progress().step.next());
+        }
+        if self.rank == 0 && wanted > 1 && self.strategy.sizing.shown.replace(size) != Some(size) {
+            let mut text = match size {
+                1 => "each micro-batch has its own all-gathers".to_owned(),
+                _ => format!("{size} micro-batches share each all-gather"),
+            };
+            if self.sizes.gpu.is_some() {
+                text += &format!(", in an estimated {:.1} GB of each GPU", bytes / 1e9);
+            }
+            if size < wanted {
+                text += ". More would not fit in memory";
+            }
+            self.replica.show(format!("elastic: note: {text}\n"))?;
+        }
+        Ok(())
+    }
+
+    /// Repeats the trial if a step has run in rounds since the last one. Every rank calls it.
+    pub(super) fn retry_rounds(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<()> {
+        if self.strategy.sizing.costs.is_some() {
+            let findings = self.share_findings(mesh, deadline)?;
+            if !findings.is_off && findings.used > findings.tried {
+                self.try_rounds(mesh, deadline)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn share_findings(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<Findings> {
+        let step = self.progress().step;
+        let own = &mut self.strategy.sizing.findings;
+        // The job may have rolled back.
+        own.tried = own.tried.map(|tried| tried.min(step));
+        let all = all_gather(mesh, own, deadline).map_err(failed)?;
+        *own = all.into_iter().fold(Findings::default(), Findings::merge);
+        Ok(*own)
+    }
+
+    /// Each rank runs two micro-batches of its own, alone and as a round.
+    fn try_rounds(&mut self, mesh: &mut dyn Communicator, deadline: Instant) -> Result<()> {
+        let first = 2 * self.rank as u32;
+        let own = Shards::run_together(self, deadline, |trainer| {
+            let result = trainer.replica.try_round(first);
+            trainer.note(Task::TryRound { first }, result)
+        })?;
+        self.settle(mesh, deadline)?;
+        let all = all_gather(mesh, &own.flatten(), deadline).map_err(failed)?;
+        let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
+
+        let step = self.progress().step;
+        let sizing = &mut self.strategy.sizing;
+        let before = sizing.findings.tried.replace(step);
+        for RoundTrial { kept, working, .. } in all.iter().cloned() {
+            sizing.findings.activations =
+                sizing.findings.activations.max(Activations { kept, working });
+        }
+        let mut line = None;
+        if let Some(obstacle) = all.iter().find_map(|trial| trial.obstacle.as_ref()) {
+            sizing.findings.is_off = true;
+            let affected = before.map_or(String::new(), |before| {
+                format!(
+                    ". The last trial, at step {before}, showed no difference, so steps {} to \
+                     {step} may have other results than without rounds",
+                    before.next()
+                )
+            });
+            line = Some(turned_off(&format!("{obstacle}{affected}")));
+        } else if all.iter().any(|trial| trial.is_out_of_memory) {
+            sizing.halve(2, self.mesh);
+            // Nothing was compared.
+            sizing.findings.tried = before;
+            line =
+                Some("elastic: note: a round of 2 micro-batches does not fit in memory\n".into());
+        }
+        match line {
+            Some(line) if self.rank == 0 => Ok(self.replica.show(line)?),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the step must be repeated, in which case it has smaller rounds now. Rounds
+    /// of one then show whether an exception is the script's or a machine's. Every rank calls it.
+    pub(super) fn shrink_failed_rounds(
+        &mut self,
+        mesh: &mut dyn Communicator,
+        deadline: Instant,
+    ) -> Result<bool> {
+        let size = self.strategy.round_size;
+        if size == 1 {
+            return Ok(false);
+        }
+        let raised = self.failed.as_ref().map(|failed| failed.raised.clone());
+        // With a dead CUDA context, the worker may not survive the next collective.
+        let has_dead_gpu = raised.is_some() && GpuFault::find().is_some();
+        if let Some(raised) = raised.as_ref().filter(|raised| raised.check_gpu().is_err()) {
+            self.show_exception()?;
+            raised.check_gpu()?;
+        }
+        let all = all_gather(mesh, &(raised, has_dead_gpu), deadline).map_err(failed)?;
+        let first =
+            all.iter().enumerate().find_map(|(rank, (raised, _))| Some((rank, raised.as_ref()?)));
+        let Some((rank, raised)) = first else { return Ok(false) };
+        if all.iter().any(|(_, has_dead_gpu)| *has_dead_gpu) {
+            return Ok(false);
+        }
+
+        let step = self.progress().step.next();
+        let node = &self.node;
+        let sizing = &mut self.strategy.sizing;
+        let (size, line) = if raised.signature == OUT_OF_MEMORY {
+            let half = sizing.halve(size, self.mesh);
+            let text = format!(
+                "a round of {size} micro-batches ran out of memory on node {node} in step {step}, \
+                 so rounds now have at most {half}"
+            );
+            let choice = sizing.choose(self.mesh, &self.strategy.workload);
+            (choice.map_or(1, |choice| choice.size), format!("elastic: note: {text}\n"))
+        } else {
+            let earlier = sizing.findings.raised.replace(step);
+            sizing.findings.is_off |=
+                earlier.is_some_and(|earlier| earlier < step && step.0 - earlier.0 <= RECURRENCE);
+            let what = format!("a round raised {} on node {node} in step {step}", raised.summary);
+            match sizing.findings.is_off {
+                true => (1, turned_off(&format!("{what}, and an earlier one failed too"))),
+                false => (1, format!("elastic: note: {what}, so that step runs without rounds\n")),
+            }
+        };
+        if rank == self.rank {
+            self.replica.show(line)?;
+        }
+        self.failed = None;
+        self.replica.release()?;
+        self.strategy.set_round_size(size);
+        Ok(true)
+    }
+}
+
+fn turned_off(why: &str) -> String {
+    format!(
+        "elastic: warning: from now on each micro-batch runs alone, whatever \
+         parallelism.fsdp_max_micro_batches says: {why}\n"
+    )
+}

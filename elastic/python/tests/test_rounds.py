@@ -1,0 +1,116 @@
+"""Rounds of a sharded script have the bits of one micro-batch at a time."""
+
+import json
+import os
+import random
+import re
+import shutil
+
+import pytest
+from harness import ELASTIC, PYTHON, SCRIPTS, Process, chaos, run
+
+SCRIPT = SCRIPTS / "interleaved.py"
+KEY = "--parallelism.fsdp_max_micro_batches"
+TURNED_OFF = "from now on each micro-batch runs alone"
+
+
+def digests(output: str) -> list[str]:
+    found = re.findall(r"(?:weights|state|loss\w*) sha256 (\w{64})", output)
+    assert found, output
+    return found
+
+
+def job(model: str, size: int, *keys: str, nodes: int = 2, code: int = 0, **env: str) -> str:
+    shutil.rmtree("outputs", ignore_errors=True)
+    flags = [f"--min-nodes={nodes}", f"{KEY}={size}", *keys]
+    return run(nodes, *flags, SCRIPT, "--", model, **env).finish(code)
+
+
+def alone(model: str, **env: str) -> list[str]:
+    return digests(Process(PYTHON, SCRIPT, model, **env).finish())
+
+
+def test_a_round_of_several_waves_has_the_bits_of_plain_python() -> None:
+    output = job("stateful", 8, DTYPE="bfloat16")
+    assert "7 micro-batches share each all-gather" in output and "warning" not in output, output
+    assert digests(output) == alone("stateful", DTYPE="bfloat16")
+
+
+def test_a_model_with_global_state_runs_without_rounds() -> None:
+    output = job("global", 8)
+    assert re.search(f"{TURNED_OFF}.* global variable", output) and "share each" not in output
+    assert digests(output) == alone("global")
+
+
+def test_running_out_of_memory_halves_the_round() -> None:
+    output = job("memory", 8)
+    assert re.findall(r"a round of (\d) micro-batches ran out of memory", output) == ["7", "3"]
+    assert "no failures" in output and digests(output) == alone("memory")
+
+
+def test_campaign_global_state_that_matters_later_is_found_by_an_integrity_check() -> None:
+    output = job("late", 8, "--elastic.sdc_check_interval=2", STEPS="6")
+    assert re.search(f"{TURNED_OFF}.* steps 3 to 4 may have other results", output), output
+
+
+def test_campaign_the_last_integrity_check_tries_rounds_too() -> None:
+    assert "steps 1 to 5 may have other results" in job("late", 8, STEPS="5")
+
+
+def test_campaign_rounds_that_keep_raising_are_turned_off() -> None:
+    output = job("fragile", 8)
+    assert output.count("so that step runs without rounds") == output.count(TURNED_OFF) == 1
+    assert "no failures" in output and digests(output) == alone("fragile")
+
+
+def test_campaign_a_repeated_unit_under_autocast_s_cache_gets_no_rounds() -> None:
+    output = job("cached", 8)
+    assert re.search(f"{TURNED_OFF}.* cache_enabled=False", output), output
+    assert digests(output) == alone("cached")
+
+
+def test_campaign_an_exception_names_the_samples_of_its_micro_batch() -> None:
+    assert "in step 2, with samples [13]: KeyError" in job("bug", 8, code=3).splitlines()[-1]
+
+
+MODELS = """
+    stateful irregular segments no-cache outer tied reentrant mixtral lora reference compiled
+    autocast
+""".split()
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_campaign_any_round_on_any_mesh_has_the_same_bits(model: str) -> None:
+    """ELASTIC_ROUNDS_SEED chooses other sizes and dtypes."""
+    rng = random.Random(model + os.environ.get("ELASTIC_ROUNDS_SEED", ""))
+    is_cast = model in ("no-cache", "outer", "autocast")
+    env = {"BATCH": str(rng.randrange(9, 32))}
+    env["DTYPE"] = "float32" if is_cast else rng.choice(["float32", "bfloat16"])
+    sums = f"--training.mixed_precision_reduce={rng.choice(['float32', 'bfloat16'])}"
+    size, nodes, workers = rng.choice([2, 3, 4, 8, 16]), *rng.choice([(2, 1), (3, 1), (2, 2)])
+    print(env, sums, size, nodes, workers)
+    output = job(model, size, sums, f"--nproc-per-node={workers}", nodes=nodes, **env)
+    assert "share each all-gather" in output and "a round" not in output, output
+    assert TURNED_OFF not in output
+    assert digests(output) == digests(job(model, 1, sums, nodes=1, **env))
+
+
+def test_campaign_rounds_keep_the_bits_through_a_resize_a_kill_and_a_join() -> None:
+    result, output = chaos(SCRIPT, "--training.steps=99999", f"{KEY}=8", "--", "stateful")
+    assert {check["result"] for check in result["checks"]} == {"pass"}
+    assert result["recoveries"].keys() == {"live"} and "share each all-gather" in output
+
+
+def test_campaign_plan_suggests_rounds_and_prices_them() -> None:
+    def plan(*flags: str) -> str:
+        cluster = ["--nodes=2", "--gpus-per-node=1", "--gbit=0.1"]
+        return Process(
+            ELASTIC, "plan", *cluster, *flags, SCRIPT, "--", "segments", BATCH="16"
+        ).finish()
+
+    hints = plan()
+    assert "fsdp_max_micro_batches = 8, a rank would send" in hints
+    assert "with 4 times the local_batch_size" in hints
+    output = plan("--json", f"{KEY}=8")
+    assert json.loads(output[output.index("{") :])["micro_batches_per_round"] == 8
+    assert "a rank would send" not in output
