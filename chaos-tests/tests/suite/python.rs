@@ -37,6 +37,11 @@ fn shard() {
 }
 
 #[test]
+fn rounds() {
+    pytest(&["test_rounds.py", "test_calls.py"]);
+}
+
+#[test]
 fn steps() {
     pytest(&["test_steps.py", "test_leaving.py"]);
 }

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import ELASTIC, Process, run, weights
+from harness import ELASTIC, SCRIPTS, Process, run, weights
 
 JOB = """
 model = { dim = 256, n_layers = 4, n_heads = 4, n_kv_heads = 4, hidden_dim = 768 }
@@ -62,8 +62,8 @@ def network() -> Iterator[None]:
             shell(f"ip netns del {SPACE}{host} || true")
 
 
-def start(hosts: range, *keys: str, fewest: int = 4) -> list[Process]:
-    job = [ELASTIC, "run", "job.toml", "--dump-folder=run", f"--min-nodes={fewest}", *keys]
+def start(hosts: range, *keys: str, fewest: int = 4, file: object = "job.toml") -> list[Process]:
+    job = [ELASTIC, "run", file, "--dump-folder=run", f"--min-nodes={fewest}", *keys]
     job += ["--join=10.77.0.1:29400", "--token=a-token-for-this-test-only"]
     own = [(f"{SPACE}{at}", f"--node-id=h{at}", f"--listen=10.77.0.{at}:29400") for at in hosts]
     return [Process("ip", "netns", "exec", space, *job, *flags) for space, *flags in own]
@@ -108,9 +108,34 @@ def resize() -> tuple[list[Process], list[tuple[str, float, float]]]:
     return staying, [*results, measure(staying[0], 4)]
 
 
-def test_campaign_auto_changes_its_layout_from_4_to_8_nodes_and_back() -> None:
+@pytest.fixture
+def as_root() -> None:
     if subprocess.run("unshare --net tc qdisc show", shell=True, check=False).returncode:
         pytest.skip("needs root and iproute2")
+
+
+@pytest.mark.usefixtures("as_root")
+@pytest.mark.parametrize(("nodes", "size"), [(2, 1), (2, 8), (3, 8)])
+def test_campaign_a_script_sends_the_bytes_of_its_plan(nodes: int, size: int, monkeypatch) -> None:
+    monkeypatch.setenv("BATCH", "16")
+    monkeypatch.setenv("STEPS", "20")
+    script = SCRIPTS / "interleaved.py"
+    keys = ["--job.script_args=wide", f"--parallelism.fsdp_max_micro_batches={size}"]
+    keys += ["--elastic.tensor_transport=tcp", "--elastic.stragglers=report"]
+    cluster = [f"--nodes={nodes}", "--gpus-per-node=1"]
+    output = Process(ELASTIC, "plan", "--json", *cluster, script, *keys).finish()
+    planned = json.loads(output[output.index("{") :])["bytes_between_nodes_per_step"]
+    with network():
+        job = start(HOSTS[:nodes], *keys, fewest=nodes, file=script)[0]
+        _, _, sent = measure(job, nodes)
+        print(f"planned {planned:,} bytes, counted {sent:,}")
+        assert sent == pytest.approx(planned, rel=0.15)
+        if size == 1:
+            job.until(lambda: "fsdp_max_micro_batches = 8, a step would take" in job.output())
+
+
+@pytest.mark.usefixtures("as_root")
+def test_campaign_auto_changes_its_layout_from_4_to_8_nodes_and_back() -> None:
     with network():
         staying, results = resize()
         for host in HOSTS:

@@ -5,9 +5,10 @@ import os
 import random
 import re
 import shutil
+from pathlib import Path
 
 import pytest
-from harness import ELASTIC, PYTHON, SCRIPTS, Process, chaos, run
+from harness import ELASTIC, PROGRAMS, PYTHON, SCRIPTS, Process, chaos, run
 
 SCRIPT = SCRIPTS / "interleaved.py"
 KEY = "--parallelism.fsdp_max_micro_batches"
@@ -63,10 +64,19 @@ def test_campaign_rounds_that_keep_raising_are_turned_off() -> None:
     assert "no failures" in output and digests(output) == alone("fragile")
 
 
-def test_campaign_a_repeated_unit_under_autocast_s_cache_gets_no_rounds() -> None:
-    output = job("cached", 8)
+@pytest.mark.parametrize("model", ["cached", "root"])
+def test_campaign_a_weight_used_twice_under_autocast_s_cache_gets_no_rounds(model: str) -> None:
+    output = job(model, 8)
     assert re.search(f"{TURNED_OFF}.* cache_enabled=False", output), output
-    assert digests(output) == alone("cached")
+    assert digests(output) == alone(model)
+
+
+def test_campaign_a_trial_that_leaves_a_global_changed_ends_the_job() -> None:
+    assert "fsdp_max_micro_batches = 1" in job("restores", 8, code=3).splitlines()[-1]
+
+
+def test_campaign_a_skipped_sample_does_not_fail_the_trial() -> None:
+    assert "share each all-gather" in job("skipped", 8, "--training.skip_batches=0:1")
 
 
 def test_campaign_an_exception_names_the_samples_of_its_micro_batch() -> None:
@@ -83,9 +93,9 @@ MODELS = """
 def test_campaign_any_round_on_any_mesh_has_the_same_bits(model: str) -> None:
     """ELASTIC_ROUNDS_SEED chooses other sizes and dtypes."""
     rng = random.Random(model + os.environ.get("ELASTIC_ROUNDS_SEED", ""))
-    is_cast = model in ("no-cache", "outer", "autocast")
+    is_float32 = model in ("irregular", "no-cache", "outer", "autocast")
     env = {"BATCH": str(rng.randrange(9, 32))}
-    env["DTYPE"] = "float32" if is_cast else rng.choice(["float32", "bfloat16"])
+    env["DTYPE"] = "float32" if is_float32 else rng.choice(["float32", "bfloat16"])
     sums = f"--training.mixed_precision_reduce={rng.choice(['float32', 'bfloat16'])}"
     size, nodes, workers = rng.choice([2, 3, 4, 8, 16]), *rng.choice([(2, 1), (3, 1), (2, 2)])
     print(env, sums, size, nodes, workers)
@@ -99,6 +109,20 @@ def test_campaign_rounds_keep_the_bits_through_a_resize_a_kill_and_a_join() -> N
     result, output = chaos(SCRIPT, "--training.steps=99999", f"{KEY}=8", "--", "stateful")
     assert {check["result"] for check in result["checks"]} == {"pass"}
     assert result["recoveries"].keys() == {"live"} and "share each all-gather" in output
+
+
+def test_campaign_the_waves_of_a_round_have_no_race_between_streams(monkeypatch) -> None:
+    for name in ("libcuda.so.1", "libnccl.so.2"):
+        Path(name).symlink_to(PROGRAMS / "deps/libnccl_double.so")
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(Path.cwd()))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    flags = ["--min-nodes=2", "--nproc-per-node=2", f"{KEY}=8", "--checkpoint.enable=false"]
+    output = run(2, *flags, SCRIPTS / "device_shards.py").finish()
+    assert "7 micro-batches share each all-gather" in output
+    logs = [path.read_text() for path in Path("outputs").rglob("worker-*.log")]
+    assert len(logs) == 4 and not any("nccl-double: race" in log for log in logs), logs
+    # Two steps, each with the mean of the samples 0 to 27.
+    assert json.loads(Path("weights").read_text()) == pytest.approx([-27] * 6 * 32)
 
 
 def test_campaign_plan_suggests_rounds_and_prices_them() -> None:

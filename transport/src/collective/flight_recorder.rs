@@ -40,7 +40,8 @@ pub fn blocked() -> Duration {
     BLOCKED.get()
 }
 
-pub(super) fn add_blocked(more: Duration) {
+/// Counts a wait as this thread's, also one that another thread has made on its behalf.
+pub fn add_blocked(more: Duration) {
     BLOCKED.set(BLOCKED.get() + more);
 }
 

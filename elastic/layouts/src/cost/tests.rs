@@ -79,6 +79,35 @@ fn a_script_stays_fully_sharded_until_its_memory_is_known() {
     assert_eq!(choices, [64, 8, 64]);
 }
 
+/// Llama 8B as a script with bfloat16 sums, and eight micro-batches for each of 32 or 16 A10Gs.
+fn script(max_round: u32, shards: u32) -> Costs {
+    let mut model = Model { is_script: true, auto: false, max_round, ..llama() };
+    model.run.bfloat16_sums = true;
+    model.script = Some(ScriptMemory::like(&model.run));
+    costs(model, 20, 8 * shards)
+}
+
+#[test]
+fn a_script_s_round_follows_the_memory_that_its_shards_leave() {
+    let [roomy, tight] = [32, 16].map(|shards| script(8, shards).price(mesh(1, shards)));
+    assert_eq!(roomy.round, 8);
+    assert!(tight.round < 8 && tight.peak.total() < 20e9, "{tight:?}");
+    let alone = script(1, 32).price(mesh(1, 32));
+    assert!(7.0 * roomy.traffic.total() < alone.traffic.total());
+}
+
+#[test]
+fn a_script_on_a_slow_network_is_told_of_rounds_and_of_batches_that_fit() {
+    let hints = |costs: &Costs, gbit| {
+        costs.script_hints(mesh(1, 32), &Conditions { activations: Some(0.0), ..at(gbit) }).concat()
+    };
+    let slow = hints(&script(1, 32), 40.0);
+    assert!(slow.contains("fsdp_max_micro_batches = 8, a step would take"), "{slow}");
+    assert!(slow.contains("with 2 times the local_batch_size"), "{slow}");
+    assert_eq!(hints(&script(1, 32), 3200.0), "");
+    assert_eq!(hints(&script(8, 32), 40.0), "");
+}
+
 #[test]
 fn auto_keeps_the_weights_gathered_if_they_fit() {
     let price = |gb| costs(on_gpus("llama3", "8B"), gb, 512).price(mesh(1, 64));

@@ -52,21 +52,26 @@ def next_node() -> int:
     return torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
 
 
-def newest_nodes(loss: Tensor, spans: list[range]) -> dict[int, Any]:
-    """Of each span of sequence numbers, the node of the loss's graph that runs first."""
-    ends, newest = [span.stop for span in spans], dict[int, Any]()
+def graph_of(loss: Tensor) -> Iterator[Any]:
+    """Each of its autograd nodes."""
     waiting: list[Any] = [loss.grad_fn] if loss.grad_fn else []
     seen = {None, *waiting}
     while waiting:
-        node = waiting.pop()
-        at = bisect_right(ends, number := node._sequence_nr())
-        is_inside = at < len(spans) and number in spans[at]
-        if is_inside and (at not in newest or number > newest[at]._sequence_nr()):
-            newest[at] = node
+        yield (node := waiting.pop())
         for earlier, _ in node.next_functions:
             if earlier not in seen:
                 seen.add(earlier)
                 waiting.append(earlier)
+
+
+def newest_nodes(loss: Tensor, spans: list[range]) -> dict[int, Any]:
+    """Of each span of sequence numbers, the node of the loss's graph that runs first."""
+    ends, newest = [span.stop for span in spans], dict[int, Any]()
+    for node in graph_of(loss):
+        at = bisect_right(ends, number := node._sequence_nr())
+        is_inside = at < len(spans) and number in spans[at]
+        if is_inside and (at not in newest or number > newest[at]._sequence_nr()):
+            newest[at] = node
     return newest
 
 
@@ -143,6 +148,8 @@ class Passes:
         self.take: Callable[[int], None] | None = None
         # Whether the backward pass of a unit is nested in that of the loss.
         self.is_reentrant = False
+        # Whether a unit has run under autocast, with its cache of weights.
+        self.has_cast_cache = False
         # The rest of this forward pass gets constants for weights, and has no backward pass.
         self.is_void = False
 
@@ -250,8 +257,8 @@ class Passes:
         if not self.is_running:
             raise RuntimeError(ABSENT)
         if self.take is None:
-            if self.pause and at in self.calls:
-                check_autocast(self.units[at], self.device)
+            is_casting = torch.is_autocast_enabled(self.device.type)
+            self.has_cast_cache |= is_casting and torch.is_autocast_cache_enabled()
             self.following[self.current] = at
             self.current, self.ahead = at, self.following.get(at)
         self.need(at)
@@ -306,6 +313,8 @@ class Passes:
             raise RuntimeError("a sharded micro-batch has one backward pass: pass shard=False")
         if self.is_void:
             raise Interrupted
+        if self.pause and self.has_cast_cache:
+            check_casts(loss, self.units)
         self.following[self.current], self.take = None, take
         for at in set(range(1, len(self.units))).difference(self.calls):
             self.finish(at)
@@ -317,15 +326,20 @@ class Passes:
         self.finish(0)
 
 
-def check_autocast(unit: Unit, device: torch.device) -> None:
-    """A unit is called again. Alone, both calls would share the casts in autocast's cache."""
-    has_cache = torch.is_autocast_enabled(device.type) and torch.is_autocast_cache_enabled()
-    is_cast = any(w.is_trained and w.dtype == torch.float32 for w in unit.weights)
-    if has_cache and is_cast and torch.is_grad_enabled():
-        raise RuntimeError(
-            f"a round cannot call {type(unit.module).__name__} twice under autocast's cache: pass "
-            "dtype=torch.bfloat16, or cache_enabled=False to autocast"
-        )
+def check_casts(loss: Tensor, units: list[Unit]) -> None:
+    """Alone, all uses of a weight share one cached cast, and their gradients meet in its dtype."""
+    weights = (weight for unit in units for weight in unit.weights)
+    names = {id(w.parameter): w.name for w in weights if w.is_trained and w.dtype == torch.float32}
+    cast: set[int] = set()
+    for node in graph_of(loss) if names else ():
+        if node.name() == "ToCopyBackward0":
+            source = id(getattr(node.next_functions[0][0], "variable", None))
+            if source in names and source in cast:
+                raise RuntimeError(
+                    f"a round cannot use {names[source]} twice under autocast's cache: pass "
+                    "dtype=torch.bfloat16, or cache_enabled=False to autocast"
+                )
+            cast.add(source)
 
 
 def check_output(unit: Unit, output: object) -> None:

@@ -1,6 +1,7 @@
 """Finds out whether a script gives the same result in a round, and how much memory that takes."""
 
 import ctypes
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -35,6 +36,8 @@ class RoundTrial(NamedTuple):
     is_out_of_memory: bool = False
     # Why the script cannot run in rounds.
     obstacle: str | None = None
+    # The round has changed what later micro-batches compute.
+    has_lasting_effect: bool = False
 
 
 class Outcome(NamedTuple):
@@ -72,11 +75,11 @@ class Trial:
         """It runs the trial micro-batches from `first` on."""
         self.script = script
         self.passes = script.passes
-        self.first = first
+        self.indices = [first + lane for lane in range(SIZE)]
         self.kept = 0
 
     def micro_batch(self, gradients: Checksums, lane: int) -> tuple[float, int]:
-        index = self.first + lane
+        index = self.indices[lane]
         samples = self.script.data.trial_samples(index)
         return self.script.differentiate(0, index, samples, gradients, lane)
 
@@ -113,20 +116,30 @@ class Trial:
         return outcome, torch.cuda.max_memory_allocated(device) - before - gathered
 
     def run(self) -> RoundTrial:
-        alone, peak = self.measured_alone()
+        alone = None
+        with suppress(Exception):
+            alone, peak = self.measured_alone()
+        if alone is None:
+            # The job may never train on those samples. Its integrity checks run these.
+            self.indices = [0] * SIZE
+            alone, peak = self.measured_alone()
+        together = None
         try:
             together = self.together()
         except Exception as error:
             if is_out_of_memory(error):
                 return RoundTrial(0, max(0, peak), is_out_of_memory=True)
-            return RoundTrial(0, max(0, peak), obstacle=f"a round raised {launch.summarize(error)}")
+            obstacle = f"a round raised {launch.summarize(error)}"
+        else:
+            obstacle = SHARED_STATE
         result = RoundTrial(self.kept, max(0, peak - self.kept))
         if together == alone:
             return result
         again = self.alone()
         if again.losses != alone.losses:
-            return result._replace(obstacle=NOT_REPEATABLE)
+            is_settled = self.alone().losses == again.losses
+            return result._replace(obstacle=NOT_REPEATABLE, has_lasting_effect=is_settled)
         # With nondeterministic kernels, only the losses can be compared.
-        if again != alone and together.losses == alone.losses:
+        if again != alone and together and together.losses == alone.losses:
             return result
-        return result._replace(obstacle=SHARED_STATE)
+        return result._replace(obstacle=obstacle)

@@ -23,6 +23,8 @@ SETTINGS: list[tuple[Callable[[], Any], Callable[[Any], object]]] = [
     (cuda.mem_efficient_sdp_enabled, cuda.enable_mem_efficient_sdp),
     (cuda.math_sdp_enabled, cuda.enable_math_sdp),
     (cuda.cudnn_sdp_enabled, cuda.enable_cudnn_sdp),
+    (torch._C._get_cudnn_enabled, torch._C._set_cudnn_enabled),
+    (torch._C._get_mkldnn_enabled, torch._C._set_mkldnn_enabled),
     (torch.get_default_dtype, torch.set_default_dtype),
 ]
 

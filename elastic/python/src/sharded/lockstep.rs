@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use actors::worker::Monitor;
@@ -23,7 +23,7 @@ use shards::{
     reduce_scatter::{ReduceScatter, Splits},
     transfer::all_gather,
 };
-use transport::collective::{Dtype, Pending, Reduction};
+use transport::collective::{Dtype, Pending, Reduction, add_blocked, blocked};
 
 use super::groups::Groups;
 use crate::block::{Block, Device, Memory};
@@ -80,6 +80,8 @@ struct Round {
     /// for zeros.
     finished: BTreeMap<usize, Vec<Option<Memory>>>,
     gathers: usize,
+    /// How long Python's threads have waited for other ranks.
+    blocked: Duration,
     error: Option<Error>,
 }
 
@@ -155,6 +157,7 @@ impl Collectives {
             let mut guard = self.lock();
             let Some(lockstep) = guard.as_mut() else { return false };
             let Some(mut round) = lockstep.round.take() else { return false };
+            let before = blocked();
             if round.error.is_none()
                 && let Err(error) = work(lockstep, &mut round)
             {
@@ -162,6 +165,7 @@ impl Collectives {
                 _ = round.drain();
                 round.error = Some(error);
             }
+            round.blocked += blocked() - before;
             lockstep.round.insert(round).error.is_none()
         })
     }
@@ -235,6 +239,7 @@ impl Lockstep {
             serving: None,
             finished: BTreeMap::new(),
             gathers: 0,
+            blocked: Duration::ZERO,
             error: None,
         });
         Ok(())
@@ -243,6 +248,8 @@ impl Lockstep {
     /// Serves the other ranks until all have ended their micro-batch.
     pub(super) fn end_round(&mut self) -> Result<()> {
         let Some(mut round) = self.round.take() else { return Ok(()) };
+        // The step's time in collectives is read on this thread.
+        add_blocked(round.blocked);
         let mut served = round.error.take().map_or(Ok(false), Err);
         while let Ok(false) = served {
             served =

@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use job::{
     Step,
+    failure::FailureKind,
     mesh::Mesh,
+    report::SCRIPT_FAILED,
     stragglers::Workload,
     unstable::cost::{Activations, Machine, Model, ScriptMemory},
 };
@@ -35,6 +37,8 @@ pub(crate) struct RoundTrial {
     is_out_of_memory: bool,
     /// Why the script cannot run in rounds.
     obstacle: Option<String>,
+    /// The round has changed what later micro-batches compute.
+    has_lasting_effect: bool,
 }
 
 /// What the job has learned about rounds. The ranks merge theirs before each step, so it outlasts
@@ -90,7 +94,9 @@ impl Sizing {
         self.findings.limit.take_if(|(_, shards)| mesh.shards > *shards);
     }
 
-    pub(super) fn connect(&mut self, model: Model, machine: Machine) {
+    pub(super) fn connect(&mut self, mut model: Model, machine: Machine) {
+        // All ranks must choose alike, also if their nodes have different sizes.
+        model.run.run.node = machine.ranks;
         let has_rounds = model.script.is_some_and(|script| script.max_round > 1);
         self.costs = (has_rounds && model.max_round > 1).then_some((model, machine));
     }
@@ -197,6 +203,14 @@ impl ScriptTrainer<Shards> {
         self.settle(mesh, deadline)?;
         let all = all_gather(mesh, &own.flatten(), deadline).map_err(failed)?;
         let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
+        if all.iter().any(|trial| trial.has_lasting_effect) {
+            let why = format!(
+                "{SCRIPT_FAILED}: a trial round has changed what it computes. It sets a global \
+                 variable around a call of the model and restores it afterwards, which interleaved \
+                 micro-batches mix up: set parallelism.fsdp_max_micro_batches = 1"
+            );
+            return Err(self.fail_job(FailureKind::Script, why));
+        }
 
         let step = self.progress().step;
         let sizing = &mut self.strategy.sizing;

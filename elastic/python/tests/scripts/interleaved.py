@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import irregular
 
 name = sys.argv[1]
-shared, steps_done = [], [0]
+shared, steps_done, temperature = [], [0], [1.0]
 
 
 def lanes() -> int:
@@ -56,20 +56,36 @@ class Stateful(nn.Module):
         shared.clear()
         hidden = self.embedding(ids) + self.position.view(1, 5, 8)
         used = [self.blocks[at] for at in (0, 1, 2, 1, 3) if at == 0 or torch.rand(()) < 0.7]
+        if name == "root":
+            # Only in training, so that no trial shows it.
+            used, first = self.blocks, self.head(hidden) if steps_done[0] else hidden
         for block in used:
             hidden = block(hidden)
             if name == "memory" and lanes() > 2:
                 raise torch.OutOfMemoryError("a double of a full GPU")
             if name == "fragile" and lanes() > 2:
                 raise KeyError("too many at once")
-        return self.head(hidden) * (1 + sum(shared or [block.penalty for block in used]))
+        if name == "root":
+            hidden = hidden + first[..., :8]
+        return self.head(hidden / temperature[0]) * (
+            1 + sum(shared or [block.penalty for block in used])
+        )
 
 
 def stateful_loss(model, ids):
     if name == "bug" and steps_done[0] == 1 and torch.equal(ids[0], data[13]):
         raise KeyError("a bad sample")
+    if name == "skipped" and torch.equal(ids[0], data[2]):
+        raise KeyError("a bad sample")
+    if name == "restores":
+        before, temperature[0] = temperature[0], 0.5
+        with torch.no_grad():
+            model(ids[:, 1:])
+        temperature[0] = before
     cast = (
-        torch.autocast("cpu", cache_enabled=name == "cached") if "cache" in name else nullcontext()
+        torch.autocast("cpu", cache_enabled=name != "no-cache")
+        if name in ("cached", "no-cache", "root")
+        else nullcontext()
     )
     with sdpa_kernel(SDPBackend.MATH), cast:
         logits = model(ids[:, :-1]).float().flatten(0, 1)
@@ -109,21 +125,23 @@ def of_transformers():
 
 
 class Segments(nn.Module):
-    """Each checkpoint recomputes several units."""
+    """As `segments`, each checkpoint recomputes several units."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.embedding, self.head = nn.Embedding(40, 400), nn.Linear(400, 40)
+        self.embedding, self.head = nn.Embedding(40, 384), nn.Linear(384, 40)
         # Wide enough for a mapping of their own, which reads as zeros once it is freed.
-        self.layers = nn.Sequential(*(nn.Linear(400, 400) for _ in range(7)))
+        self.layers = nn.Sequential(*(nn.Linear(384, 384) for _ in range(7)))
 
     def forward(self, ids):
+        if name == "wide":
+            return self.head(self.layers(self.embedding(ids)))
         checkpoint = torch.utils.checkpoint.checkpoint_sequential
         return self.head(checkpoint(self.layers, 2, self.embedding(ids), use_reentrant=False))
 
 
 data = torch.randint(40, (240, 6), generator=torch.Generator().manual_seed(0))
-if name in ("irregular", "segments"):
+if name in ("irregular", "segments", "wide"):
     model, loss = irregular.Model() if name == "irregular" else Segments(), irregular.loss
 elif name in ("tied", "reentrant", "mixtral", "lora", "reference", "compiled", "autocast"):
     model, loss = of_transformers(), causal_loss

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from .._isolation import restore
+from .._passes import graph_of
 from .._patching import patched
 from .._process import device
 from .._processes import Processes
@@ -63,15 +64,8 @@ class OwnBackward(TorchFunctionMode):
         return func(*args, **options)
 
     def reaches_model(self, loss: Tensor) -> bool:
-        waiting: list[Any] = [loss.grad_fn] if loss.grad_fn else []
-        seen = {None, *waiting}
-        while waiting:
-            node = waiting.pop()
-            if id(getattr(node, "variable", None)) in self.parameters:
-                return True
-            waiting += (earlier := {one for one, _ in node.next_functions} - seen)
-            seen |= earlier
-        return False
+        leaves = (getattr(node, "variable", None) for node in graph_of(loss))
+        return not self.parameters.isdisjoint(map(id, leaves))
 
 
 @dataclass
