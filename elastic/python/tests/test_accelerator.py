@@ -426,9 +426,13 @@ def test_a_script_that_trains_without_elastic_is_stopped_at_its_first_update() -
     assert not Path("checkpoint.pt").exists()
 
 
-def test_a_stored_job_resumes_in_its_epoch() -> None:
-    """The fixture was stopped in its second epoch. Never record it again."""
-    shutil.unpack_archive(ROOT / "chaos-tests/released/accelerator.tar.gz")
+@pytest.mark.parametrize("name", ["accelerator", "accelerator-teacher"])
+def test_a_stored_job_resumes_in_its_epoch(name: str) -> None:
+    """Each fixture was stopped in its second epoch. Never record one again.
+
+    The second also has a teacher, counters and the position of another loader.
+    """
+    shutil.unpack_archive(ROOT / f"chaos-tests/released/{name}.tar.gz")
     output = run(1, "loop.py").finish()
     assert "Resumed from step 5." in output
     resumed = torch.load("outcome.pt")

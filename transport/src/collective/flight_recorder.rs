@@ -40,8 +40,7 @@ pub fn blocked() -> Duration {
     BLOCKED.get()
 }
 
-/// Counts a wait as this thread's, also one that another thread has made on its behalf.
-pub fn add_blocked(more: Duration) {
+pub(super) fn add_blocked(more: Duration) {
     BLOCKED.set(BLOCKED.get() + more);
 }
 

@@ -64,8 +64,6 @@ pub use api::{
     pending::{Job, Pending},
     view::{Cuda, View, ViewMut},
 };
-#[doc(hidden)]
-pub use flight_recorder::add_blocked;
 pub use flight_recorder::{Record, Recorder, State, blocked};
 #[doc(hidden)]
 pub use host::peer_watch::PeerWatch;
