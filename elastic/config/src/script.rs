@@ -136,8 +136,8 @@ impl Resolved {
         let unused = OF_SHARDS.iter().find(|key| self.origins.contains_key(**key));
         if let Some(key) = unused.filter(|_| !keys.contains_key(SHARDING)) {
             return Err(format!(
-                "{key}: every rank of {script} holds the whole model, so there are no peer copies \
-                 or shards: leave it unset, or pass shard=True to fit"
+                "{key}: every rank of {script} holds the whole model, so there are no peer copies, \
+                 shards or all-gathers: leave it unset, or pass shard=True in the script"
             ));
         }
         if self.origins.contains_key(SHARDING) {

@@ -1,12 +1,13 @@
 //! Calls Python's `Replica` from the device thread.
 //!
 //! Calls run on Python's main thread, which has the script's autocast state, CUDA device and
-//! debugger. The device thread blocks meanwhile, so only one of the two touches tensors at a time.
+//! debugger. The device thread waits meanwhile, and runs what Python asks of it. So only one of
+//! the two touches tensors at a time.
 
 use std::{
     sync::{
         atomic::{AtomicBool, Ordering},
-        mpsc::{self, RecvTimeoutError},
+        mpsc::{self, TryRecvError},
     },
     time::Duration,
 };
@@ -35,8 +36,16 @@ pub(crate) type Calls = mpsc::Receiver<Option<Call>>;
 
 pub(crate) struct Replica {
     calls: mpsc::Sender<Option<Call>>,
+    inbox: mpsc::Receiver<Option<Work>>,
+    device_thread: DeviceThread,
     pub(crate) monitor: Option<Monitor>,
 }
+
+type Work = Box<dyn FnOnce() + Send>;
+
+/// Reaches the device thread while it waits for a call. `None` says that an answer is ready.
+#[derive(Clone)]
+pub(crate) struct DeviceThread(mpsc::Sender<Option<Work>>);
 
 /// The object of the script that has a method.
 #[derive(Clone, Copy)]
@@ -79,7 +88,12 @@ pub(crate) struct Entry {
 impl Replica {
     pub(crate) fn new() -> (Self, Calls) {
         let (calls, receiver) = mpsc::channel();
-        (Self { calls, monitor: None }, receiver)
+        let (sender, inbox) = mpsc::channel();
+        (Self { calls, inbox, device_thread: DeviceThread(sender), monitor: None }, receiver)
+    }
+
+    pub(crate) fn device_thread(&self) -> DeviceThread {
+        self.device_thread.clone()
     }
 
     /// Only [`calls`] uses it.
@@ -91,9 +105,28 @@ impl Replica {
     where
         R: for<'py> FromPyObjectOwned<'py> + Send + 'static,
     {
-        let result = self.send(method, arguments).recv();
+        let result = self.wait(&self.send(method, arguments), || ());
         self.monitor.iter().for_each(Monitor::progress);
-        result.unwrap_or_else(|_| Err(exited()))
+        result
+    }
+
+    /// Serves Python until it has answered. `on_idle` follows each [`POLL`] without a message.
+    fn wait<R>(
+        &self,
+        answer: &mpsc::Receiver<Result<R, Raised>>,
+        mut on_idle: impl FnMut(),
+    ) -> Result<R, Raised> {
+        loop {
+            match self.inbox.recv_timeout(POLL) {
+                Ok(work) => work.into_iter().for_each(|work| work()),
+                Err(_) => on_idle(),
+            }
+            match answer.try_recv() {
+                Ok(result) => return result,
+                Err(TryRecvError::Disconnected) => return Err(exited()),
+                Err(TryRecvError::Empty) => {}
+            }
+        }
     }
 
     /// Lets the script run, and makes a call when it serves calls again. The watchdog is held off
@@ -112,12 +145,14 @@ impl Replica {
     {
         let (reply, answer) = mpsc::sync_channel(1);
         let (target, name) = method;
+        let DeviceThread(inbox) = self.device_thread();
         let call: Call = Box::new(move |script| {
             let result = match calls::receiver(script, target)?.call_method1(name, arguments) {
                 Ok(value) => Ok(value.extract::<R>().map_err(Into::<PyErr>::into)?),
                 Err(error) => Err(calls::explain(script, error)?),
             };
             let _ = reply.send(result);
+            let _ = inbox.send(None);
             Ok(())
         });
         let _ = self.calls.send(Some(call));
@@ -147,17 +182,25 @@ impl HandOver<'_> {
         let _ = self.replica.calls.send(None);
         let answer = self.replica.send(method, ());
         let mut idle = Duration::ZERO;
-        loop {
-            match answer.recv_timeout(POLL) {
-                Ok(result) => return result,
-                Err(RecvTimeoutError::Disconnected) => return Err(exited()),
-                Err(_) if HAS_PROGRESSED.swap(false, Ordering::Relaxed) => idle = Duration::ZERO,
-                Err(_) => idle += POLL,
-            }
+        self.replica.wait(&answer, || {
+            let has_progressed = HAS_PROGRESSED.swap(false, Ordering::Relaxed);
+            idle = if has_progressed { Duration::ZERO } else { idle + POLL };
             if self.patience.is_none_or(|patience| idle < patience) {
                 self.replica.monitor.iter().for_each(Monitor::progress);
             }
-        }
+        })
+    }
+}
+
+impl DeviceThread {
+    /// Waits for the result. `None` if the trainer is gone.
+    pub(crate) fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (reply, answer) = mpsc::sync_channel(1);
+        self.0.send(Some(Box::new(move || _ = reply.send(work())))).ok()?;
+        answer.recv().ok()
     }
 }
 

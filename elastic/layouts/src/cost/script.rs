@@ -26,8 +26,9 @@ impl Costs {
                         "a step would take an estimated {after:.2} s instead of {before:.2} s"
                     );
                 }
-                let before = now.traffic.total() / 1e9;
-                let after = then.traffic.total() / 1e9;
+                let copies = f64::from(now.copies) * now.gradient;
+                let before = (now.traffic.total() + copies) / 1e9;
+                let after = (then.traffic.total() + copies) / 1e9;
                 format!("a rank would send {after:.1} GB in a step instead of {before:.1} GB")
             })
         };

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use actors::worker::Monitor;
@@ -23,10 +23,13 @@ use shards::{
     reduce_scatter::{ReduceScatter, Splits},
     transfer::all_gather,
 };
-use transport::collective::{Dtype, Pending, Reduction, add_blocked, blocked};
+use transport::collective::{Dtype, Pending, Reduction};
 
 use super::groups::Groups;
-use crate::block::{Block, Device, Memory};
+use crate::{
+    block::{Block, Device, Memory},
+    replica::DeviceThread,
+};
 
 /// Something of a unit's trained parameters, and the same of its frozen ones.
 pub(super) type Both<T> = [T; 2];
@@ -80,8 +83,6 @@ struct Round {
     /// for zeros.
     finished: BTreeMap<usize, Vec<Option<Memory>>>,
     gathers: usize,
-    /// How long Python's threads have waited for other ranks.
-    blocked: Duration,
     error: Option<Error>,
 }
 
@@ -96,8 +97,11 @@ struct Message {
 
 /// Python's handle. Each method says whether the pass can go on, and the trainer learns why not.
 #[pyclass(frozen)]
-#[derive(Clone, Default)]
-pub(crate) struct Collectives(Arc<Mutex<Option<Lockstep>>>);
+#[derive(Clone)]
+pub(crate) struct Collectives {
+    lockstep: Arc<Mutex<Option<Lockstep>>>,
+    device_thread: DeviceThread,
+}
 
 #[pymethods]
 impl Collectives {
@@ -110,7 +114,7 @@ impl Collectives {
         trained: Memory,
         frozen: Memory,
     ) -> bool {
-        self.step(py, |lockstep, round| {
+        self.communicate(py, move |lockstep, round| {
             let mut into = Some([trained.block(lockstep.kind), frozen.block(Dtype::F32)]);
             while into.is_some() {
                 let finished = Some(round.finished.keys().copied().collect());
@@ -126,48 +130,61 @@ impl Collectives {
 
     /// Waits for the unit's gather, if one is under way.
     fn wait(&self, py: Python, unit: usize) -> bool {
-        self.step(py, |_, round| {
+        self.communicate(py, move |_, round| {
             Ok(round.gathering.remove(&unit).map(Pending::wait).transpose().map(drop)?)
         })
     }
 
     /// Takes a unit's whole gradient: this rank's sum for each wave.
     fn finish(&self, py: Python, unit: usize, sums: Vec<Option<Memory>>) -> bool {
-        self.step(py, |_, round| {
-            if round.unreduced.contains(&unit) {
-                round.finished.insert(unit, sums);
-            }
-            Ok(())
+        py.detach(|| {
+            self.step(|_, round| {
+                if round.unreduced.contains(&unit) {
+                    round.finished.insert(unit, sums);
+                }
+                Ok(())
+            })
         })
     }
 }
 
 impl Collectives {
-    /// Whoever holds this lock may take the GIL, so nobody waits for it with the GIL.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Lockstep>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn new(device_thread: DeviceThread) -> Self {
+        Self { lockstep: Arc::default(), device_thread }
     }
 
-    fn step(
+    /// Whoever holds this lock may take the GIL, so nobody waits for it with the GIL.
+    pub(super) fn lock(&self) -> MutexGuard<'_, Option<Lockstep>> {
+        self.lockstep.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// [`Self::step`] on the device thread. It launches all of NCCL's operations, and its waits
+    /// count as the step's communication.
+    fn communicate(
         &self,
         py: Python,
-        work: impl FnOnce(&mut Lockstep, &mut Round) -> Result<()> + Send,
+        work: impl FnOnce(&mut Lockstep, &mut Round) -> Result<()> + Send + 'static,
     ) -> bool {
         py.detach(|| {
-            let mut guard = self.lock();
-            let Some(lockstep) = guard.as_mut() else { return false };
-            let Some(mut round) = lockstep.round.take() else { return false };
-            let before = blocked();
-            if round.error.is_none()
-                && let Err(error) = work(lockstep, &mut round)
-            {
-                // Python frees the memory next.
-                _ = round.drain();
-                round.error = Some(error);
-            }
-            round.blocked += blocked() - before;
-            lockstep.round.insert(round).error.is_none()
+            // Outside a round, the device thread may not be waiting for Python.
+            let has_round = self.lock().as_ref().is_some_and(|lockstep| lockstep.round.is_some());
+            let collectives = self.clone();
+            has_round && self.device_thread.run(move || collectives.step(work)) == Some(true)
         })
+    }
+
+    fn step(&self, work: impl FnOnce(&mut Lockstep, &mut Round) -> Result<()>) -> bool {
+        let mut guard = self.lock();
+        let Some(lockstep) = guard.as_mut() else { return false };
+        let Some(mut round) = lockstep.round.take() else { return false };
+        if round.error.is_none()
+            && let Err(error) = work(lockstep, &mut round)
+        {
+            // Python frees the memory next.
+            _ = round.drain();
+            round.error = Some(error);
+        }
+        lockstep.round.insert(round).error.is_none()
     }
 }
 
@@ -239,7 +256,6 @@ impl Lockstep {
             serving: None,
             finished: BTreeMap::new(),
             gathers: 0,
-            blocked: Duration::ZERO,
             error: None,
         });
         Ok(())
@@ -248,8 +264,6 @@ impl Lockstep {
     /// Serves the other ranks until all have ended their micro-batch.
     pub(super) fn end_round(&mut self) -> Result<()> {
         let Some(mut round) = self.round.take() else { return Ok(()) };
-        // The step's time in collectives is read on this thread.
-        add_blocked(round.blocked);
         let mut served = round.error.take().map_or(Ok(false), Err);
         while let Ok(false) = served {
             served =

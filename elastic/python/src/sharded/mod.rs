@@ -178,7 +178,7 @@ impl Shards {
                 .map(|(of, param)| param.offset - units[of.unit].start);
             (offsets.collect::<Vec<_>>(), units.iter().map(Range::len).collect::<Vec<_>>())
         });
-        let collectives = Collectives::default();
+        let collectives = Collectives::new(replica.device_thread());
         replica.bind(collectives.clone(), places.into())?;
         let slots: Vec<_> = slots.iter().map(String::as_str).collect();
         let mut shards = Self {

@@ -302,7 +302,6 @@ impl ScriptTrainer<Shards> {
 
 fn turned_off(why: &str) -> String {
     format!(
-        "elastic: warning: from now on each micro-batch runs alone, whatever \
-         parallelism.fsdp_max_micro_batches says: {why}\n"
+        "elastic: warning: from now on each micro-batch runs alone, without rounds, because {why}\n"
     )
 }

@@ -23,12 +23,10 @@ class DeviceShards:
         open_gpu(launch.current.worker.slot)
         self.loop, self.weights = None, []
         self.rooms = [allocate(NBYTES) for _ in range(UNITS)]
-
-    def __getattr__(self, method):
         shape = {"shape": [8, 4], "dtype": "float32", "itemsize": 4}
         trained = [Record(name=str(unit), unit=unit, **shape) for unit in range(UNITS)]
         sgd = Record(optimizer="SGD", lr=1, weight_decay=0, betas=(0, 0), eps=0, momentum=0)
-        answers = answers_of(SAMPLES, UNITS) | {
+        self.answers = answers_of(SAMPLES, UNITS) | {
             "outline": Record(trained=trained, frozen=[], units=UNITS, slots=["momentum_buffer"]),
             "list_state": (b"", []),
             "begin_load": [],
@@ -42,7 +40,9 @@ class DeviceShards:
             "plan_update": Record(groups=[sgd], parameters=[(0, 1)] * UNITS, muon={}),
             "update": (0.0, 0, None),
         }
-        return lambda *_: answers.get(method)
+
+    def __getattr__(self, method):
+        return lambda *_: self.answers.get(method)
 
     def bind(self, collectives, _) -> None:
         self.collectives = collectives
@@ -65,6 +65,7 @@ class DeviceShards:
             write(memory.owner, 0, array("f", [total] * ELEMENTS).tobytes())
             return memory
 
+        assert [len(own) for _, own in waves] == [4, 2, 1]
         list(self.visit([*range(UNITS)], False))
         for unit in self.visit([*reversed(range(1, UNITS))], True):
             assert self.collectives.finish(unit, [sum_of(own) for _, own in waves])

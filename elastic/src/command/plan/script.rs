@@ -57,7 +57,7 @@ pub(super) fn text(
     let (all, trained) = (grouped(sizes.parameters), grouped(sizes.trained));
     table.row("model", format!("{all} parameters, {trained} trained"));
     let sharding = match sizes.units {
-        0 => "none (pass shard=True to fit)".into(),
+        0 => "none (pass shard=True in the script)".into(),
         units => format!("{units} units"),
     };
     table.row("sharding", sharding);
@@ -74,7 +74,9 @@ pub(super) fn text(
         let peak = size(layout.peak.total());
         table.row(
             "rounds",
-            format!("up to {round} micro-batches, in {peak} plus their activations"),
+            format!(
+                "up to {round} micro-batches; a rank then needs {peak} in all, plus activations"
+            ),
         );
     }
     if copies > 0.0 {

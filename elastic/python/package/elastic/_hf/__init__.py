@@ -7,6 +7,9 @@ from typing import Any, TypeVar, cast
 import torch
 from torch import nn
 
+# The limit of `parallelism.fsdp_max_micro_batches`.
+MAX_ROUND = 1 << 20
+
 Trainer = TypeVar("Trainer")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -48,16 +51,18 @@ def hf(
         fsdp_max_micro_batches: If the model is sharded, the most micro-batches that share each
             all-gather. It sets `parallelism.fsdp_max_micro_batches`, unless the command does.
     """
-    from .._job import integer
     from .allowed import check_class
 
     check_class(trainer)
     if not isinstance(devices, int) or devices < 1:
         raise ValueError(f"devices must be a positive integer, not {devices!r}")
-    if fsdp_max_micro_batches is not None:
-        integer("fsdp_max_micro_batches", fsdp_max_micro_batches)
+    most = fsdp_max_micro_batches
+    if most is not None and not (type(most) is int and 1 <= most <= MAX_ROUND):
+        raise ValueError(
+            f"fsdp_max_micro_batches must be an integer from 1 to {MAX_ROUND}, not {most!r}"
+        )
     from .setup import Options
     from .trainer import subclass
 
     layers = None if units is None else [*units]
-    return subclass(trainer, Options(devices, shard, dtype, layers, fsdp_max_micro_batches))
+    return subclass(trainer, Options(devices, shard, dtype, layers, most))
