@@ -9,7 +9,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
         mpsc::{self, TryRecvError},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use actors::worker::{Monitor, TrainerError};
@@ -45,7 +45,10 @@ type Work = Box<dyn FnOnce() + Send>;
 
 /// Reaches the device thread while it waits for a call. `None` says that an answer is ready.
 #[derive(Clone)]
-pub(crate) struct DeviceThread(mpsc::Sender<Option<Work>>);
+pub(crate) struct DeviceThread {
+    inbox: mpsc::Sender<Option<Work>>,
+    process: u32,
+}
 
 /// The object of the script that has a method.
 #[derive(Clone, Copy)]
@@ -89,7 +92,8 @@ impl Replica {
     pub(crate) fn new() -> (Self, Calls) {
         let (calls, receiver) = mpsc::channel();
         let (sender, inbox) = mpsc::channel();
-        (Self { calls, inbox, device_thread: DeviceThread(sender), monitor: None }, receiver)
+        let device_thread = DeviceThread { inbox: sender, process: std::process::id() };
+        (Self { calls, inbox, device_thread, monitor: None }, receiver)
     }
 
     pub(crate) fn device_thread(&self) -> DeviceThread {
@@ -110,16 +114,20 @@ impl Replica {
         result
     }
 
-    /// Serves Python until it has answered. `on_idle` follows each [`POLL`] without a message.
+    /// Serves Python until it has answered. It calls `on_poll` once in each [`POLL`].
     fn wait<R>(
         &self,
         answer: &mpsc::Receiver<Result<R, Raised>>,
-        mut on_idle: impl FnMut(),
+        mut on_poll: impl FnMut(),
     ) -> Result<R, Raised> {
+        let mut polled = Instant::now();
         loop {
-            match self.inbox.recv_timeout(POLL) {
-                Ok(work) => work.into_iter().for_each(|work| work()),
-                Err(_) => on_idle(),
+            if let Ok(Some(work)) = self.inbox.recv_timeout(POLL) {
+                work();
+            }
+            if polled.elapsed() >= POLL {
+                polled = Instant::now();
+                on_poll();
             }
             match answer.try_recv() {
                 Ok(result) => return result,
@@ -145,7 +153,7 @@ impl Replica {
     {
         let (reply, answer) = mpsc::sync_channel(1);
         let (target, name) = method;
-        let DeviceThread(inbox) = self.device_thread();
+        let inbox = self.device_thread.inbox.clone();
         let call: Call = Box::new(move |script| {
             let result = match calls::receiver(script, target)?.call_method1(name, arguments) {
                 Ok(value) => Ok(value.extract::<R>().map_err(Into::<PyErr>::into)?),
@@ -198,8 +206,12 @@ impl DeviceThread {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
+        // A forked process, such as a loader worker, has no such thread.
+        if std::process::id() != self.process {
+            return Some(work());
+        }
         let (reply, answer) = mpsc::sync_channel(1);
-        self.0.send(Some(Box::new(move || _ = reply.send(work())))).ok()?;
+        self.inbox.send(Some(Box::new(move || _ = reply.send(work())))).ok()?;
         answer.recv().ok()
     }
 }

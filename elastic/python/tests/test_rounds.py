@@ -75,6 +75,12 @@ def test_campaign_a_trial_that_leaves_a_global_changed_ends_the_job() -> None:
     assert "fsdp_max_micro_batches = 1" in job("restores", 8, code=3).splitlines()[-1]
 
 
+def test_campaign_a_worker_that_dies_in_the_trial_costs_no_other() -> None:
+    output = job("dies", 8, nodes=3)
+    assert Path("killed").exists() and output.count("! lost worker") == 1, output
+    assert "share each all-gather" in output and digests(output) == alone("dies")
+
+
 def test_campaign_a_skipped_sample_does_not_fail_the_trial() -> None:
     assert "share each all-gather" in job("skipped", 8, "--training.skip_batches=0:1")
 

@@ -336,7 +336,7 @@ def check_casts(loss: Tensor, units: list[Unit]) -> None:
             source = id(getattr(node.next_functions[0][0], "variable", None))
             if source in names and source in cast:
                 raise RuntimeError(
-                    f"a round cannot use {names[source]} twice under autocast's cache: pass "
+                    f"{names[source]} is cast twice under autocast, which a round cannot do: pass "
                     "dtype=torch.bfloat16, or cache_enabled=False to autocast"
                 )
             cast.add(source)

@@ -1,8 +1,10 @@
 """Finds out whether a script gives the same result in a round, and how much memory that takes."""
 
 import ctypes
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import torch
 
@@ -10,11 +12,13 @@ from _elastic import launch
 
 from ._exceptions import is_out_of_memory
 from ._lanes import Round
-from ._passes import Passes
+from ._passes import Interrupted, Passes
 from ._unit_gradients import Checksums
 
 if TYPE_CHECKING:
     from ._sharded import Sharded
+
+Result = TypeVar("Result")
 
 SIZE = 2
 SHARED_STATE = (
@@ -41,8 +45,10 @@ class RoundTrial(NamedTuple):
 
 
 class Outcome(NamedTuple):
+    """Of each micro-batch."""
+
     # As text, so that NaN equals itself.
-    losses: str
+    losses: list[str]
     checksums: list[int]
 
 
@@ -77,69 +83,90 @@ class Trial:
         self.passes = script.passes
         self.indices = [first + lane for lane in range(SIZE)]
         self.kept = 0
+        self.peak = 0
+        # It outlasts a mesh that fails in the trial, by which time a round may have done harm.
+        self.reference: Outcome | None = None
 
     def micro_batch(self, gradients: Checksums, lane: int) -> tuple[float, int]:
         index = self.indices[lane]
         samples = self.script.data.trial_samples(index)
         return self.script.differentiate(0, index, samples, gradients, lane)
 
-    def alone(self) -> Outcome:
+    def run_pass(self, work: Callable[[], Result]) -> Result:
+        if (result := self.script.run_differentiating(work)) is None:
+            raise Interrupted
+        return result
+
+    def alone(self, size: int = SIZE) -> Outcome:
         gradients = Checksums(self.passes)
-        losses = []
-        for lane in range(SIZE):
-            with self.script.differentiating():
-                losses.append(self.micro_batch(gradients, lane))
-        return Outcome(repr(losses), [gradients.of(lane) for lane in range(SIZE)])
+        lanes = range(size)
+        losses = [self.run_pass(partial(self.micro_batch, gradients, lane)) for lane in lanes]
+        return Outcome(list(map(repr, losses)), list(map(gradients.of, lanes)))
 
     def together(self) -> Outcome:
-        def measure() -> None:
-            self.kept = max(0, allocated(self.passes) - before) // SIZE
-
         gradients = Checksums(self.passes)
-        losses = []
-        with self.script.differentiating():
-            before = allocated(self.passes)
-            round = Round(self.script, gradients, lambda at: self.micro_batch(gradients, at), SIZE)
-            losses = round.run(measure)
-        return Outcome(repr(losses), [gradients.of(lane) for lane in range(SIZE)])
 
-    def measured_alone(self) -> tuple[Outcome, int]:
-        """Also returns the most bytes that a micro-batch took on a GPU."""
+        def run_round() -> list[tuple[float, int]]:
+            def measure() -> None:
+                self.kept = max(0, allocated(self.passes) - before) // SIZE
+
+            before = allocated(self.passes)
+            work = partial(self.micro_batch, gradients)
+            return Round(self.script, gradients, work, SIZE).run(measure)
+
+        losses = self.run_pass(run_round)
+        return Outcome(list(map(repr, losses)), list(map(gradients.of, range(SIZE))))
+
+    def measured_alone(self) -> Outcome:
+        """Also measures the most bytes that a micro-batch takes on a GPU."""
         device = self.passes.device
         if device.type != "cuda":
-            return self.alone(), 0
+            return self.alone()
         before = allocated(self.passes)
         torch.cuda.reset_peak_memory_stats(device)
         outcome = self.alone()
         root, *units = (sum(unit.sizes) for unit in self.passes.units)
         gathered = root + sum(sorted(units)[-2:])
-        return outcome, torch.cuda.max_memory_allocated(device) - before - gathered
+        self.peak = torch.cuda.max_memory_allocated(device) - before - gathered
+        return outcome
 
-    def run(self) -> RoundTrial:
+    def take_reference(self) -> Outcome | None:
+        """`None` if a micro-batch does not even repeat itself."""
         alone = None
         with suppress(Exception):
-            alone, peak = self.measured_alone()
+            alone = self.measured_alone()
         if alone is None:
             # The job may never train on those samples. Its integrity checks run these.
             self.indices = [0] * SIZE
-            alone, peak = self.measured_alone()
+            alone = self.measured_alone()
+        return alone if self.alone(1).losses == alone.losses[:1] else None
+
+    def run(self) -> RoundTrial | None:
+        """`None` if the mesh fails."""
+        with suppress(Interrupted):
+            self.reference = self.reference or self.take_reference()
+            if self.reference is None:
+                return RoundTrial(0, 0, obstacle=NOT_REPEATABLE)
+            return self.compare(self.reference)
+        return None
+
+    def compare(self, alone: Outcome) -> RoundTrial:
         together = None
+        obstacle: str | None = SHARED_STATE
         try:
             together = self.together()
         except Exception as error:
-            if is_out_of_memory(error):
-                return RoundTrial(0, max(0, peak), is_out_of_memory=True)
-            obstacle = f"a round raised {launch.summarize(error)}"
-        else:
-            obstacle = SHARED_STATE
-        result = RoundTrial(self.kept, max(0, peak - self.kept))
+            has_no_room = is_out_of_memory(error)
+            obstacle = None if has_no_room else f"a round raised {launch.summarize(error)}"
+        result = RoundTrial(self.kept, max(0, self.peak - self.kept))
         if together == alone:
             return result
-        again = self.alone()
-        if again.losses != alone.losses:
-            is_settled = self.alone().losses == again.losses
-            return result._replace(obstacle=NOT_REPEATABLE, has_lasting_effect=is_settled)
+        again = None
+        with suppress(Exception):
+            again = self.alone()
+        if again is None or again.losses != alone.losses:
+            return result._replace(has_lasting_effect=True)
         # With nondeterministic kernels, only the losses can be compared.
         if again != alone and together and together.losses == alone.losses:
             return result
-        return result._replace(obstacle=obstacle)
+        return result._replace(obstacle=obstacle, is_out_of_memory=obstacle is None)

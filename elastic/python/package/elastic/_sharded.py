@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -34,6 +34,7 @@ from ._updates import Plan, Updates, check_optimizer
 MAX_PARAMETERS_WITH_OPTIMIZER = 10**9
 ROUND_KEY = "parallelism.fsdp_max_micro_batches"
 
+Result = TypeVar("Result")
 # A micro-batch, the number of a buffer, and the float32 values by which it changed.
 Change = tuple[int, int, bytes]
 
@@ -89,6 +90,8 @@ class Sharded(Script):
                 weight.index = index
         self.differentiated = [w for w in every if w.is_trained or w.parameter.requires_grad]
         self.sum_dtype = torch.float32
+        # It has the results of the current weights from before any round.
+        self.trial: Trial | None = None
         self.updates = Updates(self.state.optimizer, [w.parameter for w in self.weights[0]])
         self.state.parts[""] = Buffers(self.model, self.isolation.owners)
         self.state.parts["train_state.updates"] = self.updates
@@ -235,12 +238,12 @@ class Sharded(Script):
         with unguarded():
             super().drop_gradients()
 
-    @contextmanager
-    def differentiating(self) -> Iterator[None]:
-        """Surrounds a micro-batch or a round. If the mesh fails, it just ends early."""
+    def run_differentiating(self, work: Callable[[], Result]) -> Result | None:
+        """Runs a micro-batch or a round. Returns `None` if the mesh fails."""
         with self.running(), patched(self.access, is_differentiating=True):
             self.passes.need(0)
-            yield
+            return work()
+        return None
 
     def differentiate(
         self, step: int, index: int, samples: list[int], gradients: Gradients, lane: int = 0
@@ -268,11 +271,9 @@ class Sharded(Script):
 
     def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
         sums = Sums(self.passes, [Wave(1, self.weights[0][0].dtype)])
-        with self.differentiating():
-            loss = self.differentiate(step, index, samples, sums)
-            self.used |= sums.used
-            return loss
-        return 0.0, 0
+        loss = self.run_differentiating(partial(self.differentiate, step, index, samples, sums))
+        self.used |= sums.used
+        return loss or (0.0, 0)
 
     def backward_round(
         self, step: int, waves: list[tuple[bool, list[tuple[int, list[int]]]]]
@@ -287,14 +288,22 @@ class Sharded(Script):
         def work(lane: int) -> tuple[float, int]:
             return self.differentiate(step, *micro_batches[lane], sums, lane)
 
-        with self.differentiating(), closing(sums):
-            losses = Round(self, sums, work, len(micro_batches)).run()
-            self.used |= sums.used
-            return losses
-        return []
+        with closing(sums):
+            losses = self.run_differentiating(
+                lambda: Round(self, sums, work, len(micro_batches)).run()
+            )
+        self.used |= sums.used
+        return losses or []
 
     def try_round(self, first: int) -> RoundTrial | None:
-        return Trial(self, first).run() if self.can_run() else None
+        if not self.can_run():
+            return None
+        self.trial = self.trial or Trial(self, first)
+        return self.trial.run()
+
+    def end_load(self, step: int) -> None:
+        self.trial = None
+        super().end_load(step)
 
     def micro_batch_tables(self) -> list[dict[Any, Any]]:
         """The dicts in which a micro-batch may keep state."""
@@ -316,10 +325,9 @@ class Sharded(Script):
         if not self.can_run():
             return None
         checksums = Checksums(self.passes)
-        with self.differentiating():
-            loss, _ = self.differentiate(0, 0, self.data.trial_samples(0), checksums)
-            return loss, checksums.of(0)
-        return 0.0, 0
+        samples = self.data.trial_samples(0)
+        result = self.run_differentiating(partial(self.differentiate, 0, 0, samples, checksums))
+        return (result[0], checksums.of(0)) if result else (0.0, 0)
 
     def evaluate(self, samples: list[int]) -> tuple[float, int]:
         with self.running():
@@ -367,6 +375,7 @@ class Sharded(Script):
     ) -> tuple[float, int, tuple[int, int] | None]:
         """Follows Rust's optimizer step. Returns learning rate, data time and memory."""
         reseed(step, "update")
+        self.trial = None
         lr = float(self.state.optimizer.param_groups[0]["lr"])
         if self.changes and scale is not None:
             buffers = self.isolation.buffers()

@@ -202,8 +202,7 @@ impl ScriptTrainer<Shards> {
         })?;
         self.settle(mesh, deadline)?;
         let all = all_gather(mesh, &own.flatten(), deadline).map_err(failed)?;
-        let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
-        if all.iter().any(|trial| trial.has_lasting_effect) {
+        if all.iter().flatten().any(|trial| trial.has_lasting_effect) {
             let why = format!(
                 "{SCRIPT_FAILED}: a trial round has changed what it computes. It sets a global \
                  variable around a call of the model and restores it afterwards, which interleaved \
@@ -211,6 +210,7 @@ impl ScriptTrainer<Shards> {
             );
             return Err(self.fail_job(FailureKind::Script, why));
         }
+        let Some(all) = all.into_iter().collect::<Option<Vec<_>>>() else { return Ok(()) };
 
         let step = self.progress().step;
         let sizing = &mut self.strategy.sizing;

@@ -6,7 +6,7 @@ The variables BATCH, STEPS and DTYPE change its micro-batches per step, its step
 import os
 import sys
 import threading
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import torch
@@ -61,6 +61,10 @@ class Stateful(nn.Module):
             used, first = self.blocks, self.head(hidden) if steps_done[0] else hidden
         for block in used:
             hidden = block(hidden)
+            if name == "dies" and lanes() == 2 and not Path("killed").exists():
+                with suppress(FileExistsError):
+                    Path("killed").mkdir()
+                    os.kill(os.getpid(), 9)
             if name == "memory" and lanes() > 2:
                 raise torch.OutOfMemoryError("a double of a full GPU")
             if name == "fragile" and lanes() > 2:
