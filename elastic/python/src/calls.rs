@@ -10,7 +10,8 @@ use pyo3::prelude::*;
 use crate::{
     block::{Block, Blocks, Memory},
     body::Pause,
-    data::Order,
+    data::{Order, Position},
+    exceptions::Wave,
     replica::{Entry, HandOver, Raised, Replica, Target},
     sharded::{Collectives, Outline, Plan, RoundTrial},
     step::Scaling,
@@ -77,8 +78,8 @@ calls! {
 
         fn sample(batch: u64, later: u64, index: u32) -> Vec<u64>;
         fn prefetch(upcoming: Vec<(u64, u32, Vec<u64>)>);
-        fn stream_positions(indices: Vec<u32>) -> Vec<(u32, (u64, bool, Vec<u8>))>;
-        fn stage_positions(positions: Vec<(u32, (u64, bool, Vec<u8>))>);
+        fn stream_positions(indices: Vec<u32>) -> Vec<Position>;
+        fn stage_positions(positions: Vec<Position>);
 
         fn count(step: u64, index: u32, samples: Vec<u64>) -> (f64, u64);
         fn stage_counts(counts: Vec<(f64, u64)>) -> Scaling;
@@ -131,7 +132,7 @@ calls! {
         fn bind(collectives: Collectives, places: Vec<(Vec<usize>, Vec<usize>)>);
         fn write_initial(unit: usize, parts: Vec<(usize, usize, usize, Block)>);
         fn forget_sources();
-        fn backward_round(step: u64, waves: Vec<(bool, Vec<(u32, Vec<u64>)>)>) -> Vec<(f64, u64)>;
+        fn backward_round(step: u64, waves: Vec<Wave>) -> Vec<(f64, u64)>;
         fn try_round(first: u32) -> Option<RoundTrial>;
         fn compute_seconds() -> f64;
         fn take_notes() -> (Vec<u8>, Vec<(u32, u32, Vec<u8>)>);

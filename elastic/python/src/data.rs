@@ -17,7 +17,7 @@ use crate::{
 const POSITIONS_LIMIT: usize = 16 << 20;
 
 /// A stream's number, and its count of samples, whether it has ended, and its source's state.
-type Position = (u32, (u64, bool, Vec<u8>));
+pub(crate) type Position = (u32, (u64, bool, Vec<u8>));
 
 /// Python's `Order`.
 #[derive(pyo3::FromPyObject)]

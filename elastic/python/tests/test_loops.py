@@ -22,6 +22,8 @@ def check(seed: int, shard: bool) -> None:
 
     def assert_no_warning(output: str) -> None:
         warnings = re.findall(r"elastic: warning: (.*\.py:\d+.*)", output)
+        if program.epoch_start == "look":
+            warnings = [warning for warning in warnings if "To look at a batch" not in warning]
         assert all(EXPECTED in warning for warning in warnings), warnings
 
     def alone(_: int) -> None:

@@ -19,7 +19,7 @@ from ._data import Batches
 from ._lanes import Round
 from ._passes import Passes
 from ._patching import patched
-from ._process import device, reseed, setting, warn
+from ._process import device, reseed, warn
 from ._round_trial import RoundTrial, Trial
 from ._script import Accumulating, Script
 from ._sources import Sources
@@ -129,7 +129,8 @@ class Sharded(Script):
         head = max((w.nbytes for w in self.units[0].weights if w.is_trained), default=0)
         # The script's one thread runs the micro-batches of a loop that steps its optimizer.
         has_rounds = not self.steps_optimizer()
-        if not has_rounds and (setting(ROUND_KEY, None) or 1) > 1:
+        run = launch.current
+        if not has_rounds and run and ROUND_KEY in run.overrides and run[ROUND_KEY] > 1:
             warn(f"{ROUND_KEY} has no effect on an Accelerator's loop: use a larger batch size")
         state = masters + whole[0] - whole[1]
         sizes = self.report_sizes(state, whole, units, head=head, has_rounds=has_rounds)
