@@ -103,7 +103,9 @@ fn a_script_on_a_slow_network_is_told_of_rounds_and_of_batches_that_fit() {
     };
     let slow = hints(&script(1, 32), 40.0);
     assert!(slow.contains("fsdp_max_micro_batches = 8, a step would take"), "{slow}");
-    assert!(slow.contains("with 2 times the local_batch_size"), "{slow}");
+    assert!(!slow.contains("local_batch_size"), "twice the logits leave no margin: {slow}");
+    let roomy = hints(&costs(script(1, 32).model, 26, 256), 40.0);
+    assert!(roomy.contains("with 2 times the local_batch_size"), "{roomy}");
     assert_eq!(hints(&script(1, 32), 3200.0), "");
     assert_eq!(hints(&script(8, 32), 40.0), "");
 }
