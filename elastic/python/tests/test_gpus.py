@@ -3,9 +3,11 @@
 That shows whether a script runs, where it allocates, and what it is told when it fails.
 """
 
+import contextlib
 import itertools
 import os
 import re
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -110,31 +112,31 @@ def test_campaign_a_program_of_the_cpu_tests_goes_through_a_kill(shard: bool) ->
     assert Path("outcome.pt").exists()
 
 
-def llama_8b(*keys: str, **env: str) -> str:
-    """Three steps of `Trainer` on two nodes of two GPUs."""
+def llama_8b(sums: str, **env: str) -> tuple[str, float]:
+    """Three steps of `Trainer` on two nodes of two GPUs. Returns the output and the peak in GB."""
     flags = ["--standalone=2", "--min-nodes=2", "--nproc-per-node=2", "--dump-folder=outputs"]
-    flags += ["--elastic.peer_copies=off", "--checkpoint.enable=false", *keys]
-    process = on_gpus(ELASTIC, "run", *flags, SCRIPTS / "llama_8b.py", gpus="0,1,2,3", **env)
-    process.until(lambda: len(list(Path().glob("peak-*"))) == 4)
-    process.kill()
-    return process.output()
+    flags += ["--elastic.peer_copies=off", "--checkpoint.enable=false"]
+    flags.append(f"--training.mixed_precision_reduce={sums}")
+    # On a RAM disk, reading the sparse weights would fill 16 GB.
+    on_disk = tempfile.TemporaryDirectory(dir=PROGRAMS.parent, ignore_cleanup_errors=True)
+    with on_disk as folder, contextlib.chdir(folder):
+        process = on_gpus(ELASTIC, "run", *flags, SCRIPTS / "llama_8b.py", gpus="0,1,2,3", **env)
+        process.until(lambda: len(list(Path().glob("peak-*"))) == 4)
+        output = process.output()
+        process.kill()
+        return output, max(int(path.read_text()) for path in Path().glob("peak-*")) / 1e9
 
 
-@pytest.mark.parametrize("sums", ["bfloat16", "float32"])
-def test_campaign_llama_8b_runs_a_round_of_eight_within_its_planned_memory(sums: str) -> None:
-    output = llama_8b(f"--training.mixed_precision_reduce={sums}")
-    [planned] = re.findall(
-        r"8 micro-batches share each all-gather, in an estimated (\S+) GB", output
-    )
-    peak = max(int(path.read_text()) for path in Path().glob("peak-*")) / 1e9
-    print(f"planned {planned} GB, counted {peak:.1f} GB")
-    assert 0.85 * float(planned) <= peak <= float(planned), output
-
-
-def test_campaign_a_round_whose_batches_have_grown_is_halved() -> None:
-    keys = "--training.mixed_precision_reduce=bfloat16"
-    output = llama_8b(keys, NULL_CUDA_MEMORY="54000000000", LATER_TOKENS="6144")
+def test_campaign_llama_8b_runs_a_round_of_eight_within_its_planned_memory() -> None:
+    """Its jobs take turns, because each needs much host memory."""
+    output, _ = llama_8b("bfloat16", NULL_CUDA_MEMORY="54000000000", LATER_TOKENS="6144")
     assert "a round of 8 micro-batches ran out of memory" in output and "lost" not in output, output
+    for sums in ("bfloat16", "float32"):
+        output, peak = llama_8b(sums)
+        [estimate] = re.findall(r"8 micro-batches share .* an estimated (\S+) GB", output)
+        print(f"{sums} sums: estimated {estimate} GB, counted {peak:.1f} GB")
+        # The planner reserves 5% beyond its estimate.
+        assert 0.85 <= peak / float(estimate) <= 1.05, output
 
 
 def test_campaign_running_out_of_memory_on_both_gpus_ends_the_job_once() -> None:
