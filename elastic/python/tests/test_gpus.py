@@ -129,7 +129,7 @@ def llama_8b(sums: str, **env: str) -> tuple[str, float]:
 
 def test_campaign_llama_8b_runs_a_round_of_eight_within_its_planned_memory() -> None:
     """Its jobs take turns, because each needs much host memory."""
-    output, _ = llama_8b("bfloat16", NULL_CUDA_MEMORY="54000000000", LATER_TOKENS="6144")
+    output, _ = llama_8b("bfloat16", NULL_CUDA_MEMORY="74000000000", LATER_TOKENS="12288")
     assert "a round of 8 micro-batches ran out of memory" in output and "lost" not in output, output
     for sums in ("bfloat16", "float32"):
         output, peak = llama_8b(sums)
