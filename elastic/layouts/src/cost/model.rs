@@ -141,7 +141,8 @@ impl Model {
         };
         let peak = |size| script.peak(&self.run, mesh, workload, size).total();
         let limit = self.max_round.min(script.max_round);
-        self.run.largest_round(mesh, workload, limit, |size| peak(size) <= peak(1) + budget as f64)
+        let available = peak(1) + budget as f64;
+        self.run.largest_round(mesh, workload, limit, |size| peak(size) <= available)
     }
 
     /// What a rank needs on any GPU and with any documents. Only this may refuse a job.

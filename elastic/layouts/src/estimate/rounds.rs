@@ -1,5 +1,7 @@
 //! What it costs and saves when FSDP runs several micro-batches through each gathered unit.
 
+use std::cell::LazyCell;
+
 use super::{Estimator, F32, GpuOptions, Memory, attention::SMS, peak::SEARCHED_RANKS};
 use crate::{
     mesh::Mesh,
@@ -22,10 +24,9 @@ impl Estimator {
         workload: &Workload,
         (limit, spare): (u32, u64),
     ) -> u32 {
-        let fits = |size| {
-            let available = self.peak(mesh, 0, gpu).total() + spare as f64;
-            self.round_peak(mesh, gpu, workload, size).total() <= available
-        };
+        // Most layouts have no rounds, and the planner asks about all of them.
+        let available = LazyCell::new(|| self.peak(mesh, 0, gpu).total() + spare as f64);
+        let fits = |size| self.round_peak(mesh, gpu, workload, size).total() <= *available;
         self.largest_round(mesh, workload, limit, fits)
     }
 
