@@ -211,6 +211,21 @@ def test_fsdp_and_deepspeed_are_a_request_to_shard(asked: Any, dropped: str, cap
     )
 
 
+@pytest.mark.parametrize(("options", "shards"), [({}, False), ({"units": []}, True)])
+def test_no_shard_holds_unless_an_option_asks_for_shards(
+    options: Any, shards: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from elastic._hf.setup import Setup
+
+    chosen = []
+    choose = Setup.choose_sharding
+    monkeypatch.setattr(
+        Setup, "choose_sharding", lambda self: chosen.append(choose(self)) or chosen[-1]
+    )
+    build(partial(ours, **options), "causal", max_steps=1, fsdp="no_shard").train()
+    assert chosen == [shards]
+
+
 def test_a_deepspeed_file_that_contradicts_the_arguments_is_refused() -> None:
     with pytest.raises(ValueError, match="gradient_clipping=5: max_grad_norm is 1.0"):
         build(ours, "causal", deepspeed=ZERO | {"gradient_clipping": 5}).train()

@@ -53,7 +53,8 @@ class Setup:
         if refused := [*allowed.refusals(trainer, devices), *request.refusals(devices)]:
             raise ValueError("elastic.hf cannot honor " + "\n  and ".join(refused))
         request.apply(trainer.model)
-        if request.shards() is False and not (options.shard or options.dtype or options.units):
+        is_open = options.shard is None and options.dtype is None and options.units is None
+        if request.shards() is False and is_open:
             options = options._replace(shard=False)
         self.trainer, self.args, self.options, self.resume = trainer, args, options, resume
         self.stored = run.stored if run else None
