@@ -260,7 +260,9 @@ impl fmt::Display for Task {
                     micro_batches.flat_map(|(_, samples)| samples).copied().collect();
                 write!(f, "in step {step}, with samples {}", list(&samples))
             }
-            Self::TryRound { .. } => f.write_str("in the trial pass of a round"),
+            Self::TryRound { .. } => f.write_str(
+                "in the trial of rounds (which parallelism.fsdp_max_micro_batches = 1 turns off)",
+            ),
             Self::Evaluate { samples } => write!(f, "with validation samples {}", list(samples)),
             Self::Trial => f.write_str("in the trial pass of an integrity check"),
             Self::Update { step } => write!(f, "in the update of step {step}"),

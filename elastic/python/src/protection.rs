@@ -153,6 +153,7 @@ impl<S: Strategy> ScriptTrainer<S> {
                                 so results depend on failures, and a faulty device may go unnoticed\n";
                     self.replica.show(text.into())?;
                 }
+                S::after_integrity_check(self, mesh, deadline)?;
                 return Ok(None);
             }
         } else {

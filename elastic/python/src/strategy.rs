@@ -80,7 +80,7 @@ pub(crate) trait Strategy: Sized + 'static {
     /// Prepares the next step, and returns this rank's ballot.
     fn compute_gradient(trainer: &mut ScriptTrainer<Self>, cx: &mut Context) -> Result<Vec<u8>>;
 
-    /// Follows a trial pass on which all ranks have agreed.
+    /// Follows the trial pass of an integrity check, unless it has shown a faulty rank.
     fn after_integrity_check(
         _: &mut ScriptTrainer<Self>,
         _: &mut dyn Communicator,

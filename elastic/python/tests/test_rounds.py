@@ -32,7 +32,7 @@ def alone(model: str, **env: str) -> list[str]:
 
 
 def test_a_round_of_several_waves_has_the_bits_of_plain_python() -> None:
-    output = job("stateful", 8, DTYPE="bfloat16")
+    output = job("stateful", 8, DTYPE="bfloat16", THREADS="8")
     assert "7 micro-batches share each all-gather" in output and "warning" not in output, output
     assert digests(output) == alone("stateful", DTYPE="bfloat16")
 
@@ -49,8 +49,11 @@ def test_running_out_of_memory_halves_the_round() -> None:
     assert "no failures" in output and digests(output) == alone("memory")
 
 
-def test_campaign_global_state_that_matters_later_is_found_by_an_integrity_check() -> None:
-    output = job("late", 8, "--elastic.sdc_check_interval=2", STEPS="6")
+@pytest.mark.parametrize("noise", ["0", "1"])
+def test_campaign_global_state_that_matters_later_is_found_by_an_integrity_check(
+    noise: str,
+) -> None:
+    output = job("late", 8, "--elastic.sdc_check_interval=2", STEPS="6", NOISY_GRADIENT=noise)
     assert re.search(f"{TURNED_OFF}.* steps 3 to 4 may have other results", output), output
 
 
@@ -75,10 +78,34 @@ def test_campaign_a_trial_that_leaves_a_global_changed_ends_the_job() -> None:
     assert "fsdp_max_micro_batches = 1" in job("restores", 8, code=3).splitlines()[-1]
 
 
+def test_campaign_a_transient_exception_after_a_failed_trial_does_not_end_the_job() -> None:
+    output = job("transient", 8, nodes=3)
+    assert Path("raised").exists() and re.search(f"{TURNED_OFF}.* global variable", output), output
+    assert digests(output) == alone("global")
+
+
 def test_campaign_a_worker_that_dies_in_the_trial_costs_no_other() -> None:
     output = job("dies", 8, nodes=3)
     assert Path("killed").exists() and output.count("! lost worker") == 1, output
     assert "share each all-gather" in output and digests(output) == alone("dies")
+
+
+def test_campaign_a_loop_body_may_change_the_loss_between_a_death_and_the_next_trial() -> None:
+    output = job("annealed", 8, nodes=3)
+    assert Path("killed").exists() and "warning" not in output, output
+    assert digests(output) == alone("annealed")
+
+
+@pytest.mark.parametrize("model", ["noisy", "noisy-later"])
+def test_campaign_a_nondeterministic_loss_turns_rounds_off(model: str) -> None:
+    assert re.search(f"{TURNED_OFF}.* not deterministic", job(model, 8))
+
+
+def test_campaign_a_sample_that_fails_the_trial_is_not_blamed_on_a_machine() -> None:
+    keys = ["--training.skip_batches=0:1", "--elastic.sdc_check_interval=0"]
+    output = job("first", 8, *keys, code=3)
+    assert "lost worker" not in output, output
+    assert "fsdp_max_micro_batches = 1 turns off): KeyError" in output.splitlines()[-1]
 
 
 def test_campaign_a_skipped_sample_does_not_fail_the_trial() -> None:

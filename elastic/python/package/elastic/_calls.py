@@ -15,7 +15,7 @@ from ._loop import Loop, Pause
 from ._replica import Replica
 from ._round_trial import RoundTrial
 from ._script import Scaling, Sizes
-from ._sharded import Outline, Sharded
+from ._sharded import Change, Outline, Sharded
 from ._state import Entry
 from ._tensors import Memory
 from ._updates import Plan
@@ -24,8 +24,6 @@ from ._updates import Plan
 Loss = tuple[float, int]
 # A stream's number, and its count of samples, whether it has ended, and its source's state.
 Position = tuple[int, tuple[int, bool, bytes]]
-# A micro-batch, the number of a buffer, and the float32 values by which it changed.
-Change = tuple[int, int, bytes]
 # Whether Rust takes it in the dtype of sums, and this rank's micro-batches with their samples.
 Wave = tuple[bool, list[tuple[int, list[int]]]]
 

@@ -39,7 +39,7 @@ class Lane(Generic[Result]):
         self.tables: dict[int, dict[object, object]] = {}
         self.gradients: dict[Weight, Tensor] = {}
         context = contextvars.copy_context()
-        self.thread = Coroutine(lambda: context.run(self.run))
+        self.thread = Coroutine(lambda: context.run(self.run), round.script.idle_threads)
 
     def run(self) -> None:
         script = self.round.script

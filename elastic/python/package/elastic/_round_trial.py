@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 SIZE = 2
+# A changed result counts as lasting only if it recurs so often, because it may also be noise.
+CONFIRMATIONS = 3
 SHARED_STATE = (
     "two micro-batches gave another result together than alone. The script keeps state of a "
     "forward pass outside the model's attributes, as in a global variable or in a list that it "
@@ -42,6 +44,9 @@ class RoundTrial(NamedTuple):
     obstacle: str | None = None
     # The round has changed what later micro-batches compute.
     has_lasting_effect: bool = False
+
+
+UNREPEATABLE = RoundTrial(0, 0, obstacle=NOT_REPEATABLE)
 
 
 class Outcome(NamedTuple):
@@ -97,9 +102,9 @@ class Trial:
             raise Interrupted
         return result
 
-    def alone(self, size: int = SIZE) -> Outcome:
+    def alone(self) -> Outcome:
         gradients = Checksums(self.passes)
-        lanes = range(size)
+        lanes = range(SIZE)
         losses = [self.run_pass(partial(self.micro_batch, gradients, lane)) for lane in lanes]
         return Outcome(list(map(repr, losses)), list(map(gradients.of, lanes)))
 
@@ -139,14 +144,14 @@ class Trial:
             # The job may never train on those samples. Its integrity checks run these.
             self.indices = [0] * SIZE
             alone = self.measured_alone()
-        return alone if self.alone(1).losses == alone.losses[:1] else None
+        return alone if self.alone().losses == alone.losses else None
 
     def run(self) -> RoundTrial | None:
         """`None` if the mesh fails."""
         with suppress(Interrupted):
             self.reference = self.reference or self.take_reference()
             if self.reference is None:
-                return RoundTrial(0, 0, obstacle=NOT_REPEATABLE)
+                return UNREPEATABLE
             return self.compare(self.reference)
         return None
 
@@ -161,10 +166,11 @@ class Trial:
         result = RoundTrial(self.kept, max(0, self.peak - self.kept))
         if together == alone:
             return result
-        again = None
-        with suppress(Exception):
-            again = self.alone()
-        if again is None or again.losses != alone.losses:
+        # If this raises, a second rank shows whether the script or this machine is to blame.
+        again = self.alone()
+        if again.losses != alone.losses:
+            if any(self.alone().losses != again.losses for _ in range(CONFIRMATIONS)):
+                return UNREPEATABLE
             return result._replace(has_lasting_effect=True)
         # With nondeterministic kernels, only the losses can be compared.
         if again != alone and together and together.losses == alone.losses:

@@ -15,6 +15,7 @@ from _elastic import launch, native
 from ._absent import ABSENT, unguarded
 from ._access import FIRST_SLOT, FROZEN, Access
 from ._blocks import Muon, Part, tensor_of
+from ._coroutine import Thread
 from ._data import Batches
 from ._lanes import Round
 from ._passes import Passes
@@ -90,7 +91,9 @@ class Sharded(Script):
                 weight.index = index
         self.differentiated = [w for w in every if w.is_trained or w.parameter.requires_grad]
         self.sum_dtype = torch.float32
-        # It has the results of the current weights from before any round.
+        # PyTorch builds cuDNN's plans for each thread and never frees them, so lanes reuse threads.
+        self.idle_threads: list[Thread] = []
+        # An unfinished trial. Its reference holds until the state or the script's variables change.
         self.trial: Trial | None = None
         self.updates = Updates(self.state.optimizer, [w.parameter for w in self.weights[0]])
         self.state.parts[""] = Buffers(self.model, self.isolation.owners)
@@ -190,7 +193,12 @@ class Sharded(Script):
         self.sources.forget_host_values()
 
     def between_steps(self) -> AbstractContextManager[None]:
+        self.trial = None
         return self.access.between_steps()
+
+    def after_validation(self, step: int, loss: float) -> None:
+        self.trial = None
+        super().after_validation(step, loss)
 
     def serving(self) -> AbstractContextManager[None]:
         return self.access.serving()
@@ -300,7 +308,10 @@ class Sharded(Script):
         if not self.can_run():
             return None
         self.trial = self.trial or Trial(self, first)
-        return self.trial.run()
+        result = self.trial.run()
+        if result and not result.has_lasting_effect:
+            self.trial = None
+        return result
 
     def end_load(self, step: int) -> None:
         self.trial = None

@@ -1,6 +1,7 @@
 """The state that a micro-batch may change or depend on, in a form that a lane can switch."""
 
 import random
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import chain
@@ -102,11 +103,14 @@ class Tables:
 
 
 def thread_state(device: torch.device) -> Callable[[], AbstractContextManager[None]]:
-    """Returns a context that gives a new thread the settings of this one."""
+    """Returns a context that gives another thread the settings of this one."""
     kinds = [kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind)]
     dtypes = {kind: torch.get_autocast_dtype(kind) for kind in kinds}
     has_cache = torch.is_autocast_cache_enabled()
     has_grad = torch.is_grad_enabled()
+    threads = torch.get_num_threads()
+    # PyTorch has no function that reads this mode of the CPU.
+    flushes_denormals = sys.float_info.min / 2 == 0
     # `torch.set_default_device` is one of them.
     modes = torch.overrides._get_current_function_mode_stack()  # type: ignore[no-untyped-call]
 
@@ -114,8 +118,10 @@ def thread_state(device: torch.device) -> Callable[[], AbstractContextManager[No
     def enter() -> Iterator[None]:
         if device.type == "cuda":
             torch.cuda.set_device(device)
-        # It applies the process's thread count to this thread.
-        torch.get_num_threads()
+        # The first call on a thread also applies the process's count to it.
+        if torch.get_num_threads() != threads:
+            torch.set_num_threads(threads)
+        torch.set_flush_denormal(flushes_denormals)
         with ExitStack() as stack:
             stack.enter_context(torch.set_grad_enabled(has_grad))
             for kind, dtype in dtypes.items():

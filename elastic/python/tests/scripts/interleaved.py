@@ -4,26 +4,37 @@ The variables BATCH, STEPS and DTYPE change its micro-batches per step, its step
 """
 
 import os
+import random
 import sys
 import threading
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from traceback import walk_stack
 
 import torch
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import elastic
+from elastic._lanes import Lane
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import irregular
 
 name = sys.argv[1]
 shared, steps_done, temperature = [], [0], [1.0]
+has_had_round, flushes, threads = [False], [False], set()
 
 
 def lanes() -> int:
-    return sum(thread.name == "elastic" for thread in threading.enumerate())
+    frames = (frame for top in sys._current_frames().values() for frame, _ in walk_stack(top))
+    return sum(frame.f_code is Lane.run.__code__ for frame in frames)
+
+
+def die_once() -> None:
+    with suppress(FileExistsError):
+        Path("killed").mkdir()
+        os.kill(os.getpid(), 9)
 
 
 class Block(nn.Module):
@@ -37,7 +48,7 @@ class Block(nn.Module):
         heads = output[:, None]
         output = nn.functional.scaled_dot_product_attention(heads, heads, heads)[:, 0]
         self.penalty = output.abs().mean()
-        if name == "global" or (name == "late" and steps_done[0] >= 3):
+        if name in ("global", "transient") or (name == "late" and steps_done[0] >= 3):
             shared.append(self.penalty.detach())
         return hidden + output
 
@@ -51,6 +62,7 @@ class Stateful(nn.Module):
         # With one sample, its gradient is a view of the one that flows on.
         self.position = nn.Parameter(torch.randn(40))
         self.blocks = nn.ModuleList(Block() for _ in range(4))
+        self.temperature = 1.0
 
     def forward(self, ids):
         shared.clear()
@@ -61,17 +73,17 @@ class Stateful(nn.Module):
             used, first = self.blocks, self.head(hidden) if steps_done[0] else hidden
         for block in used:
             hidden = block(hidden)
-            if name == "dies" and lanes() == 2 and not Path("killed").exists():
-                with suppress(FileExistsError):
-                    Path("killed").mkdir()
-                    os.kill(os.getpid(), 9)
+            if name == "dies" and lanes() == 2:
+                die_once()
+            if name == "annealed" and lanes() == 2 and steps_done[0] == 3:
+                die_once()
             if name == "memory" and lanes() > 2:
                 raise torch.OutOfMemoryError("a double of a full GPU")
             if name == "fragile" and lanes() > 2:
                 raise KeyError("too many at once")
         if name == "root":
             hidden = hidden + first[..., :8]
-        return self.head(hidden / temperature[0]) * (
+        return self.head(hidden / (temperature[0] * self.temperature)) * (
             1 + sum(shared or [block.penalty for block in used])
         )
 
@@ -81,6 +93,17 @@ def stateful_loss(model, ids):
         raise KeyError("a bad sample")
     if name == "skipped" and torch.equal(ids[0], data[2]):
         raise KeyError("a bad sample")
+    if name == "first" and torch.equal(ids[0], data[0]):
+        raise KeyError("a bad sample")
+    if name == "annealed":
+        assert (sys.float_info.min / 2 == 0) == flushes[0]
+    threads.add(threading.get_native_id())
+    assert len(threads) <= int(os.environ.get("THREADS", sys.maxsize))
+    has_had_round[0] |= lanes() > 0
+    if name == "transient" and has_had_round[0] and not lanes():
+        with suppress(FileExistsError):
+            Path("raised").mkdir()
+            raise OSError("a double of a failed read")
     if name == "restores":
         before, temperature[0] = temperature[0], 0.5
         with torch.no_grad():
@@ -93,6 +116,12 @@ def stateful_loss(model, ids):
     )
     with sdpa_kernel(SDPBackend.MATH), cast:
         logits = model(ids[:, :-1]).float().flatten(0, 1)
+    is_noisy = name == "noisy" or (name == "noisy-later" and has_had_round[0])
+    if is_noisy and torch.equal(ids[0], data[1]):
+        # A double of a kernel that adds with atomics.
+        logits = logits * (1 + random.SystemRandom().random() / 100)
+    if os.environ.get("NOISY_GRADIENT") == "1":
+        logits.register_hook(lambda gradient: gradient * (1 + random.SystemRandom().random() / 100))
     # Some micro-batches have no backward pass.
     return nn.functional.cross_entropy(logits, ids[:, 1:].flatten()), int(ids[0, 0]) % 5
 
@@ -151,19 +180,22 @@ elif name in ("tied", "reentrant", "mixtral", "lora", "reference", "compiled", "
     model, loss = of_transformers(), causal_loss
 else:
     model, loss = Stateful(), stateful_loss
-# An autocast context around `fit` holds for all of its micro-batches.
-with torch.autocast("cpu", cache_enabled=False) if name == "outer" else nullcontext():
-    elastic.fit(
-        model,
-        torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 1e-2),
-        data,
-        loss,
-        steps=int(os.environ.get("STEPS", 3)),
-        global_batch_size=int(os.environ.get("BATCH", 13)),
-        local_batch_size=1,
-        shuffle=False,
-        max_norm=1.0,
-        shard=True,
-        dtype=getattr(torch, os.environ.get("DTYPE", "float32")),
-        after_update=lambda step: steps_done.__setitem__(0, step),
-    )
+optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 1e-2)
+options = {
+    "steps": int(os.environ.get("STEPS", 3)),
+    "global_batch_size": int(os.environ.get("BATCH", 13)),
+    "local_batch_size": 1,
+    "shuffle": False,
+    "max_norm": 1.0,
+    "shard": True,
+    "dtype": getattr(torch, os.environ.get("DTYPE", "float32")),
+    "after_update": lambda step: steps_done.__setitem__(0, step),
+}
+if name == "annealed":
+    for _ in elastic.steps(model, optimizer, data, loss, **options):
+        model.temperature *= 0.9
+        flushes[0] = torch.set_flush_denormal(True) if steps_done[0] > 1 else False
+else:
+    # An autocast context around `fit` holds for all of its micro-batches.
+    with torch.autocast("cpu", cache_enabled=False) if name == "outer" else nullcontext():
+        elastic.fit(model, optimizer, data, loss, **options)
