@@ -109,6 +109,16 @@ VALUES = {
 }
 # Their effect shows only in failures, or in runs that are longer or have several ranks.
 UNOBSERVED = "job.script_fingerprint model.footprint training.spike_sigma elastic.reduction"
+# Kernels of these sizes give the same bits on any number of threads.
+UNOBSERVED += " elastic.compute_threads"
+# Values that rightly leave the weights of one of the jobs as they are, and why.
+SAME_RESULT = {
+    (1, "lr_scheduler.decay_ratio", "0.005"): "of five steps, none decays",
+    (1, "training.local_batch_size", "1"): "SGD's tiny updates hide the order of a sum",
+    (2, "model.sliding_layers", "1"): "the window is longer than a sequence",
+    (5, "model.padding_idx", "32"): "LoRA freezes the embedding",
+    (5, "sft.prompt_style", "alpaca"): "without a chat template, auto is alpaca",
+}
 
 
 def other_values() -> list[tuple[str, str]]:
@@ -160,6 +170,8 @@ def check_effects(seed: int, count: int) -> None:
     for job, (key, value) in draw.sample(
         [(n, it) for n in range(len(JOBS)) for it in tried], count
     ):
+        if (job, key, value) in SAME_RESULT:
+            continue
         # One value of a model's key may be the one that its flavor has anyway.
         others = [it for name, it in tried if name == key and it != value and "model." in key]
         if all(is_ignored(job, key, it) for it in [value, *others[-1:]]):
