@@ -66,7 +66,7 @@ class Job:
         size = [f"--nodes={self.nodes}", f"--gpus-per-node={self.gpus // self.nodes}"]
         # This machine's memory would limit the peer copies, which the estimate does not.
         size.append("--host-memory=2000")
-        plan: Json = json.loads(self.call("plan", "--json", *size, *self.keys))
+        plan: Json = json.loads(self.call("plan", "--json", "--gpu=H100", *size, *self.keys))
         return plan
 
     def trace(self) -> list[Json]:
