@@ -109,7 +109,7 @@ VALUES = {
 }
 # Their effect shows only in failures, or in runs that are longer or have several ranks.
 UNOBSERVED = "job.script_fingerprint model.footprint training.spike_sigma elastic.reduction"
-# Kernels of these sizes give the same bits on any number of threads.
+# Kernels of these sizes often give the same bits on another number of threads.
 UNOBSERVED += " elastic.compute_threads"
 # Values that rightly leave the weights of one of the jobs as they are, and why.
 SAME_RESULT = {
