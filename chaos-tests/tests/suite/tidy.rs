@@ -19,8 +19,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("dcp", &[]),
     ("appender", &[]),
     // These know nothing of the control plane, so a change to the planner does not rebuild them.
-    ("transport", &["job-types", "layouts"]),
-    ("nccl-double", &["job-types", "layouts", "transport"]),
+    ("transport", &["job-types"]),
+    ("nccl-double", &["job-types", "transport"]),
     ("datasets", &["job-types", "dcp"]),
     ("trajectory", &["job-types", "layouts", "appender"]),
     ("shards", &["job-types", "layouts", "transport", "dcp", "trajectory"]),

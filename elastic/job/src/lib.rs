@@ -182,10 +182,13 @@ mod vocabulary;
 pub mod voters;
 pub mod witness;
 
-pub use job_types::{codec, divergence, health, ids, integrity, optimizer, tokens};
-pub use layouts::{
-    estimate, mesh, model, peers, pipeline, recompute, scatter, shares, stragglers, tree,
-};
+pub use job_types::{codec, divergence, health, ids, integrity, optimizer, tokens, tree};
+pub use layouts::{estimate, mesh, model, peers, pipeline, recompute, scatter, stragglers};
+
+/// Which rank computes which micro-batch (DATA-2), and the nodes of the reduction tree (TRAJ-1).
+pub mod shares {
+    pub use job_types::shares::{Shares, TreeNode, cover};
+}
 
 pub use compat::{command, ext, message};
 pub use ids::{Era, Generation, Incarnation, JobId, NodeId, Rank, Step, StoreId, Token, WorkerId};

@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Instant};
 
 use job_types::Token;
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 
 use super::{
     Buffer, Communicator, Counter, Dtype, Error, Job, Partition, Reduce, View, ViewMut,

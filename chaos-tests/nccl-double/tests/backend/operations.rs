@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Instant};
 
 use half::{bf16, f16};
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 use transport::collective::{
     Buffer, Communicator, Counter, Element, Error, Reduce, Reduction, View, ViewMut, groups,
 };

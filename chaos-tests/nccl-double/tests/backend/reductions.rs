@@ -6,7 +6,7 @@ use std::{
 };
 
 use half::{bf16, f16};
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 use transport::collective::{
     Communicator, Counter, Dtype, Element, Error, Reduce, Reduction, View, ViewMut,
 };

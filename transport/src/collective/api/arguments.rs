@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 
 use crate::collective::{Counter, Dtype, Error, View, ViewMut};
 

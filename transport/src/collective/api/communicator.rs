@@ -3,7 +3,7 @@
 use std::{ops::Range, sync::mpsc::Sender, time::Instant};
 
 use job_types::Token;
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 
 use super::{arguments::check_parts, splits::evenly};
 use crate::collective::{Buffer, Counter, Dtype, Error, Job, Partition, View, ViewMut};
@@ -301,7 +301,7 @@ pub trait Communicator: Send {
     ///
     /// # Errors
     /// [`Error`].
-    #[deprecated(note = "use `all_to_all` and `layouts::tree::Counter`")]
+    #[deprecated(note = "use `all_to_all` and `job::tree::Counter`")]
     fn reduce_scatter_wave(
         &mut self,
         leaf: Option<View>,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use job_types::Token;
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 
 use super::{
     bootstrap::{handshake::Key, listener::Ways},

@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 
 use super::wire::sink::{Sink, expect};
 use crate::collective::{

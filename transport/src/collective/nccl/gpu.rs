@@ -304,7 +304,7 @@ impl Gpu {
     }
 
     /// A sum in tree order for `reduce_scatter_wave`, in the memory of this GPU.
-    #[deprecated(note = "use `all_to_all` and `layouts::tree::Counter`")]
+    #[deprecated(note = "use `all_to_all` and `job::tree::Counter`")]
     #[must_use]
     pub fn counter(&self, total: u32, length: usize) -> Counter {
         Counter::on_device(total, length, Sums::new(&self.context))

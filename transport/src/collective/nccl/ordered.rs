@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 
 use super::{
     ffi::Stream,

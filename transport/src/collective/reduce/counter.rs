@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use layouts::shares::cover;
+use job_types::shares::cover;
 
 use super::tree::add_assign;
 use crate::collective::{Error, View, ViewMut, nccl::Sums};
@@ -105,7 +105,7 @@ impl Counter {
     /// The levels that a leaf is merged with, from the last to the first. The result goes
     /// to the start of the range, also if the range is empty.
     pub(crate) fn merges(leaf: u32, total: u32) -> Range<usize> {
-        let mut counter = layouts::tree::Counter::new(total);
+        let mut counter = job_types::tree::Counter::new(total);
         for node in cover(0..leaf, total) {
             counter.push(node.range(total), (), |(), ()| ());
         }
@@ -166,7 +166,7 @@ impl Counter {
 
 #[cfg(test)]
 mod tests {
-    use layouts::shares::TreeNode;
+    use job_types::shares::TreeNode;
 
     use super::*;
 

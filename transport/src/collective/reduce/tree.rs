@@ -2,11 +2,11 @@
 //! `[k·2^j, (k+1)·2^j) ∩ [0, M)` is its left half plus its right half, a missing
 //! right half passes through, and a leaf is moved, never added to zero
 //! (0 + −0 is +0). Who computed which node does not show in a single bit of the
-//! result, NaN payloads included. The order of the additions comes from [`layouts::tree`].
+//! result, NaN payloads included. The order of the additions comes from [`job_types::tree`].
 
 use std::collections::BTreeMap;
 
-use layouts::shares::TreeNode;
+use job_types::shares::TreeNode;
 
 use crate::collective::Error;
 
@@ -91,7 +91,7 @@ impl Tree {
             }
         }
         // Each value carries its depth in the counter, which is the block of its sum.
-        let mut counter = layouts::tree::Counter::new(total);
+        let mut counter = job_types::tree::Counter::new(total);
         let (mut additions, mut covered) = (Vec::new(), 0);
         for ((start, end), piece) in pieces {
             if start < covered || start >= end {
@@ -173,7 +173,7 @@ fn add_into(to: &mut [f32], left: &[f32], right: &[f32]) {
 
 #[cfg(test)]
 mod tests {
-    use layouts::shares::{Shares, cover};
+    use job_types::shares::{Shares, cover};
 
     use super::*;
 

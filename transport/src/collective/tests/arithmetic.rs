@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use layouts::shares::{Shares, TreeNode, cover};
+use job_types::shares::{Shares, TreeNode, cover};
 use proptest::prelude::*;
 
 use super::*;

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Barrier, Mutex},
 };
 
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 use proptest::prelude::*;
 
 use super::*;

@@ -7,8 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use job_types::shares::Shares;
 use job_types::{Era, Generation, JobId, Token};
-use layouts::shares::Shares;
 
 use super::*;
 

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use half::{bf16, f16};
-use layouts::shares::TreeNode;
+use job_types::shares::TreeNode;
 use proptest::prelude::*;
 
 use super::*;

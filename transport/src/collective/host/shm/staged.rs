@@ -9,7 +9,7 @@
 
 use std::{ops::Range, time::Instant};
 
-use layouts::shares::Shares;
+use job_types::shares::Shares;
 
 use super::{
     HALF, STAGE,

@@ -18,8 +18,7 @@ pub mod pipeline;
 pub mod recompute;
 pub mod scatter;
 mod sharding;
-pub mod shares;
 pub mod stragglers;
-pub mod tree;
 
+pub use job_types::{shares, tree};
 pub use sharding::Sharding;

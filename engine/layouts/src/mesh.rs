@@ -155,7 +155,7 @@ impl Parallel {
     #[doc(hidden)]
     #[must_use]
     pub fn chosen(&self, shares: &Shares) -> Self {
-        Self { shards: shares.shards.unwrap_or(self.shards), ..*self }
+        Self { shards: crate::shares::chosen_shards(shares).unwrap_or(self.shards), ..*self }
     }
 
     /// The mesh of the generation that has these `shares`.

@@ -66,7 +66,7 @@ impl Estimator {
     pub(crate) fn sampled(&self, mesh: Mesh) -> Workload {
         let Workload { shares, idle } = self.even(mesh);
         let counts = (0..shares.ranks().min(SEARCHED_RANKS)).map(|at| shares.of(at).len() as u32);
-        Workload { shares: Shares::uneven(&Vec::from_iter(counts)), idle }
+        Workload { shares: crate::shares::uneven(&Vec::from_iter(counts)), idle }
     }
 
     /// The rounds of each [sampled](Self::sampled) replica.

@@ -16,7 +16,7 @@ pub struct Shares {
     bounds: Option<Arc<[u32]>>,
     /// The shard degree that `sharding = "auto"` has chosen for these ranks.
     #[serde(skip)]
-    pub(crate) shards: Option<u32>,
+    shards: Option<u32>,
 }
 
 /// A node of the reduction tree: the micro-batches
@@ -42,40 +42,10 @@ impl Shares {
         Self { total, ranks, bounds: None, shards: None }
     }
 
-    /// Shares for `groups` of `size` ranks that take no more turns than even ones, in multiples of
-    /// the largest possible power of two. Each then has fewer [pieces](Self::pieces) to send.
-    pub(crate) fn aligned(total: u32, groups: u32, size: u32) -> Self {
-        let even = Self::even(total, groups);
-        let most = total.div_ceil(groups).next_multiple_of(size);
-        let grains = (1..=most.max(1).ilog2()).rev().map(|level| 1_u32 << level);
-        let mut splits = grains.map(|grain| {
-            let blocks = Self::even(total.div_ceil(grain), groups);
-            let count = |Range { start, end }: Range<u32>| {
-                total.min(end.saturating_mul(grain)) - total.min(start.saturating_mul(grain))
-            };
-            Vec::from_iter((0..blocks.ranks()).map(|group| count(blocks.of(group))))
-        });
-        let found = splits.find(|counts| counts.iter().all(|count| (1..=most).contains(count)));
-        let pieces = |of: &Self| (0..of.ranks()).map(|group| of.pieces(group).len()).max();
-        let found = found.map(|counts| Self::uneven(&counts));
-        found.filter(|found| pieces(found) < pieces(&even)).unwrap_or(even)
-    }
-
     /// Attaches the shard degree that the leader has chosen: see `Parallel::chosen`.
     #[doc(hidden)]
     pub fn set_shards(&mut self, shards: Option<u32>) {
         self.shards = shards;
-    }
-
-    /// So many micro-batches for each rank.
-    pub(crate) fn uneven(counts: &[u32]) -> Self {
-        let mut total = 0;
-        let bounds = [0].iter().chain(counts).map(|count| {
-            total += count;
-            total
-        });
-        let bounds = Some(bounds.collect());
-        Self { bounds, ..Self::even(total, counts.len() as u32) }
     }
 
     /// Number of micro-batches M of the global batch.
@@ -130,6 +100,44 @@ impl TreeNode {
     }
 }
 
+/// Shares for `groups` of `size` ranks that take no more turns than even ones, in multiples of
+/// the largest possible power of two. Each then has fewer [pieces](Shares::pieces) to send.
+#[must_use]
+pub fn aligned(total: u32, groups: u32, size: u32) -> Shares {
+    let even = Shares::even(total, groups);
+    let most = total.div_ceil(groups).next_multiple_of(size);
+    let grains = (1..=most.max(1).ilog2()).rev().map(|level| 1_u32 << level);
+    let mut splits = grains.map(|grain| {
+        let blocks = Shares::even(total.div_ceil(grain), groups);
+        let count = |Range { start, end }: Range<u32>| {
+            total.min(end.saturating_mul(grain)) - total.min(start.saturating_mul(grain))
+        };
+        Vec::from_iter((0..blocks.ranks()).map(|group| count(blocks.of(group))))
+    });
+    let found = splits.find(|counts| counts.iter().all(|count| (1..=most).contains(count)));
+    let pieces = |of: &Shares| (0..of.ranks()).map(|group| of.pieces(group).len()).max();
+    let found = found.map(|counts| uneven(&counts));
+    found.filter(|found| pieces(found) < pieces(&even)).unwrap_or(even)
+}
+
+/// So many micro-batches for each rank.
+#[must_use]
+pub fn uneven(counts: &[u32]) -> Shares {
+    let mut total = 0;
+    let bounds = [0].iter().chain(counts).map(|count| {
+        total += count;
+        total
+    });
+    let bounds = Some(bounds.collect());
+    Shares { bounds, ..Shares::even(total, counts.len() as u32) }
+}
+
+/// The shard degree that [`Shares::set_shards`] has attached.
+#[must_use]
+pub fn chosen_shards(shares: &Shares) -> Option<u32> {
+    shares.shards
+}
+
 /// The fewest tree nodes whose ranges cover `range` of `0..total` exactly, in
 /// index order, each at the lowest level that has its range.
 #[must_use]
@@ -138,7 +146,7 @@ pub fn cover(range: Range<u32>, total: u32) -> Vec<TreeNode> {
 }
 
 /// [`cover`] as an iterator.
-pub(crate) fn covering(range: Range<u32>, total: u32) -> impl Iterator<Item = TreeNode> {
+pub fn covering(range: Range<u32>, total: u32) -> impl Iterator<Item = TreeNode> {
     let mut at = range.start;
     std::iter::from_fn(move || {
         if at >= range.end {

@@ -12,7 +12,9 @@ pub mod ids;
 pub mod integrity;
 pub mod optimizer;
 pub mod shard;
+pub mod shares;
 pub mod tokens;
+pub mod tree;
 
 use std::time::Duration;
 

@@ -106,7 +106,7 @@ impl Workload {
     #[must_use]
     pub fn even(mesh: Mesh, sharding: Sharding, micro_batches: u32) -> Self {
         let shares = match sharding.cuts_gradients() && mesh.stages == 1 {
-            true => Shares::aligned(micro_batches, mesh.replicas, mesh.shards),
+            true => crate::shares::aligned(micro_batches, mesh.replicas, mesh.shards),
             false => Shares::even(micro_batches, mesh.degree() / lockstep(mesh, sharding)),
         };
         Self { shares, idle: BTreeSet::new() }
@@ -149,7 +149,7 @@ impl Workload {
             pipelines[*pipeline as usize] > NORMAL && groups[at].time_of_all(counts[at]) > time
         };
         let idle = (0..mesh.degree()).filter(is_idle).collect();
-        (Self { shares: Shares::uneven(&counts), idle }, time)
+        (Self { shares: crate::shares::uneven(&counts), idle }, time)
     }
 }
 
@@ -238,7 +238,10 @@ mod tests {
     fn a_rank_at_half_speed_gets_less() {
         let slowdowns = [100, 200, 100, 100];
         let (ddp, time) = Workload::balanced(DDP, Sharding::Replicated, 28, &slowdowns);
-        assert_eq!((ddp.shares, ddp.idle.len(), time), (Shares::uneven(&[8, 4, 8, 8]), 0, 800));
+        assert_eq!(
+            (ddp.shares, ddp.idle.len(), time),
+            (crate::shares::uneven(&[8, 4, 8, 8]), 0, 800)
+        );
 
         let mesh = Mesh { shards: 4, sharded: true, ..Mesh::SOLO };
         let (fsdp, time) = Workload::balanced(mesh, Sharding::Zero3, 24, &slowdowns);
