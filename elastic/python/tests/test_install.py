@@ -143,8 +143,11 @@ def test_campaign_scripts_run_on_another_torch(
 
 
 def new_environment() -> Path:
-    """A virtual environment that borrows this one's torch and pip. Returns its bin folder."""
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", "venv"], check=True)
+    """A virtual environment with the interpreter's own pip, which borrows this one's torch.
+
+    Returns its bin folder.
+    """
+    subprocess.run([sys.executable, "-m", "venv", "venv"], check=True)
     [site] = Path("venv").glob("lib/*/site-packages")
     (site / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
     return Path("venv/bin").absolute()
@@ -221,14 +224,20 @@ def test_campaign_the_wheel_trains_through_a_kill_without_a_compiler(
 def test_campaign_an_installation_from_git_trains_without_the_checkout(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """It packages the programs under test. `make wheel` lets the same hook run cargo."""
+    """Types the manual's line, which here packages the programs under test.
+
+    `make wheel` lets the same build hook run cargo.
+    """
     for name in ("PYTHONPATH", "ELASTIC_PYTHON", "LD_LIBRARY_PATH"):
         monkeypatch.delenv(name, raising=False)
     programs, clone = new_environment(), tmp_path / "clone"
     # From a shallow repository, pip's partial clone starts nested fetches without end.
     subprocess.run(["git", "clone", "--bare", "--reject-shallow", ROOT, clone], check=True)
-    pip = [programs / "python", "-m", "pip"]
-    Process(*pip, "install", f"git+file://{clone}", ELASTIC_PREBUILT=str(PROGRAMS)).finish()
+    manual = (ROOT / "docs/python.md").read_text()
+    [line] = re.findall(r"^pip install .*git\+file:.*", manual, re.MULTILINE)
+    typed = line.replace("/path/to/elastic", str(clone))
+    search_path = f"{programs}:{os.environ['PATH']}"
+    Process("sh", "-c", typed, PATH=search_path, ELASTIC_PREBUILT=str(PROGRAMS)).finish()
     shutil.rmtree(clone)
     elastic = programs / "elastic"
     check_the_engine(elastic)
