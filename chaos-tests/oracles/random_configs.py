@@ -227,8 +227,11 @@ def compare_step(folder: Path, config: Config, model: Any, tensor_parallel: int)
     trained = transformers.AutoModelForCausalLM.from_pretrained(export).state_dict()
     for (name, before), gradient in zip(model.named_parameters(), gradients, strict=True):
         error = (trained[name] - (before - LR * gradient)).abs().max().item()
-        # With Gemma's large gradients, transformers' own float32 errs by 0.03 % of the largest.
-        assert error < max(1e-5, 1e-3 * LR * gradient.abs().max().item()), (name, error)
+        tolerance = 1e-5
+        if config["model_type"].startswith("gemma"):
+            # Its gradients are large, and transformers' own float32 errs by 0.03 % of the largest.
+            tolerance = max(tolerance, 1e-3 * LR * gradient.abs().max().item())
+        assert error < tolerance, (name, error)
 
 
 def main() -> None:
