@@ -2,6 +2,7 @@
 
 Those that passed longest ago start first, and more start while CPUs are idle. Each result goes into
 chaos-tests/campaigns.tsv. Start it through make, which builds the tests and sets the environment.
+NEXTEST_SUCCESS_OUTPUT=immediate also prints the output of those that pass.
 """
 
 import argparse
@@ -82,6 +83,10 @@ class Campaign:
         return bool(LARGE.search(self.name))
 
 
+def shows_passed_output() -> bool:
+    return os.environ.get("NEXTEST_SUCCESS_OUTPUT", "never") != "never"
+
+
 def rust_campaigns(binaries: Path) -> list[Campaign]:
     """`binaries` is nextest's list of test programs."""
     command = ["cargo", "nextest", "list", f"--binaries-metadata={binaries}", "--run-ignored=all"]
@@ -105,6 +110,8 @@ def python_campaigns() -> list[Campaign]:
     pytest = ["env", "-u", "LD_LIBRARY_PATH", f"ELASTIC_TEST_PROGRAMS={programs}"]
     pytest += ["HF_HUB_OFFLINE=1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"]
     pytest += [os.environ["ELASTIC_TEST_PYTHON"], "-m", "pytest", "-p", "no:cacheprovider", "-q"]
+    if shows_passed_output():
+        pytest.append("--capture=no")
     listing = subprocess.check_output([*pytest, "--collect-only"], cwd=ROOT, text=True)
     cases = [line for line in listing.splitlines() if "::test_campaign_" in line]
     # Without spaces and brackets, which make and the shell would interpret.
@@ -181,6 +188,8 @@ class Attempt:
         print(f"campaigns: {result.upper()} in {seconds} s: {campaign.name}", flush=True)
         if result != "passed":
             print(f"{output}\nrun it alone: make campaigns T={campaign.name}", flush=True)
+        elif shows_passed_output():
+            print(output, flush=True)
         return result
 
 

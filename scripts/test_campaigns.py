@@ -56,6 +56,15 @@ def test_only_a_test_that_ran_has_passed(monkeypatch: pytest.MonkeyPatch) -> Non
     assert [(it.passed, it.seconds) for it in others] == [("", 700)] * 2 + [("2001", 700)] * 2
 
 
+def test_the_output_of_a_pass_is_printed_on_request(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for setting, is_printed in [("never", False), ("immediate", True)]:
+        monkeypatch.setenv("NEXTEST_SUCCESS_OUTPUT", setting)
+        assert run([shell("measures", "echo 38 GB; echo 1 passed")], wait=busy) == {"passed": 1}
+        assert ("38 GB" in capsys.readouterr().out) == is_printed
+
+
 def test_a_hang_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(campaigns, "LONGEST", 0.2)
     assert run([shell("hangs", "echo 1 passed; sleep 600")], wait=busy) == {"failed": 1}
