@@ -1,4 +1,5 @@
-//! Spot machines that run the tutorial's job: each one under a restart loop, in an autoscaling group.
+//! Spot machines that run the tutorial's job. The fleet restarts nodes in place of the tutorial's
+//! `elastic run --restart`, and replaces machines in place of its autoscaling group.
 
 use std::{
     fs,
@@ -26,10 +27,10 @@ const MAX_MACHINES: usize = 10;
 /// The null runtime has eight GPUs, which the running machines share.
 const GPUS: usize = 8;
 
-/// The loop starts no node again after these exit codes.
+/// The fleet starts no node again after these exit codes.
 const FINAL_CODES: [i32; 5] = [0, 2, 3, 77, 130];
 const REPLACE_MACHINE: i32 = 77;
-/// The loop starts a node 20 times, 30 s apart.
+/// With `RESTART_DELAY`, a short stand-in for the restart limit and the backoff of `--restart`.
 const MAX_STARTS: u32 = 3;
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
