@@ -31,16 +31,20 @@ impl JobState {
         all.rfind(|step| steps.is_healthy(*step) && !self.is_recovery_checkpoint(*step))
     }
 
-    /// Returns an event if an explosion begins or ends.
-    pub(crate) fn set_rise(&mut self, rise: Option<Rise>) -> Option<Event> {
+    /// Yields an event if an explosion begins or ends.
+    pub(crate) fn set_rise(&mut self, rise: Option<Rise>) -> Option<Vec<Event>> {
+        if rise == self.ext().rise {
+            return None;
+        }
         let before = self.loss_explosion();
         self.ext_mut().rise = rise;
         let checkpoint = self.checkpoint_before_rise();
-        match self.loss_explosion() {
+        let event = match self.loss_explosion() {
             now if now == before => None,
             Some(rise) => Some(Event::LossExploded { rise, checkpoint }),
             None => before.map(|rise| Event::LossRecovered { rise, checkpoint }),
-        }
+        };
+        Some(Vec::from_iter(event))
     }
 }
 

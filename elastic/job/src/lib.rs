@@ -136,9 +136,7 @@ pub mod activity;
 pub mod admission;
 pub mod clock;
 mod compat;
-mod crash_loop;
 mod curve;
-mod departed;
 pub mod entry;
 #[doc(hidden)]
 pub mod era;
@@ -153,7 +151,6 @@ pub mod links;
 mod measurements;
 mod news;
 mod overview;
-mod permanent;
 pub mod plan;
 mod plan_cause;
 pub mod planner;

@@ -68,15 +68,13 @@ impl JobState {
         node: NodeId,
         incarnation: Incarnation,
         at: Timestamp,
-    ) -> Vec<Event> {
-        let known = self.nodes.get(&node);
-        let is_live =
-            known.is_some_and(|known| known.incarnation == incarnation && known.is_live());
-        if !is_live || self.is_preempted(&node) {
-            return Vec::new();
+    ) -> Option<Vec<Event>> {
+        self.live_incarnation(&node, incarnation)?;
+        if self.is_preempted(&node) {
+            return None;
         }
         self.ext_mut().preempted.insert(node.clone(), incarnation);
-        vec![Event::NodePreempted { node, incarnation, at }]
+        Some(vec![Event::NodePreempted { node, incarnation, at }])
     }
 
     /// Call it when a stop begins.

@@ -6,16 +6,16 @@ use job_types::finish::FinalDigests;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Generation, Incarnation, NodeId, Step,
+    Incarnation, NodeId, Step,
     access::NonWriters,
     codec,
     explosion::Rise,
     failure::{FailureKind, worker_errors::WorkerErrors},
     mesh::{Mesh, Parallel},
-    plan::{Plan, Timestamp},
-    state::{JobState, Phase, Standing},
+    plan::Timestamp,
+    state::{JobState, Phase},
     storage::StorageError,
-    unstable::{Event, Standby, hosts::Hosts},
+    unstable::{Standby, hosts::Hosts},
 };
 
 /// Extends [`JobState`]. A snapshot holds it as JSON, after the bincode of the frozen fields.
@@ -114,34 +114,6 @@ impl JobState {
         &self.ext().leavers
     }
 
-    /// The step of the newest checkpoint, or 0.
-    pub(crate) fn saved_step(&self) -> Step {
-        self.checkpoints.keys().next_back().copied().unwrap_or_default()
-    }
-
-    /// Records the standing of a new plan's members.
-    pub(crate) fn enlist(&mut self, plan: &Plan) {
-        let mut leavers = Vec::new();
-        let mut non_writers = Vec::new();
-        for (rank, member) in (0..).zip(&plan.members) {
-            let is_writer = self.is_writer(&member.worker.node);
-            non_writers.extend((!is_writer).then_some(rank));
-            let stays_out = !is_writer || self.stays_out(&member.worker.node);
-            if let Some(node) = self.nodes.get_mut(&member.worker.node) {
-                node.held_back = false;
-                leavers.extend((node.standing == Standing::Leaving || stays_out).then_some(rank));
-            }
-        }
-        // STORE-2: if no rank stays, those that can save get the copies.
-        if leavers.len() == plan.members.len() && !non_writers.is_empty() {
-            leavers = non_writers;
-        }
-        self.ext_mut().leavers = leavers;
-        self.ext_mut().non_writers.on_plan(plan);
-        self.ext_mut().shards = None;
-        self.ext_mut().plan_cause = None;
-    }
-
     /// The shard degree that `sharding = "auto"` has chosen for the newest plan.
     #[doc(hidden)]
     #[must_use]
@@ -160,18 +132,6 @@ impl JobState {
     /// The layout that holds the state, as far as it is known.
     pub(crate) fn sealed_mesh(&self) -> Option<Mesh> {
         self.ext().sealed_mesh.or_else(|| self.is_sealed().then(|| self.mesh()))
-    }
-
-    pub(crate) fn choose_layout(&mut self, generation: Generation, shards: u32) -> Vec<Event> {
-        let is_open = !self.is_sealed() && self.chosen_shards().is_none();
-        if generation != self.generation()
-            || !is_open
-            || !self.mesh().degree().is_multiple_of(shards)
-        {
-            return Vec::new();
-        }
-        self.ext_mut().shards = Some(shards);
-        vec![Event::LayoutChosen { generation, layout: self.mesh() }]
     }
 
     pub(crate) fn ext_mut(&mut self) -> &mut StateExt {

@@ -1,0 +1,63 @@
+//! The committed checkpoints, and the commands that add and remove them.
+
+use std::collections::BTreeSet;
+
+use super::{CheckpointRecord, JobState};
+use crate::{Step, plan::Timestamp, unstable::Event};
+
+impl JobState {
+    /// The step of the newest checkpoint, or 0.
+    pub(crate) fn saved_step(&self) -> Step {
+        self.checkpoints.keys().next_back().copied().unwrap_or_default()
+    }
+
+    /// The first regular checkpoint at or after each multiple of `interval`, unless it is 0.
+    /// Retention neither deletes nor counts them. A save that is postponed or interrupted is
+    /// repeated at a later step.
+    pub(crate) fn permanent(&self, interval: u64) -> BTreeSet<Step> {
+        if interval == 0 {
+            return BTreeSet::new();
+        }
+        let regular = self.checkpoints.keys().filter(|step| !self.is_recovery_checkpoint(**step));
+        let mut period = 0;
+        regular
+            .filter(|step| std::mem::replace(&mut period, step.0 / interval) < step.0 / interval)
+            .copied()
+            .collect()
+    }
+
+    pub(super) fn commit_checkpoint(
+        &mut self,
+        step: Step,
+        record: CheckpointRecord,
+        is_recovery: bool,
+        stall_micros: u64,
+        at: Timestamp,
+    ) -> Option<Vec<Event>> {
+        // The files of a save that a newer one has overtaken may already be deleted.
+        let is_overtaken = self.checkpoints.keys().next_back() >= Some(&step);
+        if is_overtaken || !self.is_official(record.era, record.generation, step) {
+            return None;
+        }
+        self.committed = self.committed.max(step);
+        self.ext_mut().worker_errors.on_step(step);
+        self.incidents.stall(at, stall_micros);
+        let stage = record.stage.clone();
+        self.checkpoints.insert(step, record);
+        self.ext_mut().saved = Some((step, at));
+        if is_recovery {
+            self.mark_for_recovery(&stage);
+        }
+        Some(vec![Event::CheckpointCommitted { step, stage, at }])
+    }
+
+    pub(super) fn retire(&mut self, step: Step) -> Option<Vec<Event>> {
+        self.checkpoints.remove(&step)?;
+        Some(vec![Event::CheckpointRetired { step }])
+    }
+
+    pub(super) fn distrust(&mut self, step: Step, why: String) -> Option<Vec<Event>> {
+        self.checkpoints.remove(&step)?;
+        Some(vec![Event::CheckpointDistrusted { step, why }])
+    }
+}

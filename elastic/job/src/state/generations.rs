@@ -1,0 +1,174 @@
+//! The commands of a generation: its plan, its seal and its first step.
+
+use super::{ChainLink, JobState, Phase, Standing};
+use crate::{
+    Generation, Step,
+    plan::{Plan, Purpose, Restore, Seal, Timestamp},
+    report::ResumeTiming,
+    shares::Shares,
+    unstable::Event,
+};
+
+/// How many links of the official history are kept: as many as any message or
+/// checkpoint that is still under way can refer to.
+const CHAIN_LIMIT: usize = 4096;
+
+impl JobState {
+    /// Whether a plan can begin the next generation.
+    pub(crate) fn accepts_plan(&self, plan: &Plan) -> bool {
+        let fits_members = match &plan.shares {
+            None => plan.members.is_empty(),
+            Some(shares) => {
+                !plan.members.is_empty()
+                    && plan.members.len().is_multiple_of(shares.ranks())
+                    && self.micro_batches.is_none_or(|frozen| frozen == shares.total())
+            }
+        };
+        fits_members
+            && self.is_going()
+            && plan.era == self.era
+            && plan.generation == self.generation().next()
+            && plan.members.iter().all(|member| self.is_current(&member.worker))
+    }
+
+    pub(super) fn plan(&mut self, plan: Plan) -> Option<Vec<Event>> {
+        if !self.accepts_plan(&plan) {
+            return None;
+        }
+        self.micro_batches = self.micro_batches.or(plan.shares.as_ref().map(Shares::total));
+        self.committed = self.committed.max(plan.reached);
+        self.count_failure(&plan);
+        self.incidents.plan(&plan, self.committed);
+        self.enlist(&plan);
+        let event = planned(&plan);
+        self.plan = Some(plan);
+        self.seal = None;
+        Some(vec![event])
+    }
+
+    /// Records the standing of a new plan's members.
+    fn enlist(&mut self, plan: &Plan) {
+        let mut leavers = Vec::new();
+        let mut non_writers = Vec::new();
+        for (rank, member) in (0..).zip(&plan.members) {
+            let is_writer = self.is_writer(&member.worker.node);
+            non_writers.extend((!is_writer).then_some(rank));
+            let stays_out = !is_writer || self.stays_out(&member.worker.node);
+            if let Some(node) = self.nodes.get_mut(&member.worker.node) {
+                node.held_back = false;
+                leavers.extend((node.standing == Standing::Leaving || stays_out).then_some(rank));
+            }
+        }
+        // STORE-2: if no rank stays, those that can save get the copies.
+        if leavers.len() == plan.members.len() && !non_writers.is_empty() {
+            leavers = non_writers;
+        }
+        self.ext_mut().leavers = leavers;
+        self.ext_mut().non_writers.on_plan(plan);
+        self.ext_mut().shards = None;
+        self.ext_mut().plan_cause = None;
+    }
+
+    pub(super) fn choose_layout(
+        &mut self,
+        generation: Generation,
+        shards: u32,
+    ) -> Option<Vec<Event>> {
+        let is_open = !self.is_sealed() && self.chosen_shards().is_none();
+        if generation != self.generation()
+            || !is_open
+            || !self.mesh().degree().is_multiple_of(shards)
+        {
+            return None;
+        }
+        self.ext_mut().shards = Some(shards);
+        Some(vec![Event::LayoutChosen { generation, layout: self.mesh() }])
+    }
+
+    fn accepts_seal(&self, seal: &Seal) -> bool {
+        let has_source = match &seal.restore {
+            Restore::Checkpoint { step } => self.checkpoints.contains_key(step),
+            Restore::Initial | Restore::Live { .. } => true,
+        };
+        has_source
+            // A checkpoint that was committed after the seal was decided would stay beside
+            // a history that goes another way (GN-5).
+            && self.saved_step() <= seal.restore.step()
+            && self.is_going()
+            && seal.generation == self.generation()
+            && !self.is_sealed()
+    }
+
+    pub(super) fn seal(&mut self, seal: Seal) -> Option<Vec<Event>> {
+        let plan = self.plan.as_ref()?;
+        if plan.members.is_empty() || !self.accepts_seal(&seal) {
+            return None;
+        }
+        let members: Vec<_> = plan.members.iter().map(|member| member.worker.clone()).collect();
+        self.ext_mut().sealed_to_save = plan.purpose == Purpose::SaveAndStop;
+        let restore = seal.restore.step();
+        self.incidents.seal(&seal, self.committed);
+        self.committed = restore;
+        self.chain.push(ChainLink { era: self.era, generation: seal.generation, restore });
+        if self.chain.len() > CHAIN_LIMIT {
+            self.chain.remove(0);
+        }
+        self.leave_out(&members, &seal.restore);
+        self.sealed_members = members;
+        self.ext_mut().origin = None;
+        self.ext_mut().sealed_mesh = self.chosen_shards().map(|_| self.mesh());
+        let event = Event::Sealed {
+            era: self.era,
+            generation: seal.generation,
+            restore,
+            tier: seal.restore.tier().into(),
+            reason: seal.reason.clone(),
+            at: seal.at,
+        };
+        self.seal = Some(seal);
+        Some(vec![event])
+    }
+
+    pub(super) fn resume(
+        &mut self,
+        generation: Generation,
+        step: Step,
+        timing: ResumeTiming,
+        at: Timestamp,
+    ) -> Option<Vec<Event>> {
+        if generation != self.generation() || !self.is_sealed() {
+            return None;
+        }
+        if !self.incidents.resume(generation, at, timing) {
+            return None;
+        }
+        // A first step may be reported after a stop has begun.
+        if self.phase == Phase::Running {
+            self.ext_mut().totals.stop = None;
+        }
+        self.count_recovery(step);
+        self.forget_broken_links();
+        self.ext_mut().left_out.clear();
+        self.ext_mut().worker_errors.on_step(step);
+        self.preemptions_in_a_row = 0;
+        self.committed = self.committed.max(step);
+        let incident = self.incidents().last().filter(|last| last.resumed == Some(at)).cloned();
+        let pause = incident.as_ref().and(self.incidents.last_pause());
+        Some(vec![Event::Resumed { era: self.era, generation, step, timing, incident, pause, at }])
+    }
+}
+
+fn planned(plan: &Plan) -> Event {
+    Event::Planned {
+        era: plan.era,
+        generation: plan.generation,
+        mesh: plan.members.iter().map(|member| member.worker.node.clone()).collect(),
+        shares: plan.shares.as_ref().map_or_else(Vec::new, |shares| {
+            (0..shares.ranks()).map(|rank| shares.of(rank).len() as u32).collect()
+        }),
+        reason: plan.reason.clone(),
+        failure: plan.failure,
+        noticed: plan.noticed,
+        at: plan.at,
+    }
+}
