@@ -29,7 +29,7 @@ use super::{
     driver::{Driver, Mesh},
     gpu_fault,
     links::{Context, Links},
-    protocol::{Failure, Operation, Output, io::Input},
+    protocol::{Failure, Operation, Output, SaveId, io::Input},
     rank,
     stage::Schedule,
 };
@@ -198,159 +198,29 @@ impl Device {
     }
 
     fn run(&mut self, operation: Operation) -> Result<Output, TrainerError> {
-        let (trainer, driver) = (&mut *self.trainer, &*self.thread.driver);
-        let mesh = self.mesh.as_deref_mut();
         let deadline = Instant::now() + NO_DEADLINE;
-        let aborted = || {
-            driver.monitor.progress();
-            driver.is_aborted()
-        };
-        Ok(match operation {
-            Operation::Inspect => Output::Holding(trainer.position(), trainer.shard()),
+        match operation {
+            Operation::Inspect => {
+                Ok(Output::Holding(self.trainer.position(), self.trainer.shard()))
+            }
             Operation::Connect { plan, rank, timeout } => {
                 self.links.enter(Arc::clone(&plan));
-                self.connect(&plan, rank, timeout)?
+                self.connect(&plan, rank, timeout)
             }
-            Operation::Enter { plan, rank, discard } => self.enter(&plan, rank, discard)?,
-            Operation::Agree(flag) => {
-                let flags =
-                    connected(self.host.as_mut())?.all_gather_bytes(&[flag.into()], 1, deadline)?;
-                Output::Agreed(flags.iter().all(|flag| *flag == [1]))
-            }
-            Operation::StartBackend => {
-                let connecting = driver.background().connecting.take();
-                // Before anything can fail, so that no later generation finds them.
-                let ready = connecting.and_then(|it| Some((it.abort.clone(), it.join()?)));
-                if self.trains {
-                    let mesh = connected(self.host.as_mut())?;
-                    self.links.before_backend(&mut Context { mesh, trainer, driver })?;
-                }
-                let mesh = match ready {
-                    Some((abort, Connected { mesh, recorder })) => {
-                        driver.arm(&abort);
-                        driver.mesh().recorder = recorder;
-                        trainer.adopt(mesh)?
-                    }
-                    None => trainer.connect(connected(self.host.take())?)?,
-                };
-                driver.mesh().lazy_backend = mesh.is_stream_ordered();
-                let mesh = self.mesh.insert(mesh);
-                if self.trains {
-                    let leavers = driver.leavers().clone();
-                    trainer.set_leavers(leavers);
-                    trainer.introduce(&mut **mesh, deadline)?;
-                }
-                Output::Done
-            }
-            Operation::Restore(from) => {
-                match &*from {
-                    Restore::Initial => trainer.initialize()?,
-                    Restore::Checkpoint { step } => {
-                        _ = trainer.load(&self.checkpoints.step(step.0))?
-                    }
-                    Restore::Live { sources, receivers, .. } => {
-                        trainer.sync(connected(mesh)?, sources, receivers, deadline)?
-                    }
-                }
-                Place::change(|place| place.step = trainer.position());
-                tracing::info!(tier = from.tier(), "goes on");
-                if let Some((step, tokens)) = trainer.position().zip(trainer.tokens_seen()) {
-                    driver.report(FromWorker::TokensSeen(step, tokens));
-                }
-                Output::Restored(trainer.position())
-            }
-            Operation::Barrier => {
-                connected(mesh)?.all_gather_bytes(&[0], 1, deadline)?;
-                trainer.commit_sync()?;
-                Output::Done
-            }
-            Operation::Prepare => {
-                let mesh = connected(mesh)?;
-                self.links.before_step(&mut Context { mesh, trainer, driver })?;
-                self.blocked_before = blocked();
-                trainer.before_step(mesh, &aborted, deadline)?;
-                if trainer.stops_early() {
-                    return Ok(Output::Done);
-                }
-                self.stages.follow(trainer.schedule(), driver)?;
-                Output::Ballot(trainer.prepare(mesh, &aborted, deadline)?)
-            }
-            Operation::CheckIntegrity => {
-                trainer.check_integrity(connected(mesh)?, &aborted, deadline)?;
-                Output::Done
-            }
-            Operation::Vote(mut ballot, save_age) => {
-                let mesh = connected(mesh)?;
-                // On a GPU, the step is only queued so far.
-                mesh.synchronize(deadline)?;
-                ballot.extend(save_age.to_le_bytes());
-                ballot.push(self.links.on_prepared(!driver.leavers().is_empty()));
-                let mut ballots = mesh.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
-                self.links.on_vote(ballots.iter_mut().filter_map(Vec::pop));
-                let ages = ballots.iter_mut().filter_map(|ballot| {
-                    let age = ballot.split_off(ballot.len().checked_sub(size_of::<u64>())?);
-                    age.try_into().ok().map(u64::from_le_bytes)
-                });
-                let save_age = ages.fold(save_age, u64::max);
-                Output::Verdict(trainer.tally(&ballots)?, save_age)
-            }
-            Operation::Apply(verdict) | Operation::CatchUp(verdict) => {
-                let applied = trainer.apply(&verdict)?;
-                if trainer.skipped_spike() {
-                    driver.report(FromWorker::SpikeSkipped(applied.step));
-                }
-                if let Some(tokens) = trainer.tokens_seen() {
-                    driver.report(FromWorker::TokensSeen(applied.step, tokens));
-                }
-                tracing::debug!(
-                    step = applied.step.0,
-                    loss = f64::from(applied.loss),
-                    "step applied"
-                );
-                Output::Applied(applied, blocked() - self.blocked_before)
-            }
-            Operation::Snapshot { save, waited } => {
-                if save.step == self.thread.start.spec.total_steps {
-                    crate::breakpoint::Point::FinalSaving.pass();
-                } else if !self.trains {
-                    crate::breakpoint::Point::StopSaving.pass();
-                }
-                let (started, snapshot) = (Instant::now(), trainer.snapshot()?);
-                let folder = self.checkpoints.stage(&save.staging_name());
-                let stall = waited + started.elapsed();
-                let write = Write { save, folder, snapshot, stall, upload: self.links.on_save() };
-                // A failed writer makes its supervisor end the process.
-                let _ = self.thread.writer.send_message(write);
-                Output::Done
-            }
-            Operation::Validate => {
-                let loss = trainer.validate(connected(mesh)?, &aborted, deadline)?;
-                if trainer.wants_save() {
-                    driver.handle(Input::WantsSave);
-                }
-                Output::Validated(loss)
-            }
-            Operation::Finish => {
-                let report = trainer.finish(connected(mesh)?, &aborted, deadline)?;
-                if let Some(sums) =
-                    trainer.final_checksums().filter(|_| !report.weights_sha256.is_empty())
-                {
-                    let weights_sha256 = report.weights_sha256.clone();
-                    driver.report(FromWorker::FinalChecksums(FinalChecksums {
-                        weights_sha256,
-                        sums,
-                    }));
-                }
-                Output::Finished(report)
-            }
-            Operation::Leave => {
-                trainer.leave();
-                (self.host, self.mesh) = (None, None);
-                *driver.mesh() = Mesh::default();
-                driver.monitor.replace_stages(Vec::new());
-                Output::Done
-            }
-        })
+            Operation::Enter { plan, rank, discard } => self.enter(&plan, rank, discard),
+            Operation::Agree(flag) => self.agree(flag, deadline),
+            Operation::StartBackend => self.start_backend(deadline),
+            Operation::Restore(from) => self.restore(&from, deadline),
+            Operation::Barrier => self.barrier(deadline),
+            Operation::Prepare => self.prepare(deadline),
+            Operation::CheckIntegrity => self.check_integrity(deadline),
+            Operation::Vote(ballot, save_age) => self.vote(ballot, save_age, deadline),
+            Operation::Apply(verdict) | Operation::CatchUp(verdict) => self.apply(&verdict),
+            Operation::Snapshot { save, waited } => self.snapshot(save, waited),
+            Operation::Validate => self.validate(deadline),
+            Operation::Finish => self.finish(deadline),
+            Operation::Leave => Ok(self.leave()),
+        }
     }
 
     fn connect(
@@ -388,6 +258,165 @@ impl Device {
             actions: Vec::new(),
         };
         Ok(Output::Done)
+    }
+
+    fn agree(&mut self, flag: bool, deadline: Instant) -> Result<Output, TrainerError> {
+        let flags = connected(self.host.as_mut())?.all_gather_bytes(&[flag.into()], 1, deadline)?;
+        Ok(Output::Agreed(flags.iter().all(|flag| *flag == [1])))
+    }
+
+    fn start_backend(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
+        let trainer = &mut *self.trainer;
+        let driver = &*self.thread.driver;
+        let connecting = driver.background().connecting.take();
+        // Before anything can fail, so that no later generation finds them.
+        let ready =
+            connecting.and_then(|connecting| Some((connecting.abort.clone(), connecting.join()?)));
+        if self.trains {
+            let mesh = connected(self.host.as_mut())?;
+            self.links.before_backend(&mut Context { mesh, trainer, driver })?;
+        }
+        let mesh = match ready {
+            Some((abort, Connected { mesh, recorder })) => {
+                driver.arm(&abort);
+                driver.mesh().recorder = recorder;
+                trainer.adopt(mesh)?
+            }
+            None => trainer.connect(connected(self.host.take())?)?,
+        };
+        driver.mesh().lazy_backend = mesh.is_stream_ordered();
+        let mesh = self.mesh.insert(mesh);
+        if self.trains {
+            let leavers = driver.leavers().clone();
+            trainer.set_leavers(leavers);
+            trainer.introduce(&mut **mesh, deadline)?;
+        }
+        Ok(Output::Done)
+    }
+
+    fn restore(&mut self, from: &Restore, deadline: Instant) -> Result<Output, TrainerError> {
+        let trainer = &mut *self.trainer;
+        match from {
+            Restore::Initial => trainer.initialize()?,
+            Restore::Checkpoint { step } => _ = trainer.load(&self.checkpoints.step(step.0))?,
+            Restore::Live { sources, receivers, .. } => {
+                trainer.sync(connected(self.mesh.as_deref_mut())?, sources, receivers, deadline)?
+            }
+        }
+        Place::change(|place| place.step = trainer.position());
+        tracing::info!(tier = from.tier(), "goes on");
+        if let Some((step, tokens)) = trainer.position().zip(trainer.tokens_seen()) {
+            self.thread.driver.report(FromWorker::TokensSeen(step, tokens));
+        }
+        Ok(Output::Restored(trainer.position()))
+    }
+
+    fn barrier(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
+        connected(self.mesh.as_deref_mut())?.all_gather_bytes(&[0], 1, deadline)?;
+        self.trainer.commit_sync()?;
+        Ok(Output::Done)
+    }
+
+    fn prepare(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
+        let trainer = &mut *self.trainer;
+        let driver = &*self.thread.driver;
+        let mesh = connected(self.mesh.as_deref_mut())?;
+        let aborted = abort_check(driver);
+        self.links.before_step(&mut Context { mesh, trainer, driver })?;
+        self.blocked_before = blocked();
+        trainer.before_step(mesh, &aborted, deadline)?;
+        if trainer.stops_early() {
+            return Ok(Output::Done);
+        }
+        self.stages.follow(trainer.schedule(), driver)?;
+        Ok(Output::Ballot(trainer.prepare(mesh, &aborted, deadline)?))
+    }
+
+    fn check_integrity(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
+        let mesh = connected(self.mesh.as_deref_mut())?;
+        self.trainer.check_integrity(mesh, &abort_check(&self.thread.driver), deadline)?;
+        Ok(Output::Done)
+    }
+
+    fn vote(
+        &mut self,
+        mut ballot: Vec<u8>,
+        save_age: u64,
+        deadline: Instant,
+    ) -> Result<Output, TrainerError> {
+        let mesh = connected(self.mesh.as_deref_mut())?;
+        // On a GPU, the step is only queued so far.
+        mesh.synchronize(deadline)?;
+        ballot.extend(save_age.to_le_bytes());
+        ballot.push(self.links.on_prepared(!self.thread.driver.leavers().is_empty()));
+        let mut ballots = mesh.all_gather_bytes(&ballot, BALLOT_LIMIT, deadline)?;
+        self.links.on_vote(ballots.iter_mut().filter_map(Vec::pop));
+        let ages = ballots.iter_mut().filter_map(|ballot| {
+            let age = ballot.split_off(ballot.len().checked_sub(size_of::<u64>())?);
+            age.try_into().ok().map(u64::from_le_bytes)
+        });
+        let save_age = ages.fold(save_age, u64::max);
+        Ok(Output::Verdict(self.trainer.tally(&ballots)?, save_age))
+    }
+
+    fn apply(&mut self, verdict: &[u8]) -> Result<Output, TrainerError> {
+        let applied = self.trainer.apply(verdict)?;
+        if self.trainer.skipped_spike() {
+            self.thread.driver.report(FromWorker::SpikeSkipped(applied.step));
+        }
+        if let Some(tokens) = self.trainer.tokens_seen() {
+            self.thread.driver.report(FromWorker::TokensSeen(applied.step, tokens));
+        }
+        tracing::debug!(step = applied.step.0, loss = f64::from(applied.loss), "step applied");
+        Ok(Output::Applied(applied, blocked() - self.blocked_before))
+    }
+
+    fn snapshot(&mut self, save: SaveId, waited: Duration) -> Result<Output, TrainerError> {
+        if save.step == self.thread.start.spec.total_steps {
+            crate::breakpoint::Point::FinalSaving.pass();
+        } else if !self.trains {
+            crate::breakpoint::Point::StopSaving.pass();
+        }
+        let started = Instant::now();
+        let snapshot = self.trainer.snapshot()?;
+        let folder = self.checkpoints.stage(&save.staging_name());
+        let stall = waited + started.elapsed();
+        let write = Write { save, folder, snapshot, stall, upload: self.links.on_save() };
+        // A failed writer makes its supervisor end the process.
+        let _ = self.thread.writer.send_message(write);
+        Ok(Output::Done)
+    }
+
+    fn validate(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
+        let driver = &*self.thread.driver;
+        let mesh = connected(self.mesh.as_deref_mut())?;
+        let loss = self.trainer.validate(mesh, &abort_check(driver), deadline)?;
+        if self.trainer.wants_save() {
+            driver.handle(Input::WantsSave);
+        }
+        Ok(Output::Validated(loss))
+    }
+
+    fn finish(&mut self, deadline: Instant) -> Result<Output, TrainerError> {
+        let driver = &*self.thread.driver;
+        let mesh = connected(self.mesh.as_deref_mut())?;
+        let report = self.trainer.finish(mesh, &abort_check(driver), deadline)?;
+        if let Some(sums) = self.trainer.final_checksums()
+            && !report.weights_sha256.is_empty()
+        {
+            let weights_sha256 = report.weights_sha256.clone();
+            driver.report(FromWorker::FinalChecksums(FinalChecksums { weights_sha256, sums }));
+        }
+        Ok(Output::Finished(report))
+    }
+
+    fn leave(&mut self) -> Output {
+        self.trainer.leave();
+        self.host = None;
+        self.mesh = None;
+        *self.thread.driver.mesh() = Mesh::default();
+        self.thread.driver.monitor.replace_stages(Vec::new());
+        Output::Done
     }
 
     fn failure(&mut self, error: TrainerError) -> Input {
@@ -437,6 +466,14 @@ impl Device {
             operations: last.iter().map(ToString::to_string).collect(),
             stuck,
         }
+    }
+}
+
+/// What a trainer polls during a long operation. Each call also counts as progress.
+fn abort_check(driver: &Driver) -> impl Fn() -> bool {
+    || {
+        driver.monitor.progress();
+        driver.is_aborted()
     }
 }
 
