@@ -1,23 +1,23 @@
 //! The inputs, effects and notices of a running job. Like [`job::unstable`], nothing here is a
 //! stable interface, and the enums are exhaustive.
 
-pub use crate::agent::duration::format_duration;
-pub use crate::agent::health::has_dead_gpu;
-pub use crate::agent::notice::Notice;
-pub use crate::agent::oom::cgroup_memory_limit;
-pub use crate::agent::preparing::{Preparations, announced};
-pub use crate::agent::record::JobRecord;
-pub use crate::agent::serve::serve;
-pub use crate::agent::vitals::{Leader, Vitals};
+pub use crate::agent::core::duration::format_duration;
+pub use crate::agent::core::notice::Notice;
+pub use crate::agent::core::vitals::{Leader, Vitals};
+pub use crate::agent::driver::serve::serve;
+pub use crate::agent::folder::preparing::{Preparations, announced};
+pub use crate::agent::folder::record::JobRecord;
+pub use crate::agent::processes::health::has_dead_gpu;
+pub use crate::agent::processes::oom::cgroup_memory_limit;
 
 /// In [`Wish::LeaveBy`](crate::agent::Wish::LeaveBy): a preemption notice that names no time.
 pub const UNKNOWN_DEADLINE: std::time::Duration = std::time::Duration::MAX;
 
 /// What runs `checkpoint.command` for the agent core.
 pub mod command {
-    pub use crate::agent::command_position::{Checkpoint, Position, Scan, Scanned};
-    pub use crate::agent::command_queue::{Client, Executor, Server, queue};
     pub use crate::agent::core::backlog::{Backlog, Exit, MAX_WAITING, Task, TaskResult};
+    pub use crate::agent::driver::command_queue::{Client, Executor, Server, queue};
+    pub use crate::agent::folder::command_position::{Checkpoint, Position, Scan, Scanned};
 }
 
 /// Alerts about a job that takes no steps.
@@ -27,21 +27,31 @@ pub mod stall {
 
 /// The job in a checkpoint folder, if it can be read.
 #[must_use]
-pub fn previous_job(folder: &dcp::Folder) -> Option<crate::agent::restart::Previous> {
-    crate::agent::restart::previous(folder)
+pub fn previous_job(folder: &dcp::Folder) -> Option<crate::agent::folder::restart::Previous> {
+    crate::agent::folder::restart::previous(folder)
 }
 
 /// What the command line asks an agent.
 pub mod admin {
     pub use crate::agent::admin::{Request, request};
+    use crate::agent::{Response, remote::Client};
+
+    /// Like [`request`], for an agent on another machine.
+    ///
+    /// # Errors
+    /// When the agent does not answer.
+    pub async fn request_remote(client: &Client, request: &Request) -> Result<Response, String> {
+        client.ask(request).await
+    }
 }
 
 /// What drives the agent core, through `Agent::on_input`.
 pub mod agent {
     pub use crate::agent::core::io::{Effect, Input, Record, WorkerEvent};
     pub use crate::agent::{
-        fate::{Fate, look_up as look_up_fate},
-        probe::{ProbeError, probe},
+        driver::storage_queue::run_storage_task,
+        folder::fate::{Fate, look_up as look_up_fate},
+        folder::probe::{ProbeError, probe},
     };
 
     /// Records that a job has stopped, finished or failed. `boot` is the recording agent's.
@@ -50,7 +60,7 @@ pub mod agent {
         job: &job::state::JobState,
         boot: u64,
     ) {
-        crate::agent::restart::record_end(shared, job, boot);
+        crate::agent::folder::restart::record_end(shared, job, boot);
     }
 }
 

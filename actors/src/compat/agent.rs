@@ -2,11 +2,21 @@
 
 use std::{net::SocketAddr, path::Path, pin::pin, sync::Arc};
 
-use job::{NodeId, command::Event, map_variants, report::Progress, state::JobState};
+use job::{
+    NodeId,
+    command::Event,
+    map_variants,
+    report::Progress,
+    state::{JobState, hex},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    agent::{AdminError, Ended, Ending, Error, Options, Response, TokenRequest, Wish, restart},
+    agent::{
+        AdminError, Ended, Ending, Error, Options, Response, TokenRequest, Wish,
+        remote::Client,
+        restart::{Policy, Previous, Revision},
+    },
     unstable::{self, Notice as LiveNotice, admin::Request as LiveRequest},
 };
 
@@ -99,6 +109,44 @@ pub(super) fn released(notice: LiveNotice) -> Option<Notice> {
     ))
 }
 
+impl Client {
+    /// Like [`request`].
+    ///
+    /// # Errors
+    /// When the agent does not answer.
+    pub async fn request(&self, request: &Request) -> Result<Response, String> {
+        self.ask(&request.clone().into()).await
+    }
+}
+
+/// The policy of [`run`]: it compares digests only.
+struct SameDigest(Options);
+
+impl Policy for SameDigest {
+    fn dataset(&self, _: &str) -> Option<String> {
+        None
+    }
+
+    fn differs(&self, _: &Previous) -> bool {
+        false
+    }
+
+    fn revise(&self, job: &Previous) -> Result<Revision, String> {
+        let proposal = self.0.proposal.clone();
+        if job.config_digest != hex(&proposal.config_digest) {
+            return Err((self.0.difference)(&proposal.config, &job.config));
+        }
+        if !job.is_member && !self.0.reforms {
+            return Err("this node is not a member, and `Options::reforms` is not set".into());
+        }
+        Ok(Revision { proposal, changes: Vec::new() })
+    }
+
+    fn retries(&self, _: &JobState) -> bool {
+        false
+    }
+}
+
 /// Runs an agent to its end. `wishes` comes from signals, `notices` goes to the
 /// person who watches; a watcher that does not keep up misses notices.
 ///
@@ -109,7 +157,7 @@ pub async fn run(
     wishes: tokio::sync::mpsc::Receiver<Wish>,
     notices: tokio::sync::mpsc::Sender<Notice>,
 ) -> Result<Ended, Error> {
-    let policy = restart::SameDigest(options.clone());
+    let policy = SameDigest(options.clone());
     run_with(options, &policy, wishes, notices).await
 }
 
@@ -119,7 +167,7 @@ pub async fn run(
 /// As [`run`].
 pub async fn run_with(
     options: Options,
-    policy: &dyn restart::Policy,
+    policy: &dyn Policy,
     wishes: tokio::sync::mpsc::Receiver<Wish>,
     notices: tokio::sync::mpsc::Sender<Notice>,
 ) -> Result<Ended, Error> {
@@ -132,7 +180,7 @@ pub async fn run_with(
 /// As [`run`].
 pub async fn serve(
     options: Options,
-    policy: &dyn restart::Policy,
+    policy: &dyn Policy,
     wishes: tokio::sync::mpsc::Receiver<Wish>,
     notices: tokio::sync::mpsc::Sender<Notice>,
 ) -> Result<Ending, Error> {

@@ -12,7 +12,7 @@ fn each_node_verifies_the_files_of_its_own_ranks() {
         min_nodes: 3,
         steps: 80,
         arguments: vec!["--checkpoint.keep_latest_k=2".into()],
-        environment: vec![("ELASTIC_LOG", "actors::agent::storage=debug".into())],
+        environment: vec![("ELASTIC_LOG", "actors::agent::folder::storage=debug".into())],
         ..fake("verify", 3, 20)
     });
     run.finish(LIMIT);

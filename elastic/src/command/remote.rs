@@ -14,7 +14,7 @@ use actors::{
         remote::{self, Client},
         restart,
     },
-    unstable::admin::Request,
+    unstable::admin::{Request, request_remote},
 };
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use config::Config;
@@ -211,7 +211,7 @@ pub(super) struct Remote {
 
 impl Remote {
     pub(super) fn ask(&self, request: &Request) -> Result<Response, String> {
-        self.runtime.block_on(self.client.ask(request))
+        self.runtime.block_on(request_remote(&self.client, request))
     }
 
     pub(super) fn events(&self) -> Result<String, String> {
@@ -225,7 +225,9 @@ impl Remote {
         let wanted = [first.leader.as_ref(), rank_0.map(|member| &member.worker.node)];
         let nodes = first.job.live_nodes();
         let nodes = nodes.filter(|(name, _)| **name != first.node && wanted.contains(&Some(name)));
-        let ask = |address| self.runtime.block_on(self.client.at(address).ask(&Request::Status));
+        let ask = |address| {
+            self.runtime.block_on(request_remote(&self.client.at(address), &Request::Status))
+        };
         let answers = nodes.filter_map(|(_, node)| match ask(node.address) {
             Ok(Response::Status(status)) => Some(*status),
             _ => None,

@@ -14,7 +14,7 @@ use actors::{
     control_group::Outbound,
     unstable::{
         Notice,
-        agent::{self, Effect, Input},
+        agent::{self, Effect, Input, run_storage_task},
     },
 };
 use job::{
@@ -69,7 +69,7 @@ impl World {
                     matches!(task, storage::Task::CheckFiles(..) | storage::Task::Examine(..));
                 let reading = if reads { self.length(Phase::Loading) } else { 0 };
                 self.offload((node, boot), reading, move || {
-                    Done::Task(Box::new(task.execute(&*mount)))
+                    Done::Task(Box::new(run_storage_task(task, &*mount)))
                 });
             }
             Effect::BeginEra(era) => {

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use job::{Era, NodeId, Step};
 
-use super::{Context, io::Effect};
-use crate::agent::notice::Notice;
+use super::{Context, io::Effect, notice::Notice};
 
 /// What this leader has announced.
 #[derive(Debug, Default)]

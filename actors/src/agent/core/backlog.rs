@@ -11,11 +11,10 @@ use job::{
     unstable::backoff,
 };
 
-use super::{Agent, io::Effect};
+use super::{Agent, io::Effect, vitals::Leader};
 use crate::agent::{
-    Ended, Outcome,
-    command_position::{Checkpoint, Position, Scan, Scanned, due},
-    vitals::Leader,
+    ending::{Ended, Outcome},
+    folder::command_position::{Checkpoint, Position, Scan, Scanned, due},
 };
 
 /// The most checkpoints that retention keeps waiting, besides the one whose command runs.

@@ -19,14 +19,12 @@ use job::{
 
 use super::{
     io::{Effect, RaftCall},
+    notice::Notice,
     storage_errors::StorageErrors,
     writes::Writes,
 };
 use crate::{
-    agent::{
-        notice::Notice,
-        storage::{Task, Write, WriteError, WriteKind},
-    },
+    agent::folder::storage::{Task, Write, WriteError, WriteKind},
     control_group::Status,
 };
 

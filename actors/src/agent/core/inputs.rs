@@ -16,9 +16,13 @@ use job::{
 use super::{
     Agent, Identity, Leadership, announcements,
     io::{Effect, Input, RaftCall, RaftResult, Record, WorkerEvent},
+    notice::Notice,
 };
 use crate::{
-    agent::{Outcome, Wish, notice::Notice, storage::TaskResult},
+    agent::{
+        ending::{Outcome, Wish},
+        folder::storage::TaskResult,
+    },
     clock::micros,
     control_group::{Role, Status},
 };

@@ -1,13 +1,13 @@
 //! What goes into the agent core and what comes out.
 
-use std::{collections::BTreeSet, pin::Pin, sync::Arc};
+use std::{pin::Pin, sync::Arc};
 
 use job::{
     Era, Generation, NodeId, Step, StoreId, WorkerId,
     entry::Entry,
     leader::Beat,
     message::Broken,
-    reforming::{Begun, Pulse},
+    reforming::Begun,
     replicated::StateMachine,
     report::Progress,
     state::JobState,
@@ -15,14 +15,15 @@ use job::{
     voters::Change,
 };
 
-use super::Request;
+use super::{Request, notice::Notice};
 use crate::{
     agent::{
-        Ended, Wish,
-        fate::Fate,
-        notice::Notice,
-        probe::ProbeError,
-        storage::{Task, TaskResult},
+        ending::{Ended, Wish},
+        folder::{
+            fate::Fate,
+            probe::ProbeError,
+            storage::{NewEra, Task, TaskResult},
+        },
     },
     control_group::{Handle, Status},
     observer::stacks::Cause,
@@ -121,15 +122,6 @@ pub enum Effect {
     /// The last effect. `None` continues in a newer era, with the same workers: see
     /// [`Agent::inherit`](super::Agent::inherit).
     Exit(Option<Ended>),
-}
-
-/// An attempt to recover from quorum loss (LG-3).
-pub struct NewEra {
-    pub era: Era,
-    pub members: BTreeSet<NodeId>,
-    /// The attempt is void if the storage heartbeat has moved on from this.
-    pub last_pulse: Option<Pulse>,
-    pub previous: Arc<JobState>,
 }
 
 /// A line for the node's event and metrics files.

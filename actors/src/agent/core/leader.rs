@@ -23,12 +23,10 @@ use super::{
     commits::Commits,
     deadline::Deadlines,
     io::{Effect, RaftCall, RaftResult},
+    notice::Notice,
     verification::Verifications,
 };
-use crate::agent::{
-    notice::Notice,
-    storage::{LeaderResult, Task, Write},
-};
+use crate::agent::folder::storage::{LeaderResult, Task, Write};
 
 /// The longest pause between two attempts at an index.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);

@@ -10,10 +10,12 @@ mod commits;
 mod context;
 mod deadline;
 mod declared;
+pub(crate) mod duration;
 mod findings;
 mod inputs;
 pub(crate) mod io;
 mod leader;
+pub(crate) mod notice;
 mod patience;
 mod prober;
 mod quorum;
@@ -24,6 +26,7 @@ mod storage_errors;
 mod survival;
 mod timekeeper;
 mod verification;
+pub(crate) mod vitals;
 mod watchdog;
 mod workers;
 mod write_ahead;
@@ -43,23 +46,22 @@ use job::{
     unstable::JobSettings,
 };
 
-use super::{
-    Outcome,
-    vitals::{Leader, Vitals},
-};
+use crate::agent::ending::Outcome;
+pub use crate::agent::folder::storage::NewEra;
 pub use crate::compat::core::{
     AnyEffect, AnyInput, Effect, EffectExt, Input, InputExt, Record, WorkerEvent,
 };
 use crate::control_group::Status;
 use context::Context;
 pub use context::Identity;
-pub use io::{NewEra, RaftCall, RaftFuture, RaftResult};
+pub use io::{RaftCall, RaftFuture, RaftResult};
 use leader::Leadership;
 use quorum::Quorum;
 pub use requests::Request;
 use requests::Requests;
 use shutdown::Shutdown;
 use verification::Verifier;
+use vitals::{Leader, Vitals};
 use workers::Workers;
 
 /// What an agent starts with.

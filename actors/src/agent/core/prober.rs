@@ -12,7 +12,7 @@ use job::{
 };
 
 use super::{Agent, Context, io::Effect};
-use crate::agent::{probe::ProbeError, pulse};
+use crate::agent::folder::{probe::ProbeError, pulse};
 
 /// Between two probes of a bucket while all is well.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(60);

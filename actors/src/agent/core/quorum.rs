@@ -15,7 +15,10 @@ use job::{
 
 use super::{Context, io::Effect};
 use crate::{
-    agent::{Outcome, pulse::BUCKET_INTERVAL, storage::Task},
+    agent::{
+        ending::Outcome,
+        folder::{pulse::BUCKET_INTERVAL, storage::Task},
+    },
     clock::micros,
 };
 

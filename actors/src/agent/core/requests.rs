@@ -12,9 +12,10 @@ use job::{
 };
 
 use super::{Context, io::Effect};
-use crate::agent::admin::LONGEST_ANSWER;
 
 const MAX_PENDING: usize = 16;
+/// The longest that an answer may wait for the group.
+const LONGEST_ANSWER: Duration = Duration::from_secs(4);
 
 /// [`Request`] is released and cannot grow, so a readmission is a `Drain` of this incarnation, which
 /// no node ever has.

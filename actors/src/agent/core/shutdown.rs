@@ -10,7 +10,7 @@ use job::{
 
 use super::{Context, Workers, deadline::Notice, io::Effect};
 use crate::{
-    agent::{Ended, Outcome},
+    agent::ending::{Ended, Outcome},
     unstable::UNKNOWN_DEADLINE,
 };
 

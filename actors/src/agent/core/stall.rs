@@ -11,8 +11,9 @@ use job::{
     unstable::AgentMessage,
 };
 
-use super::{Agent, Context, io::Effect};
-use crate::agent::{duration::format_duration, notice::Notice, vitals::Leader};
+use super::{
+    Agent, Context, duration::format_duration, io::Effect, notice::Notice, vitals::Leader,
+};
 
 /// A longer time between two ticks means that this process was not running.
 pub const MAX_TICK: Duration = Duration::from_secs(5);

@@ -17,9 +17,11 @@ use job::{
 
 use super::{Agent, Context, NewEra, io::Effect, quorum};
 use crate::agent::{
-    Outcome,
-    fate::{Fate, STOPPED_MEANWHILE},
-    pulse::BUCKET_DELAY,
+    ending::Outcome,
+    folder::{
+        fate::{Fate, STOPPED_MEANWHILE},
+        pulse::BUCKET_DELAY,
+    },
 };
 
 /// A peer that was not heard for so many `reform` timeouts is a new contact. A link that flaps

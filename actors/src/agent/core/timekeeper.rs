@@ -18,11 +18,9 @@ use job::{
 use super::{
     Agent, Context,
     io::{Effect, Record},
+    notice::Notice,
 };
-use crate::{
-    agent::{Ended, notice::Notice},
-    control_group::Role,
-};
+use crate::{agent::ending::Ended, control_group::Role};
 
 /// Token totals that are kept. Each comes just before the report of its step.
 const RECENT_STEPS: usize = 64;

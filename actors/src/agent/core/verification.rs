@@ -16,7 +16,7 @@ use job::{
 };
 
 use super::{Context, io::Effect};
-use crate::agent::{checkpoints::Doubt, storage::Task};
+use crate::agent::folder::{checkpoints::Doubt, storage::Task};
 
 /// Checkpoints that are verified at a time, and requests that a node queues or remembers.
 const MAX_PENDING: usize = 4;

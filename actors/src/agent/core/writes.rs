@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::agent::storage::{Write, WriteKind};
+use crate::agent::folder::storage::{Write, WriteKind};
 
 #[derive(Default)]
 pub(super) struct Writes {

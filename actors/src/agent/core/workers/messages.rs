@@ -11,9 +11,11 @@ use job::{
 
 use super::{Context, Workers};
 use crate::agent::{
-    core::io::{Effect, Record},
-    notice::Notice,
-    storage::Write,
+    core::{
+        io::{Effect, Record},
+        notice::Notice,
+    },
+    folder::storage::Write,
 };
 
 /// Recovery checkpoints that may be waiting for their commit.

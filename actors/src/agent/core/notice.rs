@@ -1,0 +1,63 @@
+//! What an agent tells the program that runs it.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use job::{Step, report::Progress, state::JobState, unstable::Event};
+
+/// Something for the console, the trackers or the webhook.
+#[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "only reachable through `unstable`")]
+pub enum Notice {
+    /// This node has created the job. Others join it at `address` with `token`.
+    Founded {
+        address: SocketAddr,
+        token: String,
+        state: Arc<JobState>,
+    },
+    Joined {
+        state: Arc<JobState>,
+    },
+    /// The job has committed the admission of this process.
+    Admitted,
+    /// The job has committed a drain of this node.
+    Drained,
+    /// A step of rank 0 on this node.
+    Stepped {
+        progress: Progress,
+        state: Arc<JobState>,
+    },
+    /// A validation of rank 0 on this node.
+    Validated {
+        step: Step,
+        loss: f64,
+    },
+    /// A committed event and the state after it, and whether this node leads and is not
+    /// replaying its log.
+    Event {
+        event: Event,
+        state: Arc<JobState>,
+        leads: bool,
+    },
+    /// About twice a second, while the node is in an era.
+    Vitals(Box<super::vitals::Vitals>),
+    /// The job has stalled or resumed, and this node is to say so.
+    Stall(super::stall::Alert),
+    /// Something that no committed event shows, for the console and the webhook. `event` is its name
+    /// there.
+    Alert {
+        event: &'static str,
+        message: String,
+    },
+    /// What the leader waits for, when that changes.
+    Waiting(String),
+    /// The leader no longer waits for anything.
+    WaitEnded,
+    /// Something went wrong on this node without ending anything.
+    Warning(String),
+    /// How many bytes of a long task a worker on this node has done.
+    TaskProgress {
+        task: String,
+        done: u64,
+        total: u64,
+    },
+}

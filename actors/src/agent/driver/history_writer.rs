@@ -1,0 +1,253 @@
+//! Writes the job's record while the agent runs (OBS-1, OBS-2).
+//!
+//! Every write runs on a thread of its own, and nothing but the exit waits for one: without the
+//! files, a restarted job's history begins anew.
+
+use std::{
+    io,
+    path::PathBuf,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use dcp::Folder;
+use job::{
+    Era, Generation, Step,
+    incident::LastStep,
+    plan::Timestamp,
+    unstable::record::{Capacity, Condition, Curve},
+};
+use tokio::task::JoinHandle;
+
+use crate::{
+    agent::{
+        core::Agent,
+        folder::{
+            history::{HISTORY, LAST_STEP, Latest, stored_curve},
+            pulse, sidecar,
+        },
+    },
+    clock, observer,
+};
+
+const LAST_STEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Between two looks at whether the job's condition has changed.
+const CONDITION_INTERVAL: Duration = Duration::from_millis(200);
+/// A job without steps rewrites the file too, which tells readers since when it is silent.
+const ALIVE_INTERVAL: Duration = Duration::from_secs(60);
+const FOLLOWER_INTERVAL: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// An unchanged file is written again, so that a purge of old files spares it.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+/// How long an exit waits for the last writes.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Writes the files in the background, for one era.
+pub(super) struct HistoryWriter {
+    folder: Arc<Folder>,
+    node_folder: PathBuf,
+    shared: File<Version>,
+    local: File<Version>,
+    latest: File<(Headline, Option<LastStep>)>,
+    /// Set while this node keeps the record.
+    tenure: Option<Tenure>,
+    next_look: Duration,
+}
+
+type Version = (Era, Generation, Timestamp);
+
+/// The part of an overview that readers should see without delay.
+type Headline = (Condition, Capacity, Option<Step>);
+
+/// A time in which one node keeps the record. Its first write reads its predecessors' losses.
+#[derive(Default)]
+struct Tenure {
+    stored: Arc<OnceLock<Curve>>,
+    is_recalled: bool,
+}
+
+impl HistoryWriter {
+    pub(super) fn new(folder: Arc<Folder>, node_folder: PathBuf) -> Self {
+        Self {
+            folder,
+            node_folder,
+            shared: File::new(REFRESH_INTERVAL),
+            local: File::new(REFRESH_INTERVAL),
+            latest: File::new(ALIVE_INTERVAL),
+            tenure: None,
+            next_look: Duration::ZERO,
+        }
+    }
+
+    /// Starts the writes that are due. Never blocks.
+    pub(super) fn poll(&mut self, agent: &mut Agent) {
+        // A node that has just started may still be replaying its log.
+        if agent.member().is_none() {
+            return;
+        }
+        let job = agent.job();
+        let leads = agent.leads() && agent.has_quorum();
+        if agent.is_exiting() {
+            // The leader of an ended job loses its quorum as the others exit, and stays the writer.
+            if leads {
+                self.tenure.get_or_insert_default();
+            }
+            return;
+        }
+        let version = (job.era, job.generation(), job.incidents.until());
+        if self.local.is_due(version, if leads { Duration::ZERO } else { FOLLOWER_INTERVAL }) {
+            self.local.start(version, self.write_local(agent));
+        }
+        if leads && self.shared.is_due(version, pulse::paced(&self.folder, Duration::ZERO)) {
+            self.shared.start(version, self.write_shared(agent));
+        }
+        if agent.keeps_record() {
+            self.poll_latest(agent);
+        } else {
+            self.tenure = None;
+        }
+    }
+
+    fn poll_latest(&mut self, agent: &mut Agent) {
+        let tenure = self.tenure.get_or_insert_default();
+        if !tenure.is_recalled
+            && let Some(stored) = tenure.stored.get()
+        {
+            agent.recall_curve(stored);
+            tenure.is_recalled = true;
+        }
+        if clock::now() < self.next_look {
+            return;
+        }
+        self.next_look = clock::now() + CONDITION_INTERVAL;
+        let overview = agent.overview();
+        let headline = (overview.condition, overview.capacity, overview.checkpoint);
+        let interval = match self.latest.written {
+            Some(((written, _), _)) if written == headline => LAST_STEP_INTERVAL,
+            _ => pulse::paced(&self.folder, Duration::ZERO),
+        };
+        let version = (headline, agent.last_step());
+        if self.latest.is_due(version, interval)
+            && let Some(write) = self.write_latest(agent)
+        {
+            self.latest.start(version, write);
+        }
+    }
+
+    /// Writes the final record when the agent exits. `speaks` is that of its `Ended`.
+    pub(super) async fn close(mut self, agent: &Agent, speaks: bool) {
+        if !self.local.has_begun() {
+            return;
+        }
+        let has_ended = !agent.job().is_going();
+        let leads = agent.leads() && agent.has_quorum();
+        // The leader may have died as the job ended. If it lives, its own earlier write must not
+        // be the last.
+        let shares = if has_ended { speaks || self.tenure.is_some() } else { leads };
+        let local = self.write_local(agent);
+        let shared = shares.then(|| self.write_shared(agent));
+        let latest = if has_ended || leads { self.write_latest(agent) } else { None };
+        let all = async {
+            tokio::join!(
+                self.local.finish(Some(local)),
+                self.shared.finish(shared),
+                self.latest.finish(latest)
+            )
+        };
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, all).await;
+    }
+
+    /// `None` unless this node keeps the record.
+    fn write_latest(&self, agent: &Agent) -> Option<impl FnOnce() -> io::Result<()> + use<>> {
+        let tenure = self.tenure.as_ref()?;
+        let stored = Arc::clone(&tenure.stored);
+        let is_recalled = tenure.is_recalled;
+        let folder = Arc::clone(&self.folder);
+        let job = agent.job().spec.job;
+        let last_step = agent.last_step();
+        let overview = Some(agent.overview());
+        let mut curve = agent.curve().clone();
+        Some(move || {
+            let stored = match stored.get() {
+                Some(stored) => stored,
+                None => {
+                    let read = stored_curve(&folder, job)?;
+                    stored.get_or_init(|| read)
+                }
+            };
+            // Once the agent has them, it drops those that a rollback undoes.
+            if !is_recalled {
+                curve.merge(stored);
+            }
+            let content = (job, Latest { last_step, overview, curve });
+            sidecar::write(&folder, LAST_STEP, &serde_json::to_vec(&content)?)
+        })
+    }
+
+    fn write_local(&self, agent: &Agent) -> impl FnOnce() -> io::Result<()> + use<> {
+        let (folder, history) = (self.node_folder.clone(), agent.history());
+        move || observer::write_history(&folder, &history)
+    }
+
+    fn write_shared(&self, agent: &Agent) -> impl FnOnce() -> io::Result<()> + use<> {
+        let (folder, history) = (Arc::clone(&self.folder), agent.history());
+        move || sidecar::write(&folder, HISTORY, &serde_json::to_vec(&history)?)
+    }
+}
+
+/// A file that is overwritten, by one write at a time.
+struct File<V> {
+    /// The version and the start of the latest write.
+    written: Option<(V, Duration)>,
+    /// After this time, an unchanged version is written again.
+    refresh: Duration,
+    task: Option<JoinHandle<()>>,
+    failed: Arc<AtomicBool>,
+}
+
+impl<V: Copy + PartialEq> File<V> {
+    fn new(refresh: Duration) -> Self {
+        Self { written: None, refresh, task: None, failed: Arc::default() }
+    }
+
+    fn has_begun(&self) -> bool {
+        self.written.is_some()
+    }
+
+    fn is_due(&self, version: V, interval: Duration) -> bool {
+        let Some((written, at)) = self.written else { return true };
+        let wait = match self.failed.load(Relaxed) {
+            true => RETRY_INTERVAL,
+            false if written == version => self.refresh,
+            false => interval,
+        };
+        self.task.as_ref().is_none_or(JoinHandle::is_finished) && clock::now() >= at + wait
+    }
+
+    fn start(&mut self, version: V, write: impl FnOnce() -> io::Result<()> + Send + 'static) {
+        self.written = Some((version, clock::now()));
+        self.task = Some(self.spawn(write));
+    }
+
+    /// Waits for the write in progress, which must not overwrite the last one.
+    async fn finish(&mut self, last: Option<impl FnOnce() -> io::Result<()> + Send + 'static>) {
+        let Some(last) = last else { return };
+        if let Some(task) = self.task.take() {
+            let _ = task.await;
+        }
+        let _ = self.spawn(last).await;
+    }
+
+    fn spawn(&self, write: impl FnOnce() -> io::Result<()> + Send + 'static) -> JoinHandle<()> {
+        let failed = Arc::clone(&self.failed);
+        tokio::task::spawn_blocking(move || {
+            let result = write();
+            if let (false, Err(error)) = (failed.swap(result.is_err(), Relaxed), result) {
+                tracing::warn!(%error, "cannot write the job's history; retrying");
+            }
+        })
+    }
+}

@@ -1,0 +1,138 @@
+//! Keeps the control links to other nodes up, and turns their events into the core's inputs.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use job::{StoreId, codec};
+use tokio::sync::mpsc;
+use transport::control::{Control, LinkEvent};
+
+use crate::{
+    agent::{
+        core::{Agent, io::Input, notice::Notice},
+        options::discovery,
+    },
+    clock,
+};
+
+/// Nodes of other releases that are remembered, so that each is reported once.
+const MAX_REPORTED: usize = 1024;
+
+pub(super) struct Links {
+    linked: BTreeMap<StoreId, SocketAddr>,
+    /// Dialed while there is no link at all.
+    seeds: Vec<String>,
+    /// Addresses from the checkpoint folder, or from the node that admitted this one.
+    pub(super) hints: Vec<SocketAddr>,
+    /// When each recently dialed address may be dialed again.
+    dialed: BTreeMap<String, Duration>,
+    next_discovery: Duration,
+    other_releases: BTreeSet<SocketAddr>,
+}
+
+impl Links {
+    pub(super) fn new(seeds: Vec<String>, hints: Vec<SocketAddr>) -> Self {
+        let (linked, dialed, other_releases) = Default::default();
+        Self {
+            linked,
+            seeds,
+            hints,
+            dialed,
+            next_discovery: clock::now() + discovery::PAUSE,
+            other_releases,
+        }
+    }
+
+    pub(super) fn on_event(
+        &mut self,
+        event: LinkEvent,
+        notices: &mpsc::Sender<Notice>,
+    ) -> Option<Input> {
+        match event {
+            LinkEvent::Up { peer } => {
+                tracing::debug!(peer = %peer.node, "link up");
+                self.other_releases.remove(&peer.addr);
+                self.linked.insert(peer.store, peer.addr);
+                return Some(Input::LinkUp(peer.store, peer.node));
+            }
+            LinkEvent::Down { peer, reason } => {
+                tracing::debug!(peer = %peer.node, %reason, "link down");
+                self.linked.remove(&peer.store);
+                return Some(Input::LinkDown(peer.store));
+            }
+            LinkEvent::Reset { peer, boot } => return Some(Input::PeerDied(peer, boot)),
+            LinkEvent::Frame { from, bytes, .. } => match codec::decode(&bytes) {
+                Ok(message) => return Some(Input::Peer(from, message)),
+                Err(error) => tracing::warn!(%error, "a peer's message is malformed"),
+            },
+            LinkEvent::Refused { addr, reason } => {
+                tracing::warn!(%addr, reason, "a peer was turned away")
+            }
+            LinkEvent::OtherRelease { addr, reason } => {
+                if self.other_releases.len() == MAX_REPORTED {
+                    self.other_releases.clear();
+                }
+                if self.other_releases.insert(addr) {
+                    let line = format!("cannot connect to the node at {addr}: {reason}");
+                    let _ = notices.try_send(Notice::Warning(line));
+                }
+            }
+        }
+        None
+    }
+
+    /// Dials each missing link at most once in `pause`. Voters link to all nodes and the others
+    /// only to voters, so links do not grow quadratically. Without a quorum all nodes link.
+    pub(super) fn dial(&mut self, agent: &Agent, control: &Control, pause: Duration) {
+        let (me, now) = (agent.me(), clock::now());
+        let votes = |store: StoreId| agent.raft().voters.contains(&store.raft_id());
+        let everybody = !agent.has_quorum() || votes(me.store);
+        let nodes = agent.job().live_nodes().map(|(_, node)| node);
+        let members = nodes
+            .filter(|node| node.store != me.store && !self.linked.contains_key(&node.store))
+            .filter(|node| everybody || votes(node.store))
+            .map(|node| (node.address.to_string(), Some(node.store)));
+        let linked: BTreeSet<&SocketAddr> = self.linked.values().collect();
+        let seeds = self.seeds.iter().filter(|_| linked.is_empty()).cloned();
+        let hints =
+            self.hints.iter().filter(|hint| !linked.contains(hint)).map(SocketAddr::to_string);
+        self.dialed.retain(|_, due| now < *due);
+        for (name, store) in members.chain(seeds.chain(hints).map(|name| (name, None))) {
+            if self.dialed.contains_key(&name) {
+                continue;
+            }
+            self.dialed.insert(name.clone(), now + pause);
+            let (control, own) = (control.clone(), me.address);
+            tokio::spawn(async move {
+                for address in
+                    discovery::resolve(&name).await.into_iter().filter(|found| *found != own)
+                {
+                    match control.connect(address, store).await {
+                        Ok(_) => return,
+                        Err(error) => tracing::debug!(%address, %error, "no link"),
+                    }
+                }
+            });
+        }
+    }
+
+    /// Whether to run the discovery script now. [`Self::on_discovered`] must follow.
+    pub(super) fn begin_discovery(&mut self) -> bool {
+        let due = self.linked.is_empty() && clock::now() >= self.next_discovery;
+        if due {
+            self.next_discovery = Duration::MAX;
+        }
+        due
+    }
+
+    pub(super) fn on_discovered(&mut self, hosts: Result<Vec<String>, String>) {
+        self.next_discovery = clock::now() + discovery::PAUSE;
+        match hosts {
+            Ok(hosts) => self.seeds = hosts,
+            Err(why) => tracing::warn!(why, "no further nodes are known"),
+        }
+    }
+}

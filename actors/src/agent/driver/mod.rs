@@ -1,0 +1,9 @@
+//! The actor that drives the core, and the I/O around it. [`serve::serve`] is the entry point.
+
+pub(crate) mod command_queue;
+mod history_writer;
+mod links;
+mod node_agent;
+mod sampler;
+pub(crate) mod serve;
+pub(crate) mod storage_queue;

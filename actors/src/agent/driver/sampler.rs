@@ -1,0 +1,46 @@
+//! Samples how the job is doing, which no event says: a job that stands still has none.
+
+use std::time::Duration;
+
+use job::plan::Timestamp;
+use serde_json::json;
+
+use crate::{
+    agent::core::{Agent, vitals::Vitals},
+    clock,
+    observer::Recorder,
+};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Sampler {
+    due: Duration,
+    /// The start of the storage outage that this node has recorded.
+    outage: Option<Timestamp>,
+}
+
+impl Sampler {
+    pub(super) fn sample(&mut self, agent: &Agent) -> Option<Vitals> {
+        (clock::now() >= self.due).then(|| {
+            self.due = clock::now() + INTERVAL;
+            agent.vitals()
+        })
+    }
+
+    /// Records the start and the end of a storage outage, for the page.
+    pub(super) fn record_outage(&mut self, agent: &Agent, recorder: &mut Recorder) {
+        match (agent.storage_error(), self.outage) {
+            (Some(error), None) if agent.speaks() => {
+                self.outage = Some(error.since);
+                recorder.observed("storage_failing", error);
+            }
+            (None, Some(since)) => {
+                self.outage = None;
+                recorder
+                    .observed("storage_recovered", &json!({"since": since, "at": agent.time()}));
+            }
+            _ => {}
+        }
+    }
+}

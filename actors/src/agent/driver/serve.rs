@@ -1,0 +1,129 @@
+//! An agent's life, from era to era.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use tokio::sync::mpsc;
+
+use super::{command_queue::Client, node_agent};
+use crate::{
+    agent::{
+        core::notice::Notice,
+        ending::{Ended, Ending, Error, Outcome, Wish},
+        folder::{ledger, restart},
+        joining::{enter, policy::Policy},
+        options::Options,
+    },
+    breakpoint::Point,
+    clock,
+    observer::Place,
+};
+
+/// Runs an agent to its end. A receiver of `notices` that does not keep up misses some.
+/// `commands` runs `checkpoint.command`, and may go on after this returns.
+///
+/// # Errors
+/// When the agent could not start.
+pub async fn serve(
+    options: Options,
+    policy: &dyn Policy,
+    wishes: mpsc::Receiver<Wish>,
+    notices: mpsc::Sender<Notice>,
+    commands: Option<Client>,
+) -> Result<Ending, Error> {
+    let mut agent = node_agent::Host::new(commands);
+    let ending = serve_eras(&mut agent, options, policy, wishes, notices).await?;
+    agent.close(&ending.ended);
+    Ok(ending)
+}
+
+async fn serve_eras(
+    agent: &mut node_agent::Host,
+    options: Options,
+    policy: &dyn Policy,
+    wishes: mpsc::Receiver<Wish>,
+    notices: mpsc::Sender<Notice>,
+) -> Result<Ending, Error> {
+    Place::change(|place| place.node = Some(options.node.clone()));
+    crate::open_files::raise_limit();
+    let wishes = Arc::new(tokio::sync::Mutex::new(wishes));
+    let mut occasion = enter::Occasion::Start;
+    loop {
+        let entered = tokio::select! {
+            biased;
+            entered = enter_patiently(&options, policy, &occasion, &notices) => entered?,
+            // A node outside the job has nothing to hand over, except between two eras (STOP-2).
+            Some(_) = async {
+                if occasion.is_new_era() {
+                    tokio::time::sleep(options.timeouts.join).await;
+                }
+                wishes.lock().await.recv().await
+            } => {
+                ControlFlow::Break(Outcome::Left)
+            }
+        };
+        let entered = match entered {
+            ControlFlow::Continue(entered) => entered,
+            ControlFlow::Break(outcome) => {
+                return Ok(Ending::of_no_kind(Ended {
+                    outcome,
+                    state: None,
+                    speaks: options.founds,
+                }));
+            }
+        };
+        let (folder, boot) = (Arc::clone(&entered.checkpoints), entered.boot);
+        let served = agent.serve(options.clone(), entered, Arc::clone(&wishes), notices.clone());
+        let Some(ending) = served.await? else {
+            occasion = enter::Occasion::NewEra(folder);
+            continue;
+        };
+        // A node that was suspended may read its eviction after the others have finished.
+        if matches!(ending.ended.outcome, Outcome::Fenced(_))
+            && is_finished(Arc::clone(&folder), options.timeouts.budget).await
+        {
+            _ = notices
+                .try_send(Notice::Warning("the ledger says that the job is finished".into()));
+            return Ok(Ending::of_no_kind(Ended { outcome: Outcome::Finished, ..ending.ended }));
+        }
+        let ended = &ending.ended;
+        let Some(state) = ended.state.clone() else { return Ok(ending) };
+        let retries = matches!(ended.outcome, Outcome::Failed(..)) && policy.retries(&state);
+        if ended.speaks {
+            Point::Ending.pass();
+            let record = move || restart::record_end(&*folder, &state, boot);
+            let recorded = tokio::task::spawn_blocking(record);
+            let _ = tokio::time::timeout(options.timeouts.reform, recorded).await;
+        }
+        if !retries {
+            return Ok(ending);
+        }
+        occasion = enter::Occasion::Retry;
+    }
+}
+
+/// GRAY-1: between two eras the workers hold state, so a failing disk is waited out.
+async fn enter_patiently(
+    options: &Options,
+    policy: &dyn Policy,
+    occasion: &enter::Occasion,
+    notices: &mpsc::Sender<Notice>,
+) -> Result<ControlFlow<Outcome, enter::Entered>, Error> {
+    let until = clock::now() + options.timeouts.long_phase();
+    loop {
+        let entered = enter::enter(options, policy, occasion, notices).await;
+        let retries = occasion.is_new_era() && clock::now() < until;
+        match entered {
+            Err(error) if retries && !matches!(error, Error::Refused(_)) => {
+                _ = notices.try_send(Notice::Warning(format!("{error}; retrying")))
+            }
+            entered => return entered,
+        }
+        tokio::time::sleep(options.timeouts.reform).await;
+    }
+}
+
+/// Whether the ledger records the job's end, as far as it can be read within `limit`.
+async fn is_finished(folder: Arc<dcp::Folder>, limit: Duration) -> bool {
+    let sight = tokio::task::spawn_blocking(move || ledger::look(&folder, 0));
+    matches!(tokio::time::timeout(limit, sight).await, Ok(Ok(Ok(sight))) if sight.finished)
+}

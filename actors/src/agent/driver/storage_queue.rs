@@ -1,0 +1,162 @@
+//! Decides when the core's storage tasks start. On a file system they start at once. A bucket
+//! bills every request, limits the writes to one object, and may hold requests up for minutes.
+
+use std::{
+    collections::VecDeque,
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    thread,
+    time::Duration,
+};
+
+use dcp::Folder;
+use job::NodeId;
+
+use crate::{
+    agent::{
+        core::{Agent, io::Input},
+        folder::{
+            checkpoints::{AssemblyError, AssemblyErrorKind},
+            meeting,
+            pulse::BUCKET_INTERVAL,
+            storage::{SharedFolder, Task, TaskResult},
+        },
+    },
+    clock,
+};
+
+/// Between two reads of a bucket by a follower that holds a lease. It cannot miss a newer era: the
+/// leader would find it and stop renewing leases (LG-3).
+const FOLLOWER_INTERVAL: Duration = Duration::from_secs(60);
+/// So many reads come first at full rate, to learn whether the bucket is the leader's.
+const FIRST_READS: u32 = 3;
+/// Between two listings of the nodes' addresses, which cost ten times as much as a read.
+const PEERS_INTERVAL: Duration = Duration::from_secs(3);
+/// The leader repeats its address, because a former leader's write may have arrived late.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct StorageQueue {
+    folder: Arc<Folder>,
+    tasks: VecDeque<Task>,
+    reads: u32,
+    read_at: Duration,
+    pulsed_at: Duration,
+    /// The Raft term in which this node last wrote its address as the leader's, and when.
+    announced: (u64, Duration),
+    pruner: meeting::Pruner,
+    /// The last listing, and when it expires.
+    peers: Arc<Mutex<(Vec<SocketAddr>, Duration)>>,
+}
+
+type Work = Box<dyn FnOnce() -> Input + Send>;
+
+impl StorageQueue {
+    pub(super) fn new(folder: Arc<Folder>) -> Self {
+        let (tasks, read_at, pulsed_at, announced, peers) = Default::default();
+        Self {
+            folder,
+            tasks,
+            reads: 0,
+            read_at,
+            pulsed_at,
+            announced,
+            pruner: meeting::Pruner::new(),
+            peers,
+        }
+    }
+
+    pub(super) fn push(&mut self, task: Task) {
+        self.tasks.push_back(task);
+    }
+
+    /// The blocking work of the next task that is due.
+    pub(super) fn pop(&mut self, agent: &Agent) -> Option<Work> {
+        let now = clock::now();
+        let due = self.tasks.iter().position(|task| self.is_due(task, agent, now))?;
+        let (task, folder) = (self.tasks.remove(due)?, Arc::clone(&self.folder));
+        match task {
+            Task::Pulse(_) if agent.leads() => return Some(self.pulse(task, agent, now)),
+            Task::Look { from, .. } if folder.is_bucket() => {
+                return Some(self.look(from, agent, now));
+            }
+            _ => {}
+        }
+        Some(Box::new(move || run_storage_task(task, &*folder)))
+    }
+
+    fn is_due(&self, task: &Task, agent: &Agent, now: Duration) -> bool {
+        match task {
+            _ if !self.folder.is_bucket() => true,
+            Task::Pulse(_) => now >= self.pulsed_at + BUCKET_INTERVAL,
+            Task::Look { .. } if agent.leads() || now >= agent.lease_until() => true,
+            Task::Look { .. } => {
+                self.reads < FIRST_READS || now >= self.read_at + FOLLOWER_INTERVAL
+            }
+            _ => true,
+        }
+    }
+
+    fn pulse(&mut self, task: Task, agent: &Agent, now: Duration) -> Work {
+        self.pulsed_at = now;
+        self.pruner.poll(&self.folder, agent.job(), now);
+        let (term, at) = self.announced;
+        let announces = term != agent.raft().term || now >= at + ANNOUNCE_INTERVAL;
+        if announces {
+            self.announced = (agent.raft().term, now);
+        }
+        let (folder, address) = (Arc::clone(&self.folder), agent.me().address);
+        Box::new(move || {
+            let result = run_storage_task(task, &*folder);
+            if announces && let Err(error) = meeting::announce_leader(&folder, address) {
+                tracing::warn!(%error, "cannot record the leader's address");
+            }
+            result
+        })
+    }
+
+    /// Without `--join`, the bucket is the only source of addresses for a node without a lease.
+    fn look(&mut self, from: u64, agent: &Agent, now: Duration) -> Work {
+        let has_lease = now < agent.lease_until();
+        (self.read_at, self.reads) = (now, self.reads.saturating_add(has_lease.into()));
+        let (folder, cache) = (Arc::clone(&self.folder), Arc::clone(&self.peers));
+        if !has_lease {
+            self.list_peers(agent.me().node.clone(), now);
+        }
+        Box::new(move || {
+            let mut result = Task::Look { from, peers_of: None }.run(&*folder);
+            if !has_lease && let TaskResult::Looked { peers, .. } = &mut result {
+                peers.clone_from(&cache.lock().unwrap_or_else(PoisonError::into_inner).0);
+            }
+            Input::Storage(result)
+        })
+    }
+
+    /// Renews the listing on a thread of its own, so that no look waits for its three requests.
+    fn list_peers(&self, node: NodeId, now: Duration) {
+        let mut listing = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        if now < listing.1 {
+            return;
+        }
+        let folder = Arc::clone(&self.folder);
+        let cache = Arc::clone(&self.peers);
+        let list = move || {
+            let peers = folder.peers_of(&node);
+            *cache.lock().unwrap_or_else(PoisonError::into_inner) =
+                (peers, clock::now() + PEERS_INTERVAL);
+        };
+        if thread::Builder::new().name("list peers".into()).spawn(list).is_ok() {
+            listing.1 = Duration::MAX;
+        }
+    }
+}
+
+/// Runs a task on the checkpoint folder, and returns the core's input.
+pub fn run_storage_task(task: Task, shared: &impl SharedFolder) -> Input {
+    match task.attempt(shared) {
+        Ok(result) => Input::Storage(result),
+        Err((step, generation, AssemblyError { kind: AssemblyErrorKind::MissingShard, why })) => {
+            Input::ShardMissing(step, generation, why)
+        }
+        Err((step, generation, error)) => Input::AssemblyInterrupted(step, generation, error.why),
+    }
+}

@@ -1,0 +1,394 @@
+//! The leader's work on the checkpoint folder (LG-2). Blocking; each function
+//! can be repeated after a crash at any point.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use dcp::{
+    Folder, ShardIndex,
+    folder::{Commit, Error as FolderError, Record, stage_name},
+};
+use job::{
+    Era, Generation, Step, codec,
+    command::Command,
+    plan::Timestamp,
+    report::ShardSaved,
+    state::{CheckpointRecord, JobState},
+};
+
+use super::ledger::{Marks, append_once, append_unless, newer_era, overtaken};
+
+/// Merges the shards' indexes into the checkpoint's own, durably, and says what
+/// to propose: the checkpoint exists once that is committed. Nothing, when a newer
+/// era was begun: this one's nodes find it in the ledger and enter it (LG-3).
+///
+/// # Errors
+/// When the shards do not make a checkpoint, or the folder cannot be written.
+pub fn assemble(
+    folder: &Folder,
+    era: Era,
+    generation: Generation,
+    step: Step,
+    shards: &[ShardSaved],
+    at: Timestamp,
+) -> Result<Option<Command>, String> {
+    try_assemble(folder, era, generation, step, shards, at).map_err(|error| error.why)
+}
+
+/// Why a save was not completed.
+pub(crate) struct AssemblyError {
+    pub(crate) kind: AssemblyErrorKind,
+    pub(crate) why: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AssemblyErrorKind {
+    /// Another attempt with the same shards may succeed.
+    Interrupted,
+    /// This folder lacks a shard, which its rank may have written into another one.
+    MissingShard,
+    /// The shards do not make a checkpoint.
+    Invalid,
+}
+
+/// [`assemble`], with the kind of its error.
+pub(super) fn try_assemble(
+    folder: &Folder,
+    era: Era,
+    generation: Generation,
+    step: Step,
+    shards: &[ShardSaved],
+    at: Timestamp,
+) -> Result<Option<Command>, AssemblyError> {
+    use AssemblyErrorKind::{Interrupted, Invalid, MissingShard};
+    if newer_era(folder, era).map_err(|why| AssemblyError { kind: Interrupted, why })?.is_some() {
+        return Ok(None);
+    }
+    let stage = stage_name(era.0, generation.0, step.0);
+    let indexes: Vec<ShardIndex> = shards
+        .iter()
+        .map(|shard| codec::decode(&shard.index))
+        .collect::<Result<_, _>>()
+        .map_err(|error| AssemblyError { kind: Invalid, why: error.to_string() })?;
+    let index = dcp::write_index(&folder.stage_dir(&stage), &indexes).map_err(|error| {
+        let kind = match &error {
+            dcp::Error::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
+                Interrupted
+            }
+            dcp::Error::Io { .. } | dcp::Error::FileSize { .. } => MissingShard,
+            _ => Invalid,
+        };
+        AssemblyError { kind, why: error.to_string() }
+    })?;
+    let mut files: Vec<_> = indexes.into_iter().map(|shard| shard.file).collect();
+    files.push(index);
+    let stall_micros = shards.iter().map(|shard| shard.stall_micros).max().unwrap_or(0);
+    let files = codec::encode(&files);
+    Ok(Some(Command::CommitCheckpoint { era, generation, step, stage, files, stall_micros, at }))
+}
+
+/// A committed checkpoint as the ledger has it.
+pub(super) fn commit_of(step: Step, record: &CheckpointRecord) -> Result<Commit, String> {
+    Ok(Commit {
+        step: step.0,
+        stage: record.stage.clone(),
+        era: record.era.0,
+        generation: record.generation.0,
+        files: codec::decode(&record.files).map_err(|error| error.to_string())?,
+        micro_batches: record.micro_batches,
+    })
+}
+
+/// What the ledger says to be committed, as the state has it.
+#[must_use]
+pub fn recorded(commits: Vec<Commit>) -> BTreeMap<Step, CheckpointRecord> {
+    let record = |commit: Commit| {
+        let record = CheckpointRecord {
+            era: Era(commit.era),
+            generation: Generation(commit.generation),
+            stage: commit.stage,
+            files: codec::encode(&commit.files),
+            // A seed checkpoint has not trained on any batch, so it fixes none.
+            micro_batches: commit.micro_batches.filter(|_| commit.step > 0),
+        };
+        (Step(commit.step), record)
+    };
+    commits.into_iter().map(record).collect()
+}
+
+/// Writes a committed checkpoint's ledger record and gives it its name.
+///
+/// # Errors
+/// When a newer era was begun, or the folder cannot be read or written.
+#[deprecated(note = "use `roll_forward`, which keeps older unpublished checkpoints")]
+pub fn publish(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<PathBuf, String> {
+    let path = record_one(folder, step, record, None)?;
+    // Saves of earlier steps that somebody did not live to complete.
+    folder.recover().map_err(|error| error.to_string())?;
+    Ok(path)
+}
+
+fn record_one(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+    marks: Option<&Marks>,
+) -> Result<PathBuf, String> {
+    let commit = commit_of(step, record)?;
+    // A node that was paused may name a checkpoint that has long been deleted.
+    let staged = folder.stage_dir(&commit.stage).exists("").map_err(|error| error.to_string())?;
+    if staged || folder.holds(&commit).map_err(|error| error.to_string())? {
+        write_record(folder, record.era, &commit, marks)?;
+    }
+    folder.publish(&commit).map_err(|error| error.to_string())
+}
+
+fn write_record(
+    folder: &Folder,
+    era: Era,
+    commit: &Commit,
+    marks: Option<&Marks>,
+) -> Result<(), String> {
+    crate::breakpoint::Point::Committing.pass();
+    let same =
+        |known: &Record| matches!(known, Record::Commit(known) if known.stage == commit.stage);
+    // A caller without the job's state must not erase the marks of the other checkpoints.
+    let previous = match marks {
+        Some(_) => None,
+        None => Marks::read(folder, &folder.history().map_err(|error| error.to_string())?)?,
+    };
+    let marks = marks.or(previous.as_ref());
+    append_unless(folder, era, &Record::Commit(commit.clone()), marks, |records| {
+        Ok(records.iter().any(|(_, known)| same(known)))
+    })
+}
+
+/// Removes what was written of a save that can never be complete.
+///
+/// # Errors
+/// When the folder refuses.
+pub fn discard(
+    folder: &Folder,
+    era: Era,
+    generation: Generation,
+    step: Step,
+) -> Result<(), String> {
+    let stage = folder.stage_dir(&stage_name(era.0, generation.0, step.0));
+    stage.remove("").map_err(|error| format!("cannot remove a failed save: {error}"))
+}
+
+/// Publishes what is committed, and removes the saves that never will be.
+///
+/// # Errors
+/// As [`publish`].
+pub fn roll_forward(
+    folder: &Folder,
+    records: &BTreeMap<Step, CheckpointRecord>,
+) -> Result<(), String> {
+    record_pending(folder, records, None)?;
+    folder.recover().map(|_| ()).map_err(|error| error.to_string())
+}
+
+/// [`roll_forward`], which also records which checkpoints are recovery checkpoints.
+pub(crate) fn roll_job_forward(folder: &Folder, job: &JobState) -> Result<(), String> {
+    record_pending(folder, &job.checkpoints, Some(&Marks::of(job)))?;
+    folder.recover().map(|_| ()).map_err(|error| error.to_string())
+}
+
+/// Oldest first, because an unrecorded save behind a recorded one is removed as abandoned.
+pub(super) fn record_pending(
+    folder: &Folder,
+    records: &BTreeMap<Step, CheckpointRecord>,
+    marks: Option<&Marks>,
+) -> Result<(), String> {
+    // An old checkpoint that is gone must not keep a newer one from being published.
+    let mut published = Ok(());
+    for (step, record) in records.iter().skip(records.len() - count_pending(folder, records)?) {
+        published = record_one(folder, *step, record, marks).and(published);
+    }
+    published
+}
+
+/// The number of checkpoints that follow the last one that the ledger has.
+pub(super) fn count_pending(
+    folder: &Folder,
+    records: &BTreeMap<Step, CheckpointRecord>,
+) -> Result<usize, String> {
+    let history = folder.known_history().map_err(|error| error.to_string())?;
+    let stages = history.iter().filter_map(|(_, record)| match record {
+        Record::Commit(commit) => Some(&commit.stage),
+        _ => None,
+    });
+    let stages: BTreeSet<_> = stages.collect();
+    Ok(records.values().rev().take_while(|record| !stages.contains(&record.stage)).count())
+}
+
+/// Why a checkpoint did not pass its verification.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// It is damaged or gone.
+    Damaged(String),
+    /// The folder cannot be read now, which says nothing about the checkpoint.
+    Unread(String),
+}
+
+impl From<FolderError> for Doubt {
+    fn from(error: FolderError) -> Self {
+        let is_damage = match &error {
+            FolderError::Occupied { .. }
+            | FolderError::Vanished { .. }
+            | FolderError::StageName { .. } => true,
+            FolderError::Checkpoint(error) => error.is_damage(),
+            _ => false,
+        };
+        if is_damage { Self::Damaged(error.to_string()) } else { Self::Unread(error.to_string()) }
+    }
+}
+
+pub(super) fn ensure_published(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+    marks: Option<&Marks>,
+) -> Result<(), Doubt> {
+    let commit = commit_of(step, record).map_err(Doubt::Damaged)?;
+    if !folder.holds(&commit)? {
+        write_record(folder, record.era, &commit, marks).map_err(Doubt::Unread)?;
+        folder.publish(&commit)?;
+    }
+    Ok(())
+}
+
+/// Compares the record's files with their digests, and returns their number.
+pub(super) fn check_files(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+) -> Result<usize, String> {
+    let commit = commit_of(step, record)?;
+    folder.check_files(&commit).map(|()| commit.files.len()).map_err(|error| error.to_string())
+}
+
+/// Reads a committed checkpoint through; a damaged one is moved out of the way.
+///
+/// # Errors
+/// Says what is wrong with it, or that it could not be read.
+pub fn verify(folder: &Folder, step: Step, record: &CheckpointRecord) -> Result<(), Doubt> {
+    ensure_published(folder, step, record, None)?;
+    // What was sound once may be damaged by now.
+    folder.forget();
+    let newest = folder.newest()?;
+    if newest.checkpoint.as_ref().is_some_and(|(found, _)| *found == step.0) {
+        return Ok(());
+    }
+    let bad = newest.quarantined.into_iter().find(|bad| bad.step == step.0);
+    Err(Doubt::Damaged(match bad {
+        Some(bad) => match bad.path {
+            Some(path) => format!("{} (moved to {})", bad.reason, path.display()),
+            None => bad.reason.to_string(),
+        },
+        None => "it was quarantined earlier, or the ledger no longer lists it".into(),
+    }))
+}
+
+pub(crate) fn quarantine(
+    folder: &Folder,
+    step: Step,
+    record: &CheckpointRecord,
+) -> Result<(), Doubt> {
+    ensure_published(folder, step, record, None)?;
+    folder.quarantine(&commit_of(step, record).map_err(Doubt::Damaged)?)?;
+    Ok(())
+}
+
+/// The newest checkpoint before `step` that the folder still holds.
+pub(crate) fn predecessor(folder: &Folder, step: Step) -> Option<(Step, CheckpointRecord)> {
+    let records = folder.history().ok()?;
+    let live = dcp::folder::live(&records);
+    let mut older = live.range(..step.0).map(|(_, commit)| Commit::clone(commit));
+    let held = older.rfind(|commit| folder.holds(commit).unwrap_or(false))?;
+    recorded(vec![held]).pop_first()
+}
+
+/// Deletes all but the newest checkpoints.
+///
+/// # Errors
+/// When a newer era was begun, or the folder cannot be read or changed.
+pub fn retire(folder: &Folder, era: Era, keep_latest_k: u32) -> Result<(), String> {
+    retired(folder.retire(keep_latest_k as usize, era.0))
+}
+
+/// Deletes the checkpoints up to and including `step`.
+pub(super) fn retire_through(folder: &Folder, era: Era, step: Step) -> Result<(), String> {
+    retired(folder.retire_through(step.0, era.0))
+}
+
+/// Deletes the checkpoints that the job has retired between those that it keeps: recovery
+/// checkpoints, and those after a permanent one.
+pub(super) fn rotate(folder: &Folder, job: &JobState) -> Result<(), String> {
+    let (Some(oldest), Some((newest, saved))) =
+        (job.checkpoints.keys().next(), job.checkpoints.last_key_value())
+    else {
+        return Ok(());
+    };
+    let is_retired = |commit: &Commit| {
+        (oldest.0..newest.0).contains(&commit.step)
+            && !job.checkpoints.contains_key(&Step(commit.step))
+            // A node that was paused knows nothing of later saves.
+            && (Era(commit.era), Generation(commit.generation)) <= (saved.era, saved.generation)
+    };
+    retired(folder.retire_where(is_retired, job.era.0).map(|()| Vec::new()))
+}
+
+fn retired(result: Result<Vec<u64>, FolderError>) -> Result<(), String> {
+    match result {
+        Err(FolderError::Overtaken { era }) => Err(overtaken(era)),
+        retired => retired.map(|_| ()).map_err(|error| error.to_string()),
+    }
+}
+
+/// Records that the job is finished.
+///
+/// # Errors
+/// When a newer era was begun, or the folder cannot be written.
+pub fn finish(folder: &Folder, era: Era, step: Step) -> Result<(), String> {
+    append_once(folder, era, &Record::Finish { step: step.0 }, |known| {
+        matches!(known, Record::Finish { .. })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use dcp::folder::Genesis;
+
+    use super::*;
+
+    #[test]
+    fn ckpt_1_a_folder_that_is_not_there_now_says_nothing_about_its_checkpoints() {
+        let home = tempfile::tempdir().expect("a folder");
+        let (root, away) = (home.path().join("checkpoint"), home.path().join("away"));
+        let folder = Folder::open(&root).expect("a folder");
+        let (job, config_digest, ca_pin) = ("job".into(), "c".into(), String::new());
+        let config = serde_json::Value::Null;
+        let genesis = Genesis { job, config_digest, seed: 1, ca_pin, config };
+        folder.append(0, &Record::Genesis(genesis)).expect("the first record");
+        let record = CheckpointRecord {
+            era: Era(0),
+            generation: Generation(1),
+            stage: stage_name(0, 1, 5),
+            files: codec::encode(&Vec::<dcp::FileDigest>::new()),
+            micro_batches: None,
+        };
+        // Its file system is gone for a while: an empty folder lies there.
+        std::fs::rename(&root, &away).expect("moves");
+        std::fs::create_dir(&root).expect("a mount point");
+        let unread = verify(&folder, Step(5), &record);
+        assert!(matches!(unread, Err(Doubt::Unread(_))), "{unread:?}");
+        std::fs::remove_dir_all(&root).expect("goes");
+        std::fs::rename(&away, &root).expect("moves back");
+        let gone = verify(&folder, Step(5), &record);
+        assert!(matches!(gone, Err(Doubt::Damaged(_))), "{gone:?}");
+    }
+}

@@ -1,0 +1,97 @@
+//! Keeps the job's record in files, so that it outlasts all nodes (OBS-1, OBS-2).
+//!
+//! The leader writes it beside the ledger, where a restart and `record` find it: the incidents in
+//! one file, and what changes with each step in another. Each node also keeps a copy of the
+//! incidents in its own folder.
+
+use std::{io, path::Path};
+
+use dcp::Folder;
+use job::{
+    JobId,
+    incident::{History, LastStep},
+    plan::Timestamp,
+    state::JobState,
+    unstable::record::{Curve, Overview},
+};
+use serde::{Deserialize, Serialize};
+
+use super::sidecar;
+use crate::observer;
+
+/// The cause of the incident with which a job restarts after a crash.
+pub(crate) const LOST_ALL_NODES: &str = "lost all nodes";
+
+pub(crate) const HISTORY: &str = ".history";
+/// A file of its own, because it changes with each step and the history has up to megabytes.
+pub(crate) const LAST_STEP: &str = ".last-step";
+
+/// What the last leader has written beside the ledger.
+#[derive(Default)]
+pub(crate) struct Shared {
+    pub(crate) history: Option<History>,
+    pub(crate) latest: Option<(JobId, Latest)>,
+}
+
+/// The contents of [`LAST_STEP`], after the job's ID. Older releases wrote and read only the step.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Latest {
+    #[serde(flatten)]
+    pub(crate) last_step: Option<LastStep>,
+    pub(crate) overview: Option<Overview>,
+    pub(crate) curve: Curve,
+}
+
+impl Shared {
+    /// Blocking.
+    pub(crate) fn read(folder: &Folder) -> Self {
+        let history = sidecar::dir(folder).read(HISTORY, observer::MAX_HISTORY_BYTES).ok();
+        Self::parse(history, sidecar::read(folder, LAST_STEP))
+    }
+
+    /// Tells files that cannot be read from those that are missing or damaged. Blocking.
+    pub(super) fn try_read(folder: &Folder) -> io::Result<Self> {
+        let history = sidecar::read_large(folder, HISTORY, observer::MAX_HISTORY_BYTES)?;
+        Ok(Self::parse(history, sidecar::read_if_present(folder, LAST_STEP)?))
+    }
+
+    fn parse(history: Option<Vec<u8>>, latest: Option<Vec<u8>>) -> Self {
+        Self {
+            history: history.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+            latest: latest.and_then(|bytes| serde_json::from_slice(&bytes).ok()),
+        }
+    }
+}
+
+/// The losses that earlier leaders have recorded. A read that may work later is an error, because
+/// the next write replaces them. Blocking.
+pub(crate) fn stored_curve(folder: &Folder, job: JobId) -> io::Result<Curve> {
+    let bytes = sidecar::read_if_present(folder, LAST_STEP)?.unwrap_or_default();
+    Ok(match serde_json::from_slice::<(JobId, Latest)>(&bytes) {
+        Ok((owner, latest)) if owner == job => latest.curve,
+        _ => Curve::default(),
+    })
+}
+
+/// Makes the first state of an era continue the newest history that can be found. `known` is the
+/// job as this node last saw it. Blocking.
+pub(crate) fn inherit(
+    state: &mut JobState,
+    known: Option<&JobState>,
+    (shared, node_folder): (Shared, &Path),
+    cause: &str,
+    at: Timestamp,
+) {
+    let job = state.spec.job;
+    let copies = [shared.history, known.map(JobState::history)].into_iter().flatten();
+    let Some(mut past) = copies.filter(|past| past.job == job).max_by_key(History::version) else {
+        return;
+    };
+    let shared = shared.latest.filter(|(owner, _)| *owner == job);
+    let shared = shared.and_then(|(_, latest)| latest.last_step);
+    let own =
+        known.and_then(|known| known.incidents.last_step().max(observer::last_step(node_folder)));
+    past.incidents.observe(shared.max(own));
+    state.continue_history(past, cause, at);
+}

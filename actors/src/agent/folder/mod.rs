@@ -1,0 +1,19 @@
+//! What agents keep in the checkpoint folder: checkpoints, the ledger, and the small files beside
+//! it. Nearly everything here blocks.
+
+pub mod checkpoints;
+pub(crate) mod command_position;
+pub(crate) mod fate;
+pub(crate) mod history;
+pub mod ledger;
+pub(crate) mod meeting;
+pub(crate) mod preparing;
+pub(crate) mod probe;
+pub(crate) mod pulse;
+pub(crate) mod record;
+pub(crate) mod restart;
+pub(crate) mod settings;
+pub(crate) mod sidecar;
+#[doc(hidden)]
+pub mod storage;
+pub(crate) mod survivors;

@@ -1,0 +1,300 @@
+//! Runs the agent core's tasks on the checkpoint folder. Everything here blocks. This module is
+//! public for the simulator only.
+
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
+
+use dcp::{Folder, folder::Record};
+use job::{
+    Era, Generation, NodeId, Step,
+    command::Command,
+    plan::Timestamp,
+    reforming::Pulse,
+    report::ShardSaved,
+    state::{CheckpointRecord, JobState, Phase},
+    witness::Sight,
+};
+
+use super::{
+    checkpoints::{self, AssemblyError, AssemblyErrorKind, Doubt},
+    fate,
+    ledger::{self, Contest, Founder, Marks},
+    meeting, pulse,
+};
+
+/// The checkpoint folder, and the non-durable files that nodes keep beside its ledger.
+pub trait SharedFolder {
+    fn folder(&self) -> &Folder;
+    fn read_pulse(&self) -> Option<Pulse>;
+    fn write_pulse(&self, pulse: Pulse) -> io::Result<()>;
+    /// The addresses that the other nodes left.
+    fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr>;
+    /// Reads a small file beside the ledger.
+    fn read_sidecar(&self, name: &str) -> Option<Vec<u8>> {
+        super::sidecar::read(self.folder(), name)
+    }
+    /// Replaces such a file.
+    fn write_sidecar(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        super::sidecar::write(self.folder(), name, bytes)
+    }
+}
+
+impl SharedFolder for Folder {
+    fn folder(&self) -> &Folder {
+        self
+    }
+
+    fn read_pulse(&self) -> Option<Pulse> {
+        pulse::read(self)
+    }
+
+    fn write_pulse(&self, value: Pulse) -> io::Result<()> {
+        pulse::write(self, value)
+    }
+
+    fn peers_of(&self, node: &NodeId) -> Vec<SocketAddr> {
+        let survivor = super::survivors::read(self).and_then(|of| of.address());
+        survivor.into_iter().chain(meeting::read(self, node)).collect()
+    }
+}
+
+pub enum Task {
+    Write(Write),
+    /// Reads the storage heartbeat, and the ledger from this record on.
+    Look {
+        from: u64,
+        peers_of: Option<NodeId>,
+    },
+    Pulse(Pulse),
+    Assemble {
+        era: Era,
+        generation: Generation,
+        step: Step,
+        shards: Vec<ShardSaved>,
+        at: Timestamp,
+    },
+    EnsurePublished(Arc<JobState>, Step, CheckpointRecord),
+    /// Reads the record's files and compares their digests.
+    CheckFiles(Step, CheckpointRecord),
+    /// Reads a whole checkpoint, and quarantines it if it is damaged.
+    Examine(Step, CheckpointRecord),
+    /// Quarantines a checkpoint for this reason.
+    Quarantine(Arc<JobState>, Step, CheckpointRecord, String),
+}
+
+/// A change that an agent completes before it exits.
+pub enum Write {
+    /// Records whatever this state has committed and the ledger lacks.
+    Publish(Arc<JobState>),
+    Retire {
+        era: Era,
+        through: Step,
+        verified: Vec<Step>,
+    },
+    Discard {
+        era: Era,
+        generation: Generation,
+        step: Step,
+    },
+}
+
+/// A write makes earlier ones of its kind unnecessary.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WriteKind {
+    Publish,
+    Retire,
+    Discard(Generation, Step),
+}
+
+pub enum WriteError {
+    /// The ledger lacks the job's newest checkpoint.
+    Unrecorded(String),
+    Other(String),
+}
+
+pub enum TaskResult {
+    Written(WriteKind, Result<(), WriteError>),
+    Looked { sight: Result<Sight, String>, peers: Vec<SocketAddr> },
+    Pulsed(Result<Pulse, String>),
+    FilesChecked { intact: bool },
+    Leader(LeaderResult),
+}
+
+/// A result that only a leader needs.
+pub enum LeaderResult {
+    Assembled(Step, Generation, Result<Option<Command>, String>),
+    Published(Step, bool),
+    /// Also the checkpoint before it in the folder.
+    Examined(Step, Result<(), Doubt>, Option<(Step, CheckpointRecord)>),
+}
+
+impl Task {
+    /// Unlike [`Self::run`], it returns a save that may still succeed as an error, and keeps its
+    /// shards if only the index is missing.
+    pub(crate) fn attempt(
+        self,
+        shared: &impl SharedFolder,
+    ) -> Result<TaskResult, (Step, Generation, AssemblyError)> {
+        let Self::Assemble { era, generation, step, shards, at } = self else {
+            return Ok(self.run(shared));
+        };
+        let folder = shared.folder();
+        let result = checkpoints::try_assemble(folder, era, generation, step, &shards, at);
+        if result.as_ref().is_err_and(|error| error.kind != AssemblyErrorKind::Interrupted) {
+            let _ = checkpoints::discard(folder, era, generation, step);
+        }
+        let result = match result {
+            Err(error) if error.kind != AssemblyErrorKind::Invalid => {
+                return Err((step, generation, error));
+            }
+            result => result.map_err(|error| error.why),
+        };
+        Ok(TaskResult::Leader(LeaderResult::Assembled(step, generation, result)))
+    }
+
+    pub fn run(self, shared: &impl SharedFolder) -> TaskResult {
+        let folder = shared.folder();
+        match self {
+            Self::Write(write) => TaskResult::Written(write.kind(), write.run(folder)),
+            Self::Look { from, peers_of } => TaskResult::Looked {
+                sight: ledger::look(folder, from)
+                    .map(|sight| Sight { pulse: shared.read_pulse(), ..sight }),
+                peers: peers_of.map(|node| shared.peers_of(&node)).unwrap_or_default(),
+            },
+            Self::Pulse(pulse) => {
+                TaskResult::Pulsed(shared.write_pulse(pulse).map(|()| pulse).map_err(|error| {
+                    let root = folder.root().display();
+                    format!("cannot write to the ledger (commit log) of {root}: {error}")
+                }))
+            }
+            Self::Assemble { era, generation, step, shards, at } => {
+                let result = checkpoints::assemble(folder, era, generation, step, &shards, at);
+                if result.is_err() {
+                    let _ = checkpoints::discard(folder, era, generation, step);
+                }
+                TaskResult::Leader(LeaderResult::Assembled(step, generation, result))
+            }
+            Self::EnsurePublished(job, step, record) => {
+                // Older checkpoints go first. `Write::Publish` reports their errors.
+                let marks = Some(&Marks::of(&job));
+                let _ = checkpoints::record_pending(folder, &job.checkpoints, marks);
+                let published = checkpoints::ensure_published(folder, step, &record, marks).is_ok();
+                TaskResult::Leader(LeaderResult::Published(step, published))
+            }
+            Self::CheckFiles(step, record) => {
+                let checked = checkpoints::check_files(folder, step, &record);
+                match &checked {
+                    Ok(files) => {
+                        tracing::debug!(checkpoint = step.0, files, "verified checkpoint files")
+                    }
+                    Err(why) => tracing::warn!(
+                        checkpoint = step.0,
+                        why,
+                        "a checkpoint file failed verification"
+                    ),
+                }
+                TaskResult::FilesChecked { intact: checked.is_ok() }
+            }
+            Self::Quarantine(job, step, record, why) => {
+                let _ =
+                    checkpoints::record_pending(folder, &job.checkpoints, Some(&Marks::of(&job)));
+                TaskResult::Leader(LeaderResult::Examined(
+                    step,
+                    checkpoints::quarantine(folder, step, &record).and(Err(Doubt::Damaged(why))),
+                    checkpoints::predecessor(folder, step),
+                ))
+            }
+            Self::Examine(step, record) => TaskResult::Leader(LeaderResult::Examined(
+                step,
+                checkpoints::verify(folder, step, &record),
+                checkpoints::predecessor(folder, step),
+            )),
+        }
+    }
+}
+
+impl Write {
+    pub(crate) fn kind(&self) -> WriteKind {
+        match *self {
+            Self::Publish(_) => WriteKind::Publish,
+            Self::Retire { .. } => WriteKind::Retire,
+            Self::Discard { generation, step, .. } => WriteKind::Discard(generation, step),
+        }
+    }
+
+    fn run(self, folder: &Folder) -> Result<(), WriteError> {
+        match self {
+            Self::Publish(job) => {
+                publish(folder, &job)?;
+                checkpoints::rotate(folder, &job).map_err(WriteError::Other)
+            }
+            Self::Retire { era, through, verified } => {
+                verified.into_iter().for_each(|step| folder.mark_verified(step.0));
+                checkpoints::retire_through(folder, era, through).map_err(WriteError::Other)
+            }
+            Self::Discard { era, generation, step } => {
+                checkpoints::discard(folder, era, generation, step).map_err(WriteError::Other)
+            }
+        }
+    }
+}
+
+pub(crate) fn publish(folder: &Folder, job: &JobState) -> Result<(), WriteError> {
+    let restored = ledger::restore(folder, job).map_err(|error| error.to_string());
+    let published = restored.and_then(|()| checkpoints::roll_job_forward(folder, job));
+    if let (Err(why), Some(step)) = (&published, job.checkpoints.keys().next_back())
+        && checkpoints::count_pending(folder, &job.checkpoints) != Ok(0)
+        && !matches!(ledger::newer_era(folder, job.era), Ok(Some(_)))
+    {
+        let why = format!("cannot record the checkpoint of step {step} in the ledger: {why}");
+        return Err(WriteError::Unrecorded(why));
+    }
+    let published = published.and_then(|()| ledger::record_promotion(folder, job));
+    let finished = match &job.phase {
+        Phase::Finished(report) => checkpoints::finish(folder, job.era, report.step),
+        _ => Ok(()),
+    };
+    published.and(finished).map_err(WriteError::Other)
+}
+
+/// An attempt to recover from quorum loss (LG-3).
+pub struct NewEra {
+    pub era: Era,
+    pub members: BTreeSet<NodeId>,
+    /// The attempt is void if the storage heartbeat has moved on from this.
+    pub last_pulse: Option<Pulse>,
+    pub previous: Arc<JobState>,
+}
+
+impl NewEra {
+    /// Claims the era in the ledger, where one contender wins, and returns its first state.
+    pub fn claim(
+        &self,
+        shared: &impl SharedFolder,
+        address: SocketAddr,
+        (authority, ca_pin): (String, String),
+        at: Timestamp,
+    ) -> Result<JobState, String> {
+        let check = |records: &[(u64, Record)]| {
+            if let Some(why) = fate::replacement(shared.folder(), records, &self.previous) {
+                return Err(why);
+            }
+            let pulse = shared.read_pulse().filter(|pulse| pulse.era.0 + 1 >= self.era.0);
+            if pulse != self.last_pulse {
+                let why =
+                    "a node with a quorum has just written a heartbeat to the checkpoint folder";
+                return Err(why.into());
+            }
+            Ok(())
+        };
+        let nodes = self.members.iter().map(NodeId::to_string).collect();
+        let founder = Founder { nodes, address: address.to_string(), ca_pin };
+        match ledger::claim_era(shared.folder(), self.era, &founder, None, check)? {
+            Contest::Won { checkpoints } => {
+                let mut job = ledger::succeed(&self.previous, self.era, authority, checkpoints, at);
+                ledger::load_marks(shared.folder(), &mut job);
+                Ok(job)
+            }
+            Contest::Lost(_) => Err("another node started the new era first".into()),
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Creates a job, or a new era of one, with this node as its only member. Blocking.
+
+use std::net::SocketAddr;
+
+use dcp::{
+    Folder,
+    folder::{Commit, Error as FolderError, Genesis, Record, next_seq},
+};
+use job::{
+    Era, JobId, Step, StoreId,
+    admission::{FOUNDING, MEMBERS},
+    reforming::Reforming,
+    replicated::StateMachine,
+    state::JobState,
+};
+use transport::control::{Authority, Identity, JoinToken};
+
+use super::{
+    enter::control,
+    join::Admission,
+    policy::{Policy, Revision},
+};
+use crate::{
+    agent::{
+        ending::Error,
+        folder::{
+            checkpoints, history,
+            ledger::{self, Contest},
+            restart::{self, Found},
+            settings::Settings,
+        },
+        options::{Options, Proposal},
+    },
+    clock,
+    control_group::Founding,
+};
+
+pub(super) struct Founder<'a> {
+    pub(crate) options: &'a Options,
+    pub(super) policy: &'a dyn Policy,
+    pub(crate) folder: &'a Folder,
+    pub(crate) store: StoreId,
+    pub(crate) address: SocketAddr,
+}
+
+impl Founder<'_> {
+    /// Creates the job in a folder that has none, with the checkpoints that it may still hold.
+    /// Returns `None` if another node was faster.
+    pub(super) fn create(&self, initial: Option<Commit>) -> Result<Option<Admission>, Error> {
+        let (proposal, folder) = (&self.options.proposal, self.folder);
+        let failed = |error: FolderError| Error::Checkpoints(error.to_string());
+        let records = folder.history().map_err(failed)?;
+        if ledger::genesis(&records).is_some() {
+            return Ok(None);
+        }
+        let (job, era) = (JobId(uuid::Uuid::new_v4()), Era(folder.next_era().map_err(failed)?));
+        let authority = Authority::generate(job).map_err(control)?;
+        let state = self.state(proposal, job, era, &authority)?;
+        let revision = Revision { proposal: proposal.clone(), changes: Vec::new() };
+        let mut commits = ledger::committed(&records);
+        let step = Step(initial.as_ref().or(commits.last()).map_or(0, |commit| commit.step));
+        let fresh = restart::fresh_note(folder);
+        let settings = Settings { fresh, ..revision.settings(step, self.policy) };
+        let genesis = Record::Genesis(Genesis {
+            job: job.to_string(),
+            config_digest: settings.config_digest.clone(),
+            seed: proposal.seed,
+            ca_pin: authority.fingerprint().to_string(),
+            config: settings.config.clone(),
+        });
+        let first = next_seq(&records);
+        // It fences the nodes of whatever job was here before.
+        let reform = (era.0 > 0).then(|| self.as_recorded(&authority).record(folder, era, first));
+        for (seq, record) in (first..).zip(reform.iter().chain([&genesis])) {
+            match folder.append_with_note(seq, record, &settings) {
+                Err(FolderError::Taken { .. }) => return Ok(None),
+                appended => appended.map_err(failed)?,
+            }
+        }
+        commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
+        self.admit(state, commits, &authority).map(Some)
+    }
+
+    /// Begins the era after `found`. Returns `None` if another node was faster.
+    pub(super) fn restart(
+        &self,
+        found: &Found,
+        revision: &Revision,
+        stored: Option<&JobState>,
+    ) -> Result<Option<Admission>, Error> {
+        let Self { options, folder, .. } = *self;
+        let job = ledger::owner(folder).map_err(Error::Checkpoints)?;
+        let Some(job) = job else { return Ok(None) };
+        let era = Era(found.era.0 + 1);
+        let authority = Authority::generate(job).map_err(control)?;
+        let mut state = self.state(&revision.proposal, job, era, &authority)?;
+        if let Some(stored) = stored {
+            self.inherit_tokens(&mut state, stored);
+        }
+        let founder = self.as_recorded(&authority);
+        let initial = match found.job.checkpoint {
+            None if found.job.divergence.is_none() => {
+                (options.initial)(&revision.proposal.config, folder).map_err(Error::Refused)?
+            }
+            _ => None,
+        };
+        let step = found.job.checkpoint.unwrap_or_default();
+        let settings = revision.settings(step, self.policy);
+        let contest = ledger::reform_with(folder, era, &founder, Some(&settings));
+        let Contest::Won { checkpoints } = contest.map_err(Error::Checkpoints)? else {
+            return Ok(None);
+        };
+        let (mut commits, diverged): (Vec<_>, Vec<_>) =
+            checkpoints.into_iter().partition(|commit| found.is_usable(commit));
+        for commit in diverged {
+            let moved = folder.set_aside(&commit, &format!("diverged-{}", commit.stage));
+            moved.map_err(|error| Error::Checkpoints(error.to_string()))?;
+        }
+        commits.extend(ledger::begin(folder, initial).map_err(Error::Checkpoints)?);
+        state.checkpoints = checkpoints::recorded(commits.clone());
+        let (home, at) = (options.node_folder(), state.founded);
+        let shared = history::Shared::read(folder);
+        history::inherit(&mut state, stored, (shared, &home), history::LOST_ALL_NODES, at);
+        self.admit(state, commits, &authority).map(Some)
+    }
+
+    fn as_recorded(&self, authority: &Authority) -> ledger::Founder {
+        ledger::Founder {
+            nodes: vec![self.options.node.to_string()],
+            address: self.address.to_string(),
+            ca_pin: authority.fingerprint().to_string(),
+        }
+    }
+
+    fn state(
+        &self,
+        proposal: &Proposal,
+        job: JobId,
+        era: Era,
+        authority: &Authority,
+    ) -> Result<JobState, Error> {
+        let token = match &self.options.token {
+            Some(token) => token.clone(),
+            None => JoinToken::generate(None).map_err(control)?.to_string(),
+        };
+        let spec = proposal.spec(job, authority.to_pem(), token);
+        let mut state = JobState::found(spec, era, clock::timestamp());
+        // Nodes that were admitted after the quorum was lost know only this state. If they could
+        // not begin an era, they would go on admitting others to a group that never trains.
+        if self.folder.is_bucket() && proposal.checkpoints {
+            state.reforming = Reforming::on();
+        }
+        Ok(state)
+    }
+
+    /// Tokens stay valid, or revoked. A token that is new replaces the founding one.
+    fn inherit_tokens(&self, state: &mut JobState, stored: &JobState) {
+        let given = state.tokens.remove(FOUNDING).filter(|token| {
+            self.options.founds
+                && self.options.token.is_some()
+                && token.secret != stored.spec.join_secret
+        });
+        state.tokens.clone_from(&stored.tokens);
+        state.tokens.insert(MEMBERS.into(), ledger::members_token(stored, state.founded));
+        match given {
+            Some(token) => drop(state.tokens.insert(FOUNDING.into(), token)),
+            None => state.spec.join_secret.clone_from(&stored.spec.join_secret),
+        }
+    }
+
+    fn admit(
+        &self,
+        state: JobState,
+        commits: Vec<Commit>,
+        authority: &Authority,
+    ) -> Result<Admission, Error> {
+        let mut state = state.going_on(checkpoints::recorded(commits));
+        ledger::load_marks(self.folder, &mut state);
+        let identity = Identity::found(authority, self.options.node.clone(), self.store);
+        let (job, founder) = (state.spec.job, self.store.raft_id());
+        let founding = Founding { job, founder, state: StateMachine::snapshot(&state) };
+        Ok(Admission { identity: identity.map_err(control)?, founding, voters: Vec::new() })
+    }
+}

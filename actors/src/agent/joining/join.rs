@@ -1,0 +1,171 @@
+//! Asks the members of a job to admit this node.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use dcp::Folder;
+use job::{StoreId, codec, message::Welcome};
+use tokio::task::JoinSet;
+use transport::control::{Control, Fingerprint, Identity, JoinError, JoinToken};
+
+use super::{enter::control, knocking::Knocking};
+use crate::{
+    agent::{
+        ending::Error,
+        folder::{ledger, pulse, storage::SharedFolder, survivors},
+        options::{
+            Options,
+            discovery::{self, resolve},
+        },
+    },
+    clock,
+    control_group::Founding,
+};
+
+/// Time between two requests. They overlap, so a node that is gone delays the next one by no
+/// more than this.
+pub(super) const STAGGER: Duration = Duration::from_millis(100);
+
+/// What a node needs to start as a member.
+pub(super) struct Admission {
+    pub(super) identity: Identity,
+    pub(super) founding: Founding,
+    /// Where the voters listen.
+    pub(super) voters: Vec<SocketAddr>,
+}
+
+pub(super) struct Joiner<'a> {
+    pub(crate) options: &'a Options,
+    pub(super) endpoint: &'a Control,
+    pub(crate) folder: &'a Folder,
+    pub(super) knocking: &'a Knocking,
+    pub(super) store: StoreId,
+    pub(super) tokens: &'a [JoinToken],
+    /// It joins only the survivors of a lost quorum, and no job that is training.
+    pub(super) only_survivors: bool,
+}
+
+impl Joiner<'_> {
+    /// Asks until a member admits this node, or a node that the user listed refuses it.
+    pub(crate) async fn join(&self) -> Result<Admission, Error> {
+        let Self { options, knocking, store, .. } = *self;
+        let mut discover_at = clock::now() + discovery::PAUSE;
+        let mut listed = options.join.clone();
+        let (mut queue, mut pending) = (VecDeque::new(), BTreeSet::new());
+        let mut requests = JoinSet::new();
+        let mut refused_since = None;
+        let (first_pulse, first_call) = (pulse::read(self.folder), survivors::read(self.folder));
+        let (mut next_round, mut known_pins) = (Duration::ZERO, Vec::new());
+        let mut ticks = tokio::time::interval(STAGGER);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let answer = tokio::select! {
+                Some(answer) = requests.join_next() => Some(answer.map_err(control)?),
+                _ = ticks.tick() => None,
+            };
+            let Some((request, is_listed, sent, answer)) = answer else {
+                if clock::now() >= discover_at {
+                    self.discover(&mut listed).await;
+                    discover_at = clock::now() + discovery::PAUSE;
+                }
+                if queue.is_empty() && clock::now() >= next_round {
+                    let is_original = self.folder.is_bucket()
+                        || survivors::read(self.folder) != first_call
+                        || (!self.only_survivors && pulse::read(self.folder) != first_pulse);
+                    queue = self.round(&listed, is_original).await;
+                    known_pins = ledger::pins(self.folder);
+                    next_round = clock::now() + pulse::paced(self.folder, Duration::ZERO);
+                }
+                let mut next = std::iter::from_fn(|| queue.pop_front());
+                if let Some((request, is_listed)) = next.find(|(next, _)| pending.insert(*next)) {
+                    let (address, token) =
+                        (request.0, self.token(request.1, is_listed, &known_pins));
+                    let (endpoint, node) = (self.endpoint.clone(), options.node.clone());
+                    let (limit, sent) = (options.timeouts.join, clock::now());
+                    requests.spawn(async move {
+                        let answer = endpoint.join(address, &token, node, store, Vec::new(), limit);
+                        (request, is_listed, sent, answer.await)
+                    });
+                }
+                continue;
+            };
+            pending.remove(&request);
+            let error = match answer {
+                Ok(joined) => {
+                    let Welcome { founding, voters } =
+                        codec::decode(&joined.welcome).map_err(control)?;
+                    let founding: Founding = codec::decode(&founding).map_err(control)?;
+                    return Ok(Admission { identity: joined.identity, founding, voters });
+                }
+                Err(error) => error,
+            };
+            let is_absent = matches!(
+                error,
+                JoinError::Unreachable { .. } | JoinError::Busy { .. } | JoinError::Timeout { .. }
+            );
+            // A refusal may pass: an earlier start of this node still holds its name, or a
+            // member that has just started knows no token yet.
+            if is_listed
+                && !is_absent
+                && clock::now() >= *refused_since.get_or_insert(sent) + options.timeouts.reform
+            {
+                return Err(Error::Refused(error.to_string()));
+            }
+            if is_listed || !is_absent || listed.is_empty() && !knocking.has_answer() {
+                knocking.not_yet(error.to_string());
+            }
+        }
+    }
+
+    async fn discover(&self, listed: &mut Vec<String>) {
+        let Some(script) = self.options.discovery.clone() else { return };
+        match tokio::task::spawn_blocking(move || script.addresses()).await {
+            Ok(Ok(hosts)) => *listed = [self.options.join.clone(), hosts].concat(),
+            Ok(Err(why)) => self.knocking.not_yet(why),
+            Err(error) => self.knocking.not_yet(error.to_string()),
+        }
+    }
+
+    /// The requests of one round as (address, index of the token), and whether the user listed
+    /// the address. The checkpoint folder supplies the others: the listed nodes may have left.
+    /// On a file system that needs a node that writes to it, because a copy of a folder names the
+    /// original's nodes.
+    async fn round(
+        &self,
+        listed: &[String],
+        is_original: bool,
+    ) -> VecDeque<((SocketAddr, usize), bool)> {
+        let mut addresses = Vec::new();
+        for name in listed {
+            let found = resolve(name).await;
+            if found.is_empty() {
+                self.knocking.not_yet(format!("{name} does not resolve to an address"));
+            }
+            addresses.extend(found.into_iter().map(|address| (address, true)));
+        }
+        if is_original {
+            let latest = self.folder.peers_of(&self.options.node).into_iter().take(LATEST);
+            addresses.extend(latest.map(|address| (address, false)));
+        }
+        let mut seen = BTreeSet::from_iter(self.endpoint.local_addr());
+        seen.extend(self.options.advertise);
+        addresses.retain(|(address, _)| seen.insert(*address));
+        let with = |token| addresses.iter().map(move |&(to, listed)| ((to, token), listed));
+        (0..self.tokens.len()).flat_map(with).collect()
+    }
+
+    /// Each era has its own certificate authority. A token that pins an earlier one of this job
+    /// is good for the latest. An address from the folder must have the latest in any case: it may
+    /// belong to another job by now.
+    fn token(&self, index: usize, is_listed: bool, pins: &[Fingerprint]) -> JoinToken {
+        let token = &self.tokens[index];
+        let latest = pins.iter().skip_while(|pin| is_listed && Some(**pin) != token.pin()).last();
+        latest.map_or_else(|| token.clone(), |pin| token.pinned(*pin))
+    }
+}
+
+/// How many of the most recently started nodes are asked.
+pub(super) const LATEST: usize = 32;

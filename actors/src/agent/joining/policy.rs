@@ -1,0 +1,84 @@
+//! Decides whether, and with which settings, a node goes on with an existing job (RES-2).
+
+use job::{
+    Step,
+    state::{JobState, hex},
+};
+
+use crate::agent::{
+    folder::{restart::Previous, settings::Settings},
+    options::Proposal,
+};
+
+/// Decides what a node's settings mean for an existing job.
+pub trait Policy: Send + Sync {
+    /// The digest of this node's dataset, as its workers will report it for `config`.
+    fn dataset(&self, config: &str) -> Option<String>;
+
+    /// Whether this node asks for other settings than the job has.
+    fn differs(&self, job: &Previous) -> bool;
+
+    /// The settings with which the job continues.
+    ///
+    /// # Errors
+    /// Names the settings that cannot change.
+    fn revise(&self, job: &Previous) -> Result<Revision, String>;
+
+    /// Whether a job that has just ended like this restarts without a new command.
+    fn retries(&self, job: &JobState) -> bool;
+
+    /// Whether a job that finished before its configured last step was ended there by its trainer.
+    fn stopped_early(&self, _job: &Previous) -> bool {
+        false
+    }
+
+    /// The error of a node whose configuration has this `difference` from the job's.
+    #[doc(hidden)]
+    fn mismatch(&self, difference: String) -> String {
+        format!(
+            "the job of this folder or address has another configuration: {difference}; use the \
+             same one, another job.dump_folder, or --fresh"
+        )
+    }
+
+    /// False for a member that a launcher has restarted: it must not undo `elastic stop`.
+    #[doc(hidden)]
+    fn may_resume(&self) -> bool {
+        true
+    }
+
+    /// Refuses a node whose settings are outdated by the time that it enters the job.
+    #[doc(hidden)]
+    fn check_entry(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Names the settings of this node that a finished job has not followed.
+    fn ignored(&self, _job: &Previous) -> Option<String> {
+        None
+    }
+}
+
+/// The settings of a restarted job.
+#[derive(Clone, Debug)]
+pub struct Revision {
+    /// The job from now on.
+    pub proposal: Proposal,
+    /// One line for each change, for the user and the ledger.
+    pub changes: Vec<String>,
+}
+
+impl Revision {
+    /// The ledger's note of these settings, which apply to the steps after `step`.
+    pub(super) fn settings(&self, step: Step, policy: &dyn Policy) -> Settings {
+        let Self { proposal, changes } = self;
+        Settings {
+            step: step.0,
+            changes: changes.clone(),
+            config: serde_json::from_str(&proposal.config).unwrap_or_default(),
+            config_digest: hex(&proposal.config_digest),
+            dataset: policy.dataset(&proposal.config),
+            fresh: None,
+        }
+    }
+}
