@@ -1,4 +1,4 @@
-//! PyTorch's memory as a [`Buffer`]. Python's `_blocks` module does the arithmetic.
+//! PyTorch's memory as a [`Buffer`]. Python's `_model.blocks` module does the arithmetic.
 //!
 //! Any thread may use a block, as long as it does not hold the GIL while it waits for another.
 
@@ -46,7 +46,7 @@ pub(crate) fn set_operations(operations: Py<PyAny>) {
     *OPERATIONS.lock().unwrap_or_else(PoisonError::into_inner) = Some(operations);
 }
 
-/// Python's `_blocks` module.
+/// Python's `_model.blocks` module.
 pub(crate) struct Blocks;
 
 impl Blocks {

@@ -93,7 +93,7 @@ def test_a_curriculum_reaches_the_batches_despite_loader_workers() -> None:
 
 def test_each_experiment_has_its_own_facts() -> None:
     from elastic._hf.setup import Setup
-    from elastic._identity import differing, facts_of
+    from elastic._training.identity import differing, facts_of
 
     def facts(change: Any = bool, **arguments: Any) -> dict[str, str]:
         change(trainer := build(ours, "lora", **arguments))

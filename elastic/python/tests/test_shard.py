@@ -156,11 +156,11 @@ def test_every_way_of_copying_sharded_weights_gives_their_values(capsys: Any) ->
 
 
 def test_a_list_of_numbers_is_not_searched_for_weights() -> None:
-    from elastic import _tensors
-    from elastic._patching import patched
+    from elastic._base import tensors
+    from elastic._base.patching import patched
 
-    search = Mock(wraps=_tensors.tensors_in)
-    with patched(_tensors, tensors_in=search):
+    search = Mock(wraps=tensors.tensors_in)
+    with patched(tensors, tensors_in=search):
         assert list(search([list(range(1000)), [1.0, one := torch.ones(())]])) == [one]
     assert search.call_count == 5
 

@@ -9,7 +9,7 @@ from typing import IO, Any
 
 from _elastic import files, launch
 
-from ._patching import patched
+from ._base.patching import patched
 
 
 @dataclass(frozen=True)

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Protocol
 
 from _elastic.native import Collectives
 
-from . import _blocks
-from ._blocks import Muon, Part
-from ._data import Order
-from ._loop import Loop, Pause
-from ._replica import Replica
-from ._round_trial import RoundTrial
-from ._script import Scaling, Sizes
-from ._sharded import Change, Outline, Sharded
-from ._state import Entry
-from ._tensors import Memory
-from ._updates import Plan
+from ._base.tensors import Memory
+from ._data.batches import Order
+from ._model import blocks
+from ._model.blocks import Muon, Part
+from ._model.state import Entry
+from ._sharding.round_trial import RoundTrial
+from ._sharding.sharded import Change, Outline, Sharded
+from ._sharding.updates import Plan
+from ._training.loop import Loop, Pause
+from ._training.replica import Replica
+from ._training.script import Scaling, Sizes
 
 # A micro-batch's mean loss and its weight.
 Loss = tuple[float, int]
@@ -159,7 +159,7 @@ class LoopCalls(Protocol):
 
 if TYPE_CHECKING:
     # mypy checks each implementation here.
-    blocks: BlockCalls = _blocks
+    of_blocks: BlockCalls = blocks
     replicated: type[ReplicatedCalls] = Replica
     sharded: type[ShardedCalls] = Sharded
     loop: type[LoopCalls] = Loop

@@ -8,12 +8,12 @@ from torch import nn
 from torch.utils.data import default_collate
 
 from ._callbacks import StepInfo, ValidationInfo
-from ._data import Samples
+from ._data.batches import Samples
+from ._data.streams import Stream
 from ._job import Job
+from ._model.state import Scheduler, Stateful
 from ._run import train
-from ._script import Loss
-from ._state import Scheduler, Stateful
-from ._streams import Stream
+from ._training.script import Loss
 
 Model = TypeVar("Model", bound=nn.Module)
 

@@ -17,9 +17,9 @@ from torch.utils._pytree import tree_map_only
 
 from _elastic.imports import when_imported
 
-from ._patching import replace_function
+from ._base.patching import replace_function
+from ._base.tensors import tensors_in
 from ._process import device, setting, warn
-from ._tensors import tensors_in
 
 
 def foreign_gpus() -> set[int]:

@@ -16,16 +16,17 @@ from torch.utils.data import IterableDataset, default_collate
 from _elastic import launch
 
 from ._callbacks import Callbacks
-from ._checks import ONE_CALL, check_data, check_model, check_script
-from ._data import Batches, Collate, Samples
-from ._device_map import remove_device_map
-from ._optimizers import join_optimizers, join_schedulers
+from ._data.batches import Batches, Collate, Samples
+from ._data.streams import Stream, Streams
+from ._inspection.only_call import ONE_CALL
+from ._model.device_map import remove_device_map
+from ._model.optimizers import join_optimizers, join_schedulers
+from ._model.state import Scheduler, State, Stateful
 from ._process import set_script_seed, setting
-from ._replica import Replica
-from ._script import Accumulating, Loss, Script
-from ._sharded import shard_model
-from ._state import Scheduler, State, Stateful
-from ._streams import Stream, Streams
+from ._sharding.sharded import shard_model
+from ._training.checks import check_data, check_model, check_script
+from ._training.replica import Replica
+from ._training.script import Accumulating, Loss, Script
 
 Callback = Callable[..., object] | None
 

@@ -11,7 +11,7 @@ import torch
 
 from _elastic import launch, native
 
-from . import _flash_attention
+from ._base import flash_attention
 
 # The `seed` of `fit`, which varies a run beside `training.seed`.
 script_seed: int | None = None
@@ -81,7 +81,7 @@ def prepare_process() -> None:
     os.environ.setdefault("MKL_CBWR", "AUTO")
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     if setting("elastic.reduction", "ordered") != "fast":
-        _flash_attention.set_default()
+        flash_attention.set_default()
     if "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(1)
     if device().type == "cuda":

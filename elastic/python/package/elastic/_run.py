@@ -8,13 +8,14 @@ from functools import partial
 
 from _elastic import launch, native
 
-from ._checks import check_is_only_call, check_replica
-from ._determinism import require_determinism
 from ._gpus import warn_of_foreign_memory
-from ._identity import identity
-from ._loop import Turn
+from ._inspection.only_call import check_is_only_call
 from ._process import reseed, setting
-from ._script import Script
+from ._training.checks import check_replica
+from ._training.determinism import require_determinism
+from ._training.identity import identity
+from ._training.loop import Turn
+from ._training.script import Script
 
 
 def train(script: Script, keys: dict[str, str]) -> Generator[Turn, None, None]:

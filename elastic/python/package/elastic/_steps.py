@@ -12,14 +12,14 @@ import torch
 from torch import nn
 
 from ._callbacks import StepInfo
-from ._data import Samples, to_device
+from ._data.batches import Samples, to_device
+from ._data.streams import Stream
+from ._inspection.leaving import Iteration, Site, site_of, untraced
+from ._inspection.variables import Variables
 from ._job import Job
-from ._leaving import Iteration, Site, site_of, untraced
-from ._loop import Loop
 from ._run import train
-from ._script import Loss
-from ._streams import Stream
-from ._variables import Variables
+from ._training.loop import Loop
+from ._training.script import Loss
 
 Model = TypeVar("Model", bound=nn.Module)
 Result = TypeVar("Result")

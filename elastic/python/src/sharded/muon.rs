@@ -1,5 +1,5 @@
 //! Muon orthogonalizes while a step is prepared, as [`shards::unstable::matrices`] describes.
-//! Python's `_blocks` module does the arithmetic.
+//! Python's `_model.blocks` module does the arithmetic.
 
 use std::collections::BTreeMap;
 

@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import elastic
-from elastic._lanes import Lane
+from elastic._sharding.lanes import Lane
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import irregular

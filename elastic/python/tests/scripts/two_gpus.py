@@ -103,8 +103,8 @@ def fit(model: nn.Module, loss: Any, **options: Any) -> None:
 
 
 def a_large_model_makes_room_and_returns_only_if_it_fits() -> None:
-    from elastic._patching import patched
-    from elastic._sharded import Sharded
+    from elastic._base.patching import patched
+    from elastic._sharding.sharded import Sharded
 
     model = Scale()
     in_use: list[int] = []

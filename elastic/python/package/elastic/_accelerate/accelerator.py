@@ -13,15 +13,15 @@ from torch import Tensor
 
 from _elastic import launch
 
+from .._base.patching import patched
+from .._data.sampled import is_indexed
+from .._inspection.leaving import Iteration, site_of, untraced
+from .._inspection.processes import Processes
+from .._inspection.source import place_of
 from .._job import integer
-from .._leaving import Iteration, site_of, untraced
-from .._loop import Loop
-from .._patching import patched
 from .._process import device, warn
-from .._processes import Processes
-from .._sampled import is_indexed
-from .._sharded import MAX_PARAMETERS_WITH_OPTIMIZER
-from .._source import place_of
+from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER
+from .._training.loop import Loop
 from . import plugins
 from .checks import next_folder
 from .counts import ProcessCounts

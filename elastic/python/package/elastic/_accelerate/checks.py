@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from .._source import LOOPS, enclosing, in_scope, variables
-from .._variables import carried_variables
+from .._inspection.source import LOOPS, enclosing, in_scope, variables
+from .._inspection.variables import carried_variables
 
 
 def settings_of(optimizer: Any) -> list[dict[str, Any]]:

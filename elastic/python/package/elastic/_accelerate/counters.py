@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from .._base.tensors import survey
 from .._process import device
-from .._tensors import survey
 
 NUMBERS = {int, float, np.int64, np.float32, np.float64}
 # The items of a variable that are searched for tensors.

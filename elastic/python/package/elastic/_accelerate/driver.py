@@ -17,19 +17,19 @@ import torch
 
 from _elastic import launch
 
-from .. import _presence
-from .._coroutine import Coroutine
-from .._identity import sketch
-from .._leaving import consumer
-from .._loop import Turn
-from .._patching import patched
+from .._base import presence
+from .._base.coroutine import Coroutine
+from .._base.patching import patched
+from .._data.sampled import sampler_of
+from .._inspection.leaving import consumer
+from .._inspection.variables import Variables
 from .._process import device, warn
 from .._run import train
-from .._sampled import sampler_of
-from .._scaler import Scaler
-from .._script import Accumulating, Backward, Committed, Scaling
-from .._sharded import Sharded
-from .._variables import Variables
+from .._sharding.sharded import Sharded
+from .._training.identity import sketch
+from .._training.loop import Turn
+from .._training.scaler import Scaler
+from .._training.script import Accumulating, Backward, Committed, Scaling
 from . import setup
 from .iterations import GUARD, Iterations
 from .loaders import Loader, OtherLoader
@@ -204,7 +204,7 @@ class Driver(Accumulating):
         self.message = self.trainer.resume(answer)
         if not isinstance(self.message, Turn):
             return
-        _presence.announce()
+        presence.announce()
         self.is_checked = False
         self.iterations.forget_step()
         self.owes_body = self.message.is_due and self.loop.info.step > 0

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from .._data import to_device
-from .._loop import Turn
-from .._passes import Interrupted
-from .._patching import patched
+from .._base.patching import patched
+from .._data.batches import to_device
+from .._inspection.source import place_of
 from .._process import device, reseed
-from .._source import place_of
+from .._sharding.passes import Interrupted
+from .._training.loop import Turn
 from . import checks
 from .loaders import Loader
 from .parts import Optimizer

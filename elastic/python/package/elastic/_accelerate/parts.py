@@ -11,10 +11,10 @@ from accelerate.scheduler import AcceleratedScheduler
 from accelerate.state import GradientState
 from torch import Tensor, nn
 
-from .._absent import storage_id
-from .._leaving import untraced
-from .._state import State, uncompiled
-from .._tensors import digest, sample
+from .._base.tensors import digest, sample
+from .._inspection.leaving import untraced
+from .._model.absent import storage_id
+from .._model.state import State, uncompiled
 
 if TYPE_CHECKING:
     from .iterations import Iterations

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .._data import rng_state, set_rng_state
+from .._data.batches import rng_state, set_rng_state
 from .._process import device
-from .._script import Backward
+from .._training.script import Backward
 
 
 class Phase(Enum):

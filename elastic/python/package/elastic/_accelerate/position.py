@@ -4,7 +4,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
-from .._wire import decode, encode
+from .._base.wire import decode, encode
 from .counters import NUMBERS, Counters, Key
 from .loaders import Padded
 

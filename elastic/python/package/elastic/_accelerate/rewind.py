@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from .._absent import storage_id, unguarded
-from .._isolation import restore
-from .._script import Script
-from .._sharded import Sharded
-from .._source import is_library, place_of
-from .._state import LOOP, Snapshot, Stateful, map_leaves
-from .._tensors import NUMBERS, sample, tensors_in
+from .._base.tensors import NUMBERS, sample, tensors_in
+from .._inspection.source import is_library, place_of
+from .._model.absent import storage_id, unguarded
+from .._model.isolation import restore
+from .._model.state import LOOP, Snapshot, Stateful, map_leaves
+from .._sharding.sharded import Sharded
+from .._training.script import Script
 from .checks import settings_of
 from .parts import POSITION, SMALL_STATE, Companion
 

@@ -9,13 +9,13 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from _elastic import launch
 
-from .._identity import schedule_of
+from .._base.tensors import tensors_in
+from .._data.sampled import STOCK_ORDER, sampler_of
 from .._job import Job, overridden
+from .._model.state import OPTIONAL
 from .._process import device, manual_seed, warn
-from .._sampled import STOCK_ORDER, sampler_of
-from .._script import Script
-from .._state import OPTIONAL
-from .._tensors import tensors_in
+from .._training.identity import schedule_of
+from .._training.script import Script
 from . import checks
 from .loaders import Loader, Padded
 from .parts import Companion, Schedule

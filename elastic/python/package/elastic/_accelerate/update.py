@@ -12,12 +12,12 @@ from torch.utils._pytree import tree_map_only
 
 from _elastic import native
 
-from .._absent import METADATA, VALUE_ATTRIBUTES, unguarded
+from .._model.absent import METADATA, VALUE_ATTRIBUTES, unguarded
 from .._process import device, reseed
-from .._replica import Replica
-from .._script import Committed, Script
-from .._sharded import Sharded
-from .._updates import is_muon
+from .._sharding.sharded import Sharded
+from .._sharding.updates import is_muon
+from .._training.replica import Replica
+from .._training.script import Committed, Script
 from .checks import parameters_of, settings_of
 from .phases import Generators
 

@@ -8,7 +8,7 @@ from typing import Any
 import transformers
 from transformers import TrainerCallback, TrainingArguments
 
-from .._source import names_in, names_of, names_used, own_methods, package
+from .._inspection.source import names_in, names_of, names_used, own_methods, package
 
 # Of transformers. The tests run both.
 OLDEST, NEWEST = (4, 51), (5, 27)

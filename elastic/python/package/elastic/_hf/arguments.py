@@ -17,8 +17,8 @@ import torch
 from _elastic import launch
 from _elastic.imports import when_imported
 
+from .._base.patching import patched
 from .._gpus import foreign_gpus, redirect
-from .._patching import patched
 
 # The attribute of the arguments that has the request, as plain data because they get pickled.
 REQUEST = "_elastic_request"
@@ -57,7 +57,7 @@ def wrap_state(module: ModuleType) -> None:
         is_first = not kind._shared_state
         stock(state, *args, **kwargs)
         if is_first:
-            from .._processes import mark_if_late
+            from .._inspection.processes import mark_if_late
 
             mark_if_late()
 

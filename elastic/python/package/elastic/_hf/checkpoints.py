@@ -13,9 +13,9 @@ from transformers import PreTrainedModel
 
 from _elastic import launch
 
-from .._patching import patched
+from .._base.patching import patched
+from .._model.units import Weight
 from .._process import warn
-from .._units import Weight
 
 if TYPE_CHECKING:
     from .setup import Setup

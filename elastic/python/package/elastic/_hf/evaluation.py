@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from transformers.trainer_pt_utils import find_batch_size
 
-from .._data import fetch, to_device
-from .._loop import Pause
-from .._patching import patched
+from .._base.patching import patched
+from .._data.batches import fetch, to_device
+from .._data.sampled import is_indexed, list_batches
 from .._process import device
-from .._sampled import is_indexed, list_batches
+from .._training.loop import Pause
 from .step import add_trl_metrics, trl_metrics
 
 if TYPE_CHECKING:

@@ -11,14 +11,14 @@ from typing import Any
 from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState
 
-from .._attributes import SCALARS
-from .._checks import listing
+from .._base.tensors import survey
+from .._base.wire import decode, encode
+from .._inspection.source import LIBRARIES, names_in, names_of, package
+from .._inspection.variables import own_tensors, summarize
+from .._model.attributes import SCALARS
 from .._process import warn
-from .._script import Script
-from .._source import LIBRARIES, names_in, names_of, package
-from .._tensors import survey
-from .._variables import own_tensors, summarize
-from .._wire import decode, encode
+from .._training.checks import listing
+from .._training.script import Script
 from . import allowed
 
 # Of one attribute. It is encoded at each step.

@@ -9,9 +9,9 @@ import torch
 from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
+from .._base.wire import decode, encode
+from .._data.sampled import Sampled
 from .._process import warn
-from .._sampled import Sampled
-from .._wire import decode, encode
 from .owners import Owners
 from .step import TrainingStep
 

@@ -14,14 +14,14 @@ from transformers import TrainingArguments
 
 from _elastic import launch, native
 
-from .._identity import dropout_rates, schedule_of
+from .._base.patching import patched
+from .._data.sampled import STOCK_ORDER, Sampled, is_indexed, sampler_of
+from .._data.streams import Stream
 from .._job import Job, overridden
-from .._optimizers import members
-from .._patching import patched
+from .._model.optimizers import members
 from .._process import derive_seed, device, setting, warn
-from .._sampled import STOCK_ORDER, Sampled, is_indexed, sampler_of
-from .._sharded import MAX_PARAMETERS_WITH_OPTIMIZER, ROUND_KEY, find_units
-from .._streams import Stream
+from .._sharding.sharded import MAX_PARAMETERS_WITH_OPTIMIZER, ROUND_KEY, find_units
+from .._training.identity import dropout_rates, schedule_of
 from . import allowed
 from .arguments import Request
 from .checkpoints import find_origin

@@ -10,15 +10,15 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from .._isolation import restore
-from .._passes import graph_of
-from .._patching import patched
+from .._base.patching import patched
+from .._inspection.processes import Processes
+from .._inspection.snapshot import Snapshot
+from .._inspection.source import LIBRARIES, names_of, own_methods, package
+from .._model.isolation import restore
 from .._process import device
-from .._processes import Processes
-from .._scaler import Scaler
-from .._script import Accumulating, Backward, Restart, Scaling
-from .._snapshot import Snapshot
-from .._source import LIBRARIES, names_of, own_methods, package
+from .._sharding.passes import graph_of
+from .._training.scaler import Scaler
+from .._training.script import Accumulating, Backward, Restart, Scaling
 from . import allowed
 from .owners import InSteps
 

@@ -10,13 +10,13 @@ import torch
 import transformers
 from torch import nn
 
-from .._device_map import STRATEGIES, remove_device_map
-from .._patching import patched
+from .._base.patching import patched
+from .._inspection.processes import Processes
+from .._inspection.source import names_in
+from .._inspection.wrapped import as_wrappers
+from .._model.device_map import STRATEGIES, remove_device_map
 from .._process import device, warn
-from .._processes import Processes
-from .._source import names_in
-from .._trained import move_whole
-from .._wrapped import as_wrappers
+from .._sharding.trained import move_whole
 from . import allowed, checkpoints, evaluation
 from .arguments import take_request
 from .older import Older

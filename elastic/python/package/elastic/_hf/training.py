@@ -6,19 +6,19 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
-from .. import _presence
-from .._attributes import SCALARS
+from .._base import presence
+from .._base.patching import patched
+from .._base.wire import decode
 from .._callbacks import stop
-from .._data import Batches
-from .._isolation import restore
-from .._loop import Abandoned, Turn
-from .._patching import patched
+from .._data.batches import Batches
+from .._data.sampled import Sampled
+from .._data.streams import Streams
+from .._inspection.source import names_of
+from .._model.attributes import SCALARS
+from .._model.isolation import restore
 from .._process import reseed, warn
 from .._run import train
-from .._sampled import Sampled
-from .._source import names_of
-from .._streams import Streams
-from .._wire import decode
+from .._training.loop import Abandoned, Turn
 from . import allowed, checkpoints
 from .progress import encode_logs
 from .setup import Setup
@@ -78,7 +78,7 @@ class Training:
         self.set_rank(0)
 
     def body(self, turn: Turn) -> None:
-        _presence.announce()
+        presence.announce()
         self.progress.trim_history()
         self.logged = len(self.trainer.state.log_history)
         if turn.is_due and self.loop.info.step == 0:

@@ -1,0 +1,1 @@
+"""Micro-batches of datasets, data loaders and streams. Start with `batches`."""

@@ -1,0 +1,119 @@
+"""Micro-batches in the order of the script's own data loader."""
+
+from array import array
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from .._process import derive_seed, reseed
+from .batches import Batches, Order, loading
+
+# Their order follows from the epoch alone, so it is the stock loop's.
+STOCK_ORDER = ("SeedableRandomSampler", "SequentialSampler")
+
+
+def is_indexed(loader: Any) -> bool:
+    """Whether any rank can make any of its batches, from indices."""
+    plain = getattr(loader, "base_dataloader", loader)
+    return (
+        getattr(type(plain), "__iter__", None) is DataLoader.__iter__
+        and not isinstance(loader.dataset, IterableDataset)
+        and loader.batch_sampler is not None
+    )
+
+
+def sampler_of(loader: Any) -> Any:
+    return getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
+
+
+@loading()
+def list_batches(loader: Any, *purpose: object) -> tuple["array[int]", "array[int]"]:
+    """All indices, and where each batch starts, followed by their count."""
+    reseed("sampler", *purpose)
+    if isinstance(generator := getattr(sampler_of(loader), "generator", None), torch.Generator):
+        generator.manual_seed(derive_seed("sampler", *purpose))
+    indices, starts = array("q"), array("q", [0])
+    for batch in loader.batch_sampler:
+        indices.extend(iter(batch))
+        starts.append(len(indices))
+    return indices, starts
+
+
+class Sampled(Batches):
+    def __init__(self, loader: Any, size: int, micro_batches: int, batches: int) -> None:
+        """An epoch has the loader's first `batches`."""
+        self.loader, self.micro_batches, self.batches = loader, micro_batches, batches
+        self.steps = -(-batches // micro_batches)
+        super().__init__(
+            loader.dataset, loader.collate_fn, size, loader.num_workers, True, self.steps
+        )
+        # Global batches that the job has not counted: those before it, and of epochs cut short.
+        self.skipped = 0
+        self.epoch: int | None = None
+        # The micro-batches of the current epoch.
+        self.given = batches
+        # Loader workers read it too.
+        self.shared_epoch = torch.zeros((), dtype=torch.int64, device="cpu").share_memory_()  # type: ignore[no-untyped-call]
+        self.epoch_of_worker: int | None = None
+
+    def order(self) -> Order:
+        return super().order()._replace(has_sampler=True)
+
+    @loading()
+    def set_epoch(self, epoch: int) -> None:
+        if epoch == self.epoch:
+            return
+        if hasattr(self.loader, "set_epoch"):
+            self.loader.set_epoch(epoch)
+        self.indices, self.starts = self.list_epoch(epoch)
+        # A sampler's `len()` may be an estimate. The stock trainer drops the batches beyond it.
+        self.given = min(len(self.starts) - 1, self.batches)
+        if not self.given:
+            name = type(sampler_of(self.loader)).__name__
+            raise ValueError(f"{name} gives no batch in epoch {epoch}")
+        self.epoch = epoch
+        self.shared_epoch.fill_(epoch)
+
+    def list_epoch(self, epoch: int) -> tuple["array[int]", "array[int]"]:
+        return list_batches(self.loader, epoch)
+
+    def position(self, batches: int) -> tuple[int, int]:
+        """The epoch after so many global batches, and its steps so far."""
+        return divmod(batches + self.skipped, self.steps)
+
+    def remaining(self, batches: int) -> int:
+        """The micro-batches that the current epoch has left after so many global batches."""
+        epoch, done = self.position(batches)
+        return max(0, self.given - done * self.micro_batches) if epoch == self.epoch else 0
+
+    def end_epoch(self, batches: int) -> None:
+        """Skips what is left of the current epoch after so many global batches."""
+        epoch, done = self.position(batches)
+        self.skipped += self.steps - done if epoch == self.epoch else 0
+
+    def check(self) -> None:
+        self.set_epoch(0)
+        first, self.epoch = self.indices, None
+        self.set_epoch(0)
+        if first != self.indices:
+            raise ValueError(
+                f"{type(sampler_of(self.loader)).__name__} gives two orders for one epoch, so "
+                "ranks would disagree: use the global generator, or seed its own in set_epoch"
+            )
+
+    def sample(self, batch: int, later: int, index: int) -> list[int]:
+        """Nothing of the next epoch is loaded ahead, because a callback may change it."""
+        epoch, step = divmod(batch + self.skipped, self.steps)
+        self.set_epoch(epoch)
+        at = (step + later) * self.micro_batches + index
+        return (
+            self.indices[self.starts[at] : self.starts[at + 1]].tolist() if at < self.given else []
+        )
+
+    @loading()
+    def load(self, step: int, index: int, samples: tuple[int, ...]) -> tuple[Any, Any]:
+        if self.epoch_of_worker != int(self.shared_epoch) and hasattr(self.loader, "set_epoch"):
+            self.epoch_of_worker = int(self.shared_epoch)
+            self.loader.set_epoch(self.epoch_of_worker)
+        return super().load(step, index, samples)

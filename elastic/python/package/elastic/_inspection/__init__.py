@@ -1,0 +1,1 @@
+"""Code that inspects the script's frames, source and objects. Start with `source`."""

@@ -1,0 +1,93 @@
+"""Undoes what a forward pass does to a model, so that micro-batches do not affect each other."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from operator import is_
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from .._base.patching import patched
+
+HOOKS = (
+    "_forward_hooks",
+    "_forward_hooks_with_kwargs",
+    "_forward_hooks_always_called",
+    "_forward_pre_hooks",
+    "_forward_pre_hooks_with_kwargs",
+)
+
+
+def restore(tables: list[dict[Any, Any]], saved: list[dict[Any, Any]]) -> bool:
+    """Returns whether any had changed."""
+    changed = False
+    for now, before in zip(tables, saved, strict=True):
+        if len(now) != len(before) or not all(map(is_, now.values(), before.values())):
+            now.clear()
+            now.update(before)
+            changed = True
+    return changed
+
+
+class Isolation:
+    def __init__(self, *models: nn.Module) -> None:
+        modules = [module for model in models for module in model.modules()]
+        self.modules = modules
+        self.namespaces: list[dict[str, Any]] = [vars(module) for module in modules]
+        self.namespaces += [module._buffers for module in modules]
+        self.hooks = [getattr(module, name) for module in modules for name in HOOKS]
+        persistent = {
+            id(buffer): (module, name)
+            for module in modules
+            for name, buffer in module.named_buffers(recurse=False)
+            if name not in module._non_persistent_buffers_set
+        }
+        self.owners = list(persistent.values())
+        # Returns to the start of the innermost `restoring`.
+        self.rewind: Callable[[], None] = lambda: None
+        # Exempts the changes of attributes and hooks so far from it.
+        self.keep_attributes: Callable[[], None] = lambda: None
+
+    def buffers(self) -> list[Tensor]:
+        return [getattr(module, name).data for module, name in self.owners]
+
+    @contextmanager
+    def restoring(self, keeps_hooks: bool = False) -> Iterator[list[Tensor]]:
+        """Restores attributes and buffers on exit. Yields the buffers' values on entry."""
+        saved = [namespace.copy() for namespace in self.namespaces]
+        hooks = [dict(table) for table in self.hooks]
+        values = [buffer.clone() for buffer in self.buffers()]
+
+        def rewind() -> None:
+            # transformers installs hooks in a forward pass, unless an attribute says that it has.
+            if restore(self.namespaces, saved) and not keeps_hooks:
+                restore(self.hooks, hooks)
+            for buffer, value in zip(self.buffers(), values, strict=True):
+                buffer.copy_(value)
+
+        def keep_attributes() -> None:
+            saved[:] = [namespace.copy() for namespace in self.namespaces]
+            hooks[:] = [dict(table) for table in self.hooks]
+
+        try:
+            with patched(self, rewind=rewind, keep_attributes=keep_attributes):
+                yield values
+        finally:
+            rewind()
+
+    def changes(self, before: list[Tensor], micro_batch: int) -> Iterator[Tensor | None]:
+        """Integer buffers follow the first micro-batch alone."""
+        for new, old in zip(self.buffers(), before, strict=True):
+            if new.is_floating_point():
+                # A mask may hold infinities.
+                yield torch.where(new == old, 0.0, new.float() - old.float())
+            else:
+                yield new.long() - old.long() if micro_batch == 0 and not new.is_complex() else None
+
+    def apply(self, changes: list[Tensor], micro_batches: int) -> None:
+        for buffer, change in zip(self.buffers(), changes, strict=True):
+            if buffer.is_floating_point():
+                buffer += change / micro_batches
+            else:
+                buffer.copy_(buffer + change.long())

@@ -1,0 +1,241 @@
+"""The training state as named tensors and a skeleton that holds everything else."""
+
+import copy
+import io
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from .._base.tensors import Memory, digest, memory_of
+from .._process import warn
+
+# The part of a script with its own loop. A job may gain or lose it.
+LOOP = "train_state.loop"
+# The prefix of other parts that it may gain or lose.
+OPTIONAL = "train_state.optional."
+
+
+class Stateful(Protocol):
+    def state_dict(self) -> Mapping[str, Any]: ...
+    def load_state_dict(self, state_dict: Any, /) -> object: ...
+
+
+class Scheduler(Stateful, Protocol):
+    def step(self) -> object: ...
+
+
+class Entry(NamedTuple):
+    name: str
+    dtype: str
+    shape: list[int]
+    nbytes: int
+    in_model: bool
+
+
+class Snapshot(NamedTuple):
+    """The state apart from the model. Its tensors are not copied."""
+
+    trees: dict[str, Any]
+    groups: list[dict[str, Any]]
+    versions: list[tuple[str, Tensor, int]]
+
+
+def uncompiled(name: str) -> str:
+    return name.replace("_orig_mod.", "")
+
+
+def is_quantized(model: nn.Module) -> bool:
+    return any(hasattr(parameter, "quant_state") for parameter in model.parameters())
+
+
+def map_leaves(value: Any, name: str, convert: Callable[[str, Any], Any]) -> Any:
+    if isinstance(value, dict):
+        # Keeps the type, and the version numbers that a module's state dict has as an attribute.
+        result = copy.copy(value)
+        for key, item in value.items():
+            result[key] = map_leaves(item, f"{name}.{key}" if name else key, convert)
+        return result
+    if type(value) in (list, tuple):
+        return type(value)(map_leaves(item, f"{name}.{i}", convert) for i, item in enumerate(value))
+    return convert(uncompiled(name), value)
+
+
+class State:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        scheduler: Scheduler | None,
+        extra: Mapping[str, Stateful],
+        streams: Stateful | None,
+        other_norms: Sequence[nn.Module] = (),
+    ) -> None:
+        self.optimizer, self.scheduler = optimizer, scheduler
+        # Layers outside the model whose running statistics a micro-batch may change.
+        self.other_norms = other_norms
+        # By key prefix. The model's tensors are at the top level.
+        self.parts: dict[str, Stateful] = {"": model, "optimizer": optimizer}
+        self.parts |= {"lr_scheduler": scheduler} if scheduler else {}
+        self.parts |= {f"train_state.user.{name}": part for name, part in extra.items()}
+        self.parts |= {} if streams is None else {"train_state.data": streams}
+        self.parameters = [p for group in optimizer.param_groups for p in group["params"]]
+        names = {p: uncompiled(name) for name, p in model.named_parameters()}
+        self.names = [names[p] for p in self.parameters]
+        groups = optimizer.state_dict()["param_groups"]
+        self.hyperparameters = copy.deepcopy((groups, scheduler.state_dict() if scheduler else {}))
+        self.fingerprint = digest((optimizer, scheduler, self.hyperparameters))[:8]
+        # Steps that the schedule had taken before this job began.
+        self.first_step = 0
+        self.tensors: dict[str, Tensor] = {}
+        self.loading: dict[str, Any] | None = None
+        # While loading, the tensors that are filled through a contiguous copy.
+        self.opened: list[tuple[Tensor, Tensor]] = []
+        # While a loop body runs, the state from before it. A restart runs that body again.
+        self.pinned: Snapshot | None = None
+        # Whether the next body may change tensors of `extra` with so many bytes, and then pause.
+        self.needs_copies: Callable[[int], bool] | None = None
+
+    def snapshot(self, copies: bool = False) -> Snapshot:
+        versions = [
+            (name, p, p._version) for name, p in zip(self.names, self.parameters, strict=True)
+        ]
+
+        def note(name: str, value: Any) -> Any:
+            if isinstance(value, Tensor) and copies:
+                return value.detach().clone()
+            if isinstance(value, Tensor) and not value.is_inference():
+                versions.append((name, value, value._version))
+            return value
+
+        others = {key: part for key, part in self.parts.items() if key not in ("", "optimizer")}
+        trees = {key: map_leaves(part.state_dict(), key, note) for key, part in others.items()}
+        groups = [
+            copy.deepcopy({key: value for key, value in group.items() if key != "params"})
+            for group in self.optimizer.param_groups
+        ]
+        return Snapshot(trees, groups, versions)
+
+    def pin(self) -> None:
+        self.pinned = self.snapshot()
+        if self.needs_copies:
+            size = sum(tensor.nbytes for _, tensor, _ in self.pinned.versions[len(self.names) :])
+            if size and self.needs_copies(size):
+                self.pinned = self.snapshot(copies=True)
+
+    def restore(self, snapshot: Snapshot) -> None:
+        for key, tree in snapshot.trees.items():
+            self.parts[key].load_state_dict(tree)
+        for group, saved in zip(self.optimizer.param_groups, snapshot.groups, strict=True):
+            group.update(saved)
+
+    def warn_if_changed(self) -> None:
+        for name, tensor, version in self.pinned.versions if self.pinned else ():
+            if tensor._version != version:
+                return warn(
+                    f"this checkpoint interrupts a loop body that has changed {name}, and a "
+                    "restart from it repeats that change: make it in after_update"
+                )
+
+    def collect(self) -> dict[str, Any]:
+        pinned = self.pinned.trees if self.pinned else {}
+        trees: Any = {key: pinned.get(key) or part.state_dict() for key, part in self.parts.items()}
+        if self.pinned:
+            groups = zip(trees["optimizer"]["param_groups"], self.pinned.groups, strict=False)
+            trees["optimizer"]["param_groups"] = [now | before for now, before in groups]
+        by_index = trees["optimizer"]["state"]
+        trees["optimizer"]["state"] = {self.names[i]: state for i, state in by_index.items()}
+        self.tensors = {}
+        specs: dict[str, Any] = {}
+
+        def extract(name: str, value: Any) -> Any:
+            if not isinstance(value, Tensor):
+                return value.item() if isinstance(value, np.generic) else value
+            if name in specs or type(value.data) is not Tensor or value.layout != torch.strided:
+                raise TypeError(f"{name}: state must be plain dense tensors with distinct names")
+            self.tensors[name] = value.data
+            strides = None if value.is_contiguous() else torch.empty_like(value).stride()
+            specs[name] = (value.dtype, list(value.shape), strides, value.is_cpu, prefix == "")
+            return None
+
+        for prefix in trees:
+            trees[prefix] = map_leaves(trees[prefix], prefix, extract)
+        return {"trees": trees, "specs": specs, "fingerprint": self.fingerprint}
+
+    def entries(self, skeleton: dict[str, Any]) -> list[Entry]:
+        return [
+            Entry(name, str(dtype).removeprefix("torch."), shape, self.tensors[name].nbytes, own)
+            for name, (dtype, shape, _, _, own) in sorted(skeleton["specs"].items())
+        ]
+
+    def export(self) -> tuple[bytes, list[Entry]]:
+        self.loading, self.opened = None, []
+        skeleton, file = self.collect(), io.BytesIO()
+        torch.save(skeleton, file)
+        return file.getvalue(), self.entries(skeleton)
+
+    def begin_load(self, saved: bytes) -> list[Entry]:
+        """Lists the tensors to fill. Existing ones are reused."""
+        self.opened = []
+        skeleton = torch.load(io.BytesIO(saved), weights_only=True)
+        unmatched = skeleton["trees"].keys() ^ self.parts.keys()
+        if differing := {key for key in unmatched if not key.startswith((LOOP, OPTIONAL))}:
+            raise ValueError(f"only one of the script and the saved state has {sorted(differing)}")
+        self.optimizer.state.clear()
+        self.loading = skeleton
+        self.pinned = None
+        own = self.collect()["specs"]
+        for name, spec in skeleton["specs"].items():
+            dtype, shape, strides, on_cpu, _ = spec
+            is_setting = name.startswith(("optimizer.", "lr_scheduler."))
+            if is_setting or name not in own or own[name][:2] != (dtype, shape):
+                device = "cpu" if on_cpu else self.parameters[0].device
+                tensor = torch.empty(shape, dtype=dtype, device=device)
+                self.tensors[name] = tensor.as_strided(shape, strides) if strides else tensor
+        return self.entries(skeleton)
+
+    def open(self, name: str) -> Memory:
+        tensor = self.tensors[name]
+        contiguous = tensor.contiguous()
+        if self.loading and contiguous is not tensor:
+            self.opened.append((tensor, contiguous))
+        return memory_of(contiguous)
+
+    def end_load(self, step: int) -> None:
+        while self.opened:
+            tensor, contiguous = self.opened.pop()
+            tensor.copy_(contiguous)
+        skeleton, self.loading = self.loading, None
+        assert skeleton is not None
+        tensors = {name: self.tensors[name] for name in skeleton["specs"]}
+        trees = {key: map_leaves(tree, key, tensors.get) for key, tree in skeleton["trees"].items()}
+        keys = {uncompiled(key): key for key in self.parts[""].state_dict()}
+        for key in list(trees[""]):
+            trees[""][keys.get(uncompiled(key), key)] = trees[""].pop(key)
+        reconfigured = skeleton["fingerprint"] != self.fingerprint
+        if reconfigured:
+            initial = copy.deepcopy(self.hyperparameters)
+            trees["optimizer"]["param_groups"], trees["lr_scheduler"] = initial
+        by_name = trees["optimizer"]["state"]
+        by_index = {i: by_name[name] for i, name in enumerate(self.names) if name in by_name}
+        trees["optimizer"]["state"] = by_index
+        for prefix, part in self.parts.items():
+            if prefix == "" and isinstance(part, nn.Module) and is_quantized(part):
+                # Its state dict has scales that it does not load. They were filled in place.
+                part.load_state_dict(trees[prefix], strict=trees[""].keys() != set(keys.values()))
+            elif prefix in trees:
+                part.load_state_dict(trees[prefix])
+        # Optimizer.load_state_dict casts state to the parameter's dtype, which loses bits.
+        for index, state in by_index.items():
+            loaded = self.optimizer.state[self.parameters[index]]
+            for key in state.keys() & loaded.keys():
+                if isinstance(state[key], Tensor) and loaded[key].dtype != state[key].dtype:
+                    loaded[key] = state[key]
+        if reconfigured and self.scheduler:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                for _ in range(self.first_step + step):
+                    self.scheduler.step()

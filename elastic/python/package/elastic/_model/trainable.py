@@ -1,0 +1,54 @@
+"""Refuses changes to the trained parameters, since gradients and shards are laid out once.
+
+Freezing a parameter is allowed: it then has no gradient, as one that the loss does not use.
+"""
+
+from collections.abc import Iterator
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .state import uncompiled
+
+ADVICE = (
+    "fit cannot change which parameters it trains. To train a layer for part of a run, pass it to "
+    "fit with requires_grad=True in a parameter group of its own, and schedule that group's "
+    "learning rate to be 0 for the other steps"
+)
+
+
+class Trainable:
+    """The trainable parameters and the optimizer's groups, as `fit` received them."""
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer) -> None:
+        self.model, self.optimizer = model, optimizer
+        self.parameters: dict[str, Tensor] = dict(model.named_parameters())
+        self.requires_grad = {p for p in model.parameters() if p.requires_grad}
+        self.places = self.current_places()
+
+    def current_places(self) -> dict[Tensor, tuple[int, int]]:
+        """Each of the optimizer's parameters with its group and its index there."""
+        groups = enumerate(self.optimizer.param_groups)
+        return {p: (at, index) for at, group in groups for index, p in enumerate(group["params"])}
+
+    def check(self) -> None:
+        for name, change in self.changes():
+            raise RuntimeError(f"{uncompiled(name)} was {change} during training, but {ADVICE}")
+
+    def changes(self) -> Iterator[tuple[str, str]]:
+        names: dict[Tensor, str] = {p: name for name, p in self.model.named_parameters()}
+        places = self.current_places()
+        for name, p in self.parameters.items():
+            if p not in self.places:
+                continue
+            if p not in self.requires_grad:
+                if p.requires_grad:
+                    yield name, "unfrozen"
+            elif p not in names:
+                yield name, "replaced" if name in names.values() else "removed from the model"
+            elif p not in places:
+                yield name, "removed from the optimizer"
+        for p, place in places.items():
+            if place != self.places.get(p):
+                change = "moved in" if p in self.places else "added to"
+                yield names.get(p, "a parameter"), f"{change} the optimizer's groups"

@@ -1,0 +1,1 @@
+"""The replica whose model is divided among the ranks. Start with `sharded`."""

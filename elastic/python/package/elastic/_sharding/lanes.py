@@ -1,0 +1,161 @@
+"""Runs the micro-batches of a round through each gathered unit together.
+
+Each micro-batch runs the script's unchanged code on a thread of its own, a *lane*. One lane runs at
+a time, and pauses when it wants another unit. Whatever a micro-batch may change is switched with
+its lane, so that each sees what it would see alone.
+"""
+
+import contextvars
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from .._base.coroutine import Coroutine
+from .._base.patching import patched, suspended_patches
+from .._model.absent import unguarded
+from .._model.units import Weight
+from .passes import Interrupted, Place
+from .switching import ProcessState, Tables, ThreadState, thread_state
+from .unit_gradients import Gradients, take_gradients
+
+if TYPE_CHECKING:
+    from .sharded import Sharded
+
+Result = TypeVar("Result")
+
+
+class Lane(Generic[Result]):
+    def __init__(self, round: "Round[Result]", number: int) -> None:
+        self.round = round
+        self.number = number
+        self.wanted = Place(is_backward=False, unit=0)
+        self.is_cancelled = False
+        # Its own view of the process, while it is paused.
+        self.state = round.initial_state
+        self.tables: dict[int, dict[object, object]] = {}
+        self.gradients: dict[Weight, Tensor] = {}
+        context = contextvars.copy_context()
+        self.thread = Coroutine(lambda: context.run(self.run), round.script.idle_threads)
+
+    def run(self) -> None:
+        script = self.round.script
+        try:
+            with (
+                self.round.enter_thread_state(),
+                # A GPU has one autograd thread for all lanes, which the first pause would block.
+                torch.autograd.set_multithreading_enabled(False),
+                patched(script.passes, pause=self.pause),
+                own_buffers(script.isolation.owners, script.isolation.modules),
+            ):
+                script.passes.reset()
+                self.result = self.round.work(self.number)
+        except BaseException as error:
+            # This frees the activations. Checkpointing must also pop its hooks on this thread.
+            cause: BaseException | None = error
+            while cause:
+                traceback.clear_frames(cause.__traceback__)
+                cause = cause.__context__
+            raise
+
+    def pause(self, wanted: Place) -> bool:
+        """Returns whether other lanes may have run."""
+        if self.is_cancelled:
+            raise Interrupted
+        if wanted == self.wanted:
+            return False
+        self.wanted = wanted
+        if wanted.is_backward:
+            self.put_gradients_aside()
+        with suspended_patches():
+            self.thread.pause(None)
+        with unguarded():
+            while self.gradients:
+                weight, gradient = self.gradients.popitem()
+                weight.parameter.grad = gradient
+        return True
+
+    def put_gradients_aside(self) -> None:
+        script = self.round.script
+        self.gradients = take_gradients(script.differentiated)
+        # Autograd sets a gradient once, unless reentrant checkpointing nests backward passes. So
+        # the head's can be added now, which saves its size for each lane.
+        if not script.passes.is_reentrant:
+            for weight in [w for w in self.gradients if w.unit == 0 and w.is_trained]:
+                gradient = self.gradients.pop(weight).to_dense()
+                self.round.gradients.add(self.number, weight, gradient)
+
+    def resume(self) -> None:
+        tables = self.round.tables
+        tables.apply(self.tables)
+        self.state.restore()
+        try:
+            self.thread.resume(Interrupted() if self.is_cancelled else None)
+        finally:
+            self.state = ProcessState(self.round.parameters)
+            self.tables = tables.take_changes(self.tables)
+            # All threads share it, and its casts belong to one lane's graph.
+            torch.clear_autocast_cache()
+
+
+class Round(Generic[Result]):
+    def __init__(
+        self, script: "Sharded", gradients: Gradients, work: Callable[[int], Result], size: int
+    ) -> None:
+        """`work` runs the micro-batch of a lane."""
+        self.script = script
+        self.gradients = gradients
+        self.work = work
+        self.parameters = list(script.access.weights)
+        self.initial_state: ProcessState = ProcessState(self.parameters)
+        self.enter_thread_state: ThreadState = thread_state(script.device)
+        self.tables = Tables(script.micro_batch_tables())
+        self.lanes = [Lane(self, number) for number in range(size)]
+
+    def run(self, before_backward: Callable[[], None] = lambda: None) -> list[Result]:
+        """Calls `before_backward` once, when no lane is in a forward pass any more."""
+        waiting = list(self.lanes)
+        current = waiting[0].wanted
+        has_turned = False
+        try:
+            while waiting:
+                # As between ranks, the earliest unit is next. But first all use the gathered one.
+                lane = min(waiting, key=lambda lane: (lane.wanted != current, lane.wanted.order()))
+                current = lane.wanted
+                if current.is_backward and not has_turned:
+                    has_turned = True
+                    before_backward()
+                lane.resume()
+                if lane.thread.has_ended:
+                    waiting.remove(lane)
+        finally:
+            for lane in waiting:
+                lane.is_cancelled = True
+                # The first exception is already on its way.
+                with suppress(BaseException):
+                    lane.resume()
+            lanes, self.lanes = self.lanes, []
+            if waiting:
+                self.initial_state.restore()
+                for lane in lanes:
+                    lane.gradients.clear()
+        for lane in lanes:
+            self.tables.commit(lane.tables)
+        return [lane.result for lane in lanes]
+
+
+@contextmanager
+def own_buffers(owners: list[tuple[nn.Module, str]], modules: list[nn.Module]) -> Iterator[None]:
+    """Gives the model copies of its persistent buffers, which a forward pass may change."""
+    shared = (getattr(module, name) for module, name in owners)
+    copies = {id(buffer): buffer.clone() for buffer in shared}
+    with ExitStack() as stack:
+        for module in modules if copies else ():
+            for name, buffer in module._buffers.items():
+                if id(buffer) in copies:
+                    module._buffers[name] = copies[id(buffer)]
+                    stack.callback(module._buffers.__setitem__, name, buffer)
+        yield

@@ -1,0 +1,350 @@
+"""Hooks that gather a unit's weights when a pass reaches it, and hand over its gradient.
+
+A rank has the root's weights, those of the unit that runs, and those of the next one. Rust
+negotiates each gather with the other ranks, so their control flow may differ.
+"""
+
+import time
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from _elastic import native
+
+from .._base.tensors import tensors_in
+from .._model.absent import ABSENT
+from .._model.units import Unit
+from .._process import check_stream
+
+ON_STREAM = "with shard=True, call each unit and compute its outputs"
+# Every weight of a void pass. With zeros, a model that divides by a norm would give NaN.
+VOID_WEIGHT = 1e-3
+
+
+class Interrupted(BaseException):
+    """The mesh has failed. Rust knows why."""
+
+
+class Place(NamedTuple):
+    """A unit in a pass."""
+
+    is_backward: bool
+    unit: int
+
+    def order(self) -> tuple[bool, int]:
+        return self.is_backward, -self.unit if self.is_backward else self.unit
+
+
+def nodes_of(value: object) -> set[Any]:
+    """Changing a view in place bypasses its own autograd node, but not that of its base."""
+    both = (one for tensor in tensors_in(value) for one in (tensor, tensor._base))
+    return {one.grad_fn for one in both if one is not None} - {None}
+
+
+def next_node() -> int:
+    """The sequence number that autograd gives to this thread's next node."""
+    return torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
+
+
+def graph_of(loss: Tensor) -> Iterator[Any]:
+    """Each of its autograd nodes."""
+    waiting: list[Any] = [loss.grad_fn] if loss.grad_fn else []
+    seen = {None, *waiting}
+    while waiting:
+        yield (node := waiting.pop())
+        for earlier, _ in node.next_functions:
+            if earlier not in seen:
+                seen.add(earlier)
+                waiting.append(earlier)
+
+
+def newest_nodes(loss: Tensor, spans: list[range]) -> dict[int, Any]:
+    """Of each span of sequence numbers, the node of the loss's graph that runs first."""
+    ends, newest = [span.stop for span in spans], dict[int, Any]()
+    for node in graph_of(loss):
+        at = bisect_right(ends, number := node._sequence_nr())
+        is_inside = at < len(spans) and number in spans[at]
+        if is_inside and (at not in newest or number > newest[at]._sequence_nr()):
+            newest[at] = node
+    return newest
+
+
+def hook(module: nn.Module, function: Callable[..., Any]) -> Any:
+    """A hook that `copy.deepcopy` of the module neither copies nor applies to the copy."""
+
+    def call(called: nn.Module, *arguments: Any) -> Any:
+        return function(called, *arguments) if called is module else None
+
+    disable: Any = torch.compiler.disable
+    return disable(call)
+
+
+def is_recomputed_later() -> bool:
+    """Whether this is the forward of an autograd function, as in reentrant checkpointing."""
+    return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
+
+
+class Stopwatch:
+    """The time in which the device computes, without its waits for other ranks."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.is_gpu = device.type == "cuda"
+        # Starts and stops, in turn.
+        self.marks: list[Any] = []
+
+    def toggle(self) -> None:
+        if self.is_gpu:
+            self.marks.append(torch.cuda.Event(enable_timing=True))  # type: ignore[no-untyped-call]
+            self.marks[-1].record()
+        else:
+            self.marks.append(time.perf_counter())
+
+    def seconds(self) -> float:
+        spans = list(zip(self.marks[::2], self.marks[1::2], strict=False))
+        if not self.is_gpu:
+            return float(sum(end - start for start, end in spans))
+        self.marks[-1].synchronize()
+        return float(sum(start.elapsed_time(end) for start, end in spans)) / 1000
+
+
+class Passes:
+    collectives: native.Collectives
+
+    def __init__(self, units: list[Unit], device: torch.device, dtype: torch.dtype | None) -> None:
+        self.units, self.device, self.dtype = units, device, dtype
+        self.stopwatch = Stopwatch(device)
+        # They have the compute dtype only during a pass.
+        self.cast_weights = [w for unit in units for w in unit.weights if w.dtype != w.own_dtype]
+        self.handles: list[RemovableHandle] = []
+        # The units that have memory. Their gather may be under way.
+        self.resident: set[int] = set()
+        # After each unit, the one that ran next the last time.
+        self.following: dict[int, int | None] = {at - 1: at for at in range(1, len(units))}
+        self.is_running = False
+        # Between steps, it waits for a new mesh after a failure.
+        self.recover: Callable[[], None] | None = None
+        # False while the forward pass is the script's own loop, which an exception would end.
+        self.can_unwind = True
+        # In a lane, it lets the round's other micro-batches run, and returns whether they have.
+        self.pause: Callable[[Place], bool] | None = None
+        self.reset()
+
+    def reset(self) -> None:
+        # The units whose forward has not returned, with their inputs' nodes and their first one.
+        self.entered: list[tuple[int, set[Any], int]] = []
+        # The calls whose backward has not ended, and the nodes that each has made.
+        self.calls: list[int] = []
+        self.spans: list[range] = []
+        # The unit of the latest call or backward pass, and the one that should come next.
+        self.current = 0
+        self.ahead = self.following.get(0)
+        # Set in the backward pass. It takes a unit's gradients, once they are complete.
+        self.take: Callable[[int], None] | None = None
+        # Whether the backward pass of a unit is nested in that of the loss.
+        self.is_reentrant = False
+        # Whether a unit has run under autocast, with its cache of weights.
+        self.has_cast_cache = False
+        # The rest of this forward pass gets constants for weights, and has no backward pass.
+        self.is_void = False
+
+    def attach(self, fill_state_dict: Callable[..., None]) -> None:
+        for at, unit in enumerate(self.units):
+            module: Any = unit.module
+            self.handles.append(module._register_state_dict_hook(hook(module, fill_state_dict)))
+            if at > 0:
+                before, after = (hook(module, partial(of, at)) for of in (self.before, self.after))
+                self.handles += [
+                    module.register_forward_pre_hook(before, prepend=True, with_kwargs=True),
+                    module.register_forward_hook(after, always_call=True),
+                ]
+            elif self.dtype is not None:
+                cast = hook(module, self.cast)
+                self.handles.append(module.register_forward_pre_hook(cast, with_kwargs=True))
+
+    def detach(self) -> None:
+        while self.handles:
+            self.handles.pop().remove()
+
+    def cast(self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        def one(value: Any) -> Any:
+            is_float = isinstance(value, Tensor) and value.is_floating_point()
+            return value.to(self.dtype) if is_float and self.dtype else value
+
+        return tuple(map(one, args)), {name: one(value) for name, value in kwargs.items()}
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """A micro-batch or round. It begins with `need(0)`, and ends early if the mesh fails."""
+        self.reset()
+        self.is_running, self.stopwatch.marks = True, []
+        for weight in self.cast_weights:
+            weight.hide(weight.dtype)
+        self.stopwatch.toggle()
+        try:
+            with suppress(Interrupted):
+                yield
+                if self.take is None:
+                    self.following[self.current] = None
+        finally:
+            self.stopwatch.toggle()
+            self.is_running = self.is_void = False
+            for at in self.resident:
+                self.units[at].hide()
+            for weight in self.cast_weights:
+                weight.hide(weight.own_dtype)
+
+    def free(self) -> None:
+        """Between micro-batches, when the weights may change."""
+        while self.resident:
+            self.units[self.resident.pop()].free()
+
+    def need(self, at: int) -> None:
+        if self.pause and self.pause(Place(self.take is not None, at)):
+            # The other lanes may have freed the units that this one is in.
+            for unit in {self.current, *(entry[0] for entry in self.entered)} - {0, at}:
+                self.fetch(unit, keeps=at)
+                self.units[unit].show()
+        self.fetch(at)
+        self.units[at].show()
+
+    def fetch(self, at: int, keeps: int = 0) -> None:
+        """Makes a unit's weights ready, and starts to gather those of the next one."""
+        check_stream(self.device, ON_STREAM)
+        kept = {0, at, keeps, self.current, self.ahead, *(entry[0] for entry in self.entered)}
+        if self.recover:
+            self.stopwatch.marks.clear()
+        if self.is_void:
+            return self.fill_with_constants(at, kept)
+        self.stopwatch.toggle()
+        for other in self.resident - kept:
+            # A failed gather has ended too.
+            self.collectives.wait(other)
+            self.resident.remove(other)
+            self.units[other].free()
+        for wanted in (at, self.ahead):
+            if wanted is not None and wanted not in self.resident:
+                memory = self.units[wanted].allocate(self.device)
+                self.resident.add(wanted)
+                self.collectives.fetch(wanted, self.take is not None, *memory)
+        if not self.collectives.wait(at):
+            if self.recover is not None:
+                self.recover()
+                return self.fetch(at)
+            if self.can_unwind or self.take is not None:
+                raise Interrupted
+            for other in self.resident:
+                self.collectives.wait(other)
+            self.is_void = True
+            self.fill_with_constants(at, kept)
+        self.stopwatch.toggle()
+
+    def fill_with_constants(self, at: int, kept: set[int | None]) -> None:
+        for other in self.resident - kept:
+            self.resident.remove(other)
+            self.units[other].free()
+        self.resident.add(at)
+        self.units[at].allocate(self.device)
+        for view in self.units[at].views:
+            view.data.fill_(VOID_WEIGHT if view.is_floating_point() else 0)
+
+    def before(self, at: int, _: nn.Module, *inputs: object) -> None:
+        if not self.is_running:
+            raise RuntimeError(ABSENT)
+        if self.take is None:
+            is_casting = torch.is_autocast_enabled(self.device.type)
+            self.has_cast_cache |= is_casting and torch.is_autocast_cache_enabled()
+            self.following[self.current] = at
+            self.current, self.ahead = at, self.following.get(at)
+        self.need(at)
+        self.entered.append((at, nodes_of(inputs), next_node()))
+
+    def after(self, at: int, module: nn.Module, args: object, output: object) -> None:
+        if not self.entered or self.entered[-1][0] != at:
+            return
+        _, inputs, first = self.entered.pop()
+        is_recomputed = self.take is not None
+        if is_recomputed:
+            calls = (call for call, called in enumerate(self.calls) if called == at)
+            call = max(calls, default=len(self.calls))
+        else:
+            check_output(self.units[at], output)
+            self.units[at].hide()
+            call, span = len(self.calls), range(first, next_node())
+            is_reentrant = is_recomputed_later()
+            self.is_reentrant |= is_reentrant
+            if span or is_reentrant:
+                self.calls.append(at)
+                self.spans.append(span)
+        for node in nodes_of(output) - inputs if call < len(self.calls) or is_recomputed else ():
+            node.register_prehook(partial(self.reached, at, call, is_recomputed))
+
+    def reached(self, at: int, call: int, is_recomputed: bool, _: object) -> None:
+        """Autograd runs the newest nodes first, so all later calls are done."""
+        if self.take is None:
+            raise RuntimeError(
+                "with shard=True, the script cannot call backward() or autograd.grad() through the "
+                "model: pass shard=False"
+            )
+        if call < len(self.calls) or is_recomputed:
+            self.end_calls(call + 1)
+            earlier = (unit for unit in reversed(self.calls[:call]) if unit != at)
+            self.current, self.ahead = at, next(earlier, None)
+            self.need(at)
+
+    def end_calls(self, first: int) -> None:
+        while len(self.calls) > first:
+            at = self.calls.pop()
+            if at not in self.calls:
+                self.finish(at)
+
+    def finish(self, at: int) -> None:
+        assert self.take is not None
+        check_stream(self.device, ON_STREAM)
+        self.take(at)
+
+    def backward(self, loss: Tensor, take: Callable[[int], None], **options: Any) -> None:
+        if self.take is not None:
+            raise RuntimeError("a sharded micro-batch has one backward pass: pass shard=False")
+        if self.is_void:
+            raise Interrupted
+        if self.pause and self.has_cast_cache:
+            check_casts(loss, self.units)
+        self.following[self.current], self.take = None, take
+        for at in set(range(1, len(self.units))).difference(self.calls):
+            self.finish(at)
+        # A unit may also reach the loss by another way than its output, as an auxiliary loss does.
+        for call, node in newest_nodes(loss, self.spans).items():
+            node.register_prehook(partial(self.reached, self.calls[call], call, False))
+        torch.autograd.backward(loss, **options)
+        self.end_calls(0)
+        self.finish(0)
+
+
+def check_casts(loss: Tensor, units: list[Unit]) -> None:
+    """Alone, all uses of a weight share one cached cast, and their gradients meet in its dtype."""
+    weights = (weight for unit in units for weight in unit.weights)
+    names = {id(w.parameter): w.name for w in weights if w.is_trained and w.dtype == torch.float32}
+    cast: set[int] = set()
+    for node in graph_of(loss) if names else ():
+        if node.name() == "ToCopyBackward0":
+            source = id(getattr(node.next_functions[0][0], "variable", None))
+            if source in names and source in cast:
+                raise RuntimeError(
+                    f"{names[source]} is cast twice under autocast, which a round cannot do: pass "
+                    "dtype=torch.bfloat16, or cache_enabled=False to autocast"
+                )
+            cast.add(source)
+
+
+def check_output(unit: Unit, output: object) -> None:
+    """The weights are freed when the unit returns."""
+    own = {id(weight.parameter) for weight in unit.weights}
+    if any(id(tensor) in own or id(tensor._base) in own for tensor in tensors_in(output)):
+        name = type(unit.module).__name__
+        raise TypeError(f"the unit {name} returns a view of its weights: choose others with units=")

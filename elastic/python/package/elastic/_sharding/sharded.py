@@ -1,0 +1,461 @@
+"""A replica whose parameters and optimizer state are in Rust, divided among the ranks."""
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from _elastic import launch, native
+
+from .._base.coroutine import Thread
+from .._base.patching import patched
+from .._base.tensors import digest, tensors_in
+from .._data.batches import Batches
+from .._model.absent import ABSENT, unguarded
+from .._model.blocks import Muon, Part, tensor_of
+from .._model.state import uncompiled
+from .._model.units import Unit, Weight, divide
+from .._process import device, reseed, warn
+from .._training.script import Accumulating, Script
+from .access import FIRST_SLOT, FROZEN, Access
+from .lanes import Round
+from .passes import Passes
+from .round_trial import RoundTrial, Trial
+from .sources import Sources
+from .trained import move_when_called
+from .unit_gradients import Checksums, Gradients, Sums, Wave
+from .updates import Plan, Updates, check_optimizer
+
+# Above this, gathering the optimizer for a script's own checkpoint would stall the job too long.
+MAX_PARAMETERS_WITH_OPTIMIZER = 10**9
+ROUND_KEY = "parallelism.fsdp_max_micro_batches"
+
+Result = TypeVar("Result")
+# A micro-batch, the number of a buffer, and the float32 values by which it changed.
+Change = tuple[int, int, bytes]
+
+
+class Declared(NamedTuple):
+    name: str
+    unit: int
+    shape: list[int]
+    dtype: str
+    itemsize: int
+
+
+class Outline(NamedTuple):
+    trained: list[Declared]
+    frozen: list[Declared]
+    units: int
+    slots: list[str]
+
+
+class Buffers:
+    """The part of the model's state dict that every rank has."""
+
+    def __init__(self, model: nn.Module, owners: list[tuple[nn.Module, str]]) -> None:
+        paths = {module: f"{path}." if path else "" for path, module in model.named_modules()}
+        self.owners = {
+            uncompiled(paths[module] + name): (module, name)
+            for module, name in owners
+            if module in paths
+        }
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return {key: getattr(module, name) for key, (module, name) in self.owners.items()}
+
+    def load_state_dict(self, state_dict: dict[str, Tensor], /) -> None:
+        for key, buffer in self.state_dict().items():
+            buffer.data.copy_(state_dict[key])
+
+
+@dataclass
+class Sharded(Script):
+    units: list[Unit]
+    sources: Sources
+    dtype: torch.dtype | None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.device = self.sources.device
+        every = [weight for unit in self.units for weight in unit.weights]
+        # The trained ones, and the frozen ones.
+        self.weights = [[w for w in every if w.is_trained == kind] for kind in (True, False)]
+        for weights in self.weights:
+            for index, weight in enumerate(weights):
+                weight.index = index
+        self.differentiated = [w for w in every if w.is_trained or w.parameter.requires_grad]
+        self.sum_dtype = torch.float32
+        # PyTorch builds cuDNN's plans for each thread and never frees them, so lanes reuse threads.
+        self.idle_threads: list[Thread] = []
+        # An unfinished trial. Its reference holds until the state or the script's variables change.
+        self.trial: Trial | None = None
+        self.updates = Updates(self.state.optimizer, [w.parameter for w in self.weights[0]])
+        self.state.parts[""] = Buffers(self.model, self.isolation.owners)
+        self.state.parts["train_state.updates"] = self.updates
+        self.passes = Passes(self.units, self.device, self.dtype)
+        self.access = Access(self)
+        self.access.adopt_views(self.sources.values)
+        self.access.reshard()
+        self.sources.make_room()
+        # Optimizer state that the job starts with, by part and weight.
+        self.initial_slots: dict[tuple[int, Weight], Tensor] = {}
+        self.take_optimizer_state()
+        # A bit for each trained weight that has a gradient in this step.
+        self.used = 0
+        self.changes: list[Change] = []
+
+    def outline(self) -> Outline:
+        trained, frozen = (
+            [
+                Declared(
+                    w.name, w.unit, list(w.shape), str(w.dtype).split(".")[1], w.dtype.itemsize
+                )
+                for w in weights
+            ]
+            for weights in self.weights
+        )
+        return Outline(trained, frozen, len(self.units), self.updates.slots)
+
+    def keys(self) -> dict[str, str]:
+        units = [
+            [sum(w.nbytes for w in u.weights), sum(w.nbytes for w in u.weights if w.is_trained)]
+            for u in self.units
+        ]
+        whole = [sum(unit[at] for unit in units) for at in (0, 1)]
+        masters = 4 * (1 + len(self.updates.slots)) * sum(w.shape.numel() for w in self.weights[0])
+        head = max((w.nbytes for w in self.units[0].weights if w.is_trained), default=0)
+        # The script's one thread runs the micro-batches of a loop that steps its optimizer.
+        has_rounds = not self.steps_optimizer()
+        run = launch.current
+        if not has_rounds and run and ROUND_KEY in run.overrides and run[ROUND_KEY] > 1:
+            warn(f"{ROUND_KEY} has no effect on an Accelerator's loop: use a larger batch size")
+        state = masters + whole[0] - whole[1]
+        sizes = self.report_sizes(state, whole, units, head=head, has_rounds=has_rounds)
+        return sizes | {"parallelism.sharding": "zero3"}
+
+    def bind(
+        self, collectives: native.Collectives, places: list[tuple[list[int], list[int]]]
+    ) -> None:
+        """Takes the offsets of the trained and of the frozen weights, and the units' lengths."""
+        self.passes.collectives = collectives
+        # The frozen weights are counted in words.
+        sizes = self.weights[0][0].dtype.itemsize, 4
+        for weights, size, (offsets, _) in zip(self.weights, sizes, places, strict=True):
+            for weight, offset in zip(weights, offsets, strict=True):
+                weight.offset = offset * size
+        for unit, trained, frozen in zip(self.units, places[0][1], places[1][1], strict=True):
+            unit.sizes = trained * sizes[0], frozen * sizes[1]
+
+    def initial_weights(self) -> Iterable[Tensor]:
+        return self.sources.values.values()
+
+    def initialize(self) -> None:
+        """The loader gets an ordinary model and optimizer, whose state the shards then take."""
+        if self.load_initial is None:
+            return
+        self.access.unshard(self.sources.values)
+        self.load_initial()
+        self.sources.values = {weight: weight.parameter.data for weight in self.sources.values}
+        self.take_optimizer_state()
+        self.access.reshard()
+
+    def take_optimizer_state(self) -> None:
+        for optimizer, name, (part, weight) in self.access.slots():
+            state = optimizer.state.get(weight.parameter, {})
+            self.updates.counts[weight.index] = int(state.get("step", bool(state)))
+            if state.get(name) is not None:
+                self.initial_slots[part, weight] = state[name]
+        self.state.optimizer.state.clear()
+
+    def write_initial(self, unit: int, parts: list[tuple[int, int, int, Part]]) -> None:
+        """Each is of one weight, from a float32 element or, if it is frozen, a word on."""
+        values = self.sources.of_unit(unit) if parts else {}
+        for part, index, start, memory in parts:
+            weight, to = self.weights[part == FROZEN][index], tensor_of(memory)
+            if part == FROZEN:
+                to, start = to.view(weight.dtype), start * 4 // weight.dtype.itemsize
+            whole = values[weight] if part < FIRST_SLOT else self.initial_slots.get((part, weight))
+            if whole is not None:
+                own = whole.reshape(-1)[start : start + len(to)]
+                to[: len(own)].copy_(own)
+
+    def forget_sources(self) -> None:
+        self.sources.values.clear()
+        self.initial_slots.clear()
+
+    def forget_host_weights(self) -> None:
+        self.sources.forget_host_values()
+
+    def between_steps(self) -> AbstractContextManager[None]:
+        self.trial = None
+        return self.access.between_steps()
+
+    def after_validation(self, step: int, loss: float) -> None:
+        self.trial = None
+        super().after_validation(step, loss)
+
+    def serving(self) -> AbstractContextManager[None]:
+        return self.access.serving()
+
+    def whole_model(self, wanted: Callable[[Weight], bool] = bool) -> AbstractContextManager[None]:
+        return self.access.whole_model(wanted)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        with self.access.forward_pass(), super().evaluating():
+            yield
+
+    def canary_runs_model(self) -> bool:
+        """The model needs a mesh to run."""
+        return False
+
+    def probe(self, index: int) -> str:
+        reseed("probe")
+        values = torch.randn(64, 64, device=self.device).to(self.weights[0][0].dtype)
+        if any(type(one).__name__ == "Muon" for one in self.updates.members):
+            # It orthogonalizes in bfloat16.
+            return digest([values @ values, values.bfloat16() @ values.bfloat16()])
+        return digest((values @ values).softmax(1))
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        # The mesh may have changed after the final export, and the model runs once more.
+        self.access.reshard()
+        versions = self.versions()
+        try:
+            with self.passes.running():
+                yield
+        finally:
+            self.drop_gradients()
+        for name, before, after in zip(self.state.names, versions, self.versions(), strict=True):
+            if before != after:
+                raise RuntimeError(
+                    f"the model changes {name} in place, which shard=True would lose"
+                )
+
+    def versions(self) -> list[int]:
+        with unguarded():
+            return [p._version for p in self.state.parameters]
+
+    def drop_gradients(self) -> None:
+        with unguarded():
+            super().drop_gradients()
+
+    def run_differentiating(self, work: Callable[[], Result]) -> Result | None:
+        """Runs a micro-batch or a round. Returns `None` if the mesh fails."""
+        with self.running(), patched(self.access, is_differentiating=True):
+            self.passes.need(0)
+            return work()
+        return None
+
+    def differentiate(
+        self, step: int, index: int, samples: list[int], gradients: Gradients, lane: int = 0
+    ) -> tuple[float, int]:
+        take = partial(gradients.finish, lane)
+        with self.isolation.restoring() as before:
+            backward = partial(self.passes.backward, take=take)
+            mean, weight = self.forward_backward(step, index, samples, backward)
+            loss = float(mean)
+            with unguarded():
+                late = next((w.name for w in self.weights[0] if w.parameter.grad is not None), None)
+            if late:
+                raise RuntimeError(
+                    f"{late} got a gradient after its unit's backward pass had ended, as from a "
+                    "backward() in a hook. A sharded micro-batch has one backward pass: pass "
+                    "shard=False"
+                )
+            if self.passes.take is None:
+                for at in range(len(self.units)):
+                    take(at)
+            for at, change in enumerate(self.isolation.changes(before, index) if step else ()):
+                if change is not None and change.any():
+                    self.changes.append((index, at, change.float().cpu().numpy().tobytes()))
+        return loss, weight
+
+    def backward(self, step: int, index: int, samples: list[int], merges: int) -> tuple[float, int]:
+        sums = Sums(self.passes, [Wave(1, self.weights[0][0].dtype)])
+        loss = self.run_differentiating(partial(self.differentiate, step, index, samples, sums))
+        self.used |= sums.used
+        return loss or (0.0, 0)
+
+    def backward_round(
+        self, step: int, waves: list[tuple[bool, list[tuple[int, list[int]]]]]
+    ) -> list[tuple[float, int]]:
+        """Each wave says whether it is a sum, and has this rank's micro-batches and samples."""
+        micro_batches = [micro_batch for _, own in waves for micro_batch in own]
+        dtypes = [self.weights[0][0].dtype, self.sum_dtype]
+        sums = Sums(self.passes, [Wave(len(own), dtypes[is_summed]) for is_summed, own in waves])
+        if isinstance(self.data, Batches):
+            self.data.round_size = len(micro_batches)
+
+        def work(lane: int) -> tuple[float, int]:
+            return self.differentiate(step, *micro_batches[lane], sums, lane)
+
+        with closing(sums):
+            losses = self.run_differentiating(
+                lambda: Round(self, sums, work, len(micro_batches)).run()
+            )
+        self.used |= sums.used
+        return losses or []
+
+    def try_round(self, first: int) -> RoundTrial | None:
+        if not self.can_run():
+            return None
+        self.trial = self.trial or Trial(self, first)
+        result = self.trial.run()
+        if result and not result.has_lasting_effect:
+            self.trial = None
+        return result
+
+    def end_load(self, step: int) -> None:
+        self.trial = None
+        super().end_load(step)
+
+    def micro_batch_tables(self) -> list[dict[Any, Any]]:
+        """The dicts in which a micro-batch may keep state."""
+        of_loss = self.loss.namespaces() if isinstance(self.loss, Accumulating) else []
+        return [vars(self.passes), *self.isolation.namespaces, *self.isolation.hooks, *of_loss]
+
+    def sum_in_bfloat16(self) -> None:
+        self.sum_dtype = torch.bfloat16
+
+    def rehearse(self, backward: Callable[..., None] = lambda loss, **_: None) -> None:
+        """Other ranks expect one backward pass for the micro-batch, so this has none."""
+        super().rehearse(backward)
+
+    def drop_pass(self) -> None:
+        super().drop_pass()
+        self.passes.reset()
+
+    def checksum(self) -> tuple[float, int] | None:
+        if not self.can_run():
+            return None
+        checksums = Checksums(self.passes)
+        samples = self.data.trial_samples(0)
+        result = self.run_differentiating(partial(self.differentiate, 0, 0, samples, checksums))
+        return (result[0], checksums.of(0)) if result else (0.0, 0)
+
+    def evaluate(self, samples: list[int]) -> tuple[float, int]:
+        with self.running():
+            self.passes.need(0)
+            return super().evaluate(samples)
+        return 0.0, 0
+
+    def compute_seconds(self) -> float:
+        return self.passes.stopwatch.seconds()
+
+    def take_notes(self) -> tuple[bytes, list[Change]]:
+        return self.used.to_bytes(len(self.weights[0]) // 8 + 1, "little"), self.changes
+
+    def stage_notes(self, used: bytes, changes: list[Change]) -> None:
+        self.used, self.changes = int.from_bytes(used, "little"), sorted(changes)
+
+    def used_parameters(self) -> list[Tensor]:
+        return [weight.parameter for weight in self.weights[0] if self.used >> weight.index & 1]
+
+    def skip(self, parameters: Iterable[Tensor]) -> None:
+        """Leaves them out of the committed step's update."""
+        for parameter in parameters:
+            self.used &= ~(1 << self.access.weights[parameter].index)  # type: ignore[index]
+
+    @contextmanager
+    def void_pass(self) -> Iterator[None]:
+        """A forward pass with constants for weights, which needs no other rank."""
+        self.passes.free()
+        try:
+            with self.running():
+                self.passes.is_void = True
+                self.passes.need(0)
+                yield
+        finally:
+            self.passes.free()
+
+    def plan_muon(self) -> dict[int, Muon]:
+        return self.updates.plan_muon(self.used)
+
+    def plan_update(self) -> Plan:
+        return self.updates.plan(self.used)
+
+    def update(
+        self, step: int, scale: float | None, micro_batches: int
+    ) -> tuple[float, int, tuple[int, int] | None]:
+        """Follows Rust's optimizer step. Returns learning rate, data time and memory."""
+        reseed(step, "update")
+        self.trial = None
+        lr = float(self.state.optimizer.param_groups[0]["lr"])
+        if self.changes and scale is not None:
+            buffers = self.isolation.buffers()
+            sums = [torch.zeros(buffer.shape) for buffer in buffers]
+            for _, at, values in self.changes:
+                sums[at] += torch.frombuffer(bytearray(values), dtype=torch.float32).view_as(
+                    sums[at]
+                )
+            self.isolation.apply([total.to(self.device) for total in sums], micro_batches)
+        self.end_step()
+        return lr, self.end_update(step, scale is not None), self.gpu_memory()
+
+    def end_step(self) -> None:
+        self.passes.free()
+        self.access.recent.clear()
+        self.updates.stepped.clear()
+        self.used, self.changes = 0, []
+
+    def release(self) -> None:
+        self.end_step()
+        torch.cuda.empty_cache()
+
+    def begin_export(self) -> None:
+        """Gives the model back to the script. `export` then fills its weights."""
+        self.release()
+        self.access.hand_back()
+        if self.device.type == "cuda":
+            move_when_called(self.model)
+
+    def export(self, part: int, index: int, memory: Part) -> None:
+        weight, values = self.weights[part == FROZEN][index], tensor_of(memory)
+        values = values.view(weight.dtype)[: weight.shape.numel()] if part == FROZEN else values
+        self.access.copies[part, weight].copy_(values.view(weight.shape))
+
+
+def find_units(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    dtype: torch.dtype | None,
+    layers: Iterable[nn.Module] | None,
+) -> list[Unit]:
+    """Raises `TypeError` or `ValueError` if the job cannot be sharded. It changes nothing."""
+    check_optimizer(optimizer)
+    for module in model.modules():
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            raise TypeError(f"shard=True cannot save the extra state of {type(module).__name__}")
+    trained = {p for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
+    return divide(model, layers, trained, dtype)
+
+
+def shard_model(
+    parts: tuple[Any, ...],
+    dtype: torch.dtype | None,
+    layers: Iterable[nn.Module] | None,
+    init: Callable[[Any], object] | None,
+    folder: str | os.PathLike[str] | None,
+) -> Sharded:
+    """`parts` are the fields of `Script`. The model has no weights afterwards."""
+    model, state = parts[:2]
+    units = find_units(model, state.optimizer, dtype, layers)
+    own = {parameter.data_ptr() for parameter in model.parameters() if not parameter.is_meta}
+    for name, part in state.parts.items():
+        tensors = tensors_in(part.state_dict()) if name.startswith("train_state.user.") else ()
+        if any(tensor.numel() and tensor.data_ptr() in own for tensor in tensors):
+            raise ValueError(f"{name.split('.', 2)[2]} in state has weights of the model: {ABSENT}")
+    sources = Sources(units, device(), init, folder)
+    if not (launch.current and launch.current.worker):
+        # The other units are like the first, and a large model would take minutes.
+        for unit in range(min(2, len(units))):
+            sources.of_unit(unit)
+    return Sharded(*parts, units, sources, dtype)  # type: ignore[call-arg]

@@ -1,0 +1,135 @@
+"""The state that a micro-batch may change or depend on, in a form that a lane can switch."""
+
+import random
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import chain
+from operator import is_
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from .._model.absent import unguarded
+from .._model.isolation import restore
+
+Table = dict[Any, Any]
+ThreadState = Callable[[], AbstractContextManager[None]]
+
+cuda: Any = torch.backends.cuda
+# Process-wide settings that a script may change around a call of its model, as `sdpa_kernel` does.
+SETTINGS: list[tuple[Callable[[], Any], Callable[[Any], object]]] = [
+    (cuda.flash_sdp_enabled, cuda.enable_flash_sdp),
+    (cuda.mem_efficient_sdp_enabled, cuda.enable_mem_efficient_sdp),
+    (cuda.math_sdp_enabled, cuda.enable_math_sdp),
+    (cuda.cudnn_sdp_enabled, cuda.enable_cudnn_sdp),
+    (torch._C._get_cudnn_enabled, torch._C._set_cudnn_enabled),
+    (torch._C._get_mkldnn_enabled, torch._C._set_mkldnn_enabled),
+    (torch.get_default_dtype, torch.set_default_dtype),
+]
+
+
+class ProcessState:
+    """The global random generators and settings, and which parameters need a gradient."""
+
+    def __init__(self, parameters: list[nn.Parameter]) -> None:
+        generators = [torch.default_generator, *torch.cuda.default_generators]
+        self.of_torch = [(generator, generator.get_state()) for generator in generators]
+        self.of_python = random.getstate()
+        self.of_numpy = np.random.get_state()
+        self.settings = [read() for read, _ in SETTINGS]
+        self.parameters = parameters
+        # PEFT's `disable_adapter` changes them for the time of a forward pass.
+        with unguarded():
+            self.requires_grad = [parameter.requires_grad for parameter in parameters]
+
+    def restore(self) -> None:
+        for generator, state in self.of_torch:
+            generator.set_state(state)
+        random.setstate(self.of_python)
+        np.random.set_state(self.of_numpy)
+        for (read, write), value in zip(SETTINGS, self.settings, strict=True):
+            if read() != value:
+                write(value)
+        with unguarded():
+            for parameter, value in zip(self.parameters, self.requires_grad, strict=True):
+                if parameter.requires_grad != value:
+                    parameter.requires_grad = value
+
+
+class Tables:
+    """Dicts, such as the attributes of modules, of which each lane sees only its own changes.
+
+    A lane's changes are copies of the dicts that it has changed, by their position.
+    """
+
+    def __init__(self, tables: list[Table]) -> None:
+        self.tables = list({id(table): table for table in tables}.values())
+        self.initial = [dict(table) for table in self.tables]
+        self.values = self.current_values()
+
+    def current_values(self) -> list[object]:
+        return list(chain.from_iterable(map(dict.values, self.tables)))
+
+    def take_changes(self, likely: Iterable[int]) -> dict[int, Table]:
+        """Undoes the changes and returns them. Usually only the `likely` tables have any."""
+        changes: dict[int, Table] = {}
+        self.undo(likely, changes)
+        now = self.current_values()
+        if len(now) != len(self.values) or not all(map(is_, now, self.values)):
+            self.undo(range(len(self.tables)), changes)
+        return changes
+
+    def undo(self, positions: Iterable[int], changes: dict[int, Table]) -> None:
+        for at in positions:
+            copy = dict(self.tables[at])
+            if restore([self.tables[at]], [self.initial[at]]):
+                changes[at] = copy
+
+    def apply(self, changes: dict[int, Table]) -> None:
+        restore([self.tables[at] for at in changes], list(changes.values()))
+
+    def commit(self, changes: dict[int, Table]) -> None:
+        """Keeps what a lane has left behind, such as a value that a callback logs."""
+        for at, changed in changes.items():
+            table = self.tables[at]
+            initial = self.initial[at]
+            for key in initial.keys() - changed.keys():
+                table.pop(key, None)
+            for key, value in changed.items():
+                if key not in initial or initial[key] is not value:
+                    table[key] = value
+
+
+def thread_state(device: torch.device) -> ThreadState:
+    """Returns a context that gives another thread the settings of this one."""
+    kinds = [kind for kind in ("cpu", "cuda") if torch.is_autocast_enabled(kind)]
+    dtypes = {kind: torch.get_autocast_dtype(kind) for kind in kinds}
+    has_cache = torch.is_autocast_cache_enabled()
+    has_grad = torch.is_grad_enabled()
+    threads = torch.get_num_threads()
+    # PyTorch has no function that reads this mode of the CPU.
+    flushes_denormals = sys.float_info.min / 2 == 0
+    # `torch.set_default_device` is one of them.
+    modes = torch.overrides._get_current_function_mode_stack()  # type: ignore[no-untyped-call]
+
+    @contextmanager
+    def enter() -> Iterator[None]:
+        if device.type == "cuda":
+            torch.cuda.set_device(device)
+        # The first call on a thread also applies the process's count to it.
+        if torch.get_num_threads() != threads:
+            torch.set_num_threads(threads)
+        torch.set_flush_denormal(flushes_denormals)
+        with ExitStack() as stack:
+            stack.enter_context(torch.set_grad_enabled(has_grad))
+            for kind, dtype in dtypes.items():
+                stack.enter_context(torch.autocast(kind, dtype, cache_enabled=has_cache))
+            for mode in modes:
+                torch._C._push_on_torch_function_stack(mode)
+                stack.callback(torch._C._pop_torch_function_stack)
+            yield
+
+    return enter

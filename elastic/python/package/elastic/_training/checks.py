@@ -1,0 +1,116 @@
+"""What `fit` refuses or warns of before training begins."""
+
+import io
+import os
+import pickle
+from collections.abc import Sized
+from typing import Any, cast
+
+import torch
+from torch import nn
+
+from _elastic import launch
+
+from .._data.batches import Samples
+from .._data.streams import Streams
+from .._model.optimizers import members
+from .._process import check_stream, device, manual_seed, warn
+from .script import Script
+
+WRAPPERS = {"DataParallel", "DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}
+
+
+def check_data(name: str, data: Any) -> Samples:
+    iterable = isinstance(data, torch.utils.data.IterableDataset)
+    if iterable or not isinstance(data, Sized) or not hasattr(data, "__getitem__"):
+        raise TypeError(
+            f"{name} needs len() and [i], which {type(data).__name__} lacks: "
+            "pass a map-style dataset, not a DataLoader"
+            + (", or a stream with state_dict() and load_state_dict()" if name == "data" else "")
+        )
+    if len(data) == 0:
+        raise ValueError(f"{name} is empty")
+    return cast(Samples, data)
+
+
+def check_model(
+    model: nn.Module, optimizer: torch.optim.Optimizer, scheduler: object, shard: bool
+) -> None:
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        raise RuntimeError("start a script that calls elastic.fit with `elastic run`, not torchrun")
+    classes = {base.__name__ for module in model.modules() for base in type(module).__mro__}
+    if wrappers := classes & WRAPPERS:
+        raise TypeError(f"pass the model without {min(wrappers)}, or use `elastic torchrun`")
+    for one in members(optimizer) + members(scheduler):
+        if isinstance(one, torch.optim.LBFGS | torch.optim.SparseAdam):
+            name = type(one).__name__
+            raise TypeError(f"{name} is not supported: fit computes one dense gradient per step")
+        if isinstance(one, torch.optim.lr_scheduler.ReduceLROnPlateau):
+            raise TypeError(
+                "ReduceLROnPlateau needs a metric: put it into state, not scheduler, and step it "
+                "in after_validation"
+            )
+    trained = {p for group in optimizer.param_groups for p in group["params"]}
+    if not trained <= set(model.parameters()):
+        raise ValueError("the optimizer has parameters that the model lacks: use an nn.ModuleDict")
+    if not any(p.requires_grad for p in trained):
+        raise ValueError("no parameter of the optimizer requires a gradient")
+    for name, parameter in model.named_parameters():
+        if nn.parameter.is_lazy(parameter):
+            raise ValueError(f"{name} is not initialized: run one forward pass before fit")
+        if parameter.is_complex():
+            raise TypeError(f"{name} is complex, but gradients are summed in float32")
+    devices = {tensor.device for tensor in (*model.parameters(), *model.buffers())}
+    if shard:
+        devices = {device()}
+    if devices not in ({torch.device("cpu")}, {device()}):
+        found = ", ".join(sorted(map(str, devices)))
+        raise ValueError(f"the model is on {found}: move all of it to elastic.device()")
+    check_stream(devices.pop(), "call elastic.fit")
+
+
+def check_replica(replica: Script) -> None:
+    if isinstance(replica.data, Streams):
+        replica.data.check()
+    try:
+        torch.load(io.BytesIO(replica.state.export()[0]), weights_only=True)
+    except (pickle.PickleError, AttributeError) as error:
+        raise TypeError(
+            "a state_dict() holds an object that cannot be restored safely: "
+            "use tensors, numbers, strings, lists and dicts"
+        ) from error
+    forward = [replica.probe(index) for index in range(3)]
+    if any(replica.probe(index) != forward[index] for index in (1, 0)):
+        warn(
+            "the same micro-batch gave two different gradients, so results will depend on "
+            "failures and on the number of nodes. The model, loss or dataset has hidden state "
+            "(a counter, a cache, its own random generator) or a nondeterministic kernel"
+        )
+
+
+def check_script(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int | None) -> None:
+    """Warns of code before `fit` that does not do what it would in a plain loop."""
+    owned = {p for group in optimizer.param_groups for p in group["params"]}
+    left = [name for name, p in model.named_parameters() if p.requires_grad and p not in owned]
+    if left:
+        warn(
+            f"no optimizer of fit has {listing(left)}, so their gradients are dropped: pass a "
+            "list of all optimizers, or set requires_grad=False"
+        )
+    run = launch.current
+    is_seeded = seed is not None or (run and "training.seed" in run.overrides)
+    if (manual := manual_seed()) is not None and not is_seeded:
+        warn(
+            f"torch.manual_seed({manual}) does not change the order of samples or dropout: "
+            f"pass seed={manual} to fit"
+        )
+    if run and run.overwrites and (paths := run.overwrites.outputs()):
+        warn(
+            f"the script overwrites {listing(paths)} before fit. Every worker runs that code, also "
+            "one that starts in the middle of the job: open logs in on_start, and write results "
+            "after fit"
+        )
+
+
+def listing(names: list[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

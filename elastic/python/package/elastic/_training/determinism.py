@@ -1,0 +1,83 @@
+"""Makes kernels deterministic, and names the key that undoes that in the errors that it causes."""
+
+import sys
+import traceback
+from types import TracebackType
+
+import torch
+from torch import nn
+
+from _elastic import launch
+
+from .._base import flash_attention
+from .._process import setting, warn
+
+KEY = "`elastic run --elastic.reduction=fast` turns that off, and gives up bit-identical results"
+
+# Whether PyTorch's strict mode is on although the script has not asked for it.
+is_strict_by_default = False
+
+
+def require_determinism(model: nn.Module, model_device: torch.device) -> None:
+    global is_strict_by_default
+    if setting("elastic.reduction", "ordered") == "fast":
+        return
+    warning = flash_attention.withdraw_default(model)
+    if warning and not (launch.current and launch.current.worker):
+        warn(warning)
+    if model_device.type == "cuda":
+        # A script that has turned it on has also chosen `warn_only`.
+        if not torch.are_deterministic_algorithms_enabled():
+            torch.use_deterministic_algorithms(True)
+            is_strict_by_default = True
+        torch.backends.cudnn.benchmark = False
+    if dynamo := sys.modules.get("torch._dynamo"):
+        # Otherwise a rank's kernels depend on the shapes that it happened to see before.
+        dynamo.config.automatic_dynamic_shapes = False
+        # torch 2.6 has the older name.
+        limit = "recompile" if hasattr(dynamo.config, "fail_on_recompile_limit_hit") else "cache"
+        setattr(dynamo.config, f"fail_on_{limit}_limit_hit", not dynamo.config.suppress_errors)
+    if launch.current:
+        launch.current.advise = advise
+    elif not isinstance(sys.excepthook, AdvisingHook):
+        sys.excepthook = AdvisingHook()
+
+
+def allows_nondeterminism(model_device: torch.device) -> bool:
+    """Whether the script has asked for `warn_only=True`, so that gradients may vary."""
+    return (
+        model_device.type == "cuda"
+        and torch.are_deterministic_algorithms_enabled()
+        and torch.is_deterministic_algorithms_warn_only_enabled()
+    )
+
+
+def advise(error: BaseException) -> str | None:
+    """Kernels raise plain exceptions, so only their text tells. It decides nothing but advice."""
+    # torch 2.6 has the older name.
+    if type(error).__name__ in ("FailOnRecompileLimitHit", "FailOnCacheLimitHit"):
+        return f"Compile with dynamic=True: elastic makes the recompile limit an error. {KEY}"
+    text = str(error).lower()
+    if "use_deterministic_algorithms" in text:
+        is_ours = is_strict_by_default
+    else:
+        files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+        is_in_flash_attention = any("flash" in file for file in files)
+        is_ours = (
+            "deterministic" in text and is_in_flash_attention and flash_attention.is_our_default
+        )
+    return f"elastic asks for deterministic kernels. {KEY}" if is_ours else None
+
+
+class AdvisingHook:
+    """The `sys.excepthook` under plain Python."""
+
+    def __init__(self) -> None:
+        self.previous = sys.excepthook
+
+    def __call__(
+        self, kind: type[BaseException], error: BaseException, frames: TracebackType | None
+    ) -> None:
+        self.previous(kind, error, frames)
+        if advice := advise(error):
+            print(advice, file=sys.stderr)

@@ -1,0 +1,302 @@
+"""The script's side of body.rs: enters the loop body, and pauses it where it needs other ranks."""
+
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import astuple
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
+
+from _elastic import files, launch, native
+
+from .. import _callbacks
+from .._base.wire import decode, decode_all, describe, encode, rebuild
+from .._callbacks import StepInfo
+from .._model.attributes import Attributes
+from .._process import reseed, warn
+
+if TYPE_CHECKING:
+    from .._base.exceptions import Raised
+    from .script import Script
+
+# Ranks exchange the results of `distribute` after this many seconds or bytes.
+ROUND_SECONDS = 2.0
+ROUND_BYTES = 16 << 20
+# `step.state` is part of the header of each state transfer.
+MAX_STATE_BYTES = 8 << 20
+
+
+class Turn(NamedTuple):
+    """What Rust tells the body each time that it may run."""
+
+    # Among the ranks that run it.
+    rank: int = 0
+    # Otherwise the state already includes the effects of this step's body.
+    is_due: bool = False
+    # The state came from another rank or from a checkpoint.
+    is_loaded: bool = False
+    # Global batches consumed, and the same including those that the next step skips.
+    batches: tuple[int, int] = (0, 0)
+    is_last: bool = False
+    is_validated: bool = False
+
+
+class Pause(NamedTuple):
+    """Why the body has stopped. With no field set, it waits for a new mesh."""
+
+    ended: bool = False
+    value: bytes | None = None
+    tensors: list[tuple[int, int]] | None = None
+    raised: "Raised | None" = None
+    save: bool = False
+    validation: float | None = None
+
+
+class Abandoned(BaseException):
+    """The training state is about to be replaced, so the rest of the body is void."""
+
+
+class Loop:
+    # Runs Rust's calls until the script has control again.
+    serve: Callable[[], None]
+
+    def __init__(self, script: "Script", watched: Mapping[str, object], can_abandon: bool) -> None:
+        self.script, self.can_abandon = script, can_abandon
+        self.attributes = Attributes(script.model, watched)
+        self.info = StepInfo(0, float("nan"), float("nan"), float("nan"), 0, 0)
+        self.user_state: dict[str, Any] = {}
+        # As the body began, and the one that the script has yet to take.
+        self.turn, self.offered = Turn(), list[Turn]()
+        self.paused = self.outcome = Pause()
+        self.rank, self.calls, self.id = 0, 0, os.urandom(16)
+        self.is_inside = self.is_alone = self.is_abandoned = self.is_closed = False
+        self.has_departed = False
+        # Whether a model that a body leaves in eval mode is switched back.
+        self.restores_modes = True
+        self.contexts, self.console = ExitStack(), ExitStack()
+        self.logs: list[IO[Any]] | None = None
+        self.gathered = b""
+
+    def state_dict(self) -> dict[str, bytes]:
+        return {"encoded": encode((astuple(self.info), self.attributes.changed, self.user_state))}
+
+    def load_state_dict(self, state_dict: dict[str, bytes], /) -> None:
+        info, attributes, user_state = decode(state_dict["encoded"])
+        self.info = StepInfo(*info)
+        self.attributes.load(attributes)
+        self.user_state.clear()
+        self.user_state.update(user_state)
+
+    # Rust calls the next four methods.
+
+    def resume(self, *turn: Any) -> bool:
+        if not self.is_closed:
+            self.offered.append(Turn(*turn))
+        return not self.is_closed
+
+    def pause(self) -> Pause:
+        return self.paused
+
+    def deliver(self, values: bytes) -> None:
+        self.gathered = values
+
+    def abandon(self) -> bool:
+        self.is_abandoned = self.can_abandon and not self.is_closed
+        return self.is_abandoned
+
+    def enter(self) -> None:
+        self.turn, self.calls, self.outcome = self.offered.pop(), 0, Pause(ended=True)
+        self.is_inside, _callbacks.running = True, self.script.callbacks
+        self.attributes.start()
+        self.script.state.pin()
+        self.modes = {module: module.training for module in self.script.model.modules()}
+        self.contexts.enter_context(self.script.between_steps())
+        self.set_rank(self.turn.rank, is_new=True)
+        reseed(self.info.step, "loop")
+
+    def leave(self) -> None:
+        self.contexts.close()
+        if self.restores_modes and not self.script.model.training:
+            for module, mode in self.modes.items():
+                module.training = mode
+        self.attributes.record()
+        self.script.drop_gradients()
+        self.script.check_body()
+        if (size := len(encode(self.user_state, is_exact=True))) > MAX_STATE_BYTES:
+            raise ValueError(
+                f"step.state has {size:,} bytes, and the limit is {MAX_STATE_BYTES:,}: keep large "
+                "tensors in an object of state="
+            )
+        if launch.current and self.rank == 0:
+            # Another process may be the main one next, and this one may never exit normally.
+            self.logs = files.writable() if self.logs is None else self.logs
+            files.flush(self.logs)
+        if self.is_abandoned:
+            self.script.take_stop()
+        self.console.close()
+        self.script.state.pinned, _callbacks.running = None, None
+        self.paused, self.is_inside, self.is_abandoned = self.outcome, False, False
+        self.is_closed |= self.has_departed
+
+    def close(self) -> None:
+        """The script will not run the body again."""
+        self.is_closed, _callbacks.running = True, None
+        self.contexts.close()
+        self.console.close()
+
+    def depart(self) -> None:
+        """Ends this body, and training with it."""
+        self.script.callbacks.stop = bool(self.script.callbacks.stop)
+        self.has_departed = True
+
+    def on_exit(self, error: BaseException | None, has_called_exit: bool) -> None:
+        """The script has ended from within the body."""
+        if error is None and (has_called_exit or not self.is_closed):
+            if not has_called_exit and self.rank == 0:
+                warn(
+                    "the code after the loop ran on every rank, because the script kept the loop's "
+                    "iterator: call elastic.stop() in the loop, and let it end by itself"
+                )
+            self.script.callbacks.stop = has_called_exit
+            self.depart()
+            return self.leave()
+        self.close()
+        why = "the script caught an exception that had left its training loop, and then ended"
+        self.paused = Pause(raised=self.script.explain(error or RuntimeError(why)))
+
+    def set_rank(self, rank: int, is_new: bool = False) -> None:
+        if is_new or rank != self.rank:
+            self.rank = rank
+            self.console.close()
+            if rank == 0:
+                self.console.enter_context(_callbacks.console())
+
+    def request(self, pause: Pause) -> None:
+        """Returns when it is done, which may be in a later generation."""
+        self.paused = pause
+        with self.script.serving():
+            if not self.is_abandoned:
+                self.serve()
+            if self.is_abandoned:
+                raise Abandoned
+            rank = self.offered.pop().rank
+        if not self.is_alone:
+            self.set_rank(rank)
+
+    def gather(self, purpose: str, value: object = None) -> dict[bytes, Any]:
+        """The values of the ranks that are in the body, by their `id` and the main rank's first."""
+        if self.is_alone:
+            return {self.id: value}
+        own = encode((self.rank, self.id, purpose, value))
+        if len(own) > native.GATHER_LIMIT:
+            raise ValueError(
+                f"{purpose} gave a result of {len(own):,} bytes, and the limit is "
+                f"{native.GATHER_LIMIT:,}: use smaller batches, or reduce each result"
+            )
+        self.request(Pause(value=own))
+        everyone, self.gathered = decode_all(self.gathered), b""
+        if others := {theirs for _, _, theirs, _ in everyone} - {purpose}:
+            raise RuntimeError(
+                f"one rank is in {purpose} and another in {min(others)}: all ranks must make "
+                "these calls in the same order, so move them out of code for the main rank"
+            )
+        return {sender: value for _, sender, _, value in sorted(everyone)}
+
+    def distribute(self, purpose: str, compute: Callable[[int], Any], count: int) -> Iterator[Any]:
+        """Yields `compute(index)` for each index.
+
+        Other ranks take over from one that dies, and other nodes from one that raises. If a second
+        node raises, or there is none, all ranks do.
+        """
+        self.calls += 1
+        label, results, first = (self.info.step, "loop", self.calls), dict[int, bytes](), 0
+        nodes = self.gather(purpose, str(self.script.folder))
+        if len(set(nodes.values())) == 1:
+            # Without another node, another rank has to do.
+            nodes = {member: member.hex() for member in nodes}
+        members, failed, error = list(nodes), dict[str | None, Any](), None
+        while first < count:
+            members = [member for member in members if nodes.get(member) not in failed]
+            if len(failed) > 1 or not members:
+                raise error or rebuild(*failed.popitem()[1])
+            missing = [index for index in range(first, count) if index not in results]
+            share = missing[members.index(self.id) :: len(members)] if self.id in members else []
+            own, size, deadline = {}, 0, time.monotonic() + ROUND_SECONDS
+            for index in share:
+                reseed(*label, index)
+                try:
+                    with self.alone():
+                        own[index] = encode(compute(index))
+                except Exception as raised:
+                    error = raised
+                    break
+                size += len(own[index])
+                if size > ROUND_BYTES or time.monotonic() > deadline:
+                    break
+            shares = self.gather(f"the results of {purpose}", (own, error and describe(error)))
+            members = list(shares)
+            for member, (part, failure) in shares.items():
+                results |= part
+                failed |= {nodes.get(member): failure} if failure else {}
+            while first in results:
+                reseed(*label, first, "result")
+                yield decode(results.pop(first))
+                first += 1
+        if error:
+            warn(f"another node took over {purpose} after {launch.summarize(error)}")
+
+    def once(self, purpose: str, function: Callable[[], Any]) -> Any:
+        def compute(_: int) -> Any:
+            self.set_rank(0)
+            return function()
+
+        (result,) = self.distribute(purpose, compute, 1)
+        return result
+
+    @contextmanager
+    def alone(self) -> Iterator[None]:
+        """For code that the other ranks do not run. This rank does all of its work."""
+        before, self.is_alone = (self.is_alone, self.calls), True
+        try:
+            yield
+        finally:
+            self.is_alone, self.calls = before
+
+    def mark(self) -> Callable[[], None]:
+        """Returns a function that undoes later changes to the state, except to its tensors."""
+        self.attributes.record()
+        before, calls = self.script.state.snapshot(), self.calls
+
+        def undo() -> None:
+            self.attributes.record()
+            self.script.state.restore(before)
+            self.calls = calls
+
+        return undo
+
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """For code whose effects the training state already has."""
+        undo = self.mark()
+        with self.alone():
+            yield
+        undo()
+        reseed(self.info.step, "loop")
+
+    def watch(self) -> None:
+        """Reports progress while the body's stack or its file I/O changes. Runs on a thread."""
+        main, last = threading.main_thread(), None
+        while not self.is_closed:
+            time.sleep(1)
+            if self.is_inside:
+                frames = traceback.walk_stack(sys._current_frames()[main.ident or 0])
+                sample: list[object] = [(frame.f_code, line) for frame, line in frames]
+                with suppress(OSError):
+                    sample.append(Path(f"/proc/self/task/{main.native_id}/io").read_text())
+                if sample != last:
+                    native.report_progress()
+                last = sample

@@ -1,0 +1,509 @@
+"""What every kind of replica shares: the script's data, loss and callbacks."""
+
+import ast
+import json
+import os
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor, nn
+
+from _elastic import launch
+
+from .._base.exceptions import Raised, describe
+from .._base.tensors import Memory, digest
+from .._base.wire import decode, encode
+from .._callbacks import Callbacks, StepInfo, ValidationInfo, console
+from .._data.batches import Batches, Order, Samples, fetch, to_device
+from .._data.streams import Streams
+from .._model import blocks
+from .._model.isolation import Isolation
+from .._model.state import LOOP, Entry, State
+from .._model.trainable import Trainable
+from .._model.units import Weight
+from .._process import reseed, seed_label, setting
+from .determinism import allows_nondeterminism
+from .identity import check_experiment
+from .loop import Loop
+
+if TYPE_CHECKING:
+    from .._calls import BlockCalls
+    from .._sharding.sharded import Outline
+
+Loss = Tensor | tuple[Tensor, int | Tensor]
+
+
+class Sizes(NamedTuple):
+    samples: int
+    validation_samples: int
+    parameters: int
+    gpu: int | None
+
+
+class Scaling(NamedTuple):
+    """See `Scaling` in step.rs."""
+
+    divisor: float = 1.0
+    may_overflow: bool = False
+
+
+class Committed(NamedTuple):
+    """A step that all ranks have voted for, before its update."""
+
+    step: int
+    loss: float
+    grad_norm: float
+    # Turns the summed gradient into the mean. A step without items has none.
+    scale: float | None
+    # False for a step that is skipped, as after an overflow.
+    applies: bool
+    max_norm: float
+
+
+class Backward(Protocol):
+    def __call__(self, loss: Tensor, /, **options: Any) -> None: ...
+
+
+class Restart(BaseException):
+    """A micro-batch has ended before its backward pass. It needs `before_run`, and another run."""
+
+
+class Accumulating(ABC):
+    """A loss that scales itself for gradient accumulation, and starts its own backward pass."""
+
+    # Whether it gets `before_update`, and there steps the optimizer of a model that is not sharded.
+    steps_optimizer = False
+
+    @abstractmethod
+    def count(self, batch: Any) -> int | None:
+        """The items in a micro-batch, if the loss goes by them."""
+
+    @abstractmethod
+    def scaling(self, counts: list[int | None]) -> Scaling:
+        """Of the step with these micro-batches."""
+
+    @abstractmethod
+    def run(
+        self, batch: Any, counts: list[int | None] | None, backward: Backward
+    ) -> tuple[float, int, object]:
+        """Returns mean, weight and metrics. `counts` are the step's, and `None` in a trial pass."""
+
+    @abstractmethod
+    def commit(self, metrics: list[Any], applied: bool) -> bool:
+        """Takes the metrics of a committed step. Returns whether the scheduler follows it."""
+
+    def before_update(self, committed: Committed, metrics: list[Any]) -> float | None:
+        """May return a clip coefficient, which replaces that of `training.max_norm`."""
+        return None
+
+    def can_run(self) -> bool:
+        """Whether it can compute a trial pass now."""
+        return True
+
+    def before_run(self, rehearse: Callable[[], None]) -> None:
+        """Precedes each micro-batch. `rehearse` makes a trial pass whose result is dropped."""
+        return None
+
+    def namespaces(self) -> list[dict[str, Any]]:
+        """The attributes that a micro-batch may change, which a round switches with its lane."""
+        return []
+
+    def on_exit(self, error: BaseException | None) -> None:
+        """The script has ended outside a loop body."""
+        return None
+
+
+@dataclass
+class Script:
+    """A subclass adds gradients and state. `_calls.py` lists the methods that Rust calls."""
+
+    model: nn.Module
+    state: State
+    data: Batches | Streams
+    validation: Samples | None
+    loss: Callable[[Any, Any], Loss] | Accumulating
+    callbacks: Callbacks
+
+    def __post_init__(self) -> None:
+        self.device: torch.device = self.state.parameters[0].device
+        self.parameters = [p for p in self.state.parameters if p.requires_grad]
+        self.differentiable = [p for p in self.model.parameters() if p.requires_grad]
+        self.trainable = Trainable(self.model, self.state.optimizer)
+        self.isolation = Isolation(self.model, *self.state.other_norms)
+        self.data_seconds = 0.0
+        # Nodes whose canaries differ are refused.
+        self.has_model_canary = self.can_run() and not allows_nondeterminism(self.device)
+        # Whether `fit` ends with `sys.exit(0)`.
+        self.exits = False
+        self.loop: Loop | None = None
+        # What else identifies the experiment, and what loads its initial state.
+        self.facts: dict[str, object] | None = None
+        self.load_initial: Callable[[], None] | None = None
+        # This node's, for scratch files.
+        self.folder: os.PathLike[str] | None = None
+        # Of the micro-batches of this step, if the loss is `Accumulating`.
+        self.counts: list[int | None] = []
+        self.metrics: dict[int, object] = {}
+        # Of the micro-batch that runs.
+        self.index = 0
+
+    def add_loop(self, watched: Mapping[str, object] = {}, can_abandon: bool = False) -> Loop:
+        self.loop = self.state.parts[LOOP] = Loop(self, watched, can_abandon)
+        return self.loop
+
+    def has_loop(self) -> bool:
+        return self.loop is not None
+
+    def between_steps(self) -> AbstractContextManager[None]:
+        """Surrounds the loop body."""
+        return nullcontext()
+
+    def check_body(self) -> None:
+        """Raises if the loop body has made a change that cannot be kept."""
+        self.trainable.check()
+
+    def serving(self) -> AbstractContextManager[None]:
+        """Surrounds Rust's calls while the loop body waits."""
+        return nullcontext()
+
+    def whole_model(self, wanted: Callable[[Weight], bool] = bool) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        with self.isolation.restoring(), torch.no_grad():
+            self.model.eval()
+            yield
+        self.drop_gradients()
+
+    def set_folder(self, folder: os.PathLike[str]) -> None:
+        self.folder = folder
+
+    def initial_weights(self) -> Iterable[Tensor]:
+        return self.model.parameters()
+
+    def forget_host_weights(self) -> None:
+        """Runs in each loader worker, whose copy of the initial weights would outlive ours."""
+
+    def initialize(self) -> None:
+        if self.load_initial:
+            self.load_initial()
+
+    def probe(self, index: int) -> str:
+        """The digest of a micro-batch's result, which is then dropped."""
+        raise NotImplementedError
+
+    def can_run(self) -> bool:
+        return not isinstance(self.loss, Accumulating) or self.loss.can_run()
+
+    def canary_runs_model(self) -> bool:
+        """Otherwise `probe` only tests the arithmetic, and an integrity check precedes step 1."""
+        return self.has_model_canary
+
+    def checksum(self) -> tuple[float, int] | None:
+        """The loss of a micro-batch that every rank can make, and a checksum of its gradient."""
+        raise NotImplementedError
+
+    def keys(self) -> dict[str, str]:
+        """The configuration's keys that follow from how the model is held."""
+        raise NotImplementedError
+
+    def release(self) -> None:
+        """Frees all gradient buffers."""
+        raise NotImplementedError
+
+    def drop_gradients(self) -> None:
+        for parameter in self.differentiable:
+            parameter.grad = None
+        # An autocast context around `fit` would keep its casts of old weights.
+        torch.clear_autocast_cache()
+
+    def sizes(self) -> Sizes:
+        validation = 0 if self.validation is None else len(self.validation)
+        gpu = self.device.index if self.device.type == "cuda" else None
+        return Sizes(len(self.data), validation, len(self.parameters), gpu)
+
+    def report_sizes(
+        self, state: int, whole: list[int], units: list[list[int]], **more: object
+    ) -> dict[str, str]:
+        """See `ScriptSizes`. `whole` and each unit have bytes of weights and of gradients."""
+        sizes = {
+            "parameters": sum(p.numel() for p in self.model.parameters()),
+            "trained": sum(p.numel() for p in self.parameters),
+            "units": len(units),
+            "state": state,
+            "weights": whole[0],
+            "gradients": whole[1],
+            "root": units[0] if units else [0, 0],
+            "unit": [max((unit[at] for unit in units[1:]), default=0) for at in (0, 1)],
+        }
+        return {"job.script_sizes": json.dumps(sizes | more, separators=(",", ":"))}
+
+    def blocks(self) -> "BlockCalls":
+        return blocks
+
+    def outline(self) -> "Outline | None":
+        """The parameters that are sharded, if any."""
+        return None
+
+    def gpu_memory(self) -> tuple[int, int] | None:
+        """The most that was in use, and the capacity."""
+        if self.device.type != "cuda":
+            return None
+        capacity = torch.cuda.get_device_properties(self.device).total_memory
+        return torch.cuda.max_memory_reserved(self.device), capacity
+
+    def list_state(self) -> tuple[bytes, list[Entry]]:
+        return self.state.export()
+
+    def before_save(self) -> None:
+        self.state.warn_if_changed()
+
+    def begin_load(self, skeleton: bytes) -> list[Entry]:
+        return self.state.begin_load(skeleton)
+
+    def open_tensors(self, names: list[str]) -> list[Memory]:
+        return [self.state.open(name) for name in names]
+
+    def end_load(self, step: int) -> None:
+        self.state.end_load(step)
+
+    @cached_property
+    def data_fingerprint(self) -> str:
+        reseed("fingerprint")
+        return self.data.fingerprint()
+
+    def data_identity(self) -> int:
+        # Not the epochs: a new batch size changes their length, and may itself explode the loss.
+        return int(digest(self.data_fingerprint.partition(" in epochs of ")[0])[:16], 16)
+
+    def fingerprint(self) -> str:
+        return f"{self.data_fingerprint}, hyperparameters {self.state.fingerprint}{seed_label()}"
+
+    def canary(self) -> str:
+        """What must be equal on all workers. It also triggers compilation before the first step."""
+        assert launch.current
+        own, expected = self.fingerprint(), setting("job.script_fingerprint", "").partition(";")[0]
+        if own != expected:
+            raise ValueError(f"the script gives {own} here, but the job has {expected}")
+        check_experiment(self, launch.current)
+        source = ast.dump(ast.parse(launch.current.source))
+        packages = {type(module).__module__.partition(".")[0] for module in self.model.modules()}
+        versions = {
+            name: getattr(sys.modules.get(name), "__version__", "") for name in packages | {"torch"}
+        }
+        return digest((source, versions, torch.get_num_threads(), self.probe(0)))
+
+    def order(self) -> Order:
+        return self.data.order()
+
+    def prefetch(self, upcoming: list[tuple[int, int, list[int]]]) -> None:
+        self.data.prefetch(upcoming)
+
+    def stream_positions(self, indices: list[int]) -> list[tuple[int, tuple[int, bool, bytes]]]:
+        assert isinstance(self.data, Streams)
+        return [*self.data.reached(indices)]
+
+    def stage_positions(self, positions: list[tuple[int, tuple[int, bool, bytes]]]) -> None:
+        assert isinstance(self.data, Streams)
+        self.data.stage(positions)
+
+    def sample(self, batch: int, later: int, index: int) -> list[int]:
+        """Of micro-batch `index`, `later` steps after global batch `batch`."""
+        samples: list[int] = self.data.sample(batch, later, index)  # type: ignore[union-attr]
+        return samples
+
+    def accumulates(self) -> bool:
+        return isinstance(self.loss, Accumulating)
+
+    def steps_optimizer(self) -> bool:
+        return isinstance(self.loss, Accumulating) and self.loss.steps_optimizer
+
+    def count(self, step: int, index: int, samples: list[int]) -> tuple[float, int]:
+        """A micro-batch's items, or -1, and its size."""
+        assert isinstance(self.loss, Accumulating)
+        started = time.perf_counter()
+        batch, size = self.data.peek(step, index, samples)
+        self.data_seconds += time.perf_counter() - started
+        items = self.loss.count(batch) if size else None
+        return (-1 if items is None else items), size
+
+    def stage_counts(self, counts: list[tuple[float, int]]) -> Scaling:
+        assert isinstance(self.loss, Accumulating)
+        self.counts = [None if items < 0 else int(items) for items, size in counts if size]
+        self.metrics = {}
+        return self.loss.scaling(self.counts)
+
+    def take_metrics(self) -> bytes:
+        return encode(self.metrics)
+
+    def stage_metrics(self, parts: list[bytes]) -> None:
+        self.metrics = {index: one for part in parts for index, one in decode(part).items()}
+
+    def forward_backward(
+        self, step: int, index: int, samples: list[int], backward: Backward
+    ) -> tuple[Tensor | float, int]:
+        """A micro-batch's mean loss and weight. An empty one has weight 0, and runs no model."""
+        if isinstance(self.loss, Accumulating):
+            self.loss.before_run(self.rehearse)
+        started = time.perf_counter()
+        batch, size = self.data.get(step, index, samples)
+        batch = to_device(batch, self.device)
+        self.data_seconds += time.perf_counter() - started
+        if not size:
+            return 0.0, 0
+        if isinstance(self.loss, Accumulating):
+            self.index = index
+            counts = self.counts if step else None
+            try:
+                result = self.loss.run(batch, counts, backward)
+            except Restart:
+                result = None
+            # The exception has kept the first run's activations until here.
+            if result is None:
+                self.isolation.rewind()
+                self.drop_pass()
+                self.loss.before_run(self.rehearse)
+                result = self.loss.run(batch, counts, backward)
+            loss, weight, self.metrics[index] = result
+            self.trainable.check()
+            return loss, weight
+        mean, weight = self.weigh(batch, size)
+        if weight:
+            backward(mean.float() * weight)
+        return (mean.detach() if weight else 0.0), weight
+
+    def rehearse(self, backward: Callable[..., None] = torch.autograd.backward) -> None:
+        assert isinstance(self.loss, Accumulating)
+        batch, _ = self.data.get(0, 0, self.data.trial_samples(0))
+        try:
+            with self.isolation.restoring():
+                self.loss.run(to_device(batch, self.device), None, backward)
+        finally:
+            self.drop_pass()
+
+    def drop_pass(self) -> None:
+        """Lets the current micro-batch start another pass."""
+        self.drop_gradients()
+
+    def weigh(self, batch: Any, size: int) -> tuple[Tensor, int]:
+        assert callable(self.loss)
+        result = self.loss(self.model, batch)
+        self.trainable.check()
+        mean, weight = result if isinstance(result, tuple) else (result, size)
+        if not isinstance(mean, Tensor) or mean.numel() != 1:
+            found = f"shape {list(mean.shape)}" if isinstance(mean, Tensor) else type(mean).__name__
+            raise TypeError(f"loss must return a scalar tensor or (tensor, count), not {found}")
+        if not (0 <= float(weight) < 2**40 and int(weight) == weight):
+            raise ValueError(f"the weight of a loss must be a count, such as of tokens: {weight}")
+        return mean, int(weight)
+
+    def evaluate(self, samples: list[int]) -> tuple[float, int]:
+        assert self.validation is not None
+        reseed("validation", samples[0])
+        with self.evaluating():
+            batch = to_device(self.data.collate(fetch(self.validation, samples)), self.device)
+            mean, weight = self.weigh(batch, len(samples))
+        return (mean.item() if weight else 0.0), weight
+
+    def ordered_metrics(self) -> list[Any]:
+        return [self.metrics[index] for index in sorted(self.metrics)]
+
+    def before_update(self, *committed: Any) -> float | None:
+        assert isinstance(self.loss, Accumulating)
+        return self.loss.before_update(Committed(*committed), self.ordered_metrics())
+
+    def used_parameters(self) -> list[Tensor]:
+        """Those that have a gradient in the committed step."""
+        raise NotImplementedError
+
+    def end_update(self, step: int, applied: bool) -> int:
+        """Follows the optimizer, also in a skipped step. Returns the microseconds of loading."""
+        metrics = self.ordered_metrics()
+        follows = not isinstance(self.loss, Accumulating) or self.loss.commit(metrics, applied)
+        if self.state.scheduler and follows:
+            self.state.scheduler.step()
+        if isinstance(self.data, Streams) and self.data.advance():
+            self.callbacks.stop = bool(self.callbacks.stop)
+        if isinstance(self.data, Batches):
+            self.data.held.clear()
+        if applied:
+            self.callbacks.call(self.callbacks.after_update, step)
+        self.trainable.check()
+        seconds, self.data_seconds = self.data_seconds, 0.0
+        return int(seconds * 1e6)
+
+    def has_callbacks(self) -> bool:
+        return self.callbacks.may_stop or self.has_loop() or isinstance(self.data, Streams)
+
+    def take_stop(self) -> bool | None:
+        stop, self.callbacks.stop = self.callbacks.stop, None
+        return stop
+
+    def after_validation(self, step: int, loss: float) -> None:
+        reseed(step, "after validation")
+        self.callbacks.call(self.callbacks.after_validation, ValidationInfo(step, loss))
+        self.trainable.check()
+
+    def report(self, steps: int, callback: Callable[[Any], object] | None, info: object) -> None:
+        if callback is not None or self.callbacks.on_start is not None:
+            # A logger may watch the model from `on_start` on.
+            with self.isolation.restoring(keeps_hooks=self.callbacks.logs is None):
+                self.callbacks.report(steps, callback, info)
+            self.drop_gradients()
+            self.trainable.check()
+
+    def on_step(
+        self, step: int, loss: float, norm: float, lr: float, counts: tuple[int, int | None, float]
+    ) -> None:
+        tokens, seen, epoch = counts
+        epoch = float(self.data.epoch) if isinstance(self.data, Streams) else epoch
+        info = StepInfo(step, loss, norm, lr, tokens, seen, epoch)
+        if self.loop:
+            self.loop.info = info
+        self.report(step - 1, self.callbacks.on_step, info)
+
+    def on_validation(self, step: int, loss: float) -> None:
+        self.report(step, self.callbacks.on_validation, ValidationInfo(step, loss))
+
+    def on_end(self, end: tuple[int, bool]) -> None:
+        step, exits = end
+        self.release()
+        if not exits:
+            self.callbacks.report(step, self.callbacks.on_end)
+        self.exits = exits or bool(self.take_stop())
+
+    def on_exit(self, error: BaseException | None, has_called_exit: bool) -> bool:
+        """The script has ended. Returns whether that was in a loop body, which Rust waits for."""
+        if isinstance(self.loss, Accumulating) and not (self.loop and self.loop.is_inside):
+            self.loss.on_exit(error)
+        if self.loop and self.loop.is_inside:
+            self.loop.on_exit(error, has_called_exit)
+            return True
+        return False
+
+    def failure(self) -> str | None:
+        """How the code after `fit` failed."""
+        assert launch.current
+        return launch.current.failure
+
+    def log(self, line: str) -> None:
+        print(line, flush=True)
+
+    def show(self, text: str) -> None:
+        with suppress(OSError), console():
+            sys.stderr.write(text)
+
+    def explain(self, error: BaseException) -> Raised:
+        if launch.current is None:
+            raise error
+        raised = describe(error)
+        sys.stderr.write(raised.traceback)
+        return raised
