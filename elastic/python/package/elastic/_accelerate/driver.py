@@ -20,6 +20,7 @@ from _elastic import launch
 from .._base import presence
 from .._base.coroutine import Coroutine
 from .._base.patching import patched
+from .._data.batches import Generators
 from .._data.sampled import sampler_of
 from .._inspection.leaving import consumer
 from .._inspection.variables import Variables
@@ -34,7 +35,7 @@ from . import setup
 from .iterations import GUARD, Iterations
 from .loaders import Loader, OtherLoader
 from .parts import SMALL_STATE
-from .phases import Generators, Metrics, MicroBatch, Phase
+from .phases import Metrics, MicroBatch, Phase
 from .position import Ending, Position
 from .update import Update
 

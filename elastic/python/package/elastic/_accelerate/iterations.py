@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from .._base.patching import patched
-from .._data.batches import to_device
+from .._data.batches import Generators, to_device
 from .._inspection.source import place_of
 from .._process import device, reseed
 from .._sharding.passes import Interrupted
@@ -23,7 +23,7 @@ from .._training.loop import Turn
 from . import checks
 from .loaders import Loader
 from .parts import Optimizer
-from .phases import Generators, Iteration, Metrics, MicroBatch, Phase, Purpose
+from .phases import Iteration, Metrics, MicroBatch, Phase, Purpose
 from .position import Ending
 from .rewind import DroppingWrites, Rewind
 from .update import CLEARING, SHARDED, Update, attach, refusing, zeros

@@ -5,11 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-import torch
-from torch import Tensor
-
-from .._data.batches import rng_state, set_rng_state
-from .._process import device
+from .._data.batches import Generators
 from .._training.script import Backward
 
 
@@ -65,22 +61,6 @@ class Iteration:
     def can_end_step(self) -> bool:
         """Otherwise it has skipped code before `backward` that the end of a step must run."""
         return self.is_last_round or not self.has_read_flag
-
-
-class Generators(NamedTuple):
-    """The state of the global random generators."""
-
-    host: tuple[Any, Any, Any]
-    cuda: Tensor | None
-
-    @classmethod
-    def save(cls) -> "Generators":
-        return cls(rng_state(), torch.cuda.get_rng_state() if device().type == "cuda" else None)
-
-    def restore(self) -> None:
-        set_rng_state(*self.host)
-        if self.cuda is not None:
-            torch.cuda.set_rng_state(self.cuda)
 
 
 class MicroBatch(NamedTuple):

@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_map_only
 
 from _elastic import native
 
+from .._data.batches import Generators
 from .._model.absent import METADATA, VALUE_ATTRIBUTES, unguarded
 from .._process import device, reseed
 from .._sharding.sharded import Sharded
@@ -19,7 +20,6 @@ from .._sharding.updates import is_muon
 from .._training.replica import Replica
 from .._training.script import Committed, Script
 from .checks import parameters_of, settings_of
-from .phases import Generators
 
 # What `zero_grad(set_to_none=False)` does to a gradient.
 CLEARING = ("detach_", "requires_grad_", "zero_")

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from .._base.tensors import digest
-from .._process import order_seed, reseed, warn
+from .._process import device, order_seed, reseed, warn
 from .workers import Workers
 
 # Micro-batches that each loader worker may have ready, as in PyTorch's DataLoader.
@@ -74,6 +74,22 @@ def set_rng_state(of_torch: Any, of_python: Any, of_numpy: Any) -> None:
     torch.set_rng_state(torch.from_numpy(of_torch))
     random.setstate(of_python)
     np.random.set_state(of_numpy)
+
+
+class Generators(NamedTuple):
+    """The state of the global random generators."""
+
+    host: tuple[Any, Any, Any]
+    cuda: torch.Tensor | None
+
+    @classmethod
+    def save(cls) -> "Generators":
+        return cls(rng_state(), torch.cuda.get_rng_state() if device().type == "cuda" else None)
+
+    def restore(self) -> None:
+        set_rng_state(*self.host)
+        if self.cuda is not None:
+            torch.cuda.set_rng_state(self.cuda)
 
 
 @dataclass

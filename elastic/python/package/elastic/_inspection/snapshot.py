@@ -1,6 +1,5 @@
 """Undoes what a pass does to the objects that a script keeps outside its model."""
 
-import random
 import sys
 import sysconfig
 from collections import UserDict, deque
@@ -11,13 +10,11 @@ from itertools import accumulate
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
-from .._data.batches import rng_state
+from .._data.batches import Generators
 from .._model.isolation import restore
-from .._process import device
 from .source import LIBRARIES, names_in
 
 # A snapshot may precede every micro-batch. The nearest objects and the smallest tensors are kept.
@@ -77,8 +74,7 @@ class Snapshot:
         for tensor in sorted(tensors, key=lambda tensor: tensor.nbytes):
             if (room := room - tensor.nbytes) >= 0:
                 self.tensors.append((tensor, tensor.detach().clone()))
-        self.rng = rng_state()
-        self.cuda_rng = torch.cuda.get_rng_state() if device().type == "cuda" else None
+        self.global_generators = Generators.save()
 
     def add(self, value: Any) -> list[object]:
         """Returns the objects that `value` holds."""
@@ -140,9 +136,4 @@ class Snapshot:
                 tensor.data.copy_(value)
         for generator, state in self.generators:
             generator.set_state(state)
-        of_torch, of_python, of_numpy = self.rng
-        torch.set_rng_state(torch.from_numpy(of_torch))
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
-        if self.cuda_rng is not None:
-            torch.cuda.set_rng_state(self.cuda_rng)
+        self.global_generators.restore()
