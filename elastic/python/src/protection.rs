@@ -145,20 +145,21 @@ impl<S: Strategy> ScriptTrainer<S> {
         let Some(value) = first[self.rank].filter(|_| !first.contains(&None)) else {
             return Ok(None);
         };
-        if first.iter().any(|value| *value != first[0]) {
+        let checksum = Checksum { order: STATE + 1, slice: 0, value };
+        let ranks_agree = first.iter().all(|value| *value == first[0]);
+        if !ranks_agree {
             let unstable = first.iter().zip(trial(self)?).filter(|(a, b)| *a != b).count();
-            if 2 * unstable > first.len() {
-                if self.rank == 0 && !std::mem::replace(&mut self.warned_of_nondeterminism, true) {
-                    let text = "elastic: warning: the same micro-batch gave two different gradients, \
-                                so results depend on failures, and a faulty device may go unnoticed\n";
-                    self.replica.show(text.into())?;
-                }
-                S::after_integrity_check(self, mesh, deadline)?;
-                return Ok(None);
+            if 2 * unstable <= first.len() {
+                // A rank is faulty.
+                return Ok(Some(checksum));
             }
-        } else {
-            S::after_integrity_check(self, mesh, deadline)?;
+            if self.rank == 0 && !std::mem::replace(&mut self.warned_of_nondeterminism, true) {
+                let text = "elastic: warning: the same micro-batch gave two different gradients, \
+                            so results depend on failures, and a faulty device may go unnoticed\n";
+                self.replica.show(text.into())?;
+            }
         }
-        Ok(Some(Checksum { order: STATE + 1, slice: 0, value }))
+        S::after_integrity_check(self, mesh, deadline)?;
+        Ok(ranks_agree.then_some(checksum))
     }
 }
