@@ -1,5 +1,5 @@
-//! Where a script's shards come from and go to: its own initial weights, other ranks, checkpoints,
-//! and at the end the model itself.
+//! Where a script's shards come from and go to: its own initial weights, other ranks and
+//! checkpoints.
 
 use std::{ops::Range, path::Path, time::Instant};
 
@@ -24,13 +24,11 @@ use super::{Declared, Shards};
 use crate::{
     block::Block,
     checkpoint::stored_dtype,
-    exceptions::Task,
-    replica::{Raised, Replica},
     trainer::{Result, ScriptTrainer, failed},
 };
 
 /// See [`parts_of`].
-const FROZEN: usize = 1;
+pub(super) const FROZEN: usize = 1;
 
 impl Shards {
     fn target(&self) -> Shard {
@@ -94,7 +92,7 @@ impl Shards {
 }
 
 /// Python numbers the trained weights, the frozen ones and the optimizer's slots in this order.
-fn parts_of(tensors: &Tensors<Block>) -> impl Iterator<Item = &Sharded<Block>> {
+pub(super) fn parts_of(tensors: &Tensors<Block>) -> impl Iterator<Item = &Sharded<Block>> {
     [&tensors.weights, &tensors.base].into_iter().chain(&tensors.slots)
 }
 
@@ -195,67 +193,5 @@ impl ScriptTrainer<Shards> {
         let staged = shards.store.stage_sync(mesh, place, sync, (), deadline);
         self.progress = self.progress.filter(|_| shards.store.progress().is_some());
         staged.map_err(failed)
-    }
-
-    pub(super) fn commit_shards(&mut self) -> Result<()> {
-        let shards = &mut self.strategy;
-        let committed =
-            shards.store.commit_sync((self.mesh, self.protection.cluster.as_mut()), self.rank);
-        self.progress = self.progress.filter(|_| shards.store.progress().is_some());
-        committed.map_err(failed)
-    }
-
-    /// Gives the model on rank `to` its trained weights back, one parameter at a time. Every rank
-    /// calls it.
-    pub(super) fn export(
-        &mut self,
-        to: usize,
-        mesh: &mut dyn Communicator,
-        deadline: Instant,
-    ) -> Result<()> {
-        let shards = &self.strategy;
-        let of_part =
-            |part: usize| (0..shards.layouts[part].params().len()).map(move |at| (part, at));
-        let all: Vec<_> = of_part(0).chain(of_part(FROZEN)).collect();
-        let begun = if self.rank == to { self.replica.begin_export() } else { Ok(()) };
-        let written = self.strategy.gather_tensors(&self.replica, &all, to, mesh, deadline)?;
-        self.note(Task::OnEnd, begun.and(written));
-        Ok(())
-    }
-}
-
-impl Shards {
-    /// See [`crate::strategy::Strategy::export_tensors`].
-    pub(super) fn gather_tensors(
-        &mut self,
-        replica: &Replica,
-        wanted: &[(usize, usize)],
-        to: usize,
-        mesh: &mut dyn Communicator,
-        deadline: Instant,
-    ) -> Result<Result<(), Raised>> {
-        let mut written = Ok(());
-        self.settle()?;
-        let (abort, tensors) = (replica.abort_poll(), &self.store.tensors);
-        Block::release_cached_memory(self.store.device()).map_err(failed)?;
-        for (part, own) in parts_of(tensors).enumerate() {
-            let mut gather = self.store.start_gather(mesh, self.mesh, part == FROZEN, deadline);
-            for &(_, index) in wanted.iter().filter(|(of, _)| *of == part) {
-                let param = &self.layouts[usize::from(part == FROZEN)].params()[index];
-                shards::Error::poll(&abort).map_err(failed)?;
-                let wanted = Portion::new([param.range()]);
-                let whole = match self.mesh.ranks() {
-                    1 => own.at(&param.range()).map(Some),
-                    _ => gather
-                        .run_to(own, &wanted, to..to + 1, Block::HOST)
-                        .and_then(|whole| whole.map(|whole| whole.at(&param.range())).transpose()),
-                };
-                let whole = whole.map_err(failed)?;
-                if let Some(whole) = whole.filter(|_| written.is_ok()) {
-                    written = replica.export(part, index, whole);
-                }
-            }
-        }
-        Ok(written)
     }
 }

@@ -17,6 +17,7 @@ use job::{
 };
 use shards::{
     Buffer, Cluster,
+    placement::Portion,
     save::{Download, PendingSnapshot, Piece},
     unstable::{
         all_reduce::Routes,
@@ -30,9 +31,11 @@ use transport::collective::{self, Communicator, HostMesh};
 use super::{
     Round, Shards, groups,
     lockstep::{Lockstep, Sink},
+    state::{FROZEN, parts_of},
 };
 use crate::{
     block::Block,
+    exceptions::Task,
     replica::{Raised, Replica},
     strategy::{Strategy, Subgroups},
     trainer::{Result, ScriptTrainer, failed, fatal},
@@ -190,7 +193,12 @@ impl Strategy for Shards {
     }
 
     fn commit_sync(trainer: &mut ScriptTrainer<Self>) -> Result<()> {
-        trainer.commit_shards()
+        let shards = &mut trainer.strategy;
+        let committed = shards
+            .store
+            .commit_sync((trainer.mesh, trainer.protection.cluster.as_mut()), trainer.rank);
+        trainer.progress = trainer.progress.filter(|_| shards.store.progress().is_some());
+        committed.map_err(failed)
     }
 
     fn copy_to_peers(
@@ -199,7 +207,7 @@ impl Strategy for Shards {
         cx: &mut Context,
     ) -> Result<()> {
         trainer.stage_shards(cx.comm, (sources, &[]), cx.deadline)?;
-        trainer.commit_shards()
+        Self::commit_sync(trainer)
     }
 
     fn checkpoint_pieces(&mut self, mut pieces: Vec<Piece<Block>>) -> Result<Vec<Piece<Block>>> {
@@ -263,7 +271,15 @@ impl Strategy for Shards {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<()> {
-        trainer.export(to, mesh, deadline)
+        let shards = &trainer.strategy;
+        let of_part =
+            |part: usize| (0..shards.layouts[part].params().len()).map(move |at| (part, at));
+        let all: Vec<_> = of_part(0).chain(of_part(FROZEN)).collect();
+        let begun = if trainer.rank == to { trainer.replica.begin_export() } else { Ok(()) };
+        let written =
+            trainer.strategy.export_tensors(&trainer.replica, &all, to, mesh, deadline)?;
+        trainer.note(Task::OnEnd, begun.and(written));
+        Ok(())
     }
 
     fn export_tensors(
@@ -274,6 +290,28 @@ impl Strategy for Shards {
         mesh: &mut dyn Communicator,
         deadline: Instant,
     ) -> Result<Result<(), Raised>> {
-        self.gather_tensors(replica, wanted, to, mesh, deadline)
+        let mut written = Ok(());
+        self.settle()?;
+        let abort = replica.abort_poll();
+        Block::release_cached_memory(self.store.device()).map_err(failed)?;
+        for (part, own) in parts_of(&self.store.tensors).enumerate() {
+            let mut gather = self.store.start_gather(mesh, self.mesh, part == FROZEN, deadline);
+            for &(_, index) in wanted.iter().filter(|(of, _)| *of == part) {
+                let param = &self.layouts[usize::from(part == FROZEN)].params()[index];
+                shards::Error::poll(&abort).map_err(failed)?;
+                let wanted = Portion::new([param.range()]);
+                let whole = match self.mesh.ranks() {
+                    1 => own.at(&param.range()).map(Some),
+                    _ => gather
+                        .run_to(own, &wanted, to..to + 1, Block::HOST)
+                        .and_then(|whole| whole.map(|whole| whole.at(&param.range())).transpose()),
+                };
+                let whole = whole.map_err(failed)?;
+                if let Some(whole) = whole.filter(|_| written.is_ok()) {
+                    written = replica.export(part, index, whole);
+                }
+            }
+        }
+        Ok(written)
     }
 }
