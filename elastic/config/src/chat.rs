@@ -16,7 +16,7 @@ use std::{ops::Range, path::Path};
 use common::text::decode;
 use hub::{
     assets::{self, Assets},
-    tokenizer::Tokenizer,
+    tokenizer::{Tokenizer, verbatim},
 };
 use minijinja::Value;
 
@@ -138,7 +138,7 @@ impl<'a> Prompter<'a> {
     pub fn prompt(&self, instruction: &str) -> Result<Vec<i64>, String> {
         if self.style == PromptStyle::Plain && !instruction.is_empty() {
             let ids = self.tokenizer.encode_one(instruction).map_err(|error| error.to_string())?;
-            let prefix = self.tokenizer.prefix().filter(|id| ids.first() != Some(id));
+            let prefix = verbatim::prefix(self.tokenizer).filter(|id| ids.first() != Some(id));
             return Ok(prefix.into_iter().chain(ids).map(i64::from).collect());
         }
         let record = Instruction { instruction: instruction.into(), ..Instruction::default() };

@@ -4,9 +4,10 @@
 //! A dataset folder keeps the tokenizer that it was made with, so that whoever
 //! trains on it can also speak.
 
+mod compat;
 mod encoder;
 mod special;
-mod verbatim;
+pub mod verbatim;
 
 use std::{
     io,

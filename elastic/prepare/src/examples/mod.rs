@@ -34,7 +34,7 @@ use datasets::{
     examples::{MASKED, STARTS},
     manifest::Manifest,
 };
-use hub::tokenizer::Tokenizer;
+use hub::tokenizer::{Tokenizer, verbatim};
 use job::tokens::{Dataset, Source, digest};
 use rayon::prelude::*;
 use serde::Serialize;
@@ -179,7 +179,7 @@ pub fn prepared(
                 prompter,
                 endings: prompter.endings(),
                 reader,
-                prefix: tokenizer.prefix(),
+                prefix: verbatim::prefix(tokenizer),
                 max_len,
             },
             legacy: legacy.transpose().map_err(Error::Setting)?.map(Prompter::legacy),

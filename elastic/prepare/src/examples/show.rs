@@ -7,7 +7,7 @@ use datasets::{
     Split, TokenFile,
     examples::{MASKED, STARTS},
 };
-use hub::tokenizer::Tokenizer;
+use hub::tokenizer::{Tokenizer, verbatim};
 
 use super::NOTES_FILE;
 
@@ -64,7 +64,7 @@ pub(super) fn for_each_example(
 /// An example's text. A line ends after a newline, and where the loss begins or ends.
 fn runs(tokens: &[u32], tokenizer: &Tokenizer, has_color: bool) -> String {
     let ids = Vec::from_iter(tokens.iter().map(|token| token & !(STARTS | MASKED)));
-    let decode = |ids| tokenizer.decode_all(ids).unwrap_or_else(|error| error.to_string());
+    let decode = |ids| verbatim::decode(tokenizer, ids).unwrap_or_else(|error| error.to_string());
     let (mut out, mut at) = (String::new(), 0_usize);
     for run in tokens.chunk_by(|a, b| a & MASKED == b & MASKED) {
         let (from, end) = (at.saturating_sub(CONTEXT), at + run.len());

@@ -1,0 +1,21 @@
+//! Released methods that the product does not call.
+
+use super::{Error, Tokenizer, verbatim};
+
+impl Tokenizer {
+    /// The token that transformers puts before a plain text. Not every BOS token is one.
+    #[deprecated(note = "internal to the preparation of examples")]
+    #[must_use]
+    pub fn prefix(&self) -> Option<u32> {
+        verbatim::prefix(self)
+    }
+
+    /// The text of tokens, including the special ones.
+    ///
+    /// # Errors
+    /// [`Error::Refused`].
+    #[deprecated(note = "internal to the preparation of examples")]
+    pub fn decode_all(&self, ids: &[u32]) -> Result<String, Error> {
+        verbatim::decode(self, ids)
+    }
+}
