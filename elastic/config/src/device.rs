@@ -55,7 +55,6 @@ impl Config {
     }
 
     /// Says what float32 costs, if the job computes in it on about `ranks` GPUs, by default H100s.
-    #[doc(hidden)]
     pub fn precision_note(&self, ranks: u32, gpu: Option<GpuModel>) -> Option<String> {
         let gpu = gpu.unwrap_or(GPUS[0]);
         let is_float32 = self.training.mixed_precision_param == ComputePrecision::Float32;

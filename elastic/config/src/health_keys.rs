@@ -6,7 +6,6 @@ use super::Config;
 
 impl Config {
     /// Checks that this machine has the program of `elastic.health_command`.
-    #[doc(hidden)]
     pub fn check_health_command(&self) -> Result<(), String> {
         let Some(text) = &self.elastic.health_command else { return Ok(()) };
         let refuse = |why: &str| format!("elastic.health_command = {text:?}: {why}");

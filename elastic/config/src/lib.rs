@@ -75,7 +75,6 @@ pub use remote_weights::RemoteWeights;
 pub use resolve::Resolved;
 pub use schema::{Config, Key, Scope};
 pub use script::{fold_arguments, python, python_module};
-#[doc(hidden)]
 pub use script_sizes::ScriptSizes;
 pub use source::split_arguments;
 pub use startup::Start;
@@ -169,7 +168,6 @@ impl Resolved {
 
     /// The values of a TOML file and of arguments, without a script, a download or checks across
     /// keys.
-    #[doc(hidden)]
     #[must_use]
     pub fn unchecked(file: Option<&Path>, overrides: &[String]) -> Option<Config> {
         let arguments = source::arguments(overrides).ok()?;

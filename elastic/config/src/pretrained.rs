@@ -153,7 +153,6 @@ fn train_added_rows(
 
 impl Config {
     /// The folder with the model's `tokenizer.json`. PEFT saves an adapter without one.
-    #[doc(hidden)]
     pub fn tokenizer_folder(&self) -> Option<PathBuf> {
         let own = PathBuf::from(self.model.hf_assets_path.as_ref()?);
         let has_one = |folder: &PathBuf| folder.join(job::tokens::TOKENIZER_FILE).exists();

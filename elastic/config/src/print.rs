@@ -22,7 +22,6 @@ impl Resolved {
     }
 
     /// [`Self::print`], with the values that a run would take from the data, if they are `fitted`.
-    #[doc(hidden)]
     #[must_use]
     pub fn print_beside(&self, fitted: Option<&Config>) -> String {
         // In the file, the length is set, and would no longer follow the data.

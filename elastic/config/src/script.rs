@@ -36,7 +36,6 @@ pub fn python() -> OsString {
 }
 
 /// Runs a module of the Python package. Sets of strings get the same order in every process.
-#[doc(hidden)]
 #[must_use]
 pub fn python_module(module: &str) -> Command {
     let mut command = Command::new(python());

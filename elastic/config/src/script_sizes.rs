@@ -113,7 +113,6 @@ impl Config {
     ///
     /// # Errors
     /// When it has not.
-    #[doc(hidden)]
     pub fn script_sizes(&self) -> Result<ScriptSizes, String> {
         let text = self.job.script_sizes.as_deref().unwrap_or_default();
         serde_json::from_str(text).map_err(|_| {
