@@ -20,6 +20,14 @@ use ours::State;
 use python::Python;
 use table::{Figures, Place};
 
+/// The threads of each of PyTorch's saves, whether it computes checksums, and its name.
+const TORCH_SAVES: [(u32, bool, &str); 4] = [
+    (1, false, "torch save, 1 thread, no CRC"),
+    (2, false, "torch save, 2 threads, no CRC"),
+    (1, true, "torch save, 1 thread"),
+    (2, true, "torch save, 2 threads"),
+];
+
 /// Runs the benchmark.
 pub fn checkpoint(args: &CheckpointArgs) -> Exit {
     match measure(args) {
@@ -65,14 +73,17 @@ fn rounds(args: &CheckpointArgs, state: &State, dir: &Path) -> Result<Place, Str
         figures.add("async", background.save(state, &at("async"))?);
         remove(&at("async"))?;
         if let Some(python) = &mut single {
-            for (threads, name) in [(1, "torch save, 1 thread"), (2, "torch save, 2 threads")] {
+            for (threads, crc, name) in TORCH_SAVES {
                 remove(&at("theirs"))?;
-                figures.add(name, python.save(&at("theirs"), threads)?);
+                figures.add(name, python.save(&at("theirs"), threads, crc)?);
             }
             figures.add("torch load", python.load(&at("theirs"))?);
-            figures.add("torch async", python.save_async(&at("async"))?);
+            for (cached, name) in [(false, "torch async"), (true, "torch async, cached")] {
+                figures.add(name, python.save_async(&at("async"), cached)?);
+                remove(&at("async"))?;
+            }
         }
-        ["raw", "ours", "theirs", "async"].iter().try_for_each(|name| remove(&at(name)))?;
+        ["raw", "ours", "theirs"].iter().try_for_each(|name| remove(&at(name)))?;
     }
     drop((single, background));
     for (saved, wanted, name) in [(4, 2, "reshard 4 to 2"), (2, 3, "reshard 2 to 3")] {

@@ -50,6 +50,13 @@ impl Figures {
     }
 }
 
+/// The median, minimum and maximum of at least one sample.
+pub(super) fn spread(samples: &[f64]) -> [f64; 3] {
+    let mut sorted = samples.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    [sorted.len() / 2, 0, sorted.len() - 1].map(|index| sorted[index])
+}
+
 /// The median step by number of ranks, over all generations with that many.
 pub(super) fn quiet_steps(record: &Record) -> BTreeMap<usize, Micros> {
     let mut times: BTreeMap<usize, Vec<Micros>> = BTreeMap::new();

@@ -64,9 +64,9 @@ impl Python {
         Ok(group)
     }
 
-    /// Seconds of `dcp.save`.
-    pub(super) fn save(&mut self, path: &Path, threads: u32) -> Result<f64, String> {
-        self.run(&json!({"do": "save", "path": path, "threads": threads}))
+    /// Seconds of `dcp.save`, with or without computing checksums.
+    pub(super) fn save(&mut self, path: &Path, threads: u32, crc: bool) -> Result<f64, String> {
+        self.run(&json!({"do": "save", "path": path, "threads": threads, "crc": crc}))
     }
 
     /// Seconds of `dcp.load`.
@@ -74,9 +74,9 @@ impl Python {
         self.run(&json!({"do": "load", "path": path}))
     }
 
-    /// Seconds that `dcp.async_save` blocks.
-    pub(super) fn save_async(&mut self, path: &Path) -> Result<f64, String> {
-        self.run(&json!({"do": "async", "path": path}))
+    /// Seconds that `dcp.async_save` blocks. If `cached`, it reuses its staging buffers, as we do.
+    pub(super) fn save_async(&mut self, path: &Path, cached: bool) -> Result<f64, String> {
+        self.run(&json!({"do": "async", "path": path, "cached": cached}))
     }
 
     /// Gives all of them a command; the time of the slowest.

@@ -9,6 +9,7 @@ import os
 import sys
 import time
 import warnings
+from functools import cache
 
 import torch
 import torch.distributed as dist
@@ -44,7 +45,8 @@ def state():
     }
 
 
-def save(path, threads):
+def save(path, threads, crc):
+    torch.serialization.set_crc32_options(crc)
     writer = FileSystemWriter(path, thread_count=threads)
     started = time.perf_counter()
     dcp.save(held, storage_writer=writer, no_dist=alone)
@@ -57,9 +59,18 @@ def load(path):
     return time.perf_counter() - started
 
 
-def save_async(path):
+@cache
+def staging_buffers() -> dict[str, torch.Tensor]:
+    """The writer would allocate pinned ones, which needs a GPU."""
+    return {name: tensor.clone() for name, tensor in held.items()}
+
+
+def save_async(path, cached):
+    writer = FileSystemWriter(path, cache_staged_state_dict=cached)
+    if cached:
+        writer.state_dict_cache = staging_buffers()
     started = time.perf_counter()
-    future = dcp.async_save(held, storage_writer=FileSystemWriter(path), no_dist=True)
+    future = dcp.async_save(held, storage_writer=writer, no_dist=True)
     blocked = time.perf_counter() - started
     future.result()
     return blocked

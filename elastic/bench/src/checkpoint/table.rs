@@ -6,6 +6,9 @@ use std::path::Path;
 
 use serde::Serialize;
 
+use super::TORCH_SAVES;
+use crate::figures::spread;
+
 /// Memory that a save may need beyond the state and the staging buffers.
 const MEMORY_LIMIT: u64 = 64 << 20;
 /// Seconds that the clock cannot tell apart.
@@ -29,9 +32,13 @@ impl Figures {
     }
 
     fn median(&self, name: &str) -> Option<f64> {
-        let mut seconds = self.seconds.get(name)?.clone();
-        seconds.sort_by(f64::total_cmp);
-        seconds.get(seconds.len() / 2).copied()
+        let [median, ..] = spread(self.seconds.get(name)?);
+        Some(median)
+    }
+
+    /// The smallest of these medians.
+    fn best(&self, names: &[&str]) -> Option<f64> {
+        names.iter().filter_map(|name| self.median(name)).min_by(f64::total_cmp)
     }
 }
 
@@ -53,16 +60,20 @@ struct Row {
     name: &'static str,
     elastic: f64,
     torch: Option<f64>,
+    /// With PyTorch's fastest settings, where it has any. The target does not depend on it.
+    torch_tuned: Option<f64>,
     raw: Option<f64>,
     target: Option<f64>,
 }
 
 impl Place {
     pub(super) fn new(dir: &Path, bytes: u64, figures: Figures) -> Self {
-        let best_save = ["torch save, 1 thread", "torch save, 2 threads"]
-            .iter()
-            .filter_map(|name| figures.median(name))
-            .min_by(f64::total_cmp);
+        let best_save = figures.best(&["torch save, 1 thread", "torch save, 2 threads"]);
+        let tuned = |name| match name {
+            "save" => figures.best(&TORCH_SAVES.map(|(.., name)| name)),
+            "async" => figures.best(&["torch async", "torch async, cached"]),
+            _ => None,
+        };
         let row = |name, torch: Option<f64>, raw: Option<&str>, times: f64, share: f64| {
             let raw = raw.and_then(|raw| figures.median(raw));
             // The easier of the two is the target, as far as there is one.
@@ -71,6 +82,7 @@ impl Place {
                 name,
                 elastic: figures.median(name)?,
                 torch,
+                torch_tuned: tuned(name),
                 raw,
                 target: limits.into_iter().flatten().max_by(f64::total_cmp),
             })
@@ -109,13 +121,13 @@ impl Place {
 /// The table of a folder.
 pub(super) fn text(place: &Place, mebibytes: u64, rounds: u32) -> String {
     let mut text = format!("{}: {mebibytes} MiB of fp32, medians of {rounds}\n", place.dir);
-    let header = ["", "elastic", "", "PyTorch", "raw", "target", ""];
-    let mut line = |cells: [&str; 7]| {
+    let header = ["", "elastic", "", "PyTorch", "tuned", "raw", "target", ""];
+    let mut line = |cells: [&str; 8]| {
         // Writing into a string does not fail.
         let _ = writeln!(
             text,
-            "  {:<16}{:>10}{:>12}{:>10}{:>10}{:>10}  {}",
-            cells[0], cells[1], cells[2], cells[3], cells[4], cells[5], cells[6]
+            "  {:<16}{:>10}{:>12}{:>10}{:>10}{:>10}{:>10}  {}",
+            cells[0], cells[1], cells[2], cells[3], cells[4], cells[5], cells[6], cells[7]
         );
     };
     line(header);
@@ -131,7 +143,7 @@ pub(super) fn text(place: &Place, mebibytes: u64, rounds: u32) -> String {
         };
         let elastic = seconds(row.elastic);
         let (torch, raw, target) = (optional(row.torch), optional(row.raw), optional(row.target));
-        line([name, &elastic, &speed, &torch, &raw, &target, met]);
+        line([name, &elastic, &speed, &torch, &optional(row.torch_tuned), &raw, &target, met]);
     }
     let met = |good: bool| if good { "met" } else { "missed" };
     let _ = writeln!(
@@ -144,6 +156,11 @@ pub(super) fn text(place: &Place, mebibytes: u64, rounds: u32) -> String {
         MEMORY_LIMIT >> 20,
         met(place.extra_memory <= MEMORY_LIMIT),
     );
+    let _ = writeln!(text, "  {:<32}{:>10}{:>10}{:>10}", "", "median", "min", "max");
+    for (name, rounds) in &place.seconds {
+        let [median, min, max] = spread(rounds).map(seconds);
+        let _ = writeln!(text, "  {name:<32}{median:>10}{min:>10}{max:>10}");
+    }
     text
 }
 
@@ -180,5 +197,29 @@ mod tests {
         check(0.4, 0.6, 0.3, "  met");
         check(0.5, 0.6, 0.46, "  met");
         check(0.5, 0.6, 0.3, "  missed");
+    }
+
+    #[test]
+    fn the_table_has_the_fastest_settings_and_the_spread() {
+        let mut figures = Figures::default();
+        for (name, seconds) in [
+            ("save", 1.0),
+            ("torch save, 1 thread", 6.0),
+            ("torch save, 2 threads, no CRC", 3.0),
+            ("async", 1.0),
+            ("torch async", 4.0),
+            ("torch async, cached", 1.5),
+        ] {
+            [9.0, seconds, 0.5].iter().for_each(|&seconds| figures.add(name, seconds));
+        }
+        let text = text(&Place::new(Path::new("/x"), 1_000_000_000, figures), 1024, 3);
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        for line in [
+            "save 1.000 s 1.00 GB/s 6.000 s 3.000 s - 4.000 s met",
+            "async blocks 1.000 s 1.00 GB/s 4.000 s 1.500 s - 2.000 s met",
+            "torch async, cached 1.500 s 0.500 s 9.000 s",
+        ] {
+            assert!(words.contains(line), "{text}");
+        }
     }
 }

@@ -1,4 +1,4 @@
-"""All-reduce over Gloo: RANKS ITERATIONS BYTES..., a line of bytes and median each."""
+"""All-reduce over Gloo: RANKS ITERATIONS BYTES..., for each a line of bytes and microseconds."""
 
 import os
 import socket
@@ -35,7 +35,7 @@ def run(rank, ranks, iterations, sizes, port):
             if said[1].item() > 0:
                 break
         if rank == 0:
-            print(size, sorted(times)[len(times) // 2] * 1e6, flush=True)
+            print(size, *(seconds * 1e6 for seconds in times), flush=True)
     dist.destroy_process_group()
 
 

@@ -10,8 +10,8 @@ use crate::CollectivesArgs;
 
 const SCRIPT: &str = include_str!("gloo.py");
 
-/// Runs the script, which starts the ranks; each line it prints is bytes and a
-/// median in microseconds of an all-reduce.
+/// Runs the script, which starts the ranks; each line it prints is bytes and the
+/// microseconds of each all-reduce.
 pub(super) fn measure(
     python: &Path,
     args: &CollectivesArgs,
@@ -34,8 +34,10 @@ pub(super) fn measure(
     }
     let text = String::from_utf8_lossy(&output.stdout);
     let parse = |line: &str| {
-        let (bytes, median) = line.split_once(' ')?;
-        Some(row(Op::AllReduce, "gloo", ranks, bytes.parse().ok()?, median.parse().ok()?, 0))
+        let (bytes, micros) = line.split_once(' ')?;
+        let micros: Vec<f64> =
+            micros.split(' ').map(|word| word.parse().ok()).collect::<Option<_>>()?;
+        Some(row(Op::AllReduce, "gloo", ranks, bytes.parse().ok()?, &micros, 0))
     };
     text.lines().map(|line| parse(line).ok_or_else(|| format!("{name} printed {line}"))).collect()
 }

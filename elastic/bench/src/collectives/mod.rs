@@ -25,6 +25,7 @@ use super::{fail, print};
 use crate::{
     CollectivesArgs,
     collectives::args::{Backend, Op},
+    figures::spread,
 };
 
 /// One measurement.
@@ -35,6 +36,8 @@ struct Row {
     ranks: usize,
     bytes: usize,
     median_us: f64,
+    min_us: f64,
+    max_us: f64,
     algbw_gbps: f64,
     busbw_gbps: f64,
     /// Elements that were not the expected ones.
@@ -182,7 +185,9 @@ impl Drop for Children {
     }
 }
 
-fn row(op: Op, backend: &str, ranks: usize, bytes: usize, median_us: f64, wrong: usize) -> Row {
+/// `micros` has the time of each iteration.
+fn row(op: Op, backend: &str, ranks: usize, bytes: usize, micros: &[f64], wrong: usize) -> Row {
+    let [median_us, min_us, max_us] = spread(micros);
     let algbw_gbps = bytes as f64 / median_us / 1e3;
     let busbw_gbps = algbw_gbps * op.bus_factor(ranks);
     let backend = backend.to_owned();
@@ -193,6 +198,8 @@ fn row(op: Op, backend: &str, ranks: usize, bytes: usize, median_us: f64, wrong:
         ranks,
         bytes,
         median_us,
+        min_us,
+        max_us,
         algbw_gbps,
         busbw_gbps,
         wrong,
@@ -204,9 +211,9 @@ fn row(op: Op, backend: &str, ranks: usize, bytes: usize, median_us: f64, wrong:
 fn table(backend: Backend, ranks: usize, rows: &[Row]) -> String {
     let mut text = format!("# {} over {ranks} ranks\n", backend.name());
     text += "#       size         count    type              op      time     algbw     busbw  \
-             #wrong     limit  reached\n";
+             #wrong     limit  reached       min       max\n";
     text += "#        (B)    (elements)                             (us)    (GB/s)    (GB/s)  \
-             \x20           (us)\n";
+             \x20           (us)               (us)      (us)\n";
     for row in rows {
         let Row { op, bytes, median_us, algbw_gbps, busbw_gbps, wrong, .. } = row;
         let (count, op) = (bytes / 4, op.name());
@@ -216,8 +223,10 @@ fn table(backend: Backend, ranks: usize, rows: &[Row]) -> String {
         );
         if let (Some(limit), Some(share)) = (row.limit_us, row.limit_share) {
             text += &format!("  {limit:>8.1}  {share:>7.2}");
+        } else {
+            text += &format!("  {:>8}  {:>7}", "-", "-");
         }
-        text += "\n";
+        text += &format!("  {:>8.1}  {:>8.1}\n", row.min_us, row.max_us);
     }
     text
 }
@@ -228,11 +237,11 @@ mod tests {
 
     #[test]
     fn bandwidths_are_those_of_nccl_tests() {
-        let row = row(Op::AllReduce, "tcp", 4, 1 << 20, 1000.0, 0);
+        let row = row(Op::AllReduce, "tcp", 4, 1 << 20, &[3000.0, 900.0, 1000.0], 0);
         assert!((row.algbw_gbps - 1.048_576).abs() < 1e-9, "{row:?}");
         assert!((row.busbw_gbps - 1.572_864).abs() < 1e-9, "{row:?}");
-        assert!(
-            table(Backend::Tcp, 4, &[row]).contains("all_reduce    1000.0     1.049     1.573")
-        );
+        let table = table(Backend::Tcp, 4, &[row]);
+        assert!(table.contains("all_reduce    1000.0     1.049     1.573"), "{table}");
+        assert!(table.ends_with("     900.0    3000.0\n"), "{table}");
     }
 }

@@ -108,10 +108,9 @@ fn measure(
         };
         times.push((0..all.len()).map(|rank| number(rank, 0)).max().unwrap_or(took));
         if number(0, 1) == 1 {
-            times.sort_unstable();
-            let median_us = times[times.len() / 2] as f64 / 1e3;
+            let micros: Vec<f64> = times.iter().map(|&nanos| nanos as f64 / 1e3).collect();
             let wrong = (0..all.len()).map(|rank| number(rank, 2)).sum::<u64>() as usize;
-            return Ok(row(op, backend.name(), comm.size(), bytes, median_us, wrong));
+            return Ok(row(op, backend.name(), comm.size(), bytes, &micros, wrong));
         }
     }
 }
