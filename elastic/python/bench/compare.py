@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import math
 import os
 import signal
 import socket
@@ -9,13 +10,23 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
 TRAIN = Path(__file__).absolute().with_name("workload.py")
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
+# With the shared store, restarted workers hang in init_process_group.
+RESTARTING_TORCHRUN = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", *TORCHRUN]
+# The shortest timeouts: they are whole seconds, and with one attempt a live node would expire.
+TUNED = "--rdzv-conf=last_call_timeout=1,keep_alive_interval=1,keep_alive_max_attempt=2,is_host=0"
+# A rendezvous store outside the job, with which torchrun survives the loss of any node.
+STORE = """
+import signal, sys, torch
+store = torch.distributed.TCPStore("127.0.0.1", int(sys.argv[1]), is_master=True)
+signal.pause()
+"""
 # A script without start-up time. It exits with its launcher.
 STAMP = """
 import os, time
@@ -66,22 +77,46 @@ class Run(ExitStack):
         raise TimeoutError(self.log.read_text())
 
 
+class Figures:
+    """The value of each figure in each run."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, list[float]] = {}
+
+    def add(self, name: str, value: float) -> None:
+        print(f"{name}: {value:.2f}", file=sys.stderr)
+        self.values.setdefault(name, []).append(value)
+
+    def add_steps(self, name: str, stamps: list[list[float]]) -> None:
+        self.add(f"{name}: step, ms", median(gaps(stamps)))
+        self.add(f"{name}: peak RSS, MiB", stamps[-1][1])
+
+    def show(self) -> None:
+        print(f"{'median':>10}{'min':>10}{'max':>10}  runs")
+        for name, values in self.values.items():
+            cells = "".join(f"{pick(values):10.2f}" for pick in (median, min, max))
+            print(f"{cells}{len(values):6}  {name}")
+
+
 def gaps(stamps: list[list[float]]) -> list[float]:
     return [1000 * (after[0] - before[0]) for before, after in pairwise(stamps)]
 
 
-def show(name: str, stamps: list[list[float]]) -> None:
-    print(f"{name}: step {median(gaps(stamps)):.1f} ms, peak RSS {stamps[-1][1]:.0f} MiB")
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
 
 
-def pytorch(mode: str, ranks: int, width: int, count: int) -> None:
+def pytorch(mode: str, ranks: int, width: int, count: int) -> list[list[float]]:
     with Run() as run:
         flags = ["--standalone", f"--nproc-per-node={ranks}"]
         run.start(*TORCHRUN, *flags, TRAIN, mode, ranks, width, count).wait()
-        show(mode.upper(), run.stamps(count, timeout=1))
+        return run.stamps(count, timeout=1)
 
 
-def fit(elastic: str, mode: str, copies: bool, ranks: int, width: int, count: int) -> None:
+def fit(
+    figures: Figures, elastic: str, mode: str, copies: bool, ranks: int, width: int, count: int
+) -> None:
     name = mode if mode == "fit" else f"sharded fit {'with' if copies else 'without'} peer copies"
     with Run() as run:
         flags = [f"--standalone={ranks}", "--checkpoint.enable=false"]
@@ -95,39 +130,63 @@ def fit(elastic: str, mode: str, copies: bool, ranks: int, width: int, count: in
             status = subprocess.check_output([elastic, "status", "--json"], cwd=run.folder)
             pids = {worker["rank"]: worker["pid"] for worker in json.loads(status)["workers"]}
         before = run.stamps(seen + count)
-        show(name, before[seen:])
+        figures.add_steps(name, before[seen:])
         if mode == "fit":
             os.kill(pids[ranks - 1], signal.SIGKILL)
             after = gaps(run.stamps(len(before) + 10)[len(before) - 1 :])
-            print(f"after a kill: longest step {max(after):.0f} ms, median {median(after):.0f} ms")
+            figures.add("fit after a kill: longest step, ms", max(after))
+            figures.add("fit after a kill: median step, ms", median(after))
 
 
-def steps(elastic: str, ranks: int, width: int, count: int) -> None:
-    print(f"{ranks} ranks; one gradient has {32 * width * (width + 1) / 2**20:.0f} MiB")
-    pytorch("ddp", ranks, width, count)
-    fit(elastic, "fit", True, ranks, width, count)
-    pytorch("fsdp2", ranks, width, count)
+def steps(figures: Figures, elastic: str, buckets: list[int], size: tuple[int, int, int]) -> None:
+    """`size` is the ranks, the width and the number of steps."""
+    figures.add_steps("DDP", pytorch("ddp", *size))
+    fit(figures, elastic, "fit", True, *size)
+    for mib in buckets:
+        figures.add_steps(f"DDP, tuned, buckets of {mib} MiB", pytorch(f"ddp:{mib}", *size))
+    figures.add_steps("FSDP2", pytorch("fsdp2", *size))
     for copies in (False, True):
-        fit(elastic, "shard", copies, ranks, width, count)
+        fit(figures, elastic, "shard", copies, *size)
+    figures.add_steps("FSDP2, unsharded within a step", pytorch("unsharded", *size))
+    figures.add_steps("FSDP2, unsharded, as one unit", pytorch("one-unit", *size))
 
 
-def launcher(name: str, command: list[str], timeout: float) -> None:
-    script = ["--no-python", sys.executable, "-Sc", STAMP]
+def launchers(figures: Figures, elastic: str, timeout: float) -> None:
+    for name, command in [
+        ("elastic torchrun", [elastic, "torchrun", "--standalone"]),
+        ("torchrun", [*TORCHRUN, "--standalone"]),
+        ("torchrun, static rendezvous", [*TORCHRUN, f"--master-port={free_port()}"]),
+    ]:
+        figures.add(f"{name}: launch, s", launch(command))
+    for victim in ("last", "first"):
+        for name, command, own_store in [
+            ("elastic torchrun", [elastic, "torchrun"], False),
+            ("torchrun", RESTARTING_TORCHRUN, False),
+            ("torchrun, tuned, separate store", [*RESTARTING_TORCHRUN, TUNED], True),
+        ]:
+            seconds = restart(command, own_store, victim, timeout)
+            figures.add(f"{name}: restart without the {victim} of three nodes, s", seconds)
+
+
+def launch(command: list[str]) -> float:
     with Run() as run:
         began = time.monotonic()
-        run.start(*command, "--standalone", *script)
-        print(f"{name}: starts the script after {run.stamps(1)[0][0] - began:.2f} s")
-    for victim in ("last", "first"):
-        print(f"{name}, {victim} of three nodes killed: {restart(command, victim, timeout)}")
+        run.start(*command, "--no-python", sys.executable, "-Sc", STAMP)
+        return run.stamps(1)[0][0] - began
 
 
-def restart(command: list[str], victim: str, timeout: float) -> str:
-    """Kills the first node, which hosts torchrun's rendezvous, or the last one."""
+def restart(command: list[str], own_store: bool, victim: str, timeout: float) -> float:
+    """Seconds from the kill of a node to the restart of the others. Infinite after `timeout`.
+
+    Without `own_store`, the first node hosts torchrun's rendezvous.
+    """
     script = ["--no-python", sys.executable, "-c", ALL_REDUCE]
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        endpoint = f"--rdzv-endpoint=127.0.0.1:{server.getsockname()[1]}"
+    port = free_port()
+    endpoint = f"--rdzv-endpoint=127.0.0.1:{port}"
     node = [*command, "--nnodes=2:3", "--max-restarts=9", "--rdzv-backend=c10d", endpoint, *script]
     with Run() as run:
+        if own_store:
+            run.start(sys.executable, "-c", STORE, port)
         first = run.start(*node)
         # The first node must get the port.
         time.sleep(5)
@@ -137,11 +196,13 @@ def restart(command: list[str], victim: str, timeout: float) -> str:
         while [size for _, size in stamps].count(3) < 3:
             stamps = run.stamps(len(stamps) + 1)
         time.sleep(2)
-        began, result = time.monotonic(), f"no restart within {timeout:.0f} s"
+        seen = len(run.stamps(1))
+        began = time.monotonic()
         (first if victim == "first" else last).kill()
-        with suppress(TimeoutError):
-            result = f"restarts after {run.stamps(len(stamps) + 2, timeout)[-1][0] - began:.2f} s"
-        return result
+        try:
+            return run.stamps(seen + 2, timeout)[-1][0] - began
+        except TimeoutError:
+            return math.inf
 
 
 if __name__ == "__main__":
@@ -150,14 +211,22 @@ if __name__ == "__main__":
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--runs", type=int, default=3, help="each measures every side once")
+    parser.add_argument(
+        "--buckets", type=int, nargs="+", default=[4, 25, 100], help="MiB, for the tuned DDP"
+    )
     parser.add_argument("--timeout", type=float, default=90, help="seconds to wait for a restart")
     parser.add_argument("--only-steps", action="store_true", help="leave out the launchers")
     args = parser.parse_args()
     os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
     program = os.path.abspath(args.elastic)
-    steps(program, args.ranks, args.width, args.steps)
+    gradient_mib = 32 * args.width * (args.width + 1) / 2**20
+    print(f"{args.ranks} ranks; one gradient has {gradient_mib:.0f} MiB")
+    figures = Figures()
+    for _ in range(args.runs):
+        steps(figures, program, args.buckets, (args.ranks, args.width, args.steps))
+        if not args.only_steps:
+            launchers(figures, program, args.timeout)
+    figures.show()
     if not args.only_steps:
-        launcher("elastic torchrun", [program, "torchrun"], args.timeout)
-        # With the shared store, restarted workers hang in init_process_group.
-        os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-        launcher("torchrun", TORCHRUN, args.timeout)
+        print(f"inf: no restart within {args.timeout:.0f} s")

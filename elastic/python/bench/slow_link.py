@@ -10,9 +10,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from statistics import median
 
-from compare import TORCHRUN, TRAIN, Run, gaps
+from compare import TORCHRUN, TRAIN, Figures, Run
 
 SPACES = [f"elastic-bench-{os.getpid()}-{host}" for host in (1, 2)]
 FIRST = "10.78.0.1"
@@ -40,16 +39,14 @@ def link(mbit: int) -> Iterator[None]:
             shell(f"ip netns del {space} || true")
 
 
-def measure(name: str, commands: list[list[object]], steps: int) -> None:
+def measure(commands: list[list[object]], steps: int) -> list[list[float]]:
     with Run() as run:
         nodes = zip(SPACES, commands, strict=True)
         children = [run.start("ip", "netns", "exec", space, *command) for space, command in nodes]
         stamps = run.stamps(steps)[WARM_UP:]
         for child in children:
             child.wait()
-    print(
-        f"{name}: step {median(gaps(stamps)):.0f} ms, peak RSS {stamps[-1][1]:.0f} MiB", flush=True
-    )
+    return stamps
 
 
 def ours(elastic: str, size: int, workload: list[int]) -> list[list[object]]:
@@ -72,12 +69,21 @@ if __name__ == "__main__":
     parser.add_argument("--micro-batches", type=int, default=8)
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--steps", type=int, default=8)
+    parser.add_argument("--runs", type=int, default=3, help="each measures every side once")
     args = parser.parse_args()
     os.environ.update(OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="", GLOO_SOCKET_IFNAME="eth0")
     program = os.path.abspath(args.elastic)
     workload = [2, args.width, args.steps, args.micro_batches]
+    sides = {
+        "rounds": ours(program, args.micro_batches, workload),
+        "FSDP2": pytorch("fsdp2", workload),
+        "without rounds": ours(program, 1, workload),
+        "FSDP2, unsharded within a step": pytorch("unsharded", workload),
+        "FSDP2, unsharded, as one unit": pytorch("one-unit", workload),
+    }
+    figures = Figures()
     with link(args.mbit):
-        measure("rounds", ours(program, args.micro_batches, workload), args.steps)
-        measure("FSDP2", pytorch("fsdp2", workload), args.steps)
-        measure("without rounds", ours(program, 1, workload), args.steps)
-        measure("FSDP2, unsharded within a step", pytorch("unsharded", workload), args.steps)
+        for _ in range(args.runs):
+            for name, commands in sides.items():
+                figures.add_steps(name, measure(commands, args.steps))
+    figures.show()

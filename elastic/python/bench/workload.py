@@ -1,7 +1,10 @@
-"""workload.py fit|ddp|shard|fsdp2|unsharded RANKS WIDTH STEPS [MICRO_BATCHES].
+"""workload.py MODE RANKS WIDTH STEPS [MICRO_BATCHES]. Rank 0 prints each step.
 
-Rank 0 prints each step. `unsharded` is FSDP2 that keeps the whole weights and gradients until the
-last micro-batch.
+fit, shard    elastic.fit, replicated or sharded
+ddp, fsdp2    PyTorch's defaults
+ddp:MIB       DDP with a static graph, and gradients that are views of buckets of this size
+unsharded     FSDP2 that keeps the whole weights and gradients until the last micro-batch
+one-unit      the same, with one FSDP2 unit for the model instead of one for each layer
 """
 
 import os
@@ -13,12 +16,14 @@ from typing import Any
 import torch
 from torch import nn
 
-mode, (ranks, width, steps) = sys.argv[1], map(int, sys.argv[2:5])
+mode, _, bucket_mib = sys.argv[1].partition(":")
+ranks, width, steps = map(int, sys.argv[2:5])
 micro_batches = int(sys.argv[5]) if sys.argv[5:] else 1
 BATCH = 32
 torch.manual_seed(0)
 data = torch.randn(1024, width)
-is_sharded = mode in ("shard", "fsdp2", "unsharded")
+keeps_weights = mode in ("unsharded", "one-unit")
+is_sharded = keeps_weights or mode in ("shard", "fsdp2")
 with torch.device("meta" if is_sharded else "cpu"):
     model = nn.Sequential(*(nn.Sequential(nn.Linear(width, width), nn.GELU()) for _ in range(8)))
 
@@ -66,21 +71,23 @@ else:
         from torch.distributed.fsdp import fully_shard
 
         mesh = torch.distributed.device_mesh.init_device_mesh("cpu", (ranks,))
-        for module in (*model, model):
-            fully_shard(
-                module, mesh=mesh, reshard_after_forward=False if mode == "unsharded" else None
-            )
+        for module in [model] if mode == "one-unit" else [*model, model]:
+            fully_shard(module, mesh=mesh, reshard_after_forward=False if keeps_weights else None)
         with torch.no_grad():
             for parameter in model.to_empty(device="cpu").parameters():
                 # A DTensor has no random generator on CPUs.
                 shard: Any = parameter
                 shard.to_local().uniform_(-(width**-0.5), width**-0.5)
+    elif bucket_mib:
+        wrapped = nn.parallel.DistributedDataParallel(
+            model, bucket_cap_mb=int(bucket_mib), gradient_as_bucket_view=True, static_graph=True
+        )
     else:
-        wrapped = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+        wrapped = nn.parallel.DistributedDataParallel(model)
     optimizer = new_optimizer()
     for step in range(steps):
         for index in range(micro_batches):
-            if mode == "unsharded":
+            if keeps_weights:
                 root: Any = model
                 root.set_requires_gradient_sync(index == micro_batches - 1)
                 root.set_reshard_after_backward(index == micro_batches - 1)
