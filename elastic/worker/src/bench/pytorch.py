@@ -24,6 +24,9 @@ shape, rank, ranks = given["shape"], given["rank"], given["ranks"]
 batch, length, kind = given["batch"], given["time"], given["kind"]
 dim, heads, kv_heads = shape["dim"], shape["n_heads"], shape["n_kv_heads"]
 sizes = dict(given["parameters"])
+turns = given["micro_batches"] // ranks
+how, _, variant = given["how"].partition(" ")
+tuned = bool(variant)
 
 
 class Whole(nn.Module):
@@ -80,21 +83,27 @@ class Llama(nn.Module):
 
 def spread(model):
     """The model over all ranks, and how it is told whether gradients are summed now."""
-    if given["how"] == "DDP":
-        model = DistributedDataParallel(model)
+    if how == "DDP":
+        # A static graph fails if the first backward pass sums no gradients.
+        static = tuned and turns == 1
+        model = DistributedDataParallel(model, gradient_as_bucket_view=tuned, static_graph=static)
         return model, lambda now: setattr(model, "require_backward_grad_sync", now)
-    if given["how"] == "FSDP2":
-        for block in model.blocks:
-            fully_shard(block)
-        fully_shard(model)
-        return model, model.set_requires_gradient_sync
-    if given["how"] == "compiled":
+    if how == "FSDP2":
+        for module in [model] if variant == "one unit" else [*model.blocks, model]:
+            fully_shard(module, reshard_after_forward=False if tuned else None)
+
+        def summing(now: bool) -> None:
+            model.set_requires_gradient_sync(now)
+            if tuned:
+                model.set_reshard_after_backward(now)
+
+        return model, summing
+    if how == "compiled":
         model = torch.compile(model)
     return model, lambda now: None
 
 
 def step(model, summing, optimizer):
-    turns = given["micro_batches"] // ranks
     for turn in range(turns):
         summing(turn + 1 == turns)
         ids = torch.randint(shape["vocab_size"], (batch, length + 1))
@@ -114,7 +123,7 @@ print(json.dumps(torch.__version__), flush=True)
 sys.stdin.readline()
 torch.set_num_threads(given["threads"])
 torch.manual_seed(rank)
-if given["how"] in ("DDP", "FSDP2"):
+if how in ("DDP", "FSDP2"):
     dist.init_process_group("gloo", f"file://{given['store']}", rank=rank, world_size=ranks)
 model, summing = spread(Llama() if dist.is_initialized() else Whole())
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, weight_decay=0.1, fused=True)

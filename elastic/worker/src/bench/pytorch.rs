@@ -21,8 +21,14 @@ pub(super) enum How {
     Compiled,
     /// Replicas.
     Ddp,
+    /// Replicas whose gradients are views of the buckets, with a static graph.
+    DdpTuned,
     /// Everything cut, by block.
     Fsdp2,
+    /// The same, but the weights stay gathered within a step.
+    Fsdp2Tuned,
+    /// The same, with one unit for the model instead of one for each block.
+    Fsdp2OneUnit,
 }
 
 impl How {
@@ -31,7 +37,10 @@ impl How {
             Self::Eager => "eager",
             Self::Compiled => "compiled",
             Self::Ddp => "DDP",
+            Self::DdpTuned => "DDP tuned",
             Self::Fsdp2 => "FSDP2",
+            Self::Fsdp2Tuned => "FSDP2 tuned",
+            Self::Fsdp2OneUnit => "FSDP2 one unit",
         }
     }
 }
@@ -71,7 +80,7 @@ pub(super) fn start(
             "kind": kind,
             "threads": config.elastic.compute_threads,
             "how": how.name(),
-            "store": folder.join(how.name()),
+            "store": folder.join(how.name().replace(' ', "-")),
         });
         let mut command = Command::new(python);
         command.arg(folder.join("step.py")).arg(arguments.to_string());

@@ -59,11 +59,15 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
     let folder = common::scratch::Scratch::new()?;
     // What PyTorch calls so, and the part of the parameters that a rank updates.
     let sides = match ranks {
-        1 => vec![("NO_SHARD", How::Eager, 1)],
-        _ => vec![("NO_SHARD", How::Ddp, 1), ("FULL_SHARD", How::Fsdp2, *ranks)],
+        1 if *compile => vec![("NO_SHARD", vec![How::Eager, How::Compiled], 1)],
+        1 => vec![("NO_SHARD", vec![How::Eager], 1)],
+        _ => vec![
+            ("NO_SHARD", vec![How::Ddp, How::DdpTuned], 1),
+            ("FULL_SHARD", vec![How::Fsdp2, How::Fsdp2Tuned, How::Fsdp2OneUnit], *ranks),
+        ],
     };
     let (mut groups, mut tokens, mut parameters) = (Vec::new(), 0, 0.0);
-    for (sharding, how, part) in sides {
+    for (sharding, peers, part) in sides {
         let fixed = format!("--parallelism.sharding={sharding}");
         let config = job.load(overrides, &[&fixed], &[ENGINE])?;
         let micro_batches = u64::from(config.micro_batches().unwrap_or(*ranks));
@@ -98,12 +102,8 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
         let known = if *ranks == 1 { NAMES.contains(&name) } else { name == "llama3" };
         let known = known && config.extensions()? == Default::default();
         if let Some(python) = python.as_ref().filter(|_| known) {
-            groups.push((pytorch::start(python, folder.path(), &config, how, *ranks)?, part));
-            if *compile {
-                groups.push((
-                    pytorch::start(python, folder.path(), &config, How::Compiled, 1)?,
-                    part,
-                ));
+            for how in peers {
+                groups.push((pytorch::start(python, folder.path(), &config, how, *ranks)?, part));
             }
         }
     }
@@ -139,12 +139,12 @@ pub(super) fn run(arguments: &Arguments, overrides: &[String]) -> Result<(), Fai
 
 fn print(rows: &[Row]) {
     println!(
-        "{:<30} ranks  tokens  median ms      min      max  tokens/s  optimizer ns/parameter  peak MB",
+        "{:<36} ranks  tokens  median ms      min      max  tokens/s  optimizer ns/parameter  peak MB",
         ""
     );
     for row in rows {
         println!(
-            "{:<30} {:>5}  {:>6}  {:>9.1} {:>8.1} {:>8.1}  {:>8.0}  {:>22.2}  {:>7}",
+            "{:<36} {:>5}  {:>6}  {:>9.1} {:>8.1} {:>8.1}  {:>8.0}  {:>22.2}  {:>7}",
             row.name,
             row.ranks,
             row.tokens,
