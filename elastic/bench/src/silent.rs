@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use chaos::{Group, History};
+use chaos::{Group, History, unstable};
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use common::{print::print, scratch::Scratch};
 use serde::Serialize;
@@ -104,17 +104,18 @@ fn sample(group: &Group, nodes: usize, case: Case) -> Result<Micros, String> {
     })?;
     let voters = if nodes < 5 { 3 } else { 5 };
     let mut order = group.wait("full set of voters", PATIENCE, || {
-        group.voters("n1").filter(|found| found.len() == voters)
+        unstable::voters(group, "n1").filter(|found| found.len() == voters)
     })?;
     let mut others = group.cluster().nodes_with_worker();
     others.retain(|node| !order.contains(node));
     order.extend(others);
-    let frozen = group.freeze(match case {
+    let silent = match case {
         Case::Follower => &order[1..2],
         Case::Leader => &order[..1],
         Case::Quorum => &order[..=voters / 2],
         Case::AllButOne => &order[..order.len() - 1],
-    })?;
+    };
+    let frozen = unstable::freeze(group, silent)?;
     // The step in progress may still complete, so only one after a seal counts.
     group.wait("step of the survivors", LONGEST_PAUSE, || {
         let history = history();

@@ -16,10 +16,10 @@ use report::node_folders;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, Injected,
+    Error,
     injector::Progress,
     local_job::{LocalJob, Step},
-    scenario::Kind,
+    unstable::{Injected, Kind},
 };
 
 /// The result of a check, or of all.
@@ -278,7 +278,7 @@ fn exports(job: &LocalJob) -> Result<BTreeSet<(String, Option<u64>)>, dcp::Error
 
 /// STORE-1: if nothing but storage failed, no step was rolled back.
 pub(crate) fn steps(job: &LocalJob, faults: &[Injected]) -> Finding {
-    let fired = || faults.iter().filter(|fault| fault.took_effect).map(Injected::kind_ext);
+    let fired = || faults.iter().filter(|fault| fault.took_effect).map(|fault| fault.kind);
     if let Some(kind) = fired().find(|kind| !kind.is_storage()) {
         return (Verdict::Skipped, format!("{kind} also took effect, and may cost steps"));
     }

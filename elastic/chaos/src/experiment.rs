@@ -12,8 +12,11 @@ use job::{timeouts::Timeouts, unstable::Event};
 use serde::Serialize;
 
 use crate::{
-    Check, Injected, Scenario, ScenarioExt, Verdict, checks, goodput, injector::Injector,
-    local_job::LocalJob, lost_steps, pauses,
+    Check, Verdict, checks, goodput,
+    injector::Injector,
+    local_job::LocalJob,
+    lost_steps, pauses,
+    unstable::{Injected, Scenario},
 };
 
 /// A job to test.
@@ -88,96 +91,82 @@ pub struct Outcome {
     pub recoveries: BTreeMap<String, usize>,
     /// The scenario's seed.
     pub seed: u64,
-    /// The scenario with the nodes that were hit. [`ScenarioExt::replay`] also has the faults that
-    /// this type cannot express.
-    #[serde(skip)]
-    pub replay: Scenario,
+}
+
+/// Runs the job in `run` and `reference` below `folder`, which must be absolute and have neither.
+/// Also writes `scenario.toml` there. No process is left behind. With the URL of an unused prefix
+/// as `bucket`, the checkpoints go to `run` and `reference` below it.
+///
+/// # Errors
+/// If there is no verdict.
+pub fn run(
+    experiment: &Experiment,
+    scenario: &Scenario,
+    folder: &Path,
+    bucket: Option<&str>,
+) -> Result<Outcome, Error> {
+    let kinds = || scenario.faults.iter().map(|fault| fault.kind);
+    let proxied = scenario.faults.iter().any(|fault| fault.silent || fault.kind.needs_proxy());
+    let nodes = (scenario.nodes, scenario.capacity());
+    let mut job = LocalJob::new(experiment, folder.join("run"), nodes, proxied)?;
+    job.bucket = bucket.map(|url| format!("{url}/run"));
+    if kinds().any(|kind| kind.is_disk()) {
+        job.intercept_disk()?;
+    }
+    let file = folder.join("scenario.toml");
+    scenario.write(&file)?;
+    let mut injector = Injector::new(scenario);
+    injector.tick(&mut job, &[])?;
+    job.launch(Vec::new())?;
+    let launched = Instant::now();
+    let started = job.wait(&mut |job, new| injector.tick(job, new), |job| !job.steps.is_empty());
+    let started = match started {
+        // An outage is to blame only if the job starts without it.
+        Err(Error::Job(why)) if job.outage_at.is_some() => {
+            job.kill();
+            experiment.reference(folder, bucket, 1)?;
+            Err(Error::Job(why))
+        }
+        other => Ok(other?),
+    };
+
+    injector.begin();
+    job.conditions.startup = launched.elapsed();
+    let (mut available, first) = (0.0, job.furthest);
+    let survived = started.and_then(|()| inject(&mut job, &mut injector, &mut available));
+    let duration_s = injector.elapsed().as_secs_f64();
+    injector.leave_outages(&mut job);
+    scenario.replay(&injector.results).write(&file)?;
+    let ((kept, step), recoveries) = costs(&job, first, &injector.results);
+
+    let survived = survived.and_then(|()| {
+        job.finish_early(&mut |job, new| injector.tick(job, new))?;
+        job.wait_for_exit(&mut |job, new| injector.tick(job, new))
+    });
+    let faults = injector.finish(&mut job);
+    let survived = match survived {
+        Err(Error::Job(why)) => Err(why),
+        other => Ok(other?),
+    };
+    let (mut checks, has_gaps) = experiment.check(&mut job, survived, &faults, (folder, bucket))?;
+    let (result, detail) = checks::coverage(&faults, scenario.duration.is_some());
+    checks.push(Check { promise: "FAULTS", name: "the faults took effect", result, detail });
+    let result = if has_gaps { Verdict::Skipped } else { result };
+    let failed = checks.iter().any(|check| check.result == Verdict::Fail);
+    Ok(Outcome {
+        verdict: if failed { Verdict::Fail } else { result },
+        checks,
+        faults,
+        // Steps are timed by the workers and availability by polling, which may differ a little.
+        goodput: job::unstable::cost::goodput(kept, step, available),
+        duration_s,
+        steps: job.furthest,
+        recoveries,
+        seed: scenario.seed,
+    })
 }
 
 impl Experiment {
-    /// Runs the job in `run` and `reference` below `folder`, which must be absolute and have
-    /// neither. Also writes `scenario.toml` there. No process is left behind.
-    ///
-    /// # Errors
-    /// If there is no verdict.
-    pub fn run(&self, scenario: &Scenario, folder: &Path) -> Result<Outcome, Error> {
-        self.run_ext(&scenario.into(), folder, None)
-    }
-
-    /// [`Self::run`] for a scenario with any faults. With the URL of an unused prefix as `bucket`,
-    /// the checkpoints go to `run` and `reference` below it.
-    ///
-    /// # Errors
-    /// If there is no verdict.
-    pub fn run_ext(
-        &self,
-        scenario: &ScenarioExt,
-        folder: &Path,
-        bucket: Option<&str>,
-    ) -> Result<Outcome, Error> {
-        let kinds = || scenario.faults.iter().map(|fault| fault.kind);
-        let proxied = scenario.faults.iter().any(|fault| fault.silent || fault.kind.needs_proxy());
-        let nodes = (scenario.nodes, scenario.capacity());
-        let mut job = LocalJob::new(self, folder.join("run"), nodes, proxied)?;
-        job.bucket = bucket.map(|url| format!("{url}/run"));
-        if kinds().any(|kind| kind.is_disk()) {
-            job.intercept_disk()?;
-        }
-        let file = folder.join("scenario.toml");
-        scenario.write(&file)?;
-        let mut injector = Injector::new(scenario);
-        injector.tick(&mut job, &[])?;
-        job.launch(Vec::new())?;
-        let launched = Instant::now();
-        let started =
-            job.wait(&mut |job, new| injector.tick(job, new), |job| !job.steps.is_empty());
-        let started = match started {
-            // An outage is to blame only if the job starts without it.
-            Err(Error::Job(why)) if job.outage_at.is_some() => {
-                job.kill();
-                self.reference(folder, bucket, 1)?;
-                Err(Error::Job(why))
-            }
-            other => Ok(other?),
-        };
-
-        injector.begin();
-        job.conditions.startup = launched.elapsed();
-        let (mut available, first) = (0.0, job.furthest);
-        let survived = started.and_then(|()| inject(&mut job, &mut injector, &mut available));
-        let duration_s = injector.elapsed().as_secs_f64();
-        injector.leave_outages(&mut job);
-        scenario.replay(&injector.results).write(&file)?;
-        let ((kept, step), recoveries) = costs(&job, first, &injector.results);
-
-        let survived = survived.and_then(|()| {
-            job.finish_early(&mut |job, new| injector.tick(job, new))?;
-            job.wait_for_exit(&mut |job, new| injector.tick(job, new))
-        });
-        let faults = injector.finish(&mut job);
-        let survived = match survived {
-            Err(Error::Job(why)) => Err(why),
-            other => Ok(other?),
-        };
-        let (mut checks, has_gaps) = self.check(&mut job, survived, &faults, (folder, bucket))?;
-        let (result, detail) = checks::coverage(&faults, scenario.duration.is_some());
-        checks.push(Check { promise: "FAULTS", name: "the faults took effect", result, detail });
-        let result = if has_gaps { Verdict::Skipped } else { result };
-        let failed = checks.iter().any(|check| check.result == Verdict::Fail);
-        Ok(Outcome {
-            verdict: if failed { Verdict::Fail } else { result },
-            replay: scenario.replay(&faults).base(),
-            checks,
-            faults,
-            // Steps are timed by the workers and availability by polling, which may differ a little.
-            goodput: job::unstable::cost::goodput(kept, step, available),
-            duration_s,
-            steps: job.furthest,
-            recoveries,
-            seed: scenario.seed,
-        })
-    }
-
     /// The guarantees, and whether one of them lacks evidence.
     fn check(
         &self,
@@ -213,7 +202,7 @@ impl Experiment {
             check("CKPT-1", "checkpoints verify", checkpoints),
             check("LIVE-2", "no leftover process", leftovers),
         ];
-        if faults.iter().any(|fault| fault.kind_ext().is_storage()) {
+        if faults.iter().any(|fault| fault.kind.is_storage()) {
             checks.push(check(
                 "STORE-1",
                 "storage faults cost no step",

@@ -179,31 +179,6 @@ impl Group {
         }
     }
 
-    /// The Raft voters as a node sees them, the leader first.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn voters(&self, node: &str) -> Option<Vec<String>> {
-        let Response::Status(status) = self.cluster.ask(node, &Request::Status)? else {
-            return None;
-        };
-        let (mut voters, leader) = (status.voters, status.leader?);
-        voters.sort_by_key(|voter| voter != leader.as_str());
-        Some(voters)
-    }
-
-    /// Sends SIGSTOP to all processes of these nodes, which then close no connection. Returns when.
-    ///
-    /// # Errors
-    /// If a node was not running.
-    #[doc(hidden)]
-    pub fn freeze(&self, nodes: &[String]) -> Result<u64, String> {
-        let found: Vec<_> = nodes.iter().map(|node| self.cluster.node(node)).collect();
-        let at = actors::clock::timestamp().0;
-        let stopped =
-            found.iter().all(|node| !node.is_empty() && node.iter().all(|it| it.signal(SIGSTOP)));
-        stopped.then_some(at).ok_or_else(|| format!("one of {} was not running", nodes.join(", ")))
-    }
-
     /// Kills a node and deletes its folder, before the `--standalone` launcher can restart it.
     ///
     /// # Errors
@@ -246,6 +221,29 @@ impl Group {
             Launcher::Each(nodes) => nodes.ended(),
         }
     }
+}
+
+/// The Raft voters as a node sees them, the leader first.
+#[must_use]
+pub fn voters(group: &Group, node: &str) -> Option<Vec<String>> {
+    let Response::Status(status) = group.cluster.ask(node, &Request::Status)? else {
+        return None;
+    };
+    let (mut voters, leader) = (status.voters, status.leader?);
+    voters.sort_by_key(|voter| voter != leader.as_str());
+    Some(voters)
+}
+
+/// Sends SIGSTOP to all processes of these nodes, which then close no connection. Returns when.
+///
+/// # Errors
+/// If a node was not running.
+pub fn freeze(group: &Group, nodes: &[String]) -> Result<u64, String> {
+    let found: Vec<_> = nodes.iter().map(|node| group.cluster.node(node)).collect();
+    let at = actors::clock::timestamp().0;
+    let stopped =
+        found.iter().all(|node| !node.is_empty() && node.iter().all(|it| it.signal(SIGSTOP)));
+    stopped.then_some(at).ok_or_else(|| format!("one of {} was not running", nodes.join(", ")))
 }
 
 impl Drop for Group {

@@ -9,6 +9,7 @@
 
 mod checks;
 mod cluster;
+mod compat;
 mod disk;
 mod experiment;
 mod goodput;
@@ -31,13 +32,31 @@ pub mod trace;
 
 pub use checks::{Check, Verdict};
 pub use cluster::{Cluster, Target};
-pub use experiment::{Error, Experiment, Outcome};
+pub use compat::{
+    experiment::{Injected, Outcome, shrink, shrink_ext},
+    scenario::Scenario,
+    scenario_ext::ScenarioExt,
+};
+pub use experiment::{Error, Experiment};
 pub use group::{Group, Victim};
-pub use injector::Injected;
 pub use nodes::{Commands, Nodes, Place};
 pub use process::{Process, Role, processes, send};
 pub use random::{Random, SEED};
 pub use record::{Event, History, Line, wall_clock};
 pub use resources::{Resources, Sockets, shared_memory};
-pub use scenario::{Scenario, ScenarioExt};
-pub use shrink::{shrink, shrink_ext};
+
+/// Not a stable interface: see `job::unstable`.
+#[doc(hidden)]
+pub mod unstable {
+    pub use crate::{
+        experiment::{Outcome, run},
+        group::{freeze, voters},
+        injector::Injected,
+        scenario::{
+            fault::Fault,
+            kind::{Kind, Phase},
+            schedule::Scenario,
+        },
+        shrink::shrink,
+    };
+}

@@ -2,7 +2,7 @@
 
 use job::unstable::Event;
 
-use crate::{Injected, Verdict, checks::Finding, local_job::Step};
+use crate::{Verdict, checks::Finding, local_job::Step, unstable::Injected};
 
 /// Microseconds by which the job's clock, which stamps its events, may differ from the harness's.
 const CLOCK_TOLERANCE: u64 = 250_000;

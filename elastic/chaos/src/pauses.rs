@@ -7,7 +7,12 @@ use std::time::Duration;
 
 use job::unstable::Event;
 
-use crate::{Injected, Verdict, checks::Finding, local_job::Step, scenario::Kind};
+use crate::{
+    Verdict,
+    checks::Finding,
+    local_job::Step,
+    unstable::{Injected, Kind},
+};
 
 /// The bounds, in failure budgets.
 const WITH_QUORUM: u32 = 5;
@@ -95,7 +100,7 @@ impl Run<'_> {
         let step = self.steps.iter().filter(|it| it.seen < sealed).max_by_key(|it| it.seen)?;
         // A planned change waits for saves and validation, and a failed write for its next retry.
         let awaits_storage =
-            faults.iter().any(|(it, until)| it.kind_ext().is_storage() && *until >= step.seen);
+            faults.iter().any(|(it, until)| it.kind.is_storage() && *until >= step.seen);
         if awaits_storage || (!period.has_failure && era == period.era) {
             return None;
         }

@@ -1,6 +1,6 @@
 //! Reduces a failing scenario by delta debugging.
 
-use crate::{Scenario, ScenarioExt};
+use crate::unstable::Scenario;
 
 /// Each attempt trains the job twice.
 const MAX_ATTEMPTS: usize = 64;
@@ -10,20 +10,9 @@ const MAX_ATTEMPTS: usize = 64;
 /// # Errors
 /// The first error of `fails`.
 pub fn shrink<E>(
-    scenario: Scenario,
+    mut scenario: Scenario,
     mut fails: impl FnMut(&Scenario) -> Result<bool, E>,
 ) -> Result<Scenario, E> {
-    Ok(shrink_ext((&scenario).into(), |smaller| fails(&smaller.base()))?.base())
-}
-
-/// [`shrink`] for a scenario with any faults.
-///
-/// # Errors
-/// The first error of `fails`.
-pub fn shrink_ext<E>(
-    mut scenario: ScenarioExt,
-    mut fails: impl FnMut(&ScenarioExt) -> Result<bool, E>,
-) -> Result<ScenarioExt, E> {
     let (mut size, mut start, mut attempts) = (scenario.faults.len().div_ceil(2), 0, 0);
     while scenario.faults.len() > 1 && attempts < MAX_ATTEMPTS {
         if start >= scenario.faults.len() {

@@ -9,8 +9,9 @@ use std::{
 use time::{PrimitiveDateTime, format_description::well_known::Iso8601};
 
 use crate::{
-    Random, Scenario,
-    scenario::{Fault, Kind, Node, Time},
+    Random,
+    scenario::{Node, Time},
+    unstable::{Fault, Kind, Scenario},
 };
 
 const FORMATS: &str = "expected `MILLISECONDS,add|remove,NODE` or `YYYY-MM-DD, HH:MM:SS, COUNT`";
@@ -75,31 +76,32 @@ impl Trace {
         }
         Ok(Self { peak: rows.iter().map(|row| row.count).fold(0, usize::max), rows, length })
     }
+}
 
+impl Scenario {
     /// The trace scaled to `nodes` at its peak and to `duration`. A node is warned `notice` before
     /// its removal. `seed` chooses the removed node where the trace does not.
     #[must_use]
-    pub fn scenario(
-        &self,
+    pub fn from_trace(
+        trace: &Trace,
         nodes: usize,
         duration: Duration,
         notice: Option<Time>,
         seed: u64,
-    ) -> Scenario {
+    ) -> Self {
         let (mut random, mut faults, mut initial) = (Random::from(seed), Vec::new(), 0);
         let mut free: VecDeque<usize> = (0..nodes).collect();
         // The node, its name in the trace, and when it came.
         let mut live: Vec<(usize, &Option<String>, Duration)> = Vec::new();
-        for row in &self.rows {
-            let millis = u128::from(row.millis.abs_diff(self.rows[0].millis));
-            let millis = millis * duration.as_millis() / self.length.as_millis();
+        for row in &trace.rows {
+            let millis = u128::from(row.millis.abs_diff(trace.rows[0].millis));
+            let millis = millis * duration.as_millis() / trace.length.as_millis();
             let at = Duration::from_millis(millis as u64);
-            let count = ((row.count * nodes + self.peak / 2) / self.peak).max(row.count.min(1));
+            let count = ((row.count * nodes + trace.peak / 2) / trace.peak).max(row.count.min(1));
             let fault = |kind, node, at| Fault {
-                kind,
                 node: Some(Node(node)),
                 at: Some(Time(at)),
-                ..Fault::default()
+                ..Fault::new(kind, None)
             };
             while live.len() > count {
                 let named = live.iter().position(|node| row.name.is_some() && *node.1 == row.name);
@@ -119,7 +121,7 @@ impl Trace {
             }
         }
         faults.sort_by_key(|fault| fault.at);
-        Scenario { nodes: initial, seed, duration: Some(Time(duration)), paced: false, faults }
+        Self { nodes: initial, seed, duration: Some(Time(duration)), paced: false, faults }
     }
 }
 
@@ -178,6 +180,7 @@ impl Row {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scenario::Fault;
 
     fn scaled(text: &str, nodes: usize, notice: Option<Time>) -> (usize, Vec<String>) {
         let scenario =

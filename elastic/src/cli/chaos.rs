@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
-use chaos::scenario::{Fault, FaultExt, MAX_FAULTS, MAX_NODES, Time};
+use chaos::{
+    scenario::{self, MAX_FAULTS, MAX_NODES, Time},
+    unstable::Fault,
+};
 use clap::{ArgMatches, Args, Command, FromArgMatches, value_parser};
 use job::unstable::cost::GpuModel;
 
@@ -54,10 +57,10 @@ pub struct ChaosArgs {
     /// Faults to draw from, each KIND or KIND@PHASE, with :TIME for its length. By default, a set
     /// that applies to the job.
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = fault, conflicts_with = "schedule")]
-    pub faults: Vec<Fault>,
+    pub faults: Vec<scenario::Fault>,
     /// Disk and bucket faults to draw from, each KIND or KIND@PHASE, with :TIME for its length.
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = outage, conflicts_with = "schedule")]
-    pub(crate) outages: Vec<FaultExt>,
+    pub(crate) outages: Vec<Fault>,
     /// Time between faults. A fault also waits until the job has recovered from the last one.
     #[arg(long, value_name = "T", default_value = "10s", value_parser = positive, conflicts_with = "schedule")]
     pub every: Time,
@@ -101,16 +104,17 @@ pub struct ChaosArgs {
     pub overrides: Vec<String>,
 }
 
-/// The value of `--faults`, if [`Fault`] cannot express it. [`ChaosArgs::faults`] then has the
+/// The value of `--faults`, if [`scenario::Fault`] cannot express it. [`ChaosArgs::faults`] then has the
 /// closest faults that it can.
 #[derive(Clone, Debug)]
-pub(crate) struct ExactFaults(pub(crate) Option<Vec<FaultExt>>);
+pub(crate) struct ExactFaults(pub(crate) Option<Vec<Fault>>);
 
 impl FromArgMatches for ExactFaults {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let words = matches.get_raw("faults").into_iter().flatten();
-        let faults: Vec<FaultExt> = words.filter_map(|word| word.to_str()?.parse().ok()).collect();
-        let differs = faults.iter().any(|fault| FaultExt::from(&fault.closest()) != *fault);
+        let faults: Vec<Fault> = words.filter_map(|word| word.to_str()?.parse().ok()).collect();
+        let differs =
+            faults.iter().any(|fault| Fault::from_released(&fault.closest_released()) != *fault);
         Ok(Self(differs.then_some(faults)))
     }
 
@@ -218,16 +222,16 @@ fn positive(text: &str) -> Result<Time, String> {
     if time.0.as_millis() == 0 { Err("must be at least 1ms".into()) } else { Ok(time) }
 }
 
-fn fault(text: &str) -> Result<Fault, String> {
-    let fault: FaultExt = text.parse()?;
+fn fault(text: &str) -> Result<scenario::Fault, String> {
+    let fault: Fault = text.parse()?;
     // The schedule gives a fault without a phase its trigger.
     let mut triggered = fault.clone();
     triggered.step = fault.phase.is_none().then_some(0);
-    triggered.check(MAX_NODES).map(|()| fault.closest())
+    triggered.check(MAX_NODES).map(|()| fault.closest_released())
 }
 
-fn outage(text: &str) -> Result<FaultExt, String> {
-    let fault: FaultExt = text.parse()?;
+fn outage(text: &str) -> Result<Fault, String> {
+    let fault: Fault = text.parse()?;
     match fault.kind.is_outage() {
         true => Ok(fault),
         false => Err(format!("{} is no disk or bucket fault: give it to --faults", fault.kind)),

@@ -52,6 +52,7 @@ pub mod unstable {
         stall::{Alert, Change},
     };
 
+    pub use crate::replay::unstable::{Pause, replay_goodput, run_replay};
     pub use crate::views::{Access, Latency};
     pub use crate::worker_errors::{ErrorScope, WorkerError};
     pub use crate::{

@@ -4,6 +4,8 @@
 //! skipped: all agents pause together, which they tolerate (LS-2), while the devices work on. So
 //! every clock that the shipped code reads shows the true time.
 
+pub(crate) mod unstable;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use job::{
@@ -21,6 +23,7 @@ use crate::{
     worker::Happening,
     world::{Event, Seen},
 };
+use unstable::Pause;
 
 /// The most nodes at once.
 pub const MAX_NODES: usize = Nodes::BITS as usize;
@@ -37,16 +40,6 @@ pub enum Change {
     Warn(Micros),
     /// Its machine is gone.
     Remove,
-}
-
-/// SIGSTOP to a rank that the seed chooses, and later SIGCONT.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug)]
-pub struct Pause {
-    pub at: Micros,
-    pub length: Micros,
-    /// Whether its agent and the other workers of its node pause too.
-    pub whole_node: bool,
 }
 
 /// A job and its trace.
@@ -135,28 +128,7 @@ impl Replay {
     /// # Errors
     /// If the job fails.
     pub fn run_with(&self, options: Options) -> Result<Replayed, String> {
-        self.run_on(None, options)
-    }
-
-    /// [`Self::run_with`]. With `hardware`, it sets the times of steps, saves and transfers.
-    #[doc(hidden)]
-    pub fn run_on(
-        &self,
-        hardware: Option<Arc<Hardware>>,
-        options: Options,
-    ) -> Result<Replayed, String> {
-        self.run_with_pauses(hardware, options, &[])
-    }
-
-    /// [`Self::run_on`], with pauses in order of time.
-    #[doc(hidden)]
-    pub fn run_with_pauses(
-        &self,
-        hardware: Option<Arc<Hardware>>,
-        options: Options,
-        pauses: &[Pause],
-    ) -> Result<Replayed, String> {
-        self.play(hardware, options, pauses, true)
+        self.play(None, options, &[], true)
     }
 
     fn play(
@@ -181,9 +153,7 @@ impl Replay {
     }
 
     /// The goodput of so many `steps`, if one takes these `seconds` on `max_nodes`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn goodput(&self, steps: u64, seconds: f64) -> f64 {
+    fn goodput(&self, steps: u64, seconds: f64) -> f64 {
         let mut available = self.settings.nodes as f64 * self.length as f64;
         for &(at, _, change) in &self.changes {
             let rest = self.length.saturating_sub(at) as f64;
@@ -502,7 +472,7 @@ mod tests {
             whole_node: number.is_multiple_of(2),
         };
         let pauses = Vec::from_iter((1..=10).map(pause));
-        let paused = replay.run_with_pauses(None, Options::default(), &pauses).unwrap();
+        let paused = unstable::run_replay(&replay, None, Options::default(), &pauses).unwrap();
         assert_eq!(paused.recoveries, BTreeMap::new());
         assert_eq!(paused.steps + 1, replay.run().unwrap().steps);
     }

@@ -23,8 +23,9 @@ use crate::{
     local_job::{FLIP, LocalJob, NOTICE},
     nodes::node_index,
     proxy::{BOTH, Condition, Way},
-    scenario::{FaultExt, Kind, KindExt, Time},
+    scenario::Time,
     send,
+    unstable::{Fault, Kind},
 };
 
 const DEFAULT_NOTICE: Duration = Duration::from_secs(30);
@@ -89,7 +90,7 @@ enum State {
 impl Effect {
     pub(super) fn begin(
         job: &mut LocalJob,
-        fault: &FaultExt,
+        fault: &Fault,
         node: Option<usize>,
         result: &mut Injected,
     ) -> Result<Self, String> {
@@ -101,19 +102,12 @@ impl Effect {
         let lasts = or(fault.lasts, job.experiment.timeouts.budget * 2);
         let down = or(fault.lasts, Duration::ZERO);
         result.set(false, "its target was not running");
-        if fault.kind == KindExt::Stop {
-            result.set(false, "the job ended first");
-            return Ok(Self { until: None, state: State::Stopping { asked: None, down } });
-        }
-        let Some(kind) = fault.kind.base() else {
-            let effect = match fault.kind.is_outage() {
-                true => timed(lasts, fail_storage(job, fault.kind, node, result)?),
-                false => timed(lasts, degrade(job, fault, node, lasts, result)),
-            };
-            effect.impair(job);
-            return Ok(effect);
-        };
+        let kind = fault.kind;
         Ok(match (kind, node) {
+            (Kind::Stop, _) => {
+                result.set(false, "the job ended first");
+                Self { until: None, state: State::Stopping { asked: None, down } }
+            }
             (Kind::KillAll, _) => timed(down, State::Down(kill(job, job.all(), result))),
             (Kind::DamageShard, _) => {
                 let (restart, down) = (now + down, kill(job, job.all(), result));
@@ -124,8 +118,32 @@ impl Effect {
                 let step = result.damaged.unwrap_or(u64::MAX);
                 Self { until: None, state: State::Damaged { step, down, restart } }
             }
-            (Kind::StorageFull | Kind::StorageError, _) => {
-                timed(lasts, fail_storage(job, fault.kind, None, result)?)
+            (
+                Kind::StorageFull
+                | Kind::StorageError
+                | Kind::DiskFull
+                | Kind::DiskError
+                | Kind::DiskHang
+                | Kind::BucketDenied
+                | Kind::BucketExpired
+                | Kind::BucketError
+                | Kind::BucketHang
+                | Kind::BucketSlow,
+                _,
+            ) => timed(lasts, fail_storage(job, kind, node, result)?),
+            (
+                Kind::PauseWorker
+                | Kind::PauseWorkers
+                | Kind::PauseAgent
+                | Kind::PauseAgents
+                | Kind::Starve
+                | Kind::NetworkDown
+                | Kind::PacketLoss,
+                _,
+            ) => {
+                let effect = timed(lasts, degrade(job, fault, node, lasts, result));
+                effect.impair(job);
+                effect
             }
             (Kind::AddNode, Some(node)) if !job.is_present(node) => {
                 job.add(node);
@@ -371,15 +389,15 @@ pub(super) fn latest_shard(job: &LocalJob) -> Option<(u64, PathBuf)> {
 /// Begins a gray fault of one node, or of all.
 fn degrade(
     job: &LocalJob,
-    fault: &FaultExt,
+    fault: &Fault,
     node: Option<usize>,
     lasts: Duration,
     result: &mut Injected,
 ) -> State {
     let nodes = node.map_or(job.all(), |node| node..node + 1);
     match fault.kind {
-        KindExt::NetworkDown => return impaired(job, nodes, Way::Each, Condition::CUT),
-        KindExt::PacketLoss => {
+        Kind::NetworkDown => return impaired(job, nodes, Way::Each, Condition::CUT),
+        Kind::PacketLoss => {
             let lost_per_mille = (fault.loss.unwrap_or(DEFAULT_LOSS) * 1000.0).round() as u32;
             return impaired(
                 job,
@@ -391,20 +409,20 @@ fn degrade(
         _ => {}
     }
     let find = |name: String| match fault.kind {
-        KindExt::PauseWorker => Vec::from_iter(job.cluster.workers(&name).pop()),
-        KindExt::PauseWorkers => job.cluster.workers(&name),
-        KindExt::PauseAgent | KindExt::PauseAgents => Vec::from_iter(job.cluster.agent(&name)),
+        Kind::PauseWorker => Vec::from_iter(job.cluster.workers(&name).pop()),
+        Kind::PauseWorkers => job.cluster.workers(&name),
+        Kind::PauseAgent | Kind::PauseAgents => Vec::from_iter(job.cluster.agent(&name)),
         _ => job.cluster.node(&name),
     };
     let found = nodes.flat_map(|node| find(job.name(node)));
     let processes: Vec<_> = found.filter_map(|process| process.pidfd()).collect();
-    let verb = if fault.kind == KindExt::Starve { "starved" } else { "stopped" };
+    let verb = if fault.kind == Kind::Starve { "starved" } else { "stopped" };
     match signal(&processes, Signal::STOP) {
         0 => {}
         1 => result.set(true, format!("{verb} 1 process for {lasts:?}")),
         count => result.set(true, format!("{verb} {count} processes for {lasts:?}")),
     }
-    if fault.kind == KindExt::Starve {
+    if fault.kind == Kind::Starve {
         let latency = fault.latency.map_or(DEFAULT_CPU_LATENCY, |time| time.0);
         return State::Starved(Starvation::new(processes, latency, job.furthest));
     }
@@ -424,15 +442,15 @@ fn affected_packets(job: &LocalJob, nodes: Range<usize>) -> u64 {
 /// Makes storage fail for one node, or for all.
 fn fail_storage(
     job: &LocalJob,
-    kind: KindExt,
+    kind: Kind,
     node: Option<usize>,
     result: &mut Injected,
 ) -> Result<State, String> {
     result.set(false, "the job did not use that storage meanwhile");
     if let Some(disk) = job.disk.as_ref().filter(|_| kind.is_disk()) {
         let answer = match kind {
-            KindExt::DiskFull => Answer::Fail(Errno::NOSPC),
-            KindExt::DiskHang => Answer::Hold,
+            Kind::DiskFull => Answer::Fail(Errno::NOSPC),
+            Kind::DiskHang => Answer::Hold,
             _ => Answer::Fail(Errno::IO),
         };
         return Ok(State::Disk(disk.fail(answer, node.map(|node| job.mark(node)))));

@@ -2,18 +2,21 @@
 
 use std::fmt;
 
-use serde::{Serialize, Serializer, ser::SerializeStruct};
+use serde::Serialize;
 
-use crate::scenario::{FaultExt, Kind, KindExt, Node, Phase, PhaseExt};
+use crate::{
+    scenario::Node,
+    unstable::{Fault, Kind, Phase},
+};
 
 /// What became of a fault.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Injected {
-    /// Its kind. Faults that [`Kind`] lacks have the closest one: see [`Self::kind_ext`].
+    /// Its kind.
     pub kind: Kind,
     /// The node that it hit.
     pub node: Option<Node>,
-    /// The phase that it waited for, if [`Phase`] has it: see [`Self::phase_ext`].
+    /// The phase that it waited for.
     pub phase: Option<Phase>,
     /// When it fired, in seconds since the first step.
     pub at_s: Option<f64>,
@@ -25,22 +28,23 @@ pub struct Injected {
     pub took_effect: bool,
     /// That evidence, or why there is none.
     pub detail: String,
-    added_kind: Option<KindExt>,
-    added_phase: Option<PhaseExt>,
+    #[serde(skip)]
     pub(crate) progress: Progress,
     /// When it ended, or 0 until then.
+    #[serde(skip)]
     pub(crate) ended: u64,
     /// The step of a checkpoint that it damaged and the job did not reject.
+    #[serde(skip)]
     pub(crate) damaged: Option<u64>,
     /// It corrupted gradients, and the job had not noticed when it ended.
-    pub(super) is_undetected: bool,
+    #[serde(skip)]
+    pub(crate) is_undetected: bool,
 }
 
 /// How far a fault got.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// The job ended before its time or step.
-    #[default]
     Pending,
     /// The scenario's duration did.
     CutOff,
@@ -49,45 +53,45 @@ pub(crate) enum Progress {
 }
 
 impl Injected {
-    pub(crate) fn new(fault: &FaultExt) -> Self {
+    pub(crate) fn new(fault: &Fault) -> Self {
         Self {
-            kind: fault.closest().kind,
-            added_kind: Some(fault.kind).filter(|kind| kind.base().is_none()),
+            kind: fault.kind,
             node: fault.node,
-            phase: fault.phase.and_then(PhaseExt::base),
-            added_phase: fault.phase.filter(|phase| phase.base().is_none()),
+            phase: fault.phase,
+            at_s: None,
+            timestamp: None,
+            step: None,
+            took_effect: false,
             detail: "the run ended before it was due".into(),
-            ..Self::default()
+            progress: Progress::Pending,
+            ended: 0,
+            damaged: None,
+            is_undetected: false,
         }
-    }
-
-    /// Its exact kind.
-    #[must_use]
-    pub fn kind_ext(&self) -> KindExt {
-        self.added_kind.unwrap_or(KindExt::Base(self.kind))
-    }
-
-    /// The phase that it waited for.
-    #[must_use]
-    pub fn phase_ext(&self) -> Option<PhaseExt> {
-        self.added_phase.or(self.phase.map(PhaseExt::Base))
     }
 
     /// `KIND` or `KIND@PHASE`.
     pub(crate) fn name(&self) -> String {
-        let kind = self.kind_ext();
-        self.phase_ext().map_or_else(|| kind.to_string(), |phase| format!("{kind}@{phase}"))
+        let kind = self.kind;
+        self.phase.map_or_else(|| kind.to_string(), |phase| format!("{kind}@{phase}"))
     }
 
     /// Whether it killed a process or corrupted state between two timestamps.
     pub(crate) fn destroyed_state(&self, from: u64, to: u64) -> bool {
         use Kind::{
             DamageShard, FlipGradient, KillAll, KillLeader, KillNode, KillWorker, Preempt,
-            RemoveNode,
+            RemoveNode, Stop,
         };
         let destroys = matches!(
             self.kind,
-            KillWorker | KillNode | KillLeader | KillAll | Preempt | RemoveNode | FlipGradient
+            KillWorker
+                | KillNode
+                | KillLeader
+                | KillAll
+                | Preempt
+                | RemoveNode
+                | FlipGradient
+                | Stop
         );
         // It kills all nodes even if the job then restores another checkpoint.
         ((destroys && self.took_effect) || self.kind == DamageShard)
@@ -97,21 +101,6 @@ impl Injected {
 
     pub(super) fn set(&mut self, took_effect: bool, detail: impl Into<String>) {
         (self.took_effect, self.detail) = (took_effect, detail.into());
-    }
-}
-
-impl Serialize for Injected {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields = serializer.serialize_struct("Injected", 8)?;
-        fields.serialize_field("kind", &self.kind_ext())?;
-        fields.serialize_field("node", &self.node)?;
-        fields.serialize_field("phase", &self.phase_ext())?;
-        fields.serialize_field("at_s", &self.at_s)?;
-        fields.serialize_field("timestamp", &self.timestamp)?;
-        fields.serialize_field("step", &self.step)?;
-        fields.serialize_field("took_effect", &self.took_effect)?;
-        fields.serialize_field("detail", &self.detail)?;
-        fields.end()
     }
 }
 

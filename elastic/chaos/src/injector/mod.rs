@@ -13,16 +13,17 @@ use std::{
 use job::unstable::Event;
 
 use crate::{
-    Random, ScenarioExt,
+    Random,
     local_job::LocalJob,
-    scenario::{FaultExt, Kind, Node, PhaseExt},
+    scenario::Node,
+    unstable::{Fault, Kind, Phase, Scenario},
 };
 use effect::{Effect, latest_shard};
 pub use injected::Injected;
 pub(crate) use injected::Progress;
 
 pub(crate) struct Injector<'a> {
-    scenario: &'a ScenarioExt,
+    scenario: &'a Scenario,
     /// The time of the first step.
     began: Option<Instant>,
     pub(crate) results: Vec<Injected>,
@@ -44,7 +45,7 @@ struct Armed {
 }
 
 impl<'a> Injector<'a> {
-    pub(crate) fn new(scenario: &'a ScenarioExt) -> Self {
+    pub(crate) fn new(scenario: &'a Scenario) -> Self {
         // An outage with nothing but a phase waits for it from the launch on.
         let (armed, pending): (Vec<_>, _) = (0..scenario.faults.len()).partition(|index| {
             let fault = &scenario.faults[*index];
@@ -195,17 +196,17 @@ impl<'a> Injector<'a> {
     }
 
     /// Why a fault that is due cannot fire yet.
-    fn obstacle(&self, job: &LocalJob, fault: &FaultExt) -> Option<&'static str> {
+    fn obstacle(&self, job: &LocalJob, fault: &Fault) -> Option<&'static str> {
         let flips = |(index, _): &(usize, Effect)| self.results[*index].kind == Kind::FlipGradient;
-        match fault.kind.base() {
-            Some(Kind::DamageShard) if latest_shard(job).is_none() => {
-                Some("the job had no checkpoint")
-            }
+        match fault.kind {
+            Kind::DamageShard if latest_shard(job).is_none() => Some("the job had no checkpoint"),
             _ if !self.scenario.paced => None,
             // A check finds corruption only while the faulty node trains.
             _ if self.active.iter().any(flips) => Some("a node was flipping bits"),
-            None if !fault.is_rare() && self.has_outage() => Some("another outage had not ended"),
-            Some(Kind::DamageShard) if !self.may_continue(job) => Some("the job had not recovered"),
+            kind if kind.waits_for_outage() && !fault.is_rare() && self.has_outage() => {
+                Some("another outage had not ended")
+            }
+            Kind::DamageShard if !self.may_continue(job) => Some("the job had not recovered"),
             _ => None,
         }
     }
@@ -220,8 +221,8 @@ impl<'a> Injector<'a> {
             return Ok(false);
         }
         let mut node = fault.node.map(|node| node.0);
-        if let Some(phase) = fault.phase.filter(|phase| *phase != PhaseExt::Launching) {
-            let of_agent = matches!(phase, PhaseExt::Committing | PhaseExt::Exporting);
+        if let Some(phase) = fault.phase.filter(|phase| *phase != Phase::Launching) {
+            let of_agent = matches!(phase, Phase::Committing | Phase::Exporting);
             let who = if of_agent { "node" } else { "worker" };
             self.results[index].detail = format!("no {who} entered the phase {phase}");
             let joins = fault.kind == Kind::AddNode;
@@ -233,10 +234,10 @@ impl<'a> Injector<'a> {
         let mut order: Vec<usize> = job.all().collect();
         Random::from(self.scenario.seed.rotate_left(32) ^ index as u64).shuffle(&mut order);
         order.sort_by_key(|node| (!self.is_healthy(job, *node), !job.is_wanted(*node)));
-        let node = match fault.kind.base() {
+        let node = match fault.kind {
             _ if fault.kind.hits_all() => node.filter(|_| fault.kind.has_node()),
-            Some(Kind::KillLeader) => order.iter().find_map(|node| job.leader(*node)),
-            Some(Kind::AddNode) => node.or_else(|| job.all().find(|node| !job.is_present(*node))),
+            Kind::KillLeader => order.iter().find_map(|node| job.leader(*node)),
+            Kind::AddNode => node.or_else(|| job.all().find(|node| !job.is_present(*node))),
             _ => node.or(order.first().copied()).filter(|_| fault.kind.has_node()),
         };
         let (now, at_s) = (actors::clock::timestamp().0, self.elapsed().as_secs_f64());
@@ -253,7 +254,7 @@ impl<'a> Injector<'a> {
         let result = &mut self.results[index];
         effect.end(job, result);
         // The next fault waits for steps after one that held up the whole job.
-        if result.kind_ext().hits_all() {
+        if result.kind.hits_all() {
             self.recovered_at = job.furthest + 2;
         }
         result.ended = actors::clock::timestamp().0;
@@ -275,7 +276,7 @@ impl Armed {
         &mut self,
         job: &LocalJob,
         node: Option<usize>,
-        phase: PhaseExt,
+        phase: Phase,
     ) -> Result<Option<usize>, String> {
         if self.breakpoints.is_empty() {
             let nodes = node.map_or(job.all(), |node| node..node + 1);

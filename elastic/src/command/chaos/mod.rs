@@ -14,7 +14,10 @@ use std::{
     path::Path,
 };
 
-use chaos::{Check, Error, Experiment, Outcome, ScenarioExt, Verdict};
+use chaos::{
+    Check, Error, Experiment, Verdict,
+    unstable::{self, Kind, Outcome, Scenario},
+};
 
 use super::{counted, fail, page, print_line};
 use crate::{
@@ -59,7 +62,8 @@ fn test(args: &ChaosArgs) -> Result<Exit, Failure> {
         dump.display()
     ));
     bucket.iter().for_each(|url| print_line(&format!("checkpoints: {url}")));
-    let outcome = experiment.run_ext(&scenario, &folder, bucket.as_deref()).map_err(no_verdict)?;
+    let outcome =
+        unstable::run(&experiment, &scenario, &folder, bucket.as_deref()).map_err(no_verdict)?;
     repeat_warnings(&dump);
     summarize(&outcome);
     let mut json = serde_json::json!(outcome);
@@ -138,7 +142,7 @@ fn promises(outcome: &Outcome, result: Verdict) -> Vec<&'static str> {
 /// `shrunk.toml` always holds the smallest failing scenario so far.
 fn shrink(
     experiment: &Experiment,
-    scenario: &ScenarioExt,
+    scenario: &Scenario,
     outcome: &Outcome,
     folder: &Path,
     bucket: Option<String>,
@@ -148,15 +152,17 @@ fn shrink(
     let bucket = bucket.map(|url| format!("{url}/shrinking"));
     if outcome.faults.iter().any(|fault| fault.at_s.is_some()) {
         // Other faults may name a node that was never added.
-        let is_added = |kind| kind == chaos::scenario::Kind::AddNode;
+        let is_added = |kind| kind == Kind::AddNode;
         scenario
             .faults
             .retain(|_| results.next().is_some_and(|f| f.at_s.is_some() || is_added(f.kind)));
     }
     scenario.write(&file)?;
-    let smallest = chaos::shrink_ext(scenario, |smaller| {
-        let found =
-            promises(&experiment.run_ext(smaller, &scratch, bucket.as_deref())?, Verdict::Fail);
+    let smallest = unstable::shrink(scenario, |smaller| {
+        let found = promises(
+            &unstable::run(experiment, smaller, &scratch, bucket.as_deref())?,
+            Verdict::Fail,
+        );
         fs::remove_dir_all(&scratch)?;
         if let Some(url) = &bucket {
             let removed = dcp::Dir::at(Path::new(url)).and_then(|dir| dir.remove(""));

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use chaos::{
-    ScenarioExt,
-    scenario::{Fault, FaultExt, Kind, KindExt, MAX_FAULTS, Node, Phase, PhaseExt},
+    scenario::{MAX_FAULTS, Node},
     trace::Trace,
+    unstable::{Fault, Kind, Phase, Scenario},
 };
 use config::{Config, schema::Reduction};
 
@@ -16,10 +16,10 @@ const DEFAULT_COUNT: usize = 16;
 /// The most steps over which a rehearsal spreads its faults.
 const REHEARSED_STEPS: u64 = 50;
 
-pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, String> {
+pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<Scenario, String> {
     let nodes = args.nodes.map(usize::from);
     if let Some(path) = &args.scenario {
-        let mut scenario = ScenarioExt::read(path, nodes)?;
+        let mut scenario = Scenario::read(path, nodes)?;
         scenario.seed = args.seed.map_or(scenario.seed, u64::from);
         scenario.duration = args.duration.or(scenario.duration);
         return Ok(scenario);
@@ -28,8 +28,8 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, S
     if let Some(path) = &args.trace {
         let trace = Trace::read(path)?;
         let duration = args.duration.map_or(trace.length, |time| time.0);
-        let scenario = trace.scenario(nodes.unwrap_or(trace.peak), duration, args.notice, seed);
-        let mut scenario = ScenarioExt::from(&scenario);
+        let nodes = nodes.unwrap_or(trace.peak);
+        let mut scenario = Scenario::from_trace(&trace, nodes, duration, args.notice, seed);
         // A reclaimed machine often closes no connection.
         scenario.faults.iter_mut().for_each(|fault| fault.silent = fault.kind == Kind::RemoveNode);
         return Ok(scenario);
@@ -40,7 +40,7 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, S
         config.is_script() && !names_faults && args.count.is_none() && args.duration.is_none();
     if rehearses && nodes.is_none() {
         let nodes = config.elastic.min_nodes as usize + 1;
-        let mut scenario = ScenarioExt::random(nodes, seed, &[], args.every.0, 0);
+        let mut scenario = Scenario::random(nodes, seed, &[], args.every.0, 0);
         scenario.faults = rehearsal(config, nodes);
         return Ok(scenario);
     }
@@ -55,13 +55,13 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, S
             "--every {every:?} puts {count} faults within --duration: change one, for 1 to {MAX_FAULTS}"
         ));
     }
-    let released = || args.faults.iter().map(FaultExt::from).collect();
+    let released = || args.faults.iter().map(Fault::from_released).collect();
     let mut kinds = args.exact_faults.0.clone().unwrap_or_else(released);
     kinds.extend(args.outages.iter().cloned());
     if kinds.is_empty() {
         kinds = defaults(config, nodes, asks_for_bucket(args, config));
     }
-    let mut scenario = ScenarioExt::random(nodes, seed, &kinds, every, count);
+    let mut scenario = Scenario::random(nodes, seed, &kinds, every, count);
     scenario.duration = args.duration;
     if rehearses {
         scenario.faults.splice(..0, rehearsal(config, nodes));
@@ -71,18 +71,18 @@ pub(super) fn choose(args: &ChaosArgs, config: &Config) -> Result<ScenarioExt, S
 
 /// What a script's own code can get wrong: a restart within an epoch, another number of ranks,
 /// and another main rank. There are two stops, because one may fall on the end of an epoch.
-fn rehearsal(config: &Config, nodes: usize) -> Vec<FaultExt> {
+fn rehearsal(config: &Config, nodes: usize) -> Vec<Fault> {
     let steps = config.training.steps.min(REHEARSED_STEPS);
     let fault = |kind, fifths: u64| {
-        let mut fault = FaultExt::new(kind, None);
+        let mut fault = Fault::new(kind, None);
         fault.step = Some((steps * fifths / 5).max(1));
         fault
     };
     // After a restart, the first node has the main rank. The others train on until it is back.
-    let mut preemption = fault(KindExt::Base(Kind::Preempt), 2);
+    let mut preemption = fault(Kind::Preempt, 2);
     preemption.node = Some(Node(0));
     let can_shrink = nodes > config.elastic.min_nodes as usize;
-    let stop = |fifths| config.checkpoint.enable.then(|| fault(KindExt::Stop, fifths));
+    let stop = |fifths| config.checkpoint.enable.then(|| fault(Kind::Stop, fifths));
     [stop(1), can_shrink.then_some(preemption), stop(3)].into_iter().flatten().collect()
 }
 
@@ -91,7 +91,7 @@ fn rehearsal(config: &Config, nodes: usize) -> Vec<FaultExt> {
 pub(super) fn bucket(
     args: &ChaosArgs,
     config: &Config,
-    scenario: &ScenarioExt,
+    scenario: &Scenario,
 ) -> Result<Option<String>, String> {
     let (folder, mut kinds) = (&config.checkpoint.folder, scenario.faults.iter().map(|f| f.kind));
     match kinds.clone().find(|kind| kind.is_bucket()) {
@@ -104,7 +104,7 @@ pub(super) fn bucket(
         }
         _ => {}
     }
-    let of_folders = [Kind::StorageFull, Kind::StorageError, Kind::DamageShard].map(KindExt::Base);
+    let of_folders = [Kind::StorageFull, Kind::StorageError, Kind::DamageShard];
     match kinds.find(|kind| of_folders.contains(kind)) {
         None => Ok(Some(folder.trim_end_matches('/').into())),
         Some(kind) => Err(format!(
@@ -121,7 +121,7 @@ fn asks_for_bucket(args: &ChaosArgs, config: &Config) -> bool {
 }
 
 /// The faults that can affect this job, and that it is meant to survive.
-fn defaults(config: &Config, nodes: usize, in_bucket: bool) -> Vec<FaultExt> {
+fn defaults(config: &Config, nodes: usize, in_bucket: bool) -> Vec<Fault> {
     let checks =
         config.elastic.sdc_check_interval > 0 && config.elastic.reduction == Reduction::Ordered;
     let ranks = config.elastic.max_nodes.min(nodes as u32) * config.elastic.nproc_per_node;
@@ -141,10 +141,10 @@ fn defaults(config: &Config, nodes: usize, in_bucket: bool) -> Vec<FaultExt> {
     ];
     let fault = |&kind| {
         let phase = matches!(kind, Kind::StorageFull | Kind::StorageError).then_some(Phase::Saving);
-        FaultExt::from(&Fault { kind, phase, ..Fault::default() })
+        Fault::new(kind, phase)
     };
-    let outages = [KindExt::BucketDenied, KindExt::BucketError, KindExt::BucketHang]
-        .map(|kind| FaultExt::new(kind, Some(PhaseExt::Base(Phase::Saving))));
+    let outages = [Kind::BucketDenied, Kind::BucketError, Kind::BucketHang]
+        .map(|kind| Fault::new(kind, Some(Phase::Saving)));
     let outages = outages.into_iter().filter(|_| config.checkpoint.enable && in_bucket);
     groups
         .iter()

@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use chaos::{Experiment, ScenarioExt, scenario::MAX_NODES};
+use chaos::{Experiment, scenario::MAX_NODES, unstable::Scenario};
 use config::{Config, Origin, Resolved, schema::Reduction};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -24,7 +24,7 @@ use crate::{
 pub(super) fn prepare(
     args: &ChaosArgs,
     mut resolved: Resolved,
-    scenario: &ScenarioExt,
+    scenario: &Scenario,
 ) -> Result<(Experiment, PathBuf), String> {
     let config = &mut resolved.config;
     // Injected crashes are not a host's fault.

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use chaos::{
-    Scenario, ScenarioExt,
-    scenario::{Fault, FaultExt, Kind, KindExt, Time},
+    scenario::Time,
+    unstable::{Fault, Kind, Scenario},
 };
 use config::{
     Config, Resolved,
@@ -12,10 +12,12 @@ use config::{
 };
 use job::{mesh::Parallel, spec::Sharding};
 use rayon::prelude::*;
+use serde::Serialize;
 use serde_json::json;
 use world::{
     Micros, Settings,
-    replay::{Change, MAX_NODES, Options, Pause, Replay, Replayed},
+    replay::{Change, MAX_NODES, Options, Replay, Replayed},
+    unstable::{Hardware, Pause, replay_goodput, run_replay},
 };
 
 use super::{
@@ -23,147 +25,240 @@ use super::{
 };
 use crate::{cli::ChaosArgs, exit::Exit};
 
-/// Where lost shards come from: name, sharding and peer copies.
-const TIERS: [(&str, Sharding, bool); 3] = [
-    ("checkpoint", Sharding::Zero3, false),
-    ("peer", Sharding::Zero3, true),
-    ("replica", Sharding::Replicated, false),
+/// A tier, with the settings under which lost shards come from there.
+#[derive(Clone, Copy)]
+struct Tier {
+    name: &'static str,
+    sharding: Sharding,
+    peer_copies: bool,
+}
+
+const TIERS: [Tier; 3] = [
+    Tier { name: "checkpoint", sharding: Sharding::Zero3, peer_copies: false },
+    Tier { name: "peer", sharding: Sharding::Zero3, peer_copies: true },
+    Tier { name: "replica", sharding: Sharding::Replicated, peer_copies: false },
 ];
 
+/// What all rows of the table have in common.
+struct Simulation<'a> {
+    args: &'a ChaosArgs,
+    config: &'a Config,
+    scenario: Scenario,
+    pauses: Vec<Pause>,
+    hardware: Option<Arc<Hardware>>,
+    /// The replay whose settings all runs share.
+    base: Replay,
+    estimate: Option<Estimate>,
+    /// One replay for each seed.
+    runs: Vec<Replay>,
+}
+
+/// The seconds of a step on the hardware at the peak size, and of the compute in it.
+#[derive(Clone, Copy)]
+struct Estimate {
+    step: f64,
+    compute: f64,
+}
+
+/// The mean result of one tier and checkpoint interval.
+#[derive(Serialize)]
+struct Row {
+    tier: &'static str,
+    checkpoint_interval: u64,
+    goodput: f64,
+    goodput_by_seed: Vec<f64>,
+    goodput_against_instant_network: Option<f64>,
+    steps: u64,
+    steps_redone: u64,
+    recoveries: BTreeMap<String, usize>,
+    error: Option<String>,
+}
+
 pub(super) fn run(args: &ChaosArgs, resolved: &Resolved) -> Result<Exit, Failure> {
-    let config = &resolved.config;
     hardware::unused(args, resolved).iter().for_each(|note| eprintln!("elastic: note: {note}"));
     if args.trace.is_none() && (args.faults.is_empty() || args.duration.is_none()) {
         return Err(usage("--simulate needs --trace, or --faults and --duration".into()));
     }
-    let schedule = schedule::choose(args, config).map_err(usage)?;
-    let pauses = pauses(args, config, &schedule).map_err(usage)?;
-    let faults = schedule.faults.iter().map(FaultExt::closest).collect();
-    let scenario = Scenario { faults, ..schedule.base() };
-    let mut base = replay(args, config, &scenario).map_err(usage)?;
-    let peak = base.settings.max_nodes;
-    let hardware = hardware::of(args, config, peak).map_err(usage)?.map(Arc::new);
-    let seconds = |micros: Micros| micros as f64 / 1e6;
-    let mut compute = seconds(base.settings.step_micros);
-    let times = match hardware.as_ref().and_then(|of| Some((&of.costs, of.step(peak)?))) {
-        Some((costs, [step, alone])) => {
-            let settings = &mut base.settings;
-            (settings.micro_batches, settings.parallel) = (costs.micro_batches, costs.parallel);
-            (settings.step_micros, compute) = ((step * 1e6) as Micros, alone);
-            format!("step {step:.1} s at the peak, {compute:.1} s of it compute")
-        }
-        None => format!(
-            "step {compute} s in {} turns, save or load {} s, transfer {} s",
-            args.simulation.micro_batches,
-            seconds(base.save),
-            seconds(base.transfer),
-        ),
-    };
-    // The seed also chooses the victims, where a trace has only counts.
-    let seeded = |offset: u32| {
-        let mut args = args.clone();
-        args.seed = Some((scenario.seed as u32).wrapping_add(offset));
-        replay(&args, config, &schedule::choose(&args, config)?.base())
-    };
-    let runs: Vec<Replay> =
-        (0..args.simulation.seeds).map(seeded).collect::<Result<_, _>>().map_err(usage)?;
-    let mut intervals = args.simulation.intervals.clone();
-    if intervals.is_empty() {
-        intervals.extend([1, 5, 25].map(|part| config.checkpoint.interval.div_ceil(part)));
-        intervals.dedup();
-    }
-    let removals = scenario.faults.iter().filter(|fault| fault.kind == Kind::RemoveNode);
-    let faults = match pauses.len() {
-        0 => format!("{} removals", removals.count()),
-        count => format!("{count} pauses"),
-    };
-    print_line(&format!(
-        "simulating {:.1} h with up to {} nodes and {faults}, seed {}, mean of {} runs\n{times}, connect {} s, start-up {} s\n",
-        seconds(base.length) / 3600.0,
-        scenario.capacity(),
-        scenario.seed,
-        runs.len(),
-        args.simulation.connect_time.0.as_secs_f64(),
-        seconds(base.startup),
-    ));
-    let own = match config.sharding() {
-        Sharding::Replicated => "replica",
-        _ if config.elastic.peer_copies == PeerCopies::Off => "checkpoint",
-        _ => "peer",
-    };
-    let asked = &args.simulation.tiers;
-    let mut chosen = TIERS.to_vec();
-    chosen.retain(|tier| asked.is_empty() || asked.iter().any(|it| it == tier.0));
-    if hardware.is_some() {
-        chosen = vec![(own, config.sharding(), own == "peer")];
-    }
-    let cases: Vec<_> =
-        chosen.iter().flat_map(|tier| intervals.iter().map(move |i| (*tier, *i))).collect();
-    let results = cases.par_iter().map(|&((tier, sharding, peer_copies), save_every)| {
-        let mut options = Options::default();
-        options.connect = args.simulation.connect_time.0.as_micros() as Micros;
-        // As an alternative, that tier stands for plain restarts from checkpoints.
-        let is_plain = tier == "checkpoint" && tier != own;
-        options.recovery_checkpoints = config.checkpoint.recovery && !is_plain;
-        options.background_connect = config.elastic.background_connect && !is_plain;
-        options.max_peer_copies = Some(config.elastic.max_peer_copies);
-        let run = |seeded: &Replay| {
-            let settings = Settings { sharding, save_every, ..base.settings.clone() };
-            let replay = Replay { settings, peer_copies, ..seeded.clone() };
-            replay.run_with_pauses(hardware.clone(), options, &pauses)
-        };
-        runs.par_iter().map(run).collect::<Result<Vec<_>, _>>()
-    });
+    let simulation = Simulation::new(args, &resolved.config).map_err(usage)?;
+    print_line(&simulation.heading());
     print_line("tier        interval  goodput     steps    redone  restores");
-    let mut rows = Vec::new();
-    for (((tier, ..), interval), result) in cases.iter().zip(results.collect::<Vec<_>>()) {
+    let cases = simulation.cases();
+    let rows: Vec<_> =
+        cases.par_iter().map(|&(tier, interval)| simulation.row(tier, interval)).collect();
+    rows.iter().for_each(|row| print_line(&row.line()));
+    simulation.conclude(&rows)
+}
+
+impl<'a> Simulation<'a> {
+    fn new(args: &'a ChaosArgs, config: &'a Config) -> Result<Self, String> {
+        let scenario = schedule::choose(args, config)?;
+        let pauses = pauses(args, config, &scenario)?;
+        let mut base = replay(args, config, &scenario)?;
+        let peak = base.settings.max_nodes;
+        let hardware = hardware::of(args, config, peak)?.map(Arc::new);
+        let mut estimate = None;
+        if let Some(hardware) = &hardware
+            && let Some([step, compute]) = hardware.step(peak)
+        {
+            base.settings.micro_batches = hardware.costs.micro_batches;
+            base.settings.parallel = hardware.costs.parallel;
+            base.settings.step_micros = (step * 1e6) as Micros;
+            estimate = Some(Estimate { step, compute });
+        }
+        // The seed also chooses the victims, where a trace has only counts.
+        let seeded = |offset: u32| {
+            let mut args = args.clone();
+            args.seed = Some((scenario.seed as u32).wrapping_add(offset));
+            replay(&args, config, &schedule::choose(&args, config)?)
+        };
+        let runs = (0..args.simulation.seeds).map(seeded).collect::<Result<_, _>>()?;
+        Ok(Self { args, config, scenario, pauses, hardware, base, estimate, runs })
+    }
+
+    fn heading(&self) -> String {
+        let Self { args, scenario, base, .. } = self;
+        let removals = scenario.faults.iter().filter(|fault| fault.kind == Kind::RemoveNode);
+        let faults = match self.pauses.len() {
+            0 => format!("{} removals", removals.count()),
+            count => format!("{count} pauses"),
+        };
+        let times = match self.estimate {
+            Some(Estimate { step, compute }) => {
+                format!("step {step:.1} s at the peak, {compute:.1} s of it compute")
+            }
+            None => format!(
+                "step {} s in {} turns, save or load {} s, transfer {} s",
+                seconds(base.settings.step_micros),
+                args.simulation.micro_batches,
+                seconds(base.save),
+                seconds(base.transfer),
+            ),
+        };
+        format!(
+            "simulating {:.1} h with up to {} nodes and {faults}, seed {}, mean of {} runs\n{times}, connect {} s, start-up {} s\n",
+            seconds(base.length) / 3600.0,
+            scenario.capacity(),
+            scenario.seed,
+            self.runs.len(),
+            args.simulation.connect_time.0.as_secs_f64(),
+            seconds(base.startup),
+        )
+    }
+
+    /// The tier of the job as it is configured.
+    fn own_tier(&self) -> Tier {
+        let sharding = self.config.sharding();
+        let name = match sharding {
+            Sharding::Replicated => "replica",
+            _ if self.config.elastic.peer_copies == PeerCopies::Off => "checkpoint",
+            _ => "peer",
+        };
+        Tier { name, sharding, peer_copies: name == "peer" }
+    }
+
+    /// The tier and the checkpoint interval of each row.
+    fn cases(&self) -> Vec<(Tier, u64)> {
+        let mut intervals = self.args.simulation.intervals.clone();
+        if intervals.is_empty() {
+            intervals.extend([1, 5, 25].map(|part| self.config.checkpoint.interval.div_ceil(part)));
+            intervals.dedup();
+        }
+        let asked = &self.args.simulation.tiers;
+        let is_asked = |tier: &Tier| asked.is_empty() || asked.iter().any(|name| name == tier.name);
+        let tiers = match self.hardware {
+            Some(_) => vec![self.own_tier()],
+            None => TIERS.into_iter().filter(is_asked).collect(),
+        };
+        let with_intervals = |tier| intervals.iter().map(move |interval| (tier, *interval));
+        tiers.into_iter().flat_map(with_intervals).collect()
+    }
+
+    fn options(&self, tier: Tier) -> Options {
+        // As an alternative, that tier stands for plain restarts from checkpoints.
+        let is_plain = tier.name == "checkpoint" && tier.name != self.own_tier().name;
+        let mut options = Options::default();
+        options.connect = self.args.simulation.connect_time.0.as_micros() as Micros;
+        options.recovery_checkpoints = self.config.checkpoint.recovery && !is_plain;
+        options.background_connect = self.config.elastic.background_connect && !is_plain;
+        options.max_peer_copies = Some(self.config.elastic.max_peer_copies);
+        options
+    }
+
+    /// Runs one case with every seed.
+    fn row(&self, tier: Tier, save_every: u64) -> Row {
+        let Tier { name, sharding, peer_copies } = tier;
+        let run = |seeded: &Replay| {
+            let settings = Settings { sharding, save_every, ..self.base.settings.clone() };
+            let replay = Replay { settings, peer_copies, ..seeded.clone() };
+            run_replay(&replay, self.hardware.clone(), self.options(tier), &self.pauses)
+        };
+        let result = self.runs.par_iter().map(run).collect::<Result<Vec<_>, _>>();
         let error = result.as_ref().err().cloned();
         let runs = result.unwrap_or_default();
         let Replayed { goodput, steps, steps_redone, recoveries } = mean(&runs);
-        let (percent, mut note) =
-            (100.0 * goodput, error.clone().unwrap_or_else(|| tiers(&recoveries)));
-        let busy = hardware.as_ref().map(|_| base.goodput(steps, compute));
-        note.extend(busy.map(|busy| format!("; {:.1}% against an instant network", 100.0 * busy)));
-        print_line(&format!(
-            "{tier:<10} {interval:>9} {percent:>7.1}% {steps:>9} {steps_redone:>9}  {note}"
-        ));
-        rows.push(json!({
-            "tier": tier,
-            "checkpoint_interval": interval,
-            "goodput": goodput,
-            "goodput_by_seed": runs.iter().map(|run| run.goodput).collect::<Vec<_>>(),
-            "goodput_against_instant_network": busy,
-            "steps": steps,
-            "steps_redone": steps_redone,
-            "recoveries": recoveries,
-            "error": error,
-        }));
+        let compute = match self.estimate {
+            Some(estimate) => estimate.compute,
+            None => seconds(self.base.settings.step_micros),
+        };
+        Row {
+            tier: name,
+            checkpoint_interval: save_every,
+            goodput,
+            goodput_by_seed: runs.iter().map(|run| run.goodput).collect(),
+            goodput_against_instant_network: self
+                .hardware
+                .is_some()
+                .then(|| replay_goodput(&self.base, steps, compute)),
+            steps,
+            steps_redone,
+            recoveries,
+            error,
+        }
     }
-    // The other rows are alternatives, which may well fail.
-    let own = rows.iter().find(|row| row["tier"] == own).or(rows.first());
-    let passed = own.is_some_and(|row| row["error"].is_null());
-    let untested = match own.map(|row| &row["steps"]) {
-        _ if !passed => None,
-        _ if scenario.faults.is_empty() => {
+
+    /// Judges by the row of the job's own tier. The others are alternatives, which may well fail.
+    fn conclude(&self, rows: &[Row]) -> Result<Exit, Failure> {
+        let own = rows.iter().find(|row| row.tier == self.own_tier().name).or(rows.first());
+        let passed = own.is_some_and(|row| row.error.is_none());
+        let untested = if !passed {
+            None
+        } else if self.scenario.faults.is_empty() {
             Some("no node comes or goes in the scaled trace: raise --nodes, or use another trace")
-        }
-        Some(steps) if *steps == 0 => {
+        } else if own.is_some_and(|row| row.steps == 0) {
             Some("the trace ends before the first step: raise --duration, or lower the times")
+        } else {
+            None
+        };
+        let faults: Vec<_> = self.scenario.faults.iter().map(Fault::closest_released).collect();
+        let json = json!({
+            "verdict": if untested.is_some() { INCONCLUSIVE } else if passed { "pass" } else { "fail" },
+            "goodput": own.map(|row| row.goodput),
+            "faults": faults,
+            "seed": self.scenario.seed,
+            "simulations": rows,
+        });
+        write_json(self.args, &json)?;
+        if let Some(why) = untested {
+            return Err(inconclusive(why));
         }
-        _ => None,
-    };
-    let json = json!({
-        "verdict": if untested.is_some() { INCONCLUSIVE } else if passed { "pass" } else { "fail" },
-        "goodput": own.map(|row| &row["goodput"]),
-        "faults": scenario.faults,
-        "seed": scenario.seed,
-        "simulations": rows,
-    });
-    write_json(args, &json)?;
-    if let Some(why) = untested {
-        return Err(inconclusive(why));
+        Ok(if passed { Exit::Finished } else { Exit::Failed })
     }
-    Ok(if passed { Exit::Finished } else { Exit::Failed })
+}
+
+impl Row {
+    fn line(&self) -> String {
+        let Self { tier, checkpoint_interval: interval, steps, steps_redone, .. } = self;
+        let percent = 100.0 * self.goodput;
+        let mut note = self.error.clone().unwrap_or_else(|| tiers(&self.recoveries));
+        if let Some(goodput) = self.goodput_against_instant_network {
+            note += &format!("; {:.1}% against an instant network", 100.0 * goodput);
+        }
+        format!("{tier:<10} {interval:>9} {percent:>7.1}% {steps:>9} {steps_redone:>9}  {note}")
+    }
+}
+
+fn seconds(micros: Micros) -> f64 {
+    micros as f64 / 1e6
 }
 
 /// Counts are rounded up, so that what happened in one run shows.
@@ -184,14 +279,14 @@ fn mean(runs: &[Replayed]) -> Replayed {
 }
 
 /// The faults of `--faults`.
-fn pauses(args: &ChaosArgs, config: &Config, schedule: &ScenarioExt) -> Result<Vec<Pause>, String> {
+fn pauses(args: &ChaosArgs, config: &Config, schedule: &Scenario) -> Result<Vec<Pause>, String> {
     if args.trace.is_some() {
         return Ok(Vec::new());
     }
     let default = config.timeouts().map_err(|error| error.to_string())?.budget * 2;
-    let pause = |fault: &FaultExt| {
+    let pause = |fault: &Fault| {
         let whole_node = fault.kind == Kind::Pause;
-        if !(whole_node || fault.kind == KindExt::PauseWorker) || fault.phase.is_some() {
+        if !(whole_node || fault.kind == Kind::PauseWorker) || fault.phase.is_some() {
             return Err(format!(
                 "--simulate cannot inject this {} fault: --faults takes only pause and \
                  pause-worker there, without a phase",

@@ -1,0 +1,37 @@
+//! Replays with pauses, and on modelled hardware.
+
+use std::sync::Arc;
+
+use super::{Options, Replay, Replayed};
+use crate::{Micros, hardware::Hardware};
+
+/// SIGSTOP to a rank that the seed chooses, and later SIGCONT.
+#[derive(Clone, Copy, Debug)]
+pub struct Pause {
+    /// When it begins.
+    pub at: Micros,
+    /// How long it lasts.
+    pub length: Micros,
+    /// Whether its agent and the other workers of its node pause too.
+    pub whole_node: bool,
+}
+
+/// [`Replay::run_with`], with `pauses` in order of time. With `hardware`, that sets the times of
+/// steps, saves and transfers.
+///
+/// # Errors
+/// If the job fails.
+pub fn run_replay(
+    replay: &Replay,
+    hardware: Option<Arc<Hardware>>,
+    options: Options,
+    pauses: &[Pause],
+) -> Result<Replayed, String> {
+    replay.play(hardware, options, pauses, true)
+}
+
+/// The goodput of so many `steps`, if one takes these `seconds` on `max_nodes`.
+#[must_use]
+pub fn replay_goodput(replay: &Replay, steps: u64, seconds: f64) -> f64 {
+    replay.goodput(steps, seconds)
+}
